@@ -245,6 +245,14 @@ impl SimMeta {
         known
     }
 
+    /// Adds a sick disk to the server's latest heartbeat.
+    pub fn report_sick_disk(&mut self, server: ServerId, now: Millis) {
+        if let Some(mut beat) = self.detector.beat(server).cloned() {
+            beat.health.sick_disks.push(tidewater_proto::rpc::SickDisk::default());
+            self.detector.heard(server, now, beat);
+        }
+    }
+
     /// Runs the planner and returns the commands to propose.
     pub fn plan(&mut self, now: Millis) -> Vec<Command> {
         let commands =

@@ -12,6 +12,7 @@ mod migration;
 mod mount;
 mod predict;
 mod scale;
+mod sick;
 mod snapshots;
 mod streams;
 mod telemetry;
@@ -44,6 +45,8 @@ pub(crate) enum Feature {
     Predict(predict::Args),
     /// Three chunkservers that each hold every segment of a large volume
     Scale(scale::Args),
+    /// Sick disks: the longest request, and false alarms under load
+    Sick(sick::Args),
     /// Snapshots: write holds, clone discards, reads and writes
     Snapshots(snapshots::Args),
     /// The bytes that a migration sends
@@ -71,6 +74,7 @@ impl Feature {
             Self::Mount(args) => mount::run(args),
             Self::Predict(args) => predict::run(args),
             Self::Scale(args) => scale::run(args),
+            Self::Sick(args) => sick::run(args),
             Self::Snapshots(args) => snapshots::run(args),
             Self::Streams(args) => streams::run(args),
             Self::Telemetry(args) => telemetry::run(args),

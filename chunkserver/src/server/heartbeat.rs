@@ -44,6 +44,7 @@ impl HeartbeatStats {
                 unreadable,
                 late_scrub: self.late_scrub(),
                 low_file_systems: self.store.in_service().filter_map(low_file_system).collect(),
+                sick_disks: self.store.watched.sick(),
                 ..of_process()
             }),
             devices: devices(&self.store),

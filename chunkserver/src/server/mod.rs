@@ -30,7 +30,7 @@ mod tiering;
 mod verification;
 mod watch;
 
-use std::{future::Future, io, net::SocketAddr, sync::Arc, thread::JoinHandle};
+use std::{future::Future, io, net::SocketAddr, sync::Arc, thread::JoinHandle, time::Duration};
 
 use tidewater_proto::{
     lineage,
@@ -50,7 +50,7 @@ use crate::{
         self, Access, Commands, Hearing, Latencies, REPORTS_MAX, ShardCounters, ShardParts,
         ShardReport, ShardStart, UsageTable,
     },
-    store::{self, OpenError, Recovered, ShardStore, Store},
+    store::{self, OpenError, Recovered, ShardStore, Store, Watchdog},
 };
 use control_loop::{ControlLoop, register};
 use environment::Environment;
@@ -97,6 +97,9 @@ pub enum ServerError {
     /// The journal, the catalog or every device failed. The process exits so that its replicas are replaced.
     #[error("storage failed")]
     Failed,
+    /// The failed devices have passed their probation. Run the server again to return them to service.
+    #[error("a failed device works again")]
+    Recovered,
 }
 
 /// Live counters for the metrics endpoint.
@@ -182,6 +185,7 @@ pub async fn run(
     let _devices = identity::lock_devices(config.store.devices.iter().map(|d| d.path.as_path()))?;
     let environment = Environment::real(&config.meta).map_err(ServerError::Register)?;
     let (cancel, mut threads) = (CancellationToken::new(), Vec::new());
+    let probation = config.store.probation;
     tokio::pin!(shutdown);
     let started = tokio::select! {
         started = start(config, &mut directory, environment, cancel.clone(), &mut threads) => {
@@ -198,7 +202,14 @@ pub async fn run(
                 store: Some(Arc::clone(&stats.store)),
                 tiering: Arc::clone(&control_loop.tiering),
             });
-            control_loop.run(&mut reports, shutdown).await
+            let (mut watchdog, mut stopped) = (Watchdog::new(Arc::clone(&stats.store)), Ok(()));
+            let stop = async {
+                tokio::select! {
+                    () = shutdown => {}
+                    () = watch_disks(&mut watchdog, probation) => stopped = Err(ServerError::Recovered),
+                }
+            };
+            control_loop.run(&mut reports, stop).await.and(stopped)
         }
         Ok(None) => Ok(()),
         Err(error) => Err(error),
@@ -206,6 +217,15 @@ pub async fn run(
     cancel.cancel();
     join(threads);
     result
+}
+
+/// Runs the watchdog until the failed devices have passed their probation.
+async fn watch_disks(watchdog: &mut Watchdog, probation: Option<Duration>) {
+    const TICK: Duration = Duration::from_millis(200);
+    while !probation.is_some_and(|probation| watchdog.has_recovered(probation)) {
+        tokio::time::sleep(TICK).await;
+        watchdog.tick(TICK);
+    }
 }
 
 /// Opens the store, starts the shards, whose threads go into `threads`, and registers.

@@ -39,6 +39,7 @@ mod erasure;
 mod events;
 mod fragments;
 mod inspect;
+mod last_copy;
 mod local;
 mod net;
 mod replicas;
@@ -418,7 +419,8 @@ impl Jobs {
 
 impl Shard {
     /// Creates a shard with the replicas recovered from its store. `clock` is the lease clock.
-    pub fn new(parts: ShardParts, clock: Box<dyn Clock>, recovered: Vec<Recovered>) -> Self {
+    pub fn new(mut parts: ShardParts, clock: Box<dyn Clock>, recovered: Vec<Recovered>) -> Self {
+        parts.store.enable_holds();
         let ShardParts { index, cluster, server, run, timing, segment_bytes, counters, .. } = parts;
         let mut shard = Self {
             replicas: Replicas::new(clock.now()),

@@ -15,12 +15,12 @@ use tidewater_proto::{
 };
 
 use super::{
-    Owned, Shard, ShardCommand, ShardReport, activity::Activity, capacity::unallocated,
+    Owned, Shard, ShardCommand, ShardReport, activity::Activity, capacity::unallocated, last_copy,
     stats::telemetry::Recorder,
 };
 use crate::{
     replica::{Event, FreezePoint, Reason, Replica, Restored, Time},
-    store::{Freeze, Recovered, Salvage},
+    store::{Freeze, Recovered, Salvage, ShardStore},
 };
 
 /// Ticks between free-space checks.
@@ -55,6 +55,8 @@ pub(super) struct Replicas {
     lost: BTreeMap<ReplicaId, CopyReport>,
     /// Segments whose local member may have lost its data.
     missing: BTreeSet<SegmentId>,
+    /// When a device last failed.
+    failed_at: Time,
 }
 
 impl Index<ReplicaId> for Replicas {
@@ -117,6 +119,21 @@ impl Replicas {
 
     pub(super) fn record_of(&self, id: ReplicaId) -> Option<&SegmentRecord> {
         self.records.get(&self.get(id)?.segment())
+    }
+
+    /// Lets the store abandon the replicas on a failed device that are no longer needed.
+    fn release_spares(&self, store: &mut ShardStore, now: Time) {
+        let waited = now.since(self.failed_at);
+        store.release_held(|id| {
+            // Retired replicas are not needed, and fragments survive being abandoned.
+            let Some(held) = self.lost.get(&id).filter(|_| !self.retired.contains_key(&id)) else {
+                return true;
+            };
+            match self.records.get(&held.segment) {
+                Some(record) => last_copy::is_spare(held, record, waited),
+                None => waited >= last_copy::GRACE && !self.records.is_empty(),
+            }
+        });
     }
 
     /// Describes all replicas, including lost ones, for a restored metadata cluster.
@@ -304,6 +321,7 @@ impl Shard {
     /// Marks a replica as lost after a device failure. Peers that address it receive `Lost`.
     pub(super) fn lose(&mut self, id: ReplicaId) {
         self.fragments.lose(id);
+        self.replicas.failed_at = self.local.now();
         if let Some(replica) = self.replicas.get(id) {
             let lost =
                 CopyReport { lost: true, last: replica.freeze_point().at, ..replica.report(None) };
@@ -311,7 +329,7 @@ impl Shard {
             self.replicas.lost.insert(id, lost);
         }
         let Some(segment) = self.disown(id) else { return };
-        tracing::error!(replica = %id, %segment, "replica lost in a device failure");
+        tracing::error!(replica = %id, %segment, "replica is out of service after a device failure");
         self.report_lost(segment);
     }
 
@@ -372,6 +390,10 @@ impl Shard {
             self.refresh_space();
             self.stats.users.sweep(self.local.now());
             self.return_space();
+            if self.store.is_holding() {
+                self.replicas.release_spares(&mut self.store, self.local.now());
+                self.local.wake();
+            }
         }
         if self.ticks.is_multiple_of(TICKS_PER_LOSS_REPORT) {
             for segment in self.replicas.missing.clone() {

@@ -18,7 +18,7 @@ use tidewater_proto::ids::ServerId;
 
 use super::{
     catalog::{
-        self, Batch, Catalog, CatalogError, Indexed,
+        self, Batch, Catalog, CatalogError, Indexed, Timed,
         index::{self, SlotsInUse, Survey},
         rows::{
             self, ChunkRow, FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_MIN, Marker,
@@ -34,6 +34,7 @@ use super::{
     journal::Shape,
     placement::HomeTiers,
     pool::Pool,
+    watchdog::Watched,
 };
 
 /// Default size of a shard's journal, bytes.
@@ -108,6 +109,9 @@ pub struct StoreConfig {
     pub fair_sharing: bool,
     /// Time within which each shard should scrub all its chunks.
     pub scrub_interval: std::time::Duration,
+    /// If set, the server stops with [`Recovered`](crate::ServerError::Recovered) once its failed devices have worked
+    /// for this long.
+    pub probation: Option<Duration>,
 }
 
 impl StoreConfig {
@@ -124,6 +128,7 @@ impl StoreConfig {
             given_up: Vec::new(),
             fair_sharing: true,
             scrub_interval: crate::budget::SCRUB_INTERVAL,
+            probation: None,
         }
     }
 }
@@ -251,6 +256,7 @@ pub struct Store {
     pub(crate) homes: HomeTiers,
     pub(crate) staging: Staging,
     pub(crate) pool: Pool,
+    pub(crate) watched: Watched,
     /// Held for as long as the store is open.
     _lock: Option<File>,
 }
@@ -299,7 +305,9 @@ impl Store {
         lock: Option<File>,
     ) -> Result<Arc<Self>, OpenError> {
         check_names(&config.devices)?;
-        let catalog: Arc<dyn Catalog> = Arc::new(Indexed(backends.catalog));
+        let watched = Watched::default();
+        let timed = Arc::new(Timed(backends.catalog, Arc::clone(&watched.catalog)));
+        let catalog: Arc<dyn Catalog> = Arc::new(Indexed(timed));
         let marker = check_marker(&*catalog, &config, identity, backends.new_store)?;
         if survey.is_stale {
             index::rebuild(&*catalog)?;
@@ -321,6 +329,7 @@ impl Store {
             time: backends.time,
             homes: HomeTiers::default(),
             staging: Staging::default(),
+            watched,
             _lock: lock,
         }))
     }
@@ -525,7 +534,9 @@ fn write_off(catalog: &dyn Catalog, gone: &BTreeSet<u16>) -> Result<(), CatalogE
             && place.is_some_and(|place| gone.contains(&place.device))
         {
             batch.push((key.to_vec(), None));
-            if row.left.take().is_some() {
+            // The deleted rows would read as holes, so the replica must not be salvaged either.
+            if row.left.take().is_some() || row.lacks.is_empty() {
+                row.lacks = vec![(0, u32::MAX)];
                 batch.push((rows::replica_key(replica), Some(row.encode())));
             }
         }

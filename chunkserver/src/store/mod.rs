@@ -15,12 +15,14 @@
 //! | [`device`] | chunk-sized slots, their allocation and rate limits |
 //! | [`disk`] | real and simulated files |
 //! | `executor` | worker pools for blocking I/O |
+//! | [`watchdog`](Watchdog), `deadline` | disks that hang or keep failing; probation of failed devices |
 //! | [`verify`] | offline check of a data directory |
 //!
 //! Write path: `append` → journal → `apply` → overlay → `freeze` → slots → catalog → journal release. Each
 //! disk write is durable before the next step starts. Tests simulate power loss at every write.
 
 pub mod catalog;
+mod deadline;
 mod destage;
 pub mod device;
 mod directory;
@@ -39,6 +41,7 @@ mod sizing;
 mod tests;
 mod time_slice;
 pub mod verify;
+mod watchdog;
 
 pub use destage::{Fault, Freeze, RepairOutcome, spare_chunks};
 pub(crate) use device::Totals;
@@ -59,6 +62,7 @@ pub use placement::spared_from_mixing;
 pub use sizing::{
     CACHE_BYTES_PER_ROW, SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN, existing_shards,
 };
+pub use watchdog::Watchdog;
 
 #[doc(hidden)]
 #[allow(deprecated)]

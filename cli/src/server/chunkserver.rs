@@ -3,20 +3,21 @@
 use std::{
     net::SocketAddr,
     path::Path,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
+    time::{Duration, Instant},
 };
 
 use tidewater_chunkserver::{
-    ChunkserverConfig, ServerMetrics,
+    ChunkserverConfig, ServerError, ServerMetrics,
     replica::Timing,
     shard::{FragmentCounters, LATENCY_BOUNDS_US, RebuildRate, SCRUB_BYTES_PER_SECOND},
     store::{DeviceConfig, LimitsConfig, StoreConfig, device::Tier, existing_shards},
 };
 use tidewater_proto::{rpc, tls::Role};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::watch,
+};
 
 use super::{
     ChunkserverVerb, abort_on_panic,
@@ -39,6 +40,10 @@ use crate::{
 const DEFAULT_LISTEN: ([u8; 4], u16) = ([127, 0, 0, 1], 7410);
 const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7491);
 const DEFAULT_META: &str = "127.0.0.1:7400";
+/// How long a failed device must work before it returns. The time doubles with each relapse within `RELAPSE`.
+const PROBATION: Duration = Duration::from_secs(5);
+const PROBATION_MAX: Duration = Duration::from_hours(1);
+const RELAPSE: Duration = Duration::from_hours(24);
 
 pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     let ChunkserverVerb::Run { config, flags, give_up_device, accept_stale_directory } = verb;
@@ -67,26 +72,50 @@ async fn serve(
     metrics_listen: Option<SocketAddr>,
 ) -> Result<(), Failure> {
     let stop = stop_signal()?;
-    let figures: Arc<OnceLock<ServerMetrics>> = Arc::default();
-    let shown = Arc::clone(&figures);
-    let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, move || text(shown.get()));
-    let ready = |metrics: ServerMetrics| {
-        tracing::info!("registered and serving");
-        figures.get_or_init(|| metrics);
-    };
+    let (figures, shown) = watch::channel(None::<ServerMetrics>);
+    let exported =
+        metrics::serve(metrics_listen, DEFAULT_METRICS, move || text(shown.borrow().as_ref()));
     let mut destage = signal(SignalKind::user_defined1()).map_err(anyhow::Error::from)?;
-    let requested = Arc::clone(&figures);
+    let requested = figures.subscribe();
     tokio::spawn(async move {
         while destage.recv().await.is_some() {
             tracing::info!("destage requested");
-            if let Some(server) = requested.get() {
+            if let Some(server) = &*requested.borrow() {
                 server.request_destage();
             }
         }
     });
     tokio::select! {
-        ended = tidewater_chunkserver::run(config, ready, stop) => Ok(ended?),
+        ended = run_until(stop, config, &figures) => Ok(ended?),
         error = exported => Err(error),
+    }
+}
+
+/// Runs the server, and reopens its store whenever a failed device has recovered.
+async fn run_until(
+    stop: impl Future<Output = ()>,
+    mut config: ChunkserverConfig,
+    figures: &watch::Sender<Option<ServerMetrics>>,
+) -> Result<(), ServerError> {
+    let (mut stop, mut probation) = (std::pin::pin!(stop), PROBATION);
+    let ready = |metrics| {
+        tracing::info!("registered and serving");
+        figures.send_replace(Some(metrics));
+    };
+    loop {
+        let started = Instant::now();
+        config.store.probation = Some(probation);
+        match tidewater_chunkserver::run(config.clone(), ready, &mut stop).await {
+            Err(ServerError::Recovered) => {
+                tracing::warn!("a failed device works again; reopening the store")
+            }
+            ended => return ended,
+        }
+        // The metrics keep the store, and so its lock, alive.
+        figures.send_replace(None);
+        config.store.given_up.clear();
+        probation =
+            PROBATION_MAX.min(2 * if started.elapsed() < RELAPSE { probation } else { PROBATION });
     }
 }
 

@@ -54,7 +54,7 @@ impl From<ServerError> for Failure {
                 refused(error, (Code::Usage, "set `advertise` to this machine's address"))
             }
             ServerError::Thread(_) => refused(error, NO_THREAD),
-            ServerError::Failed => refused(error, FAILED),
+            ServerError::Failed | ServerError::Recovered => refused(error, FAILED),
         }
     }
 }

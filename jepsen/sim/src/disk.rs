@@ -10,7 +10,7 @@ use tidewater_chunkserver::store::{
     Backends, DeviceConfig, Execution, Identity, LimitsConfig, OpenError, Store, StoreConfig,
     catalog::SimCatalog,
     device::Tier,
-    disk::{Disk, DiskError, DiskFile, Keep, Mode, SimClock, SimDisk},
+    disk::{Disk, DiskError, DiskFile, DiskOp, Keep, Mode, SimClock, SimDisk},
     journal::Shape,
 };
 use tidewater_proto::{
@@ -18,7 +18,7 @@ use tidewater_proto::{
     ids::ServerId,
 };
 
-use crate::{CLUSTER, random::Random};
+use crate::{CLUSTER, random::Random, sick_disks::Sickness};
 
 /// Size in bytes of a server's device.
 pub(crate) const CAPACITY_BYTES: u64 = 32 << 20;
@@ -53,6 +53,7 @@ struct Faults {
     /// Recent writes at non-zero offsets, oldest first.
     written: VecDeque<Place>,
     next_write: Option<WriteFault>,
+    sickness: Option<Sickness>,
     /// Syncs are acknowledged and not done.
     lies: bool,
     /// Set on devices. After an error on one, every disk on this clock fails, so the process exits with its data
@@ -110,6 +111,14 @@ impl FaultyDisk {
         self.disk.fail(errno);
     }
 
+    pub(crate) fn sickness(&self) -> Option<Sickness> {
+        lock(&self.faults).sickness
+    }
+
+    pub(crate) fn set_sickness(&self, sickness: Option<Sickness>) {
+        lock(&self.faults).sickness = sickness;
+    }
+
     /// Flips one bit.
     pub(crate) fn flip(&self, name: &str, offset: u64, bit: u8) {
         self.disk.flip(name, offset, bit);
@@ -165,6 +174,22 @@ impl Disk for FaultyDisk {
 }
 
 impl FaultyFile {
+    fn check_sickness(&self, op: DiskOp) -> Result<(), DiskError> {
+        let sickness = &mut lock(&self.faults).sickness;
+        match (*sickness, op == DiskOp::Read) {
+            (Some(Sickness::FailsReads), true) | (Some(Sickness::FailsWrites), false) => {
+                return Err(DiskError::Io {
+                    op,
+                    path: self.name.clone().into(),
+                    source: std::io::Error::other("sick"),
+                });
+            }
+            (Some(Sickness::HangsReads), true) => *sickness = Some(Sickness::Hung),
+            _ => {}
+        }
+        Ok(())
+    }
+
     fn spread(&self, result: Result<(), DiskError>) -> Result<(), DiskError> {
         if result.is_err()
             && let Some(power) = &lock(&self.faults).shared_fate
@@ -177,10 +202,12 @@ impl FaultyFile {
 
 impl DiskFile for FaultyFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), DiskError> {
+        self.check_sickness(DiskOp::Read)?;
         self.file.read_at(offset, buf)
     }
 
     fn write_pieces_at(&self, offset: u64, pieces: &[IoSlice<'_>]) -> Result<(), DiskError> {
+        self.check_sickness(DiskOp::Write)?;
         let harm = lock(&self.faults).next_write.take();
         let len: usize = pieces.iter().map(|piece| piece.len()).sum();
         if offset > 0 {
@@ -206,6 +233,7 @@ impl DiskFile for FaultyFile {
     }
 
     fn sync(&self) -> Result<(), DiskError> {
+        self.check_sickness(DiskOp::Sync)?;
         let lies = lock(&self.faults).lies;
         if lies { Ok(()) } else { self.spread(self.file.sync()) }
     }

@@ -21,6 +21,7 @@
 //! | `erasure` | encoding and thawing, faults aimed at bases, and the INV-CODED checker |
 //! | `sharing` | volumes that compete for one device, and the INV-FAIR checker |
 //! | `background` | saturated background budgets, and the INV-BACKGROUND checker |
+//! | `sick_disks` | devices that fail or hang for a while |
 //! | `check` | invariant checks |
 //! | `history`, `content` | operation history for the checkers, register encoding |
 //! | `mutant` | deliberate bugs that the checks must detect |
@@ -55,6 +56,7 @@ mod random;
 mod server;
 mod settings;
 mod sharing;
+mod sick_disks;
 mod snapshot;
 mod tiering;
 mod trace;
@@ -104,6 +106,8 @@ pub struct Tally {
     pub acknowledged: u64,
     /// Operations that failed or whose outcome is unknown.
     pub failed: u64,
+    /// Failed devices that returned after their probation.
+    pub recovered_devices: u64,
     /// Requests sent.
     pub tries: u64,
     /// Attachments made.

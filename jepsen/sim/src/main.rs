@@ -14,6 +14,7 @@ use tidewater_sim::{Mutant, Plan, World, run_world};
 /// Simulates a Tidewater cluster under faults; one seed decides everything.
 #[derive(Debug, Parser)]
 #[command(version)]
+#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 struct Args {
     /// Seed of the first run.
     #[arg(long, default_value_t = 1)]
@@ -33,6 +34,9 @@ struct Args {
     /// Inject a deliberate bug that the checks should detect.
     #[arg(long)]
     mutant: Option<Mutant>,
+    /// Make devices fail or hang for a while, instead of the other faults.
+    #[arg(long)]
+    sick_disks: bool,
     /// Also take snapshots under a chain of dependent writes.
     #[arg(long)]
     snapshots: bool,
@@ -62,6 +66,9 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
     let build = if args.erasure { World::with_coding } else { World::new };
     let begun = Instant::now();
     let mut world = build(plan.seed, plan.mutant, trace.is_some());
+    if args.sick_disks {
+        world.sicken_disks();
+    }
     if snapshots {
         world.take_snapshots();
     }
@@ -80,10 +87,11 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
     let verdict = if failed == 0 {
         String::new()
     } else {
+        let sick = if args.sick_disks { " --sick-disks" } else { "" };
         let flag = if snapshots { " --snapshots" } else { "" };
         let erasure = if args.erasure { " --erasure" } else { "" };
         let clone = if args.clone { " --clone" } else { "" };
-        format!("\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}", plan.command())
+        format!("\n  FAILED {why}\n  again: {}{sick}{flag}{erasure}{clone}", plan.command())
     };
     let (seed, coverage, decisions) = (plan.seed, world.coverage(), world.decisions());
     let coding =

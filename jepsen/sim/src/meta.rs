@@ -58,6 +58,7 @@ pub(crate) enum Call {
         life: u64,
         run: RunId,
         leaving: bool,
+        is_sick: bool,
         hears: BTreeSet<ServerId>,
         latencies: Vec<(ServerId, u64)>,
         verified: Vec<rpc::VerifyResult>,
@@ -223,8 +224,11 @@ impl World {
                 let command = Command::register(&registration);
                 self.propose(command, Then::Registered { server, life, run });
             }
-            Call::Heartbeat { server, life, run, leaving, hears, latencies, verified } => {
+            Call::Heartbeat { server, life, run, leaving, is_sick, hears, latencies, verified } => {
                 if core.heartbeat(server, (run, leaving), hears, latencies, now) {
+                    if is_sick {
+                        core.report_sick_disk(server, now);
+                    }
                     if core.is_slow(server) {
                         self.probe_journal(server, life);
                     }

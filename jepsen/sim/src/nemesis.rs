@@ -27,6 +27,7 @@ const EIO: i32 = 5;
 pub(crate) enum Ending {
     Heal(u64),
     Smooth,
+    Cure(ServerId),
     Fast(Site),
     FastDisk(ServerId),
     /// Power-cycles a damaged server so that recovery finds the damage.
@@ -58,6 +59,9 @@ impl World {
         let next = self.random.until_next(BETWEEN);
         self.queue.put(next, Event::InjectFault);
         let id = self.some_server();
+        if self.inject_sickness(id) {
+            return;
+        }
         match self.random.within(0..100) {
             0..12 => self.kill(id),
             12..23 => self.cut_power(id),
@@ -308,6 +312,7 @@ impl World {
                 self.net.heal_fault(number);
                 self.release_held();
             }
+            Ending::Cure(id) => self.cure(id),
             Ending::Smooth => self.end_frame_faults(),
             Ending::Fast(site) => {
                 self.net.slow.remove(&site);
@@ -342,6 +347,7 @@ impl World {
         self.end_frame_faults();
         self.release_held();
         for id in self.servers.keys().copied().collect::<Vec<_>>() {
+            self.cure(id);
             let server = self.servers.get_mut(&id).expect("known");
             server.slow_disk = 0;
             server.pause(0);

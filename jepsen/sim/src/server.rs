@@ -16,7 +16,7 @@ use tidewater_chunkserver::{
         self, Hearing, Latencies, PeerShard, REPORTS_MAX, RebuildRate, Shard, ShardCommand,
         ShardCounters, ShardParts, ShardReport,
     },
-    store::{ShardStore, disk::Keep},
+    store::{ShardStore, Watchdog, disk::Keep},
 };
 use tidewater_meta::sim::Registration;
 use tidewater_proto::{
@@ -35,6 +35,7 @@ use crate::{
     mutant::Mutant,
     net::Site,
     queue::{MS, Micros, SECOND},
+    sick_disks::DiskWatch,
     world::{Event, World},
 };
 
@@ -81,6 +82,7 @@ struct Running {
 pub(crate) struct Server {
     id: ServerId,
     disks: Disks,
+    pub(crate) watch: DiskWatch,
     clock: DriftingClock,
     running: Option<Box<Running>>,
     /// Incarnation number, incremented on every start and exit. Events of earlier incarnations are ignored.
@@ -106,6 +108,7 @@ impl Server {
         Self {
             id,
             disks: Disks::new(1),
+            watch: DiskWatch::default(),
             clock,
             running: None,
             life: 0,
@@ -241,6 +244,7 @@ impl World {
         let opened = server
             .disks
             .open(id, self.snapshots.enabled || self.erasure.enabled || self.cloned.enabled)
+            .inspect(|store| server.watch.watchdog = Some(Watchdog::new(Arc::clone(store))))
             .and_then(|store| ShardStore::open(&store, 0));
         if server.disks.are_off() {
             self.end(id, End::Power(Keep::All));
@@ -252,7 +256,9 @@ impl World {
             Err(error) => {
                 let damaged = server.damaged;
                 self.trace.line(self.queue.now(), || format!("{id} does not start: {error}"));
-                if damaged {
+                if server.watch.until.is_some() {
+                    self.queue.put(SECOND, Event::Start(id));
+                } else if damaged {
                     self.replace_disks(id);
                 } else {
                     self.fail(format!("{id} does not start on sound disks: {error}"));
@@ -491,10 +497,13 @@ impl World {
     }
 
     pub(crate) fn heartbeat(&mut self, id: ServerId, life: u64) {
-        if self.is_away(id, life, Event::Heartbeat(id, life)) {
+        let is_hung =
+            self.servers[&id].is_life(life) && self.servers[&id].watch.hung_since.is_some();
+        if !is_hung && self.is_away(id, life, Event::Heartbeat(id, life)) {
             return;
         }
         self.queue.put(HEARTBEAT, Event::Heartbeat(id, life));
+        let is_sick = self.watch_disks(id);
         let server = self.servers.get_mut(&id).expect("known");
         let Some(running) = &mut server.running else { return };
         let verified = std::mem::take(&mut running.verified).into_values().collect();
@@ -503,7 +512,8 @@ impl World {
         let latencies = running.latencies.take(id, server.clock.now()).into_iter();
         let latencies = latencies.map(|l| (l.server, l.median.as_micros() as u64)).collect();
         let (run, leaving) = (server.run, running.leaving);
-        let beat = Call::Heartbeat { server: id, life, run, leaving, hears, latencies, verified };
+        let beat =
+            Call::Heartbeat { server: id, life, run, leaving, is_sick, hears, latencies, verified };
         let records = self.meta.records();
         let retired = records.iter().flat_map(|r| r.retired.iter().map(|m| (r.segment, m.replica)));
         let again: Vec<_> = retired.filter(|stored| running.deleted.contains(stored)).collect();

@@ -112,6 +112,22 @@ fn no_volume_starves_or_loses_its_share() {
 }
 
 #[test]
+fn passing_disk_errors_lose_nothing() {
+    let mut recovered = 0;
+    for seed in 1..=4 {
+        let plan = Plan { seed, simulated: minutes(6), mutant: None };
+        let mut world = World::new(seed, None, false);
+        world.sicken_disks();
+        let outcome = run_world(&mut world, plan.simulated);
+        let tally =
+            outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} --sick-disks", plan.command()));
+        assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+        recovered += tally.recovered_devices;
+    }
+    assert!(recovered >= 8, "only {recovered} devices failed and returned");
+}
+
+#[test]
 fn a_server_that_ignores_weights_is_found() {
     let failure = (1..=6).find_map(|seed| tidewater_sim::compete(seed, false).err());
     assert!(failure.as_ref().is_some_and(|f| f.what.starts_with("INV-FAIR: ")), "{failure:?}");

@@ -9,5 +9,6 @@ mod holders;
 mod mutants;
 mod net;
 mod salvage;
+mod sick_disks;
 mod slow;
 mod slow_meta;

@@ -109,12 +109,17 @@ impl Slowness {
         let lasts = |server: &ServerId| now.saturating_sub(self.blamed[server]) >= limits.after;
         let worst = to_blame.iter().find(|server| limits.after > 0 && lasts(server));
         if let Some(&server) = worst {
-            let (count, last) = self.marks.entry(server).or_default();
-            (*count, *last) = (*count + 1, now);
-            self.blamed.remove(&server);
+            self.count_mark(server, now);
             changes.push((server, true));
         }
         changes
+    }
+
+    /// Records a new mark, which lengthens the server's next recovery.
+    pub(crate) fn count_mark(&mut self, server: ServerId, now: Millis) {
+        let (count, last) = self.marks.entry(server).or_default();
+        (*count, *last) = (*count + 1, now);
+        self.blamed.remove(&server);
     }
 
     fn recovered(

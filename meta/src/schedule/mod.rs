@@ -35,7 +35,7 @@ use self::{balance::Balance, migration::Reconciler, repair::Repair, trash::Trash
 use crate::{
     health::{
         headroom::{Part, Transfer},
-        slowness::Slowness,
+        slowness::{Edge, Slowness},
     },
     state::{
         State,
@@ -63,6 +63,9 @@ pub(crate) struct Planner {
     transfers: Vec<Transfer>,
 }
 
+/// The servers that a tier needs before one of them can be slow relative to a majority.
+const COMPARED_MIN: usize = 3;
+
 impl Planner {
     /// Returns the commands to propose now: at most [`COMMANDS_MAX`], followed by trash and balancing work.
     pub(crate) fn plan(&mut self, world: &World<'_>) -> Vec<Command> {
@@ -87,19 +90,37 @@ impl Planner {
     }
 
     /// Sets and clears the slow mark on servers. Only servers of one tier are compared, so that an HDD server
-    /// does not look like a faulty NVMe server.
+    /// does not look like a faulty NVMe server. A server with a sick disk is marked without a comparison.
     fn slowness(&mut self, world: &World<'_>) -> Vec<Command> {
         let mut tiers = BTreeMap::<_, BTreeSet<ServerId>>::new();
         for (&id, row) in world.state.servers.iter() {
             tiers.entry(row.tier()).or_default().insert(id);
         }
         let mut changes = Vec::new();
+        // If every server is sick, their work has nowhere to go.
+        let is_sound = |id| !world.is_dead(id) && !world.sick.contains(&id);
+        let marks_sick =
+            world.timeouts.slow.after > 0 && world.servers.keys().copied().any(is_sound);
         for (tier, peers) in tiers {
-            let alive = peers.iter().copied().filter(|&id| !world.is_dead(id)).collect();
-            let marked = peers.iter().copied().filter(|&id| world.is_slow(id)).collect();
+            let alive: BTreeSet<_> =
+                peers.iter().copied().filter(|&id| !world.is_dead(id)).collect();
+            let mut marked: BTreeSet<_> =
+                peers.iter().copied().filter(|&id| world.is_slow(id)).collect();
             let mut edges = world.edges.to_vec();
             edges.retain(|edge| peers.contains(&edge.observer) && peers.contains(&edge.subject));
             let slowness = self.slowness.entry(tier).or_default();
+            let own = |id, micros| Edge { observer: id, subject: id, micros };
+            if peers.len() < COMPARED_MIN {
+                // Only a sick disk can have caused a mark here, so only a sick disk prolongs it.
+                edges = alive.iter().map(|&id| own(id, 0)).collect();
+            }
+            for &id in world.sick.intersection(&peers) {
+                if marks_sick && marked.insert(id) {
+                    slowness.count_mark(id, world.now);
+                    changes.push((id, true));
+                }
+                edges.extend(marked.contains(&id).then(|| own(id, u64::MAX)));
+            }
             changes.extend(slowness.judge(
                 world.now,
                 &world.timeouts.slow,

@@ -37,6 +37,10 @@ pub(crate) fn plan(
     let edges = detector.edges(now);
     let servers_of = state.servers.iter().map(|(&id, _)| id);
     let low = servers_of.filter(|&id| detector.beat(id).is_some_and(|beat| beat.low)).collect();
+    let is_sick = |&id: &_| {
+        !is_down(id) && detector.beat(id).is_some_and(|beat| !beat.health.sick_disks.is_empty())
+    };
+    let sick = servers.keys().copied().filter(is_sick).collect();
     for transfer in planner.transfers.drain(..) {
         detector.headroom_mut().record(transfer);
     }
@@ -53,6 +57,7 @@ pub(crate) fn plan(
         timeouts,
         edges,
         low: &low,
+        sick: &sick,
         headroom,
         sizes,
     };

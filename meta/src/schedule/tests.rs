@@ -91,6 +91,7 @@ fn world<'a>(
         timeouts: TIMEOUTS,
         edges: &[],
         low: &NONE,
+        sick: &NONE,
         headroom: &NO_FORECAST,
         sizes: &|_| None,
     }

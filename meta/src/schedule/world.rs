@@ -43,6 +43,8 @@ pub(crate) struct World<'a> {
     pub(crate) edges: &'a [Edge],
     /// Servers that are low on space and reject new data.
     pub(crate) low: &'a BTreeSet<ServerId>,
+    /// Servers that report a disk that hangs or keeps failing.
+    pub(crate) sick: &'a BTreeSet<ServerId>,
     pub(crate) headroom: &'a Headroom,
     pub(crate) sizes: Sizes<'a>,
 }

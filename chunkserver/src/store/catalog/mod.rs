@@ -8,6 +8,7 @@ mod rocks;
 pub mod rows;
 mod salvage;
 mod sim;
+mod timed;
 
 use std::{fmt, io, path::PathBuf};
 
@@ -16,6 +17,7 @@ pub use index::Indexed;
 pub use rocks::RocksCatalog;
 pub(crate) use salvage::open_or_salvage;
 pub use sim::SimCatalog;
+pub(crate) use timed::Timed;
 
 /// Rows to put (`Some`) and to delete (`None`), in order; done together or not at all.
 pub type Batch = Vec<(Vec<u8>, Option<Vec<u8>>)>;

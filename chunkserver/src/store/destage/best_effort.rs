@@ -14,7 +14,7 @@ const READ_TRIES: u32 = 10;
 const READ_PAUSE: Duration = Duration::from_millis(20);
 
 /// Reads from a slot, falling back to single blocks on error. Unreadable blocks are zeroed and so fail their
-/// checksums.
+/// checksums. Fails with `Unreadable` if the entire device is, because its blocks may be intact.
 pub(in crate::store) fn read_best_effort(
     device: &Device,
     slot: u32,
@@ -38,11 +38,16 @@ pub(in crate::store) fn read_best_effort(
                     tries += 1;
                     device.pause(READ_PAUSE);
                 }
-                Err(DeviceError::Unreadable { .. }) => {
-                    // If the entire device is gone the sync fails, so its blocks are not all treated as
-                    // corrupt.
+                Err(error @ DeviceError::Unreadable { .. }) => {
+                    // If the device is gone, the sync takes it out of service.
                     device.sync()?;
-                    block.fill(0);
+                    if !device.is_readable() {
+                        return Err(error);
+                    }
+                    // An outage of the device may have ended just before that test.
+                    if device.read(slot, at, block).is_err() {
+                        block.fill(0);
+                    }
                     break;
                 }
                 Err(error) => return Err(error),

@@ -13,7 +13,7 @@ use super::{Changed, Destager, Fault};
 use crate::store::{
     Store,
     catalog::rows::{ChunkRow, Owner, chunk_key},
-    device::{Device, DeviceError},
+    device::DeviceError,
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -70,7 +70,7 @@ impl BlockRepair {
         let Some(place) = row.place else { return Ok((outcome, Vec::new())) };
         let device = store.named_device(place.device)?;
         let same = same && row.references == 1;
-        let mut sums_changed = false;
+        let (mut sums_changed, mut unreadable) = (false, None);
         for (i, block) in image.data.chunks_exact(BLOCK).enumerate() {
             let at = usize::from(first) + i;
             let (Some(&Some(sum)), Some(theirs)) = (row.sums.get(at), image.sum(i)) else {
@@ -78,14 +78,22 @@ impl BlockRepair {
             };
             let Some(spot) = row.spot(at as u16) else { continue };
             let offset = u64::from(spot.block) * BLOCK_BYTES;
-            if is_intact(device, spot.slot, offset, sum)? {
-                continue;
-            }
+            let mut bytes = AlignedBuf::stale(BLOCK);
+            let is_readable = match device.read(spot.slot, offset, &mut bytes) {
+                Ok(()) if checksum::sum(&bytes) == sum => continue,
+                Ok(()) => true,
+                // The blocks of a sick device are not lost. The reader retries, soon on another replica.
+                Err(DeviceError::Unreadable { .. }) if !device.is_readable() => break,
+                Err(DeviceError::Unreadable { .. }) => false,
+                Err(error) => return Err(error.into()),
+            };
             if theirs != sum && !same {
                 outcome.wrong.push(i as u32);
                 continue;
             }
-            let mut bytes = AlignedBuf::stale(BLOCK);
+            if !is_readable {
+                unreadable = Some((spot.slot, offset));
+            }
             bytes.copy_from_slice(block);
             device.write(&[(spot.slot, offset, &[bytes.freeze()])])?;
             row.sums[at] = Some(theirs);
@@ -95,6 +103,9 @@ impl BlockRepair {
         if outcome.right > 0 {
             device.sync()?;
         }
+        if let Some((slot, offset)) = unreadable {
+            device.read_back(slot, offset);
+        }
         let mut changed = Vec::new();
         if sums_changed {
             let key = chunk_key(replica, chunk, Owner::Volume);
@@ -103,15 +114,5 @@ impl BlockRepair {
             changed.push(Changed { replica, chunk, at, data: Some(true), row });
         }
         Ok((outcome, changed))
-    }
-}
-
-/// Whether a stored block is readable and matches `sum`.
-fn is_intact(device: &Device, slot: u32, offset: u64, sum: u64) -> Result<bool, DeviceError> {
-    let mut stored = AlignedBuf::stale(BLOCK);
-    match device.read(slot, offset, &mut stored) {
-        Ok(()) => Ok(checksum::sum(&stored) == sum),
-        Err(DeviceError::Unreadable { .. }) => Ok(false),
-        Err(error) => Err(error),
     }
 }

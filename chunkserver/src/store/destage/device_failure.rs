@@ -1,13 +1,17 @@
 //! Abandons the replicas with chunks on a failed device, so that the others can continue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::ids::{Epoch, Position, ReplicaId, Token};
 
 use super::{
-    Batch, CatalogError, Destager, DeviceError, Fault, ReplicaRow, parse_chunk_key, replica_key,
+    Batch, CatalogError, Destager, DeviceError, Fault, Job, ReplicaRow, Report, parse_chunk_key,
+    replica_key,
 };
-use crate::store::catalog::{index::Mapping, rows::INDEX_PREFIX};
+use crate::store::{
+    catalog::{index::Mapping, rows::INDEX_PREFIX},
+    deadline::Begun,
+};
 
 /// An abandoned replica and its number of chunks on working devices.
 pub(crate) type Lost = (ReplicaId, u64);
@@ -19,22 +23,43 @@ struct Chunks {
     left: u64,
 }
 
+/// The device faults that the destager has met.
+#[derive(Debug, Default)]
+pub(super) struct Outage {
+    /// Failed devices whose replicas have been reported.
+    given_up: BTreeSet<u16>,
+    /// The rows that mark the reported replicas as lost, until the shard allows that.
+    held: Option<(Batch, Begun)>,
+    /// The next job must read from a device that fails every read.
+    pub(super) is_unreadable: bool,
+}
+
+impl Outage {
+    pub(super) fn is_waiting(&self) -> bool {
+        self.held.is_some() || self.is_unreadable
+    }
+}
+
 impl Destager {
-    /// Abandons the replicas on a newly failed device. Returns `fault` for other errors or if no device
-    /// remains.
-    pub(super) fn recover_from(&mut self, fault: Fault) -> Result<Vec<Lost>, Fault> {
+    /// Prepares to retry a job after a device has newly failed or was unreadable. Returns `fault` for other errors or
+    /// if no device remains.
+    pub(super) fn recover_from(&mut self, fault: Fault) -> Result<Report, Fault> {
         let failed = self.store.failed_devices();
-        let new = failed.iter().any(|device| !self.given_up.contains(device));
+        let new = failed.iter().any(|device| !self.outage.given_up.contains(device));
         let left = failed.len() < self.store.devices().len();
         match fault {
             Fault::Device(DeviceError::Failed { .. }) if new && left => self.give_up(),
+            Fault::Device(DeviceError::Unreadable { .. }) => {
+                self.outage.is_unreadable = true;
+                Ok(Report::Starved)
+            }
             other => Err(other),
         }
     }
 
-    /// Marks this shard's replicas on failed devices as lost. After a failed write or sync their content is
-    /// unknown, even if the device recovers.
-    pub(super) fn give_up(&mut self) -> Result<Vec<Lost>, Fault> {
+    /// Reports this shard's replicas on failed devices, and waits for permission to abandon them. Their content is
+    /// unknown after a failed write or sync, and only the journal can restore it.
+    pub(super) fn give_up(&mut self) -> Result<Report, Fault> {
         let failed = self.store.failed_devices();
         if let [.., last] = self.store.devices()
             && failed.len() == self.store.devices().len()
@@ -66,12 +91,17 @@ impl Destager {
                 lost.push((replica, left));
             }
         }
-        if !batch.is_empty() {
-            self.store.catalog.write(batch).map_err(|e: CatalogError| Fault::from(e))?;
-        }
         self.mixed.forget(&failed);
-        self.given_up = failed;
-        Ok(lost)
+        self.outage.given_up = failed;
+        self.outage.held = Some((batch, self.store.watched.holds.begin()));
+        Ok(Report::Lost(lost))
+    }
+
+    pub(super) fn abandon(&mut self) {
+        if let Some((batch, begun)) = self.outage.held.take() {
+            self.store.watched.holds.end(begun);
+            self.jobs.push_front(Job::Write(batch));
+        }
     }
 
     pub(super) fn note_lost(

@@ -97,8 +97,10 @@ pub(crate) enum Job {
         pass: u64,
         from: u64,
     },
-    /// Abandon the replicas on failed devices.
+    /// Report the replicas on failed devices as `Lost`.
     GiveUp,
+    /// Durably mark the replicas of the last `Lost` report, and continue. This job runs before all others.
+    Abandon,
     /// Retry the job that reported `Starved`. This job is not queued.
     Resume,
     /// Save the last known state of a lost replica.
@@ -196,10 +198,10 @@ pub(crate) enum Report {
     },
     /// Passes of the journal below this one may be overwritten.
     Released(u64),
-    /// These replicas had chunks on a device that failed.
+    /// These replicas had chunks on a device that failed. No job runs until `Abandon`.
     Lost(Vec<device_failure::Lost>),
     Written,
-    /// The next job found no free slot. No job runs until `Resume`.
+    /// The next job found no free slot, or an unreadable device. No job runs until `Resume`.
     Starved,
     Failed(Fault),
 }

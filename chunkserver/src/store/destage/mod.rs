@@ -43,6 +43,7 @@ pub(super) use best_effort::read_best_effort;
 pub(crate) use block_repair::BlockRepair;
 pub use block_repair::RepairOutcome;
 use chunk::Pending;
+use device_failure::Outage;
 pub(crate) use job::{Changed, End, Fragmented, Job, Put, Report};
 pub use job::{Fault, Freeze};
 pub(crate) use mixed::{Census, Mixed};
@@ -82,8 +83,7 @@ pub(crate) struct Destager {
     /// The next job already ran out of space once and is being retried without mixed slots.
     is_cramped: bool,
     shortage: Shortage,
-    /// Failed devices whose replicas have been abandoned.
-    given_up: BTreeSet<u16>,
+    outage: Outage,
     broken: bool,
 }
 
@@ -120,13 +120,17 @@ impl Worker for Destager {
             (Some(Job::Switch(copies)), Job::Switch(more)) => copies.extend(more),
             (Some(Job::Defragment(reads)), Job::Defragment(more)) => reads.extend(more),
             (Some(Job::Write(rows)), Job::Write(more)) if joins => rows.extend(more),
-            (_, Job::Resume) => self.shortage.resume(),
+            (_, Job::Resume) => {
+                self.shortage.resume();
+                self.outage.is_unreadable = false;
+            }
+            (_, Job::Abandon) => self.abandon(),
             (_, job) => self.jobs.push_back(job),
         }
     }
 
     fn step(&mut self) -> Option<Report> {
-        if self.shortage.is_waiting() {
+        if self.shortage.is_waiting() || self.outage.is_waiting() {
             return None;
         }
         while let Some(job) = self.jobs.pop_front() {
@@ -157,9 +161,9 @@ impl Worker for Destager {
                     return Some(report);
                 }
                 Err(fault) => match self.recover_from(fault) {
-                    Ok(lost) => {
+                    Ok(report) => {
                         self.jobs.push_front(job);
-                        return Some(Report::Lost(lost));
+                        return Some(report);
                     }
                     Err(fault) => {
                         self.broken = true;
@@ -179,17 +183,16 @@ impl Destager {
         mixed: Mixed,
         deferred: Arc<Deferred>,
     ) -> Self {
-        let (jobs, given_up) = (VecDeque::new(), BTreeSet::new());
         Self {
             store,
             deferred,
             shard,
-            jobs,
+            jobs: VecDeque::new(),
             mixed,
             emptied: 0,
             is_cramped: false,
             shortage: Shortage::default(),
-            given_up,
+            outage: Outage::default(),
             broken: false,
         }
     }
@@ -244,8 +247,8 @@ impl Destager {
                 self.store.catalog.write(vec![journal_row(self.shard, *from)])?;
                 Ok(Report::Released(*pass))
             }
-            Job::Resume => unreachable!("`take` does not queue this job"),
-            Job::GiveUp => Ok(Report::Lost(self.give_up()?)),
+            Job::Resume | Job::Abandon => unreachable!("`take` does not queue this job"),
+            Job::GiveUp => self.give_up(),
             Job::NoteLost { replica, promised, last } => {
                 self.note_lost(*replica, *promised, *last)?;
                 Ok(Report::Written)

@@ -1,6 +1,7 @@
 //! A storage device: its slot file, allocator, rate limits and failure state.
 
 mod busy_time;
+mod condition;
 mod growth;
 pub(super) mod host_time;
 mod kept;
@@ -31,13 +32,17 @@ use tidewater_proto::{
     geometry::{BLOCK_BYTES, CHUNK_BYTES},
 };
 
-use super::disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part};
+use super::{
+    deadline::Begun,
+    disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part},
+};
 use crate::{
     budget::DeviceBudget,
     sharing::{BLOCK_COST, cost},
 };
 use busy_time::BusyTime;
 pub(crate) use busy_time::Totals;
+use condition::Condition;
 use host_time::HostTime;
 use limits::{Bucket, Limits};
 use read_priority::ReadPriority;
@@ -130,6 +135,7 @@ pub struct Device {
     budget: Mutex<DeviceBudget>,
     time: Arc<dyn HostTime>,
     failed: AtomicBool,
+    pub(super) condition: Condition,
     draining: AtomicBool,
     /// Cleared once the file system has refused to punch a hole.
     punches: AtomicBool,
@@ -189,6 +195,7 @@ impl Device {
             budget: Mutex::default(),
             time: Arc::clone(spec.time),
             failed: AtomicBool::new(false),
+            condition: Condition::default(),
             draining: AtomicBool::new(false),
             punches: AtomicBool::new(true),
             is_host_full: AtomicBool::new(false),
@@ -325,7 +332,11 @@ impl Device {
 
     /// Wraps the error of an `io_uring` read.
     pub(crate) fn unreadable(&self, source: io::Error) -> DeviceError {
-        let source = DiskError::Io { op: DiskOp::Read, path: SLOTS_FILE.into(), source };
+        self.read_failed(DiskError::Io { op: DiskOp::Read, path: SLOTS_FILE.into(), source })
+    }
+
+    fn read_failed(&self, source: DiskError) -> DeviceError {
+        self.condition.is_suspect.store(true, Ordering::Relaxed);
         DeviceError::Unreadable { device: self.name.clone(), source }
     }
 
@@ -338,13 +349,15 @@ impl Device {
     }
 
     /// Starts counting an `io_uring` read as busy time.
-    pub(crate) fn read_begun(&self, bytes: usize) {
+    pub(crate) fn read_begun(&self, bytes: usize) -> Begun {
         self.busy.count(bytes);
         self.busy.enter();
+        self.condition.reads.begin()
     }
 
     /// Stops counting an `io_uring` read as busy time.
-    pub(crate) fn read_ended(&self) {
+    pub(crate) fn read_ended(&self, begun: Begun) {
+        self.condition.reads.end(begun);
         self.busy.leave();
     }
 
@@ -366,9 +379,11 @@ impl Device {
     /// Reads the header block as a latency probe.
     pub(crate) fn probe(&self) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
-        let mut header = AlignedBuf::stale(ALIGN_BYTES);
-        let read = self.file.read_at(0, &mut header);
-        read.map_err(|source| DeviceError::Unreadable { device: self.name.clone(), source })
+        self.read_file(0, &mut AlignedBuf::stale(ALIGN_BYTES))
+    }
+
+    fn read_file(&self, offset: u64, buf: &mut [u8]) -> Result<(), DeviceError> {
+        self.condition.reads.run(|| self.file.read_at(offset, buf)).map_err(|e| self.read_failed(e))
     }
 
     /// Reads from a slot in small pieces, so that client I/O can interleave.
@@ -391,10 +406,9 @@ impl Device {
     ) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
         self.enter_as(has_priority, buf.len())?;
-        let unreadable = |source| DeviceError::Unreadable { device: self.name.clone(), source };
         let mut at = slot_offset(slot) + offset;
         for piece in buf.chunks_mut(piece_bytes) {
-            self.file.read_at(at, piece).map_err(unreadable)?;
+            self.read_file(at, piece)?;
             at += piece.len() as u64;
         }
         Ok(())
@@ -411,7 +425,10 @@ impl Device {
         self.enter(data.iter().map(Bytes::len).sum())?;
         let mut at = slot_offset(slot) + offset;
         for piece in data.iter().flat_map(|data| data.chunks(self.piece_bytes())) {
-            self.file.write_at(at, piece).map_err(|e| self.fail(e))?;
+            self.condition
+                .writes
+                .run(|| self.file.write_at(at, piece))
+                .map_err(|e| self.fail(e))?;
             at += piece.len() as u64;
         }
         Ok(())
@@ -440,11 +457,14 @@ impl Device {
             let pieces = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
             writes.push((slot_offset(*slot) + at, pieces));
         }
+        let write = |parts: &[Part<'_>]| {
+            self.condition.writes.run_large(total, parts.len(), || self.file.write_all_at(parts))
+        };
         let written = if self.read_priority.note_write(total) {
             let windows = read_priority::windows(&writes, read_priority::WINDOW_BYTES);
-            windows.iter().try_for_each(|window| self.file.write_all_at(window))
+            windows.iter().try_for_each(|window| write(window))
         } else {
-            self.file.write_all_at(&writes)
+            write(&writes)
         };
         written.map_err(|e| self.fail(e))
     }
@@ -453,7 +473,7 @@ impl Device {
     pub(crate) fn sync(&self) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
         self.enter(0)?;
-        self.file.sync().map_err(|e| self.fail(e))
+        self.condition.writes.run(|| self.file.sync()).map_err(|e| self.fail(e))
     }
 
     fn enter(&self, bytes: usize) -> Result<(), DeviceError> {
@@ -483,7 +503,9 @@ impl Device {
     }
 
     fn fail(&self, error: DiskError) -> DeviceError {
-        self.failed.store(true, Ordering::Release);
+        if !self.failed.swap(true, Ordering::AcqRel) {
+            tracing::error!(device = %self.name, error = &error as &dyn std::error::Error, "device is out of service");
+        }
         DeviceError::Failed { device: self.name.clone(), source: Some(error) }
     }
 

@@ -35,7 +35,7 @@ impl Device {
             // Reuse needs this lock too, so no slot is written before its hole is complete.
             let _growing = self.growing.lock().expect("lock is not poisoned");
             let Some(slots) = self.slots().retire(step.keep) else { return };
-            if let Err(error) = self.file.punch(bytes(&slots)) {
+            if let Err(error) = self.condition.writes.run(|| self.file.punch(bytes(&slots))) {
                 tracing::warn!(device = %self.name, ?error, "cannot return free space to the file system");
                 self.punches.store(false, Ordering::Relaxed);
             }

@@ -159,7 +159,7 @@ impl SimDisk {
         Self { clock: clock.clone(), label: label.to_string(), images, broken, unreadable }
     }
 
-    /// Fails the next `count` reads.
+    /// Fails the next `count` reads, as bad blocks would. The start of each file stays readable.
     pub fn fail_reads(&self, count: u32) {
         self.unreadable.store(count, Ordering::Relaxed);
     }
@@ -278,7 +278,9 @@ impl DiskFile for SimFile {
             return Err(self.disk.failed(DiskOp::Read, &self.name, error));
         }
         let fail = |left: u32| left.checked_sub(1);
-        if self.disk.unreadable.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fail).is_ok() {
+        if offset > 0
+            && self.disk.unreadable.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fail).is_ok()
+        {
             let error = io::Error::from_raw_os_error(rustix::io::Errno::IO.raw_os_error());
             return Err(self.disk.failed(DiskOp::Read, &self.name, error));
         }

@@ -77,8 +77,9 @@ impl ShardStore {
             destage::Report::Lost(lost) => {
                 for (replica, left) in lost {
                     self.give_up(replica, left, out);
+                    self.hold.replicas.insert(replica);
                 }
-                self.release_journal();
+                self.release_held(|_| false);
             }
             destage::Report::Deleted { replica } => {
                 self.leaving.remove(&replica);

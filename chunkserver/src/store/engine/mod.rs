@@ -7,6 +7,7 @@
 //! I/O results arrive through [`poll`](ShardStore::poll). Only `open`, `create`, `take_up` and very short
 //! reads and journal writes block the calling thread.
 
+mod abandoned;
 mod admission;
 mod capacity;
 mod chunk_index;
@@ -15,6 +16,7 @@ mod completion;
 mod destaged;
 mod direct;
 mod fragments;
+mod hold;
 mod inspect;
 mod integrity;
 mod pacing;
@@ -231,6 +233,7 @@ pub struct ShardStore {
     tidied: usize,
     inbox: Arc<Inbox<Report>>,
     failed_devices: usize,
+    hold: hold::Hold,
     /// Includes every replica whose transfer is ending, so that a poll need not scan all replicas.
     ending: Vec<ReplicaId>,
     /// Set at the first fatal failure, after which nothing becomes durable.

@@ -15,7 +15,9 @@ use tidewater_proto::{
 
 use super::{
     Admission, Drawing, Mapped, PendingImages, Recovered, Replica, Retention, ShardStore, Ticket,
+    abandoned,
     chunk_index::CHUNKS,
+    hold::Hold,
     reservations::{Reservations, Target},
     retention,
     tiers::Tiers,
@@ -26,7 +28,8 @@ use crate::store::{
         index::{self, Mapping},
         rows::{self, Place, ReplicaRow},
     },
-    destage::{Census, Destager, Mixed},
+    destage::{Census, Destager, Mixed, read_best_effort},
+    device::DeviceError,
     directory::{OpenError, Store},
     disk::{DiskFile, Mode},
     executor::{Inbox, WorkerPool},
@@ -62,7 +65,8 @@ pub(in crate::store) struct ReplayedLog {
 impl ShardStore {
     /// Opens a shard's storage and returns the recovered replicas.
     pub fn open(store: &Arc<Store>, shard: usize) -> Result<(Self, Vec<Recovered>), OpenError> {
-        let (rows, mut given_up) = replica_rows(store, shard)?;
+        let (mut rows, mut given_up) = replica_rows(store, shard)?;
+        abandoned::reinstate_fragments(store, &mut rows)?;
         let files = journal_files(store, shard)?;
         let tag = tag(store.marker.store, shard);
         let noted = journal_from(&*store.catalog, shard)?;
@@ -83,7 +87,7 @@ impl ShardStore {
         }
         let mut replicas = BTreeMap::new();
         let mut reserved = Reservations::default();
-        let mut left = BTreeMap::new();
+        let mut left = abandoned::salvageable(store, (&files, tag), &rows)?;
         let mut mixed = Mixed::new(Arc::clone(&reserved.extents));
         let mut recovered = Vec::with_capacity(rows.len());
         for (id, row) in rows {
@@ -206,6 +210,7 @@ impl ShardStore {
             tidied: 0,
             inbox,
             failed_devices: 0,
+            hold: Hold::default(),
             ending: Vec::new(),
             failed: false,
         })
@@ -291,14 +296,14 @@ impl ReplayedLog {
     }
 }
 
-fn revive(
+pub(super) fn revive(
     store: &Store,
     id: ReplicaId,
     row: ReplicaRow,
     found: ReplayedLog,
     damaged: bool,
     (reserved, mixed): (&mut Reservations, &mut Mixed),
-) -> Result<(Replica, Recovered), CatalogError> {
+) -> Result<(Replica, Recovered), OpenError> {
     let mut replica = Replica::new(&row);
     let (mut places, mut malformed) = (Vec::new(), false);
     store.catalog.scan(&index::prefix(id), &mut |key, row| {
@@ -341,7 +346,7 @@ fn revive(
                     corrupted = true;
                 }
             }
-            corrupted |= !fetch(store, (place, block), &mut entry);
+            corrupted |= !fetch(store, (place, block), &mut entry)?;
         }
         entries.push(entry);
     }
@@ -362,17 +367,24 @@ fn revive(
     Ok((replica, recovered))
 }
 
-/// Loads an entry's payload from its slot. Returns false if the payload is unreadable or corrupt.
-fn fetch(store: &Store, (place, block): (Place, u8), entry: &mut Entry<Payload>) -> bool {
-    let Change::Write { extent, data } = &mut entry.change else { return false };
-    let Some(device) = store.device(place.device) else { return false };
+/// Loads an entry's payload from its slot. Returns false if the payload is unreadable or corrupt, and fails
+/// if the entire device is, because that may pass.
+pub(super) fn fetch(
+    store: &Store,
+    (place, block): (Place, u8),
+    entry: &mut Entry<Payload>,
+) -> Result<bool, OpenError> {
+    let Change::Write { extent, data } = &mut entry.change else { return Ok(false) };
+    let Some(device) = store.device(place.device) else { return Ok(false) };
     let mut bytes = AlignedBuf::zeroed(extent.blocks().len() * BLOCK_BYTES as usize);
-    if let Err(error) = device.read(place.slot, u64::from(block) * BLOCK_BYTES, &mut bytes) {
-        tracing::error!(?place, %error, "failed to read a journal payload from its slot");
-        return false;
+    if let Err(
+        DeviceError::Unreadable { source, .. } | DeviceError::Failed { source: Some(source), .. },
+    ) = read_best_effort(device, place.slot, u64::from(block) * BLOCK_BYTES, &mut bytes)
+    {
+        return Err(source.into());
     }
     data.data = bytes.freeze();
-    data.verify(*extent).is_ok()
+    Ok(data.verify(*extent).is_ok())
 }
 
 /// Counts a replica's chunks on working devices.
@@ -457,7 +469,7 @@ fn note_opened(store: &Store, copies: &[Recovered], mut batch: Batch) -> Result<
 }
 
 /// Reads a journal. An unreadable tail is an error, because it may hold acknowledged writes.
-fn read_journal(
+pub(super) fn read_journal(
     files: &[Arc<dyn DiskFile>],
     shape: Shape,
     tag: u64,

@@ -68,9 +68,10 @@ impl ShardStore {
         self.release_journal();
     }
 
-    /// Whether a damaged replica has surviving data from which it can catch up.
+    /// Whether a damaged replica has surviving data from which it can catch up, now or after a restart.
     pub fn has_left(&self, replica: ReplicaId) -> bool {
-        self.left.contains_key(&replica)
+        self.left.get(&replica).is_some_and(|(_, found)| found.left.is_some())
+            || self.hold.replicas.contains(&replica)
     }
 
     /// Reinstates a damaged replica, or returns `None` if no data survives. Blocks until the catalog update
@@ -80,14 +81,23 @@ impl ShardStore {
         replica: ReplicaId,
         rest: Salvage,
     ) -> Result<Option<Recovered>, CatalogError> {
+        if rest == Salvage::IsFilled && !self.has_left(replica) {
+            return Ok(None);
+        }
         let Some((mut state, mut found)) = self.left.remove(&replica) else { return Ok(None) };
         let key = replica_key(replica);
         let Some(row) = self.store.catalog.get(&key)? else { return Ok(None) };
         let before = ReplicaRow::decode(&row)?;
-        if before.left.is_none() {
+        if before.left != found.left {
             return Ok(None);
         }
-        let taken = ReplicaRow { lost: false, left: None, since: self.opened_at, ..before };
+        let taken = ReplicaRow {
+            lost: false,
+            left: None,
+            base: found.base,
+            since: self.opened_at,
+            ..before
+        };
         let mut batch = Batch::new();
         let taken = match rest {
             Salvage::IsFilled => {

@@ -382,7 +382,9 @@ impl Summary {
 impl ShardStore {
     /// Records the new start of the journal in the catalog. Files are reused only after that is durable.
     pub(super) fn release_journal(&mut self) {
-        if let Some((pass, from)) = self.retention.release(&self.replicas) {
+        if !self.is_holding()
+            && let Some((pass, from)) = self.retention.release(&self.replicas)
+        {
             self.destager.give(destage::Job::Release { pass, from });
         }
     }

@@ -172,9 +172,11 @@ impl Writer {
         let stamp = Stamp { number, pass, chain, tag: self.tag, offset };
         let (batch, sum) = format::encode(&stamp, &self.next.before, &records);
         let pieces: Vec<_> = batch.iter().map(|piece| IoSlice::new(piece)).collect();
-        self.files[self.shape.file(pass)].write_pieces_at(offset, &pieces)?;
+        let (file, bytes) =
+            (&self.files[self.shape.file(pass)], pieces.iter().map(|piece| piece.len()).sum());
+        self.store.watched.journal.run_large(bytes, 1, || file.write_pieces_at(offset, &pieces))?;
         let before = Before { offset, shares: format::shares(&records) };
-        let offset = offset + batch.iter().map(|piece| piece.len() as u64).sum::<u64>();
+        let offset = offset + bytes as u64;
         self.next = Next { number: number + 1, pass, offset, chain: sum, before };
         Ok(Written { pass, number, records: count })
     }

@@ -7,6 +7,7 @@ use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES};
 
 use crate::store::{
     catalog::rows::ChunkRow,
+    deadline::Begun,
     device::{Device, DeviceError, slot_offset},
     directory::Store,
     disk::ReadRing,
@@ -45,6 +46,7 @@ struct Fetch {
     job: Job,
     row: Arc<ChunkRow>,
     device: u16,
+    begun: Begun,
     runs: Vec<Run>,
     waiting: usize,
     /// Set if any run failed or had a checksum mismatch.
@@ -125,9 +127,9 @@ impl Fetcher {
         if waiting == 0 {
             return Err(job);
         }
-        device.read_begun(job.blocks.len() * BLOCK);
+        let begun = device.read_begun(job.blocks.len() * BLOCK);
         let (device, runs) = (place.device, done);
-        self.fetches.insert(self.next, Fetch { job, row, device, runs, waiting, bad: None });
+        self.fetches.insert(self.next, Fetch { job, row, device, begun, runs, waiting, bad: None });
         self.next += 1;
         Ok(())
     }
@@ -157,7 +159,7 @@ impl Fetcher {
             if fetch.waiting == 0
                 && let Some(fetch) = self.fetches.remove(&id)
             {
-                device.read_ended();
+                device.read_ended(fetch.begun);
                 out(fetch.report());
             }
         }
@@ -241,7 +243,8 @@ mod tests {
             let (replica, blocks) = (ReplicaId(1), vec![3, 5]);
             let job = Job { id: 1, replica, chunk: 0, blocks, exactly: None, lossy: false };
             let (row, runs) = (Arc::new(row()), Vec::new());
-            let mut fetch = Fetch { job, row, device: 1, runs, waiting: 1, bad: None };
+            let mut fetch =
+                Fetch { job, row, device: 1, begun: Begun::default(), runs, waiting: 1, bad: None };
             fetch.fill_span(corrupt.map(|block| {
                 let mut data = AlignedBuf::zeroed(3 * BLOCK);
                 data[block * BLOCK] = 1;

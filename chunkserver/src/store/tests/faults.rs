@@ -1,6 +1,7 @@
 //! Failing disks, full disks, corrupt bits and a full journal.
 
 mod corruption;
+mod outage;
 mod ring;
 
 use std::collections::BTreeMap;

@@ -123,6 +123,13 @@ pub(crate) fn raised(node: &Node) -> Raised {
         (server.to_string(), message)
     });
     raised.insert("SERVER_OUTDATED", outdated.collect());
+    let sick = reports(node, &view.state, &detector).flat_map(|(server, health)| {
+        health
+            .sick_disks
+            .iter()
+            .map(move |disk| (format!("{server}/{}", disk.name), disk.reason.clone()))
+    });
+    raised.insert("DEVICE_SICK", sick.collect());
     let late = reports(node, &view.state, &detector).filter_map(|(server, health)| {
         Some((server.to_string(), findings::late_scrub(health.late_scrub.as_ref()?)))
     });

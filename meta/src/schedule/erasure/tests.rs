@@ -50,6 +50,7 @@ fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis
         timeouts,
         edges: &[],
         low,
+        sick: low,
         headroom: detector.headroom(),
         sizes: &|_| None,
     };

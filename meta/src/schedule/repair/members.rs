@@ -130,20 +130,28 @@ impl<'a> MemberPlanner<'a> {
             let change = SetChange::Remove { replica: learner.replica };
             return Some(change_set(record, change, "learner's server is slow or drained"));
         }
-        let may_leave = record.is_active() && self.world.live_members(record) > kept(record);
+        let may_leave = |server| {
+            record.is_active() && self.world.live_members(record) > kept(self.world, record, server)
+        };
         let slow = |m: &&Member| self.world.is_slow(m.server);
-        if self.world.is_slow(record.primary_member().server) {
-            let successor =
-                |m: &&Member| !self.world.is_slow(m.server) && !self.world.is_dead(m.server);
-            let rank = |m: &&Member| self.rank(record, m.server);
+        let (primary, sick) = (record.primary_member().server, self.world.sick);
+        if self.world.is_slow(primary) {
+            // A server that is merely slow is still better than a sick one.
+            let is_better =
+                |id| !self.world.is_slow(id) || sick.contains(&primary) && !sick.contains(&id);
+            let successor = |m: &&Member| is_better(m.server) && !self.world.is_dead(m.server);
+            let rank = |m: &&Member| (slow(m), self.rank(record, m.server));
             let to = record.members.iter().filter(successor).min_by_key(rank)?.replica;
-            let change =
-                if may_leave { SetChange::Replace { to } } else { SetChange::Handover { to } };
+            let change = if may_leave(primary) {
+                SetChange::Replace { to }
+            } else {
+                SetChange::Handover { to }
+            };
             return record
                 .is_active()
                 .then(|| change_set(record, change, "primary's server is slow"));
         }
-        let member = record.members.iter().find(slow).filter(|_| may_leave)?;
+        let member = record.members.iter().find(|m| slow(m) && may_leave(m.server))?;
         let change = SetChange::Remove { replica: member.replica };
         Some(change_set(record, change, "member's server is slow"))
     }

@@ -182,8 +182,12 @@ pub(crate) fn may_shrink(
     record.is_served() && leaving != record.primary || stay.count() >= usize::from(record.floor)
 }
 
-/// Minimum number of members to keep when removing a slow one.
-fn kept(record: &SegmentRecord) -> usize {
+/// Minimum number of members to keep when removing the slow one on `server`. A sick disk may block every commit, so
+/// its member leaves as a dead one would.
+fn kept(world: &World<'_>, record: &SegmentRecord, server: ServerId) -> usize {
+    if world.sick.contains(&server) {
+        return record.floor.into();
+    }
     WITHOUT_SLOW_MIN.min(record.replicas.into()).max(record.floor.into())
 }
 

@@ -109,7 +109,7 @@ impl<'a> SparePool<'a> {
         }
         // A former member that is already following has less to catch up than any spare.
         let has_followed = !copy.fresh && record.learners.contains(copy);
-        self.world.live_members(record) < kept(record)
+        self.world.live_members(record) < kept(self.world, record, copy.server)
             && (has_followed && !self.world.is_dead(copy.server)
                 || self.is_irreplaceable(record, copy))
     }
@@ -119,7 +119,7 @@ impl<'a> SparePool<'a> {
     pub(super) fn may_follow(&self, record: &SegmentRecord, copy: &Member) -> bool {
         self.world.is_slow(copy.server)
             && !self.world.is_draining(copy.server)
-            && self.world.live_members(record) >= kept(record)
+            && self.world.live_members(record) >= kept(self.world, record, copy.server)
             && self.is_irreplaceable(record, copy)
     }
 

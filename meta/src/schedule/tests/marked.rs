@@ -228,3 +228,25 @@ fn who_is_far_slower_than_its_peers_is_marked() {
 fn no_more_learners_are_asked_for_than_a_segment_may_have() {
     assert_eq!(learners(&plan_with(&record(&[1, 2, 3]), &[], &[1, 2, 3])).len(), LEARNERS_MAX);
 }
+
+#[test]
+fn sick_server_is_marked_at_once_and_cleared_after_the_hold() {
+    for (count, sick, expected) in [(6, 1, true), (2, 1, true), (2, 2, false)] {
+        let (mut log, mut planner, mut changed) = (Log::new(count), Planner::default(), Vec::new());
+        let mut servers = servers(&[]);
+        servers.retain(|id, _| id.0 <= count);
+        // The journals are always fast.
+        let edges: Vec<_> =
+            servers.keys().map(|&id| Edge { observer: id, subject: id, micros: 900 }).collect();
+        let hold = TIMEOUTS.slow.hold;
+        for now in (0..4 * hold).step_by(100) {
+            let sick = &(1..=sick).filter(|_| now <= 2 * hold).map(ServerId).collect();
+            let world = World { edges: &edges, sick, ..world(&log.state, &servers, &[], now) };
+            for command in planner.plan(&world) {
+                log.run(command).expect("applied");
+                changed.push(now);
+            }
+        }
+        assert_eq!(changed, if expected { vec![0, 3 * hold] } else { vec![] }, "{sick} of {count}");
+    }
+}

@@ -187,6 +187,7 @@ impl Audited {
             timeouts,
             edges,
             low,
+            sick: low,
             headroom,
             sizes,
         };

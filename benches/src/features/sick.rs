@@ -1,0 +1,140 @@
+//! Measures how long requests wait for a sick disk, and whether saturated but sound disks are blamed.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir};
+use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Rule};
+use tidewater_proto::rpc::{self, Tier};
+
+use crate::{
+    generator::{Mix, saturate},
+    table::{self, RESULTS, print_row},
+};
+
+const SERVERS: usize = 3;
+const MIB: usize = 1 << 20;
+const VOLUME_BYTES: u64 = 96 << 20;
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Instead of injecting faults, saturate slow disks for this many minutes
+    #[arg(long)]
+    soak_minutes: Option<u64>,
+}
+
+/// A filled volume on faulty disks, with production settings. The field order is the required drop order.
+struct Scene {
+    volume: Volume,
+    cluster: Cluster,
+    disks: Vec<FaultyDisk>,
+    id: u64,
+    _directory: ScratchDir,
+}
+
+impl Scene {
+    fn start(device: DeviceSpec) -> anyhow::Result<Self> {
+        let directory = ScratchDir::create(None)?;
+        let mount = |server| FaultyDisk::mount_below(directory.path(), server, 1);
+        let disks = (0..SERVERS).map(mount).collect::<Result<Vec<_>, _>>()?;
+        let cluster = Cluster::start(ClusterSpec {
+            chunkservers: SERVERS,
+            segment_bytes: 16 << 20,
+            cache_bytes: Some(4 << 20),
+            devices: vec![device],
+            folders: (0..)
+                .map(Daemon::Chunkserver)
+                .zip(disks.iter().map(|disk| disk.path().to_path_buf()))
+                .collect(),
+            ..ClusterSpec::default()
+        })?;
+        let id = cluster.create_volume("v", VOLUME_BYTES, 3, rpc::Durability::Sync)?.id;
+        let volume = cluster.block_on(async {
+            let volume = cluster.control().open("v", Open::exclusive()).await?;
+            for offset in (0..VOLUME_BYTES).step_by(MIB) {
+                volume.write_at(offset, vec![1; MIB]).await?;
+            }
+            anyhow::Ok(volume)
+        })?;
+        cluster.destage()?;
+        Ok(Self { volume, cluster, disks, id, _directory: directory })
+    }
+
+    /// Returns the longest request in seconds, and the codes that `health` reported meanwhile.
+    fn load(&self, mix: Mix, time: Duration) -> anyhow::Result<(f64, BTreeSet<String>)> {
+        let mut codes = BTreeSet::new();
+        let poll = async {
+            loop {
+                let health = self.cluster.control().get_health(rpc::Empty {}).await?;
+                codes.extend(health.groups.into_iter().map(|group| group.code));
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+        };
+        let latency_us = self.cluster.block_on(async {
+            tokio::select! {
+                found = saturate(&self.volume, mix, VOLUME_BYTES, time, 1) => found,
+                error = poll => error,
+            }
+        })?;
+        Ok((latency_us.max() as f64 / 1e6, codes))
+    }
+
+    fn epochs(&self) -> anyhow::Result<u64> {
+        Ok(self.cluster.segments(self.id)?.iter().map(|segment| segment.epoch).sum())
+    }
+}
+
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    println!("{}", table::header(&RESULTS));
+    if let Some(minutes) = args.soak_minutes {
+        return soak(minutes);
+    }
+    let (reads, all) = (&[Access::Read][..], &[Access::Read, Access::Write, Access::Sync][..]);
+    for (fault, tier, accesses, class, effect) in [
+        ("every read fails", Tier::Nvme, reads, Some(Class::Slots), Effect::Fail(5)),
+        ("reads hang", Tier::Nvme, reads, Some(Class::Slots), Effect::Hang),
+        ("the device and the journal hang", Tier::Nvme, all, None, Effect::Hang),
+        ("an HDD hangs", Tier::Hdd, all, Some(Class::Slots), Effect::Hang),
+    ] {
+        let scene = Scene::start(DeviceSpec { tier, ..DeviceSpec::default() })?;
+        for &access in accesses {
+            scene.disks[0].add(Rule { access, class, effect, one_in: 1 });
+        }
+        let found = scene.load(Mix::blocks(4, 0.7), Duration::from_secs(8));
+        scene.disks[0].heal();
+        let ((longest, codes), most) = (found?, if tier == Tier::Hdd { 10 } else { 3 });
+        print_row![
+            format!("longest request when {fault}"),
+            format!("{longest:.1} s, {codes:?}"),
+            format!("at most {most} s")
+        ];
+    }
+    Ok(())
+}
+
+fn soak(minutes: u64) -> anyhow::Result<()> {
+    let scene = Scene::start(DeviceSpec {
+        tier: Tier::Hdd,
+        iops: Some(100),
+        bytes_per_second: Some(20 << 20),
+        ..DeviceSpec::default()
+    })?;
+    let effect = Effect::Delay(Duration::from_millis(8));
+    for disk in &scene.disks {
+        for access in [Access::Read, Access::Write] {
+            disk.add(Rule { access, class: None, effect, one_in: 1 });
+        }
+    }
+    let before = scene.epochs()?;
+    let (longest, codes) =
+        scene.load(Mix::random("", 16 << 10, 32, 0.5), Duration::from_mins(minutes))?;
+    print_row![
+        format!("{minutes} minutes of saturating load on slow disks"),
+        format!(
+            "{} set changes, findings {codes:?}, longest request {longest:.1} s",
+            scene.epochs()? - before
+        ),
+        "no change, no false finding"
+    ];
+    Ok(())
+}

@@ -1,0 +1,74 @@
+//! The evidence on whether a device works, and the tests that tell a bad block from a bad device.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+
+use tidewater_proto::aligned::{ALIGN_BYTES, AlignedBuf};
+
+use super::Device;
+use crate::store::deadline::Operations;
+
+/// Consecutive failures of a read that rule out a sporadic error.
+const TRIES: usize = 8;
+/// An unused block behind the slot file's header.
+const SCRATCH_OFFSET: u64 = ALIGN_BYTES as u64;
+
+#[derive(Debug, Default)]
+pub(crate) struct Condition {
+    pub(crate) reads: Operations,
+    /// Includes syncs and changes of the file's allocation.
+    pub(crate) writes: Operations,
+    /// A read has failed since the last test.
+    pub(super) is_suspect: AtomicBool,
+    fails_reads: AtomicBool,
+    is_unrepairable: AtomicBool,
+    passed_tests: AtomicU32,
+}
+
+impl Condition {
+    /// Whether even the header was unreadable at the last test.
+    pub(crate) fn fails_reads(&self) -> bool {
+        self.fails_reads.load(Relaxed)
+    }
+
+    /// Whether a [read-back](Device::read_back) has failed since the last call.
+    pub(crate) fn take_unrepairable(&self) -> bool {
+        self.is_unrepairable.swap(false, Relaxed)
+    }
+
+    /// The consecutive tests that a failed device has passed.
+    pub(crate) fn passed_tests(&self) -> u32 {
+        self.passed_tests.load(Relaxed)
+    }
+}
+
+impl Device {
+    /// Tests whether the device returns any data. If not, a read error says nothing about the block.
+    pub(crate) fn is_readable(&self) -> bool {
+        self.condition.is_suspect.store(false, Relaxed);
+        let is_readable = (0..TRIES).any(|_| self.probe().is_ok());
+        self.condition.fails_reads.store(!is_readable, Relaxed);
+        is_readable
+    }
+
+    /// Checks that rewriting an unreadable block has helped.
+    pub(crate) fn read_back(&self, slot: u32, offset: u64) {
+        let mut block = AlignedBuf::stale(ALIGN_BYTES);
+        if (0..TRIES).all(|_| self.read(slot, offset, &mut block).is_err()) {
+            self.condition.is_unrepairable.store(true, Relaxed);
+        }
+    }
+
+    pub(crate) fn needs_test(&self) -> bool {
+        self.has_failed() || self.condition.fails_reads() || self.condition.is_suspect.load(Relaxed)
+    }
+
+    /// Tests reads and, on a failed device, writes and syncs.
+    pub(crate) fn test(&self) {
+        let write = || self.file.write_at(SCRATCH_OFFSET, &AlignedBuf::zeroed(ALIGN_BYTES));
+        if self.is_readable() && self.has_failed() && write().is_ok() && self.file.sync().is_ok() {
+            self.condition.passed_tests.fetch_add(1, Relaxed);
+        } else {
+            self.condition.passed_tests.store(0, Relaxed);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Devices that fail and then work again.
+
+use super::*;
+
+/// Fails the device of replica 1 while only the journal has its second write.
+fn fail_under_a_write(world: &mut World, holds: bool) -> Driver {
+    let mut driver = on_two_devices(world);
+    if holds {
+        driver.store.enable_holds();
+    }
+    for op in [write(8, 7), Op::Poll, COMMIT] {
+        driver.step(&op);
+    }
+    world.device.fail(EIO);
+    driver.freeze();
+    assert_eq!(lost(&completions(&mut driver.store)), [1]);
+    let last = Position { epoch: Epoch(1), sequence: Sequence(2) };
+    driver.store.note_lost(ReplicaId(1), (Epoch(1), Token(0)), last);
+    driver.poll();
+    driver
+}
+
+fn assert_has_both_writes(store: &mut ShardStore, found: &Recovered) {
+    assert!(!found.damaged);
+    for entry in &found.entries {
+        store.apply(found.replica, entry);
+    }
+    assert!(read(store, ReplicaId(1), 0, 8192) == [[1; 4096], [7; 4096]].concat());
+}
+
+#[test]
+fn held_replica_is_recovered_although_others_fill_the_journal() {
+    let mut world = World::new();
+    let mut driver = fail_under_a_write(&mut world, true);
+    for byte in 0..100 {
+        driver.step(&Op::Write { replica: 2, sector: 0, sectors: 64, byte });
+        for op in [Op::Poll, Op::Commit { replica: 2, lag: 0 }, Op::Freeze, Op::Poll] {
+            driver.step(&op);
+        }
+    }
+    let (mut store, found) = world.after_crash(Keep::None, 1).open().expect("opens");
+    assert_has_both_writes(&mut store, &found[0]);
+
+    assert!(driver.store.has_left(ReplicaId(1)) && driver.store.is_destaging());
+    driver.store.release_held(|_| true);
+    driver.poll();
+    assert!(!driver.store.has_left(ReplicaId(1)) && !driver.store.is_destaging());
+    assert!(world.after_crash(Keep::None, 1).open().expect("opens").1[0].damaged);
+}
+
+/// Without holds, the store writes the same rows as the releases before 0.2.0.
+#[test]
+fn abandoned_replica_is_salvaged_with_its_journal_entries() {
+    let mut world = World::new();
+    drop(fail_under_a_write(&mut world, false));
+    let world = world.after_crash(Keep::None, 1);
+    drop(world.open().expect("a restart changes nothing"));
+    let (mut store, _) = world.open().expect("opens");
+    assert!(store.take_up(ReplicaId(1), Salvage::IsFilled).expect("no I/O").is_none());
+    let found = store.take_up(ReplicaId(1), Salvage::IsAll).expect("written").expect("salvaged");
+    assert_has_both_writes(&mut store, &found);
+}

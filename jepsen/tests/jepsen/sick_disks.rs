@@ -1,0 +1,206 @@
+//! Devices that fail or hang while their servers keep running.
+
+use std::time::Duration;
+
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir};
+use tidewater_client::{Open, Volume, blocking, rpc};
+use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Rule, can_mount};
+use tidewater_proto::erasure::Scheme;
+
+const MIB: usize = 1 << 20;
+const CHUNKS: usize = 8;
+const EIO: Effect = Effect::Fail(5);
+const LIMIT: Duration = Duration::from_mins(2);
+
+/// One filled segment on servers whose first device is a faulty disk. The field order is the required drop order.
+struct Scene {
+    disk: blocking::Disk<Volume>,
+    _client: blocking::Cluster,
+    cluster: Cluster,
+    disks: Vec<FaultyDisk>,
+    volume: u64,
+    model: Vec<u8>,
+    _directory: ScratchDir,
+}
+
+impl Drop for Scene {
+    /// A process that is blocked on its disk cannot exit.
+    fn drop(&mut self) {
+        self.disks.iter().for_each(FaultyDisk::heal);
+    }
+}
+
+impl Scene {
+    fn start(servers: usize, replicas: u32, tier: rpc::Tier) -> Option<Self> {
+        if let Err(why) = can_mount() {
+            tidewater_proto::testing::skip(&why);
+            return None;
+        }
+        let directory = ScratchDir::create(None).expect("a disk");
+        let home = |server: usize| directory.path().join(format!("server-{server}"));
+        let mount = |server| {
+            FaultyDisk::mount(&home(server).join("d0"), &home(server).with_extension("d0"), 1)
+        };
+        let disks: Vec<_> = (0..servers).map(|server| mount(server).expect("mounted")).collect();
+        // The second device keeps the server running when the first fails.
+        let second =
+            DeviceSpec { name: "d1".to_owned(), tier: rpc::Tier::Hdd, ..DeviceSpec::default() };
+        let cluster = Cluster::start(ClusterSpec {
+            metas: 1,
+            chunkservers: servers,
+            segment_bytes: (CHUNKS * MIB) as u64,
+            journal_bytes: 32 << 20,
+            devices: vec![DeviceSpec { tier, ..DeviceSpec::default() }, second],
+            // Only a sick disk marks a server, not the comparison with its peers.
+            slow_after: Some(Duration::from_hours(1)),
+            slow_hold: Some(Duration::ZERO),
+            parent: Some(directory.path().to_path_buf()),
+            folders: (0..servers)
+                .map(|server| (Daemon::Chunkserver(server), home(server)))
+                .collect(),
+            ..ClusterSpec::for_tests()
+        })
+        .expect("a cluster");
+        let volume = cluster
+            .create_volume("v", (CHUNKS * MIB) as u64, replicas, rpc::Durability::Sync)
+            .expect("created")
+            .id;
+        let client = blocking::Cluster::connect(cluster.endpoints()).expect("connected");
+        let disk = client.open("v", Open::exclusive().io_timeout(LIMIT)).expect("open");
+        let model = vec![0; CHUNKS * MIB];
+        let mut scene =
+            Self { disk, _client: client, cluster, disks, volume, model, _directory: directory };
+        scene.write(0, MIB, 1);
+        scene.await_healthy();
+        scene.cluster.destage().expect("destaged");
+        Some(scene)
+    }
+
+    /// Writes the same range of every chunk.
+    fn write(&mut self, offset: usize, len: usize, round: u8) {
+        for chunk in 0..CHUNKS {
+            let (at, byte) = (chunk * MIB + offset, 16 * round + chunk as u8);
+            self.disk.write_at(at as u64, vec![byte; len]).expect("written");
+            self.model[at..at + len].fill(byte);
+        }
+    }
+
+    fn check(&self) {
+        let found = self.disk.read_at(0, self.model.len() as u32).expect("read");
+        assert!(found == self.model, "the volume differs from the acknowledged writes");
+    }
+
+    /// Starts a destage round on every server, without waiting for it.
+    fn request_destage(&self) {
+        for server in (0..self.disks.len()).map(Daemon::Chunkserver) {
+            let pid = rustix::process::Pid::from_raw(
+                self.cluster.pid(server).expect("running").cast_signed(),
+            );
+            rustix::process::kill_process(pid.expect("a pid"), rustix::process::Signal::USR1)
+                .expect("signalled");
+        }
+    }
+
+    /// Waits until `wanted` accepts the findings, each given as its code and subject.
+    fn await_findings(&mut self, wanted: impl Fn(&[String]) -> bool) {
+        let check = |cluster: &Cluster| {
+            let health = cluster
+                .block_on(cluster.control().get_health(rpc::Empty {}))
+                .map_err(|e| e.to_string())?;
+            let all = health
+                .groups
+                .iter()
+                .flat_map(|g| g.findings.iter().map(|f| format!("{} {}", g.code, f.subject)));
+            let all: Vec<_> = all.collect();
+            if wanted(&all) { Ok(()) } else { Err(format!("{health:?}")) }
+        };
+        self.cluster.await_condition("findings", LIMIT, check).expect("reported");
+    }
+
+    fn await_count(&mut self, prefix: &str, count: usize) {
+        self.await_findings(|all| {
+            all.iter().filter(|found| found.starts_with(prefix)).count() >= count
+        });
+    }
+
+    fn await_healthy(&mut self) {
+        self.cluster.await_full_redundancy(self.volume, LIMIT).expect("fully replicated");
+        self.await_findings(<[String]>::is_empty);
+    }
+
+    fn break_all(&self, access: Access) {
+        for disk in &self.disks {
+            disk.add(rule(access, EIO));
+        }
+    }
+
+    fn heal_and_check(&mut self) {
+        self.disks.iter().for_each(FaultyDisk::heal);
+        self.await_healthy();
+        self.cluster.destage().expect("destaged");
+        self.check();
+    }
+}
+
+fn rule(access: Access, effect: Effect) -> Rule {
+    Rule { access, class: Some(Class::Slots), effect, one_in: 1 }
+}
+
+fn survives_errors_everywhere(replicas: usize, access: Access, finding: &str) {
+    let Some(mut scene) = Scene::start(replicas, replicas as u32, rpc::Tier::Nvme) else { return };
+    // Only the journals have these writes, and destaging them must first read the rest of their blocks.
+    scene.write(512, 8_192, 2);
+    scene.break_all(access);
+    scene.request_destage();
+    scene.await_count(finding, replicas);
+    scene.heal_and_check();
+}
+
+#[test]
+fn write_errors_on_all_servers_lose_nothing() {
+    survives_errors_everywhere(3, Access::Write, "DEVICE_FAILED");
+}
+
+#[test]
+fn sync_errors_under_the_only_replica_lose_nothing() {
+    survives_errors_everywhere(1, Access::Sync, "DEVICE_FAILED");
+}
+
+#[test]
+fn read_errors_on_all_servers_lose_nothing() {
+    survives_errors_everywhere(3, Access::Read, "DEVICE_SICK");
+}
+
+#[test]
+fn write_errors_under_all_fragments_lose_nothing() {
+    let Some(mut scene) = Scene::start(4, 4, rpc::Tier::Hdd) else { return };
+    scene.cluster.encode("v", Scheme { data: 2, parity: 2 }, LIMIT).expect("encoded");
+    scene.cluster.destage().expect("destaged");
+    scene.break_all(Access::Write);
+    scene.disk.write_at(0, scene.model[..MIB].to_vec()).expect("written");
+    scene.request_destage();
+    scene.await_count("BASE_UNREADABLE", 1);
+    scene.heal_and_check();
+}
+
+fn another_replica_answers(replicas: u32, tier: rpc::Tier, effect: Effect) {
+    let Some(mut scene) = Scene::start(replicas as usize, replicas, tier) else { return };
+    let primary = scene.cluster.busiest(scene.volume).expect("answered").expect("a primary");
+    let Daemon::Chunkserver(index) = primary else { panic!("{primary}") };
+    let id = scene.cluster.server_run(primary).expect("up").server;
+    scene.disks[index].add(rule(Access::Read, effect));
+    scene.check();
+    scene.await_count(&format!("DEVICE_SICK s{id}/d0"), 1);
+    scene.write(0, 4_096, 2);
+    scene.heal_and_check();
+}
+
+#[test]
+fn failing_reads_are_answered_by_another_replica() {
+    another_replica_answers(3, rpc::Tier::Nvme, EIO);
+}
+
+#[test]
+fn reads_from_a_hung_hdd_are_answered_by_another_replica() {
+    another_replica_answers(2, rpc::Tier::Hdd, Effect::Hang);
+}
