@@ -107,6 +107,9 @@ enum Noun {
     /// Back up volumes to a directory or S3, and restore them
     #[command(subcommand)]
     Backup(backup::Verb),
+    /// Cap the provisioned size of volumes
+    #[command(subcommand)]
+    Quota(crate::commands::quota::Verb),
     /// List and cancel long operations
     #[command(subcommand)]
     Job(crate::commands::job::Verb),
@@ -319,6 +322,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
             Noun::Attach(verb) => attach::run(&context, verb).await,
             Noun::Event(verb) => event::run(&context, verb).await,
+            Noun::Quota(verb) => crate::commands::quota::run(&context, verb).await,
             Noun::Job(verb) => crate::commands::job::run(&context, verb).await,
             Noun::JoinToken(verb) => crate::commands::join_token::run(&context, verb).await,
             Noun::Migration(verb) => migration::run(&context, verb).await,

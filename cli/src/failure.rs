@@ -116,6 +116,9 @@ impl From<MetaError> for Failure {
             MetaCode::NoRoom if error.message.starts_with("limit reached") => {
                 failure.hint("docs/reference/limits.md lists the fixed limits; more space does not raise them")
             }
+            MetaCode::NoRoom if error.message.starts_with("quota exceeded") => {
+                failure.hint("delete volumes, or raise the cap with `tidewater quota set`")
+            }
             MetaCode::NoRoom => failure.hint("`tidewater node list` shows which servers have free space"),
             MetaCode::Unsupported => failure.hint("upgrade the meta nodes to use this command"),
             MetaCode::NotFound => failure.hint(where_to_look(&error.message)),

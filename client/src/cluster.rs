@@ -14,6 +14,7 @@ mod limits;
 mod maintenance;
 mod migration;
 mod predict;
+mod quota;
 mod revocations;
 mod rollback;
 pub(crate) mod snapshot;

@@ -22,6 +22,7 @@ pub(crate) mod mount;
 pub(crate) mod node;
 pub(crate) mod predict;
 pub(crate) mod program;
+pub(crate) mod quota;
 pub(crate) mod segment;
 pub(crate) mod snapshot;
 pub(crate) mod status;

@@ -49,6 +49,7 @@ const COMMANDS: &[(&str, &str, Duration)] = &[
     ("programs", "program list", FAST),
     ("usage", "top", FAST),
     ("slos", "slo list", FAST),
+    ("quotas", "quota list", FAST),
     ("events", "event list", SLOW),
     ("space", "predict space", SLOW),
     ("report", "predict report", SLOW),

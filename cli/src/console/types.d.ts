@@ -263,6 +263,14 @@ interface AuditEvent {
   reason: string;
   detail: string;
 }
+interface Quota {
+  prefix: string | null;
+  volumes: number;
+  provisionedBytes: number;
+  limitBytes: number;
+  overcommit: number | null;
+}
+
 interface Job {
   id: string;
   subject: string;
@@ -367,6 +375,7 @@ interface Views {
   space: List<SpaceForecast>;
   report: PlannerReport;
   jobs: List<Job>;
+  quotas: List<Quota>;
   migrations: List<Migration>;
   decisions: List<Decision>;
   explanation: Explanation;

@@ -4,7 +4,7 @@ use std::{path::Path, time::Duration};
 
 use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryConfig};
 use tidewater_proto::{
-    rpc::{BackupStatus, Severity, Throttling, VolumeLimits},
+    rpc::{BackupStatus, Quota, Severity, Throttling, VolumeLimits},
     tls::Role,
 };
 
@@ -75,8 +75,9 @@ async fn serve(
     let mut node = MetaNode::start_with_telemetry(config, telemetry).await?;
     let (source, times_to_full) = (node.metrics_source(), node.time_to_full_source());
     let (findings, backups) = (node.findings_source(), node.backups_source());
-    let limits = node.limits_source();
-    let render = move || text(&source(), &times_to_full(), &findings(), &backups(), &limits());
+    let (limits, quotas) = (node.limits_source(), node.quotas_source());
+    let render =
+        move || text(&source(), &times_to_full(), &findings(), &backups(), &limits(), &quotas());
     let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, render);
     let ended = tokio::select! {
         () = stop => Ok(()),
@@ -93,6 +94,7 @@ fn text(
     findings: &[(&str, Severity, u64)],
     backups: &[(String, BackupStatus)],
     limits: &[(String, VolumeLimits, Throttling)],
+    quotas: &[Quota],
 ) -> String {
     let mut out = Exposition::default();
     metrics::build_info(&mut out, "meta");
@@ -149,7 +151,22 @@ fn text(
         overdue.sample(&[("volume", volume.as_str())], f64::from(u8::from(status.overdue)));
     }
     add_limits(&mut out, limits);
+    add_quotas(&mut out, quotas);
     out.finish()
+}
+
+fn add_quotas(out: &mut Exposition, quotas: &[Quota]) {
+    let mut gauge = |name, help, value: fn(&Quota) -> u64| {
+        let family = out.family(name, Kind::Gauge, help);
+        for quota in quotas {
+            let scope = if quota.prefix.is_empty() { "cluster" } else { "prefix" };
+            family.sample(&[("scope", scope), ("prefix", &quota.prefix)], value(quota) as f64);
+        }
+    };
+    let help = "A quota's cap on provisioned size; only the leader reports it.";
+    gauge("tidewater_quota_limit_bytes", help, |quota| quota.limit_bytes);
+    let help = "Provisioned size that counts against a quota; only the leader reports it.";
+    gauge("tidewater_quota_provisioned_bytes", help, |quota| quota.provisioned_bytes);
 }
 
 fn add_limits(out: &mut Exposition, volumes: &[(String, VolumeLimits, Throttling)]) {

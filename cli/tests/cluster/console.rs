@@ -182,6 +182,8 @@ fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() 
     // The open page picks up the new volume by itself.
     let volume = cluster.create_volume(VOLUME, 64 << 20, 3, Durability::Sync).expect("created").id;
     browser.await_text("main", &[VOLUME, "64 MiB", "healthy"]);
+    run(&shell, "tidewater quota set --cluster --overcommit 100");
+    session.await_panel("Quotas", &["100 × capacity", "192 MiB of"]);
     let export = ExportSpec { program: PROGRAM.to_owned(), ..ExportSpec::exclusive(VOLUME) };
     let gateway = cluster.add_gateway(&[export]).expect("a gateway");
     run(&shell, &format!("tidewater slo set --program '{PROGRAM}' --p99 20s"));

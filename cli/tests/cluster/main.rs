@@ -51,6 +51,7 @@ mod overload;
 mod package;
 mod predict;
 mod profile;
+mod quota;
 mod read_prediction;
 mod readme;
 mod reconnection;

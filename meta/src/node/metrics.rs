@@ -127,6 +127,12 @@ pub(super) fn limited_volumes(node: &Node) -> Vec<(String, rpc::VolumeLimits, rp
     limited.collect()
 }
 
+/// Each quota and its use, if this node leads.
+pub(super) fn quotas(node: &Node) -> Vec<rpc::Quota> {
+    let raft = node.raft.metrics().borrow_watched().clone();
+    if leads(node, &raft) { crate::state::quota::list(&node.live.read().state) } else { Vec::new() }
+}
+
 /// Whether this node is the leader with a quorum. openraft leaders do not step down after losing their
 /// quorum.
 pub(super) fn leads(node: &Node, raft: &Metrics) -> bool {

@@ -422,6 +422,12 @@ impl MetaNode {
         move || node.upgrade().map(|node| metrics::limited_volumes(&node)).unwrap_or_default()
     }
 
+    /// Like [`metrics_source`](Self::metrics_source), for each quota. There are no entries unless this node leads.
+    pub fn quotas_source(&self) -> impl Fn() -> Vec<rpc::Quota> + Send + Sync + 'static {
+        let node = Arc::downgrade(&self.node);
+        move || node.upgrade().map(|node| metrics::quotas(&node)).unwrap_or_default()
+    }
+
     /// Waits for a fatal error and returns it.
     pub async fn failed(&mut self) -> MetaError {
         let raft = raft_failed(&self.node);

@@ -126,9 +126,9 @@ fn code_of(rejected: &Rejected) -> Code {
         | Rejected::BadReplicas { .. }
         | Rejected::BadPlacement { .. }
         | Rejected::PastEnd { .. } => Code::InvalidArgument,
-        Rejected::LimitReached { .. } | Rejected::NoSpaceForSnapshot { .. } => {
-            Code::ResourceExhausted
-        }
+        Rejected::LimitReached { .. }
+        | Rejected::QuotaExceeded { .. }
+        | Rejected::NoSpaceForSnapshot { .. } => Code::ResourceExhausted,
         // Clients retry on this code.
         Rejected::Restoring => Code::Unavailable,
         Rejected::ServersAwaited { .. }

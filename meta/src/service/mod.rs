@@ -21,6 +21,7 @@ pub(crate) mod migration;
 mod pins;
 mod predict;
 mod predict_reports;
+mod quota;
 mod replica_sets;
 mod revocations;
 mod security;
@@ -312,6 +313,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     pins::register(node, &mut routes);
     predict::register(node, &mut routes);
     predict_reports::register(node, &mut routes);
+    quota::register(node, &mut routes);
     replica_sets::register(node, &mut routes);
     revocations::register(node, &mut routes);
     security::register(node, &mut routes);

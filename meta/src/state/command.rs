@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    backup, erasure, failover, job, join, limits, migration, predict,
+    backup, erasure, failover, job, join, limits, migration, predict, quota,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Process, Topology, is_default},
     slo, snapshot, tiering,
@@ -129,6 +129,7 @@ pub(crate) enum Command {
     Backup(backup::Op),
     Join(join::Op),
     Limits(limits::Op),
+    Quota(quota::Op),
     Migration(migration::Op),
     Snapshot(snapshot::Op),
     Slo(slo::Op),
@@ -325,6 +326,7 @@ impl Command {
             Self::Backup(op) => op.required_level(),
             Self::Join(op) => op.required_level(),
             Self::Limits(op) => op.required_level(),
+            Self::Quota(op) => op.required_level(),
             Self::Migration(op) => op.required_level(),
             Self::Snapshot(op) => op.required_level(),
             Self::Slo(op) => op.required_level(),
@@ -384,6 +386,7 @@ impl Command {
             Self::Backup(_) => "backup",
             Self::Join(_) => "join",
             Self::Limits(_) => "limits",
+            Self::Quota(_) => "quota",
             Self::Migration(_) => "migration",
             Self::Snapshot(_) => "snapshot",
             Self::Slo(_) => "slo",

@@ -14,6 +14,7 @@ pub(crate) mod limits;
 pub(crate) mod migration;
 pub(crate) mod outcome;
 pub(crate) mod predict;
+pub(crate) mod quota;
 pub(crate) mod revocations;
 pub(crate) mod rows;
 pub(crate) mod slo;
@@ -84,6 +85,7 @@ pub(crate) struct State {
     pub(crate) backups: backup::Tables,
     pub(crate) join: join::Tables,
     pub(crate) limits: limits::Tables,
+    pub(crate) quotas: quota::Tables,
     pub(crate) migrations: migration::Tables,
     pub(crate) snapshots: snapshot::Tables,
     pub(crate) slo: slo::Tables,
@@ -125,6 +127,7 @@ impl Default for State {
             backups: backup::Tables::default(),
             join: join::Tables::default(),
             limits: limits::Tables::default(),
+            quotas: quota::Tables::default(),
             migrations: migration::Tables::default(),
             snapshots: snapshot::Tables::default(),
             slo: slo::Tables::default(),
@@ -182,6 +185,7 @@ impl State {
                     || self.backups.load(stored, value, hash)
                     || self.join.load(stored, value, hash)
                     || self.limits.load(stored, value, hash)
+                    || self.quotas.load(stored, value, hash)
                     || self.snapshots.load(stored, value, hash)
                     || self.slo.load(stored, value, hash)
                     || self.revocations.load(stored, value, hash)
@@ -246,6 +250,7 @@ impl State {
         self.backups.drain(&mut changes, hash);
         self.join.drain(&mut changes, hash);
         self.limits.drain(&mut changes, hash);
+        self.quotas.drain(&mut changes, hash);
         self.migrations.drain(&mut changes, hash);
         self.snapshots.drain(&mut changes, hash);
         self.slo.drain(&mut changes, hash);

@@ -72,6 +72,8 @@ pub(crate) enum Rejected {
     OtherDeletion { id: VolumeId },
     #[error("limit reached: {limit} {what}")]
     LimitReached { what: Limit, limit: usize },
+    #[error("quota exceeded for {scope}: {figures}")]
+    QuotaExceeded { scope: String, figures: String },
     #[error("snapshot {name:?} exists")]
     SnapshotExists { name: String },
     #[error("no snapshot was taken, because a server of segment {segment} is out of space")]
@@ -148,6 +150,7 @@ pub(crate) enum Limit {
     Attachments,
     Learners,
     Segments,
+    Quotas,
 }
 
 impl std::fmt::Display for Limit {
@@ -160,6 +163,7 @@ impl std::fmt::Display for Limit {
             Self::Attachments => "attachments of a volume",
             Self::Learners => "learners of a segment",
             Self::Segments => "segments of a volume",
+            Self::Quotas => "quotas",
         })
     }
 }

@@ -45,7 +45,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
          JoinTokens/CreateJoinToken JoinTokens/ListJoinTokens JoinTokens/DeleteJoinToken
-         Limits/SetVolumeLimits Limits/CreateLimitedVolume
+         Limits/SetVolumeLimits Limits/CreateLimitedVolume Quotas/SetQuota
          Migrations/SetReplicas Pins/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Failovers/ApplyProgram Failovers/ControlProgram
          Attachments/CreateTemporarySnapshot Attachments/ReleaseSnapshot Backups/ExpectBackups
@@ -69,7 +69,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision PredictReports/GetPredictReport
          Snapshots/ListSnapshots Snapshots/GetSnapshot Snapshots/ListSnapshotSchedules Jobs/ListJobs
          Console/GetSummary Console/SearchVolumes Console/GetVolumeDetail Console/SearchPrograms
-         Console/SearchEvents Console/GetOutlook
+         Console/SearchEvents Console/GetOutlook Quotas/ListQuotas
          Tiering/ListTierPolicies Tiering/GetTierStatus Tiering/GetHeatMap Space/ListSpaceForecasts
          Health/GetHealth Health/ListVolumeHealth",
     ),

@@ -89,7 +89,11 @@ pub(super) async fn create(backend: &Backend, order: Order) -> Result<spec::Volu
         volume
     } else {
         let name = backend.names.creating(&order.id).expect("a new id has the prefix");
-        let built = build(backend, &order, &name).await;
+        let built = match build(backend, &order, &name).await {
+            // A quota may cover the final name but not the hidden one.
+            Ok(()) => backend.rename(&name, &order.id).await,
+            Err(status) => Err(status),
+        };
         // After a timeout or an outage the caller retries, and the retry continues with this volume.
         let is_final = |status: &Status| {
             !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Aborted)
@@ -99,8 +103,7 @@ pub(super) async fn create(backend: &Backend, order: Order) -> Result<spec::Volu
         {
             tracing::warn!(error = status.message(), "an incomplete volume remains");
         }
-        built?;
-        let volume = backend.rename(&name, &order.id).await?;
+        let volume = built?;
         tracing::info!(volume = volume.name, bytes = volume.size_bytes, "created a volume");
         volume
     };

@@ -455,3 +455,27 @@ async fn condition_and_capacity_follow_the_cluster() {
     let probe = IdentityClient::new(driver.plugin.channel()).probe(spec::ProbeRequest {}).await;
     assert_eq!(probe.unwrap().into_inner().ready, Some(true));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quota_refuses_with_its_figures_and_leaves_no_hidden_volume() {
+    let driver = Driver::start("1h").await;
+    let id = driver.empty("pvc-a").await;
+    let snapshot = driver.snapshot(&id, "s").await.unwrap().snapshot_id;
+    // Only the second prefix covers the hidden names.
+    for suffix in ["a", "pvc-a"] {
+        let prefix = id.strip_suffix(suffix).unwrap().to_owned();
+        let quota = rpc::SetQuotaRequest { prefix, limit_bytes: Some(6 << 20), overcommit: None };
+        driver.cluster.set_quota(quota).await.unwrap();
+        for status in [
+            driver.create(create_request("pvc-b", 4 * MIB)).await.unwrap_err(),
+            driver.create(clone_of("pvc-c", 4 * MIB, &id)).await.unwrap_err(),
+            driver.create(restore_of("pvc-d", 4 * MIB, &snapshot)).await.unwrap_err(),
+            driver.expand(&id, 8 * MIB).await.unwrap_err(),
+        ] {
+            assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+            assert!(status.message().contains("4MiB of 6MiB"), "{status}");
+        }
+        assert_eq!(driver.stored(false).await, [id.as_str()]);
+    }
+    driver.delete(&id).await.unwrap();
+}

@@ -146,6 +146,8 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         // A program must not raise its own limits.
         ("Limits", "SetVolumeLimits" | "CreateLimitedVolume") => only(ADMIN),
+        ("Quotas", "SetQuota") => only(ADMIN),
+        ("Quotas", "ListQuotas") => only(READ),
 
         ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") => only(ADMIN),
 

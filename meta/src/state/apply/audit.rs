@@ -59,6 +59,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::BackupChanged
         | K::JoinTokenChanged
         | K::LimitsChanged
+        | K::QuotaChanged
         | K::MigrationChanged
         | K::SnapshotChanged
         | K::SloChanged

@@ -16,6 +16,7 @@ pub(crate) mod migration;
 mod pins;
 pub(crate) mod predict;
 mod programs;
+mod quota;
 pub(crate) mod restore;
 mod revocations;
 pub(crate) mod segments;
@@ -124,6 +125,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Backup(op) => backup::apply(step, op),
         Command::Join(op) => join::apply(step, op),
         Command::Limits(op) => limits::apply(step, op),
+        Command::Quota(op) => quota::apply(step, op),
         Command::Migration(op) => migration::apply(step, op),
         Command::Snapshot(op) => snapshot::apply(step, op),
         Command::Slo(op) => slo::apply(step, op),

@@ -18,7 +18,7 @@ use crate::{
             Active, AddLearner, Attach, ChangeSet, Command, CreateSegment, LearnerSource, Proposal,
         },
         erasure::{self, Change},
-        migration,
+        migration, quota,
         rows::{AttachMode, Holder, Liveness},
         table::Single,
     },
@@ -98,6 +98,7 @@ fn step() -> impl Strategy<Value = Step> {
         5 => (name(), 0_u8..8).prop_map(|(name, kind)| Step::Fixed(erasure_command(name, kind))),
         24 => (any::<Index>(), any::<Index>(), 0_u8..10, server.clone())
             .prop_map(|(segment, base, kind, server)| Step::Code { segment, base, kind, server }),
+        1 => (name(), prop::option::of(0..640 * MIB)).prop_map(|(prefix, limit_bytes)| Step::Fixed(Command::Quota(quota::Op::Prefix { prefix, limit_bytes }))),
         3 => attach.prop_map(Step::Fixed),
         1 => (1_u64..9, 0_u64..9).prop_map(|(s, t)| Step::Fixed(Command::AttachReady { session: SessionId(s), token: Token(t) })),
         6 => (any::<Index>(), 0_u32..3).prop_map(|(server, index)| Step::Place { server, index }),

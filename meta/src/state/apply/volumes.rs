@@ -7,7 +7,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Step, erasure, events::Note, failover, migration, predict, sets, slo, snapshot, tiering,
+    Step, erasure, events::Note, failover, migration, predict, quota, sets, slo, snapshot, tiering,
 };
 use crate::state::{
     State,
@@ -78,6 +78,7 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateVolume) -> Outcome {
     if step.state.volumes.len() >= VOLUMES_MAX {
         return Err(Rejected::LimitReached { what: Limit::Volumes, limit: VOLUMES_MAX });
     }
+    quota::check_new(step.state, args, None)?;
     let id = VolumeId(step.draw(|c| &mut c.volume));
     let volume = VolumeRow {
         id,
@@ -113,6 +114,7 @@ pub(super) fn resize(step: &mut Step<'_>, name: &str, size_bytes: u64) -> Outcom
         volume.sizes.drain(..volume.sizes.len().saturating_sub(SIZES_MAX));
     }
     volume.size_bytes = size_bytes;
+    quota::check_change(step.state, &volume)?;
     step.event(EventKind::VolumeResized, note(&volume, format!("{size_bytes} bytes")));
     step.state.volumes.insert(id, volume);
     Ok(Applied::Volume(id))
@@ -123,6 +125,7 @@ pub(super) fn rename(step: &mut Step<'_>, name: &str, to: &str) -> Outcome {
     check_free_name(step.state, to)?;
     let id = volume.id;
     failover::check_rename(step.state, id)?;
+    quota::check_change(step.state, &VolumeRow { name: to.to_owned(), ..volume.clone() })?;
     step.event(EventKind::VolumeRenamed, note(&volume, format!("to {to:?}")));
     step.state.index.names.remove(name);
     step.state.index.names.insert(to.to_owned(), id);
@@ -192,6 +195,7 @@ pub(super) fn restore(step: &mut Step<'_>, id: VolumeId, name: &str) -> Outcome 
     }
     check_free_name(step.state, &volume.name)?;
     volume.trashed = None;
+    quota::check_change(step.state, &volume)?;
     step.state.index.trashed.remove(&id);
     step.event(EventKind::VolumeRestored, note(&volume, id.to_string()));
     step.state.index.names.insert(volume.name.clone(), id);
@@ -249,6 +253,7 @@ pub(super) fn set_replicas(step: &mut Step<'_>, name: &str, replicas: u8) -> Out
     migration::check_idle(step.state, volume.id)?;
     if replicas > volume.replicas {
         erasure::check_replicas(step.state, volume.id, replicas)?;
+        quota::check_change(step.state, &VolumeRow { replicas, ..volume.clone() })?;
     }
     let records: Vec<_> =
         step.state.segments_of(volume.id, 0).map(|r| r.as_ref().clone()).collect();

@@ -2,10 +2,11 @@
 
 import { actions, command } from "../command.js";
 import { bytes, MISSING, number, percent, plural, time } from "../format.js";
-import { figureColumn, remoteList, textColumn } from "../list.js";
+import { figureColumn, localList, remoteList, textColumn } from "../list.js";
 import { loadColumns } from "../load.js";
 import { setting, withSettings } from "../route.js";
-import { badge, choices, heading, panel, toned, volumeLink } from "../widgets.js";
+import { read } from "../store.js";
+import { badge, choices, heading, meter, panel, pressure, toned, volumeLink } from "../widgets.js";
 import { healthBadge } from "./health.js";
 
 /** @type {(row: VolumeRow) => Content} */
@@ -62,6 +63,28 @@ export const COLUMNS = [
 
 export const createVolume = () => command("volume create", ["NAME"], { size: "10G" });
 
+/** @type {(quota: Quota) => number} */
+const share = ({ provisionedBytes, limitBytes }) => (limitBytes > 0 ? provisionedBytes / limitBytes : 1);
+
+/** @type {(quotas: Quota[]) => Content} */
+const quotaList = (quotas) =>
+  localList(quotas, {
+    id: "quotas",
+    order: "-provisioned",
+    empty: "There are no quotas.",
+    columns: [
+      textColumn("Prefix", (row) => row.prefix ?? `Cluster (${row.overcommit} × capacity, all replicas)`),
+      figureColumn("Volumes", (row) => row.volumes),
+      {
+        title: "Provisioned",
+        sort: "provisioned",
+        key: share,
+        cell: (row) =>
+          meter(share(row), `${bytes(row.provisionedBytes)} of ${bytes(row.limitBytes)}`, pressure(share(row))),
+      },
+    ],
+  });
+
 /** @type {(summary: Summary) => Content} */
 export function volumes(summary) {
   const unhealthy = setting("show") === "unhealthy";
@@ -85,9 +108,11 @@ export function volumes(summary) {
       empty: unhealthy ? "No volume has a problem." : ["There are no volumes yet.", createVolume()],
     },
   );
+  const quotas = read("quotas").value?.items ?? [];
   return [
     heading("Volumes"),
     panel("All volumes", toned("muted", plural(summary.volumes, "volume")), list),
+    quotas.length > 0 && panel("Quotas", undefined, quotaList(quotas)),
     actions({ "Create a volume": createVolume(), "List deleted volumes": command("volume trash list") }),
   ];
 }

@@ -6,7 +6,7 @@ mod tests;
 
 use tidewater_proto::ids::{SessionId, VolumeId};
 
-use super::{Step, attachments, erasure::cancel, events::Note, snapshot::rollback, volumes};
+use super::{Step, attachments, erasure::cancel, events::Note, quota, snapshot::rollback, volumes};
 use crate::state::{
     State,
     command::{CreateVolume, REPAIR},
@@ -107,6 +107,7 @@ fn begin_import(step: &mut Step<'_>, args: &CreateVolume, name: &str, plan: &Pla
         return Ok(Applied::Volume(id));
     }
     volumes::check_free_name(step.state, name)?;
+    quota::check_new(step.state, args, Some(name))?;
     let applied = volumes::create(step, args)?;
     if let Applied::Volume(id) = applied {
         begin(step, id, None, task, plan)?;
@@ -121,8 +122,9 @@ fn finish_import(step: &mut Step<'_>, session: SessionId) -> Outcome {
     {
         let name = name.clone();
         let current = step.state.volumes.get(&volume).map(|row| row.name.clone());
-        step.state.jobs.rows.remove(&volume);
+        // Until it is removed, the job holds the volume's part of the quotas of `name`.
         drop(volumes::rename(step, &current.unwrap_or_default(), &name));
+        step.state.jobs.rows.remove(&volume);
     }
     Ok(Applied::Volume(volume))
 }

@@ -1,0 +1,9 @@
+//! Calls that cap the provisioned size of volumes.
+
+super::service_calls! {
+    quotas_client::QuotasClient:
+    /// Sets or removes the quota of a name prefix or of the cluster. Needs feature level 3.
+    set_quota(SetQuotaRequest) -> Empty;
+    /// Lists the quotas with their use, the cluster's first.
+    list_quotas(Empty) -> ListQuotasReply;
+}

@@ -1,0 +1,51 @@
+//! The `Quotas` gRPC service.
+
+use std::ops::RangeInclusive;
+
+use tidewater_proto::rpc::{self, quotas_server};
+
+use super::{failure::Failure, unary_service};
+use crate::{
+    node::Node,
+    state::{
+        command::Command,
+        outcome::Rejected,
+        quota::{self, Op, PERMILLE},
+    },
+};
+
+const OVERCOMMIT: RangeInclusive<f64> = 0.001..=1_000.0;
+
+unary_service! {
+    quotas_server::Quotas, quotas_server::QuotasServer<Service>;
+    set_quota(SetQuotaRequest) -> Empty;
+    list_quotas(Empty) -> ListQuotasReply;
+}
+
+async fn set_quota(node: &Node, request: rpc::SetQuotaRequest) -> Result<rpc::Empty, Failure> {
+    node.propose(Command::Quota(parse(request).map_err(Rejected::invalid)?)).await?;
+    Ok(rpc::Empty {})
+}
+
+fn parse(request: rpc::SetQuotaRequest) -> Result<Op, &'static str> {
+    let rpc::SetQuotaRequest { prefix, limit_bytes, overcommit } = request;
+    match (prefix.is_empty(), limit_bytes, overcommit) {
+        (true, Some(_), _) => Err("the cluster's quota takes an overcommit factor, not a size"),
+        (false, _, Some(_)) => Err("the quota of a prefix takes a size, not an overcommit factor"),
+        (true, _, Some(factor)) if !OVERCOMMIT.contains(&factor) => {
+            Err("the overcommit factor must be between 0.001 and 1000")
+        }
+        (true, ..) => {
+            let permille = overcommit.map(|factor| (factor * PERMILLE as f64).round() as u64);
+            Ok(Op::Cluster { permille })
+        }
+        // Grants use this pattern syntax. Taken literally, it would cap nothing.
+        (false, ..) if prefix.ends_with('*') => Err("a prefix is not a pattern; omit the *"),
+        (false, ..) => Ok(Op::Prefix { prefix, limit_bytes }),
+    }
+}
+
+async fn list_quotas(node: &Node, _: rpc::Empty) -> Result<rpc::ListQuotasReply, Failure> {
+    node.linearized().await?;
+    Ok(rpc::ListQuotasReply { quotas: quota::list(&node.live.read().state) })
+}
