@@ -109,6 +109,7 @@ impl From<Waits> for Timeouts {
             dead_after: waits.server_dead_after_ms,
             repair_delay: waits.repair_delay_ms,
             activation: waits.activation_ms,
+            prefers_redundancy: false,
             slow: Limits {
                 factor: defaults::slow_factor(),
                 floor_us: defaults::slow_floor_us(),

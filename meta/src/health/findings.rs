@@ -13,7 +13,11 @@ use tidewater_proto::{
 };
 
 use crate::{
-    schedule::placement::{Candidate, Needs, pick_one},
+    schedule::{
+        placement::{Candidate, Needs, pick_one},
+        repair::write_room,
+        size::{self, Sizes},
+    },
     state::State,
 };
 
@@ -47,35 +51,58 @@ fn name_of(state: &State, volume: VolumeId) -> Option<&str> {
 pub(crate) struct SegmentCheck {
     pub(crate) down: BTreeSet<ServerId>,
     spares: Vec<Candidate>,
-    /// Whether a spare exists, by the servers of a replica set.
-    has_spare: BTreeMap<Vec<ServerId>, bool>,
+    /// The largest replica that a spare can take, by the servers of a replica set and whether to leave room for writes.
+    room: BTreeMap<(Vec<ServerId>, bool), Option<u64>>,
+    prefers_redundancy: bool,
     without_spare: usize,
 }
 
 impl SegmentCheck {
     /// `spares` are the servers that are up and not cordoned.
-    pub(crate) fn new(down: BTreeSet<ServerId>, mut spares: Vec<Candidate>) -> Self {
+    pub(crate) fn new(
+        down: BTreeSet<ServerId>,
+        mut spares: Vec<Candidate>,
+        prefers_redundancy: bool,
+    ) -> Self {
         spares.retain(|spare| !spare.low);
-        Self { down, spares, has_spare: BTreeMap::new(), without_spare: 0 }
+        Self { down, spares, room: BTreeMap::new(), prefers_redundancy, without_spare: 0 }
     }
 
-    pub(crate) fn check(&mut self, findings: &mut Findings, state: &State, batch: &[SegmentId]) {
+    pub(crate) fn check(
+        &mut self,
+        findings: &mut Findings,
+        state: &State,
+        batch: &[SegmentId],
+        sizes: Sizes<'_>,
+    ) {
         for record in batch.iter().filter_map(|&segment| state.segment(segment)) {
             findings.check_segment(record, name_of(state, record.segment.volume), &self.down);
             if record.members.len() + record.learners.len() < record.replicas.into() {
-                self.without_spare += usize::from(!self.has_spare(state, record));
+                self.without_spare +=
+                    usize::from(!self.has_spare(state, record, size::at_least(sizes, record)));
             }
         }
     }
 
-    fn has_spare(&mut self, state: &State, record: &SegmentRecord) -> bool {
+    fn has_spare(&mut self, state: &State, record: &SegmentRecord, bytes: u64) -> bool {
+        let live = record.members.iter().filter(|m| !self.down.contains(&m.server)).count();
+        let leaves_room = write_room::applies(record, live, self.prefers_redundancy);
         let holders = record.members.iter().chain(&record.learners).map(|member| member.server);
-        *self.has_spare.entry(holders.collect()).or_insert_with_key(|holders| {
-            let rows = holders.iter().filter_map(|server| state.servers.get(server));
-            let taken: Vec<_> = rows.map(|row| &row.topology).collect();
-            let free = self.spares.iter().filter(|spare| !holders.contains(&spare.server));
-            pick_one(&free.cloned().collect::<Vec<_>>(), &taken, Needs::of(state)).is_some()
-        })
+        let room =
+            self.room.entry((holders.collect(), leaves_room)).or_insert_with_key(|(holders, _)| {
+                let rows = holders.iter().filter_map(|server| state.servers.get(server));
+                let (taken, needs): (Vec<_>, _) =
+                    (rows.map(|row| &row.topology).collect(), Needs::of(state));
+                let free = self.spares.iter().filter(|spare| {
+                    !holders.contains(&spare.server)
+                        && pick_one(std::slice::from_ref(spare), &taken, needs).is_some()
+                });
+                let kept = |spare| if leaves_room { write_room::bytes(state, spare) } else { 0 };
+                free.filter_map(|spare| spare.free_bytes.checked_sub(kept(spare))).max()
+            });
+        // A former member that is up rejoins with the data that it already has.
+        let may_rejoin = |server| self.spares.iter().any(|spare| spare.server == server);
+        room.is_some_and(|room| room >= bytes) || record.former.iter().any(|m| may_rejoin(m.server))
     }
 
     pub(crate) fn finish(self, findings: &mut Findings) {
@@ -196,8 +223,8 @@ mod tests {
         let mut spares = fleet::if_all_were_up(state, &Detector::new(1_000, 0));
         spares.retain(|spare| !down.contains(&spare.server));
         let (mut findings, mut check) =
-            (Findings::default(), SegmentCheck::new(down.clone(), spares));
-        check.check(&mut findings, state, ids);
+            (Findings::default(), SegmentCheck::new(down.clone(), spares, false));
+        check.check(&mut findings, state, ids, &|_| None);
         check.finish(&mut findings);
         findings.into_groups()
     }

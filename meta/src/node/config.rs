@@ -37,6 +37,9 @@ pub struct MetaConfig {
     /// How long a member may be unavailable before a spare server replaces it.
     #[serde(default = "defaults::repair_delay_ms")]
     pub repair_delay_ms: u64,
+    /// Whether a segment with one replica left is repaired even if that leaves no room for writes.
+    #[serde(default)]
+    pub prefer_redundancy: bool,
     /// Time allowed for a live primary to activate its epoch before another member takes over.
     #[serde(default = "defaults::activation_ms")]
     pub activation_ms: u64,
@@ -159,6 +162,7 @@ impl MetaConfig {
             election_max_ms: defaults::election_max_ms(),
             server_dead_after_ms: defaults::server_dead_after_ms(),
             repair_delay_ms: defaults::repair_delay_ms(),
+            prefer_redundancy: false,
             activation_ms: defaults::activation_ms(),
             slow_factor: defaults::slow_factor(),
             slow_floor_us: defaults::slow_floor_us(),
@@ -211,6 +215,7 @@ impl MetaConfig {
             dead_after: self.server_dead_after_ms,
             repair_delay: self.repair_delay_ms,
             activation: self.activation_ms,
+            prefers_redundancy: self.prefer_redundancy,
             slow: Limits {
                 factor: self.slow_factor,
                 floor_us: self.slow_floor_us,

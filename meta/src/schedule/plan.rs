@@ -89,8 +89,13 @@ mod tests {
             let mut detector = Detector::new(1_000, 0);
             (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
             let slow = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
-            let timeouts =
-                Timeouts { dead_after: 1_000, repair_delay: 30_000, activation: 5_000, slow };
+            let timeouts = Timeouts {
+                dead_after: 1_000,
+                repair_delay: 30_000,
+                activation: 5_000,
+                prefers_redundancy: false,
+                slow,
+            };
             let plan =
                 plan(&mut Planner::default(), &log.state, &mut detector, 20, timeouts, &|_| None);
             let to_third = |command: &Command| matches!(command, Command::AddLearner(args) if args.source == LearnerSource::Spare(ServerId(3)));

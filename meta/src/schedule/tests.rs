@@ -40,8 +40,13 @@ use crate::{
     testing::{World as Log, member, record, register, segment},
 };
 
-const TIMEOUTS: Timeouts =
-    Timeouts { dead_after: 1_000, repair_delay: 30_000, activation: 5_000, slow: SLOW };
+const TIMEOUTS: Timeouts = Timeouts {
+    dead_after: 1_000,
+    repair_delay: 30_000,
+    activation: 5_000,
+    prefers_redundancy: false,
+    slow: SLOW,
+};
 const SLOW: Limits = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
 const NOW: Millis = 100_000;
 static NONE: BTreeSet<ServerId> = BTreeSet::new();

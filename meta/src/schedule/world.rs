@@ -26,6 +26,8 @@ pub(crate) struct Timeouts {
     /// Time allowed for a live primary to activate its epoch.
     pub(crate) activation: Millis,
     pub(crate) slow: Limits,
+    /// Whether a segment with one replica left is repaired even if that leaves no room for writes.
+    pub(crate) prefers_redundancy: bool,
 }
 
 /// The replicated state and server health at one instant.

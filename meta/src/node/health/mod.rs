@@ -184,13 +184,13 @@ fn review_segments(node: &Node, only: Option<VolumeId>, found: &mut Findings) {
             Some(volume) => state.segments_of(volume, 0).map(|record| record.segment).collect(),
             None => findings::suspects(state, &down),
         };
-        (SegmentCheck::new(down, spares), segments)
+        (SegmentCheck::new(down, spares, node.config.prefer_redundancy), segments)
     };
     // The list consists of a few sorted runs, which a stable sort merges in linear time.
     segments.sort();
     segments.dedup();
     for batch in segments.chunks(BATCH) {
-        check.check(found, &node.live.read().state, batch);
+        check.check(found, &node.live.read().state, batch, &|id| node.telemetry.stored_bytes(id));
     }
     check.finish(found);
 }

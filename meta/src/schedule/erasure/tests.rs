@@ -39,7 +39,13 @@ fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis
         }
     }
     let slow = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
-    let timeouts = Timeouts { dead_after: 1_000, repair_delay: DELAY, activation: 5_000, slow };
+    let timeouts = Timeouts {
+        dead_after: 1_000,
+        repair_delay: DELAY,
+        activation: 5_000,
+        prefers_redundancy: false,
+        slow,
+    };
     let (spares, low) = (&fleet::candidates(&log.state, &detector, now), &BTreeSet::new());
     let world = World {
         state: &log.state,

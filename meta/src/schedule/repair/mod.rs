@@ -24,6 +24,7 @@ mod members;
 pub(super) mod rejoin_backoff;
 mod spare_backoff;
 pub(super) mod spares;
+pub(crate) mod write_room;
 
 use std::collections::BTreeSet;
 

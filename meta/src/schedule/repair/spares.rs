@@ -8,12 +8,9 @@ use tidewater_proto::{
     record::{Member, SegmentRecord},
 };
 
-use super::{kept, spare_backoff::SpareBackoff};
+use super::{kept, spare_backoff::SpareBackoff, write_room};
 use crate::{
-    health::{
-        headroom::{Headroom, Part, Transfer},
-        space::reserve_bytes,
-    },
+    health::headroom::{Headroom, Part, Transfer},
     schedule::{
         World, add_learner,
         placement::{Candidate, Needs, pick_one},
@@ -137,6 +134,8 @@ impl<'a> SparePool<'a> {
     fn spares_of(&self, record: &SegmentRecord, when: When) -> FreeServers<'_> {
         let busy = if when == When::Now { LEARNERS_PER_SERVER_MAX } else { u32::MAX };
         let bytes = size::at_least(self.world.sizes, record);
+        let (state, live) = (self.world.state, self.world.live_members(record));
+        let leaves_room = write_room::applies(record, live, self.world.timeouts.prefers_redundancy);
         let mut free: Vec<Candidate> = Vec::new();
         for &candidate in &self.spares {
             let holds = record.copies().any(|member| member.server == candidate.server);
@@ -149,8 +148,12 @@ impl<'a> SparePool<'a> {
                 let heat = self.headroom.heat_with(record.segment, Part::Writes, candidate.server);
                 let incoming = self.incoming.get(&candidate.server).filter(|_| when == When::Now);
                 let free_bytes = candidate.free_bytes.saturating_sub(*incoming.unwrap_or(&0));
+                if leaves_room && free_bytes < bytes + write_room::bytes(state, candidate) {
+                    continue;
+                }
                 // A server that the replica would leave low on space is the last resort.
-                let low = bytes > 0 && free_bytes < bytes + self.reserve_of(candidate);
+                let low =
+                    bytes > 0 && free_bytes < bytes + write_room::reserve_of(state, candidate);
                 free.push(Candidate { free_bytes, copies, heat, low, ..candidate.clone() });
             }
         }
@@ -162,13 +165,6 @@ impl<'a> SparePool<'a> {
         let rows = staying.filter_map(|m| self.world.state.servers.get(&m.server));
         let taken = rows.map(|row| &row.topology).collect();
         FreeServers { free, taken, needs: Needs::of(self.world.state).with_room_for(bytes) }
-    }
-
-    fn reserve_of(&self, spare: &Candidate) -> u64 {
-        let devices =
-            self.world.state.servers.get(&spare.server).into_iter().flat_map(|row| &row.devices);
-        let working = devices.filter(|device| !device.failed).map(|device| device.capacity_bytes);
-        reserve_bytes(working.fold(0, u64::saturating_add), spare.copies.copies)
     }
 
     /// Adds up to `wanted` learners on the best available spares.

@@ -26,11 +26,25 @@ fn chosen(log: &mut Log, segments: u32, bytes: Option<u64>, free: [u64; 3]) -> V
 #[test]
 fn repair_chooses_a_spare_with_room_for_the_snapshots() {
     let chosen = |segments, bytes, free| chosen(&mut Log::new(6), segments, bytes, free);
-    assert_eq!(chosen(1, None, [2, 50, 500]), [4]);
-    assert_eq!(chosen(1, Some(40 * GIB), [2, 50, 500]), [6], "server 5 would be low on space");
-    assert_eq!(chosen(1, Some(40 * GIB), [2, 50, 2]), [5]);
-    assert_eq!(chosen(1, Some(40 * GIB), [2, 39, 2]), [0_u64; 0]);
-    assert_eq!(chosen(3, Some(40 * GIB), [2, 90, 2]), [5, 5], "earlier choices count");
+    // Of each server's 1 TiB, 128 GiB are for its reserve and for writes.
+    assert_eq!(chosen(1, None, [130, 150, 500]), [4]);
+    assert_eq!(chosen(1, Some(40 * GIB), [130, 150, 500]), [6]);
+    assert_eq!(chosen(1, Some(40 * GIB), [2, 168, 2]), [5]);
+    assert_eq!(chosen(1, Some(40 * GIB), [2, 167, 2]), [0_u64; 0]);
+    assert_eq!(chosen(3, Some(40 * GIB), [2, 218, 2]), [5, 5], "earlier choices count");
+}
+
+#[test]
+fn only_a_drain_or_a_last_replica_may_take_the_room_for_writes() {
+    let applies = |replicas, floor, live| {
+        let record = SegmentRecord { replicas, floor, ..short() };
+        [false, true]
+            .map(|prefers| crate::schedule::repair::write_room::applies(&record, live, prefers))
+    };
+    assert_eq!(applies(3, 2, 3), [false, false]);
+    assert_eq!(applies(3, 2, 2), [true, true]);
+    assert_eq!(applies(3, 2, 1), [false, false], "the set accepts no writes");
+    assert_eq!(applies(2, 1, 1), [true, false]);
 }
 
 #[test]
@@ -38,7 +52,7 @@ fn repair_counts_the_learners_that_are_catching_up() {
     let mut log = Log::new(6);
     let learners = vec![tidewater_proto::record::Member { fresh: true, ..member(5) }];
     log.state.put_segment(SegmentRecord { segment: segment(9), learners, ..short() });
-    assert_eq!(chosen(&mut log, 2, Some(40 * GIB), [2, 90, 2]), [5]);
+    assert_eq!(chosen(&mut log, 2, Some(40 * GIB), [2, 218, 2]), [5]);
 }
 
 #[test]

@@ -173,8 +173,13 @@ impl Audited {
         let alive = |(&id, _): (&ServerId, _)| (id, Liveness::Alive);
         let servers = self.world.state.servers.iter().map(alive).collect();
         let slow = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
-        let timeouts =
-            Timeouts { dead_after: 1_000, repair_delay: 30_000, activation: 5_000, slow };
+        let timeouts = Timeouts {
+            dead_after: 1_000,
+            repair_delay: 30_000,
+            activation: 5_000,
+            prefers_redundancy: false,
+            slow,
+        };
         let (state, spares) = (&self.world.state, &[][..]);
         let (now, edges, low) = (ms, &[][..], &BTreeSet::new());
         let headroom = &crate::health::headroom::Headroom::default();
