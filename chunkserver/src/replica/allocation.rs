@@ -1,6 +1,7 @@
 //! Flow control for chunk allocation. Writing to an unallocated chunk uses space on every member, so each
 //! acknowledgement states how many new chunks may be in flight. The primary queues writes beyond that
-//! allowance, and refuses them while any member's allowance is zero.
+//! allowance, and refuses them while any member's allowance is zero. File system metadata is still admitted while
+//! every such member has some of its reserve left.
 //!
 //! A set with more members than its replication factor is about to shrink, and a migration to a full server
 //! is rolled back. Such a set therefore holds the writes for a limited time before it refuses them.
@@ -85,8 +86,12 @@ impl<P> NewChunks<P> {
 
 impl<P: Clone> Replica<P> {
     fn has_full_member(&self) -> bool {
+        self.any_room(Room::is_low)
+    }
+
+    fn any_room(&self, matches: impl Fn(Room) -> bool) -> bool {
         let Role::Serving(s) = &self.role else { return false };
-        self.room == Room::NONE || s.required().any(|(_, p)| p.room == Room::NONE)
+        matches(self.room) || s.required().any(|(_, p)| matches(p.room))
     }
 
     /// Whether commits require more replicas than the replication factor.
@@ -118,18 +123,19 @@ impl<P: Clone> Replica<P> {
         self.resume_allocations(now, out);
     }
 
-    fn room_for(&self, fresh: &[u32]) -> Verdict {
+    fn room_for(&self, fresh: &[u32], uses_reserve: bool) -> Verdict {
         let Role::Serving(s) = &self.role else { return Verdict::Go };
         let known = &s.new_chunks.under_way;
         let new = fresh.iter().filter(|chunk| !known.contains_key(chunk)).count();
         if new == 0 {
             return Verdict::Go;
         }
-        if self.has_full_member() {
+        if self.any_room(|room| if uses_reserve { room == Room::NONE } else { room.is_low() }) {
             let may_pass = self.is_oversized() && s.new_chunks.shortage != Shortage::Lasting;
             return if may_pass { Verdict::Wait } else { Verdict::Refuse };
         }
         let crowds = |room: Room, under_way: usize| {
+            let room = if room == Room::RESERVE { Room(1) } else { room };
             under_way > 0 && under_way + new > usize::try_from(room.0).unwrap_or(usize::MAX)
         };
         let crowded = s.required().any(|(_, p)| crowds(p.room, s.new_chunks.behind(p.received)));
@@ -142,7 +148,7 @@ impl<P: Clone> Replica<P> {
         write: PendingWrite<P>,
         out: &mut Vec<Effect<P>>,
     ) -> Option<PendingWrite<P>> {
-        let refusal = match self.room_for(&write.fresh) {
+        let refusal = match self.room_for(&write.fresh, write.id.uses_reserve()) {
             Verdict::Go => return Some(write),
             Verdict::Refuse => Refusal::NoSpace,
             Verdict::Wait => {
@@ -161,7 +167,7 @@ impl<P: Clone> Replica<P> {
     /// Returns the refusal for a compare-and-write that cannot allocate `fresh` now. These requests are never
     /// queued.
     pub(super) fn no_room(&self, fresh: &[u32]) -> Option<Refusal> {
-        match self.room_for(fresh) {
+        match self.room_for(fresh, false) {
             Verdict::Go => None,
             Verdict::Wait => Some(Refusal::Busy),
             Verdict::Refuse => Some(Refusal::NoSpace),
@@ -185,7 +191,7 @@ impl<P: Clone> Replica<P> {
         loop {
             let Role::Serving(s) = &self.role else { return };
             let Some(first) = s.new_chunks.crowded.front() else { return };
-            if self.room_for(&first.fresh) == Verdict::Wait {
+            if self.room_for(&first.fresh, first.id.uses_reserve()) == Verdict::Wait {
                 return;
             }
             let Role::Serving(s) = &mut self.role else { return };

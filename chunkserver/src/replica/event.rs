@@ -14,6 +14,19 @@ use super::{CodingEffect, CodingEvent, Time};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
+impl RequestId {
+    const USES_RESERVE: u64 = 1 << 61;
+
+    /// The id of a client's request. It carries the right to use the metadata reserve through every queue.
+    pub(crate) fn of_client(number: u64, uses_reserve: bool) -> Self {
+        Self(if uses_reserve { number | Self::USES_RESERVE } else { number })
+    }
+
+    pub(super) fn uses_reserve(self) -> bool {
+        self.0 & Self::USES_RESERVE != 0
+    }
+}
+
 /// A replica's checkpoint state, stored with its chunks when they are destaged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FreezePoint {

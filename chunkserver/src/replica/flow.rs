@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use tidewater_proto::{
     entry::{Change, Entry},
     ids::{CopyId, Position, ReplicaId, Sequence},
-    peer::{Envelope, FromPrimary, Room},
+    peer::{Envelope, FromPrimary},
 };
 
 use super::{
@@ -288,7 +288,7 @@ impl<P: Clone> Replica<P> {
     pub(super) fn commit_limit(&mut self, now: Time) -> Sequence {
         let (mut limit, timeout) = (Sequence(u64::MAX), self.timing.silence);
         let Role::Serving(s) = &mut self.role else { return limit };
-        let waited_for = |p: &&mut Peer| p.part.streams() && p.flow.near && p.room != Room::NONE;
+        let waited_for = |p: &&mut Peer| p.part.streams() && p.flow.near && !p.room.is_low();
         for peer in s.peers.values_mut().filter(waited_for) {
             let (from, mut bytes) = (peer.acknowledged(), 0);
             let reached = self.log.above(from).take_while(|entry| {

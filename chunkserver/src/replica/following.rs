@@ -4,7 +4,7 @@
 use tidewater_proto::{
     entry::Entry,
     ids::{CopyId, Position, ReplicaId, Sequence},
-    peer::{FromPrimary, Room, ToPrimary},
+    peer::{FromPrimary, ToPrimary},
     record::Durability,
 };
 
@@ -184,7 +184,7 @@ impl<P: Clone> Replica<P> {
     /// Whether this is a learner with no space for catch-up data.
     fn waits_for_space(&self) -> bool {
         let learns = |r: &super::RecordView| r.learners.contains(&self.id);
-        self.room == Room::NONE && self.record.as_ref().is_some_and(learns)
+        self.room.is_low() && self.record.as_ref().is_some_and(learns)
     }
 
     /// Records that the log matches the primary's up to `sequence`.
@@ -215,8 +215,20 @@ impl<P: Clone> Replica<P> {
     }
 
     pub(super) fn follower_persisted(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
+        self.drop_transferred_entries();
         self.try_answer(now, out);
         self.announce_room(out);
+    }
+
+    /// Drops the applied entries of an incomplete replica, which are never forwarded. Its checkpoint cannot advance
+    /// before the transfer ends, so the log would otherwise keep every write until then (INV-BOUND).
+    fn drop_transferred_entries(&mut self) {
+        if self.copying.is_some()
+            && !self.copy_ends
+            && let Some(applied) = self.log.position(self.commit.min(self.durable))
+        {
+            self.log.advance_base(applied);
+        }
     }
 
     /// Sends an acknowledgement with the current space allowance, unless a mismatch or an activation query is

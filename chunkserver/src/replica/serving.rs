@@ -571,7 +571,7 @@ impl<P: Clone> Replica<P> {
             if alone { (timing.alone(), timing.alone()) } else { (timing.silence, timing.refused) };
         let stuck =
             |p: &Peer| p.refused.is_some_and(|r| r.again && lasts(Some(r.since), timing.crowded()));
-        let has_no_space = |p: &Peer| p.room == Room::NONE && stuck(p);
+        let has_no_space = |p: &Peer| p.room.is_low() && stuck(p);
         let leaves = |p: &Peer| match p.part {
             _ if p.aside => None,
             Part::Member if !above_floor => None,
@@ -621,7 +621,7 @@ impl<P: Clone> Replica<P> {
         let answers = |p: &Peer| p.asked.is_none_or(|at| now.since(at) < timeout);
         // A learner without space qualifies only if its outstanding entries allocate no chunks.
         let takes_all = |p: &Peer| {
-            p.room != Room::NONE || p.durable >= commit && s.new_chunks.behind(p.durable) == 0
+            !p.room.is_low() || p.durable >= commit && s.new_chunks.behind(p.durable) == 0
         };
         let gets_on = |p: &Peer| p.stuck_at.is_none_or(|at| p.durable >= at);
         let is_awaited = |p: &Peer| matches!(p.part, Part::Follows) && !p.aside;
@@ -668,7 +668,9 @@ impl<P: Clone> Replica<P> {
                 let Some(known) = s.peers.get_mut(&peer) else { return };
                 known.refused_since = None;
                 // The peer may have restarted, so its space allowance may be stale.
-                known.room = known.room.min(Room(1));
+                if !known.room.is_low() {
+                    known.room = Room(1);
+                }
                 known.sent = known.durable.max(self.commit.min(known.sent));
                 known.flow.broken();
                 if let Part::Copies(_) = known.part {

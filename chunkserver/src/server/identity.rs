@@ -17,6 +17,8 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 use tidewater_proto::ids::ServerId;
 
+use crate::store::Ballast;
+
 /// Format version of the identity file.
 const FORMAT: u32 = 1;
 const FILE: &str = "identity.json";
@@ -90,6 +92,7 @@ impl DataDirectory {
             .map_err(at(&lock_path))?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive)
             .map_err(|_| IdentityError::InUse(dir.to_owned()))?;
+        Ballast::of(dir).release();
         let new = || Identity { format: FORMAT, store: new_store(), member: None };
         let identity = read(dir)?.unwrap_or_else(new);
         let directory = Self { dir: dir.to_owned(), identity, _lock: lock };

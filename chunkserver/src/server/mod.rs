@@ -255,6 +255,7 @@ async fn start(
     // allocate.
     let opened: Result<Vec<_>, OpenError> =
         (0..listeners.len()).map(|index| ShardStore::open(&store, index)).collect();
+    threads.push(watch_host_space(Arc::clone(&store), shutdown.clone())?);
     let usage = Arc::<UsageTable>::default();
     let counters = || ShardCounters { usage: Arc::clone(&usage), ..ShardCounters::default() };
     let stats = HeartbeatStats {
@@ -306,6 +307,17 @@ async fn start(
         verification,
     };
     Ok((control_loop, reports))
+}
+
+fn watch_host_space(store: Arc<Store>, shutdown: CancellationToken) -> Result<Thread, ServerError> {
+    let watch = move || {
+        store.host.watch(&store, || shutdown.is_cancelled());
+        Ok(())
+    };
+    std::thread::Builder::new()
+        .name("host-space".to_owned())
+        .spawn(watch)
+        .map_err(ServerError::Thread)
 }
 
 /// Sets up authorisation. Under TLS, a task follows the volume names and revocation lists until `shutdown`.

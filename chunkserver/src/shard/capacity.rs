@@ -33,8 +33,12 @@ pub(super) struct Space {
     is_shared: bool,
     free: u64,
     claimed: BTreeSet<(ReplicaId, u32)>,
+    /// See [`Budget::unavailable`].
+    unavailable: u64,
     /// Chunks reserved for destaging.
     slack: u64,
+    /// File system metadata may take new chunks above this level. The space from here to `low` is the metadata reserve.
+    reserve_end: u64,
     /// New chunks are refused at or below this level, so that in-flight writes still fit above `slack`.
     low: u64,
     /// At or above this level every replica could fill its segment, so no limit applies.
@@ -63,8 +67,14 @@ impl Space {
         self.is_shared = shards > 1;
         self.free = budget.free;
         self.claimed = claimed;
-        self.slack = shards * spare_chunks(capacity / shards) + (shards - 1) * ENTRY_CHUNKS_MAX;
-        self.low = self.slack + windows;
+        self.unavailable = budget.unavailable;
+        let spare = spare_chunks(capacity / shards);
+        let slack = |divisor| shards * spare.div_ceil(divisor) + (shards - 1) * ENTRY_CHUNKS_MAX;
+        self.low = slack(1) + windows;
+        // Destaging works with fewer spare slots by committing more often, so metadata may take half of them, and
+        // another quarter while in flight.
+        (self.reserve_end, self.slack) =
+            if budget.has_reserve { (slack(2), slack(4)) } else { (self.low, slack(1)) };
         self.plenty = self.low + copies * segment_chunks;
         self.window = window as u32;
     }
@@ -82,8 +92,12 @@ impl Space {
     }
 
     fn left(&self) -> u64 {
+        self.left_of(self.free)
+    }
+
+    fn left_of(&self, free: u64) -> u64 {
         let others = if self.is_shared { self.account.others().slots } else { 0 };
-        self.free.saturating_sub(self.claimed.len() as u64 + others)
+        free.saturating_sub(self.claimed.len() as u64 + others)
     }
 
     /// Number of new chunks that each replica may have in flight.
@@ -92,6 +106,14 @@ impl Space {
             left if left <= self.low => Room::NONE,
             left if left < self.plenty => Room(self.window),
             _ => Room::ANY,
+        }
+    }
+
+    /// The [room](Self::room) for clients' writes, which alone may use the metadata reserve.
+    pub(super) fn client_room(&self) -> Room {
+        match self.room() {
+            Room::NONE if self.left() > self.reserve_end => Room::RESERVE,
+            room => room,
         }
     }
 
@@ -109,8 +131,11 @@ impl Space {
     }
 
     /// Whether only the destage reserve is left, so that even in-flight writes cannot allocate.
+    ///
+    /// A full file system does not count. It fills without warning, and dropping an entry that is already in flight
+    /// would stall its segment, whereas an accepted entry can wait in the journal.
     pub(super) fn is_full(&self) -> bool {
-        self.left() <= self.slack
+        self.left_of(self.free + self.unavailable) <= self.slack
     }
 }
 
@@ -134,7 +159,7 @@ mod tests {
     const COPIES: u64 = 10;
 
     fn budget(free: u64, capacity: u64, replicas: u64) -> Budget {
-        Budget { capacity, shards: 1, replicas, free, unstored: 0, has_surplus: false }
+        Budget { capacity, shards: 1, replicas, free, ..Budget::default() }
     }
 
     fn look(free: u64) -> Budget {
@@ -153,6 +178,20 @@ mod tests {
         assert_eq!(room(256 + 160), (Room::NONE, false));
         assert_eq!(room(256), (Room::NONE, true));
         assert_eq!(room(256 + 161), (Room(16), false));
+    }
+
+    #[test]
+    fn the_metadata_reserve_opens_when_data_is_refused_and_closes_before_entries_are_dropped() {
+        let mut space = Space::default();
+        let mut room = |free, has_reserve| {
+            space.look(Budget { has_reserve, ..look(free) }, 1_024, BTreeSet::new());
+            (space.client_room(), space.is_full())
+        };
+        assert_eq!(room(256 + 161, true), (Room(16), false));
+        assert_eq!(room(256 + 160, false), (Room::NONE, false));
+        assert_eq!(room(256 + 160, true), (Room::RESERVE, false));
+        assert_eq!(room(128, true), (Room::NONE, false));
+        assert_eq!(room(64, true), (Room::NONE, true));
     }
 
     /// INV-BOUND: when space runs low, all permitted in-flight writes fit without using the destage reserve.

@@ -475,11 +475,11 @@ impl Shard {
 
     /// Queues the new-chunk allowance for all replicas if it has changed.
     pub(super) fn announce_room(&mut self) {
-        let room = self.space.room();
+        let room = self.space.client_room();
         if std::mem::replace(&mut self.announced_room, room) == room {
             return;
         }
-        let low = room == Room::NONE;
+        let low = room.is_low();
         if low != (self.local.counters.low_on_space.swap(low.into(), Relaxed) == 1) {
             tracing::warn!(low, "low-space state changed");
         }

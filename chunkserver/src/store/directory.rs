@@ -31,6 +31,7 @@ use super::{
     device::{Device, DeviceError, DeviceOpenError, DeviceSpec, Tier, is_there},
     disk::{Disk, DiskError, RealDisk},
     executor::Execution,
+    host_space::HostSpace,
     journal::Shape,
     placement::HomeTiers,
     pool::Pool,
@@ -257,6 +258,7 @@ pub struct Store {
     pub(crate) staging: Staging,
     pub(crate) pool: Pool,
     pub(crate) watched: Watched,
+    pub(crate) host: Arc<HostSpace>,
     /// Held for as long as the store is open.
     _lock: Option<File>,
 }
@@ -275,6 +277,8 @@ impl Store {
             config.catalog_cache_bytes(),
             index::survey,
         )?;
+        let host = HostSpace::new(&config);
+        let catalog = catalog.waiting_for_space(&host);
         let backends = Backends {
             journal: Arc::new(RealDisk::open(config.dir.join("journal"))?),
             devices,
@@ -284,7 +288,9 @@ impl Store {
             new_store: new_store_id(),
             shape: Shape::of(config.journal_bytes),
         };
-        Self::assemble(config, identity, backends, &survey, Some(lock))
+        let store = Self::assemble(config, identity, backends, &survey, Some(lock), host)?;
+        store.host.measure(&store);
+        Ok(store)
     }
 
     /// Opens a store on the given backends.
@@ -294,7 +300,7 @@ impl Store {
         backends: Backends,
     ) -> Result<Arc<Self>, OpenError> {
         let survey = index::survey(&*backends.catalog)?;
-        Self::assemble(config, identity, backends, &survey, None)
+        Self::assemble(config, identity, backends, &survey, None, Arc::default())
     }
 
     fn assemble(
@@ -303,6 +309,7 @@ impl Store {
         backends: Backends,
         survey: &Survey,
         lock: Option<File>,
+        host: Arc<HostSpace>,
     ) -> Result<Arc<Self>, OpenError> {
         check_names(&config.devices)?;
         let watched = Watched::default();
@@ -330,6 +337,7 @@ impl Store {
             homes: HomeTiers::default(),
             staging: Staging::default(),
             watched,
+            host,
             _lock: lock,
         }))
     }
@@ -364,9 +372,15 @@ impl Store {
         self.device(id).is_some_and(|device| !device.has_failed())
     }
 
-    /// The working devices' capacity, in chunks.
+    /// The working devices' capacity, in chunks, as far as their file systems can provide it.
     pub(crate) fn capacity_chunks(&self) -> u64 {
-        self.in_service().map(|d| u64::from(d.room().1)).sum()
+        let configured: u64 = self.in_service().map(|d| u64::from(d.room().1)).sum();
+        configured.saturating_sub(self.host.shortfall())
+    }
+
+    /// Whether a file system has refused a device's last attempt to grow.
+    pub(crate) fn is_host_full(&self) -> bool {
+        self.in_service().any(Device::is_host_full)
     }
 
     /// The capacity divided by the number of shards.

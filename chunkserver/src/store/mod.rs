@@ -10,6 +10,7 @@
 //! | `extent_slots` | space for large writes that bypass the journal |
 //! | `placement` | chooses devices for new slots and sizes their reserves |
 //! | `pool` | each shard's claim on the devices |
+//! | `host_space`, `ballast` | the free space of the host's file systems, and an emergency supply |
 //! | `read` | verified slot reads and the read cache |
 //! | [`catalog`] | chunk locations, block checksums and replica state |
 //! | [`device`] | chunk-sized slots, their allocation and rate limits |
@@ -21,6 +22,7 @@
 //! Write path: `append` → journal → `apply` → overlay → `freeze` → slots → catalog → journal release. Each
 //! disk write is durable before the next step starts. Tests simulate power loss at every write.
 
+mod ballast;
 pub mod catalog;
 mod deadline;
 mod destage;
@@ -31,6 +33,7 @@ mod engine;
 pub(crate) mod executor;
 mod extent_slots;
 mod fields;
+mod host_space;
 pub mod journal;
 mod overlay;
 mod placement;
@@ -43,6 +46,7 @@ mod time_slice;
 pub mod verify;
 mod watchdog;
 
+pub(crate) use ballast::Ballast;
 pub use destage::{Fault, Freeze, RepairOutcome, spare_chunks};
 pub(crate) use device::Totals;
 pub use device::host_time::{HostTime, RealTime};

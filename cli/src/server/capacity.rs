@@ -17,6 +17,9 @@ const HEADROOM_SHARE: u64 = 64;
 /// Further headroom for the catalog's preallocated logs. It is at most an eighth of the space.
 const HEADROOM_BYTES: u64 = 256 << 20;
 
+/// A file system with less free space than this counts as filled by other files.
+const FULL_BYTES: u64 = 48 << 20;
+
 /// Space set aside for preallocated files, such as the journals.
 pub(super) struct Reserved {
     /// Directory that holds the files.
@@ -28,6 +31,9 @@ pub(super) struct Reserved {
 /// Free space plus the device's current usage, minus outstanding reservations on the same disk and
 /// some headroom. The result stays constant as the device fills.
 ///
+/// If other files have filled the file system, an existing device may grow to the file system's size instead. The
+/// server then follows the free space, and needs no restart once those files are gone.
+///
 /// # Errors
 ///
 /// Fails if the file system cannot be queried.
@@ -37,11 +43,15 @@ pub(super) fn default_bytes(directory: &Path, reserved: &Reserved) -> io::Result
     let reserved_there = existing(&reserved.directory)?;
     let shares_disk = fs::metadata(there)?.dev() == fs::metadata(reserved_there)?.dev();
     let missing = reserved.bytes.saturating_sub(taken_bytes(&reserved.directory)?);
-    Ok(sum(
-        found.f_bavail * found.f_frsize,
-        taken_bytes(directory)?,
-        if shares_disk { missing } else { 0 },
-    ))
+    let (free, taken) = (found.f_bavail * found.f_frsize, taken_bytes(directory)?);
+    if taken > 0 && free < FULL_BYTES {
+        return Ok(sum(
+            found.f_blocks * found.f_frsize,
+            0,
+            if shares_disk { reserved.bytes } else { 0 },
+        ));
+    }
+    Ok(sum(free, taken, if shares_disk { missing } else { 0 }))
 }
 
 fn sum(free: u64, taken: u64, missing: u64) -> u64 {

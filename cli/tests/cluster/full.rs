@@ -1,9 +1,12 @@
 //! Full devices and file systems. Acknowledged writes survive, rejected writes have no effect, and freeing
 //! space restores service.
 
-use std::{collections::BTreeSet, fs, thread};
+use std::{
+    collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, path::Path, thread, time::Duration,
+};
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use rustix::process::{Pid, Signal, kill_process};
 use tidewater_cli::{
     harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, wait_until},
     nbd_client::{NbdClient, NbdError},
@@ -12,8 +15,9 @@ use tidewater_proto::rpc;
 
 use crate::{
     health::await_finding,
-    scene::{HEAL_LIMIT, IO_LIMIT, Scene, VOLUME, three_servers},
+    scene::{HEAL_LIMIT, IO_LIMIT, Scene, VOLUME, export, three_servers},
     small_disk::SmallDisk,
+    tool::{file, run},
 };
 
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -119,12 +123,46 @@ fn full_devices_refuse_writes_keep_what_they_acknowledged_and_take_more_when_the
     assert!(data == chunk(seed, later), "seed {seed}: what was taken at last is there");
 }
 
+#[test]
+fn repair_leaves_room_for_writes_unless_redundancy_is_preferred() {
+    let spec = ClusterSpec {
+        metas: 1,
+        journal_bytes: JOURNAL_BYTES,
+        repair_delay: Duration::from_secs(1),
+        devices: vec![DeviceSpec { capacity_bytes: DEVICE_BYTES, ..DeviceSpec::default() }],
+        ..three_servers(2 * SEGMENT_BYTES)
+    };
+    let mut cluster = Cluster::start(spec).expect("the cluster starts");
+    let volume =
+        cluster.create_volume(VOLUME, VOLUME_BYTES, 2, rpc::Durability::Sync).expect("created").id;
+    let gateway = cluster.add_gateway(&[export()]).expect("a gateway");
+    let mut scene = Scene { cluster, gateway, volume };
+    let mut nbd = scene.nbd();
+    // Eight segments of 29 MiB fit on one server, but not with room for writes.
+    for index in (0..256).filter(|index| index % 32 < 29) {
+        nbd.write(index * CHUNK_BYTES, &[1; 4096], false).expect("written");
+    }
+    scene.await_full_redundancy();
+    scene.cluster.destage().expect("destaged");
+    scene.cluster.kill(Daemon::Chunkserver(2)).expect("killed");
+    await_finding(&scene.cluster, "REPAIR_BLOCKED");
+    nbd.write(31 * CHUNK_BYTES, &[2; 4096], false).expect("new data fits");
+
+    let meta = Daemon::Meta(0);
+    let path = scene.cluster.directory().join(format!("{meta}.toml"));
+    let config = fs::read_to_string(&path).expect("readable");
+    fs::write(path, format!("prefer-redundancy = true\n{config}")).expect("written");
+    scene.cluster.restart(meta).expect("restarted");
+    scene.await_full_redundancy();
+}
+
 // ---------- a full file system ----------
 
 /// Slightly more free space than a meta node needs to start.
 const META_BYTES_LEFT: u64 = 12 << 20;
-/// Chunks written in total: four times the journal size.
-const CHUNKS: u64 = 128;
+/// Too few to start a destage round.
+const CHUNKS: u64 = 60;
+const ONLY: Daemon = Daemon::Chunkserver(0);
 
 /// Repeats `load` until the process exits. Returns its exit status and log tail.
 fn await_end(cluster: &mut Cluster, daemon: Daemon, mut load: impl FnMut(&Cluster)) -> String {
@@ -182,45 +220,132 @@ fn a_meta_node_on_a_full_disk_stops_and_the_others_continue() {
     drop(disk);
 }
 
+/// One chunkserver on a file system of its own, so that no other replica hides a failure.
+fn on_small_disk() -> (Scene, SmallDisk) {
+    let spec = ClusterSpec {
+        metas: 1,
+        chunkservers: 1,
+        journal_bytes: JOURNAL_BYTES,
+        ..three_servers(VOLUME_BYTES)
+    };
+    let mut cluster = Cluster::start(spec).expect("the cluster starts");
+    cluster.stop(ONLY).expect("stopped");
+    let directory = cluster.directory().join(ONLY.to_string());
+    use_default_capacity(&directory);
+    let disk = SmallDisk::under(directory.clone(), "1G");
+    cluster.restart(ONLY).expect("it runs on the small disk");
+    wait_until("the ballast", IO_LIMIT, || match fs::metadata(directory.join("ballast")) {
+        Ok(file) if file.blocks() * 512 >= 96 << 20 => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .expect("allocated");
+    let volume =
+        cluster.create_volume(VOLUME, VOLUME_BYTES, 1, rpc::Durability::Sync).expect("created").id;
+    let gateway = cluster.add_gateway(&[export()]).expect("a gateway");
+    (Scene { cluster, gateway, volume }, disk)
+}
+
+fn use_default_capacity(directory: &Path) {
+    let path = directory.with_extension("toml");
+    let config = fs::read_to_string(&path).expect("readable");
+    let others: Vec<_> = config.lines().filter(|line| !line.starts_with("capacity")).collect();
+    assert_eq!(others.len() + 1, config.lines().count(), "{config}");
+    fs::write(&path, others.join("\n")).expect("written");
+}
+
+fn write_when_there_is_room(nbd: &mut NbdClient, index: u64, data: &[u8]) {
+    let write = || nbd.write(index * CHUNK_BYTES, data, false).map_err(|e| e.to_string());
+    wait_until("room", IO_LIMIT, write).expect("written");
+}
+
+fn request_destage(cluster: &Cluster) {
+    let pid = Pid::from_raw(cluster.pid(ONLY).expect("runs").cast_signed()).expect("a process");
+    kill_process(pid, Signal::USR1).expect("signalled");
+}
+
+fn log_has(cluster: &Cluster, text: &str) -> Result<(), String> {
+    let log = fs::read_to_string(cluster.directory().join(format!("{ONLY}.log"))).expect("a log");
+    if log.contains(text) { Ok(()) } else { Err(log) }
+}
+
 #[test]
-fn a_chunkserver_on_a_full_disk_stops_and_io_continues() {
+fn a_chunkserver_on_a_full_disk_refuses_new_data_restarts_and_recovers() {
     if !SmallDisk::can_be_had() {
         return;
     }
-    let spec = ClusterSpec { journal_bytes: JOURNAL_BYTES, ..three_servers(SEGMENT_BYTES) };
-    let mut scene = Scene::start(spec, CHUNKS * CHUNK_BYTES);
-    let mut nbd = scene.nbd();
-    for segment in 0..CHUNKS * CHUNK_BYTES / SEGMENT_BYTES {
-        nbd.write(segment * SEGMENT_BYTES, &[1; 4096], false).expect("placed, while all are there");
+    let (mut scene, disk) = on_small_disk();
+    let (mut nbd, seed) = (scene.nbd(), 11);
+    // These chunks have no slots yet, and need more than the ballast provides.
+    for index in 0..CHUNKS {
+        nbd.write(index * CHUNK_BYTES, &[7; 4096], false).expect("written");
     }
-    let hurt = Daemon::Chunkserver(1);
-    scene.cluster.stop(hurt).expect("stopped");
-    let disk = SmallDisk::under(scene.cluster.directory().join(hurt.to_string()), "512M");
-    scene.cluster.restart(hurt).expect("it runs on the small disk");
-    scene.await_full_redundancy();
     disk.fill();
-    let warning = await_finding(&scene.cluster, "FILE_SYSTEM_LOW");
-    assert!(warning.contains("has 0 MiB left"), "{warning}");
-    let seed = 11;
-    for index in 0..CHUNKS {
-        nbd.write(index * CHUNK_BYTES, &chunk(seed, index), false).expect("taken by the others");
-    }
-    let output = await_end(&mut scene.cluster, hurt, |_| ());
-    assert!(
-        output.contains("no space left on the file system"),
-        "the log must name the cause: {output}"
-    );
-    let mut data = vec![0; CHUNK_BYTES as usize];
-    for index in 0..CHUNKS {
-        nbd.read(index * CHUNK_BYTES, &mut data).expect("readable");
-        assert!(data == chunk(seed, index), "chunk {index}");
-    }
+    await_finding(&scene.cluster, "FILE_SYSTEM_LOW");
+    let reported = write_until_full(&mut nbd, seed, (CHUNKS..2 * CHUNKS).collect());
+    let check_all = |nbd: &mut NbdClient| {
+        check(nbd, seed, &reported);
+        for index in 0..CHUNKS {
+            let mut data = [0; 4096];
+            nbd.read(index * CHUNK_BYTES, &mut data).expect("readable");
+            assert!(data == [7; 4096], "chunk {index}");
+        }
+    };
+    await_finding(&scene.cluster, "NODE_FULL");
+    check_all(&mut nbd);
+    nbd.write(0, &[7; 4096], true).expect("an overwrite needs no space");
+    scene.cluster.check_alive().expect("the server runs");
+
+    scene.cluster.kill(ONLY).expect("killed");
+    disk.fill();
+    scene.cluster.restart(ONLY).expect("it starts on a full file system");
+    check_all(&mut nbd);
     disk.make_room();
-    scene.cluster.restart(hurt).expect("it runs again");
-    scene.await_full_redundancy();
-    // Unmount the disk before the cluster removes its directory.
+    for index in 2 * CHUNKS..4 * CHUNKS {
+        write_when_there_is_room(&mut nbd, index, &[8; 4096]);
+    }
+    check_all(&mut nbd);
+    scene.cluster.check_alive().expect("the server runs");
     scene.cluster.kill_all().expect("killed");
-    drop(disk);
+}
+
+#[test]
+fn a_catalog_without_any_space_serves_reads_and_recovers() {
+    if !SmallDisk::can_be_had() {
+        return;
+    }
+    let (mut scene, disk) = on_small_disk();
+    let (mut nbd, mut data) = (scene.nbd(), chunk(13, 0));
+    nbd.write(0, &data, false).expect("written");
+    // Take away the ballast and the space that the catalog has preallocated beyond the ends of its logs.
+    disk.fill();
+    scene.cluster.pause(ONLY).expect("paused");
+    let script = "cd \"$0\" && rm ballast && truncate -s +0 catalog/*.log && sync -f .";
+    run("sh", &["-c", script, &file(scene.cluster.directory(), &ONLY.to_string())]);
+    disk.fill();
+    scene.cluster.resume(ONLY).expect("resumed");
+    data[..4096].fill(9);
+    let waits = scene.cluster.await_condition("the catalog to fill", HEAL_LIMIT, |cluster| {
+        nbd.write(0, &data[..4096], false).expect("overwritten");
+        request_destage(cluster);
+        log_has(cluster, "catalog writes wait")
+    });
+    waits.expect("the server runs");
+    let check = |nbd: &mut NbdClient| {
+        let mut back = vec![0; data.len()];
+        nbd.read(0, &mut back).expect("readable");
+        assert!(back == data);
+    };
+    check(&mut nbd);
+    disk.make_room();
+    // Small writes wrap the journal only if destaging works again.
+    for _ in 0..JOURNAL_BYTES >> 15 {
+        write_when_there_is_room(&mut nbd, 1, &data[..48 << 10]);
+    }
+    scene.cluster.check_alive().expect("the server runs");
+    scene.cluster.kill(ONLY).expect("killed");
+    scene.cluster.restart(ONLY).expect("restarted");
+    check(&mut nbd);
+    scene.cluster.kill_all().expect("killed");
 }
 
 #[test]
@@ -234,11 +359,7 @@ fn a_chunkserver_with_the_default_capacity_refuses_writes_before_its_file_system
     let small = Daemon::Chunkserver(1);
     scene.cluster.stop(small).expect("stopped");
     let directory = scene.cluster.directory().join(small.to_string());
-    let path = directory.with_extension("toml");
-    let config = fs::read_to_string(&path).expect("readable");
-    let others: Vec<_> = config.lines().filter(|line| !line.starts_with("capacity")).collect();
-    assert_eq!(others.len() + 1, config.lines().count(), "{config}");
-    fs::write(&path, others.join("\n")).expect("written");
+    use_default_capacity(&directory);
     let disk = SmallDisk::under(directory, "400M");
     scene.cluster.restart(small).expect("it runs on the small disk");
     let mut nbd = scene.nbd();

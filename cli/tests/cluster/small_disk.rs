@@ -3,11 +3,14 @@
 
 use std::{
     fs::{self, File},
-    io::{ErrorKind, Write as _},
     path::{Path, PathBuf},
 };
 
-use rustix::ioctl::{Setter, ioctl, opcode};
+use rustix::{
+    fs::{FallocateFlags, fallocate},
+    io::Errno,
+    ioctl::{Setter, ioctl, opcode},
+};
 
 use crate::tool::{can_mount, command, have, run};
 
@@ -41,11 +44,13 @@ impl SmallDisk {
 
     /// Consumes all free space with a filler file.
     pub(crate) fn fill(&self) {
-        let mut filler = File::create(self.filler()).expect("created");
-        let zeros = vec![0; 64 << 10];
-        let full = (0..).find_map(|_| filler.write_all(&zeros).and_then(|()| filler.flush()).err());
-        let error = full.expect("it is finite");
-        assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
+        let filler = File::options().create(true).append(true).open(self.filler()).expect("opened");
+        for step in [16 << 20, 64 << 10, 1 << 10] {
+            let end = || filler.metadata().expect("readable").len();
+            let full =
+                (0..).find_map(|_| fallocate(&filler, FallocateFlags::empty(), end(), step).err());
+            assert_eq!(full, Some(Errno::NOSPC));
+        }
         run("sync", &["-f", text(&self.point)]);
     }
 

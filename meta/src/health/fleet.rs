@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use tidewater_proto::{
+    geometry::CHUNK_BYTES,
     ids::{ReplicaId, SegmentId, ServerId},
     record::{Member, SegmentRecord, SetChange},
 };
@@ -112,16 +113,25 @@ pub(crate) fn place(
     let least = if full { replicas } else { floor(replicas) };
     let range = (least.into(), replicas.into());
     let needs = Needs::of(state);
-    let pick = |among: &[_]| placement::pick_enough(among, range, needs);
     let mut up = candidates(state, detector, now);
     if !full {
         up.retain(|candidate| detector.judge(candidate.server, now) == Liveness::Alive);
     }
     steer(state, detector.headroom(), segment, &mut up);
-    pick(&up).map_err(|none| {
-        let if_all_were_up = pick(&among(state, detector, |_| true));
-        if_all_were_up.map_or(Unplaced::NoRoom(none), |_| Unplaced::ServersDown(none))
-    })
+    let pick = |needs| {
+        let pick = |among: &[_]| placement::pick_enough(among, range, needs);
+        pick(&up).map_err(|none| {
+            let if_all_were_up = pick(&among(state, detector, |_| true));
+            if_all_were_up.map_or(Unplaced::NoRoom(none), |_| Unplaced::ServersDown(none))
+        })
+    };
+    match pick(needs) {
+        // As a last resort, a segment starts on nearly full servers, so that file system metadata can use their reserve.
+        Err(full @ Unplaced::NoRoom(_)) => {
+            pick(Needs { bytes: CHUNK_BYTES, ..needs }).or(Err(full))
+        }
+        picked => picked,
+    }
 }
 
 /// Whether `server` may finish a graceful shutdown. Each of its segments with another live member must either

@@ -205,7 +205,18 @@ impl Room {
     pub const NONE: Self = Self(0);
     /// No limit.
     pub const ANY: Self = Self(u32::MAX);
+    /// One new chunk, and only for a request marked with [`USES_RESERVE`]. Needs feature level 3.
+    pub const RESERVE: Self = Self(u32::MAX - 1);
+
+    /// Whether ordinary writes to new chunks are refused.
+    #[must_use]
+    pub fn is_low(self) -> bool {
+        matches!(self, Self::NONE | Self::RESERVE)
+    }
 }
+
+/// The bit of a client's request number that lets a write use the metadata reserve. Older servers just echo it.
+pub const USES_RESERVE: u64 = 1 << 31;
 
 impl<P> PeerMessage<P> {
     /// Returns whether the primary sends this message as part of a transfer to a learner.

@@ -11,7 +11,7 @@ use tidewater_proto::{
     frame::Frame,
     geometry::Extent,
     ids::{ReplicaId, SegmentId, SessionId, VolumeId},
-    peer::{Action, Refusal, Reply, Request},
+    peer::{Action, Refusal, Reply, Request, USES_RESERVE},
     record::Route,
     rpc,
 };
@@ -163,7 +163,7 @@ impl Shard {
             | Action::CopyUp { .. } => Kind::Write,
         };
         self.open.last += 1;
-        let ours = RequestId(self.open.last);
+        let ours = RequestId::of_client(self.open.last, id & USES_RESERVE != 0);
         let (bytes, came) = (moved_bytes(&request), self.local.now());
         let (outlet, usage) = (Rc::clone(outlet), Arc::clone(&client.usage));
         let (origin, segment) = (Rc::clone(&client.origin), request.segment);

@@ -17,7 +17,7 @@ use tidewater_proto::{
     entry::Payload,
     feature_level::BASE,
     ids::{CopyId, ReplicaId, RunId, Sequence},
-    peer::{PeerMessage, Room, ToPrimary, Wire},
+    peer::{PeerMessage, ToPrimary, Wire},
     rpc::{self, stream_body::Kind},
 };
 use tokio::sync::Notify;
@@ -175,7 +175,7 @@ impl Context<'_> {
                 room,
                 filling: None,
                 ..
-            }) if room != Room::NONE => CopyId::NONE,
+            }) if !room.is_low() => CopyId::NONE,
             _ => return wire,
         };
         // A slow server is not sent transfers, but may follow the log.

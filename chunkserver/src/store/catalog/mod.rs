@@ -55,10 +55,14 @@ pub enum CatalogError {
 }
 
 /// Returns the message suffix for an ENOSPC error, worded like `DiskError::Full` so that one log search finds
-/// both. The RocksDB binding has no error kind for ENOSPC, so this matches the error text.
+/// both.
 fn no_space_suffix(error: &rocksdb::Error) -> &'static str {
-    let is_full = error.as_ref().starts_with("IO error: No space left on device");
-    if is_full { ": no space left on the file system" } else { "" }
+    if is_no_space(error) { ": no space left on the file system" } else { "" }
+}
+
+/// The RocksDB binding has no error kind for ENOSPC, so this matches the error text.
+fn is_no_space(error: &rocksdb::Error) -> bool {
+    error.as_ref().starts_with("IO error: No space left on device")
 }
 
 /// An ordered map with atomic, durable batches.

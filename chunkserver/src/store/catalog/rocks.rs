@@ -4,6 +4,7 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use rocksdb::{
@@ -12,7 +13,8 @@ use rocksdb::{
 };
 use tidewater_proto::rocks_log;
 
-use super::{Batch, Catalog, CatalogError, EachRow, salvage::sync_directory_of};
+use super::{Batch, Catalog, CatalogError, EachRow, is_no_space, salvage::sync_directory_of};
+use crate::store::host_space::HostSpace;
 
 /// Default size of RocksDB's block cache.
 const CACHE_BYTES: usize = 32 << 20;
@@ -35,6 +37,7 @@ const OPEN_FILES_MAX: i32 = 256;
 pub struct RocksCatalog {
     db: DB,
     path: PathBuf,
+    host: Arc<HostSpace>,
     is_writable: bool,
 }
 
@@ -68,7 +71,7 @@ impl RocksCatalog {
             return Err(CatalogError::Folder { path, source });
         }
         match DB::open(&options, &path) {
-            Ok(db) => Ok(Self { db, path, is_writable: true }),
+            Ok(db) => Ok(Self { db, path, host: Arc::default(), is_writable: true }),
             Err(source) => Err(CatalogError::Rocks { path, source }),
         }
     }
@@ -84,9 +87,14 @@ impl RocksCatalog {
             return Err(CatalogError::Folder { path, source });
         }
         match DB::open_for_read_only(&options, &path, false) {
-            Ok(db) => Ok(Self { db, path, is_writable: false }),
+            Ok(db) => Ok(Self { db, path, host: Arc::default(), is_writable: false }),
             Err(source) => Err(CatalogError::Rocks { path, source }),
         }
+    }
+
+    /// Makes writes wait instead of failing while the file system is full.
+    pub(crate) fn waiting_for_space(self, host: &Arc<HostSpace>) -> Self {
+        Self { host: Arc::clone(host), ..self }
     }
 
     /// Compacts a small catalog so that no tables overlap. Each restart adds a small table with a wide key
@@ -158,15 +166,20 @@ impl Catalog for RocksCatalog {
     }
 
     fn write(&self, batch: Batch) -> Result<(), CatalogError> {
-        let mut rows = WriteBatch::default();
-        for (key, value) in batch {
-            match value {
-                Some(value) => rows.put(key, value),
-                None => rows.delete(key),
-            }
-        }
         let mut durable = WriteOptions::default();
         durable.set_sync(true);
-        self.db.write_opt(rows, &durable).map_err(|e| self.failed(e))
+        let write = || {
+            let mut rows = WriteBatch::default();
+            for (key, value) in &batch {
+                match value {
+                    Some(value) => rows.put(key, value),
+                    None => rows.delete(key),
+                }
+            }
+            self.db.write_opt(rows, &durable)
+        };
+        // After ENOSPC, RocksDB serves reads and refuses writes until it has flushed its memtables and replaced its log.
+        let written = self.host.retry(write, |result| result.as_ref().is_err_and(is_no_space));
+        written.map_err(|e| self.failed(e))
     }
 }

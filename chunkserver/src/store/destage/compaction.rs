@@ -62,7 +62,7 @@ impl Destager {
     }
 
     /// Empties mixed slots after a device filled up. If there are none, the job is retried once, removals
-    /// first, and then waits for the other shards.
+    /// first, and then waits for the other shards or the file system.
     pub(super) fn make_any_room(&mut self, full: NoSpace) -> Result<Report, Fault> {
         self.emptied = 0;
         let is_first = !std::mem::replace(&mut self.is_cramped, true);
@@ -71,6 +71,10 @@ impl Destager {
         }
         let emptiest = self.mixed.emptiest(EMPTIED_TOGETHER);
         if emptiest.0.is_empty() && !is_first {
+            if self.store.is_host_full() {
+                self.shortage.wait_for_host();
+                return Ok(Report::Starved);
+            }
             let surplus = self.store.pool.account(self.shard).others().surplus;
             let waits = self.store.config.shards > 1 && self.shortage.wait(surplus);
             return if waits { Ok(Report::Starved) } else { Err(DeviceError::from(full).into()) };

@@ -7,7 +7,7 @@
 /// Attempts without progress, five per second, while other shards have mixed slots to empty. A long round on a slow
 /// device can delay that.
 const ATTEMPTS_WITH_SURPLUS: u32 = 1_500;
-/// The same while they have none. Their claims may be out of date, or the file system may be full.
+/// The same while they have none. Their claims may be out of date.
 const ATTEMPTS_WITHOUT_SURPLUS: u32 = 50;
 
 /// The state of the destager's next job. The default is a job that has not run out of slots.
@@ -31,6 +31,11 @@ impl Shortage {
         let most = if surplus > 0 { ATTEMPTS_WITH_SURPLUS } else { ATTEMPTS_WITHOUT_SURPLUS };
         self.is_waiting = self.attempts <= most;
         self.is_waiting
+    }
+
+    /// Waits for another attempt without a limit, because only an operator can free space on the file system.
+    pub(super) fn wait_for_host(&mut self) {
+        *self = Self { is_waiting: true, ..Self::default() };
     }
 
     pub(super) fn resume(&mut self) {

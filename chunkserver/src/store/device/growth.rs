@@ -43,6 +43,21 @@ impl Device {
         self.slots().allocate()
     }
 
+    pub(crate) fn is_host_full(&self) -> bool {
+        self.is_host_full.load(Relaxed)
+    }
+
+    pub(crate) fn host_free_bytes(&self) -> Option<u64> {
+        self.file.free_bytes()
+    }
+
+    /// The slots below the capacity that still need space from the file system. `None` while that number changes.
+    pub(crate) fn unbacked_slots(&self) -> Option<u64> {
+        drop(self.growing.try_lock().ok()?);
+        let slots = self.slots();
+        Some(slots.capacity().saturating_sub(slots.backed()).into())
+    }
+
     /// The file system's free bytes, if they are few and will run out before the device reaches its capacity.
     pub(crate) fn host_shortage(&self) -> Option<u64> {
         // The slots are counted last, so that concurrent growth cannot raise a false alarm.

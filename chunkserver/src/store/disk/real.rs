@@ -165,7 +165,8 @@ impl DiskFile for RealFile {
     }
 
     fn free_bytes(&self) -> Option<u64> {
-        let found = rustix::fs::fstatvfs(&self.file).ok()?;
+        // Some FUSE file systems report no figures at all.
+        let found = rustix::fs::fstatvfs(&self.file).ok().filter(|found| found.f_blocks > 0)?;
         Some(found.f_bavail.saturating_mul(found.f_frsize))
     }
 

@@ -27,6 +27,8 @@ pub(super) struct Admission {
     peer_limit: u64,
     /// One replica's fair share of the journal, in bytes.
     tail_share: u64,
+    /// Overlay bytes that the last destage round left behind, because their chunks await images.
+    pub(super) incomplete_bytes: u64,
     /// The previous destage round, if it fell behind.
     pub(super) backlog: Option<Backlog>,
 }
@@ -37,6 +39,7 @@ impl Admission {
             client_limit: overlay_bytes,
             peer_limit: overlay_bytes.saturating_add(overlay_bytes / SLACK_SHARE),
             tail_share: journal.files * journal.file_bytes / TAIL_SHARE,
+            incomplete_bytes: 0,
             backlog: None,
         }
     }
@@ -69,9 +72,11 @@ impl Admission {
         if state.is_some_and(|state| state.transfer.is_starting()) {
             return false;
         }
-        // Transfers are exempt: their overlay drains only as images arrive, and refusing entries stops the images.
-        if overlay_bytes >= self.peer_limit
-            && state.is_some_and(|state| !state.transfer.is_active())
+        // Changes to incomplete chunks do not count against a transfer: they drain only as images arrive, and refusing
+        // entries stops the images.
+        let exempt =
+            |state: &Replica| if state.transfer.is_active() { self.incomplete_bytes } else { 0 };
+        if state.is_some_and(|state| overlay_bytes.saturating_sub(exempt(state)) >= self.peer_limit)
         {
             return false;
         }

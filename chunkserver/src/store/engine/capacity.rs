@@ -2,10 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_proto::{entry::Change, feature_level::SEGMENT_PLANNING, ids::ReplicaId};
+use tidewater_proto::{
+    entry::Change,
+    feature_level::{RELEASE_0_2, SEGMENT_PLANNING},
+    ids::ReplicaId,
+};
 
 use super::{Recovered, ShardStore, reservations::Target};
 use crate::store::{
+    Execution,
     destage::Job,
     overlay::Generation,
     pool::{Account, Claim},
@@ -17,21 +22,24 @@ pub(super) struct Drawing {
     account: Account,
     /// Whether the shard must stay within an equal share of the devices.
     is_capped: bool,
+    /// Whether all peers understand the announcement of a metadata reserve.
+    has_reserve: bool,
     /// Slots charged for direct overwrites since the claim was last published.
     overwrites: u64,
-    /// The destager waits for other shards to release slots.
+    /// The destager waits for other shards or the file system to provide slots.
     pub(super) is_starved: bool,
 }
 
 impl Drawing {
     pub(super) fn new(account: Account) -> Self {
-        Self { account, is_capped: false, overwrites: 0, is_starved: false }
+        Self { account, is_capped: false, has_reserve: false, overwrites: 0, is_starved: false }
     }
 
     /// Below level 2 the server may return to a release whose shards each count on an equal share. If another shard had
     /// taken that space, they would accept writes that they cannot destage.
     pub(super) fn set_feature_level(&mut self, level: u32) {
         self.is_capped = level < SEGMENT_PLANNING;
+        self.has_reserve = level >= RELEASE_0_2;
     }
 
     /// Charges the second slot that a chunk holds until its overwrite is destaged.
@@ -50,7 +58,7 @@ impl Drawing {
 }
 
 /// The space on which a shard draws, in chunks.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Budget {
     pub(crate) capacity: u64,
     /// Number of shards that draw on `capacity`.
@@ -63,6 +71,10 @@ pub(crate) struct Budget {
     pub(crate) unstored: u64,
     /// Whether a destage round must empty mixed slots for the other shards.
     pub(crate) has_surplus: bool,
+    /// Whether file system metadata may take new chunks after other writes are refused.
+    pub(crate) has_reserve: bool,
+    /// Configured capacity that is unused, and is not in `free` because the file systems cannot provide it.
+    pub(crate) unavailable: u64,
 }
 
 impl ShardStore {
@@ -101,6 +113,9 @@ impl ShardStore {
     /// will allocate.
     pub(crate) fn measure(&mut self, claimed: u64, replicas: u64) -> Budget {
         self.replicas.settle();
+        if self.store.execution == Execution::Inline {
+            self.store.host.measure(&self.store);
+        }
         let (used, unstored) = self.used_slots();
         let free = self.free_beside(used);
         let surplus = self.mixed_surplus(free);
@@ -113,7 +128,19 @@ impl ShardStore {
         } else {
             (free, replicas)
         };
-        Budget { capacity, shards, replicas, free, unstored, has_surplus: surplus > 0 }
+        // A disk quota or the maximum file size does not show in the file system's free space.
+        let denied = if self.drawing.is_starved && self.store.is_host_full() { free } else { 0 };
+        let overdrawn = used.saturating_sub(capacity);
+        Budget {
+            capacity,
+            shards,
+            replicas,
+            free: free - denied,
+            unstored,
+            has_surplus: surplus > 0,
+            has_reserve: self.drawing.has_reserve,
+            unavailable: (self.store.host.shortfall() + denied).saturating_sub(overdrawn),
+        }
     }
 
     /// Publishes the first claim, so that no shard starts before the others' journals are accounted for.

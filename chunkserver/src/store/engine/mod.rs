@@ -474,6 +474,7 @@ impl ShardStore {
             }
         }
         self.ending.retain(|id| self.replicas.get(id).is_some_and(|r| r.transfer.is_ending()));
+        self.admission.incomplete_bytes = self.active.bytes();
         let promises = self.promises_to_save();
         let mut done: Vec<_> = points.iter().map(|p| (p.replica, p.at.sequence)).collect();
         done.extend(ends.iter().map(|end| (end.replica, end.at.sequence)));
