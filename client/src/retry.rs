@@ -201,6 +201,7 @@ pub struct Retry {
     must_pause: bool,
     /// An earlier try may have taken effect.
     maybe_applied: bool,
+    waits_for_space: bool,
 }
 
 impl Retry {
@@ -222,9 +223,19 @@ impl Retry {
             late_max: LATE_MAX,
             must_pause: false,
             maybe_applied: false,
+            waits_for_space: false,
         };
         let first = retry.send_or_find();
         (retry, first)
+    }
+
+    /// Makes the request back off and try again when the cluster has no space, instead of failing.
+    pub(crate) fn wait_for_space(&mut self) {
+        self.waits_for_space = true;
+    }
+
+    pub(crate) fn waits_for_space(&self) -> bool {
+        self.waits_for_space
     }
 
     /// Requests sent so far.
@@ -264,6 +275,7 @@ impl Retry {
             Event::Routed(route) => self.on_route(route, jitter),
             Event::Absent => self.on_absent(jitter),
             Event::MapUnavailable => self.on_no_map(jitter),
+            Event::Unplaceable if self.waits_for_space => self.pause(Next::Place, jitter),
             Event::Unplaceable => self.fail(Kind::NoSpace),
             Event::NoVolume => self.fail(Kind::NoVolume),
             Event::Paused => self.on_paused(),
@@ -303,6 +315,7 @@ impl Retry {
             Refusal::Old => self.fail(Kind::Forgotten),
             Refusal::BadSum => self.on_damage(jitter),
             Refusal::Invalid => self.fail(Kind::Refused),
+            Refusal::NoSpace if self.waits_for_space => self.pause(Next::Send, jitter),
             Refusal::NoSpace => self.fail(Kind::NoSpace),
             Refusal::Corrupt => self.fail(Kind::Corrupt),
             Refusal::Lost => {

@@ -215,6 +215,17 @@ impl Volume {
         self.in_session(check).await.unwrap_or(false)
     }
 
+    /// Keeps a file system's own writes from failing on a full cluster: they use the servers' reserve, and then wait.
+    /// `is_metadata` receives the offset and data of each write that lacks space. Only the first call has an effect.
+    #[doc(hidden)]
+    pub async fn use_reserve_for(&self, is_metadata: impl Fn(u64, &[u8]) -> bool + Send + 'static) {
+        let install = |volume: LocalVolume| async move {
+            volume.use_reserve_for(Box::new(is_metadata));
+            Ok(())
+        };
+        self.in_session(install).await.unwrap_or_default();
+    }
+
     /// Makes an idle handle with a [lazy watch](Open::lazy_watch) learn the volume's size soon.
     pub async fn resume_watch(&self) {
         let resume = |volume: LocalVolume| async move {

@@ -9,6 +9,7 @@ use std::{
 use tidewater_client::{BlockDevice, DeviceInfo, Io, IoDone, Volume};
 
 use crate::{
+    metadata::Metadata,
     overlay::Overlay,
     registry::{Entry, file},
 };
@@ -23,6 +24,8 @@ pub(crate) struct Disk {
     accepts_overlay_writes: bool,
     /// Where a failed write is recorded.
     entry: Option<Arc<Entry>>,
+    /// Set if the disk holds a mounted file system.
+    metadata: Option<Arc<Metadata>>,
     in_flight: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
 
@@ -34,12 +37,17 @@ impl Disk {
             overlay,
             accepts_overlay_writes: false,
             entry: None,
+            metadata: None,
             in_flight: Arc::default(),
         }
     }
 
     pub(crate) fn recording_failures_in(self, entry: &Entry) -> Self {
         Self { entry: Some(Arc::new(entry.clone())), ..self }
+    }
+
+    pub(crate) fn tracking(self, metadata: Arc<Metadata>) -> Self {
+        Self { metadata: Some(metadata), ..self }
     }
 
     /// The same disk, but writable if it has an overlay.
@@ -72,9 +80,17 @@ impl Disk {
             in_flight.insert(id, Instant::now());
             id
         };
-        let is_read = matches!(io, Io::Read { .. });
+        let read_at = if let Io::Read { offset, .. } = io { Some(offset) } else { None };
+        if let (Some(metadata), Io::Write { offset, data, .. }) = (&self.metadata, &io) {
+            metadata.observe(*offset, data);
+        }
         let done = volume.submit(io).await;
-        if let (Err(error), Some(entry), false) = (&done, &self.entry, is_read) {
+        if let (Some(metadata), Some(offset), Ok(IoDone::Data(data))) =
+            (&self.metadata, read_at, &done)
+        {
+            metadata.observe(offset, data);
+        }
+        if let (Err(error), Some(entry), None) = (&done, &self.entry, read_at) {
             drop(entry.overwrite(file::WRITE_FAILED, &error.to_string()));
         }
         self.in_flight().remove(&id);

@@ -13,6 +13,7 @@ use crate::{
     format::{self, Contents},
     fuse,
     helper::{Helper, Task},
+    metadata::Metadata,
     nbd,
     options::{Driver, Options},
     overlay::Overlay,
@@ -175,7 +176,9 @@ pub(crate) async fn prepare(
     };
     let needs_replay = info.read_only && !found.is_some_and(|found| found.is_clean);
     let Some(path) = overlay.filter(|_| needs_replay) else {
-        return Ok((Disk::new(Some(volume.clone()), None), usage));
+        let metadata = Metadata::protect(volume).await;
+        Arc::clone(&metadata).load(volume.clone()).await;
+        return Ok((Disk::new(Some(volume.clone()), None).tracking(metadata), usage));
     };
     let overlay = Overlay::open(path).context(format!("create {}", path.display()))?;
     let disk = Disk::new(Some(volume.clone()), Some(overlay));

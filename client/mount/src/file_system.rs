@@ -7,7 +7,7 @@ const EXT4_GAP_BYTES: u64 = 8 << 20;
 const XFS_GAP_BYTES: u64 = 16 << 20;
 const EXT4_NEEDS_RECOVERY: u32 = 0x4;
 const EXT4_HAS_ERRORS: u32 = 0x2;
-const EXT4_64_BIT: u32 = 0x80;
+pub(crate) const EXT4_64_BIT: u32 = 0x80;
 
 /// A file system that can be created and grown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

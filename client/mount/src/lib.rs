@@ -22,6 +22,7 @@ mod grow;
 mod helper;
 mod keeper;
 mod loop_device;
+mod metadata;
 mod nbd;
 mod netlink;
 mod options;

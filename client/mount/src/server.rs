@@ -34,7 +34,9 @@ use crate::{
     exports::{self, Exports, Pace},
     grow,
     helper::{Helper, Task, own_binary},
-    keeper, nbd,
+    keeper,
+    metadata::Metadata,
+    nbd,
     options::Options,
     overlay::Overlay,
     registry::{CLOSED, Entry, Record, Role, file},
@@ -295,7 +297,13 @@ impl Server {
         let volume = reattach(&cluster, entry, &record, pace).await?;
         let overlay = Some(entry.path(file::OVERLAY)).filter(|path| path.exists());
         let disk = Disk::new(volume, overlay.as_deref().map(Overlay::open).transpose()?);
-        let disk = disk.recording_failures_in(entry);
+        let mut disk = disk.recording_failures_in(entry);
+        if let (Some(volume), Some(_)) = (disk.volume.clone(), &record.target.usage.directory) {
+            let metadata = Metadata::protect(&volume).await;
+            // The superblock's segment may be down, which must not stall the others.
+            tokio::spawn(Arc::clone(&metadata).load(volume));
+            disk = disk.tracking(metadata);
+        }
         let mut exports = Exports::adopt(disk, record.target.clone(), connection, own_binary)?;
         exports.pace = pace;
         entry.announce(Role::Server, true)?;

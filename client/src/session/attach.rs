@@ -32,6 +32,7 @@ use super::{
     heartbeat::{self, Heartbeat, Target},
     links::Links,
     map::Map,
+    reserve::Reserve,
     window::Window,
 };
 use crate::{
@@ -121,6 +122,7 @@ pub(crate) struct Session<D: Dial> {
     pub(crate) token: Cell<Token>,
     /// Set once the attachment has ended. All further operations fail immediately.
     pub(crate) fenced: Arc<AtomicBool>,
+    pub(super) reserve: Reserve,
     control: Rc<dyn Control>,
     /// Source of backoff jitter.
     pub(crate) random: RefCell<Box<dyn RngCore>>,
@@ -231,6 +233,7 @@ impl<D: Dial> Session<D> {
             io_timeout: options.io_timeout,
             token: Cell::new(Token(attachment.token)),
             fenced,
+            reserve: Reserve::default(),
             control,
             random: RefCell::new(random),
             map,

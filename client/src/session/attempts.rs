@@ -9,7 +9,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use tidewater_proto::peer::Reply;
+use tidewater_proto::peer::{Reply, USES_RESERVE};
 use tokio::sync::Notify;
 
 /// Attempt timeout in ticks.
@@ -109,7 +109,7 @@ impl Attempts {
     /// was sent, or 0 if that is no longer known.
     pub(crate) fn answer(&self, id: u64, reply: Reply) -> u64 {
         let mut slots = self.slots.borrow_mut();
-        let slot = slots.get_mut(id as u32 as usize);
+        let slot = slots.get_mut((id & !USES_RESERVE) as u32 as usize);
         let Some(slot) = slot.filter(|s| s.generation == (id >> 32) as u32) else { return 0 };
         slot.end(AttemptResult::Reply(reply));
         self.now() - slot.sent_tick

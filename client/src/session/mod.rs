@@ -18,6 +18,7 @@ mod map;
 mod part;
 mod process;
 mod reader;
+mod reserve;
 mod resume;
 #[cfg(test)]
 mod sim;

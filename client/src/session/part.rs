@@ -7,7 +7,7 @@ use tidewater_proto::{
     frame::Frame,
     geometry::Extent,
     ids::{Epoch, OpId, SegmentId, ServerId, Token},
-    peer::{Action as Ask, Refusal, Reply, Request},
+    peer::{Action as Ask, Refusal, Reply, Request, USES_RESERVE},
 };
 use tokio::time::{Instant, sleep};
 
@@ -94,7 +94,7 @@ impl<D: Dial> Session<D> {
                     if is_resend && sent.as_ref().is_some_and(|sent| self.links.is_queued(sent)) {
                         skipped += 1;
                     } else {
-                        sent = self.send(*server, *epoch, &mut frame).await;
+                        sent = self.send(*server, *epoch, &mut frame, &retry).await;
                     }
                     self.await_reply(&mut sent, read, &mut answer).await
                 }
@@ -116,6 +116,9 @@ impl<D: Dial> Session<D> {
             };
             let jitter =
                 if event == Event::Answered { 0 } else { self.random.borrow_mut().next_u64() };
+            if self.reserve.is_needed(&event, &frame, self.segment_bytes) {
+                retry.wait_for_space();
+            }
             action = retry.step(event, jitter);
             let over = !matches!(action, Action::Finish(_)) && Instant::now() >= deadline;
             if over {
@@ -143,6 +146,7 @@ impl<D: Dial> Session<D> {
         server: ServerId,
         epoch: Epoch,
         frame: &mut Frame,
+        retry: &Retry,
     ) -> Option<Attempt> {
         let Frame::Request { id, request } = frame else {
             unreachable!("only request frames are sent");
@@ -154,7 +158,7 @@ impl<D: Dial> Session<D> {
         };
         let (link, sender) = up?;
         let sent = self.attempts.start(link, request.segment.index);
-        *id = sent.id();
+        *id = sent.id() | if retry.waits_for_space() { USES_RESERVE } else { 0 };
         request.epoch = epoch;
         request.token = self.token.get();
         let windows = self.windows.borrow();

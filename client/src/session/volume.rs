@@ -29,6 +29,7 @@ use super::{
     environment::Environment,
     inherit::Parent,
     part::PartDone,
+    reserve::IsMetadata,
     resume::ResumeFile,
     sockets::Sockets,
     unflushed::Unflushed,
@@ -136,6 +137,10 @@ impl<D: Dial> LocalVolume<D> {
     /// Returns the flag that is set once the attachment is known to have ended.
     pub(crate) fn fenced(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.session.fenced)
+    }
+
+    pub(crate) fn use_reserve_for(&self, is_metadata: IsMetadata) {
+        self.session.reserve.open_to(is_metadata);
     }
 
     /// Asks meta whether the attachment has ended, which an idle session would not notice.
