@@ -3,6 +3,7 @@
 use std::{
     collections::VecDeque,
     io::IoSlice,
+    ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -54,6 +55,8 @@ struct Faults {
     written: VecDeque<Place>,
     next_write: Option<WriteFault>,
     sickness: Option<Sickness>,
+    /// The file system has no space for growth or for filling holes.
+    is_host_full: bool,
     /// Syncs are acknowledged and not done.
     lies: bool,
     /// Set on devices. After an error on one, every disk on this clock fails, so the process exits with its data
@@ -243,7 +246,25 @@ impl DiskFile for FaultyFile {
     }
 
     fn grow(&self, bytes: u64) -> Result<(), DiskError> {
+        self.reserve(0..bytes)?;
         self.spread(self.file.grow(bytes))
+    }
+
+    fn reserve(&self, _: Range<u64>) -> Result<(), DiskError> {
+        if lock(&self.faults).is_host_full {
+            Err(DiskError::Full { path: self.name.clone().into() })
+        } else {
+            Ok(())
+        }
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        lock(&self.faults).is_host_full.then_some(0)
+    }
+
+    /// The worst case for a start on a full file system: every free slot is a hole.
+    fn is_sparse(&self) -> bool {
+        lock(&self.faults).is_host_full
     }
 }
 
@@ -305,6 +326,13 @@ impl Disks {
         let at = self.power.ops() + operations.max(1);
         self.power_goes_at = Some(at);
         self.power.crash_at(at);
+    }
+
+    /// Fills or frees the devices' file systems. The journal is preallocated.
+    pub(crate) fn set_host_full(&self, is_full: bool) {
+        for disk in [&self.device, &self.lower] {
+            lock(&disk.faults).is_host_full = is_full;
+        }
     }
 
     /// Whether the power has gone.

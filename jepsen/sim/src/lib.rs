@@ -14,6 +14,7 @@
 //! | `server`, `meta`, `client` | drivers for the production code of each role |
 //! | `application` | the client workload |
 //! | `nemesis` | random faults |
+//! | `full_disk` | host file systems that another program fills |
 //! | `migration` | migrations, faults aimed at their states, and the INV-MIG checker |
 //! | `planner` | a skewed load on which the production planner hands over and copies segments |
 //! | `snapshot` | snapshots under a chain of dependent writes, and the INV-SNAP checker |
@@ -44,6 +45,7 @@ mod clone;
 mod content;
 mod disk;
 mod erasure;
+mod full_disk;
 mod history;
 mod meta;
 mod migration;

@@ -15,6 +15,7 @@ use tidewater_sim::{Mutant, Plan, World, run_world};
 #[derive(Debug, Parser)]
 #[command(version)]
 #[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 struct Args {
     /// Seed of the first run.
     #[arg(long, default_value_t = 1)]
@@ -46,6 +47,9 @@ struct Args {
     /// Also encode and thaw the volume, on five to seven servers.
     #[arg(long)]
     erasure: bool,
+    /// Also let another program fill the servers' file systems.
+    #[arg(long)]
+    full_disks: bool,
     /// Write every event to this file (single seed only).
     #[arg(long, conflicts_with = "seeds")]
     trace: Option<PathBuf>,
@@ -75,6 +79,9 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
     if args.clone {
         world.start_as_clone();
     }
+    if args.full_disks {
+        world.fill_disks();
+    }
     let outcome = run_world(&mut world, plan.simulated);
     if let Some(path) = trace {
         std::fs::write(path, world.trace().lines())?;
@@ -92,6 +99,8 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
         let erasure = if args.erasure { " --erasure" } else { "" };
         let clone = if args.clone { " --clone" } else { "" };
         format!("\n  FAILED {why}\n  again: {}{sick}{flag}{erasure}{clone}", plan.command())
+        let full = if args.full_disks { " --full-disks" } else { "" };
+        format!("\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{full}", plan.command())
     };
     let (seed, coverage, decisions) = (plan.seed, world.coverage(), world.decisions());
     let coding =

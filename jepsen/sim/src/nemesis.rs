@@ -352,6 +352,7 @@ impl World {
             server.slow_disk = 0;
             server.pause(0);
             server.leave(false);
+            server.disks().set_host_full(false);
             server.disks().cancel_faults();
             if server.damaged {
                 self.replace_disks(id);

@@ -72,6 +72,18 @@ fn chosen_seeds_keep_every_promise() {
 }
 
 #[test]
+fn full_host_disks_lose_no_write() {
+    for seed in 1..=6 {
+        let mut world = World::new(seed, None, false);
+        world.fill_disks();
+        let tally = run_world(&mut world, minutes(4))
+            .unwrap_or_else(|failure| panic!("seed {seed} with --full-disks: {failure}"));
+        println!("seed {seed}: {tally}");
+        assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+    }
+}
+
+#[test]
 fn snapshots_stay_consistent_under_faults() {
     for seed in 1..=2 {
         let plan = Plan { seed, simulated: minutes(6), mutant: None };
