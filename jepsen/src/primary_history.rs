@@ -173,6 +173,7 @@ impl Known {
             features: 0,
             cluster: self.cluster.clone(),
             who: Some(rpc::hello::Who::Client(client)),
+            ..Default::default()
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Only [`SimMeta::apply`] changes the replicated state, in the order that the simulator chooses. Other
 //! methods query the state, build a [`Command`] or update leader-local state.
 
+mod clients;
 mod erasure;
 mod migration;
 mod planner;

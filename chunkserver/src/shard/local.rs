@@ -57,6 +57,7 @@ impl Local {
                 shard: self.index as u32,
                 to: to.0,
             })),
+            ..Default::default()
         }
     }
 
@@ -95,6 +96,7 @@ impl Local {
             run: self.run.0,
             refused: refused.unwrap_or_default().to_owned(),
             shard: self.index as u32 + 1,
+            ..Default::default()
         }
     }
 }

@@ -208,7 +208,8 @@ async fn serve(
             let refused =
                 is_full.then_some("too many clients").or(shard.borrow().local.refusal(&hello));
             let refused = permit.as_ref().err().copied().or(refused);
-            sender.send(&Frame::Welcome(shard.borrow().local.welcome(refused)));
+            let welcome = shard.borrow().local.welcome(refused);
+            sender.send(&Frame::Welcome(rpc::Welcome { padding: hello.padding, ..welcome }));
             match hello.who.zip(permit.ok()) {
                 _ if refused.is_some() => Ok(()),
                 Some((rpc::hello::Who::Client(who), permit)) => {

@@ -33,6 +33,9 @@ use super::{
     links::Links,
     map::Map,
     reserve::Reserve,
+    reports::Reports,
+    waits::Waits,
+    watchdog::Watchdog,
     window::Window,
 };
 use crate::{
@@ -137,8 +140,10 @@ pub(crate) struct Session<D: Dial> {
     pub(crate) stats: Arc<VolumeStats>,
     /// Shared with the sessions of a clone's ancestors.
     pub(super) offload: Arc<Offload>,
-    /// The timeout ticker and the map watch, both aborted on detach.
-    background: [AbortHandle; 2],
+    pub(super) waits: Rc<Waits>,
+    pub(super) reports: Arc<Reports>,
+    /// The timeout ticker, the map watch and the watchdog, all aborted on detach.
+    background: [AbortHandle; 3],
 }
 
 impl<D: Dial> Session<D> {
@@ -187,13 +192,14 @@ impl<D: Dial> Session<D> {
             return Err(refusal);
         }
         let session = SessionId(attachment.session);
-        let Environment { dial, control, random, boot_time, offload, .. } = environment;
+        let Environment { dial, control, random, boot_time, offload, reports, .. } = environment;
         let fenced = Arc::<AtomicBool>::default();
         let loss = options.keeps_loss.then(Arc::default);
         let heartbeat = target.clone().map(|target| {
             // Only the primaries fence a user's attachment.
             let ended = options.expiring.then(|| Arc::clone(&fenced));
-            Heartbeat::start(target, session, ended, loss.clone(), Arc::clone(&stats.meter))
+            let (meter, reports) = (Arc::clone(&stats.meter), Arc::clone(&reports));
+            Heartbeat::start(target, session, ended, loss.clone(), meter, reports)
         });
         let throttle =
             Rc::new(Throttle::new(&record, options, Arc::clone(&fenced), Arc::clone(&stats.meter)));
@@ -216,6 +222,15 @@ impl<D: Dial> Session<D> {
         let follower =
             spawn_local(Rc::clone(&map).follow(Rc::clone(&throttle), options.lazy_watch))
                 .abort_handle();
+        let waits = Rc::<Waits>::default();
+        let watchdog = Watchdog {
+            volume,
+            name: record.name.clone(),
+            waits: Rc::clone(&waits),
+            map: Rc::clone(&map),
+            links: Rc::clone(&links),
+            reports: Arc::clone(&reports),
+        };
         Ok(Rc::new(Self {
             id: session,
             volume,
@@ -245,7 +260,9 @@ impl<D: Dial> Session<D> {
             throttle,
             stats,
             offload,
-            background: [ticker, follower],
+            waits,
+            reports,
+            background: [ticker, follower, spawn_local(watchdog.run()).abort_handle()],
         }))
     }
 

@@ -11,7 +11,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{absent::BootTime, dial::Dial, sockets::Sockets};
+use super::{absent::BootTime, dial::Dial, reports::Reports, sockets::Sockets};
 use crate::offload::Offload;
 
 /// Timeouts for status and detach calls.
@@ -117,6 +117,8 @@ pub(crate) struct Environment<D> {
     pub(crate) heartbeats_to: Option<Vec<String>>,
     /// The threads besides the session's own.
     pub(crate) offload: Arc<Offload>,
+    /// Sent with the heartbeats of the attachment under which the session runs.
+    pub(crate) reports: Arc<Reports>,
 }
 
 impl Environment<Sockets> {
@@ -128,7 +130,7 @@ impl Environment<Sockets> {
     ) -> Self {
         let (random, boot_time) = (Box::new(rand::rng()), Box::new(boot_time));
         let dial = Sockets(Arc::clone(&offload));
-        Self { dial, control, random, boot_time, heartbeats_to, offload }
+        Self { dial, control, random, boot_time, heartbeats_to, offload, reports: Arc::default() }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each cluster has its own thread, so that a busy or blocked caller does not look dead. The thread also repeats
 //! the detaches that failed, and exits when it has nothing left to do. The heartbeat of a limited session carries its
-//! usage, and the reply carries its share of the limits.
+//! usage, and the reply carries its share of the limits. A change in the sessions' reports causes an early heartbeat.
 
 use std::{
     collections::BTreeMap,
@@ -18,14 +18,17 @@ use tidewater_proto::{
     meta_client::{CallTimeouts, MetaClient},
     rpc::{self, attachments_client::AttachmentsClient},
 };
-use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
+use super::reports::{CHANGED, Reports};
 use crate::throttle::Meter;
 
 const PERIOD: Duration = Duration::from_secs(2);
+/// The least time between a heartbeat and an early one.
+const EARLY_GAP: Duration = Duration::from_millis(200);
 /// A hung node must leave time to reach another one well before an attachment expires.
 const CALL: CallTimeouts = CallTimeouts { per_try: PERIOD, total: Duration::from_secs(4) };
-/// Periods between refreshes of the list of meta nodes.
+/// Heartbeats between refreshes of the list of meta nodes.
 const REFRESH_PERIODS: u64 = 15;
 /// Failed detaches kept per cluster. The holders of any others are reported as dead.
 const DETACHES_MAX: usize = 10_000;
@@ -45,6 +48,7 @@ struct Registered {
     /// Set once the session has lost writes.
     loss: Option<Arc<AtomicBool>>,
     meter: Arc<Meter>,
+    reports: Arc<Reports>,
 }
 
 /// Holds an entry for exactly those clusters whose thread is running.
@@ -101,12 +105,13 @@ impl Heartbeat {
         ended: Option<Arc<AtomicBool>>,
         loss: Option<Arc<AtomicBool>>,
         meter: Arc<Meter>,
+        reports: Arc<Reports>,
     ) -> Self {
         let mut clusters = clusters();
         clusters.next += 1;
         let key = clusters.next;
         if let Some(sessions) = clusters.running(&target) {
-            sessions.insert(key, Registered { session, ended, loss, meter });
+            sessions.insert(key, Registered { session, ended, loss, meter, reports });
         }
         Self { target, key }
     }
@@ -138,13 +143,22 @@ fn spawn(target: Target) -> std::io::Result<()> {
 async fn run(meta: &MetaClient, target: &Target) {
     let mut periods = interval_at(Instant::now() + PERIOD, PERIOD);
     periods.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut changed, mut earliest) = (CHANGED.notified(), Instant::now());
     for period in 0_u64.. {
         // The configured nodes may all fail or be replaced while the sessions last.
         if period % REFRESH_PERIODS == 0 {
             meta.refresh_nodes(CallTimeouts { total: PERIOD, ..CALL }).await;
         }
-        periods.tick().await;
-        let Some(request) = request_or_exit(target) else { return };
+        let is_early = tokio::select! {
+            biased;
+            _ = periods.tick() => false,
+            _ = futures::future::join(changed, sleep_until(earliest)) => true,
+        };
+        (changed, earliest) = (CHANGED.notified(), Instant::now() + EARLY_GAP);
+        let Some(mut request) = request_or_exit(target, is_early) else { return };
+        for each in clusters().sessions.get(target).into_iter().flat_map(Sessions::values) {
+            each.reports.add_to(&mut request, each.session);
+        }
         let call = |channel| {
             let request = request.clone();
             async move { AttachmentsClient::new(channel).send_heartbeats(request).await }
@@ -185,11 +199,13 @@ async fn repeat_detaches(meta: &MetaClient, target: &Target) {
 }
 
 /// Returns the heartbeats for `target`. If it has no work left, removes its entry, and the thread must exit.
-fn request_or_exit(target: &Target) -> Option<rpc::SessionHeartbeats> {
+fn request_or_exit(target: &Target, is_early: bool) -> Option<rpc::SessionHeartbeats> {
     let mut clusters = clusters();
     let registered = clusters.sessions.get(target)?;
     let sessions: Vec<_> = registered.values().map(|each| each.session.0).collect();
-    let usage = registered.values().filter_map(|each| each.meter.report(each.session)).collect();
+    // Usage is measured over whole periods.
+    let metered = registered.values().filter(|_| !is_early);
+    let usage = metered.filter_map(|each| each.meter.report(each.session)).collect();
     let has_lost =
         |each: &&Registered| each.loss.as_ref().is_some_and(|l| l.load(Ordering::Relaxed));
     let lost_writes = registered.values().filter(has_lost).map(|each| each.session.0).collect();

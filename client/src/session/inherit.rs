@@ -141,7 +141,9 @@ impl LocalVolume {
         let environment = if self.session.covers_ancestors {
             let request =
                 rpc::AncestorRequest { session: self.session.id.0, volume: link.volume_id };
-            Environment::real(Rc::new(Ancestor { meta: Rc::clone(meta), request }), None, offload)
+            let control = Rc::new(Ancestor { meta: Rc::clone(meta), request });
+            let reports = Arc::clone(&self.session.reports);
+            Environment { reports, ..Environment::real(control, None, offload) }
         } else {
             Environment::real(Rc::<MetaClient>::clone(meta), Some(endpoints.to_vec()), offload)
         };

@@ -4,6 +4,7 @@ use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
     net::SocketAddr,
+    pin::pin,
     rc::Rc,
     time::Duration,
 };
@@ -23,13 +24,16 @@ use super::{
 
 /// Timeout for connecting and completing the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// A probe may take this many steps. Counting them keeps a stall of this process from failing the probe.
+const PROBE_STEPS: u32 = 10;
+const PROBE_STEP: Duration = Duration::from_millis(100);
 
 /// A shard of a server.
 pub(crate) type ShardKey = (ServerId, usize);
 
 /// Why a connection could not be used.
 #[derive(Debug, thiserror::Error)]
-enum ConnectError {
+pub(super) enum ConnectError {
     #[error("connection timed out")]
     TimedOut(#[from] tokio::time::error::Elapsed),
     #[error(transparent)]
@@ -90,6 +94,7 @@ impl<D: Dial> Links<D> {
             features: 0,
             cluster,
             who: Some(rpc::hello::Who::Client(client)),
+            ..Default::default()
         };
         Self { dial, hello, attempts, table: RefCell::default(), next_id: Cell::new(1) }
     }
@@ -153,11 +158,40 @@ impl<D: Dial> Links<D> {
             tracing::warn!(%server, reason = %welcome.refused, "server refused the connection");
             return Err(ConnectError::Refused { reason: welcome.refused });
         }
-        if !welcome.is_from(server, shard) {
-            let (found, shard) = (ServerId(welcome.server), welcome.shard);
-            return Err(ConnectError::OtherShard { found, shard });
-        }
+        check_origin(&welcome, (server, shard))?;
         Ok((reader, sender))
+    }
+
+    /// Exchanges a large handshake with a shard on a connection of its own.
+    pub(super) async fn probe(
+        &self,
+        key: ShardKey,
+        address: SocketAddr,
+    ) -> Result<(), ConnectError> {
+        let mut exchange = pin!(async {
+            let (mut reader, sender) = self.dial.dial(address).await?;
+            // The server refuses a hello without an identity, so the probe cannot supersede the session's connection.
+            sender.send(&Frame::Hello(rpc::Hello { who: None, ..self.hello.clone() }.padded()));
+            match reader.next().await? {
+                Some(Frame::Welcome(welcome)) => check_origin(&welcome, key),
+                _ => Err(ConnectError::NoWelcome),
+            }
+        });
+        for _ in 1..PROBE_STEPS {
+            if let Ok(result) = timeout(PROBE_STEP, &mut exchange).await {
+                return result;
+            }
+        }
+        timeout(PROBE_STEP, exchange).await?
+    }
+
+    /// Returns a test of whether the present connection to a shard has delivered a frame since this call.
+    pub(super) fn watch_replies(&self, key: ShardKey) -> impl Fn() -> bool + use<D> {
+        let count = self.table.borrow().get(&key).and_then(|link| match &*link.state.borrow() {
+            State::Up(up) => Some((Rc::clone(&up.received), up.received.get())),
+            State::Down | State::Connecting => None,
+        });
+        move || count.as_ref().is_some_and(|(now, before)| now.get() > *before)
     }
 
     /// Marks the connection established and spawns the task that dispatches its replies.
@@ -276,6 +310,13 @@ impl<D: Dial> Links<D> {
             self.close(id);
         }
     }
+}
+
+fn check_origin(welcome: &rpc::Welcome, (server, shard): ShardKey) -> Result<(), ConnectError> {
+    if welcome.is_from(server, shard) {
+        return Ok(());
+    }
+    Err(ConnectError::OtherShard { found: ServerId(welcome.server), shard: welcome.shard })
 }
 
 impl<S> Up<S> {

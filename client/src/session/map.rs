@@ -103,6 +103,11 @@ impl Map {
         self.routes.borrow().get(&segment).cloned()
     }
 
+    /// Whether `server` is a member in any cached route.
+    pub(super) fn uses(&self, server: ServerId) -> bool {
+        self.routes.borrow().values().any(|route| route.servers.contains(&server))
+    }
+
     /// Caches `route` if it is newer, and wakes the segment's outstanding attempts if its primary changed.
     pub(crate) fn learn(&self, route: &Rc<Route>) {
         if route.segment.volume != self.volume {

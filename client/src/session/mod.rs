@@ -19,6 +19,7 @@ mod part;
 mod process;
 mod reader;
 mod reserve;
+mod reports;
 mod resume;
 #[cfg(test)]
 mod sim;
@@ -27,6 +28,8 @@ mod sockets;
 mod tests;
 mod unflushed;
 mod volume;
+mod waits;
+mod watchdog;
 mod window;
 
 pub use attach::{CloseError, OpenError};

@@ -79,7 +79,8 @@ impl<D: Dial> Session<D> {
         extent: Option<Extent>,
         ask: Ask<Payload>,
     ) -> Result<PartDone, BlockError> {
-        let deadline = Instant::now() + self.io_timeout;
+        let (began, mut wait) = (Instant::now(), None);
+        let deadline = began + self.io_timeout;
         let number = if class.is_numbered() { Some(self.open_number(segment).await) } else { None };
         let read = extent.filter(|_| matches!(ask, Ask::Read { .. } | Ask::ReadSnapshot { .. }));
         let (mut retry, mut action) = Retry::new(class, self.map.route(segment));
@@ -114,6 +115,7 @@ impl<D: Dial> Session<D> {
                     return self.part_end(*end, answer, segment, extent, tries);
                 }
             };
+            self.waits.note(&mut wait, segment, began, &event);
             let jitter =
                 if event == Event::Answered { 0 } else { self.random.borrow_mut().next_u64() };
             if self.reserve.is_needed(&event, &frame, self.segment_bytes) {

@@ -43,6 +43,7 @@ use crate::{
 #[path = "../../tests/client/fake/mod.rs"]
 mod fake;
 mod pacing;
+mod reports;
 
 use fake::{A, B, Fake, Fault, SESSION, SIZE, server};
 
@@ -224,6 +225,7 @@ impl Sim {
             boot_time: Box::new(move || start.elapsed().as_micros() as u64),
             heartbeats_to: None,
             offload: Arc::default(),
+            reports: Arc::default(),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -21,7 +21,7 @@ use tidewater_proto::{
     peer::{Action as Ask, Reply},
     record::Durability,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{
     attach::{Attached, CloseError, OpenError, Session},
@@ -256,6 +256,7 @@ impl<D: Dial> LocalVolume<D> {
             Box::pin(self.session.throttle.wait(bytes)).await;
         }
         let started = Instant::now();
+        let _listed = self.session.waits.operation(started);
         let _slot = if let Ok(slot) = self.session.slots.try_acquire() {
             slot
         } else {

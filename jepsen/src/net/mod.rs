@@ -224,6 +224,20 @@ impl Net {
         self.change(place.into(), |rules| rules.deaf_to.extend(from))
     }
 
+    /// Like [`Net::block`], but only for packets above 1,200 bytes, as on a path with a wrong MTU.
+    ///
+    /// # Errors
+    ///
+    /// [`NetError`].
+    pub fn block_large(
+        &self,
+        place: impl Into<Place>,
+        others: impl IntoIterator<Item = impl Into<Place>>,
+    ) -> Result<(), NetError> {
+        let others = others.into_iter().filter_map(|other| self.hosts.get(&other.into()));
+        self.change(place.into(), |rules| rules.small_only.extend(others.map(|host| host.address)))
+    }
+
     /// Drops `percent` of the packets to `place`.
     ///
     /// # Errors

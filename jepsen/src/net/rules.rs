@@ -8,6 +8,8 @@ use std::{collections::BTreeSet, net::Ipv4Addr};
 pub(super) struct Rules {
     /// Source addresses whose packets are dropped.
     pub(super) deaf_to: BTreeSet<Ipv4Addr>,
+    /// Source addresses whose large packets are dropped.
+    pub(super) small_only: BTreeSet<Ipv4Addr>,
     /// Percentage of the remaining packets to drop.
     pub(super) loss_percent: u8,
 }
@@ -23,6 +25,9 @@ impl Rules {
         if !self.deaf_to.is_empty() {
             let from: Vec<_> = self.deaf_to.iter().map(ToString::to_string).collect();
             text.extend(["    ip saddr { ", &from.join(", "), " } counter drop\n"]);
+        }
+        for from in &self.small_only {
+            text.extend(["    ip saddr ", &from.to_string(), " meta length > 1200 counter drop\n"]);
         }
         // Use the random comparison only where both outcomes are possible.
         match self.loss_percent {
@@ -67,7 +72,9 @@ mod tests {
     fn rules_replace_those_before_and_none_remove_all() {
         let none = Rules::default().text();
         assert!(none.ends_with("delete table ip tidewater\n"), "{none}");
-        let some = Rules { deaf_to: [Ipv4Addr::LOCALHOST].into(), loss_percent: 7 }.text();
+        let some =
+            Rules { deaf_to: [Ipv4Addr::LOCALHOST].into(), loss_percent: 7, ..Rules::default() }
+                .text();
         assert!(some.starts_with(&none), "{some}");
         assert!(some.contains("ip saddr { 127.0.0.1 } counter drop"), "{some}");
         assert!(some.contains("mod 100 < 7 counter drop"), "{some}");

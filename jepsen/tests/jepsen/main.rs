@@ -6,6 +6,7 @@ mod database;
 mod disk;
 mod failover;
 mod holders;
+mod links;
 mod mutants;
 mod net;
 mod salvage;

@@ -14,7 +14,8 @@ use tidewater_proto::{
 
 use crate::{
     health::{
-        headroom::Headroom, load_map::LoadMap, restarts::Restarts, slowness::Edge, space::SpaceMap,
+        clients::ClientReports, headroom::Headroom, load_map::LoadMap, restarts::Restarts,
+        slowness::Edge, space::SpaceMap,
     },
     state::rows::Device,
 };
@@ -81,6 +82,7 @@ pub(crate) struct Detector {
     term: u64,
     seen: BTreeMap<ServerId, Seen>,
     restarts: Restarts,
+    pub(crate) clients: ClientReports,
     /// New servers that have an id but have not yet created their data directory.
     joining: BTreeSet<ServerId>,
     /// The [`Heartbeat::older_level`] of each server whose last heartbeat had one.
@@ -104,6 +106,7 @@ impl Detector {
             term: 0,
             seen: BTreeMap::new(),
             restarts: Restarts::default(),
+            clients: ClientReports::default(),
             joining: BTreeSet::new(),
             older_levels: BTreeMap::new(),
             latencies: BTreeMap::new(),
@@ -131,6 +134,7 @@ impl Detector {
             self.last_tick = now;
             self.seen.clear();
             self.restarts = Restarts::default();
+            self.clients = ClientReports::default();
             self.joining.clear();
             self.older_levels.clear();
             self.latencies.clear();
@@ -173,6 +177,8 @@ impl Detector {
             self.older_levels.remove(&server);
         }
         self.restarts.heard(server, now, beat.leaving);
+        let is_new_run = self.beat(server).is_some_and(|last| last.run != beat.run);
+        self.clients.heard(server, &beat, is_new_run, now);
         self.seen.insert(server, Seen { at: now, beat });
     }
 

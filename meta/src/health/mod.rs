@@ -2,6 +2,7 @@
 //! and space, and the findings that operators see.
 
 pub(crate) mod backups;
+pub(crate) mod clients;
 pub(crate) mod credentials;
 pub(crate) mod detector;
 pub(crate) mod findings;

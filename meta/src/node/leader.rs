@@ -20,6 +20,7 @@ const GAP: Duration = Duration::from_millis(10);
 pub(crate) async fn run(node: Arc<Node<impl Group>>) {
     let mut planner = Planner::default();
     let mut leading: Option<u64> = None;
+    let mut has_warned = false;
     let mut moved = node.live.watch();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -50,6 +51,11 @@ pub(crate) async fn run(node: Arc<Node<impl Group>>) {
             let sizes = |segment| node.telemetry.stored_bytes(segment);
             let commands =
                 plan(&mut planner, &node.live.read().state, node.detector(), now, timeouts, &sizes);
+            let failing = planner.not_rejoining(&node.live.read().state);
+            if has_warned || !failing.is_empty() {
+                has_warned = !failing.is_empty();
+                node.warnings.set("NODE_NOT_REJOINING", failing);
+            }
             tokio::select! {
                 () = propose(&node, commands) => {}
                 () = node.closing.cancelled() => return,

@@ -14,6 +14,7 @@ pub(crate) mod placement;
 pub(crate) mod plan;
 pub(crate) mod rebalance;
 pub(crate) mod repair;
+mod reroute;
 pub(crate) mod retention;
 pub(crate) mod size;
 pub(crate) mod snapshot;
@@ -31,7 +32,9 @@ use tidewater_proto::{
 };
 
 pub(crate) use self::world::{Timeouts, World};
-use self::{balance::Balance, migration::Reconciler, repair::Repair, trash::TrashExpiry};
+use self::{
+    balance::Balance, migration::Reconciler, repair::Repair, reroute::Reroute, trash::TrashExpiry,
+};
 use crate::{
     health::{
         headroom::{Part, Transfer},
@@ -55,6 +58,7 @@ const TRASH_COMMANDS_MAX: usize = 64;
 pub(crate) struct Planner {
     slowness: BTreeMap<Option<Tier>, Slowness>,
     repair: Repair,
+    reroute: Reroute,
     fragments: erasure::FragmentRepair,
     migrations: Reconciler,
     trash: TrashExpiry,
@@ -79,6 +83,7 @@ impl Planner {
         let mut commands = ready_attachments(world.state);
         commands.extend(self.slowness(world));
         self.repair.plan(world, &mut commands);
+        commands.extend(self.reroute.plan(world));
         let migrations = self.migrations.plan(world, &commands);
         commands.extend(migrations);
         commands.extend(self.fragments.plan(world));
@@ -87,6 +92,11 @@ impl Planner {
         commands.extend(self.balance.plan(world));
         self.transfers = commands.iter().filter_map(|c| transfer_of(world.state, c)).collect();
         commands
+    }
+
+    /// The subjects and messages of `NODE_NOT_REJOINING`.
+    pub(crate) fn not_rejoining(&self, state: &State) -> Vec<(String, String)> {
+        self.repair.failed_rejoins().findings(state)
     }
 
     /// Sets and clears the slow mark on servers. Only servers of one tier are compared, so that an HDD server

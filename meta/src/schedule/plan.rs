@@ -46,12 +46,15 @@ pub(crate) fn plan(
     }
     let headroom = &detector.headroom().clone();
     let restarts = &detector.restarts().clone();
+    detector.clients.review(state, now);
+    let links = &detector.clients.links().clone();
     drop(detector);
     let (servers, spares, edges) = (&servers, spares.as_slice(), edges.as_slice());
     let world = World {
         state,
         servers,
         restarts,
+        links,
         spares,
         now,
         timeouts,

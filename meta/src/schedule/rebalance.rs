@@ -110,7 +110,9 @@ pub(crate) fn plan(
     let mut round = Round::new(state, detector, now, goal, stored_bytes)?;
     let mut search = |cold_only: bool| {
         let mut volumes = state.volumes.iter().filter(|&(&id, volume)| {
-            volume.trashed.is_none() && (goal == Goal::SeparateHosts || !state.migrations.pins(id))
+            volume.trashed.is_none()
+                && !detector.clients.links().pins(id)
+                && (goal == Goal::SeparateHosts || !state.migrations.pins(id))
         });
         volumes.find_map(|(&volume, _)| round.volume(volume, cold_only))
     };

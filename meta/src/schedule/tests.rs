@@ -1,6 +1,7 @@
 //! Tests of the commands planned for each segment condition.
 
 mod convergence;
+mod links;
 mod load;
 mod marked;
 mod restarts;
@@ -29,6 +30,7 @@ use super::{
 };
 use crate::{
     health::{
+        clients::Links,
         detector::{Liveness, Millis},
         headroom::{Headroom, Heat},
         restarts::Restarts,
@@ -50,6 +52,7 @@ const TIMEOUTS: Timeouts = Timeouts {
 const SLOW: Limits = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
 const NOW: Millis = 100_000;
 static NONE: BTreeSet<ServerId> = BTreeSet::new();
+static NO_LINKS: LazyLock<Links> = LazyLock::new(Links::default);
 static NO_RESTARTS: LazyLock<Restarts> = LazyLock::new(Restarts::default);
 static NO_FORECAST: LazyLock<Headroom> = LazyLock::new(Headroom::default);
 
@@ -91,6 +94,7 @@ fn world<'a>(
         state,
         servers,
         restarts: &NO_RESTARTS,
+        links: &NO_LINKS,
         spares,
         now,
         timeouts: TIMEOUTS,

@@ -8,6 +8,7 @@ use tidewater_proto::{ids::ServerId, record::SegmentRecord};
 use super::{placement::Candidate, size::Sizes};
 use crate::{
     health::{
+        clients::Links,
         detector::{Liveness, Millis},
         headroom::Headroom,
         restarts::Restarts,
@@ -36,6 +37,8 @@ pub(crate) struct World<'a> {
     /// Every registered server.
     pub(crate) servers: &'a BTreeMap<ServerId, Liveness>,
     pub(crate) restarts: &'a Restarts,
+    /// The links that clients have reported.
+    pub(crate) links: &'a Links,
     /// Servers eligible for a new replica. May be empty when no segment needs repair.
     pub(crate) spares: &'a [Candidate],
     /// The current time on the failure detector's clock.

@@ -44,8 +44,9 @@ async fn send_heartbeats(
     // A deposed leader must not keep heartbeats from its successor, or report a new session as ended.
     let term = node.linearized().await?;
     node.check_decides()?;
-    let rpc::SessionHeartbeats { cluster, mut sessions, mut usage, mut lost_writes, .. } = request;
-    let ended = hear(node, term, cluster, &sessions)?;
+    let ended = hear(node, term, request.cluster.clone(), &request.sessions)?;
+    record_reports(node, term, &request);
+    let rpc::SessionHeartbeats { mut sessions, mut usage, mut lost_writes, .. } = request;
     // The access rule covers only `sessions`.
     sessions.sort_unstable();
     usage.retain(|usage| sessions.binary_search(&usage.session).is_ok());
@@ -53,6 +54,12 @@ async fn send_heartbeats(
     node.holders().lost_writes.extend(lost_writes.into_iter().map(SessionId));
     let shares = telemetry::accept_usage(node, usage);
     Ok(rpc::SessionHeartbeatsReply { ended, shares })
+}
+
+fn record_reports(node: &Node, term: u64, request: &rpc::SessionHeartbeats) {
+    let (view, mut detector, now) = (node.live.read(), node.detector(), node.now());
+    detector.lead(term, now);
+    detector.clients.record(&view.state, request, now);
 }
 
 /// Records the heartbeats of `sessions`, and returns those that have ended.

@@ -11,19 +11,50 @@ use crate::{
 /// Findings listed per code.
 pub const LISTED_MAX: usize = 100;
 
+/// The codes about a volume's stored data, on which its clones depend.
+const INHERITED: &[&str] = &[
+    "BASE_DEGRADED",
+    "BASE_UNREADABLE",
+    "DATA_UNREADABLE",
+    "ERASURE_UNDERPROTECTED",
+    "REPLICAS_SHARE_HOST",
+    "SEGMENT_DEGRADED",
+    "SEGMENT_INACTIVE",
+    "SNAPSHOT_INCOMPLETE",
+];
+
 /// The findings of one review.
 #[derive(Debug, Default)]
 pub struct Findings {
     only: Option<VolumeId>,
+    /// The ancestors of `only`.
+    ancestors: Vec<VolumeId>,
     groups: BTreeMap<String, rpc::FindingGroup>,
     /// The first of each volume's most severe findings. The code is absent if this release does not know it.
     volumes: BTreeMap<VolumeId, (Severity, Option<&'static str>)>,
+    /// The same among the [`INHERITED`] codes.
+    inherited: BTreeMap<VolumeId, (Severity, Option<&'static str>)>,
 }
 
 impl Findings {
     /// Collects all findings, or with `only` those that affect one volume.
     pub fn new(only: Option<VolumeId>) -> Self {
         Self { only, ..Self::default() }
+    }
+
+    /// Also collects the findings about the stored data of the one volume's `ancestors`.
+    #[must_use]
+    pub fn with_ancestors(self, ancestors: Vec<VolumeId>) -> Self {
+        Self { ancestors, ..self }
+    }
+
+    /// Counts the findings so far about the stored data of `ancestor` toward the severity of `clone`.
+    pub fn inherit(&mut self, clone: VolumeId, ancestor: VolumeId) {
+        if let Some(&worst) = self.inherited.get(&ancestor)
+            && worst.0 > self.severity_of(clone)
+        {
+            self.volumes.insert(clone, worst);
+        }
     }
 
     /// Counts a finding that affects `volumes`. `describe` returns its subject and message, and is called only if
@@ -34,7 +65,9 @@ impl Findings {
         volumes: &[VolumeId],
         describe: impl FnOnce() -> (String, String),
     ) {
-        if self.only.is_some_and(|only| !volumes.contains(&only)) {
+        let is_inherited = INHERITED.contains(&code);
+        let is_of_ancestor = is_inherited && self.ancestors.iter().any(|id| volumes.contains(id));
+        if self.only.is_some_and(|only| !volumes.contains(&only)) && !is_of_ancestor {
             return;
         }
         let group = match self.groups.get_mut(code) {
@@ -51,9 +84,11 @@ impl Findings {
             group.findings.push(rpc::Finding { subject, message });
         }
         for &volume in volumes {
-            let worst = self.volumes.entry(volume).or_default();
-            if group.severity() > worst.0 {
-                *worst = (group.severity(), Code::named(code).map(|code| code.name));
+            let inherited = is_inherited.then(|| self.inherited.entry(volume).or_default());
+            for worst in inherited.into_iter().chain([self.volumes.entry(volume).or_default()]) {
+                if group.severity() > worst.0 {
+                    *worst = (group.severity(), Code::named(code).map(|code| code.name));
+                }
             }
         }
     }

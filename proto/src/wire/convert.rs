@@ -52,6 +52,14 @@ pub enum Malformed {
     },
 }
 
+impl rpc::Hello {
+    /// Makes the handshake larger than a jumbo frame, so that it fails on a link that drops large packets.
+    #[must_use]
+    pub fn padded(self) -> Self {
+        Self { padding: bytes::Bytes::from_static(&[0; 9 << 10]), ..self }
+    }
+}
+
 impl rpc::Welcome {
     /// Returns whether the sender is the zero-based `shard` of `server`. An unspecified shard matches any.
     pub fn is_from(&self, server: ServerId, shard: usize) -> bool {

@@ -115,7 +115,9 @@ async fn open(
         tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(timed_out)??;
     let (mut reader, sender, writer) = link::over(input, output);
     let Some(shard) = weak.upgrade() else { return Ok(None) };
-    sender.send(&Frame::Hello(shard.borrow().local.hello(peer.server, lane)));
+    let hello = shard.borrow().local.hello(peer.server, lane);
+    // A bulk connection that carries only small packets would stall transfers while the peer seems to answer.
+    sender.send(&Frame::Hello(if lane == Lane::Bulk { hello.padded() } else { hello }));
     drop(shard);
     let writing = AbortOnDropHandle::new(tokio::task::spawn_local(writer.run()));
     let welcome =

@@ -151,7 +151,7 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
                     client.session = session;
                 }
                 let (version, cluster) = (header::VERSION.into(), cluster.clone());
-                let hello = rpc::Hello { version, features: 0, cluster, who: Some(who) };
+                let hello = rpc::Hello { version, cluster, who: Some(who), ..Default::default() };
                 let sent = send(site.shards[0], unix, caller, hello, batch);
                 let verdict = timeout(LIMIT, sent).await.expect("the server answers or closes");
                 let is_ignored = is_admitted && !matches!(batch[0], Frame::Request { .. });

@@ -130,6 +130,8 @@ pub(crate) fn raised(node: &Node) -> Raised {
             .map(move |disk| (format!("{server}/{}", disk.name), disk.reason.clone()))
     });
     raised.insert("DEVICE_SICK", sick.collect());
+    raised.insert("REQUEST_STUCK", detector.clients.stuck(&view.state, node.now()).into());
+    raised.insert("NODE_UNREACHABLE", detector.clients.unreachable(&view.state).into());
     let late = reports(node, &view.state, &detector).filter_map(|(server, health)| {
         Some((server.to_string(), findings::late_scrub(health.late_scrub.as_ref()?)))
     });
@@ -143,7 +145,8 @@ pub(crate) fn raised(node: &Node) -> Raised {
 
 /// Runs every check, for the whole cluster or for one volume. It takes longer the more segments have problems.
 pub(crate) fn review(node: &Node, only: Option<VolumeId>) -> Findings {
-    let mut found = Findings::new(only);
+    let ancestors = only.map(|volume| ancestors_of(&node.live.read().state, volume).collect());
+    let mut found = Findings::new(only).with_ancestors(ancestors.unwrap_or_default());
     let mut raised = raised(node);
     raised.insert("META_NODE_DOWN", node.probed.down().into());
     for (code, all) in &raised {
@@ -157,7 +160,16 @@ pub(crate) fn review(node: &Node, only: Option<VolumeId>) -> Findings {
         found.check_server(&server, &volumes.unwrap_or_default());
     }
     review_segments(node, only, &mut found);
+    let state = &node.live.read().state;
+    let clones = || state.snapshots.clones.iter().map(|(&id, _)| id).collect();
+    for clone in only.map_or_else(clones, |volume| vec![volume]) {
+        ancestors_of(state, clone).for_each(|ancestor| found.inherit(clone, ancestor));
+    }
     found
+}
+
+fn ancestors_of(state: &State, volume: VolumeId) -> impl Iterator<Item = VolumeId> {
+    state.snapshots.ancestors(volume).map(|key| key.volume)
 }
 
 fn review_segments(node: &Node, only: Option<VolumeId>, found: &mut Findings) {
@@ -181,7 +193,13 @@ fn review_segments(node: &Node, only: Option<VolumeId>, found: &mut Findings) {
 
         findings::add_unreadable(found, state, &unreadable);
         let segments = match only {
-            Some(volume) => state.segments_of(volume, 0).map(|record| record.segment).collect(),
+            Some(volume) => {
+                let volumes = ancestors_of(state, volume).chain([volume]);
+                volumes
+                    .flat_map(|id| state.segments_of(id, 0))
+                    .map(|record| record.segment)
+                    .collect()
+            }
             None => findings::suspects(state, &down),
         };
         (SegmentCheck::new(down, spares, node.config.prefer_redundancy), segments)

@@ -250,6 +250,7 @@ impl Builder<'_> {
                 bytes: size::at_most(state, self.sources.stored_bytes, record.segment).max(1),
                 fixed: intent.is_some()
                     || !is_settled(record)
+                    || self.sources.detector.clients.links().pins(row.id)
                     || self.cooling_down.contains(&record.segment),
                 ..Segment::default()
             });

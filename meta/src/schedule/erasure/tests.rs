@@ -51,6 +51,7 @@ fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis
         state: &log.state,
         servers: &servers,
         restarts: detector.restarts(),
+        links: detector.clients.links(),
         spares,
         now,
         timeouts,

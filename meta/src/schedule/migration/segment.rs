@@ -55,6 +55,8 @@ impl Mover<'_> {
             Some(format!("verification of segment {segment} failed"))
         } else if !record.members.iter().any(|member| intent.trusts(member)) {
             Some(format!("segment {segment} has no source replica left to verify against"))
+        } else if self.is_cut_off(record, intent.target[0]) {
+            Some(format!("a client cannot reach destination {}", intent.target[0]))
         } else if self.is_exhausted(record, Direction::Forward) {
             Some(format!("destination replicas of segment {segment} keep leaving the replica set"))
         } else {
@@ -80,6 +82,10 @@ impl Mover<'_> {
         *count += usize::from(*epoch != record.epoch);
         *epoch = record.epoch;
         Some(command)
+    }
+
+    fn is_cut_off(&self, record: &SegmentRecord, server: ServerId) -> bool {
+        self.world.links.broken.contains(&(record.segment.volume, server))
     }
 
     fn is_exhausted(&self, record: &SegmentRecord, direction: Direction) -> bool {
@@ -121,8 +127,13 @@ impl Mover<'_> {
 
         // Restore the original primary, or else any source.
         let sources = record.members.iter().filter(|m| !is_incoming(m)).filter(is_usable);
-        let primary =
-            sources.min_by_key(|m| (m.server != intent.source[0], m.replica != record.primary));
+        let primary = sources.min_by_key(|m| {
+            (
+                self.is_cut_off(record, m.server),
+                m.server != intent.source[0],
+                m.replica != record.primary,
+            )
+        });
         if let Some(primary) = primary.filter(|m| keeps_trying && m.replica != record.primary) {
             return self.hand_over(record, primary);
         }

@@ -8,7 +8,7 @@ use tidewater_proto::{
     record::{Member, SegmentRecord, SetChange},
 };
 
-use super::{rejoin_backoff::RejoinBackoff, spares::SparePool};
+use super::{failed_rejoins::FailedRejoins, rejoin_backoff::RejoinBackoff, spares::SparePool};
 use crate::{
     health::detector::Millis,
     schedule::{World, add_learner, change_set},
@@ -40,6 +40,7 @@ enum Away {
 #[derive(Clone, Debug, Default)]
 pub(super) struct LearnerHistory {
     rejoins: RejoinBackoff,
+    pub(super) failed_rejoins: FailedRejoins,
     low_space: LowSpaceSince,
     /// The previous pass's timers. Only those of learners still low on space are carried over.
     low_space_before: LowSpaceSince,
@@ -189,6 +190,9 @@ impl<'a> LearnerPlanner<'a> {
         for former in former {
             let as_of = (run_of(self.world.state, former.server), record.epoch);
             let is_due = self.history.rejoins.is_due(former.replica, as_of, self.world.now);
+            if self.history.rejoins.keeps_failing(former.replica) {
+                self.history.failed_rejoins.note(former.server, record.segment, self.world.now);
+            }
             if is_due && self.spares.reserve_slot(former.server) {
                 self.history.rejoins.added(former.replica);
                 let source = LearnerSource::Former(former.replica);

@@ -19,6 +19,7 @@
 //! A set that stops or starts as a whole keeps its members; see [`crate::health::restarts`].
 
 mod activation;
+mod failed_rejoins;
 pub(super) mod learners;
 mod members;
 pub(super) mod rejoin_backoff;
@@ -35,6 +36,7 @@ use tidewater_proto::{
 
 use self::{
     activation::ActivationTimers,
+    failed_rejoins::FailedRejoins,
     learners::{LearnerHistory, LearnerPlanner},
     members::MemberPlanner,
     spare_backoff::SpareBackoff,
@@ -89,6 +91,11 @@ impl Repair {
                 commands.extend(planned);
             }
         }
+        self.learners.failed_rejoins.prune(world);
+    }
+
+    pub(super) fn failed_rejoins(&self) -> &FailedRejoins {
+        &self.learners.failed_rejoins
     }
 
     #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::health::detector::Millis;
 const WAIT_MIN: Millis = 1_000;
 const WAIT_MAX: Millis = 8_000;
 /// The backoff resets once a replica has stayed in the set this long.
-const STAYED_AFTER: Millis = 2 * WAIT_MAX;
+pub(super) const STAYED_AFTER: Millis = 2 * WAIT_MAX;
 const FORGOTTEN_AFTER: Millis = 60_000;
 
 /// One replica's rejoin history.
@@ -89,6 +89,11 @@ impl RejoinBackoff {
         let known = self.0.get(&replica)?;
         let stayed = known.added && now.saturating_sub(known.due) > STAYED_AFTER;
         (known.wait > 0 && known.as_of.0 == run && !stayed).then_some(known.first)
+    }
+
+    /// Whether the replica has dropped out again after three successive rejoins.
+    pub(super) fn keeps_failing(&self, replica: ReplicaId) -> bool {
+        self.0.get(&replica).is_some_and(|known| !known.added && known.wait >= 4 * WAIT_MIN)
     }
 
     /// Drops the history of replicas with no recent rejoin.

@@ -1,0 +1,76 @@
+//! What a session reports about its waiting requests.
+
+use tidewater_proto::{peer::Refusal, rpc::StuckCause};
+
+use super::*;
+use crate::retry::Event;
+
+/// The age in seconds and the cause of each stuck entry, and the unreachable servers, `seconds` from now.
+async fn report_in(
+    volume: &LocalVolume<SimNet>,
+    seconds: u64,
+) -> (Vec<(u64, StuckCause)>, Vec<u64>) {
+    sleep(Duration::from_secs(seconds)).await;
+    let mut request = rpc::SessionHeartbeats::default();
+    volume.session.reports.add_to(&mut request, SESSION);
+    assert!(request.stuck.iter().all(|stuck| stuck.server == A.0), "{request:?}");
+    let stuck = request.stuck.iter().map(|stuck| (stuck.waited_ms / 1_000, stuck.cause()));
+    (stuck.collect(), request.unreachable.iter().map(|entry| entry.server).collect())
+}
+
+/// Places a segment on `A`, applies `fault`, and starts two writes, of which the second queues.
+async fn writing(sim: &Sim, fault: impl FnOnce(&LocalVolume<SimNet>)) -> LocalVolume<SimNet> {
+    let volume = sim.open(1, Open::exclusive().queue_depth(1)).await;
+    write(&volume, 0, 1).await.expect("placed");
+    fault(&volume);
+    for _ in 0..2 {
+        spawn_local(volume.submit(Io::Write {
+            offset: 0,
+            data: vec![2; 1 << 20].into(),
+            fua: false,
+        }));
+    }
+    volume
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_answers_probes_is_never_reported_as_unreachable() {
+    for (fault, cause) in
+        [(Fault::Ignore, StuckCause::Unanswered), (Fault::Busy, StuckCause::Refused)]
+    {
+        in_memory(|sim| async move {
+            let volume = writing(&sim, |_| sim.fake.world().faults = vec![fault; 10_000]).await;
+            assert_eq!(report_in(&volume, 10).await, (vec![(10, cause)], vec![]));
+            sim.fake.world().faults.clear();
+            assert_eq!(report_in(&volume, 19).await, (vec![], vec![]));
+        })
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unreachable_primary_is_reported_before_its_requests_count_as_stuck() {
+    in_memory(|sim| async move {
+        let volume = writing(&sim, |_| sim.fake.kill(A)).await;
+        assert_eq!(report_in(&volume, 2).await, (vec![], vec![A.0]));
+        assert_eq!(report_in(&volume, 8).await, (vec![(10, StuckCause::Unreachable)], vec![A.0]));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_space_is_reported_but_waiting_for_a_limit_is_not() {
+    in_memory(|sim| async move {
+        let limits = rpc::VolumeLimits { bytes_per_second: Some(16 << 10), ..Default::default() };
+        let volume = writing(&sim, |volume| volume.session.throttle.set_limits(limits)).await;
+        assert_eq!(report_in(&volume, 12).await, (vec![], vec![]));
+        let (mut entry, since, waits) = (None, Instant::now(), &volume.session.waits);
+        for event in [Event::TryTimedOut, Event::Refused(Refusal::NoSpace), Event::Paused] {
+            waits.note(&mut entry, 0, since, &event);
+        }
+        assert_eq!(report_in(&volume, 10).await.0, [(10, StuckCause::NoSpace)]);
+        let _queued = waits.operation(since - Duration::from_secs(4));
+        assert_eq!(report_in(&volume, 1).await.0, [(15, StuckCause::NoSpace)]);
+    })
+    .await;
+}

@@ -1,0 +1,142 @@
+//! Reports and logs a session's stuck requests, and probes the servers that leave requests unanswered.
+//!
+//! A late reply does not distinguish a broken link from a busy device. A probe does, because it needs no disk.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::future::join_all;
+use tidewater_proto::{
+    ids::{SegmentId, ServerId, VolumeId},
+    rpc::StuckCause,
+};
+use tokio::time::sleep;
+
+use super::{dial::Dial, links::Links, map::Map, reports::Reports, waits::Waits};
+
+/// Interval between checks while requests wait.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The age of an unanswered request at which its primary is probed, and the pause between probes.
+const PROBE_AFTER: Duration = Duration::from_millis(500);
+/// Leaves time for a failed heartbeat before the leader must raise `REQUEST_STUCK`.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
+
+/// Servers to probe, each with a segment that selects the shard.
+type Targets = BTreeMap<ServerId, SegmentId>;
+
+pub(super) struct Watchdog<D: Dial> {
+    pub(super) volume: VolumeId,
+    pub(super) name: String,
+    pub(super) waits: Rc<Waits>,
+    pub(super) map: Rc<Map>,
+    pub(super) links: Rc<Links<D>>,
+    pub(super) reports: Arc<Reports>,
+}
+
+impl<D: Dial> Watchdog<D> {
+    /// Runs until dropped. It has no timer while all requests succeed at once.
+    pub(super) async fn run(self) {
+        futures::join!(self.watch_requests(), self.watch_links());
+    }
+
+    async fn watch_requests(&self) {
+        let (volume, mut logged) = (&self.name, BTreeSet::new());
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let stuck =
+                self.waits.stuck(REPORT_AFTER, |index| Some(self.map.route(index)?.primary));
+            for (server, (oldest, requests)) in
+                stuck.iter().filter(|(server, _)| logged.insert(**server))
+            {
+                let (server, waited) =
+                    (server.map(tracing::field::display), oldest.since.elapsed());
+                let (segment, cause) = (oldest.segment, oldest.cause);
+                tracing::warn!(
+                    volume,
+                    segment,
+                    server,
+                    requests,
+                    ?waited,
+                    ?cause,
+                    "requests are stuck"
+                );
+            }
+            if stuck.is_empty() && !std::mem::take(&mut logged).is_empty() {
+                tracing::info!(volume, "requests are no longer stuck");
+            }
+            self.reports.set_stuck(self.volume, stuck);
+            self.waits.any().await;
+        }
+    }
+
+    async fn watch_links(&self) {
+        let mut unreachable = Targets::new();
+        loop {
+            if unreachable.is_empty() {
+                self.waits.any().await;
+            }
+            let mut targets = self.silent_primaries();
+            if targets.is_empty() && unreachable.is_empty() {
+                sleep(CHECK_INTERVAL).await;
+                continue;
+            }
+            // Stay with the shard that failed, because a firewall may block a single port.
+            targets.extend(unreachable.iter().filter(|(server, _)| self.map.uses(**server)));
+            let mut failed = self.probe(&targets, &unreachable).await;
+            // The leader needs to know whether another member would be a better primary.
+            let new = failed.iter().filter(|(server, _)| !unreachable.contains_key(server));
+            let mut others = Targets::new();
+            for route in new.filter_map(|(_, segment)| self.map.route(segment.index)) {
+                let servers = route.servers.iter().filter(|server| !targets.contains_key(server));
+                others.extend(servers.map(|&server| (server, route.segment)));
+            }
+            failed.extend(self.probe(&others, &unreachable).await);
+            unreachable = failed;
+            self.reports.set_unreachable(self.volume, &unreachable.keys().copied().collect());
+            sleep(PROBE_AFTER).await;
+        }
+    }
+
+    fn silent_primaries(&self) -> Targets {
+        let silent = self.waits.requests().into_iter().filter(|wait| {
+            matches!(wait.cause, StuckCause::Unreachable | StuckCause::Unanswered)
+                && wait.since.elapsed() >= PROBE_AFTER
+        });
+        let routes = silent.filter_map(|wait| self.map.route(wait.segment));
+        routes.map(|route| (route.primary, route.segment)).collect()
+    }
+
+    /// Returns the unreachable `targets`, and logs how they differ from the `known` ones.
+    async fn probe(&self, targets: &Targets, known: &Targets) -> Targets {
+        let probes = targets.iter().map(|(&server, &segment)| async move {
+            let (volume, (key, address)) = (&self.name, self.map.shard(server, segment)?);
+            let has_replied = self.links.watch_replies(key);
+            match (self.links.probe(key, address).await, known.contains_key(&server)) {
+                (Ok(()), false) => None,
+                (Ok(()), true) => {
+                    tracing::info!(volume, %server, "the chunkserver is reachable again");
+                    None
+                }
+                (Err(_), true) => Some((server, segment)),
+                // The link or the shard is only busy.
+                (Err(_), false) if has_replied() => None,
+                (Err(error), false) => {
+                    tracing::warn!(volume, %server, %address, %error, "cannot reach a chunkserver");
+                    Some((server, segment))
+                }
+            }
+        });
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+}
+
+/// The session of an ancestor ends before its clone's when the clone is flattened.
+impl<D: Dial> Drop for Watchdog<D> {
+    fn drop(&mut self) {
+        self.reports.clear(self.volume);
+    }
+}

@@ -1,0 +1,198 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! The stuck requests and unreachable servers that clients report in their heartbeats.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidewater_proto::{
+    ids::{ServerId, SessionId, VolumeId},
+    rpc::{self, StuckCause},
+};
+
+use super::detector::{Heartbeat, Millis};
+use crate::state::State;
+
+/// The age of a request at which health reports it.
+const STUCK_AFTER: Millis = 10_000;
+/// A report outlasts one failed heartbeat.
+const REPORT_TTL: Millis = 6_000;
+/// Entries of each kind that are kept per session.
+const ENTRIES_MAX: usize = 64;
+/// How long the balancers avoid a link after its last report.
+const AVOIDED_FOR: Millis = 60_000;
+/// A server with a longer gap between heartbeats may have been too stalled to answer a probe.
+const STALL: Millis = 800;
+/// The same for its own disk latency, because a shard writes small journal batches on its event loop.
+const STALL_LATENCY_US: u64 = 150_000;
+/// The time after a stall in which clients repeat their probes and withdraw their reports.
+const REPROBED_AFTER: Millis = 3_000;
+
+/// The path from any client of a volume to a server.
+pub(crate) type Link = (VolumeId, ServerId);
+
+#[derive(Clone, Debug, Default)]
+struct Report {
+    at: Millis,
+    stuck: Vec<rpc::StuckRequests>,
+    unreachable: BTreeSet<Link>,
+}
+
+/// The links that scheduling must take into account.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Links {
+    /// Links that are reported now, although their server is responsive.
+    pub(crate) broken: BTreeSet<Link>,
+    /// When each recently broken link was last broken.
+    pub(crate) avoided: BTreeMap<Link, Millis>,
+    /// Links that are reported now, whatever the state of their server.
+    pub(crate) reported: BTreeSet<Link>,
+}
+
+impl Links {
+    /// Whether a link of `volume` broke recently, so that moves for load or balance could stall its clients.
+    pub(crate) fn pins(&self, volume: VolumeId) -> bool {
+        self.avoided.range((volume, ServerId(0))..=(volume, ServerId(u64::MAX))).next().is_some()
+    }
+}
+
+/// The leader's record of the reports. Clients repeat them, so a new leader starts empty.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClientReports {
+    sessions: BTreeMap<SessionId, Report>,
+    /// Each server's last heartbeat, and the time from which a failed probe is not the server's own fault.
+    servers: BTreeMap<ServerId, (Millis, Millis)>,
+    links: Links,
+}
+
+impl ClientReports {
+    /// Replaces the reports of `request.sessions`. Ignores entries about other sessions, and about volumes that
+    /// their session does not read.
+    pub(crate) fn record(&mut self, state: &State, request: &rpc::SessionHeartbeats, now: Millis) {
+        let sessions: BTreeSet<_> = request.sessions.iter().copied().map(SessionId).collect();
+        for session in &sessions {
+            self.sessions.remove(session);
+        }
+        let reads = |session, volume| {
+            let (session, volume) = (SessionId(session), VolumeId(volume));
+            let row = state.attachments.get(&session).filter(|_| sessions.contains(&session));
+            row.is_some_and(|row| {
+                row.volume == volume
+                    || state.snapshots.ancestors(row.volume).any(|key| key.volume == volume)
+            })
+        };
+        let empty = || Report { at: now, ..Report::default() };
+        for entry in request.stuck.iter().filter(|entry| reads(entry.session, entry.volume)) {
+            let report = self.sessions.entry(SessionId(entry.session)).or_insert_with(empty);
+            if report.stuck.len() < ENTRIES_MAX {
+                report.stuck.push(*entry);
+            }
+        }
+        for entry in request.unreachable.iter().filter(|entry| reads(entry.session, entry.volume)) {
+            let report = self.sessions.entry(SessionId(entry.session)).or_insert_with(empty);
+            if report.unreachable.len() < ENTRIES_MAX {
+                report.unreachable.insert((VolumeId(entry.volume), ServerId(entry.server)));
+            }
+        }
+    }
+
+    pub(super) fn heard(
+        &mut self,
+        server: ServerId,
+        beat: &Heartbeat,
+        is_new_run: bool,
+        now: Millis,
+    ) {
+        let (heard, responsive_from) = self.servers.entry(server).or_insert((now, now));
+        let is_busy = beat.latencies.iter().any(|&(of, us)| of == server && us > STALL_LATENCY_US);
+        if is_new_run || is_busy || beat.leaving || now > *heard + STALL {
+            *responsive_from = now + REPROBED_AFTER;
+        }
+        *heard = now;
+    }
+
+    /// Drops expired reports and derives the links from the others.
+    pub(crate) fn review(&mut self, state: &State, now: Millis) {
+        let Self { sessions, servers, links } = self;
+        sessions
+            .retain(|id, report| now < report.at + REPORT_TTL && state.attachments.contains(id));
+        servers.retain(|id, _| state.servers.contains(id));
+        links.avoided.retain(|_, at| now < *at + AVOIDED_FOR);
+        (links.broken, links.reported) = Default::default();
+        for report in sessions.values() {
+            for &link in &report.unreachable {
+                links.reported.insert(link);
+                // A killed server refuses probes before its heartbeats are missed, so wait for one more.
+                let is_responsive = |&(heard, from): &(Millis, Millis)| {
+                    let is_confirmed = heard >= report.at || links.avoided.contains_key(&link);
+                    is_confirmed && report.at >= from && now <= heard + STALL
+                };
+                if servers.get(&link.1).is_some_and(is_responsive) {
+                    links.broken.insert(link);
+                    links.avoided.insert(link, now);
+                }
+            }
+        }
+    }
+
+    /// The links as of the last review.
+    pub(crate) fn links(&self) -> &Links {
+        &self.links
+    }
+
+    /// Each report with the name of the attached volume and a description of its holder.
+    fn described<'a>(
+        &'a self,
+        state: &'a State,
+    ) -> impl Iterator<Item = (&'a Report, &'a str, String)> {
+        self.sessions.iter().filter_map(|(session, report)| {
+            let row = state.attachments.get(session)?;
+            let holder = format!("program {:?} on host {:?}", row.holder.program, row.holder.host);
+            Some((report, state.volumes.get(&row.volume)?.name.as_str(), holder))
+        })
+    }
+
+    /// The subjects and messages of `REQUEST_STUCK`. A request ages until its client withdraws it.
+    pub(crate) fn stuck(&self, state: &State, now: Millis) -> Vec<(String, String)> {
+        let mut found = Vec::new();
+        for (report, name, holder) in self.described(state) {
+            for entry in &report.stuck {
+                let waited = entry.waited_ms.saturating_add(now.saturating_sub(report.at));
+                let owner = state.volumes.get(&VolumeId(entry.volume));
+                let Some(owner) = owner.filter(|_| waited >= STUCK_AFTER) else { continue };
+                let place = match entry.server {
+                    0 => "without a known server".to_owned(),
+                    server => format!("on {}", ServerId(server)),
+                };
+                let cause = match entry.cause() {
+                    StuckCause::Unreachable => "the client cannot reach the server",
+                    StuckCause::Unanswered => "the server does not answer",
+                    StuckCause::Refused => "the server keeps refusing the request",
+                    StuckCause::NoSpace => {
+                        "there is no space; delete or trim data, or add capacity"
+                    }
+                    StuckCause::Unspecified => "the client cannot look up or place the segment",
+                };
+                let (seconds, index, count) = (waited / 1_000, entry.index, entry.requests);
+                let message = format!(
+                    "{holder} has waited {seconds} s for {}#{index} {place} ({count} waiting): {cause}",
+                    owner.name
+                );
+                found.push((name.to_owned(), message));
+            }
+        }
+        found
+    }
+
+    /// The subjects and messages of `NODE_UNREACHABLE`.
+    pub(crate) fn unreachable(&self, state: &State) -> Vec<(String, String)> {
+        let mut found = BTreeSet::new();
+        for (report, name, holder) in self.described(state) {
+            for (_, server) in report.unreachable.intersection(&self.links.broken) {
+                let message = format!(
+                    "{holder} cannot reach {server}, which is up; check firewalls, routes and the MTU"
+                );
+                found.insert((name.to_owned(), message));
+            }
+        }
+        found.into_iter().collect()
+    }
+}
