@@ -14,7 +14,7 @@
 //! | `clients`, `command` | client processes, external commands |
 //! | `final_checks`, `replicas` | inspection of replicas, meta nodes and data directories after healing |
 //! | `meta_load` | background metadata writes |
-//! | `redundancy`, `primary_history`, `memory` | observers of replica counts, primaries and peak memory |
+//! | `redundancy`, `primary_history`, `memory`, `health` | observers of replica counts, primaries, peak memory and stuck requests |
 //!
 //! Example: `tidewater-jepsen run --workload registers --nemesis kills --seconds 30 --seed 1`.
 
@@ -25,6 +25,7 @@ mod compat;
 mod content;
 pub mod disk;
 mod final_checks;
+mod health;
 pub mod history;
 pub mod matrix;
 mod memory;

@@ -16,7 +16,7 @@ use tidewater_client::rpc::Tier;
 use crate::{
     checker::{Rank, Verdict, judge},
     clients::Clients,
-    final_checks,
+    final_checks, health,
     history::{DecisionsOf, Event, Op, Stage, write_edn},
     memory, meta_load,
     nemesis::{
@@ -334,6 +334,7 @@ fn work(
         let observers = [
             scope.spawn(|| redundancy::note(recorder, &endpoints, &settled)),
             scope.spawn(|| primary_history::note(recorder, &endpoints, &stop)),
+            scope.spawn(|| health::note(recorder, &endpoints, &stop)),
             scope.spawn(|| memory::note(recorder, &directory, &settled)),
         ];
         scope.spawn(|| meta_load::run(&endpoints, &stop));

@@ -177,6 +177,14 @@ impl Session {
         !self.runs.is_empty()
     }
 
+    /// The start, the segment and the known primary of each request in flight.
+    pub(crate) fn waits(&self) -> impl Iterator<Item = (Micros, u32, Option<ServerId>)> {
+        self.runs.values().map(|Run { deadline, part, .. }| {
+            let primary = self.route(part.segment).map(|route| route.primary);
+            (deadline.saturating_sub(IO_TIMEOUT), part.segment, primary)
+        })
+    }
+
     fn route(&self, index: u32) -> Option<Rc<Route>> {
         self.routes.get(&index).cloned()
     }

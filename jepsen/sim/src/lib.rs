@@ -15,6 +15,7 @@
 //! | `application` | the client workload |
 //! | `nemesis` | random faults |
 //! | `full_disk` | host file systems that another program fills |
+//! | `links` | links that fail for one client or for large frames, clients' reports, and the check of stuck requests |
 //! | `migration` | migrations, faults aimed at their states, and the INV-MIG checker |
 //! | `planner` | a skewed load on which the production planner hands over and copies segments |
 //! | `snapshot` | snapshots under a chain of dependent writes, and the INV-SNAP checker |
@@ -47,6 +48,7 @@ mod disk;
 mod erasure;
 mod full_disk;
 mod history;
+mod links;
 mod meta;
 mod migration;
 mod mutant;

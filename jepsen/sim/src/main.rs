@@ -15,7 +15,6 @@ use tidewater_sim::{Mutant, Plan, World, run_world};
 #[derive(Debug, Parser)]
 #[command(version)]
 #[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
-#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 struct Args {
     /// Seed of the first run.
     #[arg(long, default_value_t = 1)]
@@ -50,6 +49,9 @@ struct Args {
     /// Also let another program fill the servers' file systems.
     #[arg(long)]
     full_disks: bool,
+    /// Also break links for one client or for large frames, and check that stuck requests are reported.
+    #[arg(long)]
+    links: bool,
     /// Write every event to this file (single seed only).
     #[arg(long, conflicts_with = "seeds")]
     trace: Option<PathBuf>,
@@ -76,6 +78,9 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
     if snapshots {
         world.take_snapshots();
     }
+    if args.links {
+        world.break_links();
+    }
     if args.clone {
         world.start_as_clone();
     }
@@ -98,9 +103,9 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
         let flag = if snapshots { " --snapshots" } else { "" };
         let erasure = if args.erasure { " --erasure" } else { "" };
         let clone = if args.clone { " --clone" } else { "" };
-        format!("\n  FAILED {why}\n  again: {}{sick}{flag}{erasure}{clone}", plan.command())
         let full = if args.full_disks { " --full-disks" } else { "" };
-        format!("\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{full}", plan.command())
+        let links = if args.links { " --links" } else { "" };
+        format!("\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{sick}{full}{links}", plan.command())
     };
     let (seed, coverage, decisions) = (plan.seed, world.coverage(), world.decisions());
     let coding =

@@ -82,6 +82,7 @@ pub(crate) enum Call {
         replica: ReplicaId,
     },
     Snapshots(rpc::SnapshotReport),
+    ClientHeartbeat(Box<rpc::SessionHeartbeats>),
     Coding(ServerId, CodingReport),
     /// A client's segment lookup. The reply echoes `ask`.
     Find {
@@ -256,6 +257,7 @@ impl World {
             }
             Call::Snapshots(report) => self.snapshots_reported(&report),
             Call::Coding(server, report) => self.coding_reported(server, report),
+            Call::ClientHeartbeat(request) => core.client_heartbeat(&request, now),
             Call::List { .. } => {}
             Call::Ensure { client, ask, segment: index } => {
                 let waiter = Waiter::Active { client, ask, segment: index };

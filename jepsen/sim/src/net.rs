@@ -29,6 +29,9 @@ const CONNECT_TIMEOUT: Micros = 500 * MS;
 /// Pause after a connection failed.
 const RECONNECT: Micros = 50 * MS;
 
+/// The largest frame that passes a link that drops large packets.
+const SMALL_BYTES_MAX: usize = 512;
+
 /// A network endpoint. The metadata cluster counts as one; its internal traffic is modelled as a delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Site {
@@ -97,6 +100,8 @@ pub(crate) struct Net {
     ended: BTreeMap<u64, (ServerId, u64)>,
     /// Ids of the active partitions for each (source, destination) pair.
     cuts: BTreeMap<(Site, Site), BTreeSet<u64>>,
+    /// The (source, destination) pairs on which a large frame stalls its connection, with the id of the fault.
+    pub(crate) small_only: BTreeMap<(Site, Site), u64>,
     pub(crate) frame_faults: FrameFaults,
     /// Maximum extra delay for traffic from each site.
     pub(crate) slow: BTreeMap<Site, Micros>,
@@ -110,6 +115,7 @@ impl Net {
 
     /// Removes partition `number`.
     pub(crate) fn heal_fault(&mut self, number: u64) {
+        self.small_only.retain(|_, fault| *fault != number);
         self.cuts.retain(|_, numbers| {
             numbers.remove(&number);
             !numbers.is_empty()
@@ -119,11 +125,31 @@ impl Net {
     /// Removes all partitions and extra delays.
     pub(crate) fn heal(&mut self) {
         self.cuts.clear();
+        self.small_only.clear();
         self.slow.clear();
     }
 
     pub(crate) fn is_cut(&self, from: Site, to: Site) -> bool {
         self.cuts.contains_key(&(from, to))
+    }
+
+    /// Whether large frames cannot pass from `from` to `to`.
+    pub(crate) fn is_faulty(&self, from: Site, to: Site) -> bool {
+        self.is_cut(from, to) || self.small_only.contains_key(&(from, to))
+    }
+
+    /// The connections that a large frame has stalled.
+    pub(crate) fn stalled(&self) -> Vec<LinkKey> {
+        let keys = self.links.keys().copied();
+        keys.filter(|&key| self.is_stalled(key, true) || self.is_stalled(key, false)).collect()
+    }
+
+    fn is_stalled(&self, key: LinkKey, forward: bool) -> bool {
+        self.small_only.contains_key(&ends(key, forward))
+            && self
+                .links
+                .get(&key)
+                .is_some_and(|link| !link.ways[usize::from(forward)].held.is_empty())
     }
 
     /// Draws the one-way delay of a message sent by `from`.
@@ -148,6 +174,12 @@ impl Net {
 fn ends((site, server): LinkKey, forward: bool) -> (Site, Site) {
     let (site, server) = (site.host(), Site::Server(server));
     if forward { (site, server) } else { (server, site) }
+}
+
+fn is_large(frame: &Frame) -> bool {
+    let mut head = bytes::BytesMut::new();
+    let payload = tidewater_proto::frame::encode(frame, &mut head);
+    head.len() + payload.map_or(0, |payload| payload.len()) > SMALL_BYTES_MAX
 }
 
 /// Flips one payload bit without updating the checksums.
@@ -282,7 +314,9 @@ impl World {
         let (from, to) = ends(key, forward);
         // Forged grants cross partitions.
         let forged = self.mutant == Some(Mutant::ForgedLease) && matches!(frame, Frame::Leases(_));
-        let cut = self.net.is_cut(from, to) && !forged;
+        let stalls = self.net.small_only.contains_key(&(from, to)) && is_large(&frame);
+        let cut =
+            self.net.is_cut(from, to) && !forged || stalls || self.net.is_stalled(key, forward);
         let paused = self.paused_until(key.1).filter(|_| forward);
         if let (Some(&(_, connection)), Site::Bulk(from)) = (self.net.ended.get(&generation), key.0)
         {
@@ -561,7 +595,7 @@ impl World {
         for key in keys {
             for forward in [true, false] {
                 let (from, to) = ends(key, forward);
-                if self.net.is_cut(from, to) {
+                if self.net.is_faulty(from, to) {
                     continue;
                 }
                 let Some(link) = self.net.links.get_mut(&key) else { continue };

@@ -97,6 +97,21 @@ fn snapshots_stay_consistent_under_faults() {
     }
 }
 
+#[test]
+fn broken_links_lose_nothing_and_stuck_requests_are_reported() {
+    let mut verified = 0;
+    for seed in 1..=4 {
+        let plan = Plan { seed, simulated: minutes(4), mutant: None };
+        let mut world = World::new(seed, None, false);
+        world.break_links();
+        let outcome = run_world(&mut world, plan.simulated);
+        let tally = outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} --links", plan.command()));
+        assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+        verified += world.stuck_requests_verified();
+    }
+    assert!(verified > 0, "no request waited for 10 s");
+}
+
 /// A chunk is inherited only once, so the runs are many and short. Every fourth also encodes the volume.
 #[test]
 fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {

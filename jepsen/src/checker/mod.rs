@@ -15,6 +15,7 @@
 //! | [`agreed`] | INV-META: meta nodes at the same log index have the same state |
 //! | [`bounded`] | INV-BOUND: no process exceeds the memory limit |
 //! | [`modelled`] | management commands do what a model predicts, and leave nothing behind |
+//! | [`reported`] | health names the volume and the server of a request that has waited for 10 s |
 //! | [`progress`] | nothing is stuck: operations end, and the cluster heals |
 //!
 //! An inconclusive check never counts as valid. A malformed history, an abandoned search or a run without
@@ -32,6 +33,7 @@ mod log_agreement;
 mod modelled;
 mod owned;
 mod progress;
+mod reported;
 mod search;
 mod shrink;
 mod single_primary;
@@ -54,6 +56,7 @@ pub use log_agreement::logged;
 pub use modelled::modelled;
 pub use owned::owned;
 pub use progress::progress;
+pub use reported::reported;
 pub use single_primary::led;
 pub use stored::stored;
 
@@ -159,6 +162,8 @@ pub enum Claim {
     TooLarge,
     /// A management operation had the wrong effect, got stuck or left something behind.
     ModelDiffers,
+    /// A request waited for 10 s, and health did not report it.
+    Unreported,
 }
 
 impl fmt::Display for Claim {
@@ -177,6 +182,7 @@ impl fmt::Display for Claim {
             Self::LogsDiffer => "the logs of a segment's members differ",
             Self::CopiesDiffer => "the replicas of a segment hold different data",
             Self::ModelDiffers => "the cluster differs from the model of its management",
+            Self::Unreported => "health did not report a stuck request",
             Self::TooLarge => "a process exceeded the memory limit",
         })
     }
@@ -254,7 +260,7 @@ impl fmt::Display for Rank {
     }
 }
 
-/// The names under which [`judge`] gives verdicts.
+/// The names under which [`judge`] gives verdicts. That of [`reported`] is part of `progress`.
 pub const CHECKERS: [&str; 14] = [
     "linearizable",
     "durable",
@@ -285,7 +291,13 @@ pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, Verdict)
     } else {
         vec![("linearizable", linear(events)), ("durable", durable(events))]
     };
-    verdicts.push(("progress", progress(events, longest)));
+    let liveness = match (progress(events, longest), reported(events)) {
+        (Verdict::Invalid(late), Verdict::Invalid(unreported)) => {
+            Verdict::Invalid([late, unreported].concat())
+        }
+        (verdict, Verdict::Valid) | (_, verdict) => verdict,
+    };
+    verdicts.push(("progress", liveness));
     if has(Op::State) {
         verdicts.push(("agreed", agreed(events)));
     }

@@ -33,6 +33,11 @@ impl Class {
     }
 }
 
+/// The number of the device `dN` that holds the file at `path`.
+pub(super) fn device_of(path: &Path) -> Option<u8> {
+    path.parent()?.file_name()?.to_str()?.strip_prefix('d')?.parse().ok()
+}
+
 impl fmt::Display for Class {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

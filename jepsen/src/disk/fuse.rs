@@ -346,11 +346,12 @@ impl Filesystem for Fuse {
 
     fn statfs(&self, _: &Request, inode: INodeNo, reply: ReplyStatfs) {
         let found = self.state().tree.fd(inode.0).and_then(|fd| Ok(rustix::fs::fstatvfs(fd)?));
+        let left = self.state().space_left();
         match found {
             Ok(all) => reply.statfs(
                 all.f_blocks,
-                all.f_bfree,
-                all.f_bavail,
+                left.map_or(all.f_bfree, |bytes| bytes / all.f_frsize),
+                left.map_or(all.f_bavail, |bytes| bytes / all.f_frsize),
                 all.f_files,
                 all.f_ffree,
                 all.f_bsize as u32,

@@ -16,6 +16,10 @@ pub enum Access {
     Write,
     /// Durability: fsync, fdatasync, and each write to a file opened with `O_DSYNC`.
     Sync,
+    /// An allocation of more space than has been freed since the rule took effect, or a query of the free space.
+    Grow,
+    /// A read of a file of the chunkserver's device `dN`.
+    ReadDevice(u8),
 }
 
 /// The fault applied to a matching operation.

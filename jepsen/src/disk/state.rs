@@ -7,7 +7,7 @@ use std::{
     io,
     os::{
         fd::{AsFd as _, OwnedFd},
-        unix::fs::FileExt as _,
+        unix::fs::{FileExt as _, MetadataExt as _},
     },
 };
 
@@ -19,6 +19,7 @@ use rustix::{
 
 use super::{
     Access, Class, Effect, Keep, Lost,
+    class::device_of,
     deferred::When,
     namespace::Names,
     rule::Rules,
@@ -35,6 +36,7 @@ struct Handle {
     file: File,
     inode: u64,
     class: Class,
+    device: Option<u8>,
 }
 
 /// A power cut, step by step.
@@ -61,6 +63,8 @@ pub(super) struct State {
     corrupted: BTreeSet<(u64, u64)>,
     /// Number of reads that covered a corrupt sector.
     corrupt_reads: u64,
+    /// The space that deletions have freed while the file system is full.
+    freed_bytes: u64,
     pub(super) power: Power,
 }
 
@@ -86,12 +90,35 @@ impl State {
             unsynced: BTreeMap::new(),
             corrupted: BTreeSet::new(),
             corrupt_reads: 0,
+            freed_bytes: 0,
             power: Power::On,
         })
     }
 
     fn judge(&mut self, access: Access, class: Class) -> Option<Effect> {
         self.rules.judge(access, class, &mut self.random)
+    }
+
+    /// The free space, if a rule has filled the file system.
+    pub(super) fn space_left(&mut self) -> Option<u64> {
+        let left = self.judge(Access::Grow, Class::Other).map(|_| self.freed_bytes);
+        self.freed_bytes = left.unwrap_or(0);
+        left
+    }
+
+    fn free(&mut self, bytes: u64) {
+        self.freed_bytes = self.space_left().map_or(0, |left| left + bytes);
+    }
+
+    /// Takes the space for a range of a file, whose allocated blocks are assumed to be at its start.
+    fn grow(&mut self, handle: u64, offset: u64, len: u64) -> io::Result<()> {
+        let allocated = self.handle(handle)?.file.metadata()?.blocks() * 512;
+        if let needed @ 1.. = (offset + len).saturating_sub(allocated).min(len)
+            && let Some(left) = self.space_left()
+        {
+            self.freed_bytes = left.checked_sub(needed).ok_or(Errno::NOSPC)?;
+        }
+        Ok(())
     }
 
     /// When to reply to a change, given its fault and the power state.
@@ -161,6 +188,12 @@ impl State {
 
     pub(super) fn remove(&mut self, directory: u64, name: &OsStr) -> io::Result<()> {
         let (path, inode) = (self.tree.path(directory, name)?, self.inode_of(directory, name)?);
+        let stat = rustix::fs::statat(
+            self.tree.fd(directory)?,
+            name,
+            rustix::fs::AtFlags::SYMLINK_NOFOLLOW,
+        )?;
+        self.free(stat.st_blocks as u64 * 512);
         self.names.remove(directory, inode, path)
     }
 
@@ -180,11 +213,12 @@ impl State {
     // ---------- open files ----------
 
     pub(super) fn open(&mut self, inode: u64) -> io::Result<u64> {
-        let class = Class::of(&self.tree.node(inode)?.path);
+        let path = &self.tree.node(inode)?.path;
+        let (class, device) = (Class::of(path), device_of(path));
         let file = self.tree.open(inode)?;
         let handle = self.next_handle;
         self.next_handle += 1;
-        self.handles.insert(handle, Handle { file, inode, class });
+        self.handles.insert(handle, Handle { file, inode, class, device });
         Ok(handle)
     }
 
@@ -208,8 +242,9 @@ impl State {
     pub(super) fn read(&mut self, handle: u64, offset: u64, len: u32) -> Timed<Vec<u8>> {
         let effect = match self.handle(handle) {
             Ok(at) => {
-                let class = at.class;
+                let (class, device) = (at.class, at.device);
                 self.judge(Access::Read, class)
+                    .or_else(|| self.judge(Access::ReadDevice(device?), class))
             }
             Err(error) => return (Err(error), When::Now),
         };
@@ -297,6 +332,7 @@ impl State {
             _ => (offset, data),
         };
         let len = data.len() as u64;
+        self.grow(handle, offset, len)?;
         self.unsynced(inode)?.before(offset, len)?;
         self.handle(handle)?.file.write_all_at(data, offset)?;
         let whole = offset.div_ceil(SECTOR)..(offset + len) / SECTOR;
@@ -366,6 +402,7 @@ impl State {
     pub(super) fn truncate(&mut self, inode: u64, len: u64) -> io::Result<()> {
         let file = self.tree.open(inode)?;
         self.unsynced(inode)?.before_truncate(len)?;
+        self.free((file.metadata()?.blocks() * 512).saturating_sub(len));
         file.set_len(len)
     }
 
@@ -385,6 +422,7 @@ impl State {
         if let Some(Effect::Fail(errno)) = self.judge(Access::Write, class) {
             return Err(io::Error::from_raw_os_error(errno));
         }
+        self.grow(handle, offset, len)?;
         // Record the durable length before the file grows.
         self.unsynced(inode)?;
         let file = self.handle(handle)?.file.as_fd();

@@ -92,6 +92,7 @@ fn line(
         Op::Memory => "memory",
         Op::Coded => "coded",
         Op::Manage => "manage",
+        Op::Health => "health",
     };
     write!(
         out,

@@ -76,6 +76,8 @@ pub enum Op {
     Coded,
     /// A step of the management workload: a [`Managed`](super::Managed).
     Manage,
+    /// When the leader was asked for its health, and the stuck requests that it reported for the volume.
+    Health,
 }
 
 /// An operation's argument or result.

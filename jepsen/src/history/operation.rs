@@ -215,6 +215,7 @@ fn action(call: &Call<'_>, at: usize) -> Result<Option<(Action, bool)>, Malforme
             | Op::Reign
             | Op::Coded
             | Op::Manage
+            | Op::Health
             | Op::Memory,
             _,
         ) => Err(bad),

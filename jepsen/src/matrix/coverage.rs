@@ -41,9 +41,11 @@ pub(super) fn rank(sum: &Tally, decisions: DecisionsOf) -> Rank {
     }
 }
 
-/// Every fault kind that the runs can inject, whether or not they got to it.
+/// Every fault kind that the runs can inject, whether or not they got to it. The faults of `links` last too long to
+/// have a minimum.
 fn kinds() -> BTreeSet<&'static str> {
-    RUNS.iter().flat_map(|(_, nemesis, _)| nemesis.kinds(Reach::ALL)).collect()
+    let runs = RUNS.iter().filter(|(_, nemesis, _)| *nemesis != Nemesis::Links);
+    runs.flat_map(|(_, nemesis, _)| nemesis.kinds(Reach::ALL)).collect()
 }
 
 /// A run that aims at a missed minimum, or `None` if more runs cannot change the verdict. The minimums take turns by

@@ -34,16 +34,16 @@ const OUTPUT_FILE: &str = "said.txt";
 const RESULTS_FILE: &str = "results.txt";
 
 /// Each run with its part of the time, per mille.
-const RUNS: [(Workload, Nemesis, u32); 21] = [
-    (Workload::Registers, Nemesis::Everything, 55),
-    (Workload::Shared, Nemesis::Everything, 55),
+const RUNS: [(Workload, Nemesis, u32); 22] = [
+    (Workload::Registers, Nemesis::Everything, 50),
+    (Workload::Shared, Nemesis::Everything, 50),
     (Workload::Sectors, Nemesis::Everything, 50),
     (Workload::Takeover, Nemesis::Everything, 50),
     (Workload::Append, Nemesis::Everything, 50),
     (Workload::Flush, Nemesis::Everything, 50),
-    (Workload::Reshape, Nemesis::Everything, 55),
-    (Workload::Gateway, Nemesis::Everything, 55),
-    (Workload::Gateways, Nemesis::Everything, 55),
+    (Workload::Reshape, Nemesis::Everything, 50),
+    (Workload::Gateway, Nemesis::Everything, 50),
+    (Workload::Gateways, Nemesis::Everything, 50),
     (Workload::Handover, Nemesis::Everything, 50),
     (Workload::Database, Nemesis::Everything, 50),
     (Workload::Filesystem, Nemesis::Everything, 50),
@@ -56,6 +56,7 @@ const RUNS: [(Workload, Nemesis, u32); 21] = [
     (Workload::Shared, Nemesis::CutChunkserver, 20),
     (Workload::Management, Nemesis::Everything, 40),
     (Workload::Management, Nemesis::Kills, 25),
+    (Workload::Gateways, Nemesis::Links, 25),
 ];
 
 /// The standard runs.

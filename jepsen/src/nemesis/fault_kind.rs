@@ -62,6 +62,12 @@ pub enum Harm {
     Restart,
     /// Flips bits in stored files of this class and restarts the process.
     Rot(Class),
+    /// Disconnects a gateway or the clients from one chunkserver.
+    CutLink,
+    /// Disconnects a gateway or the clients from all chunkservers, but not from the meta nodes.
+    CutDataLinks,
+    /// Drops large packets between the target and one chunkserver, or between a chunkserver and all its peers.
+    DropLarge,
 }
 
 /// A kind of disk fault.
@@ -87,6 +93,14 @@ pub enum DiskHarm {
     Slow,
     /// Writes and syncs are not answered.
     Hung,
+    /// Each read of the device with this number fails with EIO.
+    DeviceReadError(u8),
+    /// Reads of the device with this number are not answered.
+    DeviceReadHung(u8),
+    /// Each write to a device fails with EIO, while the journal and the catalog work.
+    DeviceWriteError,
+    /// Another program fills the file system: files can be overwritten, but cannot grow.
+    HostFull,
 }
 
 /// The target of a fault.
@@ -110,6 +124,8 @@ pub enum On {
     Server,
     /// Each process in turn.
     Next,
+    /// All chunkservers at once.
+    Chunkservers,
 }
 
 /// Latency that a slow disk adds to each access.
@@ -122,7 +138,7 @@ const WRONG_READS: u32 = 10;
 const WRONG_WRITES: u32 = 10;
 
 /// Names of the fault kinds. A fault's description starts with its name.
-pub(crate) const KINDS: [&str; 36] = [
+pub(crate) const KINDS: [&str; 43] = [
     "kill",
     "pause",
     "cut in two",
@@ -158,6 +174,13 @@ pub(crate) const KINDS: [&str; 36] = [
     "replace the disk",
     "drain",
     "restart",
+    "cut one link",
+    "cut data links",
+    "drop large packets",
+    "failing device reads",
+    "hung device reads",
+    "failing device writes",
+    "full host disk",
     migrations::KIND,
 ];
 
@@ -197,8 +220,13 @@ impl Harm {
             | Self::Slow(_)
             | Self::Stall
             | Self::Reset => true,
-            _ => self.wire().is_some(),
+            _ => self.is_on_links() || self.wire().is_some(),
         }
+    }
+
+    /// Whether the fault affects only links to chunkservers.
+    pub(crate) fn is_on_links(self) -> bool {
+        matches!(self, Self::CutLink | Self::CutDataLinks | Self::DropLarge)
     }
 
     /// Whether the fault affects several clients: those in the client namespace or, for clocks, all.
@@ -218,7 +246,7 @@ impl Harm {
             | Self::Mute => Some(Self::Stall),
             Self::Loss(_) => Some(Self::Reset),
             Self::Duplicate(_) | Self::Reorder(_) => None,
-            other => Some(other),
+            other => (!other.is_on_links()).then_some(other),
         }
     }
 
@@ -282,7 +310,15 @@ impl Harm {
     /// Whether the fault may lose a replica, so that the lane's next fault must wait for repair.
     pub(crate) fn costs_a_replica(self) -> bool {
         match self {
-            Self::Rot(_) | Self::NewDisk | Self::Drain | Self::Restart => true,
+            Self::Rot(_)
+            | Self::NewDisk
+            | Self::Drain
+            | Self::Restart
+            | Self::Disk(
+                DiskHarm::DeviceReadError(_)
+                | DiskHarm::DeviceReadHung(_)
+                | DiskHarm::DeviceWriteError,
+            ) => true,
             Self::Disk(harm) => harm.breaks(),
             _ => false,
         }
@@ -312,6 +348,10 @@ impl DiskHarm {
             Self::WriteError => vec![all(Access::Write, eio)],
             Self::SyncError => vec![all(Access::Sync, eio)],
             Self::Full => vec![all(Access::Write, full)],
+            Self::DeviceReadError(device) => vec![all(Access::ReadDevice(device), eio)],
+            Self::DeviceReadHung(device) => vec![all(Access::ReadDevice(device), Effect::Hang)],
+            Self::DeviceWriteError => vec![Rule { one_in: 1, ..some(Class::Slots, eio) }],
+            Self::HostFull => vec![all(Access::Grow, full)],
             Self::Lost(class) => vec![some(class, Effect::Lose)],
             Self::Torn(class) => vec![some(class, Effect::Tear)],
             Self::Misdirected(class) => vec![some(class, Effect::Misdirect)],
@@ -326,7 +366,17 @@ impl DiskHarm {
 
     /// Whether the process must be restarted after the fault, even if it is still running.
     pub(crate) fn breaks(self) -> bool {
-        !matches!(self, Self::ReadError | Self::WrongRead | Self::Slow | Self::Hung)
+        !matches!(
+            self,
+            Self::ReadError
+                | Self::WrongRead
+                | Self::Slow
+                | Self::Hung
+                | Self::DeviceReadError(_)
+                | Self::DeviceReadHung(_)
+                | Self::DeviceWriteError
+                | Self::HostFull
+        )
     }
 }
 
@@ -340,6 +390,9 @@ impl fmt::Display for Harm {
             Self::Ring => f.write_str("cut in a ring"),
             Self::Isolate => f.write_str("cut off"),
             Self::IsolateHalf => f.write_str("cut off half of the servers from"),
+            Self::CutLink => f.write_str("cut one link between"),
+            Self::CutDataLinks => f.write_str("cut data links between"),
+            Self::DropLarge => f.write_str("drop large packets between"),
             Self::Deaf => f.write_str("deafen"),
             Self::Mute => f.write_str("mute"),
             Self::Loss(percent) => write!(f, "lose packets, {percent}%, at"),
@@ -374,6 +427,10 @@ impl fmt::Display for DiskHarm {
             Self::Lost(class) => write!(f, "lost writes to {class} at"),
             Self::Torn(class) => write!(f, "torn writes to {class} at"),
             Self::Misdirected(class) => write!(f, "misdirected writes to {class} at"),
+            Self::DeviceReadError(device) => write!(f, "failing device reads on d{device} at"),
+            Self::DeviceReadHung(device) => write!(f, "hung device reads on d{device} at"),
+            Self::DeviceWriteError => f.write_str("failing device writes at"),
+            Self::HostFull => f.write_str("full host disk at"),
             Self::Slow => f.write_str("slow disk at"),
             Self::Hung => f.write_str("hung disk at"),
         }

@@ -113,6 +113,7 @@ pub fn bites(events: &[Event]) -> Vec<Bite> {
             | Op::Reign
             | Op::Coded
             | Op::Manage
+            | Op::Health
             | Op::Memory => continue,
         };
         let until = event.time;

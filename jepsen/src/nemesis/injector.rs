@@ -14,7 +14,7 @@ use tidewater_client::MetaError;
 use super::{
     clocks::{Clocks, is_wrong},
     disks::Disks,
-    fault_kind::{Harm, On},
+    fault_kind::{DiskHarm, Harm, On},
     impact::END,
     lane::{Lane, State},
     partition::partition,
@@ -209,10 +209,14 @@ impl<'c, 'a> Injector<'c, 'a> {
 
     fn begin(&mut self, fault: Fault) -> Result<Option<Active>, InjectError> {
         let term = self.term();
-        let Some(daemons) = self.victims(fault) else { return Ok(None) };
+        let Some(mut daemons) = self.victims(fault) else { return Ok(None) };
+        if fault.harm.is_on_links() {
+            daemons.extend(self.far_ends(fault, &daemons));
+        }
         let names: Vec<_> = daemons.iter().map(ToString::to_string).collect();
         self.is_total = fault.is_total();
         let whom = match fault.on {
+            On::Client if fault.harm.is_on_links() => format!("clients, {}", names.join(", ")),
             On::Client if fault.harm.is_on_several_clients() => "clients".to_owned(),
             On::Client => "a client".to_owned(),
             On::All if self.is_total || fault.harm == Harm::Ring => "everything".to_owned(),
@@ -327,6 +331,9 @@ impl<'c, 'a> Injector<'c, 'a> {
                 let lift =
                     |(daemon, rule)| self.layers.disks?.of(daemon).map(|disk| disk.lift(rule));
                 hits = rules.into_iter().filter_map(lift).sum();
+                if harm == DiskHarm::HostFull {
+                    self.cluster.check_alive()?;
+                }
                 if harm.breaks() {
                     daemons.iter().try_for_each(|daemon| self.launch(*daemon))?;
                 }
@@ -430,6 +437,7 @@ impl<'c, 'a> Injector<'c, 'a> {
         match fault.harm {
             Harm::Loss(percent) => each.try_for_each(|place| net.lose(place, percent)),
             Harm::Slow(kbit) => each.try_for_each(|place| net.slow(place, kbit)),
+            harm if harm.is_on_links() => break_links(net, fault, daemons),
             harm => {
                 if let Some(wire) = harm.wire() {
                     return each.try_for_each(|place| net.wire(place, wire));
@@ -464,6 +472,26 @@ impl<'c, 'a> Injector<'c, 'a> {
 fn places(daemons: &[Daemon], fault: &Fault) -> impl Iterator<Item = Place> {
     let clients = (fault.on == On::Client).then_some(Place::Clients);
     daemons.iter().copied().map(Place::from).chain(clients)
+}
+
+/// Breaks the links from the clients, or else from the first of `daemons`, to the others, in one or both directions.
+fn break_links(net: &Net, fault: &Fault, daemons: &[Daemon]) -> Result<(), NetError> {
+    let (near, far) = if fault.on == On::Client {
+        (Place::Clients, daemons)
+    } else {
+        (daemons[0].into(), &daemons[1..])
+    };
+    for far in far.iter().copied().map(Place::from) {
+        let both = [(near, far), (far, near)];
+        for &(to, from) in [&both[..], &both[..1], &both[1..]][(fault.pick >> 32) as usize % 3] {
+            if fault.harm == Harm::DropLarge {
+                net.block_large(to, [from])
+            } else {
+                net.block(to, [from])
+            }?;
+        }
+    }
+    Ok(())
 }
 
 /// Applies a network fault through a process's TCP proxy.

@@ -16,6 +16,10 @@ const FIRST_MS: std::ops::Range<u64> = 1000..2000;
 const LAST_MS: std::ops::Range<u64> = 500..4000;
 /// Duration of a long pause.
 const LONG_MS: std::ops::Range<u64> = 12_000..36_000;
+/// Duration of a fault that must last until the cluster works around it.
+const SICK_MS: std::ops::Range<u64> = 4_000..8_000;
+/// Duration of a fault without a workaround, which must last until health reports stuck requests.
+const STUCK: Duration = Duration::from_secs(16);
 /// Divisor for the duration of faults that take effect immediately.
 const SHORTER: u32 = 3;
 /// Quiet period between faults.
@@ -46,7 +50,12 @@ impl Fault {
 /// The faults of a run of about this length, one list for each lane. At least one in each.
 pub fn plan(nemesis: Nemesis, reach: Reach, seed: u64, length: Duration) -> Vec<Vec<Fault>> {
     let menus = nemesis.within(reach).into_iter();
-    let last = if nemesis == Nemesis::LongPauses { LONG_MS } else { LAST_MS };
+    let last = match nemesis {
+        // The sick disks' faults take effect at once, which shortens them.
+        Nemesis::LongPauses | Nemesis::SickDisks => LONG_MS,
+        Nemesis::Links => SICK_MS,
+        _ => LAST_MS,
+    };
     let plan =
         |(lane, menu): (u64, Vec<_>)| plan_lane(&menu, seed ^ (lane << 56), last.clone(), length);
     (0..).zip(menus).map(plan).collect()
@@ -75,6 +84,8 @@ fn plan_lane(
         }
         let Some((harm, on)) = round.pop() else { return faults };
         let lasts = if harm.hits_at_once() { lasts / SHORTER } else { lasts };
+        let lasts =
+            if harm == Harm::CutDataLinks || on == On::Chunkservers { STUCK } else { lasts };
         at += after + lasts;
         if at > length && !faults.is_empty() {
             return faults;

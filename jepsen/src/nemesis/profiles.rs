@@ -92,6 +92,10 @@ pub enum Nemesis {
     Migrations,
     /// Erasure coding and thawing while chunkservers and the meta leader are killed or paused
     Erasure,
+    /// Links to chunkservers that fail for one client, or only for large packets
+    Links,
+    /// Failing and hung reads of one device, write errors on all chunkservers at once, and a full host disk
+    SickDisks,
 }
 
 type Menu = &'static [(Harm, On)];
@@ -435,6 +439,24 @@ impl Nemesis {
             Self::Migrations | Self::Erasure => {
                 &[(Kill, Chunkserver), (Kill, Leader), (Pause, Chunkserver), (Pause, Leader)]
             }
+            Self::Links => &[
+                (Harm::CutLink, Gateway),
+                (Harm::CutLink, Client),
+                (Harm::CutDataLinks, Gateway),
+                (Harm::CutDataLinks, Client),
+                (Harm::DropLarge, Gateway),
+                (Harm::DropLarge, Client),
+                (Harm::DropLarge, Chunkserver),
+            ],
+            Self::SickDisks => &[
+                (Disk(DiskHarm::DeviceReadError(0)), Chunkserver),
+                (Disk(DiskHarm::DeviceReadError(1)), Chunkserver),
+                (Disk(DiskHarm::DeviceReadHung(0)), Chunkserver),
+                (Disk(DiskHarm::DeviceReadHung(1)), Chunkserver),
+                (Disk(DiskHarm::DeviceWriteError), On::Chunkservers),
+                (Disk(DiskHarm::WriteError), On::Chunkservers),
+                (Disk(DiskHarm::HostFull), Chunkserver),
+            ],
             Self::Members => MEMBERS,
             Self::Rolling => &[(Harm::Restart, On::Next)],
             Self::Disks => DISKS,

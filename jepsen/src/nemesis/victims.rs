@@ -30,6 +30,7 @@ impl Injector<'_, '_> {
                 let is_one = |daemon: &Daemon| matches!(daemon, Daemon::Chunkserver(_));
                 one_of(&|daemon| has_replicas.contains(daemon)).or_else(|| one_of(&is_one))
             }
+            On::Chunkservers => Some(self.chunkservers().collect()),
             On::Meta => one_of(&is_meta),
             On::Gateway => one_of(&|daemon| matches!(daemon, Daemon::Gateway(_))),
             On::Client => Some(Vec::new()),
@@ -52,6 +53,24 @@ impl Injector<'_, '_> {
             }
             On::All => Some(self.among_all(fault)),
         }
+    }
+
+    fn chunkservers(&self) -> impl Iterator<Item = Daemon> {
+        self.cluster.daemons().filter(|daemon| matches!(daemon, Daemon::Chunkserver(_)))
+    }
+
+    /// The chunkservers at the other end of the links that a fault breaks for `targets`.
+    pub(super) fn far_ends(&self, fault: Fault, targets: &[Daemon]) -> Vec<Daemon> {
+        let mut ends: Vec<_> = self.chunkservers().filter(|end| !targets.contains(end)).collect();
+        if fault.harm == Harm::CutDataLinks || fault.on == On::Chunkserver {
+            return ends;
+        }
+        let first = fault.pick as usize % ends.len();
+        ends.rotate_left(first);
+        // Clients send requests only to primaries.
+        let leads =
+            |end: &&Daemon| self.cluster.server(**end).is_ok_and(|server| server.primaries > 0);
+        vec![*ends.iter().find(leads).unwrap_or(&ends[0])]
     }
 
     /// The processes that a cluster-wide fault names explicitly.

@@ -94,6 +94,7 @@ impl Figures {
                 | Op::Reign
                 | Op::Coded
                 | Op::Manage
+                | Op::Health
                 | Op::Memory => continue,
             };
             *figures.by_op.entry(name).or_default() += 1;

@@ -119,6 +119,20 @@ fn registers_are_linearizable_while_they_are_coded_and_thawed_under_faults() {
 }
 
 #[test]
+fn stuck_requests_are_reported_while_links_fail() {
+    let has_report: Goal = |events| {
+        let mut samples = events.iter().filter(|event| event.op == Op::Health);
+        samples
+            .any(|event| matches!(&event.value, Value::Text(text) if text.contains("has waited")))
+    };
+    if has(tidewater_jepsen::net::can_cut()) {
+        let (outcome, _directory) =
+            valid_until(Workload::Gateway, Nemesis::Links, 35, Some(has_report));
+        assert!(has_report(&outcome.events), "{:?}", outcome.bites);
+    }
+}
+
+#[test]
 fn management_commands_match_the_model_while_they_and_servers_are_killed() {
     let has_variety: Goal = |events| {
         let counts = Managed::counts(events);

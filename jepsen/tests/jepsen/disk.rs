@@ -297,3 +297,26 @@ fn a_dropped_disk_is_unmounted_and_its_files_lie_beneath() {
     let beneath = scene.directory.path().join("beneath/data/a");
     assert_eq!(fs::read_to_string(beneath).expect("there"), "b");
 }
+
+#[test]
+fn a_full_file_system_allows_overwrites_and_a_device_fault_spares_other_devices() {
+    let Some(scene) = scene() else { return };
+    let disk = &scene.disk;
+    let [sick, sound] = ["d0", "d1"].map(|device| {
+        let path = disk.path().join(device).join("slots");
+        fs::create_dir(disk.path().join(device))
+            .and_then(|()| fs::write(&path, [1; 8192]))
+            .expect("written");
+        path
+    });
+    for access in [Access::ReadDevice(0), Access::Grow] {
+        disk.add(Rule { access, class: None, effect: Effect::Fail(5), one_in: 1 });
+    }
+    assert!(fs::read(&sick).is_err() && fs::read(&sound).is_ok());
+    assert_eq!(rustix::fs::statvfs(&sound).expect("answered").f_bavail, 0);
+    let file = File::options().write(true).open(&sound).expect("opens");
+    let write = |offset| file.write_all_at(&[2; 4096], offset).map_err(|error| error.kind());
+    assert_eq!([write(0), write(8192)], [Ok(()), Err(io::ErrorKind::StorageFull)]);
+    fs::remove_file(sick).expect("removed");
+    assert_eq!(write(8192), Ok(()));
+}
