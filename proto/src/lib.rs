@@ -39,6 +39,8 @@ pub mod net;
 #[doc(hidden)]
 pub mod numeric;
 pub mod record;
+#[doc(hidden)]
+pub mod resources;
 pub mod rocks_log;
 pub mod snapshot;
 #[doc(hidden)]

@@ -45,6 +45,7 @@ pub(crate) enum Verb {
 
 pub(crate) fn run(verb: Verb, endpoints: &[String]) -> Result<(), Failure> {
     let Verb::Run { listen, password_file, allow_host } = verb;
+    tidewater_proto::resources::set_up();
     let access = Access::new(listen, password_file.as_deref(), allow_host)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(anyhow::Error::from)?.block_on(async {

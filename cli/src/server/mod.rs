@@ -17,7 +17,6 @@ mod tier_metrics;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use self::log::DEFAULT_LOG_FILTER;
@@ -110,15 +109,6 @@ fn file_or_default<T: serde::de::DeserializeOwned + Default>(
     path.map_or_else(|| Ok(T::default()), config::read)
 }
 
-/// Raises the open-file limit to its maximum. Each client needs a socket per shard, and the default is often
-/// 1,024.
-fn raise_open_files() {
-    let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, ?limit, "cannot raise the open-file limit");
-    }
-}
-
 /// Aborts the process when any thread panics. Otherwise a broken server could keep sending heartbeats and
 /// prevent failover. The predictor is exempt, because it restarts by itself.
 fn abort_on_panic() {
@@ -134,7 +124,7 @@ fn abort_on_panic() {
 /// Start-up steps common to all server roles.
 pub(crate) fn set_up_process() {
     log::start();
-    raise_open_files();
+    tidewater_proto::resources::set_up();
 }
 
 /// This machine's name.

@@ -40,6 +40,7 @@ const DRIVER: &str = "csi.tidewater.dev";
 
 /// Runs the command in the process's arguments.
 pub fn main() -> ExitCode {
+    tidewater_proto::resources::set_up();
     if let Some(code) = node::helper() {
         return code;
     }

@@ -195,6 +195,7 @@ impl Server {
     /// The process must serve nothing else, and must exit after [`run`](Self::run). It handles SIGTERM and SIGINT from
     /// here on.
     pub async fn start(cluster: &Cluster, request: &Request, options: &Options) -> Result<Self> {
+        tidewater_proto::resources::set_up();
         set_io_flusher(true);
         let mut server = Self::create(cluster, request, options, None).await?;
         // The file system is mounted now, so no failure may stop the server.
@@ -409,6 +410,7 @@ async fn export(
 
 /// Runs this process in place of a dead server.
 pub(crate) fn resume(entry: &Entry) -> Result<()> {
+    tidewater_proto::resources::set_up();
     let (connection, record) = (keeper::begin(entry, Role::Server)?, entry.record()?);
     // The cluster may be unreachable for long, and the keeper may die meanwhile.
     keep_keeper(entry.clone(), Some(connection.try_clone()?.into()), own_binary);

@@ -21,6 +21,7 @@ mod reader;
 mod reserve;
 mod reports;
 mod resume;
+mod shared_meta;
 #[cfg(test)]
 mod sim;
 mod sockets;

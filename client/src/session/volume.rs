@@ -80,9 +80,8 @@ impl LocalVolume {
         options: &Open,
         stats: Arc<VolumeStats>,
     ) -> Result<Self, OpenError> {
-        let meta = MetaClient::subscribed(endpoints, tidewater_proto::tls::Subscriber::Client)
+        let meta = super::shared_meta::client(endpoints)
             .map_err(|source| OpenError::Meta { volume: volume.to_owned(), source })?;
-        let meta = Rc::new(meta);
         let offload = Arc::new(Offload::new(options.threads));
         let environment =
             Environment::real(Rc::<MetaClient>::clone(&meta), Some(endpoints.to_vec()), offload);

@@ -15,6 +15,7 @@ pub(crate) mod lost;
 pub(crate) mod mounts;
 pub(crate) mod partition;
 pub(crate) mod processes;
+pub(crate) mod resources;
 pub(crate) mod restarts;
 pub(crate) mod slowness;
 pub(crate) mod space;

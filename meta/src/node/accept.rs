@@ -6,6 +6,8 @@ use std::{io, time::Duration};
 use futures::{Stream, stream};
 use tokio::net::{TcpListener, TcpStream};
 
+use super::file_reserve::FileReserve;
+
 /// Pause after `accept` fails, for example because file descriptors ran out.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Failures between log lines: about one line in 10 s.
@@ -13,12 +15,12 @@ const FAILURES_PER_LINE: u32 = 200;
 
 /// Accepted connections, with Nagle's algorithm disabled. The stream never ends or fails.
 pub(super) fn incoming(listener: TcpListener) -> impl Stream<Item = io::Result<TcpStream>> {
-    stream::unfold(listener, |listener| async move {
-        let (socket, peer) = retry(|| listener.accept()).await;
+    stream::unfold((listener, FileReserve::new()), |(listener, reserve)| async move {
+        let (socket, peer) = retry(|| reserve.accept(&listener)).await;
         if let Err(error) = socket.set_nodelay(true) {
             tracing::debug!(%peer, %error, "cannot set TCP_NODELAY");
         }
-        Some((Ok(socket), listener))
+        Some((Ok(socket), (listener, reserve)))
     })
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod environment;
 mod erasure;
 pub(crate) mod failover;
 pub(crate) mod feed;
+mod file_reserve;
 pub(crate) mod group;
 pub(crate) mod health;
 mod holders;
@@ -24,6 +25,7 @@ pub(crate) mod snapshot;
 mod space;
 pub(crate) mod survey;
 pub(crate) mod tiering;
+mod watchdog;
 
 use std::{
     future::Future,
@@ -60,6 +62,7 @@ use crate::{
     },
     raft::{
         Raft, acknowledged, backup,
+        disk::DiskMonitor,
         log::LogStore,
         machine::Machine,
         network::{Factory, MESSAGE_BYTES_MAX},
@@ -80,6 +83,10 @@ const LAST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between HTTP/2 keepalive pings to clients.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Cancelled calls that may await the server on one connection. A gateway's volumes share a connection, and their calls
+/// can time out together.
+const PENDING_RESETS_MAX: usize = 1_024;
 
 /// Why a meta node cannot serve.
 #[derive(Debug, thiserror::Error)]
@@ -124,6 +131,8 @@ pub(crate) struct Node<G = Raft> {
     pub(crate) warnings: Warnings,
     pub(crate) probed: health::peers::Probed,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) disk: Arc<DiskMonitor>,
+    shortages: health::resources::ClientShortages,
     pub(crate) snapshotter: snapshot::Snapshotter,
     pub(crate) jobs: jobs::Jobs,
     surveys: survey::Surveys,
@@ -168,6 +177,8 @@ impl<G> Node<G> {
             jobs: jobs::Jobs::default(),
             surveys: survey::Surveys::default(),
             peers: Arc::default(),
+            disk: Arc::default(),
+            shortages: health::resources::ClientShortages::default(),
             predictor: predictor::Predictor::default(),
             tiering: tiering::Tiering::default(),
             coding: erasure::Usages::default(),
@@ -305,10 +316,12 @@ impl MetaNode {
         }
         let snapshots = machine.snapshots();
         let raft_config = Arc::new(config.raft().map_err(ConfigError::from)?);
+        let disk = Arc::clone(store.disk());
         let network = Factory {
             from: config.node,
             origin: origin.clone(),
             peers: Arc::clone(&peers),
+            disk: Arc::clone(&disk),
             append_timeout: config.append_timeout(),
         };
         let raft = Raft::new(config.node, raft_config, network, log, machine)
@@ -316,15 +329,21 @@ impl MetaNode {
             .map_err(|fatal| MetaError::Raft { reason: fatal.to_string() })?;
         let telemetry = telemetry::Telemetry::new(&config.dir, telemetry);
         let node = Node::new(config, raft, live, System::new());
-        let node = Arc::new(Node { peers: Arc::clone(&peers), telemetry, ..node });
+        let node = Arc::new(Node {
+            peers: Arc::clone(&peers),
+            disk: Arc::clone(&disk),
+            telemetry,
+            ..node
+        });
         let (raft, dir, is_stale) = (node.raft.clone(), node.config.dir.clone(), false.into());
         let raft_service =
-            RaftService { node: node.id, origin, raft, peers, dir, is_stale, snapshots };
+            RaftService { node: node.id, origin, raft, peers, dir, disk, is_stale, snapshots };
         let server =
             Some(tokio::spawn(serve(Arc::clone(&node), raft_service, listener, credentials)));
         let tasks = vec![
             (tokio::spawn(leader::run(Arc::clone(&node))), "leader loop"),
             (tokio::spawn(create_snapshots(Arc::clone(&node))), "snapshots"),
+            (tokio::spawn(watchdog::run(Arc::clone(&node), store.clone())), "disk watchdog"),
             (tokio::spawn(membership::run(Arc::clone(&node), store)), "membership"),
             (tokio::spawn(change_log::run(Arc::clone(&node))), "change log"),
             (tokio::spawn(placement::run(Arc::clone(&node))), "placement"),
@@ -540,6 +559,7 @@ async fn serve(
     Server::builder()
         .layer(tower::layer::layer_fn(access))
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
         .add_routes(service::feature_routes(&node))
         .add_service(MetaServer::new(MetaService { node }))
         .add_service(raft)

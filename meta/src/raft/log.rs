@@ -148,12 +148,12 @@ impl RaftLogReader<TypeConfig> for LogReader {
             Bound::Excluded(&end) => end - 1,
             Bound::Unbounded => u64::MAX,
         };
-        Ok(self.range(first, last, usize::MAX)?)
+        Ok(self.store.disk().run_bulk(|| self.range(first, last, usize::MAX))?)
     }
 
     /// Reads one replication batch. The size is limited because heartbeats wait for the follower's sync.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        Ok(self.range(start, end.saturating_sub(1), SENT_BYTES_MAX)?)
+        Ok(self.store.disk().run(|| self.range(start, end.saturating_sub(1), SENT_BYTES_MAX))?)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

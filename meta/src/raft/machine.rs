@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use futures::{Stream, TryStreamExt};
+use futures::{Stream, StreamExt as _};
 use openraft::{
     EntryPayload, OptionalSend,
     entry::RaftEntry,
@@ -18,6 +18,7 @@ use tidewater_proto::ids::Revision;
 
 use super::{
     Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
+    disk::DiskMonitor,
     snapshot::{SnapshotData, SnapshotDir, Snapshots},
     store::{Store, StoreError, StoredRow, read_checkpoint},
 };
@@ -38,6 +39,9 @@ pub(super) const KEY_MEMBERSHIP: &[u8] = b"membership";
 /// An upper bound on row keys, whose first byte is a small table tag.
 const STATE_END: &[u8] = &[0xff];
 
+/// Entries applied per hand-over of the runtime thread.
+const APPLY_BATCH: usize = 64;
+
 /// Applies the log.
 pub(crate) struct Machine {
     store: Store,
@@ -50,6 +54,7 @@ pub(crate) struct Machine {
 pub(crate) struct Builder {
     meta: SnapshotMeta,
     checkpoint: Option<io::Result<SnapshotData>>,
+    disk: Arc<DiskMonitor>,
     snapshots: Arc<Mutex<Snapshots>>,
 }
 
@@ -140,7 +145,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let taken = self.checkpoint.take();
         let data = taken.ok_or_else(|| io::Error::other("snapshot builder was already used"))??;
-        let snapshot = lock(&self.snapshots).keep(&self.meta, &data)?;
+        let snapshot = self.disk.run_bulk(|| lock(&self.snapshots).keep(&self.meta, &data))?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot })
     }
 }
@@ -154,16 +159,23 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok((view.applied, view.membership.clone()))
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        while let Some((entry, responder)) = entries.try_next().await? {
-            let outcome = self.apply_entry(&entry)?;
-            self.live.announce(Revision(entry.log_id().index));
-            if let Some(responder) = responder {
-                responder.send(outcome);
-            }
+        let mut batches = entries.ready_chunks(APPLY_BATCH);
+        while let Some(batch) = batches.next().await {
+            self.store.disk().run_bulk(|| {
+                for next in batch {
+                    let (entry, responder) = next?;
+                    let outcome = self.apply_entry(&entry)?;
+                    self.live.announce(Revision(entry.log_id().index));
+                    if let Some(responder) = responder {
+                        responder.send(outcome);
+                    }
+                }
+                io::Result::Ok(())
+            })?;
         }
         Ok(())
     }
@@ -174,9 +186,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let view = self.live.read();
             SnapshotMeta { last_log_id: view.applied, last_membership: view.membership.clone() }
         };
-        let path = lock(&self.snapshots).building();
-        let checkpoint = Some(self.checkpoint(&path));
-        Builder { meta, checkpoint, snapshots: Arc::clone(&self.snapshots) }
+        let disk = Arc::clone(self.store.disk());
+        let checkpoint = disk.run_bulk(|| {
+            let path = lock(&self.snapshots).building();
+            Some(self.checkpoint(&path))
+        });
+        Builder { meta, checkpoint, disk, snapshots: Arc::clone(&self.snapshots) }
     }
 
     async fn install_snapshot(
@@ -184,13 +199,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
-        let rows = read_checkpoint(snapshot.path())?;
+        let rows = self.store.disk().run_bulk(|| read_checkpoint(snapshot.path()))?;
         let state = State::load(rows.iter().map(|(key, row)| (key, row)))
             .map_err(|bad| StoreError::Malformed { key: bad.key })?;
         // Store the snapshot before replacing the rows: the log will be purged up to `meta`, and lagging
         // peers then need this snapshot. Any preceding log truncation must be durable first.
         self.store.sync()?;
-        lock(&self.snapshots).keep(meta, &snapshot)?;
+        self.store.disk().run_bulk(|| lock(&self.snapshots).keep(meta, &snapshot))?;
         self.replace(meta, &rows)?;
         let revision = Revision(meta.last_log_id.map_or(0, |log_id| log_id.index));
         *self.live.write() = View {
@@ -204,7 +219,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let snapshots = lock(&self.snapshots);
+        // The lock is held while a snapshot is synced.
+        let snapshots = self.store.disk().run_bulk(|| lock(&self.snapshots));
         let current = snapshots.current();
         Ok(current.map(|(meta, data)| Snapshot { meta: meta.clone(), snapshot: Arc::clone(data) }))
     }

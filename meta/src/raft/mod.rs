@@ -2,6 +2,7 @@
 
 pub(crate) mod acknowledged;
 pub(crate) mod backup;
+pub(crate) mod disk;
 pub(crate) mod image;
 pub(crate) mod log;
 pub(crate) mod machine;

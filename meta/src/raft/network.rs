@@ -25,6 +25,7 @@ use tonic::{
 use super::{
     Snapshot, SnapshotMeta, TypeConfig, Vote,
     acknowledged::REFUSAL,
+    disk::DiskMonitor,
     origin::Origin,
     peers::{Client, Peers, connect},
     snapshot::SnapshotData,
@@ -53,6 +54,7 @@ pub(crate) struct Factory {
     pub(crate) from: u64,
     pub(crate) origin: Origin,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) disk: Arc<DiskMonitor>,
     /// Replaces openraft's suggestion of one heartbeat interval, which a slow disk or network exceeds.
     pub(crate) append_timeout: Duration,
 }
@@ -128,6 +130,10 @@ impl Connection {
         A: DeserializeOwned,
         F: Future<Output = Result<Response<RaftBytes>, Status>>,
     {
+        // Silence makes the others elect a leader. A transfer would need the Raft core, which may be blocked.
+        if self.local.disk.withdrawal.borrow().is_some() {
+            return Err(unreachable(&Status::unavailable("the disk of this meta node hangs")));
+        }
         let data = serde_json::to_vec(message).map_err(|error| malformed(&error))?;
         let request = self.address(RaftBytes { data: data.into() });
         let answer = tokio::time::timeout(limit, send(request)).await;
@@ -221,7 +227,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let mut client = self.client().map_err(StreamingError::from)?;
         let (parts, queue) = mpsc::channel(PARTS_AHEAD);
-        let reader = tokio::task::spawn_blocking(move || read_parts(vote, &snapshot, &parts));
+        let disk = Arc::clone(&self.local.disk);
+        let reader =
+            tokio::task::spawn_blocking(move || read_parts(&disk, vote, &snapshot, &parts));
         let request = self.address(ReceiverStream::new(queue));
         let limit = option.hard_ttl();
         let answer = tokio::select! {
@@ -241,19 +249,20 @@ impl RaftNetworkV2<TypeConfig> for Connection {
 }
 
 fn read_parts(
+    disk: &DiskMonitor,
     vote: Vote,
     snapshot: &Snapshot,
     parts: &mpsc::Sender<SnapshotPart>,
 ) -> io::Result<()> {
     let dir = Arc::clone(&snapshot.snapshot);
-    let files = dir.files()?;
+    let files = disk.run(|| dir.files())?;
     let names: Vec<_> = files.iter().map(|(name, _)| name.clone()).collect();
     let header = serde_json::to_vec(&SnapshotHeader { vote, meta: snapshot.meta.clone(), files })?;
     let closed = |_| io::Error::from(io::ErrorKind::BrokenPipe);
     let first = SnapshotPart { header: header.into(), ..SnapshotPart::default() };
     parts.blocking_send(first).map_err(closed)?;
     for name in names {
-        let content = std::fs::read(dir.path().join(&name))?;
+        let content = disk.run_bulk(|| std::fs::read(dir.path().join(&name)))?;
         let content = bytes::Bytes::from(content);
         for start in (0..content.len()).step_by(PART_BYTES) {
             let data = content.slice(start..content.len().min(start + PART_BYTES));

@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     Raft, Snapshot, TypeConfig,
     acknowledged::{self, Floors, REFUSAL},
+    disk::DiskMonitor,
     network::{SnapshotHeader, TO_NODE},
     origin::Origin,
     peers::Peers,
@@ -32,6 +33,7 @@ pub(crate) struct RaftService {
     pub(crate) peers: Arc<Peers>,
     /// The data directory.
     pub(crate) dir: PathBuf,
+    pub(crate) disk: Arc<DiskMonitor>,
     pub(crate) is_stale: AtomicBool,
     pub(crate) snapshots: Arc<Mutex<Snapshots>>,
 }
@@ -64,7 +66,9 @@ impl RaftService {
                 found,
                 "the data directory is empty or an older copy; stopping, because this node may have forgotten a vote"
             );
-            if let Err(error) = acknowledged::write_marker(&self.dir, floor, found) {
+            if let Err(error) =
+                self.disk.run(|| acknowledged::write_marker(&self.dir, floor, found))
+            {
                 tracing::error!(%error, "cannot mark the data directory as stale");
             }
             let raft = self.raft.clone();
@@ -96,8 +100,10 @@ impl RaftService {
         let missing = || Status::invalid_argument("snapshot ended early");
         let first = parts.message().await?.ok_or_else(missing)?;
         let header: SnapshotHeader = parse(&first.header)?;
-        let path = self.snapshots.lock().unwrap_or_else(PoisonError::into_inner).building();
-        fs::create_dir(&path).map_err(|error| failed(&error))?;
+        let path = self
+            .disk
+            .run_bulk(|| self.snapshots.lock().unwrap_or_else(PoisonError::into_inner).building());
+        self.disk.run(|| fs::create_dir(&path)).map_err(|error| failed(&error))?;
         let dir = SnapshotDir::temporary(path);
         let mut received = vec![0_u64; header.files.len()];
         while let Some(part) = parts.message().await? {
@@ -105,13 +111,13 @@ impl RaftService {
             let place =
                 place.ok_or_else(|| Status::invalid_argument("file is not in the header"))?;
             received[place] += part.data.len() as u64;
-            append(dir.path(), &part).map_err(|error| failed(&error))?;
+            self.disk.run(|| append(dir.path(), &part)).map_err(|error| failed(&error))?;
         }
         if !header.files.iter().map(|(_, bytes)| *bytes).eq(received) {
             return Err(missing());
         }
         for (name, _) in &header.files {
-            finish(dir.path(), name).map_err(|error| failed(&error))?;
+            self.disk.run_bulk(|| finish(dir.path(), name)).map_err(|error| failed(&error))?;
         }
         Ok((header, dir))
     }

@@ -11,6 +11,7 @@
 use std::{
     fs::{File, TryLockError},
     io,
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -20,7 +21,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tidewater_proto::rocks_log;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::watermark::Watermark;
+use super::{disk::DiskMonitor, watermark::Watermark};
 
 /// Version of the database format.
 const FORMAT: u32 = 1;
@@ -126,9 +127,10 @@ pub(crate) struct Store {
 struct Inner {
     db: DB,
     durable: Watermark,
+    disk: Arc<DiskMonitor>,
     dir: PathBuf,
     // Drop order matters: close the database, release the lock, then signal that the store is closed.
-    _lock: File,
+    lock: File,
     _closed: DropGuard,
 }
 
@@ -179,7 +181,8 @@ impl Store {
         }
         let closed = CancellationToken::new();
         let guard = closed.clone().drop_guard();
-        let inner = Inner { db, durable, dir: dir.to_owned(), _lock: lock, _closed: guard };
+        let inner =
+            Inner { db, durable, disk: Arc::default(), dir: dir.to_owned(), lock, _closed: guard };
         let store = Self { inner: Arc::new(inner), closed };
         store.check_owner(node)?;
         Ok(store)
@@ -215,6 +218,22 @@ impl Store {
         &self.inner.dir
     }
 
+    pub(crate) fn disk(&self) -> &Arc<DiskMonitor> {
+        &self.inner.disk
+    }
+
+    /// Measures the free space and syncs one byte, so that an idle node also notices a hung disk. It writes to the
+    /// lock file, because a probe must not consume an error that a sync of the log has to see.
+    pub(crate) fn probe(&self) -> io::Result<()> {
+        let Inner { disk, lock, .. } = &*self.inner;
+        disk.run(|| {
+            let space = rustix::fs::fstatvfs(lock).ok().filter(|space| space.f_blocks > 0);
+            disk.set_free_bytes(space.map(|space| space.f_bavail.saturating_mul(space.f_frsize)));
+            lock.write_all_at(b"\n", 0)?;
+            lock.sync_data()
+        })
+    }
+
     fn family(&self, name: &str) -> &ColumnFamily {
         family(&self.inner.db, name)
     }
@@ -229,7 +248,7 @@ impl Store {
 
     /// A value of the meta column family.
     pub(crate) fn meta<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, StoreError> {
-        meta(&self.inner.db, key)
+        self.disk().run(|| meta(&self.inner.db, key))
     }
 
     pub(crate) fn put_meta<T: Serialize>(&self, batch: &mut WriteBatch, key: &[u8], value: &T) {
@@ -239,7 +258,7 @@ impl Store {
 
     /// Writes a batch without syncing. A later sync makes writes durable in order.
     pub(crate) fn write(&self, batch: WriteBatch) -> Result<(), StoreError> {
-        Ok(self.inner.db.write(batch)?)
+        Ok(self.disk().run(|| self.inner.db.write(batch))?)
     }
 
     /// Writes a batch and syncs it together with all earlier writes.
@@ -253,9 +272,9 @@ impl Store {
         let Inner { db, durable, dir, .. } = &*self.inner;
         // Read the sequence number first, because the sync may not cover concurrent writes.
         let last = db.latest_sequence_number();
-        db.flush_wal(true)?;
+        self.disk().run(|| db.flush_wal(true))?;
         let failed = |source| StoreError::Io { path: dir.join(DURABLE), source };
-        durable.raise(last).map_err(failed)
+        self.disk().run(|| durable.raise(last)).map_err(failed)
     }
 }
 

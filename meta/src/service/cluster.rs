@@ -51,7 +51,11 @@ pub(super) fn status(node: &Node) -> rpc::StatusReply {
     let metrics = node.raft.metrics().borrow_watched().clone();
     let members = metrics.membership_config.membership();
     let voters: BTreeSet<u64> = members.voter_ids().collect();
-    let leader = metrics.current_leader;
+    let leader = match &*node.disk.withdrawal.borrow() {
+        Some(withdrawal) => withdrawal.leader.as_ref().map(|leader| leader.id),
+        None => metrics.current_leader,
+    };
+    let health = Some(node.disk.health());
     let matched = |id: u64| {
         let own = if id == node.id { metrics.last_log_index } else { None };
         replicated(&metrics, id).or(own).unwrap_or_default()
@@ -77,7 +81,7 @@ pub(super) fn status(node: &Node) -> rpc::StatusReply {
         applied: view.revision().0,
         nodes: nodes.collect(),
         supported_level: SUPPORTED,
-        health: Some(tidewater_proto::health::of_process()),
+        health,
         state_hash: format!("{:016x}", view.state.hash()),
         feature_level: view.state.feature_level(),
         restore: view.state.restoring().map(|row| restore_status(&view.state, row)),

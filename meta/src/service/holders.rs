@@ -47,6 +47,7 @@ async fn send_heartbeats(
     let ended = hear(node, term, request.cluster.clone(), &request.sessions)?;
     record_reports(node, term, &request);
     let rpc::SessionHeartbeats { mut sessions, mut usage, mut lost_writes, .. } = request;
+    crate::node::health::resources::hear_client(node, &sessions, request.resources);
     // The access rule covers only `sessions`.
     sessions.sort_unstable();
     usage.retain(|usage| sessions.binary_search(&usage.session).is_ok());

@@ -48,6 +48,7 @@ async fn feed(
     replies: mpsc::Sender<Result<rpc::WatchReply, Status>>,
 ) {
     let mut moved = node.live.watch();
+    let mut withdrawal = node.disk.withdrawal.subscribe();
     // Revision 0 requests the full state, flagged as such.
     let mut cursor = Cursor { at: (from > Revision(0)).then_some(from), ..Cursor::default() };
     let mut greets = true;
@@ -65,6 +66,7 @@ async fn feed(
         tokio::select! {
             changed = moved.changed() => if changed.is_err() { return },
             () = replies.closed() => return,
+            _ = withdrawal.wait_for(Option::is_some) => return,
             () = node.closing.cancelled() => return,
         }
     }

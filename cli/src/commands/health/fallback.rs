@@ -60,13 +60,18 @@ pub(super) async fn with_older_leader(
     Ok(rpc::HealthReport { groups: findings.into_groups(), ..report })
 }
 
-/// Probes each meta node and reports those that are unreachable or have the wrong id.
+/// Probes each meta node and reports those that are unreachable, have the wrong id or have a hung disk.
 async fn check_meta_nodes(status: &rpc::StatusReply) -> Findings {
     let answers = join_all(status.nodes.iter().map(|node| cluster::status_of(&node.address))).await;
     let mut findings = Findings::default();
     for (node, answer) in status.nodes.iter().zip(answers) {
         let why = match answer {
-            Ok(status) if status.node == node.id => continue,
+            Ok(status) if status.node == node.id => {
+                for disk in status.health.unwrap_or_default().sick_disks {
+                    findings.add("META_DISK_HUNG", &[], || (format!("m{}", node.id), disk.reason));
+                }
+                continue;
+            }
             Ok(status) => format!("a different meta node (m{}) responded", status.node),
             Err(error) => format!("no response: {error}"),
         };

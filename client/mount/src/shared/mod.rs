@@ -14,8 +14,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
 pub(crate) use self::keeper::{STAND_IN, stand_in};
 pub use self::{keeper::keep_shared, server::SharedServer};
 use crate::{
@@ -44,8 +42,7 @@ impl Directory {
         };
         let (path, lock) = lock().context(format!("use {}", path.display()))?;
         // Each volume takes about 20 descriptors.
-        let limit = getrlimit(Resource::Nofile).maximum;
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit });
+        tidewater_proto::resources::set_up();
         Ok(Self { entries: path.join("mounts"), socket: path.join("keeper.sock"), _lock: lock })
     }
 

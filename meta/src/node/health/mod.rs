@@ -1,6 +1,7 @@
 //! Gathers the leader's health findings, for the `Health` service and the metrics.
 
 pub(crate) mod peers;
+pub(crate) mod resources;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -140,6 +141,9 @@ pub(crate) fn raised(node: &Node) -> Raised {
         health.low_file_systems.iter().map(move |low| findings::low_file_system(server, low))
     });
     raised.insert("FILE_SYSTEM_LOW", low.collect());
+    drop(detector);
+    drop(view);
+    resources::check(node, &mut raised);
     raised
 }
 

@@ -23,8 +23,8 @@ const TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Replaces the timeout for a node that was down at the last probe, if a client is waiting.
 const BRIEF_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The state of a node's credentials, or the reason why the node counts as down.
-type Answer = Result<Option<rpc::TlsHealth>, String>;
+/// A node's report about itself, or the reason why the node counts as down.
+type Answer = Result<rpc::ProcessHealth, String>;
 
 /// The latest answer of each other meta node.
 #[derive(Default)]
@@ -45,8 +45,14 @@ impl Probed {
     }
 
     pub(super) fn credentials(&self) -> Vec<(String, rpc::TlsHealth)> {
-        let answers = self.lock();
-        answers.iter().filter_map(|(id, got)| Some((id.to_string(), got.clone().ok()??))).collect()
+        self.reports()
+            .into_iter()
+            .filter_map(|(id, own)| Some((id.to_string(), own.tls?)))
+            .collect()
+    }
+
+    pub(super) fn reports(&self) -> Vec<(MetaId, rpc::ProcessHealth)> {
+        self.lock().iter().filter_map(|(&id, got)| Some((id, got.clone().ok()?))).collect()
     }
 }
 
@@ -67,7 +73,7 @@ pub(crate) async fn probe(node: &Node, wait: Wait) {
         let limit = if was_down && wait == Wait::ForNodesLastUp { BRIEF_TIMEOUT } else { TIMEOUT };
         probes.push(async move {
             let answer = match tokio::time::timeout(limit, status(&address)).await {
-                Ok(Ok(status)) if status.node == id => Ok(status.health.and_then(|own| own.tls)),
+                Ok(Ok(status)) if status.node == id => Ok(status.health.unwrap_or_default()),
                 Ok(Ok(other)) => Err(format!("a different meta node (m{}) responded", other.node)),
                 Ok(Err(error)) => Err(format!("no response: {error}")),
                 Err(_) => Err("no response: timed out".to_owned()),
@@ -80,7 +86,9 @@ pub(crate) async fn probe(node: &Node, wait: Wait) {
 }
 
 /// Makes one attempt, so that a refused connection is reported at once.
-async fn status(address: &str) -> Result<rpc::StatusReply, Box<dyn Error + Send + Sync>> {
+pub(crate) async fn status(
+    address: &str,
+) -> Result<rpc::StatusReply, Box<dyn Error + Send + Sync>> {
     let channel = tls::grpc::channel(&endpoint(address)?, tls::current()?.as_ref());
     let reply = MetaClient::new(channel).status(rpc::StatusRequest {}).await;
     Ok(reply.map_err(|status| status.message().to_owned())?.into_inner())

@@ -15,6 +15,7 @@ use tonic::{Status, body::Body, codegen::http};
 
 pub(super) use self::scope::check_grants;
 use self::scope::{Denial, Scope};
+use super::failure::Failure;
 use crate::node::Node;
 
 /// The largest request of a program. It equals tonic's default message limit.
@@ -66,6 +67,14 @@ where
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        // A withdrawn node's state is stale, and its Raft core may never answer.
+        if let Some(withdrawal) = &*self.node.disk.withdrawal.borrow()
+            && request.uri().path() != "/tidewater.v1.Meta/Status"
+        {
+            let leader = withdrawal.leader.as_ref().map(|leader| leader.address.clone());
+            let status = Status::from(Failure::NotLeader { leader });
+            return Box::pin(async move { Ok(status.into_http()) });
+        }
         let identity = match request.extensions().get::<Caller>() {
             Some(Caller::Trusted) => return Box::pin(self.inner.call(request)),
             Some(Caller::Certified(identity)) => Arc::clone(identity),

@@ -1,0 +1,138 @@
+//! Times the operations on a meta node's data directory.
+//!
+//! A system call cannot be cancelled, so an operation that misses its deadline keeps waiting, and the node withdraws
+//! from the group instead. Time is counted in ticks that this process has observed: a pause or a lack of CPU does not
+//! count against the disk.
+
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tidewater_proto::{health::of_process, rpc};
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    sync::watch,
+};
+
+pub(crate) const TICK: Duration = Duration::from_millis(250);
+const DEADLINE: Duration = Duration::from_secs(5);
+/// Extra time for work that takes many system calls, such as writing a snapshot.
+const BULK_ALLOWANCE: Duration = Duration::from_secs(55);
+/// The embedded history stops growing at the same point.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+const NAME: &str = "data-dir";
+
+/// The state of a node that has left its work to the others.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Withdrawal {
+    /// According to the peers, because the node's own Raft state is stale.
+    pub(crate) leader: Option<rpc::MetaNode>,
+}
+
+#[derive(Default)]
+pub(crate) struct DiskMonitor {
+    observed: Mutex<Observed>,
+    pub(crate) withdrawal: watch::Sender<Option<Withdrawal>>,
+}
+
+#[derive(Default)]
+struct Observed {
+    now: Duration,
+    /// For each running operation, the time from which it counts as stalled.
+    running: Vec<Duration>,
+    free_bytes: Option<u64>,
+}
+
+struct Operation<'a>(&'a DiskMonitor, Duration);
+
+impl Drop for Operation<'_> {
+    fn drop(&mut self) {
+        let running = &mut self.0.observed().running;
+        if let Some(place) = running.iter().position(|since| *since == self.1) {
+            running.swap_remove(place);
+        }
+    }
+}
+
+impl DiskMonitor {
+    fn observed(&self) -> MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs one read, write or sync. Other tasks continue on another thread if it blocks.
+    pub(crate) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.run_with(Duration::ZERO, work)
+    }
+
+    /// Like [`Self::run`], for work that grows with the state.
+    pub(crate) fn run_bulk<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.run_with(BULK_ALLOWANCE, work)
+    }
+
+    fn run_with<T>(&self, allowance: Duration, work: impl FnOnce() -> T) -> T {
+        let now = self.observed().now;
+        self.observed().running.push(now + allowance);
+        let _operation = Operation(self, now + allowance);
+        let has_workers = Handle::try_current()
+            .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
+        // Start-up precedes the first tick. It may run in a `LocalSet`, where `block_in_place` panics.
+        if has_workers && !now.is_zero() { tokio::task::block_in_place(work) } else { work() }
+    }
+
+    pub(crate) fn tick(&self) {
+        self.observed().now += TICK;
+    }
+
+    pub(super) fn set_free_bytes(&self, free_bytes: Option<u64>) {
+        self.observed().free_bytes = free_bytes;
+    }
+
+    fn stall(&self) -> Duration {
+        let observed = self.observed();
+        let oldest = observed.running.iter().min();
+        oldest.map_or(Duration::ZERO, |since| observed.now.saturating_sub(*since))
+    }
+
+    pub(crate) fn is_hung(&self) -> bool {
+        self.stall() >= DEADLINE
+    }
+
+    /// The node's report about itself. It does not touch the disk.
+    pub(crate) fn health(&self) -> rpc::ProcessHealth {
+        let stall = self.stall();
+        let mut health =
+            rpc::ProcessHealth { disk_stall_ms: stall.as_millis() as u64, ..of_process() };
+        if stall >= DEADLINE {
+            let state = format!("its disk has not answered for {} s", stall.as_secs());
+            let reason = format!("{state}; repair the disk, or replace the node");
+            health.sick_disks.push(rpc::SickDisk { name: NAME.to_owned(), reason });
+        }
+        if let Some(free_bytes @ ..FREE_BYTES_MIN) = self.observed().free_bytes {
+            health
+                .low_file_systems
+                .push(rpc::LowFileSystem { device: NAME.to_owned(), free_bytes });
+        }
+        health
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_hung_only_while_one_operation_is_past_its_deadline() {
+        let disk = DiskMonitor::default();
+        let is_hung_after = |seconds: u128| {
+            (0..seconds * 1_000 / TICK.as_millis()).for_each(|_| disk.tick());
+            disk.is_hung()
+        };
+        disk.run_bulk(|| {
+            assert!((0..10).all(|_| !disk.run(|| is_hung_after(4))));
+            assert!(disk.run(|| is_hung_after(5)));
+            assert!(!is_hung_after(14) && is_hung_after(1));
+        });
+        assert!(!is_hung_after(100));
+    }
+}
