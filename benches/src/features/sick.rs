@@ -50,7 +50,7 @@ impl Scene {
         })?;
         let id = cluster.create_volume("v", VOLUME_BYTES, 3, rpc::Durability::Sync)?.id;
         let volume = cluster.block_on(async {
-            let volume = cluster.control().open("v", Open::exclusive()).await?;
+            let volume = cluster.control().volume("v").open(Open::exclusive()).await?;
             for offset in (0..VOLUME_BYTES).step_by(MIB) {
                 volume.write_at(offset, vec![1; MIB]).await?;
             }

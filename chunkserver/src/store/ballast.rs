@@ -76,7 +76,7 @@ impl Ballast {
         let shrink = |file: File| file.set_len(left_bytes).and_then(|()| file.sync_all());
         match File::options().write(true).open(self.path()).and_then(shrink) {
             Ok(()) => {
-                tracing::warn!(left_bytes, "no space left on the file system; released ballast")
+                tracing::warn!(left_bytes, "no space left on the file system; released ballast");
             }
             Err(error) => tracing::error!(%error, "cannot shrink the ballast file"),
         }

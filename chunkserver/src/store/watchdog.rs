@@ -156,7 +156,7 @@ impl DeviceWatch {
             Execution::Inline => test(),
             // If no thread can be started, the next interval tries again.
             Execution::Threads => {
-                self.test = thread::Builder::new().name("device-test".to_owned()).spawn(test).ok()
+                self.test = thread::Builder::new().name("device-test".to_owned()).spawn(test).ok();
             }
         }
     }

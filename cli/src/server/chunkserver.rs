@@ -107,7 +107,7 @@ async fn run_until(
         config.store.probation = Some(probation);
         match tidewater_chunkserver::run(config.clone(), ready, &mut stop).await {
             Err(ServerError::Recovered) => {
-                tracing::warn!("a failed device works again; reopening the store")
+                tracing::warn!("a failed device works again; reopening the store");
             }
             ended => return ended,
         }

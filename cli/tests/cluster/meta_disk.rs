@@ -70,7 +70,7 @@ fn a_meta_leader_with_a_hung_disk_steps_down_is_named_and_returns() {
     replaced.unwrap();
     let finding = await_finding(&cluster, "META_DISK_HUNG");
     assert!(finding.starts_with("warning m1 "), "{finding}");
-    ok(&cluster, "volume resize v --size 32MiB");
+    ok(&cluster, "volume resize v 32MiB");
 
     drop(frozen);
     cluster.await_caught_up(SICK, LIMIT).unwrap();

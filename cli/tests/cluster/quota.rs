@@ -44,10 +44,10 @@ fn no_way_of_provisioning_passes_a_quota() {
     cluster.restart(Daemon::Meta(0)).unwrap();
     for command in [
         "volume create a/new --size 16MiB --replicas 1 --iops-limit 5",
-        "volume resize a/kept --size 32MiB",
+        "volume resize a/kept 32MiB",
         "volume rename v a/new",
         "snapshot clone v@s a/new",
-        "volume trash restore a/old",
+        "volume trash restore 2",
         &format!("backup restore v a/new {repository}"),
     ] {
         let figures = "32MiB of 40MiB is provisioned, and the request needs 16MiB more";
@@ -58,10 +58,10 @@ fn no_way_of_provisioning_passes_a_quota() {
         let series = format!("tidewater_quota_{name}_bytes{{scope=\"prefix\",prefix=\"a/\"}}");
         assert_eq!(metric(&cluster, Daemon::Meta(0), &series) as u64, mebibytes << 20);
     }
-    ok(&cluster, "volume resize a/kept --size 24MiB");
+    ok(&cluster, "volume resize a/kept 24MiB");
     pin("quota", "quota clear", &ok(&cluster, "quota clear a/"));
     run(&cluster, "quota clear a/").expect_code(3);
-    ok(&cluster, "volume trash restore a/old");
+    ok(&cluster, "volume trash restore 2");
 
     let capacity = cluster.servers().unwrap()[0].devices[0].capacity_bytes;
     assert_eq!(

@@ -22,7 +22,7 @@ use futures::{
 };
 use tidewater_proto::{
     ids::VolumeId,
-    meta_client::{MetaCode, MetaError},
+    meta_client::{CallTimeouts, MetaCode, MetaError},
     rpc,
 };
 use tokio::{
@@ -60,6 +60,8 @@ const FENCED_GRACE: Duration = Duration::from_secs(2);
 const LINGER: Duration = Duration::from_secs(1);
 /// Timeout for checking the name of an attached on-demand export. Without an answer, the export is served.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+const META_CALL: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(3), total: Duration::from_secs(10) };
 
 type Shared = Rc<Export<Hosted>>;
 
@@ -637,10 +639,12 @@ async fn volume_names(gateway: &Gateway) -> Result<Vec<String>, MetaError> {
 
 async fn volume_id(gateway: &Gateway, volume: &str) -> Result<VolumeId, OpenError> {
     let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
-    let cluster = Cluster::builder().endpoints(gateway.config.endpoints.iter());
-    let cluster = cluster.build().map_err(failed)?;
-    let request = rpc::GetVolumeRequest { name: volume.to_owned() };
-    Ok(VolumeId(cluster.get_volume(request).await.map_err(failed)?.id))
+    // A start or a reload looks up all exports at once.
+    let meta = crate::session::shared_meta::client(&gateway.config.endpoints).map_err(failed)?;
+    let get = |mut meta: rpc::meta_client::MetaClient<_>| async move {
+        meta.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await
+    };
+    Ok(VolumeId(meta.call(META_CALL, get).await.map_err(failed)?.id))
 }
 
 async fn next<T>(from: &mut Option<mpsc::Receiver<T>>) -> T {

@@ -159,7 +159,6 @@ async fn run(meta: &MetaClient, target: &Target) {
         for each in clusters().sessions.get(target).into_iter().flat_map(Sessions::values) {
             each.reports.add_to(&mut request, each.session);
         }
-        let Some(mut request) = request_or_exit(target) else { return };
         request.resources = Some(tidewater_proto::resources::current());
         let call = |channel| {
             let request = request.clone();

@@ -18,10 +18,10 @@ mod map;
 mod part;
 mod process;
 mod reader;
-mod reserve;
 mod reports;
+mod reserve;
 mod resume;
-mod shared_meta;
+pub(crate) mod shared_meta;
 #[cfg(test)]
 mod sim;
 mod sockets;

@@ -17,7 +17,7 @@ thread_local! {
 }
 
 /// This thread's client for `endpoints`. Its connections close with its last user.
-pub(super) fn client(endpoints: &[String]) -> Result<Rc<MetaClient>, MetaError> {
+pub(crate) fn client(endpoints: &[String]) -> Result<Rc<MetaClient>, MetaError> {
     CLIENTS.with_borrow_mut(|clients| {
         if let Some(client) = clients.get(endpoints).and_then(Weak::upgrade) {
             return Ok(client);

@@ -105,7 +105,10 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
         let clone = if args.clone { " --clone" } else { "" };
         let full = if args.full_disks { " --full-disks" } else { "" };
         let links = if args.links { " --links" } else { "" };
-        format!("\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{sick}{full}{links}", plan.command())
+        format!(
+            "\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{sick}{full}{links}",
+            plan.command()
+        )
     };
     let (seed, coverage, decisions) = (plan.seed, world.coverage(), world.decisions());
     let coding =

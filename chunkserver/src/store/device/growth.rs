@@ -88,11 +88,13 @@ impl Device {
             None => grown..next?,
         });
         // A hole is allocated before reuse, so that writing its slots cannot fail for lack of space.
-        let taken = if is_hole {
-            self.file.reserve(bytes(&slots)).map(|()| self.slots().restore(slots))
-        } else {
-            self.file.grow(slot_offset(slots.end)).map(|()| self.slots().grow(slots.end))
-        };
+        let taken = self.condition.writes.run(|| {
+            if is_hole {
+                self.file.reserve(bytes(&slots)).map(|()| self.slots().restore(slots))
+            } else {
+                self.file.grow(slot_offset(slots.end)).map(|()| self.slots().grow(slots.end))
+            }
+        });
         let is_full = matches!(taken, Err(DiskError::Full { .. }));
         let was_full = self.is_host_full.swap(is_full, Relaxed);
         match taken {

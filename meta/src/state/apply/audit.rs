@@ -194,6 +194,7 @@ impl Audited {
             edges,
             low,
             sick: low,
+            links: &crate::health::clients::Links::default(),
             headroom,
             sizes,
         };
