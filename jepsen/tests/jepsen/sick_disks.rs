@@ -173,7 +173,7 @@ fn read_errors_on_all_servers_lose_nothing() {
 
 #[test]
 fn write_errors_under_all_fragments_lose_nothing() {
-    let Some(mut scene) = Scene::start(4, 4, rpc::Tier::Hdd) else { return };
+    let Some(mut scene) = Scene::start(4, 3, rpc::Tier::Hdd) else { return };
     scene.cluster.encode("v", Scheme { data: 2, parity: 2 }, LIMIT).expect("encoded");
     scene.cluster.destage().expect("destaged");
     scene.break_all(Access::Write);
