@@ -266,7 +266,7 @@ impl SimMeta {
     pub fn place(&self, segment: SegmentId, now: Millis) -> Option<Command> {
         let volume = self.state.volumes.get(&segment.volume)?;
         let placed =
-            fleet::place_for(&self.state, &self.detector, now, volume, segment.index, false);
+            fleet::place_for(&self.state, &self.detector, now, volume, segment.index, false, true);
         let servers = placed.ok()?;
         Some(Command(Entry::CreateSegment(CreateSegment { segment, servers })))
     }

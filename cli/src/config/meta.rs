@@ -69,6 +69,10 @@ pub(crate) struct MetaFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) prefer_redundancy: Option<bool>,
+    /// Place new segments by present and forecast load as well as by space (default false)
+    #[arg(long)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) place_by_load: Option<bool>,
     /// Mark a chunkserver slow after it is ten times slower than its peers for this long; 0s disables
     /// (default 1500ms)
     #[arg(long)]
@@ -133,6 +137,7 @@ impl MetaFile {
             election_timeout_max: flags.election_timeout_max.or(self.election_timeout_max),
             server_dead_after: flags.server_dead_after.or(self.server_dead_after),
             repair_delay: flags.repair_delay.or(self.repair_delay),
+            place_by_load: flags.place_by_load.or(self.place_by_load),
             prefer_redundancy: flags.prefer_redundancy.or(self.prefer_redundancy),
             slow_after: flags.slow_after.or(self.slow_after),
             slow_floor: flags.slow_floor.or(self.slow_floor),
@@ -170,6 +175,7 @@ impl MetaFile {
         if let Some(span) = self.repair_delay {
             config.repair_delay_ms = ms(span);
         }
+        config.place_by_load = self.place_by_load.unwrap_or(config.place_by_load);
         config.prefer_redundancy = self.prefer_redundancy.unwrap_or(config.prefer_redundancy);
         if let Some(span) = self.slow_after {
             config.slow_after_ms = ms(span);

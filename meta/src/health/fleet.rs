@@ -109,6 +109,7 @@ pub(crate) fn place(
     segment: SegmentId,
     replicas: u8,
     full: bool,
+    by_load: bool,
 ) -> Result<Vec<ServerId>, Unplaced> {
     let least = if full { replicas } else { floor(replicas) };
     let range = (least.into(), replicas.into());
@@ -117,7 +118,7 @@ pub(crate) fn place(
     if !full {
         up.retain(|candidate| detector.judge(candidate.server, now) == Liveness::Alive);
     }
-    steer(state, detector.headroom(), segment, &mut up);
+    steer(state, detector.headroom(), segment, &mut up, by_load);
     let pick = |needs| {
         let pick = |among: &[_]| placement::pick_enough(among, range, needs);
         pick(&up).map_err(|none| {
@@ -194,6 +195,7 @@ pub(crate) fn place_for(
     volume: &VolumeRow,
     index: u32,
     full: bool,
+    by_load: bool,
 ) -> Result<Vec<ServerId>, Unplaced> {
     let segment = SegmentId { volume: volume.id, index };
     let at_home = state.migrations.home(volume.id).and_then(|home| {
@@ -204,11 +206,12 @@ pub(crate) fn place_for(
         };
         let mut usable = candidates(state, detector, now);
         usable.retain(|candidate| is_home(candidate.server) && !candidate.low && !candidate.slow);
-        steer(state, detector.headroom(), segment, &mut usable);
+        steer(state, detector.headroom(), segment, &mut usable, by_load);
         placement::pick(&usable, volume.replicas.into(), Needs::of(state)).ok()
     });
     let preferred = at_home.or_else(|| place_despite_drain(state, detector, now, volume.replicas));
-    preferred.map_or_else(|| place(state, detector, now, segment, volume.replicas, full), Ok)
+    preferred
+        .map_or_else(|| place(state, detector, now, segment, volume.replicas, full, by_load), Ok)
 }
 
 /// A full replica set that includes draining servers, if the cluster is too small for one without them. Redundancy
@@ -271,7 +274,7 @@ mod tests {
         let mut detector = Detector::new(1_000, 0);
         detector.lead(1, 5_000);
         let place = |detector: &Detector, now, full| {
-            let placed = place(&world.state, detector, now, segment(0), 3, full);
+            let placed = place(&world.state, detector, now, segment(0), 3, full, false);
             placed.map(|mut servers| {
                 servers.sort_unstable();
                 servers.into_iter().map(|server| server.0).collect::<Vec<_>>()
@@ -320,7 +323,7 @@ mod tests {
         for id in [1, 3] {
             detector.heard(ServerId(id), 10, Heartbeat::default());
         }
-        let placed = place(&world.state, &detector, 20, segment(0), 3, false);
+        let placed = place(&world.state, &detector, 20, segment(0), 3, false, false);
         assert!(matches!(placed, Err(Unplaced::ServersDown(_))), "{placed:?}");
     }
 
@@ -334,7 +337,7 @@ mod tests {
         world.run(Command::UpdateServer(drain)).expect("accepted");
         let mut detector = Detector::new(1_000, 0);
         (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
-        let placed = place(&world.state, &detector, 20, segment(0), 3, false);
+        let placed = place(&world.state, &detector, 20, segment(0), 3, false, false);
         assert_eq!(placed.map(|servers| servers.len()), Ok(2));
     }
 
@@ -349,7 +352,7 @@ mod tests {
         world.run(Command::RegisterServer(register(4, 4))).expect("registered");
         let mut detector = Detector::new(1_000, 0);
         (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
-        let placed = place(&world.state, &detector, 20, segment(0), 3, true);
+        let placed = place(&world.state, &detector, 20, segment(0), 3, true, false);
         assert_eq!(placed.map(|servers| servers.len()), Ok(3));
     }
 
@@ -357,7 +360,7 @@ mod tests {
     fn there_is_no_room_only_if_there_would_be_none_with_every_server_up() {
         let (detector, now) = (Detector::new(1_000, 0), 10_000);
         let why = |servers: u64| {
-            place(&World::new(servers).state, &detector, now, segment(0), 3, false)
+            place(&World::new(servers).state, &detector, now, segment(0), 3, false, false)
                 .expect_err("all are down")
         };
         let none = NoPlacement { wanted: 3, found: 0, need_bytes: 1 << 20 };

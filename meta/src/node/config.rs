@@ -40,6 +40,9 @@ pub struct MetaConfig {
     /// Whether a segment with one replica left is repaired even if that leaves no room for writes.
     #[serde(default)]
     pub prefer_redundancy: bool,
+    /// Whether new segments are placed by present and forecast load as well as by space.
+    #[serde(default)]
+    pub place_by_load: bool,
     /// Time allowed for a live primary to activate its epoch before another member takes over.
     #[serde(default = "defaults::activation_ms")]
     pub activation_ms: u64,
@@ -163,6 +166,7 @@ impl MetaConfig {
             server_dead_after_ms: defaults::server_dead_after_ms(),
             repair_delay_ms: defaults::repair_delay_ms(),
             prefer_redundancy: false,
+            place_by_load: false,
             activation_ms: defaults::activation_ms(),
             slow_factor: defaults::slow_factor(),
             slow_floor_us: defaults::slow_floor_us(),

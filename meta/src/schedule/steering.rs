@@ -17,13 +17,20 @@ const NEIGHBOURS: u32 = 64;
 const SETS_PERCENT_MAX: u32 = 80;
 const PRIMARIES_PERCENT_MAX: u32 = 40;
 
-/// Sets the heat of `candidates` for the new `segment`.
+/// Sets the heat of `candidates` for the new `segment`. Without `by_load`, clears their present load instead.
 pub(crate) fn steer(
     state: &State,
     headroom: &Headroom,
     segment: SegmentId,
     candidates: &mut [Candidate],
+    by_load: bool,
 ) {
+    if !by_load {
+        for candidate in candidates {
+            candidate.load_percent = 0;
+        }
+        return;
+    }
     for candidate in candidates.iter_mut() {
         candidate.heat = headroom.heat_with(segment, Part::Writes, candidate.server);
         candidate.primary_heat = headroom.heat_with(segment, Part::Both, candidate.server);

@@ -150,8 +150,15 @@ fn place(node: &Node, segment: SegmentId, full: bool) -> Result<Vec<ServerId>, F
     let volume = view.state.volumes.get(&segment.volume);
     let volume = volume.ok_or(Rejected::UnknownVolumeId { id: segment.volume })?;
     let mut detector = node.detector();
-    let servers =
-        fleet::place_for(&view.state, &detector, node.now(), volume, segment.index, full)?;
+    let servers = fleet::place_for(
+        &view.state,
+        &detector,
+        node.now(),
+        volume,
+        segment.index,
+        full,
+        node.config.place_by_load,
+    )?;
     detector.headroom_mut().record_placement(segment, &servers);
     Ok(servers)
 }

@@ -241,7 +241,17 @@ async fn a_segment_whose_last_member_lives_and_has_lost_its_replica_continues_fr
 
 #[tokio::test(flavor = "multi_thread")]
 async fn segments_are_placed_away_from_a_busy_server() {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_with(1, |_, config| config.place_by_load = true).await;
+    assert_eq!(replicas_on_a_busy_server(&cluster).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn segments_are_placed_by_space_by_default() {
+    assert_eq!(replicas_on_a_busy_server(&Cluster::start(1).await).await, 6);
+}
+
+/// Places eight segments on four servers.
+async fn replicas_on_a_busy_server(cluster: &Cluster) -> usize {
     let mut client = cluster.client(0);
     let mut servers = Vec::new();
     for (number, load) in [(1, 0.9), (2, 0.1), (3, 0.0), (4, 0.2)] {
@@ -249,12 +259,13 @@ async fn segments_are_placed_away_from_a_busy_server() {
         servers.push(server.id);
     }
     let volume = create(&mut client, "v", 16 * MIB).await.expect("create");
+    let mut count = 0;
     for index in 0..8 {
         let segment = segment_of(&volume, index);
         let placed = client.ensure_segment(segment).await.expect("ensure").into_inner();
-        let on: Vec<_> = placed.members.iter().map(|m| m.server).collect();
-        assert!(!on.contains(&servers[0]), "segment {index} is on {on:?} of {servers:?}");
+        count += placed.members.iter().filter(|m| m.server == servers[0]).count();
     }
+    count
 }
 
 async fn taken_session(client: &mut Client) -> u64 {

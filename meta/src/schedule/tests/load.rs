@@ -27,7 +27,8 @@ fn place(mut detector: Detector, volumes: u64) -> (Vec<ReplicaCount>, usize) {
     for n in 0..20 {
         let segment = SegmentId { volume: VolumeId(1 + n % volumes), index: (n / volumes) as u32 };
         let row = log.state.volumes.get(&segment.volume).unwrap();
-        let servers = fleet::place_for(&log.state, &detector, 0, row, segment.index, true).unwrap();
+        let servers =
+            fleet::place_for(&log.state, &detector, 0, row, segment.index, true, true).unwrap();
         detector.headroom_mut().record_placement(segment, &servers);
         sets.insert(servers.iter().copied().collect::<BTreeSet<_>>());
         log.run(Command::CreateSegment(CreateSegment { segment, servers })).unwrap();
