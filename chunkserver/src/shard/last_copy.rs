@@ -1,4 +1,4 @@
-//! Decides when a replica on a failed device may be abandoned (INV-LAST-COPY).
+//! Decides when a replica on a failed device may be abandoned (INV-HELD).
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Devices that fail or hang for a while, on one server or on all at once. They lose nothing, so every acknowledged
-//! write must survive, and the cluster must recover without an operator (INV-LAST-COPY).
+//! write must survive, and the cluster must recover without an operator (INV-HELD).
 
 use std::time::Duration;
 

@@ -88,7 +88,13 @@ impl ShardStore {
             }
             destage::Report::Written => {}
             destage::Report::Starved => self.drawing.is_starved = true,
-            destage::Report::Released(pass) => self.journal.give(writer::Job::Release(pass)),
+            destage::Report::Released(pass) => {
+                debug_assert!(
+                    !self.is_holding(),
+                    "INV-HELD: the journal was released during a hold"
+                );
+                self.journal.give(writer::Job::Release(pass));
+            }
             destage::Report::Failed(fault) => self.fail(Failure::Destage(fault), out),
         }
         self.retry_parked(out);

@@ -1,4 +1,4 @@
-//! Keeps the replicas on a failed device recoverable until their segments can spare them (INV-LAST-COPY).
+//! Keeps the replicas on a failed device recoverable until their segments can spare them (INV-HELD).
 //!
 //! Held replicas are out of service, but their rows are unchanged, the destager waits and the journal is not released.
 //! Reopening the store therefore recovers them as after a crash.
