@@ -51,6 +51,10 @@ pub(super) fn default_bytes(directory: &Path, reserved: &Reserved) -> io::Result
             if shares_disk { reserved.bytes } else { 0 },
         ));
     }
+    // The ballast beside the journals is part of the headroom, and does not exist at the first start.
+    let ballast = fs::metadata(reserved.directory.with_file_name("ballast")).ok();
+    let ballast_blocks = ballast.filter(|_| shares_disk).map_or(0, |file| file.blocks());
+    let free = free + ballast_blocks * STAT_BLOCK_BYTES;
     Ok(sum(free, taken, if shares_disk { missing } else { 0 }))
 }
 

@@ -171,7 +171,7 @@ fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(Daemon, SocketAd
     Ok(servers)
 }
 
-/// Capacity of each new server. The servers share one file system, and a server exits if that fills up, so
+/// Capacity of each new server. The servers share one file system, and all refuse new data if that fills up, so
 /// the default divides the space that is not `promised` to other servers and leaves one share unused.
 fn capacity(args: &UpArgs, promised: u64, added: u64) -> Result<ByteSize, Failure> {
     let found = rustix::fs::statvfs(".").map_err(|error| failed(&args.dir, &error.into()))?;

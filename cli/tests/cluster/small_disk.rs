@@ -37,6 +37,8 @@ impl SmallDisk {
         run("truncate", &["-s", size, &image]);
         run("mkfs.ext4", &["-q", "-F", "-m", "0", &image]);
         run("cp", &["-a", &format!("{}/.", text(&point)), &moved]);
+        // A chunkserver decides anew whether its ballast fits.
+        drop(fs::remove_file(Path::new(&moved).join("ballast")));
         run("mount", &["-o", "loop", &image, text(&point)]);
         run("cp", &["-a", &format!("{moved}/."), text(&point)]);
         Self { point }
