@@ -104,6 +104,5 @@ fn the_commands_of_the_quota_guide_run() {
     for text in section(GUIDE) {
         shell.run(&text);
     }
-    println!("{}", shell.printed());
     crate::transcript::assert_current(&[GUIDE], &shell.printed());
 }
