@@ -80,7 +80,6 @@ impl<D: Dial> Session<D> {
         ask: Ask<Payload>,
     ) -> Result<PartDone, BlockError> {
         let (began, mut wait) = (Instant::now(), None);
-        let deadline = began + self.io_timeout;
         let number = if class.is_numbered() { Some(self.open_number(segment).await) } else { None };
         let read = extent.filter(|_| matches!(ask, Ask::Read { .. } | Ask::ReadSnapshot { .. }));
         let (mut retry, mut action) = Retry::new(class, self.map.route(segment));
@@ -122,7 +121,7 @@ impl<D: Dial> Session<D> {
                 retry.wait_for_space();
             }
             action = retry.step(event, jitter);
-            let over = !matches!(action, Action::Finish(_)) && Instant::now() >= deadline;
+            let over = !matches!(action, Action::Finish(_)) && began.elapsed() >= self.io_timeout;
             if over {
                 action = retry.step(Event::Expired, 0);
             }

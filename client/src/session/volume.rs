@@ -247,34 +247,37 @@ impl<D: Dial> LocalVolume<D> {
         if self.session.is_fenced() { BlockError { kind: Kind::Fenced, ..error } } else { error }
     }
 
-    async fn run(self, io: Io) -> Result<IoDone, BlockError> {
-        io.check(self.session.info())?;
-        let (op, (offset, len)) = (Op::of(&io), io.range().unwrap_or_default());
-        // This wait comes first, so that no timeout, latency or stall detector counts it.
-        if let Some(bytes) = self.session.throttle.check(&io) {
-            Box::pin(self.session.throttle.wait(bytes)).await;
-        }
-        let started = Instant::now();
-        let _listed = self.session.waits.operation(started);
-        let _slot = if let Ok(slot) = self.session.slots.try_acquire() {
-            slot
-        } else {
-            // Bound the queue wait, or the timeouts of stalled operations ahead would add up.
-            let slot = timeout(self.session.io_timeout, self.session.slots.acquire()).await;
-            let Ok(slot) = slot else {
-                self.session.stats.record(op, len, started.elapsed(), false);
-                return Err(BlockError::refused(Kind::TimedOut, offset, len));
+    #[allow(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
+    fn run(self, io: Io) -> impl Future<Output = Result<IoDone, BlockError>> {
+        async move {
+            io.check(self.session.info())?;
+            let (op, (offset, len)) = (Op::of(&io), io.range().unwrap_or_default());
+            // This wait comes first, so that no timeout, latency or stall detector counts it.
+            if let Some(bytes) = self.session.throttle.check(&io) {
+                Box::pin(self.session.throttle.wait(bytes)).await;
+            }
+            let started = Instant::now();
+            let _listed = self.session.waits.operation(started);
+            let _slot = if let Ok(slot) = self.session.slots.try_acquire() {
+                slot
+            } else {
+                // Bound the queue wait, or the timeouts of stalled operations ahead would add up.
+                let slot = timeout(self.session.io_timeout, self.session.slots.acquire()).await;
+                let Ok(slot) = slot else {
+                    self.session.stats.record(op, len, started.elapsed(), false);
+                    return Err(BlockError::refused(Kind::TimedOut, offset, len));
+                };
+                slot.map_err(|_| BlockError::refused(Kind::Closed, offset, len))?
             };
-            slot.map_err(|_| BlockError::refused(Kind::Closed, offset, len))?
-        };
-        if self.session.is_fenced() {
-            self.session.stats.record(op, len, started.elapsed(), false);
-            return Err(BlockError::refused(Kind::Fenced, offset, len));
+            if self.session.is_fenced() {
+                self.session.stats.record(op, len, started.elapsed(), false);
+                return Err(BlockError::refused(Kind::Fenced, offset, len));
+            }
+            let _in_flight = self.session.stats.in_flight.enter();
+            let result = self.start(io).await;
+            self.session.stats.record(op, len, started.elapsed(), result.is_ok());
+            result
         }
-        let _in_flight = self.session.stats.in_flight.enter();
-        let result = self.start(io).await;
-        self.session.stats.record(op, len, started.elapsed(), result.is_ok());
-        result
     }
 
     /// Dispatches an operation. Uncommon paths are boxed to keep the future small for single-part reads and
