@@ -41,10 +41,12 @@ pub(super) fn rank(sum: &Tally, decisions: DecisionsOf) -> Rank {
     }
 }
 
-/// Every fault kind that the runs can inject, whether or not they got to it. The faults of `links` last too long to
-/// have a minimum.
+/// Every fault kind that the runs can inject, whether or not they got to it. The faults of `links` and `sick-disks`
+/// last too long to have a minimum.
 fn kinds() -> BTreeSet<&'static str> {
-    let runs = RUNS.iter().filter(|(_, nemesis, _)| *nemesis != Nemesis::Links);
+    let runs = RUNS
+        .iter()
+        .filter(|(_, nemesis, _)| !matches!(nemesis, Nemesis::Links | Nemesis::SickDisks));
     runs.flat_map(|(_, nemesis, _)| nemesis.kinds(Reach::ALL)).collect()
 }
 

@@ -34,14 +34,14 @@ const OUTPUT_FILE: &str = "said.txt";
 const RESULTS_FILE: &str = "results.txt";
 
 /// Each run with its part of the time, per mille.
-const RUNS: [(Workload, Nemesis, u32); 22] = [
+const RUNS: [(Workload, Nemesis, u32); 23] = [
     (Workload::Registers, Nemesis::Everything, 50),
-    (Workload::Shared, Nemesis::Everything, 50),
+    (Workload::Shared, Nemesis::Everything, 35),
     (Workload::Sectors, Nemesis::Everything, 50),
     (Workload::Takeover, Nemesis::Everything, 50),
     (Workload::Append, Nemesis::Everything, 50),
     (Workload::Flush, Nemesis::Everything, 50),
-    (Workload::Reshape, Nemesis::Everything, 50),
+    (Workload::Reshape, Nemesis::Everything, 35),
     (Workload::Gateway, Nemesis::Everything, 50),
     (Workload::Gateways, Nemesis::Everything, 50),
     (Workload::Handover, Nemesis::Everything, 50),
@@ -57,6 +57,7 @@ const RUNS: [(Workload, Nemesis, u32); 22] = [
     (Workload::Management, Nemesis::Everything, 40),
     (Workload::Management, Nemesis::Kills, 25),
     (Workload::Gateways, Nemesis::Links, 25),
+    (Workload::Reshape, Nemesis::SickDisks, 30),
 ];
 
 /// The standard runs.
