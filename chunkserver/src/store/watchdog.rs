@@ -133,7 +133,7 @@ impl DeviceWatch {
         } else {
             self.unrepairable_for.saturating_sub(elapsed)
         };
-        if condition.fails_reads() {
+        if device.fails_reads() {
             Some("every read fails".to_owned())
         } else if !self.unrepairable_for.is_zero() {
             Some("blocks stay unreadable after they are rewritten".to_owned())

@@ -86,6 +86,25 @@ fn corruption_is_not_reported_as_lost_before_the_other_replicas_are_known() {
 }
 
 #[test]
+fn only_members_report_unreadable_data() {
+    let (mut net, block) = (stored(), extent(0, BLOCK_BYTES));
+    (1..=3).for_each(|server| net.corrupt(ServerId(server), block));
+    net.commit(|record| {
+        record.epoch = record.epoch.next();
+        record.former.extend(record.members.pop());
+    });
+    for server in [2, 3] {
+        net.shard(server).verifier.scrub = Scrub::new(CHUNK_BYTES);
+    }
+    net.run_for(Duration::from_secs(10));
+    assert!(net.shard(3).local.counters.rotten_given_up.load(Relaxed) > 0, "the repair failed");
+    assert_eq!(
+        [2, 3].map(|server| net.shard(server).local.counters.unreadable.get().len()),
+        [1, 0]
+    );
+}
+
+#[test]
 fn a_scrub_pass_continues_where_a_restart_interrupted_it() {
     let mut net = Net::new(&[LARGE], 0);
     for chunk in 0..4 {

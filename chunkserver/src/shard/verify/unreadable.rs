@@ -89,7 +89,13 @@ impl Unreadable {
     /// Records the result of the read that [`Self::recheck`] started.
     pub(in crate::shard) fn rechecked(&mut self, cx: &Context<'_>, chunk: Chunk, is_lost: bool) {
         self.is_reading = false;
-        match cx.replicas.get(chunk.0).filter(|_| is_lost) {
+        // The finding advises overwriting the data, so it must be certain. A replica outside the set may hold an old
+        // version that the members have replaced, and a device that fails every read may recover.
+        let is_member =
+            cx.replicas.record_of(chunk.0).is_some_and(|record| record.member(chunk.0).is_some());
+        let is_certain =
+            is_member && !cx.store.devices().iter().any(crate::store::Device::fails_reads);
+        match cx.replicas.get(chunk.0).filter(|_| is_lost && is_certain) {
             Some(replica) => drop(self.confirmed.insert(chunk, replica.segment())),
             None => self.forget(chunk),
         }

@@ -25,11 +25,6 @@ pub(crate) struct Condition {
 }
 
 impl Condition {
-    /// Whether even the header was unreadable at the last test.
-    pub(crate) fn fails_reads(&self) -> bool {
-        self.fails_reads.load(Relaxed)
-    }
-
     /// Whether a [read-back](Device::read_back) has failed since the last call.
     pub(crate) fn take_unrepairable(&self) -> bool {
         self.is_unrepairable.swap(false, Relaxed)
@@ -42,6 +37,11 @@ impl Condition {
 }
 
 impl Device {
+    /// Whether even the header was unreadable at the last test.
+    pub(crate) fn fails_reads(&self) -> bool {
+        self.condition.fails_reads.load(Relaxed)
+    }
+
     /// Tests whether the device returns any data. If not, a read error says nothing about the block.
     pub(crate) fn is_readable(&self) -> bool {
         self.condition.is_suspect.store(false, Relaxed);
@@ -59,7 +59,7 @@ impl Device {
     }
 
     pub(crate) fn needs_test(&self) -> bool {
-        self.has_failed() || self.condition.fails_reads() || self.condition.is_suspect.load(Relaxed)
+        self.has_failed() || self.fails_reads() || self.condition.is_suspect.load(Relaxed)
     }
 
     /// Tests reads and, on a failed device, writes and syncs.
