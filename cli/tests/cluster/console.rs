@@ -231,13 +231,14 @@ fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() 
     let victim = cluster.daemon_of(3).expect("listed").expect("running");
     cluster.kill(victim).expect("killed");
     session.visit("volumes?show=unhealthy", &[VOLUME, "degraded", "2 of 3"]);
-    browser.await_text("#banner", &["Warning", "1 of 3 servers down", "1 volume with warnings"]);
+    // The clone shares the health of its parent.
+    browser.await_text("#banner", &["Warning", "1 of 3 servers down", "2 volumes with warnings"]);
     browser.screenshot("degraded");
     browser.follow("Show problems →");
     session.await_panel("Problems", &["NODE_DOWN", "SEGMENT_DEGRADED", "tidewater node show s3"]);
     session.visit("servers/s3", &["down", "NODE_DOWN"]);
     browser.await_text("[aria-label=IOPS] strong", &["–"]);
-    session.visit("overview", &["2 of 3 up", "1 with problems"]);
+    session.visit("overview", &["2 of 3 up", "2 with problems"]);
     let program = "name = 'pg'\nvolumes = ['NAME-clone']\ntcp = ['sql']\n";
     fs::write(cluster.directory().join("pg.toml"), program).expect("written");
     run(&shell, "tidewater program apply pg.toml");
