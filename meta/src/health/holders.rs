@@ -137,6 +137,7 @@ impl Holders {
         }
         let expire = |some: &[SessionId]| Command::ExpireAttachments { sessions: some.to_vec() };
         let mut commands: Vec<_> = expired.chunks(BATCH_MAX).map(expire).collect();
+        commands.extend(super::templates::unused(state));
         commands.extend(self.abandoned_snapshots(state, now));
         Verdict { commands, dead }
     }

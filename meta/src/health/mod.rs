@@ -20,4 +20,5 @@ pub(crate) mod restarts;
 pub(crate) mod slowness;
 pub(crate) mod space;
 pub(crate) mod succession;
+mod templates;
 pub(crate) mod warnings;

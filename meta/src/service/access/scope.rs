@@ -118,7 +118,7 @@ impl Scope<'_> {
     pub(super) fn volume_id(&self, id: u64) -> Result<(), Denial> {
         let id = VolumeId(id);
         match self.state.volumes.get(&id) {
-            Some(row) if self.identity.may_use(&row.name) => Ok(()),
+            Some(row) if grants::is_granted(self.identity, id, &row.name) => Ok(()),
             Some(_) => Err(forbidden(&format!("use volume {id}"), "a grant on the volume")),
             None => Err(Denial::Absent(Rejected::UnknownVolumeId { id }.into())),
         }
@@ -148,9 +148,7 @@ impl Scope<'_> {
     /// A clone's grant does not extend to its ancestors.
     pub(super) fn ancestor(&self, request: rpc::AncestorRequest) -> Result<(), Denial> {
         self.session(request.session)?;
-        let id = VolumeId(request.volume);
-        let row = self.state.volumes.get(&id);
-        self.volume(&row.ok_or(Denial::Absent(Rejected::UnknownVolumeId { id }.into()))?.name)
+        self.volume_id(request.volume)
     }
 
     pub(super) fn attach(&self, request: &rpc::AttachRequest) -> Result<(), Denial> {

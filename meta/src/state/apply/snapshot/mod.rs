@@ -301,7 +301,8 @@ fn check_no_clones(
     let listed: Vec<_> = names.iter().take(CLONES_NAMED).map(|name| format!("{name:?}")).collect();
     let more = if names.len() > CLONES_NAMED { " and others" } else { "" };
     Err(Rejected::conflict(format!(
-        "{what} has the clones {}{more}; flatten them, or delete them and purge them from the trash",
+        "{what} has the clones {}{more}; flatten them, or delete them and purge them from the trash; \
+         `tidewater volume retire` instead deletes the entire volume once its last clone is gone",
         listed.join(", ")
     )))
 }
