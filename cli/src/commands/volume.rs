@@ -34,6 +34,15 @@ pub(crate) enum DurabilityArg {
     Flush,
 }
 
+impl From<DurabilityArg> for rpc::Durability {
+    fn from(arg: DurabilityArg) -> Self {
+        match arg {
+            DurabilityArg::Sync => Self::Sync,
+            DurabilityArg::Flush => Self::Flush,
+        }
+    }
+}
+
 /// Minimum trash retention. A shorter time would amount to a purge, which needs `--confirm`.
 const KEEP_MIN: Duration = Duration::from_mins(1);
 
@@ -56,6 +65,10 @@ pub(crate) enum Verb {
         #[command(flatten)]
         limits: LimitArgs,
     },
+    /// Create a volume from a raw, qcow2 or vmdk image
+    Import(super::image::import::Args),
+    /// Write a volume or a snapshot to a raw, qcow2 or vmdk image
+    Export(super::image::export::Args),
     /// List the volumes with their health and used space
     List,
     /// Show a volume, its attachments and its health findings
@@ -113,6 +126,11 @@ pub(crate) enum Verb {
         /// How long the volume stays restorable
         #[arg(long, default_value = "24h")]
         keep: Span,
+    },
+    /// Free a template's name now, and move the template to the trash once it has no clones
+    Retire {
+        /// Volume name
+        name: String,
     },
     /// Mount a volume's file system; needs root
     Mount(super::mount::MountArgs),
@@ -194,6 +212,9 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Set { name, replicas, coding, limits } => {
             set(context, &name, replicas, &coding, &limits).await
         }
+        Verb::Import(args) => Box::pin(super::image::import::run(context, args)).await,
+        Verb::Export(args) => Box::pin(super::image::export::run(context, args)).await,
+        Verb::Retire { name } => super::template::retire(context, name).await,
         Verb::Encode(args) => erasure::encode(context, args).await,
         Verb::Thaw(args) => erasure::thaw(context, args).await,
         Verb::Migrate(args) => super::migration::migrate(context, args).await,
@@ -292,7 +313,7 @@ async fn set(
     show_settings(context, view)
 }
 
-fn check_size(bytes: u64) -> Result<(), Failure> {
+pub(super) fn check_size(bytes: u64) -> Result<(), Failure> {
     if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES) || bytes > VOLUME_BYTES_MAX {
         let message = format!("invalid volume size of {bytes} bytes");
         return Err(Failure::new(Code::Usage, message)
@@ -310,10 +331,7 @@ async fn create(
     limits: &LimitArgs,
 ) -> Result<(), Failure> {
     check_size(size_bytes)?;
-    let durability = match durability {
-        DurabilityArg::Sync => rpc::Durability::Sync,
-        DurabilityArg::Flush => rpc::Durability::Flush,
-    };
+    let durability = rpc::Durability::from(durability);
     let request =
         rpc::CreateVolumeRequest { name, size_bytes, replicas, durability: durability.into() };
     let mut changes = limits.changes();
@@ -331,7 +349,7 @@ async fn create(
 }
 
 /// Warns if placement cannot give the volume all its replicas. The volume is valid, since servers may join later.
-async fn warn_of_few_hosts(context: &Context, replicas: u32) {
+pub(super) async fn warn_of_few_hosts(context: &Context, replicas: u32) {
     let Ok(servers) = node::list(context).await else { return };
     let (count, unit) = replica_places(&servers);
     if count < replicas as usize {
@@ -390,7 +408,7 @@ async fn trash(context: &Context, verb: TrashVerb) -> Result<(), Failure> {
         TrashVerb::Restore { id: VolumeArg(id), name } => {
             let name = match name {
                 Some(name) => name,
-                None => in_trash(context, id).await?.name,
+                None => super::template::restored_name(&in_trash(context, id).await?),
             };
             let request = rpc::RestoreVolumeRequest { id, name };
             show(context, &context.cluster.restore_volume(request).await?)

@@ -16,6 +16,7 @@ mod dashboard;
 mod debug;
 mod demo;
 mod deposed;
+mod disk_images;
 mod durability;
 mod erasure;
 mod erasure_scene;

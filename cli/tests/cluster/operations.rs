@@ -56,8 +56,12 @@ pub(crate) const FORCE: &str = "Recovering from one replica";
 /// Run by `readme.rs`.
 pub(crate) const NBD_CLIENTS: &str = "NBD clients";
 /// Run by `backup.rs`.
-pub(crate) const BACKUP_SECTIONS: [&str; 3] =
-    ["Creating backups", "Restoring a backup", "Verifying and pruning backups"];
+pub(crate) const BACKUP_SECTIONS: [&str; 4] = [
+    "Creating backups",
+    "Restoring a backup",
+    "Verifying and pruning backups",
+    "Groups of volumes",
+];
 /// Run by `replay.rs`.
 pub(crate) const REPLAY: &str = "Replaying a trace";
 /// Sections of the security guide, which continue on the cluster of [`DEPLOY`].
@@ -69,8 +73,12 @@ const SECURITY: [&str; 5] = [
     "Using an existing CA",
 ];
 /// Run by `snapshot.rs`.
-pub(crate) const SNAPSHOTS: [&str; 3] =
-    ["Taking and using snapshots", "Scheduling snapshots", "Cloning a snapshot"];
+pub(crate) const SNAPSHOTS: [&str; 4] = [
+    "Taking and using snapshots",
+    "Scheduling snapshots",
+    "Cloning a snapshot",
+    "Retiring a template",
+];
 const ATTACH: &str = "Attachments and take-over";
 const INSPECT: &str = "Inspecting a cluster";
 /// Sections that each run on a fresh, healthy cluster.
@@ -146,7 +154,9 @@ fn every_guide_section_with_commands_is_run() {
         {
             continue;
         }
-        if title == REPLAY || BACKUP_SECTIONS.contains(&title.as_str()) {
+        if [REPLAY, crate::disk_images::SECTION].contains(&title.as_str())
+            || BACKUP_SECTIONS.contains(&title.as_str())
+        {
             continue;
         }
         if crate::predict::GUIDE.contains(&title.as_str()) || title == crate::tiering::GUIDE {

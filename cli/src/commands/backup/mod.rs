@@ -22,7 +22,7 @@ use crate::{
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
-    /// Back up a volume or a snapshot, storing only the chunks that the repository lacks
+    /// Back up volumes or snapshots, storing only the chunks that the repository lacks
     Create(create::Args),
     /// Make `health` warn when a volume has no recent backup
     Expect(tracking::ExpectArgs),
