@@ -17,6 +17,7 @@ mod predict;
 mod quota;
 mod revocations;
 mod rollback;
+mod sizes;
 pub(crate) mod snapshot;
 mod space;
 mod telemetry;

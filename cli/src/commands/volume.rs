@@ -22,7 +22,7 @@ use crate::{
     },
     failure::{Code, Failure},
     output::{Format, Item, Sizes, line, time},
-    units::{ByteSize, Span},
+    units::{BadUnit, ByteSize, Span},
 };
 
 /// When a write is acknowledged.
@@ -40,6 +40,23 @@ impl From<DurabilityArg> for rpc::Durability {
             DurabilityArg::Sync => Self::Sync,
             DurabilityArg::Flush => Self::Flush,
         }
+    }
+}
+
+/// `SIZE` or `+SIZE`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NewSize {
+    bytes: u64,
+    is_relative: bool,
+}
+
+impl std::str::FromStr for NewSize {
+    type Err = BadUnit;
+
+    fn from_str(text: &str) -> Result<Self, BadUnit> {
+        let added = text.trim_start().strip_prefix('+');
+        let ByteSize(bytes) = added.unwrap_or(text).parse()?;
+        Ok(Self { bytes, is_relative: added.is_some() })
     }
 }
 
@@ -80,8 +97,8 @@ pub(crate) enum Verb {
     Resize {
         /// Volume name
         name: String,
-        /// New size; volumes cannot shrink
-        size: ByteSize,
+        /// New size, or +SIZE to add to the present size; volumes cannot shrink
+        size: NewSize,
     },
     /// Change a volume's settings
     #[command(group(clap::ArgGroup::new("setting").required(true).multiple(true)))]
@@ -233,7 +250,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Mount(args) => super::mount::mount(context, args).await,
         Verb::Device(verb) => super::device::run(context, verb).await,
         Verb::Unmount { directory, force } => super::mount::unmount(context, &directory, force),
-        Verb::Resize { name, size } => resize(context, name, size.0).await,
+        Verb::Resize { name, size } => resize(context, name, size).await,
         Verb::Rename { name, to } => {
             let request = rpc::RenameVolumeRequest { name, to };
             show(context, &context.cluster.rename_volume(request).await?)
@@ -377,10 +394,24 @@ fn replica_places(servers: &[rpc::Server]) -> (usize, &'static str) {
     (hosts.collect::<BTreeSet<_>>().len(), "hosts")
 }
 
-async fn resize(context: &Context, name: String, size_bytes: u64) -> Result<(), Failure> {
-    check_size(size_bytes)?;
-    let request = rpc::ResizeVolumeRequest { name, size_bytes };
-    show(context, &context.cluster.resize_volume(request).await?)
+async fn resize(context: &Context, name: String, size: NewSize) -> Result<(), Failure> {
+    check_size(size.bytes)?;
+    let resized = if size.is_relative {
+        let request = rand::random::<u64>() | 1;
+        let request = rpc::GrowVolumeRequest { name, added_bytes: size.bytes, request };
+        match context.cluster.grow_volume(request).await {
+            Err(error) if error.is_transient() => {
+                let hint =
+                    "the volume may have grown; check its size before you repeat the command";
+                return Err(Failure::from(error).hint(hint));
+            }
+            answer => answer?,
+        }
+    } else {
+        let request = rpc::ResizeVolumeRequest { name, size_bytes: size.bytes };
+        context.cluster.resize_volume(request).await?
+    };
+    show(context, &resized)
 }
 
 async fn delete(context: &Context, name: String, keep: Span) -> Result<(), Failure> {

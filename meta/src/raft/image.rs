@@ -237,6 +237,7 @@ fn volume(
     let replicas = remains.replicas.map_or(likely, usize::from).clamp(1, REPLICAS_MAX) as u8;
     let tokens = segments.values().flat_map(|copies| copies.iter().map(|member| member.token));
     let row = VolumeRow {
+        grown_by: Vec::new(),
         sizes: Vec::new(),
         tenure: 0,
         id,

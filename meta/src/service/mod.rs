@@ -28,6 +28,7 @@ mod security;
 mod segments;
 pub(crate) mod servers;
 pub(crate) mod shares;
+mod sizes;
 mod snapshot;
 mod space;
 mod telemetry;
@@ -314,6 +315,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     predict::register(node, &mut routes);
     predict_reports::register(node, &mut routes);
     quota::register(node, &mut routes);
+    sizes::register(node, &mut routes);
     replica_sets::register(node, &mut routes);
     revocations::register(node, &mut routes);
     security::register(node, &mut routes);

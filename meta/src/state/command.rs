@@ -45,6 +45,11 @@ pub(crate) enum Command {
         name: String,
         size_bytes: u64,
     },
+    GrowVolume {
+        name: String,
+        added_bytes: u64,
+        request: u64,
+    },
     RenameVolume {
         name: String,
         to: String,
@@ -317,7 +322,7 @@ impl Command {
             // Proposed only once every node supports the new level.
             | Self::RaiseFeatureLevel { .. } => BASE,
             Self::Attach(args) => args.required_level(),
-            Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
+            Self::GrowVolume { .. } | Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
             Self::ExpireAttachments { .. } | Self::ResumeAttachment { .. } | Self::PublishRevocations(_) => SEGMENT_PLANNING,
             Self::SetReplicas { .. } => DATA_SERVICES,
             Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
@@ -357,6 +362,7 @@ impl Command {
             Self::RemoveServer { .. } => "remove-server",
             Self::CreateVolume(_) => "create-volume",
             Self::ResizeVolume { .. } => "resize-volume",
+            Self::GrowVolume { .. } => "grow-volume",
             Self::RenameVolume { .. } => "rename-volume",
             Self::DeleteVolume { .. } => "delete-volume",
             Self::RestoreVolume { .. } => "restore-volume",

@@ -129,6 +129,9 @@ pub(crate) struct VolumeRow {
     /// The last sizes, ending with the present one. Empty until it is created or resized at feature level 3.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) sizes: Vec<u64>,
+    /// Idempotency keys of the last relative resizes, newest last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) grown_by: Vec<u64>,
     /// The token with which the only writer since then first attached, or 0 if it keeps no record of that.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) tenure: u64,

@@ -45,7 +45,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
          JoinTokens/CreateJoinToken JoinTokens/ListJoinTokens JoinTokens/DeleteJoinToken
-         Limits/SetVolumeLimits Limits/CreateLimitedVolume Quotas/SetQuota
+         Limits/SetVolumeLimits Limits/CreateLimitedVolume Quotas/SetQuota Sizes/GrowVolume Sizes/CreateSizedClone
          Migrations/SetReplicas Pins/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Failovers/ApplyProgram Failovers/ControlProgram
          Attachments/CreateTemporarySnapshot Attachments/ReleaseSnapshot Backups/ExpectBackups

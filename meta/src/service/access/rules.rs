@@ -66,6 +66,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Meta", "SetServer" | "RemoveServer" | "FinishRestore") => only(ADMIN),
         ("Meta", "ListServers" | "ListVolumes" | "ListPrograms" | "ListEvents") => only(READ),
         ("Meta", "CreateVolume" | "ResizeVolume" | "RenameVolume") => only(ADMIN),
+        ("Sizes", "GrowVolume" | "CreateSizedClone") => only(ADMIN),
         ("Meta", "DeleteVolume" | "RestoreVolume" | "PurgeVolume") => only(ADMIN),
         ("Meta", "MovePrimary" | "ForceSegment") => only(ADMIN),
         ("Meta", "RemoveProgram") => {

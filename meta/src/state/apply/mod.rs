@@ -84,6 +84,9 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::RemoveServer { server } => servers::remove(step, *server),
         Command::CreateVolume(args) => volumes::create(step, args),
         Command::ResizeVolume { name, size_bytes } => volumes::resize(step, name, *size_bytes),
+        Command::GrowVolume { name, added_bytes, request } => {
+            volumes::grow(step, name, *added_bytes, *request)
+        }
         Command::RenameVolume { name, to } => volumes::rename(step, name, to),
         Command::DeleteVolume { name, keep_ms } => volumes::delete(step, name, *keep_ms),
         Command::RestoreVolume { id, name } => volumes::restore(step, *id, name),

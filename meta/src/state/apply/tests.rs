@@ -691,6 +691,21 @@ fn volumes_are_created_grown_and_renamed_within_the_rules() {
 }
 
 #[test]
+fn a_relative_resize_applies_once_per_request() {
+    let mut world = World::new(3);
+    world.run(Command::CreateVolume(volume("v", 3))).expect("create");
+    let size = |world: &World| world.state.volume_named("v").expect("exists").size_bytes;
+    let grow =
+        |added_bytes, request| Command::GrowVolume { name: "v".into(), added_bytes, request };
+    let before = size(&world);
+    assert!(world.run(grow(u64::MAX, 1)).is_err());
+    for request in [1, 2, 1, 2] {
+        world.run(grow(4096, request)).expect("grown");
+    }
+    assert_eq!(size(&world), before + 8192);
+}
+
+#[test]
 fn a_new_volume_costs_as_much_whatever_its_size() {
     let rows = |size_bytes| {
         let mut world = World::new(3);
