@@ -142,7 +142,7 @@ jepsen: build
 	export PROPTEST_RNG_SEED=$$TIDEWATER_SEED
 	$(if $(ARGS),,echo "TIDEWATER_SEED=$$TIDEWATER_SEED"; scripts/test.sh -E '$(seeded_tests)')
 	$(if $(ARGS),,cargo test --release --workspace --locked --test jepsen -- --ignored --test-threads 1 failover::)
-	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo:: holders::thousands virtual_machine::)
+	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo:: guests:: holders::thousands virtual_machine::)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 
 upgrade-test: build

@@ -30,6 +30,7 @@ mod fragments;
 mod full;
 mod full_mount;
 mod golden;
+mod guests;
 mod health;
 mod history;
 mod holders;

@@ -137,6 +137,10 @@ impl<D: LocalBlockDevice> Export<D> {
         &self.user.0
     }
 
+    pub(super) fn program(&self) -> &str {
+        &self.user.1
+    }
+
     pub(crate) fn counters(&self) -> &Arc<ExportCounters> {
         &self.counters
     }

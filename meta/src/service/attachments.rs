@@ -66,6 +66,7 @@ pub(super) async fn attach(
             instance: request.instance,
             host: request.host,
             topology: wire::topology(request.topology),
+            attached_as: None,
         },
         take_over: request.take_over,
         take_over_own: request.take_over_own,

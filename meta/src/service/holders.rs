@@ -30,6 +30,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 unary_service! {
     attachments_server::Attachments, attachments_server::AttachmentsServer<Service>;
     send_heartbeats(SessionHeartbeats) -> SessionHeartbeatsReply;
+    attribute_attachment(AttributeRequest) -> Empty;
     open_ancestor(AncestorRequest) -> AttachReply;
     get_ancestor(AncestorRequest) -> Attachment;
     create_temporary_snapshot(CreateSnapshotRequest) -> ListSnapshotsReply;
@@ -79,6 +80,15 @@ fn hear(node: &Node, term: u64, claimed: String, sessions: &[u64]) -> Result<Vec
         }
     }
     Ok(ended)
+}
+
+async fn attribute_attachment(
+    node: &Node,
+    rpc::AttributeRequest { session, program, instance }: rpc::AttributeRequest,
+) -> Result<rpc::Empty, Failure> {
+    let to = (!program.is_empty()).then_some((program, instance));
+    node.propose(Command::AttributeAttachment { session: SessionId(session), to }).await?;
+    Ok(rpc::Empty {})
 }
 
 async fn report_mount(node: &Node, report: rpc::MountReport) -> Result<rpc::Empty, Failure> {

@@ -88,6 +88,11 @@ pub(crate) enum Command {
         session: SessionId,
         force: bool,
     },
+    AttributeAttachment {
+        session: SessionId,
+        /// A program and its instance, or `None` for the holder's own.
+        to: Option<(String, String)>,
+    },
     ExpireAttachments {
         sessions: Vec<SessionId>,
     },
@@ -322,7 +327,7 @@ impl Command {
             // Proposed only once every node supports the new level.
             | Self::RaiseFeatureLevel { .. } => BASE,
             Self::Attach(args) => args.required_level(),
-            Self::GrowVolume { .. } | Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
+            Self::AttributeAttachment { .. } | Self::GrowVolume { .. } | Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
             Self::ExpireAttachments { .. } | Self::ResumeAttachment { .. } | Self::PublishRevocations(_) => SEGMENT_PLANNING,
             Self::SetReplicas { .. } => DATA_SERVICES,
             Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
@@ -372,6 +377,7 @@ impl Command {
             Self::RemoveProgram { .. } => "remove-program",
             Self::Attach(_) => "attach",
             Self::AttachReady { .. } => "attach-ready",
+            Self::AttributeAttachment { .. } => "attribute-attachment",
             Self::Detach { .. } => "detach",
             Self::ExpireAttachments { .. } => "expire-attachments",
             Self::ResumeAttachment { .. } => "resume-attachment",

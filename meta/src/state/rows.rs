@@ -153,13 +153,25 @@ pub(crate) struct Holder {
     pub(crate) instance: String,
     pub(crate) host: String,
     pub(crate) topology: Topology,
+    /// The program and instance that attached, while the attachment is attributed to another program.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) attached_as: Option<Box<(String, String)>>,
 }
 
 impl Holder {
+    /// The program and instance that attached.
+    pub(crate) fn own_names(&self) -> (&String, &String) {
+        self.attached_as.as_deref().map_or((&self.program, &self.instance), |own| (&own.0, &own.1))
+    }
+
+    /// The programs whose SLOs and policies apply, the more specific one first.
+    pub(crate) fn programs(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.program).chain(self.attached_as.as_deref().map(|own| &own.0))
+    }
+
     /// Whether `other` is the same program instance on the same host, possibly restarted.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        (&self.program, &self.instance, &self.host)
-            == (&other.program, &other.instance, &other.host)
+        self.own_names() == other.own_names() && self.host == other.host
     }
 }
 

@@ -55,7 +55,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
     ),
     (
         &[Role::Admin, Role::Server],
-        "Jobs/BeginJob Jobs/LockRollback Jobs/ReportJob Backups/RecordBackup
+        "Jobs/BeginJob Jobs/LockRollback Jobs/ReportJob Backups/RecordBackup Attachments/AttributeAttachment
          Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
          Attachments/SendHeartbeats Attachments/ReportMount Attachments/OpenAncestor Attachments/GetAncestor
          Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
@@ -128,6 +128,11 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Snapshots/FinishRollback", AttachmentRequest { session: session }),
         call!("Snapshots/FinishFlatten", AttachmentRequest { session: session }),
         call!("Meta/GetAttachment", AttachmentRequest { session: session }),
+        call!("Attachments/AttributeAttachment", AttributeRequest { session: session }),
+        call!(
+            "Attachments/AttributeAttachment",
+            AttributeRequest { session: own.session, program: name }
+        ),
         call!("Attachments/SendHeartbeats", SessionHeartbeats { sessions: [own.session, session] }),
         call!("Attachments/OpenAncestor", AncestorRequest { session: session, volume: own.volume }),
         call!("Attachments/OpenAncestor", AncestorRequest { session: own.session, volume: volume }),

@@ -93,6 +93,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Attachments", "SendHeartbeats") => {
             or_program!(USE, |s, r: SessionHeartbeats| s.heartbeats(&r.sessions))
         }
+        ("Attachments", "AttributeAttachment") => {
+            or_program!(USE, |s, r: AttributeRequest| s.attribute(&r))
+        }
         ("Attachments", "ReportMount") => {
             or_program!(USE, |s, r: MountReport| s.volume_id(r.volume))
         }

@@ -139,10 +139,17 @@ impl Scope<'_> {
     /// Ended sessions pass, so that the reply can name them without failing the others.
     pub(super) fn heartbeats(&self, sessions: &[u64]) -> Result<(), Denial> {
         let mut rows = sessions.iter().filter_map(|&id| self.state.attachments.get(&SessionId(id)));
-        rows.try_for_each(|row| match row.holder.program.as_str() {
+        rows.try_for_each(|row| match row.holder.own_names().0.as_str() {
             "" => self.volume_id(row.volume.0),
             program => self.program(program),
         })
+    }
+
+    /// The caller must be able to act both as the holder and as the new program.
+    pub(super) fn attribute(&self, request: &rpc::AttributeRequest) -> Result<(), Denial> {
+        self.session(request.session)?;
+        self.heartbeats(&[request.session])?;
+        if request.program.is_empty() { Ok(()) } else { self.program(&request.program) }
     }
 
     /// A clone's grant does not extend to its ancestors.

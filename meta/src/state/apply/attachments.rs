@@ -282,6 +282,7 @@ pub(super) fn expire(step: &mut Step<'_>, sessions: &[SessionId]) -> Applied {
 
 pub(super) fn end(step: &mut Step<'_>, row: &AttachmentRow, reason: &str) {
     step.state.attachments.remove(&row.session);
+    super::attribution::release(step, &row.holder);
     step.state.index.fencing.remove(&row.session);
     step.state.index.attached.remove(&(row.volume, row.session));
     if !row.request.is_empty() {

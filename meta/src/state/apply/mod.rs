@@ -3,6 +3,7 @@
 //! nothing.
 
 pub(crate) mod attachments;
+mod attribution;
 mod backup;
 pub(crate) mod batch;
 mod cluster;
@@ -97,6 +98,9 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::RegisterProgram { name, instances } => programs::register(step, name, instances),
         Command::RemoveProgram { name, instance } => {
             programs::remove(step, name, instance.as_deref())
+        }
+        Command::AttributeAttachment { session, to } => {
+            attribution::set(step, *session, to.as_ref())
         }
         Command::Attach(args) => snapshot::attach_plain(step, args),
         Command::AttachReady { session, token } => attachments::ready(step, *session, *token),

@@ -87,6 +87,7 @@ fn step() -> impl Strategy<Value = Step> {
     });
     prop_oneof![
         1 => (name(), 1_u8..=4).prop_map(|(name, replicas)| Step::Fixed(Command::CreateVolume(volume(&name, replicas)))),
+        1 => (1_u64..9, prop::option::of((name(), name()))).prop_map(|(s, to)| Step::Fixed(Command::AttributeAttachment { session: SessionId(s), to })),
         1 => (name(), 1_u64..4).prop_map(|(name, request)| Step::Fixed(Command::GrowVolume { name, added_bytes: MIB, request })),
         1 => name().prop_map(|name| Step::Fixed(Command::DeleteVolume { name, keep_ms: 1 })),
         1 => id.clone().prop_map(|id| Step::Fixed(Command::RestoreVolume { id, name: String::new() })),
