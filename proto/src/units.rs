@@ -145,6 +145,12 @@ impl fmt::Display for Span {
     }
 }
 
+/// Writes a count with a noun whose plural ends in "s": "1 finding", "2 findings".
+pub fn counted(count: impl fmt::Display, noun: &str) -> String {
+    let text = format!("{count} {noun}");
+    if text.starts_with("1 ") { text } else { text + "s" }
+}
+
 /// Reads a string, or an integer as its digits.
 pub fn text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
     struct Text;
@@ -246,6 +252,11 @@ mod tests {
         ] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn only_a_count_of_one_is_singular() {
+        assert_eq!([0, 1, 11].map(|n| counted(n, "job")), ["0 jobs", "1 job", "11 jobs"]);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use tidewater_client::{BlockDeviceExt as _, Open, SnapshotUsage, gateway::Gatewa
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, VOLUME_BYTES_MAX},
     rpc,
+    units::counted,
 };
 
 use crate::{
@@ -422,9 +423,9 @@ async fn delete(context: &Context, name: String, keep: Span) -> Result<(), Failu
     }
     let volume = get(context, &name).await?;
     context.confirm(&format!(
-        "Move volume {name} ({}, {} placed segments) to the trash for {keep}?",
+        "Move volume {name} ({}, {}) to the trash for {keep}?",
         ByteSize(volume.size_bytes),
-        volume.segments
+        counted(volume.segments, "placed segment")
     ))?;
     let request = rpc::DeleteVolumeRequest { name, keep_seconds: keep.0.as_secs() };
     show(context, &context.cluster.delete_volume(request).await?)
@@ -447,10 +448,10 @@ async fn trash(context: &Context, verb: TrashVerb) -> Result<(), Failure> {
         TrashVerb::Purge { id: VolumeArg(id), confirmation } => {
             let volume = in_trash(context, id).await?;
             let question = format!(
-                "Destroy volume {} (v{id}, {}, {} placed segments) permanently?",
+                "Destroy volume {} (v{id}, {}, {}) permanently?",
                 volume.name,
                 ByteSize(volume.size_bytes),
-                volume.segments
+                counted(volume.segments, "placed segment")
             );
             confirmation.confirm(&question, &volume.name)?;
             let request = rpc::PurgeVolumeRequest { id };

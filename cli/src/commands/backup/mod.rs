@@ -8,6 +8,8 @@ mod view;
 
 use tidewater_backup::{self as backup, Access, Error, ErrorKind, Lock, Retention};
 
+use tidewater_proto::units::counted;
+
 use self::{
     args::{Location, RetentionArgs},
     view::BackupView,
@@ -149,8 +151,10 @@ async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
     let (backups, objects) = (pruned.retained_backups.len(), pruned.retained_objects);
     if backups + objects > 0 {
         eprintln!(
-            "warning: the server refused to delete {backups} backups and {objects} objects; \
-             prune again when their retention has ended, or check the bucket's policy"
+            "warning: the server refused to delete {} and {}; \
+             prune again when their retention has ended, or check the bucket's policy",
+            counted(backups, "backup"),
+            counted(objects, "object")
         );
     }
     context.output.one(&pruned)
