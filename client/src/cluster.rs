@@ -13,6 +13,7 @@ mod join;
 mod limits;
 mod maintenance;
 mod migration;
+mod outages;
 mod predict;
 mod quota;
 mod revocations;

@@ -13,6 +13,7 @@ pub(crate) mod lineage;
 pub(crate) mod load_map;
 pub(crate) mod lost;
 pub(crate) mod mounts;
+pub(crate) mod outage;
 pub(crate) mod partition;
 pub(crate) mod processes;
 pub(crate) mod resources;

@@ -18,6 +18,7 @@ mod limits;
 mod lineage;
 mod maintenance;
 pub(crate) mod migration;
+mod outages;
 mod pins;
 mod predict;
 mod predict_reports;
@@ -311,6 +312,7 @@ pub(crate) fn feature_routes(node: &Arc<Node>) -> Routes {
     limits::register(node, &mut routes);
     maintenance::register(node, &mut routes);
     migration::register(node, &mut routes);
+    outages::register(node, &mut routes);
     pins::register(node, &mut routes);
     predict::register(node, &mut routes);
     predict_reports::register(node, &mut routes);

@@ -153,7 +153,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Quotas", "SetQuota") => only(ADMIN),
         ("Quotas", "ListQuotas") => only(READ),
 
-        ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") => only(ADMIN),
+        ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") | ("Outages", "CheckOutage") => {
+            only(ADMIN)
+        }
 
         ("Migrations", "ListMigrations" | "GetMigration") => only(READ),
         ("Migrations", "StartMigration" | "PauseMigration" | "ResumeMigration") => only(ADMIN),
