@@ -2,9 +2,9 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `args`, `serve` | the command line; sockets, probes and signals |
+//! | `args`, `serve`, `metrics` | the command line; sockets, probes and signals; metrics |
 //! | `identity`, `controller`, `node` | the three CSI services |
-//! | `kubernetes` | the loops that provision, delete and resize volumes, and that handle node loss |
+//! | `kubernetes` | the loops that provision, delete, resize and snapshot volumes, and that handle drains and node loss |
 //! | `parameters`, `capability` | what a volume may be asked to be, and how it may be used |
 //! | `operations`, `status` | deadlines, exclusion and error codes of calls |
 
@@ -13,6 +13,7 @@ mod capability;
 mod controller;
 mod identity;
 mod kubernetes;
+mod metrics;
 mod node;
 mod operations;
 mod parameters;

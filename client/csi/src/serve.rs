@@ -5,13 +5,20 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use axum::{Router, http::StatusCode, routing::get};
+use axum::{
+    Router,
+    http::{StatusCode, header},
+    routing::get,
+};
+use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use tidewater_client::{Cluster, rpc};
 use tokio::{
     net::{TcpListener, UnixListener},
     signal::unix::{SignalKind, signal},
 };
 use tokio_stream::wrappers::UnixListenerStream;
+
+use crate::metrics::METRICS;
 
 /// Longer than one attempt of a call, so that a single dead meta node does not fail the probe.
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -54,7 +61,7 @@ pub(crate) async fn terminated() {
     }
 }
 
-/// Serves `/healthz` and `/readyz` at `address`, if there is one. Returns only on an error.
+/// Serves `/healthz`, `/readyz` and `/metrics` at `address`, if there is one. Returns only on an error.
 ///
 /// Liveness does not depend on the cluster, because a restart would not end an outage.
 pub(crate) async fn health(
@@ -65,6 +72,10 @@ pub(crate) async fn health(
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen for probes at {address}"))?;
     let routes = Router::new()
+        .route(
+            "/metrics",
+            get(|| async { ([(header::CONTENT_TYPE, CONTENT_TYPE)], METRICS.encode()) }),
+        )
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(move || readiness(cluster.clone())));
     axum::serve(listener, routes).await.context("cannot serve probes")?;

@@ -12,6 +12,8 @@ storageClass:
   name: tidewater
   default: false
   reclaimPolicy: Delete
+  # Or WaitForFirstConsumer. Kubernetes does not allow changing the mode of an existing class.
+  volumeBindingMode: Immediate
   # Kubernetes does not allow changing the parameters of an existing class.
   parameters: {}
   mountOptions: []
@@ -77,6 +79,8 @@ controller:
   replicas: 2
   # The time for which a deleted volume stays in Tidewater's trash.
   keepDeleted: 24h
+  # Without this, `onNodeLoss: evict` has no effect, and the controller may not taint nodes or delete your pods.
+  handleNodeLoss: true
   nodeSelector: {}
   tolerations: []
   resources:
@@ -86,6 +90,8 @@ node:
   kubeletDir: /var/lib/kubelet
   # A port on each node's loopback address, for the probes.
   healthPort: 9809
+  # That port also serves metrics, without authentication. Use 0.0.0.0 to let Prometheus reach them.
+  metricsAddress: 127.0.0.1
   nodeSelector: {}
   tolerations:
     - operator: Exists
@@ -95,8 +101,15 @@ node:
   keeperResources:
     requests: {cpu: 5m, memory: 32Mi}
 
-# The standard sidecar for VolumeSnapshot objects. It needs the snapshot controller and its CRDs in the cluster.
-# This combination has not been tested.
+# Drains and autoscalers wait while the servers need their node. The controller may then create pods in this namespace.
+drainGuard:
+  enabled: true
+
+# The driver serves VolumeSnapshot objects whenever the cluster has the snapshot controller and its CRDs.
+snapshots:
+  enabled: true
+
+# Leaves VolumeSnapshot objects to the standard sidecar instead. This combination has not been tested.
 snapshotter:
   enabled: false
   image: registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0

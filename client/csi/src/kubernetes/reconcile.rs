@@ -8,7 +8,10 @@ use std::{
 };
 
 use futures::StreamExt as _;
-use k8s_openapi::{api::core::v1::ObjectReference, serde::de::DeserializeOwned};
+use k8s_openapi::{
+    api::core::v1::{NodeSelectorRequirement, ObjectReference},
+    serde::de::DeserializeOwned,
+};
 use kube::{
     Api, Client, Resource, ResourceExt as _,
     runtime::{
@@ -23,7 +26,7 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{DRIVER, controller::Controller};
+use crate::{DRIVER, controller::Controller, metrics::METRICS};
 
 /// Maximum concurrent reconciliations per kind of Kubernetes object.
 const CONCURRENCY: u16 = 16;
@@ -59,7 +62,7 @@ fn explain(error: &kube::Error) -> String {
 
 impl Error {
     /// Whether the step only met a concurrent change, which users need not hear of.
-    fn is_race(&self) -> bool {
+    pub(super) fn is_race(&self) -> bool {
         match self {
             Self::Kubernetes(kube::Error::Api(status)) => matches!(status.code, 404 | 409),
             Self::Storage(status) => status.code() == Code::Aborted,
@@ -79,16 +82,23 @@ pub(super) async fn within<T, E: Into<Error>>(
 pub(super) struct Context {
     pub(super) client: Client,
     pub(super) controller: Controller,
+    /// Selects the nodes that run the node plugin.
+    pub(super) node_labels: Vec<NodeSelectorRequirement>,
     recorder: Recorder,
     /// Consecutive failures, by the object's UID.
     failures: Mutex<BTreeMap<Option<String>, u32>>,
 }
 
 impl Context {
-    pub(super) fn new(client: Client, controller: Controller, identity: String) -> Self {
+    pub(super) fn new(
+        client: Client,
+        controller: Controller,
+        identity: String,
+        node_labels: Vec<NodeSelectorRequirement>,
+    ) -> Self {
         let reporter = Reporter { controller: DRIVER.to_owned(), instance: Some(identity) };
         let recorder = Recorder::new(client.clone(), reporter);
-        Self { client, controller, recorder, failures: Mutex::default() }
+        Self { client, controller, node_labels, recorder, failures: Mutex::default() }
     }
 
     /// Records an event on `object`. A failure is only logged, because nothing depends on events.
@@ -99,6 +109,7 @@ impl Context {
         reason: &str,
         mut note: String,
     ) {
+        METRICS.count_event(reason);
         note.truncate(note.floor_char_boundary(NOTE_BYTES_MAX));
         // The recorder merges events that differ only in their notes, which would hide a new error behind an old one.
         let action = format!("{reason}-{:08x}", xxh3_64(note.as_bytes()) as u32);

@@ -33,7 +33,9 @@ use self::{
 };
 use crate::{
     args::{Global, socket_path},
-    identity, serve,
+    identity,
+    metrics::{METRICS, Measured},
+    serve,
     spec::node_server::NodeServer,
 };
 
@@ -72,7 +74,7 @@ pub(crate) struct NodeArgs {
     /// Block device driver; the default is nbd if its kernel module is loaded, and otherwise fuse
     #[arg(long, value_enum)]
     driver: Option<DriverName>,
-    /// Serve /healthz and /readyz on this address
+    /// Serve /healthz, /readyz and /metrics on this address
     #[arg(long, value_name = "ADDRESS")]
     health_address: Option<SocketAddr>,
 }
@@ -127,6 +129,7 @@ impl Drop for Exit {
 /// Runs the node plugin until it is asked to stop and the keeper holds every mount.
 pub(crate) fn run(global: &Global, args: NodeArgs) -> anyhow::Result<()> {
     check(&args)?;
+    METRICS.set_role("csi-node");
     // The runtime's threads inherit this.
     tidewater_mount::set_io_flusher(true);
     serve::block_on(async {
@@ -181,7 +184,7 @@ async fn serve_node(cluster: Cluster, args: NodeArgs) -> anyhow::Result<()> {
     let routes = || {
         Server::builder()
             .add_service(identity::service())
-            .add_service(NodeServer::new(service.clone()))
+            .add_service(Measured(NodeServer::new(service.clone())))
     };
     let registered = async {
         match &args.registration_dir {

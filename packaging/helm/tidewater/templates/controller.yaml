@@ -14,6 +14,8 @@ spec:
         {{- include "tidewater.labels" $this | nindent 8 }}
       annotations:
         kubectl.kubernetes.io/default-container: controller
+        # The emptyDir holds only a socket.
+        cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
     spec:
       {{- include "tidewater.pod" . | nindent 6 }}
       {{- include "tidewater.placement" .Values.controller | nindent 6 }}
@@ -41,6 +43,18 @@ spec:
             - --health-address=0.0.0.0:9808
             - {{ printf "--volume-prefix=%s" .Values.volumePrefix | quote }}
             - --keep-deleted={{ .Values.controller.keepDeleted }}
+            {{- if and (include "tidewater.snapshots" .) (not .Values.snapshotter.enabled) }}
+            - --snapshots
+            {{- end }}
+            {{- if include "tidewater.drainGuard" . }}
+            - --drain-guard
+            {{- end }}
+            {{- if not (dig "handleNodeLoss" true .Values.controller) }}
+            - --ignore-node-loss
+            {{- end }}
+            {{- range $key, $value := .Values.node.nodeSelector }}
+            - {{ printf "--node-label=%s=%s" $key $value | quote }}
+            {{- end }}
           {{- include "tidewater.image" . | nindent 10 }}
           env:
             {{- include "tidewater.environment" . | nindent 12 }}

@@ -59,7 +59,7 @@ spec:
             - --kubernetes
             - --node-name=$(NODE_NAME)
             - --cgroup-root=/host/cgroup
-            - --health-address=127.0.0.1:{{ $port }}
+            - --health-address={{ .Values.node.metricsAddress | default "127.0.0.1" }}:{{ $port }}
             # Without the @, the kubelet sends an HTTP/2 authority that the plugin's gRPC library rejects.
             - --socket={{ $kubelet }}/plugins/{{ include "tidewater.driver" . }}/tidewater@csi.sock
             - --registration-dir={{ $kubelet }}/plugins_registry
