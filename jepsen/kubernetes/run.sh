@@ -2,7 +2,7 @@
 # Runs the Kubernetes tests or the benchmark on a new cluster of three nodes, and removes the cluster.
 #
 #   run.sh BINARY_DIRECTORY test [TEST...]    a test is a module, a class or a method: test_volumes.Volumes
-#   run.sh BINARY_DIRECTORY bench [--quick]
+#   run.sh BINARY_DIRECTORY bench [--quick] [--only MEASUREMENT]
 #   run.sh BINARY_DIRECTORY start             install the chart, and leave the cluster running
 #
 # After `start`, run `python3 -m unittest TEST...` in this directory, and finally `scripts/kubernetes.sh down`.
