@@ -13,14 +13,14 @@ spec:
       labels:
         {{- include "tidewater.labels" $this | nindent 8 }}
       annotations:
-        kubectl.kubernetes.io/default-container: controller
-        # The emptyDir holds only a socket.
-        cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
+        {{- /* The pod is safe to evict, because its emptyDir holds only a socket. */}}
+        {{- $own := dict "kubectl.kubernetes.io/default-container" "controller" "cluster-autoscaler.kubernetes.io/safe-to-evict" "true" }}
+        {{- merge dict .Values.controller.podAnnotations $own | toYaml | nindent 8 }}
     spec:
       {{- include "tidewater.pod" . | nindent 6 }}
       {{- include "tidewater.placement" .Values.controller | nindent 6 }}
       serviceAccountName: tidewater-controller
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ quote .Values.controller.priorityClassName }}
       securityContext:
         {{- include "tidewater.nonRootPod" . | nindent 8 }}
       # Unlike anti-affinity, this also allows two replicas in a cluster of one node.

@@ -15,11 +15,11 @@ template:
       {{- include "tidewater.selector" "guard" | nindent 6 }}
     annotations:
       # The autoscaler would otherwise never evict a pod with this kind of owner. The budgets still apply.
-      cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
+      {{- merge (dict "cluster-autoscaler.kubernetes.io/safe-to-evict" "true") .Values.jobs.podAnnotations | toYaml | nindent 6 }}
   spec:
     {{- include "tidewater.pod" . | nindent 4 }}
     serviceAccountName: tidewater-guard
-    priorityClassName: system-node-critical
+    priorityClassName: {{ quote .Values.cluster.priorityClassName }}
     terminationGracePeriodSeconds: 1
     # The pod bypasses the scheduler, so no other taint affects it. Karpenter would skip a pod that tolerates all.
     tolerations:

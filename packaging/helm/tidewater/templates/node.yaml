@@ -46,6 +46,8 @@ spec:
     metadata:
       labels:
         {{- include "tidewater.labels" $this | nindent 8 }}
+      annotations:
+        {{- toYaml .Values.node.podAnnotations | nindent 8 }}
     spec:
       {{- include "tidewater.nodePod" . | nindent 6 }}
       serviceAccountName: tidewater-node
