@@ -6,9 +6,10 @@ import os
 import statistics
 import time
 
+from test_postgresql import drain_all_nodes
+
 import release
 from cluster import NODES, container_id, ctr, on
-from test_postgresql import drain_all_nodes
 from workspace import Workspace, Writer, fault, pod_spec
 
 VOLUMES_PER_POD = 10

@@ -2,11 +2,12 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+from test_controller import paused
+from test_postgresql import drain_all_nodes
+
 import release
 from cluster import API, NODES, eventually, script, send_signal
 from drains import await_blocked, cordon, evict, uncordon_all
-from test_controller import paused
-from test_postgresql import drain_all_nodes
 from workspace import TestCase, Writer
 
 

@@ -1,10 +1,12 @@
 """A PostgreSQL StatefulSet under pgbench loses no committed row."""
 
+from datetime import datetime
 from pathlib import Path
 
 import release
-from cluster import NODES, Daemon, ctr, eventually, on, scratch_directory, script
+from cluster import NODES, Daemon, eventually, on, scratch_directory, script
 from drains import cordon, drain, uncordon_all
+from previous import PREVIOUS_IMAGE, install_previous_chart
 from workspace import TestCase, fault, pod_spec
 
 SERVER = """
@@ -138,21 +140,28 @@ class PostgreSql(TestCase):
         self.assertEqual(len(set(database.query(SUMS))), 1)
 
     def upgrade(self):
-        """Upgrades to another tag of the image, which replaces every pod."""
+        """Upgrades from the previous chart, which replaces every pod."""
         rolled = ("meta", "chunkserver", "controller", "node", "keeper")
-        image = release.ready_pod("node")["spec"]["containers"][0]["image"]
-        tag = self.space.namespace
-        for node in NODES:
-            ctr(node, "images", "tag", image, f"localhost/tidewater:{tag}")
-        release.install(f"--set=image.tag={tag}")
+        moved = release.refusal("--set=cluster.dataDir=/var/lib/moved,cluster.chunkserver.devices[0].name=other")
+        self.assertRegex(moved, "(?s)dataDir changes from /var/lib/tidewater to.*loses d0 in dataDir")
+        self.assertIn("--reset-then-reuse-values", release.refusal("--reuse-values"))
+        release.install()
 
-        def tags():
-            pods = (pod for component in rolled for pod in release.pods(component))
-            return {pod["spec"]["containers"][0]["image"].rpartition(":")[2] for pod in pods}
+        def images():
+            return {pod["spec"]["containers"][0]["image"] for each in rolled for pod in release.pods(each)}
 
-        eventually("the old pods to exit", lambda: tags() == {tag})
+        def times(component):
+            return [datetime.fromisoformat(pod["metadata"]["creationTimestamp"]) for pod in release.pods(component)]
+
+        eventually("the old pods to exit", lambda: PREVIOUS_IMAGE not in images())
+        (backup,) = (file for node in NODES for file in release.data_directory(node).glob("backups/upgrade-*"))
+        self.assertLessEqual(int(backup.stat().st_mtime), min(times("meta")).timestamp())
+        self.assertLess(max(times("meta")), min(times("chunkserver")))
+        self.assertEqual(len(release.tidewater("node", "list")["items"]), len(NODES))
+        release.tidewater("cluster", "upgrade", "finalize", "--yes")
 
     def test_commits_survive_an_upgrade_and_a_node_loss(self):
+        install_previous_chart()
         pod = start_database(self.space)
         database = Database(pod)
 

@@ -2,10 +2,11 @@
 
 import time
 
-import release
-from cluster import API
 from snapshot_controller import CLASSES, CONTENTS, GROUP, Snapshot, create, install_definitions, remove_definitions
 from test_controller import paused
+
+import release
+from cluster import API
 from workspace import TestCase
 
 

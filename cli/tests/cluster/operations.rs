@@ -84,13 +84,14 @@ const INSPECT: &str = "Inspecting a cluster";
 /// Sections that each run on a fresh, healthy cluster.
 const ON_ANY: [&str; 6] = ["Managing volumes", INSPECT, ATTACH, "Programs", "Events", "Upgrading"];
 
-/// This guide needs a Kubernetes cluster, so `make test-kubernetes` runs its commands.
-const KUBERNETES_GUIDE: &str = "docs/guides/kubernetes.md";
+/// The guides with this prefix need a Kubernetes cluster, so `make test-kubernetes` runs their commands.
+const KUBERNETES_GUIDES: &str = "docs/guides/kubernetes";
 
 /// All sections of the other guides that contain commands.
 fn shown() -> Vec<Section> {
-    let guides =
-        pages().into_iter().filter(|name| name.starts_with(GUIDES) && name != KUBERNETES_GUIDE);
+    let guides = pages()
+        .into_iter()
+        .filter(|name| name.starts_with(GUIDES) && !name.starts_with(KUBERNETES_GUIDES));
     let all = guides.flat_map(|name| sections(&page(&name)));
     all.filter(|section| !section.commands.is_empty()).collect()
 }
@@ -127,8 +128,11 @@ pub(crate) fn section(title: &str) -> Vec<String> {
 
 #[test]
 fn every_guide_section_with_commands_is_run() {
-    let kubernetes_tests = page("jepsen/kubernetes/test_guide.py");
-    for Section { title, commands } in sections(&page(KUBERNETES_GUIDE)) {
+    let kubernetes_tests = ["guide", "recovery"]
+        .map(|name| page(&format!("jepsen/kubernetes/test_{name}.py")))
+        .concat();
+    let guides = pages().into_iter().filter(|name| name.starts_with(KUBERNETES_GUIDES));
+    for Section { title, commands } in guides.flat_map(|name| sections(&page(&name))) {
         let is_run = kubernetes_tests.contains(&format!("self.run_section({title:?}"));
         assert!(is_run || commands.is_empty(), "no test runs the commands of {title:?}");
     }
