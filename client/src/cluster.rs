@@ -6,6 +6,7 @@ mod console;
 mod erasure;
 mod failover;
 mod flatten;
+pub(crate) mod handover;
 mod health;
 mod import;
 mod jobs;

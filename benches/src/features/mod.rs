@@ -7,6 +7,7 @@ mod cores;
 mod erasure;
 mod failover;
 mod fairness;
+mod handover;
 mod import;
 mod limits;
 mod migration;
@@ -38,6 +39,8 @@ pub(crate) enum Feature {
     Fairness(fairness::Args),
     /// `volume import` against `qemu-img convert` to the gateway
     Import(import::Args),
+    /// Live migration: what moving a disk's lock adds to the guest's pause
+    Handover(handover::Args),
     /// Limits: how closely a saturated volume keeps to them
     Limits(limits::Args),
     /// Migrations: the pause at the switch, the rate, and client latency
@@ -73,6 +76,7 @@ impl Feature {
             Self::Failover(args) => failover::run(args),
             Self::Fairness(args) => fairness::run(args),
             Self::Import(args) => import::run(args),
+            Self::Handover(args) => handover::run(args),
             Self::Limits(args) => limits::run(args),
             Self::Migration(args) => migration::run(args),
             Self::Mount(args) => mount::run(args),

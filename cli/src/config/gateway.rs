@@ -53,6 +53,14 @@ pub(crate) struct GatewayFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) export_all: bool,
+    /// Attach the listed exports only while they have clients
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) on_demand: bool,
+    /// Take a volume over from any holder that has been silent for this long, at least 6s (default never)
+    #[arg(long, value_name = "DURATION")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) take_over_after: Option<Span>,
     /// Limit each exclusive volume to one client, which may use several connections
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -154,6 +162,8 @@ impl GatewayFile {
             threads: flags.threads.or(self.threads),
             volume_threads: flags.volume_threads.or(self.volume_threads),
             export_all: flags.export_all || self.export_all,
+            on_demand: flags.on_demand || self.on_demand,
+            take_over_after: flags.take_over_after.or(self.take_over_after),
             one_client: flags.one_client || self.one_client,
             state_dir: flags.state_dir.or(self.state_dir),
             topology: self.topology.overridden(flags.topology),

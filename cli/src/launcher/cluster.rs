@@ -563,6 +563,8 @@ impl Cluster {
             threads: None,
             volume_threads: None,
             export_all: false,
+            on_demand: false,
+            take_over_after: None,
             one_client: false,
             state_dir: None,
             topology: TopologyFile::default(),

@@ -36,6 +36,8 @@ const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7492);
 /// Default request timeout. It outlasts a server reboot, because file systems turn read-only after an I/O
 /// error.
 const IO_TIMEOUT: Duration = Duration::from_mins(10);
+/// Three heartbeats. The meta leader enforces the same minimum.
+const SILENCE_MIN: Duration = Duration::from_secs(6);
 /// Connections at once; more are refused.
 const CONNECTIONS_MAX: usize = 256;
 
@@ -64,6 +66,18 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     });
     let reload = Reload { path: config, take_over: flag, flagged: flagged.collect() };
     file.export.extend(reload.flagged.iter().cloned());
+    if file.on_demand && file.export.iter().any(|export| export.take_over == TakeOverName::Any) {
+        let why =
+            "take-over=any cannot apply to --on-demand, where a mere query would fence a writer";
+        return Err(
+            Failure::new(Code::Usage, why).hint("give --take-over=own or --take-over-after")
+        );
+    }
+    if file.take_over_after.is_some_and(|silence| silence.0 < SILENCE_MIN) {
+        let why =
+            "take-over-after must be at least 6s, or a late heartbeat would fence a running holder";
+        return Err(Failure::new(Code::Usage, why));
+    }
     let template = ExportFile { volume: String::new(), mode, take_over, program, instance };
     let template = file.export_all.then(|| library_export(template));
     if file.meta.is_empty() {
@@ -158,6 +172,7 @@ async fn serve(
     let inherited = inherited().map_err(anyhow::Error::from)?;
     let threads =
         file.threads.and_then(Count::exactly).unwrap_or_else(|| Resources::detect().cores);
+    let (on_demand, take_over_after) = (file.on_demand, file.take_over_after);
     let volume_threads = file.volume_threads.and_then(Count::exactly);
     let (state, one_client) = (state_directory(&file), file.one_client);
     let config = library_config(file, !inherited.is_empty());
@@ -172,6 +187,12 @@ async fn serve(
     }
     if let Some(threads) = volume_threads {
         gateway = gateway.volume_threads(threads);
+    }
+    if on_demand {
+        gateway = gateway.on_demand();
+    }
+    if let Some(silence) = take_over_after {
+        gateway = gateway.take_over_after(silence.0);
     }
     if let Some(directory) = state {
         gateway = gateway.state_directory(directory);

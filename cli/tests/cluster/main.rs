@@ -31,6 +31,7 @@ mod full;
 mod full_mount;
 mod golden;
 mod guests;
+mod handover;
 mod health;
 mod history;
 mod holders;

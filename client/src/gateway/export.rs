@@ -7,7 +7,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES},
     ids::VolumeId,
+    rpc::HandoverStage,
 };
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -44,6 +46,7 @@ pub struct Export<D> {
     disconnect: CancellationToken,
     /// Set if connections move to another export once they have chosen this one.
     home: Option<Home>,
+    handover: Option<watch::Receiver<HandoverStage>>,
 }
 
 /// The state that an export shares with the export at its [`Home`].
@@ -96,6 +99,7 @@ impl<D: LocalBlockDevice> Export<D> {
             shared: false,
             disconnect,
             home: None,
+            handover: None,
         }
     }
 
@@ -122,6 +126,19 @@ impl<D: LocalBlockDevice> Export<D> {
 
     pub(super) fn home(&self) -> Option<&Home> {
         self.home.as_ref()
+    }
+
+    pub(super) fn following(self, handover: watch::Receiver<HandoverStage>) -> Self {
+        Self { handover: Some(handover), ..self }
+    }
+
+    pub(super) fn handover(&self) -> HandoverStage {
+        self.handover.as_ref().map_or(HandoverStage::None, |stage| *stage.borrow())
+    }
+
+    /// Whether the volume is attached at both ends of a handover.
+    pub(super) fn is_moving(&self) -> bool {
+        !matches!(self.handover(), HandoverStage::None | HandoverStage::Announced)
     }
 
     pub(super) fn of_volume(self, id: VolumeId) -> Self {

@@ -109,6 +109,9 @@ pub struct Gateway {
     /// The settings of on-demand exports.
     template: Option<ExportConfig>,
     threads: NonZeroUsize,
+    /// Whether the configured exports are attached on demand too.
+    is_on_demand: bool,
+    take_over_after: Option<Duration>,
     volume_threads: Option<NonZeroUsize>,
     state_directory: Option<PathBuf>,
     has_client_limit: bool,
@@ -183,10 +186,25 @@ impl Gateway {
             reloads,
             template,
             threads,
+            is_on_demand: false,
+            take_over_after: None,
             volume_threads,
             state_directory,
             has_client_limit,
         })
+    }
+
+    /// Attaches the configured exports only while they have clients, so that several gateways can list one volume.
+    /// [`TakeOver::Any`] is treated as [`TakeOver::Own`].
+    #[must_use]
+    pub fn on_demand(self) -> Self {
+        Self { is_on_demand: true, ..self }
+    }
+
+    /// Sets [`Open::take_over_after`] for attaching a volume at start-up, at a reload, or for a waiting client.
+    #[must_use]
+    pub fn take_over_after(self, silence: Duration) -> Self {
+        Self { take_over_after: Some(silence), ..self }
     }
 
     /// Records the attachments and their clients in `directory`, which belongs to this gateway alone.
@@ -308,7 +326,7 @@ impl Gateway {
         let mut server = Server::new(Vec::new(), self.config.max_connections, self.metrics.clone());
         let (demand, demands) = mpsc::channel(1);
         (server.guests, server.on_resize) = (self.follow_guests(), self.on_resize);
-        server.demands = self.template.is_some().then_some(demand);
+        (server.demands, server.exports_all) = (Some(demand), self.template.is_some());
         server.names = self.follow_names();
         let ledger = Rc::new(Ledger::new(self.state_directory.clone(), self.has_client_limit));
         server.ledger = Some(Rc::clone(&ledger));
@@ -376,6 +394,7 @@ impl Gateway {
         loops: &Loops,
         ledger: &Ledger,
         export: &ExportConfig,
+        take_over_after: Option<Duration>,
         stop: &CancellationToken,
     ) -> Result<Export<Hosted>, GatewayError> {
         let mut open =
@@ -385,6 +404,7 @@ impl Gateway {
             open = open.io_timeout(io_timeout);
         }
         open.threads = self.volume_threads;
+        (open.take_over_after, open.accepts_handover) = (take_over_after, true);
         let (contents, was_held) = ledger.past(export.name());
         (open.tenure, open.keeps_loss) = (Some(contents.tenure), true);
         open = match export.take_over {

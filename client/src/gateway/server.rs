@@ -219,8 +219,10 @@ pub struct Server<D> {
     metrics: GatewayMetrics,
     /// The reference count tracks how many over-limit connections are being rejected.
     surplus: Rc<()>,
-    /// Set if clients may ask for any volume.
+    /// Set if the exports are volumes.
     pub(super) demands: Option<mpsc::Sender<Demand<D>>>,
+    /// Whether clients may ask for any volume.
+    pub(super) exports_all: bool,
     /// Set if the exports are volumes of a cluster that uses TLS.
     pub(super) names: Option<VolumeNames>,
     /// Set if the exports are volumes.
@@ -242,6 +244,7 @@ impl<D: LocalBlockDevice> Server<D> {
             metrics,
             surplus,
             demands: None,
+            exports_all: false,
             names: None,
             ledger: None,
             guests: None,
@@ -297,12 +300,12 @@ impl<D: LocalBlockDevice> Server<D> {
         offered: &[Rc<Export<D>>],
         visitor: Option<&Visitor>,
     ) -> Option<Catalog<D>> {
-        let is_limited = visitor.is_some_and(|visitor| visitor.ledger.has_limit);
-        (self.demands.is_some() || is_limited).then(|| Catalog {
-            demands: self.demands.clone(),
+        Some(Catalog {
+            demands: self.demands.clone()?,
+            exports_all: self.exports_all,
             access: access.clone(),
             offered: offered.iter().map(Rc::downgrade).collect(),
-            has_default: self.has_default(),
+            has_default: !self.exports_all && self.planned.get() <= 1,
             visitor: visitor.cloned(),
         })
     }

@@ -240,6 +240,7 @@ fn volume(
         grown_by: Vec::new(),
         sizes: Vec::new(),
         tenure: 0,
+        handover: None,
         id,
         name: format!("recovered-{id}"),
         size_bytes: (u64::from(last) + 1) * remains.segment_bytes,

@@ -10,6 +10,7 @@ mod console;
 mod erasure;
 mod failover;
 pub(crate) mod failure;
+mod handover;
 mod health;
 mod holders;
 mod jobs;

@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    backup, erasure, failover, job, join, limits, migration, predict, quota,
+    backup, erasure, failover, handover, job, join, limits, migration, predict, quota,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Process, Topology, is_default},
     slo, snapshot, tiering,
@@ -25,7 +25,7 @@ pub(crate) const REPAIR: &str = "repair";
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Proposal {
-    /// Unix time on the proposer's clock. For display, and for the expiry of join tokens.
+    /// Unix time on the proposer's clock. For display, and for the expiry of join tokens and announcements.
     pub(crate) now_ms: u64,
     pub(crate) command: Command,
 }
@@ -147,6 +147,7 @@ pub(crate) enum Command {
     Tiering(tiering::Op),
     Erasure(erasure::Op),
     Failover(failover::Op),
+    Handover(handover::Op),
 }
 
 /// Creates the cluster.
@@ -231,6 +232,11 @@ pub(crate) struct Terms {
     pub(crate) excludes_writers: bool,
     /// The tenure that an exclusive writer continues, if the volume still has it.
     pub(crate) tenure: Option<u64>,
+    /// Other holders that may be replaced, because the leader has found them silent.
+    #[serde(default)]
+    pub(crate) silent: Vec<SessionId>,
+    #[serde(default)]
+    pub(crate) accepts_handover: bool,
 }
 
 impl Attach {
@@ -344,6 +350,7 @@ impl Command {
             Self::Tiering(op) => op.required_level(),
             Self::Erasure(op) => op.required_level(),
             Self::Failover(op) => op.required_level(),
+            Self::Handover(op) => op.required_level(),
         }
     }
 
@@ -406,6 +413,7 @@ impl Command {
             Self::Tiering(_) => "tiering",
             Self::Erasure(_) => "erasure",
             Self::Failover(_) => "failover",
+            Self::Handover(_) => "handover",
         }
     }
 }

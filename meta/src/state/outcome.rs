@@ -65,8 +65,9 @@ pub(crate) enum Rejected {
     #[error("{replicas} replicas: must be 1 to 5")]
     BadReplicas { replicas: u8 },
     #[error(
-        "volume is attached in session {session} by program {program:?}, instance {instance:?}, \
-         host {host:?}"
+        "volume is attached in session {} by program {program:?}, instance {instance:?}, \
+         host {host:?}",
+        .session.0
     )]
     Attached { session: SessionId, program: String, instance: String, host: String },
     #[error("volume {id} is not in the trash")]
@@ -86,7 +87,7 @@ pub(crate) enum Rejected {
     UnknownProgram { name: String },
     #[error("program {name:?} has no instance {instance:?}")]
     UnknownInstance { name: String, instance: String },
-    #[error("no session {session}")]
+    #[error("no session {}", .session.0)]
     UnknownSession { session: SessionId },
     #[error("the attachment of this request has ended")]
     RequestEnded,

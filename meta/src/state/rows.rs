@@ -9,6 +9,8 @@ use tidewater_proto::{
     record::{CopyReport, Durability, ServerAddress},
 };
 
+use super::handover::Handover;
+
 /// The cluster's constants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterRow {
@@ -132,9 +134,11 @@ pub(crate) struct VolumeRow {
     /// Idempotency keys of the last relative resizes, newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) grown_by: Vec<u64>,
-    /// The token with which the only writer since then first attached, or 0 if it keeps no record of that.
+    /// Identifies the period in which the volume has had its present writer, or 0 if that writer keeps no record of it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) tenure: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) handover: Option<Box<Handover>>,
 }
 
 /// How a volume is attached.
@@ -187,6 +191,8 @@ pub(crate) struct Process {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum AttachState {
+    /// The destination of a handover, which only reads until the lock moves.
+    Incoming,
     Fencing,
     Ready,
 }
@@ -299,6 +305,7 @@ pub(crate) enum EventKind {
     VolumeUnpinned,
     Attached,
     Detached,
+    HandoverChanged,
     SegmentPlaced,
     MemberRemoved,
     MemberLost,
@@ -369,6 +376,7 @@ impl EventKind {
             Self::VolumeUnpinned => "volume-unpinned",
             Self::Attached => "attached",
             Self::Detached => "detached",
+            Self::HandoverChanged => "handover-changed",
             Self::SegmentPlaced => "segment-placed",
             Self::MemberRemoved => "member-removed",
             Self::MemberLost => "member-lost",

@@ -58,6 +58,8 @@ const EXPECTED: &[(&[Role], &str)] = &[
         "Jobs/BeginJob Jobs/LockRollback Jobs/ReportJob Backups/RecordBackup Attachments/AttributeAttachment
          Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
          Attachments/SendHeartbeats Attachments/ReportMount Attachments/OpenAncestor Attachments/GetAncestor
+         Attachments/AnnounceHandover Attachments/WithdrawHandover Attachments/WatchHandover
+         Attachments/ClaimLock Attachments/YieldLock
          Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
     ),
     (
@@ -127,6 +129,10 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Snapshots/GetSnapshot", SnapshotRequest { volume: name }),
         call!("Snapshots/FinishRollback", AttachmentRequest { session: session }),
         call!("Snapshots/FinishFlatten", AttachmentRequest { session: session }),
+        call!("Attachments/AnnounceHandover", HandoverRequest { volume: name }),
+        call!("Attachments/WithdrawHandover", HandoverRequest { volume: name }),
+        call!("Attachments/WatchHandover", WatchHandoverRequest { session: session }),
+        call!("Attachments/ClaimLock", AttachmentRequest { session: session }),
         call!("Meta/GetAttachment", AttachmentRequest { session: session }),
         call!("Attachments/AttributeAttachment", AttributeRequest { session: session }),
         call!(
@@ -144,6 +150,7 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Meta/Watch", WatchRequest { filter: Filter::Volume(volume) }),
         call!("Meta/Detach", DetachRequest { session: session }),
         call!("Meta/Detach", DetachRequest { session: own.session, request: name }),
+        call!("Attachments/YieldLock", AttachmentRequest { session: session }),
     ]
 }
 

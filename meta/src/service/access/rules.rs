@@ -102,6 +102,15 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Attachments", "OpenAncestor" | "GetAncestor") => {
             or_program!(USE, |s, r: AncestorRequest| s.ancestor(r))
         }
+        ("Attachments", "AnnounceHandover" | "WithdrawHandover") => {
+            or_program!(USE, |s, r: HandoverRequest| s.volume(&r.volume))
+        }
+        ("Attachments", "WatchHandover") => {
+            or_program!(USE, |s, r: WatchHandoverRequest| s.session(r.session))
+        }
+        ("Attachments", "ClaimLock" | "YieldLock") => {
+            or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
+        }
         ("Attachments", "ReleaseSnapshot") => only(ADMIN),
         ("Attachments", "CreateTemporarySnapshot") => {
             or_program!(ADMIN, |s, r: CreateSnapshotRequest| s.volumes(&r.volumes))

@@ -10,6 +10,7 @@ mod cluster;
 pub(crate) mod erasure;
 mod events;
 pub(crate) mod failover;
+mod handover;
 pub(crate) mod job;
 pub(crate) mod join;
 mod limits;
@@ -140,5 +141,6 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Tiering(op) => tiering::apply(step, op),
         Command::Erasure(op) => erasure::apply(step, op),
         Command::Failover(op) => failover::apply(step, op),
+        Command::Handover(op) => handover::apply(step, op),
     }
 }

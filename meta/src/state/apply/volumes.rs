@@ -96,6 +96,7 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateVolume) -> Outcome {
         grown_by: Vec::new(),
         sizes: records_sizes(step.state).then_some(args.size_bytes).into_iter().collect(),
         tenure: 0,
+        handover: None,
     };
     let detail = format!("{id}, {} bytes, {} replicas", args.size_bytes, args.replicas);
     step.event(EventKind::VolumeCreated, note(&volume, detail));
