@@ -67,8 +67,7 @@ function placement({ servers, volume }) {
   const segments = `${number(volume.placedSegments)} of ${plural(Math.ceil(volume.sizeBytes / volume.segmentBytes), "segment")}`;
   return [
     list,
-    servers.length > 0 &&
-      note(`Placed: ${segments} of ${bytes(volume.segmentBytes)}. The counts are segments.`),
+    servers.length > 0 && note(`Placed: ${segments} of ${bytes(volume.segmentBytes)}. The counts are segments.`),
     volume.parent && note(`Data that the clone has not overwritten is stored with ${volume.parent}.`),
   ];
 }
