@@ -9,6 +9,7 @@ pub(crate) mod findings;
 pub(crate) mod fleet;
 pub(crate) mod headroom;
 pub(crate) mod holders;
+pub(crate) mod latencies;
 pub(crate) mod lineage;
 pub(crate) mod load_map;
 pub(crate) mod lost;
