@@ -158,16 +158,17 @@ impl<'a> Pending<'a> {
         }
     }
 
-    /// Writes one changed chunk.
+    /// Writes one changed chunk. Blocks are overwritten in place only if the change `is_replayed` after a crash.
     pub(super) fn destage(
         &mut self,
         replica: ReplicaId,
         chunk: u32,
         row: Option<ChunkRow>,
         over: &ChunkOverlay,
+        is_replayed: bool,
     ) -> Result<(), Fault> {
-        if !self.adopt_extents(replica, chunk, row.as_ref(), over) {
-            self.write_changes(replica, chunk, row, over)?;
+        if !self.adopt_extents(replica, chunk, row.as_ref(), over, is_replayed) {
+            self.write_changes(replica, chunk, row, over, is_replayed)?;
         }
         self.chunks += 1;
         self.writes.flush_if_full()?;
@@ -185,6 +186,7 @@ impl<'a> Pending<'a> {
         chunk: u32,
         row: Option<ChunkRow>,
         over: &ChunkOverlay,
+        is_replayed: bool,
     ) -> Result<(), Fault> {
         let device = row.as_ref().and_then(|row| self.store.device(row.place?.device));
         let cost = if device.is_some_and(|device| device.tier == Tier::Hdd) { HDD } else { NVME };
@@ -192,7 +194,7 @@ impl<'a> Pending<'a> {
         let mixes = self.mixes(replica) || !device.is_some_and(Device::is_unlimited);
         match (plan(row.as_ref(), over, cost), row) {
             (Plan::Remove, row) => self.empty(replica, chunk, row.as_ref(), over.changed),
-            (Plan::InPlace, Some(row)) => {
+            (Plan::InPlace, Some(row)) if is_replayed || written(over).next().is_none() => {
                 let spots = (mixes && is_scattered(over, NVME)).then(|| self.spots(&row, over));
                 let row = match spots.flatten() {
                     Some(spots) => self.mix(replica, chunk, row, over, spots),
@@ -200,7 +202,7 @@ impl<'a> Pending<'a> {
                 };
                 self.put_row(replica, chunk, row);
             }
-            (Plan::Merge, Some(row)) => match self.spots(&row, over) {
+            (Plan::InPlace | Plan::Merge, Some(row)) => match self.spots(&row, over) {
                 Some(spots) => {
                     let whole = self.merge(&row, over)?;
                     if plan(Some(&row), &whole, NVME) == Plan::Remove {

@@ -5,7 +5,8 @@
 //!
 //! Overwriting a full block in place is safe: its entry stays in the journal, under a durable commit point,
 //! until the catalog has the new checksum, so recovery rewrites it. A partial block depends on the old
-//! content, so it goes to a mixed slot or moves with its chunk to a fresh slot.
+//! content, so it goes to a mixed slot or moves with its chunk to a fresh slot. So does a block whose entry recovery
+//! would not replay: a learner applies entries before they are durable, and a restart drops those of a transfer.
 
 mod best_effort;
 mod block_repair;
@@ -368,13 +369,14 @@ impl Destager {
                     row.is_some() && plan(row.as_ref(), over(*chunk), NVME) == Plan::Remove
                 };
                 for (chunk, row) in chunks.extract_if(.., is_gone) {
-                    pending.destage(*replica, chunk, row, over(chunk))?;
+                    pending.destage(*replica, chunk, row, over(chunk), false)?;
                 }
             }
             pending.commit()?;
         }
         let points: BTreeMap<_, _> = points.iter().map(|point| (point.replica, point)).collect();
-        for (replica, is_filled, chunks) in all {
+        for (replica, state, chunks) in all {
+            let is_filled = state.copying.is_some();
             let point = points.get(&replica).filter(|_| !is_filled);
             for (chunk, row) in chunks {
                 let over = from.chunk(replica, chunk).expect("listed from this generation");
@@ -383,7 +385,8 @@ impl Destager {
                 {
                     stored.push((replica, chunk, row));
                 } else {
-                    pending.destage(replica, chunk, row, over)?;
+                    let is_replayed = !is_filled && over.changed <= state.commit;
+                    pending.destage(replica, chunk, row, over, is_replayed)?;
                 }
             }
         }
@@ -396,7 +399,7 @@ impl Destager {
     fn by_replica(
         &self,
         frozen: &Generation,
-    ) -> Result<Vec<(ReplicaId, bool, Vec<(u32, Option<ChunkRow>)>)>, Fault> {
+    ) -> Result<Vec<(ReplicaId, ReplicaRow, Vec<(u32, Option<ChunkRow>)>)>, Fault> {
         let mut all: Vec<(ReplicaId, Vec<(u32, Option<ChunkRow>)>)> = Vec::new();
         for (replica, chunk, _) in frozen.iter() {
             if all.last().is_none_or(|(last, _)| *last != replica) {
@@ -409,7 +412,7 @@ impl Destager {
         for (replica, mut chunks) in all {
             if let Some(row) = self.replica(replica)? {
                 chunks.sort_by_key(|(chunk, row)| (row.as_ref().and_then(|r| r.place), *chunk));
-                exist.push((replica, row.copying.is_some(), chunks));
+                exist.push((replica, row, chunks));
             }
         }
         Ok(exist)

@@ -521,3 +521,50 @@ fn a_damaged_replica_that_has_caught_up_is_healthy_despite_its_old_journal() {
     assert_eq!(found[0].entries, []);
     assert!(read(&mut store, COPY, 0, CHUNK_BYTES).iter().all(|&b| b == 50));
 }
+
+/// Crashes at every step of a round that destages an overwrite which recovery does not replay. The old or the new data must
+/// then match its checksums.
+fn crash_during_unreplayed_overwrite(is_transfer: bool) {
+    const BYTES: u64 = 8 * BLOCK_BYTES;
+    for step in 1.. {
+        let world = World::new();
+        let mut store = create_store(&world);
+        store.begin_copy(COPY, Sequence(0));
+        put(&mut store, image(0, 10, 50));
+        let overwrite = entry(11, 0, BYTES, 11);
+        let committed = if is_transfer {
+            log(&mut store, &overwrite);
+            completions(&mut store);
+            Sequence(11)
+        } else {
+            store.end_copy(COPY, position(10), Past::default(), None, 8);
+            freeze(&mut store, 10);
+            Sequence(10)
+        };
+        store.apply(COPY, &overwrite);
+        let crash = world.clock.ops() + step;
+        world.clock.crash_at(crash);
+        store.freeze(vec![Freeze { committed, ..point(11, Past::default()) }]);
+        completions(&mut store);
+
+        let (mut store, found) = world.after_crash(Keep::All, 1).open().expect("opens");
+        assert_eq!(found[0].entries, []);
+        let data = read(&mut store, COPY, 0, BYTES);
+        let is_all = |byte| data.iter().all(|&found| found == byte);
+        if world.clock.ops() < crash {
+            assert!(step > 3 && is_all(11), "the round writes, syncs and commits the new data");
+            return;
+        }
+        assert!(is_all(50) || is_all(11), "crash at step {step}");
+    }
+}
+
+#[test]
+fn a_crash_while_destaging_during_a_transfer_corrupts_no_block() {
+    crash_during_unreplayed_overwrite(true);
+}
+
+#[test]
+fn a_crash_while_destaging_ahead_of_a_hung_journal_corrupts_no_block() {
+    crash_during_unreplayed_overwrite(false);
+}

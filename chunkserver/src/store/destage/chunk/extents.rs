@@ -18,6 +18,7 @@ impl Pending<'_> {
         chunk: u32,
         old: Option<&ChunkRow>,
         over: &ChunkOverlay,
+        is_replayed: bool,
     ) -> bool {
         let Some(first) = over.extents.first().filter(|_| !self.is_cramped) else { return false };
         let kept = old.filter(|old| !over.zeroed && old.place.is_some());
@@ -27,7 +28,10 @@ impl Pending<'_> {
             extent.hold.place.device == device && self.mixed.extents().is_current(extent.hold)
         };
         let extents: Vec<&StoredExtent> = over.extents.iter().filter(is_usable).collect();
+        let is_stored = |block: &u16| extents.iter().any(|extent| extent.blocks.contains(block));
+        let may_overwrite = || kept.is_some() && written(over).any(|block| !is_stored(&block));
         if extents.is_empty()
+            || !is_replayed && may_overwrite()
             || !self.store.is_in_service(device)
             || kept.is_some_and(|row| row.references != 1)
             || over.blocks.values().any(|block| matches!(block, BlockOverlay::Partial(_)))
@@ -37,7 +41,6 @@ impl Pending<'_> {
         let Some(row) = kept.cloned().or_else(|| self.new_home(replica, chunk, old, device)) else {
             return false;
         };
-        let is_stored = |block: &u16| extents.iter().any(|extent| extent.blocks.contains(block));
         let others = over.blocks.iter().filter(|(block, _)| !is_stored(block));
         let blocks = others.map(|(&block, content)| (block, content.clone())).collect();
         let rest = ChunkOverlay { changed: over.changed, blocks, ..ChunkOverlay::default() };
