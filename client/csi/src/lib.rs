@@ -5,12 +5,14 @@
 //! | `args`, `serve`, `metrics` | the command line; sockets, probes and signals; metrics |
 //! | `identity`, `controller`, `node` | the three CSI services |
 //! | `kubernetes` | the loops that provision, delete, resize and snapshot volumes, and that handle drains and node loss |
+//! | `events` | Kubernetes events |
 //! | `parameters`, `capability` | what a volume may be asked to be, and how it may be used |
 //! | `operations`, `status` | deadlines, exclusion and error codes of calls |
 
 mod args;
 mod capability;
 mod controller;
+mod events;
 mod identity;
 mod kubernetes;
 mod metrics;

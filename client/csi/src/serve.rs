@@ -67,6 +67,7 @@ pub(crate) async fn terminated() {
 pub(crate) async fn health(
     address: Option<SocketAddr>,
     cluster: Option<Cluster>,
+    prerequisites: impl Fn() -> Result<(), String> + Clone + Send + Sync + 'static,
 ) -> anyhow::Result<()> {
     let Some(address) = address else { return future::pending().await };
     let listener = TcpListener::bind(address).await;
@@ -77,12 +78,18 @@ pub(crate) async fn health(
             get(|| async { ([(header::CONTENT_TYPE, CONTENT_TYPE)], METRICS.encode()) }),
         )
         .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(move || readiness(cluster.clone())));
+        .route("/readyz", get(move || readiness(cluster.clone(), prerequisites())));
     axum::serve(listener, routes).await.context("cannot serve probes")?;
     bail!("the probe server at {address} has stopped")
 }
 
-async fn readiness(cluster: Option<Cluster>) -> (StatusCode, String) {
+async fn readiness(
+    cluster: Option<Cluster>,
+    prerequisites: Result<(), String>,
+) -> (StatusCode, String) {
+    if let Err(problem) = prerequisites {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{problem}\n"));
+    }
     let ready = (StatusCode::OK, "ok\n".to_owned());
     let Some(cluster) = cluster else { return ready };
     // A probe that hangs up must not cancel the call, which moves on to another meta node only after a timeout.

@@ -117,7 +117,14 @@ controller:
     requests: {cpu: 20m, memory: 64Mi}
 
 node:
+  # The kubelet's --root-dir, and not a link to it.
   kubeletDir: /var/lib/kubelet
+  # Accept nodes with neither Linux 6.9 nor the nbd module, on which each restart of the plugin ends all mounts.
+  allowMountLoss: false
+  # Evict a pod that has a controller when its volume is lost or becomes read-only. Every node may then evict any pod.
+  replacePods: false
+  # The time between trims of each file system, or 0s for none.
+  trimInterval: 24h
   # A port on each node's loopback address, for the probes.
   healthPort: 9809
   # That port also serves metrics, without authentication. Use 0.0.0.0 to let Prometheus reach them.
