@@ -5,12 +5,13 @@ use std::{
     time::Duration,
 };
 
+use tidewater_proto::rpc::HandoverStage;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep},
 };
 
-use super::{Export, access::Access, ledger::Visitor, metrics::OpenSession};
+use super::{Export, access::Access, ledger::Visitor, metrics::OpenSession, qemu::CommandLine};
 use crate::nbd::{ExportInfo, Lookup};
 
 /// Time for the connection of a client that has just exited to end, before its successor is refused.
@@ -55,6 +56,15 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
             let deadline = Instant::now() + EXIT_TIME;
             // The export must not close meanwhile.
             let _waiting = OpenSession::new(export.counters());
+            // libvirt's hook also announces migrations that never start QEMU, such as offline ones.
+            if export.handover() == HandoverStage::Incoming
+                && let Some(pid) = visitor.peer.pid()
+                && CommandLine::of(pid).await.boots_guest()
+            {
+                return Err(
+                    "another host holds the volume, and this guest is not migrating".to_owned()
+                );
+            }
             while let Some(why) = visitor.refusal(export) {
                 if Instant::now() >= deadline {
                     tracing::warn!(client = %visitor.peer, why, "refused a client");

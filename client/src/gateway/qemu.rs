@@ -31,6 +31,12 @@ impl CommandLine {
         name.filter(|name| !name.is_empty())
     }
 
+    /// Whether this is a virtual machine that starts afresh, instead of receiving a migration.
+    pub(super) fn boots_guest(&self) -> bool {
+        self.guest_name().is_some()
+            && !self.0.iter().any(|flag| matches!(flag.as_str(), "-incoming" | "--incoming"))
+    }
+
     /// Whether `export` is named, and always with a `reconnect-delay`. Without a delay, QEMU fails the requests that
     /// meet a closed connection.
     pub(super) fn reconnects_to(&self, export: &str) -> bool {
@@ -109,6 +115,8 @@ mod tests {
             ("fio --name job", None),
         ] {
             assert_eq!(line(text).guest_name().as_deref(), name, "{text}");
+            assert_eq!(line(text).boots_guest(), name.is_some(), "{text}");
+            assert!(!line(&format!("{text} -incoming defer")).boots_guest(), "{text}");
         }
     }
 
