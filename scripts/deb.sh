@@ -14,6 +14,7 @@ umask 022
 chmod 0755 "$stage"
 
 "$root/scripts/install.sh" "$binary" "$stage/usr"
+"$root/scripts/install-hook.sh" /usr "$stage"
 gzip -9n "$stage"/usr/share/man/man1/*.1
 cat "$root/LICENSE-MIT" >"$stage/usr/share/doc/tidewater/copyright"
 install -D -m 0644 -t "$stage/lib/systemd/system" "$root"/packaging/systemd/*

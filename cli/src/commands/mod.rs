@@ -33,6 +33,7 @@ pub(crate) mod telemetry;
 mod template;
 pub(crate) mod tiering;
 mod upgrade;
+pub(crate) mod vm;
 pub(crate) mod volume;
 
 pub(crate) use context::{ConfirmArgs, Context};
