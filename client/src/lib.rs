@@ -73,7 +73,6 @@ mod volume;
 
 pub use cluster::{
     Cluster, ClusterBuilder, VolumeRef,
-    handover::Handover,
     snapshot::{SnapshotError, SnapshotUsage},
 };
 pub use device::{

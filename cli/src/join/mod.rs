@@ -8,7 +8,7 @@ mod machine;
 mod progress;
 mod remote;
 mod services;
-pub(crate) mod settings;
+mod settings;
 pub(crate) mod token;
 
 use std::{

@@ -56,12 +56,8 @@ pub(crate) const FORCE: &str = "Recovering from one replica";
 /// Run by `readme.rs`.
 pub(crate) const NBD_CLIENTS: &str = "NBD clients";
 /// Run by `backup.rs`.
-pub(crate) const BACKUP_SECTIONS: [&str; 4] = [
-    "Creating backups",
-    "Restoring a backup",
-    "Verifying and pruning backups",
-    "Groups of volumes",
-];
+pub(crate) const BACKUP_SECTIONS: [&str; 3] =
+    ["Creating backups", "Restoring a backup", "Verifying and pruning backups"];
 /// Run by `replay.rs`.
 pub(crate) const REPLAY: &str = "Replaying a trace";
 /// Sections of the security guide, which continue on the cluster of [`DEPLOY`].
@@ -73,25 +69,20 @@ const SECURITY: [&str; 5] = [
     "Using an existing CA",
 ];
 /// Run by `snapshot.rs`.
-pub(crate) const SNAPSHOTS: [&str; 4] = [
-    "Taking and using snapshots",
-    "Scheduling snapshots",
-    "Cloning a snapshot",
-    "Retiring a template",
-];
+pub(crate) const SNAPSHOTS: [&str; 3] =
+    ["Taking and using snapshots", "Scheduling snapshots", "Cloning a snapshot"];
 const ATTACH: &str = "Attachments and take-over";
 const INSPECT: &str = "Inspecting a cluster";
 /// Sections that each run on a fresh, healthy cluster.
 const ON_ANY: [&str; 6] = ["Managing volumes", INSPECT, ATTACH, "Programs", "Events", "Upgrading"];
 
-/// The guides with this prefix need a Kubernetes cluster, so `make test-kubernetes` runs their commands.
-const KUBERNETES_GUIDES: &str = "docs/guides/kubernetes";
+/// This guide needs a Kubernetes cluster, so `make test-kubernetes` runs its commands.
+const KUBERNETES_GUIDE: &str = "docs/guides/kubernetes.md";
 
 /// All sections of the other guides that contain commands.
 fn shown() -> Vec<Section> {
-    let guides = pages()
-        .into_iter()
-        .filter(|name| name.starts_with(GUIDES) && !name.starts_with(KUBERNETES_GUIDES));
+    let guides =
+        pages().into_iter().filter(|name| name.starts_with(GUIDES) && name != KUBERNETES_GUIDE);
     let all = guides.flat_map(|name| sections(&page(&name)));
     all.filter(|section| !section.commands.is_empty()).collect()
 }
@@ -128,11 +119,8 @@ pub(crate) fn section(title: &str) -> Vec<String> {
 
 #[test]
 fn every_guide_section_with_commands_is_run() {
-    let kubernetes_tests = ["guide", "recovery"]
-        .map(|name| page(&format!("jepsen/kubernetes/test_{name}.py")))
-        .concat();
-    let guides = pages().into_iter().filter(|name| name.starts_with(KUBERNETES_GUIDES));
-    for Section { title, commands } in guides.flat_map(|name| sections(&page(&name))) {
+    let kubernetes_tests = page("jepsen/kubernetes/test_guide.py");
+    for Section { title, commands } in sections(&page(KUBERNETES_GUIDE)) {
         let is_run = kubernetes_tests.contains(&format!("self.run_section({title:?}"));
         assert!(is_run || commands.is_empty(), "no test runs the commands of {title:?}");
     }
@@ -158,9 +146,7 @@ fn every_guide_section_with_commands_is_run() {
         {
             continue;
         }
-        if [REPLAY, crate::disk_images::SECTION].contains(&title.as_str())
-            || BACKUP_SECTIONS.contains(&title.as_str())
-        {
+        if title == REPLAY || BACKUP_SECTIONS.contains(&title.as_str()) {
             continue;
         }
         if crate::predict::GUIDE.contains(&title.as_str()) || title == crate::tiering::GUIDE {
@@ -168,7 +154,6 @@ fn every_guide_section_with_commands_is_run() {
         }
         let is_run = by_hand.contains(&title.as_str()) || ON_ANY.contains(&title.as_str());
         let is_run = is_run || title == MOVE_METAS;
-        let is_run = is_run || crate::virtual_machine::GUIDE.contains(&title.as_str());
         let is_run =
             is_run || title == crate::erasure::GUIDE || title == crate::time_to_full::GUIDE;
         let is_run = is_run || SECURITY.contains(&title.as_str());

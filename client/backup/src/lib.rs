@@ -8,7 +8,6 @@ mod catalog;
 mod create;
 mod error;
 mod format;
-mod group;
 mod history;
 mod location;
 mod lock;

@@ -5,17 +5,16 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::rpc::HandoverStage;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep},
 };
 
-use super::{Export, access::Access, ledger::Visitor, metrics::OpenSession, qemu::CommandLine};
+use super::{Export, access::Access, ledger::Visitor, metrics::OpenSession};
 use crate::nbd::{ExportInfo, Lookup};
 
 /// Time for the connection of a client that has just exited to end, before its successor is refused.
-const EXIT_TIME: Duration = Duration::from_secs(1);
+const HANDOVER_TIME: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Receives a result, or the reason for a refusal, which is sent to the NBD client.
@@ -23,17 +22,16 @@ pub(super) type Reply<T> = oneshot::Sender<Result<T, String>>;
 
 /// A request to the task that owns the exports.
 pub(super) enum Demand<D> {
-    /// Attach the named volume, unless it is already exported. An empty name stands for the only configured export.
+    /// Attach the named volume, unless it is already exported.
     Export(String, Reply<Rc<Export<D>>>),
-    /// List the names that are attached on demand.
+    /// List the names of all volumes.
     Names(Reply<Vec<String>>),
 }
 
 /// One connection's access to the exports.
 pub(super) struct Catalog<D> {
-    pub(super) demands: mpsc::Sender<Demand<D>>,
-    /// Whether clients may ask for any volume.
-    pub(super) exports_all: bool,
+    /// Set if clients may ask for any volume.
+    pub(super) demands: Option<mpsc::Sender<Demand<D>>>,
     pub(super) access: Access,
     /// The attached exports that the client may use. Their names can differ from those of their volumes.
     pub(super) offered: Vec<Weak<Export<D>>>,
@@ -53,18 +51,9 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
         let is_named = lookup != Lookup::All;
         let found = self.look_up(lookup).await?;
         if let (Some(visitor), [export], true) = (&self.visitor, &found.exports[..], is_named) {
-            let deadline = Instant::now() + EXIT_TIME;
+            let deadline = Instant::now() + HANDOVER_TIME;
             // The export must not close meanwhile.
             let _waiting = OpenSession::new(export.counters());
-            // libvirt's hook also announces migrations that never start QEMU, such as offline ones.
-            if export.handover() == HandoverStage::Incoming
-                && let Some(pid) = visitor.peer.pid()
-                && CommandLine::of(pid).await.boots_guest()
-            {
-                return Err(
-                    "another host holds the volume, and this guest is not migrating".to_owned()
-                );
-            }
             while let Some(why) = visitor.refusal(export) {
                 if Instant::now() >= deadline {
                     tracing::warn!(client = %visitor.peer, why, "refused a client");
@@ -82,16 +71,11 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
             exports.retain(|export| export.name() == name || name.is_empty() && self.has_default);
         }
         match lookup {
-            Lookup::All if !self.exports_all => {
-                let mut names = self.ask(Demand::Names).await?;
-                names.retain(|name| {
-                    self.access.may_demand(name) && exports.iter().all(|e| e.name() != name)
-                });
-                let attached = exports.iter().map(|export| export.info(self.has_default));
-                let infos = attached.chain(names.into_iter().map(listed)).collect();
-                Ok(Found { infos, exports: Vec::new() })
+            _ if self.demands.is_none() => {
+                let infos = exports.iter().map(|export| export.info(self.has_default)).collect();
+                Ok(Found { infos, exports })
             }
-            Lookup::Named(name) if name.is_empty() && !self.has_default => {
+            Lookup::Named(name) if name.is_empty() => {
                 Err("there is no default export; name a volume".to_owned())
             }
             Lookup::Named(name) if exports.is_empty() && !self.access.may_demand(&name) => {
@@ -102,7 +86,7 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
                 if !self.access.allows(&export) {
                     return Err("no such export".to_owned());
                 }
-                Ok(Found { infos: vec![export.info(self.has_default)], exports: vec![export] })
+                Ok(Found { infos: vec![export.info(false)], exports: vec![export] })
             }
             Lookup::All => {
                 let mut names = match self.access.granted_volumes().await {
@@ -119,7 +103,12 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
     async fn ask<T>(&self, demand: impl FnOnce(Reply<T>) -> Demand<D>) -> Result<T, String> {
         let stopping = || "the gateway is stopping".to_owned();
         let (reply, answer) = oneshot::channel();
-        self.demands.send(demand(reply)).await.map_err(|_| stopping())?;
+        self.demands
+            .as_ref()
+            .ok_or_else(stopping)?
+            .send(demand(reply))
+            .await
+            .map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())?
     }
 }

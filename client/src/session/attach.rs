@@ -21,15 +21,14 @@ use tidewater_proto::{
 use tokio::{
     sync::{Notify, Semaphore},
     task::{AbortHandle, spawn_local},
-    time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
+    time::{Instant, MissedTickBehavior, interval, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
     attempts::{Attempts, TRY_TICKS},
     dial::Dial,
-    environment::{ATTACH, Control, Environment},
-    handover::Lock,
+    environment::{Control, Environment},
     heartbeat::{self, Heartbeat, Target},
     links::Links,
     map::Map,
@@ -54,8 +53,6 @@ const TICK: Duration = Duration::from_millis(50);
 /// Interval between detach requests while cancelling an attach.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between attach requests while a holder may turn out to be silent.
-const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between checks for idle connections.
 const IDLE_CHECK: Duration = Duration::from_mins(1);
 /// Ticks without an attempt after which the ticker pauses, so that a process with many idle volumes uses no CPU.
@@ -128,7 +125,6 @@ pub(crate) struct Session<D: Dial> {
     pub(crate) token: Cell<Token>,
     /// Set once the attachment has ended. All further operations fail immediately.
     pub(crate) fenced: Arc<AtomicBool>,
-    pub(super) lock: Lock,
     pub(super) reserve: Reserve,
     control: Rc<dyn Control>,
     /// Source of backoff jitter.
@@ -223,13 +219,9 @@ impl<D: Dial> Session<D> {
         let (links, map) = (Rc::new(links), Rc::new(map));
         let ticks = tick(Rc::clone(&attempts), Rc::clone(&links), Arc::clone(&offload));
         let ticker = spawn_local(ticks).abort_handle();
-        let lock = Lock::new(attachment.handover());
-        let follower = spawn_local(Rc::clone(&map).follow(
-            Rc::clone(&throttle),
-            Rc::clone(&lock.changed),
-            options.lazy_watch,
-        ))
-        .abort_handle();
+        let follower =
+            spawn_local(Rc::clone(&map).follow(Rc::clone(&throttle), options.lazy_watch))
+                .abort_handle();
         let waits = Rc::<Waits>::default();
         let watchdog = Watchdog {
             volume,
@@ -256,7 +248,6 @@ impl<D: Dial> Session<D> {
             io_timeout: options.io_timeout,
             token: Cell::new(Token(attachment.token)),
             fenced,
-            lock,
             reserve: Reserve::default(),
             control,
             random: RefCell::new(random),
@@ -302,13 +293,13 @@ impl<D: Dial> Session<D> {
             return Event::TokenRaised;
         }
         let request = rpc::AttachmentRequest { session: self.id.0 };
-        match self.control.attachment(request).await.inspect(|found| self.lock.learn(found)) {
+        match self.control.attachment(request).await {
             Ok(attachment) if Token(attachment.token) >= wanted => {
                 self.token.set(self.token.get().max(Token(attachment.token)));
                 Event::TokenRaised
             }
             Err(error) if error.code == MetaCode::NotFound => {
-                tracing::warn!(volume = %self.volume, session = self.id.0, "attachment fenced; further I/O will fail");
+                tracing::warn!(volume = %self.volume, session = %self.id, "attachment fenced; further I/O will fail");
                 self.fenced.store(true, Ordering::Relaxed);
                 Event::Detached
             }
@@ -333,11 +324,10 @@ impl<D: Dial> Session<D> {
         self.links.close_all();
         self.background.iter().for_each(AbortHandle::abort);
         self.heartbeat.take();
-        self.lock.changed.notify_one();
         self.fenced.swap(true, Ordering::Relaxed)
     }
 
-    pub(super) async fn release(&self, force: bool) -> Result<(), MetaError> {
+    async fn release(&self, force: bool) -> Result<(), MetaError> {
         let request = rpc::DetachRequest { session: self.id.0, force, request: String::new() };
         match detach(&*self.control, self.target.as_ref(), request).await {
             Err(error) if error.code != MetaCode::NotFound => Err(error),
@@ -382,33 +372,15 @@ async fn attach(
     given_up: &CancellationToken,
 ) -> Result<rpc::AttachReply, MetaError> {
     let end = rpc::DetachRequest { request: asked.request.clone(), ..Default::default() };
-    let timed_out = |why: &str| MetaError { code: MetaCode::TimedOut, message: why.to_owned() };
     let mut attached = Box::pin(async {
-        let mut waiting_since = None;
-        // A further request could fence the holder.
-        while !given_up.is_cancelled() {
+        loop {
             match control.attach(asked.clone()).await {
                 Ok(reply) if !reply.predecessors.is_empty() => {
                     super::process::probe(&mut asked, reply.predecessors).await;
                 }
-                Ok(reply) if reply.undecided => {
-                    let since = *waiting_since.get_or_insert_with(|| {
-                        tracing::info!(
-                            volume = asked.volume,
-                            "waiting for the holder's heartbeat, or its silence"
-                        );
-                        Instant::now()
-                    });
-                    if since.elapsed() >= ATTACH.total {
-                        return Err(timed_out("cannot tell whether the holder is still running"));
-                    }
-                    sleep(WATCH_INTERVAL).await;
-                    asked.waited_ms = Some(since.elapsed().as_millis() as u64);
-                }
                 answer => return answer,
             }
         }
-        Err(timed_out("attach was cancelled"))
     });
     tokio::select! {
         attached = &mut attached => return attached,
@@ -423,7 +395,8 @@ async fn attach(
         }
     };
     drop(timeout(CANCEL_TIMEOUT, ended).await);
-    Err(timed_out("attach was cancelled"))
+    let message = "attach was cancelled".to_owned();
+    Err(MetaError { code: MetaCode::TimedOut, message })
 }
 
 /// Builds the client identity for the data-plane handshake.

@@ -11,7 +11,6 @@ mod attempts;
 mod congestion;
 mod dial;
 mod environment;
-mod handover;
 mod heartbeat;
 mod inherit;
 mod links;

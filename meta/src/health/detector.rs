@@ -14,19 +14,17 @@ use tidewater_proto::{
 
 use crate::{
     health::{
-        clients::ClientReports,
-        headroom::Headroom,
-        latencies::{Latencies, Sample},
-        load_map::LoadMap,
-        restarts::Restarts,
-        slowness::Edge,
-        space::SpaceMap,
+        clients::ClientReports, headroom::Headroom, load_map::LoadMap, restarts::Restarts,
+        slowness::Edge, space::SpaceMap,
     },
     state::rows::Device,
 };
 
 /// Milliseconds of the leader's monotonic clock.
 pub(crate) type Millis = u64;
+
+/// How long a latency sample stays valid.
+const SAMPLE_TTL: Millis = 1_000;
 
 /// A server's liveness as judged by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,9 +61,8 @@ pub(crate) struct Heartbeat {
     pub(crate) leaving: bool,
     /// The highest feature level that the server supports, if this build supports a higher one.
     pub(crate) older_level: Option<u32>,
-    /// Latencies observed since the previous heartbeat.
-    pub(crate) latencies: Vec<Sample>,
-    pub(crate) backpressure: rpc::Backpressure,
+    /// Latencies observed since the previous heartbeat, in microseconds, by observed server.
+    pub(crate) latencies: Vec<(ServerId, u64)>,
     pub(crate) health: rpc::ProcessHealth,
 }
 
@@ -90,7 +87,8 @@ pub(crate) struct Detector {
     joining: BTreeSet<ServerId>,
     /// The [`Heartbeat::older_level`] of each server whose last heartbeat had one.
     older_levels: BTreeMap<ServerId, u32>,
-    latencies: Latencies,
+    /// Latest latency sample per (observer, subject): its arrival time and its value in microseconds.
+    latencies: BTreeMap<(ServerId, ServerId), (Millis, u64)>,
     /// Every meta node forecasts, so both forecasts stay valid when this node becomes the leader.
     headroom: Headroom,
     space_map: Arc<SpaceMap>,
@@ -111,7 +109,7 @@ impl Detector {
             clients: ClientReports::default(),
             joining: BTreeSet::new(),
             older_levels: BTreeMap::new(),
-            latencies: Latencies::default(),
+            latencies: BTreeMap::new(),
             headroom: Headroom::default(),
             space_map: Arc::default(),
             reserved: BTreeMap::new(),
@@ -139,7 +137,7 @@ impl Detector {
             self.clients = ClientReports::default();
             self.joining.clear();
             self.older_levels.clear();
-            self.latencies = Latencies::default();
+            self.latencies.clear();
         }
     }
 
@@ -170,7 +168,9 @@ impl Detector {
         // Processing a heartbeat shows that this process is not stalled, even if the leader loop is busy.
         self.tick(now);
         self.joining.remove(&server);
-        self.latencies.heard(server, now, &beat.latencies, beat.backpressure);
+        for &(subject, micros) in &beat.latencies {
+            self.latencies.insert((server, subject), (now, micros));
+        }
         if let Some(level) = beat.older_level {
             self.older_levels.insert(server, level);
         } else {
@@ -221,14 +221,20 @@ impl Detector {
     pub(crate) fn forget(&mut self, server: ServerId) {
         self.seen.remove(&server);
         self.restarts.forget(server);
-        self.latencies.forget(server);
         self.older_levels.remove(&server);
         self.joining.remove(&server);
     }
 
-    /// See [`Latencies::edges`].
-    pub(crate) fn edges(&mut self, now: Millis, factor: u64) -> Vec<Edge> {
-        self.latencies.edges(now, factor)
+    /// Drops expired latency samples and returns the rest.
+    pub(crate) fn edges(&mut self, now: Millis) -> Vec<Edge> {
+        self.latencies.retain(|_, (at, _)| now.saturating_sub(*at) <= SAMPLE_TTL);
+        let edge =
+            |(&(observer, subject), &(_, micros)): (&(ServerId, ServerId), &(Millis, u64))| Edge {
+                observer,
+                subject,
+                micros,
+            };
+        self.latencies.iter().map(edge).collect()
     }
 
     pub(crate) fn judge(&self, server: ServerId, now: Millis) -> Liveness {

@@ -10,7 +10,6 @@ use tidewater_proto::{
     ids::{SegmentId, ServerId, VolumeId},
     record::SegmentRecord,
     rpc,
-    units::counted,
 };
 
 use crate::{
@@ -109,9 +108,8 @@ impl SegmentCheck {
     pub(crate) fn finish(self, findings: &mut Findings) {
         if let count @ 1.. = self.without_spare {
             let message = format!(
-                "no server can take the missing replicas of {}; restart, uncordon or add a \
-                 chunkserver, or free space",
-                counted(count, "segment")
+                "no server can take the missing replicas of {count} segments; restart, uncordon or add a \
+                 chunkserver, or free space"
             );
             findings.add("REPAIR_BLOCKED", &[], || ("cluster".to_owned(), message));
         }
@@ -160,10 +158,8 @@ pub(crate) fn add_unreadable(
             format!("in the MiB at offset {offset}; overwrite or discard it, or restore a backup")
         };
         let count = chunks.len();
-        let message = format!(
-            "no replica has intact data for blocks of {}, the first {place}",
-            counted(count, "chunk")
-        );
+        let message =
+            format!("no replica has intact data for blocks of {count} chunks, the first {place}");
         findings.add("DATA_UNREADABLE", &[volume], || (format!("{name}#{index}"), message));
     }
 }

@@ -2,10 +2,7 @@
 //! Results of applying a command.
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{
-    ids::{Epoch, ReplicaId, SegmentId, ServerId, SessionId, VolumeId},
-    units::counted,
-};
+use tidewater_proto::ids::{Epoch, ReplicaId, SegmentId, ServerId, SessionId, VolumeId};
 
 pub(crate) type Outcome = Result<Applied, Rejected>;
 
@@ -34,7 +31,7 @@ pub(crate) enum Rejected {
     ClusterExists { uuid: String },
     #[error("the cluster is being restored and waits for its chunkservers")]
     Restoring,
-    #[error("the replicas of {} are not yet reported", counted(.missing, "chunkserver"))]
+    #[error("{missing} chunkservers have not yet reported their replicas")]
     ServersAwaited { missing: usize },
     #[error("segments of {segment_bytes} bytes: must be a multiple of 1 MiB, at most 1 GiB")]
     BadSegmentBytes { segment_bytes: u64 },
@@ -47,7 +44,7 @@ pub(crate) enum Rejected {
     UnknownStore { server: ServerId },
     #[error("server has no shards or no data directory identity")]
     BadServer,
-    #[error("{server} still holds {}", counted(.copies, "replica"))]
+    #[error("{server} still holds {copies} replicas")]
     ServerHoldsCopies { server: ServerId, copies: u32 },
 
     #[error("no volume {name:?}")]
@@ -65,9 +62,8 @@ pub(crate) enum Rejected {
     #[error("{replicas} replicas: must be 1 to 5")]
     BadReplicas { replicas: u8 },
     #[error(
-        "volume is attached in session {} by program {program:?}, instance {instance:?}, \
-         host {host:?}",
-        .session.0
+        "volume is attached in session {session} by program {program:?}, instance {instance:?}, \
+         host {host:?}"
     )]
     Attached { session: SessionId, program: String, instance: String, host: String },
     #[error("volume {id} is not in the trash")]
@@ -87,7 +83,7 @@ pub(crate) enum Rejected {
     UnknownProgram { name: String },
     #[error("program {name:?} has no instance {instance:?}")]
     UnknownInstance { name: String, instance: String },
-    #[error("no session {}", .session.0)]
+    #[error("no session {session}")]
     UnknownSession { session: SessionId },
     #[error("the attachment of this request has ended")]
     RequestEnded,
@@ -104,11 +100,11 @@ pub(crate) enum Rejected {
     StaleEpoch { expected: Epoch, actual: Epoch },
     #[error("{server} does not hold the primary")]
     NotPrimary { server: ServerId },
-    #[error("set would shrink below {}", counted(.floor, "member"))]
+    #[error("set would shrink below {floor} members")]
     BelowFloor { floor: u8 },
     #[error("no other member is left")]
     LastMember,
-    #[error("set has {} already", counted(.members, "member"))]
+    #[error("set has {members} members already")]
     SetFull { members: usize },
     #[error("replica {replica} has the wrong role for this change")]
     WrongRole { replica: ReplicaId },

@@ -7,7 +7,6 @@ use crate::{
     ids::{ServerId, VolumeId},
     record::SegmentRecord,
     rpc,
-    units::counted,
 };
 
 impl Findings {
@@ -84,8 +83,7 @@ impl Findings {
     /// Reports a restore, which blocks `volumes`. Segments cannot be checked until it ends.
     pub fn add_restore(&mut self, reported: usize, servers: u32, volumes: &[VolumeId]) {
         let message = format!(
-            "{reported} of {} have reported their replicas; I/O is blocked",
-            counted(servers, "chunkserver")
+            "{reported} of {servers} chunkservers have reported their replicas; I/O is blocked"
         );
         self.add("CLUSTER_RESTORING", volumes, || ("cluster".to_owned(), message));
     }

@@ -10,8 +10,6 @@ use std::{
 use anyhow::Context as _;
 use tidewater_meta::predict::replay::{self, DemandRow, Evaluation, FleetRow, ReadError, Report};
 
-use tidewater_proto::units::counted;
-
 use super::{replay_html, replay_input};
 use crate::{
     failure::{Code, Failure},
@@ -140,15 +138,15 @@ pub(super) fn fleet_note(evaluation: &Evaluation) -> String {
         format!("{} {overload:.3}% and {:.2}", row.policy, row.capacity_needed)
     });
     format!(
-        "{} on {}, planned every {}; the mean of {}.\n\
+        "{} striped volumes on {} equal servers, planned every {}; the mean of {} layouts.\n\
          The reactive policy did best with {}.\n\
          Overload and capacity needed after placement alone: {}.",
-        counted(setup.volumes, "striped volume"),
-        counted(setup.servers, "equal server"),
+        setup.volumes,
+        setup.servers,
         duration(&round.unwrap_or((setup.round_seconds as u64).into())),
-        counted(setup.layouts, "layout"),
+        setup.layouts,
         setup.reactive_basis,
-        placement.collect::<Vec<_>>().join("; ")
+        placement.collect::<Vec<_>>().join("; "),
     )
 }
 

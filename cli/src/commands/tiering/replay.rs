@@ -5,8 +5,6 @@ use std::io::Read;
 use serde::Serialize;
 use tidewater_chunkserver::tiering::replay::{Score, Setup, replay_with_progress};
 
-use tidewater_proto::units::counted;
-
 use crate::{
     block_trace::{self, TraceError},
     failure::{Code, Failure},
@@ -78,9 +76,9 @@ pub(crate) fn run(
     }
     if output.format == Format::Table && output.headers {
         line(&format!(
-            "{} on {} of data. Fast tier {}, promotion delay {}, budget {}/s. \
+            "{} requests on {} of data. Fast tier {}, promotion delay {}, budget {}/s. \
              Ratios and disk time cover the second half of the requests.\n",
-            counted(report.requests, "request"),
+            report.requests,
             ByteSize(report.data_bytes),
             ByteSize(report.fast_tier_bytes),
             args.promotion_delay,

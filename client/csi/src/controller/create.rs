@@ -6,8 +6,6 @@
 use tidewater_client::{MetaError, SnapshotError, rpc};
 use tonic::{Code, Status};
 
-use tidewater_proto::units::counted;
-
 use super::{Backend, delete, names, size::SizeRange, snapshots};
 use crate::{
     DRIVER, capability,
@@ -75,7 +73,7 @@ impl Order {
         let difference = if !self.size.contains(volume.size_bytes) {
             format!("{} bytes", volume.size_bytes)
         } else if volume.replicas != self.parameters.replicas {
-            counted(volume.replicas, "replica")
+            format!("{} replicas", volume.replicas)
         } else if !self.is_source_of(backend, volume) {
             format!("the source {:?}", volume.parent)
         } else {
@@ -124,8 +122,7 @@ async fn build(backend: &Backend, order: &Order, name: &str) -> Result<(), Statu
     // Segments are placed on the first write, which would otherwise wait for ever.
     if servers < replicas as usize {
         return Err(Status::resource_exhausted(format!(
-            r#"the parameter "replicas" is {replicas}, but the cluster has {}"#,
-            counted(servers, "chunkserver")
+            r#"the parameter "replicas" is {replicas}, but the cluster has {servers} chunkservers"#
         )));
     }
     let volume = match resume(backend, order, name).await? {

@@ -20,9 +20,7 @@ use self::names::Names;
 pub(crate) use self::service::Controller;
 use crate::{
     args::{Global, socket_path},
-    identity, kubernetes,
-    metrics::METRICS,
-    serve,
+    identity, kubernetes, serve,
     spec::controller_server::ControllerServer,
     status::{found, of_meta},
 };
@@ -38,7 +36,7 @@ pub(crate) struct ControllerArgs {
     /// How long a deleted volume stays in the trash; 0s purges it at once
     #[arg(long, value_name = "DURATION", default_value = "24h")]
     keep_deleted: Span,
-    /// Address of the HTTP probes /healthz and /readyz, and of /metrics
+    /// Address of the HTTP probes /healthz and /readyz
     #[arg(long, value_name = "IP:PORT")]
     health_address: Option<SocketAddr>,
     #[command(flatten)]
@@ -92,7 +90,6 @@ impl Backend {
 }
 
 pub(crate) fn run(global: &Global, args: ControllerArgs) -> anyhow::Result<()> {
-    METRICS.set_role("csi-controller");
     serve::block_on(async move {
         let cluster = global.cluster()?;
         let backend = Arc::new(Backend {
@@ -110,7 +107,7 @@ pub(crate) fn run(global: &Global, args: ControllerArgs) -> anyhow::Result<()> {
         let loops = kubernetes::run(&args.loops, controller, cluster.clone(), serve::terminated());
         let result = tokio::select! {
             served = server => served.context("cannot serve the CSI socket"),
-            probed = serve::health(args.health_address, Some(cluster.clone()), || Ok(())) => probed,
+            probed = serve::health(args.health_address, Some(cluster.clone())) => probed,
             never = delete::sweep_forever(&backend) => match never {},
             stopped = Box::pin(loops) => stopped,
         };

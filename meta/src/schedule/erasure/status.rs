@@ -8,7 +8,6 @@ use tidewater_proto::{
     geometry::CHUNK_BYTES,
     ids::{SegmentId, ServerId},
     rpc,
-    units::counted,
 };
 
 use super::{
@@ -148,9 +147,8 @@ pub(crate) fn blocked_drains(state: &State, candidates: &[Candidate]) -> Vec<(St
         }
         if count > 0 {
             let message = format!(
-                "the drain cannot finish: no other host can take {}; add a \
-                 chunkserver, thaw their volumes, or cancel the drain with `tidewater node uncordon {id}`",
-                counted(count, "erasure-coded fragment")
+                "the drain cannot finish: no other host can take {count} erasure-coded fragments; add a \
+                 chunkserver, thaw their volumes, or cancel the drain with `tidewater node uncordon {id}`"
             );
             found.push((id.to_string(), message));
         }

@@ -8,7 +8,6 @@ use tidewater_proto::{
     geometry::CHUNK_BYTES,
     ids::{ServerId, VolumeId},
     record::SegmentRecord,
-    units::counted,
 };
 
 use super::{
@@ -174,7 +173,7 @@ impl Sources<'_> {
         let chunks: u64 = records.iter().map(|record| self.coded_chunks(record)).sum();
         let reserved = self.thaw_growth(records.iter().copied());
         Job {
-            detail: format!("fragments remain in {}", counted(records.len(), "segment")),
+            detail: format!("{} segments still have fragments", records.len()),
             obstacle: self.unfit_server(&reserved),
             reserved,
             ..self.of_volume(id, records[0].segment.volume, chunks * CHUNK_BYTES, "bytes")

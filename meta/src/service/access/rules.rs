@@ -66,7 +66,6 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Meta", "SetServer" | "RemoveServer" | "FinishRestore") => only(ADMIN),
         ("Meta", "ListServers" | "ListVolumes" | "ListPrograms" | "ListEvents") => only(READ),
         ("Meta", "CreateVolume" | "ResizeVolume" | "RenameVolume") => only(ADMIN),
-        ("Sizes", "GrowVolume" | "CreateSizedClone") => only(ADMIN),
         ("Meta", "DeleteVolume" | "RestoreVolume" | "PurgeVolume") => only(ADMIN),
         ("Meta", "MovePrimary" | "ForceSegment") => only(ADMIN),
         ("Meta", "RemoveProgram") => {
@@ -93,23 +92,11 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Attachments", "SendHeartbeats") => {
             or_program!(USE, |s, r: SessionHeartbeats| s.heartbeats(&r.sessions))
         }
-        ("Attachments", "AttributeAttachment") => {
-            or_program!(USE, |s, r: AttributeRequest| s.attribute(&r))
-        }
         ("Attachments", "ReportMount") => {
             or_program!(USE, |s, r: MountReport| s.volume_id(r.volume))
         }
         ("Attachments", "OpenAncestor" | "GetAncestor") => {
             or_program!(USE, |s, r: AncestorRequest| s.ancestor(r))
-        }
-        ("Attachments", "AnnounceHandover" | "WithdrawHandover") => {
-            or_program!(USE, |s, r: HandoverRequest| s.volume(&r.volume))
-        }
-        ("Attachments", "WatchHandover") => {
-            or_program!(USE, |s, r: WatchHandoverRequest| s.session(r.session))
-        }
-        ("Attachments", "ClaimLock" | "YieldLock") => {
-            or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
         }
         ("Attachments", "ReleaseSnapshot") => only(ADMIN),
         ("Attachments", "CreateTemporarySnapshot") => {
@@ -162,9 +149,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Quotas", "SetQuota") => only(ADMIN),
         ("Quotas", "ListQuotas") => only(READ),
 
-        ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") | ("Outages", "CheckOutage") => {
-            only(ADMIN)
-        }
+        ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") => only(ADMIN),
 
         ("Migrations", "ListMigrations" | "GetMigration") => only(READ),
         ("Migrations", "StartMigration" | "PauseMigration" | "ResumeMigration") => only(ADMIN),

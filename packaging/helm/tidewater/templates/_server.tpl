@@ -6,9 +6,10 @@ selector:
   matchLabels:
     {{- include "tidewater.selector" (index . 1) | nindent 4 }}
 minReadySeconds: {{ (index . 0).Values.cluster.minReadySeconds | int }}
-# The job tidewater-rollout replaces the pods.
 updateStrategy:
-  type: OnDelete
+  type: RollingUpdate
+  rollingUpdate:
+    maxUnavailable: 1
 {{- end }}
 
 {{- define "tidewater.serverPod" -}}
@@ -17,7 +18,7 @@ updateStrategy:
 # Raft and the replica sets store addresses, and a node's address is the only one that outlives a pod.
 hostNetwork: true
 automountServiceAccountToken: false
-priorityClassName: {{ quote .Values.cluster.priorityClassName }}
+priorityClassName: system-node-critical
 terminationGracePeriodSeconds: 120
 {{- end }}
 
@@ -40,9 +41,9 @@ resources:
 startupProbe:
   exec:
     command: [sh, /etc/tidewater/scripts/rejoined.sh, {{ index . 1 }}]
-  periodSeconds: 2
+  periodSeconds: 5
   timeoutSeconds: 15
-  # A restart does not help a server that is held, or waiting for the others.
+  # A restart does not help a server that is catching up, or waiting for the others.
   failureThreshold: 1000000
 livenessProbe:
   httpGet: {host: {{ $address | quote }}, port: {{ $values.metricsPort | int }}, path: /metrics}
@@ -55,8 +56,6 @@ livenessProbe:
 {{ include "tidewater.tlsMount" . }}
 - {name: config, mountPath: /etc/tidewater/config, readOnly: true}
 - {name: scripts, mountPath: /etc/tidewater/scripts, readOnly: true}
-- {name: recovery, mountPath: /etc/tidewater/recovery, readOnly: true}
-- {name: work, mountPath: /tmp}
 - {name: data, mountPath: /var/lib/tidewater}
 {{- end }}
 
@@ -67,10 +66,6 @@ livenessProbe:
   configMap: {name: tidewater-{{ index . 1 }}}
 - name: scripts
   configMap: {name: tidewater-scripts}
-- name: recovery
-  configMap: {name: tidewater-recovery, optional: true}
-- name: work
-  emptyDir: {medium: Memory}
 - name: data
   hostPath:
     path: {{ printf "%s/%s" (index . 0).Values.cluster.dataDir (index . 1) | clean | quote }}

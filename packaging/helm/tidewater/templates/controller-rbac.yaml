@@ -3,8 +3,6 @@ subjects:
   - {kind: ServiceAccount, name: tidewater-controller, namespace: {{ quote .Release.Namespace }}}
 {{- end }}
 {{- $this := list . "controller" }}
-{{- $nodeLoss := dig "handleNodeLoss" true .Values.controller }}
-{{- $guard := include "tidewater.drainGuard" . }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -32,18 +30,9 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
-  {{- if include "tidewater.snapshots" . }}
   - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshots, volumesnapshotclasses]
+    resources: [volumesnapshots, volumesnapshotcontents]
     verbs: [get]
-  - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshotcontents]
-    verbs: [get, list, watch, patch]
-  - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshotcontents/status]
-    verbs: [patch]
-  {{- end }}
-  {{- if $nodeLoss }}
   # To taint a lost node, and to delete its pods.
   - apiGroups: [""]
     resources: [nodes]
@@ -51,18 +40,16 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [list, delete]
-  {{- else if $guard }}
-  - apiGroups: [""]
-    resources: [nodes]
-    verbs: [get]
-  {{- end }}
   {{- if .Values.snapshotter.enabled }}
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotclasses]
-    verbs: [list, watch]
+    verbs: [get, list, watch]
   - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshotcontents, volumesnapshotcontents/status]
-    verbs: [update]
+    resources: [volumesnapshotcontents]
+    verbs: [list, watch, update, patch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents/status]
+    verbs: [update, patch]
   - apiGroups: [""]
     resources: [events]
     verbs: [create, update, patch]
@@ -93,21 +80,6 @@ rules:
       - external-snapshotter-leader-{{ include "tidewater.driver" . | replace "." "-" }}
       {{- end }}
     verbs: [get, update]
-  {{- if $guard }}
-  - apiGroups: [""]
-    resources: [podtemplates]
-    resourceNames: [tidewater-guard]
-    verbs: [get]
-  - apiGroups: [""]
-    resources: [pods]
-    verbs: [list, create, patch, delete]
-  - apiGroups: [""]
-    resources: [pods/eviction]
-    verbs: [create]
-  - apiGroups: [policy]
-    resources: [poddisruptionbudgets]
-    verbs: [get, create, update, patch]
-  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -115,7 +87,6 @@ metadata:
   {{- include "tidewater.metadata" $this | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: tidewater-controller}
 {{ include "tidewater.controllerSubjects" . }}
-{{- if $nodeLoss }}
 ---
 # The kubelets' leases show which nodes are lost.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -139,4 +110,3 @@ metadata:
     {{- include "tidewater.labels" $this | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: tidewater-node-leases}
 {{ include "tidewater.controllerSubjects" . }}
-{{- end }}

@@ -1,7 +1,3 @@
-{{- /* Not empty if the driver or the sidecar serves VolumeSnapshot objects. */}}
-{{- define "tidewater.snapshots" -}}
-{{- if or (dig "enabled" true (.Values.snapshots | default dict)) .Values.snapshotter.enabled }}true{{ end }}
-{{- end }}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
@@ -28,7 +24,7 @@ metadata:
 provisioner: {{ include "tidewater.driver" $ }}
 reclaimPolicy: {{ .reclaimPolicy }}
 allowVolumeExpansion: true
-volumeBindingMode: {{ .volumeBindingMode | default "Immediate" }}
+volumeBindingMode: Immediate
 {{- with .parameters }}
 parameters:
   {{- range $name, $value := . }}
@@ -42,7 +38,7 @@ mountOptions:
 {{- end }}
 {{- end }}
 {{- end }}
-{{- if and (include "tidewater.snapshots" .) (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1") }}
+{{- if and .Values.snapshotter.enabled (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1") }}
 ---
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass

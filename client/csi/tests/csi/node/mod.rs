@@ -3,6 +3,5 @@
 mod calls;
 mod failures;
 mod host;
-mod operations;
 mod programs;
 mod registration;
