@@ -158,7 +158,8 @@ impl<'a> Pending<'a> {
         }
     }
 
-    /// Writes one changed chunk. Blocks are overwritten in place only if the change `is_replayed` after a crash.
+    /// Writes one changed chunk. `is_replayed` means that crash recovery would replay the change from the journal.
+    /// Only then may blocks be overwritten in place.
     pub(super) fn destage(
         &mut self,
         replica: ReplicaId,
