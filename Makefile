@@ -6,7 +6,7 @@ SHELL := /bin/bash
 .ONESHELL:
 .SILENT:
 .PHONY: help demo test test-system lint build binary install deb bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
-.PHONY: image csi-binaries test-kubernetes bench-kubernetes
+.PHONY: image csi-binaries test-kubernetes bench-kubernetes test-vm
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
 
@@ -21,7 +21,7 @@ endif
 rocksdb = rocksdb="$$(scripts/rocksdb.sh)"; eval "$$rocksdb"
 
 # The two excluded scripts predate the shellcheck run.
-linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/* packaging/helm/*/files/*.sh jepsen/kubernetes/*.sh))
+linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/* packaging/libvirt/* packaging/helm/*/files/*.sh jepsen/kubernetes/*.sh))
 
 help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; about 5 minutes"
@@ -29,10 +29,11 @@ help:
 	echo "make test-system  the other cluster tests and the long searches; about 20 minutes, best as root"
 	echo "make lint    formatting, clippy, licences and advisories"
 	echo "make build   release build"
-	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local)"
+	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
 	echo "make deb     build a Debian package with systemd units"
 	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
 	echo "make test-kubernetes  the Helm chart and the CSI driver on three nodes, as root; one part: ARGS=test_volumes"
+	echo "make test-vm guests under QEMU and two libvirt daemons, as root; about 5 minutes"
 	echo "make jepsen  fresh seeds and the standard fault tests, about an hour, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
 	echo "make upgrade-test  Rust API compatibility, and a rolling upgrade from each release under load"
@@ -66,6 +67,7 @@ demo: deps-build
 install: binary
 	scripts/deps.sh package
 	scripts/install.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(DESTDIR)$(PREFIX)"
+	scripts/install-hook.sh "$(PREFIX)" "$(DESTDIR)"
 
 deb: binary
 	scripts/deps.sh package
@@ -92,6 +94,11 @@ test: deps-test
 test-system: deps-test
 	$(rocksdb)
 	exec scripts/test.sh --profile quick --ignore-default-filter -E 'not default()' $(ARGS)
+
+# The tests unpack QEMU, libvirt and a kernel into the cache. `make jepsen` runs them too.
+test-vm: deps-test
+	$(rocksdb)
+	exec scripts/test.sh --run-ignored all -E 'test(/^virtual_machine::/)' $(ARGS)
 
 lint: deps-lint
 	$(rocksdb)
@@ -142,7 +149,7 @@ jepsen: build
 	export PROPTEST_RNG_SEED=$$TIDEWATER_SEED
 	$(if $(ARGS),,echo "TIDEWATER_SEED=$$TIDEWATER_SEED"; scripts/test.sh -E '$(seeded_tests)')
 	$(if $(ARGS),,cargo test --release --workspace --locked --test jepsen -- --ignored --test-threads 1 failover::)
-	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo:: holders::thousands virtual_machine::)
+	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo:: guests:: holders::thousands virtual_machine::)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 
 upgrade-test: build

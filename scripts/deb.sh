@@ -14,6 +14,7 @@ umask 022
 chmod 0755 "$stage"
 
 "$root/scripts/install.sh" "$binary" "$stage/usr"
+"$root/scripts/install-hook.sh" /usr "$stage"
 gzip -9n "$stage"/usr/share/man/man1/*.1
 cat "$root/LICENSE-MIT" >"$stage/usr/share/doc/tidewater/copyright"
 install -D -m 0644 -t "$stage/lib/systemd/system" "$root"/packaging/systemd/*
@@ -34,7 +35,7 @@ Architecture: $architecture
 Maintainer: ${DEBFULLNAME:-Tidewater maintainers} <${DEBEMAIL:-root@localhost}>
 Installed-Size: $(du -sk "$stage" | cut -f 1)
 Depends: adduser, libc6 (>= ${libc#glibc }), libgcc-s1, libstdc++6, procps
-Suggests: e2fsprogs, xfsprogs, fuse3, libnbd-bin, nbd-client
+Suggests: e2fsprogs, xfsprogs, fuse3, libnbd-bin, nbd-client, qemu-utils
 Section: admin
 Priority: optional
 Description: distributed block store that moves data before the load arrives

@@ -31,6 +31,7 @@ if [ -n "$cache" ]; then
   patchelf --set-rpath "\$ORIGIN/../lib/tidewater" "$partial"
 fi
 mv "$partial" "$prefix/bin/tidewater"
+install -m 0755 "$root/packaging/libvirt/tidewater-qemu" "$prefix/bin/"
 
 mkdir -p "$prefix/sbin"
 for helper in mount.tidewater umount.tidewater; do ln -sf ../bin/tidewater "$prefix/sbin/$helper"; done

@@ -4,30 +4,24 @@
 #   scripts/nbd-guest.sh TIDEWATER SCRIPT [QEMU_OPTION...]
 #
 # GUEST_KERNEL=6.12 selects that series instead of the distribution's default kernel.
+# GUEST_OUTPUT=DIR writes vmlinuz and an initramfs with only busybox to DIR, instead of booting.
 #
 # The guest has busybox, e2fsprogs and the given tidewater binary, and reaches the host's networks through QEMU's
-# user-mode network. Its console is the standard output. QEMU and the kernel are unpacked from Debian's packages
-# into the cache, because installing qemu-system-x86 can remove a newer qemu-utils.
+# user-mode network. Its console is the standard output.
 set -euo pipefail
 tidewater=$1 script=$2
 shift 2
-tools="${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}/nbd-guest"
+cache=nbd-guest
 package=linux-image-cloud-amd64
 # A distribution whose default is that series has no package of its name.
 if apt-cache show "linux-image-${GUEST_KERNEL:-default}-cloud-amd64" >/dev/null 2>&1; then
-  package=linux-image-$GUEST_KERNEL-cloud-amd64 tools=$tools-$GUEST_KERNEL
+  package=linux-image-$GUEST_KERNEL-cloud-amd64 cache=$cache-$GUEST_KERNEL
 fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-if [ ! -e "$tools/complete" ]; then
-  kernel=$(apt-cache depends "$package" | awk '/Depends: linux-image/ { print $2 }')
-  mapfile -t missing < <(apt-get install -s --no-install-recommends qemu-system-x86 | awk '/^Inst / { print $2 }')
-  (cd "$work" && apt-get download -qq "$kernel" busybox-static qemu-system-x86 qemu-system-data seabios "${missing[@]}")
-  mkdir -p "$tools"
-  for package in "$work"/*.deb; do dpkg -x "$package" "$tools"; done
-  touch "$tools/complete"
-fi
+kernel=$(apt-cache depends "$package" | awk '/Depends: linux-image/ { print $2 }')
+tools=$("$(dirname "$0")/unpack-packages.sh" "$cache" "$kernel" busybox-static qemu-system-x86 qemu-system-data seabios)
 
 root=$work/root
 mkdir -p "$root"/{bin,dev,etc,proc,sys,tmp,modules}
@@ -35,12 +29,14 @@ busybox=$(find "$tools" -name busybox -type f -perm -u+x | head -n 1)
 cp "$busybox" "$root/bin/busybox"
 cp /etc/mke2fs.conf "$root/etc/"
 cp "$script" "$root/script"
-mapfile -t programs < <(PATH=$PATH:/usr/sbin:/sbin command -v mkfs.ext4 e2fsck resize2fs)
-for program in "$tidewater" "${programs[@]}"; do
-  cp -L "$program" "$root/bin/"
-  ldd "$program" | grep -o '/[^ ]*' | xargs -I {} cp -L --parents {} "$root"
-done
-strip "$root/bin/tidewater"
+if [ -z "${GUEST_OUTPUT:-}" ]; then
+  mapfile -t programs < <(PATH=$PATH:/usr/sbin:/sbin command -v mkfs.ext4 e2fsck resize2fs)
+  for program in "$tidewater" "${programs[@]}"; do
+    cp -L "$program" "$root/bin/"
+    ldd "$program" | grep -o '/[^ ]*' | xargs -I {} cp -L --parents {} "$root"
+  done
+  strip "$root/bin/tidewater"
+fi
 modules=(virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci failover net_failover virtio_net virtio_blk nbd)
 for module in "${modules[@]}"; do
   # A module that is not found is built into the kernel.
@@ -60,6 +56,11 @@ poweroff -nf
 INIT
 chmod +x "$root/init"
 (cd "$root" && find . | "$busybox" cpio -o -H newc) >"$work/initramfs"
+if [ -n "${GUEST_OUTPUT:-}" ]; then
+  install -D -m 0644 "$tools"/boot/vmlinuz-* "$GUEST_OUTPUT/vmlinuz"
+  install -m 0644 "$work/initramfs" "$GUEST_OUTPUT/"
+  exit 0
+fi
 
 export LD_LIBRARY_PATH=$tools/usr/lib/x86_64-linux-gnu:$tools/lib/x86_64-linux-gnu
 export QEMU_MODULE_DIR=$tools/usr/lib/x86_64-linux-gnu/qemu

@@ -12,7 +12,8 @@ use tidewater_client::{Cluster, tls};
 use crate::{
     commands::{
         Context, attach, backup, cert, cluster as cluster_verbs, debug, event, failover, health,
-        migration, node, predict, program, segment, snapshot, status, telemetry, tiering, volume,
+        migration, node, predict, program, segment, snapshot, status, telemetry, tiering, vm,
+        volume,
     },
     demo,
     failure::{Code, Failure},
@@ -133,6 +134,9 @@ enum Noun {
     /// List and detach the clients of volumes
     #[command(subcommand)]
     Attach(attach::Verb),
+    /// Connect volumes to libvirt and QEMU
+    #[command(subcommand)]
+    Vm(vm::Verb),
     /// Create a certificate authority, and issue and revoke certificates
     #[command(subcommand)]
     Cert(cert::Verb),
@@ -256,6 +260,7 @@ fn run(args: Args) -> Result<(), Failure> {
         Noun::Chunkserver(verb) => server::run_chunkserver(verb),
         Noun::Gateway(verb) => server::run_gateway(verb, &global.endpoint),
         Noun::Cert(verb) => cert::run(output(&global), verb, &global.endpoint, global.timeout.0),
+        Noun::Vm(vm::Verb::Hook(args)) => vm::hook::run(&args, &global.endpoint, global.timeout.0),
         Noun::Debug(verb) => debug::run(output(&global), verb),
         Noun::Completion { shell } => {
             clap_complete::generate(
@@ -331,6 +336,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Predict(noun) => predict::run(&context, noun).await,
             Noun::Tiering(noun) => tiering::run(&context, noun).await,
             Noun::Failover(noun) => failover::run(&context, noun).await,
+            Noun::Vm(vm::Verb::Disk(args)) => vm::disk::run(&context, args).await,
             Noun::Status => status::run(&context).await,
             Noun::Health => health::run(&context).await,
             Noun::Demo(_)
@@ -343,6 +349,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             | Noun::Gateway(_)
             | Noun::Cert(_)
             | Noun::Debug(_)
+            | Noun::Vm(vm::Verb::Hook(_))
             | Noun::Completion { .. }
             | Noun::Version => unreachable!("handled before a connection is made"),
         }

@@ -82,6 +82,7 @@ fn the_fields_of_every_command_are_pinned() {
         "up",
         "man",
         "console-run",
+        "vm-hook",
     ];
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let list = |path: &Path| fs::read_dir(path).expect("readable").flatten().map(|e| e.path());

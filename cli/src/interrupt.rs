@@ -18,13 +18,14 @@ use libc::{SIGHUP, SIGINT, SIGTERM, c_int};
 use tidewater_client::Cluster;
 use tokio::{
     signal::unix::{SignalKind, signal},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use crate::failure::{Code, Failure};
 
 /// How long an exit waits for the release. An attachment that is not released by then expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 static DEFERRED: AtomicBool = AtomicBool::new(false);
 static RECEIVED: AtomicBool = AtomicBool::new(false);
@@ -44,6 +45,25 @@ pub(crate) fn defer() {
 /// Whether a signal has asked the command to stop.
 pub(crate) fn is_requested() -> bool {
     RECEIVED.load(Ordering::SeqCst)
+}
+
+/// Abandons `work` after a [deferred](defer) signal.
+pub(crate) async fn or_interrupted<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let requested = async {
+        while !is_requested() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let result = tokio::select! {
+        result = work => Some(result),
+        () = requested => None,
+    };
+    // The same signal may have ended the writer of a pipe, which looks like the end of the input.
+    result
+        .filter(|_| !is_requested())
+        .ok_or_else(|| Failure::new(Code::Interrupted, "interrupted"))?
 }
 
 /// Runs the only command of this process.

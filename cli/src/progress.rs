@@ -8,6 +8,8 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+use crate::units::ByteSize;
+
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 const BAR_STEPS: u64 = 1000;
 
@@ -37,10 +39,27 @@ impl Progress {
     pub(crate) fn set(&self, done: f64) {
         if let Some(bar) = &self.bar {
             bar.set_position((done * BAR_STEPS as f64) as u64);
-        } else if self.last_line.get().elapsed() >= LINE_INTERVAL {
+        } else {
+            self.line(format_args!("{:.0}%", 100.0 * done));
+        }
+    }
+
+    /// Reports the completed bytes of a task whose total is unknown.
+    pub(crate) fn set_bytes(&self, done: u64) {
+        let Some(bar) = &self.bar else { return self.line(format_args!("{}", ByteSize(done))) };
+        if bar.length().is_some() {
+            let style = ProgressStyle::with_template("{msg} {bytes}, {bytes_per_sec}");
+            bar.set_style(style.expect("the template is valid"));
+            bar.unset_length();
+        }
+        bar.set_position(done);
+    }
+
+    fn line(&self, done: std::fmt::Arguments<'_>) {
+        if self.last_line.get().elapsed() >= LINE_INTERVAL {
             self.last_line.set(Instant::now());
             // A closed standard error must not abort the task.
-            writeln!(std::io::stderr(), "{}: {:.0}%", self.task, 100.0 * done).ok();
+            writeln!(std::io::stderr(), "{}: {done}", self.task).ok();
         }
     }
 }

@@ -152,6 +152,7 @@ impl fmt::Display for BlockError {
             Outcome::Unknown => "may have been applied",
             Outcome::Applied => "was applied",
         };
-        write!(f, "{what} at {}+{} ({outcome}, {} tries)", self.offset, self.len, self.tries)
+        let tries = if self.tries == 1 { "try" } else { "tries" };
+        write!(f, "{what} at {}+{} ({outcome}, {} {tries})", self.offset, self.len, self.tries)
     }
 }

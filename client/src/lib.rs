@@ -73,6 +73,7 @@ mod volume;
 
 pub use cluster::{
     Cluster, ClusterBuilder, VolumeRef,
+    handover::Handover,
     snapshot::{SnapshotError, SnapshotUsage},
 };
 pub use device::{

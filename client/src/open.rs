@@ -42,6 +42,8 @@ pub struct Open {
     pub(crate) mode: Mode,
     pub(crate) take_over: bool,
     pub(crate) take_over_own: bool,
+    pub(crate) take_over_after: Option<Duration>,
+    pub(crate) accepts_handover: bool,
     pub(crate) expiring: bool,
     pub(crate) lazy_watch: bool,
     pub(crate) ignores_limits: bool,
@@ -79,6 +81,8 @@ impl Open {
             mode,
             take_over: false,
             take_over_own: false,
+            take_over_after: None,
+            accepts_handover: false,
             expiring: false,
             lazy_watch: false,
             ignores_limits: false,
@@ -170,6 +174,25 @@ impl Open {
     #[must_use]
     pub fn take_over_own(self) -> Self {
         Self { take_over_own: true, ..self }
+    }
+
+    /// Fences conflicting holders on any host once the meta leader has not heard them for `silence`, and for at least
+    /// 6 seconds. Time without a leader does not count. Ignored below feature level 3.
+    ///
+    /// If at most 20 seconds are missing, the open waits for them, and fails at the holder's next heartbeat.
+    #[must_use]
+    pub fn take_over_after(self, silence: Duration) -> Self {
+        Self { take_over_after: Some(silence), ..self }
+    }
+
+    /// Lets an exclusive open succeed beside the present holder if a [`Handover`](crate::Handover) to this host is
+    /// announced. Reads then see that holder's writes, so the caller must not cache them.
+    ///
+    /// The lock moves at this handle's first write, or when the holder detaches. The holder's operations then fail with
+    /// [`Fenced`](crate::Kind::Fenced). Closing this handle earlier cancels the handover.
+    #[must_use]
+    pub fn accepting_handover(self) -> Self {
+        Self { accepts_handover: true, ..self }
     }
 
     /// Makes a reader of the live volume conflict with writers, so that it can cache what it has read. Below feature
@@ -326,6 +349,11 @@ impl Open {
             running_processes: Vec::new(),
             excludes_writers: self.excludes_writers,
             tenure: self.tenure,
+            accepts_handover: self.accepts_handover,
+            take_over_after_ms: self
+                .take_over_after
+                .map(|silence| silence.as_millis().try_into().unwrap_or(u64::MAX)),
+            waited_ms: Some(0),
             request,
         }
     }

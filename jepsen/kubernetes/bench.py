@@ -6,6 +6,8 @@ import os
 import statistics
 import time
 
+from test_postgresql import drain_all_nodes
+
 import release
 from cluster import NODES, container_id, ctr, on
 from workspace import Workspace, Writer, fault, pod_spec
@@ -39,7 +41,15 @@ def node_loss(space: Workspace, runs: int) -> tuple[str, str, str]:
             space.ready(f"{name}-0", other_than=node)
             seconds.append(time.monotonic() - began)
         space.delete("statefulsets", name)
-    return f"from powering a node off to its pod running elsewhere, {runs} runs", spread(seconds), "30 s"
+    return f"from powering a node off to its pod running elsewhere, {runs} runs", spread(seconds), "15 s"
+
+
+def rolling_drain(space: Workspace) -> tuple[str, str, str]:
+    what = "lost commits and I/O errors while each node is drained and power-cycled under pgbench"
+    try:
+        return what, f"none in {drain_all_nodes(space)} commits", "none"
+    except AssertionError as error:
+        return what, str(error), "none"
 
 
 def restarts(space: Workspace, count: int) -> tuple[str, str, str]:
@@ -88,20 +98,26 @@ def idle_plugin(space: Workspace, volumes: int, seconds: int) -> tuple[str, str,
     return what, f"{resident_kib / 1024:.0f} MiB, {100 * cores:.1f} % of a core", "200 MiB, 2 %"
 
 
+# Each function with its full and its quick arguments.
+MEASUREMENTS = {
+    "claim-to-pod": (claim_to_pod, [10], [2]),
+    "idle-plugin": (idle_plugin, [50, 30], [10, 4]),
+    "restarts": (restarts, [20], [2]),
+    "node-loss": (node_loss, [len(NODES)], [1]),
+    "rolling-drain": (rolling_drain, [], []),
+}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quick", action="store_true", help="fewer runs and volumes")
-    quick = parser.parse_args().quick
+    parser.add_argument("--only", action="append", choices=MEASUREMENTS, help="run this measurement (repeatable)")
+    args = parser.parse_args()
     print("| measurement | result | target |\n| --- | --: | --: |", flush=True)
-
-    def report(measure, *args):
+    for name in args.only or MEASUREMENTS:
+        measure, full, quick = MEASUREMENTS[name]
         with contextlib.closing(Workspace()) as space:
-            print(f"| {' | '.join(measure(space, *args))} |", flush=True)
-
-    report(claim_to_pod, 2 if quick else 10)
-    report(idle_plugin, *((10, 4) if quick else (50, 30)))
-    report(restarts, 2 if quick else 20)
-    report(node_loss, 1 if quick else len(NODES))
+            print(f"| {' | '.join(measure(space, *(quick if args.quick else full)))} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -25,6 +25,9 @@ GROUPS = {
     "jobs": "batch",
     "statefulsets": "apps",
     "storageclasses": "storage.k8s.io",
+    "volumesnapshotclasses": "snapshot.storage.k8s.io",
+    "volumesnapshotcontents": "snapshot.storage.k8s.io",
+    "volumesnapshots": "snapshot.storage.k8s.io",
 }
 
 

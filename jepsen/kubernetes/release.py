@@ -1,6 +1,8 @@
 """The chart's release in the test cluster."""
 
 import json
+import re
+import shutil
 from pathlib import Path
 
 from cluster import (
@@ -9,11 +11,13 @@ from cluster import (
     NODES,
     ROOT,
     Api,
+    CommandError,
     eventually,
     helm,
     is_ready,
     kubectl,
     send_signal,
+    state,
 )
 
 DRIVER = "csi.tidewater.dev"
@@ -23,16 +27,64 @@ SYSTEM = Api("tidewater")
 WAIT = ("--wait", f"--timeout={3 * DEADLINE_SECONDS}s")
 
 
-def install(*options):
+def apply(*options: str, chart: Path = CHART) -> None:
+    """Installs or upgrades the release, and waits only for its hooks."""
+    command = ("upgrade", "--install", "tidewater", chart, "--namespace=tidewater", "--create-namespace")
+    helm(*command, "--values", VALUES, *options)
+
+
+def install(*options, chart=CHART):
     """Installs or upgrades the release."""
-    command = ("upgrade", "--install", "tidewater", CHART, "--namespace=tidewater", "--create-namespace")
-    helm(*command, "--values", VALUES, *WAIT, *options)
+    apply(*WAIT, "--wait-for-jobs", *options, chart=chart)
     await_plugins()
 
 
+def refusal(*options: str) -> str:
+    """Returns the message with which an upgrade is refused."""
+    try:
+        apply(*options)
+    except CommandError as error:
+        return error.result.stderr
+    raise AssertionError(f"the chart accepted {options}")
+
+
+def confirmation(message: str) -> str:
+    found = re.search(r"confirmChange=(change-[0-9a-f]{8})", message)
+    assert found, message
+    return found[1]
+
+
 def uninstall():
-    helm("uninstall", "tidewater", "--namespace=tidewater", "--ignore-not-found", *WAIT)
+    helm("uninstall", "tidewater", "--namespace=tidewater", "--ignore-not-found", "--no-hooks")
+    # Helm leaves the jobs of failed hooks.
+    SYSTEM.delete("jobs")
     eventually("the release's pods to exit", lambda: not SYSTEM.list("pods"))
+
+
+def destroy() -> None:
+    """Uninstalls the release, and deletes its cluster."""
+    uninstall()
+    records = ("tidewater-cluster", "tidewater-meta-nodes", "tidewater-recovery")
+    kubectl("-n", "tidewater", "delete", "configmap", "--ignore-not-found", *records)
+    for node in NODES:
+        shutil.rmtree(data_directory(node), ignore_errors=True)
+
+
+def data_directory(node: str) -> Path:
+    """A node's `cluster.dataDir`, as this process sees it."""
+    return state() / node / "lib/tidewater"
+
+
+def server_pods() -> set[str]:
+    return {pod["metadata"]["name"] for pod in pods("meta") + pods("chunkserver")}
+
+
+def await_log(component: str, text: str, node: str | None = None) -> str:
+    def find() -> str | None:
+        logs = (SYSTEM.log(pod["metadata"]["name"]) for pod in pods(component, node))
+        return next((log for log in logs if text in log), None)
+
+    return eventually(f"a {component} pod to log {text!r}", find, interval=0.5)
 
 
 def pods(component, node=None):

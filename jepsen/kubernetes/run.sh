@@ -2,9 +2,10 @@
 # Runs the Kubernetes tests or the benchmark on a new cluster of three nodes, and removes the cluster.
 #
 #   run.sh BINARY_DIRECTORY test [TEST...]    a test is a module, a class or a method: test_volumes.Volumes
-#   run.sh BINARY_DIRECTORY bench [--quick]
+#   run.sh BINARY_DIRECTORY bench [--quick] [--only MEASUREMENT]
 #   run.sh BINARY_DIRECTORY start             install the chart, and leave the cluster running
 #
+# The tests mostly wait, so without a TEST the modules are shared among KUBERNETES_CLUSTERS clusters, by default two.
 # After `start`, run `python3 -m unittest TEST...` in this directory, and finally `scripts/kubernetes.sh down`.
 set -euo pipefail
 
@@ -29,8 +30,33 @@ pack_postgresql() {
   "$scripts/pack-image.sh" "$root" localhost/postgresql:test "$1/postgresql.tar" '["postgres"]'
 }
 
+# Each module runs on the first cluster that claims it.
+run_unclaimed() {
+  local file result=0
+  for file in test_*.py; do
+    mkdir "$1/$file" 2>/dev/null || continue
+    python3 -m unittest --verbose "$file" &>"$1/$file/log" || {
+      result=1
+      echo "FAILED: $file" >>"$1/failed"
+    }
+    cat "$1/$file/log"
+  done
+  return $result
+}
+
+if [ "$action" = test ] && [ $# = 0 ]; then
+  "$cluster" fetch
+  claims=$(mktemp -d)
+  trap 'rm -r "$claims"' EXIT
+  result=0
+  seq "${KUBERNETES_CLUSTERS:-2}" | xargs -P 0 -I '{}' \
+    env "KUBERNETES_STATE=$("$cluster" state || true){}" ./run.sh "$binaries" share "$claims" || result=1
+  [ ! -e "$claims/failed" ] || cat "$claims/failed"
+  exit $result
+fi
+
 if [ -e "$("$cluster" state)" ]; then
-  echo "error: a test cluster exists; remove it with \`scripts/kubernetes.sh down\`" >&2
+  echo "error: a test cluster exists; remove it with \`KUBERNETES_STATE=$("$cluster" state) scripts/kubernetes.sh down\`" >&2
   exit 1
 fi
 [ "$action" = start ] || trap '"$cluster" down' EXIT
@@ -47,5 +73,6 @@ python3 -c 'import release; release.install()'
 
 case $action in
   test) python3 -m unittest --verbose "$@" ;;
+  share) run_unclaimed "$1" ;;
   bench) python3 bench.py "$@" ;;
 esac

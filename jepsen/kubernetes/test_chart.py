@@ -2,9 +2,10 @@
 
 import base64
 import json
+import shutil
 
 import release
-from cluster import CommandError, eventually, helm, kubectl
+from cluster import API, CommandError, eventually, helm, kubectl, scratch_directory
 from release import SYSTEM, tidewater
 from workspace import TestCase, Writer
 
@@ -102,16 +103,35 @@ class LifeCycle(TestCase):
             with self.subTest(value), self.assertRaisesRegex(CommandError, f"(?s)exited.*{message}"):
                 helm("upgrade", "tidewater", release.CHART, "-n", "tidewater", "--dry-run=server", "--set", value)
 
-    def test_reinstall_finds_data_and_certificates(self):
-        self.space.claim("data")
-        self.space.start("pod", "data")
-        self.space.shell("pod", "echo kept >/data/file")
-        self.space.remove("pods", "pod")
-        cluster, certificates = tidewater("cluster", "info")["cluster"], secrets("tidewater-ca", *CERTIFICATES)
+    def test_cordoned_node_still_gets_a_meta_node(self):
+        API.patch("nodes", "node1", spec={"unschedulable": True})
+        self.addCleanup(release.await_recovery)
+        self.addCleanup(API.patch, "nodes", "node1", spec={"unschedulable": False})
+        eventually("the taint", lambda: API.get("nodes", "node1")["spec"].get("taints"))
+        # Another namespace has no record of an earlier choice.
+        options = ("--dry-run=server", "--take-ownership", f"--namespace={self.space.namespace}")
+        self.assertIn("meta nodes run on node2, node3, node1.", helm("install", "other", release.CHART, *options))
 
-        release.uninstall()
-        release.install()
-        self.assertEqual(tidewater("cluster", "info")["cluster"], cluster)
-        self.assertEqual(secrets("tidewater-ca", *CERTIFICATES), certificates)
-        self.space.start("pod", "data")
-        self.assertEqual(self.space.shell("pod", "cat /data/file"), "kept")
+    def test_subchart_renders_reproducibly_with_pod_settings(self):
+        parent = scratch_directory()
+        shutil.copytree(release.CHART, parent / "charts/tidewater")
+        dependency = {"name": "tidewater", "version": "*", "alias": "storage", "condition": "storage.enabled"}
+        chart = {"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": [dependency]}
+        (parent / "Chart.yaml").write_text(json.dumps(chart))
+        annotated = {"podAnnotations": {"note": 'a: "b"'}}
+        values = {key: {**annotated, "priorityClassName": "storage"} for key in ("cluster", "controller", "node")}
+        values["cluster"]["meta"] = {"nodes": [{"name": "node1", "address": "10.213.0.11"}]}
+        (parent / "values.yaml").write_text(json.dumps({"global": {"a": 1}, "storage": {**values, "jobs": annotated}}))
+
+        self.assertEqual(helm("template", parent, "--set=storage.enabled=false").strip(), "")
+        rendered = helm("template", parent)
+        self.assertEqual(helm("template", parent), rendered)
+        listed = kubectl("apply", "--dry-run=client", "--filename=-", "--output=json", stdin=rendered)
+        workloads = [each for each in json.loads(listed)["items"] if "template" in each.get("spec", {})]
+        self.assertEqual({each["kind"] for each in workloads}, {"DaemonSet", "Deployment", "Job"})
+        for workload in workloads:
+            with self.subTest(workload["metadata"]["name"]):
+                pod = workload["spec"]["template"]
+                self.assertEqual(pod["metadata"]["annotations"]["note"], 'a: "b"')
+                if workload["kind"] != "Job":
+                    self.assertEqual(pod["spec"]["priorityClassName"], "storage")

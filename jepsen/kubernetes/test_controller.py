@@ -1,17 +1,14 @@
-"""The controller's loops: binding modes, reclaim policies, data sources, and outages that must not evict."""
+"""The controller's loops: binding modes, reclaim policies, metrics, settings, and outages that must not evict."""
 
 import contextlib
-import json
 import time
+import unittest
 
 import release
-from cluster import API, eventually, on, request, send_signal
-from release import tidewater
-from workspace import TestCase, pod_spec
+from cluster import API, eventually, helm, kubectl, on, send_signal
+from workspace import TestCase, fault, pod_spec
 
 CLAIMS = "persistentvolumeclaims"
-SNAPSHOTS = "snapshot.storage.k8s.io"
-DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 # Longer than the silence after which a kubelet, or the holder of an attachment, counts as lost.
 SILENCE_SECONDS = 17
 
@@ -84,50 +81,70 @@ class Claims(TestCase):
         self.space.claim("late", "128Mi")
         self.space.await_event("orphan", "ProvisioningFailed", "request at least")
 
-    def create_snapshot_object(self, kind, namespace, name, **fields):
-        """Stands in for the snapshot controller and its sidecar, with a definition that accepts any fields."""
-        plural = f"{kind.lower()}s"
-        schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-        definition = {
-            "metadata": {
-                "name": f"{plural}.{SNAPSHOTS}",
-                "annotations": {"api-approved.kubernetes.io": "unapproved, for a test"},
-            },
-            "spec": {
-                "group": SNAPSHOTS,
-                "names": {"kind": kind, "plural": plural},
-                "scope": "Namespaced" if namespace else "Cluster",
-                "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-            },
-        }
-        request("POST", DEFINITIONS, definition)
-        self.addCleanup(request, "DELETE", f"{DEFINITIONS}/{plural}.{SNAPSHOTS}")
-        path = f"/apis/{SNAPSHOTS}/v1" + (f"/namespaces/{namespace}" if namespace else "") + f"/{plural}"
-        body = {"apiVersion": f"{SNAPSHOTS}/v1", "kind": kind, "metadata": {"name": name}, **fields}
-        return json.loads(eventually(f"a {kind}", lambda: request("POST", path, body)))
+    def test_pod_runs_only_in_an_allowed_topology(self):
+        only = [{"matchLabelExpressions": [{"key": "kubernetes.io/hostname", "values": ["node2"]}]}]
+        self.space.claim("data", storage_class=self.storage_class(allowedTopologies=only))
+        self.space.volume_of("data")
+        self.space.pod("misplaced", "data", node="node1")
+        self.space.await_event("misplaced", "FailedScheduling")
+        self.assertEqual(self.space.start("pod", "data")["spec"]["nodeName"], "node2")
 
-    def test_volume_snapshot_is_restored(self):
+    def test_both_roles_export_metrics(self):
+        def scrape(pod, port):
+            return release.SYSTEM.shell(pod["metadata"]["name"], f"curl -sf 127.0.0.1:{port}/metrics")
+
         self.space.claim("data")
-        self.space.start("pod", "data")
-        volume = self.space.volume_of("data")
-        self.space.shell("pod", "echo before >/data/file; sync /data/file /data")
-        tidewater("snapshot", "create", f"{volume}@saved")
-        self.space.shell("pod", "echo after >/data/file; sync /data/file")
+        self.space.start("pod", "data", node="node1")
+        node = scrape(release.ready_pod("node", "node1"), 9809)
+        self.assertIn('tidewater_csi_operation_seconds_count{method="NodeStageVolume",code="Ok"}', node)
+        controllers = "\n".join(scrape(pod, 9808) for pod in release.pods("controller"))
+        self.assertIn('tidewater_csi_operation_seconds_count{method="CreateVolume",code="Ok"}', controllers)
+        self.assertIn('tidewater_csi_events_total{reason="ProvisioningSucceeded"}', controllers)
+        self.assertEqual(controllers.splitlines().count("tidewater_csi_controller_active 1"), 1)
 
-        content = self.space.namespace
-        status = {"readyToUse": True, "boundVolumeSnapshotContentName": content}
-        snapshot = self.create_snapshot_object("VolumeSnapshot", self.space.namespace, "saved", status=status)
-        source = {"apiGroup": SNAPSHOTS, "kind": "VolumeSnapshot", "name": "saved"}
-        self.space.claim("restored", "128Mi", dataSource=source)
-        self.space.await_event("restored", "ProvisioningFailed", "not ready")
-        spec = {"driver": release.DRIVER, "volumeSnapshotRef": {"uid": snapshot["metadata"]["uid"]}}
-        status = {"snapshotHandle": f"{volume}@saved"}
-        self.create_snapshot_object("VolumeSnapshotContent", None, content, spec=spec, status=status)
-        self.space.start("restored", "restored")
-        self.assertEqual(self.space.shell("restored", "cat /data/file"), "before")
+
+class Settings(unittest.TestCase):
+    def render(self, template, *settings):
+        values = f"--values={release.CHART}/ci/own-cluster-values.yaml"
+        options = (f"--set={setting}" for setting in ("snapshotter.enabled=false", *settings))
+        return helm("template", release.CHART, values, f"--show-only=templates/{template}.yaml", *options)
+
+    def test_disabled_features_have_no_permissions(self):
+        off = ("snapshots.enabled=false", "drainGuard.enabled=false", "controller.handleNodeLoss=false")
+        full, least = self.render("controller-rbac"), self.render("controller-rbac", *off)
+        for resource in ("[pods]", "[nodes]", "volumesnapshot", "poddisruptionbudgets", "kube-node-lease"):
+            self.assertIn(resource, full)
+            self.assertNotIn(resource, least)
+
+    def test_binding_mode_and_node_selector_are_passed_on(self):
+        mode = "WaitForFirstConsumer"
+        self.assertIn(f"volumeBindingMode: {mode}", self.render("storage", f"storageClass.volumeBindingMode={mode}"))
+        self.assertIn("--node-label=pool=db", self.render("controller", "node.nodeSelector.pool=db"))
 
 
 class Outages(TestCase):
+    def test_lost_node_keeps_a_pod_without_a_controller(self):
+        evict = self.space.storage_class(onNodeLoss="evict")
+        for claim in ("bare", "owned"):
+            self.space.claim(claim, storage_class=evict)
+        node = self.space.stateful_set("app", pod_spec("owned"))["spec"]["nodeName"]
+        self.space.start("bare", "bare", node=node)
+        with fault("unplug", "plug", node):
+            self.space.ready("app-0", other_than=node)
+            self.assertTrue(self.space.exists("pods", "bare"))
+        self.space.shell("bare", "echo kept >/data/file; sync /data/file")
+
+    def test_dead_holder_does_not_keep_a_released_volume(self):
+        self.space.claim("data")
+        self.space.start("pod", "data", node="node2")
+        volume = self.space.volume_of("data")
+        # The kubelet stays alive, so the node is not lost.
+        with paused("keeper"), paused("node"):
+            kubectl("-n", self.space.namespace, "delete", "pod", "pod", "--force")
+            self.space.remove(CLAIMS, "data")
+            eventually("the volume to be deleted", lambda: volume not in release.volume_names(), interval=1)
+        release.await_recovery()
+
     def test_stopped_kubelet_and_meta_outage_evict_nobody(self):
         self.space.claim("data", storage_class=self.space.storage_class(onNodeLoss="evict"))
         pod = self.space.stateful_set("app", pod_spec("data"))

@@ -1,72 +1,53 @@
-"""Runs the commands of docs/guides/kubernetes.md, and compares their output with what the guide shows."""
+"""The guides' installation, claim, upgrade and removal."""
 
 import re
-import shlex
-import unittest
 
 import release
-from cluster import ROOT, Api, eventually, on, scratch_directory, state
+from cluster import Api, CommandError, eventually, helm
 from external import ExternalCluster
+from guide import GuideCase
 from workspace import Workspace, Writer
 
-GUIDE = (ROOT / "docs/guides/kubernetes.md").read_text()
 DEFAULT = Api("default")
 
 
-def transcript(title):
-    """The commands of a section, each with the lines of its output."""
-    (section,) = (part for part in GUIDE.split("\n## ") if part.startswith(f"{title}\n"))
-    blocks = re.findall(r"^```console\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
-    return [entry.splitlines() for block in blocks for entry in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]]
+def identity():
+    secrets = release.SYSTEM.list("secrets", labelSelector="app.kubernetes.io/name=tidewater")
+    return release.tidewater("cluster", "info")["cluster"], [secret["data"] for secret in secrets]
 
 
-def shape(line):
-    """The words of a line that are the same in every run."""
-    return [word for word in line.split() if not re.search(r"\d", word)]
+class Guide(GuideCase):
+    @classmethod
+    def tearDownClass(cls):
+        release.install()
+        release.await_recovery()
 
-
-class Guide(unittest.TestCase):
     def setUp(self):
-        self.directory = scratch_directory()
-        (self.directory / "packaging").symlink_to(ROOT / "packaging")
-        for text, name in re.findall(r"^```yaml\n(# (\S+)\n.*?)^```", GUIDE, re.MULTILINE | re.DOTALL):
-            (self.directory / name).write_text(text.replace("image: busybox", "image: localhost/busybox:test"))
-        self.addCleanup(release.await_recovery)
-        self.addCleanup(release.install)
+        super().setUp()
         release.uninstall()
 
-    def run_section(self, title, replacements=()):
-        commands = transcript(title)
-        self.assertTrue(commands, title)
-        for text, *shown in commands:
-            command = text
-            if command.startswith("helm install"):
-                command += f" --values {shlex.quote(str(release.VALUES))}"
-            for old, new in replacements:
-                command = command.replace(old, new)
-            printed = on("control", "sh", "-c", f'cd "$0"; PATH={state()}/bin:$PATH; {command}', self.directory)
-            # The source for the guide's output.
-            with (state() / "guide.log").open("a") as log:
-                log.write(f"$ {command}\n{printed}")
-            real = [shape(line) for line in printed.splitlines()]
-            for line in shown:
-                if line != "...":
-                    self.assertIn(shape(line), real, f"{command}\n{printed}")
-
-    def test_install_claim_upgrade_and_uninstall(self):
+    def test_install_claim_upgrade_uninstall_and_reinstall(self):
         self.run_section("Installing the chart")
         self.run_section("Claiming a volume")
         release.await_plugins()
+        before, servers = identity(), release.server_pods()
+        with self.assertRaisesRegex(CommandError, "(?s)volumes are in use.*statefulset/notes") as refused:
+            helm("uninstall", "tidewater", "--namespace=tidewater")
+        self.shell(re.search("`(helm rollback .*?)`", str(refused.exception))[1])
         self.run_section("Upgrading the chart")
-        release.await_plugins()
-        DEFAULT.shell("notes-0", "sync /data/log")
+        self.assertEqual(release.server_pods(), servers)
+        DEFAULT.shell("notes-0", "echo kept >/data/file; sync /data/file")
         self.assertEqual(DEFAULT.get("pods", "notes-0")["status"]["containerStatuses"][0]["restartCount"], 0)
         self.run_section("Uninstalling the chart")
 
         release.uninstall()
+        self.assertIn("cluster.dataDir changes", release.refusal("--set=cluster.dataDir=/var/lib/other"))
         release.install()
+        self.assertEqual(identity(), before)
+        self.shell("kubectl apply -f notes.yaml; kubectl rollout status statefulset/notes")
+        self.assertEqual(DEFAULT.shell("notes-0", "cat /data/file"), "kept")
         volume = DEFAULT.get("persistentvolumeclaims", "data-notes-0")["spec"]["volumeName"]
-        self.assertIn(f"csi/{volume}", release.volume_names())
+        DEFAULT.delete("statefulsets", "notes")
         DEFAULT.remove("persistentvolumeclaims", "data-notes-0")
         eventually("the volume to be deleted", lambda: f"csi/{volume}" not in release.volume_names())
 
@@ -82,6 +63,7 @@ class Guide(unittest.TestCase):
         for secret in ("csi-controller", "csi-node"):
             self.addCleanup(release.SYSTEM.delete, "secrets", secret)
         self.assertEqual(release.pods("meta") + release.pods("chunkserver"), [])
+        self.assertIn("existingCluster.endpoints is not set", release.refusal())
 
         space = Workspace()
         self.addCleanup(space.close)

@@ -1,9 +1,12 @@
 """A PostgreSQL StatefulSet under pgbench loses no committed row."""
 
+from datetime import datetime
 from pathlib import Path
 
 import release
-from cluster import NODES, Daemon, ctr, eventually, on, scratch_directory
+from cluster import NODES, Daemon, eventually, on, scratch_directory, script
+from drains import cordon, drain, uncordon_all
+from previous import PREVIOUS_IMAGE, install_previous_chart
 from workspace import TestCase, fault, pod_spec
 
 SERVER = """
@@ -71,6 +74,59 @@ class Load:
         return {f"{self.run}|{client}|{number}" for client, number, latency, *_ in lines if latency.isdigit()}
 
 
+def start_database(space):
+    space.claim("data", "1Gi", space.storage_class(onNodeLoss="evict"))
+    probe = {"exec": {"command": ["pg_isready", "--host=localhost"]}, "periodSeconds": 1, "timeoutSeconds": 30}
+    probe["failureThreshold"] = 1000
+    spec = pod_spec("data", SERVER, image="localhost/postgresql:test", startupProbe=probe)
+    spec["securityContext"] = {"runAsUser": 999, "fsGroup": 999, "fsGroupChangePolicy": "OnRootMismatch"}
+    # SIGTERM alone would make PostgreSQL wait for its clients.
+    spec["containers"][0]["lifecycle"] = {"preStop": {"exec": {"command": ["sh", "-c", "kill -INT 1"]}}}
+    pod = space.stateful_set("db", spec)
+    database = Database(pod)
+    on("control", program("pgbench"), "--initialize", "--quiet", database.address)
+    database.query("CREATE TABLE ledger (run int, client int, n int, delta int)")
+    return pod
+
+
+def drain_all_nodes(space):
+    """Drains and power-cycles each node under pgbench, and returns the number of commits.
+
+    Only the guards pace the drains. Fails after a lost commit, or an error other than the database's own eviction.
+    """
+    pod, commits = start_database(space), set()
+    loads = [Load(Database(pod), run=0)]
+    try:
+        loads[-1].await_progress()
+        for node in NODES:
+            drain(node)
+            script("kill", node)
+            try:
+                if pod["spec"]["nodeName"] == node:
+                    pod = space.ready("db-0", other_than=node)
+                    loads.append(Load(Database(pod), run=len(loads)))
+                loads[-1].await_progress()
+                assert "error" not in (log := loads[-1].pgbench.log.read_text()), log
+                assert "Input/output error" not in (log := space.log("db-0")), log
+            finally:
+                script("boot", node)
+                cordon(node, cordoned=False)
+        database = Database(pod)
+        database.query("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgbench'")
+        for load in loads:
+            commits |= load.commits()
+            assert "Input/output error" not in (log := load.pgbench.log.read_text()), log
+        lost = commits - set(database.query("SELECT run, client, n FROM ledger"))
+        assert not lost, f"{len(lost)} commits were lost"
+        assert len(set(database.query(SUMS))) == 1, "the balances differ"
+        return len(commits)
+    finally:
+        for load in loads:
+            load.pgbench.stop()
+        uncordon_all()
+        release.await_recovery()
+
+
 class PostgreSql(TestCase):
     def start_load(self, database, run):
         load = Load(database, run)
@@ -84,30 +140,30 @@ class PostgreSql(TestCase):
         self.assertEqual(len(set(database.query(SUMS))), 1)
 
     def upgrade(self):
-        """Upgrades to another tag of the image, which replaces every pod."""
+        """Upgrades from the previous chart, which replaces every pod."""
         rolled = ("meta", "chunkserver", "controller", "node", "keeper")
-        image = release.ready_pod("node")["spec"]["containers"][0]["image"]
-        tag = self.space.namespace
-        for node in NODES:
-            ctr(node, "images", "tag", image, f"localhost/tidewater:{tag}")
-        release.install(f"--set=image.tag={tag}")
+        moved = release.refusal("--set=cluster.dataDir=/var/lib/moved,cluster.chunkserver.devices[0].name=other")
+        self.assertRegex(moved, "(?s)dataDir changes from /var/lib/tidewater to.*loses d0 in dataDir")
+        self.assertIn("--reset-then-reuse-values", release.refusal("--reuse-values"))
+        release.install()
 
-        def tags():
-            pods = (pod for component in rolled for pod in release.pods(component))
-            return {pod["spec"]["containers"][0]["image"].rpartition(":")[2] for pod in pods}
+        def images():
+            return {pod["spec"]["containers"][0]["image"] for each in rolled for pod in release.pods(each)}
 
-        eventually("the old pods to exit", lambda: tags() == {tag})
+        def times(component):
+            return [datetime.fromisoformat(pod["metadata"]["creationTimestamp"]) for pod in release.pods(component)]
+
+        eventually("the old pods to exit", lambda: PREVIOUS_IMAGE not in images())
+        (backup,) = (file for node in NODES for file in release.data_directory(node).glob("backups/upgrade-*"))
+        self.assertLessEqual(int(backup.stat().st_mtime), min(times("meta")).timestamp())
+        self.assertLess(max(times("meta")), min(times("chunkserver")))
+        self.assertEqual(len(release.tidewater("node", "list")["items"]), len(NODES))
+        release.tidewater("cluster", "upgrade", "finalize", "--yes")
 
     def test_commits_survive_an_upgrade_and_a_node_loss(self):
-        self.space.claim("data", "1Gi", self.space.storage_class(onNodeLoss="evict"))
-        probe = {"exec": {"command": ["pg_isready", "--host=localhost"]}, "periodSeconds": 1, "timeoutSeconds": 30}
-        probe["failureThreshold"] = 1000
-        spec = pod_spec("data", SERVER, image="localhost/postgresql:test", startupProbe=probe)
-        spec["securityContext"] = {"runAsUser": 999, "fsGroup": 999, "fsGroupChangePolicy": "OnRootMismatch"}
-        pod = self.space.stateful_set("db", spec)
+        install_previous_chart()
+        pod = start_database(self.space)
         database = Database(pod)
-        on("control", program("pgbench"), "--initialize", "--quiet", database.address)
-        database.query("CREATE TABLE ledger (run int, client int, n int, delta int)")
 
         # One pgbench runs through the upgrade, and would exit after any error.
         load = self.start_load(database, run=1)

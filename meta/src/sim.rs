@@ -21,6 +21,7 @@ use crate::{
     health::{
         detector::{Detector, Heartbeat, Millis},
         fleet,
+        latencies::Sample,
         slowness::Limits,
     },
     node::{config::defaults, predictor::inline::InlinePredictor},
@@ -241,6 +242,8 @@ impl SimMeta {
     ) -> bool {
         let known = self.state.servers.get(&server).is_some_and(|row| row.run == run);
         if known {
+            let sample = |(subject, micros)| Sample { subject, micros, deducted_us: 0 };
+            let latencies = latencies.into_iter().map(sample).collect();
             let beat = Heartbeat { run, hears, leaving, latencies, ..Heartbeat::default() };
             self.detector.heard(server, now, beat);
         }

@@ -12,6 +12,7 @@ use crate::{
     ids::VolumeId,
     meta_client::{CallTimeouts, MetaClient, MetaCode, RESPONSE_BYTES_MAX},
     rpc::{self, security_client::SecurityClient},
+    template::former_name,
     tls::{Identity, Role},
 };
 
@@ -40,9 +41,14 @@ pub fn check<'a>(
     // A clone is newer than its parent, so the chain has no cycle.
     let mut next = Some(volume);
     while let Some(id) = next {
-        (_, next) = lookup(id).filter(|(name, _)| identity.may_use(name)).ok_or(id)?;
+        (_, next) = lookup(id).filter(|&(name, _)| is_granted(identity, id, name)).ok_or(id)?;
     }
     Ok(())
+}
+
+/// Whether a grant covers one volume. A retired template also counts under its former name, so its clones keep running.
+pub fn is_granted(identity: &Identity, id: VolumeId, name: &str) -> bool {
+    identity.may_use(name) || former_name(name, id).is_some_and(|former| identity.may_use(former))
 }
 
 fn allows(known: &rpc::VolumeNames, identity: &Identity, volume: VolumeId) -> bool {

@@ -44,6 +44,8 @@ pub mod resources;
 pub mod rocks_log;
 pub mod snapshot;
 #[doc(hidden)]
+pub mod template;
+#[doc(hidden)]
 pub mod testing;
 pub mod tiering;
 #[doc(hidden)]

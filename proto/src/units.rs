@@ -9,7 +9,8 @@ use crate::geometry::BLOCK_BYTES;
 
 /// A number of bytes, read from "4096", "512B", "64MiB" or "1.5GiB", in any letter case.
 ///
-/// "10G" and "10Gi" are binary, as in qemu-img. "10GB" is decimal, and is rounded up to a whole block.
+/// "10G" and "10Gi" are binary, as in qemu-img. "10GB" is decimal, and is rounded up to a whole block. So is
+/// "2.2G", which is not a whole number of bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub u64);
 
@@ -83,12 +84,14 @@ impl FromStr for ByteSize {
 
     fn from_str(text: &str) -> Result<Self, BadUnit> {
         let (value, divisor, unit) = split(text, "64MiB")?;
+        let in_blocks = |unit: u64| {
+            let product = value.checked_mul(unit.into()).ok_or(BadUnit::Range)?;
+            scale(product.div_ceil(divisor * u128::from(BLOCK_BYTES)), 1, BLOCK_BYTES).map(Self)
+        };
         if let Some(&(_, bytes)) =
             DECIMAL_SIZES.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))
         {
-            let product = value.checked_mul(bytes.into()).ok_or(BadUnit::Range)?;
-            return scale(product.div_ceil(divisor * u128::from(BLOCK_BYTES)), 1, BLOCK_BYTES)
-                .map(Self);
+            return in_blocks(bytes);
         }
         // "G" and "Gi" abbreviate "GiB".
         let is_meant = |name: &str| {
@@ -98,7 +101,10 @@ impl FromStr for ByteSize {
         let known = SIZES.iter().find(|(name, _)| is_meant(name));
         let names = "B, KiB, MiB, GiB, TiB (or K, M, G, T), KB, MB, GB, TB";
         let &(_, bytes) = known.ok_or(BadUnit::Unknown { known: names })?;
-        scale(value, divisor, bytes).map(Self)
+        match scale(value, divisor, bytes) {
+            Err(_) if bytes > 1 => in_blocks(bytes),
+            exact => exact.map(Self),
+        }
     }
 }
 
@@ -113,17 +119,20 @@ impl FromStr for Span {
     }
 }
 
-/// Uses the largest unit that fits, with one decimal (rounded down) if there is a remainder.
+/// Uses the largest unit that fits, with one decimal (rounded to the nearest) if there is a remainder.
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fitting = SIZES[..4].iter().find(|(_, unit)| self.0 >= *unit);
-        let Some((name, unit)) = fitting else { return write!(f, "{}B", self.0) };
-        let (whole, rest) = (self.0 / unit, self.0 % unit);
-        if rest == 0 {
-            return write!(f, "{whole}{name}");
+        if self.0 < 1024 {
+            return write!(f, "{}B", self.0);
         }
-        let tenths = u128::from(rest) * 10 / u128::from(*unit);
-        write!(f, "{whole}.{tenths}{name}")
+        let tenths =
+            |unit: u64| (u128::from(self.0) * 10 + u128::from(unit / 2)) / u128::from(unit);
+        let fitting = SIZES[..4].iter().rev().find(|&&(_, unit)| tenths(unit) < 10_240);
+        let &(name, unit) = fitting.unwrap_or(&SIZES[0]);
+        if self.0.is_multiple_of(unit) {
+            return write!(f, "{}{name}", self.0 / unit);
+        }
+        write!(f, "{}.{}{name}", tenths(unit) / 10, tenths(unit) % 10)
     }
 }
 
@@ -134,6 +143,12 @@ impl fmt::Display for Span {
         let (name, unit) = exact.unwrap_or(&SPANS_US[0]);
         write!(f, "{}{name}", us / u128::from(*unit))
     }
+}
+
+/// Writes a count with a noun whose plural ends in "s": "1 finding", "2 findings".
+pub fn counted(count: impl fmt::Display, noun: &str) -> String {
+    let text = format!("{count} {noun}");
+    if text.starts_with("1 ") { text } else { text + "s" }
 }
 
 /// Reads a string, or an integer as its digits.
@@ -200,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_binary_unless_they_end_like_gb_and_fractions_must_be_whole_bytes() {
+    fn sizes_are_binary_unless_they_end_like_gb_and_inexact_fractions_are_rounded_up() {
         for (text, bytes) in [
             ("0", 0),
             ("4096", 4096),
@@ -217,6 +232,8 @@ mod tests {
             ("10GB", 10_000_003_072),
             ("4.096kb", 4096),
             ("0MB", 0),
+            ("2.2G", 2_362_232_832),
+            ("0.5K", 512),
         ] {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
         }
@@ -235,6 +252,11 @@ mod tests {
         ] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn only_a_count_of_one_is_singular() {
+        assert_eq!([0, 1, 11].map(|n| counted(n, "job")), ["0 jobs", "1 job", "11 jobs"]);
     }
 
     #[test]
@@ -263,6 +285,12 @@ mod tests {
         assert_eq!(ByteSize(1 << 30).to_string(), "1GiB");
         assert_eq!(ByteSize(3 << 29).to_string(), "1.5GiB");
         assert_eq!(ByteSize(1000).to_string(), "1000B");
-        assert_eq!(ByteSize((1 << 40) - 1).to_string(), "1023.9GiB");
+        assert_eq!(ByteSize((1 << 40) - 1).to_string(), "1.0TiB");
+        assert_eq!(ByteSize(2252 << 20).to_string(), "2.2GiB");
+        assert_eq!(ByteSize(u64::MAX).to_string(), "16777216.0TiB");
+        for tenths in (11..10_240).filter(|tenths| tenths % 10 != 0) {
+            let text = format!("{}.{}GiB", tenths / 10, tenths % 10);
+            assert_eq!(text.parse::<ByteSize>().unwrap().to_string(), text);
+        }
     }
 }

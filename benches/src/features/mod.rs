@@ -7,6 +7,8 @@ mod cores;
 mod erasure;
 mod failover;
 mod fairness;
+mod handover;
+mod import;
 mod limits;
 mod migration;
 mod mount;
@@ -35,6 +37,10 @@ pub(crate) enum Feature {
     Failover(failover::Args),
     /// Fair sharing: shares by weight, a quiet volume's latency, and the cost in IOPS
     Fairness(fairness::Args),
+    /// `volume import` against `qemu-img convert` to the gateway
+    Import(import::Args),
+    /// Live migration: what moving a disk's lock adds to the guest's pause
+    Handover(handover::Args),
     /// Limits: how closely a saturated volume keeps to them
     Limits(limits::Args),
     /// Migrations: the pause at the switch, the rate, and client latency
@@ -69,6 +75,8 @@ impl Feature {
             Self::Erasure(args) => erasure::run(args),
             Self::Failover(args) => failover::run(args),
             Self::Fairness(args) => fairness::run(args),
+            Self::Import(args) => import::run(args),
+            Self::Handover(args) => handover::run(args),
             Self::Limits(args) => limits::run(args),
             Self::Migration(args) => migration::run(args),
             Self::Mount(args) => mount::run(args),

@@ -51,6 +51,7 @@ impl HeartbeatStats {
             hears: hears.iter().map(|server| server.0).collect(),
             load: load.read(now, self.busy()),
             latencies: self.latencies.take(own, now).into_iter().map(latency).collect(),
+            backpressure: Some(self.latencies.take_backpressure()),
             low_on_space: self.counters.iter().any(|c| c.low_on_space.load(Ordering::Relaxed) > 0),
             ..rpc::HeartbeatRequest::default()
         }
@@ -81,9 +82,10 @@ impl HeartbeatStats {
 }
 
 fn latency(latency: Latency) -> rpc::PeerLatency {
-    let Latency { server, median, samples } = latency;
-    let micros = u32::try_from(median.as_micros()).unwrap_or(u32::MAX);
-    rpc::PeerLatency { server: server.0, micros, samples }
+    let Latency { server, median, deducted, samples } = latency;
+    let [micros, deducted_us] =
+        [median, deducted].map(|time| u32::try_from(time.as_micros()).unwrap_or(u32::MAX));
+    rpc::PeerLatency { server: server.0, micros, samples, deducted_us }
 }
 
 fn tier(tier: Tier) -> rpc::Tier {

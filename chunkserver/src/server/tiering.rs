@@ -119,6 +119,7 @@ fn merge(server: &ControlLoop, summaries: &[TierSummary]) -> rpc::TierReport {
         server: server.id.0,
         device: Some(heartbeat::device(device)),
         draining: device.is_draining(),
+        sick: false,
     };
     rpc::TierReport {
         server: server.id.0,

@@ -126,7 +126,7 @@ impl Shard {
         };
         self.journaling_bytes += bytes;
         let (ticket, volume) = (self.store.append(record), segment.volume);
-        self.stats.watches.time_record(&self.local, &self.store, ticket, self.journaling_bytes);
+        self.stats.watches.time_record(&self.local, ticket, self.journaling_bytes);
         self.journaled.push_back(Journaled {
             ticket,
             replica,

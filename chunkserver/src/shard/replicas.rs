@@ -411,6 +411,7 @@ impl Shard {
         }
         self.with_verifier(|verifier, cx| verifier.scrub.tick(cx));
         self.drain();
+        self.stats.watches.note_pacing(&mut self.store);
         // A read-only workload would not otherwise reveal a slow journal.
         if self.ticks.is_multiple_of(TICKS_PER_PROBE) && self.pace.has_clients(self.local.now()) {
             self.with_stats(|stats, cx| stats.watches.probe_journal(cx));

@@ -1,7 +1,8 @@
-//! `tidewater attach`: list and detach the clients of volumes.
+//! `tidewater attach`: list and detach the clients of volumes, and announce handovers.
 
 use clap::Subcommand;
 use serde::Serialize;
+use tidewater_client::Handover;
 use tidewater_proto::{meta_client::MetaCode, rpc};
 
 use super::{node::TopologyView, volume};
@@ -9,7 +10,10 @@ use crate::{
     commands::Context,
     failure::Failure,
     output::{Item, Sizes, time},
+    units::Span,
 };
+
+const INCOMING: &str = "incoming";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -23,6 +27,38 @@ pub(crate) enum Verb {
         /// Session id, from `attach list`
         session: u64,
     },
+    /// Let one client of another host open volumes that are in use, and take them at its first write
+    Announce {
+        #[command(flatten)]
+        handover: HandoverArgs,
+        /// Time within which the destination must open the volumes, from 1s to 24h
+        #[arg(long, value_name = "DURATION", default_value = "5m")]
+        expires_in: Span,
+    },
+    /// Cancel an announced handover, unless its destination has written
+    Withdraw(HandoverArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct HandoverArgs {
+    /// Volume names
+    #[arg(required = true, value_name = "VOLUME")]
+    volumes: Vec<String>,
+    /// Host name of the destination, or its gateway's --host (default this machine)
+    #[arg(long, value_name = "HOST")]
+    to: Option<String>,
+}
+
+impl HandoverArgs {
+    fn destination(&self) -> Handover {
+        self.to.as_deref().map_or_else(Handover::to_this_host, Handover::to)
+    }
+}
+
+/// Tries every volume, and returns the first error.
+async fn withdraw(context: &Context, volumes: &[String], to: &Handover) -> Result<(), Failure> {
+    let calls = volumes.iter().map(|volume| context.cluster.withdraw_handover(volume, to));
+    Ok(futures::future::join_all(calls).await.into_iter().collect::<Result<(), _>>()?)
 }
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
@@ -36,6 +72,21 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             let views =
                 all.flat_map(|v| v.attachments.iter().map(|a| AttachmentView::new(a, &v.name)));
             context.output.list(&views.collect::<Vec<_>>())
+        }
+        Verb::Announce { handover, expires_in } => {
+            let to = handover.destination().expires_in(expires_in.0);
+            for (done, volume) in handover.volumes.iter().enumerate() {
+                if let Err(error) = context.cluster.announce_handover(volume, &to).await {
+                    // An announcement that cannot be withdrawn expires.
+                    drop(withdraw(context, &handover.volumes[..done], &to).await);
+                    return Err(error.into());
+                }
+            }
+            context.output.done()
+        }
+        Verb::Withdraw(handover) => {
+            withdraw(context, &handover.volumes, &handover.destination()).await?;
+            context.output.done()
         }
         Verb::Detach { session } => {
             context.confirm(&format!("Fence session {session} and end its attachment?"))?;
@@ -66,6 +117,9 @@ pub(crate) struct AttachmentView {
     /// `None` if the holder sends no heartbeats.
     heartbeat_age_seconds: Option<u64>,
     expiring: bool,
+    handover: &'static str,
+    /// The announced host, or empty.
+    handover_to: String,
 }
 
 impl AttachmentView {
@@ -88,6 +142,14 @@ impl AttachmentView {
             created: time(a.created_ms),
             heartbeat_age_seconds: a.heartbeat_age_ms.map(|ms| ms / 1_000),
             expiring: a.expiring,
+            handover: match a.handover() {
+                rpc::HandoverStage::None => "none",
+                rpc::HandoverStage::Announced => "announced",
+                rpc::HandoverStage::Outgoing => "outgoing",
+                rpc::HandoverStage::Claimed => "claimed",
+                rpc::HandoverStage::Incoming => INCOMING,
+            },
+            handover_to: a.handover_to.clone(),
         }
     }
 
@@ -119,6 +181,7 @@ impl Item for AttachmentView {
         "READY",
         "CREATED",
         "HEARTBEAT",
+        "HANDOVER",
     ];
 
     fn name(&self) -> String {
@@ -126,6 +189,9 @@ impl Item for AttachmentView {
     }
 
     fn cells(&self, _: Sizes) -> Vec<String> {
+        let is_incoming = self.handover == INCOMING;
+        let unready = if is_incoming { INCOMING } else { "fencing" };
+        let is_source = !is_incoming && !self.handover_to.is_empty();
         vec![
             self.session.to_string(),
             self.volume.clone(),
@@ -134,9 +200,10 @@ impl Item for AttachmentView {
             self.host.clone(),
             self.topology.text(),
             self.token.to_string(),
-            if self.ready { "yes" } else { "fencing" }.to_owned(),
+            if self.ready { "yes" } else { unready }.to_owned(),
             self.created.clone(),
             self.heartbeat_age_seconds.map_or_else(|| "none".to_owned(), |age| format!("{age}s")),
+            if is_source { format!("to {}", self.handover_to) } else { "-".to_owned() },
         ]
     }
 }

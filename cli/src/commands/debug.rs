@@ -10,7 +10,7 @@ use serde::Serialize;
 use tidewater_chunkserver::store::verify::{
     CopySeen, CopyState, DeviceSeen, Finding, JournalSeen, Offline, Report, VerifyError,
 };
-use tidewater_proto::ids::Position;
+use tidewater_proto::{ids::Position, units::counted};
 
 use super::{debug_meta, debug_rebuild};
 use crate::{
@@ -96,7 +96,7 @@ fn verify_store(output: Output, dir: &Path, devices: Devices) -> Result<(), Fail
     }
     match shown.findings {
         0 => Ok(()),
-        count => Err(Failure::new(Code::Unhealthy, format!("{count} findings"))),
+        count => Err(Failure::new(Code::Unhealthy, counted(count, "finding"))),
     }
 }
 

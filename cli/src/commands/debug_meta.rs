@@ -5,6 +5,8 @@ use std::path::Path;
 use serde::Serialize;
 use tidewater_meta::{NodeFinding, NodeSeen, verify_node};
 
+use tidewater_proto::units::counted;
+
 use super::debug::{FindingView, table};
 use crate::{
     failure::{Code, Failure},
@@ -24,7 +26,7 @@ pub(super) fn run(output: Output, dir: &Path) -> Result<(), Failure> {
     }
     match shown.findings {
         0 => Ok(()),
-        count => Err(Failure::new(Code::Unhealthy, format!("{count} findings"))),
+        count => Err(Failure::new(Code::Unhealthy, counted(count, "finding"))),
     }
 }
 

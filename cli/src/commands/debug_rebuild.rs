@@ -9,7 +9,7 @@ use std::{
 use serde::Serialize;
 use tidewater_chunkserver::store::verify::{CopySeen, CopyState, FINDINGS_MAX, Offline};
 use tidewater_meta::{CopyLeft, ImageError, Remains, VolumeLeft, write_image};
-use tidewater_proto::{ids::ServerId, record::Durability};
+use tidewater_proto::{ids::ServerId, record::Durability, units::counted};
 
 use super::debug::{FindingView, table};
 use crate::{
@@ -56,7 +56,7 @@ pub(super) fn run(
     }
     match rebuilt.findings {
         0 => Ok(()),
-        count => Err(Failure::new(Code::Unhealthy, format!("{count} findings"))
+        count => Err(Failure::new(Code::Unhealthy, counted(count, "finding"))
             .hint("the backup was written; run `tidewater debug verify-store DIR` for details")),
     }
 }
@@ -217,7 +217,7 @@ impl Item for Rebuilt {
     }
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let server = |s: &Source| format!("s{}: {} replicas", s.server, s.copies);
+        let server = |s: &Source| format!("s{}: {}", s.server, counted(s.copies, "replica"));
         vec![
             self.backup.clone(),
             self.cluster.clone(),

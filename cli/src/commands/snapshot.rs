@@ -12,7 +12,7 @@ use crate::{
     failure::{Code, Failure},
     output::{Item, Sizes, time},
     progress::Progress,
-    units::Span,
+    units::{ByteSize, Span},
 };
 
 /// `VOLUME@NAME`. A volume name may contain `@`, but a snapshot name may not.
@@ -98,6 +98,9 @@ pub(crate) enum Verb {
         snapshot: Label,
         /// Name of the new volume
         name: String,
+        /// Size of the new volume, at least that of the snapshot
+        #[arg(long)]
+        size: Option<ByteSize>,
     },
     /// Take snapshots periodically
     #[command(subcommand)]
@@ -205,7 +208,12 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             roll_back(context, &volume, &name, no_undo).await?;
             output.done()
         }
-        Verb::Clone { snapshot: Label { volume, name: snapshot }, name } => {
+        Verb::Clone { snapshot: Label { volume, name: snapshot }, name, size: Some(size) } => {
+            volume::check_size(size.0)?;
+            let request = rpc::SizedCloneRequest { volume, snapshot, name, size_bytes: size.0 };
+            volume::show(context, &cluster.create_sized_clone(request).await?)
+        }
+        Verb::Clone { snapshot: Label { volume, name: snapshot }, name, size: None } => {
             let request = rpc::CloneSnapshotRequest { volume, snapshot, name };
             volume::show(context, &cluster.clone_snapshot(request).await?)
         }

@@ -8,6 +8,7 @@ use tidewater_client::{BlockDeviceExt as _, Open, SnapshotUsage, gateway::Gatewa
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, VOLUME_BYTES_MAX},
     rpc,
+    units::counted,
 };
 
 use crate::{
@@ -22,7 +23,7 @@ use crate::{
     },
     failure::{Code, Failure},
     output::{Format, Item, Sizes, line, time},
-    units::{ByteSize, Span},
+    units::{BadUnit, ByteSize, Span},
 };
 
 /// When a write is acknowledged.
@@ -32,6 +33,32 @@ pub(crate) enum DurabilityArg {
     Sync,
     /// Acknowledge a write once every replica has it in memory; a flush makes it durable
     Flush,
+}
+
+impl From<DurabilityArg> for rpc::Durability {
+    fn from(arg: DurabilityArg) -> Self {
+        match arg {
+            DurabilityArg::Sync => Self::Sync,
+            DurabilityArg::Flush => Self::Flush,
+        }
+    }
+}
+
+/// `SIZE` or `+SIZE`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NewSize {
+    bytes: u64,
+    is_relative: bool,
+}
+
+impl std::str::FromStr for NewSize {
+    type Err = BadUnit;
+
+    fn from_str(text: &str) -> Result<Self, BadUnit> {
+        let added = text.trim_start().strip_prefix('+');
+        let ByteSize(bytes) = added.unwrap_or(text).parse()?;
+        Ok(Self { bytes, is_relative: added.is_some() })
+    }
 }
 
 /// Minimum trash retention. A shorter time would amount to a purge, which needs `--confirm`.
@@ -56,6 +83,10 @@ pub(crate) enum Verb {
         #[command(flatten)]
         limits: LimitArgs,
     },
+    /// Create a volume from a raw, qcow2 or vmdk image
+    Import(super::image::import::Args),
+    /// Write a volume or a snapshot to a raw, qcow2 or vmdk image
+    Export(super::image::export::Args),
     /// List the volumes with their health and used space
     List,
     /// Show a volume, its attachments and its health findings
@@ -67,8 +98,8 @@ pub(crate) enum Verb {
     Resize {
         /// Volume name
         name: String,
-        /// New size; volumes cannot shrink
-        size: ByteSize,
+        /// New size, or +SIZE to add to the present size; volumes cannot shrink
+        size: NewSize,
     },
     /// Change a volume's settings
     #[command(group(clap::ArgGroup::new("setting").required(true).multiple(true)))]
@@ -113,6 +144,11 @@ pub(crate) enum Verb {
         /// How long the volume stays restorable
         #[arg(long, default_value = "24h")]
         keep: Span,
+    },
+    /// Free a template's name now, and move the template to the trash once it has no clones
+    Retire {
+        /// Volume name
+        name: String,
     },
     /// Mount a volume's file system; needs root
     Mount(super::mount::MountArgs),
@@ -194,6 +230,9 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Set { name, replicas, coding, limits } => {
             set(context, &name, replicas, &coding, &limits).await
         }
+        Verb::Import(args) => Box::pin(super::image::import::run(context, args)).await,
+        Verb::Export(args) => Box::pin(super::image::export::run(context, args)).await,
+        Verb::Retire { name } => super::template::retire(context, name).await,
         Verb::Encode(args) => erasure::encode(context, args).await,
         Verb::Thaw(args) => erasure::thaw(context, args).await,
         Verb::Migrate(args) => super::migration::migrate(context, args).await,
@@ -212,7 +251,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Mount(args) => super::mount::mount(context, args).await,
         Verb::Device(verb) => super::device::run(context, verb).await,
         Verb::Unmount { directory, force } => super::mount::unmount(context, &directory, force),
-        Verb::Resize { name, size } => resize(context, name, size.0).await,
+        Verb::Resize { name, size } => resize(context, name, size).await,
         Verb::Rename { name, to } => {
             let request = rpc::RenameVolumeRequest { name, to };
             show(context, &context.cluster.rename_volume(request).await?)
@@ -292,7 +331,7 @@ async fn set(
     show_settings(context, view)
 }
 
-fn check_size(bytes: u64) -> Result<(), Failure> {
+pub(super) fn check_size(bytes: u64) -> Result<(), Failure> {
     if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES) || bytes > VOLUME_BYTES_MAX {
         let message = format!("invalid volume size of {bytes} bytes");
         return Err(Failure::new(Code::Usage, message)
@@ -310,10 +349,7 @@ async fn create(
     limits: &LimitArgs,
 ) -> Result<(), Failure> {
     check_size(size_bytes)?;
-    let durability = match durability {
-        DurabilityArg::Sync => rpc::Durability::Sync,
-        DurabilityArg::Flush => rpc::Durability::Flush,
-    };
+    let durability = rpc::Durability::from(durability);
     let request =
         rpc::CreateVolumeRequest { name, size_bytes, replicas, durability: durability.into() };
     let mut changes = limits.changes();
@@ -331,7 +367,7 @@ async fn create(
 }
 
 /// Warns if placement cannot give the volume all its replicas. The volume is valid, since servers may join later.
-async fn warn_of_few_hosts(context: &Context, replicas: u32) {
+pub(super) async fn warn_of_few_hosts(context: &Context, replicas: u32) {
     let Ok(servers) = node::list(context).await else { return };
     let (count, unit) = replica_places(&servers);
     if count < replicas as usize {
@@ -359,10 +395,24 @@ fn replica_places(servers: &[rpc::Server]) -> (usize, &'static str) {
     (hosts.collect::<BTreeSet<_>>().len(), "hosts")
 }
 
-async fn resize(context: &Context, name: String, size_bytes: u64) -> Result<(), Failure> {
-    check_size(size_bytes)?;
-    let request = rpc::ResizeVolumeRequest { name, size_bytes };
-    show(context, &context.cluster.resize_volume(request).await?)
+async fn resize(context: &Context, name: String, size: NewSize) -> Result<(), Failure> {
+    check_size(size.bytes)?;
+    let resized = if size.is_relative {
+        let request = rand::random::<u64>() | 1;
+        let request = rpc::GrowVolumeRequest { name, added_bytes: size.bytes, request };
+        match context.cluster.grow_volume(request).await {
+            Err(error) if error.is_transient() => {
+                let hint =
+                    "the volume may have grown; check its size before you repeat the command";
+                return Err(Failure::from(error).hint(hint));
+            }
+            answer => answer?,
+        }
+    } else {
+        let request = rpc::ResizeVolumeRequest { name, size_bytes: size.bytes };
+        context.cluster.resize_volume(request).await?
+    };
+    show(context, &resized)
 }
 
 async fn delete(context: &Context, name: String, keep: Span) -> Result<(), Failure> {
@@ -373,9 +423,9 @@ async fn delete(context: &Context, name: String, keep: Span) -> Result<(), Failu
     }
     let volume = get(context, &name).await?;
     context.confirm(&format!(
-        "Move volume {name} ({}, {} placed segments) to the trash for {keep}?",
+        "Move volume {name} ({}, {}) to the trash for {keep}?",
         ByteSize(volume.size_bytes),
-        volume.segments
+        counted(volume.segments, "placed segment")
     ))?;
     let request = rpc::DeleteVolumeRequest { name, keep_seconds: keep.0.as_secs() };
     show(context, &context.cluster.delete_volume(request).await?)
@@ -390,7 +440,7 @@ async fn trash(context: &Context, verb: TrashVerb) -> Result<(), Failure> {
         TrashVerb::Restore { id: VolumeArg(id), name } => {
             let name = match name {
                 Some(name) => name,
-                None => in_trash(context, id).await?.name,
+                None => super::template::restored_name(&in_trash(context, id).await?),
             };
             let request = rpc::RestoreVolumeRequest { id, name };
             show(context, &context.cluster.restore_volume(request).await?)
@@ -398,10 +448,10 @@ async fn trash(context: &Context, verb: TrashVerb) -> Result<(), Failure> {
         TrashVerb::Purge { id: VolumeArg(id), confirmation } => {
             let volume = in_trash(context, id).await?;
             let question = format!(
-                "Destroy volume {} (v{id}, {}, {} placed segments) permanently?",
+                "Destroy volume {} (v{id}, {}, {}) permanently?",
                 volume.name,
                 ByteSize(volume.size_bytes),
-                volume.segments
+                counted(volume.segments, "placed segment")
             );
             confirmation.confirm(&question, &volume.name)?;
             let request = rpc::PurgeVolumeRequest { id };

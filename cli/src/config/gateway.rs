@@ -20,6 +20,17 @@ pub(crate) struct GatewayFile {
     /// Unix socket for NBD clients
     #[arg(long)]
     pub(crate) unix: Option<PathBuf>,
+    /// Permissions of the Unix socket, in octal (default 0660 with --unix-group, otherwise set by the umask)
+    #[arg(long, value_name = "MODE")]
+    pub(crate) unix_mode: Option<String>,
+    /// Group of the Unix socket, by name or id
+    #[arg(long, value_name = "GROUP")]
+    #[serde(deserialize_with = "super::lenient::some_text")]
+    pub(crate) unix_group: Option<String>,
+    /// Clients that are made to reconnect, and so see the new size, when their volume has grown (default auto)
+    #[arg(long, value_enum, value_name = "WHEN")]
+    #[serde(deserialize_with = "super::lenient::some_any_case")]
+    pub(crate) reconnect_on_resize: Option<ReconnectName>,
     /// TLS credentials
     #[command(flatten)]
     #[serde(skip_serializing_if = "TlsFile::is_unset")]
@@ -42,6 +53,14 @@ pub(crate) struct GatewayFile {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) export_all: bool,
+    /// Attach the listed exports only while they have clients
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) on_demand: bool,
+    /// Take a volume over from any holder that has been silent for this long, at least 6s (default never)
+    #[arg(long, value_name = "DURATION")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) take_over_after: Option<Span>,
     /// Limit each exclusive volume to one client, which may use several connections
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -56,6 +75,18 @@ pub(crate) struct GatewayFile {
     /// Volumes to export.
     #[arg(skip)]
     pub(crate) export: Vec<ExportFile>,
+}
+
+/// The clients that reconnect after a resize.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum ReconnectName {
+    /// Local QEMU processes whose command line gives the disk a reconnect-delay
+    Auto,
+    /// All clients; those that cannot reconnect get I/O errors
+    Always,
+    /// No client
+    Never,
 }
 
 /// How a volume is opened.
@@ -122,12 +153,17 @@ impl GatewayFile {
             meta: self.meta,
             listen: flags.listen.or(self.listen),
             unix: flags.unix.or(self.unix),
+            unix_mode: flags.unix_mode.or(self.unix_mode),
+            unix_group: flags.unix_group.or(self.unix_group),
+            reconnect_on_resize: flags.reconnect_on_resize.or(self.reconnect_on_resize),
             tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
             io_timeout: flags.io_timeout.or(self.io_timeout),
             threads: flags.threads.or(self.threads),
             volume_threads: flags.volume_threads.or(self.volume_threads),
             export_all: flags.export_all || self.export_all,
+            on_demand: flags.on_demand || self.on_demand,
+            take_over_after: flags.take_over_after.or(self.take_over_after),
             one_client: flags.one_client || self.one_client,
             state_dir: flags.state_dir.or(self.state_dir),
             topology: self.topology.overridden(flags.topology),

@@ -12,3 +12,15 @@ pub(crate) fn any_case<'de, D: Deserializer<'de>, T: DeserializeOwned>(
 ) -> Result<T, D::Error> {
     T::deserialize(String::deserialize(from)?.to_lowercase().into_deserializer())
 }
+
+/// [`any_case`] for an optional key.
+pub(crate) fn some_any_case<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    any_case(from).map(Some)
+}
+
+/// [`text`] for an optional key.
+pub(crate) fn some_text<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    text(from).map(Some)
+}

@@ -16,7 +16,7 @@ pub(crate) use chunkserver::{
 };
 pub(crate) use count::Count;
 pub(crate) use file::{read, read_text};
-pub(crate) use gateway::{ExportFile, GatewayFile, ModeName, TakeOverName};
+pub(crate) use gateway::{ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName};
 pub(crate) use meta::MetaFile;
 pub(crate) use tls::{TlsFile, TlsModeName, warn_of_plaintext};
 

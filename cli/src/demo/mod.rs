@@ -27,7 +27,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, units::counted};
 
 use crate::{
     failure::{Code, Failure},
@@ -157,7 +157,8 @@ fn start(
     let mut cluster = Cluster::start_named(spec)?;
     let leader = cluster.await_leader()?.name();
     screen.print_line(&format!(
-        "started    {metas} meta nodes (leader {leader}), {chunkservers} chunkservers in {:.1} s",
+        "started    {} (leader {leader}), {chunkservers} chunkservers in {:.1} s",
+        counted(metas, "meta node"),
         begun.elapsed().as_secs_f64()
     ));
     let volume = cluster.create_volume(VOLUME, size_bytes, REPLICAS, rpc::Durability::Sync)?;

@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, fs::File, path::Path};
 
 use tidewater_meta::predict::replay::{self, Trace};
-use tidewater_proto::numeric::{Rank, percentile};
+use tidewater_proto::{
+    numeric::{Rank, percentile},
+    units::counted,
+};
 
 use crate::{
     demo::contention::{PEAK_RATE, Program, fleet},
@@ -87,7 +90,8 @@ fn rank(trace: &Trace, percentile: usize) -> Result<(Vec<Candidate>, usize), Str
     let steps = loads.values().next().map_or(0, Vec::len);
     if steps < STEPS_MIN {
         return Err(format!(
-            "the trace has {steps} steps, and the demo needs at least {STEPS_MIN}"
+            "the trace has {}, and the demo needs at least {STEPS_MIN}",
+            counted(steps, "step")
         ));
     }
     let learning_steps = steps * 3 / 7;

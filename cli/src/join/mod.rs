@@ -8,7 +8,7 @@ mod machine;
 mod progress;
 mod remote;
 mod services;
-mod settings;
+pub(crate) mod settings;
 pub(crate) mod token;
 
 use std::{

@@ -172,8 +172,8 @@ fn mode_of(path: &Path) -> u32 {
 }
 
 /// Quotes a word for a shell, if it needs that.
-pub(super) fn quoted(word: &str) -> String {
-    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/.,:_-".contains(c)) {
+pub(crate) fn quoted(word: &str) -> String {
+    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/.,:_-=@".contains(c)) {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))

@@ -553,6 +553,9 @@ impl Cluster {
             meta: self.endpoints().to_vec(),
             listen: Some(place.listen),
             unix: place.socket.clone(),
+            unix_mode: None,
+            unix_group: None,
+            reconnect_on_resize: None,
             // The harness's own NBD client has no TLS.
             tls: server_tls(Some(TlsModeName::Prefer)),
             metrics_listen: Some(place.metrics),
@@ -560,6 +563,8 @@ impl Cluster {
             threads: None,
             volume_threads: None,
             export_all: false,
+            on_demand: false,
+            take_over_after: None,
             one_client: false,
             state_dir: None,
             topology: TopologyFile::default(),

@@ -10,7 +10,9 @@ use std::{
 use listenfd::ListenFd;
 use tidewater_client::{
     Mode,
-    gateway::{ExportConfig, Gateway, GatewayConfig, GatewayError, Listeners, TakeOver},
+    gateway::{
+        ExportConfig, Gateway, GatewayConfig, GatewayError, Listeners, ReconnectOnResize, TakeOver,
+    },
     tls::Role,
 };
 use tidewater_proto::checksum;
@@ -21,7 +23,9 @@ use tokio::{
 
 use super::{GatewayVerb, file_or_default, resources::Resources, set_up_process, stop_signal};
 use crate::{
-    config::{Count, ExportFile, GatewayFile, ModeName, TakeOverName, warn_of_plaintext},
+    config::{
+        Count, ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName, warn_of_plaintext,
+    },
     failure::{Code, Failure},
     metrics::{self, Exposition},
 };
@@ -32,6 +36,8 @@ const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7492);
 /// Default request timeout. It outlasts a server reboot, because file systems turn read-only after an I/O
 /// error.
 const IO_TIMEOUT: Duration = Duration::from_mins(10);
+/// Three heartbeats. The meta leader enforces the same minimum.
+const SILENCE_MIN: Duration = Duration::from_secs(6);
 /// Connections at once; more are refused.
 const CONNECTIONS_MAX: usize = 256;
 
@@ -39,6 +45,7 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     let GatewayVerb::Run { config, flags, exports, program, instance, mode, take_over } = verb;
     let mut file = file_or_default::<GatewayFile>(config.as_deref())?.overridden(flags);
     file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
+    let placeholder = program.is_none().then(default_program);
     let program = program.unwrap_or_else(default_program);
     if file.export_all && take_over == Some(TakeOverName::Any) {
         let why =
@@ -59,6 +66,18 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     });
     let reload = Reload { path: config, take_over: flag, flagged: flagged.collect() };
     file.export.extend(reload.flagged.iter().cloned());
+    if file.on_demand && file.export.iter().any(|export| export.take_over == TakeOverName::Any) {
+        let why =
+            "take-over=any cannot apply to --on-demand, where a mere query would fence a writer";
+        return Err(
+            Failure::new(Code::Usage, why).hint("give --take-over=own or --take-over-after")
+        );
+    }
+    if file.take_over_after.is_some_and(|silence| silence.0 < SILENCE_MIN) {
+        let why =
+            "take-over-after must be at least 6s, or a late heartbeat would fence a running holder";
+        return Err(Failure::new(Code::Usage, why));
+    }
     let template = ExportFile { volume: String::new(), mode, take_over, program, instance };
     let template = file.export_all.then(|| library_export(template));
     if file.meta.is_empty() {
@@ -72,7 +91,7 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     set_up_process();
     // The gateway's future stays on this thread, and starts others for further exports.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(anyhow::Error::from)?.block_on(serve(file, template, reload))
+    runtime.map_err(anyhow::Error::from)?.block_on(serve(file, template, placeholder, reload))
 }
 
 /// The take-over policy of an export in the file. The flag adds to it, or forbids every take-over.
@@ -98,6 +117,30 @@ fn state_directory(file: &GatewayFile) -> Option<PathBuf> {
     Some(root.join(format!("gateway-{:016x}", checksum::sum(address.as_bytes()))))
 }
 
+/// The mode and the group id of the Unix socket.
+fn unix_permissions(file: &GatewayFile) -> Result<(Option<u32>, Option<u32>), Failure> {
+    let (mode, group) = (file.unix_mode.as_deref(), file.unix_group.as_deref());
+    if file.unix.is_none() && mode.or(group).is_some() {
+        return Err(Failure::new(Code::Usage, "unix-mode and unix-group need a Unix socket")
+            .hint("give --unix PATH; a socket from systemd takes SocketMode= and SocketGroup="));
+    }
+    let mode = mode.map(|text| {
+        let bits = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok();
+        bits.filter(|&bits| bits <= 0o777).ok_or_else(|| {
+            Failure::new(Code::Usage, format!("invalid unix-mode {text:?}"))
+                .hint("give octal permissions, such as 0660")
+        })
+    });
+    let group = group.map(|name| {
+        let named = nix::unistd::Group::from_name(name).ok().flatten();
+        named.map(|group| group.gid.as_raw()).or_else(|| name.parse().ok()).ok_or_else(|| {
+            Failure::new(Code::Usage, format!("cannot find the unix-group {name:?}"))
+                .hint("create the group, or give its numeric id")
+        })
+    });
+    Ok((mode.transpose()?, group.transpose()?))
+}
+
 /// A program's certificate acts only in its own name.
 fn default_program() -> String {
     let own = tidewater_proto::tls::current().ok().flatten().map(|tls| tls.identity());
@@ -116,12 +159,20 @@ struct Reload {
 async fn serve(
     file: GatewayFile,
     template: Option<ExportConfig>,
+    placeholder: Option<String>,
     reload: Reload,
 ) -> Result<(), Failure> {
     let (stop, metrics_listen) = (stop_signal()?, file.metrics_listen);
+    let (mode, group) = unix_permissions(&file)?;
+    let on_resize = match file.reconnect_on_resize {
+        None | Some(ReconnectName::Auto) => ReconnectOnResize::Auto,
+        Some(ReconnectName::Always) => ReconnectOnResize::Always,
+        Some(ReconnectName::Never) => ReconnectOnResize::Never,
+    };
     let inherited = inherited().map_err(anyhow::Error::from)?;
     let threads =
         file.threads.and_then(Count::exactly).unwrap_or_else(|| Resources::detect().cores);
+    let (on_demand, take_over_after) = (file.on_demand, file.take_over_after);
     let volume_threads = file.volume_threads.and_then(Count::exactly);
     let (state, one_client) = (state_directory(&file), file.one_client);
     let config = library_config(file, !inherited.is_empty());
@@ -130,8 +181,18 @@ async fn serve(
         Some(template) => Gateway::exporting_all(config, template)?,
         None => Gateway::new(config)?,
     };
+    gateway = gateway.unix_permissions(mode, group).reconnect_on_resize(on_resize);
+    if let Some(placeholder) = placeholder {
+        gateway = gateway.name_virtual_machines(placeholder);
+    }
     if let Some(threads) = volume_threads {
         gateway = gateway.volume_threads(threads);
+    }
+    if on_demand {
+        gateway = gateway.on_demand();
+    }
+    if let Some(silence) = take_over_after {
+        gateway = gateway.take_over_after(silence.0);
     }
     if let Some(directory) = state {
         gateway = gateway.state_directory(directory);

@@ -6,6 +6,7 @@ use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryC
 use tidewater_proto::{
     rpc::{BackupStatus, Quota, Severity, Throttling, VolumeLimits},
     tls::Role,
+    units::counted,
 };
 
 use super::{MetaVerb, abort_on_panic, file_or_default, set_up_process, stop_signal};
@@ -45,9 +46,13 @@ fn restore(file: MetaFile, backup: &Path, servers: u32) -> Result<(), Failure> {
                 .hint("--backup must be a file from `cluster backup`, or a complete copy of a meta node's snapshots/N directory"),
         })?;
     eprintln!(
-        "restored cluster {}: {} volumes, {} segments, {} chunkservers; once started, the node will wait \
-         for {servers} chunkservers",
-        restored.cluster, restored.volumes, restored.segments, restored.servers
+        "restored cluster {}: {}, {}, {}; once started, the node will wait \
+         for {}",
+        restored.cluster,
+        counted(restored.volumes, "volume"),
+        counted(restored.segments, "segment"),
+        counted(restored.servers, "chunkserver"),
+        counted(servers, "chunkserver")
     );
     Ok(())
 }

@@ -87,7 +87,8 @@ pub(crate) enum GatewayVerb {
         /// (repeatable)
         #[arg(long = "export")]
         exports: Vec<ExportArg>,
-        /// Default program name for --export [default: the name in a program's certificate, otherwise nbd]
+        /// Default program name for --export [default: vm/NAME for a virtual machine, otherwise the name in a
+        /// program's certificate, or nbd]
         #[arg(long)]
         program: Option<String>,
         /// Default instance id for --export

@@ -10,6 +10,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use tidewater_proto::units::counted;
+
 use super::{
     UpArgs,
     names::{self, config_path, name},
@@ -129,7 +131,7 @@ fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(Daemon, SocketAd
     let next = existing.last().map_or(0, |last| last + 1);
     let default = if existing.is_empty() { DEFAULT_SERVERS } else { existing.len() };
     let Some(added) = args.servers.map_or(default, usize::from).checked_sub(existing.len()) else {
-        let message = format!("this cluster has {} chunkservers", existing.len());
+        let message = format!("this cluster has {}", counted(existing.len(), "chunkserver"));
         return Err(Failure::new(Code::Usage, message).hint(
             "to shrink it, drain and remove a server, then delete its configuration file and directory",
         ));

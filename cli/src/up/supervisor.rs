@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    os::unix::process::ExitStatusExt as _,
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
@@ -108,9 +109,10 @@ impl Supervisor {
         let (process, started) = self.processes.get_mut(&daemon).expect("started before");
         match process.as_mut().map(Process::check) {
             Some(Ok(())) => limit_log(&log),
-            Some(Err(_)) => {
+            Some(Err(error)) => {
                 *process = None;
-                eprintln!("{} exited and will be restarted; see {}", name(daemon), log.display());
+                let (name, why) = (name(daemon), exit_reason(&error));
+                eprintln!("{name} exited and will be restarted: {why}; see {}", log.display());
             }
             None if started.elapsed() >= RESTART_INTERVAL => self.start(daemon)?,
             None => {}
@@ -146,6 +148,21 @@ fn with_name(daemon: Daemon, error: ClusterError) -> Failure {
     let mut failure = Failure::from(error);
     failure.message = failure.message.replacen(&daemon.to_string(), &name(daemon), 1);
     failure
+}
+
+/// The exit status, with the server's last error or panic unless it was stopped from outside.
+fn exit_reason(error: &ClusterError) -> String {
+    let ClusterError::Ended { status, log, .. } = error else { return error.to_string() };
+    let has_failed = status.signal().map_or(!status.success(), |s| s == Signal::ABORT.as_raw());
+    let lines: Vec<_> = log.lines().collect();
+    let message = lines.iter().enumerate().rev().find_map(|(at, line)| {
+        let panic = lines.get(at + 1).copied().filter(|_| line.contains("panicked at"));
+        line.strip_prefix("error: ").or(panic).or_else(|| Some(line.split_once(" ERROR ")?.1))
+    });
+    match message.filter(|_| has_failed) {
+        Some(message) => format!("{message} ({status})"),
+        None => status.to_string(),
+    }
 }
 
 /// Rotates by copying, because the server keeps the file open. Logging is best effort, so errors are ignored.

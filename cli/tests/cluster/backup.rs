@@ -268,9 +268,42 @@ fn the_backup_guide_runs() {
         return;
     }
     let site = Site::with_volume();
+    site.cluster.create_volume("prod/wal-01", 1 << 30, 1, Durability::Sync).expect("created");
     for command in BACKUP_SECTIONS.into_iter().flat_map(section) {
         site.shell.run(&command.replace("/mnt/backups", "backups"));
     }
     crate::transcript::assert_current(&BACKUP_SECTIONS, &site.shell.printed());
     site.assert_content("prod/db-01-restored", &site.data);
+}
+
+#[test]
+fn a_group_is_restored_completely_or_not_at_all() {
+    if !have(&["bash"]) {
+        return;
+    }
+    let mut site = Site::with_volume();
+    site.shell.set("TIDEWATER_BACKUP_REPO", "repository");
+    site.cluster.create_volume("log", SIZE as u64, 1, Durability::Sync).expect("created");
+    site.json(&format!("snapshot create {VOLUME}@apart"), 0);
+    site.json("snapshot create log@apart", 0);
+    site.json(&format!("backup create {VOLUME}@apart log@apart"), 2);
+    site.json(&format!("snapshot create {VOLUME}@both log@both"), 0);
+    let first = site.json(&format!("backup create log@both {VOLUME}@both"), 0);
+    let first = first["items"][0]["id"].as_str().expect("an id");
+    site.json("backup restore --group log copy", 2);
+    assert_eq!(site.count("backup restore --group log 'a/{}'"), 2);
+    site.assert_content(&format!("a/{VOLUME}"), &site.data);
+    site.assert_content("a/log", &vec![0; SIZE]);
+
+    let second = site.json(&format!("backup create log {VOLUME}"), 0);
+    assert_eq!(site.count("snapshot list"), 4, "a temporary snapshot remains");
+    site.json(&format!("backup prune --yes --backup {}", second["items"][1]["id"]), 0);
+    site.json("backup prune --yes --keep-last 1", 0);
+    let refusal = site.json("backup restore --group log 'b/{}'", 4).to_string();
+    assert!(refusal.contains("incomplete") && refusal.contains(first), "{refusal}");
+
+    let objects = site.cluster.directory().join("repository/objects");
+    fs::remove_file(largest_file(&objects)).expect("removed");
+    site.json(&format!("backup restore --group {first} 'b/{{}}'"), 6);
+    assert_eq!(site.count("volume list"), 4, "part of the damaged group was restored");
 }

@@ -56,8 +56,12 @@ pub(crate) const FORCE: &str = "Recovering from one replica";
 /// Run by `readme.rs`.
 pub(crate) const NBD_CLIENTS: &str = "NBD clients";
 /// Run by `backup.rs`.
-pub(crate) const BACKUP_SECTIONS: [&str; 3] =
-    ["Creating backups", "Restoring a backup", "Verifying and pruning backups"];
+pub(crate) const BACKUP_SECTIONS: [&str; 4] = [
+    "Creating backups",
+    "Restoring a backup",
+    "Verifying and pruning backups",
+    "Groups of volumes",
+];
 /// Run by `replay.rs`.
 pub(crate) const REPLAY: &str = "Replaying a trace";
 /// Sections of the security guide, which continue on the cluster of [`DEPLOY`].
@@ -69,20 +73,25 @@ const SECURITY: [&str; 5] = [
     "Using an existing CA",
 ];
 /// Run by `snapshot.rs`.
-pub(crate) const SNAPSHOTS: [&str; 3] =
-    ["Taking and using snapshots", "Scheduling snapshots", "Cloning a snapshot"];
+pub(crate) const SNAPSHOTS: [&str; 4] = [
+    "Taking and using snapshots",
+    "Scheduling snapshots",
+    "Cloning a snapshot",
+    "Retiring a template",
+];
 const ATTACH: &str = "Attachments and take-over";
 const INSPECT: &str = "Inspecting a cluster";
 /// Sections that each run on a fresh, healthy cluster.
 const ON_ANY: [&str; 6] = ["Managing volumes", INSPECT, ATTACH, "Programs", "Events", "Upgrading"];
 
-/// This guide needs a Kubernetes cluster, so `make test-kubernetes` runs its commands.
-const KUBERNETES_GUIDE: &str = "docs/guides/kubernetes.md";
+/// The guides with this prefix need a Kubernetes cluster, so `make test-kubernetes` runs their commands.
+const KUBERNETES_GUIDES: &str = "docs/guides/kubernetes";
 
 /// All sections of the other guides that contain commands.
 fn shown() -> Vec<Section> {
-    let guides =
-        pages().into_iter().filter(|name| name.starts_with(GUIDES) && name != KUBERNETES_GUIDE);
+    let guides = pages()
+        .into_iter()
+        .filter(|name| name.starts_with(GUIDES) && !name.starts_with(KUBERNETES_GUIDES));
     let all = guides.flat_map(|name| sections(&page(&name)));
     all.filter(|section| !section.commands.is_empty()).collect()
 }
@@ -119,8 +128,11 @@ pub(crate) fn section(title: &str) -> Vec<String> {
 
 #[test]
 fn every_guide_section_with_commands_is_run() {
-    let kubernetes_tests = page("jepsen/kubernetes/test_guide.py");
-    for Section { title, commands } in sections(&page(KUBERNETES_GUIDE)) {
+    let kubernetes_tests = ["guide", "recovery"]
+        .map(|name| page(&format!("jepsen/kubernetes/test_{name}.py")))
+        .concat();
+    let guides = pages().into_iter().filter(|name| name.starts_with(KUBERNETES_GUIDES));
+    for Section { title, commands } in guides.flat_map(|name| sections(&page(&name))) {
         let is_run = kubernetes_tests.contains(&format!("self.run_section({title:?}"));
         assert!(is_run || commands.is_empty(), "no test runs the commands of {title:?}");
     }
@@ -146,7 +158,9 @@ fn every_guide_section_with_commands_is_run() {
         {
             continue;
         }
-        if title == REPLAY || BACKUP_SECTIONS.contains(&title.as_str()) {
+        if [REPLAY, crate::disk_images::SECTION].contains(&title.as_str())
+            || BACKUP_SECTIONS.contains(&title.as_str())
+        {
             continue;
         }
         if crate::predict::GUIDE.contains(&title.as_str()) || title == crate::tiering::GUIDE {
@@ -154,6 +168,7 @@ fn every_guide_section_with_commands_is_run() {
         }
         let is_run = by_hand.contains(&title.as_str()) || ON_ANY.contains(&title.as_str());
         let is_run = is_run || title == MOVE_METAS;
+        let is_run = is_run || crate::virtual_machine::GUIDE.contains(&title.as_str());
         let is_run =
             is_run || title == crate::erasure::GUIDE || title == crate::time_to_full::GUIDE;
         let is_run = is_run || SECURITY.contains(&title.as_str());

@@ -46,6 +46,8 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
         "usr/share/bash-completion/completions/tidewater",
         "usr/share/tidewater/alerts.yml",
         "usr/share/tidewater/grafana-dashboard.json",
+        "etc/libvirt/hooks/qemu.d/tidewater",
+        "usr/bin/tidewater-qemu",
         "usr/sbin/mount.tidewater",
         "usr/sbin/umount.tidewater",
         "lib/systemd/system/tidewater-backup@.service",
@@ -67,8 +69,9 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
     // The number of shards depends on the machine, so each chooses its own port.
     let ports = ["7400", "7410", "7411", "10809", "7480"]
         .map(|port| (port, if port == "7411" { 0 } else { shell.port() }));
+    let group = rustix::process::getgid().as_raw().to_string();
     let relocated = |text: &str| {
-        let mut text = text.to_owned();
+        let mut text = text.replace("tidewater-nbd", &group).replace("/run/tidewater", here);
         for top in ["/usr/bin/", "/etc/", "/var/lib/"] {
             text = text.replace(top, &format!("{here}/root{top}"));
         }
@@ -112,6 +115,8 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
     let uri = relocated("nbds://127.0.0.1:10809/v");
     shell.await_code(&format!("nbdinfo '{uri}?tls-certificates=admin' | grep 1073741824"), 0);
     shell.run(&format!("! nbdinfo {}", uri.replace("nbds", "nbd")));
+    shell
+        .await_code("nbdinfo 'nbd+unix:///v?socket=nbd.sock'; [ $(stat -c %a nbd.sock) = 660 ]", 0);
     let volumes = crate::console::request(ports[4].1, "GET /api/volumes", "Host: localhost");
     assert!(volumes.contains(r#""name": "v""#), "{volumes}");
 }

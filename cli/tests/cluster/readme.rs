@@ -49,6 +49,7 @@ fn shown(wanted: Way) -> Vec<Shown> {
     let mut all: Vec<_> = readme.flat_map(|section| section.commands).collect();
     if wanted != Way::Make {
         all.extend(section_commands(NBD_CLIENTS));
+        all.extend(section_commands(crate::virtual_machine::REMOTE));
     }
     let found: Vec<_> = all.into_iter().filter(|c| way(&c.text) == wanted).collect();
     assert!(!found.is_empty(), "no {wanted:?} command is documented");

@@ -103,6 +103,7 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     let restarted =
         || shell.printed().contains("gateway-1 exited").then_some(()).ok_or_else(String::new);
     wait_until("the restart", LIMIT, restarted).expect("noticed");
+    shell.await_code("grep -q 'will be restarted: signal: 9' log", 0);
     let client = read_back(nbd);
     assert!(running.stop().success(), "{}", shell.printed());
     drop(client);

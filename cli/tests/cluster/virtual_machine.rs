@@ -1,6 +1,8 @@
-//! Boots a guest with the QEMU command of the volumes guide.
+//! Runs the guide to virtual machines, with real guests.
 
-use std::fs;
+mod commands;
+mod hypervisors;
+mod libvirt;
 
 use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, binary};
 use tidewater_proto::rpc::Durability;
@@ -8,7 +10,7 @@ use tidewater_proto::rpc::Durability;
 use crate::{
     markdown::root,
     on_tls::{reran_on_tls, tls_directory},
-    operations::{NBD_CLIENTS, section},
+    operations::section,
     scene::four_servers,
     shell::Shell,
     tool::have,
@@ -16,24 +18,22 @@ use crate::{
 
 const VOLUME: &str = "prod/db-01";
 
-/// Writes and checks new data in each round, until a line arrives on the console.
-const GUEST: &str = r#"
-set +x
-(read -r _ </dev/ttyS0; touch /tmp/stop) &
-round=0
-while [ ! -e /tmp/stop ]; do
-  round=$((round + 1))
-  head -c 4194304 /dev/urandom >/tmp/data
-  dd if=/tmp/data of=/dev/vda bs=64k oflag=direct conv=fsync 2>/dev/null
-  dd if=/dev/vda bs=64k count=64 iflag=direct 2>/dev/null | cmp - /tmp/data
-  echo "round $round"
-done
-if dmesg | grep 'I/O error'; then false; fi
-echo "wrote $(md5sum </tmp/data)"
-"#;
+/// The directory of the guest's script and domain.
+const FILES: &str = "cli/tests/cluster/virtual_machine";
+const WITHOUT_LIBVIRT: &str = "QEMU without libvirt";
+pub(crate) const REMOTE: &str = "QEMU with a remote gateway";
+pub(crate) const GUIDE: [&str; 7] = [
+    "Preparing a hypervisor",
+    "From an image to a guest's disks",
+    "Defining a guest",
+    "Growing a guest's disk",
+    "Migrating a guest",
+    WITHOUT_LIBVIRT,
+    REMOTE,
+];
 
 #[test]
-#[ignore = "downloads QEMU and a kernel; `make jepsen` runs it"]
+#[ignore = "downloads QEMU and a kernel; `make test-vm` runs it"]
 fn a_guest_writes_without_error_while_its_gateway_restarts_and_a_chunkserver_dies() {
     if reran_on_tls() || !have(&["apt-get", "nbdcopy"]) {
         return;
@@ -51,10 +51,10 @@ fn a_guest_writes_without_error_while_its_gateway_restarts_and_a_chunkserver_die
     let gateway = shell.start(&serve);
     shell.await_code("nbdinfo \"$URI\"", 0);
 
-    let commands = section(NBD_CLIENTS);
+    let commands = section(REMOTE);
     let flags = commands.iter().find_map(|text| text.strip_prefix("qemu-system-x86_64 "));
     let flags = flags.expect("a command").replace("=10809", &format!("={port}"));
-    fs::write(cluster.directory().join("guest.sh"), GUEST).expect("written");
+    shell.run(&format!("cp {}/guest.sh .", root().join(FILES).display()));
     let (script, built) = (root().join("scripts/nbd-guest.sh"), binary().expect("built"));
     shell.run("mkfifo keyboard");
     let _guest = shell.start(&format!(
@@ -79,5 +79,6 @@ fn a_guest_writes_without_error_while_its_gateway_restarts_and_a_chunkserver_die
     await_rounds(&shell);
     shell.run("echo >keyboard");
     shell.await_code("grep ^wrote console", 0);
-    shell.run("grep \"^wrote $(nbdcopy \"$URI\" - | md5sum)\" console");
+    shell.run("nbdcopy \"$URI\" disk");
+    shell.run("grep \"^wrote $(head -c 256K disk | md5sum)\" console");
 }

@@ -34,6 +34,9 @@ pub struct Source {
     pub snapshot_id: u64,
     /// Unix milliseconds.
     pub snapshot_ms: u64,
+    /// The ids and names of the volumes that are backed up together, including this one. Empty for a single volume.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub group: BTreeMap<u64, String>,
 }
 
 /// A manifest's reference to the index of one GiB.

@@ -8,6 +8,7 @@ mod catalog;
 mod create;
 mod error;
 mod format;
+mod group;
 mod history;
 mod location;
 mod lock;

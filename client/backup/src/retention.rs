@@ -55,15 +55,18 @@ impl Retention {
         for backup in catalog.backups.iter().filter(|b| has_rule && !removed.contains(&b.id)) {
             let (key, manifest) = (backup.volume_key(), &backup.manifest);
             newest_ms.insert(key.cluster, manifest.source.snapshot_ms);
-            if chosen.as_ref().is_none_or(|chosen| chosen.contains(&key)) {
-                // A cluster whose log went back may have given the id to another volume.
-                volumes.entry((key, manifest.generation)).or_default().push(backup);
-            }
+            // A cluster whose log went back may have given the id to another volume.
+            volumes.entry((key, manifest.generation)).or_default().push(backup);
         }
+        let mut expired = Vec::new();
         for ((key, _), backups) in volumes {
             let now_ms = now_ms.min(newest_ms[key.cluster].saturating_add(CLOCK_LEAD_MAX_MS));
-            removed.extend(self.expired(catalog, &backups, now_ms).into_iter().map(|b| &b.id));
+            expired.extend(self.expired(catalog, &backups, now_ms));
         }
+        // The other volumes are judged too, or prunes of one volume at a time would never remove a group.
+        let needed = catalog.needed_by_groups(&removed, &expired.iter().map(|b| &b.id).collect());
+        expired.retain(|b| chosen.as_ref().is_none_or(|chosen| chosen.contains(&b.volume_key())));
+        removed.extend(expired.into_iter().map(|b| &b.id).filter(|id| !needed.contains(id)));
         removed.into_iter().cloned().collect()
     }
 

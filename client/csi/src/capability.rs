@@ -15,11 +15,13 @@ pub(crate) fn check(capability: &VolumeCapability) -> Result<(), String> {
     if let Some(name) = file_system(capability).filter(|name| !FILE_SYSTEMS.contains(name)) {
         return Err(format!("the file system {name:?} is not supported; use ext4 or xfs"));
     }
+    let is_block = matches!(capability.access_type, Some(AccessType::Block(_)));
     match capability.access_mode.as_ref().map_or(Mode::Unknown, AccessMode::mode) {
         Mode::Unknown => Err("a volume capability needs a known access mode".to_owned()),
+        Mode::MultiNodeMultiWriter if is_block => Ok(()),
         Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter => Err(
-            "a volume that is written cannot be shared between nodes (ReadWriteMany); use ReadWriteOnce, \
-             ReadWriteOncePod or ReadOnlyMany"
+            "only a raw block volume with ReadWriteMany can be writable on two nodes, for live migration; set \
+             `volumeMode: Block`, or use ReadWriteOnce, ReadWriteOncePod or ReadOnlyMany"
                 .to_owned(),
         ),
         Mode::SingleNodeWriter

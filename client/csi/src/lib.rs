@@ -2,17 +2,20 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `args`, `serve` | the command line; sockets, probes and signals |
+//! | `args`, `serve`, `metrics` | the command line; sockets, probes and signals; metrics |
 //! | `identity`, `controller`, `node` | the three CSI services |
-//! | `kubernetes` | the loops that provision, delete and resize volumes, and that handle node loss |
+//! | `kubernetes` | the loops that provision, delete, resize and snapshot volumes, and that handle drains and node loss |
+//! | `events` | Kubernetes events |
 //! | `parameters`, `capability` | what a volume may be asked to be, and how it may be used |
 //! | `operations`, `status` | deadlines, exclusion and error codes of calls |
 
 mod args;
 mod capability;
 mod controller;
+mod events;
 mod identity;
 mod kubernetes;
+mod metrics;
 mod node;
 mod operations;
 mod parameters;

@@ -5,13 +5,20 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use axum::{Router, http::StatusCode, routing::get};
+use axum::{
+    Router,
+    http::{StatusCode, header},
+    routing::get,
+};
+use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use tidewater_client::{Cluster, rpc};
 use tokio::{
     net::{TcpListener, UnixListener},
     signal::unix::{SignalKind, signal},
 };
 use tokio_stream::wrappers::UnixListenerStream;
+
+use crate::metrics::METRICS;
 
 /// Longer than one attempt of a call, so that a single dead meta node does not fail the probe.
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -54,24 +61,35 @@ pub(crate) async fn terminated() {
     }
 }
 
-/// Serves `/healthz` and `/readyz` at `address`, if there is one. Returns only on an error.
+/// Serves `/healthz`, `/readyz` and `/metrics` at `address`, if there is one. Returns only on an error.
 ///
 /// Liveness does not depend on the cluster, because a restart would not end an outage.
 pub(crate) async fn health(
     address: Option<SocketAddr>,
     cluster: Option<Cluster>,
+    prerequisites: impl Fn() -> Result<(), String> + Clone + Send + Sync + 'static,
 ) -> anyhow::Result<()> {
     let Some(address) = address else { return future::pending().await };
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen for probes at {address}"))?;
     let routes = Router::new()
+        .route(
+            "/metrics",
+            get(|| async { ([(header::CONTENT_TYPE, CONTENT_TYPE)], METRICS.encode()) }),
+        )
         .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(move || readiness(cluster.clone())));
+        .route("/readyz", get(move || readiness(cluster.clone(), prerequisites())));
     axum::serve(listener, routes).await.context("cannot serve probes")?;
     bail!("the probe server at {address} has stopped")
 }
 
-async fn readiness(cluster: Option<Cluster>) -> (StatusCode, String) {
+async fn readiness(
+    cluster: Option<Cluster>,
+    prerequisites: Result<(), String>,
+) -> (StatusCode, String) {
+    if let Err(problem) = prerequisites {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{problem}\n"));
+    }
     let ready = (StatusCode::OK, "ok\n".to_owned());
     let Some(cluster) = cluster else { return ready };
     // A probe that hangs up must not cancel the call, which moves on to another meta node only after a timeout.

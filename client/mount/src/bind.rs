@@ -116,6 +116,17 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
     Ok(())
 }
 
+/// The work of [`Task::RemoveCopies`]. An unmount does not reach the private copies that containers took at their
+/// start, but the kernel detaches those when their mount point is deleted.
+pub(crate) fn remove_copies(directory: &Path) -> Result<()> {
+    let replace = |old: fs::Metadata| {
+        fs::remove_dir(directory)?;
+        fs::create_dir(directory)?;
+        fs::set_permissions(directory, old.permissions())
+    };
+    directory.metadata().and_then(replace).context(format!("replace {}", directory.display()))
+}
+
 /// The work of [`Task::Bind`].
 pub(crate) fn create(
     Target { source, usage }: &Target,

@@ -56,6 +56,11 @@ impl Pace {
         attachment: Duration::from_secs(20),
         is_lazy: true,
     };
+
+    /// The source of a handover learns of it from its watch, which therefore must not pause.
+    pub(crate) fn watching_if(self, is_movable: bool) -> Self {
+        Self { is_lazy: self.is_lazy && !is_movable, ..self }
+    }
 }
 
 /// Volumes that are being served as block devices.

@@ -26,6 +26,12 @@ const MAGIC: &[u8; 32] = b"tidewater: unfinished format v1\n";
 const BATCH_BLOCKS: usize = 250;
 const WRITES_IN_FLIGHT: usize = 32;
 const XFS_BYTES_MIN: u64 = 300 << 20;
+/// The defaults of mkfs follow its version and its host, but a volume must mount on any host with Linux 5.10.
+const EXT4_FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,\
+                             sparse_super,large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
+/// The XFS features that need a later kernel, each with its flag of mkfs.xfs.
+const XFS_LATER_FEATURES: [(&str, &str); 4] =
+    [("-i", "nrext64"), ("-i", "exchange"), ("-n", "parent"), ("-m", "metadir")];
 
 /// The offset and the hash of a block that is not all zeroes.
 type Stamp = [u64; 2];
@@ -151,6 +157,17 @@ pub(crate) async fn format(
     install(volume, &image, leftovers).await
 }
 
+fn feature_arguments(kind: FileSystem) -> Result<Vec<String>> {
+    if kind == FileSystem::Ext4 {
+        return Ok(["-I", "256", "-O", EXT4_FEATURES].map(str::to_owned).into());
+    }
+    // mkfs.xfs refuses to disable a feature that it does not know. Without arguments, it lists its options.
+    let usage = tool("mkfs.xfs").output().context("run mkfs.xfs")?.stderr;
+    let usage = String::from_utf8_lossy(&usage);
+    let settings = XFS_LATER_FEATURES.map(|(flag, name)| [flag.to_owned(), format!("{name}=0")]);
+    Ok(settings.into_iter().filter(|[_, off]| usage.contains(off.as_str())).flatten().collect())
+}
+
 /// A file system in a sparse file.
 struct Image {
     file: File,
@@ -180,7 +197,10 @@ impl Image {
             return Err(Error::Helper("XFS needs a volume of at least 300 MiB".to_owned()));
         }
         let mut mkfs = tool(name);
-        mkfs.arg("-q").args(options.split(' ')).arg("/proc/self/fd/0");
+        mkfs.arg("-q")
+            .args(options.split(' '))
+            .args(feature_arguments(kind)?)
+            .arg("/proc/self/fd/0");
         run(mkfs.stdin(file.try_clone()?))?;
         Self::index(file)
     }

@@ -19,6 +19,7 @@ use crate::{
     supervisor::init,
     sys::{blocking, outlive_caller},
     target::Target,
+    trim,
 };
 
 const TASK: &str = "__mount";
@@ -46,6 +47,14 @@ pub(crate) enum Task {
         read_only: bool,
     },
     Unbind(PathBuf),
+    /// Removes the mounts that other namespaces have at a directory.
+    RemoveCopies(PathBuf),
+    /// Discards the free space in the first `bytes` of the file system at a path.
+    Trim {
+        target: Target,
+        path: PathBuf,
+        bytes: u64,
+    },
     /// Prints the capacity of the file system at a path, as JSON.
     Measure {
         target: Target,
@@ -98,6 +107,8 @@ impl Task {
             Self::Bind { target, path, read_only } => bind::create(target, path, *read_only),
             Self::Unbind(path) => bind::remove(path),
             Self::Measure { target, path } => bind::measure(target, path),
+            Self::RemoveCopies(directory) => bind::remove_copies(directory),
+            Self::Trim { target, path, bytes } => trim::run(target, path, *bytes),
             Self::Replay(target) => target.replay(),
             Self::Release(target) => control::release(target),
             Self::Grow { target, namespaces_of } => grow::run(target, *namespaces_of),

@@ -10,6 +10,7 @@
 //! arguments to [`run_helper`].
 
 mod bind;
+mod condition;
 mod control;
 mod disk;
 mod error;
@@ -27,6 +28,7 @@ mod nbd;
 mod netlink;
 mod options;
 mod overlay;
+mod propagation;
 mod registry;
 mod report;
 mod server;
@@ -34,6 +36,7 @@ mod shared;
 mod supervisor;
 mod sys;
 mod target;
+mod trim;
 
 pub use bind::{Capacity, Count, is_mount_point, unbind};
 pub use control::{Mount, State, list, mounted_at, unmount};
@@ -42,6 +45,7 @@ pub use file_system::FileSystem;
 pub use freeze::Frozen;
 pub use helper::run_helper;
 pub use options::{Driver, Options};
+pub use propagation::would_propagate;
 pub use server::{Holder, Request, Server};
 pub use shared::{SharedServer, keep_shared};
 pub use supervisor::{

@@ -1,12 +1,13 @@
 //! The choice of driver and file system.
 
-use std::{path::Path, process::Command};
+use std::{path::Path, process::Command, sync::OnceLock};
 
 use serde::Serialize;
 
 use crate::{
     error::{Error, Result},
     file_system::FileSystem,
+    fuse,
     helper::Helper,
     netlink,
 };
@@ -34,6 +35,19 @@ impl Driver {
             None | Some(Self::Nbd) if has_nbd => Ok(Self::Nbd),
             None | Some(Self::Fuse) if has_fuse => Ok(Self::Fuse),
             _ => Err(Error::NoDriver),
+        }
+    }
+
+    /// Whether this kernel lets another process continue to serve the driver's devices.
+    pub fn can_hand_over(self) -> Result<bool> {
+        static CAN_RESEND: OnceLock<bool> = OnceLock::new();
+        match (self, CAN_RESEND.get()) {
+            (Self::Nbd, _) => Ok(true),
+            (Self::Fuse, Some(&known)) => Ok(known),
+            (Self::Fuse, None) => {
+                let can_resend = fuse::create()?.can_resend;
+                Ok(*CAN_RESEND.get_or_init(|| can_resend))
+            }
         }
     }
 }

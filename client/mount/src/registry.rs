@@ -35,6 +35,8 @@ pub(crate) mod file {
     pub(crate) const LOST: &str = "lost";
     /// Why a write has failed, or blank. The kernel may have reported that to nobody.
     pub(crate) const WRITE_FAILED: &str = "write-failed";
+    /// Its modification time is that of the last trim.
+    pub(crate) const TRIMMED: &str = "trimmed";
     /// Exists once every write is durable, and only the detach is left.
     pub(crate) const FLUSHED: &str = "flushed";
     /// Exists once the processes must no longer restart each other.
@@ -61,6 +63,8 @@ pub(crate) struct Record {
     pub(crate) holder: Option<Holder>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) threads: Option<NonZeroUsize>,
+    #[serde(default)]
+    pub(crate) is_movable: bool,
     pub(crate) target: Target,
     /// Whether the kernel lets a new server continue.
     pub(crate) can_hand_over: bool,

@@ -90,6 +90,9 @@ pub struct Request {
     pub read_only: bool,
     /// Whether to fence another holder instead of failing.
     pub take_over: bool,
+    /// Whether a raw device [accepts a handover](Open::accepting_handover), and expects to lose its volume in another.
+    /// Its users must bypass the page cache. A file system cannot, so this has no effect on a mount.
+    pub is_movable: bool,
     /// The owner of the attachment. The default is the program `mount`, with the mount point as its instance.
     pub holder: Option<Holder>,
     /// See [`Open::threads`]. The default follows the load.
@@ -104,6 +107,7 @@ impl Request {
             directory,
             read_only: false,
             take_over: false,
+            is_movable: false,
             holder: None,
             threads: None,
         }
@@ -231,16 +235,18 @@ impl Server {
             directory.as_ref().map_or("device".into(), |path| path.display().to_string());
         let instance = instance.replace(char::is_control, "?");
         let pace = if shared.is_some() { Pace::SHARED } else { Pace::PROMPT };
+        let is_movable = request.is_movable && directory.is_none();
         let open = open_options(
             &entry,
             &instance,
             request.holder.as_ref(),
             request.read_only,
             request.threads,
-            pace,
+            pace.watching_if(is_movable),
         )?;
         // A file system caches its metadata, which a writer would make stale.
         let open = if directory.is_some() { open.excluding_writers() } else { open };
+        let open = if is_movable { open.accepting_handover() } else { open };
         let open = if request.take_over { open.take_over() } else { open };
         let volume = cluster.volume(&request.volume).open(open).await;
         let volume = volume.inspect_err(|_| entry.remove())?;
@@ -258,6 +264,7 @@ impl Server {
                 instance,
                 holder: request.holder.clone(),
                 threads: request.threads,
+                is_movable,
                 target: exports.targets[0].clone(),
                 can_hand_over: exports.can_hand_over,
             };
@@ -357,6 +364,7 @@ impl Server {
         let reporter =
             || Reporter::new(&cluster, record.volume_id, &record.target, rpc::MountProblem::Lost);
         let (volume, withdrawal) = (exports.disks[0].volume.as_ref(), reporter());
+        let losses = (!record.is_movable).then(reporter);
         let release = async {
             let Some([terminate, interrupt]) = &mut signals else { return pending().await };
             loop {
@@ -371,7 +379,7 @@ impl Server {
             () = exports.unused() => {}
             () = release => {}
             never = grow::follow(&cluster, &exports, 0, grown_to, None, on_attempt) => match never {},
-            never = watch_attachment(&entry, volume, reporter(), exports.pace) => match never {},
+            never = watch_attachment(&entry, volume, losses, exports.pace) => match never {},
             never = follow_endpoints(&cluster, &entry, record.clone()) => match never {},
             never = thaw_abandoned(&entry, &exports), if can_be_frozen => match never {},
         }
@@ -458,7 +466,7 @@ async fn reattach(
             record.holder.as_ref(),
             record.target.usage.read_only,
             record.threads,
-            pace,
+            pace.watching_if(record.is_movable),
         )?;
         match cluster.volume(&record.volume).open(options).await {
             Ok(volume) => return Ok(Some(volume)),
@@ -485,7 +493,7 @@ async fn reattach(
 async fn watch_attachment(
     entry: &Entry,
     volume: Option<&Volume>,
-    mut reporter: Reporter<'_>,
+    mut reporter: Option<Reporter<'_>>,
     pace: Pace,
 ) -> Infallible {
     loop {
@@ -496,7 +504,9 @@ async fn watch_attachment(
             drop(entry.overwrite(file::LOST, TAKEN_OVER));
             lost = Some(TAKEN_OVER.to_owned());
         }
-        reporter.report(lost.as_deref()).await;
+        if let Some(reporter) = &mut reporter {
+            reporter.report(lost.as_deref()).await;
+        }
         sleep(pace.attachment).await;
     }
 }

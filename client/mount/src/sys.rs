@@ -14,7 +14,7 @@ pub fn set_io_flusher(enabled: bool) {
 /// Issues an ioctl whose argument is an integer, or the address of a value that outlives the call.
 pub(crate) fn ioctl(file: &std::fs::File, request: u32, argument: usize) -> io::Result<i32> {
     use std::os::fd::AsRawFd as _;
-    // SAFETY: the descriptor is open, and no request used in this crate writes through its argument.
+    // SAFETY: the descriptor is open, and the only request that writes through its argument, FITRIM, gets a mutable one.
     let result = unsafe { libc::ioctl(file.as_raw_fd(), request.into(), argument) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }

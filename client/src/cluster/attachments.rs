@@ -9,6 +9,8 @@ use super::Cluster;
 
 super::service_calls! {
     attachments_client::AttachmentsClient:
+    /// Names the program on whose behalf an attachment is used. Needs feature level 3.
+    attribute_attachment(AttributeRequest) -> Empty;
     /// Deletes a snapshot as soon as it has no clones. Until then it is called `.released-ID`, and its name is free.
     release_snapshot(SnapshotRequest) -> Empty;
     /// Reports a problem of a mount, for `health` to list.

@@ -51,7 +51,9 @@ impl Cluster {
         let request = rpc::ListSnapshotsRequest { volume: volume.to_owned() };
         if !self.list_snapshots(request).await?.snapshots.is_empty() {
             return Err(conflict(format!(
-                "delete the snapshots of {volume:?} before flattening it"
+                "delete the snapshots of {volume:?} before flattening it; to keep them and give up the parent \
+                 {:?}, run `tidewater volume retire` on the parent's volume",
+                row.parent
             )));
         }
         let is_recorded = self.jobs_of(volume).await?.tracks_client_jobs;

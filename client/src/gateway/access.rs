@@ -72,6 +72,10 @@ impl Access {
         }
     }
 
+    pub(super) fn may_act_as(&self, program: &str) -> bool {
+        !matches!(&self.caller, Caller::Certified(identity) if !identity.may_act_as(program))
+    }
+
     /// The volumes to list if grants limit the client or the gateway, which then may not list all volumes.
     pub(super) async fn granted_volumes(&self) -> Option<Vec<String>> {
         if let Some((identity, names)) = self.program() {

@@ -24,6 +24,8 @@ use super::{
     ledger::{Ticket, Visitor},
     metrics::{GatewayMetrics, OpenSession},
     on_demand::Catalog,
+    qemu::CommandLine,
+    resize::{ReconnectOnResize, ReturnCheck},
     roster::Arrival,
     server::Server,
     starttls::Greeted,
@@ -79,6 +81,8 @@ pub(crate) enum Ended {
     GrantLost,
     #[error("the export has another client")]
     Refused,
+    #[error("the volume has grown, and the client will reconnect")]
+    Resized,
     #[error("connection continues on its export's event loop")]
     Moving,
     #[error("gateway is stopping")]
@@ -149,6 +153,8 @@ struct Connection<D, F> {
     offered: Vec<Rc<Export<D>>>,
     catalog: Option<Catalog<D>>,
     visit: Option<Visit>,
+    /// Set if the client should reconnect when the volume has grown.
+    on_resize: Option<ReturnCheck>,
     export: Option<(Rc<Export<D>>, OpenSession)>,
     execute: fn(Rc<Export<D>>, Request) -> F,
     running: FuturesUnordered<F>,
@@ -198,6 +204,7 @@ pub(super) async fn serve<D: LocalBlockDevice>(
         },
         None => None,
     };
+    let pid = visitor.as_ref().and_then(|visitor| visitor.peer.pid());
     let (mut session, offered) = server.session(&access);
     let catalog = server.catalog(&access, &offered, visitor.as_ref());
     if catalog.is_some() {
@@ -218,7 +225,7 @@ pub(super) async fn serve<D: LocalBlockDevice>(
     let requests = || export.as_ref().map(|export| export.counters().requests());
     let before = requests();
     let ended = match outcome {
-        Ok(Ended::Moving) => connection.move_home(stop.clone()).await,
+        Ok(Ended::Moving) => connection.move_home(&server, pid, stop.clone()).await,
         outcome => connection.end(outcome).await,
     };
     if let Some(Visit { visitor, ticket: Some(ticket), has_failed }) = visit {
@@ -251,6 +258,7 @@ where
             offered: Vec::new(),
             catalog: None,
             visit: None,
+            on_resize: None,
             export: None,
             execute,
             running: FuturesUnordered::new(),
@@ -262,19 +270,50 @@ where
 
     /// Serves the rest of the connection on the event loop of the chosen export. No request has started yet, and
     /// the open session keeps the export from closing in between.
-    async fn move_home(self, stop: CancellationToken) -> Ended {
+    async fn move_home(
+        self,
+        server: &Server<D>,
+        pid: Option<i32>,
+        stop: CancellationToken,
+    ) -> Ended {
         let Self { socket, metrics, heard, session, access, export, out, .. } = self;
         let (export, open) = export.expect("a connection moves after it has chosen an export");
         let home = export.home().expect("only an export with a home makes a connection move");
+        let command = match pid {
+            Some(pid) => CommandLine::of(pid).await,
+            None => CommandLine::default(),
+        };
+        let _guest = match (&server.guests, command.guest_name(), pid) {
+            (Some(guests), Some(name), Some(pid)) => {
+                guests.enter(&export, &access, &name, pid).await
+            }
+            _ => None,
+        };
+        let reconnects = match server.on_resize {
+            ReconnectOnResize::Auto => command.reconnects_to(export.name()),
+            ReconnectOnResize::Always => true,
+            ReconnectOnResize::Never => false,
+        };
+        let (check, checking) = ReturnCheck::new(server.still_offers(&export));
         let served = home.call(move |export| async move {
             let client = Client { socket, session, out, heard, access };
             let mut connection = Connection::new(client, metrics, execute);
             connection.offload = Arc::clone(export.device().offload());
             connection.export = Some((export, open));
+            connection.on_resize = reconnects.then_some(check);
             let outcome = connection.run(&stop).await;
             connection.end(outcome).await
         });
-        served.await.unwrap_or(Ended::Stopping)
+        tokio::select! {
+            ended = served => ended.unwrap_or(Ended::Stopping),
+            never = checking => never,
+        }
+    }
+
+    /// Whether the volume is larger than the handshake reported.
+    fn has_grown(&self) -> bool {
+        let size = self.export.as_ref().map(|(export, _)| export.device().info().size_bytes);
+        size > self.session.size_bytes()
     }
 
     /// Closes the connection after [`run`](Self::run), and waits for its in-flight requests.
@@ -283,7 +322,7 @@ where
             Ok(ended) => timeout(GRACE, self.finish(ended)).await.unwrap_or(Ended::Left),
             Err(error) => Ended::Io(error),
         };
-        if self.loss && matches!(ended, Ended::Left | Ended::Io(_)) {
+        if self.loss && matches!(ended, Ended::Left | Ended::Io(_) | Ended::Resized) {
             // The client may have missed the `Lost` error. Reporting it twice is harmless.
             self.report_loss_again();
         }
@@ -298,6 +337,7 @@ where
         let Heard { at: mut heard, accepted: mut known, mut is_late } = self.heard;
         // When the first reply was sent after the input became suspect.
         let mut replied = None::<Instant>;
+        let mut is_resizing = false;
         let (mut stopped, mut undecided) = (pin!(stop.cancelled()), pin!(sleep(HANDSHAKE_MAX)));
         let (mut withdrawn, mut lost) = (pin!(Fuse::terminated()), Fuse::terminated());
         loop {
@@ -324,7 +364,21 @@ where
             {
                 is_late = false;
             }
-            let missing = match self.take_requests() {
+            if self.on_resize.is_some()
+                && self.has_grown()
+                && !self.session.input().is_empty()
+                && !self.session.ends_in_goodbye()
+                && let Some(check) = self.on_resize.take()
+            {
+                (is_resizing, waited) = (check.passes().await, true);
+                continue;
+            }
+            // The client resends the requests that have not started. None may still be running by then.
+            if is_resizing && self.running.is_empty() && self.out.bytes() == 0 {
+                return Ok(Ended::Resized);
+            }
+            let next = if is_resizing { Next::Wait } else { self.take_requests() };
+            let missing = match next {
                 Next::Read(bytes) => Some(bytes),
                 Next::Wait => match self.catalog.as_ref().zip(self.session.wanted()) {
                     Some((catalog, lookup)) => {

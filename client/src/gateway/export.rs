@@ -7,7 +7,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES},
     ids::VolumeId,
+    rpc::HandoverStage,
 };
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -44,6 +46,7 @@ pub struct Export<D> {
     disconnect: CancellationToken,
     /// Set if connections move to another export once they have chosen this one.
     home: Option<Home>,
+    handover: Option<watch::Receiver<HandoverStage>>,
 }
 
 /// The state that an export shares with the export at its [`Home`].
@@ -96,6 +99,7 @@ impl<D: LocalBlockDevice> Export<D> {
             shared: false,
             disconnect,
             home: None,
+            handover: None,
         }
     }
 
@@ -124,6 +128,19 @@ impl<D: LocalBlockDevice> Export<D> {
         self.home.as_ref()
     }
 
+    pub(super) fn following(self, handover: watch::Receiver<HandoverStage>) -> Self {
+        Self { handover: Some(handover), ..self }
+    }
+
+    pub(super) fn handover(&self) -> HandoverStage {
+        self.handover.as_ref().map_or(HandoverStage::None, |stage| *stage.borrow())
+    }
+
+    /// Whether the volume is attached at both ends of a handover.
+    pub(super) fn is_moving(&self) -> bool {
+        !matches!(self.handover(), HandoverStage::None | HandoverStage::Announced)
+    }
+
     pub(super) fn of_volume(self, id: VolumeId) -> Self {
         Self { volume_id: Some(id), ..self }
     }
@@ -135,6 +152,10 @@ impl<D: LocalBlockDevice> Export<D> {
     /// The name that certificates must grant if the export has no [volume id](Self::volume_id).
     pub(super) fn volume(&self) -> &str {
         &self.user.0
+    }
+
+    pub(super) fn program(&self) -> &str {
+        &self.user.1
     }
 
     pub(crate) fn counters(&self) -> &Arc<ExportCounters> {

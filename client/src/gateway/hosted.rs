@@ -67,17 +67,19 @@ pub(super) async fn open(
         let is_exclusive = own_config.mode == Mode::Exclusive && !info.read_only;
         let tenure = if is_exclusive { attached.tenure } else { 0 };
         let contents = Contents { cluster: cluster.to_owned(), volume: id.0, tenure };
+        let handover = volume.handover();
         let export = export_of(&own_config, volume).of_volume(id);
         let (link, home) = (export.link(), Remote::here(Rc::new(export)));
         Ok::<_, OpenError>((
             SessionView { home, id, info, size_bytes, fenced, loss, contents },
             link,
+            handover,
         ))
     });
-    let (session, link) = attached.await.ok_or(OpenError::Thread)??;
+    let (session, link, handover) = attached.await.ok_or(OpenError::Thread)??;
     let (home, id) = (session.home.clone(), session.id);
     let hosted = Hosted { session, stats, _assignment: assignment };
-    Ok(export_of(config, hosted).of_volume(id).served_at(home, link))
+    Ok(export_of(config, hosted).of_volume(id).served_at(home, link).following(handover))
 }
 
 fn export_of<D: LocalBlockDevice>(config: &ExportConfig, device: D) -> Export<D> {

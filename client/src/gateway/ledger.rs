@@ -10,7 +10,7 @@ use std::{
     rc::Rc,
 };
 
-use tidewater_proto::checksum;
+use tidewater_proto::{checksum, rpc::HandoverStage};
 
 use super::{
     Export,
@@ -24,7 +24,7 @@ pub(super) struct Ledger {
     /// Without one, a restart forgets the clients.
     directory: Option<PathBuf>,
     /// Whether an exclusive export is limited to one client.
-    pub(super) has_limit: bool,
+    has_limit: bool,
     rosters: RefCell<BTreeMap<String, Roster>>,
     connections: Cell<u64>,
     /// Whether the last save has failed, which is logged once.
@@ -104,6 +104,14 @@ impl Ledger {
         self.read(export, |roster| (roster.contents.clone(), roster.is_held))
     }
 
+    pub(super) fn has_clients(&self, export: &str) -> bool {
+        self.read(export, |roster| roster.has_clients())
+    }
+
+    pub(super) fn is_vacant(&self, export: &str) -> bool {
+        self.read(export, |roster| roster.is_vacant)
+    }
+
     pub(super) fn is_awaited(&self, export: &str) -> bool {
         self.read(export, |roster| roster.is_awaited())
     }
@@ -134,6 +142,14 @@ impl Visitor {
     /// Why the client may not use `export` now, if it may not.
     pub(super) fn refusal<D: LocalBlockDevice>(&self, export: &Export<D>) -> Option<String> {
         let (name, requests) = (export.name(), export.counters().requests());
+        let is_destination = export.handover() == HandoverStage::Incoming;
+        if export.is_moving()
+            && !self.ledger.read(name, |r| r.admits(self.peer, requests, is_destination))
+        {
+            return Some(format!(
+                "export {name:?} is being handed over, and admits no other client"
+            ));
+        }
         let rival = || self.ledger.read(name, |roster| roster.rival(self.peer, requests));
         let rival = self.is_sole(export).then(rival)??;
         Some(format!("export {name:?} is limited to one client, and {rival} is using it"))

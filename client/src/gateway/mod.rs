@@ -9,6 +9,7 @@ mod access;
 mod config;
 mod connection;
 mod export;
+mod guests;
 mod hosted;
 mod ledger;
 mod loops;
@@ -16,7 +17,9 @@ mod metrics;
 mod on_demand;
 mod opening;
 mod peer;
+mod qemu;
 mod range_lock;
+mod resize;
 mod roster;
 mod server;
 mod starttls;
@@ -36,10 +39,15 @@ use tokio_util::sync::CancellationToken;
 pub use config::{ExportConfig, GatewayConfig, TakeOver};
 pub use export::Export;
 pub use metrics::GatewayMetrics;
+pub use resize::ReconnectOnResize;
 pub use server::{ListenError, Listeners, Server};
 
-use self::{hosted::Hosted, ledger::Ledger, loops::Loops, opening::Exports};
+use self::{
+    guests::Guests, hosted::Hosted, ledger::Ledger, loops::Loops, opening::Exports,
+    server::UnixPermissions,
+};
 use crate::{
+    cluster::Cluster,
     open::Open,
     session::{CloseError, OpenError},
 };
@@ -92,11 +100,18 @@ pub struct Gateway {
     config: GatewayConfig,
     metrics: GatewayMetrics,
     listeners: Listeners,
+    unix_permissions: UnixPermissions,
+    on_resize: ReconnectOnResize,
+    /// The program whose exports are attributed to virtual machines.
+    placeholder: Option<String>,
     more: Option<mpsc::Receiver<ExportConfig>>,
     reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
     /// The settings of on-demand exports.
     template: Option<ExportConfig>,
     threads: NonZeroUsize,
+    /// Whether the configured exports are attached on demand too.
+    is_on_demand: bool,
+    take_over_after: Option<Duration>,
     volume_threads: Option<NonZeroUsize>,
     state_directory: Option<PathBuf>,
     has_client_limit: bool,
@@ -164,14 +179,32 @@ impl Gateway {
             config,
             metrics,
             listeners,
+            unix_permissions: UnixPermissions::default(),
+            on_resize: ReconnectOnResize::default(),
+            placeholder: None,
             more,
             reloads,
             template,
             threads,
+            is_on_demand: false,
+            take_over_after: None,
             volume_threads,
             state_directory,
             has_client_limit,
         })
+    }
+
+    /// Attaches the configured exports only while they have clients, so that several gateways can list one volume.
+    /// [`TakeOver::Any`] is treated as [`TakeOver::Own`].
+    #[must_use]
+    pub fn on_demand(self) -> Self {
+        Self { is_on_demand: true, ..self }
+    }
+
+    /// Sets [`Open::take_over_after`] for attaching a volume at start-up, at a reload, or for a waiting client.
+    #[must_use]
+    pub fn take_over_after(self, silence: Duration) -> Self {
+        Self { take_over_after: Some(silence), ..self }
     }
 
     /// Records the attachments and their clients in `directory`, which belongs to this gateway alone.
@@ -221,6 +254,26 @@ impl Gateway {
         Self { volume_threads: Some(threads), ..self }
     }
 
+    /// Sets the permission bits and the group id of the configured Unix sockets. With only a group, the mode is `0o660`.
+    #[must_use]
+    pub fn unix_permissions(self, mode: Option<u32>, group: Option<u32>) -> Self {
+        let mode = mode.or(group.map(|_| 0o660));
+        Self { unix_permissions: UnixPermissions { mode, group }, ..self }
+    }
+
+    /// Selects the clients that are made to reconnect, and so to see the new size, when their volume has grown.
+    #[must_use]
+    pub fn reconnect_on_resize(self, on_resize: ReconnectOnResize) -> Self {
+        Self { on_resize, ..self }
+    }
+
+    /// Reports an export of the program `placeholder` as the program `vm/NAME` while a local QEMU with that `-name` uses
+    /// it. The instance is this host's name. Needs feature level 3.
+    #[must_use]
+    pub fn name_virtual_machines(self, placeholder: impl Into<String>) -> Self {
+        Self { placeholder: Some(placeholder.into()), ..self }
+    }
+
     /// Adds already bound sockets to those in the configuration.
     #[must_use]
     pub fn listen_on(mut self, bound: Listeners) -> Self {
@@ -258,7 +311,9 @@ impl Gateway {
         ready: impl FnOnce(&Listeners),
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), GatewayError> {
-        let mut listeners = Listeners::bind(&self.config.listen, &self.config.unix).await?;
+        let mut listeners =
+            Listeners::bind_with(&self.config.listen, &self.config.unix, self.unix_permissions)
+                .await?;
         listeners.extend(std::mem::take(&mut self.listeners));
         if listeners.is_empty() {
             return Err(ListenError::Nothing.into());
@@ -270,7 +325,8 @@ impl Gateway {
         let stop = CancellationToken::new();
         let mut server = Server::new(Vec::new(), self.config.max_connections, self.metrics.clone());
         let (demand, demands) = mpsc::channel(1);
-        server.demands = self.template.is_some().then_some(demand);
+        (server.guests, server.on_resize) = (self.follow_guests(), self.on_resize);
+        (server.demands, server.exports_all) = (Some(demand), self.template.is_some());
         server.names = self.follow_names();
         let ledger = Rc::new(Ledger::new(self.state_directory.clone(), self.has_client_limit));
         server.ledger = Some(Rc::clone(&ledger));
@@ -316,6 +372,13 @@ impl Gateway {
         Err(GatewayError::Unanswered)
     }
 
+    fn follow_guests(&self) -> Option<Rc<Guests<Hosted>>> {
+        let guests = Rc::new(Guests::new(self.placeholder.clone()?));
+        let cluster = Cluster::builder().endpoints(self.config.endpoints.iter()).build().ok()?;
+        spawn_local(Rc::clone(&guests).follow(cluster));
+        Some(guests)
+    }
+
     /// Under TLS, keeps the names that grants refer to current for as long as the gateway's `LocalSet` runs. Unusable
     /// credentials or endpoints are reported when the exports attach.
     fn follow_names(&self) -> Option<VolumeNames> {
@@ -331,6 +394,7 @@ impl Gateway {
         loops: &Loops,
         ledger: &Ledger,
         export: &ExportConfig,
+        take_over_after: Option<Duration>,
         stop: &CancellationToken,
     ) -> Result<Export<Hosted>, GatewayError> {
         let mut open =
@@ -340,6 +404,7 @@ impl Gateway {
             open = open.io_timeout(io_timeout);
         }
         open.threads = self.volume_threads;
+        (open.take_over_after, open.accepts_handover) = (take_over_after, true);
         let (contents, was_held) = ledger.past(export.name());
         (open.tenure, open.keeps_loss) = (Some(contents.tenure), true);
         open = match export.take_over {

@@ -5,16 +5,17 @@ use std::{
     time::Duration,
 };
 
+use tidewater_proto::rpc::HandoverStage;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep},
 };
 
-use super::{Export, access::Access, ledger::Visitor, metrics::OpenSession};
+use super::{Export, access::Access, ledger::Visitor, metrics::OpenSession, qemu::CommandLine};
 use crate::nbd::{ExportInfo, Lookup};
 
 /// Time for the connection of a client that has just exited to end, before its successor is refused.
-const HANDOVER_TIME: Duration = Duration::from_secs(1);
+const EXIT_TIME: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Receives a result, or the reason for a refusal, which is sent to the NBD client.
@@ -22,16 +23,17 @@ pub(super) type Reply<T> = oneshot::Sender<Result<T, String>>;
 
 /// A request to the task that owns the exports.
 pub(super) enum Demand<D> {
-    /// Attach the named volume, unless it is already exported.
+    /// Attach the named volume, unless it is already exported. An empty name stands for the only configured export.
     Export(String, Reply<Rc<Export<D>>>),
-    /// List the names of all volumes.
+    /// List the names that are attached on demand.
     Names(Reply<Vec<String>>),
 }
 
 /// One connection's access to the exports.
 pub(super) struct Catalog<D> {
-    /// Set if clients may ask for any volume.
-    pub(super) demands: Option<mpsc::Sender<Demand<D>>>,
+    pub(super) demands: mpsc::Sender<Demand<D>>,
+    /// Whether clients may ask for any volume.
+    pub(super) exports_all: bool,
     pub(super) access: Access,
     /// The attached exports that the client may use. Their names can differ from those of their volumes.
     pub(super) offered: Vec<Weak<Export<D>>>,
@@ -51,9 +53,18 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
         let is_named = lookup != Lookup::All;
         let found = self.look_up(lookup).await?;
         if let (Some(visitor), [export], true) = (&self.visitor, &found.exports[..], is_named) {
-            let deadline = Instant::now() + HANDOVER_TIME;
+            let deadline = Instant::now() + EXIT_TIME;
             // The export must not close meanwhile.
             let _waiting = OpenSession::new(export.counters());
+            // libvirt's hook also announces migrations that never start QEMU, such as offline ones.
+            if export.handover() == HandoverStage::Incoming
+                && let Some(pid) = visitor.peer.pid()
+                && CommandLine::of(pid).await.boots_guest()
+            {
+                return Err(
+                    "another host holds the volume, and this guest is not migrating".to_owned()
+                );
+            }
             while let Some(why) = visitor.refusal(export) {
                 if Instant::now() >= deadline {
                     tracing::warn!(client = %visitor.peer, why, "refused a client");
@@ -71,11 +82,16 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
             exports.retain(|export| export.name() == name || name.is_empty() && self.has_default);
         }
         match lookup {
-            _ if self.demands.is_none() => {
-                let infos = exports.iter().map(|export| export.info(self.has_default)).collect();
-                Ok(Found { infos, exports })
+            Lookup::All if !self.exports_all => {
+                let mut names = self.ask(Demand::Names).await?;
+                names.retain(|name| {
+                    self.access.may_demand(name) && exports.iter().all(|e| e.name() != name)
+                });
+                let attached = exports.iter().map(|export| export.info(self.has_default));
+                let infos = attached.chain(names.into_iter().map(listed)).collect();
+                Ok(Found { infos, exports: Vec::new() })
             }
-            Lookup::Named(name) if name.is_empty() => {
+            Lookup::Named(name) if name.is_empty() && !self.has_default => {
                 Err("there is no default export; name a volume".to_owned())
             }
             Lookup::Named(name) if exports.is_empty() && !self.access.may_demand(&name) => {
@@ -86,7 +102,7 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
                 if !self.access.allows(&export) {
                     return Err("no such export".to_owned());
                 }
-                Ok(Found { infos: vec![export.info(false)], exports: vec![export] })
+                Ok(Found { infos: vec![export.info(self.has_default)], exports: vec![export] })
             }
             Lookup::All => {
                 let mut names = match self.access.granted_volumes().await {
@@ -103,12 +119,7 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
     async fn ask<T>(&self, demand: impl FnOnce(Reply<T>) -> Demand<D>) -> Result<T, String> {
         let stopping = || "the gateway is stopping".to_owned();
         let (reply, answer) = oneshot::channel();
-        self.demands
-            .as_ref()
-            .ok_or_else(stopping)?
-            .send(demand(reply))
-            .await
-            .map_err(|_| stopping())?;
+        self.demands.send(demand(reply)).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())?
     }
 }

@@ -6,9 +6,12 @@
 //! ```
 //!
 //! A name has at most one attachment, so a replacement is attached only after its predecessor has closed.
+//!
+//! A configured export that gives up its volume in a handover is attached on demand from then on. It would otherwise
+//! seize the volume whenever the other gateway restarts.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     error::Error,
     future::pending,
     rc::Rc,
@@ -17,13 +20,13 @@ use std::{
 
 use futures::{
     FutureExt as _, StreamExt as _,
-    future::{LocalBoxFuture, join_all},
+    future::{LocalBoxFuture, OptionFuture, join, join_all},
     stream::FuturesUnordered,
 };
 use tidewater_proto::{
     ids::VolumeId,
     meta_client::{CallTimeouts, MetaCode, MetaError},
-    rpc,
+    rpc::{self, HandoverStage},
 };
 use tokio::{
     sync::mpsc,
@@ -60,6 +63,10 @@ const FENCED_GRACE: Duration = Duration::from_secs(2);
 const LINGER: Duration = Duration::from_secs(1);
 /// Timeout for checking the name of an attached on-demand export. Without an answer, the export is served.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for asking about a handover that the session may not have noticed yet.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which the destination of a handover stays attached before its client arrives.
+const VACANCY: Duration = Duration::from_mins(1);
 const META_CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(3), total: Duration::from_secs(10) };
 
@@ -73,6 +80,8 @@ struct Wanted {
     /// It was fenced, so it gets one attempt per reload. Retries would seize the volume as soon as its new
     /// holder let go.
     was_fenced: bool,
+    /// The last attempt found another holder.
+    is_held_elsewhere: bool,
     /// For an on-demand export, the last time that a client asked for it or used it.
     last_used: Option<Instant>,
     /// Handshakes that wait for the attachment.
@@ -84,7 +93,8 @@ struct Attached {
     config: ExportConfig,
     export: Shared,
     is_offered: bool,
-    /// The volume's name now refers to another volume.
+    since: Instant,
+    /// The volume's name now refers to another volume, or its client has left during a handover.
     is_superseded: bool,
     fenced_at: Option<Instant>,
     /// Whether the ledger knows that the attachment has lost writes.
@@ -97,7 +107,7 @@ enum Done {
     Closed(String, Result<(), GatewayError>),
     /// Work without a result.
     Checked,
-    /// A handshake for an attached on-demand export, and whether its name now refers to another volume.
+    /// A handshake for an attached export, and whether its name now refers to another volume.
     LookedUp(Shared, Reply<Shared>, bool),
     /// A reloaded list, and the attached exports whose volume names have been reused.
     Reloaded(Vec<ExportConfig>, Vec<Shared>),
@@ -113,6 +123,8 @@ pub(super) struct Exports<'a> {
     wanted: BTreeMap<String, Wanted>,
     /// Names in the configuration or its latest reload.
     listed: BTreeSet<String>,
+    /// The configured exports that are attached on demand.
+    dormant: BTreeMap<String, ExportConfig>,
     attached: BTreeMap<String, Attached>,
     /// Names that are being attached or closed.
     busy: BTreeSet<String>,
@@ -144,6 +156,7 @@ impl<'a> Exports<'a> {
             stop,
             wanted,
             listed,
+            dormant: BTreeMap::new(),
             attached,
             busy,
             under_way,
@@ -210,7 +223,7 @@ impl<'a> Exports<'a> {
                 }
                 Some(demand) = demands.recv() => self.demand(demand),
                 config = next(&mut more) => {
-                    if !self.wanted.contains_key(config.name()) {
+                    if !self.wanted.contains_key(config.name()) && !self.dormant.contains_key(config.name()) {
                         self.want(config);
                     }
                 }
@@ -233,7 +246,9 @@ impl<'a> Exports<'a> {
     /// Whether the export's attachment stays when it closes, to protect the disk of a client that may reconnect.
     pub(super) fn keeps(&self, export: &Shared) -> bool {
         let is_on_demand = self.gateway.template.is_some() && !self.listed.contains(export.name());
-        is_on_demand
+        (is_on_demand
+            || self.dormant.contains_key(export.name())
+            || export.handover() != HandoverStage::None)
             && (self.ledger.has_directory() || !self.stop.is_cancelled())
             && !export.device().is_fenced()
             && self.attached.get(export.name()).is_some_and(|attached| !attached.is_superseded)
@@ -245,6 +260,10 @@ impl<'a> Exports<'a> {
         while let Some(done) = self.under_way.next().await {
             self.finish(done);
         }
+        // A release would pass the lock to a destination.
+        let mut released = self.attached();
+        released.retain(|export| self.ledger.is_awaited(export.name()) && !self.keeps(export));
+        join_all(released.iter().map(refresh)).await;
         self.note_fences();
         for export in self.attached() {
             let keeps = self.keeps(&export);
@@ -259,19 +278,42 @@ impl<'a> Exports<'a> {
         let is_first =
             self.gateway.config.exports.first().is_some_and(|e| e.name() == config.name());
         self.server.plan(if is_first { 1 } else { 2 });
+        if self.gateway.is_on_demand || self.dormant.contains_key(config.name()) {
+            return self.make_dormant(config);
+        }
         let was_fenced = self.wanted.get(config.name()).is_some_and(|wanted| wanted.was_fenced);
         if was_fenced {
             config.take_over = TakeOver::Never;
         }
         let waiting = self.wanted.remove(config.name()).map(|w| w.waiting).unwrap_or_default();
-        let wanted =
-            Wanted { config, due: Some(Instant::now()), was_fenced, last_used: None, waiting };
+        let wanted = Wanted {
+            config,
+            due: Some(Instant::now()),
+            was_fenced,
+            is_held_elsewhere: false,
+            last_used: None,
+            waiting,
+        };
         self.wanted.insert(wanted.config.name().to_owned(), wanted);
+    }
+
+    /// Attaches a configured export only for its clients from now on.
+    fn make_dormant(&mut self, mut config: ExportConfig) {
+        if config.take_over == TakeOver::Any {
+            config.take_over = TakeOver::Own;
+        }
+        if let Some(wanted) = self.wanted.get_mut(config.name()) {
+            (wanted.config, wanted.last_used) = (config.clone(), Some(Instant::now()));
+        }
+        self.dormant.insert(config.name().to_owned(), config);
     }
 
     fn demand(&mut self, demand: Demand<Hosted>) {
         let (gateway, stop) = (self.gateway, self.stop);
         match demand {
+            Demand::Names(reply) if gateway.template.is_none() => {
+                drop(reply.send(Ok(self.dormant.keys().cloned().collect())));
+            }
             Demand::Names(reply) => {
                 let listed = async move {
                     if let Some(names) = stop.run_until_cancelled(volume_names(gateway)).await {
@@ -282,15 +324,25 @@ impl<'a> Exports<'a> {
                 self.under_way.push(listed.boxed_local());
             }
             Demand::Export(name, reply) => {
+                let default = gateway.config.exports.first().filter(|_| name.is_empty());
+                let name = default.map_or(name, |config| config.name().to_owned());
                 let is_on_demand = self.wanted.get(&name).is_none_or(|w| w.last_used.is_some());
-                let Some(attached) = self.attached.get(&name).filter(|_| is_on_demand) else {
+                let Some(attached) = self.attached.get(&name) else {
                     return self.await_export(name, reply);
                 };
-                // After a rename, the attachment may belong to a volume that the client did not ask for.
-                let export = Rc::clone(&attached.export);
+                let (export, volume) =
+                    (Rc::clone(&attached.export), attached.config.volume.clone());
+                let is_unused = !self.ledger.has_clients(&name);
                 let looked_up = async move {
-                    let named = timeout(LOOKUP_TIMEOUT, volume_id(gateway, &name)).await;
-                    let is_superseded = matches!(named, Ok(Ok(id)) if id != export.device().id());
+                    // After a rename, the attachment may belong to a volume that the client did not ask for.
+                    let renamed = async {
+                        let named = timeout(LOOKUP_TIMEOUT, volume_id(gateway, &volume));
+                        is_on_demand
+                            && matches!(named.await, Ok(Ok(id)) if id != export.device().id())
+                    };
+                    // The previous client may have migrated.
+                    let refreshed = OptionFuture::from(is_unused.then(|| refresh(&export)));
+                    let (is_superseded, _) = join(renamed, refreshed).await;
                     Done::LookedUp(export, reply, is_superseded)
                 };
                 self.under_way.push(looked_up.boxed_local());
@@ -301,17 +353,35 @@ impl<'a> Exports<'a> {
     /// Queues a handshake until the export `name` is offered.
     fn await_export(&mut self, name: String, reply: Reply<Shared>) {
         let (gateway, now) = (self.gateway, Instant::now());
-        let wanted = self.wanted.entry(name.clone()).or_insert_with(|| Wanted {
-            config: ExportConfig {
+        let of_template = || {
+            Some(ExportConfig {
                 name: String::new(),
-                volume: name,
-                ..gateway.template.clone().unwrap_or_default()
-            },
-            due: Some(now),
-            was_fenced: false,
-            last_used: Some(now),
-            waiting: Vec::new(),
-        });
+                volume: name.clone(),
+                ..gateway.template.clone()?
+            })
+        };
+        let on_demand = self.dormant.get(&name).cloned().or_else(of_template);
+        let is_offered = self.attached.get(&name).is_some_and(|attached| attached.is_offered);
+        let wanted = match (self.wanted.entry(name), on_demand) {
+            (Entry::Vacant(entry), Some(config)) => entry.insert(Wanted {
+                config,
+                due: Some(now),
+                was_fenced: false,
+                is_held_elsewhere: false,
+                last_used: Some(now),
+                waiting: Vec::new(),
+            }),
+            (Entry::Occupied(entry), config)
+                if config.is_some() || is_offered || entry.get().is_held_elsewhere =>
+            {
+                entry.into_mut()
+            }
+            _ => return drop(reply.send(Err("no such export".to_owned()))),
+        };
+        // A handover may have been announced since the last attempt.
+        if wanted.is_held_elsewhere {
+            wanted.due = wanted.due.map(|_| now);
+        }
         wanted.waiting.push(reply);
     }
 
@@ -321,7 +391,9 @@ impl<'a> Exports<'a> {
             let offered = self.attached.get(name).filter(|attached| attached.is_offered);
             wanted.waiting.retain(|reply| !reply.is_closed());
             let is_used = !wanted.waiting.is_empty()
-                || offered.is_some_and(|attached| !attached.export.counters().is_idle());
+                || offered.is_some_and(|Attached { export, .. }| {
+                    !export.counters().is_idle() || export.is_moving()
+                });
             if wanted.due.is_none() {
                 refuse(wanted, "the export was fenced; reload or restart the gateway");
                 return true;
@@ -341,6 +413,7 @@ impl<'a> Exports<'a> {
         let names: BTreeSet<_> = configs.iter().map(|config| config.name().to_owned()).collect();
         for removed in self.listed.difference(&names) {
             self.wanted.remove(removed);
+            self.dormant.remove(removed);
         }
         self.listed = names;
         for mut config in configs {
@@ -381,7 +454,7 @@ impl<'a> Exports<'a> {
                 let name = config.name().to_owned();
                 self.busy.remove(&name);
                 if let Some(wanted) = self.wanted.get_mut(&name) {
-                    wanted.was_fenced = false;
+                    (wanted.was_fenced, wanted.is_held_elsewhere) = (false, false);
                     // A later attachment under this name must not fence a client that came in between.
                     if wanted.config.take_over == TakeOver::Any {
                         wanted.config.take_over = TakeOver::Own;
@@ -395,6 +468,7 @@ impl<'a> Exports<'a> {
                         config,
                         export,
                         is_offered,
+                        since: Instant::now(),
                         is_superseded,
                         fenced_at,
                         has_lost_writes,
@@ -444,6 +518,7 @@ impl<'a> Exports<'a> {
             tracing::warn!(export = config.name(), why, "refused a client");
         }
         refuse(wanted, &why);
+        wanted.is_held_elsewhere = meta_code(error) == Some(MetaCode::Conflict);
         if wanted.last_used.is_some() {
             self.wanted.remove(config.name());
         } else if wanted.was_fenced {
@@ -456,6 +531,31 @@ impl<'a> Exports<'a> {
         }
     }
 
+    /// Gives up the exports whose part in a handover is over. Closing a source moves the lock, and closing a
+    /// destination cancels the handover.
+    fn note_handovers(&mut self) {
+        let mut given_up = Vec::new();
+        for (name, attached) in &mut self.attached {
+            let (export, stage) = (&attached.export, attached.export.handover());
+            if stage == HandoverStage::None || self.busy.contains(name) {
+                continue;
+            }
+            let expects_client = stage == HandoverStage::Incoming
+                && self.ledger.is_vacant(name)
+                && attached.since.elapsed() < VACANCY;
+            let is_deserted =
+                export.is_moving() && !expects_client && !self.ledger.has_clients(name);
+            attached.is_superseded |= is_deserted;
+            if is_deserted || export.device().is_fenced() {
+                let configured = self.wanted.get(name).filter(|wanted| wanted.last_used.is_none());
+                given_up.extend(configured.map(|wanted| wanted.config.clone()));
+            }
+        }
+        for config in given_up {
+            self.make_dormant(config);
+        }
+    }
+
     fn note_fences(&mut self) {
         for (name, attached) in &mut self.attached {
             if attached.export.device().has_lost_writes() && !attached.has_lost_writes {
@@ -465,10 +565,18 @@ impl<'a> Exports<'a> {
             // Closing a volume also marks it as fenced.
             let is_new = attached.fenced_at.is_none() && !self.busy.contains(name);
             if is_new && attached.export.device().is_fenced() {
-                tracing::warn!(
-                    export = name,
-                    "fenced; withdrawing the export and disconnecting its clients"
-                );
+                let is_handover = attached.export.handover() != HandoverStage::None;
+                if is_handover {
+                    tracing::info!(
+                        export = name,
+                        "the handover has ended; disconnecting the clients"
+                    );
+                } else {
+                    tracing::warn!(
+                        export = name,
+                        "fenced; withdrawing the export and disconnecting its clients"
+                    );
+                }
                 attached.fenced_at = Some(Instant::now());
                 self.ledger.change(name, |roster| {
                     roster.invalidate();
@@ -477,7 +585,7 @@ impl<'a> Exports<'a> {
                 if let Some(wanted) = self.wanted.get_mut(name) {
                     // If the export was already being replaced, the replacement proceeds.
                     wanted.config.take_over = TakeOver::Never;
-                    if attached.is_offered && wanted.last_used.is_none() {
+                    if attached.is_offered && wanted.last_used.is_none() && !is_handover {
                         (wanted.was_fenced, wanted.due) = (true, None);
                     }
                 }
@@ -488,6 +596,7 @@ impl<'a> Exports<'a> {
     /// Offers, withdraws, closes and attaches exports as needed.
     fn reconcile(&mut self) {
         self.note_fences();
+        self.note_handovers();
         let now = Instant::now();
         let mut unused = Vec::new();
         for (name, attached) in &mut self.attached {
@@ -528,11 +637,14 @@ impl<'a> Exports<'a> {
             let is_needed = wanted.last_used.is_none() || !wanted.waiting.is_empty();
             let is_due = is_needed && wanted.due.is_some_and(|due| due <= now);
             if is_due && !self.attached.contains_key(name) && self.busy.insert(name.clone()) {
+                // A retry in the background must not fence a host when no client needs its volume.
+                let is_asked = !wanted.is_held_elsewhere || !wanted.waiting.is_empty();
                 let open = open(
                     self.gateway,
                     self.loops,
                     self.ledger,
                     wanted.config.clone(),
+                    self.gateway.take_over_after.filter(|_| is_asked),
                     self.attached(),
                     self.stop,
                 );
@@ -547,12 +659,13 @@ async fn open(
     loops: &Loops,
     ledger: &Ledger,
     config: ExportConfig,
+    take_over_after: Option<Duration>,
     others: Vec<Shared>,
     stop: &CancellationToken,
 ) -> Done {
     let opened = async {
         check_other(&others, gateway, &config).await?;
-        gateway.open(loops, ledger, &config, stop).await.map(Rc::new)
+        gateway.open(loops, ledger, &config, take_over_after, stop).await.map(Rc::new)
     };
     let opened = opened.await;
     Done::Opened(config, opened)
@@ -580,6 +693,21 @@ async fn close(gateway: &Gateway, ledger: &Ledger, export: Shared, keeps: bool) 
     Done::Closed(name, closed)
 }
 
+/// Brings an exclusive export's handover stage up to date.
+async fn refresh(export: &Shared) {
+    if export.device().contents().tenure != 0 {
+        timeout(REFRESH_TIMEOUT, export.device().check_attachment()).await.unwrap_or_default();
+    }
+}
+
+fn meta_code(error: &GatewayError) -> Option<MetaCode> {
+    if let GatewayError::Open(OpenError::Meta { source, .. }) = error {
+        Some(source.code)
+    } else {
+        None
+    }
+}
+
 fn log_failure(export: &ExportConfig, error: &GatewayError) {
     let error = error as &dyn Error;
     tracing::error!(export = export.name(), error, "cannot attach the volume; will retry");
@@ -588,10 +716,7 @@ fn log_failure(export: &ExportConfig, error: &GatewayError) {
 /// Returns the configuration for a retry. Unless the cluster was unreachable, `take-over=any` becomes `own`,
 /// so that the retry cannot fence a client that attached in the meantime.
 fn retry_config(export: ExportConfig, error: &GatewayError) -> ExportConfig {
-    let unheard = matches!(
-        error,
-        GatewayError::Open(OpenError::Meta { source, .. }) if source.code == MetaCode::Unreachable
-    );
+    let unheard = meta_code(error) == Some(MetaCode::Unreachable);
     let take_over = match export.take_over {
         TakeOver::Any if !unheard => TakeOver::Own,
         configured => configured,

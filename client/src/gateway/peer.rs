@@ -63,6 +63,10 @@ impl Peer {
         (stat.state != 'Z').then_some(Self::Process { pid, start: stat.starttime })
     }
 
+    pub(super) fn pid(self) -> Option<i32> {
+        if let Self::Process { pid, .. } = self { Some(pid) } else { None }
+    }
+
     pub(super) fn is_process(self) -> bool {
         matches!(self, Self::Process { .. })
     }

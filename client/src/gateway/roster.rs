@@ -35,6 +35,9 @@ pub(super) struct Roster {
     pub(super) contents: Contents,
     /// Whether the gateway has neither released nor lost its attachment.
     pub(super) is_held: bool,
+    /// Whether no new client has arrived since the contents changed.
+    #[serde(default)]
+    pub(super) is_vacant: bool,
     entries: Vec<Entry>,
     /// The export's request count when its current client arrived.
     #[serde(skip)]
@@ -58,6 +61,7 @@ impl Roster {
         {
             self.invalidate();
         }
+        self.is_vacant |= self.contents != contents;
         (self.contents, self.is_held) = (contents, true);
     }
 
@@ -78,6 +82,19 @@ impl Roster {
     /// Whether a client that was cut off could continue.
     pub(super) fn is_awaited(&self) -> bool {
         self.entries.iter().any(|entry| entry.connection.is_none() && !entry.is_stale)
+    }
+
+    /// Whether a client is connected or could continue.
+    pub(super) fn has_clients(&self) -> bool {
+        self.entries.iter().any(|entry| !entry.is_stale)
+    }
+
+    /// Whether `peer` may connect during a handover. The source admits no new client, and the destination one.
+    pub(super) fn admits(&self, peer: Peer, requests: u64, is_destination: bool) -> bool {
+        let has = |is_stale| self.entries.iter().any(|e| e.peer == peer && e.is_stale == is_stale);
+        self.absent(peer).is_some()
+            || has(false) && self.rival(peer, requests).is_none()
+            || is_destination && self.is_vacant && !has(true)
     }
 
     fn absent(&self, peer: Peer) -> Option<usize> {
@@ -111,6 +128,7 @@ impl Roster {
         let absent = self.entries.iter_mut().filter(|entry| entry.connection.is_none());
         absent.for_each(|entry| entry.is_stale |= is_sole);
         self.entries.push(Entry { peer, is_stale: false, connection: Some(id) });
+        self.is_vacant = false;
         Arrival::New
     }
 
@@ -173,6 +191,25 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_destination_admits_one_new_client_even_across_a_restart() {
+        let mut roster = Roster::default();
+        let admitted = |roster: &Roster| [1, 2, 3].map(|pid| roster.admits(process(pid), 0, true));
+        roster.attached(contents(1));
+        assert!(!roster.admits(process(1), 0, false), "a source admits nobody");
+        roster.arrive(1, process(1), 0, false);
+        roster.attached(contents(2));
+        assert_eq!(admitted(&roster), [false, true, true], "the first client has an old cache");
+        roster.depart(1, true);
+        roster.arrive(2, process(2), 0, false);
+        assert_eq!(admitted(&roster), [false, true, false]);
+        roster = serde_json::from_str(&serde_json::to_string(&roster).unwrap()).unwrap();
+        roster.attached(contents(2));
+        assert_eq!(admitted(&roster), [false, true, false]);
+        roster.prune(|_| true);
+        assert_eq!(admitted(&roster), [false; 3], "INV-HANDOVER");
     }
 
     #[test]

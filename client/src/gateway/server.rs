@@ -4,7 +4,7 @@ use std::{
     cell::{Cell, RefCell},
     io,
     net::SocketAddr,
-    os::unix::fs::FileTypeExt as _,
+    os::unix::fs::{FileTypeExt as _, PermissionsExt as _, lchown},
     path::{Path, PathBuf},
     rc::Rc,
     time::Duration,
@@ -17,10 +17,10 @@ use tidewater_proto::{
     unix,
 };
 use tokio::{
-    net::{TcpListener, UnixListener},
-    sync::mpsc,
+    net::{TcpListener, UnixListener, UnixSocket},
+    sync::{mpsc, oneshot},
     task::{JoinSet, spawn_local},
-    time::sleep,
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -28,9 +28,11 @@ use super::{
     access::Access,
     connection::{self, Ended},
     export::Export,
+    guests::Guests,
     ledger::{Ledger, Visitor},
     metrics::GatewayMetrics,
     on_demand::{Catalog, Demand},
+    resize::ReconnectOnResize,
     starttls::{self, Offer},
     transport::ClientSocket,
 };
@@ -45,6 +47,19 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Maximum number of concurrent rejections with an error reply. Further connections are simply closed.
 const SURPLUS_MAX: usize = 64;
+
+/// The kernel lowers this to `net.core.somaxconn`.
+const BACKLOG: u32 = 65_535;
+
+/// Timeout for checking an on-demand export's name. It outlasts the lookup that the check causes.
+const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Who may connect to a Unix socket. The defaults follow the process's umask and group.
+#[derive(Clone, Copy, Default)]
+pub(super) struct UnixPermissions {
+    pub(super) mode: Option<u32>,
+    pub(super) group: Option<u32>,
+}
 
 /// A socket that could not be listened on.
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +113,14 @@ impl Listeners {
     ///
     /// Returns the first failure, after closing any sockets already bound.
     pub async fn bind(tcp: &[SocketAddr], unix: &[PathBuf]) -> Result<Self, ListenError> {
+        Self::bind_with(tcp, unix, UnixPermissions::default()).await
+    }
+
+    pub(super) async fn bind_with(
+        tcp: &[SocketAddr],
+        unix: &[PathBuf],
+        permissions: UnixPermissions,
+    ) -> Result<Self, ListenError> {
         let mut listeners = Self::default();
         for &address in tcp {
             let failed = |source| ListenError::Tcp { address, source };
@@ -105,8 +128,8 @@ impl Listeners {
         }
         for path in unix {
             let failed = |source| ListenError::Unix { path: path.clone(), source };
-            let listener = bind_unix(path).map_err(failed)?;
-            listeners.unix.push((Some(Unlink(path.clone())), listener));
+            let (file, listener) = bind_unix(path, permissions).map_err(failed)?;
+            listeners.unix.push((Some(file), listener));
         }
         Ok(listeners)
     }
@@ -158,7 +181,7 @@ impl Listeners {
 }
 
 /// Binds a Unix socket, replacing a stale socket file left by a dead process.
-fn bind_unix(path: &Path) -> io::Result<UnixListener> {
+fn bind_unix(path: &Path, permissions: UnixPermissions) -> io::Result<(Unlink, UnixListener)> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_socket());
     if is_socket {
         match std::os::unix::net::UnixStream::connect(path) {
@@ -169,7 +192,20 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
             Err(error) => return Err(error),
         }
     }
-    UnixListener::bind(path)
+    let socket = UnixSocket::new_stream()?;
+    socket.bind(path)?;
+    let file = Unlink(path.to_owned());
+    // No client can connect before `listen`, so the umask's permissions never apply.
+    if let Some(group) = permissions.group {
+        lchown(path, None, Some(group)).map_err(|error| {
+            let advice = "the gateway's user must be a member";
+            io::Error::new(error.kind(), format!("cannot set group {group}: {error}; {advice}"))
+        })?;
+    }
+    if let Some(mode) = permissions.mode {
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
+    }
+    Ok((file, socket.listen(BACKLOG)?))
 }
 
 /// An NBD server for a set of block devices. Must run in a tokio `LocalSet`.
@@ -183,12 +219,17 @@ pub struct Server<D> {
     metrics: GatewayMetrics,
     /// The reference count tracks how many over-limit connections are being rejected.
     surplus: Rc<()>,
-    /// Set if clients may ask for any volume.
+    /// Set if the exports are volumes.
     pub(super) demands: Option<mpsc::Sender<Demand<D>>>,
+    /// Whether clients may ask for any volume.
+    pub(super) exports_all: bool,
     /// Set if the exports are volumes of a cluster that uses TLS.
     pub(super) names: Option<VolumeNames>,
     /// Set if the exports are volumes.
     pub(super) ledger: Option<Rc<Ledger>>,
+    /// Set if virtual machines count as programs.
+    pub(super) guests: Option<Rc<Guests<D>>>,
+    pub(super) on_resize: ReconnectOnResize,
 }
 
 impl<D: LocalBlockDevice> Server<D> {
@@ -203,8 +244,11 @@ impl<D: LocalBlockDevice> Server<D> {
             metrics,
             surplus,
             demands: None,
+            exports_all: false,
             names: None,
             ledger: None,
+            guests: None,
+            on_resize: ReconnectOnResize::default(),
         };
         for export in exports {
             export.show_in(&server.metrics);
@@ -228,6 +272,18 @@ impl<D: LocalBlockDevice> Server<D> {
         self.exports.borrow_mut().retain(|offered| !Rc::ptr_eq(offered, export));
     }
 
+    /// Whether a new connection would reach `export`. A reload or a rename may have given its name to another volume.
+    pub(super) async fn still_offers(&self, export: &Rc<Export<D>>) -> bool {
+        let is_listed = self.exports.borrow().iter().any(|offered| Rc::ptr_eq(offered, export));
+        let Some(demands) = self.demands.as_ref().filter(|_| is_listed) else { return is_listed };
+        let found = timeout(NAME_CHECK_TIMEOUT, async {
+            let (reply, answer) = oneshot::channel();
+            demands.send(Demand::Export(export.name().to_owned(), reply)).await.ok()?;
+            answer.await.ok()?.ok()
+        });
+        matches!(found.await, Ok(Some(found)) if Rc::ptr_eq(&found, export))
+    }
+
     /// Creates an NBD session for the exports that `access` allows, and returns the exports to which its indices refer.
     pub(super) fn session(&self, access: &Access) -> (Session, Vec<Rc<Export<D>>>) {
         let mut exports = self.exports();
@@ -244,12 +300,12 @@ impl<D: LocalBlockDevice> Server<D> {
         offered: &[Rc<Export<D>>],
         visitor: Option<&Visitor>,
     ) -> Option<Catalog<D>> {
-        let is_limited = visitor.is_some_and(|visitor| visitor.ledger.has_limit);
-        (self.demands.is_some() || is_limited).then(|| Catalog {
-            demands: self.demands.clone(),
+        Some(Catalog {
+            demands: self.demands.clone()?,
+            exports_all: self.exports_all,
             access: access.clone(),
             offered: offered.iter().map(Rc::downgrade).collect(),
-            has_default: self.has_default(),
+            has_default: !self.exports_all && self.planned.get() <= 1,
             visitor: visitor.cloned(),
         })
     }

@@ -182,6 +182,12 @@ impl Session {
         Replies { structured: self.agreed.structured }
     }
 
+    /// The size of the chosen export, as the handshake reported it.
+    pub(crate) fn size_bytes(&self) -> Option<u64> {
+        let Phase::Transmission { export, .. } = self.phase else { return None };
+        Some(self.exports[export].size_bytes)
+    }
+
     /// Requests handed out and not yet finished.
     pub fn in_flight(&self) -> usize {
         self.requests

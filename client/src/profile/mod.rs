@@ -104,6 +104,20 @@ impl Cluster {
         let task = tokio::spawn(report(self.clone(), Sampler::new(target)?, names));
         Ok(Profiler(AbortOnDropHandle::new(task)))
     }
+
+    /// Profiles a virtual machine's process, whose instance is this host and is registered by its attachments.
+    pub(crate) fn profile_guest(&self, program: String, pid: i32) -> Option<Profiler> {
+        let host = crate::open::hostname();
+        let names = rpc::ResourceReport {
+            program,
+            instance: host.clone(),
+            host,
+            only_if_registered: true,
+            ..Default::default()
+        };
+        let task = tokio::spawn(report(self.clone(), Sampler::single(pid)?, names));
+        Some(Profiler(AbortOnDropHandle::new(task)))
+    }
 }
 
 /// Lets the profilers of a host's pods wake together, so that their reports share system calls.

@@ -13,7 +13,7 @@ use super::{
     memory::Meter,
     network::Counters,
     pod::Pod,
-    processes::{self, Table},
+    processes::{self, Entry, Table},
 };
 
 /// Resources used since the previous sample.
@@ -40,6 +40,12 @@ pub struct Sampler(Source);
 enum Source {
     Processes(Processes),
     Pod(Pod),
+    /// One process, with its CPU ticks at the previous sample.
+    Single {
+        process: Process,
+        ticks: u64,
+        sampled: Instant,
+    },
 }
 
 /// Samples each process of a target.
@@ -82,6 +88,13 @@ impl Sampler {
         Ok(Self(Source::Processes(sampler)))
     }
 
+    /// Samples only the CPU time and resident memory of one process. That takes one read, which any user may do.
+    pub(super) fn single(pid: i32) -> Option<Self> {
+        let process = Process::new(pid).ok()?;
+        let Entry { ticks, .. } = process.stat().ok()?.into();
+        Some(Self(Source::Single { process, ticks, sampled: Instant::now() }))
+    }
+
     /// Returns the use since the previous sample, or `None` once the processes have all exited or the cgroup has
     /// been removed.
     ///
@@ -92,6 +105,16 @@ impl Sampler {
         match &mut self.0 {
             Source::Processes(processes) => processes.sample(),
             Source::Pod(pod) => Ok(pod.sample()),
+            Source::Single { process, ticks, sampled } => {
+                let Ok(entry) = process.stat().map(Entry::from) else { return Ok(None) };
+                let used = entry.ticks.saturating_sub(std::mem::replace(ticks, entry.ticks));
+                Ok(Some(Usage {
+                    elapsed: std::mem::replace(sampled, Instant::now()).elapsed(),
+                    cpu: Duration::from_micros(used * 1_000_000 / procfs::ticks_per_second()),
+                    memory_bytes: entry.resident_bytes,
+                    ..Usage::default()
+                }))
+            }
         }
     }
 

@@ -21,14 +21,15 @@ use tidewater_proto::{
 use tokio::{
     sync::{Notify, Semaphore},
     task::{AbortHandle, spawn_local},
-    time::{Instant, MissedTickBehavior, interval, timeout, timeout_at},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
     attempts::{Attempts, TRY_TICKS},
     dial::Dial,
-    environment::{Control, Environment},
+    environment::{ATTACH, Control, Environment},
+    handover::Lock,
     heartbeat::{self, Heartbeat, Target},
     links::Links,
     map::Map,
@@ -53,6 +54,8 @@ const TICK: Duration = Duration::from_millis(50);
 /// Interval between detach requests while cancelling an attach.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between attach requests while a holder may turn out to be silent.
+const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between checks for idle connections.
 const IDLE_CHECK: Duration = Duration::from_mins(1);
 /// Ticks without an attempt after which the ticker pauses, so that a process with many idle volumes uses no CPU.
@@ -125,6 +128,7 @@ pub(crate) struct Session<D: Dial> {
     pub(crate) token: Cell<Token>,
     /// Set once the attachment has ended. All further operations fail immediately.
     pub(crate) fenced: Arc<AtomicBool>,
+    pub(super) lock: Lock,
     pub(super) reserve: Reserve,
     control: Rc<dyn Control>,
     /// Source of backoff jitter.
@@ -219,9 +223,13 @@ impl<D: Dial> Session<D> {
         let (links, map) = (Rc::new(links), Rc::new(map));
         let ticks = tick(Rc::clone(&attempts), Rc::clone(&links), Arc::clone(&offload));
         let ticker = spawn_local(ticks).abort_handle();
-        let follower =
-            spawn_local(Rc::clone(&map).follow(Rc::clone(&throttle), options.lazy_watch))
-                .abort_handle();
+        let lock = Lock::new(attachment.handover());
+        let follower = spawn_local(Rc::clone(&map).follow(
+            Rc::clone(&throttle),
+            Rc::clone(&lock.changed),
+            options.lazy_watch,
+        ))
+        .abort_handle();
         let waits = Rc::<Waits>::default();
         let watchdog = Watchdog {
             volume,
@@ -248,6 +256,7 @@ impl<D: Dial> Session<D> {
             io_timeout: options.io_timeout,
             token: Cell::new(Token(attachment.token)),
             fenced,
+            lock,
             reserve: Reserve::default(),
             control,
             random: RefCell::new(random),
@@ -293,13 +302,13 @@ impl<D: Dial> Session<D> {
             return Event::TokenRaised;
         }
         let request = rpc::AttachmentRequest { session: self.id.0 };
-        match self.control.attachment(request).await {
+        match self.control.attachment(request).await.inspect(|found| self.lock.learn(found)) {
             Ok(attachment) if Token(attachment.token) >= wanted => {
                 self.token.set(self.token.get().max(Token(attachment.token)));
                 Event::TokenRaised
             }
             Err(error) if error.code == MetaCode::NotFound => {
-                tracing::warn!(volume = %self.volume, session = %self.id, "attachment fenced; further I/O will fail");
+                tracing::warn!(volume = %self.volume, session = self.id.0, "attachment fenced; further I/O will fail");
                 self.fenced.store(true, Ordering::Relaxed);
                 Event::Detached
             }
@@ -324,10 +333,11 @@ impl<D: Dial> Session<D> {
         self.links.close_all();
         self.background.iter().for_each(AbortHandle::abort);
         self.heartbeat.take();
+        self.lock.changed.notify_one();
         self.fenced.swap(true, Ordering::Relaxed)
     }
 
-    async fn release(&self, force: bool) -> Result<(), MetaError> {
+    pub(super) async fn release(&self, force: bool) -> Result<(), MetaError> {
         let request = rpc::DetachRequest { session: self.id.0, force, request: String::new() };
         match detach(&*self.control, self.target.as_ref(), request).await {
             Err(error) if error.code != MetaCode::NotFound => Err(error),
@@ -372,15 +382,33 @@ async fn attach(
     given_up: &CancellationToken,
 ) -> Result<rpc::AttachReply, MetaError> {
     let end = rpc::DetachRequest { request: asked.request.clone(), ..Default::default() };
+    let timed_out = |why: &str| MetaError { code: MetaCode::TimedOut, message: why.to_owned() };
     let mut attached = Box::pin(async {
-        loop {
+        let mut waiting_since = None;
+        // A further request could fence the holder.
+        while !given_up.is_cancelled() {
             match control.attach(asked.clone()).await {
                 Ok(reply) if !reply.predecessors.is_empty() => {
                     super::process::probe(&mut asked, reply.predecessors).await;
                 }
+                Ok(reply) if reply.undecided => {
+                    let since = *waiting_since.get_or_insert_with(|| {
+                        tracing::info!(
+                            volume = asked.volume,
+                            "waiting for the holder's heartbeat, or its silence"
+                        );
+                        Instant::now()
+                    });
+                    if since.elapsed() >= ATTACH.total {
+                        return Err(timed_out("cannot tell whether the holder is still running"));
+                    }
+                    sleep(WATCH_INTERVAL).await;
+                    asked.waited_ms = Some(since.elapsed().as_millis() as u64);
+                }
                 answer => return answer,
             }
         }
+        Err(timed_out("attach was cancelled"))
     });
     tokio::select! {
         attached = &mut attached => return attached,
@@ -395,8 +423,7 @@ async fn attach(
         }
     };
     drop(timeout(CANCEL_TIMEOUT, ended).await);
-    let message = "attach was cancelled".to_owned();
-    Err(MetaError { code: MetaCode::TimedOut, message })
+    Err(timed_out("attach was cancelled"))
 }
 
 /// Builds the client identity for the data-plane handshake.

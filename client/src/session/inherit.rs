@@ -166,6 +166,14 @@ impl<D: Dial> LocalVolume<D> {
         self.parent.as_deref().filter(|parent| parent.is_needed.get())
     }
 
+    /// Sends later requests, including the reads of ancestors, in the name of another program and instance.
+    pub(crate) fn set_alias(&self, alias: Option<&(String, String)>) {
+        self.session.links.set_alias(alias);
+        if let Some(parent) = &self.parent {
+            parent.volume.set_alias(alias);
+        }
+    }
+
     /// Whether the session reads a snapshot or a clone.
     pub(super) fn is_layered(&self) -> bool {
         self.parent.is_some() || self.session.snapshot.is_some()

@@ -40,6 +40,8 @@ pub(super) enum ConnectError {
     Link(#[from] LinkError),
     #[error("the server closed the connection during the handshake")]
     NoWelcome,
+    #[error("the session's program changed during the handshake")]
+    Renamed,
     #[error("the address belongs to server {found}, shard {shard}")]
     OtherShard { found: ServerId, shard: u32 },
     #[error("the server refused the connection: {reason}")]
@@ -77,6 +79,8 @@ struct Link<S> {
 pub(crate) struct Links<D: Dial> {
     dial: D,
     hello: rpc::Hello,
+    /// The program and instance that replace those in `hello`.
+    alias: RefCell<Option<(String, String)>>,
     attempts: Rc<Attempts>,
     table: RefCell<BTreeMap<ShardKey, Rc<Link<D::Sender>>>>,
     next_id: Cell<LinkId>,
@@ -96,7 +100,16 @@ impl<D: Dial> Links<D> {
             who: Some(rpc::hello::Who::Client(client)),
             ..Default::default()
         };
-        Self { dial, hello, attempts, table: RefCell::default(), next_id: Cell::new(1) }
+        let (alias, table) = Default::default();
+        Self { dial, hello, alias, attempts, table, next_id: Cell::new(1) }
+    }
+
+    /// Changes the program and instance for which servers count the requests. They read those only in a handshake, so
+    /// the connections are closed, and open requests are retried.
+    pub(super) fn set_alias(&self, alias: Option<&(String, String)>) {
+        if self.alias.replace(alias.cloned()).as_ref() != alias {
+            self.close_all();
+        }
     }
 
     /// Returns the established connection to a shard, if any.
@@ -150,7 +163,11 @@ impl<D: Dial> Links<D> {
         address: SocketAddr,
     ) -> Result<(D::Reader, D::Sender), ConnectError> {
         let (mut reader, sender) = self.dial.dial(address).await?;
-        sender.send(&Frame::Hello(self.hello.clone()));
+        let (mut hello, alias) = (self.hello.clone(), self.alias.borrow().clone());
+        if let (Some(rpc::hello::Who::Client(client)), Some(alias)) = (&mut hello.who, &alias) {
+            (client.program, client.instance) = alias.clone();
+        }
+        sender.send(&Frame::Hello(hello));
         let Some(Frame::Welcome(welcome)) = reader.next().await? else {
             return Err(ConnectError::NoWelcome);
         };
@@ -159,6 +176,9 @@ impl<D: Dial> Links<D> {
             return Err(ConnectError::Refused { reason: welcome.refused });
         }
         check_origin(&welcome, (server, shard))?;
+        if alias != *self.alias.borrow() {
+            return Err(ConnectError::Renamed);
+        }
         Ok((reader, sender))
     }
 

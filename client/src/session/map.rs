@@ -20,7 +20,7 @@ use tidewater_proto::{
     rpc,
 };
 use tokio::{
-    sync::oneshot,
+    sync::{Notify, oneshot},
     task::spawn_local,
     time::{sleep, timeout},
 };
@@ -152,11 +152,16 @@ impl Map {
         Some(((server, shard), shards[shard]))
     }
 
-    /// Watches the volume's segment records, size and limits until the future is dropped.
-    pub(crate) async fn follow(self: Rc<Self>, throttle: Rc<Throttle>, is_lazy: bool) {
+    /// Watches the volume's segment records, size and limits until the future is dropped. Signals each new `handover`.
+    pub(crate) async fn follow(
+        self: Rc<Self>,
+        throttle: Rc<Throttle>,
+        handover: Rc<Notify>,
+        is_lazy: bool,
+    ) {
         let mut revision = 0;
         loop {
-            if let Err(error) = self.follow_once(&mut revision, &throttle).await {
+            if let Err(error) = self.follow_once(&mut revision, &throttle, &handover).await {
                 tracing::debug!(volume = %self.volume, %error, "watch ended");
             }
             sleep(WATCH_PAUSE).await;
@@ -177,7 +182,12 @@ impl Map {
         }
     }
 
-    async fn follow_once(&self, revision: &mut u64, throttle: &Throttle) -> Result<(), MetaError> {
+    async fn follow_once(
+        &self,
+        revision: &mut u64,
+        throttle: &Throttle,
+        handover: &Notify,
+    ) -> Result<(), MetaError> {
         let filter = Some(rpc::watch_request::Filter::Volume(self.volume.0));
         let request = rpc::WatchRequest { from_revision: *revision, filter };
         let mut updates = self.control.watch(request).await?;
@@ -188,6 +198,9 @@ impl Map {
             self.size_bytes.fetch_max(news.size_bytes, Ordering::Relaxed);
             if let Some(limits) = news.limits {
                 throttle.set_limits(limits);
+            }
+            if news.has_handover {
+                handover.notify_one();
             }
             // Partial replies carry revision 0.
             *revision = news.revision.max(*revision);

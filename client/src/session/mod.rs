@@ -11,6 +11,7 @@ mod attempts;
 mod congestion;
 mod dial;
 mod environment;
+mod handover;
 mod heartbeat;
 mod inherit;
 mod links;

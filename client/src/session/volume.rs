@@ -38,7 +38,7 @@ use crate::{
     device::{DeviceInfo, Io, IoDone, LocalBlockDevice, Run},
     error::{BlockError, Kind, Outcome},
     offload::Offload,
-    open::Open,
+    open::{Mode, Open},
     split::{Cut, Part, parts},
     stats::{Op, VolumeStats},
 };
@@ -112,6 +112,9 @@ impl LocalVolume {
                 opened.unflushed.borrow_mut().acknowledged(segment, at);
             }
             opened.resume_file = Some(Rc::new(file.into()));
+        }
+        if options.mode == Mode::Exclusive {
+            opened.follow_handovers(options.queue_depth);
         }
         Ok(opened)
     }
@@ -200,7 +203,12 @@ impl<D: Dial> LocalVolume<D> {
         } else {
             Err(BlockError::refused(Kind::Fenced, 0, 0))
         };
-        let detached = self.detach().await;
+        let detached = if flushed.is_ok() && self.session.lock.is_outgoing() {
+            Box::pin(self.session.yield_lock()).await
+        } else {
+            self.session.detach().await
+        };
+        self.detach_ancestors().await;
         flushed.map_err(CloseError::Flush)?;
         detached.map_err(CloseError::Detach)
     }
@@ -258,6 +266,13 @@ impl<D: Dial> LocalVolume<D> {
             }
             let started = Instant::now();
             let _listed = self.session.waits.operation(started);
+            if self.session.lock.is_incoming()
+                && !matches!(io, Io::Read { .. } | Io::Extents { .. } | Io::Flush)
+                && let Err(kind) = Box::pin(self.session.claim_lock()).await
+            {
+                self.session.stats.record(op, len, started.elapsed(), false);
+                return Err(BlockError::refused(kind, offset, len));
+            }
             let _slot = if let Ok(slot) = self.session.slots.try_acquire() {
                 slot
             } else {
@@ -275,6 +290,9 @@ impl<D: Dial> LocalVolume<D> {
             }
             let _in_flight = self.session.stats.in_flight.enter();
             let result = self.start(io).await;
+            if result.is_err() {
+                self.session.lock.needs_fence.set(true);
+            }
             self.session.stats.record(op, len, started.elapsed(), result.is_ok());
             result
         }

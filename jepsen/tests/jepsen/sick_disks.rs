@@ -1,8 +1,8 @@
 //! Devices that fail or hang while their servers keep running.
 
-use std::time::Duration;
+use std::{process::Command, time::Duration};
 
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir, binary};
 use tidewater_client::{Open, Volume, blocking, rpc};
 use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Rule, can_mount};
 use tidewater_proto::erasure::Scheme;
@@ -128,6 +128,19 @@ impl Scene {
         self.await_findings(<[String]>::is_empty);
     }
 
+    /// The devices that `device list` shows as sick.
+    fn listed_as_sick(&self) -> Vec<String> {
+        let output = Command::new(binary().expect("built"))
+            .args(["device", "list"])
+            .env("TIDEWATER_ENDPOINT", self.cluster.endpoints().join(","))
+            .output()
+            .expect("started");
+        assert!(output.status.success(), "{output:?}");
+        let table = String::from_utf8_lossy(&output.stdout);
+        let rows = table.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
+        rows.filter(|cells| cells.contains(&"sick")).map(|cells| cells[..2].join("/")).collect()
+    }
+
     fn break_all(&self, access: Access) {
         for disk in &self.disks {
             disk.add(rule(access, EIO));
@@ -191,8 +204,10 @@ fn another_replica_answers(replicas: u32, tier: rpc::Tier, effect: Effect) {
     scene.disks[index].add(rule(Access::Read, effect));
     scene.check();
     scene.await_count(&format!("DEVICE_SICK s{id}/d0"), 1);
+    assert_eq!(scene.listed_as_sick(), [format!("s{id}/d0")]);
     scene.write(0, 4_096, 2);
     scene.heal_and_check();
+    assert_eq!(scene.listed_as_sick(), [""; 0]);
 }
 
 #[test]

@@ -3,7 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidewater_proto::rpc::{ExpiringCertificate, TlsHealth};
+use tidewater_proto::{
+    rpc::{ExpiringCertificate, TlsHealth},
+    units::counted,
+};
 
 use super::warnings::Raised;
 use crate::state::{State, rows::Liveness};
@@ -52,9 +55,11 @@ fn lacking_revocations(all: &[Reporter], published_hash: u64) -> Vec<(String, St
                 *kind == Kind::Server && newest.tls.revoked_hash != tls.revoked_hash
             })?;
             format!(
-                "its revocation lists name {} certificates and differ from those of {}, which name {}; \
+                "its revocation lists name {} and differ from those of {}, which name {}; \
                  run `tidewater cert publish` with that server's ca-crl.pem",
-                tls.revoked, newest.name, newest.tls.revoked
+                counted(tls.revoked, "certificate"),
+                newest.name,
+                newest.tls.revoked
             )
         };
         Some((name.clone(), message))

@@ -14,17 +14,19 @@ use tidewater_proto::{
 
 use crate::{
     health::{
-        clients::ClientReports, headroom::Headroom, load_map::LoadMap, restarts::Restarts,
-        slowness::Edge, space::SpaceMap,
+        clients::ClientReports,
+        headroom::Headroom,
+        latencies::{Latencies, Sample},
+        load_map::LoadMap,
+        restarts::Restarts,
+        slowness::Edge,
+        space::SpaceMap,
     },
     state::rows::Device,
 };
 
 /// Milliseconds of the leader's monotonic clock.
 pub(crate) type Millis = u64;
-
-/// How long a latency sample stays valid.
-const SAMPLE_TTL: Millis = 1_000;
 
 /// A server's liveness as judged by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,8 +63,9 @@ pub(crate) struct Heartbeat {
     pub(crate) leaving: bool,
     /// The highest feature level that the server supports, if this build supports a higher one.
     pub(crate) older_level: Option<u32>,
-    /// Latencies observed since the previous heartbeat, in microseconds, by observed server.
-    pub(crate) latencies: Vec<(ServerId, u64)>,
+    /// Latencies observed since the previous heartbeat.
+    pub(crate) latencies: Vec<Sample>,
+    pub(crate) backpressure: rpc::Backpressure,
     pub(crate) health: rpc::ProcessHealth,
 }
 
@@ -87,8 +90,7 @@ pub(crate) struct Detector {
     joining: BTreeSet<ServerId>,
     /// The [`Heartbeat::older_level`] of each server whose last heartbeat had one.
     older_levels: BTreeMap<ServerId, u32>,
-    /// Latest latency sample per (observer, subject): its arrival time and its value in microseconds.
-    latencies: BTreeMap<(ServerId, ServerId), (Millis, u64)>,
+    latencies: Latencies,
     /// Every meta node forecasts, so both forecasts stay valid when this node becomes the leader.
     headroom: Headroom,
     space_map: Arc<SpaceMap>,
@@ -109,7 +111,7 @@ impl Detector {
             clients: ClientReports::default(),
             joining: BTreeSet::new(),
             older_levels: BTreeMap::new(),
-            latencies: BTreeMap::new(),
+            latencies: Latencies::default(),
             headroom: Headroom::default(),
             space_map: Arc::default(),
             reserved: BTreeMap::new(),
@@ -137,7 +139,7 @@ impl Detector {
             self.clients = ClientReports::default();
             self.joining.clear();
             self.older_levels.clear();
-            self.latencies.clear();
+            self.latencies = Latencies::default();
         }
     }
 
@@ -168,9 +170,7 @@ impl Detector {
         // Processing a heartbeat shows that this process is not stalled, even if the leader loop is busy.
         self.tick(now);
         self.joining.remove(&server);
-        for &(subject, micros) in &beat.latencies {
-            self.latencies.insert((server, subject), (now, micros));
-        }
+        self.latencies.heard(server, now, &beat.latencies, beat.backpressure);
         if let Some(level) = beat.older_level {
             self.older_levels.insert(server, level);
         } else {
@@ -221,20 +221,14 @@ impl Detector {
     pub(crate) fn forget(&mut self, server: ServerId) {
         self.seen.remove(&server);
         self.restarts.forget(server);
+        self.latencies.forget(server);
         self.older_levels.remove(&server);
         self.joining.remove(&server);
     }
 
-    /// Drops expired latency samples and returns the rest.
-    pub(crate) fn edges(&mut self, now: Millis) -> Vec<Edge> {
-        self.latencies.retain(|_, (at, _)| now.saturating_sub(*at) <= SAMPLE_TTL);
-        let edge =
-            |(&(observer, subject), &(_, micros)): (&(ServerId, ServerId), &(Millis, u64))| Edge {
-                observer,
-                subject,
-                micros,
-            };
-        self.latencies.iter().map(edge).collect()
+    /// See [`Latencies::edges`].
+    pub(crate) fn edges(&mut self, now: Millis, factor: u64) -> Vec<Edge> {
+        self.latencies.edges(now, factor)
     }
 
     pub(crate) fn judge(&self, server: ServerId, now: Millis) -> Liveness {

@@ -10,6 +10,7 @@ use tidewater_proto::{
     ids::{SegmentId, ServerId, VolumeId},
     record::SegmentRecord,
     rpc,
+    units::counted,
 };
 
 use crate::{
@@ -108,8 +109,9 @@ impl SegmentCheck {
     pub(crate) fn finish(self, findings: &mut Findings) {
         if let count @ 1.. = self.without_spare {
             let message = format!(
-                "no server can take the missing replicas of {count} segments; restart, uncordon or add a \
-                 chunkserver, or free space"
+                "no server can take the missing replicas of {}; restart, uncordon or add a \
+                 chunkserver, or free space",
+                counted(count, "segment")
             );
             findings.add("REPAIR_BLOCKED", &[], || ("cluster".to_owned(), message));
         }
@@ -158,8 +160,10 @@ pub(crate) fn add_unreadable(
             format!("in the MiB at offset {offset}; overwrite or discard it, or restore a backup")
         };
         let count = chunks.len();
-        let message =
-            format!("no replica has intact data for blocks of {count} chunks, the first {place}");
+        let message = format!(
+            "no replica has intact data for blocks of {}, the first {place}",
+            counted(count, "chunk")
+        );
         findings.add("DATA_UNREADABLE", &[volume], || (format!("{name}#{index}"), message));
     }
 }

@@ -16,12 +16,12 @@ use crate::state::{
     State,
     apply::batch::BATCH_MAX,
     command::Command,
-    rows::{AttachmentRow, Holder, Liveness},
+    rows::{AttachMode, AttachmentRow, Holder, Liveness},
     snapshot::{Op, SnapshotKey},
 };
 
 /// Silence after which a refusal mentions it. Clients send a heartbeat every 2 s.
-const LATE_AFTER: Millis = 6_000;
+pub(super) const LATE_AFTER: Millis = 6_000;
 /// Silence after which an expiring attachment ends, and an unread temporary snapshot is deleted.
 pub(super) const EXPIRE_AFTER: Millis = 12_000;
 /// Silence after which any other holder is reported.
@@ -47,6 +47,8 @@ pub(crate) struct Holders {
     listening_since: Millis,
     /// Each session's last heartbeat, or the first review that found it.
     heard: BTreeMap<SessionId, Millis>,
+    /// The sessions whose entry in `heard` is a heartbeat.
+    confirmed: BTreeSet<SessionId>,
     /// The last sign of life from any reader of each temporary snapshot, or the first review that found it.
     temporary: BTreeMap<SnapshotKey, Millis>,
     /// The sessions that have reported lost writes.
@@ -64,6 +66,7 @@ impl Holders {
     pub(crate) fn heard(&mut self, term: u64, session: SessionId, now: Millis) {
         self.lead(term, now);
         self.heard.insert(session, now);
+        self.confirmed.insert(session);
     }
 
     /// The age of the holder's last heartbeat, or `None` if it sends none. A holder that attached below feature
@@ -74,9 +77,11 @@ impl Holders {
         age.or((row.liveness != Liveness::Unmonitored).then_some(0))
     }
 
-    /// The time of the holder's last heartbeat in this term, or of the first review that found it.
-    pub(crate) fn heard_at(&self, term: u64, session: SessionId) -> Option<Millis> {
-        self.heard.get(&session).copied().filter(|_| term == self.term)
+    /// Whether the holder has sent a heartbeat in this term and after `since`.
+    pub(crate) fn is_heard_since(&self, term: u64, session: SessionId, since: Millis) -> bool {
+        term == self.term
+            && self.confirmed.contains(&session)
+            && self.heard.get(&session) > Some(&since)
     }
 
     /// Like [`age`](Self::age), but counts only the time in which this leader could have heard a heartbeat.
@@ -121,6 +126,7 @@ impl Holders {
         }
         self.reviewed = now;
         self.heard.retain(|session, _| state.attachments.contains(session));
+        self.confirmed.retain(|session| state.attachments.contains(session));
         self.lost_writes.retain(|session| state.attachments.contains(session));
         let (mut expired, mut dead) = (Vec::new(), Vec::new());
         for (&session, row) in state.attachments.iter() {
@@ -137,6 +143,7 @@ impl Holders {
         }
         let expire = |some: &[SessionId]| Command::ExpireAttachments { sessions: some.to_vec() };
         let mut commands: Vec<_> = expired.chunks(BATCH_MAX).map(expire).collect();
+        commands.extend(super::templates::unused(state));
         commands.extend(self.abandoned_snapshots(state, now));
         Verdict { commands, dead }
     }
@@ -181,6 +188,10 @@ fn silence(row: &AttachmentRow, age: Millis) -> String {
 fn report(state: &State, row: &AttachmentRow, age: Millis) -> Option<(String, String)> {
     let volume = state.volumes.get(&row.volume)?.name.clone();
     let held = match row.snapshot {
+        0 if row.is_incoming() => format!("volume {volume:?} as the destination of a handover"),
+        0 if row.mode == AttachMode::Exclusive && state.incoming(row.volume).is_some() => {
+            format!("volume {volume:?} as the source of a handover")
+        }
         0 => format!("volume {volume:?}"),
         id => {
             format!("snapshot {:?}", state.snapshot_label(SnapshotKey { volume: row.volume, id }))

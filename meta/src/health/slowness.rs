@@ -51,10 +51,18 @@ pub(crate) struct Limits {
 pub(crate) struct Edge {
     pub(crate) observer: ServerId,
     pub(crate) subject: ServerId,
+    /// The part of the latency that the load does not explain.
     pub(crate) micros: u64,
+    /// The entire latency, or `None` if backpressure distorted it. The baseline must use this: `micros` is often 0 on a busy
+    /// server, and any disk is slow compared with that.
+    pub(crate) measured_us: Option<u64>,
 }
 
 impl Edge {
+    pub(crate) fn new(observer: ServerId, subject: ServerId, micros: u64) -> Self {
+        Self { observer, subject, micros, measured_us: Some(micros) }
+    }
+
     fn is_own(&self) -> bool {
         self.observer == self.subject
     }
@@ -153,7 +161,7 @@ impl Slowness {
 
 /// The lower-quartile latency of the edges.
 fn quick(edges: impl Iterator<Item = Edge>) -> Option<u64> {
-    let mut micros: Vec<u64> = edges.map(|edge| edge.micros).collect();
+    let mut micros: Vec<u64> = edges.filter_map(|edge| edge.measured_us).collect();
     percentile(&mut micros, 25.0, Rank::Exceeding)
 }
 
@@ -201,10 +209,8 @@ mod tests {
     type Seen<'a> = &'a [(u64, u64, u64)];
 
     fn edges(list: Seen<'_>) -> Vec<Edge> {
-        let edge = |&(observer, subject, micros): &(u64, u64, u64)| Edge {
-            observer: ServerId(observer),
-            subject: ServerId(subject),
-            micros,
+        let edge = |&(observer, subject, micros): &(u64, u64, u64)| {
+            Edge::new(ServerId(observer), ServerId(subject), micros)
         };
         list.iter().map(edge).collect()
     }

@@ -1,10 +1,17 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Decides whether an attachment with a client's own names belongs to a process that is gone (INV-SUCCESSOR).
+//! Decides whether a client may replace a holder: one with its own names whose process is gone (INV-SUCCESSOR), or on
+//! request any holder that is silent.
 //!
 //! Names can be duplicated, so they only select the candidates. docs/internals/protocol.md has the rules.
 
-use super::{detector::Millis, holders::EXPIRE_AFTER};
+use super::{
+    detector::Millis,
+    holders::{EXPIRE_AFTER, LATE_AFTER},
+};
 use crate::state::rows::Process;
+
+/// The longest wait for a holder to count as silent. It fits into an NBD handshake.
+const WATCH_MAX: Millis = 20_000;
 
 /// What a client says about itself, and about the processes that it was asked to probe.
 #[derive(Debug, Default)]
@@ -13,6 +20,8 @@ pub(crate) struct Claim {
     pub(crate) process: Option<Process>,
     pub(crate) ended: Vec<String>,
     pub(crate) running: Vec<String>,
+    /// The silence after which the client replaces any holder.
+    pub(crate) take_over_after: Option<Millis>,
 }
 
 /// What is known about a holder.
@@ -28,6 +37,16 @@ pub(crate) enum Fate {
 }
 
 impl Claim {
+    /// Judges a holder by its `silence` alone.
+    pub(crate) fn judge_silence(&self, silence: Option<Millis>) -> Fate {
+        let Some((limit, silence)) = self.take_over_after.zip(silence) else { return Fate::Kept };
+        match limit.max(LATE_AFTER).saturating_sub(silence) {
+            0 => Fate::Gone,
+            1..=WATCH_MAX => Fate::Watch,
+            _ => Fate::Kept,
+        }
+    }
+
     /// `silence` is `None` if the holder sends no heartbeats.
     pub(crate) fn judge(&self, holder: Option<&Process>, silence: Option<Millis>) -> Fate {
         match self.process.as_ref().zip(holder) {
@@ -53,6 +72,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn another_holder_is_replaced_only_on_request_and_after_the_full_silence() {
+        for (take_over_after, silence, expected) in [
+            (Some(30_000), Some(30_000), Fate::Gone),
+            (Some(30_000), Some(29_999), Fate::Watch),
+            (Some(30_000), Some(9_999), Fate::Kept),
+            (Some(0), Some(5_999), Fate::Watch),
+            (Some(0), None, Fate::Kept),
+            (None, Some(Millis::MAX), Fate::Kept),
+        ] {
+            let claim = Claim { take_over_after, ..Claim::default() };
+            assert_eq!(claim.judge_silence(silence), expected, "{take_over_after:?} {silence:?}");
+        }
+    }
+
+    #[test]
     fn a_namesake_replaces_only_a_holder_that_has_ended_or_is_silent_on_its_machine() {
         let process = |[machine, scope, key]: [&str; 3]| Process {
             machine: machine.into(),
@@ -63,6 +97,7 @@ mod tests {
             process: Some(process(["m", "boot", "own"])),
             ended: vec!["dead".into()],
             running: vec!["paused".into()],
+            take_over_after: None,
         };
         let (heard, silent) = (Some(EXPIRE_AFTER - 1), Some(EXPIRE_AFTER));
         for (holder, silence, expected) in [

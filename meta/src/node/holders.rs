@@ -1,12 +1,15 @@
-//! The leader's task that expires the attachments of dead commands and reports other dead holders and failed
-//! mounts.
+//! The leader's task that expires unused announcements and the attachments of dead commands, and reports other dead
+//! holders and failed mounts.
 
 use std::{sync::Arc, time::Duration};
 
 use tidewater_proto::rpc::MountProblem;
 
 use super::{Node, group::Group as _};
-use crate::health::holders::Verdict;
+use crate::{
+    health::holders::Verdict,
+    state::{command::Command, handover::Op},
+};
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -52,5 +55,13 @@ async fn review(node: &Node) -> Option<Verdict> {
     let term = node.linearized().await.ok()?;
     node.check_decides().ok()?;
     let view = node.live.read();
-    Some(node.holders().review(&view.state, term, node.now()))
+    let (mut verdict, now_ms) =
+        (node.holders().review(&view.state, term, node.now()), node.wall_ms());
+    let expired = view
+        .state
+        .volumes
+        .iter()
+        .filter(|(_, row)| row.handover.as_ref().is_some_and(|h| h.has_expired(now_ms)));
+    verdict.commands.extend(expired.map(|(&volume, _)| Command::Handover(Op::Expire { volume })));
+    Some(verdict)
 }

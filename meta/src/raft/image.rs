@@ -237,8 +237,10 @@ fn volume(
     let replicas = remains.replicas.map_or(likely, usize::from).clamp(1, REPLICAS_MAX) as u8;
     let tokens = segments.values().flat_map(|copies| copies.iter().map(|member| member.token));
     let row = VolumeRow {
+        grown_by: Vec::new(),
         sizes: Vec::new(),
         tenure: 0,
+        handover: None,
         id,
         name: format!("recovered-{id}"),
         size_bytes: (u64::from(last) + 1) * remains.segment_bytes,

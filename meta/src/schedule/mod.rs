@@ -119,7 +119,7 @@ impl Planner {
             let mut edges = world.edges.to_vec();
             edges.retain(|edge| peers.contains(&edge.observer) && peers.contains(&edge.subject));
             let slowness = self.slowness.entry(tier).or_default();
-            let own = |id, micros| Edge { observer: id, subject: id, micros };
+            let own = |id, micros| Edge::new(id, id, micros);
             if peers.len() < COMPARED_MIN {
                 // Only a sick disk can have caused a mark here, so only a sick disk prolongs it.
                 edges = alive.iter().map(|&id| own(id, 0)).collect();

@@ -7,7 +7,7 @@
 
 use std::cmp::Reverse;
 
-use tidewater_proto::ids::ServerId;
+use tidewater_proto::{ids::ServerId, units::counted};
 
 use crate::{
     health::headroom::Heat,
@@ -50,7 +50,7 @@ impl Candidate {
 
 /// Why no placement exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("need {wanted} servers on distinct hosts with {need_bytes} bytes free, found {found}")]
+#[error("need {} on distinct hosts with {need_bytes} bytes free, found {found}", counted(.wanted, "server"))]
 pub(crate) struct NoPlacement {
     pub(crate) wanted: usize,
     pub(crate) found: usize,

@@ -34,7 +34,7 @@ pub(crate) fn plan(
     } else {
         Vec::new()
     };
-    let edges = detector.edges(now);
+    let edges = detector.edges(now, timeouts.slow.factor);
     let servers_of = state.servers.iter().map(|(&id, _)| id);
     let low = servers_of.filter(|&id| detector.beat(id).is_some_and(|beat| beat.low)).collect();
     let is_sick = |&id: &_| {

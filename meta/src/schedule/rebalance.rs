@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidewater_proto::{
     ids::{SegmentId, ServerId, VolumeId},
     record::SegmentRecord,
+    units::counted,
 };
 
 use super::{
@@ -295,8 +296,9 @@ pub(crate) fn shared_hosts(state: &State) -> Vec<(String, String)> {
     for (name, &id) in &state.index.names {
         if let count @ 1.. = state.segments_of(id, 0).filter(|record| is_exposed(record)).count() {
             let message = format!(
-                "{count} segments have several replicas on one host; they move apart when other \
-                 hosts have room"
+                "found {} with several replicas on one host; they move apart when other \
+                 hosts have room",
+                counted(count, "segment")
             );
             found.push((name.clone(), message));
         }
@@ -328,8 +330,9 @@ pub(crate) fn blocked_drains(
         let records = state.index.on_server(id).filter_map(|segment| state.segment(segment));
         if let count @ 1.. = records.filter(|r| r.copy_on(id).is_some() && is_blocked(r)).count() {
             let message = format!(
-                "the drain cannot finish: no other host that is up and not slow has room for {count} replicas; add a \
-                 chunkserver, or cancel the drain with `tidewater node uncordon {id}`"
+                "the drain cannot finish: no other host that is up and not slow has room for {}; add a \
+                 chunkserver, or cancel the drain with `tidewater node uncordon {id}`",
+                counted(count, "replica")
             );
             found.push((id.to_string(), message));
         }

@@ -55,6 +55,8 @@ pub(super) async fn attach(
         replaces: None,
         excludes_writers: request.excludes_writers,
         tenure: request.tenure,
+        silent: Vec::new(),
+        accepts_handover: request.accepts_handover,
     };
     let mut args = Attach {
         terms: if has_terms { terms } else { Terms::default() },
@@ -66,19 +68,25 @@ pub(super) async fn attach(
             instance: request.instance,
             host: request.host,
             topology: wire::topology(request.topology),
+            attached_as: None,
         },
         take_over: request.take_over,
         take_over_own: request.take_over_own,
         request: request.request,
     };
     let (snapshot, roll_back_to) = (request.snapshot, request.roll_back_to);
-    if has_terms && args.take_over_own {
+    if has_terms && (args.take_over_own || request.take_over_after_ms.is_some()) {
         let (ended, running) = (request.ended_processes, request.running_processes);
-        let claim = Claim { process, ended, running };
+        let claim = Claim { process, ended, running, take_over_after: request.take_over_after_ms };
         // A forced take-over ends whatever is in its way, so it need not wait.
         let never_waits = args.take_over || !snapshot.is_empty();
-        match holders::predecessors(node, &args, never_waits, &claim).await? {
-            Predecessors::Gone(sessions) => args.terms.replaces = Some(sessions),
+        match holders::predecessors(node, &args, never_waits, &claim, request.waited_ms).await? {
+            Predecessors::Gone { own, silent } => {
+                (args.terms.replaces, args.terms.silent) = (Some(own), silent);
+            }
+            Predecessors::Undecided => {
+                return Ok(rpc::AttachReply { undecided: true, ..rpc::AttachReply::default() });
+            }
             Predecessors::Unknown(predecessors) => {
                 return Ok(rpc::AttachReply { predecessors, ..rpc::AttachReply::default() });
             }
@@ -99,7 +107,7 @@ pub(super) async fn attach(
     let limit = if request.resume { RESUME_WAIT } else { node.config.attach_timeout() };
     let ready = |view: &View| match view.state.attachments.get(&session) {
         None => Some(Err(Failure::AttachmentEnded)),
-        Some(row) => (row.state == AttachState::Ready).then_some(Ok(())),
+        Some(row) => (row.state != AttachState::Fencing).then_some(Ok(())),
     };
     tokio::select! {
         waited = node.wait_until(limit, "primaries to acknowledge the fencing token", ready) => match waited {
@@ -127,14 +135,15 @@ pub(super) fn reply(state: &State, row: &AttachmentRow) -> Result<rpc::AttachRep
     // Clients do not use the bases, which could make the reply for a large volume exceed the message limit.
     let records = state.segments_of(id, 0).map(|record| rpc::Segment::from(record.as_ref()));
     Ok(rpc::AttachReply {
-        attachment: Some(wire::attachment(row)),
-        volume: Some(wire::volume(state, volume)),
+        attachment: Some(wire::attachment(state, row)),
+        volume: Some(rpc::Volume { tenure: volume.tenure_of(row), ..wire::volume(state, volume) }),
         segments: records.map(|record| rpc::Segment { coding: None, ..record }).collect(),
         servers: wire::addresses(state),
         snapshot: describe_contents(state, SnapshotKey { volume: id, id: row.snapshot }),
         parent: state.snapshots.ancestors(id).next().and_then(|key| describe_contents(state, key)),
         covers_ancestors: state.check_level(SEGMENT_PLANNING).is_ok(),
         predecessors: Vec::new(),
+        undecided: false,
     })
 }
 
@@ -179,7 +188,7 @@ pub(super) async fn get(
     let view = node.live.read();
     let row = view.state.attachments.get(&session).ok_or(Rejected::UnknownSession { session })?;
     let standalone = !view.state.snapshots.clones.contains(&row.volume);
-    let mut attachment = rpc::Attachment { standalone, ..wire::attachment(row) };
+    let mut attachment = rpc::Attachment { standalone, ..wire::attachment(&view.state, row) };
     holders::add_ages(node, &view.state, [&mut attachment]);
     Ok(attachment)
 }

@@ -1,6 +1,6 @@
 //! The `Attachments` gRPC service, and what other handlers report about heartbeats.
 
-use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use tidewater_proto::{
     feature_level::SEGMENT_PLANNING,
@@ -8,9 +8,17 @@ use tidewater_proto::{
     rpc::{self, attachments_server},
 };
 
-use super::{attachments, failure::Failure, snapshot, unary_service, wire};
+use super::{
+    attachments,
+    failure::Failure,
+    handover::{announce_handover, claim_lock, watch_handover, withdraw_handover, yield_lock},
+    snapshot, unary_service, wire,
+};
 use crate::{
-    health::succession::{Claim, Fate},
+    health::{
+        detector::Millis,
+        succession::{Claim, Fate},
+    },
     node::{Node, group::Group as _},
     state::{
         State,
@@ -30,6 +38,12 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 unary_service! {
     attachments_server::Attachments, attachments_server::AttachmentsServer<Service>;
     send_heartbeats(SessionHeartbeats) -> SessionHeartbeatsReply;
+    attribute_attachment(AttributeRequest) -> Empty;
+    announce_handover(HandoverRequest) -> AnnounceHandoverReply;
+    withdraw_handover(HandoverRequest) -> Empty;
+    watch_handover(WatchHandoverRequest) -> Attachment;
+    claim_lock(AttachmentRequest) -> Attachment;
+    yield_lock(AttachmentRequest) -> Empty;
     open_ancestor(AncestorRequest) -> AttachReply;
     get_ancestor(AncestorRequest) -> Attachment;
     create_temporary_snapshot(CreateSnapshotRequest) -> ListSnapshotsReply;
@@ -81,6 +95,15 @@ fn hear(node: &Node, term: u64, claimed: String, sessions: &[u64]) -> Result<Vec
     Ok(ended)
 }
 
+async fn attribute_attachment(
+    node: &Node,
+    rpc::AttributeRequest { session, program, instance }: rpc::AttributeRequest,
+) -> Result<rpc::Empty, Failure> {
+    let to = (!program.is_empty()).then_some((program, instance));
+    node.propose(Command::AttributeAttachment { session: SessionId(session), to }).await?;
+    Ok(rpc::Empty {})
+}
+
 async fn report_mount(node: &Node, report: rpc::MountReport) -> Result<rpc::Empty, Failure> {
     node.linearized().await?;
     node.mounts().record(&report, node.now());
@@ -97,57 +120,78 @@ pub(super) async fn keep_alive(node: &Node, session: SessionId) -> Infallible {
     }
 }
 
-/// The outcome of judging the attachments that have a client's own names.
+/// The outcome of judging the attachments that a client asks to replace.
 pub(super) enum Predecessors {
-    /// The client may replace these.
-    Gone(Vec<SessionId>),
+    /// The client may replace its `own` earlier runs, and `silent` holders.
+    Gone { own: Vec<SessionId>, silent: Vec<SessionId> },
     /// The client must first probe the processes with these keys.
     Unknown(Vec<String>),
+    /// A holder in the way has not been heard since the client began to wait, and may soon count as silent.
+    Undecided,
 }
 
-/// Judges the attachments that `take_over_own` could replace. If the fate of one that conflicts with `args` depends
-/// on its heartbeats, this waits for the next one, or until the holder counts as silent.
+/// Judges the attachments that `args` could replace. A client that says how long it has `waited` does its own waiting,
+/// so that it can give up without leaving a request behind that would fence the holder.
 pub(super) async fn predecessors(
     node: &Node,
     args: &Attach,
     never_waits: bool,
     claim: &Claim,
+    waited: Option<Millis>,
 ) -> Result<Predecessors, Failure> {
-    let mut first_heard = BTreeMap::new();
+    let since = node.now().saturating_sub(waited.unwrap_or(0));
     loop {
         let term = node.linearized().await?;
-        let (mut gone, mut unknown, mut is_watching) = (Vec::new(), Vec::new(), false);
-        {
-            let state = &node.live.read().state;
-            let (holders, now) = (node.holders(), node.now());
-            let live = state.volume_named(&args.volume);
-            let volume = live.or_else(|| state.volume_named(args.volume.rsplit_once('@')?.0));
-            let is_retry = state.index.requests.contains_key(&args.request);
-            let held =
-                volume.filter(|_| !is_retry).into_iter().flat_map(|v| state.attachments_of(v.id));
-            for row in held.filter(|row| row.holder.is_same(&args.holder)) {
-                let is_in_the_way = live.is_some()
-                    && !never_waits
-                    && conflict(row, args.mode, args.terms.excludes_writers);
-                match claim.judge(row.process.as_deref(), holders.silence(term, row, now)) {
-                    Fate::Gone => gone.push(row.session),
-                    Fate::Ask(key) => unknown.push(key),
-                    Fate::Watch if is_in_the_way => {
-                        let heard = holders.heard_at(term, row.session);
-                        is_watching |= heard.is_none_or(|at| {
-                            *first_heard.entry((term, row.session)).or_insert(at) == at
-                        });
-                    }
-                    Fate::Watch | Fate::Kept => {}
-                }
+        match judge(node, term, args, claim, (!never_waits).then_some(since)) {
+            Predecessors::Undecided if waited.is_none() => tokio::time::sleep(WATCH_INTERVAL).await,
+            judged => return Ok(judged),
+        }
+    }
+}
+
+fn judge(
+    node: &Node,
+    term: u64,
+    args: &Attach,
+    claim: &Claim,
+    waiting_since: Option<Millis>,
+) -> Predecessors {
+    let state = &node.live.read().state;
+    let (holders, now) = (node.holders(), node.now());
+    let live = state.volume_named(&args.volume);
+    let volume = live.or_else(|| state.volume_named(args.volume.rsplit_once('@')?.0));
+    let volume = volume.filter(|_| !state.index.requests.contains_key(&args.request));
+    let held = || volume.into_iter().flat_map(|v| state.attachments_of(v.id));
+    // The two sides of a handover are not in each other's way.
+    let is_party = live.is_some_and(|v| {
+        v.expects(args, node.wall_ms()) || held().any(|row| v.is_continued(row, args))
+    });
+    let (mut own, mut silent, mut unknown, mut is_undecided) =
+        (Vec::new(), Vec::new(), Vec::new(), false);
+    for row in held() {
+        let silence = holders.silence(term, row, now);
+        let is_own = args.take_over_own && row.holder.is_same(&args.holder);
+        let by_name =
+            if is_own { claim.judge(row.process.as_deref(), silence) } else { Fate::Kept };
+        let conflicts = live.filter(|_| conflict(row, args.mode, args.terms.excludes_writers));
+        match (by_name, claim.judge_silence(conflicts.and(silence))) {
+            (Fate::Gone, _) => own.push(row.session),
+            (Fate::Ask(key), _) => unknown.push(key),
+            (_, Fate::Gone) => silent.push(row.session),
+            (Fate::Watch, _) | (_, Fate::Watch) => {
+                is_undecided |= conflicts.is_some_and(|v| !is_party || v.is_continued(row, args))
+                    && waiting_since
+                        .is_some_and(|since| !holders.is_heard_since(term, row.session, since));
             }
+            (Fate::Kept, _) => {}
         }
-        if !unknown.is_empty() {
-            return Ok(Predecessors::Unknown(unknown));
-        } else if !is_watching {
-            return Ok(Predecessors::Gone(gone));
-        }
-        tokio::time::sleep(WATCH_INTERVAL).await;
+    }
+    if !unknown.is_empty() {
+        Predecessors::Unknown(unknown)
+    } else if is_undecided {
+        Predecessors::Undecided
+    } else {
+        Predecessors::Gone { own, silent }
     }
 }
 
@@ -201,7 +245,7 @@ async fn get_ancestor(
     node: &Node,
     request: rpc::AncestorRequest,
 ) -> Result<rpc::Attachment, Failure> {
-    ancestor(node, request, |_, row| Ok(wire::attachment(row))).await
+    ancestor(node, request, |state, row| Ok(wire::attachment(state, row))).await
 }
 
 async fn create_temporary_snapshot(

@@ -109,8 +109,12 @@ pub(super) async fn find(
     let term = node.linearized().await?;
     node.check_decides()?;
     let segment = id(request.volume, request.index);
+    // During a handover, one side's lease would delay the other side's first write to a segment.
+    let is_moving = node.live.read().state.incoming(segment.volume).is_some();
     // Grant the lease before the lookup, so that any later placement sees it.
-    let absent_ms = {
+    let absent_ms = if is_moving {
+        0
+    } else {
         let (mut absence, now) = (node.absence(), node.now());
         absence.lead(term, now);
         absence.grant(segment.volume, SessionId(request.session), now)

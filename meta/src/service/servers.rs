@@ -13,6 +13,7 @@ use crate::{
     health::{
         detector::{Heartbeat, Liveness},
         fleet,
+        latencies::Sample,
     },
     node::{Node, jobs::Admission},
     schedule::{
@@ -106,12 +107,17 @@ pub(super) async fn heartbeat(
         leaving: request.leaving,
         older_level: older_level(request.supported_level),
         latencies: Vec::new(),
+        backpressure: request.backpressure.unwrap_or_default(),
         health: request.health.unwrap_or_default(),
     };
-    let latencies = request.latencies.iter().map(|l| (ServerId(l.server), l.micros.into()));
+    let latencies = request.latencies.iter().map(|l| Sample {
+        subject: ServerId(l.server),
+        micros: l.micros.into(),
+        deducted_us: l.deducted_us.into(),
+    });
     let (changed, servers_hash, servers, probe) = {
         let view = node.live.read();
-        beat.latencies = latencies.filter(|(of, _)| view.state.servers.contains(of)).collect();
+        beat.latencies = latencies.filter(|l| view.state.servers.contains(&l.subject)).collect();
         let row = view.state.servers.get(&server).filter(|row| row.run == beat.run);
         let row = row.filter(|_| !is_awaited(&view.state, server, beat.run));
         let Some(row) = row else {

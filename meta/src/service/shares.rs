@@ -50,7 +50,8 @@ fn list(state: &State) -> VolumeShares {
     let mut volumes: BTreeSet<VolumeId> = state.weights().map(|(volume, _)| volume).collect();
     volumes.extend(state.slo.volumes.iter().map(|(&volume, _)| volume));
     let attachments = state.attachments.iter().map(|(_, attachment)| attachment);
-    let inheriting = attachments.filter(|a| state.slo.programs.contains(&a.holder.program));
+    let inheriting =
+        attachments.filter(|a| a.holder.programs().any(|name| state.slo.programs.contains(name)));
     volumes.extend(inheriting.map(|attachment| attachment.volume));
 
     let shards: usize = state.servers.iter().map(|(_, server)| server.address.shards.len()).sum();

@@ -63,14 +63,19 @@ async fn report_resources(
                 .get(&report.program)
                 .is_some_and(|p| p.instances.contains_key(&report.instance))
     };
+    let reply =
+        rpc::ResourceReportReply { period_ms: telemetry::period_ms(&node.live.read().state) };
     if !is_known {
+        if report.only_if_registered {
+            return Ok(reply);
+        }
         let topology = Topology { host: report.host.clone(), ..Topology::default() };
         let instance = (report.instance.clone(), Instance { host: report.host.clone(), topology });
         let name = report.program.clone();
         node.propose(Command::RegisterProgram { name, instances: vec![instance] }).await?;
     }
     telemetry::accept(node, Report::Resources(report));
-    Ok(rpc::ResourceReportReply { period_ms: telemetry::period_ms(&node.live.read().state) })
+    Ok(reply)
 }
 
 fn check_host(host: &str) -> Result<(), Failure> {

@@ -137,8 +137,14 @@ async fn await_reports(
 
 async fn get_tier_status(node: &Node, _: rpc::Empty) -> Result<rpc::TierStatus, Failure> {
     await_reports(node, |report| !report.partial).await?;
-    let view = node.live.read();
-    Ok(status(&view.state, &node.tiering.lock()))
+    let mut status = status(&node.live.read().state, &node.tiering.lock());
+    let detector = node.detector();
+    for usage in &mut status.devices {
+        if let (Some(beat), Some(device)) = (detector.beat(ServerId(usage.server)), &usage.device) {
+            usage.sick = beat.health.sick_disks.iter().any(|disk| disk.name == device.name);
+        }
+    }
+    Ok(status)
 }
 
 fn status(state: &State, reports: &Reports) -> rpc::TierStatus {

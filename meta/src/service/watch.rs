@@ -78,6 +78,8 @@ struct Cursor {
     at: Option<Revision>,
     /// The last size sent for the watched volume.
     size_bytes: u64,
+    /// The expiry time of its last reported handover, which tells handovers apart.
+    handover: Option<u64>,
     /// The last limits sent for it.
     limits: Option<rpc::VolumeLimits>,
 }
@@ -103,6 +105,9 @@ impl Cursor {
             if limits != self.limits {
                 (self.limits, update.limits) = (limits, limits);
             }
+            let handover = view.state.handover(volume).map(|handover| handover.expires_ms);
+            update.has_handover = handover.is_some() && handover != self.handover;
+            self.handover = handover;
             let records = update.segments.iter().map(AsRef::as_ref);
             update.servers = wire::addresses_of(&view.state, records);
         }
@@ -121,6 +126,7 @@ struct Update {
     servers: Vec<rpc::ServerAddress>,
     /// The volume's new size, or 0 if unchanged.
     size_bytes: u64,
+    has_handover: bool,
     /// The volume's limits, if they have changed.
     limits: Option<rpc::VolumeLimits>,
 }
@@ -128,7 +134,7 @@ struct Update {
 impl Update {
     fn is_empty(&self) -> bool {
         let nothing = self.segments.is_empty() && self.gone.is_empty() && self.retired.is_empty();
-        !self.full && nothing && self.size_bytes == 0 && self.limits.is_none()
+        !self.full && nothing && self.size_bytes == 0 && self.limits.is_none() && !self.has_handover
     }
 
     fn into_replies(self) -> Vec<rpc::WatchReply> {
@@ -150,6 +156,7 @@ impl Update {
         replies[0].servers = self.servers;
         replies[0].size_bytes = self.size_bytes;
         replies[0].limits = self.limits;
+        replies[0].has_handover = self.has_handover;
         if let Some(last) = replies.last_mut() {
             last.revision = self.revision.0;
             let gone = |s: SegmentId| rpc::SegmentRequest {

@@ -7,6 +7,7 @@ use tidewater_proto::{ids::ServerId, record::SegmentRecord, rpc};
 use super::failure::Failure;
 use crate::state::{
     State,
+    handover::Stage,
     rows::{
         AttachMode, AttachState, AttachmentRow, Device, EventRow, Instance, Liveness, ProgramRow,
         Tier, Topology, VolumeRow,
@@ -77,7 +78,15 @@ pub(super) fn mode(message: rpc::AttachMode) -> AttachMode {
     }
 }
 
-pub(super) fn attachment(a: &AttachmentRow) -> rpc::Attachment {
+pub(super) fn attachment(state: &State, a: &AttachmentRow) -> rpc::Attachment {
+    let handover = state.handover(a.volume).filter(|_| a.mode == AttachMode::Exclusive);
+    let stage = match handover.map(|handover| handover.stage) {
+        None => rpc::HandoverStage::None,
+        Some(_) if a.is_incoming() => rpc::HandoverStage::Incoming,
+        Some(Stage::Announced) => rpc::HandoverStage::Announced,
+        Some(Stage::Outgoing) => rpc::HandoverStage::Outgoing,
+        Some(Stage::Claimed) => rpc::HandoverStage::Claimed,
+    };
     let mode = match a.mode {
         AttachMode::Exclusive => rpc::AttachMode::Exclusive,
         AttachMode::Shared => rpc::AttachMode::Shared,
@@ -93,6 +102,8 @@ pub(super) fn attachment(a: &AttachmentRow) -> rpc::Attachment {
         topology: Some((&a.holder.topology).into()),
         token: a.token.0,
         ready: a.state == AttachState::Ready,
+        handover: stage.into(),
+        handover_to: handover.map(|handover| handover.host.clone()).unwrap_or_default(),
         snapshot: a.snapshot,
         standalone: false,
         heartbeat_age_ms: None,
@@ -115,7 +126,7 @@ pub(super) fn volume(state: &State, v: &VolumeRow) -> rpc::Volume {
         deleted_ms: v.trashed.map(|t| t.deleted_ms),
         purge_ms: v.trashed.map(|t| t.purge_ms),
         segments: state.index.placed(v.id),
-        attachments: state.attachments_of(v.id).map(attachment).collect(),
+        attachments: state.attachments_of(v.id).map(|row| attachment(state, row)).collect(),
         parent: state
             .snapshots
             .clones

@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    backup, erasure, failover, job, join, limits, migration, predict, quota,
+    backup, erasure, failover, handover, job, join, limits, migration, predict, quota,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Process, Topology, is_default},
     slo, snapshot, tiering,
@@ -25,7 +25,7 @@ pub(crate) const REPAIR: &str = "repair";
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Proposal {
-    /// Unix time on the proposer's clock. For display, and for the expiry of join tokens.
+    /// Unix time on the proposer's clock. For display, and for the expiry of join tokens and announcements.
     pub(crate) now_ms: u64,
     pub(crate) command: Command,
 }
@@ -44,6 +44,11 @@ pub(crate) enum Command {
     ResizeVolume {
         name: String,
         size_bytes: u64,
+    },
+    GrowVolume {
+        name: String,
+        added_bytes: u64,
+        request: u64,
     },
     RenameVolume {
         name: String,
@@ -82,6 +87,11 @@ pub(crate) enum Command {
     Detach {
         session: SessionId,
         force: bool,
+    },
+    AttributeAttachment {
+        session: SessionId,
+        /// A program and its instance, or `None` for the holder's own.
+        to: Option<(String, String)>,
     },
     ExpireAttachments {
         sessions: Vec<SessionId>,
@@ -137,6 +147,7 @@ pub(crate) enum Command {
     Tiering(tiering::Op),
     Erasure(erasure::Op),
     Failover(failover::Op),
+    Handover(handover::Op),
 }
 
 /// Creates the cluster.
@@ -221,6 +232,11 @@ pub(crate) struct Terms {
     pub(crate) excludes_writers: bool,
     /// The tenure that an exclusive writer continues, if the volume still has it.
     pub(crate) tenure: Option<u64>,
+    /// Other holders that may be replaced, because the leader has found them silent.
+    #[serde(default)]
+    pub(crate) silent: Vec<SessionId>,
+    #[serde(default)]
+    pub(crate) accepts_handover: bool,
 }
 
 impl Attach {
@@ -317,7 +333,7 @@ impl Command {
             // Proposed only once every node supports the new level.
             | Self::RaiseFeatureLevel { .. } => BASE,
             Self::Attach(args) => args.required_level(),
-            Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
+            Self::AttributeAttachment { .. } | Self::GrowVolume { .. } | Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
             Self::ExpireAttachments { .. } | Self::ResumeAttachment { .. } | Self::PublishRevocations(_) => SEGMENT_PLANNING,
             Self::SetReplicas { .. } => DATA_SERVICES,
             Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
@@ -334,6 +350,7 @@ impl Command {
             Self::Tiering(op) => op.required_level(),
             Self::Erasure(op) => op.required_level(),
             Self::Failover(op) => op.required_level(),
+            Self::Handover(op) => op.required_level(),
         }
     }
 
@@ -357,6 +374,7 @@ impl Command {
             Self::RemoveServer { .. } => "remove-server",
             Self::CreateVolume(_) => "create-volume",
             Self::ResizeVolume { .. } => "resize-volume",
+            Self::GrowVolume { .. } => "grow-volume",
             Self::RenameVolume { .. } => "rename-volume",
             Self::DeleteVolume { .. } => "delete-volume",
             Self::RestoreVolume { .. } => "restore-volume",
@@ -366,6 +384,7 @@ impl Command {
             Self::RemoveProgram { .. } => "remove-program",
             Self::Attach(_) => "attach",
             Self::AttachReady { .. } => "attach-ready",
+            Self::AttributeAttachment { .. } => "attribute-attachment",
             Self::Detach { .. } => "detach",
             Self::ExpireAttachments { .. } => "expire-attachments",
             Self::ResumeAttachment { .. } => "resume-attachment",
@@ -394,6 +413,7 @@ impl Command {
             Self::Tiering(_) => "tiering",
             Self::Erasure(_) => "erasure",
             Self::Failover(_) => "failover",
+            Self::Handover(_) => "handover",
         }
     }
 }

@@ -7,6 +7,7 @@ pub(crate) mod backup;
 pub(crate) mod command;
 pub(crate) mod erasure;
 pub(crate) mod failover;
+pub(crate) mod handover;
 pub(crate) mod index;
 pub(crate) mod job;
 pub(crate) mod join;

@@ -2,7 +2,10 @@
 //! Results of applying a command.
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::ids::{Epoch, ReplicaId, SegmentId, ServerId, SessionId, VolumeId};
+use tidewater_proto::{
+    ids::{Epoch, ReplicaId, SegmentId, ServerId, SessionId, VolumeId},
+    units::counted,
+};
 
 pub(crate) type Outcome = Result<Applied, Rejected>;
 
@@ -31,7 +34,7 @@ pub(crate) enum Rejected {
     ClusterExists { uuid: String },
     #[error("the cluster is being restored and waits for its chunkservers")]
     Restoring,
-    #[error("{missing} chunkservers have not yet reported their replicas")]
+    #[error("the replicas of {} are not yet reported", counted(.missing, "chunkserver"))]
     ServersAwaited { missing: usize },
     #[error("segments of {segment_bytes} bytes: must be a multiple of 1 MiB, at most 1 GiB")]
     BadSegmentBytes { segment_bytes: u64 },
@@ -44,7 +47,7 @@ pub(crate) enum Rejected {
     UnknownStore { server: ServerId },
     #[error("server has no shards or no data directory identity")]
     BadServer,
-    #[error("{server} still holds {copies} replicas")]
+    #[error("{server} still holds {}", counted(.copies, "replica"))]
     ServerHoldsCopies { server: ServerId, copies: u32 },
 
     #[error("no volume {name:?}")]
@@ -62,8 +65,9 @@ pub(crate) enum Rejected {
     #[error("{replicas} replicas: must be 1 to 5")]
     BadReplicas { replicas: u8 },
     #[error(
-        "volume is attached in session {session} by program {program:?}, instance {instance:?}, \
-         host {host:?}"
+        "volume is attached in session {} by program {program:?}, instance {instance:?}, \
+         host {host:?}",
+        .session.0
     )]
     Attached { session: SessionId, program: String, instance: String, host: String },
     #[error("volume {id} is not in the trash")]
@@ -83,7 +87,7 @@ pub(crate) enum Rejected {
     UnknownProgram { name: String },
     #[error("program {name:?} has no instance {instance:?}")]
     UnknownInstance { name: String, instance: String },
-    #[error("no session {session}")]
+    #[error("no session {}", .session.0)]
     UnknownSession { session: SessionId },
     #[error("the attachment of this request has ended")]
     RequestEnded,
@@ -100,11 +104,11 @@ pub(crate) enum Rejected {
     StaleEpoch { expected: Epoch, actual: Epoch },
     #[error("{server} does not hold the primary")]
     NotPrimary { server: ServerId },
-    #[error("set would shrink below {floor} members")]
+    #[error("set would shrink below {}", counted(.floor, "member"))]
     BelowFloor { floor: u8 },
     #[error("no other member is left")]
     LastMember,
-    #[error("set has {members} members already")]
+    #[error("set has {} already", counted(.members, "member"))]
     SetFull { members: usize },
     #[error("replica {replica} has the wrong role for this change")]
     WrongRole { replica: ReplicaId },

@@ -9,6 +9,8 @@ use tidewater_proto::{
     record::{CopyReport, Durability, ServerAddress},
 };
 
+use super::handover::Handover;
+
 /// The cluster's constants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterRow {
@@ -129,9 +131,14 @@ pub(crate) struct VolumeRow {
     /// The last sizes, ending with the present one. Empty until it is created or resized at feature level 3.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) sizes: Vec<u64>,
-    /// The token with which the only writer since then first attached, or 0 if it keeps no record of that.
+    /// Idempotency keys of the last relative resizes, newest last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) grown_by: Vec<u64>,
+    /// Identifies the period in which the volume has had its present writer, or 0 if that writer keeps no record of it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) tenure: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) handover: Option<Box<Handover>>,
 }
 
 /// How a volume is attached.
@@ -150,13 +157,25 @@ pub(crate) struct Holder {
     pub(crate) instance: String,
     pub(crate) host: String,
     pub(crate) topology: Topology,
+    /// The program and instance that attached, while the attachment is attributed to another program.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) attached_as: Option<Box<(String, String)>>,
 }
 
 impl Holder {
+    /// The program and instance that attached.
+    pub(crate) fn own_names(&self) -> (&String, &String) {
+        self.attached_as.as_deref().map_or((&self.program, &self.instance), |own| (&own.0, &own.1))
+    }
+
+    /// The programs whose SLOs and policies apply, the more specific one first.
+    pub(crate) fn programs(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.program).chain(self.attached_as.as_deref().map(|own| &own.0))
+    }
+
     /// Whether `other` is the same program instance on the same host, possibly restarted.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        (&self.program, &self.instance, &self.host)
-            == (&other.program, &other.instance, &other.host)
+        self.own_names() == other.own_names() && self.host == other.host
     }
 }
 
@@ -172,6 +191,8 @@ pub(crate) struct Process {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum AttachState {
+    /// The destination of a handover, which only reads until the lock moves.
+    Incoming,
     Fencing,
     Ready,
 }
@@ -284,6 +305,7 @@ pub(crate) enum EventKind {
     VolumeUnpinned,
     Attached,
     Detached,
+    HandoverChanged,
     SegmentPlaced,
     MemberRemoved,
     MemberLost,
@@ -354,6 +376,7 @@ impl EventKind {
             Self::VolumeUnpinned => "volume-unpinned",
             Self::Attached => "attached",
             Self::Detached => "detached",
+            Self::HandoverChanged => "handover-changed",
             Self::SegmentPlaced => "segment-placed",
             Self::MemberRemoved => "member-removed",
             Self::MemberLost => "member-lost",

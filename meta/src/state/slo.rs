@@ -110,7 +110,7 @@ impl State {
     /// The SLO that applies to `volume`. Each target is the volume's own, or else the strictest among the programs
     /// that have it attached.
     pub(crate) fn slo_of(&self, volume: VolumeId) -> Option<Slo> {
-        let programs = self.attachments_of(volume).map(|attachment| &attachment.holder.program);
+        let programs = self.attachments_of(volume).flat_map(|row| row.holder.programs());
         let inherited = programs.filter_map(|name| self.slo.programs.get(name)).copied();
         let own = self.slo.volumes.get(&volume).copied();
         own.into_iter().chain(inherited.reduce(Slo::strictest)).reduce(Slo::or)

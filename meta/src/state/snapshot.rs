@@ -181,6 +181,12 @@ pub(crate) enum Op {
         snapshot: String,
         name: String,
     },
+    SizedClone {
+        volume: String,
+        snapshot: String,
+        name: String,
+        size_bytes: u64,
+    },
     /// An attach by a client that can read snapshots and clones.
     Attach {
         attach: Box<Attach>,
@@ -209,6 +215,7 @@ impl Op {
             Self::Attach { attach, .. } => {
                 attach.required_level().max(feature_level::DATA_SERVICES)
             }
+            Self::SizedClone { .. } => feature_level::RELEASE_0_2,
             Self::Begin(_)
             | Self::Finish { .. }
             | Self::Abort { .. }

@@ -75,7 +75,7 @@ impl State {
     /// The program whose policy and affinity apply to a volume: an attached one, preferably with a policy, or else
     /// the recorded owner.
     pub(crate) fn tier_program(&self, volume: VolumeId) -> Option<&String> {
-        let attached = || self.attachments_of(volume).map(|attachment| &attachment.holder.program);
+        let attached = || self.attachments_of(volume).flat_map(|row| row.holder.programs());
         let owner = self.tiering.owners.get(&volume);
         let with_policy = attached().chain(owner).find(|name| self.tiering.programs.contains(name));
         with_policy.or_else(|| attached().next()).or(owner)

@@ -1,3 +1,6 @@
+# For the `condition` of a parent chart. This chart ignores it.
+enabled: true
+
 image:
   # The name that `make image` gives the image. Set your registry if you push the image to one.
   repository: localhost/tidewater
@@ -12,6 +15,8 @@ storageClass:
   name: tidewater
   default: false
   reclaimPolicy: Delete
+  # Or WaitForFirstConsumer. Kubernetes does not allow changing the mode of an existing class.
+  volumeBindingMode: Immediate
   # Kubernetes does not allow changing the parameters of an existing class.
   parameters: {}
   mountOptions: []
@@ -28,11 +33,15 @@ existingCluster:
 
 # The servers use their nodes' network and disks.
 cluster:
-  # Holds the directories `meta` and `chunkserver` on each node. The chart never deletes them.
+  # Holds the directories `meta`, `chunkserver` and `backups` on each node. The chart never deletes them.
   dataDir: /var/lib/tidewater
   # The nodes that run servers. The default is all of them.
   nodeSelector: {}
   tolerations: []
+  priorityClassName: system-node-critical
+  podAnnotations: {}
+  # Values that change where data lives are refused. The refusal prints the word that allows that one change.
+  confirmChange: ""
   # The metrics have no authentication. Use 0.0.0.0 to let Prometheus reach them.
   metricsAddress: 127.0.0.1
   # The time for which a restarted server must be ready before an upgrade restarts the next one.
@@ -40,6 +49,16 @@ cluster:
   certificates:
     # A daily job renews each certificate after half of this time.
     validDays: 365
+  # Backups of the metadata. They contain no volume data.
+  backup:
+    # In cron format. An empty one turns scheduled backups off.
+    schedule: "43 * * * *"
+    # Whether an upgrade needs a backup before it restarts a server.
+    beforeUpgrade: true
+    # The number of backups of each of these two kinds that a directory keeps.
+    keep: 48
+    # A claim, on storage other than Tidewater, to use instead of dataDir on the meta nodes.
+    claim: ""
   meta:
     # Entries such as {name: node1, id: 1, address: 10.0.0.1}. The default is the first three eligible nodes by name,
     # and later installations keep that choice. The default id is the position in the list, and the default address
@@ -64,6 +83,9 @@ cluster:
     devices: []
     # Further settings, in TOML.
     config: ""
+    # Settings by node name, such as {node1: {memory: 8GiB, zone: a}}. `memory`, `shards`, `devices` and `config`
+    # replace the values above. `region`, `zone` and `rack` are the node's failure domains.
+    nodes: {}
     resources:
       requests: {cpu: 500m, memory: 2560Mi}
 
@@ -72,31 +94,61 @@ volumePrefix: csi/
 # The filter for all logs, such as `debug`.
 logLevel: info
 
+# Makes `helm uninstall` fail while volumes are in use.
+uninstallGuard:
+  enabled: true
+
+jobs:
+  # Also for the pods of the drain guard.
+  podAnnotations: {}
+
 controller:
+  priorityClassName: system-cluster-critical
+  podAnnotations: {}
   # A second replica takes over if the first one's node is lost.
   replicas: 2
   # The time for which a deleted volume stays in Tidewater's trash.
   keepDeleted: 24h
+  # Without this, `onNodeLoss: evict` has no effect, and the controller may not taint nodes or delete your pods.
+  handleNodeLoss: true
   nodeSelector: {}
   tolerations: []
   resources:
     requests: {cpu: 20m, memory: 64Mi}
 
 node:
+  # The kubelet's --root-dir, and not a link to it.
   kubeletDir: /var/lib/kubelet
+  # Accept nodes with neither Linux 6.9 nor the nbd module, on which each restart of the plugin ends all mounts.
+  allowMountLoss: false
+  # Evict a pod that has a controller when its volume is lost or becomes read-only. Every node may then evict any pod.
+  replacePods: false
+  # The time between trims of each file system, or 0s for none.
+  trimInterval: 24h
   # A port on each node's loopback address, for the probes.
   healthPort: 9809
+  # That port also serves metrics, without authentication. Use 0.0.0.0 to let Prometheus reach them.
+  metricsAddress: 127.0.0.1
   nodeSelector: {}
   tolerations:
     - operator: Exists
+  priorityClassName: system-node-critical
+  podAnnotations: {}
   # Set no memory limit: the plugin serves the I/O of all volumes on its node.
   resources:
     requests: {cpu: 100m, memory: 256Mi}
   keeperResources:
     requests: {cpu: 5m, memory: 32Mi}
 
-# The standard sidecar for VolumeSnapshot objects. It needs the snapshot controller and its CRDs in the cluster.
-# This combination has not been tested.
+# Drains and autoscalers wait while the servers need their node. The controller may then create pods in this namespace.
+drainGuard:
+  enabled: true
+
+# The driver serves VolumeSnapshot objects whenever the cluster has the snapshot controller and its CRDs.
+snapshots:
+  enabled: true
+
+# Leaves VolumeSnapshot objects to the standard sidecar instead. This combination has not been tested.
 snapshotter:
   enabled: false
   image: registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0

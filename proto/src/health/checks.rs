@@ -7,6 +7,7 @@ use crate::{
     ids::{ServerId, VolumeId},
     record::SegmentRecord,
     rpc,
+    units::counted,
 };
 
 impl Findings {
@@ -83,7 +84,8 @@ impl Findings {
     /// Reports a restore, which blocks `volumes`. Segments cannot be checked until it ends.
     pub fn add_restore(&mut self, reported: usize, servers: u32, volumes: &[VolumeId]) {
         let message = format!(
-            "{reported} of {servers} chunkservers have reported their replicas; I/O is blocked"
+            "{reported} of {} have reported their replicas; I/O is blocked",
+            counted(servers, "chunkserver")
         );
         self.add("CLUSTER_RESTORING", volumes, || ("cluster".to_owned(), message));
     }

@@ -415,8 +415,12 @@ impl Shard {
         else {
             return Some(wire);
         };
-        if self.store.takes_entry(wire.to) && self.has_space_for(&wire, entry) {
+        let has_room = self.store.takes_entry(wire.to);
+        if has_room && self.has_space_for(&wire, entry) {
             return Some(wire);
+        }
+        if !has_room {
+            self.stats.watches.note_refusal(&self.replicas, &wire);
         }
         let (last, commit, copy) = (*previous, *commit, *copy);
         let follows = self.replicas.get(wire.to).is_some_and(|replica| replica.last() == last);

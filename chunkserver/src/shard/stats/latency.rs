@@ -1,6 +1,7 @@
 //! Latency sampling for slow-server detection: replication to peers, local journal writes and local reads.
 //!
 //! A shard times one operation of each kind per server at a time, so the overhead does not grow with load.
+//! Samples include waits for backpressure, which is reported beside them: an observer cannot know that of its peers.
 
 use std::{
     collections::BTreeMap,
@@ -12,14 +13,14 @@ use tidewater_proto::{
     entry::{Change, Entry, Payload},
     geometry::{BLOCK_BYTES, Extent},
     ids::{ReplicaId, Sequence, ServerId},
-    numeric::{Rank, percentile},
     peer::{FromPrimary, PeerMessage, ToPrimary, Wire},
+    rpc::Backpressure,
 };
 
 use super::Context;
 use crate::{
     replica::{Replica, Time},
-    shard::{Job, Local, Purpose, ReadJob},
+    shard::{Job, Local, Purpose, ReadJob, Replicas},
     store::{ShardStore, Ticket},
 };
 
@@ -41,6 +42,19 @@ fn time_for(bytes: u64) -> Duration {
     Duration::from_micros(bytes * 1_000_000 / BYTES_PER_SECOND)
 }
 
+/// The duration of one operation, split at its transfer allowance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Sample {
+    excess: Duration,
+    deducted: Duration,
+}
+
+impl Sample {
+    fn new(took: Duration, allowance: Duration) -> Self {
+        Self { excess: took.saturating_sub(allowance), deducted: took.min(allowance) }
+    }
+}
+
 /// A server's latency since the last heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Latency {
@@ -48,6 +62,8 @@ pub struct Latency {
     pub server: ServerId,
     /// Median of the samples.
     pub median: Duration,
+    /// The transfer time that was deducted from `median`.
+    pub deducted: Duration,
     /// Number of samples.
     pub samples: u32,
 }
@@ -58,17 +74,18 @@ pub struct Latencies(Mutex<Recorded>);
 
 #[derive(Debug, Default)]
 struct Recorded {
-    samples: BTreeMap<ServerId, Vec<Duration>>,
+    samples: BTreeMap<ServerId, Vec<Sample>>,
     /// The journal write being timed on each shard: local server id, start time and transfer allowance.
     at_work: BTreeMap<usize, (ServerId, Time, Duration)>,
     /// Samples of local reads. `reading` has the start time and transfer allowance of each shard's pending
     /// sample.
-    reads: Vec<Duration>,
+    reads: Vec<Sample>,
     reading: BTreeMap<usize, (Time, Duration)>,
+    backpressure: Backpressure,
 }
 
 impl Recorded {
-    fn add(&mut self, server: ServerId, took: Duration) {
+    fn add(&mut self, server: ServerId, took: Sample) {
         let samples = self.samples.entry(server).or_default();
         if samples.len() < SAMPLES_MAX {
             samples.push(took);
@@ -81,7 +98,7 @@ impl Latencies {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn noted(&self, server: ServerId, took: Duration) {
+    fn noted(&self, server: ServerId, took: Sample) {
         self.lock().add(server, took);
     }
 
@@ -92,7 +109,7 @@ impl Latencies {
     fn journal_ends(&self, shard: usize, now: Time) {
         let mut noted = self.lock();
         if let Some((server, since, may)) = noted.at_work.remove(&shard) {
-            noted.add(server, now.since(since).saturating_sub(may));
+            noted.add(server, Sample::new(now.since(since), may));
         }
     }
 
@@ -105,7 +122,7 @@ impl Latencies {
         if let Some((since, may)) = noted.reading.remove(&shard)
             && noted.reads.len() < SAMPLES_MAX
         {
-            noted.reads.push(now.since(since).saturating_sub(may));
+            noted.reads.push(Sample::new(now.since(since), may));
         }
     }
 
@@ -113,20 +130,25 @@ impl Latencies {
         self.lock().reading.remove(&shard);
     }
 
+    /// Returns the backpressure of all shards since the last call.
+    pub(crate) fn take_backpressure(&self) -> Backpressure {
+        std::mem::take(&mut self.lock().backpressure)
+    }
+
     /// Drains the samples and returns each server's median. The local server `own` gets the higher of its
     /// journal and read medians.
     pub fn take(&self, own: ServerId, now: Time) -> Vec<Latency> {
         let mut noted = self.lock();
-        let took = |since, may| now.since(since).saturating_sub(may);
+        let took = |since, may| Sample::new(now.since(since), may);
         let hangs = noted.at_work.values().map(|&(s, since, may)| (s, took(since, may)));
-        let hangs: Vec<_> = hangs.filter(|(_, took)| *took >= HANGS_AFTER).collect();
+        let hangs: Vec<_> = hangs.filter(|(_, took)| took.excess >= HANGS_AFTER).collect();
         for (server, took) in hangs {
             noted.add(server, took);
         }
         let samples = std::mem::take(&mut noted.samples);
         let mut reads = std::mem::take(&mut noted.reads);
         let waiting = noted.reading.values().map(|&(since, may)| took(since, may));
-        reads.extend(waiting.filter(|took| *took >= HANGS_AFTER));
+        reads.extend(waiting.filter(|took| took.excess >= HANGS_AFTER));
         drop(noted);
         let mut all: Vec<_> =
             samples.into_iter().filter_map(|(s, took)| latency(s, took)).collect();
@@ -141,10 +163,16 @@ impl Latencies {
     }
 }
 
-fn latency(server: ServerId, mut took: Vec<Duration>) -> Option<Latency> {
+fn latency(server: ServerId, mut took: Vec<Sample>) -> Option<Latency> {
     let samples = took.len() as u32;
-    let median = percentile(&mut took, 50.0, Rank::Exceeding)?;
-    Some(Latency { server, median, samples })
+    took.sort_unstable();
+    let Sample { excess, deducted } = *took.get(took.len() / 2)?;
+    Some(Latency { server, median: excess, deducted, samples })
+}
+
+/// Whether the recipient of `wire` is a member of its replica set.
+fn is_for_member(replicas: &Replicas, wire: &Wire) -> bool {
+    replicas.records.get(&wire.segment).is_some_and(|record| record.member(wire.to).is_some())
 }
 
 /// A timed entry that a peer has not yet acknowledged as durable.
@@ -154,7 +182,7 @@ struct Sent {
     primary: ReplicaId,
     sequence: Sequence,
     at: Time,
-    /// Time allowed for transferring this entry and all earlier uncommitted entries, and for pacing.
+    /// Time allowed for transferring this entry and all earlier uncommitted entries.
     allowance: Duration,
 }
 
@@ -184,6 +212,19 @@ impl Stopwatches {
         Self { latencies, ..Self::default() }
     }
 
+    /// Records the journal's delays since the last call, and the duration of a destage round.
+    pub(in crate::shard) fn note_pacing(&self, store: &mut ShardStore) {
+        let (delay, round) = (store.take_longest_delay(), store.round_time());
+        let report = &mut self.latencies.lock().backpressure;
+        report.delay_us = report.delay_us.max(delay.as_micros() as u64);
+        report.round_ms = report.round_ms.max(round.as_millis() as u64);
+    }
+
+    /// Records that the store had no room for the entry in `wire`. Primaries time only the entries for members.
+    pub(in crate::shard) fn note_refusal(&self, replicas: &Replicas, wire: &Wire) {
+        self.latencies.lock().backpressure.refused |= is_for_member(replicas, wire);
+    }
+
     /// Abandons the pending sample for a disconnected server, because the entry may be lost.
     pub(in crate::shard) fn disconnected(&mut self, server: ServerId) {
         self.sent.remove(&server);
@@ -196,13 +237,11 @@ impl Stopwatches {
         if open.is_some_and(|open| cx.local.now().since(open.at) < OPEN_MAX) {
             return;
         }
-        let member =
-            cx.replicas.records.get(&wire.segment).is_some_and(|r| r.member(wire.to).is_some());
-        if member {
+        if is_for_member(cx.replicas, wire) {
             let sequence = entry.position.sequence;
             let led = cx.replicas.get(wire.from).into_iter();
             let bytes = led.flat_map(Replica::uncommitted).map(entry_bytes).sum();
-            let allowance = time_for(bytes) + cx.store.pacing_allowance();
+            let allowance = time_for(bytes);
             let sent = Sent { primary: wire.from, sequence, at: cx.local.now(), allowance };
             self.sent.insert(server, sent);
         }
@@ -216,23 +255,17 @@ impl Stopwatches {
         };
         let Some(open) = self.sent.get(&server) else { return };
         if open.primary == wire.to && durable >= open.sequence {
-            let took = local.now().since(open.at).saturating_sub(open.allowance);
+            let took = Sample::new(local.now().since(open.at), open.allowance);
             self.latencies.noted(server, took);
             self.sent.remove(&server);
         }
     }
 
     /// Starts timing a journal record, unless another write is being timed. `bytes` are not yet durable.
-    pub(in crate::shard) fn time_record(
-        &mut self,
-        local: &Local,
-        store: &ShardStore,
-        ticket: Ticket,
-        bytes: u64,
-    ) {
+    pub(in crate::shard) fn time_record(&mut self, local: &Local, ticket: Ticket, bytes: u64) {
         if self.own.is_none() && !self.probes {
             self.own = Some(ticket);
-            let allowance = time_for(bytes) + store.pacing_allowance();
+            let allowance = time_for(bytes);
             self.latencies.journal_begins(local.index, local.server, local.now(), allowance);
         }
     }
@@ -293,8 +326,8 @@ impl Stopwatches {
     pub(in crate::shard) fn probe_journal(&mut self, cx: &mut Context<'_>) {
         if !self.probes && self.own.is_none() && cx.store.probe_journal() {
             self.probes = true;
-            let (local, allowance) = (&cx.local, cx.store.pacing_allowance());
-            self.latencies.journal_begins(local.index, local.server, local.now(), allowance);
+            let local = cx.local;
+            self.latencies.journal_begins(local.index, local.server, local.now(), Duration::ZERO);
         }
     }
 }
@@ -303,18 +336,33 @@ impl Stopwatches {
 mod tests {
     use super::*;
 
+    fn sample(ms: u64) -> Sample {
+        Sample::new(Duration::from_millis(ms), Duration::ZERO)
+    }
+
+    #[test]
+    fn the_deducted_transfer_time_is_reported() {
+        let (latencies, own) = (Latencies::default(), ServerId(1));
+        for (ms, expected) in [(45, [0, 45]), (200, [75, 125])] {
+            latencies.noted(own, Sample::new(Duration::from_millis(ms), time_for(8 << 20)));
+            let found = latencies.take(own, Time::default())[0];
+            assert_eq!([found.median, found.deducted], expected.map(Duration::from_millis));
+        }
+    }
+
     #[test]
     fn the_median_of_what_was_noted_since_the_last_time_is_reported() {
         let latencies = Latencies::default();
         for ms in [9, 1, 200, 3, 2] {
-            latencies.noted(ServerId(1), Duration::from_millis(ms));
+            latencies.noted(ServerId(1), sample(ms));
         }
         for _ in 0..10 * SAMPLES_MAX {
-            latencies.noted(ServerId(2), Duration::from_millis(5));
+            latencies.noted(ServerId(2), sample(5));
         }
         let reported = |server, ms, samples| Latency {
             server: ServerId(server),
             median: Duration::from_millis(ms),
+            deducted: Duration::ZERO,
             samples,
         };
         let now = Time::default();
@@ -355,11 +403,11 @@ mod tests {
         latencies.read_begins(0, at(0), 0);
         latencies.read_ends(0, at(30));
         assert_eq!(reported(at(40)), [30]);
-        latencies.noted(own, Duration::from_millis(2));
+        latencies.noted(own, sample(2));
         latencies.read_begins(0, at(50), 0);
         latencies.read_ends(0, at(90));
         assert_eq!(reported(at(100)), [40]);
-        latencies.noted(own, Duration::from_millis(50));
+        latencies.noted(own, sample(50));
         latencies.read_begins(0, at(100), 0);
         assert_eq!(reported(at(110)), [50]);
         assert_eq!(reported(at(300)), [200], "it hangs");

@@ -1,12 +1,12 @@
 //! Admission control: bounds overlay memory and keeps the journal from filling up.
 
-use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_proto::ids::ReplicaId;
 
 use super::{
     Replica, Round, ShardStore,
-    pacing::{Backlog, Pacer, WAIT_MAX},
+    pacing::{Backlog, Pacer},
     retention::{Reserve, Retention},
 };
 use crate::store::{Execution, Record, journal::Shape};
@@ -31,6 +31,10 @@ pub(super) struct Admission {
     pub(super) incomplete_bytes: u64,
     /// The previous destage round, if it fell behind.
     pub(super) backlog: Option<Backlog>,
+    /// Duration of the last destage round that was [full](Round::is_full).
+    pub(super) full_round: Option<Duration>,
+    /// The longest delay of a batch that has not been reported yet.
+    longest_delay: Duration,
 }
 
 impl Admission {
@@ -41,6 +45,8 @@ impl Admission {
             tail_share: journal.files * journal.file_bytes / TAIL_SHARE,
             incomplete_bytes: 0,
             backlog: None,
+            full_round: None,
+            longest_delay: Duration::ZERO,
         }
     }
 
@@ -106,31 +112,40 @@ impl ShardStore {
         Pacer::new(now, expected.unwrap_or_default())
     }
 
-    /// The latency that pacing may add to a write, here or on an equally loaded replica. Replicas reach their limits at
-    /// different moments, so this latency does not show that a server is slower than its peers.
-    pub(crate) fn pacing_allowance(&self) -> Duration {
-        let is_behind = self.round.as_ref().is_some_and(|round| round.urgent.load(Relaxed))
-            || self.admission.backlog.is_some_and(|last| last.is_recent(self.store.time.now()));
-        if is_behind && self.store.execution == Execution::Threads {
-            WAIT_MAX
-        } else {
-            Duration::ZERO
-        }
+    /// Returns the longest delay of a journal batch since the last call.
+    pub(crate) fn take_longest_delay(&mut self) -> Duration {
+        std::mem::take(&mut self.admission.longest_delay)
+    }
+
+    /// How long a full destage round takes, or zero if that is unknown. The running round's age is only a lower bound, so
+    /// the first round counts once it has fallen behind.
+    pub(crate) fn round_time(&self) -> Duration {
+        let known = self.admission.full_round;
+        let running = self.round.as_ref().filter(|_| known.is_some() || self.is_short_of_room());
+        known.max(running.map(|round| round.pacer.age(self.store.time.now()))).unwrap_or_default()
+    }
+
+    fn is_short_of_room(&self) -> bool {
+        self.admission.is_pressed(self.active.bytes(), &self.retention)
+            || self.retention.is_nearly_full()
     }
 
     /// The time until which the journal should delay `records`, if the running round is falling behind. Volumes that
     /// contend for a device are paced by fair sharing instead, which spares the light ones.
     pub(super) fn pace(&mut self, records: &[Record]) -> Option<Duration> {
+        let is_pressed = self.is_short_of_room();
         // An inline round ends before the next append.
         let round = self.round.as_mut().filter(|_| self.store.execution == Execution::Threads)?;
-        let is_pressed = self.admission.is_pressed(self.active.bytes(), &self.retention)
-            || self.retention.is_nearly_full();
         if !is_pressed || self.store.devices().iter().any(|d| d.scheduler().is_contended()) {
             return None;
         }
         let overlay = self.admission.client_limit.saturating_sub(self.active.bytes());
         let bytes = records.iter().map(Record::payload_bytes).sum();
-        round.pacer.schedule(self.store.time.now(), bytes, overlay.min(self.retention.room_bytes()))
+        let now = self.store.time.now();
+        let until = round.pacer.schedule(now, bytes, overlay.min(self.retention.room_bytes()))?;
+        self.totals.count_delay(now, until);
+        self.admission.longest_delay = self.admission.longest_delay.max(until.saturating_sub(now));
+        Some(until)
     }
 
     /// Whether client writes can be admitted. If not, retry after the next `Destaged` or shard timer tick.

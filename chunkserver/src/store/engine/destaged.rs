@@ -138,6 +138,9 @@ impl ShardStore {
         let Some(round) = self.round.take() else { return };
         let is_behind = round.urgent.load(Relaxed);
         let now = self.store.time.now();
+        if round.is_full {
+            self.admission.full_round = Some(round.pacer.age(now));
+        }
         self.admission.backlog = is_behind.then(|| round.pacer.finish(now, round.frozen.bytes()));
         for (replica, released) in round.points {
             if let Some(state) = self.replicas.get_mut(&replica) {

@@ -177,6 +177,8 @@ struct Round {
     /// Asks the destager to finish the round sooner, at the expense of journal latency.
     urgent: Arc<AtomicBool>,
     pacer: Pacer,
+    /// Half of the overlay or of the journal was in use at the start, so the duration is comparable between servers.
+    is_full: bool,
 }
 
 /// Storage of one shard.
@@ -284,7 +286,6 @@ impl ShardStore {
         if self.retention.has_queued() {
             let records = self.retention.take_queued();
             if let Some(until) = self.pace(&records) {
-                self.totals.count_delay(self.store.time.now(), until);
                 self.journal.give(writer::Job::Delay(until));
             }
             self.journal.give(writer::Job::Append(records));
@@ -481,8 +482,15 @@ impl ShardStore {
         let frozen = Arc::new(frozen);
         let urgent = Arc::<AtomicBool>::default();
         let pacer = self.pacer_for(frozen.bytes());
-        self.round =
-            Some(Round { frozen: frozen.clone(), points: done, urgent: urgent.clone(), pacer });
+        let is_full =
+            frozen.bytes() >= self.store.config.overlay_bytes / 2 || self.retention.is_filling();
+        self.round = Some(Round {
+            frozen: frozen.clone(),
+            points: done,
+            urgent: urgent.clone(),
+            pacer,
+            is_full,
+        });
         self.destager.give(destage::Job::Round {
             frozen,
             points,

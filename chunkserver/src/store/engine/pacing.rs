@@ -10,10 +10,8 @@
 
 use std::time::Duration;
 
-/// Longest delay of a batch.
+/// Longest delay of a batch. A record may also queue behind one delayed batch, and must stay below the replication timeouts.
 const DELAY_MAX: Duration = Duration::from_millis(250);
-/// Longest wait of a record, which may queue behind one delayed batch. It stays below the replication timeouts.
-pub(super) const WAIT_MAX: Duration = DELAY_MAX.saturating_mul(2);
 /// Shorter delays are carried over to later records, because a sleep would overshoot them.
 const DELAY_MIN: Duration = Duration::from_millis(1);
 /// A round is expected to last at most this many times as long as the previous one. The duration of a small round says
@@ -55,6 +53,11 @@ impl Pacer {
         Self { started: now, expected, due: now }
     }
 
+    /// Time since the round started.
+    pub(super) fn age(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.started)
+    }
+
     /// Schedules an append of `bytes` with `room` bytes left. Returns its start time if it must wait.
     pub(super) fn schedule(&mut self, now: Duration, bytes: u64, room: u64) -> Option<Duration> {
         let start = self.due.clamp(now, now + DELAY_MAX);
@@ -70,14 +73,14 @@ impl Pacer {
 
     /// The time to spread the room over. It never reaches zero, so some room is left if the round overruns.
     fn remaining(&self, now: Duration) -> Duration {
-        let age = now.saturating_sub(self.started);
+        let age = self.age(now);
         let planned = (self.expected + self.expected / 4).saturating_sub(age);
         planned.max(age.saturating_sub(self.expected / 2))
     }
 
     /// Records the size and duration of a destage round that fell behind the writers.
     pub(super) fn finish(self, now: Duration, bytes: u64) -> Backlog {
-        Backlog { bytes, took: now.saturating_sub(self.started), ended: now }
+        Backlog { bytes, took: self.age(now), ended: now }
     }
 }
 

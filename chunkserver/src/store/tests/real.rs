@@ -165,6 +165,11 @@ async fn a_slow_destage_round_delays_writes_before_the_overlay_is_full() {
     }
     let totals = store.write_totals();
     assert_eq!((totals.direct_bytes, totals.journalled_bytes), (0, written * WRITE));
+    assert_eq!(
+        [store.take_longest_delay(), store.take_longest_delay()],
+        [totals.paced, Duration::ZERO]
+    );
+    assert!(store.round_time() >= Duration::from_millis(100));
 }
 
 #[tokio::test]

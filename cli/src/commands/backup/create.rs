@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use tidewater_backup::{self as backup, Access, Backup, Base, History, Lock, Source, Watcher};
-use tidewater_client::{Cluster, MetaCode, Open, gateway::GatewayError, rpc};
+use tidewater_client::{Cluster, rpc};
 
 use super::{Location, view::BackupView, watcher};
 use crate::{
-    commands::Context,
+    commands::{
+        Context,
+        sources::{Opened, Sources},
+    },
     failure::{Code, Failure},
 };
 
@@ -16,8 +19,9 @@ const FOLLOWER_LAG_MAX: u64 = 1 << 24;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// VOLUME@SNAPSHOT, or VOLUME to back up a temporary snapshot
-    source: String,
+    /// VOLUME@SNAPSHOT, or VOLUME to back up a temporary snapshot; several form a group of one instant
+    #[arg(required = true)]
+    source: Vec<String>,
     /// Read the entire snapshot, check the stored chunks, and rewrite those that are damaged
     #[arg(long)]
     full: bool,
@@ -27,62 +31,43 @@ pub(crate) struct Args {
 
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let cluster = &context.cluster;
-    let (volume, named) = resolve(cluster, &args.source).await?;
+    let sources = Sources::resolve(cluster, &args.source).await?;
     let repository = args.location.open(true).await?;
     let watch = watcher("backing up");
     let work = async |lock: &Lock<'_>| {
-        if let Some(snapshot) = &named {
-            return copy(cluster, lock, (&volume, snapshot), args.full, &watch).await;
-        }
-        let name = format!("backup-{:08x}", rand::random::<u32>());
-        let request = rpc::CreateSnapshotRequest {
-            volumes: vec![volume.name.clone()],
-            name: name.clone(),
-            request: rand::random(),
+        let copy_all = async |group: &[Opened]| {
+            let mut backups = Vec::new();
+            for (index, member) in group.iter().enumerate() {
+                let watch = |done: f64| watch((index as f64 + done) / group.len() as f64);
+                backups.push(copy(cluster, lock, member, group, args.full, &watch).await?);
+            }
+            Ok(backups)
         };
-        let taken = cluster.create_temporary_snapshot(request).await?.snapshots.pop();
-        let snapshot = taken.ok_or_else(|| Failure::new(Code::Other, "no snapshot was taken"))?;
-        let copied = copy(cluster, lock, (&volume, &snapshot), args.full, &watch).await;
-        let request = rpc::SnapshotRequest { volume: volume.name.clone(), name: name.clone() };
-        if let Err(error) = cluster.delete_snapshot(request).await
-            && error.code != MetaCode::NotFound
-        {
-            eprintln!("warning: the temporary snapshot {}@{name} remains: {error}", volume.name);
-        }
-        copied
+        sources.read(cluster, "backup", copy_all).await
     };
-    let backup = Lock::hold(&repository, Access::Backup, false, work).await?;
+    let backups = Lock::hold(&repository, Access::Backup, false, work).await?;
     drop(watch);
-    let source = &backup.manifest.source;
-    let request = rpc::RecordBackupRequest {
-        volume: source.volume_id,
-        backup: backup.id.clone(),
-        snapshot_id: source.snapshot_id,
-        snapshot_ms: source.snapshot_ms,
-    };
-    super::tracking::record(cluster, request).await;
-    context.output.one(&BackupView::from(backup))
-}
-
-/// A volume whose own name contains `@` takes precedence over a snapshot.
-async fn resolve(
-    cluster: &Cluster,
-    source: &str,
-) -> Result<(rpc::Volume, Option<rpc::Snapshot>), Failure> {
-    let get = |name: &str| cluster.get_volume(rpc::GetVolumeRequest { name: name.to_owned() });
-    match (get(source).await, source.rsplit_once('@')) {
-        (Err(error), Some((volume, name))) if error.code == MetaCode::NotFound => {
-            let request = rpc::SnapshotRequest { volume: volume.to_owned(), name: name.to_owned() };
-            Ok((get(volume).await?, Some(cluster.get_snapshot(request).await?)))
-        }
-        (found, _) => Ok((found?, None)),
+    for backup in &backups {
+        let source = &backup.manifest.source;
+        let request = rpc::RecordBackupRequest {
+            volume: source.volume_id,
+            backup: backup.id.clone(),
+            snapshot_id: source.snapshot_id,
+            snapshot_ms: source.snapshot_ms,
+        };
+        super::tracking::record(cluster, request).await;
+    }
+    match backups.into_iter().map(BackupView::from).collect::<Vec<_>>().as_slice() {
+        [single] => context.output.one(single),
+        group => context.output.list(group),
     }
 }
 
 async fn copy(
     cluster: &Cluster,
     lock: &Lock<'_>,
-    (volume, snapshot): (&rpc::Volume, &rpc::Snapshot),
+    Opened { volume, snapshot, device }: &Opened,
+    group: &[Opened],
     full: bool,
     watch: Watcher<'_>,
 ) -> Result<Backup, Failure> {
@@ -95,35 +80,19 @@ async fn copy(
     source.snapshot.clone_from(&snapshot.name);
     source.snapshot_id = snapshot.id;
     source.snapshot_ms = snapshot.created_ms;
-    // Attach first: finding the base may take long, and a temporary snapshot lasts only while it has a reader.
-    let options = Open::read_only()
-        .snapshot(&snapshot.name)
-        .tool("tidewater", "backup")
-        .expiring()
-        .ignoring_limits();
-    let device = cluster.volume(&volume.name).open(options).await.map_err(GatewayError::Open)?;
-    let copied = async {
-        let mut history = History::read(lock, source.clone()).await?;
-        let status = cluster.status(rpc::StatusRequest::default()).await?;
-        let lag = if status.leader == Some(status.node) { 0 } else { FOLLOWER_LAG_MAX };
-        history.observe_log(status.applied + lag);
-        let base = base(cluster, lock, &mut history, (&source, snapshot), full).await?;
-        // The snapshot was opened by name, and the name may have been reused.
-        if !is_listed(&snapshots(cluster, &source).await?, &source) {
-            return Err(Failure::new(
-                Code::Conflict,
-                "the snapshot was deleted before it was read",
-            ));
-        }
-        Ok(backup::create(lock, &device, history, base, watch).await?)
-    };
-    let copied = copied.await;
-    if let Err(error) = device.close().await
-        && copied.is_ok()
-    {
-        eprintln!("warning: {error}");
+    if group.len() > 1 {
+        source.group = group.iter().map(|m| (m.volume.id, m.volume.name.clone())).collect();
     }
-    copied
+    let mut history = History::read(lock, source.clone()).await?;
+    let status = cluster.status(rpc::StatusRequest::default()).await?;
+    let lag = if status.leader == Some(status.node) { 0 } else { FOLLOWER_LAG_MAX };
+    history.observe_log(status.applied + lag);
+    let base = base(cluster, lock, &mut history, (&source, snapshot), full).await?;
+    // The snapshot was opened by name, and the name may have been reused.
+    if !is_listed(&snapshots(cluster, &source).await?, &source) {
+        return Err(Failure::new(Code::Conflict, "the snapshot was deleted before it was read"));
+    }
+    Ok(backup::create(lock, device, history, base, watch).await?)
 }
 
 async fn snapshots(cluster: &Cluster, source: &Source) -> Result<Vec<rpc::Snapshot>, Failure> {

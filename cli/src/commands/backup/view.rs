@@ -19,6 +19,9 @@ pub(super) struct BackupView {
     data_bytes: u64,
     read_bytes: u64,
     added_bytes: u64,
+    /// The volumes that were backed up together.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    group: Vec<String>,
 }
 
 impl From<Backup> for BackupView {
@@ -31,6 +34,7 @@ impl From<Backup> for BackupView {
             data_bytes: manifest.data_bytes(),
             read_bytes: manifest.read_bytes,
             added_bytes: manifest.added_bytes,
+            group: manifest.source.group.into_values().collect(),
             cluster: manifest.source.cluster,
             volume: manifest.source.volume,
             volume_id: manifest.source.volume_id,

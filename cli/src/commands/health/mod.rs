@@ -5,7 +5,7 @@ pub(super) mod volumes;
 
 use serde::Serialize;
 use tidewater_client::MetaCode;
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, units::counted};
 
 use super::cluster;
 use crate::{
@@ -44,7 +44,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     }
     match groups.iter().map(|group| group.total).sum::<u64>() {
         0 => Ok(()),
-        total => Err(Failure::new(Code::Unhealthy, format!("{total} findings"))),
+        total => Err(Failure::new(Code::Unhealthy, counted(total, "finding"))),
     }
 }
 

@@ -1,7 +1,7 @@
 //! `tidewater explain`.
 
 use serde::Serialize;
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, units::counted};
 
 use super::{AffinityView, BandView, cell, decision, percent, servers, span, top_rows};
 use crate::{
@@ -64,7 +64,7 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     line("")?;
     context.output.list(&view.destinations)?;
     if view.destinations_omitted > 0 {
-        line(&format!("and {} servers that ranked lower", view.destinations_omitted))?;
+        line(&format!("and {} that ranked lower", counted(view.destinations_omitted, "server")))?;
     }
     line("")?;
     context.output.list(&view.forecast)

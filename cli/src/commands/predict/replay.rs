@@ -10,6 +10,8 @@ use std::{
 use anyhow::Context as _;
 use tidewater_meta::predict::replay::{self, DemandRow, Evaluation, FleetRow, ReadError, Report};
 
+use tidewater_proto::units::counted;
+
 use super::{replay_html, replay_input};
 use crate::{
     failure::{Code, Failure},
@@ -138,15 +140,15 @@ pub(super) fn fleet_note(evaluation: &Evaluation) -> String {
         format!("{} {overload:.3}% and {:.2}", row.policy, row.capacity_needed)
     });
     format!(
-        "{} striped volumes on {} equal servers, planned every {}; the mean of {} layouts.\n\
+        "{} on {}, planned every {}; the mean of {}.\n\
          The reactive policy did best with {}.\n\
          Overload and capacity needed after placement alone: {}.",
-        setup.volumes,
-        setup.servers,
+        counted(setup.volumes, "striped volume"),
+        counted(setup.servers, "equal server"),
         duration(&round.unwrap_or((setup.round_seconds as u64).into())),
-        setup.layouts,
+        counted(setup.layouts, "layout"),
         setup.reactive_basis,
-        placement.collect::<Vec<_>>().join("; "),
+        placement.collect::<Vec<_>>().join("; ")
     )
 }
 

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use serde::Serialize;
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, units::counted};
 
 use super::{
     cell,
@@ -224,7 +224,7 @@ impl Item for StatusView {
             self.pending_decisions.to_string(),
             format!("{series} in {memory} after {steps} intervals; {series_refused} over the memory limit"),
             format!("{fits} fits, {lstm_updates} LSTM updates, {drifts} drift alarms; {backlog} series waiting"),
-            format!("found in {} of {} volumes", self.volumes_with_rhythm, self.volumes_tracked),
+            format!("found in {} of {}", self.volumes_with_rhythm, counted(self.volumes_tracked, "volume")),
             cell(self.period_ms.map(span)),
             if self.waiting_for.is_empty() { "nothing".to_owned() } else { cell(Some(waiting_for)) },
         ]);

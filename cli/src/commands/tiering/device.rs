@@ -79,6 +79,7 @@ async fn list(context: &Context) -> Result<Vec<DeviceView>, Failure> {
         let device = usage.device?;
         let state = match (usage.draining, device.used_bytes) {
             _ if device.failed => "failed",
+            (false, _) if usage.sick => "sick",
             (false, _) => "in-service",
             (true, 0) => "drained",
             (true, _) => "draining",

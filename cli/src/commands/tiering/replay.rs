@@ -5,6 +5,8 @@ use std::io::Read;
 use serde::Serialize;
 use tidewater_chunkserver::tiering::replay::{Score, Setup, replay_with_progress};
 
+use tidewater_proto::units::counted;
+
 use crate::{
     block_trace::{self, TraceError},
     failure::{Code, Failure},
@@ -76,9 +78,9 @@ pub(crate) fn run(
     }
     if output.format == Format::Table && output.headers {
         line(&format!(
-            "{} requests on {} of data. Fast tier {}, promotion delay {}, budget {}/s. \
+            "{} on {} of data. Fast tier {}, promotion delay {}, budget {}/s. \
              Ratios and disk time cover the second half of the requests.\n",
-            report.requests,
+            counted(report.requests, "request"),
             ByteSize(report.data_bytes),
             ByteSize(report.fast_tier_bytes),
             args.promotion_delay,

@@ -21,7 +21,8 @@ export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? 
 /** @type {(value: Figure) => string} */
 export function bytes(value) {
   if (value == null) return MISSING;
-  const power = Math.min(Math.floor(Math.log2(Math.max(Math.abs(value), 1)) / 10), UNITS.length - 1);
+  let power = 0;
+  while (power < UNITS.length - 1 && Math.round(Math.abs(value) / 1024 ** power) >= 1024) power += 1;
   const scaled = value / 1024 ** power;
   return `${number(scaled, Math.abs(scaled) < 100 ? 1 : 0)} ${UNITS[power]}`;
 }

@@ -42,10 +42,10 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Meta/FinishRestore Meta/CreateVolume Meta/ResizeVolume Meta/RenameVolume Meta/DeleteVolume
          Meta/RestoreVolume Meta/PurgeVolume Meta/RemoveProgram Meta/MovePrimary Meta/ForceSegment
          Jobs/CancelJob Jobs/BeginImport Jobs/FinishImport
-         Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Upgrades/FinalizeUpgrade
+         Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Outages/CheckOutage Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
          JoinTokens/CreateJoinToken JoinTokens/ListJoinTokens JoinTokens/DeleteJoinToken
-         Limits/SetVolumeLimits Limits/CreateLimitedVolume Quotas/SetQuota
+         Limits/SetVolumeLimits Limits/CreateLimitedVolume Quotas/SetQuota Sizes/GrowVolume Sizes/CreateSizedClone
          Migrations/SetReplicas Pins/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Failovers/ApplyProgram Failovers/ControlProgram
          Attachments/CreateTemporarySnapshot Attachments/ReleaseSnapshot Backups/ExpectBackups
@@ -55,9 +55,11 @@ const EXPECTED: &[(&[Role], &str)] = &[
     ),
     (
         &[Role::Admin, Role::Server],
-        "Jobs/BeginJob Jobs/LockRollback Jobs/ReportJob Backups/RecordBackup
+        "Jobs/BeginJob Jobs/LockRollback Jobs/ReportJob Backups/RecordBackup Attachments/AttributeAttachment
          Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
          Attachments/SendHeartbeats Attachments/ReportMount Attachments/OpenAncestor Attachments/GetAncestor
+         Attachments/AnnounceHandover Attachments/WithdrawHandover Attachments/WatchHandover
+         Attachments/ClaimLock Attachments/YieldLock
          Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
     ),
     (
@@ -127,7 +129,16 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Snapshots/GetSnapshot", SnapshotRequest { volume: name }),
         call!("Snapshots/FinishRollback", AttachmentRequest { session: session }),
         call!("Snapshots/FinishFlatten", AttachmentRequest { session: session }),
+        call!("Attachments/AnnounceHandover", HandoverRequest { volume: name }),
+        call!("Attachments/WithdrawHandover", HandoverRequest { volume: name }),
+        call!("Attachments/WatchHandover", WatchHandoverRequest { session: session }),
+        call!("Attachments/ClaimLock", AttachmentRequest { session: session }),
         call!("Meta/GetAttachment", AttachmentRequest { session: session }),
+        call!("Attachments/AttributeAttachment", AttributeRequest { session: session }),
+        call!(
+            "Attachments/AttributeAttachment",
+            AttributeRequest { session: own.session, program: name }
+        ),
         call!("Attachments/SendHeartbeats", SessionHeartbeats { sessions: [own.session, session] }),
         call!("Attachments/OpenAncestor", AncestorRequest { session: session, volume: own.volume }),
         call!("Attachments/OpenAncestor", AncestorRequest { session: own.session, volume: volume }),
@@ -139,6 +150,7 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Meta/Watch", WatchRequest { filter: Filter::Volume(volume) }),
         call!("Meta/Detach", DetachRequest { session: session }),
         call!("Meta/Detach", DetachRequest { session: own.session, request: name }),
+        call!("Attachments/YieldLock", AttachmentRequest { session: session }),
     ]
 }
 

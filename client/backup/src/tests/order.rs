@@ -150,3 +150,40 @@ async fn a_base_is_found_with_and_without_the_record_of_its_volume() {
     f.prune(&[&second], false).await.unwrap();
     assert_eq!(back_up(&f, 3, 9).await.1, Some(first.id));
 }
+
+/// Backups of the volumes 1 and 2, each with its snapshot id and whether it belongs to a group of both.
+fn grouped(rows: &[(u64, u64, bool)]) -> Catalog {
+    let mut all = catalog(&rows.iter().map(|row| ("c", "v", row.0, row.1)).collect::<Vec<_>>());
+    for (backup, &(_, snapshot_id, is_member)) in all.backups.iter_mut().zip(rows) {
+        backup.manifest.source.snapshot_id = snapshot_id;
+        if is_member {
+            backup.manifest.source.group = [(1, "a".to_owned()), (2, "b".to_owned())].into();
+        }
+    }
+    all
+}
+
+#[test]
+fn retention_keeps_groups_complete() {
+    let two_groups = [(1, 1, true), (2, 1, true), (1, 2, true), (2, 2, true)];
+    for (later, expected) in [
+        (&[][..], "0 1"),
+        (&[(1, 3, false)], "0 1"),
+        (&[(1, 3, true), (2, 4, true)], "0 1"),
+        (&[(1, 3, false), (2, 4, false)], "0 1 2 3"),
+        (&[(1, 3, true), (1, 4, true), (2, 4, true)], "0 1 2 3 4"),
+    ] {
+        let all = grouped(&[&two_groups[..], later].concat());
+        assert_eq!(removed(&rules(Some(1), None), &all, 9), expected, "{later:?}");
+    }
+}
+
+#[test]
+fn a_group_is_never_completed_from_another_snapshot() {
+    let all = grouped(&[(1, 1, true), (2, 1, true), (1, 2, true), (2, 3, false)]);
+    assert_eq!(all.group_of(&all.backups[1]).unwrap(), all.backups[..2]);
+    let error = all.group_of(&all.backups[2]).unwrap_err();
+    assert!(error.message.contains("incomplete: \"b\""), "{error}");
+    assert!(error.hint.unwrap().starts_with("backup 0 "));
+    assert!(all.group_of(&all.backups[3]).unwrap_err().message.contains("not part of a group"));
+}

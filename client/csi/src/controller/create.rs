@@ -6,6 +6,8 @@
 use tidewater_client::{MetaError, SnapshotError, rpc};
 use tonic::{Code, Status};
 
+use tidewater_proto::units::counted;
+
 use super::{Backend, delete, names, size::SizeRange, snapshots};
 use crate::{
     DRIVER, capability,
@@ -73,7 +75,7 @@ impl Order {
         let difference = if !self.size.contains(volume.size_bytes) {
             format!("{} bytes", volume.size_bytes)
         } else if volume.replicas != self.parameters.replicas {
-            format!("{} replicas", volume.replicas)
+            counted(volume.replicas, "replica")
         } else if !self.is_source_of(backend, volume) {
             format!("the source {:?}", volume.parent)
         } else {
@@ -122,7 +124,8 @@ async fn build(backend: &Backend, order: &Order, name: &str) -> Result<(), Statu
     // Segments are placed on the first write, which would otherwise wait for ever.
     if servers < replicas as usize {
         return Err(Status::resource_exhausted(format!(
-            r#"the parameter "replicas" is {replicas}, but the cluster has {servers} chunkservers"#
+            r#"the parameter "replicas" is {replicas}, but the cluster has {}"#,
+            counted(servers, "chunkserver")
         )));
     }
     let volume = match resume(backend, order, name).await? {

@@ -19,6 +19,10 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 /// The age at which an incomplete volume is taken to be abandoned. It has never held any data of its own.
 const ABANDONED_AFTER: Duration = Duration::from_hours(24);
+/// Holders send a heartbeat every 2 s.
+const HOLDER_SILENCE_MS: u64 = 12_000;
+/// The silence may stem from an outage of the meta nodes, so a holder gets this long after they have answered.
+const HOLDER_GRACE: Duration = Duration::from_secs(6);
 
 /// Whether the snapshot's volume must be kept. The snapshots of admins and schedules go with their volume.
 fn is_needed(snapshot: &rpc::Snapshot) -> bool {
@@ -30,12 +34,16 @@ pub(super) async fn delete(backend: &Backend, id: &str) -> Result<(), Status> {
         discard(backend, &name).await?;
     }
     let Some(volume) = backend.find_volume(id).await? else { return Ok(()) };
-    if let Some(holder) = volume.attachments.iter().find(|holder| holder.snapshot == 0) {
-        return Err(Status::failed_precondition(format!(
-            "volume {id:?} is in use by program {:?} on host {:?}; if that host is lost, run `tidewater attach \
-             detach {}`",
-            holder.program, holder.host, holder.session
-        )));
+    if !silent_holders(&volume)?.is_empty() {
+        sleep(HOLDER_GRACE).await;
+        let Some(current) = backend.find_volume(id).await? else { return Ok(()) };
+        for holder in silent_holders(&current)? {
+            let (session, force) = (holder.session, holder.mode() != rpc::AttachMode::ReadOnly);
+            let request = rpc::DetachRequest { session, force, request: String::new() };
+            found(backend.cluster.detach(request).await)
+                .map_err(|error| of_meta(&format!("detach the dead holder of {id:?}"), &error))?;
+            tracing::warn!(volume = id, host = holder.host, session, "detached a dead holder");
+        }
     }
     if backend.snapshots(id).await?.iter().any(is_needed) {
         hide(backend, &volume).await?;
@@ -45,6 +53,22 @@ pub(super) async fn delete(backend: &Backend, id: &str) -> Result<(), Status> {
     tracing::info!(volume = id, "deleted a volume");
     backend.deleted.notify_one();
     Ok(())
+}
+
+/// Returns the volume's holders, or an error if one may be alive. That includes a holder that never sends heartbeats.
+fn silent_holders(volume: &rpc::Volume) -> Result<Vec<&rpc::Attachment>, Status> {
+    let holders: Vec<_> = volume.attachments.iter().filter(|holder| holder.snapshot == 0).collect();
+    match holders
+        .iter()
+        .find(|holder| holder.heartbeat_age_ms.is_none_or(|age| age < HOLDER_SILENCE_MS))
+    {
+        None => Ok(holders),
+        Some(holder) => Err(Status::failed_precondition(format!(
+            "volume {:?} is in use by program {:?} on host {:?}; if that host is lost, run `tidewater attach \
+             detach {}`",
+            volume.name, holder.program, holder.host, holder.session
+        ))),
+    }
 }
 
 async fn hide(backend: &Backend, volume: &rpc::Volume) -> Result<(), Status> {

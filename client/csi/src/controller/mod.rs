@@ -20,7 +20,9 @@ use self::names::Names;
 pub(crate) use self::service::Controller;
 use crate::{
     args::{Global, socket_path},
-    identity, kubernetes, serve,
+    identity, kubernetes,
+    metrics::METRICS,
+    serve,
     spec::controller_server::ControllerServer,
     status::{found, of_meta},
 };
@@ -36,7 +38,7 @@ pub(crate) struct ControllerArgs {
     /// How long a deleted volume stays in the trash; 0s purges it at once
     #[arg(long, value_name = "DURATION", default_value = "24h")]
     keep_deleted: Span,
-    /// Address of the HTTP probes /healthz and /readyz
+    /// Address of the HTTP probes /healthz and /readyz, and of /metrics
     #[arg(long, value_name = "IP:PORT")]
     health_address: Option<SocketAddr>,
     #[command(flatten)]
@@ -90,6 +92,7 @@ impl Backend {
 }
 
 pub(crate) fn run(global: &Global, args: ControllerArgs) -> anyhow::Result<()> {
+    METRICS.set_role("csi-controller");
     serve::block_on(async move {
         let cluster = global.cluster()?;
         let backend = Arc::new(Backend {
@@ -107,7 +110,7 @@ pub(crate) fn run(global: &Global, args: ControllerArgs) -> anyhow::Result<()> {
         let loops = kubernetes::run(&args.loops, controller, cluster.clone(), serve::terminated());
         let result = tokio::select! {
             served = server => served.context("cannot serve the CSI socket"),
-            probed = serve::health(args.health_address, Some(cluster.clone())) => probed,
+            probed = serve::health(args.health_address, Some(cluster.clone()), || Ok(())) => probed,
             never = delete::sweep_forever(&backend) => match never {},
             stopped = Box::pin(loops) => stopped,
         };

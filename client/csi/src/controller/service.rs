@@ -1,12 +1,16 @@
 //! The gRPC handlers, which the Kubernetes loops call directly. They add exclusion and deadlines.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use tonic::{Request, Response, Status};
 
-use super::{Backend, create, delete, inventory, size::SizeRange, snapshots};
+use super::{Backend, create, delete, inventory, names, size::SizeRange, snapshots};
 use crate::{
     capability,
+    metrics::METRICS,
     operations::Operations,
     parameters::RESERVED_PREFIX,
     spec::{
@@ -44,6 +48,18 @@ impl Controller {
         Self { backend, operations: Operations::default() }
     }
 
+    async fn run<T: Send + 'static>(
+        &self,
+        method: &str,
+        key: &str,
+        work: impl Future<Output = Result<T, Status>> + Send + 'static,
+    ) -> Result<T, Status> {
+        let began = Instant::now();
+        let result = self.operations.run(key, DEADLINE, Box::pin(work)).await;
+        METRICS.count_operation(method, result.as_ref().err(), began);
+        result
+    }
+
     /// The id that the volume called `name` has, or would have.
     pub(crate) fn volume_id(&self, name: &str) -> String {
         self.backend.names.volume(name)
@@ -56,14 +72,22 @@ impl Controller {
         let order = create::Order::new(&self.backend, request)?;
         let (key, backend) = (order.id.clone(), Arc::clone(&self.backend));
         let work = async move { Box::pin(create::create(&backend, order)).await };
-        self.operations.run(&key, DEADLINE, work).await
+        self.run("CreateVolume", &key, work).await
     }
 
     pub(crate) async fn delete(&self, id: &str) -> Result<(), Status> {
         required("volume_id", id)?;
         let (volume, backend) = (id.to_owned(), Arc::clone(&self.backend));
         let work = async move { delete::delete(&backend, &volume).await };
-        self.operations.run(id, DEADLINE, work).await
+        self.run("DeleteVolume", id, work).await
+    }
+
+    /// Deletes the snapshot that was requested as `name`, if it exists. Fails while its creation is still running.
+    pub(crate) async fn abandon_snapshot(&self, volume: &str, name: &str) -> Result<(), Status> {
+        let (id, backend) =
+            (format!("{volume}@{}", names::snapshot(name)), Arc::clone(&self.backend));
+        self.run("DeleteSnapshot", volume, async move { snapshots::delete(&backend, &id).await })
+            .await
     }
 
     /// Returns the volume's new size.
@@ -72,7 +96,7 @@ impl Controller {
         let size = SizeRange::new(Some(range))?;
         let (volume, backend) = (id.to_owned(), Arc::clone(&self.backend));
         let work = async move { create::expand(&backend, &volume, size).await };
-        self.operations.run(id, DEADLINE, work).await
+        self.run("ControllerExpandVolume", id, work).await
     }
 }
 
@@ -166,7 +190,7 @@ impl spec::controller_server::Controller for Controller {
         // Excluding other operations on the volume keeps a deletion from overlooking the snapshot.
         let (key, backend) = (volume.clone(), Arc::clone(&self.backend));
         let work = async move { snapshots::create(&backend, &volume, &name).await };
-        let snapshot = Some(self.operations.run(&key, DEADLINE, work).await?);
+        let snapshot = Some(self.run("CreateSnapshot", &key, work).await?);
         Ok(Response::new(spec::CreateSnapshotResponse { snapshot }))
     }
 
@@ -178,7 +202,7 @@ impl spec::controller_server::Controller for Controller {
         required("snapshot_id", &id)?;
         let (key, backend) = (id.clone(), Arc::clone(&self.backend));
         let work = async move { snapshots::delete(&backend, &id).await };
-        self.operations.run(&key, DEADLINE, work).await?;
+        self.run("DeleteSnapshot", &key, work).await?;
         Ok(Response::new(spec::DeleteSnapshotResponse {}))
     }
 

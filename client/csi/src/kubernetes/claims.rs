@@ -19,7 +19,7 @@ use kube::{
 };
 
 use super::{
-    finalizer, quantity,
+    affinity, finalizer, quantity,
     reconcile::{Context, Error},
     resize,
     source::{self, Source},
@@ -82,7 +82,9 @@ async fn settle(context: &Context, cached: &PersistentVolumeClaim) -> Result<(),
             claim = finalizer::set(&claims, claim, FINALIZER, true).await?;
             let created = context.controller.create(plan.request.clone()).await?;
             let note = format!("created volume {:?} for {name}", created.volume_id);
-            volumes.create(&PostParams::default(), &plan.describe(&claim, created)).await?;
+            volumes
+                .create(&PostParams::default(), &plan.describe(context, &claim, created))
+                .await?;
             let object = claim.object_ref(&());
             context.event(&object, EventType::Normal, "ProvisioningSucceeded", note).await;
         } else if finalizer::is_set(&claim, FINALIZER) {
@@ -142,8 +144,14 @@ impl Plan {
     }
 
     /// The persistent volume for `created`, reserved for `claim`. Kubernetes then binds the two.
-    fn describe(self, claim: &PersistentVolumeClaim, created: spec::Volume) -> PersistentVolume {
+    fn describe(
+        self,
+        context: &Context,
+        claim: &PersistentVolumeClaim,
+        created: spec::Volume,
+    ) -> PersistentVolume {
         let wanted = claim.spec.clone().unwrap_or_default();
+        let node_affinity = affinity::of_volume(&context.node_labels, &self.class);
         PersistentVolume {
             metadata: ObjectMeta {
                 name: Some(self.request.name),
@@ -162,6 +170,7 @@ impl Plan {
                     fs_type: self.file_system,
                     ..CSIPersistentVolumeSource::default()
                 }),
+                node_affinity,
                 mount_options: self.class.mount_options,
                 persistent_volume_reclaim_policy: self.class.reclaim_policy,
                 storage_class_name: self.class.metadata.name,

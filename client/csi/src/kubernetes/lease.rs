@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::reconcile::{Error, within};
 
 const NAME: &str = "tidewater-csi-controller";
-const INTERVAL: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(1);
 /// A standby takes over after this long without a renewal. It is shorter than the detection of a lost node.
-const DURATION_SECONDS: u16 = 10;
+const DURATION_SECONDS: u16 = 8;
 /// The holder stops after this long without a renewal.
-const HOLD: Duration = Duration::from_secs(8);
+const HOLD: Duration = Duration::from_secs(7);
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) struct Election {

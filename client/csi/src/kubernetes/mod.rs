@@ -1,31 +1,49 @@
 //! The loops that act on Kubernetes objects in place of the usual CSI sidecars. Only the holder of a lease runs them.
 
+mod affinity;
 mod claims;
 mod finalizer;
+mod guard;
 mod lease;
 mod node_loss;
 mod quantity;
 mod reconcile;
 mod resize;
+mod snapshots;
 mod source;
 mod volumes;
 
-use std::{cell::RefCell, convert::Infallible, sync::Arc, time::Duration};
+use std::{cell::RefCell, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolume};
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, NodeSelectorRequirement, PersistentVolume,
+};
 use tidewater_client::Cluster;
 
 use self::{lease::Election, node_loss::Observations, reconcile::Context};
-use crate::{DRIVER, controller::Controller};
+use crate::{DRIVER, controller::Controller, metrics::METRICS};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct LoopArgs {
     /// Also provision, delete and resize the volumes of Kubernetes claims, and handle lost nodes
     #[arg(long)]
     kubernetes: bool,
+    /// Also serve volume snapshot objects, in place of the csi-snapshotter sidecar
+    #[arg(long, requires = "kubernetes")]
+    snapshots: bool,
+    /// Make drains wait while the chart's servers need their node
+    #[arg(long, requires = "kubernetes")]
+    drain_guard: bool,
+    /// Leave lost nodes and their pods alone
+    #[arg(long, requires = "kubernetes")]
+    ignore_node_loss: bool,
+    /// A label of the nodes that run the node plugin, for the node affinity of new volumes (repeatable)
+    #[arg(long, requires = "kubernetes", value_name = "KEY=VALUE", value_parser = affinity::parse_label)]
+    node_label: Vec<NodeSelectorRequirement>,
     /// Namespace of the lease that elects the active controller (default the pod's)
     #[arg(long, env = "POD_NAMESPACE")]
     namespace: Option<String>,
@@ -53,7 +71,7 @@ pub(crate) async fn run(
     let identity = args.identity.clone().filter(|name| !name.is_empty());
     let identity = identity.unwrap_or_else(|| format!("{:016x}", rand::random::<u64>()));
     let mut election = Election::new(client.clone(), &namespace, &identity);
-    let context = Arc::new(Context::new(client, controller, identity));
+    let context = Arc::new(Context::new(client, controller, identity, args.node_label.clone()));
 
     // A standby observes too, so that it can act at once if the active controller was on the lost node.
     let observations = RefCell::new(Observations::default());
@@ -61,15 +79,18 @@ pub(crate) async fn run(
         loop {
             election.acquire().await;
             tracing::info!("this controller is now active");
+            METRICS.active.set(1);
             tokio::select! {
                 () = election.keep() => tracing::warn!("this controller has lost its lease"),
-                never = Box::pin(act(&context, &cluster, &observations)) => break never,
+                () = Box::pin(act(args, &namespace, &context, &cluster, &observations)) => break,
             }
+            METRICS.active.set(0);
+            METRICS.nodes_needed.set(0);
         }
     };
     tokio::select! {
-        never = node_loss::observe(&context.client, &cluster, &observations) => match never {},
-        never = lead => match never {},
+        never = node_loss::observe(&context.client, &cluster, &observations), if !args.ignore_node_loss => match never {},
+        () = lead => {}
         () = stop => {}
     }
     election.release().await;
@@ -77,14 +98,22 @@ pub(crate) async fn run(
 }
 
 async fn act(
+    args: &LoopArgs,
+    namespace: &str,
     context: &Arc<Context>,
     cluster: &Cluster,
     observations: &RefCell<Observations>,
-) -> Infallible {
+) {
     let (_, claims) = reconcile::all(context, claims::reconcile);
     let (store, volumes) = reconcile::all(context, volumes::reconcile);
     let evictions = node_loss::evict(context, cluster, observations, store);
-    tokio::join!(claims, volumes, evictions).2
+    tokio::select! {
+        () = claims => {}
+        () = volumes => {}
+        never = evictions, if !args.ignore_node_loss => match never {},
+        () = Box::pin(snapshots::run(context)), if args.snapshots => {}
+        () = Box::pin(guard::run(&context.client, namespace, cluster)), if args.drain_guard => {}
+    }
 }
 
 /// The CSI source of a volume of this driver.

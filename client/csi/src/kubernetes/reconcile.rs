@@ -8,12 +8,15 @@ use std::{
 };
 
 use futures::StreamExt as _;
-use k8s_openapi::{api::core::v1::ObjectReference, serde::de::DeserializeOwned};
+use k8s_openapi::{
+    api::core::v1::{NodeSelectorRequirement, ObjectReference},
+    serde::de::DeserializeOwned,
+};
 use kube::{
     Api, Client, Resource, ResourceExt as _,
     runtime::{
         controller::{self, Action},
-        events::{Event, EventType, Recorder, Reporter},
+        events::EventType,
         reflector::Store,
         watcher,
     },
@@ -21,9 +24,8 @@ use kube::{
 use tidewater_proto::numeric::Backoff;
 use tokio::time::timeout;
 use tonic::{Code, Status};
-use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{DRIVER, controller::Controller};
+use crate::{controller::Controller, events::Events};
 
 /// Maximum concurrent reconciliations per kind of Kubernetes object.
 const CONCURRENCY: u16 = 16;
@@ -32,9 +34,6 @@ const DEADLINE: Duration = Duration::from_secs(90);
 const RETRY: Backoff<Duration> = Backoff::new(Duration::from_millis(500), Duration::from_mins(1));
 /// Objects whose failures are counted. An object that is deleted while it fails leaves its count behind.
 const FAILING_MAX: usize = 100_000;
-const EVENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The API server refuses an event with a longer note.
-const NOTE_BYTES_MAX: usize = 1_024;
 
 /// Why an object could not be reconciled. Every step is repeated later.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +58,7 @@ fn explain(error: &kube::Error) -> String {
 
 impl Error {
     /// Whether the step only met a concurrent change, which users need not hear of.
-    fn is_race(&self) -> bool {
+    pub(super) fn is_race(&self) -> bool {
         match self {
             Self::Kubernetes(kube::Error::Api(status)) => matches!(status.code, 404 | 409),
             Self::Storage(status) => status.code() == Code::Aborted,
@@ -79,34 +78,32 @@ pub(super) async fn within<T, E: Into<Error>>(
 pub(super) struct Context {
     pub(super) client: Client,
     pub(super) controller: Controller,
-    recorder: Recorder,
+    /// Selects the nodes that run the node plugin.
+    pub(super) node_labels: Vec<NodeSelectorRequirement>,
+    events: Events,
     /// Consecutive failures, by the object's UID.
     failures: Mutex<BTreeMap<Option<String>, u32>>,
 }
 
 impl Context {
-    pub(super) fn new(client: Client, controller: Controller, identity: String) -> Self {
-        let reporter = Reporter { controller: DRIVER.to_owned(), instance: Some(identity) };
-        let recorder = Recorder::new(client.clone(), reporter);
-        Self { client, controller, recorder, failures: Mutex::default() }
+    pub(super) fn new(
+        client: Client,
+        controller: Controller,
+        identity: String,
+        node_labels: Vec<NodeSelectorRequirement>,
+    ) -> Self {
+        let events = Events::new(client.clone(), identity);
+        Self { client, controller, node_labels, events, failures: Mutex::default() }
     }
 
-    /// Records an event on `object`. A failure is only logged, because nothing depends on events.
     pub(super) async fn event(
         &self,
         object: &ObjectReference,
         type_: EventType,
         reason: &str,
-        mut note: String,
+        note: String,
     ) {
-        note.truncate(note.floor_char_boundary(NOTE_BYTES_MAX));
-        // The recorder merges events that differ only in their notes, which would hide a new error behind an old one.
-        let action = format!("{reason}-{:08x}", xxh3_64(note.as_bytes()) as u32);
-        let (reason, note) = (reason.to_owned(), Some(note));
-        let event = Event { type_, reason, note, action, secondary: None };
-        if let Err(error) = within(EVENT_TIMEOUT, self.recorder.publish(&event, object)).await {
-            tracing::warn!(%error, reason = event.reason, "cannot record an event");
-        }
+        self.events.record(object, type_, reason, note).await;
     }
 
     /// Runs `step`, and records its failure on `object` as a warning with this `reason`.

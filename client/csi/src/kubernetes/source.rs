@@ -3,15 +3,13 @@
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
 };
-use kube::{
-    Api, ResourceExt as _,
-    api::{ApiResource, DynamicObject, GroupVersionKind},
-};
+use kube::{Api, ResourceExt as _, api::DynamicObject};
 
 use super::{
     claims::bound_to,
     our_source,
     reconcile::{Context, Error},
+    snapshots::resource,
 };
 use crate::{
     DRIVER,
@@ -93,9 +91,6 @@ fn volume_source(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Fo
 }
 
 async fn of_snapshot(context: &Context, namespace: &str, name: &str) -> kube::Result<Found> {
-    let resource = |kind: &str, plural: &str| {
-        ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(SNAPSHOT.0, "v1", kind), plural)
-    };
     let snapshots = resource(SNAPSHOT.1, "volumesnapshots");
     let contents = resource("VolumeSnapshotContent", "volumesnapshotcontents");
     let snapshots =

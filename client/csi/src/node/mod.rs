@@ -1,21 +1,25 @@
 //! The node plugin and its keeper. See docs/internals/kubernetes.md.
 
 mod cgroup;
+mod claim;
+mod monitor;
+mod prerequisites;
 mod programs;
 mod publications;
 mod registration;
 mod service;
 mod socket;
 mod takeover;
+mod trim;
 mod volumes;
 mod workload;
 
 use std::{
     net::SocketAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -24,16 +28,19 @@ use std::{
 use anyhow::{Context as _, ensure};
 use tidewater_client::{Cluster, tls};
 use tidewater_mount::{Driver, SharedServer};
+use tidewater_proto::units::Span;
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tonic::transport::Server;
 
 use self::{
-    programs::Programs, publications::Publications, service::Service, volumes::Volumes,
-    workload::Workloads,
+    monitor::Monitor, prerequisites::Prerequisites, programs::Programs, publications::Publications,
+    service::Service, volumes::Volumes, workload::Workloads,
 };
 use crate::{
     args::{Global, socket_path},
-    identity, serve,
+    identity,
+    metrics::{METRICS, Measured},
+    serve,
     spec::node_server::NodeServer,
 };
 
@@ -72,7 +79,16 @@ pub(crate) struct NodeArgs {
     /// Block device driver; the default is nbd if its kernel module is loaded, and otherwise fuse
     #[arg(long, value_enum)]
     driver: Option<DriverName>,
-    /// Serve /healthz and /readyz on this address
+    /// Be ready even on a kernel on which a restart of the plugin ends all mounts
+    #[arg(long)]
+    allow_mount_loss: bool,
+    /// Evict a pod that has a controller when its volume is lost or becomes read-only
+    #[arg(long, requires = "kubernetes")]
+    replace_pods: bool,
+    /// Time between trims of each file system, or 0s for none
+    #[arg(long, value_name = "DURATION", default_value = "24h")]
+    trim_interval: Span,
+    /// Serve /healthz, /readyz and /metrics on this address
     #[arg(long, value_name = "ADDRESS")]
     health_address: Option<SocketAddr>,
 }
@@ -127,6 +143,7 @@ impl Drop for Exit {
 /// Runs the node plugin until it is asked to stop and the keeper holds every mount.
 pub(crate) fn run(global: &Global, args: NodeArgs) -> anyhow::Result<()> {
     check(&args)?;
+    METRICS.set_role("csi-node");
     // The runtime's threads inherit this.
     tidewater_mount::set_io_flusher(true);
     serve::block_on(async {
@@ -162,14 +179,15 @@ fn check(args: &NodeArgs) -> anyhow::Result<()> {
 async fn serve_node(cluster: Cluster, args: NodeArgs) -> anyhow::Result<()> {
     let api = if args.kubernetes { Some(kube::Client::try_default().await) } else { None };
     let api = api.transpose().context("cannot configure the Kubernetes client")?;
-    let workloads = Arc::new(Workloads::new(api, args.node_name.clone(), args.program_prefix));
+    let workloads =
+        Arc::new(Workloads::new(api.clone(), args.node_name.clone(), args.program_prefix));
     let state = args.shared.state_dir;
     let (shared, directory, runtime) = (cluster.clone(), state.clone(), Handle::current());
     let server = spawn_blocking(move || SharedServer::open(shared, &directory, runtime)).await??;
     let programs = Programs::new(cluster.clone(), Arc::clone(&workloads), args.cgroup_root);
     let publications = Publications::open(state.join("published"), programs)
         .with_context(|| format!("cannot read the published volumes in {}", state.display()))?;
-    let service = Service::new(Volumes {
+    let volumes = Arc::new(Volumes {
         cluster: cluster.clone(),
         server: server.clone(),
         driver: args.driver.map(Driver::from),
@@ -178,14 +196,33 @@ async fn serve_node(cluster: Cluster, args: NodeArgs) -> anyhow::Result<()> {
         publications,
         runtime: Handle::current(),
     });
+    if let Some(api) = api {
+        let monitor = Monitor::new(api, volumes.node.clone(), args.replace_pods);
+        tokio::spawn(monitor.run(Arc::clone(&volumes)));
+    }
+    if !args.trim_interval.0.is_zero() {
+        tokio::spawn(trim::run(Arc::clone(&volumes), args.trim_interval.0));
+    }
+    let prerequisites = Arc::new(Prerequisites {
+        driver: volumes.driver,
+        allows_mount_loss: args.allow_mount_loss,
+        kubelet_directory: args
+            .registration_dir
+            .as_deref()
+            .and_then(Path::parent)
+            .map(Path::to_path_buf),
+        registration: Mutex::default(),
+    });
+    let probed = Arc::clone(&prerequisites);
+    let service = Service::new(volumes);
     let routes = || {
         Server::builder()
             .add_service(identity::service())
-            .add_service(NodeServer::new(service.clone()))
+            .add_service(Measured(NodeServer::new(service.clone())))
     };
     let registered = async {
         match &args.registration_dir {
-            Some(directory) => registration::run(directory, &args.socket).await,
+            Some(directory) => registration::run(directory, &args.socket, &prerequisites).await,
             None => std::future::pending().await,
         }
     };
@@ -200,7 +237,7 @@ async fn serve_node(cluster: Cluster, args: NodeArgs) -> anyhow::Result<()> {
         biased;
         failed = socket::serve_always(&args.socket, routes) => failed,
         failed = registered => failed,
-        failed = serve::health(args.health_address, Some(cluster)) => failed,
+        failed = serve::health(args.health_address, Some(cluster), move || probed.check()) => failed,
         left = stopped => Ok(left?),
     }
 }

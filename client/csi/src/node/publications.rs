@@ -81,6 +81,10 @@ impl Publications {
         table.follow_pods();
     }
 
+    pub(super) fn all(&self) -> Vec<Publication> {
+        self.table().by_target.values().cloned().collect()
+    }
+
     pub(super) fn volume_at(&self, target: &Path) -> Option<String> {
         self.table().by_target.get(target).map(|found| found.volume.clone())
     }

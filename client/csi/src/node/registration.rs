@@ -2,6 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -12,7 +13,10 @@ use tokio::{
 };
 use tonic::{Request, Response, Status, transport::Server};
 
-use super::socket;
+use super::{
+    prerequisites::{Caller, Prerequisites},
+    socket,
+};
 use crate::{
     DRIVER,
     kubelet::{
@@ -40,6 +44,7 @@ pub(super) fn check_socket(path: &Path) -> anyhow::Result<()> {
 
 struct Registrar {
     endpoint: String,
+    prerequisites: Arc<Prerequisites>,
     /// The kubelet's latest verdict.
     is_registered: watch::Sender<Option<bool>>,
 }
@@ -59,12 +64,16 @@ impl Registration for Registrar {
         &self,
         request: Request<RegistrationStatus>,
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
+        let kubelet = Caller::of(&request);
         let RegistrationStatus { plugin_registered, error } = request.into_inner();
         if plugin_registered {
             tracing::info!("registered with the kubelet");
         } else {
             tracing::warn!(error, "the kubelet refused the registration; trying again");
         }
+        let refusal = || format!("the kubelet has refused the plugin: {error}");
+        self.prerequisites
+            .set_registration(plugin_registered.then_some(kubelet).ok_or_else(refusal));
         self.is_registered.send_replace(Some(plugin_registered));
         Ok(Response::new(RegistrationStatusResponse {}))
     }
@@ -80,11 +89,19 @@ impl Drop for Registered {
 }
 
 /// Keeps the plugin at `endpoint` registered until the future is dropped. Returns only an error.
-pub(super) async fn run(directory: &Path, endpoint: &Path) -> anyhow::Result<()> {
+pub(super) async fn run(
+    directory: &Path,
+    endpoint: &Path,
+    prerequisites: &Arc<Prerequisites>,
+) -> anyhow::Result<()> {
     let socket = Registered(directory.join(format!("{DRIVER}@reg.sock")));
     loop {
         let (is_registered, mut verdict) = watch::channel(None);
-        let registrar = Registrar { endpoint: endpoint.display().to_string(), is_registered };
+        let registrar = Registrar {
+            endpoint: endpoint.display().to_string(),
+            prerequisites: Arc::clone(prerequisites),
+            is_registered,
+        };
         let routes = Server::builder().add_service(RegistrationServer::new(registrar));
         let failed = async {
             if timeout(ANSWER_TIMEOUT, verdict.wait_for(Option::is_some)).await.is_err() {

@@ -15,6 +15,7 @@ use tokio::{
 use tonic::{Request, Response, Status};
 
 use super::{
+    prerequisites::Caller,
     publications::Publication,
     volumes::{Staging, Volumes},
     workload::PodName,
@@ -22,7 +23,7 @@ use super::{
 use crate::{
     capability,
     operations::Operations,
-    parameters::FS_TYPE,
+    parameters::{EVICT, FS_TYPE, ON_NODE_LOSS},
     spec::{
         self,
         node_server::Node,
@@ -55,12 +56,8 @@ pub(super) struct Service {
 }
 
 impl Service {
-    pub(super) fn new(volumes: Volumes) -> Self {
-        Self {
-            volumes: Arc::new(volumes),
-            operations: Operations::default(),
-            running: Arc::default(),
-        }
+    pub(super) fn new(volumes: Arc<Volumes>) -> Self {
+        Self { volumes, operations: Operations::default(), running: Arc::default() }
     }
 
     /// Waits for the running operations, and refuses others for as long as the guard lives.
@@ -87,9 +84,18 @@ impl Service {
         done.inspect_err(|status| tracing::warn!(code = ?status.code(), "{}", status.message()))
     }
 
-    async fn stage(&self, staging: Staging) -> Result<(), Status> {
-        self.run(volume_key(&staging.volume), DEADLINE, move |volumes| volumes.stage(&staging))
-            .await
+    /// Stages a volume, provided that the caller would see a mount at `path`.
+    async fn stage(&self, staging: Staging, caller: Caller, path: PathBuf) -> Result<(), Status> {
+        self.run(volume_key(&staging.volume), DEADLINE, move |volumes| {
+            caller.check_sees(&path).map_err(|why| {
+                Status::failed_precondition(format!(
+                    "cannot mount volume {:?}: {why}",
+                    staging.volume
+                ))
+            })?;
+            volumes.stage(&staging)
+        })
+        .await
     }
 }
 
@@ -130,8 +136,15 @@ fn staging(
     capability::check(capability).map_err(Status::invalid_argument)?;
     let read_only =
         matches!(mode(capability), Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly);
-    let mut staging =
-        Staging { volume, directory: None, read_only, file_system: FileSystem::Ext4, flags: None };
+    let mut staging = Staging {
+        volume,
+        directory: None,
+        read_only,
+        file_system: FileSystem::Ext4,
+        flags: Vec::new(),
+        is_movable: mode(capability) == Mode::MultiNodeMultiWriter,
+        waits_for_lost_node: context.get(ON_NODE_LOSS).is_none_or(|policy| policy != EVICT),
+    };
     let Some(AccessType::Mount(mount)) = &capability.access_type else { return Ok(staging) };
     let named = Some(&mount.fs_type).filter(|name| !name.is_empty()).or(context.get(FS_TYPE));
     staging.file_system = match named.map(|name| name.trim().to_lowercase()).as_deref() {
@@ -143,11 +156,9 @@ fn staging(
             )));
         }
     };
-    let flags: Vec<_> =
-        mount.mount_flags.iter().map(|flag| flag.trim()).filter(|flag| !flag.is_empty()).collect();
-    let flags = flags.join(",");
-    staging.read_only |= flags.split(',').rfind(|flag| ["ro", "rw"].contains(flag)) == Some("ro");
-    staging.flags = Some(flags).filter(|flags| !flags.is_empty());
+    let flags = mount.mount_flags.iter().flat_map(|flags| flags.split(',')).map(str::trim);
+    staging.flags = flags.filter(|flag| !flag.is_empty()).map(str::to_owned).collect();
+    staging.read_only |= staging.has_read_only_flag();
     staging.directory = Some(directory);
     Ok(staging)
 }
@@ -182,11 +193,11 @@ impl Node for Service {
         &self,
         request: Request<spec::NodeStageVolumeRequest>,
     ) -> Reply<spec::NodeStageVolumeResponse> {
-        let request = request.into_inner();
+        let (caller, request) = (Caller::of(&request), request.into_inner());
         let (directory, capability) =
             (&request.staging_target_path, request.volume_capability.as_ref());
-        self.stage(staging(request.volume_id, directory, capability, &request.volume_context)?)
-            .await?;
+        let staging = staging(request.volume_id, directory, capability, &request.volume_context)?;
+        self.stage(staging, caller, path("staging_target_path", directory)?).await?;
         Ok(Response::new(spec::NodeStageVolumeResponse {}))
     }
 
@@ -209,20 +220,20 @@ impl Node for Service {
         &self,
         request: Request<spec::NodePublishVolumeRequest>,
     ) -> Reply<spec::NodePublishVolumeResponse> {
-        let request = request.into_inner();
+        let (caller, request) = (Caller::of(&request), request.into_inner());
         let target = path("target_path", &request.target_path)?;
         let (capability, context) = (request.volume_capability.as_ref(), &request.volume_context);
         let staging =
             staging(request.volume_id, &request.staging_target_path, capability, context)?;
         let is_exclusive = capability.map(mode) == Some(Mode::SingleNodeSingleWriter);
-        let read_only = request.readonly || staging.read_only;
+        let read_only = request.readonly;
         let publication = Publication {
             volume: staging.volume.clone(),
             target,
             pod: PodName::of_context(context),
         };
         // After a reboot or the loss of a mount, the kubelet may still believe that the volume is staged.
-        self.stage(staging).await?;
+        self.stage(staging, caller, publication.target.clone()).await?;
         let key = target_key(&publication.target);
         self.run(key, SHORT_DEADLINE, move |volumes| {
             volumes.publish(&publication, read_only, is_exclusive)

@@ -1,15 +1,20 @@
-//! Ends the attachments of holders that are gone, and of no others.
+//! Obtains a volume that has another holder. Only a holder that is gone is fenced.
 //!
 //! A forced detach names a session, and a holder that restarts gets a new one. So a holder that has come back since it
 //! was judged is never fenced.
 
 use std::time::{Duration, Instant};
 
-use tidewater_client::{Cluster, MetaCode, MetaError, rpc};
+use kube::ResourceExt as _;
+use tidewater_client::{Cluster, Handover, MetaCode, MetaError, rpc};
 use tidewater_mount::Holder;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
+use super::{
+    volumes::{Staging, Volumes},
+    workload::has_finished,
+};
 use crate::status::of_meta;
 
 /// Silence after which a heartbeat has expired. Holders send one every 2 s.
@@ -54,8 +59,35 @@ async fn fence(cluster: &Cluster, attachment: &rpc::Attachment) -> Result<(), Me
     }
 }
 
-/// Watches the volume's writer until it detaches, sends a heartbeat or expires. An expired writer is fenced.
-pub(super) async fn fence_expired(cluster: &Cluster, volume: &str) -> Result<(), Status> {
+/// Fails while a pod on the silent holder's node has the volume. Kubernetes replaces the pods of a Deployment without
+/// waiting for them to stop.
+async fn check_abandoned(
+    volumes: &Volumes,
+    volume: &str,
+    holder: &rpc::Attachment,
+) -> Result<(), Status> {
+    let node = holder.topology.as_ref().map_or("", |topology| topology.host.as_str());
+    if node.is_empty() || node == volumes.node {
+        return Ok(());
+    }
+    let claim = volumes.workloads.claim(volume, node).await.map_err(|error| {
+        Status::unavailable(format!(
+            "cannot stage volume {volume:?}: cannot list its pods on node {node:?}: {error}"
+        ))
+    })?;
+    let Some(pod) = claim.pods.iter().find(|pod| !has_finished(pod)) else { return Ok(()) };
+    Err(Status::failed_precondition(format!(
+        "cannot stage volume {volume:?}: it has `onNodeLoss: wait`, and a pod may still run on the silent node \
+         {node:?}; if that node is down, run `kubectl -n {} delete pod {} --force`",
+        pod.namespace().unwrap_or_default(),
+        pod.name_any()
+    )))
+}
+
+/// Watches the volume's writer until it detaches, sends a heartbeat or expires. An expired writer is fenced, and a live
+/// writer of a movable volume becomes the source of a handover.
+pub(super) async fn resolve_conflict(volumes: &Volumes, wanted: &Staging) -> Result<(), Status> {
+    let (cluster, volume) = (&volumes.cluster, wanted.volume.as_str());
     let failed = |error| of_meta(&format!("stage volume {volume:?}"), &error);
     // A read-only mount excludes writers, as a writer does.
     let is_writer = |found: &rpc::Attachment| {
@@ -75,6 +107,9 @@ pub(super) async fn fence_expired(cluster: &Cluster, volume: &str) -> Result<(),
         let rpc::Attachment { program, instance, host, session, .. } = &now;
         match judge(age(&writer), age(&now), watched) {
             Verdict::Expired => {
+                if wanted.waits_for_lost_node {
+                    check_abandoned(volumes, volume, &now).await?;
+                }
                 tracing::warn!(
                     volume,
                     program,
@@ -85,10 +120,19 @@ pub(super) async fn fence_expired(cluster: &Cluster, volume: &str) -> Result<(),
                 return fence(cluster, &now).await.map_err(failed);
             }
             Verdict::Undecided if began.elapsed() < 2 * WATCH_MAX => writer = now,
+            Verdict::Alive if wanted.is_movable => {
+                let handover = Handover::to(&volumes.node);
+                return cluster
+                    .announce_handover(volume, &handover)
+                    .await
+                    .map(drop)
+                    .map_err(failed);
+            }
             Verdict::Undecided | Verdict::Alive => {
                 return Err(Status::failed_precondition(format!(
-                    "cannot stage volume {volume:?}: instance {instance:?} of program {program:?} on host {host:?} is \
-                     using it; stop that instance, or fence it with `tidewater attach detach {session}`"
+                    "cannot stage volume {volume:?}: host {host:?} is using it, and attached it for instance \
+                     {instance:?} of program {program:?}; stop the pods and processes that have it open there, or \
+                     fence them with `tidewater attach detach {session}`"
                 )));
             }
         }

@@ -16,6 +16,7 @@ use tokio::runtime::Handle;
 use tonic::{Code, Status};
 
 use super::{
+    claim::Claim,
     publications::{Publication, Publications},
     takeover,
     workload::Workloads,
@@ -30,7 +31,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const GROW_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// How a volume is to be staged.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Staging {
     pub(super) volume: String,
     /// The mount point, or `None` for a raw block volume.
@@ -38,8 +39,27 @@ pub(super) struct Staging {
     pub(super) read_only: bool,
     /// The file system to create if the volume is blank.
     pub(super) file_system: FileSystem,
-    /// Comma-separated mount options.
-    pub(super) flags: Option<String>,
+    /// The mount options.
+    pub(super) flags: Vec<String>,
+    /// Whether the volume's lock may move between nodes, for live migration.
+    pub(super) is_movable: bool,
+    /// Whether a pod on a silent node keeps the volume.
+    pub(super) waits_for_lost_node: bool,
+}
+
+impl Staging {
+    pub(super) fn has_read_only_flag(&self) -> bool {
+        let last = self.flags.iter().rfind(|flag| ["ro", "rw"].contains(&flag.as_str()));
+        last.is_some_and(|flag| flag == "ro")
+    }
+
+    fn mount_options(&self) -> Option<String> {
+        let mut flags: Vec<_> = self.flags.iter().map(String::as_str).collect();
+        if !self.read_only && !flags.contains(&"nodiscard") && !flags.contains(&"discard") {
+            flags.push("discard");
+        }
+        (!flags.is_empty()).then(|| flags.join(","))
+    }
 }
 
 pub(super) struct Volumes {
@@ -75,7 +95,7 @@ impl Step<'_> {
                 return self.status(Code::FailedPrecondition, why);
             }
             Error::StillAttached => {
-                let why = "it is unmounted here, but still in use in another mount namespace, or waiting for the cluster";
+                let why = "it is unmounted here, but a process still has it open, or it is waiting for the cluster";
                 return self.status(Code::Unavailable, why);
             }
             Error::Open(_) | Error::NoDriver => Code::FailedPrecondition,
@@ -87,27 +107,44 @@ impl Step<'_> {
 }
 
 impl Volumes {
-    pub(super) fn stage(&self, wanted: &Staging) -> Result<(), Status> {
-        let step = Step("stage", &wanted.volume);
+    pub(super) fn stage(&self, asked: &Staging) -> Result<(), Status> {
+        let step = Step("stage", &asked.volume);
         let failed = |error| step.failed(error);
-        let mounts = self.server.confirmed_mounts(&wanted.volume).map_err(failed)?;
-        if let Some(live) = mounts.iter().find(|mount| is_live(mount)) {
-            if (&live.directory, live.read_only) != (&wanted.directory, wanted.read_only) {
+        let mounts = self.server.confirmed_mounts(&asked.volume).map_err(failed)?;
+        let live = mounts.iter().find(|mount| is_live(mount));
+        let is_writable = live.is_some_and(|live| !live.read_only);
+        let claim = if is_writable && !asked.read_only {
+            Claim::default()
+        } else {
+            self.claim(&asked.volume)
+        };
+        let is_only_read = claim.is_only_read().filter(|_| !asked.has_read_only_flag());
+        let mut wanted = asked.clone();
+        // Readers can share a writable mount.
+        wanted.read_only = is_only_read.map_or(asked.read_only, |is_read| is_read && !is_writable);
+        wanted.is_movable |= claim.allows("ReadWriteMany");
+        wanted.is_movable &= wanted.directory.is_none() && !wanted.read_only;
+        if let Some(live) = live {
+            if live.read_only && is_only_read == Some(false) {
+                self.end_unused(live, "it is staged for readers", step)?;
+            } else if (&live.directory, live.read_only) != (&wanted.directory, wanted.read_only) {
                 let access = if live.read_only { "read-only" } else { "writable" };
                 let place = live.directory.as_ref().map(|path| format!("at {}", path.display()));
                 let place = place.unwrap_or_else(|| "as a block device".to_owned());
                 return Err(
                     step.status(Code::AlreadyExists, format!("it is staged {place}, {access}"))
                 );
+            } else if live.directory.as_ref().is_some_and(|path| live.has_failed(path)) {
+                self.end_unused(live, "its file system no longer accepts writes", step)?;
+            } else {
+                let directory = live.directory.as_ref();
+                return directory.map_or(Ok(()), |path| remount(live, path).map_err(failed));
             }
-            return live
-                .directory
-                .as_ref()
-                .map_or(Ok(()), |path| remount(live, path).map_err(failed));
         }
         // A lost raw device stays until it is unstaged. Its number is bound into pods, and must not be reused.
         if let Some(directory) = &wanted.directory {
-            for lost in mounts.iter().filter(|lost| lost.directory.as_ref() == Some(directory)) {
+            let here = mounts.iter().filter(|mount| mount.directory.as_ref() == Some(directory));
+            for lost in here.filter(|mount| !is_live(mount)) {
                 SharedServer::end(lost, CLOSE_TIMEOUT).map_err(failed)?;
             }
             self.server.unmount_orphan(directory).map_err(failed)?;
@@ -115,23 +152,48 @@ impl Volumes {
         if !mounts.is_empty() {
             self.release_attachments(&wanted.volume, &mounts);
         }
-        self.start(wanted, step)
+        self.start(&wanted, &claim, step)
     }
 
-    fn start(&self, wanted: &Staging, step: Step<'_>) -> Result<(), Status> {
+    fn claim(&self, volume: &str) -> Claim {
+        self.runtime.block_on(self.workloads.claim(volume, &self.node)).unwrap_or_else(|error| {
+            tracing::warn!(volume, %error, "cannot find the volume's claim; using its first access mode");
+            Claim::default()
+        })
+    }
+
+    /// Ends a mount that cannot serve the next pod. The kubelet does not unstage a volume for which a pod waits.
+    fn end_unused(&self, mount: &Mount, why: &str, step: Step<'_>) -> Result<(), Status> {
+        if !self.publications.targets_of(&mount.volume).is_empty() {
+            let why =
+                format!("{why}; it is mounted again once its other pods on this node have stopped");
+            return Err(step.status(Code::FailedPrecondition, why));
+        }
+        end(mount).map_err(|error| step.failed(error))
+    }
+
+    fn start(&self, wanted: &Staging, claim: &Claim, step: Step<'_>) -> Result<(), Status> {
         let failed = |error| step.failed(error);
-        let mut options = SharedServer::options(Driver::select(self.driver).map_err(failed)?);
-        (options.format, options.file_system) = (!wanted.read_only, wanted.file_system);
-        options.mount_options.clone_from(&wanted.flags);
-        let mut request = Request::new(&wanted.volume, wanted.directory.clone());
-        request.read_only = wanted.read_only;
-        request.holder = Some(self.runtime.block_on(self.workloads.holder_of(&wanted.volume)));
-        let started = match self.server.start(&request, &options) {
+        let holder = self.runtime.block_on(self.workloads.holder_of(claim));
+        let start = |read_only: bool| {
+            let mut options = SharedServer::options(Driver::select(self.driver)?);
+            (options.format, options.file_system) = (!read_only, wanted.file_system);
+            options.mount_options = wanted.mount_options();
+            let mut request = Request::new(&wanted.volume, wanted.directory.clone());
+            (request.read_only, request.is_movable) = (read_only, wanted.is_movable);
+            request.holder = Some(holder.clone());
+            self.server.start(&request, &options)
+        };
+        let started = match start(wanted.read_only) {
             Err(Error::Open(OpenError::Meta { source, .. }))
                 if source.code == MetaCode::Conflict =>
             {
-                self.runtime.block_on(takeover::fence_expired(&self.cluster, &wanted.volume))?;
-                self.server.start(&request, &options)
+                self.runtime.block_on(takeover::resolve_conflict(self, wanted))?;
+                start(wanted.read_only)
+            }
+            // The claim also allows writing, so its first reader may create the file system.
+            Err(Error::Unformatted { .. }) if claim.is_only_read() == Some(true) => {
+                start(false).and_then(|mount| end(&mount)).and_then(|()| start(true))
             }
             started => started,
         };
@@ -153,14 +215,7 @@ impl Volumes {
             return Err(step.status(Code::FailedPrecondition, why));
         }
         for mount in &mounts {
-            match SharedServer::end(mount, CLOSE_TIMEOUT) {
-                Ok(()) => tracing::info!(volume, lost = mount.reason, "unstaged"),
-                // The mount is gone, and a retry could not save its writes.
-                Err(error @ (Error::NotClosed(_) | Error::ServerDied)) => {
-                    tracing::warn!(volume, %error, "unstaged");
-                }
-                Err(error) => return Err(failed(error)),
-            }
+            end(mount).map_err(failed)?;
         }
         self.server.unmount_orphan(directory).map_err(failed)?;
         self.release_attachments(volume, &mounts);
@@ -185,6 +240,7 @@ impl Volumes {
         let mount = self.server.mounts(&wanted.volume).map_err(failed)?.into_iter().find(is_live);
         let mount =
             mount.ok_or_else(|| step.status(Code::FailedPrecondition, "it is not staged"))?;
+        let read_only = read_only || mount.read_only;
         let occupied =
             |what: &str| step.status(Code::AlreadyExists, format!("{} {what}", target.display()));
         let is_bound = match mount.is_read_only_at(target).map_err(failed)? {
@@ -230,6 +286,22 @@ impl Volumes {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Each publication with its mount.
+    pub(super) fn published(&self) -> Vec<(Publication, Mount)> {
+        // In this order, no publication is newer than the list of mounts.
+        let publications = self.publications.all();
+        let mounts = self.server.all_mounts().unwrap_or_default();
+        let with_mount = |publication: Publication| {
+            let own: Vec<_> = mounts.iter().filter(|m| m.volume == publication.volume).collect();
+            // Reading the mount table is slow, and only needed beside a lost mount.
+            let mount = own.iter().copied().find(|mount| {
+                own.len() == 1 || matches!(mount.is_read_only_at(&publication.target), Ok(Some(_)))
+            })?;
+            Some((publication, mount.clone()))
+        };
+        publications.into_iter().filter_map(with_mount).collect()
     }
 
     /// The mount that is staged or published at `path`.
@@ -298,6 +370,18 @@ impl Volumes {
             .map_err(|error| step.status(Code::FailedPrecondition, error))?;
         Ok(bytes)
     }
+}
+
+fn end(mount: &Mount) -> Result<(), Error> {
+    match SharedServer::end(mount, CLOSE_TIMEOUT) {
+        Ok(()) => tracing::info!(volume = mount.volume, lost = mount.reason, "unstaged"),
+        // The mount is gone, and a retry could not save its writes.
+        Err(error @ (Error::NotClosed(_) | Error::ServerDied)) => {
+            tracing::warn!(volume = mount.volume, %error, "unstaged");
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(())
 }
 
 /// Makes sure that a live file system is at its staging directory.

@@ -4,17 +4,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 use k8s_openapi::api::{
     batch::v1::Job,
-    core::v1::{Node, PersistentVolume, Pod, Volume},
+    core::v1::{Node, Pod},
 };
-use kube::{
-    Api, Client,
-    api::{ListParams, ObjectMeta},
-};
+use kube::{Api, Client, api::ObjectMeta};
 use serde::{Deserialize, Serialize};
 use tidewater_mount::Holder;
 use tokio::{sync::OnceCell, time::timeout};
 
-use crate::DRIVER;
+use super::claim::Claim;
 
 /// A stage goes ahead without a workload if the API server takes longer.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,7 +20,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// A pod, as the kubelet names it in a publish call.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct PodName {
-    namespace: String,
+    pub(super) namespace: String,
     pub(super) name: String,
     pub(super) uid: String,
 }
@@ -69,25 +66,13 @@ fn workload(pod: &ObjectMeta) -> (String, String) {
     }
 }
 
-fn uses_claim(pod: &Pod, claim: &str) -> bool {
-    let is_claim = |volume: &Volume| match &volume.persistent_volume_claim {
-        Some(source) => source.claim_name == claim,
-        // Kubernetes names the claim of an ephemeral volume after its pod.
-        None => {
-            volume.ephemeral.is_some()
-                && pod
-                    .metadata
-                    .name
-                    .as_ref()
-                    .is_some_and(|pod| format!("{pod}-{}", volume.name) == claim)
-        }
-    };
-    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(is_claim)
+pub(super) fn has_finished(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-fn has_ended(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    pod.metadata.deletion_timestamp.is_some() || matches!(phase, Some("Succeeded" | "Failed"))
+pub(super) fn has_ended(pod: &Pod) -> bool {
+    pod.metadata.deletion_timestamp.is_some() || has_finished(pod)
 }
 
 impl Workloads {
@@ -137,57 +122,23 @@ impl Workloads {
         Ok(timeout(LOOKUP_TIMEOUT, lookup).await??)
     }
 
-    /// The owner of the volume's attachment. A stage call names no pod, so this looks for one on this node that has the
-    /// volume's claim. Without one, the node is the owner.
-    pub(super) async fn holder_of(&self, volume: &str) -> Holder {
+    pub(super) async fn claim(&self, volume: &str, node: &str) -> anyhow::Result<Claim> {
+        let Some(api) = &self.api else { return Ok(Claim::default()) };
+        Ok(timeout(LOOKUP_TIMEOUT, Box::pin(Claim::find(api, volume, node))).await??)
+    }
+
+    /// The owner of a volume's attachment: a pod that has its claim, or else the node.
+    pub(super) async fn holder_of(&self, claim: &Claim) -> Holder {
         let fallback = || self.holder("node", &self.node);
-        let Some(api) = &self.api else { return fallback() };
-        let found =
-            async { anyhow::Ok(timeout(LOOKUP_TIMEOUT, self.user_of(api, volume)).await??) };
-        let found = found.await.unwrap_or_else(|error| {
-            tracing::warn!(volume, %error, "cannot find the volume's pod; its load counts for the node");
-            None
-        });
-        found.unwrap_or_else(fallback)
-    }
-
-    async fn user_of(&self, api: &Client, volume: &str) -> kube::Result<Option<Holder>> {
-        let claim = persistent_volume(api, volume).await?.and_then(|found| found.spec?.claim_ref);
-        let Some((namespace, claim)) = claim.and_then(|claim| claim.namespace.zip(claim.name))
-        else {
-            return Ok(None);
+        let user = claim.pods.iter().min_by_key(|pod| has_ended(pod));
+        let Some((api, pod)) = self.api.as_ref().zip(user) else { return fallback() };
+        let found = async {
+            anyhow::Ok(timeout(LOOKUP_TIMEOUT, self.instance(api, &pod.metadata)).await??)
         };
-        let here = ListParams::default().fields(&format!("spec.nodeName={}", self.node));
-        let pods = Api::<Pod>::namespaced(api.clone(), &namespace).list(&here).await?.items;
-        let user = pods.into_iter().filter(|pod| uses_claim(pod, &claim)).min_by_key(has_ended);
-        match user {
-            Some(pod) => self.instance(api, &pod.metadata).await.map(Some),
-            None => Ok(None),
-        }
-    }
-}
-
-/// A provisioned volume's name ends with that of its object. Only a static one has to be searched for.
-async fn persistent_volume(api: &Client, volume: &str) -> kube::Result<Option<PersistentVolume>> {
-    let is_own = |found: &PersistentVolume| {
-        let source = found.spec.as_ref().and_then(|spec| spec.csi.as_ref());
-        source.is_some_and(|source| source.driver == DRIVER && source.volume_handle == volume)
-    };
-    let all = Api::<PersistentVolume>::all(api.clone());
-    if let Some(start) = volume.rfind("pvc-")
-        && let Ok(found) = all.get(&volume[start..]).await
-        && is_own(&found)
-    {
-        return Ok(Some(found));
-    }
-    let mut page = ListParams::default().limit(500);
-    loop {
-        let listed = all.list(&page).await?;
-        page.continue_token = listed.metadata.continue_.filter(|token| !token.is_empty());
-        let found = listed.items.into_iter().find(is_own);
-        if found.is_some() || page.continue_token.is_none() {
-            return Ok(found);
-        }
+        found.await.unwrap_or_else(|error| {
+            tracing::warn!(pod = pod.metadata.name, %error, "cannot find a pod's workload; its load counts for the node");
+            fallback()
+        })
     }
 }
 
@@ -210,19 +161,5 @@ mod tests {
             let (kind, name) = workload(&serde_json::from_value(pod).unwrap());
             assert_eq!((kind.as_str(), name.as_str()), expected);
         }
-    }
-
-    #[test]
-    fn pod_uses_its_named_and_its_ephemeral_claims() {
-        let volumes = json!([
-            {"name": "a", "persistentVolumeClaim": {"claimName": "data"}},
-            {"name": "b", "ephemeral": {}},
-            {"name": "c", "emptyDir": {}},
-        ]);
-        let pod =
-            json!({"metadata": {"name": "p"}, "spec": {"containers": [], "volumes": volumes}});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
-        let used = ["data", "p-a", "p-b", "p-c"].map(|claim| uses_claim(&pod, claim));
-        assert_eq!(used, [true, false, true, false]);
     }
 }

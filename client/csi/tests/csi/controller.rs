@@ -208,7 +208,7 @@ async fn parameters_are_applied_and_bad_requests_leave_nothing_behind() {
         assert!(refusal.message().contains(&format!("{:?}", pairs.0)), "{refusal}");
     }
     let access_mode = Some(AccessMode { mode: Mode::MultiNodeMultiWriter.into() });
-    let shared = spec::VolumeCapability { access_mode, ..block_capability() };
+    let shared = spec::VolumeCapability { access_mode, ..mount_capability("ext4") };
     for volume_capabilities in [vec![], vec![shared.clone()], vec![mount_capability("btrfs")]] {
         let request = spec::CreateVolumeRequest { volume_capabilities, ..create_request("a", MIB) };
         assert_eq!(code(driver.create(request).await), Code::InvalidArgument);

@@ -33,7 +33,7 @@ use crate::{
     options::{Driver, Options},
     registry::{Entry, Role, file},
     server::{Request, Server, TAKEN_OVER},
-    target::{mounted, mounted_device},
+    target::mounted_device,
 };
 
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
@@ -43,8 +43,6 @@ const KEEPER_TIMEOUT: Duration = Duration::from_secs(10);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// An older request counts as a problem.
 const STALL_MAX: Duration = Duration::from_secs(10);
-/// The options with which the kernel marks a file system that has stopped accepting writes.
-const FAILED_OPTIONS: [&str; 3] = ["ro", "emergency_ro", "shutdown"];
 
 /// Serves the mounts and raw devices that are recorded in one directory. Clones share them.
 ///
@@ -242,6 +240,12 @@ impl SharedServer {
         Ok(own.map(|(entry, record)| Mount::new(entry, record)).collect())
     }
 
+    /// The mounts of all volumes.
+    pub fn all_mounts(&self) -> Result<Vec<Mount>> {
+        let entries = Entry::all_in(&self.0.directory.entries).context("list the mounts")?;
+        Ok(entries.iter().map(|(entry, record)| Mount::new(entry, record)).collect())
+    }
+
     /// Like [`Self::mounts`], but first asks the cluster whether they have been taken over, if it answers promptly.
     pub fn confirmed_mounts(&self, volume: &str) -> Result<Vec<Mount>> {
         let mut mounts = self.mounts(volume)?;
@@ -301,10 +305,7 @@ impl SharedServer {
             let seconds = stall.as_secs();
             return Some(format!("I/O has been waiting for {seconds} s; check `tidewater health`"));
         }
-        let row = mount.directory.as_ref().and_then(|directory| mounted(directory).ok()?);
-        let row = row.filter(|row| !mount.read_only && mount.is_on(Some(&row.device)));
-        if row.is_some_and(|row| row.shared_options.split(',').any(|o| FAILED_OPTIONS.contains(&o)))
-        {
+        if mount.is_marked_failed() {
             return Some("the file system no longer accepts writes; see the kernel log".to_owned());
         }
         let why = mount.entry.text(file::NOT_GROWN)?;
@@ -318,10 +319,19 @@ impl SharedServer {
     ///
     /// As for [`Mount::end`].
     pub fn end(mount: &Mount, limit: Duration) -> Result<()> {
-        let release = || match &mount.directory {
+        let release_here = || match &mount.directory {
             Some(directory) if mount.is_read_only_at(directory)?.is_none() => Ok(()),
             Some(directory) if mount.state == State::Lost => unbind(directory),
             _ => Task::Release(mount.record.target.clone()).output().map(drop),
+        };
+        let release = || -> Result<()> {
+            release_here()?;
+            if let Some(directory) = &mount.directory
+                && let Err(error) = Task::RemoveCopies(directory.clone()).output()
+            {
+                tracing::warn!(volume = mount.volume, %error, "cannot remove copies of a mount");
+            }
+            Ok(())
         };
         if mount.state == State::Lost {
             return release();

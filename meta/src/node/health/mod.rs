@@ -29,7 +29,7 @@ use crate::{
 
 const TICK: Duration = Duration::from_secs(2);
 /// Segments or findings handled per hold of the state's lock, so that a review does not delay Raft.
-const BATCH: usize = 2_048;
+pub(crate) const BATCH: usize = 2_048;
 /// The same for volumes, each of which may have hundreds of snapshots.
 pub(crate) const VOLUME_BATCH: usize = 64;
 

@@ -51,7 +51,7 @@ impl Probed {
             .collect()
     }
 
-    pub(super) fn reports(&self) -> Vec<(MetaId, rpc::ProcessHealth)> {
+    pub(crate) fn reports(&self) -> Vec<(MetaId, rpc::ProcessHealth)> {
         self.lock().iter().filter_map(|(&id, got)| Some((id, got.clone().ok()?))).collect()
     }
 }

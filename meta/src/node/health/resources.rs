@@ -77,7 +77,8 @@ pub(super) fn check(node: &Node, raised: &mut Raised) {
         let clients = node.shortages.current(node.now());
         processes.extend(clients.iter().filter_map(|(session, &(resources, _))| {
             let holder = &state.attachments.get(session)?.holder;
-            let program = if holder.program.is_empty() { "client" } else { &holder.program };
+            let (program, _) = holder.own_names();
+            let program = if program.is_empty() { "client" } else { program };
             Some((format!("{program} on {}, pid {}", holder.host, resources.pid), resources))
         }));
     }

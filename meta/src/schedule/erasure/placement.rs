@@ -10,6 +10,7 @@ use tidewater_proto::{
     erasure::{Base, Scheme},
     geometry::CHUNK_BYTES,
     ids::ServerId,
+    units::counted,
 };
 
 use crate::{
@@ -43,7 +44,8 @@ pub(crate) fn check_scheme(state: &State, scheme: Scheme, replicas: u8) -> Resul
     if parity < tolerated {
         return Err(Rejected::invalid(format!(
             "{scheme} survives fewer losses than the volume's {replicas} replicas; use at least \
-             {tolerated} parity fragments"
+             {}",
+            counted(tolerated, "parity fragment")
         )));
     }
     let own_host = Needs::of(state).own_host;
@@ -70,8 +72,9 @@ pub(crate) fn check_scheme(state: &State, scheme: Scheme, replicas: u8) -> Resul
     let usable: usize = zones.values().map(|&hosts| hosts.min(limit)).sum();
     if usable < width {
         return Err(Rejected::conflict(format!(
-            "{scheme} would not survive the loss of a zone: with at most {parity} fragments per zone, the \
+            "{scheme} would not survive the loss of a zone: with at most {} per zone, the \
              {} zones hold {usable} of {width}; use fewer data fragments or more parity",
+            counted(parity, "fragment"),
             zones.len()
         )));
     }

@@ -8,6 +8,7 @@ use tidewater_proto::{
     geometry::CHUNK_BYTES,
     ids::{SegmentId, ServerId},
     rpc,
+    units::counted,
 };
 
 use super::{
@@ -147,8 +148,9 @@ pub(crate) fn blocked_drains(state: &State, candidates: &[Candidate]) -> Vec<(St
         }
         if count > 0 {
             let message = format!(
-                "the drain cannot finish: no other host can take {count} erasure-coded fragments; add a \
-                 chunkserver, thaw their volumes, or cancel the drain with `tidewater node uncordon {id}`"
+                "the drain cannot finish: no other host can take {}; add a \
+                 chunkserver, thaw their volumes, or cancel the drain with `tidewater node uncordon {id}`",
+                counted(count, "erasure-coded fragment")
             );
             found.push((id.to_string(), message));
         }

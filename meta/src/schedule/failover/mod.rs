@@ -10,7 +10,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::{gate_lease::LEASE_MS, ids::RunId, rpc::AgentProgress};
+use tidewater_proto::{gate_lease::LEASE_MS, ids::RunId, rpc::AgentProgress, units::counted};
 
 use crate::{
     health::detector::Millis,
@@ -219,7 +219,7 @@ impl Supervisor {
         if row.paused {
             Decision::Wait(format!("{reason}, and failover is paused"))
         } else if row.failovers >= row.policy.max_failovers {
-            let reason = format!("{reason} after {} failovers", row.failovers);
+            let reason = format!("{reason} after {}", counted(row.failovers, "failover"));
             Decision::Propose(Transition::Revoke { failed: true, reason })
         } else {
             self.promote(state, row, now, true, reason)

@@ -8,6 +8,7 @@ use tidewater_proto::{
     geometry::CHUNK_BYTES,
     ids::{ServerId, VolumeId},
     record::SegmentRecord,
+    units::counted,
 };
 
 use super::{
@@ -173,7 +174,7 @@ impl Sources<'_> {
         let chunks: u64 = records.iter().map(|record| self.coded_chunks(record)).sum();
         let reserved = self.thaw_growth(records.iter().copied());
         Job {
-            detail: format!("{} segments still have fragments", records.len()),
+            detail: format!("fragments remain in {}", counted(records.len(), "segment")),
             obstacle: self.unfit_server(&reserved),
             reserved,
             ..self.of_volume(id, records[0].segment.volume, chunks * CHUNK_BYTES, "bytes")

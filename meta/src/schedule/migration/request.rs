@@ -9,6 +9,7 @@ use std::{
 use tidewater_proto::{
     ids::{SegmentId, ServerId},
     record::SegmentRecord,
+    units::counted,
 };
 
 use crate::{
@@ -199,8 +200,9 @@ impl Pool {
             let picked = pick(&holders, 0).or_else(|| pick(&others, bytes));
             let Some(server) = picked.or_else(|| pick(&others, 0)) else {
                 return Err(Rejected::conflict(format!(
-                    "too few hosts: the volume has {replicas} replicas, and the destination has {} \
+                    "too few hosts: the volume has {}, and the destination has {} \
                      usable servers on separate hosts",
+                    counted(replicas, "replica"),
                     target.len()
                 )));
             };

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use tidewater_proto::{
     ids::{Epoch, SegmentId, ServerId},
     record::{Member, SegmentRecord, SetChange},
+    units::counted,
 };
 
 use super::{DESTINATION_GRACE, STALL_LIMIT, World};
@@ -61,7 +62,8 @@ impl Mover<'_> {
             Some(format!("destination replicas of segment {segment} keep leaving the replica set"))
         } else {
             let (phase, minutes) = (self.row.phase.name(), STALL_LIMIT / 60_000);
-            self.overdue.then(|| format!("no progress for {minutes} minutes in state {phase}"))
+            self.overdue
+                .then(|| format!("no progress for {} in state {phase}", counted(minutes, "minute")))
         }
     }
 

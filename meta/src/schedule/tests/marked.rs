@@ -203,10 +203,8 @@ fn a_drained_server_gives_each_replica_away_once_there_is_another() {
 fn who_is_far_slower_than_its_peers_is_marked() {
     let mut log = Log::new(6);
     let (servers, mut planner) = (servers(&[]), Planner::default());
-    let edge = |observer: u64, subject: u64, micros| Edge {
-        observer: ServerId(observer),
-        subject: ServerId(subject),
-        micros,
+    let edge = |observer: u64, subject: u64, micros| {
+        Edge::new(ServerId(observer), ServerId(subject), micros)
     };
     let edges = [edge(1, 1, 900), edge(1, 2, 1_500), edge(1, 3, 200_000)];
     let mut marked = Vec::new();
@@ -236,8 +234,7 @@ fn sick_server_is_marked_at_once_and_cleared_after_the_hold() {
         let mut servers = servers(&[]);
         servers.retain(|id, _| id.0 <= count);
         // The journals are always fast.
-        let edges: Vec<_> =
-            servers.keys().map(|&id| Edge { observer: id, subject: id, micros: 900 }).collect();
+        let edges: Vec<_> = servers.keys().map(|&id| Edge::new(id, id, 900)).collect();
         let hold = TIMEOUTS.slow.hold;
         for now in (0..4 * hold).step_by(100) {
             let sick = &(1..=sick).filter(|_| now <= 2 * hold).map(ServerId).collect();

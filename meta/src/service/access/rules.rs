@@ -66,6 +66,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Meta", "SetServer" | "RemoveServer" | "FinishRestore") => only(ADMIN),
         ("Meta", "ListServers" | "ListVolumes" | "ListPrograms" | "ListEvents") => only(READ),
         ("Meta", "CreateVolume" | "ResizeVolume" | "RenameVolume") => only(ADMIN),
+        ("Sizes", "GrowVolume" | "CreateSizedClone") => only(ADMIN),
         ("Meta", "DeleteVolume" | "RestoreVolume" | "PurgeVolume") => only(ADMIN),
         ("Meta", "MovePrimary" | "ForceSegment") => only(ADMIN),
         ("Meta", "RemoveProgram") => {
@@ -92,11 +93,23 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Attachments", "SendHeartbeats") => {
             or_program!(USE, |s, r: SessionHeartbeats| s.heartbeats(&r.sessions))
         }
+        ("Attachments", "AttributeAttachment") => {
+            or_program!(USE, |s, r: AttributeRequest| s.attribute(&r))
+        }
         ("Attachments", "ReportMount") => {
             or_program!(USE, |s, r: MountReport| s.volume_id(r.volume))
         }
         ("Attachments", "OpenAncestor" | "GetAncestor") => {
             or_program!(USE, |s, r: AncestorRequest| s.ancestor(r))
+        }
+        ("Attachments", "AnnounceHandover" | "WithdrawHandover") => {
+            or_program!(USE, |s, r: HandoverRequest| s.volume(&r.volume))
+        }
+        ("Attachments", "WatchHandover") => {
+            or_program!(USE, |s, r: WatchHandoverRequest| s.session(r.session))
+        }
+        ("Attachments", "ClaimLock" | "YieldLock") => {
+            or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
         }
         ("Attachments", "ReleaseSnapshot") => only(ADMIN),
         ("Attachments", "CreateTemporarySnapshot") => {
@@ -149,7 +162,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Quotas", "SetQuota") => only(ADMIN),
         ("Quotas", "ListQuotas") => only(READ),
 
-        ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") => only(ADMIN),
+        ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") | ("Outages", "CheckOutage") => {
+            only(ADMIN)
+        }
 
         ("Migrations", "ListMigrations" | "GetMigration") => only(READ),
         ("Migrations", "StartMigration" | "PauseMigration" | "ResumeMigration") => only(ADMIN),

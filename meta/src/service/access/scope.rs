@@ -118,7 +118,7 @@ impl Scope<'_> {
     pub(super) fn volume_id(&self, id: u64) -> Result<(), Denial> {
         let id = VolumeId(id);
         match self.state.volumes.get(&id) {
-            Some(row) if self.identity.may_use(&row.name) => Ok(()),
+            Some(row) if grants::is_granted(self.identity, id, &row.name) => Ok(()),
             Some(_) => Err(forbidden(&format!("use volume {id}"), "a grant on the volume")),
             None => Err(Denial::Absent(Rejected::UnknownVolumeId { id }.into())),
         }
@@ -139,18 +139,23 @@ impl Scope<'_> {
     /// Ended sessions pass, so that the reply can name them without failing the others.
     pub(super) fn heartbeats(&self, sessions: &[u64]) -> Result<(), Denial> {
         let mut rows = sessions.iter().filter_map(|&id| self.state.attachments.get(&SessionId(id)));
-        rows.try_for_each(|row| match row.holder.program.as_str() {
+        rows.try_for_each(|row| match row.holder.own_names().0.as_str() {
             "" => self.volume_id(row.volume.0),
             program => self.program(program),
         })
     }
 
+    /// The caller must be able to act both as the holder and as the new program.
+    pub(super) fn attribute(&self, request: &rpc::AttributeRequest) -> Result<(), Denial> {
+        self.session(request.session)?;
+        self.heartbeats(&[request.session])?;
+        if request.program.is_empty() { Ok(()) } else { self.program(&request.program) }
+    }
+
     /// A clone's grant does not extend to its ancestors.
     pub(super) fn ancestor(&self, request: rpc::AncestorRequest) -> Result<(), Denial> {
         self.session(request.session)?;
-        let id = VolumeId(request.volume);
-        let row = self.state.volumes.get(&id);
-        self.volume(&row.ok_or(Denial::Absent(Rejected::UnknownVolumeId { id }.into()))?.name)
+        self.volume_id(request.volume)
     }
 
     pub(super) fn attach(&self, request: &rpc::AttachRequest) -> Result<(), Denial> {

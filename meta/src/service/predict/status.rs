@@ -1,6 +1,6 @@
 //! Handlers that report what the planner knows, what it is waiting for and what it has achieved.
 
-use tidewater_proto::{feature_level::SEGMENT_PLANNING, rpc};
+use tidewater_proto::{feature_level::SEGMENT_PLANNING, rpc, units::counted};
 
 use super::read_models;
 use crate::{
@@ -102,8 +102,14 @@ fn waiting_for(state: &State, status: &rpc::PredictStatus) -> Vec<String> {
             matches!(mode, Mode::Off | Mode::Shadow),
             format!("`tidewater predict set --mode auto`: nothing moves in mode {}", mode.name()),
         ),
-        (silent > 0, format!("load reports from {silent} of {all} servers")),
-        (assumed > 0, format!("enough I/O to measure the capacity of {assumed} of {all} servers")),
+        (silent > 0, format!("load reports from {silent} of {}", counted(all, "server"))),
+        (
+            assumed > 0,
+            format!(
+                "enough I/O to measure the capacity of {assumed} of {}",
+                counted(all, "server")
+            ),
+        ),
         (
             volumes == 0,
             "the first interval with load; until then it acts on measured overload only".to_owned(),
@@ -111,7 +117,8 @@ fn waiting_for(state: &State, status: &rpc::PredictStatus) -> Vec<String> {
         (
             irregular > 0 && !status.react_only,
             format!(
-                "a rhythm in {irregular} of {volumes} volumes; finding one takes two to three periods"
+                "a rhythm in {irregular} of {}; finding one takes two to three periods",
+                counted(volumes, "volume")
             ),
         ),
         (

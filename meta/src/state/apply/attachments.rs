@@ -7,6 +7,7 @@
 //! | shared attach, the last writer was exclusive | raised |
 //! | forced detach, or an attach that takes over | raised |
 //! | expiry or resumption of a writer | raised |
+//! | a handover whose source has not yielded | raised |
 //! | any other attach or detach | kept |
 //!
 //! An exclusive attachment excludes other writers. A reader is compatible with every mode, unless it excludes writers.
@@ -14,9 +15,12 @@
 
 use std::cmp::Ordering;
 
-use tidewater_proto::ids::{SessionId, Token, VolumeId};
+use tidewater_proto::{
+    feature_level::RELEASE_0_2,
+    ids::{SessionId, Token, VolumeId},
+};
 
-use super::{Step, events::Note, volumes};
+use super::{Step, events::Note, handover, volumes};
 use crate::state::{
     State,
     command::{Attach, Terms},
@@ -69,7 +73,7 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
     }
     super::failover::check_attach(step.state, volume.id, args)?;
     let held: Vec<_> = step.state.attachments_of(volume.id).cloned().collect();
-    let Terms { replaces, excludes_writers, .. } = &args.terms;
+    let Terms { replaces, excludes_writers, silent, .. } = &args.terms;
     let conflicts = |a: &AttachmentRow| conflict(a, args.mode, *excludes_writers && snapshot == 0);
     // One holder may have a reader and a writer, so neither replaces the other unless they conflict.
     let is_own = |a: &AttachmentRow| {
@@ -80,7 +84,14 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
     };
     let (conflicting, staying): (Vec<_>, Vec<_>) =
         held.into_iter().partition(|a| conflicts(a) || is_own(a));
-    let may_end = |a: &AttachmentRow| args.take_over || is_own(a);
+    let is_gone = |a: &AttachmentRow| is_own(a) || silent.contains(&a.session);
+    let may_end = |a: &AttachmentRow| args.take_over || is_gone(a);
+    if let Some(old) = conflicting.iter().find(|a| may_end(a) && volume.is_continued(a, args)) {
+        return Ok(Applied::Session(replace(step, old, args, "taken over")));
+    }
+    if volume.expects(args, step.now_ms) && !conflicting.iter().all(is_gone) {
+        return Ok(Applied::Session(handover::admit(step, volume.id, args)));
+    }
     if let Some(first) = conflicting.iter().find(|a| !may_end(a)) {
         return Err(held_by(first));
     }
@@ -89,8 +100,10 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
         return Err(Rejected::LimitReached { what: Limit::Attachments, limit: ATTACHMENTS_MAX });
     }
     for old in &conflicting {
-        end(step, old, "taken over");
+        let is_silent = silent.contains(&old.session);
+        end(step, old, if is_silent { "taken over after silence" } else { "taken over" });
     }
+    handover::settle(step, volume.id, false);
     let raise = match args.mode {
         AttachMode::Exclusive => true,
         AttachMode::Shared => volume.exclusive_last || !conflicting.is_empty(),
@@ -124,14 +137,10 @@ pub(super) fn resume(step: &mut Step<'_>, request: &str, process: Option<&Proces
         Ordering::Less => return Err(Rejected::RequestEnded),
         Ordering::Greater => {}
     }
-    end(step, &old, "resumed");
-    if !reads(old.mode) {
-        raise_token(step, old.volume);
-    }
     let args = Attach {
         volume: step.state.volumes.get(&old.volume).map(|row| row.name.clone()).unwrap_or_default(),
         mode: old.mode,
-        holder: old.holder,
+        holder: old.holder.clone(),
         take_over: false,
         take_over_own: false,
         request: request.to_owned(),
@@ -142,7 +151,19 @@ pub(super) fn resume(step: &mut Step<'_>, request: &str, process: Option<&Proces
             ..Terms::default()
         },
     };
-    Ok(Applied::Session(begin(step, old.volume, &args, old.snapshot)))
+    Ok(Applied::Session(replace(step, &old, &args, "resumed")))
+}
+
+/// Replaces an attachment with that of its holder's next process, which keeps its role in a handover.
+fn replace(step: &mut Step<'_>, old: &AttachmentRow, args: &Attach, reason: &str) -> SessionId {
+    end(step, old, reason);
+    if old.is_incoming() {
+        return insert(step, old.volume, args, 0, true);
+    }
+    if !reads(old.mode) {
+        raise_token(step, old.volume);
+    }
+    begin(step, old.volume, args, old.snapshot)
 }
 
 /// A promotion creates attachments for an agent of any release, so heartbeats are promised only on adoption.
@@ -163,32 +184,48 @@ pub(super) fn seize(step: &mut Step<'_>, id: VolumeId, args: &Attach) -> Session
     for old in &conflicting {
         end(step, old, "taken over");
     }
+    handover::settle(step, id, false);
     raise_token(step, id);
     begin(step, id, args, 0)
 }
 
-/// Creates the attachment row with the volume's current token.
+/// Creates an attachment, and records it as the volume's last writer if it is one.
 fn begin(step: &mut Step<'_>, id: VolumeId, args: &Attach, snapshot: u64) -> SessionId {
+    if let Some(volume) = step.state.volumes.get_mut(&id).filter(|_| !reads(args.mode)) {
+        volume.exclusive_last = args.mode == AttachMode::Exclusive;
+        volume.tenure = match args.terms.tenure.filter(|_| volume.exclusive_last) {
+            Some(tenure) if tenure != 0 && tenure == volume.tenure => tenure,
+            Some(_) => volume.token.0,
+            None => 0,
+        };
+    }
+    insert(step, id, args, snapshot, false)
+}
+
+/// Creates the attachment row with the volume's current token.
+pub(super) fn insert(
+    step: &mut Step<'_>,
+    id: VolumeId,
+    args: &Attach,
+    snapshot: u64,
+    is_incoming: bool,
+) -> SessionId {
     let session = SessionId(step.draw(|c| &mut c.session));
-    let token = step.state.volumes.get_mut(&id).map_or(Token(0), |volume| {
-        if args.mode != AttachMode::ReadOnly {
-            volume.exclusive_last = args.mode == AttachMode::Exclusive;
-            volume.tenure = match args.terms.tenure.filter(|_| volume.exclusive_last) {
-                Some(tenure) if tenure != 0 && tenure == volume.tenure => tenure,
-                Some(_) => volume.token.0,
-                None => 0,
-            };
-        }
-        volume.token
-    });
-    let ready = is_fenced(step.state, id, token);
+    let token = step.state.volumes.get(&id).map_or(Token(0), |volume| volume.token);
+    let state = if is_incoming {
+        AttachState::Incoming
+    } else if is_fenced(step.state, id, token) {
+        AttachState::Ready
+    } else {
+        AttachState::Fencing
+    };
     let row = AttachmentRow {
         session,
         volume: id,
         mode: args.mode,
         holder: args.holder.clone(),
         token,
-        state: if ready { AttachState::Ready } else { AttachState::Fencing },
+        state,
         request: args.request.clone(),
         created_ms: step.now_ms,
         snapshot,
@@ -196,17 +233,28 @@ fn begin(step: &mut Step<'_>, id: VolumeId, args: &Attach, snapshot: u64) -> Ses
         process: args.terms.process.clone(),
         excludes_writers: args.terms.excludes_writers && reads(args.mode) && snapshot == 0,
     };
-    let detail = format!("{session} {:?} {token}", args.mode).to_lowercase();
+    let role = if is_incoming { " incoming" } else { "" };
+    let detail =
+        format!("{} {:?} {token}{role}", label(step.state, session), args.mode).to_lowercase();
     step.event(EventKind::Attached, note(&row, &args.volume, "", detail));
     if !args.request.is_empty() {
         step.state.index.requests.insert(args.request.clone(), session);
     }
-    if !ready {
+    if state == AttachState::Fencing {
         step.state.index.fencing.insert(session);
     }
     step.state.attachments.insert(session, row);
     step.state.index.attached.insert((id, session));
     session
+}
+
+/// Names a session in an event. Events are part of the state hash, so the old form stays below feature level 3.
+fn label(state: &State, session: SessionId) -> String {
+    if state.check_level(RELEASE_0_2).is_ok() {
+        format!("session {}", session.0)
+    } else {
+        session.to_string()
+    }
 }
 
 fn note<'a>(row: &'a AttachmentRow, volume: &str, reason: &'a str, detail: String) -> Note<'a> {
@@ -235,7 +283,7 @@ pub(super) fn ready(step: &mut Step<'_>, session: SessionId, token: Token) -> Ou
         return Ok(Applied::Unchanged);
     }
     // The token may have been raised again since this was proposed.
-    if row.token != token || !is_fenced(step.state, row.volume, row.token) {
+    if row.is_incoming() || row.token != token || !is_fenced(step.state, row.volume, row.token) {
         return Err(Rejected::NotReady);
     }
     if let Some(row) = step.state.attachments.get_mut(&session) {
@@ -250,7 +298,8 @@ pub(super) fn detach(step: &mut Step<'_>, session: SessionId, force: bool) -> Ou
         return Err(Rejected::UnknownSession { session });
     };
     end(step, &row, if force { "forced" } else { "detached" });
-    if force {
+    // A destination has written nothing, and its end must not disturb the source.
+    if force && !row.is_incoming() {
         raise_token(step, row.volume);
         // The writer's clients must not return as if nothing had happened.
         if !reads(row.mode)
@@ -259,6 +308,7 @@ pub(super) fn detach(step: &mut Step<'_>, session: SessionId, force: bool) -> Ou
             volume.tenure = 0;
         }
     }
+    handover::settle(step, row.volume, false);
     Ok(Applied::Done)
 }
 
@@ -275,6 +325,7 @@ pub(super) fn expire(step: &mut Step<'_>, sessions: &[SessionId]) -> Applied {
         if !reads(row.mode) {
             raise_token(step, row.volume);
         }
+        handover::settle(step, row.volume, false);
         applied = Applied::Done;
     }
     applied
@@ -282,6 +333,7 @@ pub(super) fn expire(step: &mut Step<'_>, sessions: &[SessionId]) -> Applied {
 
 pub(super) fn end(step: &mut Step<'_>, row: &AttachmentRow, reason: &str) {
     step.state.attachments.remove(&row.session);
+    super::attribution::release(step, &row.holder);
     step.state.index.fencing.remove(&row.session);
     step.state.index.attached.remove(&(row.volume, row.session));
     if !row.request.is_empty() {
@@ -296,11 +348,12 @@ pub(super) fn end(step: &mut Step<'_>, row: &AttachmentRow, reason: &str) {
             volume.ended.drain(..surplus);
         }
     }
-    step.event(EventKind::Detached, note(row, &name, reason, row.session.to_string()));
+    let detail = label(step.state, row.session);
+    step.event(EventKind::Detached, note(row, &name, reason, detail));
 }
 
 /// Increments the fencing token of the volume, its segment records and its remaining attachments.
-fn raise_token(step: &mut Step<'_>, id: VolumeId) {
+pub(super) fn raise_token(step: &mut Step<'_>, id: VolumeId) {
     let Some(volume) = step.state.volumes.get_mut(&id) else { return };
     volume.token.0 += 1;
     let token = volume.token;

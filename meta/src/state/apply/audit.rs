@@ -85,6 +85,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::VolumeDeleted
         | K::VolumeRestored
         | K::VolumeUnpinned
+        | K::HandoverChanged
         | K::Attached
         | K::Detached => false,
     }

@@ -262,8 +262,13 @@ fn promote(
     programs::register(step, name, &instance)?;
     vacate(step, name, row, true);
     programs::register(step, name, &instance)?;
-    let holder =
-        Holder { program: name.to_owned(), instance: agent.instance.clone(), host, topology };
+    let holder = Holder {
+        program: name.to_owned(),
+        instance: agent.instance.clone(),
+        host,
+        topology,
+        attached_as: None,
+    };
     for (id, volume) in volumes {
         let request = format!("{REQUEST_PREFIX}{:x}/{}/{}", agent.run.0, step.revision.0, id.0);
         let attach = Attach {

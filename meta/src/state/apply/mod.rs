@@ -3,12 +3,14 @@
 //! nothing.
 
 pub(crate) mod attachments;
+mod attribution;
 mod backup;
 pub(crate) mod batch;
 mod cluster;
 pub(crate) mod erasure;
 mod events;
 pub(crate) mod failover;
+mod handover;
 pub(crate) mod job;
 pub(crate) mod join;
 mod limits;
@@ -84,6 +86,9 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::RemoveServer { server } => servers::remove(step, *server),
         Command::CreateVolume(args) => volumes::create(step, args),
         Command::ResizeVolume { name, size_bytes } => volumes::resize(step, name, *size_bytes),
+        Command::GrowVolume { name, added_bytes, request } => {
+            volumes::grow(step, name, *added_bytes, *request)
+        }
         Command::RenameVolume { name, to } => volumes::rename(step, name, to),
         Command::DeleteVolume { name, keep_ms } => volumes::delete(step, name, *keep_ms),
         Command::RestoreVolume { id, name } => volumes::restore(step, *id, name),
@@ -94,6 +99,9 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::RegisterProgram { name, instances } => programs::register(step, name, instances),
         Command::RemoveProgram { name, instance } => {
             programs::remove(step, name, instance.as_deref())
+        }
+        Command::AttributeAttachment { session, to } => {
+            attribution::set(step, *session, to.as_ref())
         }
         Command::Attach(args) => snapshot::attach_plain(step, args),
         Command::AttachReady { session, token } => attachments::ready(step, *session, *token),
@@ -133,5 +141,6 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Tiering(op) => tiering::apply(step, op),
         Command::Erasure(op) => erasure::apply(step, op),
         Command::Failover(op) => failover::apply(step, op),
+        Command::Handover(op) => handover::apply(step, op),
     }
 }

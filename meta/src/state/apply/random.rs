@@ -16,10 +16,11 @@ use crate::{
         State,
         command::{
             Active, AddLearner, Attach, ChangeSet, Command, CreateSegment, LearnerSource, Proposal,
+            Terms,
         },
         erasure::{self, Change},
-        migration, quota,
-        rows::{AttachMode, Holder, Liveness},
+        handover, migration, quota,
+        rows::{AttachMode, AttachmentRow, Holder, Liveness},
         table::Single,
     },
     testing::{MIB, register, volume},
@@ -67,26 +68,40 @@ fn erasure_command(volume: String, kind: u8) -> Command {
     })
 }
 
+fn handover_command(volume: String, id: u64, kind: u8) -> Command {
+    let (host, session) = ("h".to_owned(), SessionId(id));
+    Command::Handover(match kind {
+        0 => handover::Op::Withdraw { volume, host },
+        1 => handover::Op::Expire { volume: VolumeId(id) },
+        2 | 3 => handover::Op::Claim { session, force: kind == 3 },
+        4 => handover::Op::Yield { session },
+        _ => handover::Op::Announce { volume, host, lifetime_ms: 1_000 },
+    })
+}
+
 fn step() -> impl Strategy<Value = Step> {
     use AttachMode::{Exclusive, ReadOnly, Shared};
     let mode = prop::sample::select(vec![Exclusive, Shared, ReadOnly]);
     let id = (1_u64..4).prop_map(VolumeId);
     let server = 1..=SERVERS;
     let attach = (name(), mode, any::<bool>(), 0_u8..6).prop_map(|(volume, mode, take_over, r)| {
-        let (holder, request) = (Holder::default(), format!("r{r}"));
+        let (holder, request) =
+            (Holder { host: "h".to_owned(), ..Holder::default() }, format!("r{r}"));
         Command::Attach(Attach {
             volume,
             mode,
             holder,
             take_over,
             take_over_own: false,
-            terms: crate::state::command::Terms::default(),
+            terms: Terms { accepts_handover: true, ..Terms::default() },
             request,
             liveness: Liveness::Unmonitored,
         })
     });
     prop_oneof![
         1 => (name(), 1_u8..=4).prop_map(|(name, replicas)| Step::Fixed(Command::CreateVolume(volume(&name, replicas)))),
+        1 => (1_u64..9, prop::option::of((name(), name()))).prop_map(|(s, to)| Step::Fixed(Command::AttributeAttachment { session: SessionId(s), to })),
+        1 => (name(), 1_u64..4).prop_map(|(name, request)| Step::Fixed(Command::GrowVolume { name, added_bytes: MIB, request })),
         1 => name().prop_map(|name| Step::Fixed(Command::DeleteVolume { name, keep_ms: 1 })),
         1 => id.clone().prop_map(|id| Step::Fixed(Command::RestoreVolume { id, name: String::new() })),
         1 => id.clone().prop_map(|id| Step::Fixed(Command::PurgeVolume { id, deletion: None })),
@@ -100,6 +115,7 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(segment, base, kind, server)| Step::Code { segment, base, kind, server }),
         1 => (name(), prop::option::of(0..640 * MIB)).prop_map(|(prefix, limit_bytes)| Step::Fixed(Command::Quota(quota::Op::Prefix { prefix, limit_bytes }))),
         3 => attach.prop_map(Step::Fixed),
+        4 => (name(), 1_u64..5, 0_u8..9).prop_map(|(name, id, kind)| Step::Fixed(handover_command(name, id, kind))),
         1 => (1_u64..9, 0_u64..9).prop_map(|(s, t)| Step::Fixed(Command::AttachReady { session: SessionId(s), token: Token(t) })),
         6 => (any::<Index>(), 0_u32..3).prop_map(|(server, index)| Step::Place { server, index }),
         6 => any::<Index>().prop_map(|segment| Step::Active { segment }),
@@ -322,6 +338,10 @@ impl History {
         for (&id, volume) in state.volumes.iter() {
             let before = self.tokens.insert(id, volume.token).unwrap_or_default();
             assert!(before <= volume.token, "token went back (INV-FENCE)");
+            let has_destination = state.attachments_of(id).any(AttachmentRow::is_incoming);
+            let is_used = state.handover(id).is_some_and(|h| h.stage != handover::Stage::Announced);
+            assert_eq!(has_destination, is_used, "INV-HANDOVER");
+            assert!(volume.handover.is_none() || state.lock_holder(id).is_some(), "no source");
         }
         for (_, attachment) in state.attachments.iter() {
             let volume = state.volumes.get(&attachment.volume).expect("attached volume");

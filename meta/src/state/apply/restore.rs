@@ -59,11 +59,15 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
     state.index.fencing.clear();
     state.index.attached.clear();
     // Any writer may have had a volume since the backup.
-    let continued: Vec<_> =
-        state.volumes.iter().filter(|(_, row)| row.tenure != 0).map(|(&id, _)| id).collect();
+    let continued: Vec<_> = state
+        .volumes
+        .iter()
+        .filter(|(_, row)| row.tenure != 0 || row.handover.is_some())
+        .map(|(&id, _)| id)
+        .collect();
     for id in continued {
         if let Some(volume) = state.volumes.get_mut(&id) {
-            volume.tenure = 0;
+            (volume.tenure, volume.handover) = (0, None);
         }
     }
     let mut counters = state.counters.get(&Single).cloned().unwrap_or_default();

@@ -691,6 +691,47 @@ fn volumes_are_created_grown_and_renamed_within_the_rules() {
 }
 
 #[test]
+fn an_attributed_attachment_keeps_its_identity_and_registers_its_instance() {
+    let mut world = World::new(3);
+    world.run(Command::CreateVolume(volume("v", 3))).expect("create");
+    let program = "vm/web".to_owned();
+    let hosts = |world: &World| {
+        let row = world.state.programs.get(&program)?;
+        Some(row.instances.keys().cloned().collect::<String>())
+    };
+    for (id, host) in [(1, "a"), (2, "a"), (3, "b")] {
+        attach(&mut world, AttachMode::Shared, &id.to_string(), false).expect("attached");
+        let (own, to) = (attached(&world, id).holder, Some((program.clone(), host.to_owned())));
+        let command = Command::AttributeAttachment { session: SessionId(id), to };
+        world.run(command.clone()).expect("attributed");
+        world.run(command).expect("repeated");
+        let holder = attached(&world, id).holder;
+        assert!(holder.is_same(&own) && holder.programs().eq([&program, &own.program]));
+    }
+    for (id, left) in [(1, "ab"), (2, "b")] {
+        world.run(Command::Detach { session: SessionId(id), force: true }).expect("detached");
+        assert_eq!(hosts(&world).as_deref(), Some(left));
+    }
+    world.run(Command::AttributeAttachment { session: SessionId(3), to: None }).expect("restored");
+    assert_eq!((hosts(&world), attached(&world, 3).holder.program.as_str()), (None, "by-3"));
+}
+
+#[test]
+fn a_relative_resize_applies_once_per_request() {
+    let mut world = World::new(3);
+    world.run(Command::CreateVolume(volume("v", 3))).expect("create");
+    let size = |world: &World| world.state.volume_named("v").expect("exists").size_bytes;
+    let grow =
+        |added_bytes, request| Command::GrowVolume { name: "v".into(), added_bytes, request };
+    let before = size(&world);
+    assert!(world.run(grow(u64::MAX, 1)).is_err());
+    for request in [1, 2, 1, 2] {
+        world.run(grow(4096, request)).expect("grown");
+    }
+    assert_eq!(size(&world), before + 8192);
+}
+
+#[test]
 fn a_new_volume_costs_as_much_whatever_its_size() {
     let rows = |size_bytes| {
         let mut world = World::new(3);

@@ -25,6 +25,8 @@ const SEGMENTS_MAX: usize = 65_536;
 
 /// Sizes that a volume remembers, so that a mount can tell whether its file system has missed a resize.
 const SIZES_MAX: usize = 32;
+/// Relative resizes whose retries a volume recognises.
+const GROWN_BY_MAX: usize = 128;
 
 fn records_sizes(state: &State) -> bool {
     state.feature_level() >= tidewater_proto::feature_level::RELEASE_0_2
@@ -91,8 +93,10 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateVolume) -> Outcome {
         trashed: None,
         exclusive_last: false,
         ended: Vec::new(),
+        grown_by: Vec::new(),
         sizes: records_sizes(step.state).then_some(args.size_bytes).into_iter().collect(),
         tenure: 0,
+        handover: None,
     };
     let detail = format!("{id}, {} bytes, {} replicas", args.size_bytes, args.replicas);
     step.event(EventKind::VolumeCreated, note(&volume, detail));
@@ -117,6 +121,18 @@ pub(super) fn resize(step: &mut Step<'_>, name: &str, size_bytes: u64) -> Outcom
     quota::check_change(step.state, &volume)?;
     step.event(EventKind::VolumeResized, note(&volume, format!("{size_bytes} bytes")));
     step.state.volumes.insert(id, volume);
+    Ok(Applied::Volume(id))
+}
+
+pub(super) fn grow(step: &mut Step<'_>, name: &str, added_bytes: u64, request: u64) -> Outcome {
+    let VolumeRow { id, size_bytes, grown_by, .. } = named(step.state, name)?;
+    if !grown_by.contains(&request) {
+        resize(step, name, size_bytes.saturating_add(added_bytes))?;
+        if let Some(VolumeRow { grown_by, .. }) = step.state.volumes.get_mut(&id) {
+            grown_by.push(request);
+            grown_by.drain(..grown_by.len().saturating_sub(GROWN_BY_MAX));
+        }
+    }
     Ok(Applied::Volume(id))
 }
 

@@ -11,6 +11,9 @@ cluster:
     devices:
       - {name: fast, capacity: 100GiB}
       - {name: slow, path: /mnt/disk0, tier: hdd}
+    nodes:
+      b: {zone: east, memory: 4GiB, devices: [{name: big, path: /mnt/big}]}
+  backup: {claim: backups}
 storageClass:
   parameters: {replicas: 2, sloIops: 1000000, onNodeLoss: evict}
   mountOptions: [noatime]

@@ -1,12 +1,12 @@
 # shellcheck shell=sh
-# Requests to the Kubernetes API with the pod's service account. Changes to /tmp, which holds their files.
+# Requests to the Kubernetes API with the pod's service account. Changes to the temporary directory, which holds their files.
 
 account=/var/run/secrets/kubernetes.io/serviceaccount
 case $KUBERNETES_SERVICE_HOST in
   *:*) api="https://[$KUBERNETES_SERVICE_HOST]:$KUBERNETES_SERVICE_PORT" ;;
   *) api=https://$KUBERNETES_SERVICE_HOST:$KUBERNETES_SERVICE_PORT ;;
 esac
-cd /tmp || exit
+cd "${TMPDIR:-/tmp}" || exit
 
 # request PATH [CURL_OPTION...]: writes the reply to reply.json. Returns 1 if the object does not exist, and exits after
 # any other failure, so that an outage is never taken for a missing object.

@@ -1,20 +1,36 @@
 {{/*
 A Job cannot be changed, so each revision of the release has its own. The values are part of its name because tools that
-only render the chart count no revisions. Takes the root context and the component's name.
+only render the chart count no revisions.
 */}}
+{{- define "tidewater.revision" -}}
+{{- list .Release.Revision .Chart .Values (include "tidewater.endpoints" .) | toJson | sha256sum | trunc 8 }}
+{{- end }}
+
+{{/* Takes the root context and the component's name. */}}
 {{- define "tidewater.jobMetadata" -}}
-{{- $root := index . 0 }}
-{{- $inputs := list $root.Release.Revision $root.Chart $root.Values (include "tidewater.endpoints" $root) -}}
-name: tidewater-{{ index . 1 }}-{{ toJson $inputs | sha256sum | trunc 8 }}
+{{- $root := index . 0 -}}
+name: tidewater-{{ index . 1 }}-{{ include "tidewater.revision" $root }}
 namespace: {{ quote $root.Release.Namespace }}
 labels:
   {{- include "tidewater.labels" . | nindent 2 }}
 {{- end }}
 
+{{/* Takes the root context and the component's name. */}}
+{{- define "tidewater.jobPodMetadata" -}}
+labels:
+  {{- include "tidewater.labels" . | nindent 2 }}
+annotations:
+  {{- toYaml (index . 0).Values.jobs.podAnnotations | nindent 2 }}
+{{- end }}
+
 {{- define "tidewater.jobPod" -}}
+{{ include "tidewater.scriptPod" . }}
+restartPolicy: OnFailure
+{{- end }}
+
+{{- define "tidewater.scriptPod" -}}
 {{ include "tidewater.pod" . }}
 {{ include "tidewater.placement" .Values.controller }}
-restartPolicy: OnFailure
 # The scripts are safe to interrupt, and a shell that is process 1 ignores SIGTERM.
 terminationGracePeriodSeconds: 1
 securityContext:

@@ -37,12 +37,17 @@ installation, or else the first eligible nodes. The result is kept in the contex
 {{- .Values.resolvedMetaNodes }}
 {{- end }}
 
-{{/* Three nodes that match the servers' selector and have no taint, or one if there are fewer. */}}
+{{/*
+Three nodes that match the servers' selector and tolerations, or one if there are fewer. The choice is permanent, so a
+node with a passing taint, such as a cordon, also counts, after the others.
+*/}}
 {{- define "tidewater.firstNodes" -}}
 {{- $selector := merge (dict "kubernetes.io/os" "linux") .Values.cluster.nodeSelector }}
 {{- $eligible := list }}
+{{- $reserve := list }}
 {{- range $node := lookup "v1" "Node" "" "" | dig "items" list }}
   {{- $fits := true }}
+  {{- $impaired := false }}
   {{- range $key, $value := $selector }}
     {{- $fits = and $fits (eq (get $node.metadata.labels $key) $value) }}
   {{- end }}
@@ -51,14 +56,31 @@ installation, or else the first eligible nodes. The result is kept in the contex
     {{- range $.Values.cluster.tolerations }}
       {{- $tolerated = or $tolerated (not .key) (eq .key $taint.key) }}
     {{- end }}
-    {{- $fits = and $fits $tolerated }}
+    {{- $passing := regexMatch `^(node\.([a-z]+\.)?kubernetes\.io|node\.cilium\.io|csi\.tidewater\.dev)/` $taint.key }}
+    {{- $impaired = or $impaired $passing }}
+    {{- $fits = and $fits (or $tolerated $passing) }}
   {{- end }}
-  {{- if $fits }}
+  {{- if and $fits $impaired }}
+    {{- $reserve = append $reserve (dict "name" $node.metadata.name) }}
+  {{- else if $fits }}
     {{- $eligible = append $eligible (dict "name" $node.metadata.name) }}
   {{- end }}
 {{- end }}
+{{- $eligible = concat $eligible $reserve }}
 {{- if not $eligible }}
   {{- fail "cannot choose the meta nodes: no node matches cluster.nodeSelector and cluster.tolerations, or Helm cannot query the cluster; list them in cluster.meta.nodes, with their addresses" }}
 {{- end }}
 {{- slice $eligible 0 (ternary 3 1 (ge (len $eligible) 3)) | toJson }}
+{{- end }}
+
+{{/* Takes a list of meta nodes. */}}
+{{- define "tidewater.metaAffinity" -}}
+affinity:
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      nodeSelectorTerms:
+        {{- range . }}
+        - matchFields:
+            - {key: metadata.name, operator: In, values: [{{ quote .name }}]}
+        {{- end }}
 {{- end }}

@@ -6,7 +6,7 @@
 # The kernel's NBD driver can be configured only from the host's network namespace.
 hostNetwork: true
 dnsPolicy: Default
-priorityClassName: system-node-critical
+priorityClassName: {{ quote .Values.node.priorityClassName }}
 terminationGracePeriodSeconds: 60
 {{- end }}
 

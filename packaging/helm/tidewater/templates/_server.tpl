@@ -6,10 +6,9 @@ selector:
   matchLabels:
     {{- include "tidewater.selector" (index . 1) | nindent 4 }}
 minReadySeconds: {{ (index . 0).Values.cluster.minReadySeconds | int }}
+# The job tidewater-rollout replaces the pods.
 updateStrategy:
-  type: RollingUpdate
-  rollingUpdate:
-    maxUnavailable: 1
+  type: OnDelete
 {{- end }}
 
 {{- define "tidewater.serverPod" -}}
@@ -18,7 +17,7 @@ updateStrategy:
 # Raft and the replica sets store addresses, and a node's address is the only one that outlives a pod.
 hostNetwork: true
 automountServiceAccountToken: false
-priorityClassName: system-node-critical
+priorityClassName: {{ quote .Values.cluster.priorityClassName }}
 terminationGracePeriodSeconds: 120
 {{- end }}
 
@@ -41,9 +40,9 @@ resources:
 startupProbe:
   exec:
     command: [sh, /etc/tidewater/scripts/rejoined.sh, {{ index . 1 }}]
-  periodSeconds: 5
+  periodSeconds: 2
   timeoutSeconds: 15
-  # A restart does not help a server that is catching up, or waiting for the others.
+  # A restart does not help a server that is held, or waiting for the others.
   failureThreshold: 1000000
 livenessProbe:
   httpGet: {host: {{ $address | quote }}, port: {{ $values.metricsPort | int }}, path: /metrics}
@@ -56,6 +55,8 @@ livenessProbe:
 {{ include "tidewater.tlsMount" . }}
 - {name: config, mountPath: /etc/tidewater/config, readOnly: true}
 - {name: scripts, mountPath: /etc/tidewater/scripts, readOnly: true}
+- {name: recovery, mountPath: /etc/tidewater/recovery, readOnly: true}
+- {name: work, mountPath: /tmp}
 - {name: data, mountPath: /var/lib/tidewater}
 {{- end }}
 
@@ -66,6 +67,10 @@ livenessProbe:
   configMap: {name: tidewater-{{ index . 1 }}}
 - name: scripts
   configMap: {name: tidewater-scripts}
+- name: recovery
+  configMap: {name: tidewater-recovery, optional: true}
+- name: work
+  emptyDir: {medium: Memory}
 - name: data
   hostPath:
     path: {{ printf "%s/%s" (index . 0).Values.cluster.dataDir (index . 1) | clean | quote }}

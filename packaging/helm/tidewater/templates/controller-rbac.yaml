@@ -3,6 +3,8 @@ subjects:
   - {kind: ServiceAccount, name: tidewater-controller, namespace: {{ quote .Release.Namespace }}}
 {{- end }}
 {{- $this := list . "controller" }}
+{{- $nodeLoss := dig "handleNodeLoss" true .Values.controller }}
+{{- $guard := include "tidewater.drainGuard" . }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -30,9 +32,18 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
+  {{- if include "tidewater.snapshots" . }}
   - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshots, volumesnapshotcontents]
+    resources: [volumesnapshots, volumesnapshotclasses]
     verbs: [get]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents]
+    verbs: [get, list, watch, patch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents/status]
+    verbs: [patch]
+  {{- end }}
+  {{- if $nodeLoss }}
   # To taint a lost node, and to delete its pods.
   - apiGroups: [""]
     resources: [nodes]
@@ -40,16 +51,18 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [list, delete]
+  {{- else if $guard }}
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [get]
+  {{- end }}
   {{- if .Values.snapshotter.enabled }}
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotclasses]
-    verbs: [get, list, watch]
+    verbs: [list, watch]
   - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshotcontents]
-    verbs: [list, watch, update, patch]
-  - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshotcontents/status]
-    verbs: [update, patch]
+    resources: [volumesnapshotcontents, volumesnapshotcontents/status]
+    verbs: [update]
   - apiGroups: [""]
     resources: [events]
     verbs: [create, update, patch]
@@ -80,6 +93,21 @@ rules:
       - external-snapshotter-leader-{{ include "tidewater.driver" . | replace "." "-" }}
       {{- end }}
     verbs: [get, update]
+  {{- if $guard }}
+  - apiGroups: [""]
+    resources: [podtemplates]
+    resourceNames: [tidewater-guard]
+    verbs: [get]
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list, create, patch, delete]
+  - apiGroups: [""]
+    resources: [pods/eviction]
+    verbs: [create]
+  - apiGroups: [policy]
+    resources: [poddisruptionbudgets]
+    verbs: [get, create, update, patch]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -87,6 +115,7 @@ metadata:
   {{- include "tidewater.metadata" $this | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: tidewater-controller}
 {{ include "tidewater.controllerSubjects" . }}
+{{- if $nodeLoss }}
 ---
 # The kubelets' leases show which nodes are lost.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -110,3 +139,4 @@ metadata:
     {{- include "tidewater.labels" $this | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: tidewater-node-leases}
 {{ include "tidewater.controllerSubjects" . }}
+{{- end }}

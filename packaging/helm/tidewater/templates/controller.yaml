@@ -13,12 +13,14 @@ spec:
       labels:
         {{- include "tidewater.labels" $this | nindent 8 }}
       annotations:
-        kubectl.kubernetes.io/default-container: controller
+        {{- /* The pod is safe to evict, because its emptyDir holds only a socket. */}}
+        {{- $own := dict "kubectl.kubernetes.io/default-container" "controller" "cluster-autoscaler.kubernetes.io/safe-to-evict" "true" }}
+        {{- merge dict .Values.controller.podAnnotations $own | toYaml | nindent 8 }}
     spec:
       {{- include "tidewater.pod" . | nindent 6 }}
       {{- include "tidewater.placement" .Values.controller | nindent 6 }}
       serviceAccountName: tidewater-controller
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ quote .Values.controller.priorityClassName }}
       securityContext:
         {{- include "tidewater.nonRootPod" . | nindent 8 }}
       # Unlike anti-affinity, this also allows two replicas in a cluster of one node.
@@ -41,6 +43,18 @@ spec:
             - --health-address=0.0.0.0:9808
             - {{ printf "--volume-prefix=%s" .Values.volumePrefix | quote }}
             - --keep-deleted={{ .Values.controller.keepDeleted }}
+            {{- if and (include "tidewater.snapshots" .) (not .Values.snapshotter.enabled) }}
+            - --snapshots
+            {{- end }}
+            {{- if include "tidewater.drainGuard" . }}
+            - --drain-guard
+            {{- end }}
+            {{- if not (dig "handleNodeLoss" true .Values.controller) }}
+            - --ignore-node-loss
+            {{- end }}
+            {{- range $key, $value := .Values.node.nodeSelector }}
+            - {{ printf "--node-label=%s=%s" $key $value | quote }}
+            {{- end }}
           {{- include "tidewater.image" . | nindent 10 }}
           env:
             {{- include "tidewater.environment" . | nindent 12 }}

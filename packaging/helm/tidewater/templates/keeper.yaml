@@ -18,7 +18,7 @@ volumes:
 {{- end }}
 
 {{- $this := list . "keeper" }}
-{{- $revision := print (include "tidewater.labels" $this) (include "tidewater.keeperPod" .) | sha256sum | trunc 16 }}
+{{- $revision := print (include "tidewater.labels" $this) (include "tidewater.keeperPod" .) .Values.node.podAnnotations | sha256sum | trunc 16 }}
 # The keeper holds a node's mounts while its plugin restarts.
 apiVersion: apps/v1
 kind: DaemonSet
@@ -36,6 +36,8 @@ spec:
       labels:
         {{- include "tidewater.labels" $this | nindent 8 }}
         csi.tidewater.dev/revision: {{ quote $revision }}
+      annotations:
+        {{- toYaml .Values.node.podAnnotations | nindent 8 }}
     spec:
       {{- include "tidewater.keeperPod" . | nindent 6 }}
 {{- $this = list . "replace-keepers" }}
@@ -73,8 +75,7 @@ metadata:
 spec:
   template:
     metadata:
-      labels:
-        {{- include "tidewater.labels" $this | nindent 8 }}
+      {{- include "tidewater.jobPodMetadata" $this | nindent 6 }}
     spec:
       {{- include "tidewater.jobPod" . | nindent 6 }}
       serviceAccountName: tidewater-replace-keepers

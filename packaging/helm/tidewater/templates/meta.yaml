@@ -28,6 +28,8 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   {{- include "tidewater.metadata" $this | nindent 2 }}
+  annotations:
+    csi.tidewater.dev/revision: {{ include "tidewater.revision" . | quote }}
 spec:
   {{- include "tidewater.serverRollout" $this | nindent 2 }}
   template:
@@ -35,23 +37,17 @@ spec:
       labels:
         {{- include "tidewater.labels" $this | nindent 8 }}
       annotations:
-        checksum/config: {{ list $nodes $meta.config | toJson | sha256sum }}
+        {{- $checksum := list $nodes $meta.config | toJson | sha256sum }}
+        {{- merge (dict "checksum/config" $checksum) .Values.cluster.podAnnotations | toYaml | nindent 8 }}
     spec:
       {{- include "tidewater.serverPod" . | nindent 6 }}
-      affinity:
-        nodeAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms:
-              {{- range $nodes }}
-              - matchFields:
-                  - {key: metadata.name, operator: In, values: [{{ quote .name }}]}
-              {{- end }}
+      {{- include "tidewater.metaAffinity" $nodes | nindent 6 }}
       containers:
         - name: meta
           command:
-            - tidewater
+            - sh
+            - /etc/tidewater/scripts/start.sh
             - meta
-            - run
             - --config=/etc/tidewater/config/$(NODE_NAME).toml
             - --data-dir=/var/lib/tidewater
             - --metrics-listen={{ .Values.cluster.metricsAddress }}:{{ int $meta.metricsPort }}
@@ -61,6 +57,9 @@ spec:
           {{- include "tidewater.serverContainer" $this | nindent 10 }}
           volumeMounts:
             {{- include "tidewater.serverMounts" . | nindent 12 }}
+            - {name: backups, mountPath: /backups}
       volumes:
         {{- include "tidewater.serverVolumes" $this | nindent 8 }}
+        - name: backups
+          {{- include "tidewater.backupDirectory" . | nindent 10 }}
 {{- end }}

@@ -6,7 +6,7 @@ kind: ServiceAccount
 metadata:
   {{- include "tidewater.metadata" $this | nindent 2 }}
 ---
-# The plugin only reads, to find the workload that uses each volume.
+# The plugin reads each volume's access modes and workload, and reports a volume's faults to its pods.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -23,6 +23,14 @@ rules:
   - apiGroups: [batch]
     resources: [jobs]
     verbs: [get]
+  - apiGroups: [events.k8s.io]
+    resources: [events]
+    verbs: [create, patch]
+  {{- if .Values.node.replacePods }}
+  - apiGroups: [""]
+    resources: [pods/eviction]
+    verbs: [create]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -46,10 +54,12 @@ spec:
     metadata:
       labels:
         {{- include "tidewater.labels" $this | nindent 8 }}
+      annotations:
+        {{- toYaml .Values.node.podAnnotations | nindent 8 }}
     spec:
       {{- include "tidewater.nodePod" . | nindent 6 }}
       serviceAccountName: tidewater-node
-      # To measure the memory and network use of the pods' processes.
+      # To measure the memory and network use of the pods' processes, and to read the kubelet's mount table.
       hostPID: true
       containers:
         - name: plugin
@@ -59,10 +69,19 @@ spec:
             - --kubernetes
             - --node-name=$(NODE_NAME)
             - --cgroup-root=/host/cgroup
-            - --health-address=127.0.0.1:{{ $port }}
+            - --health-address={{ .Values.node.metricsAddress | default "127.0.0.1" }}:{{ $port }}
             # Without the @, the kubelet sends an HTTP/2 authority that the plugin's gRPC library rejects.
             - --socket={{ $kubelet }}/plugins/{{ include "tidewater.driver" . }}/tidewater@csi.sock
             - --registration-dir={{ $kubelet }}/plugins_registry
+            {{- with .Values.node.trimInterval }}
+            - --trim-interval={{ . }}
+            {{- end }}
+            {{- if .Values.node.replacePods }}
+            - --replace-pods
+            {{- end }}
+            {{- if .Values.node.allowMountLoss }}
+            - --allow-mount-loss
+            {{- end }}
           {{- include "tidewater.image" . | nindent 10 }}
           env:
             {{- include "tidewater.environment" . | nindent 12 }}
@@ -79,7 +98,9 @@ spec:
             timeoutSeconds: 10
             failureThreshold: 300
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: health, path: /readyz}
+            # The event of a failed httpGet probe would omit the reason.
+            exec:
+              command: [curl, -s, --fail-with-body, --noproxy, "*", "http://127.0.0.1:{{ $port }}/readyz"]
             periodSeconds: 5
             timeoutSeconds: 5
           livenessProbe:

@@ -1,3 +1,7 @@
+{{- /* Not empty if the driver or the sidecar serves VolumeSnapshot objects. */}}
+{{- define "tidewater.snapshots" -}}
+{{- if or (dig "enabled" true (.Values.snapshots | default dict)) .Values.snapshotter.enabled }}true{{ end }}
+{{- end }}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
@@ -24,7 +28,7 @@ metadata:
 provisioner: {{ include "tidewater.driver" $ }}
 reclaimPolicy: {{ .reclaimPolicy }}
 allowVolumeExpansion: true
-volumeBindingMode: Immediate
+volumeBindingMode: {{ .volumeBindingMode | default "Immediate" }}
 {{- with .parameters }}
 parameters:
   {{- range $name, $value := . }}
@@ -38,7 +42,7 @@ mountOptions:
 {{- end }}
 {{- end }}
 {{- end }}
-{{- if and .Values.snapshotter.enabled (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1") }}
+{{- if and (include "tidewater.snapshots" .) (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1") }}
 ---
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass

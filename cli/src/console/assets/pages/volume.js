@@ -3,7 +3,7 @@
 import { legend, timeChart } from "../chart.js";
 import { actions, command } from "../command.js";
 import { element } from "../dom.js";
-import { bytes, duration, MISSING, measure, number, percent, place, rate, time } from "../format.js";
+import { bytes, duration, MISSING, measure, number, percent, place, plural, rate, time } from "../format.js";
 import { figureColumn, localList, textColumn } from "../list.js";
 import { loadPanel } from "../load.js";
 import { read } from "../store.js";
@@ -64,11 +64,10 @@ function placement({ servers, volume }) {
         : []),
     ],
   });
-  const segments = `${number(volume.placedSegments)} of ${number(Math.ceil(volume.sizeBytes / volume.segmentBytes))}`;
+  const segments = `${number(volume.placedSegments)} of ${plural(Math.ceil(volume.sizeBytes / volume.segmentBytes), "segment")}`;
   return [
     list,
-    servers.length > 0 &&
-      note(`${segments} segments of ${bytes(volume.segmentBytes)} are placed. The counts are segments.`),
+    servers.length > 0 && note(`Placed: ${segments} of ${bytes(volume.segmentBytes)}. The counts are segments.`),
     volume.parent && note(`Data that the clone has not overwritten is stored with ${volume.parent}.`),
   ];
 }
@@ -211,7 +210,7 @@ function accessMap({ cells, cellBytes, sizeBytes, complete, prediction }) {
     ),
     prediction.promotions > 0 &&
       note(
-        `Prediction has served ${number(prediction.earlyReads)} reads early and saved ${duration(prediction.savedMs)}; ${number(prediction.wastedPromotions)} of its ${number(prediction.promotions)} promotions were wasted.`,
+        `Prediction has served ${plural(prediction.earlyReads, "read")} early and saved ${duration(prediction.savedMs)}; it wasted ${number(prediction.wastedPromotions)} of ${plural(prediction.promotions, "promotion")}.`,
       ),
     !complete && note("Some servers have not answered, so the map is incomplete."),
   ];

@@ -7,9 +7,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 /// A kubelet renews its lease every 10 s.
-const KUBELET_SILENCE: Duration = Duration::from_secs(15);
-/// A holder sends a heartbeat every 2 s. The meta leader ends expiring attachments after the same time.
-const HOLDER_SILENCE: Duration = Duration::from_secs(12);
+pub(super) const KUBELET_SILENCE: Duration = Duration::from_secs(15);
+/// Suffices while the API server answers promptly, so that nothing can have delayed a renewal but its 4 % of jitter.
+const KUBELET_OVERDUE: Duration = Duration::from_secs(11);
+const PROMPT_GAP_MAX: Duration = Duration::from_millis(1_500);
+/// A holder sends a heartbeat every 2 s.
+const HOLDER_SILENCE: Duration = Duration::from_secs(8);
 /// A longer time between two answers is an outage. A shorter outage cannot cause either silence.
 const GAP_MAX: Duration = Duration::from_secs(4);
 /// How long a node is remembered after its lease has been deleted, so that its volumes are still released.
@@ -49,6 +52,8 @@ struct Kubelet {
 pub(super) struct Detector {
     meta: Contact,
     api: Contact,
+    /// When the API server's last late answer arrived.
+    prompt_since: Duration,
     kubelets: BTreeMap<String, Kubelet>,
 }
 
@@ -60,6 +65,9 @@ impl Detector {
 
     /// Records the version of every node's lease.
     pub(super) fn leases_listed(&mut self, versions: BTreeMap<String, String>, now: Duration) {
+        if self.api.0.is_none_or(|(_, last)| now.saturating_sub(last) > PROMPT_GAP_MAX) {
+            self.prompt_since = now;
+        }
         self.api.answered(now);
         self.kubelets.retain(|node, kubelet| {
             versions.contains_key(node) || now.saturating_sub(kubelet.changed) < FORGET_AFTER
@@ -73,17 +81,23 @@ impl Detector {
         }
     }
 
+    fn is_silent(&self, kubelet: &Kubelet, now: Duration) -> bool {
+        self.api.observed_after(kubelet.changed, now) >= KUBELET_SILENCE
+            || self.api.observed_after(kubelet.changed.max(self.prompt_since), now)
+                >= KUBELET_OVERDUE
+    }
+
     /// The nodes whose kubelets are silent, each with the length of its silence.
     pub(super) fn silent_nodes(&self, now: Duration) -> Vec<(String, Duration)> {
         let silence = |kubelet: &Kubelet| self.api.observed_after(kubelet.changed, now);
-        let nodes = self.kubelets.iter().filter(|(_, kubelet)| silence(kubelet) >= KUBELET_SILENCE);
+        let nodes = self.kubelets.iter().filter(|(_, kubelet)| self.is_silent(kubelet, now));
         nodes.map(|(node, kubelet)| (node.clone(), silence(kubelet))).collect()
     }
 
     /// Whether the node's kubelet has recently been seen to renew its lease.
     pub(super) fn is_alive(&self, node: &str, now: Duration) -> bool {
         self.kubelets.get(node).is_some_and(|kubelet| {
-            kubelet.was_renewed && now.saturating_sub(kubelet.changed) < KUBELET_SILENCE
+            kubelet.was_renewed && now.saturating_sub(kubelet.changed) < KUBELET_OVERDUE
         })
     }
 
@@ -114,13 +128,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_silent_15_s_after_its_last_renewal_and_alive_after_the_next() {
+    fn a_node_is_silent_11_s_after_its_last_renewal_and_alive_after_the_next() {
         let mut detector = Detector::default();
         for second in 0..60 {
             observe(&mut detector, second, if second < 50 { second.min(20) / 10 } else { 3 });
             let is_silent = !detector.silent_nodes(at(second)).is_empty();
-            assert_eq!(is_silent, (35..50).contains(&second), "at {second} s");
-            let is_alive = (10..35).contains(&second) || second >= 50;
+            assert_eq!(is_silent, (31..50).contains(&second), "at {second} s");
+            let is_alive = (10..31).contains(&second) || second >= 50;
             assert_eq!(detector.is_alive("a", at(second)), is_alive, "at {second} s");
         }
     }
@@ -133,8 +147,17 @@ mod tests {
         assert!(!detector.can_judge_holders(at(30)) && detector.silent_nodes(at(30)).is_empty());
         for second in 60..80 {
             observe(&mut detector, second, 0);
-            assert_eq!(detector.can_judge_holders(at(second)), second >= 72);
-            assert_eq!(detector.silent_nodes(at(second)).is_empty(), second < 75);
+            assert_eq!(detector.can_judge_holders(at(second)), second >= 68);
+            assert_eq!(detector.silent_nodes(at(second)).is_empty(), second < 71);
+        }
+    }
+
+    #[test]
+    fn a_slow_api_server_gives_the_kubelet_15_s() {
+        let mut detector = Detector::default();
+        for second in (0..20).filter(|&second| second != 9) {
+            observe(&mut detector, second, 0);
+            assert_eq!(detector.silent_nodes(at(second)).is_empty(), second < 15);
         }
     }
 

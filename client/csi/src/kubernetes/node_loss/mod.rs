@@ -28,10 +28,12 @@ use self::{
 use super::reconcile::{Context, Error, within};
 use crate::status::{found, of_meta};
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Without a suspect, a pass makes no calls.
+const IDLE_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that has been silent for this long is examined only every `SLOW_PASSES` passes.
 const URGENT_FOR: Duration = Duration::from_mins(1);
-const SLOW_PASSES: u64 = 5;
+const SLOW_PASSES: u64 = 10;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Attachments that are fenced, or pods that are deleted, at once.
 const PARALLEL: usize = 16;
@@ -119,7 +121,8 @@ pub(super) async fn evict(
             tracing::warn!(%error, "cannot examine the silent nodes");
         }
         pass += 1;
-        sleep(INTERVAL).await;
+        let is_idle = evictor.tainted.is_empty() && evictor.suspects().is_empty();
+        sleep(if is_idle { IDLE_INTERVAL } else { INTERVAL }).await;
     }
 }
 
@@ -167,7 +170,8 @@ impl Evictor<'_> {
         let volumes = listed.map_err(|error| of_meta("list the volumes", &error))?.volumes;
         let persistent = self.volumes.state();
         let inventory = Inventory::new(persistent.iter().map(AsRef::as_ref), &volumes);
-        for (node, _) in suspects.iter().filter(|(node, _)| inventory.is_lost(node)) {
+        for (node, _) in suspects.iter().filter(|(node, silence)| inventory.is_lost(node, *silence))
+        {
             if let Err(error) = self.release(node, &inventory).await {
                 tracing::warn!(node, %error, "cannot release the volumes of a lost node");
             }

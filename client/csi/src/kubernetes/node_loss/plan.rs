@@ -1,13 +1,16 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Decides which attachments to fence and which pods to delete on a node whose kubelet is silent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use kube::ResourceExt as _;
 use tidewater_client::rpc;
 
-use super::detector::has_expired;
+use super::detector::{KUBELET_SILENCE, has_expired};
 use crate::{
     kubernetes::our_source,
     parameters::{EVICT, ON_NODE_LOSS},
@@ -62,8 +65,11 @@ impl<'a> Inventory<'a> {
     }
 
     /// Whether the heartbeats of all attachments on `node` have expired. Otherwise only its kubelet is down.
-    pub(super) fn is_lost(&self, node: &str) -> bool {
-        self.attachments_on(node).iter().all(|(_, holder)| has_expired(holder.heartbeat_age_ms))
+    pub(super) fn is_lost(&self, node: &str, kubelet_silence: Duration) -> bool {
+        let holders = self.attachments_on(node);
+        // Without a holder, the kubelet is the only evidence.
+        (!holders.is_empty() || kubelet_silence >= KUBELET_SILENCE)
+            && holders.iter().all(|(_, holder)| has_expired(holder.heartbeat_age_ms))
     }
 
     /// Plans for a lost node that has these pods.
@@ -117,8 +123,9 @@ fn may_evict(pod: &Pod, volumes: &[Option<&PersistentVolume>]) -> bool {
         let mut modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
         our_source(volume).is_none() && modes.all(|mode| mode.ends_with("Many"))
     };
-    let is_tied_to_node = pod.owner_references().iter().any(|owner| owner.kind == "DaemonSet");
-    !is_tied_to_node
+    // Deleting a pod helps only if its controller creates another one elsewhere.
+    let controller = pod.owner_references().iter().find(|owner| owner.controller == Some(true));
+    controller.is_some_and(|owner| !["DaemonSet", "Node"].contains(&owner.kind.as_str()))
         && volumes.iter().any(|volume| volume.is_some_and(opts_in))
         && volumes.iter().all(|volume| volume.is_some_and(|v| opts_in(v) || is_shared(v)))
 }
@@ -161,12 +168,16 @@ mod tests {
 
     /// Returns the fenced volumes and the evicted pods. A pod is written as its claims, joined by `+`.
     fn plan(pods: &[&str]) -> (String, String) {
+        plan_for(pods, &json!([{ "kind": "StatefulSet", "controller": true }]))
+    }
+
+    fn plan_for(pods: &[&str], owners: &serde_json::Value) -> (String, String) {
         let pod = |name: &&str| {
             let mount =
                 |claim| json!({ "name": claim, "persistentVolumeClaim": { "claimName": claim } });
             let spec = json!({ "containers": [], "volumes": name.split('+').map(mount).collect::<Vec<_>>() });
-            from_value(json!({ "metadata": { "namespace": "ns", "name": name }, "spec": spec }))
-                .unwrap()
+            let metadata = json!({ "namespace": "ns", "name": name, "ownerReferences": owners });
+            from_value(json!({ "metadata": metadata, "spec": spec })).unwrap()
         };
         let pods: Vec<Pod> = pods.iter().map(pod).collect();
         let volumes =
@@ -193,17 +204,32 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_that_nothing_would_replace_keeps_its_volume() {
+        let daemon_set = json!([{ "kind": "DaemonSet", "controller": true }]);
+        for owners in [json!([]), json!([{ "kind": "ConfigMap" }]), daemon_set] {
+            assert_eq!(plan_for(&["evict"], &owners), ("second wait".to_owned(), String::new()));
+        }
+    }
+
+    #[test]
+    fn a_late_kubelet_alone_does_not_make_a_node_lost() {
+        let inventory = Inventory::new([], &[]);
+        assert!(!inventory.is_lost("a", Duration::from_secs(14)));
+        assert!(inventory.is_lost("a", Duration::from_secs(15)));
+    }
+
+    #[test]
     fn one_live_holder_shows_that_the_node_is_not_lost() {
         let persistent = persistent();
         for (node, age, is_lost) in [
-            ("a", Some(11_999), false),
+            ("a", Some(7_999), false),
             ("a", None, false),
-            ("a", Some(12_000), true),
+            ("a", Some(8_000), true),
             ("b", Some(0), true),
         ] {
             let volumes = [attached("evict", "a", Some(60_000)), attached("wait", node, age)];
             assert_eq!(
-                Inventory::new(&persistent, &volumes).is_lost("a"),
+                Inventory::new(&persistent, &volumes).is_lost("a", Duration::from_secs(11)),
                 is_lost,
                 "{node} {age:?}"
             );

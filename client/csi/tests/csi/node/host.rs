@@ -56,17 +56,16 @@ pub(super) fn can_mount() -> bool {
 
 /// Starts a cluster, and moves this thread to a mount namespace of its own. Returns `None` if the test must be skipped.
 pub(super) fn cluster() -> Option<Cluster> {
+    cluster_like(ClusterSpec::for_tests())
+}
+
+pub(super) fn cluster_like(spec: ClusterSpec) -> Option<Cluster> {
     if !can_mount() {
         return None;
     }
     let binary = Some(tidewater_binary());
-    let cluster = Cluster::start(ClusterSpec {
-        binary,
-        metas: 1,
-        chunkservers: 1,
-        ..ClusterSpec::for_tests()
-    })
-    .unwrap();
+    let cluster =
+        Cluster::start(ClusterSpec { binary, metas: 1, chunkservers: 1, ..spec }).unwrap();
     isolate_mounts(cluster.directory()).unwrap();
     Some(cluster)
 }

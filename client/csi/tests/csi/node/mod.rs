@@ -3,5 +3,6 @@
 mod calls;
 mod failures;
 mod host;
+mod operations;
 mod programs;
 mod registration;

@@ -11,15 +11,15 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tidewater_cli::harness::SERVER_TLS_VARIABLE;
+use tidewater_cli::harness::{ClusterSpec, DeviceSpec, SERVER_TLS_VARIABLE};
 use tidewater_client::rpc;
 use tidewater_proto::tls::DIR_VARIABLE;
 
 use super::{
     failures::{Writer, verify},
     host::{
-        Host, MIB, PLUGIN, Volume, attachments, can_mount, cluster, eventually, kill, tool,
-        write_synced,
+        Host, MIB, PLUGIN, Volume, attachments, can_mount, cluster, cluster_like, eventually, kill,
+        tool, write_synced,
     },
 };
 use crate::support::tidewater_binary;
@@ -220,6 +220,25 @@ fn node_certificate_runs_pods_as_programs_and_cannot_administer_the_cluster() {
         let programs = cluster.block_on(control.list_programs(rpc::Empty {})).unwrap().programs;
         programs.iter().all(|program| program.name != PROGRAM).then_some(())
     });
+    process.wait().unwrap();
+}
+
+#[test]
+fn full_cluster_is_reported_for_the_pod_whose_write_failed() {
+    let devices = vec![DeviceSpec { capacity_bytes: 64 * MIB, ..DeviceSpec::default() }];
+    let Some(cluster) = cluster_like(ClusterSpec { devices, ..ClusterSpec::for_tests() }) else {
+        return;
+    };
+    let mut host = Host::new(&cluster, "a");
+    host.variables.push(("KUBECONFIG", serve_api(&host.directory, objects())));
+    host.arguments.push("--kubernetes".to_owned());
+    host.start_both();
+    let (mut volume, mut process) =
+        (Volume::create(&cluster, "pvc-1", 256 * MIB, Some("ext4")), sandbox());
+    add_pod(&host, &mut volume, "p", &process);
+    let file = host.mount(&volume, "p").join("file");
+    assert!(write_synced(&file, &vec![7; 80 * MIB as usize]).is_err());
+    eventually("the report", || host.log("plugin").find("the cluster has no space"));
     process.wait().unwrap();
 }
 

@@ -14,6 +14,7 @@ use tidewater_proto::{
     geometry::CHUNK_BYTES,
     ids::{SegmentId, ServerId, VolumeId},
     record::SegmentRecord,
+    units::counted,
 };
 
 use super::{Step, events::Note, volumes::named};
@@ -141,7 +142,8 @@ pub(super) fn check_no_fragments(state: &State, server: ServerId) -> Result<(), 
     match state.index.erasure.count(server).all {
         0 => Ok(()),
         count => Err(Rejected::conflict(format!(
-            "{server} still holds {count} erasure-coded fragments; drain it, or thaw their volumes"
+            "{server} still holds {}; drain it, or thaw their volumes",
+            counted(count, "erasure-coded fragment")
         ))),
     }
 }

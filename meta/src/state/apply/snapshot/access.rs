@@ -114,7 +114,13 @@ pub(super) fn volume_of(state: &State, session: SessionId) -> Result<VolumeId, R
     row.map(|row| row.volume).ok_or(Rejected::UnknownSession { session })
 }
 
-pub(super) fn clone(step: &mut Step<'_>, volume: &str, snapshot: &str, name: &str) -> Outcome {
+pub(super) fn clone(
+    step: &mut Step<'_>,
+    volume: &str,
+    snapshot: &str,
+    name: &str,
+    size_bytes: Option<u64>,
+) -> Outcome {
     let parent = readable_named(step.state, volume, snapshot)?;
     let clones = &step.state.snapshots.clones;
     let up = |volume: &VolumeId| clones.get(volume).map(|row| row.parent.volume);
@@ -123,13 +129,22 @@ pub(super) fn clone(step: &mut Step<'_>, volume: &str, snapshot: &str, name: &st
         return Err(Rejected::conflict(message));
     }
     let VolumeRow { replicas, durability, mut sizes, .. } = volumes::named(step.state, volume)?;
-    let size_bytes = readable(step.state, parent)?.size_bytes;
+    let inherited = readable(step.state, parent)?.size_bytes;
+    let size_bytes = size_bytes.unwrap_or(inherited);
+    if size_bytes < inherited {
+        let message = format!("a clone cannot be smaller than its snapshot of {inherited} bytes");
+        return Err(Rejected::invalid(message));
+    }
     let args = CreateVolume { name: name.to_owned(), size_bytes, replicas, durability };
     let applied = volumes::create(step, &args)?;
     if let Applied::Volume(id) = applied {
         step.state.snapshots.clones.insert(id, CloneRow { parent, restored: false });
         // The snapshot's file system may not have grown yet. Without a record of its size, the past is unknown.
-        sizes.truncate(sizes.iter().position(|&size| size == size_bytes).map_or(0, |at| at + 1));
+        sizes.truncate(sizes.iter().position(|&size| size == inherited).map_or(0, |at| at + 1));
+        if size_bytes > inherited {
+            sizes.extend([inherited, size_bytes]);
+            sizes.dedup();
+        }
         if let Some(row) = step.state.volumes.get_mut(&id) {
             row.sizes = sizes;
         }

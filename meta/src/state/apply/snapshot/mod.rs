@@ -51,7 +51,10 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::Delete { volume, name, actor } => delete(step, volume, name, actor),
         Op::DeleteOwn { volume, name, owner } => delete_own(step, volume, name, owner),
         Op::Release { volume, name } => release(step, volume, name),
-        Op::Clone { volume, snapshot, name } => access::clone(step, volume, snapshot, name),
+        Op::Clone { volume, snapshot, name } => access::clone(step, volume, snapshot, name, None),
+        Op::SizedClone { volume, snapshot, name, size_bytes } => {
+            access::clone(step, volume, snapshot, name, Some(*size_bytes))
+        }
         Op::Attach { attach, snapshot, roll_back_to } => {
             access::attach(step, attach, snapshot, roll_back_to)
         }
@@ -301,7 +304,8 @@ fn check_no_clones(
     let listed: Vec<_> = names.iter().take(CLONES_NAMED).map(|name| format!("{name:?}")).collect();
     let more = if names.len() > CLONES_NAMED { " and others" } else { "" };
     Err(Rejected::conflict(format!(
-        "{what} has the clones {}{more}; flatten them, or delete them and purge them from the trash",
+        "{what} has the clones {}{more}; flatten them, or delete them and purge them from the trash; \
+         `tidewater volume retire` instead deletes the entire volume once its last clone is gone",
         listed.join(", ")
     )))
 }

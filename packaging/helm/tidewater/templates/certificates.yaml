@@ -1,8 +1,7 @@
 {{- define "tidewater.certificatesJob" -}}
 template:
   metadata:
-    labels:
-      {{- include "tidewater.labels" (list . "certificates") | nindent 6 }}
+    {{- include "tidewater.jobPodMetadata" (list . "certificates") | nindent 4 }}
   spec:
     {{- include "tidewater.jobPod" . | nindent 4 }}
     serviceAccountName: tidewater-certificates
@@ -69,35 +68,4 @@ spec:
   jobTemplate:
     spec:
       {{- include "tidewater.certificatesJob" . | nindent 6 }}
----
-apiVersion: batch/v1
-kind: Job
-metadata:
-  {{- include "tidewater.jobMetadata" (list . "init") | nindent 2 }}
-spec:
-  template:
-    metadata:
-      labels:
-        {{- include "tidewater.labels" (list . "init") | nindent 8 }}
-    spec:
-      {{- include "tidewater.jobPod" . | nindent 6 }}
-      automountServiceAccountToken: false
-      containers:
-        - name: init
-          command:
-            - sh
-            - /etc/tidewater/scripts/init-cluster.sh
-            {{- range include "tidewater.metaNodes" . | fromJsonArray }}
-            - --node={{ int .id }}={{ .address }}:{{ int $.Values.cluster.meta.port }}
-            {{- end }}
-          {{- include "tidewater.jobContainer" . | nindent 10 }}
-          env:
-            {{- include "tidewater.environment" . | nindent 12 }}
-          volumeMounts:
-            {{- include "tidewater.tlsMount" . | nindent 12 }}
-            - {name: scripts, mountPath: /etc/tidewater/scripts, readOnly: true}
-      volumes:
-        {{- include "tidewater.tlsVolume" (list . "controller") | nindent 8 }}
-        - name: scripts
-          configMap: {name: tidewater-scripts}
 {{- end }}

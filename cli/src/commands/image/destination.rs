@@ -1,0 +1,124 @@
+//! The target of an export. A regular file gets its name only once it is complete and durable.
+
+use std::{
+    fs::{self, File, Permissions},
+    io::{self, Seek as _, SeekFrom},
+    os::{
+        fd::AsFd as _,
+        unix::fs::{FileTypeExt as _, OpenOptionsExt as _, PermissionsExt as _},
+    },
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::{AtFlags, CWD, linkat};
+use tempfile::{Builder, TempPath};
+
+use super::descriptor_path;
+
+pub(super) const STDOUT: &str = "/dev/stdout";
+const PARTIAL_PREFIX: &str = "tidewater-partial-";
+
+pub(super) struct Destination {
+    pub(super) file: File,
+    /// The size of a block device.
+    pub(super) capacity_bytes: Option<u64>,
+    /// `None` for a pipe or a device, which is written in place.
+    staging: Option<Staging>,
+}
+
+struct Staging {
+    path: PathBuf,
+    /// `None` if the file has no name yet, so that a crash leaves nothing.
+    partial: Option<TempPath>,
+    overwrites: bool,
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().unwrap_or(path)
+}
+
+impl Destination {
+    pub(super) fn open(path: &Path, overwrites: bool) -> io::Result<Self> {
+        let in_place = |file, capacity_bytes| Self { file, capacity_bytes, staging: None };
+        if path == Path::new(STDOUT) {
+            return Ok(in_place(io::stdout().as_fd().try_clone_to_owned()?.into(), None));
+        }
+        if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+            return Err(io::ErrorKind::IsADirectory.into());
+        }
+        let existing = match fs::metadata(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => {
+                return Self::staged(std::path::absolute(path)?, 0o666, overwrites);
+            }
+            existing => existing?,
+        };
+        if !existing.is_file() && !existing.file_type().is_block_device() {
+            return Ok(in_place(File::options().write(true).open(path)?, None));
+        }
+        if !overwrites {
+            let message = "it already exists; --overwrite replaces its contents";
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
+        }
+        if existing.is_file() {
+            return Self::staged(
+                fs::canonicalize(path)?,
+                existing.permissions().mode() & 0o777,
+                true,
+            );
+        }
+        // `O_EXCL` fails if the device is mounted.
+        let mut file = File::options().write(true).custom_flags(libc::O_EXCL).open(path)?;
+        let capacity_bytes = file.seek(SeekFrom::End(0))?;
+        file.rewind()?;
+        Ok(in_place(file, Some(capacity_bytes)))
+    }
+
+    fn staged(path: PathBuf, mode: u32, overwrites: bool) -> io::Result<Self> {
+        // qemu-img opens the file again.
+        let (directory, mode) = (directory_of(&path), mode | 0o600);
+        let unnamed =
+            File::options().write(true).mode(mode).custom_flags(libc::O_TMPFILE).open(directory);
+        let (file, partial) = match unnamed {
+            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                let mode = Permissions::from_mode(mode);
+                let named =
+                    Builder::new().prefix(PARTIAL_PREFIX).permissions(mode).tempfile_in(directory);
+                let (file, partial) = named?.into_parts();
+                (file, Some(partial))
+            }
+            unnamed => (unnamed?, None),
+        };
+        Ok(Self {
+            file,
+            capacity_bytes: None,
+            staging: Some(Staging { path, partial, overwrites }),
+        })
+    }
+
+    pub(super) fn is_new_file(&self) -> bool {
+        self.staging.is_some()
+    }
+
+    pub(super) fn finish(self) -> io::Result<()> {
+        if self.is_new_file() || self.capacity_bytes.is_some() {
+            self.file.sync_all()?;
+        }
+        let Some(Staging { path, partial, overwrites }) = self.staging else { return Ok(()) };
+        let partial = if let Some(partial) = partial {
+            partial
+        } else {
+            let from = descriptor_path(&self.file)?;
+            let link = |to: &Path| Ok(linkat(CWD, &from, CWD, to, AtFlags::SYMLINK_FOLLOW)?);
+            Builder::new()
+                .prefix(PARTIAL_PREFIX)
+                .make_in(directory_of(&path), link)?
+                .into_temp_path()
+        };
+        if overwrites {
+            partial.persist(&path)?;
+        } else {
+            partial.persist_noclobber(&path)?;
+        }
+        File::open(directory_of(&path))?.sync_all()
+    }
+}

@@ -1,0 +1,227 @@
+//! Runs qemu-img. Paths must be absolute, so that it cannot take them for options or protocols.
+
+use std::{
+    fs::{File, Permissions},
+    io,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::Path,
+    process::{Output, Stdio},
+    rc::Rc,
+};
+
+use anyhow::Context as _;
+use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
+use serde::{Deserialize, de::DeserializeOwned};
+use tempfile::TempDir;
+use tidewater_client::{
+    Volume,
+    gateway::{Export, GatewayMetrics, Listeners, Server},
+};
+use tidewater_proto::geometry::CHUNK_BYTES;
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::{Child, Command},
+    task::LocalSet,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{CONCURRENCY, descriptor_path, format::Format, unsuitable};
+use crate::failure::{Code, Failure};
+
+const CONNECTIONS_MAX: usize = 4;
+/// Exit codes of `qemu-img check` for a usable image: clean, only leaked space, and no check available.
+const CHECK_PASSED: [i32; 3] = [0, 3, 63];
+
+/// Starts a child that cannot outlive this process.
+#[allow(unsafe_code, reason = "`pre_exec` has no safe wrapper")]
+fn spawn(command: &mut Command) -> Result<Child, Failure> {
+    let parent = getpid();
+    let follow_parent = move || -> io::Result<()> {
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        if getppid() == Some(parent) { Ok(()) } else { Err(io::ErrorKind::Interrupted.into()) }
+    };
+    // SAFETY: the closure only makes system calls, and neither allocates nor locks.
+    unsafe { command.pre_exec(follow_parent) };
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.kill_on_drop(true).spawn().map_err(|error| {
+        Failure::new(Code::Other, format!("cannot run qemu-img: {error}"))
+            .hint("qcow2 and vmdk need qemu-img, from the package qemu-utils or qemu-img")
+    })
+}
+
+async fn wait(child: Child) -> Result<Output, Failure> {
+    Ok(child.wait_with_output().await.context("cannot wait for qemu-img")?)
+}
+
+fn first_error(output: &Output) -> String {
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let line = errors.lines().next().map(|line| line.trim_start_matches("qemu-img: "));
+    line.map_or_else(|| output.status.to_string(), |line| line.replace(char::is_control, " "))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Info {
+    virtual_size: u64,
+    backing_filename: Option<String>,
+    #[serde(default)]
+    encrypted: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Measure {
+    required: u64,
+    fully_allocated: u64,
+}
+
+/// A qcow2 or vmdk file to import.
+pub(super) struct Image<'a> {
+    pub(super) path: &'a Path,
+    pub(super) format: Format,
+}
+
+impl Image<'_> {
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new("qemu-img");
+        // QEMU looks for a data file relative to the working directory.
+        command.current_dir(self.path.parent().unwrap_or(self.path));
+        command.args(args).args(["-f", self.format.name()]).arg(self.path);
+        command
+    }
+
+    async fn query<T: DeserializeOwned>(&self, args: &[&str]) -> Result<T, Failure> {
+        let output = wait(spawn(&mut self.command(args))?).await?;
+        if !output.status.success() {
+            return Err(unsuitable(self.path, format!("cannot be read: {}", first_error(&output))));
+        }
+        let text = String::from_utf8_lossy(&output.stdout);
+        Ok(serde_json::from_str(&text).context("cannot parse the output of qemu-img")?)
+    }
+
+    /// Checks the image, and returns its virtual size and the size of its allocated chunks.
+    pub(super) async fn inspect(&self, head: &[u8], follows: bool) -> Result<(u64, u64), Failure> {
+        let refers_to = |other: &str| {
+            unsuitable(self.path, format!("refers to {other}")).hint(
+                "an image can name any file of this host; if you trust this one, add --follow-backing",
+            )
+        };
+        if let Some(other) = self.format.external_data(head).filter(|_| !follows) {
+            return Err(refers_to(other));
+        }
+        // Unlike the later commands, `info` does not open the backing file.
+        let info: Info = self.query(&["info", "--output=json"]).await?;
+        if let Some(name) = info.backing_filename.filter(|_| !follows) {
+            return Err(refers_to(&format!("the backing file {name:?}")));
+        }
+        if info.encrypted {
+            return Err(unsuitable(self.path, "is encrypted")
+                .hint("decrypt it with `qemu-img convert` first"));
+        }
+        // A conversion would read the missing part of a truncated image as zeroes.
+        let checked = wait(spawn(&mut self.command(&["check"]))?).await?;
+        if !checked.status.code().is_some_and(|code| CHECK_PASSED.contains(&code)) {
+            let problem = format!("is damaged or incomplete: {}", first_error(&checked));
+            return Err(unsuitable(self.path, problem)
+                .hint("copy it again, or examine it with `qemu-img check`"));
+        }
+        let clusters = format!("cluster_size={CHUNK_BYTES}");
+        let measure: Measure =
+            self.query(&["measure", "--output=json", "-O", "qcow2", "-o", &clusters]).await?;
+        let hole_bytes = measure.fully_allocated.saturating_sub(measure.required);
+        Ok((info.virtual_size, info.virtual_size.saturating_sub(hole_bytes)))
+    }
+
+    /// Writes the image's data to a volume that reads as zeroes.
+    pub(super) async fn copy_to(
+        &self,
+        volume: &Volume,
+        watch: &dyn Fn(f64),
+    ) -> Result<(), Failure> {
+        let (bridge, depth) = (Bridge::bind().await?, CONCURRENCY.to_string());
+        // Skipping shorter runs of zeroes would split writes, and save no space.
+        let args = ["convert", "-p", "-n", "--target-is-zero", "-S", "64k", "-W", "-m", &depth];
+        let child = spawn(self.command(&args).arg(&bridge.uri))?;
+        bridge.serve(volume, child, watch).await
+    }
+}
+
+/// Writes a volume to `file`, which will be called `path`.
+pub(super) async fn export(
+    volume: &Volume,
+    format: Format,
+    (file, path): (&File, &Path),
+    watch: &dyn Fn(f64),
+) -> Result<(), Failure> {
+    let bridge = Bridge::bind().await?;
+    // A vmdk records its own file name, so qemu-img must see the final one.
+    let link = bridge.directory.path().join(path.file_name().unwrap_or_default());
+    descriptor_path(file)
+        .and_then(|target| symlink(target, &link))
+        .with_context(|| format!("cannot create {}", link.display()))?;
+    let args = ["convert", "-p", "-f", "raw", "-O", format.name(), &bridge.uri];
+    let child = spawn(Command::new("qemu-img").args(args).arg(link))?;
+    bridge.serve(volume, child, watch).await
+}
+
+/// An NBD socket that only this user can reach.
+struct Bridge {
+    listeners: Listeners,
+    uri: String,
+    /// The socket's path leads through this handle, so `TMPDIR` may have any length.
+    _handle: File,
+    directory: TempDir,
+}
+
+impl Bridge {
+    async fn bind() -> anyhow::Result<Self> {
+        let private = Permissions::from_mode(0o700);
+        let directory =
+            tempfile::Builder::new().prefix("tidewater-nbd-").permissions(private).tempdir();
+        let directory = directory.context("cannot create a temporary directory")?;
+        let handle = File::open(directory.path())?;
+        let socket = descriptor_path(&handle)?.join(".socket");
+        let uri = format!("nbd+unix:///volume?socket={}", socket.display());
+        Ok(Self {
+            listeners: Listeners::bind(&[], &[socket]).await?,
+            uri,
+            _handle: handle,
+            directory,
+        })
+    }
+
+    /// Serves `volume` until the conversion has ended.
+    async fn serve(
+        self,
+        volume: &Volume,
+        mut child: Child,
+        watch: &dyn Fn(f64),
+    ) -> Result<(), Failure> {
+        let exports = vec![Export::new("volume", "", volume.clone())];
+        let server = Rc::new(Server::new(exports, CONNECTIONS_MAX, GatewayMetrics::default()));
+        let stop = CancellationToken::new();
+        let mut reports = BufReader::new(child.stdout.take().expect("it is piped")).split(b'\r');
+        let follow = async {
+            while let Ok(Some(report)) = reports.next_segment().await {
+                if let Some(done) = completed_fraction(&report) {
+                    watch(done);
+                }
+            }
+            stop.cancel();
+        };
+        let serve = server.serve(self.listeners, stop.clone());
+        let all = futures::future::join3(wait(child), follow, serve);
+        let output = LocalSet::new().run_until(all).await.0?;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(Failure::new(Code::Other, format!("qemu-img failed: {}", first_error(&output)))
+            .hint("check the file and its disk's free space, and run `tidewater health`"))
+    }
+}
+
+/// Parses a progress report such as `(12.50/100%)`.
+fn completed_fraction(report: &[u8]) -> Option<f64> {
+    let (percent, _) = str::from_utf8(report).ok()?.trim().strip_prefix('(')?.split_once('/')?;
+    Some(percent.parse::<f64>().ok()? / 100.0)
+}

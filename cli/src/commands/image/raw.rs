@@ -1,0 +1,149 @@
+//! Reads and writes raw images. File I/O runs on detached threads, so a stalled pipe or disk cannot block a clean-up.
+
+use std::{
+    fs::File,
+    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
+    os::unix::fs::FileExt as _,
+    path::Path,
+    pin::pin,
+    thread,
+};
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use rustix::io::Errno;
+use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, BlockError, Volume};
+use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES, SEGMENT_BYTES};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{CONCURRENCY, file_failure};
+use crate::failure::Failure;
+
+/// Up to one chunk of an image, padded to whole blocks.
+pub(super) struct Piece {
+    pub(super) offset: u64,
+    pub(super) end: u64,
+    /// `None` for zeroes.
+    pub(super) data: Option<Vec<u8>>,
+}
+
+fn is_zero(data: &[u8]) -> bool {
+    const ZEROES: &[u8] = &[0; BLOCK_BYTES as usize];
+    data.chunks(ZEROES.len()).all(|block| *block == ZEROES[..block.len()])
+}
+
+/// Reads `file` to its end. `head` has been read from it already. With `skips_holes`, the image must start at offset 0.
+pub(super) fn read(
+    file: File,
+    head: Vec<u8>,
+    skips_holes: bool,
+) -> impl Stream<Item = io::Result<Piece>> {
+    let (sender, mut receiver) = mpsc::channel(CONCURRENCY);
+    thread::spawn(move || {
+        let send = |piece| sender.blocking_send(Ok(piece)).is_ok();
+        if let Err(error) = read_pieces(&file, head, skips_holes, send) {
+            sender.blocking_send(Err(error)).ok();
+        }
+    });
+    stream::poll_fn(move |context| receiver.poll_recv(context))
+}
+
+fn read_pieces(
+    mut file: &File,
+    mut head: Vec<u8>,
+    skips_holes: bool,
+    send: impl Fn(Piece) -> bool,
+) -> io::Result<()> {
+    let mut offset = 0;
+    loop {
+        let mut data = Vec::with_capacity(CHUNK_BYTES as usize);
+        data.append(&mut head);
+        file.take(CHUNK_BYTES - data.len() as u64).read_to_end(&mut data)?;
+        let is_last = data.len() < CHUNK_BYTES as usize;
+        data.resize(data.len().next_multiple_of(BLOCK_BYTES as usize), 0);
+        let end = offset + data.len() as u64;
+        if !send(Piece { offset, end, data: (!is_zero(&data)).then_some(data) }) || is_last {
+            return Ok(());
+        }
+        offset = end;
+        if skips_holes {
+            match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(end)) {
+                Ok(next) => offset = file.seek(SeekFrom::Start(next - next % CHUNK_BYTES))?,
+                Err(Errno::NXIO) => return Ok(()),
+                // The file system does not report holes.
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// The offset and length of each piece of at most one chunk that `volume` has allocated, ascending.
+pub(super) fn allocated(volume: &Volume) -> impl Stream<Item = Result<(u64, u64), BlockError>> {
+    let size = volume.info().size_bytes;
+    let query = move |mut offset: u64| async move {
+        let mut pieces = Vec::new();
+        for run in volume.extents(offset..size.min(offset + SEGMENT_BYTES)).await? {
+            let end = offset + run.len;
+            if run.data {
+                let starts = (offset..end).step_by(CHUNK_BYTES as usize);
+                pieces.extend(starts.map(|start| (start, CHUNK_BYTES.min(end - start))));
+            }
+            offset = end;
+        }
+        Ok::<_, BlockError>(stream::iter(pieces).map(Ok::<_, BlockError>))
+    };
+    let starts = stream::iter((0..size).step_by(SEGMENT_BYTES as usize));
+    starts.map(query).buffered(CONCURRENCY).try_flatten()
+}
+
+/// Writes `volume` to `file`. A sparse file must be empty, and any other gets every byte in order.
+pub(super) async fn export(
+    volume: &Volume,
+    (file, path): (&File, &Path),
+    is_sparse: bool,
+    watch: &dyn Fn(u64),
+) -> Result<(), Failure> {
+    let failed = |error| file_failure("write", path, &error);
+    let (file, size) = (file.try_clone().map_err(failed)?, volume.info().size_bytes);
+    if is_sparse {
+        file.set_len(size).map_err(failed)?;
+    }
+    let ((sender, receiver), (done, written)) = (mpsc::channel(CONCURRENCY), oneshot::channel());
+    thread::spawn(move || done.send(write_pieces(&file, receiver, is_sparse)));
+    let read = |(offset, len): (u64, u64)| async move {
+        volume.read_at(offset, len as u32).await.map(|data| (offset, data))
+    };
+    let pieces = allocated(volume).map_ok(read).try_buffered(CONCURRENCY);
+    // Only this empty piece pads a stream to its full length, so a failed export stays short.
+    let mut pieces = pin!(pieces.chain(stream::iter([Ok((size, Bytes::new()))])));
+    let mut done_bytes = 0;
+    while let Some(piece) = pieces.try_next().await? {
+        done_bytes += piece.1.len() as u64;
+        if sender.send(piece).await.is_err() {
+            break;
+        }
+        watch(done_bytes);
+    }
+    drop(sender);
+    written.await.expect("the writer does not panic").map_err(failed)
+}
+
+fn write_pieces(
+    mut file: &File,
+    mut pieces: mpsc::Receiver<(u64, Bytes)>,
+    is_sparse: bool,
+) -> io::Result<()> {
+    let (zeroes, mut end) = (vec![0; CHUNK_BYTES as usize], 0);
+    while let Some((offset, data)) = pieces.blocking_recv() {
+        if !is_sparse {
+            for start in (end..offset).step_by(zeroes.len()) {
+                file.write_all(&zeroes[..CHUNK_BYTES.min(offset - start) as usize])?;
+            }
+            file.write_all(&data)?;
+            end = offset + data.len() as u64;
+        } else if !is_zero(&data) {
+            file.write_all_at(&data, offset)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! Opens `VOLUME[@SNAPSHOT]` arguments at one instant, for backups and exports.
+
+use std::collections::BTreeSet;
+
+use tidewater_client::{Cluster, MetaCode, Open, Volume, gateway::GatewayError, rpc};
+
+use crate::failure::{Code, Failure};
+
+/// Distinct volumes, either all without a snapshot or all with the same group snapshot.
+pub(super) struct Sources {
+    volumes: Vec<rpc::Volume>,
+    snapshots: Vec<rpc::Snapshot>,
+}
+
+/// An attached snapshot.
+pub(super) struct Opened {
+    pub(super) volume: rpc::Volume,
+    pub(super) snapshot: rpc::Snapshot,
+    pub(super) device: Volume,
+}
+
+impl Sources {
+    pub(super) async fn resolve(cluster: &Cluster, labels: &[String]) -> Result<Self, Failure> {
+        let (mut volumes, mut snapshots) = (Vec::<rpc::Volume>::new(), Vec::new());
+        let mut instants = BTreeSet::new();
+        for label in labels {
+            let (volume, snapshot) = resolve(cluster, label).await?;
+            if volumes.iter().any(|other| other.id == volume.id) {
+                let message = format!("volume {:?} is named twice", volume.name);
+                return Err(Failure::new(Code::Usage, message));
+            }
+            instants.insert(snapshot.as_ref().map(|snapshot| snapshot.id));
+            if instants.len() > 1 {
+                let message = format!("{:?} and {label:?} are not of the same instant", labels[0]);
+                return Err(Failure::new(Code::Usage, message).hint(
+                    "name only volumes, or only snapshots that one `tidewater snapshot create` took together",
+                ));
+            }
+            volumes.push(volume);
+            snapshots.extend(snapshot);
+        }
+        Ok(Self { volumes, snapshots })
+    }
+
+    /// Runs `work` on the snapshots, in the order of the arguments. Volumes get a temporary one, named after `task`.
+    pub(super) async fn read<T>(
+        &self,
+        cluster: &Cluster,
+        task: &str,
+        work: impl AsyncFnOnce(&[Opened]) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let mut temporary = Vec::new();
+        if self.snapshots.is_empty() {
+            let request = rpc::CreateSnapshotRequest {
+                volumes: self.volumes.iter().map(|volume| volume.name.clone()).collect(),
+                name: format!("{task}-{:08x}", rand::random::<u32>()),
+                request: rand::random(),
+            };
+            temporary = cluster.create_temporary_snapshot(request).await?.snapshots;
+        }
+        let mut opened = Vec::new();
+        let result = Box::pin(async {
+            // Attach all first: a temporary snapshot lasts only while it has a reader.
+            for volume in &self.volumes {
+                let mut snapshots = self.snapshots.iter().chain(&temporary);
+                let snapshot = snapshots.find(|s| s.volume_id == volume.id).ok_or_else(|| {
+                    let message = format!("volume {:?} was replaced meanwhile", volume.name);
+                    Failure::new(Code::Conflict, message)
+                })?;
+                let options = Open::read_only().snapshot(&snapshot.name).tool("tidewater", task);
+                let options = options.expiring().ignoring_limits();
+                let device =
+                    cluster.volume(&volume.name).open(options).await.map_err(GatewayError::Open)?;
+                opened.push(Opened { volume: volume.clone(), snapshot: snapshot.clone(), device });
+            }
+            work(&opened).await
+        })
+        .await;
+        for Opened { device, .. } in opened {
+            if let Err(error) = device.close().await
+                && result.is_ok()
+            {
+                eprintln!("warning: {error}");
+            }
+        }
+        for rpc::Snapshot { volume, name, .. } in temporary {
+            let label = format!("{volume}@{name}");
+            if let Err(error) = cluster.delete_snapshot(rpc::SnapshotRequest { volume, name }).await
+                && error.code != MetaCode::NotFound
+            {
+                eprintln!("warning: the temporary snapshot {label} remains: {error}");
+            }
+        }
+        result
+    }
+}
+
+/// A volume whose own name contains `@` takes precedence over a snapshot.
+async fn resolve(
+    cluster: &Cluster,
+    source: &str,
+) -> Result<(rpc::Volume, Option<rpc::Snapshot>), Failure> {
+    let get = |name: &str| cluster.get_volume(rpc::GetVolumeRequest { name: name.to_owned() });
+    match (get(source).await, source.rsplit_once('@')) {
+        (Err(error), Some((volume, name))) if error.code == MetaCode::NotFound => {
+            let request = rpc::SnapshotRequest { volume: volume.to_owned(), name: name.to_owned() };
+            Ok((get(volume).await?, Some(cluster.get_snapshot(request).await?)))
+        }
+        (found, _) => Ok((found?, None)),
+    }
+}

@@ -1,0 +1,38 @@
+//! `volume retire`. The meta leader deletes the volume later.
+
+use tidewater_proto::{
+    feature_level::RELEASE_0_2,
+    ids::VolumeId,
+    rpc,
+    template::{former_name, retired_name},
+};
+
+use super::{Context, volume};
+use crate::failure::{Code, Failure};
+
+pub(super) async fn retire(context: &Context, name: String) -> Result<(), Failure> {
+    let (cluster, row) = (&context.cluster, volume::get(context, &name).await?);
+    if former_name(&name, VolumeId(row.id)).is_some() {
+        return volume::show(context, &row);
+    }
+    if cluster.get_upgrade_status(rpc::Empty {}).await?.level < RELEASE_0_2 {
+        let message = format!("retiring a volume needs feature level {RELEASE_0_2}");
+        return Err(Failure::new(Code::Conflict, message)
+            .hint("`tidewater cluster upgrade status` shows what remains to be upgraded"));
+    }
+    if let Some(holder) = row.attachments.iter().find(|holder| holder.snapshot == 0) {
+        let message = format!("volume {name:?} is attached by program {:?}", holder.program);
+        return Err(Failure::new(Code::Conflict, message)
+            .hint("stop the holder; `tidewater attach list` shows its host"));
+    }
+    context.confirm(&format!(
+        "Retire volume {name}, and move it to the trash with its snapshots once it has no clones?"
+    ))?;
+    let to = retired_name(&name, VolumeId(row.id));
+    volume::show(context, &cluster.rename_volume(rpc::RenameVolumeRequest { name, to }).await?)
+}
+
+/// The default name of a volume that leaves the trash. Under its retired name, it would be deleted again.
+pub(super) fn restored_name(volume: &rpc::Volume) -> String {
+    former_name(&volume.name, VolumeId(volume.id)).unwrap_or(&volume.name).to_owned()
+}

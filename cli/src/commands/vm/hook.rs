@@ -1,0 +1,181 @@
+//! `tidewater vm hook`: announces this host as the destination of a migrating guest's volumes.
+//!
+//! libvirt waits for its hook with the domain locked, so the hook must not call libvirt.
+
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use serde::Deserialize;
+use tidewater_client::{Cluster, Handover, MetaCode, MetaError, tls::Role};
+use tidewater_proto::rpc;
+
+use crate::{
+    config::{self, GatewayFile},
+    failure::{Code, Failure},
+};
+
+/// Time for QEMU to open its disks. It is short because no `release` follows a migration that never starts QEMU.
+const LIFETIME: Duration = Duration::from_mins(1);
+const NBD_PORT: u16 = 10_809;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct HookArgs {
+    /// The operation that libvirt passes to its hook
+    operation: Operation,
+    /// Settings of this host's gateway, for its addresses, meta nodes and certificate
+    #[arg(long, value_name = "FILE", default_value = "/etc/tidewater/gateway.toml")]
+    config: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Operation {
+    /// The guest is about to migrate to this host
+    Migrate,
+    /// The guest's QEMU on this host has exited, or failed to start
+    Release,
+}
+
+#[derive(Deserialize)]
+struct Domain {
+    devices: Devices,
+}
+
+#[derive(Deserialize)]
+struct Devices {
+    #[serde(default)]
+    disk: Vec<Image>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Image {
+    source: Option<Source>,
+    backing_store: Option<Box<Image>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Source {
+    #[serde(rename = "@protocol")]
+    protocol: String,
+    #[serde(rename = "@name")]
+    pub(super) name: String,
+    host: Vec<Host>,
+}
+
+#[derive(Deserialize)]
+struct Host {
+    #[serde(rename = "@socket")]
+    socket: Option<PathBuf>,
+    #[serde(rename = "@name", default)]
+    name: String,
+    #[serde(rename = "@port")]
+    port: Option<u16>,
+}
+
+impl Source {
+    fn uses_socket(&self, path: &Path) -> bool {
+        let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        self.host.iter().any(|host| host.socket.as_deref().map(real) == Some(real(path)))
+    }
+
+    fn uses_local_port(&self, port: u16) -> bool {
+        let is_local = |name: &str| {
+            name == "localhost" || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        };
+        self.host.iter().any(|host| is_local(&host.name) && host.port.unwrap_or(NBD_PORT) == port)
+    }
+}
+
+/// The NBD exports of a domain's disks and of their backing images.
+pub(super) fn nbd_sources(xml: &str) -> Result<Vec<Source>, quick_xml::DeError> {
+    let mut images = quick_xml::de::from_str::<Domain>(xml)?.devices.disk;
+    let mut sources = Vec::new();
+    while let Some(image) = images.pop() {
+        sources.extend(image.source.filter(|source| source.protocol == "nbd"));
+        images.extend(image.backing_store.map(|image| *image));
+    }
+    Ok(sources)
+}
+
+pub(crate) fn run(args: &HookArgs, endpoints: &[String], timeout: Duration) -> Result<(), Failure> {
+    let xml = std::io::read_to_string(std::io::stdin()).map_err(anyhow::Error::from)?;
+    let sources = nbd_sources(&xml).map_err(|error| {
+        Failure::new(Code::Usage, format!("standard input is not a libvirt domain: {error}"))
+    })?;
+    let file = config::read::<GatewayFile>(&args.config);
+    let socket = file.as_ref().ok().and_then(|file| file.unix.clone());
+    let socket = socket.unwrap_or_else(|| super::PACKAGED_SOCKET.into());
+    let outcome = file.and_then(|file| {
+        let port = file.listen.map(|at| at.port()).or(file.unix.is_none().then_some(NBD_PORT));
+        let served = sources.iter().filter(|source| {
+            source.uses_socket(&socket) || port.is_some_and(|port| source.uses_local_port(port))
+        });
+        let volumes: BTreeSet<_> = served.map(|source| source.name.as_str()).collect();
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
+        let endpoints = if file.meta.is_empty() { endpoints } else { &file.meta };
+        let cluster = Cluster::builder().endpoints(endpoints).timeout(timeout).build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.map_err(anyhow::Error::from)?.block_on(apply_all(
+            &cluster,
+            args.operation,
+            &volumes,
+        ))
+    });
+    match outcome {
+        // Another NBD server may own the port. If the gateway does, it refuses the unannounced guest.
+        Err(failure) if !sources.iter().any(|source| source.uses_socket(&socket)) => {
+            eprintln!("warning: {failure}");
+            Ok(())
+        }
+        outcome => outcome,
+    }
+}
+
+async fn apply_all(
+    cluster: &Cluster,
+    operation: Operation,
+    volumes: &BTreeSet<&str>,
+) -> Result<(), Failure> {
+    let outcomes = join_all(volumes.iter().map(|volume| apply(cluster, operation, volume))).await;
+    let (mut announced, mut failed) = (Vec::new(), None);
+    for (volume, outcome) in volumes.iter().zip(outcomes) {
+        match outcome {
+            Ok(true) => announced.push(volume),
+            // A snapshot is not found as a volume, and has no lock.
+            Err(error) if error.code != MetaCode::NotFound => failed = Some((volume, error)),
+            Ok(false) | Err(_) => {}
+        }
+    }
+    let Some((volume, error)) = failed else { return Ok(()) };
+    // libvirt sends no `release` after this failure. An announcement that cannot be withdrawn expires.
+    join_all(announced.iter().map(|volume| apply(cluster, Operation::Release, volume))).await;
+    let verb = match operation {
+        Operation::Migrate => "announce",
+        Operation::Release => "withdraw",
+    };
+    let message = format!("cannot {verb} the handover of volume {volume:?}: {error}");
+    Err(Failure::new(Failure::from(error).code, message))
+}
+
+/// Returns whether this call announced a handover.
+async fn apply(cluster: &Cluster, operation: Operation, volume: &str) -> Result<bool, MetaError> {
+    // Guests with shared volumes must also migrate below the feature level of handovers.
+    let found = cluster.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await?;
+    if !found.attachments.iter().any(|holder| holder.mode() == rpc::AttachMode::Exclusive) {
+        return Ok(false);
+    }
+    let handover = Handover::to_this_host().expires_in(LIFETIME);
+    match operation {
+        Operation::Migrate => cluster.announce_handover(volume, &handover).await,
+        Operation::Release => cluster.withdraw_handover(volume, &handover).await.map(|()| false),
+    }
+}

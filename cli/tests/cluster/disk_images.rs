@@ -1,0 +1,198 @@
+//! Importing and exporting disk images, and retiring templates.
+
+use std::{fs, os::unix::fs::FileExt as _};
+
+use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
+use serde_json::Value;
+use tidewater_cli::harness::{Cluster, ClusterSpec};
+
+use crate::{
+    golden,
+    on_tls::{reran_on_tls, with_certificates},
+    operations::section,
+    scene::three_servers,
+    shell::Shell,
+    tool::have,
+    transcript,
+};
+
+pub(crate) const SECTION: &str = "Importing and exporting images";
+const MIB: u64 = 1 << 20;
+const NO_VOLUMES: &str = r#"names=$(tidewater volume list -o name); test -z "$names""#;
+
+struct Site {
+    shell: Shell,
+    cluster: Cluster,
+}
+
+impl Site {
+    /// Creates `disk.raw`, whose size is odd and whose data is in four chunks, and the same as `disk.qcow2`.
+    fn start() -> Option<Self> {
+        if !have(&["bash", "qemu-img", "gzip"]) {
+            return None;
+        }
+        let cluster = Cluster::start(ClusterSpec { metas: 1, ..three_servers(8 * MIB) }).unwrap();
+        let mut shell = Shell::new(cluster.directory());
+        shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+        shell.set("TMPDIR", cluster.directory().to_str().unwrap());
+        let file = fs::File::create(cluster.directory().join("disk.raw")).unwrap();
+        for offset in [0, 8 * MIB - 777, 17 * MIB] {
+            let mut data = vec![0; 300_001];
+            StdRng::seed_from_u64(offset).fill_bytes(&mut data);
+            file.write_all_at(&data, offset).unwrap();
+        }
+        file.set_len(20 * MIB + 1).unwrap();
+        shell.run("qemu-img convert -O qcow2 disk.raw disk.qcow2");
+        Some(Self { shell, cluster })
+    }
+
+    fn output(&self) -> String {
+        fs::read_to_string(self.cluster.directory().join("out")).unwrap()
+    }
+
+    fn json(&self, command: &str) -> Value {
+        self.shell.run(&format!("tidewater -o json {command} >out"));
+        serde_json::from_str(&self.output()).unwrap()
+    }
+
+    fn assert_refused(&self, command: &str, code: i32, reason: &str) {
+        let found = self.shell.code_of(&format!("tidewater {command} 2>out"));
+        let error = self.output();
+        assert!(found == Some(code) && error.contains(reason), "{command}: {found:?}: {error}");
+    }
+
+    fn assert_holds_disk(&self, source: &str) {
+        self.shell.run(&format!(
+            "tidewater volume export {source} - >copy; qemu-img compare disk.raw copy"
+        ));
+    }
+}
+
+#[test]
+fn images_of_every_format_survive_a_round_trip_and_stay_thin() {
+    let Some(site) = Site::start() else { return };
+    site.shell.run("qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw disk.vmdk");
+    site.shell.run("qemu-img convert -c -O qcow2 disk.raw './-a:b,c d.img'");
+    for (name, file) in [
+        ("r", "disk.raw"),
+        ("v", "disk.vmdk"),
+        ("q", "'-a:b,c d.img'"),
+        ("p", "- < <(cat disk.raw)"),
+    ] {
+        let imported = site.json(&format!("volume import -- {file} {name}"));
+        assert_eq!(imported["sizeBytes"], 20 * MIB + 4096, "{file}");
+        assert_eq!(site.json(&format!("volume du {name}"))["dataBytes"], 4 * MIB, "{file}");
+        site.assert_holds_disk(name);
+        golden::pin("images", "volume import", &imported);
+    }
+    for format in ["raw", "qcow2", "vmdk"] {
+        let file = format!("-x:y,z.{format}");
+        golden::pin("images", "volume export", &site.json(&format!("volume export -- r {file}")));
+        site.shell.run(&format!("qemu-img compare -F {format} disk.raw ./{file}"));
+        site.shell.run(&format!("test $(du -m ./{file} | cut -f1) -le 5"));
+    }
+    site.shell.run(r#"grep -q 'SPARSE "-x:y,z.vmdk"' ./-x:y,z.vmdk; echo old >kept"#);
+    site.assert_refused("volume export r kept", 4, "--overwrite");
+    site.assert_refused("volume export r /dev/full", 1, "No space");
+    site.assert_refused("volume export r - --format qcow2", 2, "only a raw image");
+    site.assert_refused("volume import disk.raw r", 4, "already exists");
+    site.shell.run("grep -qx old kept; tidewater volume export r kept --overwrite; cmp kept copy");
+    assert_eq!(site.json("snapshot list")["items"], serde_json::json!([]));
+}
+
+#[test]
+fn unsuitable_images_are_refused_and_references_are_followed_only_on_request() {
+    let Some(site) = Site::start() else { return };
+    site.shell.run(
+        "qemu-img create -f qcow2 -b disk.raw -F raw child.qcow2
+         qemu-img convert -O qcow2 -o data_file=data disk.raw split.qcow2
+         qemu-img convert -O vmdk -o subformat=monolithicFlat disk.raw split.vmdk
+         qemu-img create -f vmdk -b split.vmdk -F vmdk child.vmdk
+         head -c 600000 disk.qcow2 >short.qcow2; echo '<html>' >page.qcow2",
+    );
+    let referring = ["child.qcow2", "split.qcow2", "split.vmdk", "child.vmdk"];
+    let others = [
+        ("short.qcow2", "damaged or incomplete"),
+        ("page.qcow2", "looks like raw"),
+        ("<(cat disk.qcow2)", "looks like qcow2"),
+        ("<(gzip <disk.raw)", "gzip"),
+        ("<(true)", "empty"),
+        ("disk.qcow2 --size 1MiB", "larger"),
+        ("<(cat disk.raw) --size 1MiB", "larger"),
+    ];
+    for (file, reason) in referring.map(|file| (file, "--follow-backing")).into_iter().chain(others)
+    {
+        site.assert_refused(&format!("volume import {file} v"), 2, reason);
+    }
+    site.shell.run(NO_VOLUMES);
+    for file in referring {
+        site.json(&format!("volume import {file} {file} --follow-backing"));
+        site.assert_holds_disk(file);
+    }
+}
+
+#[test]
+fn an_import_that_is_stopped_or_killed_leaves_no_volume() {
+    let Some(site) = Site::start() else { return };
+    for (signal, code) in [("TERM", 130), ("KILL", 137)] {
+        let script = format!(
+            "mkfifo {signal}; tidewater volume import {signal} v --size 1GiB &
+             exec 3>{signal}; cat disk.raw >&3; kill -{signal} $!; wait $!"
+        );
+        assert_eq!(site.shell.code_of(&script), Some(code), "{}", site.shell.printed());
+        site.assert_refused("volume show v", 3, "v");
+        site.shell.await_code(NO_VOLUMES, 0);
+    }
+}
+
+#[test]
+fn a_killed_export_leaves_no_file_and_no_child() {
+    let Some(site) = Site::start() else { return };
+    // The wrapper keeps the child alive after the conversion, so the kill always precedes the end of the export.
+    site.shell.run(
+        r#"tidewater volume import disk.raw v; mkdir wrapper target; mkfifo converted
+           printf '#!/bin/sh\n%s "$@"; echo $$ >converted; exec sleep 300' "$(command -v qemu-img)" >wrapper/qemu-img
+           chmod +x wrapper/qemu-img
+           PATH=$PWD/wrapper:$PATH tidewater volume export v target/v.qcow2 &
+           cat converted >child; kill -KILL $!; rmdir target"#,
+    );
+    site.shell.await_code("! test -e /proc/$(cat child)/exe", 0);
+}
+
+#[test]
+fn a_retired_template_serves_the_snapshots_of_its_clone_and_follows_it_into_the_trash() {
+    if reran_on_tls() {
+        return;
+    }
+    let Some(site) = Site::start() else { return };
+    let base = site.json("volume import disk.raw base")["id"].clone();
+    site.json("snapshot create base@v1");
+    let clone = site.json("snapshot clone base@v1 vm")["id"].clone();
+    site.json("snapshot create vm@monday");
+    site.assert_refused("volume delete base --yes", 4, "volume retire");
+    site.assert_refused("volume flatten vm", 4, "volume retire");
+    golden::pin("images", "volume retire", &site.json("volume retire base --yes"));
+    site.assert_refused("snapshot clone base@v1 other", 3, "base");
+    let issue = "tidewater cert issue host --ca /var/lib/tidewater/ca --role program --volume base --volume vm --out host";
+    site.shell.run(&with_certificates(issue).unwrap());
+    site.assert_holds_disk("vm@monday --tls-dir host");
+    site.assert_holds_disk("vm --tls-dir host");
+    site.json("volume delete vm --yes");
+    site.json(&format!("volume trash purge {clone} --confirm vm"));
+    site.shell.await_code(NO_VOLUMES, 0);
+    assert_eq!(site.json(&format!("volume trash restore {base}"))["name"], "base");
+    site.assert_holds_disk("base@v1");
+}
+
+#[test]
+fn the_commands_for_disk_images_in_the_guide_run() {
+    if reran_on_tls() {
+        return;
+    }
+    let Some(site) = Site::start() else { return };
+    for command in section(SECTION) {
+        site.shell.run(&command);
+    }
+    transcript::assert_current(&[SECTION], &site.shell.printed());
+    site.assert_holds_disk("debian-2");
+}

@@ -1,0 +1,347 @@
+//! Moves a volume between the gateways of hosts `a` and `b`, and takes it over from a silent host. Each guest is a
+//! `qemu-io` process, which reconnects as QEMU does.
+
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    net::SocketAddr,
+    process::{Child, ChildStdout, Stdio},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use tidewater_cli::{
+    harness::{Cluster, ClusterSpec, Daemon, wait_until},
+    nbd_client::NbdClient,
+};
+use tidewater_client::{BlockDeviceExt as _, Handover, Kind, Open};
+use tidewater_proto::rpc::{self, Durability, HandoverStage as Stage};
+
+use crate::{
+    golden,
+    migration::run,
+    shell::{Background, LIMIT, Shell},
+    tool::{command, have},
+};
+
+const A: usize = 0;
+const B: usize = 1;
+const HOSTS: [&str; 2] = ["a", "b"];
+const SEGMENT_BYTES: u64 = 1 << 20;
+const SEGMENTS: u64 = 8;
+
+struct Guest {
+    process: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl Guest {
+    /// The output up to the next prompt, or `None` if the process has exited.
+    fn answer(&mut self) -> Option<String> {
+        let mut text = Vec::new();
+        self.output.read_until(b'>', &mut text).expect("readable");
+        text.ends_with(b">").then(|| String::from_utf8_lossy(&text).into_owned())
+    }
+
+    #[track_caller]
+    fn run(&mut self, line: &str) {
+        let input = self.process.stdin.as_mut().expect("piped");
+        input.write_all(format!("{line}\n").as_bytes()).expect("running");
+        let answer = self.answer().expect("running");
+        assert!(answer.contains("4096/4096") && !answer.contains("failed"), "{line}: {answer}");
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        drop((self.process.kill(), self.process.wait()));
+    }
+}
+
+struct Site {
+    shell: Shell,
+    addresses: [SocketAddr; 2],
+    cluster: Cluster,
+}
+
+impl Site {
+    fn start(metas: usize) -> Option<Self> {
+        have(&["qemu-io"]).then_some(())?;
+        let spec = ClusterSpec {
+            metas,
+            chunkservers: 1,
+            segment_bytes: SEGMENT_BYTES,
+            ..ClusterSpec::for_tests()
+        };
+        let cluster = Cluster::start(spec).expect("starts");
+        cluster
+            .create_volume("v", SEGMENTS * SEGMENT_BYTES, 1, Durability::Flush)
+            .expect("created");
+        let mut shell = Shell::new(cluster.directory());
+        let addresses = HOSTS.map(|_| SocketAddr::from(([127, 0, 0, 1], shell.port())));
+        shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+        shell.set("TIDEWATER_LOG", "info");
+        Some(Self { shell, addresses, cluster })
+    }
+
+    fn gateway(&self, host: usize, flags: &str) -> Background {
+        let (address, name) = (self.addresses[host], HOSTS[host]);
+        let gateway = self.shell.start(&format!(
+            "tidewater gateway run --listen {address} --host {name} --instance {name} {flags}"
+        ));
+        wait_until("the gateway", LIMIT, || {
+            std::net::TcpStream::connect(address).map_err(|e| e.to_string())
+        })
+        .unwrap();
+        gateway
+    }
+
+    /// Starts a guest, unless the gateway refuses it.
+    fn boot(&self, host: usize) -> Option<Guest> {
+        let port = self.addresses[host].port();
+        let disk = format!("driver=nbd,host=127.0.0.1,port={port},export=v,reconnect-delay=60");
+        let mut qemu = command("qemu-io", &["-t", "writeback", "--image-opts", &disk]);
+        let mut process =
+            qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("starts");
+        let output = BufReader::new(process.stdout.take().expect("piped"));
+        let mut guest = Guest { process, output };
+        guest.answer().map(|_| guest)
+    }
+
+    #[track_caller]
+    fn migrate_to(&self, host: usize) -> Guest {
+        self.shell.run(&format!("tidewater attach announce v --to {}", HOSTS[host]));
+        self.boot(host).expect("the announced destination is admitted")
+    }
+
+    #[track_caller]
+    fn assert_refused(&self, host: usize) {
+        assert!(self.boot(host).is_none(), "INV-HANDOVER: a second guest runs on {}", HOSTS[host]);
+    }
+
+    /// Waits until exactly these hosts are attached, in these stages.
+    #[track_caller]
+    fn await_holders(&self, expected: &[(usize, Stage)]) {
+        let expected: Vec<_> = expected.iter().map(|&(host, stage)| (HOSTS[host], stage)).collect();
+        let check = || {
+            let get =
+                self.cluster.control().get_volume(rpc::GetVolumeRequest { name: "v".to_owned() });
+            let all = self.cluster.block_on(get).map_err(|e| e.to_string())?.attachments;
+            let mut found: Vec<_> =
+                all.iter().map(|a| (a.instance.as_str(), a.handover())).collect();
+            found.sort_unstable();
+            if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
+        };
+        wait_until("the holders", LIMIT, check).unwrap();
+    }
+
+    fn signal(&self, gateway: &Background, name: &str) {
+        self.shell.run(&format!("kill -{name} {}", gateway.pid()));
+    }
+}
+
+const MOVING: [(usize, Stage); 2] = [(A, Stage::Outgoing), (B, Stage::Incoming)];
+
+#[test]
+fn a_guest_migrates_back_and_forth_and_never_runs_twice() {
+    let Some(site) = Site::start(1) else { return };
+    site.shell.run("tidewater volume create other --size 1MiB --replicas 1");
+    for [a, b] in
+        [["--export-all", "--export v --on-demand"], ["--export v", "--export v --export other"]]
+    {
+        let first = site.gateway(A, a);
+        let mut source = site.boot(A).expect("the volume is free");
+        let second = site.gateway(B, b);
+        site.assert_refused(B);
+
+        let mut busy = site.migrate_to(B);
+        source.run("write -P 1 1M 4k");
+        busy.run("read -P 1 1M 4k");
+        site.assert_refused(B);
+        site.shell.run("tidewater attach list >list; grep 'to b$' list; grep incoming list");
+        busy.run("write -P 2 1M 4k");
+        site.await_holders(&[(B, Stage::None)]);
+        drop(source);
+
+        let mut idle = site.migrate_to(A);
+        drop(busy);
+        site.assert_refused(B);
+        site.await_holders(&[(A, Stage::None)]);
+        idle.run("read -P 2 1M 4k");
+        idle.run("write -P 3 1M 4k");
+        drop(idle);
+        site.await_holders(&[]);
+        assert!(first.stop().success() && second.stop().success());
+    }
+    site.shell.run("[ $(tidewater event list | grep handover-changed | grep -c completed) = 4 ]");
+}
+
+#[test]
+fn a_cancelled_withdrawn_or_expired_handover_leaves_the_source_running() {
+    let Some(site) = Site::start(1) else { return };
+    let _gateways = [A, B].map(|host| site.gateway(host, "--export-all"));
+    let mut source = site.boot(A).expect("the volume is free");
+    let mut assert_over = || {
+        site.await_holders(&[(A, Stage::None)]);
+        site.assert_refused(B);
+        source.run("write -P 1 0 4k");
+    };
+    drop(site.migrate_to(B));
+    site.assert_refused(B);
+    assert_over();
+
+    let cli =
+        |command: &str, code| run(&site.cluster, &format!("attach {command}")).expect_code(code);
+    golden::pin("handover", "attach announce", &cli("announce v --to B", 0).json());
+    let mut destination = NbdClient::connect(site.addresses[B], "v", LIMIT).expect("admitted");
+    destination.flush().expect("flushed");
+    cli("withdraw v --to a", 0);
+    cli("announce v --to c", 4);
+    site.await_holders(&MOVING);
+    golden::pin("handover", "attach withdraw", &cli("withdraw v --to b", 0).json());
+    destination.write(0, &[9; 4096], true).expect_err("INV-HANDOVER");
+    drop(destination);
+    assert_over();
+
+    cli("announce v --to c", 0);
+    site.assert_refused(B);
+    cli("announce v --to b --expires-in 1s", 0);
+    assert_over();
+    cli("announce v missing --to b", 3);
+    cli("announce v --to b --expires-in 25h", 2);
+    cli("announce v --to=", 2);
+    assert_over();
+}
+
+#[test]
+fn a_handover_survives_restarts_of_both_gateways_and_the_death_of_the_leader() {
+    let Some(mut site) = Site::start(3) else { return };
+    let flags = ["--export v", "--export-all"];
+    let mut gateways = [A, B].map(|host| site.gateway(host, flags[host]));
+    let mut source = site.boot(A).expect("the volume is free");
+    let mut destination = site.migrate_to(B);
+    for (pattern, is_killed) in [(1, false), (2, true)] {
+        for gateway in gateways {
+            assert!(is_killed || gateway.stop().success());
+        }
+        gateways = [A, B].map(|host| site.gateway(host, flags[host]));
+        site.assert_refused(A);
+        site.assert_refused(B);
+        source.run(&format!("write -P {pattern} 0 4k"));
+        destination.run(&format!("read -P {pattern} 0 4k"));
+        site.await_holders(&MOVING);
+    }
+    let leader = site.cluster.await_leader().expect("elected");
+    site.cluster.kill(leader).expect("killed");
+    destination.run("write -P 3 0 4k");
+    site.await_holders(&[(B, Stage::None)]);
+    drop(gateways);
+    let _gateway = site.gateway(B, flags[B]);
+    destination.run("read -P 3 0 4k");
+}
+
+#[test]
+fn a_source_that_does_not_yield_is_fenced_and_its_client_never_writes_again() {
+    let Some(site) = Site::start(1) else { return };
+    let gateways = [A, B].map(|host| site.gateway(host, "--export-all"));
+    let connect = || NbdClient::connect(site.addresses[A], "v", LIMIT);
+    let mut source = connect().expect("the volume is free");
+    source.write(SEGMENT_BYTES, &[1; 4096], true).expect("written");
+    let mut destination = site.migrate_to(B);
+    site.signal(&gateways[A], "STOP");
+    destination.run("write -P 2 0 4k");
+    site.signal(&gateways[A], "CONT");
+    source.write(SEGMENT_BYTES, &[9; 4096], true).expect_err("INV-HANDOVER");
+    connect().expect_err("the volume has moved");
+
+    site.shell.run("tidewater attach announce v --to a");
+    let mut stale = connect().expect("connected");
+    stale.write(SEGMENT_BYTES, &[9; 4096], true).expect_err("INV-CONTINUITY");
+    destination.run("write -P 3 0 4k");
+    site.boot(A).expect("the announcement is still good").run("read -P 1 1M 4k");
+}
+
+#[test]
+fn a_busy_clone_is_handed_over_with_exactly_its_acknowledged_writes() {
+    let Some(site) = Site::start(1) else { return };
+    site.shell.run("tidewater snapshot create v@s && tidewater snapshot clone v@s clone");
+    let control = site.cluster.control();
+    let open = || control.volume("clone").open(Open::exclusive().accepting_handover());
+    let announce =
+        async || control.announce_handover("clone", &Handover::to_this_host()).await.unwrap();
+    site.cluster.block_on(Box::pin(async {
+        assert!(!announce().await, "the volume has no holder");
+        let mut source = open().await.expect("opened");
+        for round in 1..=5_u8 {
+            assert!(announce().await);
+            assert!(
+                control.volume("clone").open(Open::exclusive()).await.is_err(),
+                "it did not accept"
+            );
+            let destination = open().await.expect("admitted");
+            let (old, new) = (&source, &destination);
+            let offsets = || (1..SEGMENTS).map(|segment| segment * SEGMENT_BYTES);
+            for offset in offsets() {
+                new.read_at(offset, 4096).await.expect("read");
+                old.write_at(offset, vec![round; 4096]).await.expect("written");
+                assert_eq!(new.read_at(offset, 4096).await.expect("read")[0], round, "INV-LIN");
+            }
+            let has_moved = &std::cell::Cell::new(false);
+            let writers = offsets().map(|offset| async move {
+                let mut last = round;
+                loop {
+                    let (is_late, next) = (has_moved.get(), last.wrapping_add(1));
+                    if let Err(error) = old.write_at(offset, vec![next; 4096]).await {
+                        assert_eq!(error.kind, Kind::Fenced);
+                        let found = new.read_at(offset, 4096).await.expect("read")[0];
+                        let is_open = error.outcome == tidewater_client::Outcome::Unknown;
+                        return assert!(
+                            found == last || is_open && found == next,
+                            "{found} after {last}"
+                        );
+                    }
+                    assert!(!is_late, "INV-HANDOVER: the source wrote after the destination");
+                    last = next;
+                }
+            });
+            let switch = async {
+                new.write_at(0, vec![round; 4096]).await.expect("written");
+                has_moved.set(true);
+            };
+            futures::join!(join_all(writers), switch);
+            source = destination;
+        }
+    }));
+    site.shell.run("tidewater event list | grep yielded");
+}
+
+#[test]
+fn a_silent_host_is_taken_over_but_not_after_an_outage_or_by_a_stopped_gateway() {
+    let Some(mut site) = Site::start(1) else { return };
+    let first = site.gateway(A, "--export-all");
+    let mut old = NbdClient::connect(site.addresses[A], "v", LIMIT).expect("the volume is free");
+    old.write(0, &[1; 4096], true).expect("written");
+    assert_eq!(
+        site.shell.code_of("tidewater gateway run --export v --take-over-after 5s"),
+        Some(2)
+    );
+
+    // The last heartbeat becomes older than the limit, but the leader could not have heard another.
+    site.signal(&first, "STOP");
+    site.cluster.pause(Daemon::Meta(0)).expect("paused");
+    std::thread::sleep(Duration::from_secs(7));
+    site.cluster.resume(Daemon::Meta(0)).expect("resumed");
+    site.cluster.await_leader().expect("elected");
+    let second = site.gateway(B, "--export v --take-over-after 6s");
+    site.shell.await_code("grep -q 'waiting for the holder' log", 0);
+    assert!(second.stop().success());
+    site.signal(&first, "CONT");
+    let _second = site.gateway(B, "--export-all --take-over-after 6s");
+    site.assert_refused(B);
+    old.write(0, &[2; 4096], true).expect("the holder was not fenced");
+
+    site.signal(&first, "STOP");
+    let mut new = site.boot(B).expect("taken over");
+    site.signal(&first, "CONT");
+    old.write(0, &[9; 4096], true).expect_err("INV-FENCE");
+    new.run("read -P 2 0 4k");
+}

@@ -1,0 +1,38 @@
+//! Detects a mount that no longer accepts writes.
+
+use std::{io, path::Path};
+
+use crate::{control::Mount, file_system::FileSystem, registry::file, target::mounted};
+
+/// The options with which the kernel marks a file system that has stopped accepting writes.
+const FAILED_OPTIONS: [&str; 3] = ["ro", "emergency_ro", "shutdown"];
+
+impl Mount {
+    pub(crate) fn is_marked_failed(&self) -> bool {
+        let row = self.directory.as_ref().and_then(|directory| mounted(directory).ok()?);
+        let row = row.filter(|row| !self.read_only && self.is_on(Some(&row.device)));
+        row.is_some_and(|row| row.shared_options.split(',').any(|o| FAILED_OPTIONS.contains(&o)))
+    }
+
+    /// Whether the file system, which is mounted or bound at `path`, has become read-only or has shut down.
+    pub fn has_failed(&self, path: &Path) -> bool {
+        // XFS does not show a shutdown in the mount table. A helper returns its error as text.
+        let failure = io::Error::from_raw_os_error(libc::EIO).to_string();
+        self.is_marked_failed()
+            || self.record.target.usage.kind == Some(FileSystem::Xfs)
+                && self.capacity(path).is_err_and(|error| error.to_string().contains(&failure))
+    }
+
+    /// Whether the cluster has refused a write for lack of space within the last minute.
+    pub fn lacks_cluster_space(&self) -> bool {
+        let failed = self.entry.path(file::WRITE_FAILED).metadata().and_then(|f| f.modified());
+        let why = self.entry.text(file::WRITE_FAILED);
+        why.is_some_and(|why| why.starts_with("no space left"))
+            && failed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age.as_secs() < 60))
+    }
+
+    /// Whether a [movable](crate::Request::is_movable) device has given up its volume.
+    pub fn has_moved(&self) -> bool {
+        self.record.is_movable && self.entry.lost().is_some()
+    }
+}

@@ -1,0 +1,181 @@
+//! Attributes each export's attachment to the virtual machine that uses it, and profiles that machine's process.
+//!
+//! The gateway attaches under its own names, so fencing and take-over do not depend on this module, and its failures
+//! affect only reports.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::{Rc, Weak},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use tidewater_proto::{ids::SessionId, rpc, tls};
+use tokio::{
+    sync::{Notify, oneshot},
+    time::{Instant, timeout},
+};
+
+use super::{Export, access::Access, hosted::Home};
+use crate::{Cluster, device::LocalBlockDevice, open::hostname, profile::Profiler};
+
+/// Keeps a client from naming itself after a program that is not a virtual machine.
+const PREFIX: &str = "vm/";
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a disk keeps its name without a connection, so that a reconnection changes nothing.
+const LINGER: Duration = Duration::from_secs(3);
+/// How long a handshake waits so that its first requests already count for the virtual machine.
+const HANDSHAKE_DELAY_MAX: Duration = Duration::from_millis(500);
+/// Pause after a refusal, as below feature level 3.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
+
+/// The virtual machine behind one connection. It counts as connected until this is dropped.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Guest {
+    program: String,
+    pid: i32,
+}
+
+struct Arrival<D> {
+    export: Weak<Export<D>>,
+    guest: Weak<Guest>,
+    /// Dropped once the attribution has been attempted.
+    _handshake: oneshot::Sender<()>,
+}
+
+pub(super) struct Guests<D> {
+    /// Only the exports of this program are attributed.
+    placeholder: String,
+    arrivals: RefCell<Vec<Arrival<D>>>,
+    arrived: Notify,
+}
+
+/// An export that a virtual machine has used.
+struct Disk<D> {
+    export: Weak<Export<D>>,
+    guests: Vec<Weak<Guest>>,
+    last_used: Instant,
+    /// The attribution that the cluster has confirmed. `None` if it is unknown.
+    confirmed: Option<(SessionId, Option<String>)>,
+    refused_at: Option<Instant>,
+}
+
+/// Whether the gateway's certificate, which may be replaced at any time, grants `program`.
+fn is_granted(program: &str) -> bool {
+    tls::current().is_ok_and(|tls| tls.is_none_or(|tls| tls.identity().may_act_as(program)))
+}
+
+impl<D: LocalBlockDevice> Guests<D> {
+    pub(super) fn new(placeholder: String) -> Self {
+        Self { placeholder, arrivals: RefCell::default(), arrived: Notify::new() }
+    }
+
+    /// Records that the virtual machine `name` has connected to `export`.
+    pub(super) async fn enter(
+        &self,
+        export: &Rc<Export<D>>,
+        access: &Access,
+        name: &str,
+        pid: i32,
+    ) -> Option<Rc<Guest>> {
+        let program = format!("{PREFIX}{name}");
+        if export.program() != self.placeholder {
+            return None;
+        }
+        if !is_granted(&program) || !access.may_act_as(&program) {
+            tracing::warn!(
+                program,
+                "cannot name a virtual machine: a program's certificate needs --program '{PREFIX}*'"
+            );
+            return None;
+        }
+        let (guest, (handshake, attempted)) = (Rc::new(Guest { program, pid }), oneshot::channel());
+        self.arrivals.borrow_mut().push(Arrival {
+            export: Rc::downgrade(export),
+            guest: Rc::downgrade(&guest),
+            _handshake: handshake,
+        });
+        self.arrived.notify_one();
+        timeout(HANDSHAKE_DELAY_MAX, attempted).await.ok();
+        Some(guest)
+    }
+
+    /// Keeps the attributions and the profilers in line with the connections.
+    pub(super) async fn follow(self: Rc<Self>, cluster: Cluster) {
+        let mut disks = BTreeMap::new();
+        let mut profilers = BTreeMap::<Guest, Option<Profiler>>::new();
+        loop {
+            timeout(INTERVAL, self.arrived.notified()).await.ok();
+            let arrivals = self.arrivals.take();
+            for Arrival { export, guest, .. } in &arrivals {
+                let disk = disks.entry(export.as_ptr()).or_insert_with(|| Disk {
+                    export: Weak::clone(export),
+                    guests: Vec::new(),
+                    last_used: Instant::now(),
+                    confirmed: None,
+                    refused_at: None,
+                });
+                disk.guests.push(Weak::clone(guest));
+            }
+            disks.retain(|_, disk| disk.export.strong_count() > 0);
+            join_all(disks.values_mut().map(|disk| disk.update(&cluster))).await;
+            let running: BTreeSet<_> = disks.values().flat_map(Disk::connected).collect();
+            profilers.retain(|guest, _| running.contains(guest));
+            for guest in running {
+                let start = |guest: &Guest| cluster.profile_guest(guest.program.clone(), guest.pid);
+                profilers.entry(guest).or_insert_with_key(start);
+            }
+        }
+    }
+}
+
+impl<D: LocalBlockDevice> Disk<D> {
+    fn connected(&self) -> impl Iterator<Item = Guest> {
+        self.guests.iter().filter_map(Weak::upgrade).map(Rc::unwrap_or_clone)
+    }
+
+    async fn update(&mut self, cluster: &Cluster) {
+        self.guests.retain(|guest| guest.strong_count() > 0);
+        let mut programs: BTreeSet<_> = self.connected().map(|guest| guest.program).collect();
+        if !programs.is_empty() {
+            self.last_used = Instant::now();
+        } else if self.last_used.elapsed() < LINGER {
+            return;
+        }
+        // An attachment has one name, so a disk that several machines share keeps the gateway's.
+        let program = programs.pop_first().filter(|name| programs.is_empty() && is_granted(name));
+        let Some(home) = self.export.upgrade().and_then(|export| export.home().cloned()) else {
+            return;
+        };
+        let session = home.call(|export| async move { export.device().session_id() });
+        let Some(session) = session.await else { return };
+        let wanted = Some((session, program.clone()));
+        if self.confirmed == wanted
+            || self.refused_at.is_some_and(|at| at.elapsed() < REFUSAL_PAUSE)
+        {
+            return;
+        }
+        self.confirmed = None;
+        // Chunkservers refuse a name that is not granted, so requests carry only one that the leader has accepted.
+        set_alias(&home, None).await;
+        let alias = program.map(|program| (program, hostname()));
+        let (program, instance) = alias.clone().unwrap_or_default();
+        let request = rpc::AttributeRequest { session: session.0, program, instance };
+        match cluster.attribute_attachment(request).await {
+            Ok(_) => {
+                set_alias(&home, alias).await;
+                (self.confirmed, self.refused_at) = (wanted, None);
+            }
+            Err(error) => {
+                if !error.is_transient() && self.refused_at.replace(Instant::now()).is_none() {
+                    tracing::warn!(?alias, %error, "cannot name a virtual machine; will retry");
+                }
+            }
+        }
+    }
+}
+
+async fn set_alias(home: &Home, alias: Option<(String, String)>) {
+    home.call(|export| async move { export.device().set_alias(alias.as_ref()) }).await;
+}

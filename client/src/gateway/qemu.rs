@@ -1,0 +1,150 @@
+//! Reads from a QEMU process's command line what NBD does not carry: the machine's name, and whether a disk reconnects.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde_json::Value;
+use tokio::{task::spawn_blocking, time::timeout};
+
+/// Reading a command line takes the process's memory lock, which a hung page fault can hold.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The arguments of a process, starting with its executable.
+#[derive(Debug, Default)]
+pub(super) struct CommandLine(Vec<String>);
+
+impl CommandLine {
+    /// Empty if the process is not visible.
+    pub(super) async fn of(pid: i32) -> Self {
+        let read = spawn_blocking(move || std::fs::read(format!("/proc/{pid}/cmdline")));
+        let Ok(Ok(Ok(bytes))) = timeout(READ_TIMEOUT, read).await else { return Self::default() };
+        Self(String::from_utf8_lossy(&bytes).split('\0').map(str::to_owned).collect())
+    }
+
+    /// The name of the virtual machine. Other programs, such as fio, also have a `--name`.
+    pub(super) fn guest_name(&self) -> Option<String> {
+        let executable = self.0.first()?.rsplit('/').next()?;
+        if !executable.starts_with("qemu") && executable != "kvm" {
+            return None;
+        }
+        let flags = self.0.windows(2).filter(|pair| matches!(&*pair[0], "-name" | "--name"));
+        let name = flags.rev().find_map(|pair| options(&pair[1], "guest").remove("guest"));
+        name.filter(|name| !name.is_empty())
+    }
+
+    /// Whether this is a virtual machine that starts afresh, instead of receiving a migration.
+    pub(super) fn boots_guest(&self) -> bool {
+        self.guest_name().is_some()
+            && !self.0.iter().any(|flag| matches!(flag.as_str(), "-incoming" | "--incoming"))
+    }
+
+    /// Whether `export` is named, and always with a `reconnect-delay`. Without a delay, QEMU fails the requests that
+    /// meet a closed connection.
+    pub(super) fn reconnects_to(&self, export: &str) -> bool {
+        let mut delays = Vec::new();
+        for argument in &self.0 {
+            let options = options(argument, "");
+            for (key, value) in &options {
+                let node = match key.rsplit('.').next() {
+                    Some("export") if value == export => key.trim_end_matches("export").to_owned(),
+                    Some("file") if export_in(value) == Some(export) => format!("{key}."),
+                    _ => continue,
+                };
+                let delay = options.get(&format!("{node}reconnect-delay"));
+                delays.push(delay.and_then(|delay| delay.parse().ok()).unwrap_or(0_u32));
+            }
+        }
+        !delays.is_empty() && !delays.contains(&0)
+    }
+}
+
+/// The export of an NBD URI, or of QEMU's older `nbd:` syntax.
+fn export_in(file: &str) -> Option<&str> {
+    match file.strip_prefix("nbd")?.split_once("://") {
+        Some((_, rest)) => rest.split('?').next()?.split_once('/'),
+        None => file.split_once(":exportname="),
+    }
+    .map(|(_, export)| export)
+}
+
+/// Parses JSON or `KEY=VALUE,...` into values by dotted key. A first value without a key gets the key `implied`.
+fn options(argument: &str, implied: &str) -> BTreeMap<String, String> {
+    let mut found = BTreeMap::new();
+    if let Ok(json @ Value::Object(_)) = serde_json::from_str(argument.trim_start_matches("json:"))
+    {
+        flatten(String::new(), json, &mut found);
+        return found;
+    }
+    // A doubled comma is a literal one, and no argument contains a NUL.
+    for (index, part) in argument.replace(",,", "\0").split(',').enumerate() {
+        let pair = part.split_once('=').or((index == 0).then_some((implied, part)));
+        found.extend(pair.map(|(key, value)| (key.to_owned(), value.replace('\0', ","))));
+    }
+    found
+}
+
+fn flatten(path: String, value: Value, into: &mut BTreeMap<String, String>) {
+    match value {
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                flatten(format!("{path}.{key}"), value, into);
+            }
+        }
+        Value::String(text) => drop(into.insert(path, text)),
+        other => drop(into.insert(path, other.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn line(text: &str) -> CommandLine {
+        CommandLine(text.split(' ').map(str::to_owned).collect())
+    }
+
+    #[test]
+    fn only_qemu_names_a_guest() {
+        for (text, name) in [
+            ("/usr/bin/qemu-system-x86_64 -name guest=web,debug-threads=on -S", Some("web")),
+            ("/usr/bin/kvm -id 100 -name web,debug-threads=on", Some("web")),
+            ("qemu-kvm -name old --name new -name process=p", Some("new")),
+            ("qemu-kvm -name guest=", None),
+            ("qemu-kvm -name", None),
+            ("fio --name job", None),
+        ] {
+            assert_eq!(line(text).guest_name().as_deref(), name, "{text}");
+            assert_eq!(line(text).boots_guest(), name.is_some(), "{text}");
+            assert!(!line(&format!("{text} -incoming defer")).boots_guest(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_disk_reconnects_only_with_a_delay_of_its_own() {
+        for (text, reconnects) in [
+            ("driver=nbd,export=a/v,reconnect-delay=600", true),
+            ("driver=raw,file.export=a/v,file.reconnect-delay=1", true),
+            (r#"{"driver":"raw","file":{"export":"a/v","reconnect-delay":9}}"#, true),
+            ("file=nbd+unix:///a/v?socket=/run/s,file.reconnect-delay=9", true),
+            ("file=nbd:unix:/run/s:exportname=a/v,file.reconnect-delay=9", true),
+            ("export=a/v,reconnect-delay=0", false),
+            ("export=a/v export=w,reconnect-delay=9", false),
+            ("export=a/v export=a/v,reconnect-delay=9", false),
+            ("backing.export=a/v,file.export=w,file.reconnect-delay=9", false),
+            ("", false),
+        ] {
+            assert_eq!(line(text).reconnects_to("a/v"), reconnects, "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_escaped_name_is_read_back(name in "[a,=.é{\":]{1,12}") {
+            let escaped = name.replace(',', ",,");
+            let line = line(&format!("kvm -name guest={escaped},x=y export={escaped},reconnect-delay=1"));
+            prop_assert!(line.reconnects_to(&name));
+            prop_assert_eq!(line.guest_name(), Some(name));
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Handlers that move a volume's exclusive lock. Each may be repeated on a new leader.
+
+use std::time::Duration;
+
+use tidewater_proto::{ids::SessionId, rpc};
+
+use super::{failure::Failure, wire};
+use crate::{
+    node::Node,
+    state::{
+        State,
+        command::Command,
+        handover::Op,
+        outcome::{Applied, Rejected},
+    },
+};
+
+/// Time for a source to finish its requests and yield, before it is fenced.
+const YIELD_TIME: Duration = Duration::from_millis(500);
+/// The longest wait for a change. With [`YIELD_TIME`], it is shorter than the client's RPC timeout.
+const WAIT: Duration = Duration::from_secs(2);
+
+/// Waits until the state `is_reached`, or for `limit`.
+async fn wait(
+    node: &Node,
+    limit: Duration,
+    is_reached: impl Fn(&State) -> bool,
+) -> Result<(), Failure> {
+    match node
+        .wait_until(limit, "a handover", move |view| is_reached(&view.state).then_some(()))
+        .await
+    {
+        Err(Failure::Waiting { .. }) => Ok(()),
+        waited => waited,
+    }
+}
+
+/// Returns the attachment once it `is_reached`, or after `limit`.
+async fn await_attachment(
+    node: &Node,
+    session: SessionId,
+    limit: Duration,
+    is_reached: impl Fn(rpc::Attachment) -> bool,
+) -> Result<rpc::Attachment, Failure> {
+    let get = move |state: &State| {
+        state.attachments.get(&session).map(|row| wire::attachment(state, row))
+    };
+    wait(node, limit, move |state| get(state).is_none_or(&is_reached)).await?;
+    Ok(get(&node.live.read().state).ok_or(Rejected::UnknownSession { session })?)
+}
+
+pub(super) async fn announce_handover(
+    node: &Node,
+    rpc::HandoverRequest { volume, host, lifetime_ms }: rpc::HandoverRequest,
+) -> Result<rpc::AnnounceHandoverReply, Failure> {
+    node.linearized().await?;
+    // A gateway needs a moment to notice that the previous migration has ended.
+    let is_settled = |state: &State| {
+        state.volume_named(&volume).is_none_or(|row| state.incoming(row.id).is_none())
+    };
+    wait(node, WAIT, is_settled).await?;
+    let applied =
+        node.propose(Command::Handover(Op::Announce { volume, host, lifetime_ms })).await?;
+    Ok(rpc::AnnounceHandoverReply { announced: applied == Applied::Done })
+}
+
+pub(super) async fn withdraw_handover(
+    node: &Node,
+    rpc::HandoverRequest { volume, host, .. }: rpc::HandoverRequest,
+) -> Result<rpc::Empty, Failure> {
+    node.propose(Command::Handover(Op::Withdraw { volume, host })).await?;
+    Ok(rpc::Empty {})
+}
+
+pub(super) async fn watch_handover(
+    node: &Node,
+    request: rpc::WatchHandoverRequest,
+) -> Result<rpc::Attachment, Failure> {
+    node.linearized().await?;
+    node.check_decides()?;
+    let known = request.known();
+    await_attachment(node, SessionId(request.session), WAIT, move |now| match known {
+        rpc::HandoverStage::None => true,
+        rpc::HandoverStage::Incoming => now.ready,
+        _ => now.handover() != known,
+    })
+    .await
+}
+
+pub(super) async fn claim_lock(
+    node: &Node,
+    request: rpc::AttachmentRequest,
+) -> Result<rpc::Attachment, Failure> {
+    let session = SessionId(request.session);
+    let has_moved = |now: rpc::Attachment| now.handover() != rpc::HandoverStage::Incoming;
+    node.propose(Command::Handover(Op::Claim { session, force: false })).await?;
+    if !has_moved(await_attachment(node, session, YIELD_TIME, has_moved).await?) {
+        node.propose(Command::Handover(Op::Claim { session, force: true })).await?;
+    }
+    await_attachment(node, session, WAIT, |now| now.ready).await
+}
+
+pub(super) async fn yield_lock(
+    node: &Node,
+    request: rpc::AttachmentRequest,
+) -> Result<rpc::Empty, Failure> {
+    node.propose(Command::Handover(Op::Yield { session: SessionId(request.session) })).await?;
+    Ok(rpc::Empty {})
+}

@@ -1,0 +1,97 @@
+//! The `Outages` gRPC service.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tidewater_proto::{
+    ids::{MetaId, SegmentId, ServerId},
+    rpc::{self, outages_server},
+};
+
+use super::{failure::Failure, health::blocking, unary_service};
+use crate::{
+    health::{
+        detector::Liveness,
+        outage::{Voter, quorum_obstacle, segment_obstacle},
+    },
+    node::{
+        Node,
+        health::{BATCH, peers, raised},
+    },
+};
+
+unary_service! {
+    outages_server::Outages, outages_server::OutagesServer<Service>;
+    check_outage(CheckOutageRequest) -> CheckOutageReply;
+}
+
+async fn check_outage(
+    node: &Arc<Node>,
+    request: rpc::CheckOutageRequest,
+) -> Result<rpc::CheckOutageReply, Failure> {
+    node.linearized().await?;
+    node.check_decides()?;
+    peers::probe(node, peers::Wait::ForNodesLastUp).await;
+    let hosts = request.hosts;
+    let check = move |node: &Node| {
+        let (voters, up) = (voters(node), reliable_servers(node, &hosts));
+        let obstacles = hosts.iter().map(|host| {
+            let data = data_obstacle(node, &host.name, &up);
+            data.or_else(|| quorum_obstacle(&voters, &hosts, host)).unwrap_or_default()
+        });
+        rpc::CheckOutageReply { obstacles: obstacles.collect() }
+    };
+    blocking(node, check).await
+}
+
+fn voters(node: &Node) -> Vec<Voter> {
+    let (findings, answers) = (raised(node), node.probed.reports());
+    let is_healthy = |id: MetaId| {
+        let faults =
+            ["META_DISK_HUNG", "META_NODE_STALE"].into_iter().filter_map(|code| findings.get(code));
+        (id.0 == node.id || answers.iter().any(|(other, _)| *other == id))
+            && faults.flat_map(|all| all.iter()).all(|(subject, _)| *subject != id.to_string())
+    };
+    let config = node.raft.metrics().borrow_watched().membership_config.clone();
+    let members = config.membership();
+    let voters = members.voter_ids().map(|id| Voter {
+        address: members.get_node(&id).map(|member| member.addr.clone()).unwrap_or_default(),
+        is_healthy: is_healthy(MetaId(id)),
+    });
+    voters.collect()
+}
+
+/// The servers that this leader hears, that have no sick disk, and whose hosts are not absent.
+fn reliable_servers(node: &Node, hosts: &[rpc::OutageHost]) -> BTreeSet<ServerId> {
+    let absent: BTreeSet<_> =
+        hosts.iter().filter(|host| host.absent).map(|host| &host.name).collect();
+    let (view, detector, now) = (node.live.read(), node.detector(), node.now());
+    let reliable = view.state.servers.iter().map(|(_, row)| row).filter(|row| {
+        detector.beat(row.id).is_some_and(|beat| beat.health.sick_disks.is_empty())
+            && detector.judge(row.id, now) == Liveness::Alive
+            && !absent.contains(&row.topology.host)
+    });
+    reliable.map(|row| row.id).collect()
+}
+
+fn data_obstacle(node: &Node, host: &str, up: &BTreeSet<ServerId>) -> Option<String> {
+    let (mut leaving, mut segments) = (BTreeSet::new(), Vec::new());
+    {
+        let state = &node.live.read().state;
+        for (&id, _) in state.servers.iter().filter(|(_, row)| row.topology.host == host) {
+            leaving.insert(id);
+            segments.extend(state.index.on_server(id));
+            segments.extend(state.index.erasure.on_server(id, SegmentId::default()));
+        }
+    }
+    segments.chunks(BATCH).find_map(|batch| {
+        let state = &node.live.read().state;
+        batch.iter().find_map(|&id| {
+            let obstacle = segment_obstacle(state.segment(id)?, &leaving, up)?;
+            let volume = state.volumes.get(&id.volume)?;
+            // A deleted volume without redundancy would otherwise hold its host until the trash expires.
+            (volume.trashed.is_none() || volume.replicas > 1)
+                .then(|| format!("segment {} of volume {:?} {obstacle}", id.index, volume.name))
+        })
+    })
+}

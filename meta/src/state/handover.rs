@@ -1,0 +1,131 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! The move of a volume's exclusive lock to an announced host. See docs/internals/handover.md.
+
+use serde::{Deserialize, Serialize};
+use tidewater_proto::{
+    feature_level::RELEASE_0_2,
+    ids::{SessionId, VolumeId},
+};
+
+use super::{
+    State,
+    command::Attach,
+    rows::{AttachMode, AttachState, AttachmentRow, VolumeRow},
+};
+
+/// A handover in progress. It exists only while the volume has an exclusive holder, the *source*.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Handover {
+    /// The destination's host name or topology host.
+    pub(crate) host: String,
+    /// The Unix time at which an unused announcement ends.
+    pub(crate) expires_ms: u64,
+    pub(crate) stage: Stage,
+    /// The volume's tenure after the move, or 0 until the destination has attached.
+    pub(crate) tenure: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Stage {
+    Announced,
+    /// The destination is attached.
+    Outgoing,
+    /// The destination is waiting to write.
+    Claimed,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Op {
+    Announce {
+        volume: String,
+        host: String,
+        lifetime_ms: u64,
+    },
+    Withdraw {
+        volume: String,
+        host: String,
+    },
+    Expire {
+        volume: VolumeId,
+    },
+    /// The destination asks the source to yield, or with `force` fences it.
+    Claim {
+        session: SessionId,
+        force: bool,
+    },
+    /// The source detaches, and promises that none of its writes is in flight.
+    Yield {
+        session: SessionId,
+    },
+}
+
+impl Op {
+    pub(crate) fn required_level(&self) -> u32 {
+        match self {
+            Self::Announce { .. }
+            | Self::Withdraw { .. }
+            | Self::Expire { .. }
+            | Self::Claim { .. }
+            | Self::Yield { .. } => RELEASE_0_2,
+        }
+    }
+}
+
+impl Handover {
+    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+        self.stage == Stage::Announced && now_ms >= self.expires_ms
+    }
+}
+
+impl VolumeRow {
+    /// Whether an unused announcement lets `args` attach as the destination.
+    pub(crate) fn expects(&self, args: &Attach, now_ms: u64) -> bool {
+        let Some(handover) = &self.handover else { return false };
+        let hosts = [&args.holder.host, &args.holder.topology.host];
+        args.terms.accepts_handover
+            && args.mode == AttachMode::Exclusive
+            && handover.stage == Stage::Announced
+            && !handover.has_expired(now_ms)
+            && hosts.iter().any(|host| host.eq_ignore_ascii_case(&handover.host))
+    }
+
+    /// The tenure under which `row` writes, or will write.
+    pub(crate) fn tenure_of(&self, row: &AttachmentRow) -> u64 {
+        let handover = self.handover.as_ref().filter(|_| row.is_incoming());
+        handover.map_or(self.tenure, |handover| handover.tenure)
+    }
+
+    /// Whether `args` comes from a restarted gateway that has `row`'s role in a handover. Only the tenure shows that it
+    /// remembers its clients.
+    pub(crate) fn is_continued(&self, row: &AttachmentRow, args: &Attach) -> bool {
+        self.handover.is_some()
+            && [row.mode, args.mode] == [AttachMode::Exclusive; 2]
+            && row.holder.is_same(&args.holder)
+            && args.terms.tenure.is_some_and(|tenure| tenure != 0 && tenure == self.tenure_of(row))
+    }
+}
+
+impl AttachmentRow {
+    pub(crate) fn is_incoming(&self) -> bool {
+        self.state == AttachState::Incoming
+    }
+}
+
+impl State {
+    pub(crate) fn handover(&self, volume: VolumeId) -> Option<&Handover> {
+        self.volumes.get(&volume)?.handover.as_deref()
+    }
+
+    /// The attachment that has the volume's exclusive lock.
+    pub(crate) fn lock_holder(&self, volume: VolumeId) -> Option<&AttachmentRow> {
+        self.attachments_of(volume).find(|a| a.mode == AttachMode::Exclusive && !a.is_incoming())
+    }
+
+    /// The destination of the volume's handover, if it has attached.
+    pub(crate) fn incoming(&self, volume: VolumeId) -> Option<&AttachmentRow> {
+        self.handover(volume)?;
+        self.attachments_of(volume).find(|row| row.is_incoming())
+    }
+}
