@@ -92,7 +92,7 @@ fn publication_needs_a_trusted_signature_and_spares_the_quorum() {
     site.shell.run("tidewater cert init --ca other; tidewater cert revoke --ca other --serial 1");
     for arguments in ["--ca other", "other/ca-crl.pem other/ca-cert.pem", "ca/ca-cert.pem"] {
         let publish = format!("{AS_ALICE} cert publish {arguments}");
-        assert_eq!(site.shell.code_of(&publish), Some(2), "{arguments}");
+        assert_eq!(site.shell.code_of(&publish), Some(2), "{arguments}\n{}", site.shell.printed());
     }
     openssl_ca(&site, "ca", &["-revoke bob/client-cert.pem", "-gencrl -out bob.crl"]);
     site.shell.run(&format!(
