@@ -519,14 +519,18 @@ fn xfs_grows_while_mounted_and_under_an_agent() {
             .contains("300 MiB")
     );
     host.create("v", 320);
-    host.ok("volume mount v ./m --format --fs-type XFS");
+    // The tool keeps the file system busy after the new size shows, and the unmount must wait for it.
+    let slow_tool = "#!/bin/sh\ncd \"$2\" && PATH=${PATH#*:} xfs_growfs \"$@\" && sleep 2\n";
+    fs::write(host.path("xfs_growfs"), slow_tool).expect("written");
+    let shell = host.shell();
+    shell.run("chmod +x xfs_growfs");
+    shell.run("PATH=$PWD:$PATH tidewater volume mount v m --format --fs-type XFS --timeout 1m");
     host.ok("volume resize v 640MiB");
     await_growth(&host.path("m"), 500);
     host.ok("volume unmount ./m");
 
     fs::write(host.path("app.toml"), "name = \"app\"\nvolumes = [\"v\"]\n").expect("written");
     host.ok("program apply ./app.toml");
-    let shell = host.shell();
     let report =
         "while :; do df -m --output=size m | tail -1 >size.new; mv size.new size; sleep 0.1; done";
     let agent = shell.start(&format!(

@@ -27,17 +27,20 @@ use serde::Serialize;
 use crate::{
     error::{Context as _, Error, Result},
     exports::PREFIX,
+    grow,
     helper::Helper,
     keeper, loop_device, nbd,
     options::Driver,
     registry::{CLOSED, Entry, Record, Role, file},
     server::Holder,
-    target::{Target, mounted_device, run, tool},
+    target::{Source, Target, mounted_device, run, tool},
 };
 
 const POLL: Duration = Duration::from_millis(10);
 /// udev opens a device briefly after each change.
 const OPENERS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an unmount waits for its file system to finish growing.
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a mount's I/O is being served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -346,6 +349,21 @@ fn unmount_directory(directory: &Path, flags: UnmountFlags) -> Result<()> {
         .map_err(|errno| Error::Unmount { directory: directory.to_path_buf(), error: errno.into() })
 }
 
+/// Repeats `unmount` while a growth, or a brief access such as a measurement, may be keeping the file system busy.
+pub(crate) fn retry_while_busy(source: &Source, unmount: impl Fn() -> Result<()>) -> Result<()> {
+    let began = Instant::now();
+    loop {
+        let is_growing = source.device().is_some_and(|device| grow::is_running(&device));
+        let is_last = began.elapsed() >= if is_growing { GROWTH_TIMEOUT } else { OPENERS_TIMEOUT };
+        match unmount() {
+            Err(Error::Unmount { error, .. })
+                if error.kind() == io::ErrorKind::ResourceBusy && !is_last => {}
+            result => return result,
+        }
+        thread::sleep(5 * POLL);
+    }
+}
+
 /// Unmounts the file system or detaches the raw device, without waiting for the server.
 pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
     let Some(device) = source.device() else { return Ok(()) };
@@ -355,7 +373,7 @@ pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
         if mounted_device(directory)? != Some(own) {
             return Err(Error::NotMounted(directory.clone()));
         }
-        return unmount_directory(directory, UnmountFlags::empty());
+        return retry_while_busy(source, || unmount_directory(directory, UnmountFlags::empty()));
     }
     if !wait_until(OPENERS_TIMEOUT, || opener(number).is_none()) {
         let user = opener(number).map_or("a process".to_owned(), |pid| format!("process {pid}"));
@@ -419,7 +437,10 @@ pub fn unmount(directory: &Path, helper: fn() -> Command, timeout: Duration) -> 
     let directory = resolve(directory)?;
     match mounted_at(&directory) {
         Ok(mount) => {
-            mount.end_with(helper, timeout, || unmount_directory(&directory, UnmountFlags::empty()))
+            let unmount = || unmount_directory(&directory, UnmountFlags::empty());
+            mount.end_with(helper, timeout, || {
+                retry_while_busy(&mount.record.target.source, unmount)
+            })
         }
         Err(Error::NotMounted(_)) => unmount_unrecorded(directory, timeout),
         Err(error) => Err(error),

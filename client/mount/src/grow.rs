@@ -2,7 +2,7 @@
 
 use std::{
     convert::Infallible,
-    fs::File,
+    fs::{File, TryLockError},
     io::Read as _,
     os::fd::AsFd as _,
     path::Path,
@@ -85,6 +85,9 @@ pub(crate) fn run(target: &Target, namespaces_of: Option<u32>) -> Result<()> {
     let (Some(directory), Some(kind), false) = (&usage.directory, usage.kind, is_fixed) else {
         return Ok(());
     };
+    // Makes an unmount wait: see `is_running`.
+    let lock = File::open(&device)?;
+    lock.lock_shared().context("lock the device")?;
     if let Some(pid) = namespaces_of.and_then(|pid| Pid::from_raw(pid.cast_signed())) {
         // The tools need the PID namespace too, because its `/proc` is the one that they see.
         let namespaces = ThreadNameSpaceType::MOUNT | ThreadNameSpaceType::PROCESS_ID;
@@ -93,6 +96,11 @@ pub(crate) fn run(target: &Target, namespaces_of: Option<u32>) -> Result<()> {
     }
     let _mounted = source.open_mounted(directory)?;
     mounted(kind, &device, directory)
+}
+
+/// Whether a helper is growing the file system on `device`, which keeps the file system busy.
+pub(crate) fn is_running(device: &Path) -> bool {
+    File::open(device).is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
 /// The kernel grows a mounted ext4 only for a process with this capability, which many containers lack.

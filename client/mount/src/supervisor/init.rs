@@ -22,6 +22,7 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    control::retry_while_busy,
     error::{Context as _, Error, Result},
     sys::{set_io_flusher, unshare},
     target::Target,
@@ -136,9 +137,13 @@ impl Init<'_> {
                 self.run_check()?;
             }
         }
-        for directory in self.plan.targets.iter().rev().filter_map(|t| t.usage.directory.as_ref()) {
-            rustix::mount::unmount(directory, UnmountFlags::empty())
-                .context(format!("unmount {}", directory.display()))?;
+        for Target { source, usage } in self.plan.targets.iter().rev() {
+            let Some(directory) = &usage.directory else { continue };
+            retry_while_busy(source, || {
+                rustix::mount::unmount(directory, UnmountFlags::empty()).map_err(|errno| {
+                    Error::Unmount { directory: directory.clone(), error: errno.into() }
+                })
+            })?;
         }
         Ok(())
     }
