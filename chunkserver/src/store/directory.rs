@@ -566,7 +566,7 @@ fn open_devices(
     marker: &Marker,
     used: &SlotsInUse,
 ) -> Result<Vec<Device>, OpenError> {
-    let (names, new_names) = name_devices(catalog, config, disks)?;
+    let names = name_devices(catalog, config)?;
     let mut gone = BTreeSet::new();
     for (&id, name) in names.iter().filter(|(id, _)| used.contains_key(id)) {
         let place = config.devices.iter().position(|device| device.name == *name);
@@ -609,37 +609,30 @@ fn open_devices(
         };
         devices.push(Device::open(&**disk, &spec)?);
     }
-    // A name in the catalog promises a slot file, so the files come first.
-    if !new_names.is_empty() {
-        catalog.write(new_names)?;
-    }
     devices.sort_by_key(|device| (device.tier, device.id));
     Ok(devices)
 }
 
-/// Returns device names by id, and the rows that assign ids to new devices.
-///
-/// Refuses a known device without a slot file, even if it holds no chunks. Its disk may not be mounted, and a new file
-/// would fill the file system below.
+/// Returns device names by id, assigning ids to new devices.
 fn name_devices(
     catalog: &dyn Catalog,
     config: &StoreConfig,
-    disks: &[Arc<dyn Disk>],
-) -> Result<(BTreeMap<u16, String>, Batch), OpenError> {
+) -> Result<BTreeMap<u16, String>, CatalogError> {
     let mut names = BTreeMap::new();
     catalog.scan(rows::DEVICE_PREFIX, &mut |key, row| {
         names.insert(rows::parse_device_key(key)?, String::from_utf8_lossy(row).into_owned());
         Ok(())
     })?;
     let mut batch = Vec::new();
-    for (device, disk) in config.devices.iter().zip(disks) {
+    for device in &config.devices {
         if !names.values().any(|name| *name == device.name) {
             let id = names.last_key_value().map_or(1, |(last, _)| last + 1);
             names.insert(id, device.name.clone());
             batch.push((rows::device_key(id), Some(device.name.clone().into_bytes())));
-        } else if !config.given_up.contains(&device.name) && !is_there(&**disk).unwrap_or(true) {
-            return Err(DeviceOpenError::Missing { device: device.name.clone() }.into());
         }
     }
-    Ok((names, batch))
+    if !batch.is_empty() {
+        catalog.write(batch)?;
+    }
+    Ok(names)
 }

@@ -163,7 +163,6 @@ fn a_server_starts_without_the_device_that_failed_once_its_replicas_are_given_up
     assert_eq!(lost(&completions(&mut driver.store)), [1]);
     drop(driver);
     world.device = SimDisk::new(&world.clock, "new");
-    world.given_up.push("d1".to_owned());
     let (mut store, found) = world.open().expect("the other device is well");
     let whole: Vec<_> = found.iter().map(|stored| (stored.replica.0, !stored.damaged)).collect();
     assert_eq!(whole, [(1, false), (2, true)]);
@@ -262,21 +261,6 @@ fn a_device_that_is_gone_at_the_start_takes_its_replicas_with_it_only_where_it_i
     }
 }
 
-#[test]
-fn an_unmounted_device_without_chunks_is_recreated_only_on_request() {
-    let mut world = World::new();
-    drop(world.open().expect("opens"));
-    world.device = SimDisk::new(&world.clock, "below");
-    for _ in 0..2 {
-        let error = world.open().expect_err("the slot file is missing");
-        assert!(matches!(error, OpenError::Device(DeviceOpenError::Missing { .. })), "{error}");
-    }
-    world.given_up.push("d1".to_owned());
-    drop(world.open().expect("the file is created"));
-    world.given_up.clear();
-    world.open().expect("the new file is found");
-}
-
 /// The deleted chunk rows would otherwise read as holes.
 #[test]
 fn nothing_is_left_of_a_damaged_replica_whose_device_is_gone() {
@@ -287,13 +271,9 @@ fn nothing_is_left_of_a_damaged_replica_whose_device_is_gone() {
     let mut row = ReplicaRow::decode(&row).expect("valid");
     row.lose_rows(vec![(9, 9)]);
     world.catalog.write(vec![(key, Some(row.encode()))]).expect("written");
-    let mounted = std::mem::replace(&mut world.device, SimDisk::new(&world.clock, "below"));
-    world.open().expect_err("the disk may only be unmounted");
-    world.device = mounted;
     let (_, found) = world.open().expect("opens");
     assert_eq!((found[0].damaged, found[0].left), (true, Some(found[0].base.sequence)));
     world.device = SimDisk::new(&world.clock, "new");
-    world.given_up.push("d1".to_owned());
     for _ in 0..2 {
         let (mut store, found) = world.open().expect("no other replica had chunks there");
         assert_eq!((found[0].damaged, found[0].left), (true, None));
