@@ -5,7 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_proto::{ids::ServerId, record::SegmentRecord, rpc::OutageHost};
+use tidewater_proto::{
+    ids::{MetaId, ServerId},
+    record::SegmentRecord,
+    rpc::{MetaNode, OutageHost},
+};
 
 use crate::schedule::erasure::status::intact;
 
@@ -36,8 +40,24 @@ pub(crate) fn segment_obstacle(
 
 /// A voting meta node.
 pub(crate) struct Voter {
-    pub(crate) address: String,
-    pub(crate) is_healthy: bool,
+    address: String,
+    is_healthy: bool,
+}
+
+impl Voter {
+    /// A quorum that needs a voter further behind would commit nothing until that voter has caught up.
+    const LAG_ENTRIES_MAX: u64 = 100;
+
+    /// The voters among the leader's `members`.
+    pub(crate) fn among(members: &[MetaNode], is_healthy: impl Fn(MetaId) -> bool) -> Vec<Self> {
+        let last = members.iter().map(|member| member.matched).max().unwrap_or_default();
+        let voters = members.iter().filter(|member| member.voter).map(|member| Self {
+            address: member.address.clone(),
+            is_healthy: is_healthy(MetaId(member.id))
+                && last - member.matched <= Self::LAG_ENTRIES_MAX,
+        });
+        voters.collect()
+    }
 }
 
 /// Why the meta nodes need `leaving`, which is one of `hosts`.
@@ -112,27 +132,31 @@ mod tests {
 
     #[test]
     fn an_outage_must_leave_a_quorum() {
-        // One letter per host: up, down, absent, both, absent under another address, or without a meta node.
+        // One letter per host: up, lagging, down, absent, both, absent under another address, or without a meta node.
         for (states, expected) in [
             ("uuu-", "...."),
             ("uud-", "xx.."),
+            ("uul-", "xx.."),
             ("uua-", "xx.."),
             ("uuo", "xx."),
             ("uuuub", "....."),
             ("uuuad", "xxx.."),
             ("u-", "x."),
         ] {
-            let (mut voters, mut hosts) = (Vec::new(), Vec::new());
+            let (mut members, mut hosts) = (Vec::new(), Vec::new());
             for (index, state) in states.chars().enumerate() {
                 let mut host = OutageHost { name: index.to_string(), ..OutageHost::default() };
                 if state != '-' {
                     let address = format!("10.0.{}.{index}:7400", u8::from(state == 'o'));
-                    voters.push(Voter { address, is_healthy: !"db".contains(state) });
+                    let (id, matched) = (index as u64, if state == 'l' { 1 } else { 1_000 });
+                    members.push(MetaNode { id, address, voter: true, leader: id == 0, matched });
                     (host.meta_ip, host.absent) =
                         (format!("10.0.0.{index}"), "abo".contains(state));
                 }
                 hosts.push(host);
             }
+            let voters =
+                Voter::among(&members, |id| !b"db".contains(&states.as_bytes()[id.0 as usize]));
             let mark = |host| quorum_obstacle(&voters, &hosts, host).map_or('.', |_| 'x');
             assert_eq!(hosts.iter().map(mark).collect::<String>(), expected, "{states}");
         }

@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use openraft::async_runtime::watch::WatchReceiver as _;
 use tidewater_proto::{
     ids::{MetaId, SegmentId, ServerId},
     rpc::{self, outages_server},
 };
 
-use super::{failure::Failure, health::blocking, unary_service};
+use super::{cluster, failure::Failure, health::blocking, unary_service};
 use crate::{
     health::{
         detector::Liveness,
@@ -52,13 +51,7 @@ fn voters(node: &Node) -> Vec<Voter> {
         (id.0 == node.id || answers.iter().any(|(other, _)| *other == id))
             && faults.flat_map(|all| all.iter()).all(|(subject, _)| *subject != id.to_string())
     };
-    let config = node.raft.metrics().borrow_watched().membership_config.clone();
-    let members = config.membership();
-    let voters = members.voter_ids().map(|id| Voter {
-        address: members.get_node(&id).map(|member| member.addr.clone()).unwrap_or_default(),
-        is_healthy: is_healthy(MetaId(id)),
-    });
-    voters.collect()
+    Voter::among(&cluster::status(node).nodes, is_healthy)
 }
 
 /// The servers that this leader hears, that have no sick disk, and whose hosts are not absent.
