@@ -2,12 +2,20 @@
 
 import os
 import subprocess
+from pathlib import Path
 
 import release
 from cluster import NODES, ROOT, ctr, scratch_directory, script
 
 COMMIT = "ace16241"
 PREVIOUS_IMAGE = "localhost/tidewater:0.1.0"
+
+
+def previous_chart() -> Path:
+    directory = scratch_directory()
+    archive = subprocess.check_output(["git", "-C", ROOT, "archive", f"{COMMIT}:packaging/helm"])
+    subprocess.run(["tar", "-xC", directory], input=archive, check=True)
+    return directory / "tidewater"
 
 
 def install_previous_chart() -> None:
@@ -20,7 +28,5 @@ def install_previous_chart() -> None:
         image = release.ready_pod("node")["spec"]["containers"][0]["image"]
         for node in NODES:
             ctr(node, "images", "tag", "--force", image, PREVIOUS_IMAGE)
-    archive = subprocess.check_output(["git", "-C", ROOT, "archive", f"{COMMIT}:packaging/helm"])
-    subprocess.run(["tar", "-xC", directory], input=archive, check=True)
     release.destroy()
-    release.install(chart=directory / "tidewater")
+    release.install(chart=previous_chart())

@@ -6,6 +6,7 @@ import shutil
 
 import release
 from cluster import API, CommandError, eventually, helm, kubectl, scratch_directory
+from previous import previous_chart
 from release import SYSTEM, tidewater
 from workspace import TestCase, Writer
 
@@ -60,12 +61,37 @@ class Credentials(TestCase):
             ("tidewater-node", "patch nodes"),
             ("tidewater-node", "delete persistentvolumes"),
             ("tidewater-controller", "get secrets/tidewater-ca -n tidewater"),
-            ("tidewater-controller", "create pods -n tidewater"),
+            ("tidewater-controller", "create pods -n default"),
             ("tidewater-certificates", "list secrets -n tidewater"),
             ("tidewater-certificates", "create secrets/other -n tidewater"),
         ):
             with self.subTest(account=account, request=request):
                 self.assertFalse(is_allowed(account, *request.split()))
+
+    def test_controller_can_create_and_change_only_guards(self):
+        def as_controller(*command, **options):
+            account = "--as=system:serviceaccount:tidewater:tidewater-controller"
+            return kubectl("-n", "tidewater", account, *command, "--dry-run=server", **options)
+
+        def create(**fields):
+            pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "trial"}, "spec": guard | fields}
+            return as_controller("create", "--filename=-", stdin=json.dumps(pod))
+
+        guard = SYSTEM.get("podtemplates", "tidewater-guard")["template"]["spec"]
+        (container,) = guard["containers"]
+        self.assertIn("created", create())
+        for fields in (
+            {"serviceAccountName": "tidewater-certificates"},
+            {"hostPID": True},
+            {"volumes": [{"name": "scripts", "hostPath": {"path": "/var/lib/tidewater"}}]},
+            {"volumes": [{"name": "scripts", "projected": {"sources": [{"secret": {"name": "any"}}]}}]},
+            {"containers": [container | {"envFrom": [{"secretRef": {"name": "any"}}]}]},
+            {"initContainers": [{"name": "init", "image": "any", "securityContext": {"privileged": True}}]},
+        ):
+            with self.subTest(fields), self.assertRaisesRegex(CommandError, "a drain guard must"):
+                create(**fields)
+        with self.assertRaisesRegex(CommandError, "a drain guard must"):
+            as_controller("label", "pods", "--selector=app.kubernetes.io/component=node", "changed=yes")
 
     def test_due_certificates_are_renewed_without_a_restart(self):
         writer = Writer(self.space)
@@ -102,6 +128,18 @@ class LifeCycle(TestCase):
         ):
             with self.subTest(value), self.assertRaisesRegex(CommandError, f"(?s)exited.*{message}"):
                 helm("upgrade", "tidewater", release.CHART, "-n", "tidewater", "--dry-run=server", "--set", value)
+
+    def test_values_of_the_previous_chart_get_the_new_defaults(self):
+        # `helm upgrade --reuse-values` renders this combination.
+        reused = shutil.copytree(release.CHART, scratch_directory() / "tidewater")
+        shutil.copy(previous_chart() / "values.yaml", reused)
+        nodes = "--set=cluster.meta.nodes[0].name=node1,cluster.meta.nodes[0].address=10.213.0.11"
+        full = helm("template", reused, nodes)
+        self.assertEqual(full, helm("template", release.CHART, nodes))
+        reduced = helm("template", reused, nodes, "--set=drainGuard.enabled=false,cluster.backup.schedule=")
+        for text in ("--drain-guard", "tidewater-backup-1"):
+            self.assertIn(text, full)
+            self.assertNotIn(text, reduced)
 
     def test_cordoned_node_still_gets_a_meta_node(self):
         API.patch("nodes", "node1", spec={"unschedulable": True})

@@ -58,6 +58,10 @@ class Drains(TestCase):
         old = API.get("nodes", "node3")
         API.patch("nodes", "node3", spec={"taints": [taint]})
         try:
+            # The autoscaler evicts the other pods of DaemonSets without waiting for the guard.
+            for component in ("meta", "chunkserver", "node", "keeper"):
+                annotations = release.ready_pod(component, "node3")["metadata"]["annotations"]
+                self.assertEqual(annotations["cluster-autoscaler.kubernetes.io/enable-ds-eviction"], "false")
             eventually("the eviction", lambda: evict("node3"))
             await_blocked("node1", "would")
             eventually("the guard to go", lambda: not release.pods("guard", "node3"))

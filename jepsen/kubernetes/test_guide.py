@@ -36,6 +36,8 @@ class Guide(GuideCase):
         self.shell(re.search("`(helm rollback .*?)`", str(refused.exception))[1])
         self.run_section("Upgrading the chart")
         self.assertEqual(release.server_pods(), servers)
+        self.run_section("Restarting the servers")
+        self.assertEqual(release.server_pods() & servers, {name for name in servers if "-meta-" in name})
         DEFAULT.shell("notes-0", "echo kept >/data/file; sync /data/file")
         self.assertEqual(DEFAULT.get("pods", "notes-0")["status"]["containerStatuses"][0]["restartCount"], 0)
         self.run_section("Uninstalling the chart")

@@ -144,8 +144,7 @@ class PostgreSql(TestCase):
         rolled = ("meta", "chunkserver", "controller", "node", "keeper")
         moved = release.refusal("--set=cluster.dataDir=/var/lib/moved,cluster.chunkserver.devices[0].name=other")
         self.assertRegex(moved, "(?s)dataDir changes from /var/lib/tidewater to.*loses d0 in dataDir")
-        self.assertIn("--reset-then-reuse-values", release.refusal("--reuse-values"))
-        release.install()
+        release.install("--reuse-values")
 
         def images():
             return {pod["spec"]["containers"][0]["image"] for each in rolled for pod in release.pods(each)}

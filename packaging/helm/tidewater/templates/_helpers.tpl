@@ -48,6 +48,14 @@ tolerations:
   {{- append .tolerations (dict "key" "csi.tidewater.dev/lost" "operator" "Exists") | toYaml | nindent 2 }}
 {{- end }}
 
+{{/*
+Takes the other annotations of a DaemonSet's pod. The cluster autoscaler would evict such pods together with the node's
+workloads, even while the drain guard refuses.
+*/}}
+{{- define "tidewater.daemonAnnotations" -}}
+{{- merge dict . (dict "cluster-autoscaler.kubernetes.io/enable-ds-eviction" "false") | toYaml }}
+{{- end }}
+
 {{- define "tidewater.unprivileged" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true

@@ -63,7 +63,7 @@ spec:
         {{- include "tidewater.labels" $this | nindent 8 }}
       annotations:
         {{- $checksum := pick $server "memory" "shards" "config" "devices" "nodes" | toJson | sha256sum }}
-        {{- merge (dict "checksum/config" $checksum) .Values.cluster.podAnnotations | toYaml | nindent 8 }}
+        {{- merge (dict "checksum/config" $checksum) .Values.cluster.podAnnotations | include "tidewater.daemonAnnotations" | nindent 8 }}
     spec:
       {{- include "tidewater.serverPod" . | nindent 6 }}
       containers:

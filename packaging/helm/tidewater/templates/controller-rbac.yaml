@@ -3,7 +3,7 @@ subjects:
   - {kind: ServiceAccount, name: tidewater-controller, namespace: {{ quote .Release.Namespace }}}
 {{- end }}
 {{- $this := list . "controller" }}
-{{- $nodeLoss := dig "handleNodeLoss" true .Values.controller }}
+{{- $nodeLoss := .Values.controller.handleNodeLoss }}
 {{- $guard := include "tidewater.drainGuard" . }}
 apiVersion: v1
 kind: ServiceAccount

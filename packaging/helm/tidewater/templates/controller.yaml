@@ -49,7 +49,7 @@ spec:
             {{- if include "tidewater.drainGuard" . }}
             - --drain-guard
             {{- end }}
-            {{- if not (dig "handleNodeLoss" true .Values.controller) }}
+            {{- if not .Values.controller.handleNodeLoss }}
             - --ignore-node-loss
             {{- end }}
             {{- range $key, $value := .Values.node.nodeSelector }}

@@ -1,6 +1,6 @@
 {{- /* Not empty if drains are guarded. The servers of an existing cluster are not the chart's to guard. */}}
 {{- define "tidewater.drainGuard" -}}
-{{- if and (dig "enabled" true (.Values.drainGuard | default dict)) (not .Values.existingCluster.endpoints) }}true{{ end }}
+{{- if and .Values.drainGuard.enabled (not .Values.existingCluster.endpoints) }}true{{ end }}
 {{- end }}
 {{- if include "tidewater.drainGuard" . }}
 {{- $this := list . "guard" }}

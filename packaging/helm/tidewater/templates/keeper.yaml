@@ -37,7 +37,7 @@ spec:
         {{- include "tidewater.labels" $this | nindent 8 }}
         csi.tidewater.dev/revision: {{ quote $revision }}
       annotations:
-        {{- toYaml .Values.node.podAnnotations | nindent 8 }}
+        {{- include "tidewater.daemonAnnotations" .Values.node.podAnnotations | nindent 8 }}
     spec:
       {{- include "tidewater.keeperPod" . | nindent 6 }}
 {{- $this = list . "replace-keepers" }}

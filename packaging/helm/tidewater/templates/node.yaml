@@ -55,7 +55,7 @@ spec:
       labels:
         {{- include "tidewater.labels" $this | nindent 8 }}
       annotations:
-        {{- toYaml .Values.node.podAnnotations | nindent 8 }}
+        {{- include "tidewater.daemonAnnotations" .Values.node.podAnnotations | nindent 8 }}
     spec:
       {{- include "tidewater.nodePod" . | nindent 6 }}
       serviceAccountName: tidewater-node
@@ -69,13 +69,11 @@ spec:
             - --kubernetes
             - --node-name=$(NODE_NAME)
             - --cgroup-root=/host/cgroup
-            - --health-address={{ .Values.node.metricsAddress | default "127.0.0.1" }}:{{ $port }}
+            - --health-address={{ .Values.node.metricsAddress }}:{{ $port }}
             # Without the @, the kubelet sends an HTTP/2 authority that the plugin's gRPC library rejects.
             - --socket={{ $kubelet }}/plugins/{{ include "tidewater.driver" . }}/tidewater@csi.sock
             - --registration-dir={{ $kubelet }}/plugins_registry
-            {{- with .Values.node.trimInterval }}
-            - --trim-interval={{ . }}
-            {{- end }}
+            - --trim-interval={{ .Values.node.trimInterval }}
             {{- if .Values.node.replacePods }}
             - --replace-pods
             {{- end }}

@@ -1,6 +1,6 @@
 {{- /* Not empty if the driver or the sidecar serves VolumeSnapshot objects. */}}
 {{- define "tidewater.snapshots" -}}
-{{- if or (dig "enabled" true (.Values.snapshots | default dict)) .Values.snapshotter.enabled }}true{{ end }}
+{{- if or .Values.snapshots.enabled .Values.snapshotter.enabled }}true{{ end }}
 {{- end }}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -28,7 +28,7 @@ metadata:
 provisioner: {{ include "tidewater.driver" $ }}
 reclaimPolicy: {{ .reclaimPolicy }}
 allowVolumeExpansion: true
-volumeBindingMode: {{ .volumeBindingMode | default "Immediate" }}
+volumeBindingMode: {{ .volumeBindingMode }}
 {{- with .parameters }}
 parameters:
   {{- range $name, $value := . }}
