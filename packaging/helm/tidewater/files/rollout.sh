@@ -51,6 +51,8 @@ await_health() {
       or $component == "chunkserver" and test("^(SEGMENT_(DEGRADED|INACTIVE)|BASE_DEGRADED|NODE_DOWN)$")))
     | join(", ")')
   [ -z "$findings" ] || retry "waiting until \`tidewater health\` no longer reports $findings"
+  [ "$1" != meta ] || query cluster members | jq -ne '[input.items[] | select(.voter).matched] | max - min <= 100' \
+    >/dev/null || retry "waiting for a meta node to catch up"
 }
 
 replace() {
