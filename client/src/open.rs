@@ -51,6 +51,8 @@ pub struct Open {
     pub(crate) keeps_loss: bool,
     /// The tenure that an exclusive attachment continues if it can.
     pub(crate) tenure: Option<u64>,
+    /// Whether an interrupted attach leaves its attachment, because it may have replaced one that protects a client.
+    pub(crate) stays_attached: bool,
     /// Set when the volume is opened, except in a simulation.
     pub(crate) process: Option<rpc::ProcessId>,
     pub(crate) snapshot: String,
@@ -89,6 +91,7 @@ impl Open {
             excludes_writers: false,
             keeps_loss: false,
             tenure: None,
+            stays_attached: false,
             process: None,
             snapshot: String::new(),
             roll_back_to: String::new(),

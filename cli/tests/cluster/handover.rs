@@ -240,6 +240,76 @@ fn a_handover_survives_restarts_of_both_gateways_and_the_death_of_the_leader() {
 }
 
 #[test]
+fn a_restarted_gateway_defends_an_idle_guest_and_releases_one_that_has_exited() {
+    let Some(site) = Site::start(1) else { return };
+    let start = |host| site.gateway(host, "--export-all --take-over-after 6s");
+    let [first, second] = [A, B].map(start);
+    let mut source = site.boot(A).expect("the volume is free");
+    drop(first);
+    let first = start(A);
+    site.shell.await_code("[ $(grep -c ' exported ' log) = 2 ]", 0);
+    site.assert_refused(B);
+    source.run("write -P 1 0 4k");
+
+    let cancelled = site.migrate_to(B);
+    drop((second, cancelled));
+    let second = start(B);
+    site.await_holders(&[(A, Stage::None)]);
+
+    let mut destination = site.migrate_to(B);
+    drop((first, source));
+    let _first = start(A);
+    site.await_holders(&[(B, Stage::None)]);
+    destination.run("read -P 1 0 4k");
+
+    drop((second, destination));
+    let _second = start(B);
+    site.await_holders(&[]);
+}
+
+#[test]
+fn a_source_that_has_missed_the_handover_admits_no_guest_without_the_leader() {
+    let Some(mut site) = Site::start(1) else { return };
+    let gateways = [site.gateway(A, "--export v --one-client"), site.gateway(B, "--export-all")];
+    let source = site.boot(A).expect("the volume is free");
+    site.signal(&gateways[A], "STOP");
+    let mut destination = site.migrate_to(B);
+    drop(source);
+    site.cluster.pause(Daemon::Meta(0)).expect("paused");
+    site.signal(&gateways[A], "CONT");
+    site.assert_refused(A);
+    site.cluster.resume(Daemon::Meta(0)).expect("resumed");
+    site.await_holders(&[(B, Stage::None)]);
+    destination.run("write -P 1 0 4k");
+}
+
+#[test]
+fn both_disks_of_a_guest_move_although_it_writes_only_to_one() {
+    let Some(site) = Site::start(1) else { return };
+    site.shell.run("tidewater volume create w --size 1MiB --replicas 1");
+    let _gateways = [A, B].map(|host| site.gateway(host, "--export-all --one-client"));
+    let connect = |host: usize| {
+        ["v", "w"].map(|disk| NbdClient::connect(site.addresses[host], disk, LIMIT).expect(disk))
+    };
+    let mut source = connect(A);
+    for (pattern, from, to) in [(1, A, B), (2, B, A)] {
+        site.shell.run(&format!("tidewater attach announce v w --to {}", HOSTS[to]));
+        let mut destination = connect(to);
+        source[0].write(0, &[pattern; 4096], false).expect("written");
+        destination[1].write(0, &[pattern; 4096], true).expect("written");
+        source[1].write(0, &[9; 4096], true).expect_err("INV-HANDOVER");
+        source = destination;
+        site.assert_refused(from);
+        site.await_holders(&[(to, Stage::None)]);
+        for disk in &mut source {
+            let mut block = [0; 4096];
+            disk.read(0, &mut block).expect("read");
+            assert_eq!(block, [pattern; 4096]);
+        }
+    }
+}
+
+#[test]
 fn a_source_that_does_not_yield_is_fenced_and_its_client_never_writes_again() {
     let Some(site) = Site::start(1) else { return };
     let gateways = [A, B].map(|host| site.gateway(host, "--export-all"));

@@ -95,9 +95,10 @@ fn an_idle_clients_disk_stays_protected_through_restarts_and_a_forced_change_fai
     let _idle = site.use_volume();
     assert!(gateway.stop().success());
     let gateway = site.gateway("--export-all");
-    // Another client comes and goes, and the export closes.
+    // Another client comes and goes.
     site.shell.await_code("qemu-io -f raw -c 'read -P 2 0 4k' \"$URI\"", 0);
-    site.shell.await_code("[ $(grep -c 'export closed' log) = 2 ]", 0);
+    assert!(gateway.stop().success());
+    let gateway = site.gateway("--export-all");
     run(&site.cluster, "snapshot rollback v@old --confirm v").expect_code(4);
     run(&site.cluster, "volume delete v --yes").expect_code(4);
     let mut idle = site.connect();

@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, DirBuilder, File},
     io,
     os::unix::fs::DirBuilderExt as _,
@@ -65,12 +65,22 @@ impl Ledger {
     }
 
     fn load(&self, export: &str) -> Option<Roster> {
-        let (boot, mut roster): (Option<String>, Roster) =
-            serde_json::from_slice(&fs::read(self.path(export)?).ok()?).ok()?;
+        let (boot, mut roster) = parse(&self.path(export)?)?;
         if boot != boot_id() {
             roster.prune(|peer| !matches!(peer, Peer::Host(_)));
         }
         Some(roster)
+    }
+
+    /// The exports that an earlier run left attached exclusively for a recorded client. Without such a record, the
+    /// gateway could not tell when to release the volume.
+    pub(super) fn left_attached(&self) -> BTreeSet<String> {
+        let files = self.directory.iter().flat_map(fs::read_dir).flatten().flatten();
+        files
+            .filter_map(|file| Some(parse(&file.path())?.1))
+            .filter(|roster| roster.is_held && roster.contents.tenure != 0 && roster.has_clients())
+            .map(|roster| roster.export)
+            .collect()
     }
 
     fn read<T>(&self, export: &str, read: impl FnOnce(&mut Roster) -> T) -> T {
@@ -87,6 +97,7 @@ impl Ledger {
     pub(super) fn change<T>(&self, export: &str, change: impl FnOnce(&mut Roster) -> T) -> T {
         self.read(export, |roster| {
             let result = change(roster);
+            export.clone_into(&mut roster.export);
             let saved = self.path(export).map_or(Ok(()), |path| save(&path, roster));
             let was_failing = self.is_failing.replace(saved.is_err());
             if let Err(error) = saved
@@ -115,6 +126,15 @@ impl Ledger {
     pub(super) fn is_awaited(&self, export: &str) -> bool {
         self.read(export, |roster| roster.is_awaited())
     }
+
+    pub(super) fn awaits_process(&self, export: &str) -> bool {
+        self.read(export, |roster| roster.awaits_process())
+    }
+}
+
+/// Reads a roster, and the id of the boot in which it was saved.
+fn parse(path: &Path) -> Option<(Option<String>, Roster)> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
 fn save(path: &Path, roster: &Roster) -> io::Result<()> {
@@ -137,6 +157,14 @@ impl Visitor {
     fn is_sole<D: LocalBlockDevice>(&self, export: &Export<D>) -> bool {
         let info = export.info(false);
         self.ledger.has_limit && info.multi_conn && !info.read_only
+    }
+
+    /// Whether the client must wait for the leader to rule out that the export's previous client has migrated. An
+    /// export that clients may share stays available without a leader, unless a handover is announced.
+    pub(super) fn needs_leader<D: LocalBlockDevice>(&self, export: &Export<D>) -> bool {
+        let was_left = |r: &mut Roster| r.contents.tenure != 0 && !r.is_vacant && !r.has_clients();
+        (self.is_sole(export) || export.handover() == HandoverStage::Announced)
+            && self.ledger.read(export.name(), was_left)
     }
 
     /// Why the client may not use `export` now, if it may not.

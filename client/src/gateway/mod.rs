@@ -407,6 +407,7 @@ impl Gateway {
         (open.take_over_after, open.accepts_handover) = (take_over_after, true);
         let (contents, was_held) = ledger.past(export.name());
         (open.tenure, open.keeps_loss) = (Some(contents.tenure), true);
+        open.stays_attached = was_held && ledger.is_awaited(export.name());
         open = match export.take_over {
             TakeOver::Never if !was_held => open,
             TakeOver::Never | TakeOver::Own => open.take_over_own(),

@@ -12,7 +12,10 @@ use tokio::{
 };
 
 use super::{Export, access::Access, ledger::Visitor, metrics::OpenSession, qemu::CommandLine};
-use crate::nbd::{ExportInfo, Lookup};
+use crate::{
+    device::LocalBlockDevice,
+    nbd::{ExportInfo, Lookup},
+};
 
 /// Time for the connection of a client that has just exited to end, before its successor is refused.
 const EXIT_TIME: Duration = Duration::from_secs(1);
@@ -48,30 +51,14 @@ pub(super) struct Found<D> {
     pub(super) exports: Vec<Rc<Export<D>>>,
 }
 
-impl<D: crate::device::LocalBlockDevice> Catalog<D> {
+impl<D: LocalBlockDevice> Catalog<D> {
     pub(super) async fn find(&self, lookup: Lookup) -> Result<Found<D>, String> {
         let is_named = lookup != Lookup::All;
         let found = self.look_up(lookup).await?;
         if let (Some(visitor), [export], true) = (&self.visitor, &found.exports[..], is_named) {
-            let deadline = Instant::now() + EXIT_TIME;
-            // The export must not close meanwhile.
-            let _waiting = OpenSession::new(export.counters());
-            // libvirt's hook also announces migrations that never start QEMU, such as offline ones.
-            if export.handover() == HandoverStage::Incoming
-                && let Some(pid) = visitor.peer.pid()
-                && CommandLine::of(pid).await.boots_guest()
-            {
-                return Err(
-                    "another host holds the volume, and this guest is not migrating".to_owned()
-                );
-            }
-            while let Some(why) = visitor.refusal(export) {
-                if Instant::now() >= deadline {
-                    tracing::warn!(client = %visitor.peer, why, "refused a client");
-                    return Err(why);
-                }
-                sleep(POLL).await;
-            }
+            admit(visitor, export).await.inspect_err(|why| {
+                tracing::warn!(client = %visitor.peer, why, "refused a client");
+            })?;
         }
         Ok(found)
     }
@@ -122,6 +109,36 @@ impl<D: crate::device::LocalBlockDevice> Catalog<D> {
         self.demands.send(demand(reply)).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())?
     }
+}
+
+/// Waits until the client may use `export`, or returns the reason for refusing it.
+async fn admit<D: LocalBlockDevice>(visitor: &Visitor, export: &Export<D>) -> Result<(), String> {
+    let deadline = Instant::now() + EXIT_TIME;
+    // The export must not close meanwhile.
+    let _waiting = OpenSession::new(export.counters());
+    // libvirt's hook also announces migrations that never start QEMU, such as offline ones.
+    if export.handover() == HandoverStage::Incoming
+        && let Some(pid) = visitor.peer.pid()
+        && CommandLine::of(pid).await.boots_guest()
+    {
+        return Err("another host holds the volume, and this guest is not migrating".to_owned());
+    }
+    while let Some(why) = visitor.refusal(export) {
+        if Instant::now() >= deadline {
+            return Err(why);
+        }
+        sleep(POLL).await;
+    }
+    if let Some(home) = export.home().filter(|_| visitor.needs_leader(export)) {
+        let confirmed = home.call(|export| async move { export.device().confirm_handover().await });
+        confirmed.await.transpose().map_err(|error| {
+            format!(
+                "cannot confirm that export {:?} has not moved to another host: {error}",
+                export.name()
+            )
+        })?;
+    }
+    visitor.refusal(export).map_or(Ok(()), Err)
 }
 
 /// An entry for `NBD_OPT_LIST`, which sends only the name and the description.

@@ -40,7 +40,7 @@ use super::{
     ledger::Ledger,
     loops::Loops,
     on_demand::{Demand, Reply},
-    roster::Roster,
+    roster::{Contents, Roster},
 };
 use crate::{
     cluster::Cluster,
@@ -86,6 +86,24 @@ struct Wanted {
     last_used: Option<Instant>,
     /// Handshakes that wait for the attachment.
     waiting: Vec<Reply<Shared>>,
+    /// An earlier run's attachment is being taken back, although no client has asked for it.
+    is_resuming: bool,
+}
+
+impl Wanted {
+    fn on_demand(config: ExportConfig) -> Self {
+        let now = Some(Instant::now());
+        let (was_fenced, is_held_elsewhere, waiting, is_resuming) = Default::default();
+        Self {
+            config,
+            due: now,
+            was_fenced,
+            is_held_elsewhere,
+            last_used: now,
+            waiting,
+            is_resuming,
+        }
+    }
 }
 
 /// An export whose volume is attached.
@@ -105,6 +123,8 @@ struct Attached {
 enum Done {
     Opened(ExportConfig, Result<Shared, GatewayError>),
     Closed(String, Result<(), GatewayError>),
+    /// An on-demand export whose volume is still attached by an earlier run.
+    LeftAttached(String),
     /// Work without a result.
     Checked,
     /// A handshake for an attached export, and whether its name now refers to another volume.
@@ -211,6 +231,9 @@ impl<'a> Exports<'a> {
         let (mut tick, mut check) = (interval(TICK), interval(CHECK_INTERVAL));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        for name in self.ledger.left_attached() {
+            self.resume(name, Duration::ZERO);
+        }
         // Reloads take effect in order.
         let mut is_reloading = false;
         loop {
@@ -286,14 +309,7 @@ impl<'a> Exports<'a> {
             config.take_over = TakeOver::Never;
         }
         let waiting = self.wanted.remove(config.name()).map(|w| w.waiting).unwrap_or_default();
-        let wanted = Wanted {
-            config,
-            due: Some(Instant::now()),
-            was_fenced,
-            is_held_elsewhere: false,
-            last_used: None,
-            waiting,
-        };
+        let wanted = Wanted { was_fenced, last_used: None, waiting, ..Wanted::on_demand(config) };
         self.wanted.insert(wanted.config.name().to_owned(), wanted);
     }
 
@@ -350,27 +366,33 @@ impl<'a> Exports<'a> {
         }
     }
 
+    /// The settings with which the export `name` is attached on demand.
+    fn on_demand(&self, name: &str) -> Option<ExportConfig> {
+        self.dormant.get(name).cloned().or_else(|| {
+            let template = self.gateway.template.clone()?;
+            Some(ExportConfig { name: String::new(), volume: name.to_owned(), ..template })
+        })
+    }
+
+    /// Takes back an on-demand export's attachment after `delay`, if it still exists. An idle QEMU does not reconnect,
+    /// but its volume needs heartbeats, and must be released when QEMU has exited.
+    fn resume(&self, name: String, delay: Duration) {
+        let Some(config) = self.on_demand(&name) else { return };
+        let (gateway, (contents, _)) = (self.gateway, self.ledger.past(&name));
+        let found = self.stop.run_until_cancelled(async move {
+            sleep(delay).await;
+            is_attached(gateway, &config.volume, &contents).await.then_some(name)
+        });
+        let done = found.map(|name| name.flatten().map_or(Done::Checked, Done::LeftAttached));
+        self.under_way.push(done.boxed_local());
+    }
+
     /// Queues a handshake until the export `name` is offered.
     fn await_export(&mut self, name: String, reply: Reply<Shared>) {
-        let (gateway, now) = (self.gateway, Instant::now());
-        let of_template = || {
-            Some(ExportConfig {
-                name: String::new(),
-                volume: name.clone(),
-                ..gateway.template.clone()?
-            })
-        };
-        let on_demand = self.dormant.get(&name).cloned().or_else(of_template);
+        let (on_demand, now) = (self.on_demand(&name), Instant::now());
         let is_offered = self.attached.get(&name).is_some_and(|attached| attached.is_offered);
         let wanted = match (self.wanted.entry(name), on_demand) {
-            (Entry::Vacant(entry), Some(config)) => entry.insert(Wanted {
-                config,
-                due: Some(now),
-                was_fenced: false,
-                is_held_elsewhere: false,
-                last_used: Some(now),
-                waiting: Vec::new(),
-            }),
+            (Entry::Vacant(entry), Some(config)) => entry.insert(Wanted::on_demand(config)),
             (Entry::Occupied(entry), config)
                 if config.is_some() || is_offered || entry.get().is_held_elsewhere =>
             {
@@ -391,8 +413,11 @@ impl<'a> Exports<'a> {
             let offered = self.attached.get(name).filter(|attached| attached.is_offered);
             wanted.waiting.retain(|reply| !reply.is_closed());
             let is_used = !wanted.waiting.is_empty()
+                || wanted.is_resuming
                 || offered.is_some_and(|Attached { export, .. }| {
-                    !export.counters().is_idle() || export.is_moving()
+                    !export.counters().is_idle()
+                        || export.is_moving()
+                        || self.ledger.awaits_process(name)
                 });
             if wanted.due.is_none() {
                 refuse(wanted, "the export was fenced; reload or restart the gateway");
@@ -455,6 +480,7 @@ impl<'a> Exports<'a> {
                 self.busy.remove(&name);
                 if let Some(wanted) = self.wanted.get_mut(&name) {
                     (wanted.was_fenced, wanted.is_held_elsewhere) = (false, false);
+                    wanted.is_resuming = false;
                     // A later attachment under this name must not fence a client that came in between.
                     if wanted.config.take_over == TakeOver::Any {
                         wanted.config.take_over = TakeOver::Own;
@@ -485,6 +511,14 @@ impl<'a> Exports<'a> {
                 if let Err(error) = closed {
                     tracing::error!(error = &error as &dyn Error, "unflushed writes may be lost");
                     self.lost.get_or_insert(error);
+                }
+            }
+            Done::LeftAttached(name) => {
+                if let Some(config) = self.on_demand(&name)
+                    && !self.attached.contains_key(&name)
+                {
+                    let wanted = Wanted { is_resuming: true, ..Wanted::on_demand(config) };
+                    self.wanted.entry(name).or_insert(wanted);
                 }
             }
             Done::Checked => {}
@@ -520,6 +554,9 @@ impl<'a> Exports<'a> {
         refuse(wanted, &why);
         wanted.is_held_elsewhere = meta_code(error) == Some(MetaCode::Conflict);
         if wanted.last_used.is_some() {
+            if wanted.is_resuming && is_transient(error) {
+                self.resume(config.name().to_owned(), RETRY_DELAY);
+            }
             self.wanted.remove(config.name());
         } else if wanted.was_fenced {
             let error = error as &dyn Error;
@@ -634,11 +671,13 @@ impl<'a> Exports<'a> {
         }
         self.serve_demands(now);
         for (name, wanted) in &self.wanted {
-            let is_needed = wanted.last_used.is_none() || !wanted.waiting.is_empty();
+            let is_needed =
+                wanted.last_used.is_none() || wanted.is_resuming || !wanted.waiting.is_empty();
             let is_due = is_needed && wanted.due.is_some_and(|due| due <= now);
             if is_due && !self.attached.contains_key(name) && self.busy.insert(name.clone()) {
                 // A retry in the background must not fence a host when no client needs its volume.
-                let is_asked = !wanted.is_held_elsewhere || !wanted.waiting.is_empty();
+                let is_asked =
+                    !wanted.waiting.is_empty() || !(wanted.is_held_elsewhere || wanted.is_resuming);
                 let open = open(
                     self.gateway,
                     self.loops,
@@ -708,6 +747,10 @@ fn meta_code(error: &GatewayError) -> Option<MetaCode> {
     }
 }
 
+fn is_transient(error: &GatewayError) -> bool {
+    matches!(error, GatewayError::Open(OpenError::Meta { source, .. }) if source.is_transient())
+}
+
 fn log_failure(export: &ExportConfig, error: &GatewayError) {
     let error = error as &dyn Error;
     tracing::error!(export = export.name(), error, "cannot attach the volume; will retry");
@@ -762,14 +805,35 @@ async fn volume_names(gateway: &Gateway) -> Result<Vec<String>, MetaError> {
     Ok(volumes.into_iter().map(|volume| volume.name).collect())
 }
 
+/// Whether the attachment that found `contents` may still exist. Waits for an answer.
+async fn is_attached(gateway: &Gateway, volume: &str, contents: &Contents) -> bool {
+    let volume = loop {
+        match get_volume(gateway, volume).await {
+            Ok(volume) => break volume,
+            Err(error) if error.is_transient() => sleep(TICK).await,
+            Err(_) => return false,
+        }
+    };
+    // A destination's tenure is not listed, but the leader refuses an attach with another one.
+    let may_be_own = |held: &rpc::Attachment| {
+        held.handover() == HandoverStage::Incoming
+            || held.mode() == rpc::AttachMode::Exclusive && volume.tenure == contents.tenure
+    };
+    volume.id == contents.volume && volume.attachments.iter().any(may_be_own)
+}
+
 async fn volume_id(gateway: &Gateway, volume: &str) -> Result<VolumeId, OpenError> {
     let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
+    Ok(VolumeId(get_volume(gateway, volume).await.map_err(failed)?.id))
+}
+
+async fn get_volume(gateway: &Gateway, volume: &str) -> Result<rpc::Volume, MetaError> {
     // A start or a reload looks up all exports at once.
-    let meta = crate::session::shared_meta::client(&gateway.config.endpoints).map_err(failed)?;
+    let meta = crate::session::shared_meta::client(&gateway.config.endpoints)?;
     let get = |mut meta: rpc::meta_client::MetaClient<_>| async move {
         meta.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await
     };
-    Ok(VolumeId(meta.call(META_CALL, get).await.map_err(failed)?.id))
+    meta.call(META_CALL, get).await
 }
 
 async fn next<T>(from: &mut Option<mpsc::Receiver<T>>) -> T {

@@ -32,6 +32,9 @@ struct Entry {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Roster {
+    /// The export's name, of which the roster's file name is only a hash.
+    #[serde(default)]
+    pub(super) export: String,
     pub(super) contents: Contents,
     /// Whether the gateway has neither released nor lost its attachment.
     pub(super) is_held: bool,
@@ -82,6 +85,11 @@ impl Roster {
     /// Whether a client that was cut off could continue.
     pub(super) fn is_awaited(&self) -> bool {
         self.entries.iter().any(|entry| entry.connection.is_none() && !entry.is_stale)
+    }
+
+    /// Whether such a client is a process, and so known to be still running.
+    pub(super) fn awaits_process(&self) -> bool {
+        self.entries.iter().any(|e| e.connection.is_none() && !e.is_stale && e.peer.is_process())
     }
 
     /// Whether a client is connected or could continue.

@@ -23,7 +23,6 @@ use tokio::{
     task::{AbortHandle, spawn_local},
     time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
-use tokio_util::sync::CancellationToken;
 
 use super::{
     attempts::{Attempts, TRY_TICKS},
@@ -164,10 +163,10 @@ impl<D: Dial> Session<D> {
         let target = environment.heartbeats_to.take().map(|to| (status.cluster.clone(), to));
         let request = options.adopt.clone().unwrap_or_else(|| environment.request_name());
         let asked = options.attach_request(volume, request.clone());
-        let reply = match attach(&*environment.control, asked, &options.given_up).await {
+        let reply = match attach(&*environment.control, asked, options).await {
             Ok(reply) => reply,
             Err(error) => {
-                if error.is_transient() && !options.resumes {
+                if error.is_transient() && !options.resumes && !options.stays_attached {
                     // The attachment may exist despite the error. Detach it so that it is not orphaned.
                     let request = rpc::DetachRequest { request, ..rpc::DetachRequest::default() };
                     // A late detach must not end a promotion's attachment, which the leader manages.
@@ -379,7 +378,7 @@ async fn detach(
 async fn attach(
     control: &dyn Control,
     mut asked: rpc::AttachRequest,
-    given_up: &CancellationToken,
+    Open { given_up, stays_attached, .. }: &Open,
 ) -> Result<rpc::AttachReply, MetaError> {
     let end = rpc::DetachRequest { request: asked.request.clone(), ..Default::default() };
     let timed_out = |why: &str| MetaError { code: MetaCode::TimedOut, message: why.to_owned() };
@@ -422,7 +421,9 @@ async fn attach(
             }
         }
     };
-    drop(timeout(CANCEL_TIMEOUT, ended).await);
+    if !stays_attached {
+        drop(timeout(CANCEL_TIMEOUT, ended).await);
+    }
     Err(timed_out("attach was cancelled"))
 }
 

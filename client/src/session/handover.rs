@@ -37,7 +37,7 @@ pub(super) struct Lock {
     claiming: Mutex<()>,
     /// Makes the session ask the leader for the stage.
     pub(super) changed: Rc<Notify>,
-    /// Set once a request has failed. It may still take effect, so the session must be fenced instead of yielding.
+    /// Set once a failed write may still take effect, so that the session must be fenced instead of yielding.
     pub(super) needs_fence: Cell<bool>,
 }
 
@@ -117,9 +117,9 @@ impl<D: Dial> Session<D> {
         Ok(())
     }
 
-    async fn watch_handover(&self) -> Result<rpc::Attachment, MetaError> {
-        let request =
-            rpc::WatchHandoverRequest { session: self.id.0, known: self.lock.stage().into() };
+    /// Returns the attachment once its stage is no longer `known`, or at once for [`Stage::None`].
+    async fn watch_handover(&self, known: Stage) -> Result<rpc::Attachment, MetaError> {
+        let request = rpc::WatchHandoverRequest { session: self.id.0, known: known.into() };
         let call =
             |channel| async move { AttachmentsClient::new(channel).watch_handover(request).await };
         self.meta()?.call_service(CALL, call).await
@@ -150,10 +150,11 @@ async fn claimed<D: Dial>(session: Weak<Session<D>>) -> Option<Rc<Session<D>>> {
             changed.notified().await;
         }
         let session = session.upgrade().filter(|session| !session.is_fenced())?;
-        if session.lock.stage() == Stage::Claimed {
+        let stage = session.lock.stage();
+        if stage == Stage::Claimed {
             return Some(session);
         }
-        session.take_reply(Box::pin(session.watch_handover()).await).await;
+        session.take_reply(Box::pin(session.watch_handover(stage)).await).await;
     }
 }
 
@@ -161,6 +162,13 @@ impl LocalVolume {
     /// The stage of the volume's handover, for any thread.
     pub(crate) fn handover(&self) -> watch::Receiver<Stage> {
         self.session.lock.stage.subscribe()
+    }
+
+    /// Brings that stage up to date. Fails without a leader, or if the attachment has ended.
+    pub(crate) async fn confirm_handover(&self) -> Result<(), MetaError> {
+        let attachment = Box::pin(self.session.watch_handover(Stage::None)).await?;
+        self.session.lock.learn(&attachment);
+        Ok(())
     }
 
     /// Starts the task that yields the lock when a destination claims it.

@@ -290,7 +290,7 @@ impl<D: Dial> LocalVolume<D> {
             }
             let _in_flight = self.session.stats.in_flight.enter();
             let result = self.start(io).await;
-            if result.is_err() {
+            if result.as_ref().is_err_and(|error| error.outcome == Outcome::Unknown) {
                 self.session.lock.needs_fence.set(true);
             }
             self.session.stats.record(op, len, started.elapsed(), result.is_ok());
