@@ -1,7 +1,7 @@
 //! Decides whether a certificate may read and write a volume. Meta nodes, chunkservers and gateways all call
 //! [`check`], so a grant means the same on every path.
 
-use std::{sync::Arc, time::Duration};
+use std::{iter::successors, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{Notify, watch},
@@ -23,7 +23,8 @@ const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
 
 /// Checks that `identity` may use `volume` and its snapshots. A program needs a grant on the volume's current name and,
-/// for a clone, on the name of each ancestor, whose data the clone exposes.
+/// for a clone, on the name of each ancestor, whose data the clone exposes. A retired ancestor also counts under its
+/// former name, so its clones keep running.
 ///
 /// `lookup` returns the name of a volume and the id of its parent, or `None` if the volume is unknown.
 ///
@@ -41,21 +42,45 @@ pub fn check<'a>(
     // A clone is newer than its parent, so the chain has no cycle.
     let mut next = Some(volume);
     while let Some(id) = next {
-        (_, next) = lookup(id).filter(|&(name, _)| is_granted(identity, id, name)).ok_or(id)?;
+        let is_granted = |name: &str| {
+            identity.may_use(name) || (id != volume && was_granted(identity, id, name))
+        };
+        (_, next) = lookup(id).filter(|&(name, _)| is_granted(name)).ok_or(id)?;
     }
     Ok(())
 }
 
-/// Whether a grant covers one volume. A retired template also counts under its former name, so its clones keep running.
-pub fn is_granted(identity: &Identity, id: VolumeId, name: &str) -> bool {
-    identity.may_use(name) || former_name(name, id).is_some_and(|former| identity.may_use(former))
+/// Like [`check`], but also admits a retired template if `identity` may use one of `clones` that inherits from it. The
+/// former name alone is not enough, because it may have passed to another owner's volume.
+///
+/// # Errors
+///
+/// As for [`check`].
+#[doc(hidden)]
+pub fn check_with_clones<'a>(
+    identity: &Identity,
+    volume: VolumeId,
+    lookup: impl Fn(VolumeId) -> Option<(&'a str, Option<VolumeId>)>,
+    mut clones: impl Iterator<Item = VolumeId>,
+) -> Result<(), VolumeId> {
+    let Err(denied) = check(identity, volume, &lookup) else { return Ok(()) };
+    let is_usable_heir = |clone: VolumeId| {
+        successors(Some(clone), |&id| lookup(id)?.1).any(|id| id == volume)
+            && check(identity, clone, &lookup).is_ok()
+    };
+    let had_grant = lookup(volume).is_some_and(|(name, _)| was_granted(identity, volume, name));
+    if had_grant && clones.any(is_usable_heir) { Ok(()) } else { Err(denied) }
+}
+
+fn was_granted(identity: &Identity, id: VolumeId, name: &str) -> bool {
+    former_name(name, id).is_some_and(|former| identity.may_use(former))
 }
 
 fn allows(known: &rpc::VolumeNames, identity: &Identity, volume: VolumeId) -> bool {
     let lookup = |VolumeId(id)| {
         Some((known.names.get(&id)?.as_str(), known.parents.get(&id).copied().map(VolumeId)))
     };
-    check(identity, volume, lookup).is_ok()
+    check_with_clones(identity, volume, lookup, known.parents.keys().copied().map(VolumeId)).is_ok()
 }
 
 /// Counts the requests for the names.
@@ -214,6 +239,18 @@ mod tests {
         assert!(!view.allows(&web(), VolumeId(4)), "an unknown volume");
         assert!(view.allows(&Identity::new("a", Role::Admin, Vec::new()), VolumeId(4)));
         assert!(!view.allows(&Identity::new("v", Role::Viewer, vec!["*".into()]), VolumeId(1)));
+    }
+
+    #[test]
+    fn former_name_of_a_template_counts_only_with_a_grant_on_a_clone() {
+        let known = chain(["a.retired-template-1", "b.retired-template-2", "c"]);
+        for (grants, expected) in [("a b c", true), ("a b", false), ("a c", false), ("b c", false)]
+        {
+            let names = grants.split(' ').map(str::to_owned).collect();
+            let identity = Identity::new("host", Role::Program, names);
+            let found = [1, 2, 3].map(|id| allows(&known, &identity, VolumeId(id)));
+            assert_eq!(found, [expected; 3], "{grants}");
+        }
     }
 
     #[test]

@@ -39,16 +39,18 @@ pub(super) fn decode<R: prost::Message + Default>(body: &[u8]) -> Result<R, Deni
     message.ok_or_else(|| Denial::Forbidden("send a malformed request".to_owned()))
 }
 
-/// Applies [`grants::check`] to the replicated state.
+/// Applies [`grants::check_with_clones`] to the replicated state.
 pub(in crate::service) fn check_grants(
     state: &State,
     identity: &Identity,
     volume: VolumeId,
 ) -> Result<(), VolumeId> {
-    grants::check(identity, volume, |id| {
+    let lookup = |id: VolumeId| {
         let parent = state.snapshots.clones.get(&id).map(|row| row.parent.volume);
         Some((state.volumes.get(&id)?.name.as_str(), parent))
-    })
+    };
+    let clones = state.snapshots.clones.iter().map(|(&id, _)| id);
+    grants::check_with_clones(identity, volume, lookup, clones)
 }
 
 fn forbidden(action: &str, needs: &str) -> Denial {
@@ -118,7 +120,8 @@ impl Scope<'_> {
     pub(super) fn volume_id(&self, id: u64) -> Result<(), Denial> {
         let id = VolumeId(id);
         match self.state.volumes.get(&id) {
-            Some(row) if grants::is_granted(self.identity, id, &row.name) => Ok(()),
+            Some(row) if self.identity.may_use(&row.name) => Ok(()),
+            Some(_) if check_grants(self.state, self.identity, id).is_ok() => Ok(()),
             Some(_) => Err(forbidden(&format!("use volume {id}"), "a grant on the volume")),
             None => Err(Denial::Absent(Rejected::UnknownVolumeId { id }.into())),
         }
