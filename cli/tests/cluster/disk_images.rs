@@ -28,7 +28,7 @@ struct Site {
 impl Site {
     /// Creates `disk.raw`, whose size is odd and whose data is in four chunks, and the same as `disk.qcow2`.
     fn start() -> Option<Self> {
-        if !have(&["bash", "qemu-img", "gzip"]) {
+        if !have(&["bash", "qemu-img", "gzip", "mkfs.ext4"]) {
             return None;
         }
         let cluster = Cluster::start(ClusterSpec { metas: 1, ..three_servers(8 * MIB) }).unwrap();
@@ -108,11 +108,15 @@ fn unsuitable_images_are_refused_and_references_are_followed_only_on_request() {
          qemu-img convert -O qcow2 -o data_file=data disk.raw split.qcow2
          qemu-img convert -O vmdk -o subformat=monolithicFlat disk.raw split.vmdk
          qemu-img create -f vmdk -b split.vmdk -F vmdk child.vmdk
-         head -c 600000 disk.qcow2 >short.qcow2; echo '<html>' >page.qcow2",
+         head -c 600000 disk.qcow2 >short.qcow2; echo '<html>' >page.qcow2
+         mkfs.ext4 -q ext4.raw 8M; head -c 7M ext4.raw >short.raw",
     );
     let referring = ["child.qcow2", "split.qcow2", "split.vmdk", "child.vmdk"];
     let others = [
         ("short.qcow2", "damaged or incomplete"),
+        ("short.raw", "needs 8388608"),
+        ("<(cat short.raw)", "needs 8388608"),
+        ("<(cat short.raw) --size 1GiB", "needs 8388608"),
         ("page.qcow2", "looks like raw"),
         ("<(cat disk.qcow2)", "looks like qcow2"),
         ("<(gzip <disk.raw)", "gzip"),
@@ -125,10 +129,24 @@ fn unsuitable_images_are_refused_and_references_are_followed_only_on_request() {
         site.assert_refused(&format!("volume import {file} v"), 2, reason);
     }
     site.shell.run(NO_VOLUMES);
+    site.json("volume import <(cat ext4.raw) complete");
+    site.json("volume import short.raw short --format raw");
+    assert!(!site.json("event list").to_string().to_lowercase().contains("resized"));
     for file in referring {
         site.json(&format!("volume import {file} {file} --follow-backing"));
         site.assert_holds_disk(file);
     }
+}
+
+#[test]
+fn a_larger_clone_grows_by_a_relative_size_and_reads_zeroes_beyond_its_parent() {
+    let Some(site) = Site::start() else { return };
+    site.json("volume import disk.raw base");
+    site.json("snapshot create base@v1");
+    site.assert_refused("snapshot clone base@v1 vm --size 20M", 2, "smaller");
+    assert_eq!(site.json("snapshot clone base@v1 vm --size 30M")["sizeBytes"], 30 * MIB);
+    assert_eq!(site.json("volume resize vm +2.2M")["sizeBytes"], 30 * MIB + 564 * 4096);
+    site.assert_holds_disk("vm");
 }
 
 #[test]

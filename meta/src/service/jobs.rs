@@ -191,7 +191,7 @@ async fn begin_import(
     let earlier = node.live.read().state.volume_named(&temporary_name).map(|row| row.id);
     let demand = admission.check(earlier.map(JobId::Restore).as_ref(), |sources, others| {
         let demand = sources.spread(others, None, data_bytes, wanted.replicas);
-        sources.admit("restore", &demand, others).map(|()| demand)
+        sources.admit("new volume", &demand, others).map(|()| demand)
     })?;
     let (name, plan) = (wanted.name.clone(), plan(data_bytes, demand));
     let volume = CreateVolume { name: temporary_name, ..wanted };

@@ -18,8 +18,9 @@ use tidewater_proto::geometry::BLOCK_BYTES;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    CONCURRENCY, file_failure,
+    CONCURRENCY, GROWTH_CHUNKS, file_failure,
     format::{Format, HEAD_BYTES},
+    length,
     qemu::Image,
     raw::{self, Piece},
     unsuitable,
@@ -36,8 +37,6 @@ use crate::{
 };
 
 const STDIN: &str = "/dev/stdin";
-/// Chunks of a pipe that are buffered for each resize. A volume cannot shrink, so it must not grow ahead of the data.
-const GROWTH_CHUNKS: usize = 128;
 const RESIZE_POLL: Duration = Duration::from_millis(2);
 
 #[derive(Debug, clap::Args)]
@@ -55,6 +54,9 @@ pub(crate) struct Args {
     /// Also read the backing files, data file or extents that the image names; only for trusted images
     #[arg(long)]
     follow_backing: bool,
+    /// Start even if the image's allocated size does not fit, as when it consists mostly of zeroes
+    #[arg(long)]
+    no_reserve: bool,
     /// Replicas per segment
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=5))]
     replicas: u32,
@@ -91,7 +93,9 @@ impl Input {
         }
         (&file).take(HEAD_BYTES).read_to_end(&mut head)?;
         let is_regular = metadata.is_file() && size_bytes.is_some();
-        Ok(Self { file, head, is_regular, size_bytes, allocated_bytes: metadata.blocks() * 512 })
+        let stored_bytes = if is_regular { metadata.blocks() * 512 } else { u64::MAX };
+        let allocated_bytes = stored_bytes.min(size_bytes.unwrap_or(0));
+        Ok(Self { file, head, is_regular, size_bytes, allocated_bytes })
     }
 }
 
@@ -105,8 +109,10 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     }
     let detect = || Format::detect(path, &input.head, input.is_regular);
     let format = args.format.map_or_else(detect, Ok)?;
+    let implied_bytes = length::implied_bytes(&input.head).filter(|_| args.format.is_none());
     let absolute;
     let (image, image_bytes, allocated_bytes) = if format == Format::Raw {
+        input.size_bytes.map_or(Ok(()), |bytes| length::check(path, bytes, implied_bytes))?;
         (None, input.size_bytes, input.allocated_bytes)
     } else if input.size_bytes.is_none() {
         return Err(unsuitable(path, "is a pipe, which can carry only raw images")
@@ -123,10 +129,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     if size_bytes < needed_bytes {
         return Err(too_large(size_bytes));
     }
-    // A preallocated image may consist of zeroes, so its size is no reason to refuse it.
-    let is_sparse = image_bytes.is_some_and(|size| allocated_bytes < size);
-    let data_bytes = if is_sparse { allocated_bytes } else { 0 };
-    let total_bytes = image_bytes.or(args.size.map(|size| size.0));
+    let data_bytes = if args.no_reserve { 0 } else { allocated_bytes };
     let copy = async |volume: &Volume, report: &dyn Fn(u64)| {
         let progress = Progress::start("importing");
         let watch = |done: f64| {
@@ -137,12 +140,21 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             return image.copy_to(volume, &watch).await;
         }
         let pieces = raw::read(input.file, input.head, input.is_regular).map_err(unreadable);
-        if let Some(total) = total_bytes {
-            write(volume, pieces.inspect_ok(|piece| watch(piece.end as f64 / total as f64))).await
-        } else {
-            let pieces = pieces.inspect_ok(|piece| progress.set_bytes(piece.end));
-            write_growing(context, volume, pieces).await
+        if image_bytes.is_some() {
+            let pieces = pieces.inspect_ok(|piece| watch(piece.end as f64 / needed_bytes as f64));
+            return write(volume, pieces).await;
         }
+        let mut read_bytes = 0;
+        let pieces = pieces.inspect_ok(|piece| {
+            read_bytes = piece.end;
+            progress.set_bytes(piece.end);
+        });
+        if args.size.is_some() {
+            write(volume, pieces).await?;
+        } else {
+            write_growing(context, volume, pieces).await?;
+        }
+        length::check(path, read_bytes, implied_bytes)
     };
     let fill = async |volume: &Volume, report: &dyn Fn(u64)| {
         interrupt::or_interrupted(Box::pin(copy(volume, report))).await
@@ -155,11 +167,19 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     };
     volume::warn_of_few_hosts(context, args.replicas).await;
     interrupt::defer();
-    let mut imported = Box::pin(context.cluster.import_volume(request, data_bytes, fill)).await?;
+    let imported = Box::pin(context.cluster.import_volume(request, data_bytes, fill)).await;
+    let mut imported = imported.map_err(explain_reservation)?;
     new_volume::check_named(&imported, &args.name)?;
     // The reply precedes the end of the job's own attachment.
     imported.attachments.clear();
     volume::show(context, &imported)
+}
+
+fn explain_reservation(failure: Failure) -> Failure {
+    if failure.code == Code::Conflict && failure.message.contains("not enough space") {
+        return failure.hint("zeroes take no space; if the image has many, add --no-reserve");
+    }
+    failure
 }
 
 fn too_large(size_bytes: u64) -> Failure {

@@ -6,6 +6,7 @@ mod destination;
 pub(super) mod export;
 mod format;
 pub(super) mod import;
+mod length;
 mod qemu;
 mod raw;
 
@@ -21,6 +22,8 @@ use crate::failure::{Code, Failure};
 
 /// Chunks that are queued or transferred at a time.
 const CONCURRENCY: usize = 16;
+/// Chunks of a pipe that are buffered for each resize. A volume cannot shrink, so it must not grow ahead of the data.
+const GROWTH_CHUNKS: usize = 64;
 
 fn file_failure(action: &str, path: &Path, error: &io::Error) -> Failure {
     let code = match error.kind() {

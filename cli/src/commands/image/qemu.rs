@@ -119,15 +119,17 @@ impl Image<'_> {
                 .hint("decrypt it with `qemu-img convert` first"));
         }
         // A conversion would read the missing part of a truncated image as zeroes.
-        let checked = wait(spawn(&mut self.command(&["check"]))?).await?;
+        let check = wait(spawn(&mut self.command(&["check"]))?);
+        let clusters = format!("cluster_size={CHUNK_BYTES}");
+        let args = ["measure", "--output=json", "-O", "qcow2", "-o", &clusters];
+        let (checked, measure) = futures::future::join(check, self.query::<Measure>(&args)).await;
+        let checked = checked?;
         if !checked.status.code().is_some_and(|code| CHECK_PASSED.contains(&code)) {
             let problem = format!("is damaged or incomplete: {}", first_error(&checked));
             return Err(unsuitable(self.path, problem)
                 .hint("copy it again, or examine it with `qemu-img check`"));
         }
-        let clusters = format!("cluster_size={CHUNK_BYTES}");
-        let measure: Measure =
-            self.query(&["measure", "--output=json", "-O", "qcow2", "-o", &clusters]).await?;
+        let measure = measure?;
         let hole_bytes = measure.fully_allocated.saturating_sub(measure.required);
         Ok((info.virtual_size, info.virtual_size.saturating_sub(hole_bytes)))
     }

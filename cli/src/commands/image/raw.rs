@@ -16,7 +16,7 @@ use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, BlockError, Volume
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES, SEGMENT_BYTES};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{CONCURRENCY, file_failure};
+use super::{CONCURRENCY, GROWTH_CHUNKS, file_failure};
 use crate::failure::Failure;
 
 /// Up to one chunk of an image, padded to whole blocks.
@@ -38,7 +38,9 @@ pub(super) fn read(
     head: Vec<u8>,
     skips_holes: bool,
 ) -> impl Stream<Item = io::Result<Piece>> {
-    let (sender, mut receiver) = mpsc::channel(CONCURRENCY);
+    // A pipe's writer produces the next batch while the previous one is stored.
+    let (sender, mut receiver) =
+        mpsc::channel(if skips_holes { CONCURRENCY } else { GROWTH_CHUNKS });
     thread::spawn(move || {
         let send = |piece| sender.blocking_send(Ok(piece)).is_ok();
         if let Err(error) = read_pieces(&file, head, skips_holes, send) {

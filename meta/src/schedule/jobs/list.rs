@@ -94,6 +94,8 @@ impl Sources<'_> {
             detail,
             obstacle: self.unfit_server(&reserved),
             reserved,
+            // An import of unknown size, as from a pipe, has no progress to judge.
+            is_waiting: total == 0 && matches!(row.task, Task::Import { .. }),
             started_ms: Some(row.started_ms),
             ..self.of_volume(id, volume, remaining, "bytes")
         }

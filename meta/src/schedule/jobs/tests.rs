@@ -7,8 +7,9 @@ use crate::{
     state::{
         command::{Command, UpdateServer},
         erasure::Op,
+        job::{self, Plan},
     },
-    testing::{MIB, World, register},
+    testing::{MIB, World, register, volume},
 };
 
 /// Runs `look` on a cluster in which each server has the given MiB available to jobs.
@@ -96,6 +97,19 @@ fn job_is_stuck_sooner_with_an_obstacle_and_recovers_when_it_advances() {
     assert_eq!(observe(131, 6, Some("full")), Status::Running);
     assert_eq!(observe(730, 6, None), Status::Running);
     assert_eq!(observe(731, 6, None), Status::Stuck);
+}
+
+#[test]
+fn import_of_unknown_size_is_never_stuck() {
+    for (total_bytes, status) in [(0, Status::Running), (MIB, Status::Stuck)] {
+        let (mut world, plan) = (World::new(1), Plan { total_bytes, ..Plan::default() });
+        let begin = job::Op::BeginImport { volume: volume("tmp", 1), name: "v".into(), plan };
+        world.run(Command::Job(begin)).unwrap();
+        let (mut listed, mut tracker) = (with_room(&world, &[100], jobs), Tracker::default());
+        tracker.observe(&mut listed, 0);
+        tracker.observe(&mut listed, 3_600_000);
+        assert_eq!(listed[0].status, status);
+    }
 }
 
 proptest! {

@@ -12,6 +12,7 @@ use super::{
 use crate::state::{
     State,
     command::{CreateVolume, REPAIR},
+    job::Task,
     outcome::{Applied, Limit, Outcome, Rejected},
     rows::{EventKind, RetiredRow, Trashed, VolumeRow},
     table::RetiredKey,
@@ -119,7 +120,11 @@ pub(super) fn resize(step: &mut Step<'_>, name: &str, size_bytes: u64) -> Outcom
     }
     volume.size_bytes = size_bytes;
     quota::check_change(step.state, &volume)?;
-    step.event(EventKind::VolumeResized, note(&volume, format!("{size_bytes} bytes")));
+    // An import from a pipe grows in thousands of steps, which would displace all other events.
+    let task = step.state.jobs.rows.get(&id).map(|row| &row.task);
+    if !(records_sizes(step.state) && matches!(task, Some(Task::Import { .. }))) {
+        step.event(EventKind::VolumeResized, note(&volume, format!("{size_bytes} bytes")));
+    }
     step.state.volumes.insert(id, volume);
     Ok(Applied::Volume(id))
 }
