@@ -20,6 +20,13 @@ pub(super) async fn retire(context: &Context, name: String) -> Result<(), Failur
         return Err(Failure::new(Code::Conflict, message)
             .hint("`tidewater cluster upgrade status` shows what remains to be upgraded"));
     }
+    let request = rpc::ListSnapshotsRequest { volume: name.clone() };
+    let snapshots = cluster.list_snapshots(request).await?.snapshots;
+    if snapshots.iter().all(|snapshot| snapshot.clones.is_empty()) {
+        let message = format!("volume {name:?} is not a template: it has no clones");
+        return Err(Failure::new(Code::Conflict, message)
+            .hint("check the name; `tidewater volume delete` removes an ordinary volume"));
+    }
     if let Some(holder) = row.attachments.iter().find(|holder| holder.snapshot == 0) {
         let message = format!("volume {name:?} is attached by program {:?}", holder.program);
         return Err(Failure::new(Code::Conflict, message)

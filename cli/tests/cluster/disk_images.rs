@@ -109,11 +109,14 @@ fn unsuitable_images_are_refused_and_references_are_followed_only_on_request() {
          qemu-img convert -O vmdk -o subformat=monolithicFlat disk.raw split.vmdk
          qemu-img create -f vmdk -b split.vmdk -F vmdk child.vmdk
          head -c 600000 disk.qcow2 >short.qcow2; echo '<html>' >page.qcow2
+         qemu-img create -f vpc -o subformat=fixed fixed.vhd 1M; qemu-img create -f parallels disk.hds 1M
          mkfs.ext4 -q ext4.raw 8M; head -c 7M ext4.raw >short.raw",
     );
     let referring = ["child.qcow2", "split.qcow2", "split.vmdk", "child.vmdk"];
     let others = [
         ("short.qcow2", "damaged or incomplete"),
+        ("fixed.vhd", "VHD"),
+        ("disk.hds", "Parallels"),
         ("short.raw", "needs 8388608"),
         ("<(cat short.raw)", "needs 8388608"),
         ("<(cat short.raw) --size 1GiB", "needs 8388608"),
@@ -189,6 +192,7 @@ fn a_retired_template_serves_the_snapshots_of_its_clone_and_follows_it_into_the_
     site.json("snapshot create vm@monday");
     site.assert_refused("volume delete base --yes", 4, "volume retire");
     site.assert_refused("volume flatten vm", 4, "volume retire");
+    site.assert_refused("volume retire vm --yes", 4, "no clones");
     golden::pin("images", "volume retire", &site.json("volume retire base --yes"));
     site.assert_refused("snapshot clone base@v1 other", 3, "base");
     let issue = "tidewater cert issue host --ca /var/lib/tidewater/ca --role program --volume base --volume vm --out host";

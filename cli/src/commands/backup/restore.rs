@@ -99,19 +99,19 @@ async fn restore_all(
             failed.run_until_cancelled(write).await.ok_or_else(stopped)?
         };
         let restored = Box::pin(cluster.import_volume(request, data_bytes, fill)).await;
+        let kept = restored.as_ref().ok().map(|volume| volume.name.clone());
         if let Err(failure) = restored.and_then(|volume| new_volume::check_named(&volume, &name)) {
             first_failure.borrow_mut().get_or_insert(failure);
             failed.cancel();
-            return None;
         }
         let size_bytes = backup.manifest.size_bytes;
-        Some(RestoreView { backup: backup.id.clone(), volume: name, size_bytes, data_bytes })
+        Some(RestoreView { backup: backup.id.clone(), volume: kept?, size_bytes, data_bytes })
     };
     let views = join_all(backups.iter().map(|backup| Box::pin(restore(backup)))).await;
     let views: Vec<_> = views.into_iter().flatten().collect();
     let Some(failure) = first_failure.take() else { return Ok(views) };
-    for RestoreView { volume, .. } in views {
-        eprintln!("warning: volume {volume} is restored, but its group is incomplete");
+    for RestoreView { volume, .. } in views.into_iter().filter(|_| args.group) {
+        eprintln!("warning: volume {volume} is restored, but not all of its group got their names");
     }
     Err(failure)
 }

@@ -16,7 +16,7 @@ const CONVERT: &str = "convert it with `qemu-img convert -O qcow2` first";
 const UNPACK: &str = "unpack it first";
 
 /// Files that are easily mistaken for raw images: offset, magic number, name and remedy.
-const FOREIGN: [(usize, &[u8], &str, &str); 12] = [
+const FOREIGN: [(usize, &[u8], &str, &str); 14] = [
     (0, b"\x1f\x8b\x08", "gzip", UNPACK),
     (0, b"\xfd7zXZ\0", "xz", UNPACK),
     (0, b"\x28\xb5\x2f\xfd", "zstd", UNPACK),
@@ -29,6 +29,8 @@ const FOREIGN: [(usize, &[u8], &str, &str); 12] = [
     (0, b"conectix", "VHD", CONVERT),
     (64, b"\x7f\x10\xda\xbe", "VDI", CONVERT),
     (0, b"QED\0", "QED", CONVERT),
+    (0, b"WithoutFreeSpace", "Parallels", CONVERT),
+    (0, b"WithouFreSpacExt", "Parallels", CONVERT),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -61,6 +63,11 @@ impl Format {
         if let Some((.., name, remedy)) = FOREIGN.iter().find(|(at, magic, ..)| has(*at, magic)) {
             return Err(unsuitable(path, format!("is in {name} format"))
                 .hint(format!("{remedy}; --format raw imports its bytes unchanged")));
+        }
+        // A fixed VHD has only a footer, which qemu-img does not detect either.
+        if path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vhd")) {
+            return Err(unsuitable(path, "has the extension of the VHD format")
+                .hint("convert it with `qemu-img convert -f vpc -O qcow2` first"));
         }
         let text = String::from_utf8_lossy(head.split(|&byte| byte == 0).next().unwrap_or(head));
         let found = if has(0, QCOW2_MAGIC) {
