@@ -42,11 +42,15 @@ impl Guest {
         text.ends_with(b">").then(|| String::from_utf8_lossy(&text).into_owned())
     }
 
-    #[track_caller]
-    fn run(&mut self, line: &str) {
+    fn ask(&mut self, line: &str) -> String {
         let input = self.process.stdin.as_mut().expect("piped");
         input.write_all(format!("{line}\n").as_bytes()).expect("running");
-        let answer = self.answer().expect("running");
+        self.answer().expect("running")
+    }
+
+    #[track_caller]
+    fn run(&mut self, line: &str) {
+        let answer = self.ask(line);
         assert!(answer.contains("4096/4096") && !answer.contains("failed"), "{line}: {answer}");
     }
 }
@@ -204,6 +208,7 @@ fn a_cancelled_withdrawn_or_expired_handover_leaves_the_source_running() {
 
     cli("announce v --to c", 0);
     site.assert_refused(B);
+    site.shell.run("grep 'a handover is announced for one client on host' log");
     cli("announce v --to b --expires-in 1s", 0);
     assert_over();
     cli("announce v missing --to b", 3);
@@ -281,6 +286,32 @@ fn a_source_that_has_missed_the_handover_admits_no_guest_without_the_leader() {
     site.cluster.resume(Daemon::Meta(0)).expect("resumed");
     site.await_holders(&[(B, Stage::None)]);
     destination.run("write -P 1 0 4k");
+}
+
+#[test]
+fn a_guest_that_has_lost_its_volume_gets_errors_instead_of_refusals() {
+    let Some(site) = Site::start(1) else { return };
+    let [_first, second] = [A, B].map(|host| site.gateway(host, "--export-all"));
+    let assert_stale = |guest: &mut Guest| {
+        for request in ["read 7M 4k", "write -P 9 0 4k"] {
+            assert!(guest.ask(request).contains("failed"), "INV-HANDOVER: {request}");
+        }
+        // QEMU also fails its requests when it has been refused for long enough.
+        site.shell
+            .run(&format!("grep -v refused log | grep 'client=process {}'", guest.process.id()));
+    };
+    let mut source = site.boot(A).expect("the volume is free");
+    let mut destination = site.migrate_to(B);
+    destination.run("write -P 1 0 4k");
+    site.shell.await_code("grep -q 'export closed' log", 0);
+    assert_stale(&mut source);
+
+    let mut last = site.migrate_to(A);
+    drop(second);
+    last.run("write -P 2 0 4k");
+    let _second = site.gateway(B, "--export-all");
+    assert_stale(&mut destination);
+    last.run("read -P 2 0 4k");
 }
 
 #[test]

@@ -63,7 +63,7 @@ const CLOSE_DETECTION_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for completing requests and sending their replies when a connection closes.
 const GRACE: Duration = Duration::from_secs(5);
 
-const STALE: &str =
+pub(super) const STALE: &str =
     "the volume may have changed while this client was disconnected; restart the client";
 
 /// Why a connection ended.
@@ -478,6 +478,13 @@ where
             match self.session.step() {
                 Step::Read { bytes } => return Next::Read(bytes),
                 Step::Send(bytes) => self.out.push(bytes),
+                Step::Opened { export } if self.offered.is_empty() => {
+                    let Some(visit) = &mut self.visit else { return Next::Refused };
+                    visit.ticket = visit.visitor.arrive_stale(self.session.export_name(export));
+                    if !visit.is_stale() {
+                        return Next::Refused;
+                    }
+                }
                 Step::Opened { export } => {
                     let export = std::mem::take(&mut self.offered).swap_remove(export);
                     if export.disconnected().is_cancelled() {
@@ -493,8 +500,6 @@ where
                         }
                         visit.ticket = Some(visit.visitor.arrive(&export));
                         if visit.is_stale() {
-                            let (export, client) = (export.name(), visit.visitor.peer);
-                            tracing::warn!(export, %client, "{STALE}");
                             continue;
                         }
                     }

@@ -14,6 +14,7 @@ use tidewater_proto::{checksum, rpc::HandoverStage};
 
 use super::{
     Export,
+    connection::STALE,
     peer::Peer,
     roster::{Arrival, Contents, Roster},
 };
@@ -185,9 +186,30 @@ impl Visitor {
 
     pub(super) fn arrive<D: LocalBlockDevice>(&self, export: &Export<D>) -> Ticket {
         let (name, requests) = (export.name(), export.counters().requests());
-        let (id, is_sole) = (self.ledger.connections.get(), self.is_sole(export));
+        self.enter(name, export.info(false).size_bytes, requests, self.is_sole(export))
+    }
+
+    /// The size to report if the client is returning to the export `name` as a stale one.
+    pub(super) fn stale_size(&self, name: &str) -> Option<u64> {
+        let size = self.ledger.read(name, |r| r.returns_stale(self.peer).then_some(r.size_bytes));
+        size.filter(|&size| size != 0)
+    }
+
+    /// Enters such a client, which needs no attached volume.
+    pub(super) fn arrive_stale(&self, name: &str) -> Option<Ticket> {
+        self.stale_size(name).map(|size_bytes| self.enter(name, size_bytes, 0, false))
+    }
+
+    fn enter(&self, name: &str, size_bytes: u64, requests: u64, is_sole: bool) -> Ticket {
+        let id = self.ledger.connections.get();
         self.ledger.connections.set(id + 1);
-        let arrival = self.ledger.change(name, |r| r.arrive(id, self.peer, requests, is_sole));
+        let arrival = self.ledger.change(name, |roster| {
+            roster.size_bytes = roster.size_bytes.max(size_bytes);
+            roster.arrive(id, self.peer, requests, is_sole)
+        });
+        if arrival == Arrival::Stale {
+            tracing::warn!(export = name, client = %self.peer, "{STALE}");
+        }
         Ticket { export: name.to_owned(), id, arrival }
     }
 

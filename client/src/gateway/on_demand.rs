@@ -47,12 +47,17 @@ pub(super) struct Catalog<D> {
 /// The exports that answer one handshake option.
 pub(super) struct Found<D> {
     pub(super) infos: Vec<ExportInfo>,
-    /// Empty for a listing, which attaches nothing.
+    /// Empty for a listing or a stale guest, which attach nothing.
     pub(super) exports: Vec<Rc<Export<D>>>,
 }
 
 impl<D: LocalBlockDevice> Catalog<D> {
     pub(super) async fn find(&self, lookup: Lookup) -> Result<Found<D>, String> {
+        if let Lookup::Named(name) = &lookup
+            && let Some(info) = self.for_stale_guest(name).await
+        {
+            return Ok(Found { infos: vec![info], exports: Vec::new() });
+        }
         let is_named = lookup != Lookup::All;
         let found = self.look_up(lookup).await?;
         if let (Some(visitor), [export], true) = (&self.visitor, &found.exports[..], is_named) {
@@ -61,6 +66,18 @@ impl<D: LocalBlockDevice> Catalog<D> {
             })?;
         }
         Ok(found)
+    }
+
+    /// Describes an export to a QEMU that has lost the volume, so that its requests fail at once. After a refusal, it
+    /// would hang for its whole `reconnect-delay`, even while it exits.
+    async fn for_stale_guest(&self, name: &str) -> Option<ExportInfo> {
+        let visitor = self.visitor.as_ref()?;
+        let size_bytes = visitor.stale_size(name)?;
+        let command = CommandLine::of(visitor.peer.pid()?).await;
+        // QEMU assumes that neither the size nor the features shrink.
+        let info =
+            ExportInfo { size_bytes, read_only: false, fast_zero: true, ..listed(name.to_owned()) };
+        (command.guest_name().is_some() || command.reconnects_to(name)).then_some(info)
     }
 
     async fn look_up(&self, lookup: Lookup) -> Result<Found<D>, String> {

@@ -40,7 +40,7 @@ use super::{
     ledger::Ledger,
     loops::Loops,
     on_demand::{Demand, Reply},
-    roster::{Contents, Roster},
+    roster::Roster,
 };
 use crate::{
     cluster::Cluster,
@@ -378,10 +378,10 @@ impl<'a> Exports<'a> {
     /// but its volume needs heartbeats, and must be released when QEMU has exited.
     fn resume(&self, name: String, delay: Duration) {
         let Some(config) = self.on_demand(&name) else { return };
-        let (gateway, (contents, _)) = (self.gateway, self.ledger.past(&name));
+        let (gateway, ledger) = (self.gateway, self.ledger);
         let found = self.stop.run_until_cancelled(async move {
             sleep(delay).await;
-            is_attached(gateway, &config.volume, &contents).await.then_some(name)
+            check_recorded(gateway, ledger, &name, &config.volume).await.then_some(name)
         });
         let done = found.map(|name| name.flatten().map_or(Done::Checked, Done::LeftAttached));
         self.under_way.push(done.boxed_local());
@@ -805,13 +805,15 @@ async fn volume_names(gateway: &Gateway) -> Result<Vec<String>, MetaError> {
     Ok(volumes.into_iter().map(|volume| volume.name).collect())
 }
 
-/// Whether the attachment that found `contents` may still exist. Waits for an answer.
-async fn is_attached(gateway: &Gateway, volume: &str, contents: &Contents) -> bool {
+/// Whether the recorded attachment of the export `name` may still exist. Waits for an answer. If the volume has had
+/// another writer, the export's clients become stale.
+async fn check_recorded(gateway: &Gateway, ledger: &Ledger, name: &str, volume: &str) -> bool {
+    let (contents, _) = ledger.past(name);
     let volume = loop {
         match get_volume(gateway, volume).await {
-            Ok(volume) => break volume,
+            Ok(volume) if volume.id == contents.volume => break volume,
             Err(error) if error.is_transient() => sleep(TICK).await,
-            Err(_) => return false,
+            Ok(_) | Err(_) => return false,
         }
     };
     // A destination's tenure is not listed, but the leader refuses an attach with another one.
@@ -819,7 +821,12 @@ async fn is_attached(gateway: &Gateway, volume: &str, contents: &Contents) -> bo
         held.handover() == HandoverStage::Incoming
             || held.mode() == rpc::AttachMode::Exclusive && volume.tenure == contents.tenure
     };
-    volume.id == contents.volume && volume.attachments.iter().any(may_be_own)
+    let may_exist = volume.attachments.iter().any(may_be_own);
+    // A new client may have attached the volume meanwhile.
+    if !may_exist && volume.tenure != contents.tenure && ledger.past(name).0 == contents {
+        ledger.change(name, Roster::invalidate);
+    }
+    may_exist
 }
 
 async fn volume_id(gateway: &Gateway, volume: &str) -> Result<VolumeId, OpenError> {

@@ -41,6 +41,9 @@ pub(super) struct Roster {
     /// Whether no new client has arrived since the contents changed.
     #[serde(default)]
     pub(super) is_vacant: bool,
+    /// The largest size that a client has been told.
+    #[serde(default)]
+    pub(super) size_bytes: u64,
     entries: Vec<Entry>,
     /// The export's request count when its current client arrived.
     #[serde(skip)]
@@ -103,6 +106,11 @@ impl Roster {
         self.absent(peer).is_some()
             || has(false) && self.rival(peer, requests).is_none()
             || is_destination && self.is_vacant && !has(true)
+    }
+
+    /// Whether the next connection of `peer` would be stale.
+    pub(super) fn returns_stale(&self, peer: Peer) -> bool {
+        self.absent(peer).is_some_and(|at| self.entries[at].is_stale)
     }
 
     fn absent(&self, peer: Peer) -> Option<usize> {

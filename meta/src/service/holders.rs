@@ -209,12 +209,15 @@ pub(super) fn add_ages<'a>(
     }
 }
 
-/// Adds what is known about the holder's heartbeat to a refusal that names an attachment.
+/// Adds what is known about the holder's heartbeat or handover to a refusal that names an attachment.
 pub(super) fn explain(node: &Node, rejected: Rejected) -> Rejected {
     let Rejected::Attached { session, .. } = &rejected else { return rejected };
     let (term, view) = (node.raft.led_term().unwrap_or_default(), node.live.read());
     let row = view.state.attachments.get(session);
-    match row.and_then(|row| node.holders().advice(term, row, node.now())) {
+    let handover = row.and_then(|row| view.state.handover(row.volume));
+    let announced =
+        handover.map(|to| format!("a handover is announced for one client on host {:?}", to.host));
+    match row.and_then(|row| node.holders().advice(term, row, node.now())).or(announced) {
         Some(advice) => Rejected::conflict(format!("{rejected}; {advice}")),
         None => rejected,
     }
