@@ -98,7 +98,7 @@ test-system: deps-test
 # The tests unpack QEMU, libvirt and a kernel into the cache. `make jepsen` runs them too.
 test-vm: deps-test
 	$(rocksdb)
-	exec scripts/test.sh --run-ignored all -E 'test(/^virtual_machine::/)' $(ARGS)
+	exec scripts/test.sh --run-ignored all -E 'test(/^(virtual_machine|guests)::/)' $(ARGS)
 
 lint: deps-lint
 	$(rocksdb)

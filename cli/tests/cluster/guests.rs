@@ -218,7 +218,7 @@ check 200
 "#;
 
 #[test]
-#[ignore = "downloads QEMU and a kernel; `make jepsen` runs it"]
+#[ignore = "downloads QEMU and a kernel; `make test-vm` runs it"]
 fn a_busy_guest_has_its_name_and_sees_its_disk_grow() {
     if !have(&["apt-get", "qemu-io"]) {
         return;

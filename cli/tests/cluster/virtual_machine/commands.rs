@@ -37,7 +37,7 @@ fn disk_definitions_match_the_guide_and_open_in_qemu() {
     let (cluster, mut shell) = cluster_with(&["web", "web-data", ODD]);
     let guide = page("docs/guides/virtual-machines.md");
     shell.run(
-        "tidewater vm disk web --libvirt 9.0 | sed '1s|>/.*/tidewater|>/usr/bin/tidewater|' >xml",
+        "tidewater vm disk web web-data --libvirt 9.0 | sed '1s|>/.*/tidewater|>/usr/bin/tidewater|' >xml",
     );
     shell.run(&format!("{} >options", section(super::WITHOUT_LIBVIRT)[0]));
     for file in ["xml", "options"] {

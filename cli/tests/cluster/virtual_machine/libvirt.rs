@@ -94,6 +94,16 @@ fn a_migration_survives_the_death_of_either_gateway_and_of_the_meta_leader() {
     site.start_gateway(B);
     site.assert_start_is_refused(A);
     site.assert_runs_on(B);
+
+    // An idle QEMU does not reconnect, so the restarted gateway holds the lock without a client.
+    site.on(B, "virsh suspend web");
+    site.kill_gateway(B, "KILL");
+    site.start_gateway(B);
+    site.assert_start_is_refused(A);
+    assert!(site.migrate(B, A, |_| {}));
+    site.assert_start_is_refused(B);
+    site.on(A, "virsh resume web");
+    site.assert_runs_on(A);
 }
 
 #[test]
