@@ -48,6 +48,7 @@ fn the_guide_leads_from_an_image_to_a_migrated_guest() {
 fn a_guest_migrates_back_and_forth_and_never_runs_twice() {
     let Some(mut site) = Hypervisors::with_guest(1) else { return };
     site.assert_start_is_refused(B);
+    site.shell.run(&format!("grep 'server reported.*vm/web.*{A}' refusal"));
     for (from, to) in [(A, B), (B, A)] {
         assert!(!site.migrate(from, to, |site| site.on(from, "virsh domjobabort web")));
         site.assert_runs_on(from);
