@@ -168,14 +168,15 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     volume::warn_of_few_hosts(context, args.replicas).await;
     interrupt::defer();
     let imported = Box::pin(context.cluster.import_volume(request, data_bytes, fill)).await;
-    let mut imported = imported.map_err(explain_reservation)?;
+    let mut imported = imported.map_err(|failure| explain(failure, &args.name))?;
     new_volume::check_named(&imported, &args.name)?;
     // The reply precedes the end of the job's own attachment.
     imported.attachments.clear();
     volume::show(context, &imported)
 }
 
-fn explain_reservation(failure: Failure) -> Failure {
+fn explain(mut failure: Failure, name: &str) -> Failure {
+    failure.message = format!("cannot import volume {name:?}: {}", failure.message);
     if failure.code == Code::Conflict && failure.message.contains("not enough space") {
         return failure.hint("zeroes take no space; if the image has many, add --no-reserve");
     }
