@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::FileExt as _};
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
-use tidewater_cli::harness::{Cluster, ClusterSpec};
+use tidewater_cli::harness::{Cluster, ClusterSpec, DeviceSpec};
 
 use crate::{
     golden,
@@ -31,7 +31,9 @@ impl Site {
         if !have(&["bash", "qemu-img", "gzip", "mkfs.ext4"]) {
             return None;
         }
-        let cluster = Cluster::start(ClusterSpec { metas: 1, ..three_servers(8 * MIB) }).unwrap();
+        let devices = vec![DeviceSpec { capacity_bytes: 128 * MIB, ..DeviceSpec::default() }];
+        let cluster =
+            Cluster::start(ClusterSpec { metas: 1, devices, ..three_servers(8 * MIB) }).unwrap();
         let mut shell = Shell::new(cluster.directory());
         shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
         shell.set("TMPDIR", cluster.directory().to_str().unwrap());
@@ -139,6 +141,15 @@ fn unsuitable_images_are_refused_and_references_are_followed_only_on_request() {
         site.json(&format!("volume import {file} {file} --follow-backing"));
         site.assert_holds_disk(file);
     }
+}
+
+#[test]
+fn a_preallocated_image_that_may_not_fit_is_imported_only_on_request() {
+    let Some(site) = Site::start() else { return };
+    site.shell.run("fallocate -l 128MiB disk.raw");
+    site.assert_refused("volume import disk.raw v", 4, "--no-reserve");
+    site.json("volume import disk.raw v --no-reserve");
+    assert_eq!(site.json("volume du v")["dataBytes"], 4 * MIB);
 }
 
 #[test]
