@@ -23,6 +23,7 @@ class Layout(TestCase):
             "--set=cluster.nodeSelector.disk=fast": "cluster.nodeSelector gains disk=fast",
             "--set=cluster.meta.nodes[0].name=node1": "on node3 at 10.213.0.13",
             "--set=cluster.meta.port=7500": "cluster.meta.port changes",
+            "--set=volumePrefix=prod/": "volumePrefix changes from csi/ to prod/",
         }
         message = release.refusal(*changes)
         for text in changes.values():

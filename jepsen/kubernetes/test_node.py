@@ -147,7 +147,7 @@ class Failures(TestCase):
         pods = {name: self.deploy(name, "node1") for name in ("lost", "stopped")}
         for claim in ("bare", "lost"):
             (attachment,) = tidewater("attach", "list", self.space.volume_of(claim))["items"]
-            tidewater("attach", "detach", attachment["session"])
+            tidewater("attach", "detach", attachment["session"], "--yes")
         uid = self.space.get("pods", pods["stopped"])["metadata"]["uid"]
         on("node1", "sh", "-c", f"mount -o remount,ro /var/lib/kubelet/pods/{uid}/volumes/*csi/*/mount")
         for pod, reason in (("bare", "VolumeLost"), (pods["lost"], "VolumeLost"), (pods["stopped"], "VolumeReadOnly")):

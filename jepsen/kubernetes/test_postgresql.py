@@ -142,8 +142,10 @@ class PostgreSql(TestCase):
     def upgrade(self):
         """Upgrades from the previous chart, which replaces every pod."""
         rolled = ("meta", "chunkserver", "controller", "node", "keeper")
-        moved = release.refusal("--set=cluster.dataDir=/var/lib/moved,cluster.chunkserver.devices[0].name=other")
-        self.assertRegex(moved, "(?s)dataDir changes from /var/lib/tidewater to.*loses d0 in dataDir")
+        moved = release.refusal(
+            "--set=cluster.dataDir=/var/lib/moved,volumePrefix=prod/,cluster.chunkserver.devices[0].name=other"
+        )
+        self.assertRegex(moved, "(?s)dataDir changes from /var/lib/tidewater to.*from csi/ to.*loses d0 in dataDir")
         release.install("--reuse-values")
 
         def images():

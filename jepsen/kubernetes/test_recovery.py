@@ -3,7 +3,7 @@
 import shutil
 
 import release
-from cluster import NODES, eventually, is_ready
+from cluster import NODES, eventually, is_ready, send_signal
 from guide import GuideCase
 from release import data_directory, tidewater
 from workspace import TestCase, Writer
@@ -11,6 +11,19 @@ from workspace import TestCase, Writer
 
 def servers_on(node):
     return [f"s{each['id']}" for each in tidewater("node", "list")["items"] if each["topology"]["host"] == node]
+
+
+def destage(node):
+    """Moves the writes in a chunkserver's journal to its device."""
+
+    def rounds():
+        metrics = release.SYSTEM.shell(pod["metadata"]["name"], "curl -sf 127.0.0.1:7491/metrics")
+        return [line for line in metrics.splitlines() if line.startswith("tidewater_requested_destages_total")]
+
+    pod = release.ready_pod("chunkserver", node)
+    before = rounds()
+    send_signal(pod, "SIGUSR1")
+    eventually("the destage round", lambda: rounds() != before, interval=1)
 
 
 class Recovery(GuideCase, TestCase):
@@ -22,6 +35,7 @@ class Recovery(GuideCase, TestCase):
         writer = Writer(self.space)
         directory = data_directory("node2") / "chunkserver"
         (server,) = servers_on("node2")
+        destage("node2")
         self.run_section("Checking a server's directory")
 
         self.hold()

@@ -20,11 +20,15 @@ installed_layout() {
   config=$(jq -r '.data["chunkserver.toml"]' reply.json)
   request "$core/configmaps/tidewater-meta-nodes" || return 0
   meta=$(jq -r .data.nodes reply.json)
+  request "apis/batch/v1/namespaces/$POD_NAMESPACE/cronjobs/tidewater-certificates" || true
+  prefix=$(jq '[.. | select(.name? == "VOLUME_PREFIX").value][0]' reply.json)
   request "$core/pods?$of_component=chunkserver"
-  jq --arg config "$config" --argjson meta "$meta" '.items | min_by(.metadata.creationTimestamp) | .spec // empty
+  jq --arg config "$config" --argjson meta "$meta" --argjson prefix "$prefix" '.items
+    | min_by(.metadata.creationTimestamp) | .spec // empty
     | select(all(.volumes[]; .name != "recovery")) | {
       dataDir: (.volumes[] | select(.name == "data") | .hostPath.path | rtrimstr("/chunkserver")),
       metaNodes: $meta,
+      volumePrefix: $prefix,
       nodeSelector,
       tolerations: [.tolerations[] | select(.key // "" | test("^(node.kubernetes.io|csi.tidewater.dev)/") | not)],
       devices: {"": [
@@ -48,6 +52,8 @@ layout_changes() {
     def lost(list): (list - ($new | list))[];
     (("dataDir", "meta.port") as $key | select(.[$key] and .[$key] != $new[$key])
       | "cluster.\($key) changes from \(.[$key]) to \($new[$key])"),
+    (.volumePrefix // empty | select(startswith($new.volumePrefix) | not)
+      | "volumePrefix changes from \(.) to \($new.volumePrefix), which denies the nodes their volumes"),
     (lost(.metaNodes) | "cluster.meta.nodes loses the id \(.id) on \(.name) at \(.address)"),
     (lost(.tolerations | map(.key // "all taints")) | "cluster.tolerations loses \(.)"),
     ((($new.nodeSelector | to_entries) - (.nodeSelector | to_entries))[]

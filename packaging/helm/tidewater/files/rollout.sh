@@ -17,7 +17,7 @@ retry() {
   exit 1
 }
 
-query() { tidewater --timeout 3s -o json "$@"; }
+query() { tidewater -o json "$@"; }
 
 # Leaves a component's DaemonSet in set.json. Only the job of the DaemonSet's revision may act.
 read_daemon_set() {
@@ -103,6 +103,8 @@ step() {
   if [ -z "$cluster$recorded" ]; then
     # The meta nodes refuse this if any of them belongs to a cluster.
     if tidewater cluster init "$@"; then retry "initialised the cluster"; fi
+  elif [ ! -s info.json ]; then
+    echo "no meta node answers; check their pods and the network"
   elif [ -z "$cluster" ]; then
     echo "no meta node answers for the cluster $recorded; if their directories are empty, mount their disks or restore" \
       "a backup; to start a new cluster instead, delete the ConfigMap tidewater-cluster"

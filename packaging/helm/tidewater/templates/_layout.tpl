@@ -11,7 +11,7 @@
     {{- end }}
   {{- end }}
   {{- $layout = dict "dataDir" (clean $cluster.dataDir) "devices" $devices "meta.port" $cluster.meta.port
-    "metaNodes" (include "tidewater.metaNodes" . | fromJsonArray)
+    "metaNodes" (include "tidewater.metaNodes" . | fromJsonArray) "volumePrefix" .Values.volumePrefix
     "nodeSelector" $cluster.nodeSelector "tolerations" $cluster.tolerations | toJson }}
 {{- end -}}
 {{ include "tidewater.fieldVariable" (list "POD_NAMESPACE" "metadata.namespace") }}
@@ -23,6 +23,10 @@
 - apiGroups: [""]
   resources: [configmaps]
   resourceNames: [tidewater-cluster, tidewater-chunkserver, tidewater-meta-nodes]
+  verbs: [get]
+- apiGroups: [batch]
+  resources: [cronjobs]
+  resourceNames: [tidewater-certificates]
   verbs: [get]
 - apiGroups: [apps]
   resources: [daemonsets]

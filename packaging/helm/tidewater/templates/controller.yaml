@@ -19,6 +19,8 @@ spec:
     spec:
       {{- include "tidewater.pod" . | nindent 6 }}
       {{- include "tidewater.placement" .Values.controller | nindent 6 }}
+        # Drains can leave all replicas on one node. By default, its loss would stop the controller for five minutes more.
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 5}
       serviceAccountName: tidewater-controller
       priorityClassName: {{ quote .Values.controller.priorityClassName }}
       securityContext:

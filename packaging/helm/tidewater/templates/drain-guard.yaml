@@ -48,6 +48,18 @@ template:
       - name: scripts
         configMap: {name: tidewater-scripts}
 ---
+# No guard can be evicted while no controller runs.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "tidewater.metadata" (list . "controller") | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      {{- include "tidewater.selector" "controller" | nindent 6 }}
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
