@@ -42,5 +42,6 @@ securityContext:
 securityContext:
   {{- include "tidewater.unprivileged" . | nindent 2 }}
 resources:
-  requests: {cpu: 10m, memory: 32Mi}
+  # With a smaller share, one step of a script takes minutes on a saturated node.
+  requests: {cpu: 100m, memory: 32Mi}
 {{- end }}

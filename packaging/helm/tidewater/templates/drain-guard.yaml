@@ -27,6 +27,7 @@ template:
     securityContext:
       {{- include "tidewater.nonRootPod" . | nindent 6 }}
     containers:
+      # With resource requests, the kubelet of a full node would evict workloads to admit the pod.
       - name: guard
         command: [sh, -c, "trap exit TERM; sleep infinity & wait"]
         {{- include "tidewater.image" . | nindent 8 }}
