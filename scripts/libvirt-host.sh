@@ -30,8 +30,11 @@ for directory in /etc /usr /var/cache /var/lib /var/log; do
   mount -t overlay -o "lowerdir=$lower,upperdir=$layer/upper,workdir=$layer/work" overlay "$directory"
 done
 if [ -d "$tools/lib" ]; then cp -a "$tools/lib/." /usr/lib/; fi
-# libvirt would spend seconds probing this emulator too.
-rm -f /usr/bin/qemu-system-i386
+# Guests are emulated. If only root can use KVM, libvirt discards its cache and probes QEMU again at every step.
+if [ -e /dev/kvm ]; then
+  install -m 0 /dev/null /run/no-kvm
+  mount --bind /run/no-kvm /dev/kvm
+fi
 # Hide the machine's own guests and settings.
 for directory in /etc/{libvirt,tidewater} /var/{cache,lib}/libvirt /run/{drivers,tidewater}; do
   mount --mkdir -t tmpfs -o mode=0755 empty "$directory"

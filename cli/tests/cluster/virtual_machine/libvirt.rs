@@ -105,6 +105,11 @@ fn a_migration_survives_the_death_of_either_gateway_and_of_the_meta_leader() {
     site.assert_start_is_refused(B);
     site.on(A, "virsh resume web");
     site.assert_runs_on(A);
+
+    // The lock moves while the destination's gateway is down.
+    assert!(site.migrate(A, B, |site| site.kill_gateway(B, "KILL")));
+    site.start_gateway(B);
+    site.assert_runs_on(B);
 }
 
 #[test]
