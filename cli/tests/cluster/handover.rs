@@ -274,7 +274,7 @@ fn a_restarted_gateway_defends_an_idle_guest_and_releases_one_that_has_exited() 
 
 #[test]
 fn a_source_that_has_missed_the_handover_admits_no_guest_without_the_leader() {
-    let Some(mut site) = Site::start(1) else { return };
+    let Some(site) = Site::start(1) else { return };
     let gateways = [site.gateway(A, "--export v --one-client"), site.gateway(B, "--export-all")];
     let source = site.boot(A).expect("the volume is free");
     site.signal(&gateways[A], "STOP");
