@@ -38,6 +38,8 @@ run_unclaimed() {
     python3 -m unittest --verbose "$file" &>"$1/$file/log" || {
       result=1
       echo "FAILED: $file" >>"$1/failed"
+      # The module may have left the release broken.
+      python3 -c 'import release; release.destroy(); release.install()' &>>"$1/$file/log" || true
     }
     cat "$1/$file/log"
   done

@@ -24,7 +24,8 @@ class Guide(GuideCase):
 
     def setUp(self):
         super().setUp()
-        release.uninstall()
+        # The guide shows a new cluster. An old one would still be recovering its segments.
+        release.destroy()
 
     def test_install_claim_upgrade_uninstall_and_reinstall(self):
         self.run_section("Installing the chart")

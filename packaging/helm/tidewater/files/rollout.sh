@@ -80,7 +80,8 @@ roll() {
   if pod=$(jq -er 'map(select(.outdated and (.serves | not)))[0].name' pods.json); then replace "$pod"; fi
   # The DaemonSet's status lags behind its pods.
   jq -e --slurpfile pods pods.json '.status | .desiredNumberScheduled as $all | .numberAvailable == $all
-    and ($pods[0] | length >= $all and all(.serves))' set.json >/dev/null || retry "waiting for the $1 pods"
+    and ($pods[0] | length >= $all and all(.serves))' set.json >/dev/null ||
+    retry "waiting for the $1 pods$(jq -j '.[] | select(.serves | not) | "; \(.name) is not ready"' pods.json)"
   pod=$(jq -er 'map(select(.outdated))[0].name' pods.json) || return 0
   [ -n "$leader" ] || retry "waiting for a meta leader"
   await_health "$1"
