@@ -208,7 +208,7 @@ fn a_cancelled_withdrawn_or_expired_handover_leaves_the_source_running() {
 
     cli("announce v --to c", 0);
     site.assert_refused(B);
-    site.shell.run("grep 'a handover is announced for one client on host' log");
+    site.shell.run("grep -q 'a handover is announced for one client on host' log");
     cli("announce v --to b --expires-in 1s", 0);
     assert_over();
     cli("announce v missing --to b", 3);
