@@ -214,7 +214,13 @@ impl Cluster {
             nodes: nodes.collect(),
             segment_bytes: self.spec.segment_bytes,
         };
-        self.runtime.block_on(self.control.init_cluster(request))?;
+        // The nodes give each other a second to answer, which an overloaded machine can exceed.
+        self.await_condition("the meta nodes to reach each other", START_LIMIT, |cluster| {
+            match cluster.runtime.block_on(cluster.control.init_cluster(request.clone())) {
+                Err(error) if error.message.contains("as new meta node") => Err(error.message),
+                result => Ok(result),
+            }
+        })??;
         self.await_leader()?;
         if let Some(mode) = self.spec.planner_mode {
             let request = rpc::SetPredictSettingsRequest {
