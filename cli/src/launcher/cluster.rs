@@ -218,7 +218,9 @@ impl Cluster {
         self.await_condition("the meta nodes to reach each other", START_LIMIT, |cluster| {
             match cluster.runtime.block_on(cluster.control.init_cluster(request.clone())) {
                 Err(error) if error.message.contains("as new meta node") => Err(error.message),
-                result => Ok(result),
+                // An attempt whose answer came too late has created the cluster.
+                Err(error) if error.code == tidewater_client::MetaCode::Unknown => Ok(Ok(())),
+                result => Ok(result.map(drop)),
             }
         })??;
         self.await_leader()?;
