@@ -15,6 +15,8 @@ class Layout(TestCase):
         def generations():
             return [each["metadata"]["generation"] for each in SYSTEM.list("daemonsets")]
 
+        # `helm uninstall` would remove only the objects of the refused revision.
+        self.addCleanup(release.install)
         before = generations()
         changes = {
             MOVED: "cluster.dataDir changes from /var/lib/tidewater to /var/lib/moved",
