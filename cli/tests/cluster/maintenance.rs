@@ -286,9 +286,11 @@ fn a_backup_file_and_the_snapshot_at_a_stop_hold_the_latest_change() {
     };
     shell.run("head -c -1 backup > truncated");
     assert_eq!(restore("truncated", "a"), Some(1));
-    for (from, to, volumes) in [("backup", "a", 1), ("meta-1/snapshots/*", "b", 2)] {
+    for (from, to, volumes) in
+        [("backup", "a", "1 volume"), ("meta-1/snapshots/*", "b", "2 volumes")]
+    {
         assert_eq!(restore(from, to), Some(0), "{}", shell.printed());
-        assert!(shell.printed().contains(&format!(": {volumes} volumes")), "{}", shell.printed());
+        assert!(shell.printed().contains(&format!(": {volumes},")), "{}", shell.printed());
     }
 }
 

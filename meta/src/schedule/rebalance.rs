@@ -394,7 +394,7 @@ mod tests {
     fn replicas_on_one_host_are_reported_and_separated() {
         let mut model = Model::new(5, 3);
         (1..=3).for_each(|id| server(&mut model, id).topology.host = "first".to_owned());
-        assert!(shared_hosts(&model.log.state)[0].1.starts_with("3 segments"));
+        assert!(shared_hosts(&model.log.state)[0].1.starts_with("found 3 segments"));
         assert_eq!(settle(&mut model, Goal::SeparateHosts)[3..], [3, 3]);
         assert_eq!(shared_hosts(&model.log.state), []);
     }
