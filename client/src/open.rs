@@ -51,7 +51,8 @@ pub struct Open {
     pub(crate) keeps_loss: bool,
     /// The tenure that an exclusive attachment continues if it can.
     pub(crate) tenure: Option<u64>,
-    /// Whether an interrupted attach leaves its attachment, because it may have replaced one that protects a client.
+    /// Whether to keep the new attachment if the attach call is interrupted. It may have replaced the attachment of a
+    /// running client, so detaching would unlock that client's volume.
     pub(crate) stays_attached: bool,
     /// Set when the volume is opened, except in a simulation.
     pub(crate) process: Option<rpc::ProcessId>,

@@ -203,7 +203,7 @@ fn a_virtual_machine_is_its_own_program_where_the_certificate_allows() {
     shell.await_code("tidewater program show vm/web", 3);
 }
 
-/// Writes and checks its disk until that has grown, and then once more in the new part.
+/// The guest's script. It writes and verifies data until the disk grows, and then does so once in the added space.
 const GUEST: &str = r#"
 set +x
 check() {

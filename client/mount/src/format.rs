@@ -29,7 +29,7 @@ const XFS_BYTES_MIN: u64 = 300 << 20;
 /// The defaults of mkfs follow its version and its host, but a volume must mount on any host with Linux 5.10.
 const EXT4_FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,\
                              sparse_super,large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
-/// The XFS features that need a later kernel, each with its flag of mkfs.xfs.
+/// XFS features that older kernels cannot mount, as pairs of an `mkfs.xfs` option and a feature name.
 const XFS_LATER_FEATURES: [(&str, &str); 4] =
     [("-i", "nrext64"), ("-i", "exchange"), ("-n", "parent"), ("-m", "metadir")];
 

@@ -91,7 +91,7 @@ pub struct Request {
     /// Whether to fence another holder instead of failing.
     pub take_over: bool,
     /// Whether a raw device [accepts a handover](Open::accepting_handover), and expects to lose its volume in another.
-    /// Its users must bypass the page cache. A file system cannot, so this has no effect on a mount.
+    /// Programs must open the device with `O_DIRECT`. Ignored for a mounted file system, which always caches blocks.
     pub is_movable: bool,
     /// The owner of the attachment. The default is the program `mount`, with the mount point as its instance.
     pub holder: Option<Holder>,

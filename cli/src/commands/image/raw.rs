@@ -32,7 +32,8 @@ fn is_zero(data: &[u8]) -> bool {
     data.chunks(ZEROES.len()).all(|block| *block == ZEROES[..block.len()])
 }
 
-/// Reads `file` to its end. `head` has been read from it already. With `skips_holes`, the image must start at offset 0.
+/// Reads a raw image: first `head`, the bytes already consumed from `file`, and then the rest of the file.
+/// Set `skips_holes` only if the image starts at offset 0 of the file.
 pub(super) fn read(
     file: File,
     head: Vec<u8>,

@@ -65,7 +65,7 @@ enum Step {
         volume: String,
         name: String,
     },
-    /// Describe the existing snapshot with this id.
+    /// Look up a pre-provisioned snapshot by its id, and record its status.
     Import(String),
     Delete(String),
     /// Delete a snapshot that may have been created, but was never recorded.

@@ -48,7 +48,7 @@ pub(super) struct Host {
     pub(super) has_server: bool,
     /// The node is cordoned, marked for removal by an autoscaler, or deleted.
     pub(super) is_leaving: bool,
-    /// Why the cluster needs the node, or empty.
+    /// The reason why the node cannot be drained now. Empty if a drain is safe.
     pub(super) obstacle: String,
 }
 
