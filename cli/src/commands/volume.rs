@@ -1,10 +1,11 @@
 //! `tidewater volume`: volumes, their map and the trash.
 
+mod usage;
+
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
-use tidewater_client::{BlockDeviceExt as _, Open, SnapshotUsage, gateway::GatewayError};
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, VOLUME_BYTES_MAX},
     rpc,
@@ -257,10 +258,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             show(context, &context.cluster.rename_volume(request).await?)
         }
         Verb::Delete { name, keep } => delete(context, name, keep).await,
-        Verb::Du { name } => {
-            let used = used(context, name.clone()).await?;
-            context.output.one(&used.with_coding(&erasure::reported_status(context, &name).await?))
-        }
+        Verb::Du { name } => usage::show(context, &name).await,
         Verb::Map { name } => {
             let volume = get(context, &name).await?;
             segment::list(context, volume.id).await
@@ -461,41 +459,6 @@ async fn trash(context: &Context, verb: TrashVerb) -> Result<(), Failure> {
     }
 }
 
-/// Sums the allocated chunks reported by the primaries. Attaches read-only, so other clients are unaffected.
-async fn used(context: &Context, name: String) -> Result<UsedView, Failure> {
-    let volume = get(context, &name).await?;
-    let segments = segment::all(context, volume.id).await?;
-    if !volume.parent.is_empty() || segments.iter().any(|segment| segment.snapshots.is_some()) {
-        return Ok(UsedView::of_snapshots(volume, context.cluster.snapshot_usage(&name).await?));
-    }
-    let reader = Open::read_only()
-        .tool("tidewater", "du")
-        .expiring()
-        .ignoring_limits()
-        .io_timeout(context.timeout);
-    crate::interrupt::defer();
-    let open = context.cluster.volume(&name).open(reader).await.map_err(GatewayError::Open)?;
-    let add_up = async {
-        let size_bytes = volume.size_bytes;
-        let mut used = UsedView { name, size_bytes, ..UsedView::default() };
-        for segment in segments {
-            let start = u64::from(segment.index) * volume.segment_bytes;
-            let range = start..(start + volume.segment_bytes).min(size_bytes);
-            let runs = open.extents(range).await?;
-            let data: u64 = runs.iter().filter(|run| run.data).map(|run| run.len).sum();
-            used.data_bytes += data;
-            used.stored_bytes += data * segment.members.len() as u64;
-        }
-        Ok::<_, Failure>(used)
-    };
-    let used = add_up.await;
-    // Close even after an error: a leaked attachment would block deletion of the volume.
-    let closed = open.close().await;
-    let used = used?;
-    closed.map_err(anyhow::Error::from)?;
-    Ok(used)
-}
-
 async fn in_trash(context: &Context, id: u64) -> Result<rpc::Volume, Failure> {
     let found = list(context, true).await?.into_iter().find(|v| v.id == id);
     found.ok_or_else(|| {
@@ -514,84 +477,6 @@ pub(crate) async fn list(context: &Context, trash: bool) -> Result<Vec<rpc::Volu
 pub(crate) async fn get(context: &Context, name: &str) -> Result<rpc::Volume, Failure> {
     let request = rpc::GetVolumeRequest { name: name.to_owned() };
     Ok(context.cluster.get_volume(request).await?)
-}
-
-/// Space used by a volume, counted in 1 MiB chunks.
-#[derive(Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct UsedView {
-    name: String,
-    size_bytes: u64,
-    data_bytes: u64,
-    /// Total across all replicas and fragments, including snapshots.
-    stored_bytes: u64,
-    /// Held only by snapshots, on each replica.
-    snapshot_bytes: u64,
-    /// Logical size of the erasure-coded chunks.
-    coded_bytes: u64,
-    /// Space saved by erasure coding, relative to replication.
-    saved_bytes: u64,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    snapshots: Vec<SnapshotUse>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct SnapshotUse {
-    name: String,
-    /// Freed on each replica by deleting only this snapshot.
-    exclusive_bytes: u64,
-}
-
-impl UsedView {
-    /// Corrects the sizes, which count coded chunks as replicated.
-    fn with_coding(self, coding: &rpc::CodingStatus) -> Self {
-        let as_replicas = coding.coded_bytes * u64::from(coding.replicas);
-        Self {
-            stored_bytes: self.stored_bytes.saturating_sub(as_replicas) + coding.fragment_bytes,
-            coded_bytes: coding.coded_bytes,
-            saved_bytes: erasure::saved_bytes(coding),
-            ..self
-        }
-    }
-
-    fn of_snapshots(volume: rpc::Volume, usage: SnapshotUsage) -> Self {
-        let each = |(snapshot, exclusive_bytes): (rpc::Snapshot, u64)| SnapshotUse {
-            name: snapshot.name,
-            exclusive_bytes,
-        };
-        Self {
-            name: volume.name,
-            size_bytes: volume.size_bytes,
-            data_bytes: usage.live_bytes,
-            stored_bytes: usage.stored_bytes,
-            snapshot_bytes: usage.held_bytes,
-            snapshots: usage.snapshots.into_iter().map(each).collect(),
-            ..Self::default()
-        }
-    }
-}
-
-impl Item for UsedView {
-    const KIND: &'static str = "VolumeUsage";
-    const COLUMNS: &'static [&'static str] =
-        &["NAME", "SIZE", "DATA", "STORED", "SNAPSHOTS", "CODED", "SAVED"];
-
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let bytes = [
-            self.size_bytes,
-            self.data_bytes,
-            self.stored_bytes,
-            self.snapshot_bytes,
-            self.coded_bytes,
-            self.saved_bytes,
-        ];
-        std::iter::once(self.name.clone()).chain(bytes.map(|b| sizes.show(b))).collect()
-    }
 }
 
 #[derive(Serialize)]
