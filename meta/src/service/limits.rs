@@ -12,9 +12,6 @@ use crate::{
     },
 };
 
-/// One change per setting.
-const CHANGES_MAX: usize = 4;
-
 unary_service! {
     limits_server::Limits, limits_server::LimitsServer<Service>;
     set_volume_limits(SetVolumeLimitsRequest) -> Volume;
@@ -39,7 +36,7 @@ async fn create_limited_volume(
 }
 
 fn checked(changes: &[rpc::LimitChange]) -> Result<Vec<Change>, Rejected> {
-    if changes.len() > CHANGES_MAX {
+    if changes.len() > Setting::COUNT {
         return Err(Rejected::invalid("a request may change each limit only once"));
     }
     let check = |&rpc::LimitChange { setting, value }: &rpc::LimitChange| {
@@ -48,13 +45,7 @@ fn checked(changes: &[rpc::LimitChange]) -> Result<Vec<Change>, Rejected> {
         if let Some(Err(error)) = value.map(|value| setting.check(value)) {
             return Err(Rejected::invalid(error.to_string()));
         }
-        let setting = match setting {
-            rpc::LimitSetting::Iops => Setting::Iops,
-            rpc::LimitSetting::Bandwidth => Setting::Bandwidth,
-            rpc::LimitSetting::Burst => Setting::Burst,
-            rpc::LimitSetting::Weight => Setting::Weight,
-        };
-        Ok((setting, value))
+        Ok((setting.into(), value))
     };
     changes.iter().map(check).collect()
 }

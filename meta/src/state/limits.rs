@@ -31,6 +31,30 @@ pub(crate) enum Setting {
     Weight,
 }
 
+impl Setting {
+    /// The number of settings.
+    pub(crate) const COUNT: usize = 4;
+
+    fn required_level(self) -> u32 {
+        match self {
+            Self::Iops | Self::Bandwidth | Self::Burst | Self::Weight => {
+                feature_level::SEGMENT_PLANNING
+            }
+        }
+    }
+}
+
+impl From<rpc::LimitSetting> for Setting {
+    fn from(setting: rpc::LimitSetting) -> Self {
+        match setting {
+            rpc::LimitSetting::Iops => Self::Iops,
+            rpc::LimitSetting::Bandwidth => Self::Bandwidth,
+            rpc::LimitSetting::Burst => Self::Burst,
+            rpc::LimitSetting::Weight => Self::Weight,
+        }
+    }
+}
+
 /// A setting and its new value. `None` removes the setting.
 pub(crate) type Change = (Setting, Option<u64>);
 
@@ -44,9 +68,9 @@ pub(crate) enum Op {
 
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
-        match self {
-            Self::Set { .. } | Self::Create { .. } => feature_level::SEGMENT_PLANNING,
-        }
+        let (Self::Set { changes, .. } | Self::Create { changes, .. }) = self;
+        let levels = changes.iter().map(|(setting, _)| setting.required_level());
+        levels.fold(feature_level::SEGMENT_PLANNING, u32::max)
     }
 }
 
