@@ -1,18 +1,22 @@
 //! The chunkserver stores segment replicas and serves client I/O.
 //!
+//! A module uses only the modules listed before it, which a test checks.
+//!
 //! | module | responsibility |
 //! | --- | --- |
 //! | [`replica`] | the replication protocol, as a pure state machine |
-//! | [`store`] | on-disk storage: journal, catalog and slots |
+//! | `clock` | the real and the simulated [`Clock`] |
+//! | `sharing` | fair sharing of a device among volumes, as pure state machines |
+//! | `budget` | when background work may use a device |
 //! | `snapshot` | copy-on-write for snapshots and clones, as a pure state machine |
 //! | `fragment` | Reed-Solomon coding and the choice of fragments to read |
 //! | `erasure` | when chunks are erasure-coded and thawed, as a pure state machine |
-//! | `sharing` | fair sharing of a device among volumes, as pure state machines |
-//! | [`shard`] | the thread that owns a subset of the segments |
-//! | [`server`] | identity, registration, heartbeats and the control loop |
 //! | [`tiering`] | chunk heat and the choice of tier moves |
-//! | `budget` | when background work may use a device |
+//! | [`store`] | on-disk storage: identity, journal, catalog and slots |
+//! | [`shard`] | the thread that owns a subset of the segments |
 //! | [`config`] | start-up configuration |
+//! | [`server`] | registration, heartbeats and the control loop |
+//! | `compat` | former names of released items |
 //!
 //! [`replica`] enforces INV-ACK, INV-LIN, INV-EPOCH, INV-FENCE and INV-LOG. [`store`] and the checks on
 //! incoming frames enforce INV-SUM. Each queue has a size limit (INV-BOUND). See
@@ -24,7 +28,6 @@ mod clock;
 mod compat;
 pub mod config;
 mod erasure;
-
 mod fragment;
 pub mod replica;
 pub mod server;
@@ -36,6 +39,5 @@ pub mod tiering;
 
 pub use clock::{BootClock, Clock, SimClock};
 pub use config::ChunkserverConfig;
-use server::identity;
-pub use server::identity::IdentityError;
 pub use server::{ServerError, ServerMetrics, accept_stale_directory, run};
+pub use store::identity::IdentityError;

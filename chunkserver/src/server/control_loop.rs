@@ -23,13 +23,15 @@ use super::{
     ServerError,
     environment::{Control, Environment},
     heartbeat::HeartbeatStats,
-    identity::Membership,
     load::LoadMeter,
     reports::{self, Batch},
     verification::VerificationRelay,
     watch::{self, WatchState},
 };
-use crate::shard::{Commands, Full, REPORTS_MAX, ShardCommand, ShardReport};
+use crate::{
+    shard::{Commands, Full, REPORTS_MAX, ShardCommand, ShardReport},
+    store::identity::Membership,
+};
 
 /// Interval between heartbeats.
 pub const HEARTBEAT: Duration = Duration::from_millis(200);

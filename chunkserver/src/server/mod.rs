@@ -3,7 +3,6 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `identity` | the data directory's identity file and lock |
 //! | `runs` | the list of runs, which exposes an older copy of the directory |
 //! | `control_loop` | relaying between the metadata cluster and the shards |
 //! | `environment` | metadata RPCs, clock and run id, replaceable in tests |
@@ -18,7 +17,6 @@
 mod control_loop;
 mod environment;
 mod heartbeat;
-pub(crate) mod identity;
 mod load;
 mod reports;
 mod runs;
@@ -50,12 +48,14 @@ use crate::{
         self, Access, Commands, Hearing, Latencies, REPORTS_MAX, ShardCounters, ShardParts,
         ShardReport, ShardStart, UsageTable,
     },
-    store::{self, OpenError, Recovered, ShardStore, Store, Watchdog},
+    store::{
+        self, OpenError, Recovered, ShardStore, Store, Watchdog,
+        identity::{self, DataDirectory, IdentityError, Membership},
+    },
 };
 use control_loop::{ControlLoop, register};
 use environment::Environment;
 use heartbeat::HeartbeatStats;
-use identity::{DataDirectory, IdentityError, Membership};
 
 pub use control_loop::HEARTBEAT;
 pub use heartbeat::HEARS;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::ids::RunId;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::identity::{DataDirectory, IdentityError, replace_file};
+use crate::store::identity::{DataDirectory, IdentityError, replace_file};
 
 const FILE: &str = "runs.json";
 /// Maximum number of chunkserver starts (run ids) that the data directory records.

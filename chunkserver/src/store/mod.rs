@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`engine`](ShardStore) | per-shard API: admission, journal retention, transfers and recovery |
 //! | [`directory`](Store) | the data directory, catalog and devices that shards share |
+//! | `identity` | the data directory's identity file and lock |
 //! | [`journal`] | write-ahead log in a ring of files |
 //! | `overlay` | applied changes held in memory |
 //! | `destage` | writes the overlay to slots and the catalog; repairs blocks; moves chunks between devices |
@@ -34,6 +35,7 @@ pub(crate) mod executor;
 mod extent_slots;
 mod fields;
 mod host_space;
+pub(crate) mod identity;
 pub mod journal;
 mod overlay;
 mod placement;

@@ -14,20 +14,16 @@ use super::{
     driver::{self, Driver, Op, World, table},
     real::{REPLICA, config, durable, entry, segment, wait},
 };
-use crate::{
-    identity::{DataDirectory, IdentityError, Membership},
-    store::{
-        Completion, Freeze, OpenError, Record, ShardStore, Store, Ticket,
-        catalog::{
-            Catalog as _, RocksCatalog,
-            rows::{self, ChunkRow, Marker, Owner, Place},
-        },
-        disk::{Disk, Mode},
-        journal::format,
-        verify::{
-            ChunkName, CopySeen, CopyState, Finding, Offline, Report, StoreView, VerifyError,
-        },
+use crate::store::{
+    Completion, Freeze, OpenError, Record, ShardStore, Store, Ticket,
+    catalog::{
+        Catalog as _, RocksCatalog,
+        rows::{self, ChunkRow, Marker, Owner, Place},
     },
+    disk::{Disk, Mode},
+    identity::{DataDirectory, IdentityError, Membership},
+    journal::format,
+    verify::{ChunkName, CopySeen, CopyState, Finding, Offline, Report, StoreView, VerifyError},
 };
 
 const SECTORS: u64 = 8;

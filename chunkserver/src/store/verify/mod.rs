@@ -31,7 +31,7 @@ use super::{
     directory::{self, Identity, OpenError},
     disk::{Disk, RealDisk},
 };
-use crate::identity::{DataDirectory, IdentityError};
+use crate::store::identity::{DataDirectory, IdentityError};
 pub use finding::{ChunkName, FINDINGS_MAX, Finding, Findings};
 use slot_table::SlotTable;
 use survey::Survey;

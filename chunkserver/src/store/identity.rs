@@ -1,6 +1,6 @@
 //! The identity file and lock of a data directory.
 //!
-//! The identity is kept outside the store because a server has no id until it first registers, and it must
+//! The identity is kept outside the catalog because a server has no id until it first registers, and it must
 //! lock the directory before it registers.
 
 use std::{
@@ -17,7 +17,7 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 use tidewater_proto::ids::ServerId;
 
-use crate::store::Ballast;
+use super::Ballast;
 
 /// Format version of the identity file.
 const FORMAT: u32 = 1;
@@ -127,7 +127,7 @@ impl DataDirectory {
 }
 
 /// Atomically and durably replaces the JSON file `name` in `dir`.
-pub(super) fn replace_file(
+pub(crate) fn replace_file(
     dir: &Path,
     name: &str,
     value: &impl Serialize,
@@ -145,7 +145,7 @@ pub(super) fn replace_file(
 
 /// Locks device directories. A copied data directory may name its original's devices, and recovery would
 /// write to them before meta can refuse the copy.
-pub(super) fn lock_devices<'a>(
+pub(crate) fn lock_devices<'a>(
     paths: impl Iterator<Item = &'a Path>,
 ) -> Result<Vec<File>, IdentityError> {
     // Opening the store reports a path that cannot be used.
