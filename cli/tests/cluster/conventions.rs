@@ -1,5 +1,7 @@
 //! Checks of the source text that the compiler and clippy cannot make.
 
+mod module_order;
+
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use crate::{
