@@ -1,7 +1,11 @@
 //! The control loop between the metadata cluster and the shards: registration, heartbeats, segment records
 //! and reports. Failed calls are repeated by the next heartbeat, the watch or the shards.
 
-use std::{cell::Cell, collections::BTreeSet, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures::StreamExt as _;
 use tidewater_proto::{
@@ -25,13 +29,9 @@ use super::{
     heartbeat::HeartbeatStats,
     load::LoadMeter,
     reports::{self, Batch},
-    verification::VerificationRelay,
     watch::{self, WatchState},
 };
-use crate::{
-    shard::{Commands, Full, REPORTS_MAX, ShardCommand, ShardReport},
-    store::identity::Membership,
-};
+use crate::shard::{Commands, Full, REPORTS_MAX, ShardCommand, ShardReport};
 
 /// Interval between heartbeats.
 pub const HEARTBEAT: Duration = Duration::from_millis(200);
@@ -61,6 +61,8 @@ struct Peers {
     feature_level: Option<u32>,
     /// Some shard may hold an order for its background work.
     has_background_order: bool,
+    /// Some shard may hold an order to verify a migration.
+    has_verify_order: bool,
 }
 
 /// State of the server's control thread.
@@ -72,31 +74,18 @@ pub(super) struct ControlLoop {
     pub(super) stats: HeartbeatStats,
     pub(super) shards: Vec<Commands>,
     pub(super) tiering: std::sync::Arc<super::tiering::LatestReport>,
-    pub(super) verification: VerificationRelay,
-}
-
-/// The result of a registration.
-pub(super) struct Joined {
-    pub(super) member: Membership,
-    /// The cluster requests a list of this server's replicas.
-    report_copies: bool,
+    /// Results of migration verifications for the next heartbeat, by volume and segment index.
+    pub(super) verified: RefCell<BTreeMap<(u64, u32), rpc::VerifyResult>>,
 }
 
 /// Registers the server, retrying transient errors indefinitely.
 pub(super) async fn register(
     control: &dyn Control,
     registration: &rpc::RegisterServerRequest,
-) -> Result<Joined, ServerError> {
+) -> Result<rpc::RegisterServerReply, ServerError> {
     loop {
         match control.register(registration.clone()).await {
-            Ok(reply) => {
-                let member = Membership {
-                    cluster: reply.cluster,
-                    server: ServerId(reply.server),
-                    segment_bytes: reply.segment_bytes,
-                };
-                return Ok(Joined { member, report_copies: reply.report_copies });
-            }
+            Ok(reply) => return Ok(reply),
             Err(error) if error.is_transient() => {
                 tracing::info!(%error, "waiting for the metadata cluster");
                 sleep(RETRY_PAUSE).await;
@@ -161,7 +150,7 @@ impl ControlLoop {
                 leaving,
                 servers_hash: known.hash,
                 shares_version: Some(known.shares_version),
-                verified: self.verification.take_results(),
+                verified: self.verified.take().into_values().collect(),
                 supported_level: self.registration.supported_level,
                 ..self.stats.read(self.id, self.environment.clock.now(), &mut load)
             };
@@ -188,19 +177,23 @@ impl ControlLoop {
         mut reply: rpc::HeartbeatReply,
         known: &mut Peers,
     ) -> Result<(), ServerError> {
-        self.verification.order(&reply.verify, &self.shards);
+        if !reply.verify.is_empty() || known.has_verify_order {
+            // Each shard picks its own orders. The next reply repeats any that do not fit.
+            let is_sent = self.broadcast(|| ShardCommand::Verify(reply.verify.clone()));
+            known.has_verify_order = !reply.verify.is_empty() || !is_sent;
+        }
         if let Some(shares) = reply.shares.take() {
             known.shares_version = super::shares::relay(shares, &self.shards);
         }
         if reply.background.is_some() || known.has_background_order {
             let order = reply.background.clone().unwrap_or_default();
-            let send =
-                |shard: &&Commands| shard.try_send(ShardCommand::Background(order.clone())).is_ok();
-            let is_sent = self.shards.iter().filter(send).count() == self.shards.len();
+            let is_sent = self.broadcast(|| ShardCommand::Background(order.clone()));
             known.has_background_order = reply.background.is_some() || !is_sent;
         }
         if reply.probe {
-            self.probe();
+            // A server marked slow gets no writes, so only probes can show that it has recovered. A shard with a
+            // full channel is busy enough to produce samples anyway.
+            self.broadcast(|| ShardCommand::Probe);
         }
         let level = reply.feature_level;
         if !reply.register && known.feature_level != Some(level) {
@@ -225,13 +218,9 @@ impl ControlLoop {
         Ok(())
     }
 
-    /// Has every shard measure its latency. A server marked slow gets no writes, so only probes can show that
-    /// it has recovered.
-    fn probe(&self) {
-        for shard in &self.shards {
-            // A shard with a full channel is busy enough to produce samples anyway.
-            drop(shard.try_send(ShardCommand::Probe));
-        }
+    /// Sends a command to every shard whose channel has room. Returns whether all had room.
+    pub(super) fn broadcast(&self, command: impl Fn() -> ShardCommand) -> bool {
+        self.shards.iter().filter(|shard| shard.try_send(command()).is_err()).count() == 0
     }
 
     /// Registers again under the same run id, and lists the replicas if a restored metadata cluster needs
@@ -241,11 +230,11 @@ impl ControlLoop {
         if !joined.report_copies {
             return Ok(());
         }
-        let Some(fragments) = self.list(ShardCommand::TellFragments).await else { return Ok(()) };
-        let Some(copies) = self.list(ShardCommand::TellCopies).await else { return Ok(()) };
-        let count = copies.len();
+        let Some(fragments) = self.ask(ShardCommand::TellFragments).await else { return Ok(()) };
+        let Some(copies) = self.ask(ShardCommand::TellCopies).await else { return Ok(()) };
+        let (fragments, copies) = (fragments.concat(), copies.concat());
         tracing::info!(
-            copies = count,
+            copies = copies.len(),
             "metadata was restored from backup; reporting local replicas"
         );
         let servers: Vec<u64> = known.iter().map(|address| address.server).collect();
@@ -257,15 +246,18 @@ impl ControlLoop {
         Ok(())
     }
 
-    /// Lists the replicas or fragments of all shards. Returns `None` if a shard has exited or its channel is full.
-    async fn list<T>(&self, ask: fn(oneshot::Sender<Vec<T>>) -> ShardCommand) -> Option<Vec<T>> {
-        let mut copies = Vec::new();
+    /// Collects an answer from every shard. Returns `None` if a shard has exited or its channel is full.
+    pub(super) async fn ask<T>(
+        &self,
+        ask: fn(oneshot::Sender<T>) -> ShardCommand,
+    ) -> Option<Vec<T>> {
+        let mut answers = Vec::new();
         for shard in &self.shards {
-            let (answer, signalled) = oneshot::channel();
-            shard.try_send(ask(answer)).ok()?;
-            copies.extend(signalled.await.ok()?);
+            let (sender, answer) = oneshot::channel();
+            shard.try_send(ask(sender)).ok()?;
+            answers.push(answer.await.ok()?);
         }
-        Some(copies)
+        Some(answers)
     }
 
     fn send_addresses(&self, servers: &[rpc::ServerAddress]) -> Result<(), Full> {
@@ -333,7 +325,8 @@ impl ControlLoop {
                 return Err(ServerError::Failed);
             }
             deleted.extend(batch.deleted);
-            self.verification.record(batch.verified);
+            let verified = batch.verified.into_iter().map(|r| ((r.volume, r.index), r));
+            self.verified.borrow_mut().extend(verified);
             let signalled;
             ((), (), (), signalled, ()) = tokio::join!(
                 self.report_coding(batch.coding),

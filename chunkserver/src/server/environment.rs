@@ -58,12 +58,26 @@ pub(super) trait Control {
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
 }
 
+/// Implements calls to the `Meta` service.
 macro_rules! calls {
     ($($name:ident: $call:ident($request:ident) -> $reply:ident within $timeouts:ident;)*) => {
         $(fn $name(&self, request: rpc::$request) -> Answer<'_, rpc::$reply> {
             Box::pin(self.call($timeouts, move |mut meta| {
                 let request = request.clone();
                 async move { meta.$call(request).await }
+            }))
+        })*
+    };
+}
+
+/// Implements calls to the other services of a meta node.
+macro_rules! service_calls {
+    ($($module:ident::$client:ident::$call:ident($request:ident) -> $reply:ident;)*) => {
+        $(fn $call(&self, request: rpc::$request) -> Answer<'_, rpc::$reply> {
+            Box::pin(self.call_service(CALL, move |channel| {
+                let mut client = rpc::$module::$client::new(channel);
+                let request = request.clone();
+                async move { client.$call(request).await }
             }))
         })*
     };
@@ -79,47 +93,12 @@ impl Control for MetaClient {
         change_set: change_set(ChangeSetRequest) -> ChangeSetReply within CALL;
     }
 
-    fn change_sets(&self, request: rpc::ChangeSetsRequest) -> Answer<'_, rpc::ChangeSetsReply> {
-        Box::pin(self.call_service(CALL, move |channel| {
-            let mut client = rpc::replica_sets_client::ReplicaSetsClient::new(channel);
-            let request = request.clone();
-            async move { client.change_sets(request).await }
-        }))
-    }
-
-    fn report_server(&self, report: rpc::ServerReport) -> Answer<'_, rpc::Empty> {
-        Box::pin(self.call_service(CALL, move |channel| {
-            let mut client = rpc::telemetry_client::TelemetryClient::new(channel);
-            let report = report.clone();
-            async move { client.report_server(report).await }
-        }))
-    }
-
-    fn report_snapshots(&self, request: rpc::ReportSnapshotsRequest) -> Answer<'_, rpc::Empty> {
-        Box::pin(self.call_service(CALL, move |channel| {
-            let mut client = rpc::snapshots_client::SnapshotsClient::new(channel);
-            let request = request.clone();
-            async move { client.report_snapshots(request).await }
-        }))
-    }
-
-    fn report_coding(
-        &self,
-        request: rpc::ReportCodingRequest,
-    ) -> Answer<'_, rpc::ReportCodingReply> {
-        Box::pin(self.call_service(CALL, move |channel| {
-            let mut client = rpc::erasure_client::ErasureClient::new(channel);
-            let request = request.clone();
-            async move { client.report_coding(request).await }
-        }))
-    }
-
-    fn report_tiers(&self, request: rpc::TierReport) -> Answer<'_, rpc::TierOrders> {
-        Box::pin(self.call_service(CALL, move |channel| {
-            let mut client = rpc::tiering_client::TieringClient::new(channel);
-            let request = request.clone();
-            async move { client.report_tiers(request).await }
-        }))
+    service_calls! {
+        replica_sets_client::ReplicaSetsClient::change_sets(ChangeSetsRequest) -> ChangeSetsReply;
+        telemetry_client::TelemetryClient::report_server(ServerReport) -> Empty;
+        snapshots_client::SnapshotsClient::report_snapshots(ReportSnapshotsRequest) -> Empty;
+        erasure_client::ErasureClient::report_coding(ReportCodingRequest) -> ReportCodingReply;
+        tiering_client::TieringClient::report_tiers(TierReport) -> TierOrders;
     }
 
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News> {

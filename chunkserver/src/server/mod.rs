@@ -25,12 +25,12 @@ mod telemetry;
 #[cfg(test)]
 mod tests;
 mod tiering;
-mod verification;
 mod watch;
 
-use std::{future::Future, io, net::SocketAddr, sync::Arc, thread::JoinHandle, time::Duration};
+use std::{cell::RefCell, io, net::SocketAddr, sync::Arc, thread::JoinHandle, time::Duration};
 
 use tidewater_proto::{
+    ids::ServerId,
     lineage,
     meta_client::{MetaClient, MetaError},
     rpc,
@@ -49,7 +49,7 @@ use crate::{
         ShardReport, ShardStart, UsageTable,
     },
     store::{
-        self, OpenError, Recovered, ShardStore, Store, Watchdog,
+        self, OpenError, ShardStore, Store, Watchdog,
         identity::{self, DataDirectory, IdentityError, Membership},
     },
 };
@@ -244,7 +244,8 @@ async fn start(
     if directory.identity.member.is_none() {
         runs::record(&dir, run)?;
         let joined = register(&*environment.control, &registration).await?;
-        directory.join(joined.member)?;
+        let rpc::RegisterServerReply { cluster, server, segment_bytes, .. } = joined;
+        directory.join(Membership { cluster, server: ServerId(server), segment_bytes })?;
     }
     let member = directory.identity.member.clone().expect("set above");
     registration.cluster.clone_from(&member.cluster);
@@ -265,28 +266,37 @@ async fn start(
         counters: listeners.iter().map(|_| Arc::new(counters())).collect(),
         usage,
     };
+
     let (to_server, reports) = mpsc::channel(REPORTS_MAX);
     let access = start_access(&config, &shutdown).map_err(ServerError::Register)?;
     let streams = shard::StreamHub::new(listeners.len());
     let coding = shard::CodingBudget::default();
-    let starting = Starting {
-        config,
-        member,
-        environment,
-        stats,
-        access,
-        streams,
-        coding,
-        to_server,
-        shutdown,
-    };
     let mut shards = Vec::new();
-    for (index, (listener, opened)) in listeners.into_iter().zip(opened?).enumerate() {
-        let (commands, thread) = starting.shard(index, listener, opened)?;
-        shards.push(commands);
-        threads.push(thread);
+    for (index, (listener, (store, recovered))) in listeners.into_iter().zip(opened?).enumerate() {
+        let (to_shard, commands) = Commands::channel();
+        let parts = ShardParts {
+            index,
+            server: member.server,
+            run,
+            cluster: member.cluster.clone(),
+            segment_bytes: member.segment_bytes,
+            timing: config.timing,
+            rebuild: config.rebuild,
+            scrub: config.scrub_bytes_per_second,
+            store,
+            reports: to_server.clone(),
+            hearing: Arc::clone(&stats.hearing),
+            latencies: Arc::clone(&stats.latencies),
+            counters: Arc::clone(&stats.counters[index]),
+        };
+        let (access, shutdown) = (access.clone(), shutdown.clone());
+        let (streams, coding) = (Arc::clone(&streams), coding.clone());
+        let start =
+            ShardStart { parts, recovered, streams, coding, listener, access, commands, shutdown };
+        threads.push(shard::start(start).map_err(ServerError::Thread)?);
+        shards.push(to_shard);
     }
-    let Starting { member, environment, stats, .. } = starting;
+
     registration.recorded_runs = runs::record(&dir, run)?;
     let joined = register(&*environment.control, &registration).await;
     if matches!(&joined, Err(ServerError::Register(error)) if lineage::is_duplicate(error)) {
@@ -296,7 +306,6 @@ async fn start(
     if !(1..=runs::REGISTERED_MAX).contains(&registration.recorded_runs.len()) {
         registration.recorded_runs = runs::registered(&dir, run)?;
     }
-    let verification = verification::VerificationRelay::default();
     let control_loop = ControlLoop {
         id: member.server,
         environment,
@@ -304,7 +313,7 @@ async fn start(
         stats,
         shards,
         tiering: Arc::default(),
-        verification,
+        verified: RefCell::default(),
     };
     Ok((control_loop, reports))
 }
@@ -348,51 +357,6 @@ fn join(threads: Vec<Thread>) {
 
 /// Handle of a shard's thread.
 type Thread = JoinHandle<io::Result<()>>;
-
-/// Start-up state shared by all shards.
-struct Starting {
-    config: ChunkserverConfig,
-    member: Membership,
-    environment: Environment,
-    stats: HeartbeatStats,
-    access: Access,
-    streams: Arc<shard::StreamHub>,
-    coding: shard::CodingBudget,
-    to_server: mpsc::Sender<ShardReport>,
-    shutdown: CancellationToken,
-}
-
-impl Starting {
-    fn shard(
-        &self,
-        index: usize,
-        listener: Bound,
-        (store, recovered): (ShardStore, Vec<Recovered>),
-    ) -> Result<(Commands, Thread), ServerError> {
-        let (to_shard, commands) = Commands::channel();
-        let parts = ShardParts {
-            index,
-            server: self.member.server,
-            run: self.environment.run,
-            cluster: self.member.cluster.clone(),
-            segment_bytes: self.member.segment_bytes,
-            timing: self.config.timing,
-            rebuild: self.config.rebuild,
-            scrub: self.config.scrub_bytes_per_second,
-            store,
-            reports: self.to_server.clone(),
-            hearing: Arc::clone(&self.stats.hearing),
-            latencies: Arc::clone(&self.stats.latencies),
-            counters: Arc::clone(&self.stats.counters[index]),
-        };
-        let (access, shutdown) = (self.access.clone(), self.shutdown.clone());
-        let (streams, coding) = (Arc::clone(&self.streams), self.coding.clone());
-        let start =
-            ShardStart { parts, recovered, streams, coding, listener, access, commands, shutdown };
-        let thread = shard::start(start).map_err(ServerError::Thread)?;
-        Ok((to_shard, thread))
-    }
-}
 
 /// Rejects wildcard listen addresses unless an advertise address is set.
 fn check_addresses(config: &ChunkserverConfig) -> Result<(), ServerError> {

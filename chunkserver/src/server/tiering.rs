@@ -11,10 +11,7 @@ use tidewater_proto::{
     rpc,
     tiering::{TIERS, sum_cells, sum_volumes},
 };
-use tokio::{
-    sync::oneshot,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{HEARTBEAT, control_loop::ControlLoop, heartbeat};
 use crate::{
@@ -60,7 +57,7 @@ pub(super) async fn relay(server: &ControlLoop, level: &Cell<u32>) {
         if level.get() == BASE {
             continue;
         }
-        let Some(summaries) = summaries(server).await else { continue };
+        let Some(summaries) = server.ask(ShardCommand::TierReport).await else { continue };
         let mut report = merge(server, &summaries);
         server.tiering.replace(&mut report, reported_at.elapsed());
         reported_at = Instant::now();
@@ -85,21 +82,9 @@ pub(super) async fn relay(server: &ControlLoop, level: &Cell<u32>) {
             tokio::task::spawn_blocking(|| tiering::fit(samples)).await.unwrap_or_default()
         };
         let orders = Arc::new((orders, classes));
-        for shard in &server.shards {
-            // The next report repeats the orders.
-            drop(shard.try_send(ShardCommand::TierOrders(Arc::clone(&orders))));
-        }
+        // The next report repeats the orders.
+        server.broadcast(|| ShardCommand::TierOrders(Arc::clone(&orders)));
     }
-}
-
-async fn summaries(server: &ControlLoop) -> Option<Vec<TierSummary>> {
-    let mut summaries = Vec::new();
-    for shard in &server.shards {
-        let (answer, summary) = oneshot::channel();
-        shard.try_send(ShardCommand::TierReport(answer)).ok()?;
-        summaries.push(summary.await.ok()?);
-    }
-    Some(summaries)
 }
 
 fn merge(server: &ControlLoop, summaries: &[TierSummary]) -> rpc::TierReport {

@@ -153,7 +153,7 @@ impl Scene {
             stats,
             shards: vec![shard],
             tiering: Arc::default(),
-            verification: super::verification::VerificationRelay::default(),
+            verified: std::cell::RefCell::default(),
         };
         let (to_server, reports) = mpsc::channel(REPORTS_MAX);
         Self { fake, control_loop, commands, to_server, reports }
