@@ -78,10 +78,6 @@ impl<P> NewChunks<P> {
     pub(super) fn drain_crowded(&mut self) -> impl Iterator<Item = PendingWrite<P>> {
         self.crowded.drain(..)
     }
-
-    pub(super) fn into_crowded(self) -> impl Iterator<Item = PendingWrite<P>> {
-        self.crowded.into_iter()
-    }
 }
 
 impl<P: Clone> Replica<P> {

@@ -37,7 +37,7 @@ fn is_among(chunks: &[(u32, u32)], chunk: u32) -> bool {
 }
 
 /// The primary's state for one outgoing transfer.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct OutgoingTransfer {
     id: CopyId,
     /// The learner has the data up to this sequence.
@@ -62,20 +62,7 @@ pub(super) struct OutgoingTransfer {
 
 impl OutgoingTransfer {
     fn new(id: CopyId, (have, missing): LearnerState, commit: Sequence) -> Self {
-        Self {
-            id,
-            have,
-            missing,
-            begun: false,
-            queue: BTreeSet::new(),
-            next: 0,
-            reading: None,
-            unread: BTreeMap::new(),
-            untaken: BTreeSet::new(),
-            cap: commit,
-            ending: None,
-            lacks: None,
-        }
+        Self { id, have, missing, cap: commit, ..Self::default() }
     }
 
     pub(super) fn id(&self) -> CopyId {
@@ -154,8 +141,7 @@ impl<P: Clone> Replica<P> {
         let (last, commit) = (self.log.last(), self.commit);
         let Role::Serving(s) = &self.role else { return };
         let probed = s.peers.iter().filter(|(_, p)| matches!(p.part, Part::Probed));
-        let probed: Vec<_> = probed.map(|(&r, _)| r).collect();
-        for learner in probed {
+        for (&learner, _) in probed {
             self.send(learner, FromPrimary::Commit { last, commit, copy: CopyId::NONE }, out);
         }
     }
@@ -251,7 +237,7 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Effect<P>>,
     ) {
         let commit = self.commit;
-        let at = self.log.position(commit).unwrap_or(self.log.base());
+        let at = self.committed();
         let Some(peer) = self.peer_mut(learner) else { return };
         let Part::Copies(copy) = &mut peer.part else { return };
         if copy.begun {
@@ -284,7 +270,7 @@ impl<P: Clone> Replica<P> {
     /// left.
     pub(super) fn copy_progress(&mut self, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
         self.push(learner, out);
-        let at = self.log.position(self.commit).unwrap_or(self.log.base());
+        let at = self.committed();
         let applied = &self.applied;
         let Role::Serving(s) = &mut self.role else { return };
         // Wait for activation: a transfer of the previous epoch may have sent payload-free entries beyond the

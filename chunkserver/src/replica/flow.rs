@@ -34,13 +34,17 @@ const HELD_BYTES_MAX: u64 = 16 << 20;
 /// A learner is nearly caught up when its committed backlog is at most this size.
 const NEAR_BYTES: u64 = HELD_BYTES_MAX / 2;
 
-/// Size of an entry for flow control, in bytes.
-fn weight<P>(entry: &Entry<P>) -> u64 {
-    let payload = match &entry.change {
+/// Payload size of an entry, as an estimate of its journal size.
+pub(crate) fn entry_bytes<P>(entry: &Entry<P>) -> u64 {
+    match &entry.change {
         Change::Write { extent, .. } => extent.len(),
         Change::Activate | Change::Zero { .. } | Change::Code { .. } => 0,
-    };
-    payload + ENTRY_BYTES
+    }
+}
+
+/// Size of an entry for flow control, in bytes.
+fn weight<P>(entry: &Entry<P>) -> u64 {
+    entry_bytes(entry) + ENTRY_BYTES
 }
 
 /// Flow-control state for a peer that is catching up.
@@ -62,11 +66,7 @@ pub(super) struct Flow {
 impl Flow {
     /// Removes acknowledged entries from the window.
     pub(super) fn received(&mut self, upto: Sequence) {
-        while let Some(&(sequence, weight)) = self.flight.front() {
-            if sequence > upto {
-                return;
-            }
-            self.flight.pop_front();
+        while let Some((_, weight)) = self.flight.pop_front_if(|(sent, _)| *sent <= upto) {
             self.flight_bytes -= weight;
         }
     }

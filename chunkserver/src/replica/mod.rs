@@ -44,6 +44,7 @@ use tidewater_proto::{
     record::{CopyReport, Durability, SegmentRecord},
 };
 
+pub(crate) use self::flow::entry_bytes;
 use self::{
     activation::Activation, applied::Applied, early::EarlyRequest, lease::Granter, log::Log,
     serving::Serving,

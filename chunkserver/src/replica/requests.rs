@@ -457,7 +457,7 @@ impl<P: Clone> Replica<P> {
     pub(super) fn refuse_all(&mut self, mut serving: Serving<P>, out: &mut Vec<Effect<P>>) {
         let reads = serving.reads.into_iter().map(|r| r.id);
         let holds = serving.holds.into_iter().map(|h| h.id);
-        let held = serving.held.into_iter().chain(serving.new_chunks.into_crowded()).map(|h| h.id);
+        let held = serving.held.into_iter().chain(serving.new_chunks.drain_crowded()).map(|h| h.id);
         let refusal = match &self.record {
             Some(r) if r.epoch > serving.epoch => Refusal::WrongEpoch(r.route.clone()),
             Some(_) | None => Refusal::NotPrimary,

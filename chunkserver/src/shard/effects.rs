@@ -14,10 +14,9 @@ use super::{
     capacity::unallocated,
     erasure::{Consumer, Task},
     fragments::TAGS,
-    stats::latency::entry_bytes,
 };
 use crate::{
-    replica::{Effect, Event, Persist},
+    replica::{Effect, Event, Persist, entry_bytes},
     store::{ChunkImage, Completion, ReadError, Record, Ticket},
 };
 

@@ -23,6 +23,7 @@
 //! | `net` | client and peer connections |
 //! | `tiering` | chunk heat and moves between devices |
 //! | `stream` | compression and deduplication of transferred chunks |
+//! | `coder` | the worker that computes for `fragments` and `stream` |
 //! | `verify` | the scrub, the recheck of unreadable chunks and migration verification |
 //! | `background` | block repair, chunk transfer and pacing |
 //! | `stats` | latency samples and usage counters |
@@ -33,6 +34,7 @@ mod admission;
 mod background;
 mod capacity;
 mod channels;
+mod coder;
 mod destage_requests;
 mod effects;
 mod erasure;

@@ -102,7 +102,7 @@ impl Backlog {
 }
 
 /// The reads or the writes of one device.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct FairQueue {
     /// The highest start tag that has been served.
     clock: Tag,
@@ -118,17 +118,9 @@ pub(crate) struct FairQueue {
 
 impl FairQueue {
     pub(super) fn new(credit: u64, window: Window) -> Self {
-        Self {
-            // Late enough for a new volume of any weight to have its full credit.
-            clock: Tag::from(credit) * TAG_SCALE,
-            credit,
-            flows: BTreeMap::new(),
-            shards: Vec::new(),
-            arrivals: 0,
-            waiting: 0,
-            in_flight: 0,
-            window,
-        }
+        // Late enough for a new volume of any weight to have its full credit.
+        let clock = Tag::from(credit) * TAG_SCALE;
+        Self { clock, credit, window, ..Self::default() }
     }
 
     pub(super) fn waiting(&self) -> usize {
@@ -184,10 +176,8 @@ impl FairQueue {
         for backlog in &mut self.shards {
             let requests = std::mem::take(&mut backlog.requests).into_iter();
             let retagged = requests.map(|((tag, number), grant)| {
-                (
-                    (if grant.demand.volume == demand.volume { retag(tag) } else { tag }, number),
-                    grant,
-                )
+                let tag = if grant.demand.volume == demand.volume { retag(tag) } else { tag };
+                ((tag, number), grant)
             });
             backlog.requests = retagged.collect();
         }

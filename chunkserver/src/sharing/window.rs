@@ -43,7 +43,7 @@ struct Baseline {
     rate: f64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Window {
     size: usize,
     initial: usize,
@@ -59,16 +59,7 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn new(initial: usize) -> Self {
-        Self {
-            size: initial,
-            initial,
-            sample: Sample::default(),
-            sampled_at: Time::default(),
-            trial: None,
-            grows: true,
-            pause: 0,
-            last_pause: 0,
-        }
+        Self { size: initial, initial, grows: true, ..Self::default() }
     }
 
     pub(super) fn size(&self) -> usize {

@@ -35,8 +35,9 @@ const SWEEP_MAX: u32 = 256;
 /// Stands in [`Keeper::unsaved`] for the id of a cut being prepared, on which no write depends.
 const PREPARATION: u32 = u32::MAX;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Loading {
+    #[default]
     Wanted,
     Running,
     /// No replica has an intact table. The read is repeated, because one may return.
@@ -74,7 +75,7 @@ pub(super) fn table_write(block: usize, data: Vec<u8>) -> Action<Payload> {
 
 /// The snapshot state of a segment at its serving primary. A new term starts with a new keeper, because the
 /// log may have lost or gained entries.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Keeper {
     segment: SegmentId,
     revision: Revision,
@@ -113,29 +114,7 @@ pub(crate) struct Keeper {
 
 impl Keeper {
     pub(crate) fn new(segment: SegmentId) -> Self {
-        Self {
-            segment,
-            revision: Revision(0),
-            durability: Durability::Sync,
-            set: SnapshotSet::default(),
-            loading: Loading::Wanted,
-            table: Table::default(),
-            is_stored: false,
-            is_behind: true,
-            hold: None,
-            failed_cut: None,
-            unsaved: BTreeSet::new(),
-            save: None,
-            saved: Position::default(),
-            copying: BTreeMap::new(),
-            clearing: Clearing::default(),
-            refused: BTreeMap::new(),
-            needs_pruning: true,
-            garbage: BTreeSet::new(),
-            sweeping: 0..0,
-            paused: None,
-            reported: None,
-        }
+        Self { segment, is_behind: true, needs_pruning: true, ..Self::default() }
     }
 
     /// Takes the segment's newest record. Must precede any other call after the record changes.

@@ -131,11 +131,8 @@ impl Erasure {
             Task::Fragment(FragmentEvent::Fetched { ticket, result }) => {
                 self.fetch_ended(cx, ticket, result);
             }
-            Task::Fragment(FragmentEvent::Built { segment, base, hashes }) => {
-                self.base_written(cx, (segment, base), Some(hashes));
-            }
-            Task::Fragment(FragmentEvent::BuildFailed { segment, base }) => {
-                self.base_written(cx, (segment, base), None);
+            Task::Fragment(FragmentEvent::BuildEnded { segment, base, hashes }) => {
+                self.base_written(cx, (segment, base), hashes);
             }
             Task::Thaws => self.advance_thaws(cx),
             Task::WriteThaw => self.write_thaw(cx),

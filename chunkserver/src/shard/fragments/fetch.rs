@@ -19,7 +19,7 @@ use tidewater_proto::{
 use super::{
     FragmentEvent,
     context::{Context, Message, layout},
-    work::Job,
+    work::Done,
 };
 use crate::{
     fragment::{Gather, Layout, Next, Piece, Source, codec},
@@ -224,8 +224,10 @@ impl Fetches {
                     if fetch.blocks.len() <= INLINE_BLOCKS_MAX {
                         return self.decoded(context, id, codec::decode(layout, column, &from));
                     }
-                    let job = Job::Decode { fetch: id, layout, column, from };
-                    context.shared.workers.give(job, fetch.is_background());
+                    context.shared.workers.give(fetch.is_background(), move || Done::Decoded {
+                        fetch: id,
+                        piece: codec::decode(layout, column, &from),
+                    });
                     return context.turn.notify_one();
                 }
             }

@@ -20,7 +20,7 @@ use tidewater_proto::{
 use super::{
     TAGS,
     context::{Context, Message, layout},
-    work::{Job, Permit},
+    work::{Done, Permit},
 };
 use crate::{
     budget::Class,
@@ -393,7 +393,8 @@ impl Holder {
         };
         match piece {
             Some(piece) if is_put => {
-                context.shared.workers.give(Job::Digest { tag, piece }, true);
+                let digest = move || Done::Digested { tag, digest: piece.digest() };
+                context.shared.workers.give(true, digest);
                 context.turn.notify_one();
             }
             Some(piece) => {

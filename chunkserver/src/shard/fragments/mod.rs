@@ -61,20 +61,9 @@ pub(super) const TAGS: u64 = 1 << 63;
 pub(super) enum FragmentEvent {
     /// The verified data of a [`Service::fetch`]. The refusal is `Busy` while fragments may return, and
     /// `Corrupt` if too few can.
-    Fetched {
-        ticket: u64,
-        result: Result<Payload, Refusal>,
-    },
-    /// Every fragment is durable and verified. `hashes` is indexed by column.
-    Built {
-        segment: SegmentId,
-        base: BaseId,
-        hashes: Vec<FragmentHash>,
-    },
-    BuildFailed {
-        segment: SegmentId,
-        base: BaseId,
-    },
+    Fetched { ticket: u64, result: Result<Payload, Refusal> },
+    /// A build has ended. If every fragment is durable and verified, `hashes` is present and indexed by column.
+    BuildEnded { segment: SegmentId, base: BaseId, hashes: Option<Vec<FragmentHash>> },
 }
 
 /// A shard's counters for erasure-coded data.
@@ -272,13 +261,11 @@ impl Parts {
     fn end_build(&mut self, context: &mut Context<'_>, end: Result<(), BuildError>) {
         let Some(build) = self.take_build() else { return };
         let (segment, base) = (build.segment, build.id());
-        context.emit(match end {
-            Ok(()) => FragmentEvent::Built { segment, base, hashes: build.hashes() },
-            Err(error) => {
-                tracing::warn!(%segment, %base, %error, "cannot build a base");
-                FragmentEvent::BuildFailed { segment, base }
-            }
-        });
+        if let Err(error) = end {
+            tracing::warn!(%segment, %base, %error, "cannot build a base");
+        }
+        let hashes = end.is_ok().then(|| build.hashes());
+        context.emit(FragmentEvent::BuildEnded { segment, base, hashes });
     }
 
     fn end_rebuild(&mut self, context: &Context<'_>, end: Option<End>) {
@@ -305,7 +292,7 @@ impl Service<'_> {
     }
 
     /// Starts writing the fragments of a base that the record lists as building. Returns false if the server is
-    /// busy with another base. Unless the build is aborted, a `Built` or `BuildFailed` event follows.
+    /// busy with another base. Unless the build is aborted, a `BuildEnded` event follows.
     pub(super) fn begin_base(&mut self, base: (SegmentId, BaseId), chunks: ChunkSet) -> bool {
         let build = Build::begin(&self.context, base, chunks);
         build.map(|build| self.parts.build = Some(build)).is_some()

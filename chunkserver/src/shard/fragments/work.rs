@@ -1,22 +1,16 @@
 //! The threads that encode, decode and hash pieces, and the memory budget that a server's shards share.
 
-use std::{
-    collections::VecDeque,
-    io,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-};
+use std::{collections::VecDeque, io, sync::Arc};
 
 use tidewater_proto::erasure::BaseId;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::{
-    fragment::{Hash, Layout, Piece, codec},
+    fragment::{Hash, Piece},
+    shard::coder::Coder,
     store::{
         Execution,
-        executor::{Inbox, Worker, WorkerPool},
+        executor::{Inbox, WorkerPool},
     },
 };
 
@@ -30,26 +24,18 @@ const BACKGROUND_THREADS: usize = 2;
 
 /// A counting semaphore that never waits.
 #[derive(Clone, Debug)]
-pub(super) struct Limit(Arc<AtomicUsize>);
+pub(super) struct Limit(Arc<Semaphore>);
 
 /// One unit of a [`Limit`], returned on drop.
-#[derive(Debug)]
-pub(super) struct Permit(Limit);
+pub(super) type Permit = OwnedSemaphorePermit;
 
 impl Limit {
     fn new(units: usize) -> Self {
-        Self(Arc::new(units.into()))
+        Self(Arc::new(Semaphore::new(units)))
     }
 
     pub(super) fn take(&self) -> Option<Permit> {
-        let taken = self.0.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
-        taken.ok().map(|_| Permit(self.clone()))
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.0.0.fetch_add(1, Relaxed);
+        Arc::clone(&self.0).try_acquire_owned().ok()
     }
 }
 
@@ -65,12 +51,6 @@ impl Default for CodingBudget {
     fn default() -> Self {
         Self { builds: Limit::new(1), rebuilds: Limit::new(1), pieces: Limit::new(SERVED_PIECES) }
     }
-}
-
-pub(super) enum Job {
-    Encode { base: BaseId, stripe: u32, layout: Layout, data: Vec<Piece> },
-    Decode { fetch: u64, layout: Layout, column: usize, from: Vec<(usize, Piece)> },
-    Digest { tag: u64, piece: Piece },
 }
 
 pub(super) enum Done {
@@ -90,49 +70,10 @@ pub(super) enum Done {
     },
 }
 
-struct Coder {
-    jobs: VecDeque<Job>,
-    is_background: bool,
-}
-
-impl Coder {
-    fn new(is_background: bool) -> Self {
-        Self { jobs: VecDeque::new(), is_background }
-    }
-}
-
-impl Worker for Coder {
-    type Job = Job;
-    type Report = Done;
-
-    fn is_background(&self) -> bool {
-        self.is_background
-    }
-
-    fn take(&mut self, job: Job) {
-        self.jobs.push_back(job);
-    }
-
-    fn step(&mut self) -> Option<Done> {
-        Some(match self.jobs.pop_front()? {
-            Job::Encode { base, stripe, layout, data } => {
-                let parity = codec::encode(layout, &data);
-                let with_digest = |piece: Piece| (piece.clone(), piece.digest());
-                let pieces = data.into_iter().chain(parity).map(with_digest).collect();
-                Done::Encoded { base, stripe, pieces }
-            }
-            Job::Decode { fetch, layout, column, from } => {
-                Done::Decoded { fetch, piece: codec::decode(layout, column, &from) }
-            }
-            Job::Digest { tag, piece } => Done::Digested { tag, digest: piece.digest() },
-        })
-    }
-}
-
 /// A shard's worker pools. Client reads have their own, so that they never queue behind a stripe.
 pub(super) struct Workers {
-    foreground: WorkerPool<Coder>,
-    background: WorkerPool<Coder>,
+    foreground: WorkerPool<Coder<Done>>,
+    background: WorkerPool<Coder<Done>>,
     inbox: Arc<Inbox<Done>>,
     unfinished: usize,
 }
@@ -153,10 +94,10 @@ impl Workers {
         Ok(self.inbox.notifier())
     }
 
-    pub(super) fn give(&mut self, job: Job, background: bool) {
+    pub(super) fn give(&mut self, background: bool, job: impl FnOnce() -> Done + Send + 'static) {
         self.unfinished += 1;
         let pool = if background { &mut self.background } else { &mut self.foreground };
-        pool.give(job);
+        pool.give(Box::new(job));
     }
 
     pub(super) fn finished(&mut self) -> VecDeque<Done> {

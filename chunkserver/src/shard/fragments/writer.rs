@@ -16,11 +16,11 @@ use tidewater_proto::{
 use super::{
     context::{Calls, Context, Message, layout},
     fetch::{Fetches, Purpose, Target},
-    work::{BUILD_PIECES, Job, Permit},
+    work::{BUILD_PIECES, Done, Permit},
 };
 use crate::{
     budget::Work,
-    fragment::{Hash, Layout, Piece, fragment_hash},
+    fragment::{Hash, Layout, Piece, codec, fragment_hash},
     replica::Time,
 };
 
@@ -142,8 +142,13 @@ impl Build {
         context.counters.encoded_bytes.fetch_add(CHUNK_BYTES, Relaxed);
         if let Some(data) = pieces.iter().cloned().collect::<Option<Vec<_>>>() {
             self.filling.remove(&stripe);
-            let job = Job::Encode { base: self.base.id, stripe, layout: self.layout, data };
-            context.shared.workers.give(job, true);
+            let (base, layout) = (self.base.id, self.layout);
+            context.shared.workers.give(true, move || {
+                let parity = codec::encode(layout, &data);
+                let with_digest = |piece: Piece| (piece.clone(), piece.digest());
+                let pieces = data.into_iter().chain(parity).map(with_digest).collect();
+                Done::Encoded { base, stripe, pieces }
+            });
             context.turn.notify_one();
         }
     }

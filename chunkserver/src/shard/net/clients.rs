@@ -40,13 +40,7 @@ const REPLY_BYTES_MAX: usize = 64 << 20;
 fn moved_bytes(request: &Request<Payload>) -> u64 {
     match &request.action {
         Action::Read { extent } | Action::ReadSnapshot { extent, .. } => extent.len(),
-        Action::Write { .. }
-        | Action::CopyUp { .. }
-        | Action::MapSnapshot { .. }
-        | Action::Compare { .. }
-        | Action::Zero { .. }
-        | Action::Flush { .. }
-        | Action::Extents { .. } => payload_bytes(request) as u64,
+        _ => payload_bytes(request) as u64,
     }
 }
 

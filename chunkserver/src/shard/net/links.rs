@@ -24,14 +24,6 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 /// Delay after a rejected handshake, such as when the address now belongs to another server or cluster.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
-/// How a connection ended, when there was no I/O error.
-enum Ended {
-    /// The peer closed the connection.
-    Later,
-    /// The handshake was rejected, or a different server answered.
-    Refused,
-}
-
 /// A connection that has completed its handshake.
 struct Open {
     reader: FrameReader,
@@ -61,25 +53,23 @@ async fn keep_link(weak: Weak<RefCell<Shard>>, peer: PeerShard) {
             matches!(&ended, Err(LinkError::Io(e)) if e.kind() == io::ErrorKind::ConnectionRefused);
         shard.borrow_mut().link_down(peer, refused);
         drop(shard);
-        let pause = match ended {
-            Ok(Ended::Refused) => REFUSED_PAUSE,
-            Ok(Ended::Later) | Err(_) => RECONNECT_PAUSE,
-        };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(ended.unwrap_or(RECONNECT_PAUSE)).await;
     }
 }
 
+/// Runs a link until the peer closes it, rejects the handshake or proves to be a different server. Returns the pause
+/// before the next attempt.
 async fn run_link(
     weak: &Weak<RefCell<Shard>>,
     peer: PeerShard,
     address: SocketAddr,
-) -> Result<Ended, LinkError> {
+) -> Result<Duration, LinkError> {
     let Some(link) = open(weak, peer, address, Lane::Prompt).await? else {
-        return Ok(Ended::Refused);
+        return Ok(REFUSED_PAUSE);
     };
     let bulk = keep_bulk(weak.clone(), peer, address);
     let _bulk = AbortOnDropHandle::new(tokio::task::spawn_local(bulk));
-    link.end().await.map(|()| Ended::Later)
+    link.end().await.map(|()| RECONNECT_PAUSE)
 }
 
 /// Maintains the bulk connection while the prompt connection is up.

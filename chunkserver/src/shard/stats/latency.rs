@@ -10,7 +10,6 @@ use std::{
 };
 
 use tidewater_proto::{
-    entry::{Change, Entry, Payload},
     geometry::{BLOCK_BYTES, Extent},
     ids::{ReplicaId, Sequence, ServerId},
     peer::{FromPrimary, PeerMessage, ToPrimary, Wire},
@@ -19,7 +18,7 @@ use tidewater_proto::{
 
 use super::Context;
 use crate::{
-    replica::{Replica, Time},
+    replica::{Replica, Time, entry_bytes},
     shard::{Job, Local, Purpose, ReadJob, Replicas},
     store::{ShardStore, Ticket},
 };
@@ -197,14 +196,6 @@ pub(in crate::shard) struct Stopwatches {
     probes: bool,
     /// Job tag of the local read being timed.
     read: Option<u64>,
-}
-
-/// Payload size of an entry, as an estimate of its journal size.
-pub(in crate::shard) fn entry_bytes(entry: &Entry<Payload>) -> u64 {
-    match &entry.change {
-        Change::Write { extent, .. } => extent.len(),
-        Change::Activate | Change::Zero { .. } | Change::Code { .. } => 0,
-    }
 }
 
 impl Stopwatches {

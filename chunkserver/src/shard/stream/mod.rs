@@ -30,23 +30,16 @@ use self::{
     receiver::{Key, Receiver},
     sender::Sender,
 };
-use super::{Events, Local, Peers, Replicas, Shard, context};
+use super::{Events, Local, Peers, Replicas, Shard, coder::Coder, context};
 use crate::store::{
     Execution, ShardStore,
-    executor::{Inbox, Worker, WorkerPool},
+    executor::{Inbox, WorkerPool},
 };
 
 /// Threads per shard that hash, compress and decompress.
 const THREADS: usize = 2;
 /// While this many jobs are unfinished, the shard neither offers nor stages further images.
 const JOBS_MAX: usize = 256;
-
-enum Job {
-    Survey { id: u64, image: Payload },
-    Pack { id: u64, image: Payload, compressible: bool },
-    Unpack { key: Key, hash: Hash, packed: rpc::PackedImage },
-    Check { key: Key, hash: Hash, image: Payload },
-}
 
 /// A finished job, or a message from a shard of the same server.
 pub(super) enum Report {
@@ -75,42 +68,9 @@ pub(super) enum Report {
     },
 }
 
-#[derive(Default)]
-struct Coder(VecDeque<Job>);
-
-impl Worker for Coder {
-    type Job = Job;
-    type Report = Report;
-
-    fn is_background(&self) -> bool {
-        true
-    }
-
-    fn take(&mut self, job: Job) {
-        self.0.push_back(job);
-    }
-
-    fn step(&mut self) -> Option<Report> {
-        let checked = |key, hash, image: Option<Payload>, failure| {
-            let image = image.filter(|image| codec::hash(image) == hash);
-            Report::Checked { key, image, failure }
-        };
-        Some(match self.0.pop_front()? {
-            Job::Survey { id, image } => Report::Surveyed { id, survey: codec::survey(&image) },
-            Job::Pack { id, image, compressible } => {
-                Report::Packed { id, packed: codec::pack(&image, compressible) }
-            }
-            Job::Unpack { key, hash, packed } => {
-                checked(key, hash, codec::unpack(&packed), Kind::Refused)
-            }
-            Job::Check { key, hash, image } => checked(key, hash, Some(image), Kind::Want),
-        })
-    }
-}
-
 /// A shard's worker pool and its place in the server's hub.
 struct Workers {
-    pool: WorkerPool<Coder>,
+    pool: WorkerPool<Coder<Report>>,
     unfinished: usize,
     hub: Arc<StreamHub>,
     shard: u32,
@@ -125,9 +85,9 @@ impl Workers {
         self.unfinished >= JOBS_MAX
     }
 
-    fn give(&mut self, job: Job) {
+    fn give(&mut self, job: impl FnOnce() -> Report + Send + 'static) {
         self.unfinished += 1;
-        self.pool.give(job);
+        self.pool.give(Box::new(job));
     }
 
     fn reports(&mut self) -> VecDeque<Report> {
@@ -195,7 +155,7 @@ impl Context<'_> {
 impl Streams {
     /// Creates streams that do all work on the caller's thread, deterministically.
     pub(super) fn new(run: RunId) -> Self {
-        let pool = WorkerPool::Inline(Coder::default());
+        let pool = WorkerPool::Inline(Coder::new(true));
         let workers = Workers { pool, unfinished: 0, hub: StreamHub::new(1), shard: 0 };
         Self { workers, sender: Sender::new(run), receiver: Receiver::default() }
     }
@@ -208,7 +168,7 @@ impl Streams {
         shard: usize,
     ) -> io::Result<Arc<Notify>> {
         let inbox = Arc::clone(&hub.inboxes[shard]);
-        let coders = (0..THREADS).map(|_| Coder::default()).collect();
+        let coders = (0..THREADS).map(|_| Coder::new(true)).collect();
         let pool = WorkerPool::start(Execution::Threads, "stream", coders, &inbox)?;
         self.workers = Workers { pool, unfinished: 0, hub, shard: shard as u32 };
         Ok(inbox.notifier())

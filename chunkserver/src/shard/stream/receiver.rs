@@ -12,7 +12,11 @@ use tidewater_proto::{
     rpc::{self, stream_body::Kind},
 };
 
-use super::{Context, Job, Report, Streams, codec::Hash, hub::Location};
+use super::{
+    Context, Report, Streams,
+    codec::{self, Hash},
+    hub::Location,
+};
 use crate::{
     replica::Time,
     shard::{Local, PeerShard, Purpose, ReadJob},
@@ -78,6 +82,11 @@ fn chunk_message(encoded: &[u8], staged: Payload) -> Option<Wire> {
     Some(wire)
 }
 
+/// Compares an image with the offered hash. Runs on a worker thread.
+fn check(key: Key, hash: Hash, image: Option<Payload>, failure: Kind) -> Report {
+    Report::Checked { key, image: image.filter(|image| codec::hash(image) == hash), failure }
+}
+
 /// The outcome of a stream frame.
 #[allow(clippy::large_enum_variant)] // never stored
 pub(in crate::shard) enum Received {
@@ -124,7 +133,7 @@ impl Streams {
         if self.workers.is_full() || !self.receiver.reserve(key, staged) {
             cx.answer(key, Kind::Refused);
         } else if let Some(packed) = body.packed {
-            self.workers.give(Job::Unpack { key, hash, packed });
+            self.workers.give(move || check(key, hash, codec::unpack(&packed), Kind::Refused));
         } else if let Some(location) = self.locate(cx, &hash, &body) {
             let workers = &self.workers;
             let loan = Loan { shard: workers.shard, key };
@@ -170,7 +179,7 @@ impl Streams {
             return cx.answer(key, Kind::Refused);
         };
         match image {
-            Some(image) => self.workers.give(Job::Check { key, hash, image }),
+            Some(image) => self.workers.give(move || check(key, hash, Some(image), Kind::Want)),
             None => cx.answer(key, Kind::Want),
         }
     }

@@ -18,7 +18,10 @@ use tidewater_proto::{
     rpc::{self, stream_body::Kind},
 };
 
-use super::{Job, Workers, codec::Survey};
+use super::{
+    Report, Workers,
+    codec::{self, Survey},
+};
 use crate::{replica::Time, shard::Outlet};
 
 /// An image is sent as it is once the connection has been idle this long without a reply.
@@ -64,7 +67,8 @@ impl Image {
 
     fn pack(&mut self, workers: &mut Workers, compressible: bool) {
         self.stage = Stage::Working;
-        workers.give(Job::Pack { id: self.body.id, image: self.payload.clone(), compressible });
+        let (id, image) = (self.body.id, self.payload.clone());
+        workers.give(move || Report::Packed { id, packed: codec::pack(&image, compressible) });
     }
 }
 
@@ -101,6 +105,7 @@ impl Totals {
     }
 }
 
+#[derive(Default)]
 pub(in crate::shard) struct Sender {
     queues: BTreeMap<ReplicaId, Queue>,
     images: BTreeMap<u64, Image>,
@@ -111,8 +116,7 @@ pub(in crate::shard) struct Sender {
 impl Sender {
     /// Ids start from the random `run`, so that a reply meant for an earlier process matches no image.
     pub(super) fn new(run: RunId) -> Self {
-        let (queues, images) = (BTreeMap::new(), BTreeMap::new());
-        Self { queues, images, last_id: run.0.rotate_left(32), totals: Totals::default() }
+        Self { last_id: run.0.rotate_left(32), ..Self::default() }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -172,8 +176,8 @@ impl Sender {
         let payload =
             image.take_if(|p| p.data.len() as u64 == CHUNK_BYTES && !workers.is_full())?;
         self.last_id = self.last_id.wrapping_add(1);
-        let id = self.last_id;
-        workers.give(Job::Survey { id, image: payload.clone() });
+        let (id, surveyed) = (self.last_id, payload.clone());
+        workers.give(move || Report::Surveyed { id, survey: codec::survey(&surveyed) });
         let body = rpc::StreamBody {
             id,
             replica: wire.to.0,
