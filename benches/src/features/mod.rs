@@ -47,7 +47,7 @@ pub(crate) enum Feature {
     Migration(migration::Args),
     /// A FUSE mount against the gateway, and the pauses when its server is killed
     Mount(mount::Args),
-    /// The volume planner: early moves, SLO violations, and the cost of forecasts
+    /// Prediction: early moves, SLO violations, and the cost of forecasts
     Predict(predict::Args),
     /// Three chunkservers that each hold every segment of a large volume
     Scale(scale::Args),

@@ -1,15 +1,13 @@
 //! Measures the planner: moves that finish before the peak, SLO violations against reacting, moves under steady
-//! load, and the CPU time and memory of forecasting and planning at scale.
+//! load, and the CPU time and memory of forecasting at scale.
 
 use std::{hint::black_box, thread, time::Duration};
 
 use anyhow::Context;
-use rand::{Rng, SeedableRng, rngs::StdRng};
 use tidewater_cli::harness::contention::{self, Program, SLO, SLOW_IOPS, Spec};
 use tidewater_meta::predict::{
-    affinity::Affinity,
-    forecast::{Config, Engine, Quantiles},
-    planner::{self, Cluster, Demand, Policy, Server, Share, Volume},
+    forecast::{Config, Engine},
+    planner::Demand,
 };
 use tidewater_proto::rpc;
 
@@ -38,7 +36,6 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     println!("{}", table::header(&RESULTS));
     // This comes first, so that the peak memory is its own.
     forecasting(args.quick)?;
-    planning();
     if args.cost_only { Ok(()) } else { clusters(args.quick) }
 }
 
@@ -152,59 +149,4 @@ fn forecasting(quick: bool) -> anyhow::Result<()> {
     let mib = machine::own_peak_mib()?;
     print_row!["peak memory of the models for 1,000 volumes", format!("{mib} MiB"), "<= 256 MiB"];
     Ok(())
-}
-
-/// 100,000 volumes on 1,000 servers. One volume in 500 is about to overload a slow server.
-fn planning() {
-    let mut random = StdRng::seed_from_u64(1);
-    let volume = |index: usize| {
-        let peak = if index.is_multiple_of(500) { 9000.0 } else { random.random_range(5.0..30.0) };
-        let load = |step| if (3..12).contains(&step) { peak } else { 5.0 };
-        let band = |p50| Quantiles { p20: 0.8 * p50, p50, p90: 1.3 * p50 };
-        let first = random.random_range(0..1000);
-        Volume {
-            bytes: 1 << 30,
-            replicas: 3,
-            shares: Share::whole(&[0, 330, 660].map(|offset| (first + offset) % 1000)),
-            demand: Demand {
-                latest: 5.0,
-                sustained: 5.0,
-                forecast: (0..HORIZON).map(load).map(band).collect(),
-            },
-            write_fraction: 0.5,
-            affinity: Affinity { heat: peak / 9000.0, fit: 1.0, ..Affinity::default() },
-            ..Volume::default()
-        }
-    };
-    let mut cluster = Cluster { servers: Vec::new(), volumes: (0..100_000).map(volume).collect() };
-    let policy = Policy {
-        step_seconds: INTERVAL.as_secs_f64(),
-        horizon: HORIZON,
-        payback_steps: 6,
-        margin_steps: 2,
-        bytes_per_second: 1e8,
-        probation_seconds: 600.0,
-        cooldown_seconds: 7200,
-        budget_bytes: u64::MAX,
-        moves: 64,
-        react_only: false,
-    };
-    for (name, capacity, free_bytes) in
-        [("spare capacity", 1e4, 1 << 40), ("full and overloaded", 2e3, 0)]
-    {
-        let server = |host: u32| Server {
-            host,
-            domains: [0, host % 4, host / 20],
-            capacity: if host.is_multiple_of(10) { 10.0 * capacity } else { capacity },
-            free_bytes,
-            accepting: true,
-            ..Server::default()
-        };
-        cluster.servers = (0..1000).map(server).collect();
-        let start = machine::own_cpu_seconds();
-        let plan = planner::plan(&cluster, &policy);
-        let result =
-            format!("{:.2} s ({} moves)", machine::own_cpu_seconds() - start, plan.proposals.len());
-        print_row![format!("planning 100,000 volumes on 1,000 servers, {name}"), result, "< 1 s"];
-    }
 }

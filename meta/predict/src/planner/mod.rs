@@ -1,14 +1,13 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The terms in which the planner reads load and explains its decisions.
 
-mod compat;
 mod demand;
 mod explain;
 
 use tidewater_proto::numeric::Backoff;
 
 #[doc(hidden)]
-pub use compat::{Cluster, Outcome, Plan, Policy, Proposal, Server, Share, Volume, plan};
+pub use crate::compat::{Cluster, Outcome, Plan, Policy, Proposal, Server, Share, Volume, plan};
 pub use demand::{Demand, Objective};
 pub use explain::{Destination, Explanation, Hold, Reason, Verdict};
 

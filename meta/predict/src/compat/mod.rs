@@ -17,7 +17,7 @@ pub use input::{Cluster, Policy, Server, Share, Volume};
 pub use ledger::Outcome;
 use load::{Loads, Window, highest};
 
-use super::{
+use crate::planner::{
     Demand, Destination, Explanation, Hold, Objective, Reason, UTILISATION_MAX, Verdict,
     cooldown_seconds,
 };
