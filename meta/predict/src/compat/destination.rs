@@ -2,7 +2,7 @@
 
 use super::{
     Destination, Server, Share, Verdict, Volume,
-    load::{Loads, Window, highest},
+    load::{Loads, Window},
 };
 
 /// The number of migrations that one server takes part in at a time.
@@ -22,11 +22,9 @@ const LOSSES: [Verdict; 4] =
 /// Which servers a search may use.
 #[derive(Clone, Copy)]
 pub(super) enum Scope<'a> {
-    /// The servers that hold the whole volume, so that only the primary changes.
-    Holders,
     /// Any server with space and headroom.
     Anywhere,
-    /// Any server that would qualify if its other volumes left.
+    /// Any server with headroom, even if other volumes must first free its space.
     IfVacated,
     /// Any qualifying server except these.
     Outside(&'a [usize]),
@@ -53,61 +51,47 @@ pub(super) struct Search<'a> {
     pub(super) volume: &'a Volume,
     pub(super) window: &'a Window,
     pub(super) scope: Scope<'a>,
+    /// The bytes that the round may still copy.
+    pub(super) budget_bytes: u64,
 }
 
 impl Search<'_> {
     /// Returns the best replica set, primary first.
     pub(super) fn run(&self) -> Option<Vec<usize>> {
+        let source = self.loads.source_utilisation(self.volume, self.window);
         let mut chosen = Vec::new();
         for _ in 0..self.volume.replicas.max(1) {
-            let offers = self.offers(&chosen).filter(|offer| offer.obstacle.is_none());
-            let best = offers.min_by(|a, b| a.penalty().total_cmp(&b.penalty()))?;
+            let best = (0..self.servers.len())
+                .filter(|server| !chosen.contains(server))
+                .map(|server| self.offer(server, &chosen, source))
+                .filter(|offer| offer.obstacle.is_none())
+                .min_by(|a, b| a.penalty().total_cmp(&b.penalty()))?;
             chosen.push(best.server);
         }
         Some(chosen)
     }
 
-    /// Returns the servers of `targets` that lack space or headroom.
-    pub(super) fn blocked(&self, targets: &[usize]) -> Vec<usize> {
-        let source = self.loads.source_utilisation(self.volume, self.window);
-        let offers = (0..targets.len()).map(|i| self.offer(targets[i], &targets[..i], source));
-        offers.filter(|offer| offer.obstacle.is_some()).map(|offer| offer.server).collect()
-    }
-
-    /// Assesses the remaining servers for the slot after `chosen`.
-    fn offers(&self, chosen: &[usize]) -> impl Iterator<Item = Offer> {
-        let source = self.loads.source_utilisation(self.volume, self.window);
-        let servers: Vec<_> = match self.scope {
-            Scope::Holders => self.volume.shares.iter().map(|share| share.server).collect(),
-            _ => (0..self.servers.len()).collect(),
-        };
-        let remaining = servers.into_iter().filter(|server| !chosen.contains(server));
-        remaining.map(move |server| self.offer(server, chosen, source))
-    }
-
+    /// Assesses a server for the slot after `chosen`.
     fn offer(&self, index: usize, chosen: &[usize], source_utilisation: f64) -> Offer {
         let (volume, server, primary) = (self.volume, &self.servers[index], chosen.is_empty());
         let share = Share { server: index, reads: f32::from(primary), writes: 1.0, data: 1.0 };
         let weight = volume.weight(&share);
-        let utilisation = self.loads.utilisation(volume, index, weight, self.window);
+        let utilisation = self.loads.peak(volume, share, self.window);
         // A load that saturates any server still gains from one that is much faster.
         let relief = if source_utilisation > 1.0 { source_utilisation / 2.0 } else { 0.0 };
-        let limit = self.loads.limit_with(volume, index, weight).max(relief);
+        let limit = self.loads.limit(volume, index).max(relief);
         let missing = volume.missing_bytes(index);
         let peers = || chosen.iter().map(|&peer| &self.servers[peer]);
-        let alone = || {
-            let demand = self.window.clone().map(|step| self.loads.demand(volume, step).p90.into());
-            weight * highest(demand) / server.capacity
-        };
+        // A handover that can start is better than any copy that cannot.
+        let copy_penalty = if missing > self.budget_bytes { 1e6 } else { COPY_PENALTY };
         let obstacle = match self.scope {
-            Scope::Holders if missing > 0 => Some(Verdict::NeedsCopy),
             Scope::Outside(servers) if servers.contains(&index) => Some(Verdict::Vacating),
             _ if !server.accepting => Some(Verdict::Unavailable),
-            Scope::Holders if !primary => None,
             _ if peers().any(|peer| peer.host == server.host) => Some(Verdict::SameHost),
             _ if missing > 0 && server.migrations >= MIGRATIONS_MAX => Some(Verdict::Migrating),
-            Scope::IfVacated => (alone() > limit).then_some(Verdict::NoHeadroom),
-            _ if missing > server.free_bytes => Some(Verdict::NoSpace),
+            Scope::Anywhere | Scope::Outside(_) if missing > server.free_bytes => {
+                Some(Verdict::NoSpace)
+            }
             _ => (weight > 0.0 && utilisation > limit).then_some(Verdict::NoHeadroom),
         };
         let shared = |peer: &Server| -> f64 {
@@ -119,7 +103,7 @@ impl Search<'_> {
             if weight > 0.0 { utilisation } else { 0.1 * utilisation.min(1.0) },
             peers().map(shared).sum(),
             if primary { DISTANCE_PENALTY * self.distance(index) } else { 0.0 },
-            COPY_PENALTY * missing as f64 / volume.bytes.max(1) as f64,
+            copy_penalty * missing as f64 / volume.bytes.max(1) as f64,
         ];
         Offer { server: index, utilisation, penalties, obstacle }
     }

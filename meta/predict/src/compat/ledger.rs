@@ -28,8 +28,8 @@ impl Outcome {
         source: &[Share],
     ) {
         let (volume, now) = (&cluster.volumes[volume], Policy { horizon: 0, ..policy.clone() });
-        let steps = Loads::new(cluster, &now).gain(volume, source, &volume.shares, &(0..=0));
-        self.realised_gain_seconds += steps * policy.step_seconds;
+        let loads = Loads::new(cluster, &now);
+        self.realised_gain_seconds += loads.gain(volume, source, &volume.shares, 0);
         self.actual.resize(index, None);
         self.actual.push(Some(volume.demand.at(0).p50));
     }

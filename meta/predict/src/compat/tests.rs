@@ -106,6 +106,16 @@ fn moves_only_the_primary_when_that_is_enough() {
 }
 
 #[test]
+fn hands_over_when_the_budget_covers_no_copy() {
+    let cluster = cluster(vec![Volume { write_fraction: 0.15, ..volume(&[0, 1, 4], 2) }]);
+    let targets = |budget_bytes| {
+        plan(&cluster, &Policy { budget_bytes, ..policy() }).proposals.remove(0).targets
+    };
+    assert_eq!(targets(2 * SIZE), [4, 3, 5]);
+    assert_eq!(targets(0), [4, 0, 1]);
+}
+
+#[test]
 fn the_highest_score_gets_scarce_space() {
     let mut cluster = cluster(vec![volume(&SLOW, 4), volume(&SLOW, 4)]);
     set_fast_space(&mut cluster, SIZE);

@@ -54,7 +54,7 @@ pub struct Explanation {
 pub struct Destination {
     /// The server's name.
     pub server: String,
-    /// Peak utilisation with the volume, at the 90th percentile of the forecast.
+    /// Forecast peak utilisation with the volume.
     pub utilisation: f64,
     /// The result.
     pub verdict: Verdict,
