@@ -305,14 +305,8 @@ impl SimMeta {
         let record = self.state.segment(segment)?;
         let member = record.members.iter().find(|m| m.server == to)?;
         (member.replica != record.primary).then(|| {
-            Command(Entry::ChangeSet(ChangeSet {
-                segment,
-                expected_epoch: record.epoch,
-                change: SetChange::Handover { to: member.replica },
-                proposer: None,
-                actor: "operator".to_owned(),
-                reason: String::new(),
-            }))
+            let change = SetChange::Handover { to: member.replica };
+            Command(Entry::ChangeSet(ChangeSet::of(record, change, "operator", "")))
         })
     }
 

@@ -180,14 +180,7 @@ fn handover(record: &SegmentRecord, to: ServerId) -> Transfer {
 }
 
 fn change_set(record: &SegmentRecord, change: SetChange, reason: &str) -> Command {
-    Command::ChangeSet(ChangeSet {
-        segment: record.segment,
-        expected_epoch: record.epoch,
-        change,
-        proposer: None,
-        actor: REPAIR.to_owned(),
-        reason: reason.to_owned(),
-    })
+    Command::ChangeSet(ChangeSet::of(record, change, REPAIR, reason))
 }
 
 fn add_learner(record: &SegmentRecord, source: LearnerSource, reason: &str) -> Command {

@@ -19,7 +19,7 @@ impl Retention {
     /// A subject and a message for each snapshot that is overdue. The parent of a clone is kept on purpose.
     pub(crate) fn blocked(&mut self, state: &State, now: Millis) -> Vec<(String, String)> {
         let tables = &state.snapshots;
-        let readers = state.attachments.iter().map(|(_, row)| row).filter(|row| row.snapshot != 0);
+        let readers = state.attachments.values().filter(|row| row.snapshot != 0);
         let read: BTreeSet<_> =
             readers.map(|row| SnapshotKey { volume: row.volume, id: row.snapshot }).collect();
         let (before, mut found) = (std::mem::take(&mut self.0), Vec::new());

@@ -9,7 +9,7 @@ use tidewater_proto::{
     erasure::FragmentDescription,
     feature_level::{BASE, DATA_SERVICES, RELEASE_0_2, SEGMENT_PLANNING, SUPPORTED},
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
-    record::{CopyReport, Durability, SetChange},
+    record::{CopyReport, Durability, SegmentRecord, SetChange},
 };
 
 use super::{
@@ -263,6 +263,15 @@ pub(crate) struct ChangeSet {
     pub(crate) proposer: Option<ServerId>,
     pub(crate) actor: String,
     pub(crate) reason: String,
+}
+
+impl ChangeSet {
+    /// A change by the leader or an operator, which is rejected if the segment has left the epoch of `record`.
+    pub(crate) fn of(record: &SegmentRecord, change: SetChange, actor: &str, reason: &str) -> Self {
+        let (segment, expected_epoch) = (record.segment, record.epoch);
+        let (actor, reason) = (actor.to_owned(), reason.to_owned());
+        Self { segment, expected_epoch, change, proposer: None, actor, reason }
+    }
 }
 
 /// Adds a learner: a replica that receives writes but is not yet a member.

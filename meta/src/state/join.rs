@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::feature_level;
 
 use super::{
+    named::named,
     outcome::Rejected,
     table::{Single, tables},
 };
@@ -43,28 +44,20 @@ pub(crate) struct Invitation {
     pub(crate) sealed: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Stage {
-    Unused,
-    /// Claimed by a machine that has not finished.
-    Joining,
-    Used,
-    Expired,
-    Deleted,
+named! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub(crate) enum Stage {
+        Unused = "unused",
+        /// Claimed by a machine that has not finished.
+        Joining = "joining",
+        Used = "used",
+        Expired = "expired",
+        Deleted = "deleted",
+    }
 }
 
 impl Stage {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Unused => "unused",
-            Self::Joining => "joining",
-            Self::Used => "used",
-            Self::Expired => "expired",
-            Self::Deleted => "deleted",
-        }
-    }
-
     pub(crate) fn is_open(self) -> bool {
         matches!(self, Self::Unused | Self::Joining)
     }

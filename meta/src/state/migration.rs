@@ -18,7 +18,7 @@ use tidewater_proto::{
     record::{Member, SegmentRecord},
 };
 
-use super::{State, rows::Tier, table::tables};
+use super::{State, named::named, rows::Tier, table::tables};
 
 tables! {
     /// At most one migration runs per volume.
@@ -30,39 +30,26 @@ tables! {
     homes: VolumeId => Home = 16,
 }
 
-/// The state of a migration. The forward states are declared in order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Phase {
-    Planned,
-    Copying,
-    Verifying,
-    Switching,
-    Probation,
-    Retiring,
-    Done,
-    RollingBack,
-    RolledBack,
-    /// Ended by a purge, a forced recovery or a metadata restore.
-    Cancelled,
+named! {
+    /// The state of a migration. The forward states are declared in order.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub(crate) enum Phase {
+        Planned = "planned",
+        Copying = "copying",
+        Verifying = "verifying",
+        Switching = "switching",
+        Probation = "probation",
+        Retiring = "retiring",
+        Done = "done",
+        RollingBack = "rolling-back",
+        RolledBack = "rolled-back",
+        /// Ended by a purge, a forced recovery or a metadata restore.
+        Cancelled = "cancelled",
+    }
 }
 
 impl Phase {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Planned => "planned",
-            Self::Copying => "copying",
-            Self::Verifying => "verifying",
-            Self::Switching => "switching",
-            Self::Probation => "probation",
-            Self::Retiring => "retiring",
-            Self::Done => "done",
-            Self::RollingBack => "rolling-back",
-            Self::RolledBack => "rolled-back",
-            Self::Cancelled => "cancelled",
-        }
-    }
-
     /// The following state, or `None` for a final state.
     pub(crate) fn next(self) -> Option<Self> {
         match self {
@@ -82,26 +69,16 @@ impl Phase {
     }
 }
 
-/// Why a migration was started.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Reason {
-    Manual,
-    Predicted,
-    Reactive,
-    MakeRoom,
-    Rebalance,
-}
-
-impl Reason {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Manual => "manual",
-            Self::Predicted => "predicted",
-            Self::Reactive => "reactive",
-            Self::MakeRoom => "make-room",
-            Self::Rebalance => "rebalance",
-        }
+named! {
+    /// Why a migration was started.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub(crate) enum Reason {
+        Manual = "manual",
+        Predicted = "predicted",
+        Reactive = "reactive",
+        MakeRoom = "make-room",
+        Rebalance = "rebalance",
     }
 }
 
@@ -365,11 +342,11 @@ pub(crate) struct Release {
 impl Tables {
     /// All finished migrations, then all running ones.
     pub(crate) fn all(&self) -> impl Iterator<Item = &MigrationRow> {
-        self.history.iter().map(|(_, row)| row).chain(self.running.iter().map(|(_, row)| row))
+        self.history.values().chain(self.running.values())
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<&MigrationRow> {
-        let running = || self.running.iter().map(|(_, row)| row).find(|row| row.id == id);
+        let running = || self.running.values().find(|row| row.id == id);
         self.history.get(&id).or_else(running)
     }
 

@@ -13,6 +13,7 @@ pub(crate) mod job;
 pub(crate) mod join;
 pub(crate) mod limits;
 pub(crate) mod migration;
+pub(crate) mod named;
 pub(crate) mod outcome;
 pub(crate) mod predict;
 pub(crate) mod quota;
@@ -319,6 +320,11 @@ impl State {
     /// The volume outside the trash that has this name.
     pub(crate) fn volume_named(&self, name: &str) -> Option<&VolumeRow> {
         self.volumes.get(self.index.names.get(name)?)
+    }
+
+    /// The name of a volume, or an empty string if it does not exist.
+    pub(crate) fn volume_name(&self, id: VolumeId) -> &str {
+        self.volumes.get(&id).map_or("", |row| &row.name)
     }
 
     /// Attachments of `volume`, oldest first.

@@ -16,6 +16,7 @@ use tidewater_proto::{
 use super::{
     State,
     migration::{Reason, Start},
+    named::named,
     table::{Single, tables},
 };
 use crate::predict::planner::cooldown_seconds;
@@ -39,31 +40,24 @@ tables! {
     days: u64 => Day = 35,
 }
 
-/// What happens to a move that the planner recommends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Mode {
-    /// The planner does not run. Forecasts and scores continue.
-    Off,
-    /// The decision is recorded and nothing moves.
-    Shadow,
-    /// The decision waits for an operator.
-    Approve,
-    /// The decision is carried out at once.
-    Auto,
+named! {
+    /// What happens to a move that the planner recommends.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub(crate) enum Mode {
+        /// The planner does not run. Forecasts and scores continue.
+        Off = "off",
+        /// The decision is recorded and nothing moves.
+        Shadow = "shadow",
+        /// The decision waits for an operator.
+        Approve = "approve",
+        /// The decision is carried out at once.
+        Auto = "auto",
+    }
 }
 
 impl Mode {
     pub(crate) const ALL: [Self; 4] = [Self::Off, Self::Shadow, Self::Approve, Self::Auto];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Off => "off",
-            Self::Shadow => "shadow",
-            Self::Approve => "approve",
-            Self::Auto => "auto",
-        }
-    }
 }
 
 /// The settings that an operator has chosen.
@@ -171,25 +165,15 @@ pub(crate) struct Standing {
     pub(crate) shadowed_handover_ms: Option<u64>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Status {
-    Shadow,
-    Pending,
-    Started,
-    Vetoed,
-    Expired,
-}
-
-impl Status {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Shadow => "shadow",
-            Self::Pending => "pending",
-            Self::Started => "started",
-            Self::Vetoed => "vetoed",
-            Self::Expired => "expired",
-        }
+named! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub(crate) enum Status {
+        Shadow = "shadow",
+        Pending = "pending",
+        Started = "started",
+        Vetoed = "vetoed",
+        Expired = "expired",
     }
 }
 
@@ -349,7 +333,7 @@ impl State {
 
     /// When each volume's last migration ended. Rebalancing does not count.
     pub(crate) fn last_moves(&self) -> BTreeMap<VolumeId, u64> {
-        let rows = self.migrations.history.iter().map(|(_, row)| row);
+        let rows = self.migrations.history.values();
         let moves = rows.filter(|row| row.spec.reason != Reason::Rebalance);
         moves.filter_map(|row| Some((row.spec.volume, row.ended_ms()?))).collect()
     }
@@ -411,7 +395,7 @@ impl State {
     }
 
     pub(crate) fn pending_decisions(&self) -> impl Iterator<Item = &DecisionRow> {
-        let rows = self.predict.decisions.iter().map(|(_, row)| row);
+        let rows = self.predict.decisions.values();
         rows.filter(|row| row.status == Status::Pending)
     }
 }

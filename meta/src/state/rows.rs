@@ -9,7 +9,7 @@ use tidewater_proto::{
     record::{CopyReport, Durability, ServerAddress},
 };
 
-use super::handover::Handover;
+use super::{handover::Handover, named::named};
 
 /// The cluster's constants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -281,60 +281,62 @@ pub(crate) struct ReplicaRow {
     pub(crate) copy: CopyReport,
 }
 
-/// The type of an audit event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum EventKind {
-    ClusterCreated,
-    ClusterRestored,
-    ServerRegistered,
-    ServerRestarted,
-    ServerCordoned,
-    ServerUncordoned,
-    ServerDrained,
-    ServerSlow,
-    ServerWell,
-    ServerRemoved,
-    DeviceChanged,
-    VolumeCreated,
-    VolumeResized,
-    VolumeRenamed,
-    VolumeDeleted,
-    VolumeRestored,
-    VolumePurged,
-    VolumeUnpinned,
-    Attached,
-    Detached,
-    HandoverChanged,
-    SegmentPlaced,
-    MemberRemoved,
-    MemberLost,
-    MemberDamaged,
-    MemberPromoted,
-    PromotionWithdrawn,
-    PrimaryMoved,
-    PrimaryReplaced,
-    SetForced,
-    LearnerAdded,
-    CopyRetired,
-    FeatureLevelRaised,
-    ReplicasChanged,
-    JobChanged,
-    BackupChanged,
-    JoinTokenChanged,
-    LimitsChanged,
-    QuotaChanged,
-    MigrationChanged,
-    SnapshotChanged,
-    SloChanged,
-    RevocationsPublished,
-    PredictChanged,
-    DecisionChanged,
-    TierPolicyChanged,
-    CodingChanged,
-    BaseChanged,
-    FragmentChanged,
-    ProgramChanged,
+named! {
+    /// The type of an audit event.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub(crate) enum EventKind {
+        ClusterCreated = "cluster-created",
+        ClusterRestored = "cluster-restored",
+        ServerRegistered = "server-registered",
+        ServerRestarted = "server-restarted",
+        ServerCordoned = "server-cordoned",
+        ServerUncordoned = "server-uncordoned",
+        ServerDrained = "server-drained",
+        ServerSlow = "server-slow",
+        ServerWell = "server-well",
+        ServerRemoved = "server-removed",
+        DeviceChanged = "device-changed",
+        VolumeCreated = "volume-created",
+        VolumeResized = "volume-resized",
+        VolumeRenamed = "volume-renamed",
+        VolumeDeleted = "volume-deleted",
+        VolumeRestored = "volume-restored",
+        VolumePurged = "volume-purged",
+        VolumeUnpinned = "volume-unpinned",
+        Attached = "attached",
+        Detached = "detached",
+        HandoverChanged = "handover-changed",
+        SegmentPlaced = "segment-placed",
+        MemberRemoved = "member-removed",
+        MemberLost = "member-lost",
+        MemberDamaged = "member-damaged",
+        MemberPromoted = "member-promoted",
+        PromotionWithdrawn = "promotion-withdrawn",
+        PrimaryMoved = "primary-moved",
+        PrimaryReplaced = "primary-replaced",
+        SetForced = "set-forced",
+        LearnerAdded = "learner-added",
+        CopyRetired = "copy-retired",
+        FeatureLevelRaised = "feature-level-raised",
+        ReplicasChanged = "replicas-changed",
+        JobChanged = "job-changed",
+        BackupChanged = "backup-changed",
+        JoinTokenChanged = "join-token-changed",
+        LimitsChanged = "limits-changed",
+        QuotaChanged = "quota-changed",
+        MigrationChanged = "migration-changed",
+        SnapshotChanged = "snapshot-changed",
+        SloChanged = "slo-changed",
+        RevocationsPublished = "revocations-published",
+        PredictChanged = "predict-changed",
+        DecisionChanged = "decision-changed",
+        TierPolicyChanged = "tier-policy-changed",
+        CodingChanged = "coding-changed",
+        BaseChanged = "base-changed",
+        FragmentChanged = "fragment-changed",
+        ProgramChanged = "program-changed",
+    }
 }
 
 /// One line of the audit trail.
@@ -350,64 +352,6 @@ pub(crate) struct EventRow {
     /// Number of segment changes that this event summarises, or 0 for an ordinary event.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) summarised: u64,
-}
-
-impl EventKind {
-    /// The kind as written in listings.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::ClusterCreated => "cluster-created",
-            Self::ClusterRestored => "cluster-restored",
-            Self::ServerRegistered => "server-registered",
-            Self::ServerRestarted => "server-restarted",
-            Self::ServerCordoned => "server-cordoned",
-            Self::ServerUncordoned => "server-uncordoned",
-            Self::ServerDrained => "server-drained",
-            Self::ServerSlow => "server-slow",
-            Self::ServerWell => "server-well",
-            Self::ServerRemoved => "server-removed",
-            Self::DeviceChanged => "device-changed",
-            Self::VolumeCreated => "volume-created",
-            Self::VolumeResized => "volume-resized",
-            Self::VolumeRenamed => "volume-renamed",
-            Self::VolumeDeleted => "volume-deleted",
-            Self::VolumeRestored => "volume-restored",
-            Self::VolumePurged => "volume-purged",
-            Self::VolumeUnpinned => "volume-unpinned",
-            Self::Attached => "attached",
-            Self::Detached => "detached",
-            Self::HandoverChanged => "handover-changed",
-            Self::SegmentPlaced => "segment-placed",
-            Self::MemberRemoved => "member-removed",
-            Self::MemberLost => "member-lost",
-            Self::MemberDamaged => "member-damaged",
-            Self::MemberPromoted => "member-promoted",
-            Self::PromotionWithdrawn => "promotion-withdrawn",
-            Self::PrimaryMoved => "primary-moved",
-            Self::PrimaryReplaced => "primary-replaced",
-            Self::SetForced => "set-forced",
-            Self::LearnerAdded => "learner-added",
-            Self::CopyRetired => "copy-retired",
-            Self::FeatureLevelRaised => "feature-level-raised",
-            Self::ReplicasChanged => "replicas-changed",
-            Self::JobChanged => "job-changed",
-            Self::BackupChanged => "backup-changed",
-            Self::JoinTokenChanged => "join-token-changed",
-            Self::LimitsChanged => "limits-changed",
-            Self::QuotaChanged => "quota-changed",
-            Self::MigrationChanged => "migration-changed",
-            Self::SnapshotChanged => "snapshot-changed",
-            Self::SloChanged => "slo-changed",
-            Self::RevocationsPublished => "revocations-published",
-            Self::PredictChanged => "predict-changed",
-            Self::DecisionChanged => "decision-changed",
-            Self::TierPolicyChanged => "tier-policy-changed",
-            Self::CodingChanged => "coding-changed",
-            Self::BaseChanged => "base-changed",
-            Self::FragmentChanged => "fragment-changed",
-            Self::ProgramChanged => "program-changed",
-        }
-    }
 }
 
 /// The cluster's [feature level](tidewater_proto::feature_level).

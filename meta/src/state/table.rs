@@ -144,6 +144,14 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         self.rows.iter().map(|(key, row)| (key, &row.value))
     }
 
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
+        self.rows.keys()
+    }
+
+    pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
+        self.rows.values().map(|row| &row.value)
+    }
+
     pub(crate) fn range(
         &self,
         range: impl RangeBounds<K>,
@@ -168,6 +176,32 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         let row = self.rows.remove(key)?;
         self.dirty.entry(key.clone()).or_insert(row.hash);
         Some(row.value)
+    }
+
+    /// Stores a row, or removes it for `None`. Returns whether the table has changed.
+    pub(crate) fn set(&mut self, key: K, value: Option<V>) -> bool
+    where
+        V: PartialEq,
+    {
+        if self.get(&key) == value.as_ref() {
+            return false;
+        }
+        match value {
+            Some(value) => self.insert(key, value),
+            None => drop(self.remove(&key)),
+        }
+        true
+    }
+
+    /// Removes the rows that `keep` rejects.
+    pub(crate) fn retain(&mut self, keep: impl Fn(&V) -> bool) {
+        for (key, row) in self.rows.extract_if(.., |_, row| !keep(&row.value)) {
+            self.dirty.entry(key).or_insert(row.hash);
+        }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.retain(|_| false);
     }
 
     /// Hash of the table's rows. Valid only after changes have been drained.
@@ -277,6 +311,21 @@ mod tests {
         }
         assert_eq!(reloaded, hash);
         assert!(again.iter().eq(table.iter()));
+    }
+
+    #[test]
+    fn rows_removed_in_bulk_leave_the_store_and_the_hash() {
+        let mut table: Table<u64, u64> = Table::new(7);
+        let (mut changes, mut hash) = (Vec::new(), 0);
+        assert!(table.set(1, Some(10)) && table.set(2, Some(20)) && !table.set(2, Some(20)));
+        table.drain(&mut Vec::new(), &mut hash);
+        table.insert(2, 21);
+        table.retain(|&value| value == 10);
+        assert!(table.keys().eq([&1]));
+        table.clear();
+        table.drain(&mut changes, &mut hash);
+        assert!(matches!(changes[..], [(_, None), (_, None)]), "{changes:?}");
+        assert_eq!(hash, 0);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use self::space::Growth;
 use super::size::Sizes;
 use crate::{
     health::detector::{Detector, Millis},
-    state::{State, outcome::Rejected},
+    state::{State, named::named, outcome::Rejected},
 };
 
 /// The leader's knowledge, from which jobs are derived.
@@ -105,26 +105,16 @@ impl FromStr for JobId {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Status {
-    Running,
-    Paused,
-    /// A rollback whose client is gone. It waits for an operator.
-    Interrupted,
-    Cancelling,
-    /// See [`progress::Tracker`].
-    Stuck,
-}
-
-impl Status {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Paused => "paused",
-            Self::Interrupted => "interrupted",
-            Self::Cancelling => "cancelling",
-            Self::Stuck => "stuck",
-        }
+named! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum Status {
+        Running = "running",
+        Paused = "paused",
+        /// A rollback whose client is gone. It waits for an operator.
+        Interrupted = "interrupted",
+        Cancelling = "cancelling",
+        /// See [`progress::Tracker`].
+        Stuck = "stuck",
     }
 }
 

@@ -156,7 +156,7 @@ impl Sources<'_> {
         bytes: u64,
         replicas: u8,
     ) -> Demand {
-        let rows = self.state.servers.iter().map(|(_, row)| row);
+        let rows = self.state.servers.values();
         let rows = rows.filter(|row| !row.cordoned && Some(row.id) != without);
         // No server holds two replicas of the same data.
         let mut growth: Growth =

@@ -10,10 +10,13 @@ use tidewater_proto::{
 };
 
 use super::{DESTINATION_GRACE, STALL_LIMIT, World};
-use crate::state::{
-    apply::migration::ACTOR,
-    command::{AddLearner, ChangeSet, Command, LearnerSource},
-    migration::{Intent, MigrationRow, Op, Phase, Release, member_on},
+use crate::{
+    schedule::add_learner,
+    state::{
+        apply::migration::ACTOR,
+        command::{ChangeSet, Command, LearnerSource},
+        migration::{Intent, MigrationRow, Op, Phase, Release, member_on},
+    },
 };
 
 /// Learners that migrations fill on one server at a time. Far below repair's limit, so repair never waits.
@@ -182,24 +185,17 @@ impl Mover<'_> {
         }
         *added += 1;
         let former = record.copy_on(server).map(|former| LearnerSource::Former(former.replica));
-        Some(Command::AddLearner(AddLearner {
-            segment: record.segment,
-            expected_epoch: record.epoch,
-            source: former.unwrap_or(LearnerSource::Spare(server)),
-            reason: format!("migration {}", self.row.id),
-        }))
+        Some(add_learner(record, former.unwrap_or(LearnerSource::Spare(server)), &self.reason()))
+    }
+
+    fn reason(&self) -> String {
+        format!("migration {}", self.row.id)
     }
 
     fn hand_over(&self, record: &SegmentRecord, to: &Member) -> Option<Command> {
         self.world.is_alive(to.server).then(|| {
-            Command::ChangeSet(ChangeSet {
-                segment: record.segment,
-                expected_epoch: record.epoch,
-                change: SetChange::Handover { to: to.replica },
-                proposer: None,
-                actor: ACTOR.to_owned(),
-                reason: format!("migration {}", self.row.id),
-            })
+            let (change, reason) = (SetChange::Handover { to: to.replica }, self.reason());
+            Command::ChangeSet(ChangeSet::of(record, change, ACTOR, &reason))
         })
     }
 }

@@ -89,7 +89,7 @@ impl<'a> SparePool<'a> {
 
     /// Whether some spare can take a replica of the segment now.
     pub(super) fn has_spare(&self, record: &SegmentRecord) -> bool {
-        self.free_servers(record).pick().is_some()
+        self.spares_of(record, When::Now).pick().is_some()
     }
 
     /// Temporarily excludes a server that ran out of space for the segment.
@@ -125,12 +125,8 @@ impl<'a> SparePool<'a> {
             && self.spares_of(record, When::Eventually).pick().is_none()
     }
 
-    /// Servers that can take another replica of the segment now. The host of a departing replica may be
+    /// Servers that can take another replica of the segment. The host of a departing replica may be
     /// reused, but not that of a member that may return soon.
-    fn free_servers(&self, record: &SegmentRecord) -> FreeServers<'_> {
-        self.spares_of(record, When::Now)
-    }
-
     fn spares_of(&self, record: &SegmentRecord, when: When) -> FreeServers<'_> {
         let busy = if when == When::Now { LEARNERS_PER_SERVER_MAX } else { u32::MAX };
         let bytes = size::at_least(self.world.sizes, record);
@@ -172,7 +168,7 @@ impl<'a> SparePool<'a> {
         if wanted == 0 || self.all_are_busy {
             return Vec::new();
         }
-        let mut free = self.free_servers(record);
+        let mut free = self.spares_of(record, When::Now);
         let picked: Vec<_> = (0..wanted).map_while(|_| free.take(self.world.state)).collect();
         let is_busy = |spare: &&Candidate| self.learners_on(spare) >= LEARNERS_PER_SERVER_MAX;
         let are_busy = !self.spares.is_empty() && self.spares.iter().all(is_busy);

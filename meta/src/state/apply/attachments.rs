@@ -43,6 +43,16 @@ pub(super) fn held_by(held: &AttachmentRow) -> Rejected {
     }
 }
 
+pub(super) fn find(state: &State, session: SessionId) -> Result<&AttachmentRow, Rejected> {
+    state.attachments.get(&session).ok_or(Rejected::UnknownSession { session })
+}
+
+/// The volume whose live contents `session` has attached.
+pub(super) fn volume_of(state: &State, session: SessionId) -> Result<VolumeId, Rejected> {
+    let row = state.attachments.get(&session).filter(|row| row.snapshot == 0);
+    row.map(|row| row.volume).ok_or(Rejected::UnknownSession { session })
+}
+
 fn reads(mode: AttachMode) -> bool {
     mode == AttachMode::ReadOnly
 }
@@ -138,7 +148,7 @@ pub(super) fn resume(step: &mut Step<'_>, request: &str, process: Option<&Proces
         Ordering::Greater => {}
     }
     let args = Attach {
-        volume: step.state.volumes.get(&old.volume).map(|row| row.name.clone()).unwrap_or_default(),
+        volume: step.state.volume_name(old.volume).to_owned(),
         mode: old.mode,
         holder: old.holder.clone(),
         take_over: false,
@@ -276,9 +286,7 @@ pub(crate) fn is_fenced(state: &State, volume: VolumeId, token: Token) -> bool {
 }
 
 pub(super) fn ready(step: &mut Step<'_>, session: SessionId, token: Token) -> Outcome {
-    let Some(row) = step.state.attachments.get(&session) else {
-        return Err(Rejected::UnknownSession { session });
-    };
+    let row = find(step.state, session)?;
     if row.state == AttachState::Ready {
         return Ok(Applied::Unchanged);
     }
@@ -294,9 +302,7 @@ pub(super) fn ready(step: &mut Step<'_>, session: SessionId, token: Token) -> Ou
 }
 
 pub(super) fn detach(step: &mut Step<'_>, session: SessionId, force: bool) -> Outcome {
-    let Some(row) = step.state.attachments.get(&session).cloned() else {
-        return Err(Rejected::UnknownSession { session });
-    };
+    let row = find(step.state, session)?.clone();
     end(step, &row, if force { "forced" } else { "detached" });
     // A destination has written nothing, and its end must not disturb the source.
     if force && !row.is_incoming() {
@@ -363,11 +369,8 @@ pub(super) fn raise_token(step: &mut Step<'_>, id: VolumeId) {
             row.token = token;
         }
     }
-    let records: Vec<_> = step.state.segments_of(id, 0).cloned().collect();
-    for record in records {
-        let mut record = record.as_ref().clone();
+    for mut record in step.records_of(id) {
         record.token = token;
-        record.revision = step.revision;
-        step.state.put_segment(record);
+        step.put_segment(record);
     }
 }

@@ -55,17 +55,12 @@ fn expect(step: &mut Step<'_>, name: &str, every_ms: Option<u64>) -> Outcome {
     let since_ms = row.expected.map_or(step.now_ms, |expected| expected.since_ms);
     row.expected = every_ms.map(|every_ms| Expectation { every_ms, since_ms });
     if row == BackupRow::default() {
-        forget_volume(step, volume.id);
+        step.state.backups.rows.remove(&volume.id);
     } else {
         step.state.backups.rows.insert(volume.id, row);
     }
     let detail =
         every_ms.map_or_else(|| "not expected".to_owned(), |ms| format!("expected every {ms} ms"));
-    let note = Note { actor: "operator", reason: "", subject: volume.name, detail };
-    step.event(EventKind::BackupChanged, note);
+    step.event(EventKind::BackupChanged, Note::by("operator", volume.name, detail));
     Ok(Applied::Done)
-}
-
-pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
-    step.state.backups.rows.remove(&volume);
 }

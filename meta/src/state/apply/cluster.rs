@@ -28,10 +28,7 @@ pub(super) fn init(step: &mut Step<'_>, args: &InitCluster) -> Outcome {
     if args.level > step.state.feature_level() {
         store_level(step, LevelRow { level: args.level, upgraded: false });
     }
-    step.event(
-        EventKind::ClusterCreated,
-        Note { actor: "operator", reason: "", subject: uuid.to_owned(), detail: String::new() },
-    );
+    step.event(EventKind::ClusterCreated, Note::by("operator", uuid, ""));
     Ok(Applied::Done)
 }
 

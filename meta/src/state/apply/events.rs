@@ -27,6 +27,17 @@ pub(super) struct Note<'a> {
     pub(super) detail: String,
 }
 
+impl<'a> Note<'a> {
+    /// A note without a reason.
+    pub(super) fn by(
+        actor: &'a str,
+        subject: impl Into<String>,
+        detail: impl Into<String>,
+    ) -> Self {
+        Self { actor, reason: "", subject: subject.into(), detail: detail.into() }
+    }
+}
+
 impl Step<'_> {
     pub(super) fn event(&mut self, kind: EventKind, note: Note<'_>) {
         self.append_event(kind, note, 0);

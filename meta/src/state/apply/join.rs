@@ -135,17 +135,9 @@ fn end(step: &mut Step<'_>, id: &str, mut row: TokenRow, stage: Stage, actor: &s
 fn store(step: &mut Step<'_>, id: &str, row: TokenRow, actor: &str, change: &str) {
     let Invitation { name, role, serial, .. } = &row.invitation;
     let detail = format!("{change}; for {role}:{name}, certificate {serial}");
-    let note = Note { actor, reason: "", subject: format!("join token {id}"), detail };
+    let note = Note::by(actor, format!("join token {id}"), detail);
     step.event(EventKind::JoinTokenChanged, note);
     step.state.join.tokens.insert(id.to_owned(), row);
-}
-
-/// Drops every token of a restored backup, because it may have been used or deleted since.
-pub(crate) fn forget_all(state: &mut State) {
-    let ids: Vec<_> = state.join.tokens.iter().map(|(id, _)| id.clone()).collect();
-    for id in ids {
-        state.join.tokens.remove(&id);
-    }
 }
 
 #[cfg(test)]

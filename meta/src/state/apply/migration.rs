@@ -347,8 +347,7 @@ fn release(step: &mut Step<'_>, args: &Release) -> Outcome {
     intent.released = args.last;
     step.state.migrations.intents.insert(segment, intent);
     if !args.remove.is_empty() || !abandoned.is_empty() {
-        record.revision = step.revision;
-        step.state.put_segment(record);
+        step.put_segment(record);
     }
     Ok(Applied::Done)
 }

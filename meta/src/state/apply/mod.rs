@@ -36,7 +36,12 @@ mod random;
 #[cfg(test)]
 mod tests;
 
-use tidewater_proto::ids::Revision;
+use std::sync::Arc;
+
+use tidewater_proto::{
+    ids::{Revision, VolumeId},
+    record::SegmentRecord,
+};
 
 pub(crate) use self::sets::floor;
 use super::{
@@ -63,6 +68,17 @@ impl Step<'_> {
         let drawn = *next;
         self.state.counters.insert(Single, counters);
         drawn
+    }
+
+    /// Stores a changed segment record under this command's revision.
+    fn put_segment(&mut self, record: SegmentRecord) {
+        self.state.put_segment(SegmentRecord { revision: self.revision, ..record });
+    }
+
+    /// Copies of the records of a volume's segments, for changing them.
+    fn records_of(&self, volume: VolumeId) -> impl Iterator<Item = SegmentRecord> + use<> {
+        let records: Vec<_> = self.state.segments_of(volume, 0).cloned().collect();
+        records.into_iter().map(Arc::unwrap_or_clone)
     }
 }
 

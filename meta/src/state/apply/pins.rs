@@ -28,8 +28,7 @@ pub(super) fn pin_after(state: &mut State, row: &MigrationRow) {
 }
 
 pub(super) fn unpin(step: &mut Step<'_>, name: &str, actor: &str) -> Outcome {
-    let volume = step.state.volume_named(name);
-    let volume = volume.ok_or_else(|| Rejected::UnknownVolume { name: name.to_owned() })?.id;
+    let volume = super::volumes::named(step.state, name)?.id;
     let running = step.state.migrations.running.get(&volume);
     if let Some(MigrationRow { id, .. }) =
         running.filter(|row| row.spec.reason == Reason::Manual && row.phase.can_roll_back())
@@ -47,7 +46,7 @@ pub(super) fn unpin(step: &mut Step<'_>, name: &str, actor: &str) -> Outcome {
 
 fn lift(step: &mut Step<'_>, volume: VolumeId, actor: &str, reason: &str) {
     step.state.migrations.homes.remove(&volume);
-    let subject = step.state.volumes.get(&volume).map(|row| row.name.clone()).unwrap_or_default();
+    let subject = step.state.volume_name(volume).to_owned();
     step.event(EventKind::VolumeUnpinned, Note { actor, reason, subject, detail: String::new() });
 }
 

@@ -80,7 +80,7 @@ fn tally(step: &mut Step<'_>, added: Day) {
     days.insert(today, days.get(&today).copied().unwrap_or_default().plus(added));
     // Counting rows instead of comparing dates keeps a wrong clock from erasing the report.
     if days.len() as u64 > DAYS_MAX {
-        let farthest = days.iter().map(|(&day, _)| day).max_by_key(|day| day.abs_diff(today));
+        let farthest = days.keys().copied().max_by_key(|day| day.abs_diff(today));
         farthest.and_then(|day| days.remove(&day));
     }
 }
@@ -94,8 +94,7 @@ fn update_standing(step: &mut Step<'_>, volume: VolumeId, change: impl FnOnce(&m
 }
 
 fn planner_event(step: &mut Step<'_>, actor: &str, detail: String) {
-    let note = Note { actor, reason: "", subject: "planner".to_owned(), detail };
-    step.event(EventKind::PredictChanged, note);
+    step.event(EventKind::PredictChanged, Note::by(actor, "planner", detail));
 }
 
 fn set(step: &mut Step<'_>, choices: Choices, actor: &str) -> Outcome {
@@ -229,7 +228,7 @@ fn record(
     let row = DecisionRow {
         id,
         recommendation,
-        volume_name: step.state.volumes.get(&volume).map(|v| v.name.clone()).unwrap_or_default(),
+        volume_name: step.state.volume_name(volume).to_owned(),
         status: Status::Pending,
         created_ms: step.now_ms,
         migration: None,

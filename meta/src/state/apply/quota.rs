@@ -10,7 +10,7 @@ use crate::state::{
     outcome::{Applied, Limit, Outcome, Rejected},
     quota::{Op, PERMILLE, of_cluster, of_prefix, pending_name},
     rows::{EventKind, VolumeRow},
-    table::{Key, Single, Table},
+    table::Single,
 };
 
 const PREFIXES_MAX: usize = 1_000;
@@ -27,28 +27,19 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
                 return Err(Rejected::LimitReached { what: Limit::Quotas, limit: PREFIXES_MAX });
             }
             let detail = limit_bytes.map(|bytes| format!("{bytes} bytes"));
-            (set(&mut tables.prefixes, prefix.clone(), *limit_bytes), prefix.as_str(), detail)
+            (tables.prefixes.set(prefix.clone(), *limit_bytes), prefix.as_str(), detail)
         }
         Op::Cluster { permille } => {
             let detail = permille.map(|n| format!("overcommit {}", n as f64 / PERMILLE as f64));
-            (set(&mut tables.overcommit, Single, *permille), "cluster", detail)
+            (tables.overcommit.set(Single, *permille), "cluster", detail)
         }
     };
     if !has_changed {
         return Ok(Applied::Unchanged);
     }
     let (subject, detail) = (subject.to_owned(), detail.unwrap_or_else(|| "none".to_owned()));
-    step.event(EventKind::QuotaChanged, Note { actor: "operator", reason: "", subject, detail });
+    step.event(EventKind::QuotaChanged, Note::by("operator", subject, detail));
     Ok(Applied::Done)
-}
-
-/// Returns whether the row has changed.
-fn set<K: Key>(table: &mut Table<K, u64>, key: K, value: Option<u64>) -> bool {
-    let before = table.remove(&key);
-    if let Some(value) = value {
-        table.insert(key, value);
-    }
-    before != value
 }
 
 /// A volume's claim on quotas.

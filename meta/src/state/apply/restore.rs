@@ -30,7 +30,11 @@ use tidewater_proto::{
 };
 
 use super::{
-    Step, erasure, events::Note, migration, segments::segments_of, servers::run_of, sets::floor,
+    Step, erasure,
+    events::Note,
+    migration,
+    segments::{empty_record, segments_of},
+    servers::run_of,
 };
 use crate::state::{
     State,
@@ -51,10 +55,7 @@ const EPOCHS_SKIPPED: u64 = 1 << 20;
 /// end, because any may have been fenced since the backup. New ids start at `numbers_from` if it exceeds the
 /// issued ids.
 pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
-    let sessions: Vec<_> = state.attachments.iter().map(|(&session, _)| session).collect();
-    for session in sessions {
-        state.attachments.remove(&session);
-    }
+    state.attachments.clear();
     state.index.requests.clear();
     state.index.fencing.clear();
     state.index.attached.clear();
@@ -76,12 +77,14 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
     counters.volume = beyond(counters.volume, IDS_SKIPPED, numbers_from);
     counters.session = beyond(counters.session, IDS_SKIPPED, numbers_from);
     state.counters.insert(Single, counters);
-    forget_replicas(state, |_| true);
-    erasure::restore::forget(state, |_| true);
+    state.copies.clear();
+    state.erasure.reported.clear();
     keep_trash(state);
     super::snapshot::begin_restore(state);
-    super::job::begin_restore(state);
-    super::join::forget_all(state);
+    // An import may have finished since the backup, so cleaning up its job would destroy data.
+    state.jobs.rows.clear();
+    // Any token may have been used or deleted since.
+    state.join.tokens.clear();
     super::failover::restored(state);
     state.restore.insert(Single, RestoreRow { servers, ..RestoreRow::default() });
 }
@@ -104,20 +107,12 @@ pub(crate) fn beyond(last: u64, skipped: u64, from: u64) -> u64 {
     if from > last { from } else { last + skipped }
 }
 
-fn forget_replicas(state: &mut State, which: impl Fn(&ReplicaRow) -> bool) {
-    let reported: Vec<_> =
-        state.copies.iter().filter(|(_, row)| which(row)).map(|(&id, _)| id).collect();
-    for id in reported {
-        state.copies.remove(&id);
-    }
-}
-
 /// Discards the reports of a server that has restarted.
 pub(super) fn restarted(step: &mut Step<'_>, server: ServerId) {
     if let Some(row) = step.state.restore.get_mut(&Single) {
         row.reported.remove(&server);
-        forget_replicas(step.state, |row| row.server == server);
-        erasure::restore::forget(step.state, |other| other == server);
+        step.state.copies.retain(|row| row.server != server);
+        step.state.erasure.reported.retain(|row| row.server != server);
     }
 }
 
@@ -128,7 +123,7 @@ pub(crate) fn is_awaited(state: &State, server: ServerId, run: RunId) -> bool {
 
 /// Known servers that have not yet reported their replicas.
 pub(crate) fn awaited(state: &State, row: &RestoreRow) -> BTreeSet<ServerId> {
-    let registered = state.servers.iter().map(|(&id, _)| id);
+    let registered = state.servers.keys().copied();
     let known = registered.chain(row.named.iter().copied());
     known.filter(|server| !row.reported.contains_key(server)).collect()
 }
@@ -184,7 +179,7 @@ pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
         reported.entry(row.copy.segment).or_default().push(row.clone());
     }
     raise_counters(step, &row, &reported);
-    let volumes: Vec<_> = step.state.volumes.iter().map(|(&id, _)| id).collect();
+    let volumes: Vec<_> = step.state.volumes.keys().copied().collect();
     let mut raised = 0;
     for volume in volumes {
         migration::cancel(step, volume, "the metadata was restored from a backup");
@@ -192,7 +187,7 @@ pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
     }
     erasure::restore::finish(step, &row);
     let strangers = reported.keys().filter(|s| !step.state.volumes.contains(&s.volume)).count();
-    forget_replicas(step.state, |_| true);
+    step.state.copies.clear();
     step.state.restore.remove(&Single);
     let without: Vec<_> = without.iter().map(ToString::to_string).collect();
     let detail = format!(
@@ -293,7 +288,7 @@ impl Known<'_> {
         }
         let promised = self.copies.iter().map(|row| row.copy.epoch).max().unwrap_or_default();
         let epoch = newest.map_or(promised, |record| promised.max(record.epoch));
-        let mut record = newest.cloned().unwrap_or_else(|| self.empty(segment));
+        let mut record = newest.cloned().unwrap_or_else(|| empty_record(self.volume, segment));
         let whole = self.whole(&record);
         let mut active = None;
         if record.epoch < promised && !whole.is_empty() {
@@ -331,29 +326,6 @@ impl Known<'_> {
     fn newest(&self) -> Option<&SegmentRecord> {
         let reported = self.copies.iter().filter_map(|row| row.copy.record.as_ref());
         reported.chain(&self.backup).max_by_key(|record| (record.epoch, record.revision))
-    }
-
-    /// An empty record for a segment that has replicas but no known record.
-    fn empty(&self, segment: SegmentId) -> SegmentRecord {
-        SegmentRecord {
-            segment,
-            revision: tidewater_proto::ids::Revision(0),
-            epoch: Epoch(0),
-            token: Token(0),
-            primary: ReplicaId(0),
-            primary_run: RunId(0),
-            members: Vec::new(),
-            learners: Vec::new(),
-            aside: Vec::new(),
-            former: Vec::new(),
-            retired: Vec::new(),
-            floor: floor(self.volume.replicas),
-            replicas: self.volume.replicas,
-            durability: self.volume.durability,
-            active: None,
-            snapshots: tidewater_proto::snapshot::SnapshotSet::default(),
-            coding: tidewater_proto::erasure::Coding::default(),
-        }
     }
 
     /// Complete, non-retired replicas on registered servers.

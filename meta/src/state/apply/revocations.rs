@@ -15,7 +15,6 @@ pub(super) fn publish(step: &mut Step<'_>, args: &Publish) -> Outcome {
     }
     step.state.revocations.published.insert(Single, args.lists.clone());
     let detail = format!("revoked certificates: {}", args.lists.revoked);
-    let note = Note { actor: "operator", reason: "", subject: "cluster".to_owned(), detail };
-    step.event(EventKind::RevocationsPublished, note);
+    step.event(EventKind::RevocationsPublished, Note::by("operator", "cluster", detail));
     Ok(Applied::Done)
 }

@@ -4,8 +4,10 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use tidewater_proto::{
-    ids::{Epoch, ReplicaId, SegmentId, ServerId},
+    erasure::Coding,
+    ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, Token},
     record::{Member, SegmentRecord, SetChange},
+    snapshot::SnapshotSet,
 };
 
 use super::{Step, events::Note, migration, servers::run_of, sets};
@@ -64,13 +66,30 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateSegment) -> Outcome {
     }
     let members: Vec<_> = args.servers.iter().map(|&server| new_replica(step, server)).collect();
     let record = SegmentRecord {
-        segment,
-        revision: step.revision,
         epoch: Epoch(1),
         token: volume.token,
         primary: members[0].replica,
         primary_run: run_of(step.state, members[0].server),
         members,
+        snapshots: step.state.snapshots.for_new_segment(id),
+        coding: step.state.erasure.for_new_segment(id),
+        ..empty_record(&volume, segment)
+    };
+    note(step, EventKind::SegmentPlaced, &record, "meta", "first use", servers_of(&record));
+    step.put_segment(record);
+    Ok(Applied::Done)
+}
+
+/// A record with the settings of `volume` and no replicas.
+pub(super) fn empty_record(volume: &VolumeRow, segment: SegmentId) -> SegmentRecord {
+    SegmentRecord {
+        segment,
+        revision: Revision(0),
+        epoch: Epoch(0),
+        token: Token(0),
+        primary: ReplicaId(0),
+        primary_run: RunId(0),
+        members: Vec::new(),
         learners: Vec::new(),
         aside: Vec::new(),
         former: Vec::new(),
@@ -79,12 +98,9 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateSegment) -> Outcome {
         replicas: volume.replicas,
         durability: volume.durability,
         active: None,
-        snapshots: step.state.snapshots.for_new_segment(id),
-        coding: step.state.erasure.for_new_segment(id),
-    };
-    note(step, EventKind::SegmentPlaced, &record, "meta", "first use", servers_of(&record));
-    step.state.put_segment(record);
-    Ok(Applied::Done)
+        snapshots: SnapshotSet::default(),
+        coding: Coding::default(),
+    }
 }
 
 fn new_replica(step: &mut Step<'_>, server: ServerId) -> Member {
@@ -127,10 +143,9 @@ pub(super) fn change_set(step: &mut Step<'_>, args: &ChangeSet) -> Outcome {
         migration::cancel(step, args.segment.volume, "a segment was recovered by force");
     }
     record.primary_run = run_of(step.state, record.primary_member().server);
-    record.revision = step.revision;
     let detail = servers_of(&record);
     note(step, sets::kind(args.change), &record, &args.actor, &args.reason, detail);
-    step.state.put_segment(record);
+    step.put_segment(record);
     Ok(Applied::Done)
 }
 
@@ -151,9 +166,7 @@ pub(super) fn add_learner(step: &mut Step<'_>, args: &AddLearner) -> Outcome {
             sets::take(&mut record.former, replica)?
         }
         LearnerSource::Spare(server) => {
-            if !step.state.servers.contains(&server) {
-                return Err(Rejected::UnknownServer { server });
-            }
+            super::servers::find(step.state, server)?;
             if record.copies().any(|member| member.server == server) {
                 return Err(Rejected::ServerTaken { server });
             }
@@ -161,10 +174,9 @@ pub(super) fn add_learner(step: &mut Step<'_>, args: &AddLearner) -> Outcome {
         }
     };
     record.learners.push(learner);
-    record.revision = step.revision;
     let detail = format!("{} on {}", learner.replica, learner.server);
     note(step, EventKind::LearnerAdded, &record, "meta", &args.reason, detail);
-    step.state.put_segment(record);
+    step.put_segment(record);
     Ok(Applied::Done)
 }
 
@@ -183,9 +195,8 @@ pub(super) fn retire(
     }
     let copy = sets::take(&mut record.former, replica)
         .or_else(|_| sets::take(&mut record.learners, replica))?;
-    record.revision = step.revision;
     give_up(step, &mut record, copy, reason);
-    step.state.put_segment(record);
+    step.put_segment(record);
     Ok(Applied::Done)
 }
 
@@ -220,8 +231,7 @@ pub(super) fn report_active(step: &mut Step<'_>, server: ServerId, reports: &[Ac
         for member in &mut record.members {
             member.fresh = false;
         }
-        record.revision = step.revision;
-        step.state.put_segment(record);
+        step.put_segment(record);
         applied = Applied::Done;
     }
     applied
@@ -244,8 +254,7 @@ pub(super) fn report_deleted(
         if let Some(record) = &deleted {
             let mut record = record.as_ref().clone();
             record.retired.retain(|member| member.replica != replica);
-            record.revision = step.revision;
-            step.state.put_segment(record);
+            step.put_segment(record);
         }
         if purged || deleted.is_some() {
             applied = Applied::Done;

@@ -67,8 +67,12 @@ pub(super) fn register(step: &mut Step<'_>, args: &RegisterServer) -> Outcome {
     Ok(Applied::Server(id))
 }
 
+pub(super) fn find(state: &State, server: ServerId) -> Result<&ServerRow, Rejected> {
+    state.servers.get(&server).ok_or(Rejected::UnknownServer { server })
+}
+
 fn note(server: ServerId, detail: String) -> Note<'static> {
-    Note { actor: "server", reason: "", subject: server.to_string(), detail }
+    Note::by("server", server.to_string(), detail)
 }
 
 /// Raises the epoch of every segment whose primary is on `server`. Returns the number of segments.
@@ -85,8 +89,7 @@ fn raise_led(step: &mut Step<'_>, server: ServerId) -> usize {
         let mut record = record.as_ref().clone();
         record.epoch = record.epoch.next();
         record.primary_run = run_of(step.state, server);
-        record.revision = step.revision;
-        step.state.put_segment(record);
+        step.put_segment(record);
     }
     led.len()
 }
@@ -99,11 +102,8 @@ pub(crate) fn run_of(state: &State, server: ServerId) -> RunId {
 
 pub(super) fn update(step: &mut Step<'_>, args: &UpdateServer) -> Outcome {
     let server = args.server;
-    let Some(row) = step.state.servers.get(&server) else {
-        return Err(Rejected::UnknownServer { server });
-    };
-    let mut row = row.clone();
-    let before = row.clone();
+    let before = find(step.state, server)?.clone();
+    let mut row = before.clone();
     row.cordoned = args.cordoned.unwrap_or(row.cordoned);
     row.draining = args.draining.unwrap_or(row.draining && row.cordoned);
     row.cordoned |= row.draining;
@@ -117,13 +117,10 @@ pub(super) fn update(step: &mut Step<'_>, args: &UpdateServer) -> Outcome {
     if row.cordoned != before.cordoned {
         let kind =
             if row.cordoned { EventKind::ServerCordoned } else { EventKind::ServerUncordoned };
-        step.event(kind, Note { actor: "operator", ..note(server, String::new()) });
+        step.event(kind, Note::by("operator", server.to_string(), ""));
     }
     if row.draining && !before.draining {
-        step.event(
-            EventKind::ServerDrained,
-            Note { actor: "operator", ..note(server, String::new()) },
-        );
+        step.event(EventKind::ServerDrained, Note::by("operator", server.to_string(), ""));
     }
     if row.slow != before.slow {
         let (kind, reason) = if row.slow {
@@ -145,9 +142,7 @@ pub(super) fn update(step: &mut Step<'_>, args: &UpdateServer) -> Outcome {
 /// Removes a server that holds only retired replicas. It can never rejoin under its id, so they are dropped
 /// without a deletion report.
 pub(super) fn remove(step: &mut Step<'_>, server: ServerId) -> Outcome {
-    let Some(row) = step.state.servers.get(&server).cloned() else {
-        return Err(Rejected::UnknownServer { server });
-    };
+    let row = find(step.state, server)?.clone();
     let copies = step.state.index.load(server).copies;
     if copies > 0 {
         return Err(Rejected::ServerHoldsCopies { server, copies });
@@ -155,7 +150,7 @@ pub(super) fn remove(step: &mut Step<'_>, server: ServerId) -> Outcome {
     super::erasure::check_no_fragments(step.state, server)?;
     forget_retired(step, server);
     step.state.index.stores.remove(&row.store);
-    super::tiering::forget_server(step, server);
+    step.state.tiering.drains.remove(&server);
     step.state.servers.remove(&server);
     step.event(EventKind::ServerRemoved, Note { actor: "operator", ..note(server, row.store) });
     Ok(Applied::Done)
@@ -167,8 +162,7 @@ fn forget_retired(step: &mut Step<'_>, server: ServerId) {
         let Some(record) = step.state.segment(segment) else { continue };
         let mut record = record.as_ref().clone();
         record.retired.retain(|member| member.server != server);
-        record.revision = step.revision;
-        step.state.put_segment(record);
+        step.put_segment(record);
     }
     let purged: Vec<RetiredKey> = step.state.retired_on(server).collect();
     for key in purged {

@@ -1,9 +1,11 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Applies changes to SLOs and to the telemetry interval.
 
-use tidewater_proto::ids::VolumeId;
-
-use super::{Step, events::Note, volumes::is_name};
+use super::{
+    Step,
+    events::Note,
+    volumes::{is_name, named},
+};
 use crate::state::{
     State,
     outcome::{Applied, Outcome, Rejected},
@@ -23,7 +25,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::Clear { subject, actor } => {
             let removed = match subject {
                 Subject::Volume(name) => {
-                    let volume = volume_id(step.state, name)?;
+                    let volume = named(step.state, name)?.id;
                     step.state.slo.volumes.remove(&volume)
                 }
                 Subject::Program(name) => step.state.slo.programs.remove(name),
@@ -48,7 +50,7 @@ fn set(state: &mut State, subject: &Subject, slo: Slo) -> Result<Slo, Rejected> 
     let merge = |known: Option<&Slo>| slo.or(known.copied().unwrap_or_default());
     match subject {
         Subject::Volume(name) => {
-            let volume = volume_id(state, name)?;
+            let volume = named(state, name)?.id;
             let slo = merge(state.slo.volumes.get(&volume));
             state.slo.volumes.insert(volume, slo);
             Ok(slo)
@@ -68,17 +70,6 @@ fn set(state: &mut State, subject: &Subject, slo: Slo) -> Result<Slo, Rejected> 
     }
 }
 
-fn volume_id(state: &State, name: &str) -> Result<VolumeId, Rejected> {
-    let volume = state.volume_named(name).map(|volume| volume.id);
-    volume.ok_or_else(|| Rejected::UnknownVolume { name: name.to_owned() })
-}
-
 fn record(step: &mut Step<'_>, subject: &Subject, actor: &str, detail: String) {
-    let note = Note { actor, reason: "", subject: subject.to_string(), detail };
-    step.event(EventKind::SloChanged, note);
-}
-
-/// Drops the rows that refer to a purged volume.
-pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
-    step.state.slo.volumes.remove(&volume);
+    step.event(EventKind::SloChanged, Note::by(actor, subject.to_string(), detail));
 }

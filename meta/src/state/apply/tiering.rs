@@ -3,18 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Serialize, de::DeserializeOwned};
-use tidewater_proto::{
-    geometry::CHUNK_BYTES,
-    ids::{ServerId, VolumeId},
-};
+use tidewater_proto::{geometry::CHUNK_BYTES, ids::ServerId};
 
 use super::{Step, events::Note, volumes::is_name};
 use crate::state::{
     State,
     outcome::{Applied, Limit, Outcome, Rejected},
     rows::{EventKind, ServerRow},
-    table::{Key, Single, Table},
+    table::Single,
     tiering::{Op, Policy, Scope},
 };
 
@@ -38,12 +34,6 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     }
 }
 
-/// Drops the rows that refer to a purged volume.
-pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
-    step.state.tiering.volumes.remove(&volume);
-    step.state.tiering.owners.remove(&volume);
-}
-
 fn set_policy(step: &mut Step<'_>, scope: &Scope, policy: Option<Policy>, actor: &str) -> Outcome {
     if let Some(policy) = policy {
         check_form(scope, policy)?;
@@ -51,7 +41,7 @@ fn set_policy(step: &mut Step<'_>, scope: &Scope, policy: Option<Policy>, actor:
     }
     let tables = &mut step.state.tiering;
     let (subject, changed) = match scope {
-        Scope::Cluster => ("cluster".to_owned(), replace(&mut tables.cluster, Single, policy)),
+        Scope::Cluster => ("cluster".to_owned(), tables.cluster.set(Single, policy)),
         Scope::Program(name) if !is_name(name) => return Err(Rejected::BadName),
         Scope::Program(name) => {
             let is_new = policy.is_some() && !tables.programs.contains(name);
@@ -59,11 +49,11 @@ fn set_policy(step: &mut Step<'_>, scope: &Scope, policy: Option<Policy>, actor:
                 let limit = PROGRAM_POLICIES_MAX;
                 return Err(Rejected::LimitReached { what: Limit::Programs, limit });
             }
-            (format!("program {name}"), replace(&mut tables.programs, name.clone(), policy))
+            (format!("program {name}"), tables.programs.set(name.clone(), policy))
         }
         &Scope::Volume(id) => {
             let volume = step.state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
-            (volume.name.clone(), replace(&mut tables.volumes, id, policy))
+            (volume.name.clone(), tables.volumes.set(id, policy))
         }
     };
     if !changed {
@@ -72,21 +62,6 @@ fn set_policy(step: &mut Step<'_>, scope: &Scope, policy: Option<Policy>, actor:
     let detail = policy.map_or_else(|| "removed".to_owned(), describe);
     step.event(EventKind::TierPolicyChanged, Note { actor, reason: "operator", subject, detail });
     Ok(Applied::Done)
-}
-
-/// Returns whether the row changed.
-fn replace<K: Key, V>(table: &mut Table<K, V>, key: K, row: Option<V>) -> bool
-where
-    V: PartialEq + Serialize + DeserializeOwned,
-{
-    if table.get(&key) == row.as_ref() {
-        return false;
-    }
-    match row {
-        Some(row) => table.insert(key, row),
-        None => drop(table.remove(&key)),
-    }
-    true
 }
 
 fn describe(policy: Policy) -> String {
@@ -126,7 +101,7 @@ fn check_devices(state: &State, scope: &Scope, policy: Policy) -> Result<(), Rej
     let tiers = |server: &ServerRow| -> BTreeSet<_> {
         server.devices.iter().filter(|device| !device.failed).map(|device| device.tier).collect()
     };
-    let servers = || state.servers.iter().map(|(_, server)| server);
+    let servers = || state.servers.values();
     if let Some(tier) = policy.pin {
         let name = format!("{tier:?}").to_lowercase();
         if !servers().any(|server| tiers(server).contains(&tier)) {
@@ -172,14 +147,9 @@ fn drain(step: &mut Step<'_>, id: ServerId, device: &str, draining: bool, actor:
     let mut devices = state.tiering.drains.get(&id).cloned().unwrap_or_default();
     devices.retain(|name| name != device);
     devices.extend(draining.then(|| device.to_owned()));
-    replace(&mut state.tiering.drains, id, Some(devices).filter(|devices| !devices.is_empty()));
+    state.tiering.drains.set(id, Some(devices).filter(|devices| !devices.is_empty()));
     let detail = format!("{device} {}", if draining { "is draining" } else { "is in service" });
     let note = Note { actor, reason: "operator", subject: id.to_string(), detail };
     step.event(EventKind::DeviceChanged, note);
     Ok(Applied::Done)
-}
-
-/// Drops the drains of a removed server.
-pub(super) fn forget_server(step: &mut Step<'_>, server: ServerId) {
-    step.state.tiering.drains.remove(&server);
 }

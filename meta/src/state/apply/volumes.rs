@@ -6,9 +6,7 @@ use tidewater_proto::{
     ids::{Revision, Token, VolumeId},
 };
 
-use super::{
-    Step, erasure, events::Note, failover, migration, predict, quota, sets, slo, snapshot, tiering,
-};
+use super::{Step, erasure, events::Note, failover, migration, predict, quota, sets, snapshot};
 use crate::state::{
     State,
     command::{CreateVolume, REPAIR},
@@ -69,7 +67,7 @@ pub(super) fn named(state: &State, name: &str) -> Result<VolumeRow, Rejected> {
 }
 
 fn note(volume: &VolumeRow, detail: String) -> Note<'static> {
-    Note { actor: "operator", reason: "", subject: volume.name.clone(), detail }
+    Note::by("operator", volume.name.clone(), detail)
 }
 
 pub(super) fn create(step: &mut Step<'_>, args: &CreateVolume) -> Outcome {
@@ -236,14 +234,16 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     // After a restore, a volume in the trash can turn out to have clones.
     snapshot::check_no_clones_of(step.state, &volume)?;
     snapshot::forget_volume(step, id);
-    super::job::forget_volume(step, id);
-    super::backup::forget_volume(step, id);
+    step.state.jobs.rows.remove(&id);
+    step.state.jobs.cancelled.remove(&id);
+    step.state.backups.rows.remove(&id);
     super::limits::forget_volume(step, id);
     migration::cancel(step, id, "the volume was purged");
     step.state.migrations.homes.remove(&id);
-    slo::forget_volume(step, id);
+    step.state.slo.volumes.remove(&id);
     predict::forget_volume(step, id);
-    tiering::forget_volume(step, id);
+    step.state.tiering.volumes.remove(&id);
+    step.state.tiering.owners.remove(&id);
     erasure::forget_volume(step, id);
     let segments: Vec<_> = step.state.segments_of(id, 0).map(|r| r.segment).collect();
     for &segment in &segments {
@@ -276,12 +276,10 @@ pub(super) fn set_replicas(step: &mut Step<'_>, name: &str, replicas: u8) -> Out
         erasure::check_replicas(step.state, volume.id, replicas)?;
         quota::check_change(step.state, &VolumeRow { replicas, ..volume.clone() })?;
     }
-    let records: Vec<_> =
-        step.state.segments_of(volume.id, 0).map(|r| r.as_ref().clone()).collect();
-    for mut record in records {
-        (record.replicas, record.revision) = (replicas, step.revision);
+    for mut record in step.records_of(volume.id) {
+        record.replicas = replicas;
         sets::adjust_floor(&mut record);
-        step.state.put_segment(record);
+        step.put_segment(record);
     }
     let detail = format!("from {} to {replicas} replicas", volume.replicas);
     step.event(EventKind::ReplicasChanged, note(&volume, detail));

@@ -44,7 +44,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
 }
 
 fn event(step: &mut Step<'_>, volume: &VolumeRow, detail: String) {
-    let note = Note { actor: "operator", reason: "", subject: volume.name.clone(), detail };
+    let note = Note::by("operator", volume.name.clone(), detail);
     step.event(EventKind::CodingChanged, note);
 }
 
@@ -63,16 +63,13 @@ fn commit(step: &mut Step<'_>, mut record: SegmentRecord) {
         record.coding.order = None;
     }
     if step.state.segment(record.segment).is_none_or(|before| **before != record) {
-        record.revision = step.revision;
-        step.state.put_segment(record);
+        step.put_segment(record);
     }
 }
 
 /// Changes the coding of every segment of a volume.
 fn update(step: &mut Step<'_>, volume: VolumeId, change: impl Fn(&mut Coding)) {
-    let records: Vec<_> = step.state.segments_of(volume, 0).cloned().collect();
-    for record in records {
-        let mut record = record.as_ref().clone();
+    for mut record in step.records_of(volume) {
         change(&mut record.coding);
         commit(step, record);
     }

@@ -31,14 +31,6 @@ pub(crate) fn report(state: &mut State, server: ServerId, fragments: &[FragmentD
     }
 }
 
-/// Discards the reports of the servers that `which` selects.
-pub(crate) fn forget(state: &mut State, which: impl Fn(ServerId) -> bool) {
-    let rows = state.erasure.reported.iter().filter(|(_, row)| which(row.server));
-    for id in rows.map(|(&id, _)| id).collect::<Vec<_>>() {
-        state.erasure.reported.remove(&id);
-    }
-}
-
 /// Brings the coding of every restored record in line with the reported fragments. Policies come from the backup,
 /// like other volume settings, and unfinished orders are dropped.
 pub(in crate::state::apply) fn finish(step: &mut Step<'_>, row: &RestoreRow) {
@@ -46,7 +38,7 @@ pub(in crate::state::apply) fn finish(step: &mut Step<'_>, row: &RestoreRow) {
     for (_, row) in step.state.erasure.reported.iter() {
         reported.entry(row.description.segment).or_default().push(row.clone());
     }
-    forget(step.state, |_| true);
+    step.state.erasure.reported.clear();
     if let Some(last) = reported.values().flatten().map(|row| row.description.id.0).max() {
         // Fragments exist only in an upgraded cluster, and the backup may be older than the upgrade.
         cluster::raise_level(step, feature_level::DATA_SERVICES);
@@ -54,7 +46,7 @@ pub(in crate::state::apply) fn finish(step: &mut Step<'_>, row: &RestoreRow) {
             counters.replica = counters.replica.max(last);
         }
     }
-    let volumes: Vec<_> = step.state.volumes.iter().map(|(&id, _)| id).collect();
+    let volumes: Vec<_> = step.state.volumes.keys().copied().collect();
     for volume in volumes {
         super::release_holds(step, volume);
         for record in step.state.segments_of(volume, 0).cloned().collect::<Vec<_>>() {

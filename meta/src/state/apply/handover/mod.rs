@@ -13,7 +13,7 @@ use crate::state::{
     command::Attach,
     handover::{Handover, Op, Stage},
     outcome::{Applied, Outcome, Rejected},
-    rows::{AttachState, AttachmentRow, EventKind},
+    rows::{AttachState, EventKind},
 };
 
 const LIFETIME_MS: RangeInclusive<u64> = 1_000..=24 * 3_600_000;
@@ -34,17 +34,13 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         }
         Op::Claim { session, force } => claim(step, *session, *force),
         Op::Yield { session } => {
-            let row = attachment(step, *session)?;
+            let row = attachments::find(step.state, *session)?.clone();
             attachments::end(step, &row, "yielded");
             // A source that is not ready has yet to fence its own predecessor.
             settle(step, row.volume, row.state == AttachState::Ready);
             Ok(Applied::Done)
         }
     }
-}
-
-fn attachment(step: &Step<'_>, session: SessionId) -> Result<AttachmentRow, Rejected> {
-    step.state.attachments.get(&session).cloned().ok_or(Rejected::UnknownSession { session })
 }
 
 fn announce(step: &mut Step<'_>, name: &str, host: &str, lifetime_ms: u64) -> Outcome {
@@ -97,7 +93,7 @@ pub(super) fn admit(step: &mut Step<'_>, id: VolumeId, args: &Attach) -> Session
 }
 
 fn claim(step: &mut Step<'_>, session: SessionId, force: bool) -> Outcome {
-    let row = attachment(step, session)?;
+    let row = attachments::find(step.state, session)?.clone();
     let Some(source) = step.state.lock_holder(row.volume).filter(|_| row.is_incoming()).cloned()
     else {
         return Ok(Applied::Unchanged);

@@ -38,8 +38,8 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
 }
 
 pub(super) fn note(step: &mut Step<'_>, actor: &str, volume: VolumeId, detail: String) {
-    let subject = step.state.volumes.get(&volume).map(|row| row.name.clone()).unwrap_or_default();
-    step.event(EventKind::JobChanged, Note { actor, reason: "", subject, detail });
+    let subject = step.state.volume_name(volume).to_owned();
+    step.event(EventKind::JobChanged, Note::by(actor, subject, detail));
 }
 
 fn kind(task: &Task) -> &'static str {
@@ -50,17 +50,12 @@ fn kind(task: &Task) -> &'static str {
     }
 }
 
-fn attached_volume(state: &State, session: SessionId) -> Result<VolumeId, Rejected> {
-    let row = state.attachments.get(&session).filter(|row| row.snapshot == 0);
-    row.map(|row| row.volume).ok_or(Rejected::UnknownSession { session })
-}
-
 /// The job that `session` runs, or the import on its volume that has no session yet.
 pub(crate) fn of_session(
     state: &State,
     session: SessionId,
 ) -> Result<(VolumeId, &JobRow), Rejected> {
-    let volume = attached_volume(state, session)?;
+    let volume = attachments::volume_of(state, session)?;
     let row = state.jobs.rows.get(&volume).filter(|row| row.session.is_none_or(|s| s == session));
     Ok((volume, row.ok_or_else(|| Rejected::not_found(format!("{session} runs no job")))?))
 }
@@ -92,7 +87,7 @@ pub(super) fn begin(
 }
 
 fn begin_flatten(step: &mut Step<'_>, session: SessionId, plan: &Plan) -> Outcome {
-    let volume = attached_volume(step.state, session)?;
+    let volume = attachments::volume_of(step.state, session)?;
     if !step.state.snapshots.clones.contains(&volume) {
         return Err(Rejected::conflict("the volume is not a clone"));
     }
@@ -117,13 +112,13 @@ fn begin_import(step: &mut Step<'_>, args: &CreateVolume, name: &str, plan: &Pla
 
 /// The volume is complete, so it is kept even if it cannot have its name.
 fn finish_import(step: &mut Step<'_>, session: SessionId) -> Outcome {
-    let volume = attached_volume(step.state, session)?;
+    let volume = attachments::volume_of(step.state, session)?;
     if let Ok((_, JobRow { task: Task::Import { name, .. }, .. })) = of_session(step.state, session)
     {
         let name = name.clone();
-        let current = step.state.volumes.get(&volume).map(|row| row.name.clone());
+        let current = step.state.volume_name(volume).to_owned();
         // Until it is removed, the job holds the volume's part of the quotas of `name`.
-        drop(volumes::rename(step, &current.unwrap_or_default(), &name));
+        drop(volumes::rename(step, &current, &name));
         step.state.jobs.rows.remove(&volume);
     }
     Ok(Applied::Volume(volume))
@@ -176,17 +171,5 @@ fn clean_up(step: &mut Step<'_>, volume: VolumeId, task: &Task) {
         && volumes::delete(step, temporary, 0).is_ok()
     {
         drop(volumes::purge(step, volume, None));
-    }
-}
-
-pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
-    step.state.jobs.rows.remove(&volume);
-    step.state.jobs.cancelled.remove(&volume);
-}
-
-/// Forgets the jobs of a metadata backup. An import may have finished since, so cleaning up would destroy data.
-pub(super) fn begin_restore(state: &mut State) {
-    for volume in state.jobs.rows.iter().map(|(&volume, _)| volume).collect::<Vec<_>>() {
-        state.jobs.rows.remove(&volume);
     }
 }

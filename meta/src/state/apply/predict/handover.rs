@@ -33,14 +33,7 @@ fn change(
         && state.migrations.intent(segment).is_none()
         && state.servers.get(&to).is_some_and(|row| !row.gives_away());
     let successor = member_on(record, to).filter(|_| is_possible)?;
-    Some(ChangeSet {
-        segment,
-        expected_epoch: record.epoch,
-        change: SetChange::Handover { to: successor.replica },
-        proposer: None,
-        actor: actor.to_owned(),
-        reason: REASON.to_owned(),
-    })
+    Some(ChangeSet::of(record, SetChange::Handover { to: successor.replica }, actor, REASON))
 }
 
 fn forward(state: &State, volume: VolumeId, step: &SegmentMove, actor: &str) -> Option<ChangeSet> {

@@ -108,12 +108,6 @@ pub(super) fn attach(
     rollback::attach(step, args, key)
 }
 
-/// The volume whose live contents `session` has attached.
-pub(super) fn volume_of(state: &State, session: SessionId) -> Result<VolumeId, Rejected> {
-    let row = state.attachments.get(&session).filter(|row| row.snapshot == 0);
-    row.map(|row| row.volume).ok_or(Rejected::UnknownSession { session })
-}
-
 pub(super) fn clone(
     step: &mut Step<'_>,
     volume: &str,
@@ -154,7 +148,7 @@ pub(super) fn clone(
 }
 
 pub(super) fn finish_flatten(step: &mut Step<'_>, session: SessionId) -> Outcome {
-    let volume = volume_of(step.state, session)?;
+    let volume = attachments::volume_of(step.state, session)?;
     if !step.state.snapshots.clones.contains(&volume) {
         return Ok(Applied::Unchanged);
     }
@@ -170,6 +164,6 @@ pub(super) fn finish_flatten(step: &mut Step<'_>, session: SessionId) -> Outcome
 pub(super) fn flatten(step: &mut Step<'_>, volume: VolumeId, actor: &str) {
     step.state.snapshots.clones.remove(&volume);
     edit_segments(step, volume, |_, set| set.origin = Origin::Flattened);
-    let name = step.state.volumes.get(&volume).map(|row| row.name.clone()).unwrap_or_default();
+    let name = step.state.volume_name(volume).to_owned();
     note(step, actor, name, "flattened");
 }

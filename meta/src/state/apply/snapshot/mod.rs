@@ -66,8 +66,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
 }
 
 fn note(step: &mut Step<'_>, actor: &str, subject: String, detail: impl Into<String>) {
-    let note = Note { actor, reason: "", subject, detail: detail.into() };
-    step.event(EventKind::SnapshotChanged, note);
+    step.event(EventKind::SnapshotChanged, Note::by(actor, subject, detail));
 }
 
 /// Applies `change` to the set of each segment of `volume`, given the segment's index.
@@ -77,8 +76,7 @@ fn edit_segments(step: &mut Step<'_>, volume: VolumeId, change: impl Fn(u32, &mu
         let mut record = before.as_ref().clone();
         change(record.segment.index, &mut record.snapshots);
         if record.snapshots != before.snapshots {
-            record.revision = step.revision;
-            step.state.put_segment(record);
+            step.put_segment(record);
         }
     }
 }

@@ -22,9 +22,7 @@ pub(in crate::state::apply) fn begin_restore(state: &mut State) {
             tables.rows.remove(&SnapshotKey { volume, id });
         }
     }
-    for volume in tables.rollbacks.iter().map(|(&volume, _)| volume).collect::<Vec<_>>() {
-        tables.rollbacks.remove(&volume);
-    }
+    tables.rollbacks.clear();
     for (volume, row) in tables.clones.iter().map(|(&id, &row)| (id, row)).collect::<Vec<_>>() {
         tables.clones.insert(volume, CloneRow { restored: true, ..row });
     }
@@ -68,8 +66,7 @@ fn take_snapshots(step: &mut Step<'_>, report: &TableReport) {
         }
     }
     set.live.sort_unstable();
-    record.revision = step.revision;
-    step.state.put_segment(record);
+    step.put_segment(record);
 }
 
 /// Adds a segment to a snapshot, whose row is created if the metadata has forgotten it.

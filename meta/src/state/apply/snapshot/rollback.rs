@@ -11,11 +11,7 @@
 
 use tidewater_proto::ids::{SessionId, VolumeId};
 
-use super::{
-    Step,
-    access::{readable_named, volume_of},
-    attachments, note,
-};
+use super::{Step, access::readable_named, attachments, note};
 use crate::state::{
     State,
     apply::job,
@@ -69,11 +65,11 @@ pub(in crate::state::apply) fn begin(
     plan: &Plan,
 ) -> Outcome {
     let state = &*step.state;
-    let volume = volume_of(state, session)?;
+    let volume = attachments::volume_of(state, session)?;
     if state.attachments.get(&session).is_none_or(|row| row.mode != AttachMode::Exclusive) {
         return Err(Rejected::invalid("a rollback needs an exclusive attachment"));
     }
-    let name = state.volumes.get(&volume).map_or("", |row| &row.name);
+    let name = state.volume_name(volume);
     let key = readable_named(state, name, snapshot)?;
     check_unused(state, volume, Some(session))?;
     if state.snapshots.rollbacks.get(&volume).is_none_or(|lock| lock.session != session) {
@@ -103,7 +99,7 @@ pub(in crate::state::apply) fn lock(step: &mut Step<'_>, session: SessionId) -> 
         return Err(Rejected::not_found("the snapshot to roll back to has been deleted"));
     }
     check_unused(state, volume, Some(session))?;
-    let name = state.volumes.get(&volume).map_or("", |row| &row.name);
+    let name = state.volume_name(volume);
     let undo = state.jobs.pending_undo(volume).map(|undo| readable_named(state, name, &undo));
     let task = Task::Rollback { undo: undo.transpose()?.map(|undo| undo.id) };
     let row = JobRow { task, done_bytes: 0, ..row.clone() };
@@ -113,7 +109,7 @@ pub(in crate::state::apply) fn lock(step: &mut Step<'_>, session: SessionId) -> 
 }
 
 pub(super) fn finish(step: &mut Step<'_>, session: SessionId) -> Outcome {
-    let volume = volume_of(step.state, session)?;
+    let volume = attachments::volume_of(step.state, session)?;
     let rollback = step.state.snapshots.rollbacks.get(&volume).copied();
     let Some(rollback) = rollback.filter(|row| row.session == session) else {
         return Ok(Applied::Unchanged);
