@@ -19,6 +19,7 @@ mod predict;
 mod quota;
 mod revocations;
 mod rollback;
+mod round_trips;
 mod sizes;
 pub(crate) mod snapshot;
 mod space;
@@ -107,7 +108,8 @@ impl VolumeRef {
     ///
     /// Fails if the volume does not exist, has a conflicting attachment, or the cluster is unreachable.
     pub async fn open(self, options: Open) -> Result<Volume, OpenError> {
-        Volume::open(self.endpoints, self.name, options, &self.releases).await
+        let measuring = round_trips::run(self.endpoints.clone(), options.host.clone());
+        Volume::open(self.endpoints, self.name, options, &self.releases, Box::pin(measuring)).await
     }
 }
 

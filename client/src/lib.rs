@@ -45,6 +45,20 @@
 //! # }
 //! ```
 
+// A module uses only the modules that are listed before it.
+//
+// | module | purpose |
+// | --- | --- |
+// | `error`, `device`, `open` | errors, the block device traits, and the options of an attachment |
+// | `split`, `retry`, `nbd` | protocol logic without I/O |
+// | `throttle`, `in_flight`, `stats` | a volume's limits and counters |
+// | `offload`, `socket` | I/O threads, and sockets that can be lent to them |
+// | `session` | one attachment, on one thread |
+// | `volume`, `cluster`, `blocking` | the handles that programs use |
+// | `profile` | a program's use of resources |
+// | `relay`, `agent`, `redirector` | program failover |
+// | `gateway` | the NBD server |
+
 // Lets the session's unit tests include `tests/client/fake`, which refers to this crate by name.
 #[cfg(test)]
 extern crate self as tidewater_client;
@@ -63,7 +77,6 @@ pub mod profile;
 pub mod redirector;
 mod relay;
 pub mod retry;
-mod round_trips;
 mod session;
 mod socket;
 pub mod split;

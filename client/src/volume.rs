@@ -9,7 +9,11 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
+use futures::{
+    StreamExt as _,
+    future::{BoxFuture, LocalBoxFuture},
+    stream::FuturesUnordered,
+};
 use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
@@ -138,11 +142,13 @@ impl Release {
 }
 
 impl Volume {
+    /// Attaches the volume on a new thread, which then also runs `background` until the session ends.
     pub(crate) async fn open(
         endpoints: Vec<String>,
         name: String,
         mut options: Open,
         releases: &watch::Sender<()>,
+        background: BoxFuture<'static, ()>,
     ) -> Result<Self, OpenError> {
         // Clones of the options share their token, and must not end each other.
         options.given_up = options.given_up.child_token();
@@ -163,7 +169,7 @@ impl Volume {
                 session_thread((receiver, to_confirm), (&aborted, release), opened, async move {
                     let volume =
                         LocalVolume::open(&endpoints, &name, &options, session_stats).await?;
-                    tokio::task::spawn_local(crate::round_trips::run(endpoints, options.host));
+                    tokio::task::spawn_local(background);
                     Ok(volume)
                 });
             })

@@ -17,10 +17,9 @@ use tokio_util::sync::CancellationToken;
 use super::{
     backend::{Backend, Protocol},
     gate::Generation,
-    lease::now_ms,
     link::{Link, Probe, RENEW},
 };
-use crate::{BlockDeviceExt as _, BlockError, Open, Volume};
+use crate::{BlockDeviceExt as _, BlockError, Open, Volume, relay::lease::now_ms};
 
 /// How long [`Active::release`] waits for the leader to confirm.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,13 +17,11 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use super::{
-    backend::{Backends, Protocol},
-    lease::Lease,
-};
+use super::backend::{Backends, Protocol};
 use crate::relay::{
     self, BUFFER_BYTES,
     flows::Flows,
+    lease::Lease,
     pump,
     wire::{ACCEPTED, Header, Kind},
 };

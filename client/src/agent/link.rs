@@ -19,8 +19,8 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use super::{gate::Gate, lease::now_ms};
-use crate::{Cluster, Kind, Open, Volume};
+use super::gate::Gate;
+use crate::{Cluster, Kind, Open, Volume, relay::lease::now_ms};
 
 pub(super) const RENEW: Duration = Duration::from_millis(RENEW_MS);
 /// Concurrent requests that place segments.

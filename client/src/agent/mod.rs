@@ -32,7 +32,6 @@
 mod active;
 mod backend;
 mod gate;
-pub(crate) mod lease;
 mod link;
 #[cfg(test)]
 mod tests;

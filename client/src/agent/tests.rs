@@ -5,8 +5,11 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{gate::Generation, lease::now_ms, *};
-use crate::redirector::{Redirector, RedirectorConfig, Route};
+use super::{gate::Generation, *};
+use crate::{
+    redirector::{Redirector, RedirectorConfig, Route},
+    relay::lease::now_ms,
+};
 
 const LIMIT: Duration = Duration::from_secs(30);
 /// How long a test waits to conclude that something does not happen.

@@ -1,6 +1,7 @@
-//! The parts that redirectors and gates share: their protocol, the byte pump and the flow table.
+//! The parts that redirectors and gates share: their protocol, the byte pump, the lease that gates it, and the flow table.
 
 pub(crate) mod flows;
+pub(crate) mod lease;
 pub(crate) mod pump;
 pub(crate) mod wire;
 

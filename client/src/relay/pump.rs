@@ -17,8 +17,7 @@ use tokio::{
     },
 };
 
-use super::with_buffer;
-use crate::agent::lease::Lease;
+use super::{lease::Lease, with_buffer};
 
 /// Keepalives detect a vanished peer. An idle timeout would break connection pools instead.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()

@@ -35,7 +35,7 @@ impl Lease {
     }
 
     #[cfg(test)]
-    pub(super) fn backdate(&self, sent_ms: u64) {
+    pub(crate) fn backdate(&self, sent_ms: u64) {
         self.sent_ms.store(sent_ms, SeqCst);
     }
 

@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::Cluster;
+use super::Cluster;
 
 /// Delay before the first call, so that a short-lived attachment measures nothing.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDSHAKES: usize = 3;
 
 /// Measures and reports until dropped.
-pub(crate) async fn run(endpoints: Vec<String>, host: String) {
+pub(super) async fn run(endpoints: Vec<String>, host: String) {
     sleep(FIRST_DELAY).await;
     let Ok(cluster) = Cluster::builder().endpoints(endpoints).timeout(CONNECT_TIMEOUT).build()
     else {
