@@ -12,10 +12,10 @@ mod export;
 mod guests;
 mod hosted;
 mod ledger;
+mod lifecycle;
 mod loops;
 mod metrics;
 mod on_demand;
-mod opening;
 mod peer;
 mod qemu;
 mod range_lock;
@@ -43,7 +43,7 @@ pub use resize::ReconnectOnResize;
 pub use server::{ListenError, Listeners, Server};
 
 use self::{
-    guests::Guests, hosted::Hosted, ledger::Ledger, loops::Loops, opening::Exports,
+    guests::Guests, hosted::Hosted, ledger::Ledger, lifecycle::Exports, loops::Loops,
     server::UnixPermissions,
 };
 use crate::{
