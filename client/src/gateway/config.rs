@@ -54,6 +54,15 @@ pub enum TakeOver {
     Any,
 }
 
+impl TakeOver {
+    /// Replaces `Any` with `Own`, for an attach that must not fence another holder.
+    pub(super) fn limit_to_own(&mut self) {
+        if *self == Self::Any {
+            *self = Self::Own;
+        }
+    }
+}
+
 impl ExportConfig {
     /// Creates a configuration that exports `volume` exclusively under its own name.
     pub fn new(volume: impl Into<String>) -> Self {

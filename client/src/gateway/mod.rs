@@ -25,7 +25,7 @@ mod server;
 mod starttls;
 mod transport;
 
-use std::{future::Future, num::NonZeroUsize, path::PathBuf, rc::Rc, sync::Arc, time::Duration};
+use std::{future::Future, num::NonZeroUsize, path::PathBuf, rc::Rc, time::Duration};
 
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tidewater_proto::{grants::VolumeNames, meta_client::MetaClient, tls};
@@ -48,7 +48,6 @@ use self::{
 };
 use crate::{
     cluster::Cluster,
-    open::Open,
     session::{CloseError, OpenError},
 };
 
@@ -157,9 +156,7 @@ impl Gateway {
         config: GatewayConfig,
         mut template: ExportConfig,
     ) -> Result<Self, GatewayError> {
-        if template.take_over == TakeOver::Any {
-            template.take_over = TakeOver::Own;
-        }
+        template.take_over.limit_to_own();
         Self::with_template(config, Some(template))
     }
 
@@ -201,7 +198,7 @@ impl Gateway {
         Self { is_on_demand: true, ..self }
     }
 
-    /// Sets [`Open::take_over_after`] for attaching a volume at start-up, at a reload, or for a waiting client.
+    /// Sets [`Open::take_over_after`](crate::Open::take_over_after) for attaching a volume at start-up, at a reload, or for a waiting client.
     #[must_use]
     pub fn take_over_after(self, silence: Duration) -> Self {
         Self { take_over_after: Some(silence), ..self }
@@ -248,7 +245,7 @@ impl Gateway {
         Self { threads, ..self }
     }
 
-    /// Sets [`Open::threads`] for every export. The I/O threads also read and write the export's NBD connections.
+    /// Sets [`Open::threads`](crate::Open::threads) for every export. The I/O threads also read and write the export's NBD connections.
     #[must_use]
     pub fn volume_threads(self, threads: NonZeroUsize) -> Self {
         Self { volume_threads: Some(threads), ..self }
@@ -386,38 +383,5 @@ impl Gateway {
         let (names, meta) = (VolumeNames::default(), MetaClient::new(&self.config.endpoints).ok()?);
         spawn_local(names.clone().follow(meta));
         Some(names)
-    }
-
-    /// Attaches the volume of an export, unless `stop` comes first.
-    async fn open(
-        &self,
-        loops: &Loops,
-        ledger: &Ledger,
-        export: &ExportConfig,
-        take_over_after: Option<Duration>,
-        stop: &CancellationToken,
-    ) -> Result<Export<Hosted>, GatewayError> {
-        let mut open =
-            Open::with_mode(export.mode).program(export.program.as_str(), export.instance.as_str());
-        open = open.topology(self.config.topology.clone()).given_up_at(stop.clone());
-        if let Some(io_timeout) = self.config.io_timeout {
-            open = open.io_timeout(io_timeout);
-        }
-        open.threads = self.volume_threads;
-        (open.take_over_after, open.accepts_handover) = (take_over_after, true);
-        let (contents, was_held) = ledger.past(export.name());
-        (open.tenure, open.keeps_loss) = (Some(contents.tenure), true);
-        open.stays_attached = was_held && ledger.is_awaited(export.name());
-        open = match export.take_over {
-            TakeOver::Never if !was_held => open,
-            TakeOver::Never | TakeOver::Own => open.take_over_own(),
-            TakeOver::Any => open.take_over(),
-        };
-        let opened = hosted::open(loops, self.config.endpoints.clone(), export, open).await?;
-        ledger.change(export.name(), |roster| roster.attached(opened.device().contents().clone()));
-        let stats = Arc::clone(opened.device().stats());
-        self.metrics.add_volume(&export.volume, &export.program, stats);
-        tracing::info!(export = export.name(), volume = %export.volume, "exported");
-        Ok(opened)
     }
 }

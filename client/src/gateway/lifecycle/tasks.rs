@@ -1,0 +1,259 @@
+//! The background work of the exports: everything that waits for the cluster.
+
+use std::{error::Error, rc::Rc, sync::Arc, time::Duration};
+
+use futures::future::{OptionFuture, join, join_all};
+use tidewater_proto::{
+    ids::VolumeId,
+    meta_client::{CallTimeouts, MetaCode, MetaError},
+    rpc::{self, HandoverStage},
+};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{CHECK_INTERVAL, Shared, TICK};
+use crate::{
+    cluster::Cluster,
+    device::LocalBlockDevice as _,
+    gateway::{
+        ExportConfig, Gateway, GatewayError, TakeOver, hosted, ledger::Ledger, loops::Loops,
+        on_demand::Reply, roster::Roster,
+    },
+    open::{Mode, Open},
+    session::{CloseError, OpenError, shared_meta},
+};
+
+/// Timeout for checking the name of an attached on-demand export. Without an answer, the export is served.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for asking about a handover that the session may not have noticed yet.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+const META_CALL: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(3), total: Duration::from_secs(10) };
+
+/// The result of background work.
+pub(super) enum Done {
+    Opened(ExportConfig, Result<Shared, GatewayError>),
+    Closed(String, Result<(), GatewayError>),
+    /// An on-demand export whose volume is still attached by an earlier run.
+    LeftAttached(String),
+    /// Work without a result.
+    Checked,
+    /// A handshake for an attached export, and whether its name now refers to another volume.
+    LookedUp(Shared, Reply<Shared>, bool),
+    /// A reloaded list, and the attached exports whose volume names have been reused.
+    Reloaded(Vec<ExportConfig>, Vec<Shared>),
+}
+
+/// The parts of a gateway that its background work uses.
+#[derive(Clone, Copy)]
+pub(super) struct Tasks<'a> {
+    pub(super) gateway: &'a Gateway,
+    pub(super) loops: &'a Loops,
+    pub(super) ledger: &'a Ledger,
+    pub(super) stop: &'a CancellationToken,
+}
+
+impl Tasks<'_> {
+    /// Attaches an export beside the `others`. It may fence a silent holder only if it `is_asked` for.
+    pub(super) async fn open(
+        self,
+        config: ExportConfig,
+        is_asked: bool,
+        others: Vec<Shared>,
+    ) -> Done {
+        let opened = async {
+            self.check_other(&others, &config).await?;
+            self.attach(&config, is_asked).await
+        };
+        let opened = opened.await;
+        Done::Opened(config, opened)
+    }
+
+    /// Attaches the volume of an export, unless `stop` comes first.
+    async fn attach(self, export: &ExportConfig, is_asked: bool) -> Result<Shared, GatewayError> {
+        let Self { gateway, loops, ledger, stop } = self;
+        let mut open =
+            Open::with_mode(export.mode).program(export.program.as_str(), export.instance.as_str());
+        open = open.topology(gateway.config.topology.clone()).given_up_at(stop.clone());
+        if let Some(io_timeout) = gateway.config.io_timeout {
+            open = open.io_timeout(io_timeout);
+        }
+        open.threads = gateway.volume_threads;
+        open.take_over_after = gateway.take_over_after.filter(|_| is_asked);
+        open.accepts_handover = true;
+        let (contents, was_held) = ledger.past(export.name());
+        (open.tenure, open.keeps_loss) = (Some(contents.tenure), true);
+        open.stays_attached = was_held && ledger.is_awaited(export.name());
+        open = match export.take_over {
+            TakeOver::Never if !was_held => open,
+            TakeOver::Never | TakeOver::Own => open.take_over_own(),
+            TakeOver::Any => open.take_over(),
+        };
+        let opened = hosted::open(loops, gateway.config.endpoints.clone(), export, open).await?;
+        ledger.change(export.name(), |roster| roster.attached(opened.device().contents().clone()));
+        let stats = Arc::clone(opened.device().stats());
+        gateway.metrics.add_volume(&export.volume, &export.program, stats);
+        tracing::info!(export = export.name(), volume = %export.volume, "exported");
+        Ok(Rc::new(opened))
+    }
+
+    /// Fails if the volume is already exported for writing, as after a rename. Attaching it again would fence the
+    /// gateway's own session.
+    async fn check_other(
+        self,
+        others: &[Shared],
+        export: &ExportConfig,
+    ) -> Result<(), GatewayError> {
+        if export.mode == Mode::ReadOnly || others.is_empty() {
+            return Ok(());
+        }
+        let id = match self.volume_id(&export.volume).await {
+            // The name may be that of a snapshot, which is always read-only.
+            Err(OpenError::Meta { source, .. })
+                if source.code == MetaCode::NotFound && export.volume.contains('@') =>
+            {
+                return Ok(());
+            }
+            found => found?,
+        };
+        let writes = |other: &Shared| other.device().id() == id && !other.device().info().read_only;
+        if others.iter().any(writes) {
+            return Err(GatewayError::SameVolume { name: export.name().to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Flushes the export's volume, and detaches it unless it `keeps` the attachment.
+    pub(super) async fn close(self, export: Shared, keeps: bool) -> Done {
+        let (name, closed) = (export.name().to_owned(), export.device().close(keeps).await);
+        self.ledger.change(&name, |roster| {
+            roster.is_held &= keeps || matches!(closed, Err(CloseError::Detach(_)));
+            if matches!(closed, Err(CloseError::Flush(_))) {
+                roster.invalidate();
+            }
+        });
+        let closed = match closed {
+            Err(error @ CloseError::Detach(_)) => {
+                let error = &error as &dyn Error;
+                tracing::warn!(export = name, error, "detach failed; the volume remains attached");
+                Ok(())
+            }
+            closed => closed.map_err(|source| GatewayError::Close { name: name.clone(), source }),
+        };
+        self.gateway.metrics.remove(export.counters(), export.device().stats());
+        tracing::info!(export = name, stays_attached = keeps, "export closed");
+        Done::Closed(name, closed)
+    }
+
+    /// Answers a client's request for the names of all volumes.
+    pub(super) async fn list_volumes(self, reply: Reply<Vec<String>>) -> Done {
+        if let Some(names) = self.stop.run_until_cancelled(self.volume_names()).await {
+            drop(reply.send(names.map_err(|error| error.to_string())));
+        }
+        Done::Checked
+    }
+
+    /// Checks an attached export before a handshake gets it.
+    pub(super) fn look_up(
+        self,
+        export: Shared,
+        volume: String,
+        is_on_demand: bool,
+        reply: Reply<Shared>,
+    ) -> impl Future<Output = Done> {
+        let is_unused = !self.ledger.has_clients(export.name());
+        async move {
+            // After a rename, the attachment may belong to a volume that the client did not ask for.
+            let renamed = async {
+                let named = timeout(LOOKUP_TIMEOUT, self.volume_id(&volume));
+                is_on_demand && matches!(named.await, Ok(Ok(id)) if id != export.device().id())
+            };
+            // The previous client may have migrated.
+            let refreshed = OptionFuture::from(is_unused.then(|| refresh(&export)));
+            let (is_superseded, _) = join(renamed, refreshed).await;
+            Done::LookedUp(export, reply, is_superseded)
+        }
+    }
+
+    /// Asks meta which attachments have ended, and for a reload which volume names have been reused.
+    pub(super) fn check(
+        self,
+        attached: Vec<(String, Shared)>,
+        reload: Option<Vec<ExportConfig>>,
+    ) -> impl Future<Output = Done> {
+        let is_reload = reload.is_some();
+        let checks = attached.into_iter().map(|(volume, export)| {
+            timeout(CHECK_INTERVAL, async move {
+                export.device().check_attachment().await;
+                let named = if is_reload { self.volume_id(&volume).await.ok() } else { None };
+                named.is_some_and(|id| id != export.device().id()).then_some(export)
+            })
+        });
+        let checks = join_all(checks.collect::<Vec<_>>());
+        async move {
+            let superseded = self.stop.run_until_cancelled(checks).await.unwrap_or_default();
+            let superseded = superseded.into_iter().flatten().flatten().collect();
+            reload.map_or(Done::Checked, |list| Done::Reloaded(list, superseded))
+        }
+    }
+
+    /// Finds out, after `delay`, whether an earlier run has left the export `name` attached.
+    pub(super) async fn find_left(self, name: String, volume: String, delay: Duration) -> Done {
+        let found = self.stop.run_until_cancelled(async {
+            sleep(delay).await;
+            self.check_recorded(&name, &volume).await
+        });
+        if found.await == Some(true) { Done::LeftAttached(name) } else { Done::Checked }
+    }
+
+    /// Whether the recorded attachment of the export `name` may still exist. Waits for an answer. If the volume has had
+    /// another writer, the export's clients become stale.
+    async fn check_recorded(self, name: &str, volume: &str) -> bool {
+        let (contents, _) = self.ledger.past(name);
+        let volume = loop {
+            match self.get_volume(volume).await {
+                Ok(volume) if volume.id == contents.volume => break volume,
+                Err(error) if error.is_transient() => sleep(TICK).await,
+                Ok(_) | Err(_) => return false,
+            }
+        };
+        // A destination's tenure is not listed, but the leader refuses an attach with another one.
+        let may_be_own = |held: &rpc::Attachment| {
+            held.handover() == HandoverStage::Incoming
+                || held.mode() == rpc::AttachMode::Exclusive && volume.tenure == contents.tenure
+        };
+        let may_exist = volume.attachments.iter().any(may_be_own);
+        // A new client may have attached the volume meanwhile.
+        if !may_exist && volume.tenure != contents.tenure && self.ledger.past(name).0 == contents {
+            self.ledger.change(name, Roster::invalidate);
+        }
+        may_exist
+    }
+
+    async fn volume_names(self) -> Result<Vec<String>, MetaError> {
+        let cluster = Cluster::builder().endpoints(self.gateway.config.endpoints.iter()).build()?;
+        let volumes = cluster.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes;
+        Ok(volumes.into_iter().map(|volume| volume.name).collect())
+    }
+
+    async fn volume_id(self, volume: &str) -> Result<VolumeId, OpenError> {
+        let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
+        Ok(VolumeId(self.get_volume(volume).await.map_err(failed)?.id))
+    }
+
+    async fn get_volume(self, volume: &str) -> Result<rpc::Volume, MetaError> {
+        // A start or a reload looks up all exports at once.
+        let meta = shared_meta::client(&self.gateway.config.endpoints)?;
+        let get = |mut meta: rpc::meta_client::MetaClient<_>| async move {
+            meta.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await
+        };
+        meta.call(META_CALL, get).await
+    }
+}
+
+/// Brings an exclusive export's handover stage up to date.
+pub(super) async fn refresh(export: &Shared) {
+    if export.device().contents().tenure != 0 {
+        timeout(REFRESH_TIMEOUT, export.device().check_attachment()).await.unwrap_or_default();
+    }
+}

@@ -1,0 +1,291 @@
+//! Which exports should be attached, when to try, and the handshakes that wait for them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    error::Error,
+    rc::Rc,
+    time::Duration,
+};
+
+use tidewater_proto::meta_client::{MetaCode, MetaError};
+use tokio::time::Instant;
+
+use super::{RETRY_DELAY, Shared, attached::Attached};
+use crate::{
+    gateway::{
+        ExportConfig, Gateway, GatewayError, Server, TakeOver, hosted::Hosted, ledger::Ledger,
+        on_demand::Reply,
+    },
+    session::OpenError,
+};
+
+/// Time for which an on-demand export stays attached without a client.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// An export that should be offered.
+#[derive(Default)]
+struct Wanted {
+    config: ExportConfig,
+    /// The time of the next attempt to attach it. `None` after a configured export was fenced.
+    due: Option<Instant>,
+    /// It was fenced, so it gets one attempt per reload. Retries would seize the volume as soon as its new
+    /// holder let go.
+    was_fenced: bool,
+    /// The last attempt found another holder.
+    is_held_elsewhere: bool,
+    /// For an on-demand export, the last time that a client asked for it or used it.
+    last_used: Option<Instant>,
+    /// Handshakes that wait for the attachment.
+    waiting: Vec<Reply<Shared>>,
+    /// An earlier run's attachment is being taken back, although no client has asked for it.
+    is_resuming: bool,
+}
+
+impl Wanted {
+    fn on_demand(config: ExportConfig) -> Self {
+        let now = Some(Instant::now());
+        Self { config, due: now, last_used: now, ..Self::default() }
+    }
+
+    fn refuse(&mut self, why: &str) {
+        for reply in self.waiting.drain(..) {
+            drop(reply.send(Err(why.to_owned())));
+        }
+    }
+}
+
+/// The exports that the configuration and the clients ask for, by name.
+pub(super) struct WantedExports<'a> {
+    gateway: &'a Gateway,
+    server: &'a Server<Hosted>,
+    wanted: BTreeMap<String, Wanted>,
+    /// Names in the configuration or its latest reload.
+    listed: BTreeSet<String>,
+    /// The configured exports that are attached on demand.
+    dormant: BTreeMap<String, ExportConfig>,
+}
+
+impl<'a> WantedExports<'a> {
+    pub(super) fn new(gateway: &'a Gateway, server: &'a Server<Hosted>) -> Self {
+        let (wanted, listed, dormant) = Default::default();
+        Self { gateway, server, wanted, listed, dormant }
+    }
+
+    /// Makes `configs` the configured exports.
+    pub(super) fn list(&mut self, configs: Vec<ExportConfig>) {
+        let names: BTreeSet<_> = configs.iter().map(|config| config.name().to_owned()).collect();
+        for removed in self.listed.difference(&names) {
+            self.wanted.remove(removed);
+            self.dormant.remove(removed);
+        }
+        self.listed = names;
+        for mut config in configs {
+            // A pending export keeps the policy that a failed attempt has left it.
+            if let Some(known) = self.wanted.get(config.name())
+                && config.take_over == TakeOver::Any
+                && known.config.take_over == TakeOver::Own
+            {
+                config.take_over = TakeOver::Own;
+            }
+            self.want(config);
+        }
+    }
+
+    /// Adds an export that reloads do not remove, unless its name is taken.
+    pub(super) fn add(&mut self, config: ExportConfig) {
+        if !self.wanted.contains_key(config.name()) && !self.dormant.contains_key(config.name()) {
+            self.want(config);
+        }
+    }
+
+    fn want(&mut self, mut config: ExportConfig) {
+        // A client that reconnects to the default export must not be given another volume.
+        let is_first =
+            self.gateway.config.exports.first().is_some_and(|e| e.name() == config.name());
+        self.server.plan(if is_first { 1 } else { 2 });
+        if self.gateway.is_on_demand || self.dormant.contains_key(config.name()) {
+            return self.make_dormant(config);
+        }
+        let was_fenced = self.wanted.get(config.name()).is_some_and(|wanted| wanted.was_fenced);
+        if was_fenced {
+            config.take_over = TakeOver::Never;
+        }
+        let waiting = self.wanted.remove(config.name()).map(|w| w.waiting).unwrap_or_default();
+        let wanted = Wanted { was_fenced, last_used: None, waiting, ..Wanted::on_demand(config) };
+        self.wanted.insert(wanted.config.name().to_owned(), wanted);
+    }
+
+    /// Attaches a configured export only for its clients from now on.
+    fn make_dormant(&mut self, mut config: ExportConfig) {
+        config.take_over.limit_to_own();
+        if let Some(wanted) = self.wanted.get_mut(config.name()) {
+            (wanted.config, wanted.last_used) = (config.clone(), Some(Instant::now()));
+        }
+        self.dormant.insert(config.name().to_owned(), config);
+    }
+
+    /// The settings with which the export `name` is attached on demand.
+    pub(super) fn on_demand(&self, name: &str) -> Option<ExportConfig> {
+        self.dormant.get(name).cloned().or_else(|| {
+            let template = self.gateway.template.clone()?;
+            Some(ExportConfig { name: String::new(), volume: name.to_owned(), ..template })
+        })
+    }
+
+    pub(super) fn config(&self, name: &str) -> Option<&ExportConfig> {
+        self.wanted.get(name).map(|wanted| &wanted.config)
+    }
+
+    /// The settings of the export `name`, if it is wanted even without clients.
+    pub(super) fn permanent(&self, name: &str) -> Option<&ExportConfig> {
+        self.wanted
+            .get(name)
+            .filter(|wanted| wanted.last_used.is_none())
+            .map(|wanted| &wanted.config)
+    }
+
+    /// Whether the configuration leaves it to clients to ask for `name`.
+    pub(super) fn is_on_demand(&self, name: &str) -> bool {
+        self.gateway.template.is_some() && !self.listed.contains(name)
+            || self.dormant.contains_key(name)
+    }
+
+    pub(super) fn dormant_names(&self) -> Vec<String> {
+        self.dormant.keys().cloned().collect()
+    }
+
+    /// The exports that should be attached now, each with whether it may fence a silent holder.
+    pub(super) fn due(&self, now: Instant) -> impl Iterator<Item = (&String, &ExportConfig, bool)> {
+        self.wanted.iter().filter_map(move |(name, wanted)| {
+            let is_needed =
+                wanted.last_used.is_none() || wanted.is_resuming || !wanted.waiting.is_empty();
+            let is_due = is_needed && wanted.due.is_some_and(|due| due <= now);
+            // A retry in the background must not fence a host when no client needs its volume.
+            let is_asked =
+                !wanted.waiting.is_empty() || !(wanted.is_held_elsewhere || wanted.is_resuming);
+            is_due.then_some((name, &wanted.config, is_asked))
+        })
+    }
+
+    /// Queues a handshake until the export `name` is offered.
+    pub(super) fn await_export(&mut self, name: String, is_offered: bool, reply: Reply<Shared>) {
+        let (on_demand, now) = (self.on_demand(&name), Instant::now());
+        let wanted = match (self.wanted.entry(name), on_demand) {
+            (Entry::Vacant(entry), Some(config)) => entry.insert(Wanted::on_demand(config)),
+            (Entry::Occupied(entry), config)
+                if config.is_some() || is_offered || entry.get().is_held_elsewhere =>
+            {
+                entry.into_mut()
+            }
+            _ => return drop(reply.send(Err("no such export".to_owned()))),
+        };
+        // A handover may have been announced since the last attempt.
+        if wanted.is_held_elsewhere {
+            wanted.due = wanted.due.map(|_| now);
+        }
+        wanted.waiting.push(reply);
+    }
+
+    /// Answers waiting handshakes, and drops the on-demand exports that are no longer used.
+    pub(super) fn serve_demands(
+        &mut self,
+        attached: &BTreeMap<String, Attached>,
+        ledger: &Ledger,
+        now: Instant,
+    ) {
+        self.wanted.retain(|name, wanted| {
+            let offered = attached.get(name).filter(|attached| attached.is_offered);
+            wanted.waiting.retain(|reply| !reply.is_closed());
+            let is_used = !wanted.waiting.is_empty()
+                || wanted.is_resuming
+                || offered.is_some_and(|Attached { export, .. }| {
+                    !export.counters().is_idle()
+                        || export.is_moving()
+                        || ledger.awaits_process(name)
+                });
+            if wanted.due.is_none() {
+                wanted.refuse("the export was fenced; reload or restart the gateway");
+                return true;
+            }
+            if let Some(attached) = offered {
+                for reply in wanted.waiting.drain(..) {
+                    drop(reply.send(Ok(Rc::clone(&attached.export))));
+                }
+            }
+            wanted.last_used = wanted.last_used.map(|last| if is_used { now } else { last });
+            wanted.last_used.is_none_or(|last| now < last + LINGER)
+        });
+    }
+
+    /// Asks for an on-demand export that an earlier run has left attached.
+    pub(super) fn resume(&mut self, name: String) {
+        if let Some(config) = self.on_demand(&name) {
+            let wanted = Wanted { is_resuming: true, ..Wanted::on_demand(config) };
+            self.wanted.entry(name).or_insert(wanted);
+        }
+    }
+
+    pub(super) fn opened(&mut self, name: &str) {
+        let Some(wanted) = self.wanted.get_mut(name) else { return };
+        (wanted.was_fenced, wanted.is_held_elsewhere) = (false, false);
+        wanted.is_resuming = false;
+        // A later attachment under this name must not fence a client that came in between.
+        wanted.config.take_over.limit_to_own();
+    }
+
+    /// Refuses the waiting handshakes, and schedules a retry. Returns whether the caller must repeat a resumption.
+    pub(super) fn failed(&mut self, config: &ExportConfig, error: &GatewayError) -> bool {
+        let Some(wanted) = self.wanted.get_mut(config.name()) else { return false };
+        let causes = std::iter::successors(Some(error as &dyn Error), |&error| error.source());
+        let mut causes: Vec<_> = causes.map(ToString::to_string).collect();
+        // Some errors already include the text of their source.
+        causes.dedup_by(|cause, outer| outer.ends_with(cause.as_str()));
+        let why = causes.join(": ");
+        if !wanted.waiting.is_empty() {
+            tracing::warn!(export = config.name(), why, "refused a client");
+        }
+        wanted.refuse(&why);
+        let code = meta_error(error).map(|source| source.code);
+        wanted.is_held_elsewhere = code == Some(MetaCode::Conflict);
+        if wanted.last_used.is_some() {
+            let resumes =
+                wanted.is_resuming && meta_error(error).is_some_and(MetaError::is_transient);
+            self.wanted.remove(config.name());
+            return resumes;
+        }
+        if wanted.was_fenced {
+            let error = error as &dyn Error;
+            tracing::warn!(export = config.name(), error, "the fenced export stays withdrawn");
+            wanted.due = None;
+        } else if wanted.config == *config {
+            // Unless the cluster was unreachable, `take-over=any` becomes `own`, so that the retry cannot fence a
+            // client that attached in the meantime.
+            if code != Some(MetaCode::Unreachable) {
+                wanted.config.take_over.limit_to_own();
+            }
+            wanted.due = Some(Instant::now() + RETRY_DELAY);
+        }
+        false
+    }
+
+    /// Records the end of an attachment. If it `was_taken` while on offer, a permanent export waits for a reload.
+    pub(super) fn fenced(&mut self, name: &str, was_taken: bool) {
+        let Some(wanted) = self.wanted.get_mut(name) else { return };
+        // If the export was already being replaced, the replacement proceeds.
+        wanted.config.take_over = TakeOver::Never;
+        if was_taken && wanted.last_used.is_none() {
+            (wanted.was_fenced, wanted.due) = (true, None);
+        }
+    }
+
+    /// Records that the export has given up its volume in a handover.
+    pub(super) fn handed_over(&mut self, name: &str) {
+        if let Some(config) = self.permanent(name).cloned() {
+            self.make_dormant(config);
+        }
+    }
+}
+
+fn meta_error(error: &GatewayError) -> Option<&MetaError> {
+    if let GatewayError::Open(OpenError::Meta { source, .. }) = error { Some(source) } else { None }
+}
