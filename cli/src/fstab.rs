@@ -11,8 +11,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Parser;
+use tidewater_mount::Error;
 use tidewater_proto::tls::DIR_VARIABLE;
 
 use crate::{failure::Code, helper, units::Span};
@@ -136,8 +137,7 @@ impl Options {
                 "config" => this.config = Some(required()?),
                 "wait" => {
                     let wait = required()?.parse::<Span>();
-                    this.wait =
-                        Some(wait.map_err(|error| anyhow::anyhow!("wait={value}: {error}"))?.0);
+                    this.wait = Some(wait.map_err(|error| anyhow!("wait={value}: {error}"))?.0);
                 }
                 "fs-type" | "driver" => this.flags.push(format!("--{key}={}", required()?)),
                 "format" | "take-over" if value.is_empty() => this.flags.push(format!("--{key}")),
@@ -186,32 +186,33 @@ fn volume_name(source: &str) -> String {
 }
 
 fn mount(args: &MountArgs) -> anyhow::Result<u8> {
+    let volume = volume_name(&args.volume);
+    let misconfigured = |error: anyhow::Error| {
+        anyhow!("cannot mount volume {volume:?}: {error:#}; check its options in /etc/fstab")
+    };
     let mut options = match Options::parse(&args.options) {
         Ok(options) => options,
         Err(error) => {
-            eprintln!("mount.tidewater: {error:#}");
+            eprintln!("mount.tidewater: {}", misconfigured(error));
             return Ok(USAGE);
         }
     };
-    options.read_config()?;
+    options.read_config().map_err(misconfigured)?;
     if args.fake {
         return Ok(0);
     }
-    let (volume, mounted) =
-        (volume_name(&args.volume), tidewater_mount::mounted_at(&args.directory));
+    let mounted = tidewater_mount::mounted_at(&args.directory);
     if options.passed_on.iter().any(|option| option == "remount") {
         options.passed_on.push(if options.read_only { "ro" } else { "rw" }.to_owned());
+        let mounted = mounted.map_err(|error| anyhow!(error.explain("remount", &volume)))?;
         let mut remount = Command::new("mount");
         remount.args(["--internal-only", "-o", &options.passed_on.join(",")]);
-        return exit_code(remount.arg(mounted?.device.unwrap_or_default()).arg(&args.directory));
+        return exit_code(remount.arg(mounted.device.unwrap_or_default()).arg(&args.directory));
     }
     // `mount -a` cannot recognise the volume, because the mount table names its device.
     if let Some(mounted) = mounted.ok().filter(|mounted| mounted.volume == volume) {
         if let Some(reason) = mounted.reason {
-            bail!(
-                "the mount at {} is lost, because {reason}; unmount it",
-                args.directory.display()
-            );
+            bail!(Error::Lost(reason).explain("mount", &volume));
         }
         return Ok(0);
     }
@@ -253,21 +254,21 @@ fn unmount(args: &UnmountArgs) -> anyhow::Result<u8> {
     let mounted = tidewater_mount::mounted_at(&args.directory).ok();
     // A bind mount leaves the volume attached.
     let path = args.directory.canonicalize().unwrap_or_else(|_| args.directory.clone());
-    match mounted.filter(|mounted| mounted.directory.as_ref() == Some(&path)) {
-        Some(mounted) if args.force => mounted.abort(UNMOUNT_TIMEOUT)?,
-        Some(mounted) if !args.lazy => match mounted.end(helper::command, UNMOUNT_TIMEOUT) {
-            Err(error @ tidewater_mount::Error::StillAttached) => {
-                eprintln!("umount.tidewater: {error}");
-            }
-            ended => ended?,
-        },
+    let (ended, volume) = match mounted.filter(|mounted| mounted.directory.as_ref() == Some(&path))
+    {
+        Some(mounted) if args.force => (mounted.abort(UNMOUNT_TIMEOUT), mounted.volume),
+        Some(mounted) if !args.lazy => {
+            (mounted.end(helper::command, UNMOUNT_TIMEOUT), mounted.volume)
+        }
         _ => {
             let mut unmount = Command::new("umount");
             unmount.arg("--internal-only").args(args.lazy.then_some("--lazy"));
             return exit_code(unmount.arg(&args.directory));
         }
-    }
-    Ok(0)
+    };
+    let Err(error) = ended else { return Ok(0) };
+    eprintln!("umount.tidewater: {}", error.explain("unmount", &volume));
+    Ok(if matches!(error, Error::StillAttached) { 0 } else { FAILURE })
 }
 
 fn exit_code(command: &mut Command) -> anyhow::Result<u8> {

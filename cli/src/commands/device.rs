@@ -10,7 +10,7 @@ use tidewater_proto::feature_level;
 
 use super::{
     Context,
-    mount::{DriverFlag, SERVER_VARIABLE, ServeFlags, serve},
+    mount::{DriverFlag, SERVER_VARIABLE, ServeFlags, failed, serve},
 };
 use crate::{
     failure::{Code, Failure},
@@ -111,7 +111,8 @@ impl Item for DeviceView {
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Attach { name, driver, flags } => {
-            let options = Options::new(driver.select()?, helper::command);
+            let driver = driver.select().map_err(failed("attach", &name))?;
+            let options = Options::new(driver, helper::command);
             serve(context, &flags, flags.request(name, None), &options, |server| {
                 context.output.one(&DeviceView::from(server.describe()))
             })
@@ -123,15 +124,19 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                 let directory = directory.display();
                 return Err(Failure::new(
                     Code::Conflict,
-                    format!("{device} is mounted at {directory}"),
+                    format!(
+                        "cannot detach volume {:?}: it is mounted at {directory}",
+                        mount.volume
+                    ),
                 )
                 .hint(format!("run `tidewater volume unmount {directory}`")));
             }
-            if force {
-                mount.abort(context.timeout)?;
+            let ended = if force {
+                mount.abort(context.timeout)
             } else {
-                mount.end(helper::command, context.timeout)?;
-            }
+                mount.end(helper::command, context.timeout)
+            };
+            ended.map_err(failed("detach", &mount.volume))?;
             context.output.done()
         }
         Verb::List => {
@@ -148,8 +153,9 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                 match restart(context, &mount).await {
                     Ok(mount) => restarted.push(DeviceView::from(mount)),
                     Err(failed) => {
+                        let (device, volume) = (shown(mount.device.as_deref()), &mount.volume);
                         let message =
-                            format!("restart {}: {failed}", shown(mount.device.as_deref()));
+                            format!("cannot restart {device} of volume {volume:?}: {failed}");
                         if let Some(earlier) = failure.replace(Failure { message, ..failed }) {
                             eprintln!("error: {earlier}");
                         }

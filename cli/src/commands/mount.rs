@@ -157,7 +157,8 @@ impl Item for MountView {
 }
 
 pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Failure> {
-    let options = args.mounting.options(args.mounting.driver.select()?);
+    let driver = args.mounting.driver.select().map_err(failed("mount", &args.name))?;
+    let options = args.mounting.options(driver);
     let request = args.serving.request(args.name, Some(args.directory));
     serve(context, &args.serving, request, &options, |server| {
         let mount = server.describe();
@@ -183,12 +184,15 @@ pub(super) async fn serve(
     options: &Options,
     show: impl FnOnce(&Server) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    let verb = if request.directory.is_some() { "mount" } else { "attach" };
+    let failed = failed(verb, &request.volume);
     if std::env::var_os(SERVER_VARIABLE).is_none() {
-        return if flags.foreground { supervise().await } else { Ok(start_server().map(drop)?) };
+        let served = if flags.foreground { supervise().await } else { start_server().map(drop) };
+        return served.map_err(failed);
     }
     let server = Server::start(&context.cluster, &request, options).await.map_err(|error| {
         let is_refused = request.read_only && matches!(error, Error::Open(_));
-        match Failure::from(error) {
+        match failed(error) {
             failure if is_refused && failure.code == Code::Conflict => failure.hint(
                 "beside a writer, a read-only mount would return wrong data; mount a snapshot instead",
             ),
@@ -204,15 +208,14 @@ pub(super) async fn serve(
     match server.run().await {
         // The waiting process reports the result.
         Err(_) if flags.foreground => Ok(()),
-        result => Ok(result?),
+        result => result.map_err(failed),
     }
 }
 
 /// Starts the server, and waits until its mount has ended. SIGTERM and SIGINT are passed on.
-async fn supervise() -> Result<(), Failure> {
-    let listen = |kind| signal(kind).map_err(anyhow::Error::from);
+async fn supervise() -> Result<(), Error> {
     let (mut terminate, mut interrupt) =
-        (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut server = start_server()?;
     let is_own = |mount: &Mount| mount.server_pid == Some(server.id());
     let mount = tidewater_mount::list()?.into_iter().find(is_own).ok_or(Error::ServerDied)?;
@@ -221,7 +224,7 @@ async fn supervise() -> Result<(), Failure> {
     let mut ended = tokio::task::spawn_blocking(move || mount.wait(|| requests.try_recv().is_ok()));
     loop {
         tokio::select! {
-            result = &mut ended => return Ok(result.map_err(anyhow::Error::from)??),
+            result = &mut ended => return result.map_err(io::Error::from)?,
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
@@ -231,16 +234,19 @@ async fn supervise() -> Result<(), Failure> {
 
 /// Runs this command again in the background, and waits until it has mounted or failed. The server prints the
 /// result itself.
-fn start_server() -> anyhow::Result<Child> {
+fn start_server() -> Result<Child, Error> {
     let (mut ours, theirs) = UnixStream::pair()?;
     let mut server = Command::new(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
         .env(SERVER_VARIABLE, "1")
         .env_remove(PARENT_VARIABLE)
         .stdin(OwnedFd::from(theirs))
-        .spawn()?;
+        .spawn()
+        .map_err(|source| Error::Step { step: "start its server".to_owned(), source })?;
     if ours.read(&mut [0])? == 0 {
-        std::process::exit(server.wait()?.code().unwrap_or(1));
+        let status = server.wait()?;
+        let killed = || Error::Helper(format!("its server ended with {status}"));
+        std::process::exit(status.code().ok_or_else(killed)?);
     }
     Ok(server)
 }
@@ -260,12 +266,30 @@ fn daemonize(keeps_log: bool) -> io::Result<()> {
 }
 
 pub(crate) fn unmount(context: &Context, directory: &Path, force: bool) -> Result<(), Failure> {
-    if force {
-        tidewater_mount::mounted_at(directory)?.abort(context.timeout)?;
+    let mounted = tidewater_mount::mounted_at(directory);
+    let volume = mounted.as_ref().ok().map(|mount| mount.volume.clone());
+    let ended = if force {
+        mounted.and_then(|mount| mount.abort(context.timeout))
     } else {
-        tidewater_mount::unmount(directory, helper::command, context.timeout)?;
-    }
+        tidewater_mount::unmount(directory, helper::command, context.timeout)
+    };
+    ended.map_err(|error| {
+        if let Some(volume) = &volume {
+            return failed("unmount", volume)(error);
+        }
+        let failure = Failure::from(error);
+        Failure { message: format!("cannot release {}: {failure}", directory.display()), ..failure }
+    })?;
     context.output.done()
+}
+
+/// Converts an error, and names the operation and its volume.
+pub(super) fn failed(verb: &str, volume: &str) -> impl Fn(Error) -> Failure {
+    move |error| {
+        let (message, hint) = (error.describe(verb, volume), error.hint().to_owned());
+        let failure = Failure::from(error);
+        Failure { code: failure.code, message, hint: failure.hint.or(Some(hint)) }
+    }
 }
 
 /// Freezes the file systems of these volumes, after checking that all are mounted on this host.
@@ -289,7 +313,10 @@ pub(super) async fn freeze(context: &Context, volumes: &[String]) -> Result<Vec<
         })?;
         wanted.insert(id, mount);
     }
-    wanted.values().map(|mount| Ok(mount.freeze(helper::command)?)).collect()
+    wanted
+        .values()
+        .map(|mount| mount.freeze(helper::command).map_err(failed("freeze", &mount.volume)))
+        .collect()
 }
 
 pub(super) fn thaw(frozen: Vec<Frozen>) -> Result<(), Failure> {

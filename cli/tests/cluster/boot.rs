@@ -70,6 +70,7 @@ fn the_guides_fstab_line_mounts_once_waits_for_the_cluster_and_unmounts() {
     host.assert_released();
     shell.run("mount -r srv/db && grep kept srv/db/file && umount srv/db && ! grep srv/db /run/mount/utab");
     assert_eq!(shell.code_of("mount -o wait=soon srv/db"), Some(1));
+    shell.run("mount -o wait=soon srv/db 2>error || grep 'volume .prod/db-01.*/etc/fstab' error");
     assert_eq!(shell.code_of("mount -t tidewater -o config=db.env missing srv/db"), Some(32));
     host.assert_released();
 }

@@ -175,3 +175,33 @@ fn a_restart_with_a_segment_down_serves_the_other_segments() {
     host.cluster.restart(Daemon::Chunkserver(1)).expect("restarted");
     read(lost[0].index);
 }
+
+#[test]
+fn errors_name_the_operation_the_volume_the_cause_and_the_remedy() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    let fails = |line: &str, code: i32, cause: &str, remedy: &str| {
+        let stderr = host.run(&format!("volume {line}")).expect_code(code).stderr;
+        let verb = line.split(' ').next().expect("a verb");
+        // The error is JSON, so its quotes are escaped.
+        for part in [format!(r#"cannot {verb} volume \"v\": "#).as_str(), cause, remedy] {
+            assert!(stderr.contains(part), "{line}: no {part:?} in {stderr}");
+        }
+    };
+    File::create(host.path("file")).expect("created");
+    fails("mount v ./file/m", 1, "Not a directory", "check the path");
+    fails("mount v ./m", 1, "is empty", "--format");
+    fails("mount v ./m --format --fs-type xfs", 1, "300 MiB", "volume resize");
+    // This error arises in a helper process.
+    fails("mount v ./m --format --mount-options nonsense", 1, "mount failed", "the mount options");
+    host.ok("volume mount v ./m");
+    fails("mount v ./m", 4, "already a mount point", "another directory");
+    fails("mount v ./other", 4, "attached", "--take-over");
+    let open = File::open(host.path("m")).expect("opened");
+    fails("unmount ./m", 4, "busy", "stop the processes");
+    drop(open);
+    host.ok("volume unmount ./m");
+}

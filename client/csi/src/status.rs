@@ -5,7 +5,11 @@ use tonic::{Code, Status};
 
 /// Describes a failed call to the meta nodes as "cannot `action`: reason".
 pub(crate) fn of_meta(action: &str, error: &MetaError) -> Status {
-    let code = match error.code {
+    Status::new(code_of(error), format!("cannot {action}: {error}"))
+}
+
+pub(crate) fn code_of(error: &MetaError) -> Code {
+    match error.code {
         MetaCode::NotFound => Code::NotFound,
         MetaCode::Exists => Code::AlreadyExists,
         MetaCode::Conflict | MetaCode::Unsupported => Code::FailedPrecondition,
@@ -15,8 +19,7 @@ pub(crate) fn of_meta(action: &str, error: &MetaError) -> Status {
         MetaCode::Unreachable | MetaCode::Unknown => Code::Unavailable,
         MetaCode::TimedOut => Code::DeadlineExceeded,
         MetaCode::Internal => Code::Internal,
-    };
-    Status::new(code, format!("cannot {action}: {error}"))
+    }
 }
 
 /// Refuses a request that lacks a required field.

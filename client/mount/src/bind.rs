@@ -13,8 +13,8 @@ use std::{
 use rustix::{
     fs::CWD,
     mount::{
-        MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags,
-        mount_change, mount_remount, move_mount, open_tree,
+        MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount_remount, move_mount,
+        open_tree,
     },
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
@@ -22,11 +22,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     control::Mount,
-    error::{Context as _, Error, Result},
+    error::{Context as _, Error, Result, step},
     helper::Task,
     loop_device,
-    sys::unshare_mounts,
-    target::{Source, Target, mounted},
+    target::{Source, Target, isolate_mounts, mounted, unmount},
 };
 
 const SECTOR_BYTES: u64 = 512;
@@ -63,7 +62,7 @@ impl Mount {
 
     /// Whether the canonical `path` is read-only, or `None` if this volume is neither mounted nor bound there.
     pub fn is_read_only_at(&self, path: &Path) -> Result<Option<bool>> {
-        let Some(row) = mounted(path).context("read the mount table")? else { return Ok(None) };
+        let Some(row) = mounted(path)? else { return Ok(None) };
         if self.directory.is_some() {
             let is_read_only = row.options.split(',').any(|option| option == "ro");
             return Ok(self.is_on(Some(&row.device)).then_some(is_read_only));
@@ -96,7 +95,7 @@ impl Mount {
 
 /// Whether anything is mounted at the canonical `path`. This never waits for a file system.
 pub fn is_mount_point(path: &Path) -> Result<bool> {
-    Ok(mounted(path).context("read the mount table")?.is_some())
+    Ok(mounted(path)?.is_some())
 }
 
 /// Removes the mounts at the canonical `path`, even if their file system is dead or in use.
@@ -110,8 +109,7 @@ pub fn unbind(path: &Path) -> Result<()> {
 /// The work of [`Task::Unbind`].
 pub(crate) fn remove(path: &Path) -> Result<()> {
     while is_mount_point(path)? {
-        rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
-            .map_err(|errno| Error::Unmount { directory: path.into(), error: errno.into() })?;
+        unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
     }
     Ok(())
 }
@@ -145,12 +143,12 @@ pub(crate) fn create(
         if read_only && !usage.read_only {
             let view = loop_device::find_view(&device);
             let view = view.map_or_else(|| loop_device::attach_view(&device), Ok);
-            device = view.context("set up a read-only loop device")?;
+            device = view.context(step::LOOP_DEVICE)?;
         }
         let parent = path.parent().unwrap_or(path);
         let file = || File::options().append(true).create(true).open(path);
         fs::create_dir_all(parent).and_then(|()| file()).context(create)?;
-        open_tree(CWD, &device, OpenTreeFlags::OPEN_TREE_CLONE)?
+        open_tree(CWD, &device, OpenTreeFlags::OPEN_TREE_CLONE).context("bind the device")?
     };
     move_mount(&tree, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .context(format!("bind the volume to {}", path.display()))
@@ -159,22 +157,23 @@ pub(crate) fn create(
 /// Clones the very mount whose device was checked, so that a bare directory can never be bound.
 fn clone_mount(source: &Source, directory: &Path) -> Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::AT_EMPTY_PATH;
-    Ok(open_tree(source.open_mounted(directory)?, "", flags)?)
+    open_tree(source.open_mounted(directory)?, "", flags).context("clone the mount")
 }
 
 /// A remount does not propagate to other namespaces, so a mount must be read-only before it is attached. A clone
 /// inherits that from a copy in a scratch namespace.
 fn clone_read_only(source: &Source, directory: &Path) -> Result<OwnedFd> {
     let own = File::open("/proc/self/ns/mnt")?;
-    unshare_mounts().context("create a mount namespace")?;
-    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    isolate_mounts()?;
     // These three flags have the same values in `statvfs`, and a remount clears those that it does not name.
     let current = rustix::fs::fstatvfs(source.open_mounted(directory)?)?.f_flag.bits();
     let kept = MountFlags::from_bits_retain(current as u32)
         & (MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC);
-    mount_remount(directory, kept | MountFlags::BIND | MountFlags::RDONLY, "")?;
+    mount_remount(directory, kept | MountFlags::BIND | MountFlags::RDONLY, "")
+        .context("make the mount read-only")?;
     let tree = clone_mount(source, directory)?;
-    move_into_link_name_space(own.as_fd(), Some(LinkNameSpaceType::Mount))?;
+    move_into_link_name_space(own.as_fd(), Some(LinkNameSpaceType::Mount))
+        .context("leave the scratch namespace")?;
     Ok(tree)
 }
 

@@ -25,7 +25,7 @@ use rustix::{
 use serde::Serialize;
 
 use crate::{
-    error::{Context as _, Error, Result},
+    error::{Context as _, Error, Result, step},
     exports::PREFIX,
     grow,
     helper::Helper,
@@ -33,7 +33,7 @@ use crate::{
     options::Driver,
     registry::{CLOSED, Entry, Record, Role, file},
     server::Holder,
-    target::{Source, Target, mounted_device, run, tool},
+    target::{self, Source, Target, mounted_device, open, run, tool},
 };
 
 const POLL: Duration = Duration::from_millis(10);
@@ -156,11 +156,11 @@ impl Mount {
             return Err(Error::CannotRestart("FUSE needs Linux 6.9 for that"));
         }
         // Two restarts at once could kill one process each, and so close the connection.
-        let turn = File::open(self.entry.directory())?;
+        let turn = open(self.entry.directory())?;
         if !wait_until(timeout, || turn.try_lock().is_ok()) {
             return Err(Error::CannotRestart("another restart is in progress"));
         }
-        record_own_binary(&self.entry)?;
+        record_own_binary(&self.entry).context(self.entry.recording())?;
         let is_ready = |role| self.entry.process(role).filter(|process| process.is_ready);
         if self.revive(helper)? {
             wait_until(timeout, || Role::BOTH.into_iter().all(|role| is_ready(role).is_some()));
@@ -224,7 +224,8 @@ impl Mount {
     /// Waits until the mount or the device has ended, through any number of restarts, and returns its server's
     /// result. Whenever `should_end` returns true, the server is asked to unmount or detach it.
     pub fn wait(&self, mut should_end: impl FnMut() -> bool) -> Result<()> {
-        let (result, mut is_asked) = (self.entry.open(file::RESULT)?, false);
+        let (result, mut is_asked) =
+            (self.entry.open(file::RESULT).context(step::READ_RESULT)?, false);
         while self.entry.is_running() {
             is_asked |= should_end();
             // A server that is still starting would die of the signal.
@@ -233,7 +234,7 @@ impl Mount {
             }
             thread::sleep(10 * POLL);
         }
-        match io::read_to_string(result)?.trim() {
+        match io::read_to_string(result).context(step::READ_RESULT)?.trim() {
             CLOSED => Ok(()),
             "" => Err(Error::ServerDied),
             text => Err(Error::NotClosed(text.to_owned())),
@@ -243,7 +244,9 @@ impl Mount {
     fn signal(&self, role: Role, signal: Signal) -> Result<Pid> {
         let pid = self.entry.process(role).and_then(|process| process.pid);
         let pid = pid.ok_or(Error::CannotRestart("its processes are in another PID namespace"))?;
-        Ok(rustix::process::kill_process(pid, signal).map(|()| pid)?)
+        rustix::process::kill_process(pid, signal)
+            .map(|()| pid)
+            .context(format!("signal the mount's {}", role.name()))
     }
 
     /// Starts a server for an NBD device that has no process. Returns whether it did.
@@ -251,7 +254,8 @@ impl Mount {
         if self.driver != Driver::Nbd || self.entry.is_running() || self.entry.is_stopped() {
             return Ok(false);
         }
-        let mut server = keeper::start(&self.entry, Role::Server, None, helper, false)?;
+        let mut server = keeper::start(&self.entry, Role::Server, None, helper, false)
+            .context("start a server")?;
         drop(thread::Builder::new().spawn(move || server.wait()));
         Ok(true)
     }
@@ -281,10 +285,10 @@ impl Mount {
         timeout: Duration,
         release: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let result = self.entry.open(file::RESULT)?;
+        let result = self.entry.open(file::RESULT).context(step::READ_RESULT)?;
         release()?;
         let has_ended = wait_until(timeout, || !self.entry.is_running());
-        let text = io::read_to_string(result)?;
+        let text = io::read_to_string(result).context(step::READ_RESULT)?;
         match text.trim() {
             CLOSED => Ok(()),
             "" if !has_ended => Err(Error::StillAttached),
@@ -300,7 +304,7 @@ impl Mount {
     /// device as soon as it is unused. Unsynced writes are lost, and the volume stays attached.
     pub fn abort(&self, timeout: Duration) -> Result<()> {
         let _lock = self.await_resize(timeout)?;
-        self.entry.write(file::STOPPED, "")?;
+        self.entry.write(file::STOPPED, "").context(self.entry.recording())?;
         let has_ended = wait_until(timeout, || {
             for role in Role::BOTH {
                 drop(self.signal(role, Signal::KILL));
@@ -316,10 +320,11 @@ impl Mount {
             |directory: &&PathBuf| self.is_on(mounted_device(directory).ok().flatten().as_deref());
         let mounted = usage.directory.as_ref().filter(is_mounted_here);
         match (source.nbd, source.device()) {
-            (Some(index), _) => nbd::disconnect(index, &source.name)?,
-            (None, Some(device)) => loop_device::detach(&File::open(device)?)?,
-            (None, None) => {}
+            (Some(index), _) => nbd::disconnect(index, &source.name),
+            (None, Some(device)) => loop_device::detach(&open(&device)?),
+            (None, None) => Ok(()),
         }
+        .context("detach the device")?;
         if let Some(directory) = mounted {
             unmount_directory(directory, UnmountFlags::DETACH)?;
         }
@@ -345,8 +350,7 @@ fn unmount_directory(directory: &Path, flags: UnmountFlags) -> Result<()> {
     {
         return Ok(());
     }
-    rustix::mount::unmount(directory, flags)
-        .map_err(|errno| Error::Unmount { directory: directory.to_path_buf(), error: errno.into() })
+    target::unmount(directory, flags)
 }
 
 /// Repeats `unmount` while a growth, or a brief access such as a measurement, may be keeping the file system busy.
@@ -367,7 +371,7 @@ pub(crate) fn retry_while_busy(source: &Source, unmount: impl Fn() -> Result<()>
 /// Unmounts the file system or detaches the raw device, without waiting for the server.
 pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
     let Some(device) = source.device() else { return Ok(()) };
-    let number = device.metadata()?.rdev();
+    let number = device.metadata().context(format!("find {}", device.display()))?.rdev();
     if let Some(directory) = &usage.directory {
         let own = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
         if mounted_device(directory)? != Some(own) {
@@ -380,7 +384,7 @@ pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
         return Err(Error::DeviceInUse { device, user });
     }
     if let Some(view) = loop_device::find_view(&device) {
-        loop_device::detach(&File::open(&view)?).context(format!("detach {}", view.display()))?;
+        loop_device::detach(&open(&view)?).context(format!("detach {}", view.display()))?;
     }
     // File systems, device-mapper and swap hold a device exclusively, without a descriptor.
     let opened = match File::options().read(true).custom_flags(libc::O_EXCL).open(&device) {
@@ -426,7 +430,7 @@ fn resolve(directory: &Path) -> Result<PathBuf> {
 /// The volume that is mounted at `directory`, which may also be a bind mount of it.
 pub fn mounted_at(directory: &Path) -> Result<Mount> {
     let directory = resolve(directory)?;
-    let number = mounted_device(&directory).context("read the mount table")?;
+    let number = mounted_device(&directory)?;
     let is_there = |mount: &Mount| mount.directory.is_some() && mount.is_on(number.as_deref());
     let mounts = if number.is_some() { list()? } else { Vec::new() };
     mounts.into_iter().find(is_there).ok_or(Error::NotMounted(directory))
@@ -457,7 +461,7 @@ pub(crate) fn may_be_orphan(device: &str) -> bool {
 /// Unmounts a volume that an earlier release has mounted, or whose device has lost its record. Such a release reports
 /// the result on a socket that is named after the mount.
 fn unmount_unrecorded(directory: PathBuf, timeout: Duration) -> Result<()> {
-    let Some(device) = mounted_device(&directory).context("read the mount table")? else {
+    let Some(device) = mounted_device(&directory)? else {
         return Err(Error::NotMounted(directory));
     };
     let hash = blake3::hash(directory.as_os_str().as_bytes()).to_hex();

@@ -2,13 +2,28 @@
 
 use std::{error::Error as _, io, iter, path::PathBuf};
 
-use tidewater_client::{BlockError, CloseError, OpenError};
+use tidewater_client::{BlockError, CloseError, MetaCode, OpenError};
 
 use crate::ConfigError;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Separates the reason from the remedy in [`Error::Helper`], and in a helper's error output.
+const HINT: &str = "\nhint: ";
+const CHECK_HEALTH: &str = "run `tidewater health` to find the cause";
+const CHECK_HOST: &str = "check this host's kernel log (`dmesg`), then try again";
+
+/// The steps whose failure has a remedy of its own.
+pub(crate) mod step {
+    pub(crate) const FUSE: &str = "create the FUSE file system";
+    pub(crate) const LOOP_DEVICE: &str = "set up a loop device";
+    pub(crate) const NBD_DEVICE: &str = "set up an NBD device";
+    pub(crate) const READ_RESULT: &str = "read the result of the mount's server";
+}
+
 /// Why mounting, unmounting or supervising failed.
+///
+/// An error displays only the reason. [`explain`](Self::explain) adds the operation, the volume and the remedy.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -47,13 +62,10 @@ pub enum Error {
     #[error("a write has failed, so data that was not synced successfully may be lost: {0}")]
     WriteFailed(String),
     /// The file system must not be mounted for writing before it is repaired.
-    #[error(
-        "the file system has errors, as after an interrupted growth; free space if the cluster is full, then run \
-         `e2fsck -fy` on the device that `tidewater volume device attach` gives"
-    )]
+    #[error("the file system has errors, as after an interrupted growth")]
     NeedsRepair,
     /// The journal of a read-only volume cannot be replayed.
-    #[error("cannot replay the journal into {}, which may lack space", .overlay.display())]
+    #[error("cannot replay the journal into {}", .overlay.display())]
     Replay {
         /// The file that takes the changes.
         overlay: PathBuf,
@@ -74,7 +86,7 @@ pub enum Error {
     Close(#[from] CloseError),
     /// The volume has no file system, and [`Options::format`](crate::Options::format) is off.
     #[error(
-        "the volume for {} {}; --format creates a file system",
+        "the volume for {} {}",
         .directory.display(),
         if *.interrupted { "holds only an interrupted format" } else { "is empty" }
     )]
@@ -85,7 +97,7 @@ pub enum Error {
         interrupted: bool,
     },
     /// Creating the file system failed. It can be tried again.
-    #[error("cannot format the volume for {}", .directory.display())]
+    #[error("cannot create the file system for {}", .directory.display())]
     Format {
         /// The mount point.
         directory: PathBuf,
@@ -93,8 +105,8 @@ pub enum Error {
         source: Box<Self>,
     },
     /// mount(8) failed.
-    #[error("cannot mount the volume; one that holds data is never formatted")]
-    Mount(#[source] Box<Self>),
+    #[error(transparent)]
+    Mount(Box<Self>),
     /// An external tool exited with an error.
     #[error("{name} failed: {stderr}")]
     Tool {
@@ -103,14 +115,15 @@ pub enum Error {
         /// Its error output.
         stderr: String,
     },
-    /// A step such as mounting, growing or freezing failed. The text is the reason, often from a child process.
-    #[error("{0}")]
+    /// A step such as mounting, growing or freezing failed. The text is the reason, often from a child process,
+    /// and may end with a line that holds the [hint](Self::hint).
+    #[error("{}", .0.split(HINT).next().unwrap_or_default())]
     Helper(String),
     /// The directory is not the mount point of a volume.
     #[error("no volume is mounted at {}", .0.display())]
     NotMounted(PathBuf),
     /// The file system is still mounted.
-    #[error("cannot unmount {}: {error}", .directory.display())]
+    #[error("{} is still mounted: {error}", .directory.display())]
     Unmount {
         /// The mount point.
         directory: PathBuf,
@@ -136,7 +149,7 @@ pub enum Error {
     #[error("I/O on the volume failed")]
     Block(#[from] BlockError),
     /// A named step failed in the operating system.
-    #[error("{step}")]
+    #[error("cannot {step}")]
     Step {
         /// The step.
         step: String,
@@ -149,10 +162,122 @@ pub enum Error {
 }
 
 impl Error {
+    /// An [`Error::Helper`] with a remedy.
+    pub(crate) fn with_hint(reason: impl Into<String>, hint: &str) -> Self {
+        Self::Helper(reason.into() + HINT + hint)
+    }
+
+    /// The error for a helper process to print. Its caller turns that output into an [`Error::Helper`].
+    pub(crate) fn for_caller(&self) -> Self {
+        io::Error::other(self.with_causes() + HINT + self.hint()).into()
+    }
+
+    /// Says what failed, on which volume, and why. `verb` names the operation, such as "mount".
+    pub fn describe(&self, verb: &str, volume: &str) -> String {
+        let (verb, reason) = match self {
+            Self::Open(OpenError::Meta { source, .. }) => (verb, source.to_string()),
+            // The unmount itself has succeeded.
+            Self::ServerDied | Self::NotClosed(_) | Self::StillAttached => {
+                ("cleanly close", self.to_string())
+            }
+            _ => (verb, self.with_causes()),
+        };
+        format!("cannot {verb} volume {volume:?}: {reason}")
+    }
+
+    /// The [description](Self::describe) and the [hint](Self::hint), on one line.
+    pub fn explain(&self, verb: &str, volume: &str) -> String {
+        format!("{}; {}", self.describe(verb, volume), self.hint())
+    }
+
+    /// What the user can do about the error.
+    pub fn hint(&self) -> &str {
+        match self {
+            Self::NotRoot => "run the command as root",
+            Self::NoDriver => "load the nbd module, or the fuse and loop modules",
+            Self::AlreadyMounted(_) => "unmount it first, or choose another directory",
+            Self::StillInUse { .. } => {
+                "close its open files, and unmount its bind mounts in every mount namespace"
+            }
+            Self::AlreadyAttached(_) => "`tidewater volume device list` shows it",
+            Self::DeviceInUse { .. } => "stop its users first",
+            Self::Lost(_) => "unmount the volume, and mount it again",
+            Self::WriteFailed(_) | Self::NotClosed(_) | Self::Close(_) => {
+                "run `tidewater health`, then mount the volume again and check its latest data"
+            }
+            Self::NeedsRepair => {
+                "free space if the cluster is full, then run `e2fsck -fy` on the device that \
+                 `tidewater volume device attach` gives"
+            }
+            Self::Replay { .. } => {
+                "make sure that the file has room to grow, or take the snapshot with --freeze"
+            }
+            Self::CannotRestart(_) => {
+                "check `tidewater volume device list`; try again, or unmount without --force"
+            }
+            Self::NotResumed(_) => {
+                "I/O waits until one does; run `tidewater health` to find the cause"
+            }
+            Self::Open(OpenError::Meta { source, .. }) => match source.code {
+                MetaCode::NotFound => "check the name with `tidewater volume list`",
+                MetaCode::Conflict => "`tidewater attach list` shows the current holder",
+                _ if source.is_denied() => "use a certificate that is granted the volume",
+                _ => CHECK_HEALTH,
+            },
+            Self::Open(OpenError::Malformed { .. }) | Self::Block(_) => CHECK_HEALTH,
+            Self::Open(OpenError::Thread) => "raise the limits on processes and open files",
+            Self::Unformatted { .. } => "--format creates a file system",
+            Self::Mount(source) if matches!(**source, Self::Tool { .. }) => {
+                "check the mount options and `dmesg`; a volume with data is never formatted"
+            }
+            Self::Format { source, .. } | Self::Mount(source) => source.hint(),
+            Self::Tool { .. } => "correct the problem that the tool reports, then try again",
+            Self::Helper(text) => text.split_once(HINT).map_or(CHECK_HOST, |(_, hint)| hint),
+            Self::NotMounted(_) => "`findmnt` and `tidewater volume device list` show the mounts",
+            Self::Unmount { error, .. } if error.kind() == io::ErrorKind::ResourceBusy => {
+                "stop the processes that use the file system"
+            }
+            Self::ServerDied => {
+                "mount the volume at the same directory again, or run `tidewater attach detach`"
+            }
+            Self::StillAttached => {
+                "it is detached once no bind mount or other mount namespace uses the file system"
+            }
+            Self::Config(_) => "compare the settings with the program's definition",
+            Self::Unkillable => "find the blocked process on this host before restarting the agent",
+            Self::Step { step, source } => system_hint(step, source),
+            Self::Unmount { error, .. } | Self::Io(error) => system_hint("", error),
+        }
+    }
+
     /// The message followed by those of its causes.
     pub(crate) fn with_causes(&self) -> String {
         let causes = iter::successors(self.source(), |&cause| cause.source());
         causes.fold(self.to_string(), |text, cause| format!("{text}: {cause}"))
+    }
+}
+
+/// The remedy for an error of the operating system in the step `name`.
+fn system_hint(name: &str, error: &io::Error) -> &'static str {
+    match (name, error.raw_os_error().unwrap_or_default()) {
+        (_, libc::EMFILE | libc::ENFILE | libc::EAGAIN | libc::ENOMEM) => {
+            "free memory, or raise the limits on processes and open files"
+        }
+        (step::FUSE | step::LOOP_DEVICE, _) => {
+            "load the fuse and loop modules; a container needs privileges and the host's /dev"
+        }
+        (step::NBD_DEVICE, _) => {
+            "load the nbd module; a container needs privileges and the host's /dev and network"
+        }
+        (step::READ_RESULT, libc::ENOENT) => "the mount has just ended; check `findmnt`",
+        (_, libc::ENOENT) if name.starts_with("run ") => "install that program, or add it to PATH",
+        (_, libc::ENOENT | libc::ENOTDIR | libc::EEXIST | libc::ELOOP | libc::ENAMETOOLONG) => {
+            "check the path and its parent directories"
+        }
+        (_, libc::EPERM | libc::EACCES) => "run as root; a container must be privileged",
+        (_, libc::ENOSPC | libc::EDQUOT) => "free space in that file system",
+        (_, libc::EROFS) => "make that file system writable, or use another path",
+        _ => CHECK_HOST,
     }
 }
 
@@ -162,7 +287,7 @@ impl From<rustix::io::Errno> for Error {
     }
 }
 
-/// Names the step of a system error.
+/// Names the step of a system error, in words that follow "cannot".
 pub(crate) trait Context<T> {
     fn context(self, step: impl Into<String>) -> Result<T>;
 }
@@ -184,7 +309,43 @@ mod tests {
         let error = Error::Format { directory: "/data".into(), source: step.into() };
         assert_eq!(
             error.with_causes(),
-            "cannot format the volume for /data: run mkfs.ext4: not found"
+            "cannot create the file system for /data: cannot run mkfs.ext4: not found"
         );
+    }
+
+    fn failed(step: &str, errno: i32) -> Error {
+        Err::<(), _>(io::Error::from_raw_os_error(errno)).context(step).unwrap_err()
+    }
+
+    #[test]
+    fn the_remedy_follows_the_step_and_its_cause() {
+        let refused = Error::Tool { name: "mount".to_owned(), stderr: "bad option".to_owned() };
+        for (error, remedy) in [
+            (failed(step::LOOP_DEVICE, libc::ENOENT), "loop modules"),
+            (failed(step::LOOP_DEVICE, libc::EMFILE), "open files"),
+            (failed(step::NBD_DEVICE, libc::EPERM), "nbd module"),
+            (failed("create /m", libc::ENOENT), "check the path"),
+            (failed("record the mount in /run", libc::ENOSPC), "free space"),
+            (Error::Mount(failed("run mount", libc::ENOENT).into()), "install"),
+            (Error::Mount(refused.into()), "mount options"),
+            (Error::Helper("killed".to_owned()), "kernel log"),
+        ] {
+            assert!(error.hint().contains(remedy), "{error:?}: {}", error.hint());
+        }
+    }
+
+    #[test]
+    fn a_helpers_error_keeps_its_cause_and_its_remedy() {
+        let error = failed(step::LOOP_DEVICE, libc::EPERM);
+        let received = Error::Helper(error.for_caller().with_causes());
+        let expected = "cannot mount volume \"db\": cannot set up a loop device: Operation not";
+        assert!(received.describe("mount", "db").starts_with(expected), "{received}");
+        assert_eq!(received.explain("mount", "db"), error.explain("mount", "db"));
+    }
+
+    #[test]
+    fn a_failure_after_the_unmount_does_not_deny_the_unmount() {
+        let text = Error::ServerDied.describe("unmount", "db");
+        assert!(text.starts_with("cannot cleanly close volume \"db\": unmounted, but"), "{text}");
     }
 }

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use crate::{
     disk::Disk,
-    error::{Context as _, Error, Result},
+    error::{Context as _, Error, Result, step},
     file_system::Superblock,
     format::{self, Contents},
     fuse,
@@ -92,14 +92,14 @@ impl Exports {
             volumes.into_iter().map(|(disk, usage)| (disk, target(usage))).unzip();
         let mut this = Self::new(disks, targets, options.helper);
         if options.driver == Driver::Fuse {
-            let created = fuse::create().context("create the FUSE file system")?;
+            let created = fuse::create().context(step::FUSE)?;
             (this.root, this.can_hand_over) = (Some(created.root), created.can_resend);
-            this.serve_files(created.device)?;
+            this.serve_files(created.device).context(step::FUSE)?;
             return Ok(this);
         }
         for (disk, Target { source, .. }) in this.disks.iter().zip(&mut this.targets) {
             let device = nbd::Device::connect(disk.clone(), source.name.clone(), options.helper);
-            let device = device.await.context("set up an NBD device")?;
+            let device = device.await.context(step::NBD_DEVICE)?;
             source.nbd = Some(device.index);
             this.devices.push(device);
         }

@@ -183,7 +183,7 @@ impl Image {
     }
 
     fn create(kind: FileSystem, size: u64) -> Result<Self> {
-        let file = Self::file(size).context("cannot create a file system image in memory")?;
+        let file = Self::file(size).context("create a file system image in memory")?;
         let (name, options) = match kind {
             // The volume reads as zeroes, so neither the inode tables nor the journal need clearing.
             FileSystem::Ext4 => {
@@ -194,7 +194,8 @@ impl Image {
             FileSystem::Xfs => ("mkfs.xfs", "-f -s size=4096"),
         };
         if kind == FileSystem::Xfs && size < XFS_BYTES_MIN {
-            return Err(Error::Helper("XFS needs a volume of at least 300 MiB".to_owned()));
+            let hint = "grow the volume with `tidewater volume resize`, or use ext4";
+            return Err(Error::with_hint("XFS needs a volume of at least 300 MiB", hint));
         }
         let mut mkfs = tool(name);
         mkfs.arg("-q")

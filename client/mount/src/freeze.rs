@@ -61,7 +61,8 @@ fn open(entry: &Entry) -> Result<(File, File)> {
     let directory = target.usage.directory.unwrap_or_default();
     let marker = entry.open(file::FROZEN)?;
     if marker.try_lock().is_err() {
-        return Err(Error::Helper(format!("another command has frozen {}", directory.display())));
+        let reason = format!("another command has frozen {}", directory.display());
+        return Err(Error::with_hint(reason, "try again when that command has finished"));
     }
     Ok((marker, target.source.open_mounted(&directory)?))
 }

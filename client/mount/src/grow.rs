@@ -24,7 +24,7 @@ use crate::{
     helper::Task,
     loop_device,
     report::{self, Reporter},
-    target::{Target, run as run_tool, tool},
+    target::{Target, open, run as run_tool, tool},
 };
 
 const RETRY: Duration = Duration::from_secs(30);
@@ -76,17 +76,17 @@ pub(crate) fn run(target: &Target, namespaces_of: Option<u32>) -> Result<()> {
     // The device is gone if the volume has just been unmounted.
     let Some(device) = source.device() else { return Ok(()) };
     if source.nbd.is_none() {
-        loop_device::resize(&File::open(&device)?).context("resize the loop device")?;
+        loop_device::resize(&open(&device)?).context("resize the loop device")?;
     }
     if let Some(view) = loop_device::find_view(&device).filter(|_| usage.directory.is_none()) {
-        loop_device::resize(&File::open(view)?).context("resize the read-only device")?;
+        loop_device::resize(&open(&view)?).context("resize the read-only device")?;
     }
     let is_fixed = usage.read_only || usage.keeps_size;
     let (Some(directory), Some(kind), false) = (&usage.directory, usage.kind, is_fixed) else {
         return Ok(());
     };
     // Makes an unmount wait: see `is_running`.
-    let lock = File::open(&device)?;
+    let lock = open(&device)?;
     lock.lock_shared().context("lock the device")?;
     if let Some(pid) = namespaces_of.and_then(|pid| Pid::from_raw(pid.cast_signed())) {
         // The tools need the PID namespace too, because its `/proc` is the one that they see.
@@ -125,7 +125,7 @@ pub(crate) fn before_mounting(kind: FileSystem, device: &Path) -> Result<()> {
         run_tool(tool("resize2fs").arg(device)).is_ok() || check("-y")
     } else {
         let mut head = [0; 4096];
-        File::open(device)?.read_exact(&mut head)?;
+        open(device)?.read_exact(&mut head).context("read the superblock")?;
         Superblock::parse(&head).is_some_and(|found| !found.has_errors)
     };
     is_fit.then_some(()).ok_or(Error::NeedsRepair)

@@ -139,7 +139,10 @@ pub(crate) fn check(output: &std::process::Output) -> Result<()> {
 pub fn run_helper(role: &str, plan: &str) -> Option<Result<()>> {
     let entry = || Entry::at(Path::new(plan));
     match role {
-        TASK => Some(parse(plan).and_then(|task: Task| task.perform())),
+        TASK => {
+            let done = parse(plan).and_then(|task: Task| task.perform());
+            Some(done.map_err(|error| error.for_caller()))
+        }
         shared::STAND_IN => Some(shared::stand_in(&entry())),
         _ if role == Role::Server.argument() => Some(server::resume(&entry())),
         _ if role == Role::Keeper.argument() => Some(keeper::run(&entry())),

@@ -170,6 +170,11 @@ impl Entry {
         self.0.file_name().unwrap_or_default().display().to_string()
     }
 
+    /// The name of the step that writes the entry's files, for an error.
+    pub(crate) fn recording(&self) -> String {
+        format!("record the mount in {}", self.0.display())
+    }
+
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }

@@ -135,7 +135,7 @@ fn open_options(
     read_only: bool,
     threads: Option<NonZeroUsize>,
     pace: Pace,
-) -> io::Result<Open> {
+) -> Result<Open> {
     let options = if read_only { Open::read_only() } else { Open::exclusive() };
     let options = match holder {
         Some(holder) => {
@@ -145,7 +145,7 @@ fn open_options(
     };
     let options = if pace.is_lazy { options.lazy_watch() } else { options };
     let options = if let Some(threads) = threads { options.threads(threads) } else { options };
-    let state = Arc::new(entry.open(file::ATTACHMENT)?);
+    let state = Arc::new(entry.open(file::ATTACHMENT).context(entry.recording())?);
     // An outage must stall I/O instead of failing it, or the file system would shut down.
     Ok(options.take_over_own().failing_after_loss().io_timeout(Duration::MAX).resumable(state))
 }
@@ -159,9 +159,10 @@ fn mount_point(given: &Path) -> Result<PathBuf> {
     let directory = fs::create_dir_all(given).and_then(|()| given.canonicalize());
     let directory = directory.context(format!("create {}", given.display()))?;
     if directory.to_str().is_none() {
-        return Err(Error::Helper(format!("{} is not valid UTF-8", directory.display())));
+        let reason = format!("{} is not valid UTF-8", directory.display());
+        return Err(Error::with_hint(reason, "choose another directory"));
     }
-    if mounted_device(&directory).context("read the mount table")?.is_some() {
+    if mounted_device(&directory)?.is_some() {
         return Err(Error::AlreadyMounted(given.to_path_buf()));
     }
     Ok(directory)
@@ -269,12 +270,12 @@ impl Server {
                 can_hand_over: exports.can_hand_over,
             };
             add_endpoints(&mut record, &status);
-            control::record_own_binary(&entry)?;
+            control::record_own_binary(&entry).context(entry.recording())?;
             if !record.target.usage.can_grow {
-                entry.write(file::GROWN, size.to_string())?;
+                entry.write(file::GROWN, size.to_string()).context(entry.recording())?;
             }
-            entry.set_record(&record)?;
-            entry.announce(Role::Server, true)?;
+            entry.set_record(&record).context(entry.recording())?;
+            entry.announce(Role::Server, true).context(entry.recording())?;
             let signals = shared.is_none().then(stop_signals).transpose()?;
             Task::Mount(record.target.clone()).run(options.helper, exports.take_root()).await?;
             // An attempt to grow the file system may have failed, and has then been undone.
@@ -371,7 +372,8 @@ impl Server {
                 tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
                 let task = Task::Release(record.target.clone());
                 if let Err(error) = task.run(exports.helper, Stdio::null()).await {
-                    drop(io::Write::write_all(&mut io::stderr(), format!("{error}\n").as_bytes()));
+                    let line = error.explain("release", &record.volume) + "\n";
+                    drop(io::Write::write_all(&mut io::stderr(), line.as_bytes()));
                 }
             }
         };

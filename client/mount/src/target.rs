@@ -3,7 +3,6 @@
 use std::{
     ffi::OsString,
     fs::{self, File},
-    io,
     os::unix::{ffi::OsStringExt as _, fs::MetadataExt as _},
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -13,7 +12,7 @@ use rustix::mount::{MountPropagationFlags, UnmountFlags};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    error::{Context as _, Error, Result},
+    error::{Context as _, Error, Result, step},
     file_system::FileSystem,
     grow, loop_device, nbd,
     sys::unshare_mounts,
@@ -40,7 +39,7 @@ impl Source {
     /// Opens `directory` if this source is mounted there. Anything else at that path must be left alone.
     pub(crate) fn open_mounted(&self, directory: &Path) -> Result<File> {
         let device = self.device().and_then(|device| device.metadata().ok());
-        let opened = File::open(directory).context(format!("open {}", directory.display()))?;
+        let opened = open(directory)?;
         if device.map(|device| device.rdev()) != Some(opened.metadata()?.dev()) {
             return Err(Error::NotMounted(directory.to_path_buf()));
         }
@@ -81,7 +80,7 @@ impl Target {
         }
         let autoclear = self.usage.directory.is_some();
         let attached = loop_device::attach(&self.source.name, read_only, autoclear);
-        attached.map(|(held, path)| (Some(held), path)).context("set up a loop device")
+        attached.map(|(held, path)| (Some(held), path)).context(step::LOOP_DEVICE)
     }
 
     fn run_mount(&self, device: &Path, directory: &Path, is_private: bool) -> Result<()> {
@@ -120,7 +119,7 @@ impl Target {
         let gone = || Error::NotMounted(directory.clone());
         let device = self.source.device().ok_or_else(gone)?;
         // An open device cannot be freed and given to another volume.
-        let _held = File::open(&device)?;
+        let _held = open(&device)?;
         self.source.device().filter(|found| *found == device).ok_or_else(gone)?;
         self.run_mount(&device, directory, false)
     }
@@ -128,15 +127,27 @@ impl Target {
     /// Mounts and unmounts the file system out of sight, which replays its journal onto a writable device.
     pub(crate) fn replay(&self) -> Result<()> {
         let Some(directory) = &self.usage.directory else { return Ok(()) };
-        unshare_mounts().context("create a mount namespace")?;
-        rustix::mount::mount_change(
-            "/",
-            MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
-        )?;
+        isolate_mounts()?;
         let (_held, device) = self.attach(false)?;
         self.run_mount(&device, directory, true)?;
-        Ok(rustix::mount::unmount(directory, UnmountFlags::empty())?)
+        unmount(directory, UnmountFlags::empty())
     }
+}
+
+pub(crate) fn open(path: &Path) -> Result<File> {
+    File::open(path).context(format!("open {}", path.display()))
+}
+
+/// Moves this thread to a mount namespace from which nothing propagates.
+pub(crate) fn isolate_mounts() -> Result<()> {
+    unshare_mounts().context("create a mount namespace")?;
+    rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+        .context("make the mounts private")
+}
+
+pub(crate) fn unmount(directory: &Path, flags: UnmountFlags) -> Result<()> {
+    rustix::mount::unmount(directory, flags)
+        .map_err(|errno| Error::Unmount { directory: directory.into(), error: errno.into() })
 }
 
 pub(crate) fn tool(name: &str) -> Command {
@@ -150,7 +161,10 @@ pub(crate) fn tool(name: &str) -> Command {
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let name = command.get_program().display().to_string();
     let output = command.output().context(format!("run {name}"))?;
-    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    // The tool's lines become part of a one-line message.
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr =
+        stderr.trim().trim_end_matches('.').lines().map(str::trim).collect::<Vec<_>>().join(" ");
     if output.status.success() { Ok(()) } else { Err(Error::Tool { name, stderr }) }
 }
 
@@ -165,13 +179,13 @@ pub(crate) struct Mounted {
 }
 
 /// The `major:minor` number of the device that is mounted at `directory`.
-pub(crate) fn mounted_device(directory: &Path) -> io::Result<Option<String>> {
+pub(crate) fn mounted_device(directory: &Path) -> Result<Option<String>> {
     Ok(mounted(directory)?.map(|row| row.device))
 }
 
 /// The topmost mount at `directory`. Reads only the mount table, because the file system may be dead.
-pub(crate) fn mounted(directory: &Path) -> io::Result<Option<Mounted>> {
-    let table = fs::read("/proc/thread-self/mountinfo")?;
+pub(crate) fn mounted(directory: &Path) -> Result<Option<Mounted>> {
+    let table = fs::read("/proc/thread-self/mountinfo").context("read the mount table")?;
     let found = table.split(|&byte| byte == b'\n').rev().find_map(|line| {
         let fields: Vec<_> = line.split(|&byte| byte == b' ').collect();
         let text = |index: usize| String::from_utf8_lossy(fields[index]).into_owned();

@@ -30,7 +30,11 @@ impl Caller {
                 path.display()
             )),
             Err(error) => {
-                Err(format!("cannot check mount propagation: {:#}", anyhow::Error::from(error)))
+                let hint = error.hint().to_owned();
+                Err(format!(
+                    "cannot check mount propagation: {:#}; {hint}",
+                    anyhow::Error::from(error)
+                ))
             }
         }
     }

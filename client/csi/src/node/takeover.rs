@@ -15,7 +15,7 @@ use super::{
     volumes::{Staging, Volumes},
     workload::has_finished,
 };
-use crate::status::of_meta;
+use crate::status::code_of;
 
 /// Silence after which a heartbeat has expired. Holders send one every 2 s.
 const EXPIRY: Duration = Duration::from_secs(12);
@@ -72,7 +72,8 @@ async fn check_abandoned(
     }
     let claim = volumes.workloads.claim(volume, node).await.map_err(|error| {
         Status::unavailable(format!(
-            "cannot stage volume {volume:?}: cannot list its pods on node {node:?}: {error}"
+            "cannot stage volume {volume:?}: cannot list its pods on node {node:?}: {error}; check the \
+             plugin's access to the Kubernetes API"
         ))
     })?;
     let Some(pod) = claim.pods.iter().find(|pod| !has_finished(pod)) else { return Ok(()) };
@@ -88,7 +89,10 @@ async fn check_abandoned(
 /// writer of a movable volume becomes the source of a handover.
 pub(super) async fn resolve_conflict(volumes: &Volumes, wanted: &Staging) -> Result<(), Status> {
     let (cluster, volume) = (&volumes.cluster, wanted.volume.as_str());
-    let failed = |error| of_meta(&format!("stage volume {volume:?}"), &error);
+    let failed = |error: MetaError| {
+        let why = format!("cannot stage volume {volume:?}: {error}; check `tidewater health`");
+        Status::new(code_of(&error), why)
+    };
     // A read-only mount excludes writers, as a writer does.
     let is_writer = |found: &rpc::Attachment| {
         found.mode() != rpc::AttachMode::ReadOnly || found.excludes_writers

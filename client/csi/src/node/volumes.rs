@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     spec::{self, volume_usage::Unit},
-    status::of_meta,
+    status::{code_of, of_meta},
 };
 
 /// Time for the volume to be closed once its file system is unmounted.
@@ -88,21 +88,22 @@ impl Step<'_> {
     fn failed(self, error: Error) -> Status {
         let code = match &error {
             Error::Open(OpenError::Meta { source, .. }) if source.code != MetaCode::Conflict => {
-                return of_meta(&format!("{} volume {:?}", self.0, self.1), source);
+                code_of(source)
             }
             Error::Unformatted { .. } => {
                 let why = "it has no file system, and read-only use cannot create one; use it for writing first";
                 return self.status(Code::FailedPrecondition, why);
             }
             Error::StillAttached => {
-                let why = "it is unmounted here, but a process still has it open, or it is waiting for the cluster";
+                let why = "it is unmounted here, but a process still has it open, or it is waiting for the \
+                           cluster; stop that process, or check `tidewater health`";
                 return self.status(Code::Unavailable, why);
             }
             Error::Open(_) | Error::NoDriver => Code::FailedPrecondition,
             Error::AlreadyMounted(_) => Code::AlreadyExists,
             _ => Code::Internal,
         };
-        self.status(code, format!("{:#}", anyhow::Error::from(error)))
+        Status::new(code, error.explain(self.0, self.1))
     }
 }
 
@@ -131,9 +132,8 @@ impl Volumes {
                 let access = if live.read_only { "read-only" } else { "writable" };
                 let place = live.directory.as_ref().map(|path| format!("at {}", path.display()));
                 let place = place.unwrap_or_else(|| "as a block device".to_owned());
-                return Err(
-                    step.status(Code::AlreadyExists, format!("it is staged {place}, {access}"))
-                );
+                let why = format!("it is staged {place}, {access}; stop its other pods first");
+                return Err(step.status(Code::AlreadyExists, why));
             } else if live.directory.as_ref().is_some_and(|path| live.has_failed(path)) {
                 self.end_unused(live, "its file system no longer accepts writes", step)?;
             } else {
@@ -211,7 +211,7 @@ impl Volumes {
             return Ok(());
         }
         if let Some(target) = self.publications.targets_of(volume).first() {
-            let why = format!("it is still published at {}", target.display());
+            let why = format!("it is still published at {}; unpublish it first", target.display());
             return Err(step.status(Code::FailedPrecondition, why));
         }
         for mount in &mounts {
@@ -238,11 +238,16 @@ impl Volumes {
         let (step, target) = (Step("publish", &wanted.volume), wanted.target.as_path());
         let failed = |error| step.failed(error);
         let mount = self.server.mounts(&wanted.volume).map_err(failed)?.into_iter().find(is_live);
-        let mount =
-            mount.ok_or_else(|| step.status(Code::FailedPrecondition, "it is not staged"))?;
+        let mount = mount.ok_or_else(|| {
+            step.status(Code::FailedPrecondition, "it is not staged; stage it first")
+        })?;
         let read_only = read_only || mount.read_only;
-        let occupied =
-            |what: &str| step.status(Code::AlreadyExists, format!("{} {what}", target.display()));
+        let occupied = |what: &str| {
+            step.status(
+                Code::AlreadyExists,
+                format!("{} {what}; unpublish it first", target.display()),
+            )
+        };
         let is_bound = match mount.is_read_only_at(target).map_err(failed)? {
             Some(found) if found == read_only => true,
             Some(true) => return Err(occupied("is read-only")),
@@ -259,11 +264,16 @@ impl Volumes {
         let others =
             if is_exclusive { self.publications.targets_of(&wanted.volume) } else { Vec::new() };
         if let Some(other) = others.iter().find(|other| *other != target) {
-            let why = format!("it allows one writer, and is published at {}", other.display());
+            let why = format!(
+                "it allows one writer, and is published at {}; stop that pod first",
+                other.display()
+            );
             return Err(step.status(Code::FailedPrecondition, why));
         }
         // The record comes first, so that no bind mount is ever without one.
-        self.publications.add(wanted).map_err(|error| failed(error.into()))?;
+        self.publications.add(wanted).map_err(|source| {
+            failed(Error::Step { step: "record it in --state-dir".to_owned(), source })
+        })?;
         if !is_bound && let Err(error) = mount.bind(target, read_only) {
             self.publications.remove(target);
             return Err(failed(error));
@@ -282,7 +292,8 @@ impl Volumes {
             if target.is_dir() { fs::remove_dir(target) } else { fs::remove_file(target) };
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(step.status(Code::Internal, format!("remove {}: {error}", target.display())))
+                let why = format!("cannot remove {}: {error}; move it away", target.display());
+                Err(step.status(Code::Internal, why))
             }
             _ => Ok(()),
         }

@@ -26,7 +26,7 @@ use crate::{
     bind::unbind,
     control::{Mount, State, may_be_orphan, wait_until},
     disk::Disk,
-    error::{Context as _, Error, Result},
+    error::{Context as _, Error, Result, step},
     exports::Pace,
     helper::{Task, own_binary},
     nbd,
@@ -204,7 +204,8 @@ impl SharedServer {
                 }
                 Err(error) => drop(sender.send(Err(error))),
             }
-        })?;
+        })
+        .context("start the mount's thread")?;
         let mount = started.recv().map_err(io::Error::other)??;
         let is_kept = || mount.entry.process(Role::Keeper).is_some_and(|keeper| keeper.is_ready);
         if mount.record.can_hand_over {
@@ -338,7 +339,11 @@ impl SharedServer {
         }
         match mount.close_after(limit, release) {
             // The mount has just ended by itself.
-            Err(Error::Io(_)) if mount.entry.is_stopped() => Ok(()),
+            Err(Error::Step { step, .. })
+                if step == step::READ_RESULT && mount.entry.is_stopped() =>
+            {
+                Ok(())
+            }
             ended => ended,
         }
     }
@@ -348,8 +353,7 @@ impl SharedServer {
         let Some(device) = mounted_device(directory)?.filter(|device| may_be_orphan(device)) else {
             return Ok(());
         };
-        let entries = Entry::all_in(&self.0.directory.entries)?;
-        if entries.iter().any(|(entry, record)| Mount::new(entry, record).is_on(Some(&device))) {
+        if self.all_mounts()?.iter().any(|mount| mount.is_on(Some(&device))) {
             return Ok(());
         }
         unbind(directory)

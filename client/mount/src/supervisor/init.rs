@@ -25,7 +25,7 @@ use crate::{
     control::retry_while_busy,
     error::{Context as _, Error, Result},
     sys::{set_io_flusher, unshare},
-    target::Target,
+    target::{Target, unmount},
 };
 
 const TICK: Duration = Duration::from_millis(20);
@@ -35,6 +35,8 @@ const STARTUP_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(super) targets: Vec<Target>,
+    /// The name of each target's volume.
+    pub(super) volumes: Vec<String>,
     pub(super) command: Vec<String>,
     pub(super) stop_signal: i32,
     pub(super) check: Option<String>,
@@ -109,7 +111,10 @@ impl Init<'_> {
         )?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
         rustix::mount::mount("proc", "/proc", "proc", flags, None).context("mount /proc")?;
-        self.plan.targets.iter().try_for_each(|target| target.mount(true))?;
+        let mounts = self.plan.targets.iter().zip(&self.plan.volumes);
+        for (target, volume) in mounts.clone() {
+            target.mount(true).map_err(|error| Error::Helper(error.explain("mount", volume)))?;
+        }
 
         let (mut orders, mut line, mut stopping) =
             (BufReader::new(self.agent), String::new(), false);
@@ -137,13 +142,10 @@ impl Init<'_> {
                 self.run_check()?;
             }
         }
-        for Target { source, usage } in self.plan.targets.iter().rev() {
+        for (Target { source, usage }, volume) in mounts.rev() {
             let Some(directory) = &usage.directory else { continue };
-            retry_while_busy(source, || {
-                rustix::mount::unmount(directory, UnmountFlags::empty()).map_err(|errno| {
-                    Error::Unmount { directory: directory.clone(), error: errno.into() }
-                })
-            })?;
+            retry_while_busy(source, || unmount(directory, UnmountFlags::empty()))
+                .map_err(|error| Error::Helper(error.explain("unmount", volume)))?;
         }
         Ok(())
     }

@@ -130,16 +130,22 @@ impl Supervisor<'_> {
     /// Also returns the size of each file system that fills its volume.
     async fn start(&self, active: &Active) -> Result<(Exports, Vec<Option<u64>>, Sandbox)> {
         let (config, mut volumes, mut sizes) = (self.config, Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let failed = |error: Error, name: &str| Error::Helper(error.explain("mount", name));
         for (name, directory) in &config.mounts {
             let Some(volume) = active.volume(name) else { continue };
             let size = volume.info().size_bytes;
-            let (disk, usage) = exports::prepare(volume, directory, &config.mounting, None).await?;
+            let prepared = exports::prepare(volume, directory, &config.mounting, None).await;
+            let (disk, usage) = prepared.map_err(|error| failed(error, name))?;
+            names.push(name.clone());
             sizes.push((!usage.can_grow).then_some(size));
             volumes.push((disk, usage));
         }
-        let mut exports = Exports::serve(volumes, &config.mounting).await?;
+        let served = Exports::serve(volumes, &config.mounting).await;
+        let mut exports = served.map_err(|error| failed(error, &names.join(", ")))?;
         let plan = init::Plan {
             targets: exports.targets.clone(),
+            volumes: names,
             command: config.command.clone(),
             stop_signal: config.stop_signal,
             check: config.check.clone(),

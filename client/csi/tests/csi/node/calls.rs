@@ -112,6 +112,8 @@ fn invalid_requests_are_refused_and_leave_nothing_attached() {
         refusal.message().contains("csi/data") && refusal.message().contains("mount failed"),
         "{refusal}"
     );
+    assert!(refusal.message().contains("; check the mount options"), "{refusal}");
+    assert_eq!(refusal.code(), Code::Internal);
     assert_eq!((attachments(&cluster, &volume), host.entries().count()), (Vec::new(), 0));
 }
 
