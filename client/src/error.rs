@@ -86,6 +86,11 @@ impl BlockError {
         Self { kind, outcome: Outcome::NotApplied, offset, len, tries: 0 }
     }
 
+    /// Creates the error for an operation that may have taken effect.
+    pub(crate) fn in_doubt(kind: Kind, offset: u64, len: u64) -> Self {
+        Self { kind, outcome: Outcome::Unknown, offset, len, tries: 0 }
+    }
+
     /// Returns whether and how the operation should be retried.
     pub fn retry(&self) -> RetryHint {
         match self.kind {
@@ -106,13 +111,7 @@ impl BlockError {
 
     /// Returns the closest Linux `errno` value.
     pub fn errno(&self) -> i32 {
-        const EPERM: i32 = 1;
-        const EIO: i32 = 5;
-        const EAGAIN: i32 = 11;
-        const EINVAL: i32 = 22;
-        const ENOSPC: i32 = 28;
-        const ESHUTDOWN: i32 = 108;
-        const ETIMEDOUT: i32 = 110;
+        use libc::{EAGAIN, EINVAL, EIO, ENOSPC, EPERM, ESHUTDOWN, ETIMEDOUT};
         match self.kind {
             Kind::Fenced | Kind::Closed | Kind::NoVolume => ESHUTDOWN,
             Kind::TimedOut => ETIMEDOUT,

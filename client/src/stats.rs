@@ -67,6 +67,7 @@ struct OpStats {
 }
 
 /// I/O counters and latency histograms for an open volume, readable from any thread.
+#[derive(Default)]
 pub struct VolumeStats {
     ops: [OpStats; Op::ALL.len()],
     retries: AtomicU64,
@@ -91,22 +92,11 @@ pub struct OpSnapshot {
     pub latency_us: Histogram<u64>,
 }
 
-impl Default for VolumeStats {
+impl Default for OpStats {
     fn default() -> Self {
-        let histogram =
-            || Histogram::new_with_max(LATENCY_MAX_US, DIGITS).expect("bounds are valid");
-        let ops = Op::ALL.map(|_| OpStats {
-            errors: AtomicU64::new(0),
-            bytes: AtomicU64::new(0),
-            micros: AtomicU64::new(0),
-            latency_us: Mutex::new(histogram()),
-        });
-        Self {
-            ops,
-            retries: AtomicU64::new(0),
-            in_flight: InFlight::default(),
-            meter: Arc::default(),
-        }
+        let histogram = Histogram::new_with_max(LATENCY_MAX_US, DIGITS).expect("bounds are valid");
+        let (errors, bytes, micros) = Default::default();
+        Self { errors, bytes, micros, latency_us: Mutex::new(histogram) }
     }
 }
 

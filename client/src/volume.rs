@@ -1,10 +1,9 @@
 //! A thread-safe volume handle, backed by a session on a dedicated thread.
 
 use std::{
-    future::Future,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
@@ -24,22 +23,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     device::{BlockDevice, DeviceInfo, Io, IoDone, LocalBlockDevice as _},
-    error::{BlockError, Kind, Outcome},
-    offload::Offload,
+    error::{BlockError, Kind},
     open::Open,
-    session::{CloseError, LocalVolume, OpenError},
+    session::{CloseError, LocalVolume, OpenError, SessionView},
     stats::VolumeStats,
 };
 
-/// State that the session thread passes to the handle after attaching.
-struct Opened {
-    id: u64,
-    info: DeviceInfo,
-    size_bytes: Arc<AtomicU64>,
-    unreported_loss: Arc<AtomicBool>,
-    offload: Arc<Offload>,
-    sizes: Arc<[u64]>,
-}
 type IoResult = Result<IoDone, BlockError>;
 type ConfirmReply = oneshot::Sender<Result<bool, BlockError>>;
 type CloseResult = Result<(), CloseError>;
@@ -108,16 +97,9 @@ impl Drop for ResultReceiver {
 /// of its blocks.
 #[derive(Clone)]
 pub struct Volume {
-    id: u64,
-    info: DeviceInfo,
-    /// Latest known volume size, updated by the session.
-    size_bytes: Arc<AtomicU64>,
+    session: Arc<SessionView>,
     pub(crate) stats: Arc<VolumeStats>,
     slots: Arc<Semaphore>,
-    /// Set when a `Lost` error did not reach its caller.
-    unreported_loss: Arc<AtomicBool>,
-    offload: Arc<Offload>,
-    sizes: Arc<[u64]>,
     commands: mpsc::Sender<Command>,
     confirmations: mpsc::Sender<ConfirmReply>,
     /// Releases an expiring attachment when the last handle is dropped.
@@ -174,22 +156,9 @@ impl Volume {
                 });
             })
             .map_err(|_| OpenError::Thread)?;
-        let Opened { id, info, size_bytes, unreported_loss, offload, sizes } =
-            result.await.map_err(|_| OpenError::Thread)??;
+        let session = Arc::new(result.await.map_err(|_| OpenError::Thread)??);
         let slots = Arc::new(Semaphore::new(depth));
-        Ok(Self {
-            id,
-            info,
-            size_bytes,
-            stats,
-            slots,
-            unreported_loss,
-            offload,
-            sizes,
-            commands,
-            confirmations,
-            _release: guard,
-        })
+        Ok(Self { session, stats, slots, commands, confirmations, _release: guard })
     }
 
     /// Returns whether a primary accepted the session's token, in a request sent after this call began.
@@ -202,21 +171,22 @@ impl Volume {
 
     /// Returns the volume's id, which a rename does not change.
     pub fn id(&self) -> u64 {
-        self.id
+        self.session.id.0
     }
 
     /// The sizes that the volume has had until it was opened, oldest first. Empty if they are not known.
     #[doc(hidden)]
     pub fn sizes(&self) -> &[u64] {
-        &self.sizes
+        &self.session.sizes
     }
 
     /// Asks the meta nodes whether the attachment has ended, which an idle handle would not notice. Returns false if
     /// they do not answer.
     pub async fn is_fenced(&self) -> bool {
+        let fenced = Arc::clone(&self.session.fenced);
         let check = |volume: LocalVolume| async move {
             volume.check_attachment().await;
-            Ok(volume.fenced().load(Ordering::Relaxed))
+            Ok(fenced.load(Ordering::Relaxed))
         };
         self.in_session(check).await.unwrap_or(false)
     }
@@ -250,7 +220,7 @@ impl Volume {
     /// own data there too. The runtime lasts as long as any clone of this handle.
     #[doc(hidden)]
     pub fn io_threads(&self) -> Option<&Handle> {
-        self.offload.threads().map(|threads| threads.runtime)
+        self.session.offload.threads().map(|threads| threads.runtime)
     }
 
     /// Queues an operation immediately and returns a future for its result.
@@ -319,7 +289,7 @@ impl Volume {
         let (offset, len) = io.range().unwrap_or_default();
         let (reply, result) = oneshot::channel();
         let mut answer =
-            ResultReceiver { result, unreported_loss: Arc::clone(&self.unreported_loss) };
+            ResultReceiver { result, unreported_loss: Arc::clone(&self.session.unreported_loss) };
         // Holding a permit guarantees channel capacity, so failure means that the session is closed.
         let queued =
             self.commands.try_send(Command::Io(QueuedIo { io, since, slot, reply })).is_ok();
@@ -327,10 +297,7 @@ impl Volume {
             if !queued {
                 return Err(BlockError::refused(Kind::Closed, offset, len));
             }
-            let gone = BlockError {
-                outcome: Outcome::Unknown,
-                ..BlockError::refused(Kind::Closed, offset, len)
-            };
+            let gone = BlockError::in_doubt(Kind::Closed, offset, len);
             (&mut answer.result).await.unwrap_or(Err(gone))
         }
     }
@@ -338,7 +305,7 @@ impl Volume {
 
 impl BlockDevice for Volume {
     fn info(&self) -> DeviceInfo {
-        DeviceInfo { size_bytes: self.size_bytes.load(Ordering::Relaxed), ..self.info }
+        self.session.info()
     }
 
     fn submit(&self, io: Io) -> impl Future<Output = IoResult> + Send + 'static {
@@ -357,7 +324,7 @@ impl BlockDevice for Volume {
 fn session_thread(
     (commands, to_confirm): (mpsc::Receiver<Command>, mpsc::Receiver<ConfirmReply>),
     (aborted, release): (&CancellationToken, Option<Release>),
-    opened: oneshot::Sender<Result<Opened, OpenError>>,
+    opened: oneshot::Sender<Result<SessionView, OpenError>>,
     open: impl Future<Output = Result<LocalVolume, OpenError>>,
 ) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -373,32 +340,21 @@ fn session_thread(
         if let Some(release) = release {
             tokio::task::spawn_local(release.forward_requests());
         }
-        match open.await {
-            Err(error) => {
-                if opened.send(Err(error)).is_err() {
-                    tracing::debug!("open was abandoned by its caller");
+        let volume = open.await;
+        if opened.send(volume.as_ref().map(SessionView::of).map_err(OpenError::clone)).is_err() {
+            tracing::debug!("open was abandoned by its caller");
+        }
+        let Ok(volume) = volume else { return };
+        tokio::task::spawn_local(confirm_tokens(volume.clone(), to_confirm));
+        tokio::select! {
+            biased;
+            () = aborted.cancelled() => {}
+            () = released.cancelled() => {
+                if let Err(error) = volume.abandon().await {
+                    tracing::debug!(%error, "cannot release the attachment, which will expire");
                 }
             }
-            Ok(volume) => {
-                let (info, unreported_loss) = (volume.info(), volume.unreported_loss());
-                let (size_bytes, offload) = (volume.size_bytes(), Arc::clone(volume.offload()));
-                let (id, sizes) = (volume.id().0, Arc::clone(&volume.attached().1.sizes));
-                let reply = Opened { id, info, size_bytes, unreported_loss, offload, sizes };
-                if opened.send(Ok(reply)).is_err() {
-                    tracing::debug!("open was abandoned by its caller");
-                }
-                tokio::task::spawn_local(confirm_tokens(volume.clone(), to_confirm));
-                tokio::select! {
-                    biased;
-                    () = aborted.cancelled() => {}
-                    () = released.cancelled() => {
-                        if let Err(error) = volume.abandon().await {
-                            tracing::debug!(%error, "cannot release the attachment, which will expire");
-                        }
-                    }
-                    () = serve(volume.clone(), commands) => {}
-                }
-            }
+            () = serve(volume.clone(), commands) => {}
         }
     });
 }

@@ -77,7 +77,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     match command {
         Command::Controller(args) => controller::run(&global, args),
         Command::Node(args) => node::run(&global, args),
-        Command::Keeper(args) => node::keep(&global, args),
+        Command::Keeper(args) => node::keep(args),
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) fn check(capability: &VolumeCapability) -> Result<(), String> {
         return Err(format!("the file system {name:?} is not supported; use ext4 or xfs"));
     }
     let is_block = matches!(capability.access_type, Some(AccessType::Block(_)));
-    match capability.access_mode.as_ref().map_or(Mode::Unknown, AccessMode::mode) {
+    match mode(capability) {
         Mode::Unknown => Err("a volume capability needs a known access mode".to_owned()),
         Mode::MultiNodeMultiWriter if is_block => Ok(()),
         Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter => Err(
@@ -38,4 +38,8 @@ pub(crate) fn file_system(capability: &VolumeCapability) -> Option<&str> {
         Some(AccessType::Mount(mount)) if !mount.fs_type.is_empty() => Some(&mount.fs_type),
         _ => None,
     }
+}
+
+pub(crate) fn mode(capability: &VolumeCapability) -> Mode {
+    capability.access_mode.as_ref().map_or(Mode::Unknown, AccessMode::mode)
 }

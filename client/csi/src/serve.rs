@@ -66,7 +66,7 @@ pub(crate) async fn terminated() {
 /// Liveness does not depend on the cluster, because a restart would not end an outage.
 pub(crate) async fn health(
     address: Option<SocketAddr>,
-    cluster: Option<Cluster>,
+    cluster: Cluster,
     prerequisites: impl Fn() -> Result<(), String> + Clone + Send + Sync + 'static,
 ) -> anyhow::Result<()> {
     let Some(address) = address else { return future::pending().await };
@@ -83,19 +83,14 @@ pub(crate) async fn health(
     bail!("the probe server at {address} has stopped")
 }
 
-async fn readiness(
-    cluster: Option<Cluster>,
-    prerequisites: Result<(), String>,
-) -> (StatusCode, String) {
+async fn readiness(cluster: Cluster, prerequisites: Result<(), String>) -> (StatusCode, String) {
     if let Err(problem) = prerequisites {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{problem}\n"));
     }
-    let ready = (StatusCode::OK, "ok\n".to_owned());
-    let Some(cluster) = cluster else { return ready };
     // A probe that hangs up must not cancel the call, which moves on to another meta node only after a timeout.
     let call = tokio::spawn(async move { cluster.status(rpc::StatusRequest {}).await });
     match tokio::time::timeout(READY_TIMEOUT, call).await {
-        Ok(Ok(Ok(_))) => ready,
+        Ok(Ok(Ok(_))) => (StatusCode::OK, "ok\n".to_owned()),
         Ok(Ok(Err(error))) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
         _ => (StatusCode::SERVICE_UNAVAILABLE, "no meta node answers\n".to_owned()),
     }

@@ -266,17 +266,8 @@ impl Mount {
     ///
     /// Fails if writes may have been lost, even though the file system has been unmounted.
     pub fn end(&self, helper: fn() -> Command, timeout: Duration) -> Result<()> {
-        self.end_with(helper, timeout, || release(&self.record.target))
-    }
-
-    fn end_with(
-        &self,
-        helper: Helper,
-        timeout: Duration,
-        release: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
         self.revive(helper)?;
-        self.close_after(timeout, release)
+        self.close_after(timeout, || release(&self.record.target))
     }
 
     /// Calls `release`, and returns the server's result.
@@ -442,9 +433,8 @@ pub fn unmount(directory: &Path, helper: fn() -> Command, timeout: Duration) -> 
     match mounted_at(&directory) {
         Ok(mount) => {
             let unmount = || unmount_directory(&directory, UnmountFlags::empty());
-            mount.end_with(helper, timeout, || {
-                retry_while_busy(&mount.record.target.source, unmount)
-            })
+            mount.revive(helper)?;
+            mount.close_after(timeout, || retry_while_busy(&mount.record.target.source, unmount))
         }
         Err(Error::NotMounted(_)) => unmount_unrecorded(directory, timeout),
         Err(error) => Err(error),

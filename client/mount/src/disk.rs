@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// A volume that tracks the age of its operations. The kernel bounds their number.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Disk {
     /// `None` once the attachment is lost, when all I/O fails.
     pub(crate) volume: Option<Volume>,
@@ -31,15 +31,7 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn new(volume: Option<Volume>, overlay: Option<Overlay>) -> Self {
-        let overlay = overlay.map(Arc::new);
-        Self {
-            volume,
-            overlay,
-            accepts_overlay_writes: false,
-            entry: None,
-            metadata: None,
-            in_flight: Arc::default(),
-        }
+        Self { volume, overlay: overlay.map(Arc::new), ..Self::default() }
     }
 
     pub(crate) fn recording_failures_in(self, entry: &Entry) -> Self {

@@ -8,7 +8,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
 use crate::{
     bind, control,
@@ -140,7 +140,8 @@ pub fn run_helper(role: &str, plan: &str) -> Option<Result<()>> {
     let entry = || Entry::at(Path::new(plan));
     match role {
         TASK => {
-            let done = parse(plan).and_then(|task: Task| task.perform());
+            let task = serde_json::from_str::<Task>(plan).context("parse the helper's task");
+            let done = task.and_then(|task| task.perform());
             Some(done.map_err(|error| error.for_caller()))
         }
         shared::STAND_IN => Some(shared::stand_in(&entry())),
@@ -148,8 +149,4 @@ pub fn run_helper(role: &str, plan: &str) -> Option<Result<()>> {
         _ if role == Role::Keeper.argument() => Some(keeper::run(&entry())),
         _ => None,
     }
-}
-
-fn parse<T: DeserializeOwned>(plan: &str) -> Result<T> {
-    Ok(serde_json::from_str(plan).map_err(io::Error::from)?)
 }

@@ -13,8 +13,8 @@ use std::{
 
 use bytes::Bytes;
 use tidewater_client::{BlockDevice, Io, IoDone};
+use tidewater_proto::geometry::SECTOR_BYTES;
 
-const SECTOR_BYTES: u64 = 512;
 /// A sector's number, followed by its data.
 const RECORD_BYTES: usize = 8 + SECTOR_BYTES as usize;
 

@@ -2,10 +2,10 @@
 
 use tidewater_proto::{
     meta_client::{MetaCode, MetaError},
-    rpc::{self, attachments_client::AttachmentsClient},
+    rpc,
 };
 
-use super::Cluster;
+use super::{Cluster, jobs::call, snapshot::identified};
 
 super::service_calls! {
     attachments_client::AttachmentsClient:
@@ -36,16 +36,13 @@ impl Cluster {
     /// As for `create_snapshot`.
     pub async fn create_temporary_snapshot(
         &self,
-        mut request: rpc::CreateSnapshotRequest,
+        request: rpc::CreateSnapshotRequest,
     ) -> Result<rpc::ListSnapshotsReply, MetaError> {
-        if request.request == 0 {
-            request.request = rand::random::<u64>() | 1;
-        }
-        let call = |channel| {
-            let request = request.clone();
-            async move { AttachmentsClient::new(channel).create_temporary_snapshot(request).await }
+        let request = identified(request);
+        let call = || {
+            call!(self, attachments_client::AttachmentsClient, create_temporary_snapshot, &request)
         };
-        match self.until_created(&request, || self.meta.call_service(self.timeouts, call)).await {
+        match self.until_created(&request, call).await {
             Err(error) if error.code == MetaCode::Unsupported => {
                 self.create_snapshot(request).await
             }

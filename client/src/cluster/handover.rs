@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use tidewater_proto::{
-    meta_client::MetaError,
-    rpc::{self, attachments_client::AttachmentsClient},
-};
+use tidewater_proto::{meta_client::MetaError, rpc};
 
-use super::Cluster;
+use super::{Cluster, jobs::call};
 
 const LIFETIME: Duration = Duration::from_mins(5);
 
@@ -70,10 +67,9 @@ impl Cluster {
         volume: &str,
         handover: &Handover,
     ) -> Result<bool, MetaError> {
-        let call = |channel| async move {
-            AttachmentsClient::new(channel).announce_handover(handover.request(volume)).await
-        };
-        Ok(self.meta.call_service(self.timeouts, call).await?.announced)
+        let request = handover.request(volume);
+        let reply = call!(self, attachments_client::AttachmentsClient, announce_handover, request);
+        Ok(reply.await?.announced)
     }
 
     /// Cancels a handover of `volume` to this destination, and ends the destination's attachment. Does nothing if
@@ -87,9 +83,8 @@ impl Cluster {
         volume: &str,
         handover: &Handover,
     ) -> Result<(), MetaError> {
-        let call = |channel| async move {
-            AttachmentsClient::new(channel).withdraw_handover(handover.request(volume)).await
-        };
-        self.meta.call_service(self.timeouts, call).await.map(|_| ())
+        let request = handover.request(volume);
+        let reply = call!(self, attachments_client::AttachmentsClient, withdraw_handover, request);
+        reply.await.map(drop)
     }
 }

@@ -21,7 +21,7 @@ super::service_calls! {
     list_jobs(ListJobsRequest) -> ListJobsReply;
 }
 
-/// Calls a method that is a step of a job, and so not part of the public API.
+/// Calls a gRPC method that the public API does not expose as it is, such as a step of a job.
 macro_rules! call {
     ($cluster:expr, $module:ident::$client:ident, $method:ident, $request:expr) => {{
         let request = $request;

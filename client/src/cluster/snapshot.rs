@@ -10,7 +10,7 @@ use tidewater_proto::{
     snapshot::Usage,
 };
 
-use super::Cluster;
+use super::{Cluster, jobs::call};
 use crate::{BlockDevice as _, BlockError, CloseError, Open, OpenError, Volume};
 
 /// Segments queried, or chunks restored, at a time.
@@ -75,6 +75,14 @@ pub struct SnapshotUsage {
     pub stored_bytes: u64,
 }
 
+/// Gives a request the id that makes its repetition harmless, unless it has one.
+pub(super) fn identified(mut request: rpc::CreateSnapshotRequest) -> rpc::CreateSnapshotRequest {
+    if request.request == 0 {
+        request.request = rand::random::<u64>() | 1;
+    }
+    request
+}
+
 pub(super) fn conflict(message: String) -> SnapshotError {
     MetaError { code: MetaCode::Conflict, message }.into()
 }
@@ -101,15 +109,7 @@ pub(super) async fn marked_chunks(
     let (of, since) = (of.cloned(), since.cloned());
     volume
         .in_session(move |local| async move {
-            let (mut offset, mut chunks) =
-                (u64::from(segment) * local.segment_bytes(), BTreeSet::new());
-            for run in local.map_segment(segment, of.as_ref(), since.as_ref()).await? {
-                if run.data {
-                    chunks.extend(offset / CHUNK_BYTES..(offset + run.len).div_ceil(CHUNK_BYTES));
-                }
-                offset += run.len;
-            }
-            Ok(chunks)
+            local.map_segment(segment, of.as_ref(), since.as_ref()).await
         })
         .await
 }
@@ -157,17 +157,11 @@ impl Cluster {
     /// have taken effect.
     pub async fn create_snapshot(
         &self,
-        mut request: rpc::CreateSnapshotRequest,
+        request: rpc::CreateSnapshotRequest,
     ) -> Result<rpc::ListSnapshotsReply, MetaError> {
-        if request.request == 0 {
-            request.request = rand::random::<u64>() | 1;
-        }
-        let call = |channel| {
-            let mut client = rpc::snapshots_client::SnapshotsClient::new(channel);
-            let request = request.clone();
-            async move { client.create_snapshot(request).await }
-        };
-        self.until_created(&request, || self.meta.call_service(self.timeouts, call)).await
+        let request = identified(request);
+        let call = || call!(self, snapshots_client::SnapshotsClient, create_snapshot, &request);
+        self.until_created(&request, call).await
     }
 
     /// Repeats a call that has timed out, while the leader is still creating its snapshot.
@@ -293,7 +287,7 @@ impl Cluster {
         &self,
         volume: &Volume,
     ) -> Result<Vec<rpc::Segment>, SnapshotError> {
-        let volume = volume.in_session(|local| async move { Ok(local.id().0) }).await?;
+        let volume = volume.id();
         let mut all: Vec<rpc::Segment> = Vec::new();
         loop {
             let first = all.last().map_or(0, |last| last.index + 1);

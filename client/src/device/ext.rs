@@ -1,6 +1,6 @@
 //! Convenience methods for block devices.
 
-use std::{future::Future, ops::Range};
+use std::ops::Range;
 
 use bytes::Bytes;
 use tidewater_proto::geometry::SECTOR_BYTES;

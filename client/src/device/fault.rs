@@ -1,11 +1,8 @@
 //! Fault injection for block devices.
 
-use std::{
-    future::Future,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
 };
 
 use super::{BlockDevice, DeviceInfo, Io, IoDone};

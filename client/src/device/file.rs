@@ -2,7 +2,6 @@
 
 use std::{
     fs::File,
-    future::Future,
     io,
     os::unix::fs::FileExt,
     path::Path,

@@ -15,12 +15,11 @@ mod fault;
 mod file;
 mod mem;
 
-use std::future::Future;
-
 use bytes::Bytes;
 use tidewater_proto::geometry::{BLOCK_BYTES, SECTOR_BYTES};
 
 pub use ext::BlockDeviceExt;
+pub(crate) use ext::push_run;
 pub use fault::FaultyDevice;
 pub use file::FileDevice;
 pub use mem::MemDevice;

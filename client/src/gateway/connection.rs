@@ -4,7 +4,7 @@
 //! Executing the abandoned requests afterwards would overwrite that data, so this module checks for a
 //! disconnect before it starts requests that were delayed.
 
-use std::{future::Future, io, pin::pin, rc::Rc, sync::Arc, time::Duration};
+use std::{io, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt as _, StreamExt as _,
@@ -595,7 +595,7 @@ where
 
     fn report_loss_again(&self) {
         if let Some((export, _)) = &self.export {
-            export.loss_untold();
+            export.device().loss_untold();
         }
     }
 
@@ -609,7 +609,7 @@ where
         while let Some(finished) = running.next().await {
             count(&metrics, &export, &finished);
             if is_loss(&finished) {
-                export.loss_untold();
+                export.device().loss_untold();
             }
         }
     }

@@ -53,6 +53,7 @@ pub struct Export<D> {
 pub(super) struct Link {
     counters: Arc<ExportCounters>,
     disconnect: CancellationToken,
+    handover: watch::Receiver<HandoverStage>,
 }
 
 /// The result of an NBD command.
@@ -115,21 +116,18 @@ impl<D: LocalBlockDevice> Export<D> {
         Self { user: (volume.into(), program.into()), ..self }
     }
 
-    pub(super) fn link(&self) -> Link {
-        Link { counters: Arc::clone(&self.counters), disconnect: self.disconnect.clone() }
+    pub(super) fn link(&self, handover: watch::Receiver<HandoverStage>) -> Link {
+        Link { counters: Arc::clone(&self.counters), disconnect: self.disconnect.clone(), handover }
     }
 
     /// Hands connections to the export at `home`, which `link` came from.
     pub(super) fn served_at(self, home: Home, link: Link) -> Self {
-        Self { counters: link.counters, disconnect: link.disconnect, home: Some(home), ..self }
+        let Link { counters, disconnect, handover } = link;
+        Self { counters, disconnect, home: Some(home), handover: Some(handover), ..self }
     }
 
     pub(super) fn home(&self) -> Option<&Home> {
         self.home.as_ref()
-    }
-
-    pub(super) fn following(self, handover: watch::Receiver<HandoverStage>) -> Self {
-        Self { handover: Some(handover), ..self }
     }
 
     pub(super) fn handover(&self) -> HandoverStage {
@@ -173,11 +171,6 @@ impl<D: LocalBlockDevice> Export<D> {
 
     pub(crate) fn show_in(&self, metrics: &GatewayMetrics) {
         metrics.add_export(&self.user.0, &self.user.1, Arc::clone(&self.counters));
-    }
-
-    /// Makes the next flush repeat a `Lost` error that a client may have missed.
-    pub(super) fn loss_untold(&self) {
-        self.device.loss_untold();
     }
 
     /// Describes the export to a new client, using the device's current size.

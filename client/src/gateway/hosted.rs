@@ -5,12 +5,8 @@
 //! requests of all its connections.
 
 use std::{
-    future::Future,
     rc::Rc,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
 };
 
 use tidewater_proto::{ids::VolumeId, meta_client::MetaError};
@@ -23,9 +19,9 @@ use super::{
 };
 use crate::{
     device::{DeviceInfo, Io, IoDone, LocalBlockDevice},
-    error::{BlockError, Kind, Outcome},
+    error::{BlockError, Kind},
     open::{Mode, Open},
-    session::{CloseError, LocalVolume, OpenError},
+    session::{CloseError, LocalVolume, OpenError, SessionView},
     stats::VolumeStats,
 };
 
@@ -34,20 +30,11 @@ pub(super) type Home = Remote<Rc<Export<LocalVolume>>>;
 
 /// The first loop's view of a volume.
 pub(super) struct Hosted {
+    home: Home,
     session: SessionView,
+    contents: Contents,
     stats: Arc<VolumeStats>,
     _assignment: Assignment,
-}
-
-/// The parts of a session that other threads can use.
-struct SessionView {
-    home: Home,
-    id: VolumeId,
-    info: DeviceInfo,
-    size_bytes: Arc<AtomicU64>,
-    fenced: Arc<AtomicBool>,
-    loss: Arc<AtomicBool>,
-    contents: Contents,
 }
 
 /// Attaches the volume of `config` on one of `loops`, and returns the export to offer.
@@ -61,31 +48,22 @@ pub(super) async fn open(
     let (own_config, own_stats) = (config.clone(), Arc::clone(&stats));
     let attached = remote.call(move |()| async move {
         let volume = LocalVolume::open(&endpoints, &own_config.volume, &options, own_stats).await?;
-        let (id, info) = (volume.id(), volume.info());
-        let (size_bytes, fenced) = (volume.size_bytes(), volume.fenced());
-        let ((cluster, attached), loss) = (volume.attached(), volume.loss());
-        let is_exclusive = own_config.mode == Mode::Exclusive && !info.read_only;
-        let tenure = if is_exclusive { attached.tenure } else { 0 };
-        let contents = Contents { cluster: cluster.to_owned(), volume: id.0, tenure };
-        let handover = volume.handover();
-        let export = export_of(&own_config, volume).of_volume(id);
-        let (link, home) = (export.link(), Remote::here(Rc::new(export)));
-        Ok::<_, OpenError>((
-            SessionView { home, id, info, size_bytes, fenced, loss, contents },
-            link,
-            handover,
-        ))
+        let (session, handover) = (SessionView::of(&volume), volume.handover());
+        let export = export_of(&own_config, session.id, volume);
+        Ok::<_, OpenError>((session, export.link(handover), Remote::here(Rc::new(export))))
     });
-    let (session, link, handover) = attached.await.ok_or(OpenError::Thread)??;
-    let (home, id) = (session.home.clone(), session.id);
-    let hosted = Hosted { session, stats, _assignment: assignment };
-    Ok(export_of(config, hosted).of_volume(id).served_at(home, link).following(handover))
+    let (session, link, home) = attached.await.ok_or(OpenError::Thread)??;
+    let is_exclusive = config.mode == Mode::Exclusive && !session.info().read_only;
+    let tenure = if is_exclusive { session.tenure } else { 0 };
+    let contents = Contents { cluster: session.cluster.clone(), volume: session.id.0, tenure };
+    let hosted = Hosted { home: home.clone(), session, contents, stats, _assignment: assignment };
+    Ok(export_of(config, hosted.id(), hosted).served_at(home, link))
 }
 
-fn export_of<D: LocalBlockDevice>(config: &ExportConfig, device: D) -> Export<D> {
+fn export_of<D: LocalBlockDevice>(config: &ExportConfig, id: VolumeId, device: D) -> Export<D> {
     let description = format!("Tidewater volume {}", config.volume);
-    let export =
-        Export::new(config.name(), description, device).used_by(&*config.volume, &*config.program);
+    let export = Export::new(config.name(), description, device).of_volume(id);
+    let export = export.used_by(&*config.volume, &*config.program);
     if config.mode == Mode::Shared { export.shared() } else { export }
 }
 
@@ -109,45 +87,41 @@ impl Hosted {
     }
 
     pub(super) fn contents(&self) -> &Contents {
-        &self.session.contents
+        &self.contents
     }
 
     /// See [`LocalVolume::check_attachment`].
     pub(super) async fn check_attachment(&self) {
-        let home = &self.session.home;
-        home.call(|export| async move { export.device().check_attachment().await }).await;
+        self.home.call(|export| async move { export.device().check_attachment().await }).await;
     }
 
     /// See [`LocalVolume::close`], or [`LocalVolume::leave`] if it `keeps` the attachment.
     pub(super) async fn close(&self, keeps: bool) -> Result<(), CloseError> {
-        let closed = self.session.home.call(move |export| async move {
+        let closed = self.home.call(move |export| async move {
             if keeps { export.device().leave().await } else { export.device().close().await }
         });
-        closed.await.unwrap_or_else(|| Err(CloseError::Flush(gone(0, 0))))
+        closed
+            .await
+            .unwrap_or_else(|| Err(CloseError::Flush(BlockError::in_doubt(Kind::Closed, 0, 0))))
     }
 
     /// See [`LocalVolume::detach`]. Returns `None` if the volume's loop has stopped.
     pub(super) async fn detach(&self) -> Option<Result<(), MetaError>> {
-        self.session.home.call(|export| async move { export.device().detach().await }).await
+        self.home.call(|export| async move { export.device().detach().await }).await
     }
 }
 
 impl LocalBlockDevice for Hosted {
     fn info(&self) -> DeviceInfo {
-        let size_bytes = self.session.size_bytes.load(Ordering::Relaxed);
-        DeviceInfo { size_bytes, ..self.session.info }
+        self.session.info()
     }
 
     /// Costs two thread hops, which is why connections move to the [`Home`] instead.
     fn submit(&self, io: Io) -> impl Future<Output = Result<IoDone, BlockError>> + 'static {
-        let (home, (offset, len)) = (self.session.home.clone(), io.range().unwrap_or_default());
+        let (home, (offset, len)) = (self.home.clone(), io.range().unwrap_or_default());
         async move {
             let done = home.call(|export| async move { export.device().submit(io).await }).await;
-            done.unwrap_or_else(|| Err(gone(offset, len)))
+            done.unwrap_or_else(|| Err(BlockError::in_doubt(Kind::Closed, offset, len)))
         }
     }
-}
-
-fn gone(offset: u64, len: u64) -> BlockError {
-    BlockError { outcome: Outcome::Unknown, ..BlockError::refused(Kind::Closed, offset, len) }
 }

@@ -1,6 +1,6 @@
 //! The gateway's event loops, and calls from one loop into state that lives on another.
 
-use std::{cell::RefCell, future::Future, num::NonZeroUsize, rc::Rc, thread};
+use std::{cell::RefCell, num::NonZeroUsize, rc::Rc, thread};
 
 use futures::future::LocalBoxFuture;
 use tokio::{

@@ -25,7 +25,7 @@ mod server;
 mod starttls;
 mod transport;
 
-use std::{future::Future, num::NonZeroUsize, path::PathBuf, rc::Rc, time::Duration};
+use std::{num::NonZeroUsize, path::PathBuf, rc::Rc, time::Duration};
 
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tidewater_proto::{grants::VolumeNames, meta_client::MetaClient, tls};
@@ -198,7 +198,8 @@ impl Gateway {
         Self { is_on_demand: true, ..self }
     }
 
-    /// Sets [`Open::take_over_after`](crate::Open::take_over_after) for attaching a volume at start-up, at a reload, or for a waiting client.
+    /// Sets [`Open::take_over_after`](crate::Open::take_over_after) for attaching a volume at start-up, at a
+    /// reload, or for a waiting client.
     #[must_use]
     pub fn take_over_after(self, silence: Duration) -> Self {
         Self { take_over_after: Some(silence), ..self }
@@ -245,7 +246,8 @@ impl Gateway {
         Self { threads, ..self }
     }
 
-    /// Sets [`Open::threads`](crate::Open::threads) for every export. The I/O threads also read and write the export's NBD connections.
+    /// Sets [`Open::threads`](crate::Open::threads) for every export. The I/O threads also read and write the
+    /// export's NBD connections.
     #[must_use]
     pub fn volume_threads(self, threads: NonZeroUsize) -> Self {
         Self { volume_threads: Some(threads), ..self }

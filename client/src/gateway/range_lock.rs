@@ -5,7 +5,6 @@
 
 use std::{
     cell::RefCell,
-    future::Future,
     ops::Range,
     pin::Pin,
     rc::Rc,

@@ -286,7 +286,7 @@ impl<D: LocalBlockDevice> Server<D> {
 
     /// Creates an NBD session for the exports that `access` allows, and returns the exports to which its indices refer.
     pub(super) fn session(&self, access: &Access) -> (Session, Vec<Rc<Export<D>>>) {
-        let mut exports = self.exports();
+        let mut exports = self.exports.borrow().clone();
         let sole = self.has_default();
         exports.retain(|export| access.allows(export));
         let offered = exports.iter().map(|export| export.info(sole)).collect();
@@ -316,10 +316,6 @@ impl<D: LocalBlockDevice> Server<D> {
 
     pub(crate) fn metrics(&self) -> &GatewayMetrics {
         &self.metrics
-    }
-
-    fn exports(&self) -> Vec<Rc<Export<D>>> {
-        self.exports.borrow().clone()
     }
 
     /// Serves clients until `stop` is cancelled, then waits for in-flight requests.

@@ -1,4 +1,4 @@
-//! The parts that redirectors and gates share: their protocol, the byte pump, the lease that gates it, and the flow table.
+//! The parts that redirectors and gates share: their protocol, the byte pump, its lease and the flow table.
 
 pub(crate) mod flows;
 pub(crate) mod lease;

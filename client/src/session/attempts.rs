@@ -3,7 +3,6 @@
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
-    future::Future,
     pin::Pin,
     rc::Rc,
     task::{Context, Poll, Waker},

@@ -1,6 +1,6 @@
 //! The data-plane transport traits, which let tests replace sockets with in-memory connections.
 
-use std::{future::Future, net::SocketAddr};
+use std::net::SocketAddr;
 
 use tidewater_proto::{frame::Frame, link::LinkError};
 

@@ -19,7 +19,7 @@ use super::{
     part::PartDone,
 };
 use crate::{
-    device::{Io, IoDone, LocalBlockDevice as _, Run},
+    device::{Io, IoDone, LocalBlockDevice as _, Run, push_run},
     error::{BlockError, Kind},
     open::Open,
     retry::Class,
@@ -86,10 +86,7 @@ fn combine(own: &[Run], inherited: &[Run], has_data: fn(bool, bool) -> bool) -> 
             }
             let (len, data) = (left.min(other.len), has_data(run.data, other.data));
             (left, other.len) = (left - len, other.len - len);
-            match merged.last_mut() {
-                Some(last) if last.data == data => last.len += len,
-                _ => merged.push(Run { len, data }),
-            }
+            push_run(&mut merged, Run { len, data });
         }
     }
     merged
@@ -191,7 +188,7 @@ impl<D: Dial> LocalVolume<D> {
         }
     }
 
-    fn offset_of(&self, part: Part) -> u64 {
+    pub(super) fn offset_of(&self, part: Part) -> u64 {
         u64::from(part.segment) * self.session.segment_bytes + part.extent.offset()
     }
 
@@ -331,7 +328,7 @@ impl<D: Dial> LocalVolume<D> {
         self.session.run_part_as(Class::Write, segment, Some(extent), ask).await
     }
 
-    fn part_at(&self, offset: u64, len: u64) -> Part {
+    pub(super) fn part_at(&self, offset: u64, len: u64) -> Part {
         self.parts(offset, len, Cut::Segments).next().expect("a range has a part")
     }
 
@@ -462,18 +459,16 @@ impl<D: Dial> LocalVolume<D> {
         self.runs(part, ask).await
     }
 
-    /// Marks the chunks of one segment that differ between two snapshots, or without `since` those that `of` stores.
-    /// `None` for `of` stands for the live volume. The runs end at the session's size.
+    /// The chunks of one segment that differ between two snapshots, or without `since` those that `of` stores.
+    /// `None` for `of` stands for the live volume. The chunks end at the session's size.
     pub(crate) async fn map_segment(
         &self,
         segment: u32,
         of: Option<&rpc::Snapshot>,
         since: Option<&rpc::Snapshot>,
-    ) -> Result<Vec<Run>, BlockError> {
-        match self.whole_segment(segment) {
-            Some(part) => self.map_part(part, of, since).await,
-            None => Ok(Vec::new()),
-        }
+    ) -> Result<BTreeSet<u64>, BlockError> {
+        let Some(part) = self.whole_segment(segment) else { return Ok(BTreeSet::new()) };
+        Ok(marked_chunks(self.offset_of(part), &self.map_part(part, of, since).await?))
     }
 
     /// Asks a segment's primary for its usage. Returns `None` if the server is too old to report it, or if its

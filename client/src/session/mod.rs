@@ -29,6 +29,7 @@ mod sockets;
 #[cfg(test)]
 mod tests;
 mod unflushed;
+mod view;
 mod volume;
 mod waits;
 mod watchdog;
@@ -36,5 +37,6 @@ mod window;
 
 pub use attach::{CloseError, OpenError};
 pub(crate) use process::boot_id;
+pub(crate) use view::SessionView;
 pub(crate) use volume::LocalVolume;
 pub use window::Window;

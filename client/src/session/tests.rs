@@ -3,7 +3,6 @@
 
 use std::{
     cell::{Cell, RefCell},
-    future::Future,
     net::SocketAddr,
     rc::Rc,
     sync::Arc,

@@ -2,12 +2,8 @@
 
 use std::{
     cell::RefCell,
-    future::Future,
     rc::Rc,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -24,7 +20,7 @@ use tidewater_proto::{
 use tokio::time::{Instant, timeout};
 
 use super::{
-    attach::{Attached, CloseError, OpenError, Session},
+    attach::{CloseError, OpenError, Session},
     dial::Dial,
     environment::Environment,
     inherit::Parent,
@@ -136,11 +132,6 @@ impl<D: Dial> LocalVolume<D> {
         self.session.volume
     }
 
-    /// Returns the flag that is set once the attachment is known to have ended.
-    pub(crate) fn fenced(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.session.fenced)
-    }
-
     pub(crate) fn use_reserve_for(&self, is_metadata: IsMetadata) {
         self.session.reserve.open_to(is_metadata);
     }
@@ -157,23 +148,6 @@ impl<D: Dial> LocalVolume<D> {
 
     pub(crate) fn session_id(&self) -> SessionId {
         self.session.id
-    }
-
-    pub(crate) fn segment_bytes(&self) -> u64 {
-        self.session.segment_bytes
-    }
-
-    /// The volume's size, which grows when the volume is resized.
-    pub(crate) fn size_bytes(&self) -> Arc<AtomicU64> {
-        match &self.session.snapshot {
-            Some(snapshot) => Arc::new(AtomicU64::new(snapshot.size_bytes)),
-            None => Arc::clone(self.session.map.size_bytes()),
-        }
-    }
-
-    /// Returns the flag to set when a `Lost` error does not reach its caller.
-    pub(crate) fn unreported_loss(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.unflushed.borrow().unreported_loss)
     }
 
     /// Time for one operation with all its retries.
@@ -219,16 +193,6 @@ impl<D: Dial> LocalVolume<D> {
         self.session.stop();
         self.detach_ancestors().await;
         flushed.map_err(CloseError::Flush)
-    }
-
-    /// The volume as it was when it was attached, and the id of its cluster.
-    pub(crate) fn attached(&self) -> (&str, &Attached) {
-        (self.session.target.as_ref().map_or("", |target| &target.0), &self.session.attached)
-    }
-
-    /// Returns the flag that is set once flushes fail for good.
-    pub(crate) fn loss(&self) -> Arc<AtomicBool> {
-        self.session.loss.clone().unwrap_or_default()
     }
 
     /// Detaches without flushing or waiting for in-flight operations.
@@ -504,8 +468,7 @@ impl<D: Dial> LocalVolume<D> {
                 unflushed.unreported_loss.store(true, Ordering::Release);
             }
             // Data loss takes precedence over other errors.
-            let refused = BlockError::refused(Kind::Lost, 0, 0);
-            failed = Some(BlockError { outcome: Outcome::Unknown, ..refused });
+            failed = Some(BlockError::in_doubt(Kind::Lost, 0, 0));
         }
         failed.map_or(Ok(()), Err)
     }
@@ -531,7 +494,7 @@ impl<D: Dial> LocalVolume<D> {
 
     /// Returns the extents for the part of the range in its first segment.
     async fn extents(&self, offset: u64, len: u64) -> Result<IoDone, BlockError> {
-        let part = self.parts(offset, len, Cut::Segments).next().expect("a range has a part");
+        let part = self.part_at(offset, len);
         if self.is_layered() {
             return self.layered_extents(part).await.map(IoDone::Extents);
         }
@@ -559,7 +522,7 @@ impl<D: Dial> LocalVolume<D> {
         if self.session.is_fenced() {
             return Err(BlockError::refused(Kind::Fenced, 0, 0));
         }
-        let part = self.parts(0, SECTOR_BYTES, Cut::Segments).next().expect("a range has a part");
+        let part = self.part_at(0, SECTOR_BYTES);
         let ask = Ask::Extents { extent: part.extent };
         let done = self.session.run_part(part.segment, Some(part.extent), ask).await?;
         Ok(matches!(done, PartDone::Reply(Reply::Extents(_))))
@@ -570,7 +533,7 @@ impl<D: Dial> LocalVolume<D> {
         BlockError {
             kind: Kind::Corrupt,
             outcome: Outcome::Unknown,
-            offset: u64::from(part.segment) * self.session.segment_bytes + part.extent.offset(),
+            offset: self.offset_of(part),
             len: part.extent.len(),
             tries: 1,
         }

@@ -1,7 +1,6 @@
 //! Half of a socket, which its owner can lend to an I/O thread.
 
 use std::{
-    future::Future,
     io,
     pin::Pin,
     task::{Context, Poll, ready},

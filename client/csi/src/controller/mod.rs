@@ -110,7 +110,7 @@ pub(crate) fn run(global: &Global, args: ControllerArgs) -> anyhow::Result<()> {
         let loops = kubernetes::run(&args.loops, controller, cluster.clone(), serve::terminated());
         let result = tokio::select! {
             served = server => served.context("cannot serve the CSI socket"),
-            probed = serve::health(args.health_address, Some(cluster.clone()), || Ok(())) => probed,
+            probed = serve::health(args.health_address, cluster.clone(), || Ok(())) => probed,
             never = delete::sweep_forever(&backend) => match never {},
             stopped = Box::pin(loops) => stopped,
         };

@@ -86,7 +86,7 @@ async fn settle(context: &Context, cached: &PersistentVolumeClaim) -> Result<(),
                 .create(&PostParams::default(), &plan.describe(context, &claim, created))
                 .await?;
             let object = claim.object_ref(&());
-            context.event(&object, EventType::Normal, "ProvisioningSucceeded", note).await;
+            context.events.record(&object, EventType::Normal, "ProvisioningSucceeded", note).await;
         } else if finalizer::is_set(&claim, FINALIZER) {
             context.controller.delete(&context.controller.volume_id(&name)).await?;
         }

@@ -17,7 +17,7 @@ use std::{cell::RefCell, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::{
-    CSIPersistentVolumeSource, NodeSelectorRequirement, PersistentVolume,
+    CSIPersistentVolumeSource, NodeSelectorRequirement, PersistentVolume, Pod,
 };
 use tidewater_client::Cluster;
 
@@ -117,6 +117,11 @@ async fn act(
 }
 
 /// The CSI source of a volume of this driver.
-fn our_source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
+pub(crate) fn our_source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     volume.spec.as_ref()?.csi.as_ref().filter(|csi| csi.driver == DRIVER)
+}
+
+pub(crate) fn has_finished(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
 }

@@ -80,7 +80,7 @@ pub(super) struct Context {
     pub(super) controller: Controller,
     /// Selects the nodes that run the node plugin.
     pub(super) node_labels: Vec<NodeSelectorRequirement>,
-    events: Events,
+    pub(super) events: Events,
     /// Consecutive failures, by the object's UID.
     failures: Mutex<BTreeMap<Option<String>, u32>>,
 }
@@ -96,16 +96,6 @@ impl Context {
         Self { client, controller, node_labels, events, failures: Mutex::default() }
     }
 
-    pub(super) async fn event(
-        &self,
-        object: &ObjectReference,
-        type_: EventType,
-        reason: &str,
-        note: String,
-    ) {
-        self.events.record(object, type_, reason, note).await;
-    }
-
     /// Runs `step`, and records its failure on `object` as a warning with this `reason`.
     pub(super) async fn reporting(
         &self,
@@ -116,7 +106,7 @@ impl Context {
         let result = Box::pin(within(DEADLINE, step)).await;
         if let Some(error) = result.as_ref().err().filter(|error| !error.is_race()) {
             tracing::warn!(namespace = object.namespace, name = object.name, %error, "{reason}");
-            self.event(&object, EventType::Warning, reason, error.to_string()).await;
+            self.events.record(&object, EventType::Warning, reason, error.to_string()).await;
         }
         result
     }

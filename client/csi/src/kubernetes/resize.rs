@@ -68,6 +68,6 @@ pub(super) async fn resize(context: &Context, claim: &PersistentVolumeClaim) -> 
         .patch_status(&claim.name_any(), &PatchParams::default(), &Patch::Strategic(patch))
         .await?;
     let (object, note) = (claim.object_ref(&()), format!("the volume has grown to {bytes} bytes"));
-    context.event(&object, EventType::Normal, "FileSystemResizeRequired", note).await;
+    context.events.record(&object, EventType::Normal, "FileSystemResizeRequired", note).await;
     Ok(())
 }

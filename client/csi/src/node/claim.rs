@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
 use kube::{Api, Client, ResourceExt as _, api::ListParams};
 
 use super::workload::has_ended;
-use crate::DRIVER;
+use crate::kubernetes::our_source;
 
 /// A volume's claim, as one node uses it. The default stands for a volume without a known claim.
 #[derive(Default)]
@@ -68,8 +68,7 @@ fn is_read_only(pod: &Pod, volume: &Volume) -> bool {
 /// A provisioned volume's name ends with that of its object. Only a static one has to be searched for.
 async fn persistent_volume(api: &Client, volume: &str) -> kube::Result<Option<PersistentVolume>> {
     let is_own = |found: &PersistentVolume| {
-        let source = found.spec.as_ref().and_then(|spec| spec.csi.as_ref());
-        source.is_some_and(|source| source.driver == DRIVER && source.volume_handle == volume)
+        our_source(found).is_some_and(|source| source.volume_handle == volume)
     };
     let all = Api::<PersistentVolume>::all(api.clone());
     if let Some(start) = volume.rfind("pvc-")

@@ -118,7 +118,7 @@ pub(crate) fn helper() -> Option<ExitCode> {
 }
 
 /// Runs the keeper until it is asked to stop and the plugin holds every mount.
-pub(crate) fn keep(_: &Global, args: KeeperArgs) -> anyhow::Result<()> {
+pub(crate) fn keep(args: KeeperArgs) -> anyhow::Result<()> {
     serve::block_on(async {
         let stop = Arc::new(AtomicBool::new(false));
         let stopping = Arc::clone(&stop);
@@ -237,7 +237,7 @@ async fn serve_node(cluster: Cluster, args: NodeArgs) -> anyhow::Result<()> {
         biased;
         failed = socket::serve_always(&args.socket, routes) => failed,
         failed = registered => failed,
-        failed = serve::health(args.health_address, Some(cluster), move || probed.check()) => failed,
+        failed = serve::health(args.health_address, cluster, move || probed.check()) => failed,
         left = stopped => Ok(left?),
     }
 }

@@ -21,7 +21,7 @@ use super::{
     workload::PodName,
 };
 use crate::{
-    capability,
+    capability::{self, mode},
     operations::Operations,
     parameters::{EVICT, FS_TYPE, ON_NODE_LOSS},
     spec::{
@@ -161,10 +161,6 @@ fn staging(
     staging.read_only |= staging.has_read_only_flag();
     staging.directory = Some(directory);
     Ok(staging)
-}
-
-fn mode(capability: &spec::VolumeCapability) -> Mode {
-    capability.access_mode.as_ref().map_or(Mode::Unknown, spec::volume_capability::AccessMode::mode)
 }
 
 #[tonic::async_trait]

@@ -11,11 +11,8 @@ use tidewater_mount::Holder;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::{
-    volumes::{Staging, Volumes},
-    workload::has_finished,
-};
-use crate::status::code_of;
+use super::volumes::{Staging, Volumes};
+use crate::{kubernetes::has_finished, status::code_of};
 
 /// Silence after which a heartbeat has expired. Holders send one every 2 s.
 const EXPIRY: Duration = Duration::from_secs(12);

@@ -85,8 +85,8 @@ impl Step<'_> {
         Status::new(code, format!("cannot {} volume {:?}: {why}", self.0, self.1))
     }
 
-    fn failed(self, error: Error) -> Status {
-        let code = match &error {
+    fn failed(self, error: &Error) -> Status {
+        let code = match error {
             Error::Open(OpenError::Meta { source, .. }) if source.code != MetaCode::Conflict => {
                 code_of(source)
             }
@@ -110,7 +110,7 @@ impl Step<'_> {
 impl Volumes {
     pub(super) fn stage(&self, asked: &Staging) -> Result<(), Status> {
         let step = Step("stage", &asked.volume);
-        let failed = |error| step.failed(error);
+        let failed = |error: Error| step.failed(&error);
         let mounts = self.server.confirmed_mounts(&asked.volume).map_err(failed)?;
         let live = mounts.iter().find(|mount| is_live(mount));
         let is_writable = live.is_some_and(|live| !live.read_only);
@@ -169,11 +169,11 @@ impl Volumes {
                 format!("{why}; it is mounted again once its other pods on this node have stopped");
             return Err(step.status(Code::FailedPrecondition, why));
         }
-        end(mount).map_err(|error| step.failed(error))
+        end(mount).map_err(|error| step.failed(&error))
     }
 
     fn start(&self, wanted: &Staging, claim: &Claim, step: Step<'_>) -> Result<(), Status> {
-        let failed = |error| step.failed(error);
+        let failed = |error: Error| step.failed(&error);
         let holder = self.runtime.block_on(self.workloads.holder_of(claim));
         let start = |read_only: bool| {
             let mut options = SharedServer::options(Driver::select(self.driver)?);
@@ -204,7 +204,7 @@ impl Volumes {
 
     pub(super) fn unstage(&self, volume: &str, directory: &Path) -> Result<(), Status> {
         let step = Step("unstage", volume);
-        let failed = |error| step.failed(error);
+        let failed = |error: Error| step.failed(&error);
         let mounts = self.server.mounts(volume).map_err(failed)?;
         let is_here = |mount: &Mount| mount.directory.as_deref().is_none_or(|own| own == directory);
         if mounts.iter().any(|mount| is_live(mount) && !is_here(mount)) {
@@ -236,7 +236,7 @@ impl Volumes {
         is_exclusive: bool,
     ) -> Result<(), Status> {
         let (step, target) = (Step("publish", &wanted.volume), wanted.target.as_path());
-        let failed = |error| step.failed(error);
+        let failed = |error: Error| step.failed(&error);
         let mount = self.server.mounts(&wanted.volume).map_err(failed)?.into_iter().find(is_live);
         let mount = mount.ok_or_else(|| {
             step.status(Code::FailedPrecondition, "it is not staged; stage it first")
@@ -286,7 +286,7 @@ impl Volumes {
         if self.publications.volume_at(target).is_some_and(|other| other != volume) {
             return Ok(());
         }
-        unbind(target).map_err(|error| step.failed(error))?;
+        unbind(target).map_err(|error| step.failed(&error))?;
         self.publications.remove(target);
         let removed =
             if target.is_dir() { fs::remove_dir(target) } else { fs::remove_file(target) };
@@ -317,7 +317,7 @@ impl Volumes {
 
     /// The mount that is staged or published at `path`.
     fn mount_at(&self, step: Step<'_>, path: &Path) -> Result<Mount, Status> {
-        let mounts = self.server.mounts(step.1).map_err(|error| step.failed(error))?;
+        let mounts = self.server.mounts(step.1).map_err(|error| step.failed(&error))?;
         let is_there =
             |mount: &&Mount| mount.is_read_only_at(path).is_ok_and(|found| found.is_some());
         // A raw device leaves nothing in its staging directory.

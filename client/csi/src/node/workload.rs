@@ -12,6 +12,7 @@ use tidewater_mount::Holder;
 use tokio::{sync::OnceCell, time::timeout};
 
 use super::claim::Claim;
+use crate::kubernetes::has_finished;
 
 /// A stage goes ahead without a workload if the API server takes longer.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -64,11 +65,6 @@ fn workload(pod: &ObjectMeta) -> (String, String) {
         }
         _ => (kind, name),
     }
-}
-
-pub(super) fn has_finished(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 pub(super) fn has_ended(pod: &Pod) -> bool {

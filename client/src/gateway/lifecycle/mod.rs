@@ -247,7 +247,7 @@ impl<'a> Exports<'a> {
                 }
             }
             Done::LeftAttached(name) if !self.attached.contains_key(&name) => {
-                self.wanted.resume(name)
+                self.wanted.resume(name);
             }
             Done::LeftAttached(_) | Done::Checked => {}
             Done::LookedUp(export, reply, is_superseded) => {

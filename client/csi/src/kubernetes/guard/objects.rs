@@ -12,6 +12,7 @@ use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::plan::{CLOSED, Drain, Guard, Phase};
+use crate::kubernetes::has_finished;
 
 pub(super) const DRAIN: &str = "csi.tidewater.dev/drain";
 pub(super) const REASON: &str = "csi.tidewater.dev/reason";
@@ -82,7 +83,7 @@ pub(super) fn read_guard(
         || admitted.is_some_and(|pods| pods.contains_key(&pod.name_any()))
     {
         Phase::Evicted
-    } else if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+    } else if has_finished(pod) {
         Phase::Finished
     } else if status.conditions.iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True") {
         Phase::Ready

@@ -222,7 +222,10 @@ impl Evictor<'_> {
         within(CALL_TIMEOUT, pods.delete_opt(&name, &at_once)).await?;
         tracing::warn!(node, namespace, pod = name, "deleted a pod of a lost node");
         let note = format!("node {node} is lost; its volumes were fenced and the pod was deleted");
-        self.context.event(&pod.object_ref(&()), EventType::Warning, "NodeLost", note).await;
+        self.context
+            .events
+            .record(&pod.object_ref(&()), EventType::Warning, "NodeLost", note)
+            .await;
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use tidewater_client::rpc;
 
 use super::detector::{KUBELET_SILENCE, has_expired};
 use crate::{
-    kubernetes::our_source,
+    kubernetes::{has_finished, our_source},
     parameters::{EVICT, ON_NODE_LOSS},
 };
 
@@ -103,13 +103,6 @@ impl<'a> Inventory<'a> {
         });
         claims.map(|claim| self.claimed.get(&format!("{namespace}/{claim}")).copied()).collect()
     }
-}
-
-fn has_finished(pod: &Pod) -> bool {
-    matches!(
-        pod.status.as_ref().and_then(|status| status.phase.as_deref()),
-        Some("Succeeded" | "Failed")
-    )
 }
 
 /// Whether the pod has opted in, and a second instance of it could not corrupt any of its volumes.

@@ -1,0 +1,54 @@
+//! The parts of a session that other threads can use.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, Ordering},
+};
+
+use tidewater_proto::ids::VolumeId;
+
+use super::LocalVolume;
+use crate::{device::DeviceInfo, offload::Offload};
+
+pub(crate) struct SessionView {
+    pub(crate) id: VolumeId,
+    /// The id of the volume's cluster.
+    pub(crate) cluster: String,
+    /// The volume's sizes and tenure when it was attached.
+    pub(crate) sizes: Arc<[u64]>,
+    pub(crate) tenure: u64,
+    info: DeviceInfo,
+    /// Latest known volume size, which grows when the volume is resized.
+    size_bytes: Arc<AtomicU64>,
+    /// Set once the attachment is known to have ended.
+    pub(crate) fenced: Arc<AtomicBool>,
+    /// Set once flushes fail for good.
+    pub(crate) loss: Arc<AtomicBool>,
+    /// Set when a `Lost` error did not reach its caller.
+    pub(crate) unreported_loss: Arc<AtomicBool>,
+    pub(crate) offload: Arc<Offload>,
+}
+
+impl SessionView {
+    pub(crate) fn of(LocalVolume { session, unflushed, .. }: &LocalVolume) -> Self {
+        Self {
+            id: session.volume,
+            cluster: session.target.as_ref().map(|(id, _)| id.clone()).unwrap_or_default(),
+            sizes: Arc::clone(&session.attached.sizes),
+            tenure: session.attached.tenure,
+            info: session.info(),
+            size_bytes: match &session.snapshot {
+                Some(snapshot) => Arc::new(AtomicU64::new(snapshot.size_bytes)),
+                None => Arc::clone(session.map.size_bytes()),
+            },
+            fenced: Arc::clone(&session.fenced),
+            loss: session.loss.clone().unwrap_or_default(),
+            unreported_loss: Arc::clone(&unflushed.borrow().unreported_loss),
+            offload: Arc::clone(&session.offload),
+        }
+    }
+
+    pub(crate) fn info(&self) -> DeviceInfo {
+        DeviceInfo { size_bytes: self.size_bytes.load(Ordering::Relaxed), ..self.info }
+    }
+}
