@@ -8,10 +8,8 @@ use std::{
 use anyhow::{Context, ensure};
 use clap::Parser;
 use tidewater_chunkserver::store::JOURNAL_BYTES;
-use tidewater_cli::{
-    harness::{ClusterError, is_interrupted, stop_at_signal},
-    units::{ByteSize, Span},
-};
+use tidewater_launcher::{ClusterError, is_interrupted, stop_at_signal};
+use tidewater_proto::units::{ByteSize, Span};
 
 use crate::{
     compare, creation, faults,

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use tidewater_cli::cluster::Cluster;
+use tidewater_launcher::Cluster;
+
 use tidewater_proto::rpc::Durability;
 
 use crate::{report::Row, targets::at_most};

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use anyhow::{Context, anyhow, ensure};
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon};
 use tidewater_proto::rpc::Durability;
 
 use crate::{

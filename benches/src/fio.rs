@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Deserialize;
-use tidewater_cli::cluster::{ScratchDir, wait_until};
+use tidewater_launcher::{ScratchDir, wait_until};
 
 use crate::number::median;
 

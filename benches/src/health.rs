@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::ensure;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, binary};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, binary};
 use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
 use crate::table::{

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, thread, time::Duration};
 
-use tidewater_cli::cluster::{Cluster, Daemon};
+use tidewater_launcher::{Cluster, Daemon};
 
 use crate::{machine::Probe, report::Row, targets::at_most};
 

@@ -49,4 +49,4 @@ pub mod targets;
 pub mod windows;
 
 pub use command::main;
-pub use tidewater_cli::harness::scrape;
+pub use tidewater_launcher::scrape;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, anyhow};
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
 use tidewater_proto::rpc::{Durability, Segment};
 
 use crate::{

@@ -125,7 +125,7 @@ impl DerefMut for Aligned {
 
 #[cfg(test)]
 mod tests {
-    use tidewater_cli::cluster::ScratchDir;
+    use tidewater_launcher::ScratchDir;
 
     use super::*;
 

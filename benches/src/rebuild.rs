@@ -326,7 +326,7 @@ fn lose_under_load(
 mod tests {
     use std::{collections::BTreeMap, time::Duration};
 
-    use tidewater_cli::cluster::Daemon;
+    use tidewater_launcher::Daemon;
 
     use super::*;
 

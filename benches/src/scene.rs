@@ -5,9 +5,8 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::Context;
 use tidewater_chunkserver::store::JOURNAL_BYTES;
-use tidewater_cli::{
-    cluster::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec},
-    nbd_client::NbdClient,
+use tidewater_launcher::{
+    Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec, nbd_client::NbdClient,
 };
 use tidewater_proto::{geometry::SEGMENT_BYTES, rpc::Durability};
 

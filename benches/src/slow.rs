@@ -8,8 +8,8 @@ use std::{
 };
 
 use anyhow::{Context, anyhow};
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, ScratchDir};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir};
 use tidewater_proto::rpc::Durability;
 
 use crate::{

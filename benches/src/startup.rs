@@ -14,7 +14,7 @@ use tidewater_chunkserver::store::catalog::{
     Catalog, Indexed, RocksCatalog,
     rows::{self, ChunkRow, Owner, Place, ReplicaRow},
 };
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, is_interrupted};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, is_interrupted};
 use tidewater_proto::{
     geometry::{CHUNK_BYTES, SEGMENT_BYTES},
     ids::{ReplicaId, SegmentId, Sequence, VolumeId},

@@ -4,7 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidewater_cli::cluster::Daemon;
+use tidewater_launcher::Daemon;
+
 use tidewater_proto::rpc;
 
 use crate::number::{median, shown};

@@ -7,17 +7,17 @@ use std::{
 };
 
 use clap::{CommandFactory, Parser, Subcommand};
+use tidewater_base::process::runtime;
 use tidewater_client::{Cluster, tls};
 
 use crate::{
     commands::{
-        Context, attach, backup, cert, cluster as cluster_verbs, debug, event, failover, health,
-        migration, node, predict, program, segment, snapshot, status, telemetry, tiering, vm,
-        volume,
+        Context, attach, backup, cert, cluster as cluster_verbs, debug, demo, event, failover,
+        health, job, join_token, migration, node, predict, program, quota, segment, snapshot,
+        status, telemetry, tiering, up, vm, volume,
     },
-    demo,
     failure::{Code, Failure},
-    launcher, lenient,
+    lenient,
     output::{Format, Output},
     server,
     units::Span,
@@ -80,7 +80,7 @@ enum Noun {
     /// Watch a temporary cluster balance its load ahead of each peak, or export a volume with --serve
     Demo(demo::DemoArgs),
     /// Run a persistent single-machine cluster with a gateway and the console
-    Up(crate::up::UpArgs),
+    Up(up::UpArgs),
     /// Run or restore a meta node
     #[command(subcommand)]
     Meta(server::MetaVerb),
@@ -110,10 +110,10 @@ enum Noun {
     Backup(backup::Verb),
     /// Cap the provisioned size of volumes
     #[command(subcommand)]
-    Quota(crate::commands::quota::Verb),
+    Quota(quota::Verb),
     /// List and cancel long operations
     #[command(subcommand)]
-    Job(crate::commands::job::Verb),
+    Job(job::Verb),
     /// Inspect, pause and roll back volume migrations
     #[command(subcommand)]
     Migration(migration::Verb),
@@ -142,9 +142,9 @@ enum Noun {
     Cert(cert::Verb),
     /// Create, list and delete the tokens that add machines
     #[command(subcommand, alias = "token")]
-    JoinToken(crate::commands::join_token::Verb),
+    JoinToken(join_token::Verb),
     /// Add this machine to a cluster with a join token
-    Join(Box<crate::join::JoinArgs>),
+    Join(Box<tidewater_join::JoinArgs>),
     /// Read the audit log
     #[command(subcommand)]
     Event(event::Verb),
@@ -171,7 +171,7 @@ enum Noun {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    launcher::follow_parent();
+    tidewater_launcher::follow_parent();
     if let Some(code) = crate::helper::run().or_else(crate::fstab::run) {
         return code;
     }
@@ -249,10 +249,11 @@ fn run(args: Args) -> Result<(), Failure> {
         tls::install(Some(tls::Credentials::load(directory, tls::Mode::Require)?));
     }
     match noun {
-        Noun::Demo(args) => demo::run(&args),
-        Noun::Up(args) => crate::up::run(&args),
+        Noun::Demo(args) => demo::run(args),
+        Noun::Up(args) => up::run(&args),
         Noun::Join(args) => {
-            crate::join::run(&args, global.tls_dir.as_deref(), global.timeout.0, output(&global))
+            let print = |joined: &_| output(&global).one(joined);
+            tidewater_join::run(&args, global.tls_dir.as_deref(), global.timeout.0, print)
         }
         Noun::Console(verb) => crate::console::run(verb, &global.endpoint),
         Noun::Man { directory } => crate::manual::write(Args::command(), &directory),
@@ -315,8 +316,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
     tls::current()?;
     let cluster = Cluster::builder().endpoints(&global.endpoint).timeout(timeout).build()?;
     let context = Context { cluster, output: output(global), timeout, yes: global.yes };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(anyhow::Error::from)?;
+    let runtime = runtime()?;
     let command = Box::pin(async {
         match noun {
             Noun::Cluster(verb) => cluster_verbs::run(&context, verb).await,
@@ -327,9 +327,9 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
             Noun::Attach(verb) => attach::run(&context, verb).await,
             Noun::Event(verb) => event::run(&context, verb).await,
-            Noun::Quota(verb) => crate::commands::quota::run(&context, verb).await,
-            Noun::Job(verb) => crate::commands::job::run(&context, verb).await,
-            Noun::JoinToken(verb) => crate::commands::join_token::run(&context, verb).await,
+            Noun::Quota(verb) => quota::run(&context, verb).await,
+            Noun::Job(verb) => job::run(&context, verb).await,
+            Noun::JoinToken(verb) => join_token::run(&context, verb).await,
             Noun::Migration(verb) => migration::run(&context, verb).await,
             Noun::Snapshot(verb) => snapshot::run(&context, verb).await,
             Noun::Telemetry(noun) => telemetry::run(&context, noun).await,

@@ -3,8 +3,9 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 use clap::{Command, CommandFactory as _};
+use tidewater_base::config::ChunkserverFile;
 
-use crate::{args::Args, config::ChunkserverFile};
+use crate::args::Args;
 
 mod cli_reference;
 #[expect(dead_code, reason = "the cluster tests use the rest")]

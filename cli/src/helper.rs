@@ -5,10 +5,8 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use crate::launcher::PARENT_VARIABLE;
-
-/// An instance of the counter service that the demo runs.
-pub(crate) const COUNTER: &str = "__counter";
+use tidewater_demo::counter;
+use tidewater_launcher::PARENT_VARIABLE;
 
 /// Starts this binary again, even if its file has been replaced.
 pub(crate) fn command() -> Command {
@@ -21,8 +19,8 @@ pub(crate) fn command() -> Command {
 pub(crate) fn run() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1).map(|arg| arg.into_string().ok());
     let (role, plan) = (args.next()??, args.next()??);
-    let done = if role == COUNTER {
-        crate::demo::counter::run(&plan)
+    let done = if role == counter::ROLE {
+        counter::run(&plan)
     } else {
         tidewater_mount::run_helper(&role, &plan)?.map_err(anyhow::Error::from)
     };

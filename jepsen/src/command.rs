@@ -7,7 +7,7 @@ use std::{
     process::{Command, ExitStatus, Stdio},
 };
 
-use tidewater_cli::cluster::binary;
+use tidewater_launcher::binary;
 
 /// Name of this program.
 const PROGRAM: &str = "tidewater-jepsen";

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, fs, path::Path, process::Command, time::Duratio
 
 use anyhow::Context as _;
 use serde::Deserialize;
-use tidewater_cli::cluster::{Cluster, Daemon, PARENT_VARIABLE, binary};
 use tidewater_client::{Volume, blocking::Disk};
+use tidewater_launcher::{Cluster, Daemon, PARENT_VARIABLE, binary};
 
 use crate::{
     content::SECTOR,

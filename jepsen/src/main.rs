@@ -4,7 +4,6 @@
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Parser;
-use tidewater_cli::cluster::follow_parent;
 use tidewater_jepsen::{
     checker::Rank,
     matrix::{MatrixSpec, matrix},
@@ -13,6 +12,7 @@ use tidewater_jepsen::{
     run::{RunSpec, run},
     workload::{Workload, be_a_client},
 };
+use tidewater_launcher::follow_parent;
 
 /// Fault testing of Tidewater
 #[derive(Debug, Parser)]

@@ -7,8 +7,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tidewater_cli::cluster::Cluster;
 use tidewater_client::{Volume, blocking::Disk, rpc};
+use tidewater_launcher::Cluster;
 
 use crate::{
     history::{ContentOf, Op},

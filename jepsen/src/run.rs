@@ -10,8 +10,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
 use tidewater_client::rpc::Tier;
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
 
 use crate::{
     checker::{Rank, Verdict, judge},

@@ -3,8 +3,7 @@
 
 use anyhow::Context;
 use tidewater_chunkserver::store::{CACHE_BYTES_PER_ROW, spared_from_mixing};
-use tidewater_cli::units::ByteSize;
-use tidewater_proto::geometry::CHUNK_BYTES;
+use tidewater_proto::{geometry::CHUNK_BYTES, units::ByteSize};
 
 use super::{
     LARGE_WRITES, Options, SMALL_WRITES,

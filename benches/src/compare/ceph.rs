@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use rustix::fs::{Mode, OFlags};
-use tidewater_cli::cluster::{ClusterError, Ports, ScratchDir, is_interrupted, wait_until};
+use tidewater_launcher::{ClusterError, Ports, ScratchDir, is_interrupted, wait_until};
 
 use super::{
     SERVERS,

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process_group, set_parent_process_death_signal};
-use tidewater_cli::cluster::wait_until;
+use tidewater_launcher::wait_until;
 
 /// Number of log lines included in an error.
 const TAIL_LINES: usize = 20;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use tidewater_cli::cluster::{ClusterError, is_interrupted, wait_until};
+use tidewater_launcher::{ClusterError, is_interrupted, wait_until};
 
 use super::{
     Options,

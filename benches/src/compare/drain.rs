@@ -6,7 +6,7 @@
 use std::{thread, time::Duration};
 
 use anyhow::ensure;
-use tidewater_cli::cluster::{ClusterError, is_interrupted};
+use tidewater_launcher::{ClusterError, is_interrupted};
 
 use super::usage::{Meter, Usage};
 

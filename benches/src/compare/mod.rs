@@ -34,7 +34,8 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use tidewater_cli::{cluster::ScratchDir, units::ByteSize};
+use tidewater_launcher::ScratchDir;
+use tidewater_proto::units::ByteSize;
 
 pub use cases::{Case, measure as cases};
 pub use ceph::check_installed as check_ceph;

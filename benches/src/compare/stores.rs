@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use tidewater_chunkserver::store::{JOURNAL_BYTES, OVERLAY_BYTES};
-use tidewater_cli::units::{ByteSize, Span};
+use tidewater_proto::units::{ByteSize, Span};
 
 use super::{
     Options, SERVERS,

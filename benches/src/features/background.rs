@@ -6,8 +6,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec};
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec};
 use tidewater_proto::rpc;
 
 use crate::{

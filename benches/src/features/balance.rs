@@ -6,10 +6,8 @@ use std::{thread, time::Duration};
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::index};
-use tidewater_cli::harness::{
-    Cluster, ClusterSpec,
-    contention::{self, Program, Spec, fleet},
-};
+use tidewater_demo::contention::{self, Program, Spec, fleet};
+use tidewater_launcher::{Cluster, ClusterSpec};
 use tidewater_predict::{
     affinity::Affinity,
     balancer::{self, Cost, HORIZON, Policy, Segment, Server, Timeline, Volume, defaults},

@@ -15,12 +15,9 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use tidewater_cli::{
-    harness::{
-        Cluster, ClusterSpec, Daemon, DeviceSpec, PARENT_VARIABLE, Ports, ScratchDir, binary,
-        stop_at_signal, wait_until,
-    },
-    nbd_client::NbdClient,
+use tidewater_launcher::{
+    Cluster, ClusterSpec, Daemon, DeviceSpec, PARENT_VARIABLE, Ports, ScratchDir, binary,
+    nbd_client::NbdClient, stop_at_signal, wait_until,
 };
 use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, fs, num::NonZeroUsize, time::Duration};
 
 use anyhow::Context as _;
-use tidewater_cli::harness::{Cluster, ClusterSpec, ExportSpec};
 use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_launcher::{Cluster, ClusterSpec, ExportSpec};
 use tidewater_proto::rpc::Durability;
 
 use crate::{

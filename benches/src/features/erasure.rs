@@ -9,8 +9,8 @@ use std::{
 use anyhow::{Context, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon};
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon};
 use tidewater_proto::{
     erasure::Base,
     numeric::{Rank, percentile},

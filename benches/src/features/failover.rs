@@ -12,11 +12,8 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tidewater_cli::harness::{
-    Cluster, ClusterSpec, Companion, Ports,
-    counter::{Counter, NAME},
-    wait_until,
-};
+use tidewater_demo::counter::{Counter, NAME};
+use tidewater_launcher::{Cluster, ClusterSpec, Companion, Ports, wait_until};
 use tidewater_proto::{
     numeric::{Rank, percentile},
     rpc,

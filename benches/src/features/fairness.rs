@@ -8,8 +8,8 @@ use std::{
 };
 
 use futures::future::{try_join, try_join_all};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec};
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec};
 use tidewater_proto::rpc::{self, LimitSetting};
 
 use crate::{

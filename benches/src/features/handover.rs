@@ -8,11 +8,10 @@ use std::{
 
 use anyhow::ensure;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec},
-    nbd_client::NbdClient,
-};
 use tidewater_client::{BlockDeviceExt as _, Handover, Open};
+use tidewater_launcher::{
+    Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec, nbd_client::NbdClient,
+};
 use tidewater_proto::{geometry::SEGMENT_BYTES, rpc::Durability};
 
 use crate::table::{

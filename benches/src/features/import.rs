@@ -4,7 +4,7 @@ use std::{fs::File, io::Write as _, process::Command, time::Instant};
 
 use anyhow::{Context as _, ensure};
 use rand::RngCore as _;
-use tidewater_cli::harness::{Cluster, ClusterSpec, ExportSpec, ScratchDir, binary};
+use tidewater_launcher::{Cluster, ClusterSpec, ExportSpec, ScratchDir, binary};
 use tidewater_proto::rpc::Durability;
 
 use crate::{

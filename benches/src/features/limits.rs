@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tidewater_launcher::{Cluster, ClusterSpec};
 use tidewater_proto::rpc::{self, LimitSetting};
 
 use crate::{

@@ -7,8 +7,8 @@ use std::{
 
 use anyhow::{Context, ensure};
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_launcher::{Cluster, ClusterSpec};
 use tidewater_proto::{
     numeric::{Rank, percentile},
     rpc,

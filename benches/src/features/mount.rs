@@ -10,9 +10,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tidewater_cli::harness::{
-    Cluster, ClusterSpec, ExportSpec, binary, isolate_mounts, wait_until,
-};
+use tidewater_launcher::{Cluster, ClusterSpec, ExportSpec, binary, isolate_mounts, wait_until};
 use tidewater_proto::rpc::Durability;
 
 use crate::{

@@ -8,8 +8,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, stop_at_signal};
 use tidewater_client::{BlockDeviceExt, Open, Volume};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, stop_at_signal};
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, CHUNK_BYTES, SEGMENT_BYTES},
     rpc::{self, Durability},

@@ -11,8 +11,8 @@ use std::{
 use clap::ValueEnum;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::Rng as _;
-use tidewater_cli::harness::{Cluster, ClusterSpec};
 use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Open, Volume};
+use tidewater_launcher::{Cluster, ClusterSpec};
 use tidewater_proto::{
     numeric::{Rank, percentile},
     rpc,

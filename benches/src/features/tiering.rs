@@ -8,16 +8,12 @@ use std::{
 
 use anyhow::Context;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom as _};
+use tidewater_base::block_trace::{self, Request};
 use tidewater_chunkserver::tiering::{
     Access, ChunkId, Location, Placement, Policy, Room, SegmentKey,
 };
-use tidewater_cli::{
-    block_trace::{self, Request},
-    harness::{
-        DeviceSpec,
-        slow_tier::{Excerpt, HDD_LATENCY, Rig, Tiering, mean_ms, side_by_side},
-    },
-};
+use tidewater_demo::slow_tier::{Excerpt, HDD_LATENCY, Rig, Tiering, mean_ms, side_by_side};
+use tidewater_launcher::DeviceSpec;
 use tidewater_proto::rpc;
 
 use crate::{

@@ -8,11 +8,11 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, Host, ScratchDir, binary};
 use tidewater_client::{
     BlockDeviceExt as _, Open,
     tls::{self, Credentials, Mode},
 };
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, Host, ScratchDir, binary};
 use tidewater_proto::rpc::Durability;
 
 use crate::{

@@ -1,8 +1,12 @@
-//! Terminal charts of a load history and its forecast.
+//! Terminal charts of a load history with its forecast, and of a volume's heat.
 
-use tidewater_proto::rpc;
+use tidewater_proto::{geometry::CHUNK_BYTES, rpc, units::ByteSize};
 
 const EIGHTHS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+const ROW_CELLS: usize = 32;
+/// From no recent access to the volume's hottest cell.
+const SHADES: [char; 5] = ['·', '░', '▒', '▓', '█'];
+const TIER_LETTERS: [char; 3] = ['N', 's', '.'];
 
 /// One column: a measured value, a forecast, or nothing.
 #[derive(Clone, Copy, Debug, Default)]
@@ -33,7 +37,7 @@ fn columns(load: &rpc::VolumeForecast, steps: u64) -> (Vec<Column>, Vec<Column>)
 
 /// Draws `height` rows with a scale on the left, and an axis that marks the present. Solid bars are measured load,
 /// dark shade is the forecast median, and light shade reaches its 90th percentile. Up to `width` columns hold data.
-pub(crate) fn draw(load: &rpc::VolumeForecast, width: usize, height: usize) -> Vec<String> {
+pub fn draw(load: &rpc::VolumeForecast, width: usize, height: usize) -> Vec<String> {
     let steps = (load.history.len() + load.forecast.len()).div_ceil(width).max(1);
     let (mut past, future) = columns(load, steps as u64);
     past.drain(..past.len().saturating_sub(width.saturating_sub(future.len())));
@@ -63,8 +67,36 @@ pub(crate) fn draw(load: &rpc::VolumeForecast, width: usize, height: usize) -> V
 }
 
 /// Draws one bar for each value. Values of `top` and more fill the line's height.
-pub(crate) fn sparkline(values: impl Iterator<Item = f32>, top: f32) -> String {
+pub fn sparkline(values: impl Iterator<Item = f32>, top: f32) -> String {
     values.map(|value| EIGHTHS[((value / top * 8.0).round() as usize).clamp(1, 8)]).collect()
+}
+
+/// Draws heat and tiers side by side, followed by a legend.
+pub fn draw_heat(map: &rpc::HeatMap) -> Vec<String> {
+    let cell_bytes = map.cell_chunks.max(1) * CHUNK_BYTES;
+    let mut cells = vec![(' ', ' '); map.size_bytes.div_ceil(cell_bytes) as usize];
+    let hottest = map.cells.iter().map(|cell| cell.accesses).fold(1.0, f64::max);
+    for cell in &map.cells {
+        let level = ((cell.accesses / hottest).sqrt() * 4.0).round() as usize;
+        let tiers = cell.tier_chunks.iter().zip(TIER_LETTERS).filter(|(chunks, _)| **chunks > 0);
+        let tier = tiers.max_by_key(|(chunks, _)| **chunks).map_or('m', |(_, letter)| letter);
+        if let Some(drawn) = cells.get_mut(cell.index as usize) {
+            *drawn = (SHADES[level.min(4)], tier);
+        }
+    }
+    let mut rows = vec![format!("{:>9}   {:ROW_CELLS$}   TIER", "OFFSET", "HEAT")];
+    for (row, cells) in cells.chunks(ROW_CELLS).enumerate() {
+        let (heat, tiers): (String, String) = cells.iter().copied().unzip();
+        let offset = ByteSize((row * ROW_CELLS) as u64 * cell_bytes).to_string();
+        rows.push(format!("{offset:>9}  |{heat:ROW_CELLS$}| |{tiers:ROW_CELLS$}|"));
+    }
+    let shades = String::from_iter(SHADES);
+    rows.push(format!(
+        "cell: {}   heat: {shades} up to {hottest:.0} recent accesses",
+        ByteSize(cell_bytes)
+    ));
+    rows.push("tier: N nvme, s ssd, . hdd, m not yet destaged   blank: no data".to_owned());
+    rows
 }
 
 #[cfg(test)]
@@ -88,5 +120,22 @@ mod tests {
     #[test]
     fn a_sparkline_clamps_its_bars() {
         assert_eq!(sparkline([0.0, 20.0, 40.0, 99.0, f32::NAN].into_iter(), 40.0), "▁▄██▁");
+    }
+
+    #[test]
+    fn the_map_shows_heat_and_the_majority_tier_of_each_cell() {
+        let cell = |index, accesses, tiers: [u64; 3]| rpc::HeatCell {
+            index,
+            accesses,
+            tier_chunks: tiers.into(),
+            class_chunks: Vec::new(),
+        };
+        let cells =
+            vec![cell(0, 100.0, [2, 0, 0]), cell(2, 0.0, [0, 0, 2]), cell(33, 25.0, [0, 1, 0])];
+        let map =
+            rpc::HeatMap { size_bytes: 68 << 20, cell_chunks: 2, cells, ..Default::default() };
+        let rows = draw_heat(&map);
+        assert_eq!(rows[1], format!("       0B  |{:32}| |{:32}|", "█ ·", "N ."));
+        assert_eq!(rows[2], format!("    64MiB  |{:32}| |{:32}|", " ▒", " s"));
     }
 }

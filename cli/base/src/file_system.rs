@@ -1,9 +1,6 @@
 //! Checks that data directories are on persistent file systems.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::{io, path::Path};
 
 use crate::failure::{Code, Failure};
 
@@ -11,39 +8,12 @@ use crate::failure::{Code, Failure};
 /// `O_DIRECT` on new kernels, and yet nothing written to them is durable.
 const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// Reason a directory cannot hold server data.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum NoDisk {
-    /// Acknowledged writes would be lost on reboot.
-    #[error("{} is on a file system in memory (tmpfs or ramfs)", directory.display())]
-    InMemory { directory: PathBuf },
-    /// The file system type could not be determined.
-    #[error("{}: {source}", directory.display())]
-    Unknown {
-        directory: PathBuf,
-        #[source]
-        source: io::Error,
-    },
-}
-
-impl From<NoDisk> for Failure {
-    fn from(error: NoDisk) -> Self {
-        let failure = Self::new(Code::Usage, error.to_string());
-        match error {
-            NoDisk::InMemory { .. } => {
-                failure.hint("choose a directory on a disk, so that writes survive a reboot")
-            }
-            NoDisk::Unknown { .. } => failure,
-        }
-    }
-}
-
 /// Returns `directory` or its nearest existing ancestor, which determines the file system it will be created on.
 ///
 /// # Errors
 ///
 /// `NotFound` if no ancestor exists.
-pub(crate) fn existing(directory: &Path) -> io::Result<&Path> {
+pub fn existing(directory: &Path) -> io::Result<&Path> {
     // The last ancestor of a relative path is empty and means the current directory.
     let mut above = directory
         .ancestors()
@@ -57,7 +27,7 @@ pub(crate) fn existing(directory: &Path) -> io::Result<&Path> {
 /// # Errors
 ///
 /// Fails if statfs(2) fails.
-pub(crate) fn is_in_memory(directory: &Path) -> io::Result<bool> {
+pub fn is_in_memory(directory: &Path) -> io::Result<bool> {
     let kind = rustix::fs::statfs(directory)?.f_type;
     Ok(MEMORY_FILE_SYSTEMS.contains(&(kind as u32)))
 }
@@ -66,12 +36,17 @@ pub(crate) fn is_in_memory(directory: &Path) -> io::Result<bool> {
 ///
 /// # Errors
 ///
-/// [`NoDisk`].
-pub(crate) fn check_on_disk(directory: &Path) -> Result<(), NoDisk> {
+/// `Usage`, also if the file system type cannot be determined.
+pub fn check_on_disk(directory: &Path) -> Result<(), Failure> {
+    let shown = directory.display();
     match existing(directory).and_then(is_in_memory) {
         Ok(false) => Ok(()),
-        Ok(true) => Err(NoDisk::InMemory { directory: directory.to_path_buf() }),
-        Err(source) => Err(NoDisk::Unknown { directory: directory.to_path_buf(), source }),
+        Ok(true) => {
+            let message = format!("{shown} is on a file system in memory (tmpfs or ramfs)");
+            Err(Failure::new(Code::Usage, message)
+                .hint("choose a directory on a disk, so that writes survive a reboot"))
+        }
+        Err(error) => Err(Failure::new(Code::Usage, format!("{shown}: {error}"))),
     }
 }
 
@@ -91,8 +66,8 @@ mod tests {
         }
         let memory = tempfile::tempdir_in("/dev/shm").expect("a directory");
         for directory in [memory.path().to_path_buf(), memory.path().join("a/b")] {
-            let refused = check_on_disk(&directory);
-            assert!(matches!(refused, Err(NoDisk::InMemory { .. })), "{directory:?}: {refused:?}");
+            let refused = check_on_disk(&directory).expect_err("in memory");
+            assert!(refused.message.contains("in memory"), "{directory:?}: {refused}");
         }
     }
 }

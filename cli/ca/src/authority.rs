@@ -16,6 +16,7 @@ use rcgen::{
     RevokedCertParams, SanType, SerialNumber,
 };
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject as _};
+use tidewater_base::failure::{Code, Failure};
 use tidewater_proto::tls::{
     CA_FILE, CRL_FILE, Identity, Role, key_pair_files,
     pki::{self, Revocations},
@@ -23,12 +24,12 @@ use tidewater_proto::tls::{
 use x509_parser::parse_x509_crl;
 
 use super::{Certificate, chain, serial::hex, signer::Signer};
-use crate::failure::{Code, Failure};
 
 const KEY_FILE: &str = "ca-key.pem";
 const ISSUED: &str = "issued";
 /// Certificates start to be valid this long before they are issued, to allow for clock differences.
 const BACKDATE_SECONDS: i64 = 60 * 60;
+const LIFETIME_DEFAULT: Duration = Duration::from_hours(365 * 24);
 const LIFETIME_MAX: Duration = Duration::from_hours(100 * 365 * 24);
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 /// Keeps a certificate and its intermediates well below the 64 KiB of a TLS handshake message.
@@ -45,7 +46,7 @@ macro_rules! time {
 }
 
 /// An open CA directory. The lock keeps concurrent commands from losing each other's revocations.
-pub(super) struct Authority {
+pub struct Authority {
     directory: PathBuf,
     signer: Signer,
     /// The certificates in `ca-cert.pem`.
@@ -66,7 +67,7 @@ struct Revoked {
 }
 
 /// The certificates to revoke.
-pub(super) enum Selection {
+pub enum Selection {
     /// All that were issued to this name.
     Name(String),
     /// A serial number without leading zeros, which need not be on record.
@@ -75,7 +76,7 @@ pub(super) enum Selection {
     File(PathBuf),
 }
 
-pub(super) fn unusable(path: &Path, reason: impl Display) -> Failure {
+fn unusable(path: &Path, reason: impl Display) -> Failure {
     Failure::new(Code::Other, format!("cannot use {}: {reason}", path.display()))
 }
 
@@ -120,7 +121,7 @@ fn read_certificates(path: &Path) -> Result<Vec<pki::Certificate>, Failure> {
 }
 
 /// Reads the revocation lists and certificates in a file.
-pub(super) fn read_lists(path: &Path) -> Result<Revocations, Failure> {
+pub fn read_lists(path: &Path) -> Result<Revocations, Failure> {
     let mut bytes = Vec::new();
     let read =
         File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
@@ -198,7 +199,7 @@ fn describe_unrecorded(serial: &[u8]) -> Certificate {
 
 impl Authority {
     /// Creates a CA with an empty revocation list.
-    pub(super) fn create(directory: &Path, lifetime: Duration) -> Result<Certificate, Failure> {
+    pub fn create(directory: &Path, lifetime: Duration) -> Result<Certificate, Failure> {
         // QEMU and libnbd match revocation lists to CAs by name, so two CAs must never share one.
         let name = format!("Tidewater CA {}", hex(&rand::random::<[u8; 6]>()));
         let mut parameters = parameters(&name, lifetime, i64::MAX)?;
@@ -222,7 +223,7 @@ impl Authority {
     }
 
     /// Opens a CA. The key must belong to one of the certificates in `ca-cert.pem`.
-    pub(super) fn open(directory: &Path) -> Result<Self, Failure> {
+    pub fn open(directory: &Path) -> Result<Self, Failure> {
         let (ca_path, key_path) = (directory.join(CA_FILE), directory.join(KEY_FILE));
         if !ca_path.exists() {
             let message = format!("there is no certificate authority in {}", directory.display());
@@ -258,12 +259,14 @@ impl Authority {
         unusable(&self.directory.join(CA_FILE), reason).hint("no certificate was issued")
     }
 
-    /// Refuses a lifetime that ends more than a day after the CA's. Signing shortens any lifetime to the CA's.
-    pub(super) fn check_lifetime(&self, lifetime: Duration) -> Result<(), Failure> {
+    /// Returns `wanted` or the default. Refuses a lifetime that ends more than a day after the CA's. Signing shortens any
+    /// lifetime to the CA's.
+    pub fn lifetime(&self, wanted: Option<Duration>) -> Result<Duration, Failure> {
+        let Some(lifetime) = wanted else { return Ok(LIFETIME_DEFAULT) };
         chain::check(&self.chain, &self.trusted, now())
             .map_err(|reason| self.cannot_issue(reason))?;
         if lifetime.as_secs() <= (self.expires() - now() + DAY_SECONDS).unsigned_abs() {
-            return Ok(());
+            return Ok(lifetime);
         }
         let message = format!(
             "--valid-for outlasts the CA, which expires at {}",
@@ -274,7 +277,7 @@ impl Authority {
     }
 
     /// Issues a certificate with a new key, and writes a credentials directory.
-    pub(super) fn issue(
+    pub fn issue(
         &self,
         identity: &Identity,
         hosts: &[String],
@@ -300,7 +303,7 @@ impl Authority {
 
     /// Certifies a public key, verifies the result as a peer would, and records it. Returns its description, and the
     /// PEM of the certificate and its intermediate CAs.
-    pub(super) fn sign(
+    fn sign(
         &self,
         identity: &Identity,
         hosts: &[String],
@@ -353,7 +356,7 @@ impl Authority {
     }
 
     /// The recorded certificates by name and expiry, followed by the other revoked serial numbers.
-    pub(super) fn list(&self) -> Result<Vec<Certificate>, Failure> {
+    pub fn list(&self) -> Result<Vec<Certificate>, Failure> {
         let (revoked, issued) = (self.revoked()?, self.issued()?);
         let recorded: BTreeSet<_> = issued.iter().map(|issued| &issued.serial).collect();
         let unrecorded = revoked.serials.keys().filter(|serial| !recorded.contains(serial));
@@ -362,7 +365,7 @@ impl Authority {
     }
 
     /// Revokes the selected certificates and returns them.
-    pub(super) fn revoke(&self, selection: &Selection) -> Result<Vec<Certificate>, Failure> {
+    pub fn revoke(&self, selection: &Selection) -> Result<Vec<Certificate>, Failure> {
         let own = &self.chain[0];
         chain::check_signs_lists(own)
             .map_err(|why| unusable(&self.directory.join(CA_FILE), why))?;
@@ -398,14 +401,14 @@ impl Authority {
     }
 
     /// The contents of `ca-crl.pem`, if it exists.
-    pub(super) fn list_file(&self) -> Result<Option<String>, Failure> {
+    pub fn list_file(&self) -> Result<Option<String>, Failure> {
         let exists = self.directory.join(CRL_FILE).exists();
         exists.then(|| self.lists().map(|lists| lists.lists_pem())).transpose()
     }
 
     /// Undoes a revocation, given what [`Self::list_file`] returned before and after it. A list that has changed
     /// again since is kept, because it has another revocation.
-    pub(super) fn restore_list_file(
+    pub fn restore_list_file(
         &self,
         before: Option<String>,
         after: Option<&str>,
@@ -451,7 +454,7 @@ impl Authority {
     }
 
     /// The CA's own lists, and those of other CAs.
-    pub(super) fn own_and_other_lists(&self) -> Result<(Revocations, Revocations), Failure> {
+    pub fn own_and_other_lists(&self) -> Result<(Revocations, Revocations), Failure> {
         Ok(self.lists()?.partition(&self.chain[0]))
     }
 

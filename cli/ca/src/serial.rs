@@ -2,9 +2,8 @@
 
 use std::fmt::Write as _;
 
+use tidewater_base::failure::{Code, Failure};
 use tidewater_proto::tls::pki::serial_number;
-
-use crate::failure::{Code, Failure};
 
 /// RFC 5280 allows 20 bytes, and some CAs exceed that.
 const DIGITS_MAX: usize = 128;
@@ -17,7 +16,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 }
 
 /// Reads a serial number as `cert list`, openssl or certtool prints it.
-pub(super) fn parse(text: &str) -> Result<Vec<u8>, Failure> {
+pub fn parse(text: &str) -> Result<Vec<u8>, Failure> {
     let lower = text.to_ascii_lowercase().replace(|c: char| c == ':' || c.is_whitespace(), "");
     let number = lower.strip_prefix("serial=").unwrap_or(&lower);
     // `openssl x509 -text` prints a small number as `4096 (0x1000)`.

@@ -12,16 +12,17 @@ use std::{
 
 use anyhow::Context as _;
 use tidewater_client::agent::AgentConfig;
+use tidewater_launcher::{Cluster, Companion, Ports, wait_until};
 use tidewater_proto::rpc;
-
-use crate::launcher::{Cluster, Companion, Ports, wait_until};
 
 /// Name of the program and of its volume.
 pub const NAME: &str = "counter";
 const LIMIT: Duration = Duration::from_mins(1);
+/// The first argument that makes `tidewater` call [`run`].
+pub const ROLE: &str = "__counter";
 
 /// Runs one instance in this process.
-pub(crate) fn run(instance: &str) -> anyhow::Result<()> {
+pub fn run(instance: &str) -> anyhow::Result<()> {
     let endpoints = std::env::var("TIDEWATER_ENDPOINT")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -79,7 +80,7 @@ impl Counter {
     ///
     /// Fails if the process cannot be started.
     pub fn start_instance(&mut self, cluster: &Cluster, instance: &str) -> io::Result<()> {
-        let (name, args) = (format!("instance-{instance}"), [crate::helper::COUNTER, instance]);
+        let (name, args) = (format!("instance-{instance}"), [ROLE, instance]);
         self.instances.insert(instance.to_owned(), Companion::start(cluster, &name, &args, None)?);
         Ok(())
     }

@@ -4,20 +4,18 @@
 use std::{net::UdpSocket, time::Instant};
 
 use anyhow::ensure;
+use tidewater_base::failure::{Code, Failure};
+use tidewater_launcher::{Cluster, ClusterSpec};
 use tidewater_proto::rpc;
 
-use super::{DEMO_LIMIT, DemoArgs, Watchdog, overdue, report::Screen};
-use crate::{
-    demo::counter::{Counter, NAME},
-    failure::{Code, Failure},
-    launcher::{self, Cluster, ClusterSpec},
-};
+use super::{DEMO_LIMIT, Options, Watchdog, overdue, report::Screen};
+use crate::counter::{Counter, NAME};
 
 /// Increments between two faults.
 const INCREMENTS: u64 = 50;
 
-pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
-    launcher::stop_at_signal()?;
+pub(super) fn run(args: &Options) -> Result<(), Failure> {
+    tidewater_launcher::stop_at_signal()?;
     let screen = Screen::lines();
     let watchdog = Watchdog::start(DEMO_LIMIT, overdue).map_err(anyhow::Error::from)?;
     screen.print_line(
@@ -30,12 +28,14 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
         ..ClusterSpec::default()
     };
     let mut cluster = Cluster::start_named(spec)?;
-    let _console = super::announce(&cluster, &screen)?;
+    let _console = super::announce(args, &cluster, &screen)?;
     let played = play(&cluster, &screen);
     drop(watchdog);
     match played {
         Ok(()) => Ok(()),
-        Err(_) if launcher::is_interrupted() => Err(Failure::new(Code::Interrupted, "interrupted")),
+        Err(_) if tidewater_launcher::is_interrupted() => {
+            Err(Failure::new(Code::Interrupted, "interrupted"))
+        }
         Err(error) => {
             cluster.keep_directory();
             Err(Failure::new(Code::Unhealthy, format!("{error:#}"))
@@ -59,7 +59,7 @@ fn play(cluster: &Cluster, screen: &Screen) -> anyhow::Result<()> {
         }
         let value = counter.ask_udp(&udp)?.value;
         ensure!(value == acknowledged, "a datagram read {value} instead of {acknowledged}");
-        ensure!(!launcher::is_interrupted());
+        ensure!(!tidewater_launcher::is_interrupted());
         screen.print_line(&format!(
             "verified   the counter is {value} over TCP, and on the same UDP socket as ever"
         ));

@@ -2,11 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use tidewater_base::failure::{Code, Failure};
+use tidewater_launcher::{Cluster, Daemon};
+
 use super::{deadline::Deadline, load::Load, report::Screen};
-use crate::{
-    failure::{Code, Failure},
-    launcher::{Cluster, Daemon},
-};
 
 /// Undisturbed time before the first fault and after each recovery.
 const QUIET: Duration = Duration::from_secs(3);

@@ -9,7 +9,7 @@ mod faults;
 mod fleet;
 mod load;
 mod observer;
-pub(crate) mod pattern;
+mod pattern;
 mod predict;
 mod reads;
 mod report;
@@ -20,6 +20,7 @@ mod tiering;
 mod trace;
 
 use std::{
+    any::Any,
     path::PathBuf,
     process,
     sync::mpsc::{self, RecvTimeoutError},
@@ -27,15 +28,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_proto::{rpc, units::counted};
-
-use crate::{
+use tidewater_base::{
     failure::{Code, Failure},
-    launcher::{self, Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec},
-    output::line,
-    server::stop_signal,
-    units::{ByteSize, Span},
+    process::{runtime, stop_signal},
 };
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
+use tidewater_proto::{
+    rpc,
+    units::{ByteSize, Span, counted},
+};
+
 use deadline::{Deadline, Watchdog};
 use report::Screen;
 
@@ -60,34 +62,29 @@ const DEMO_LIMIT: Duration = Duration::from_secs(115);
 /// Interval between progress lines.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct DemoArgs {
-    /// Print an NBD URI and serve until interrupted, without load or faults
-    #[arg(long)]
-    serve: bool,
-    /// What to demonstrate [default: read prediction and then fleet; fleet with --trace; faults with --size or --seconds]
-    #[arg(long, value_enum, conflicts_with = "serve")]
-    scenario: Option<Scenario>,
-    /// Take the load of the fleet or predict scenario from a series CSV, or the reads of the tiering scenario from a
-    /// block trace, as read by `predict replay`
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["serve", "size", "seconds"])]
-    trace: Option<PathBuf>,
-    /// Size of the volume (default 1GiB, with --serve 8GiB)
-    #[arg(long)]
-    size: Option<ByteSize>,
-    /// Parent directory for the data; must be on a disk (default TMPDIR)
-    #[arg(long)]
-    dir: Option<PathBuf>,
-    /// Minimum duration of the workload, up to 60s; recovery may take longer [default: 30s]
-    #[arg(long, conflicts_with = "serve")]
-    seconds: Option<Span>,
-    /// Random seed for the workload
-    #[arg(long, conflicts_with = "serve")]
-    seed: Option<u64>,
+/// Starts a console for the meta nodes at the given endpoints. Returns its URL, and a value that serves it until dropped.
+pub type StartConsole = fn(&[String]) -> Result<(String, Box<dyn Any>), Failure>;
+
+/// The inputs of a demo. Each scenario has defaults for those that it uses.
+#[derive(Debug)]
+pub struct Options {
+    /// A series CSV or a block trace to take the load from.
+    pub trace: Option<PathBuf>,
+    /// Size of the volume.
+    pub size: Option<ByteSize>,
+    /// Parent of the cluster's directory.
+    pub dir: Option<PathBuf>,
+    /// Minimum duration of the fault scenario's workload.
+    pub seconds: Option<Span>,
+    /// Seed of the workload.
+    pub seed: Option<u64>,
+    /// Supplied by the caller, because the console runs CLI commands.
+    pub start_console: StartConsole,
 }
 
+/// The subject of a demo.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Scenario {
+pub enum Scenario {
     /// Learn the rhythms of ten volumes on equal servers, and separate the segments whose peaks collide
     Fleet,
     /// Learn the daily rhythm of two programs and move a replica to a fast server ahead of each peak
@@ -100,15 +97,11 @@ enum Scenario {
     Tiering,
 }
 
-pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
-    let default = if args.serve { SERVE_BYTES } else { LOAD_BYTES };
-    let size = args.size.map_or(default, |size| size.0);
-    if args.serve {
-        return serve(args, size);
-    }
+/// Runs the `chosen` scenario, or the default for `args`.
+pub fn run(chosen: Option<Scenario>, args: &Options) -> Result<(), Failure> {
     let has_fault_flags = args.size.is_some() || args.seconds.is_some();
     let default = if has_fault_flags { Scenario::Faults } else { Scenario::Fleet };
-    let scenario = args.scenario.unwrap_or(default);
+    let scenario = chosen.unwrap_or(default);
     if scenario != Scenario::Faults && has_fault_flags {
         return Err(Failure::new(
             Code::Usage,
@@ -127,20 +120,20 @@ pub(crate) fn run(args: &DemoArgs) -> Result<(), Failure> {
     }
     let screen = Screen::lines();
     match scenario {
-        Scenario::Fleet if args.scenario.is_none() && args.trace.is_none() => {
+        Scenario::Fleet if chosen.is_none() && args.trace.is_none() => {
             reads::run(args, &screen).and_then(|()| fleet::run(args, &screen))
         }
         Scenario::Fleet => fleet::run(args, &screen),
         Scenario::Predict => predict::run(args),
         Scenario::Failover => failover::run(args),
-        Scenario::Faults => run_with_faults(args, size),
+        Scenario::Faults => run_with_faults(args, args.size.map_or(LOAD_BYTES, |size| size.0)),
         Scenario::Tiering if args.trace.is_some() => reads::run(args, &screen),
         Scenario::Tiering => tiering::run(args, &screen).and_then(|()| reads::run(args, &screen)),
     }
 }
 
 fn start(
-    args: &DemoArgs,
+    args: &Options,
     size_bytes: u64,
     screen: &Screen,
 ) -> Result<(Cluster, u64, Daemon), Failure> {
@@ -167,17 +160,20 @@ fn start(
 }
 
 /// Prints the cluster's directory and the URL of a console, which is served until the result is dropped.
-fn announce(cluster: &Cluster, screen: &Screen) -> Result<crate::console::Embedded, Failure> {
+fn announce(args: &Options, cluster: &Cluster, screen: &Screen) -> Result<Box<dyn Any>, Failure> {
     screen.print_line(&format!("directory  {}", cluster.directory().display()));
-    let console = crate::console::Embedded::start(cluster.endpoints(), ([127, 0, 0, 1], 0).into())?;
-    screen.print_line(&format!("console    {}", console.url()));
+    let (url, console) = (args.start_console)(cluster.endpoints())?;
+    screen.print_line(&format!("console    {url}"));
     Ok(console)
 }
 
-/// Runs `demo --serve`. The NBD URI is the only line on standard output.
-fn serve(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(anyhow::Error::from)?;
+/// Exports a volume until SIGINT or SIGTERM, and passes its NBD URI to `on_ready`. Writes nothing to standard output.
+pub fn serve(
+    args: &Options,
+    on_ready: impl FnOnce(&str) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let size_bytes = args.size.map_or(SERVE_BYTES, |size| size.0);
+    let runtime = runtime()?;
     // Install the handlers first, so that a signal during start-up still leads to a clean shutdown.
     let stop = {
         let _entered = runtime.enter();
@@ -186,8 +182,8 @@ fn serve(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
     let screen = Screen::messages();
     screen.print_line("tidewater demo: a temporary cluster; its data is deleted on exit");
     let (mut cluster, _, gateway) = start(args, size_bytes, &screen)?;
-    let _console = announce(&cluster, &screen)?;
-    line(&cluster.nbd_uri(gateway, VOLUME))?;
+    let _console = announce(args, &cluster, &screen)?;
+    on_ready(&cluster.nbd_uri(gateway, VOLUME))?;
     let ended = runtime.block_on(async {
         tokio::select! {
             () = stop => Ok(()),
@@ -209,9 +205,9 @@ async fn watch(cluster: &mut Cluster) -> Result<(), Failure> {
 }
 
 /// Runs the workload, injects faults and prints the verdict.
-fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
+fn run_with_faults(args: &Options, size_bytes: u64) -> Result<(), Failure> {
     let seed = args.seed.unwrap_or_else(rand::random);
-    launcher::stop_at_signal()?;
+    tidewater_launcher::stop_at_signal()?;
     let screen = Screen::lines();
     let deadline = Deadline::after(FAULTS_LIMIT);
     let watchdog = Watchdog::start(DEMO_LIMIT, overdue).map_err(anyhow::Error::from)?;
@@ -219,7 +215,7 @@ fn run_with_faults(args: &DemoArgs, size_bytes: u64) -> Result<(), Failure> {
         "tidewater demo: a temporary cluster under load and faults; every read is checked",
     );
     let (mut cluster, volume, gateway) = start(args, size_bytes, &screen)?;
-    let _console = announce(&cluster, &screen)?;
+    let _console = announce(args, &cluster, &screen)?;
     screen.print_line(&format!(
         "volume     {} {}, {REPLICAS} replicas per segment, at {}   seed {seed}",
         VOLUME,

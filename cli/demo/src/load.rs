@@ -12,12 +12,10 @@ use std::{
 };
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
+use tidewater_base::failure::{Code, Failure};
+use tidewater_launcher::nbd_client::NbdClient;
 
 use super::pattern::{BLOCK_BYTES, fill};
-use crate::{
-    failure::{Code, Failure},
-    nbd_client::NbdClient,
-};
 
 /// Connections, one worker each, one request at a time.
 const WORKERS: u64 = 8;

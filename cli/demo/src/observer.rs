@@ -7,18 +7,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_proto::rpc;
+use tidewater_base::failure::{Code, Failure};
+use tidewater_launcher::{Cluster, ClusterError, Daemon};
+use tidewater_proto::{
+    rpc,
+    units::{ByteSize, Span},
+};
 
 use super::{
     report::Screen,
     script::{STEP, Script},
 };
-use crate::{
-    demo::contention::{self, Load, Report},
-    failure::{Code, Failure},
-    launcher::{self, Cluster, ClusterError, Daemon},
-    units::{ByteSize, Span},
-};
+use crate::contention::{self, Load, Report};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the metadata cluster may fail to answer.
@@ -30,7 +30,9 @@ const UNDER_WAY: [&str; 4] = ["copying", "verifying", "switching", "probation"];
 pub(super) fn retry<T, E: std::fmt::Display>(
     mut call: impl FnMut() -> Result<T, E>,
 ) -> Result<T, ClusterError> {
-    launcher::wait_until("the metadata cluster", OUTAGE_LIMIT, || call().map_err(|e| e.to_string()))
+    tidewater_launcher::wait_until("the metadata cluster", OUTAGE_LIMIT, || {
+        call().map_err(|e| e.to_string())
+    })
 }
 
 /// The decisions that were carried out, by id.
@@ -101,7 +103,7 @@ impl<'a> Observer<'a> {
     /// Waits briefly, and checks the cluster and the data.
     pub(super) fn tick(&mut self) -> Result<(), Failure> {
         thread::sleep(POLL_INTERVAL);
-        if launcher::is_interrupted() {
+        if tidewater_launcher::is_interrupted() {
             return Err(ClusterError::Interrupted.into());
         }
         self.cluster.check_alive()?;

@@ -3,17 +3,16 @@
 use std::{fs::File, path::Path, time::Duration};
 
 use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
-
-use super::{
-    DemoArgs,
-    report::Screen,
-    slow_tier::{Excerpt, HDD_LATENCY, Rig, Tiering, mean_ms, side_by_side},
-};
-use crate::{
+use tidewater_base::{
     block_trace::{self, Request},
     failure::{Code, Failure},
-    launcher,
-    units::Span,
+};
+use tidewater_proto::units::Span;
+
+use super::{
+    Options,
+    report::Screen,
+    slow_tier::{Excerpt, HDD_LATENCY, Rig, Tiering, mean_ms, side_by_side},
 };
 
 const BOOTS: usize = 4;
@@ -56,12 +55,12 @@ fn recorded(path: &Path) -> Result<Excerpt, Failure> {
     Ok(Excerpt::new(&trace, TRACE_READS, TRACE_CHUNKS, TRACE_GAP_MAX))
 }
 
-pub(super) fn run(args: &DemoArgs, screen: &Screen) -> Result<(), Failure> {
+pub(super) fn run(args: &Options, screen: &Screen) -> Result<(), Failure> {
     let (excerpt, parts, part) = match &args.trace {
         Some(path) => (recorded(path)?, TRACE_PARTS, "part"),
         None => (boots(args.seed.unwrap_or_else(rand::random)), BOOTS, "boot"),
     };
-    launcher::stop_at_signal()?;
+    tidewater_launcher::stop_at_signal()?;
     screen.print_line(
         "tidewater demo: chunks move to NVMe before they are read; every read is checked",
     );
@@ -71,14 +70,14 @@ pub(super) fn run(args: &DemoArgs, screen: &Screen) -> Result<(), Failure> {
         Span(HDD_LATENCY)
     ));
     let result = compare(args, screen, &excerpt, parts, part);
-    if launcher::is_interrupted() {
+    if tidewater_launcher::is_interrupted() {
         return Err(Failure::new(Code::Interrupted, "interrupted"));
     }
     Ok(result?)
 }
 
 fn compare(
-    args: &DemoArgs,
+    args: &Options,
     screen: &Screen,
     Excerpt { requests, chunks }: &Excerpt,
     parts: usize,

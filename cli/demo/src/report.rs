@@ -6,11 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidewater_proto::units::ByteSize;
+
 use super::{
     faults::{Fault, RESUME_LIMIT},
     load::Tally,
 };
-use crate::units::ByteSize;
 
 /// Writes timestamped lines to stdout or stderr.
 pub(super) struct Screen {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{report::Screen, trace::Recorded};
-use crate::demo::contention::Program;
+use crate::contention::Program;
 
 pub(super) const STEP: Duration = Duration::from_secs(1);
 pub(super) const DAY_STEPS: usize = 48;

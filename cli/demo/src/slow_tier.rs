@@ -10,13 +10,10 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tidewater_base::block_trace::Request;
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tidewater_launcher::{Cluster, ClusterSpec, DeviceSpec};
 use tidewater_proto::rpc;
-
-use crate::{
-    block_trace::Request,
-    launcher::{self, Cluster, ClusterSpec, DeviceSpec},
-};
 
 const MIB: u64 = 1 << 20;
 const SECTOR_BYTES: u32 = 512;
@@ -168,7 +165,7 @@ impl Rig {
     pub fn play(&self, requests: &[Request]) -> anyhow::Result<Vec<Duration>> {
         let mut latencies = Vec::new();
         for (number, &Request { time_us, offset, bytes, is_read, .. }) in (1..).zip(requests) {
-            ensure!(!launcher::is_interrupted(), "interrupted");
+            ensure!(!tidewater_launcher::is_interrupted(), "interrupted");
             let (expected, began) = (content(offset, bytes), Instant::now());
             if is_read {
                 let found = self.cluster.block_on(self.volume.read_at(offset, bytes))?;

@@ -4,19 +4,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use tidewater_proto::rpc;
+use tidewater_base::{
+    chart::draw_heat,
+    failure::{Code, Failure},
+};
+use tidewater_launcher::{Cluster, ClusterSpec, DeviceSpec, ExportSpec, nbd_client::NbdClient};
+use tidewater_proto::{rpc, units::Span};
 
 use super::{
-    DemoArgs, VOLUME,
+    Options, VOLUME,
     pattern::{BLOCK_BYTES, fill},
     report::Screen,
-};
-use crate::{
-    commands::tiering::draw_heat,
-    failure::{Code, Failure},
-    launcher::{self, Cluster, ClusterSpec, DeviceSpec, ExportSpec},
-    nbd_client::NbdClient,
-    units::Span,
 };
 
 const MIB: u64 = 1 << 20;
@@ -30,9 +28,9 @@ const MOVE_BYTES_PER_SECOND: u64 = 8 * MIB;
 const READ_BYTES: usize = 64 << 10;
 const STEP_LIMIT: Duration = Duration::from_secs(45);
 
-pub(super) fn run(args: &DemoArgs, screen: &Screen) -> Result<(), Failure> {
+pub(super) fn run(args: &Options, screen: &Screen) -> Result<(), Failure> {
     let seed = args.seed.unwrap_or_else(rand::random);
-    launcher::stop_at_signal()?;
+    tidewater_launcher::stop_at_signal()?;
     screen.print_line("tidewater demo: hot data moves from HDD to NVMe; every read is checked");
     let nvme = DeviceSpec { name: "nvme".into(), capacity_bytes: NVME_BYTES, ..Default::default() };
     let hdd = DeviceSpec {
@@ -55,7 +53,7 @@ pub(super) fn run(args: &DemoArgs, screen: &Screen) -> Result<(), Failure> {
         NVME_BYTES / MIB,
         Span(HDD_LATENCY)
     ));
-    let _console = super::announce(&cluster, screen)?;
+    let _console = super::announce(args, &cluster, screen)?;
     cluster.create_volume(VOLUME, VOLUME_CHUNKS * MIB, 3, rpc::Durability::Sync)?;
     let gateway = cluster.add_gateway(&[ExportSpec::exclusive(VOLUME)])?;
     let nbd =
@@ -175,7 +173,7 @@ fn heat_map(cluster: &Cluster) -> Result<rpc::HeatMap, Failure> {
 }
 
 fn check_interrupt() -> Result<(), Failure> {
-    if launcher::is_interrupted() {
+    if tidewater_launcher::is_interrupted() {
         Err(Failure::new(Code::Interrupted, "interrupted"))
     } else {
         Ok(())

@@ -2,16 +2,14 @@
 
 use std::{collections::BTreeMap, fs::File, path::Path};
 
+use tidewater_base::failure::{Code, Failure};
 use tidewater_meta::predict::replay::{self, Trace};
 use tidewater_proto::{
     numeric::{Rank, percentile},
     units::counted,
 };
 
-use crate::{
-    demo::contention::{PEAK_RATE, Program, fleet},
-    failure::{Code, Failure},
-};
+use crate::contention::{PEAK_RATE, Program, fleet};
 
 /// A week at 48 steps per day.
 const STEPS_MAX: usize = 336;

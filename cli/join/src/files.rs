@@ -9,7 +9,7 @@ use std::{
     process::Command,
 };
 
-use crate::failure::{Code, Failure};
+use tidewater_base::failure::{Code, Failure};
 
 pub(super) const PUBLIC: u32 = 0o644;
 pub(super) const PRIVATE: u32 = 0o600;

@@ -8,8 +8,8 @@ mod machine;
 mod progress;
 mod remote;
 mod services;
-pub(crate) mod settings;
-pub(crate) mod token;
+mod settings;
+mod token;
 
 use std::{
     fs::File,
@@ -20,6 +20,12 @@ use std::{
 };
 
 use serde::Serialize;
+use tidewater_base::{
+    config::TopologyFile,
+    failure::{Code, Failure},
+    process::{runtime, stop_signal},
+    status_of,
+};
 use tidewater_client::Cluster;
 use tidewater_proto::{
     rpc::{self, join_request::Step},
@@ -32,14 +38,10 @@ use self::{
     remote::Remote,
     services::{Running, Service, Start},
     settings::Settings,
-    token::Token,
 };
-use crate::{
-    commands::cluster::status_of,
-    config::TopologyFile,
-    failure::{Code, Failure},
-    output::{Item, Output, Sizes},
-    server::stop_signal,
+pub use self::{
+    settings::quoted,
+    token::{Files, Token, new_secret, sha256},
 };
 
 const TOKEN_VARIABLE: &str = "TIDEWATER_JOIN_TOKEN";
@@ -48,8 +50,9 @@ const TOKEN_BYTES_MAX: u64 = 64 << 10;
 const START_TIMEOUT: Duration = Duration::from_mins(10);
 const POLL: Duration = Duration::from_millis(200);
 
+/// The token, and the settings of the joining machine.
 #[derive(Debug, clap::Args)]
-pub(crate) struct JoinArgs {
+pub struct JoinArgs {
     /// Token from `join-token create`, or - for standard input (default `TIDEWATER_JOIN_TOKEN`, or standard input)
     token: Option<String>,
     /// File that holds the token
@@ -89,27 +92,27 @@ struct Join<'a> {
     timeout: Duration,
 }
 
+/// Joins the cluster, calls `on_joined`, and then runs any foreground servers until SIGINT or SIGTERM.
 /// `tls_directory` overrides where the TLS directory is written.
-pub(crate) fn run(
+pub fn run(
     args: &JoinArgs,
     tls_directory: Option<&Path>,
     timeout: Duration,
-    output: Output,
+    on_joined: impl FnOnce(&Joined) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let token = &Token::parse(&read_token(args)?)?;
     let machine = &Machine::new(args, tls_directory, token)?;
     let lock = machine.lock()?;
     let mut join =
         Join { args, token, machine, progress: Progress::load(&machine.config, token)?, timeout };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(anyhow::Error::from)?.block_on(async {
+    runtime()?.block_on(async {
         let (stop, mut running) = (stop_signal()?, Running::default());
         let mut has_joined = false;
         let work = Box::pin(async {
             let joined = join.run(&mut running).await?;
             drop(lock);
             has_joined = true;
-            output.one(&joined)?;
+            on_joined(&joined)?;
             if !running.has_children() {
                 return Ok(());
             }
@@ -188,7 +191,7 @@ impl<'a> Join<'a> {
             eprintln!("then run this command again, to add the meta node to the cluster");
         }
         if !token.is_server() {
-            let file = settings::quoted(&machine.environment_file(token).to_string_lossy());
+            let file = quoted(&machine.environment_file(token).to_string_lossy());
             eprintln!("to use the cluster from a shell, run: set -a; . {file}; set +a");
         }
         Ok(Joined {
@@ -300,42 +303,24 @@ async fn await_server(
     Ok(())
 }
 
+/// The result of a join.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Joined {
-    name: String,
-    role: String,
-    cluster: String,
-    state: &'static str,
-    servers: Vec<&'static str>,
-    meta_id: Option<u64>,
-    config_dir: String,
-    tls_dir: String,
-}
-
-impl Item for Joined {
-    const KIND: &'static str = "Join";
-    const COLUMNS: &'static [&'static str] =
-        &["NAME", "ROLE", "CLUSTER", "STATE", "SERVERS", "CONFIG-DIR", "TLS-DIR"];
-
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let server = |&name: &&str| match self.meta_id {
-            Some(id) if name == Service::Meta.name() => format!("{name} (m{id})"),
-            _ => name.to_owned(),
-        };
-        let servers: Vec<_> = self.servers.iter().map(server).collect();
-        vec![
-            self.name.clone(),
-            self.role.clone(),
-            self.cluster.clone(),
-            self.state.to_owned(),
-            if servers.is_empty() { "none".to_owned() } else { servers.join(", ") },
-            self.config_dir.clone(),
-            self.tls_dir.clone(),
-        ]
-    }
+pub struct Joined {
+    /// Name in the certificate.
+    pub name: String,
+    /// Role in the certificate.
+    pub role: String,
+    /// Id of the cluster.
+    pub cluster: String,
+    /// `joined` or `awaiting-meta-node`.
+    pub state: &'static str,
+    /// The servers of this machine: `meta`, `chunkserver`, both or neither.
+    pub servers: Vec<&'static str>,
+    /// Id of this machine's meta node.
+    pub meta_id: Option<u64>,
+    /// Absolute path of the configuration directory.
+    pub config_dir: String,
+    /// Absolute path of the TLS directory.
+    pub tls_dir: String,
 }

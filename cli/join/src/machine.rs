@@ -7,6 +7,11 @@ use std::{
 };
 
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use tidewater_base::{
+    config::{self, ChunkserverFile, MetaFile},
+    failure::{Code, Failure},
+    file_system::check_on_disk,
+};
 use tidewater_proto::tls::{CA_FILE, Identity, Role, key_pair_files};
 
 use super::{
@@ -14,11 +19,6 @@ use super::{
     files::{self, Account, PRIVATE, PUBLIC},
     services::Service,
     token::{Files, Token, sha256},
-};
-use crate::{
-    config::{self, ChunkserverFile, MetaFile},
-    failure::{Code, Failure},
-    file_system::check_on_disk,
 };
 
 /// The directories and the account of the Debian package.

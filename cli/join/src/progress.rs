@@ -7,12 +7,12 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use tidewater_base::failure::Failure;
 
 use super::{
     files::{self, PRIVATE},
     token::{Token, new_secret},
 };
-use crate::failure::Failure;
 
 /// What the cluster's first reply says about this machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, io, net::IpAddr, time::Duration};
 
+use tidewater_base::failure::{Code, Failure};
 use tidewater_client::{MetaCode, MetaError};
 use tidewater_proto::{
     rpc::{self, join_request::Step},
@@ -14,7 +15,6 @@ use tokio::{
 use tonic::Status;
 
 use super::token::{Token, sha256};
-use crate::failure::{Code, Failure};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for one request to one meta node. Requests are idempotent, so a timed-out one is sent to the next node.

@@ -4,13 +4,13 @@ use std::{path::Path, process::Stdio, time::Duration};
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
+use tidewater_base::{
+    failure::{Code, Failure},
+    process::PARENT_VARIABLE,
+};
 use tokio::process::{Child, Command};
 
 use super::{TOKEN_VARIABLE, machine::Machine, settings::quoted, token::Token};
-use crate::{
-    failure::{Code, Failure},
-    launcher::PARENT_VARIABLE,
-};
 
 /// Exists while systemd manages the machine; see `sd_booted(3)`.
 const SYSTEMD_RUNS: &str = "/run/systemd/system";

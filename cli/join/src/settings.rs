@@ -5,6 +5,10 @@ use std::{
     path::Path,
 };
 
+use tidewater_base::{
+    config::{self, ChunkserverFile, MetaFile, TopologyFile},
+    failure::Failure,
+};
 use tidewater_proto::tls::DIR_VARIABLE;
 use toml::{Table, Value};
 
@@ -15,10 +19,6 @@ use super::{
     progress::Admission,
     services::Service,
     token::Token,
-};
-use crate::{
-    config::{self, ChunkserverFile, MetaFile, TopologyFile},
-    failure::Failure,
 };
 
 const META_PORT: u16 = 7400;
@@ -172,7 +172,7 @@ fn mode_of(path: &Path) -> u32 {
 }
 
 /// Quotes a word for a shell, if it needs that.
-pub(crate) fn quoted(word: &str) -> String {
+pub fn quoted(word: &str) -> String {
     if word.chars().all(|c| c.is_ascii_alphanumeric() || "/.,:_-=@".contains(c)) {
         return word.to_owned();
     }

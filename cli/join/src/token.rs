@@ -12,9 +12,8 @@ use ring::{
     digest::{SHA256, digest},
     hkdf::{HKDF_SHA256, Salt},
 };
+use tidewater_base::failure::{Code, Failure};
 use tidewater_proto::tls::Role;
-
-use crate::failure::{Code, Failure};
 
 /// Names the format, and lets secret scanners recognise a token.
 const PREFIX: &str = "twjoin1_";
@@ -23,27 +22,33 @@ const CHECKSUM_BYTES: usize = 4;
 const ID_BYTES: usize = 6;
 
 /// The files of a TLS directory, by name.
-pub(crate) type Files = BTreeMap<String, String>;
+pub type Files = BTreeMap<String, String>;
 
 /// Everything that a new machine needs. `Debug` shows only the id.
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
-pub(crate) struct Token {
+pub struct Token {
+    /// From [`new_secret`].
     #[prost(bytes = "vec", tag = "1")]
-    pub(crate) secret: Vec<u8>,
+    pub secret: Vec<u8>,
     /// The SHA-256 hash of each trusted CA certificate.
     #[prost(bytes = "vec", repeated, tag = "2")]
-    pub(crate) pins: Vec<Vec<u8>>,
+    pub pins: Vec<Vec<u8>>,
+    /// Addresses of the meta nodes.
     #[prost(string, repeated, tag = "3")]
-    pub(crate) endpoints: Vec<String>,
+    pub endpoints: Vec<String>,
+    /// Name in the certificate.
     #[prost(string, tag = "4")]
-    pub(crate) name: String,
+    pub name: String,
+    /// Role in the certificate.
     #[prost(string, tag = "5")]
-    pub(crate) role: String,
+    pub role: String,
+    /// Whether the machine becomes a voting meta node.
     #[prost(bool, tag = "6")]
-    pub(crate) runs_meta: bool,
+    pub runs_meta: bool,
+    /// Whether the machine stores replicas.
     #[prost(bool, tag = "7")]
-    pub(crate) runs_chunkserver: bool,
+    pub runs_chunkserver: bool,
 }
 
 impl std::fmt::Debug for Token {
@@ -52,18 +57,19 @@ impl std::fmt::Debug for Token {
     }
 }
 
-pub(crate) fn sha256(bytes: &[u8]) -> Vec<u8> {
+/// The hash of pins and of the proof.
+pub fn sha256(bytes: &[u8]) -> Vec<u8> {
     digest(&SHA256, bytes).as_ref().to_vec()
 }
 
 /// A value from a cryptographically secure generator.
-pub(crate) fn new_secret() -> Vec<u8> {
+pub fn new_secret() -> Vec<u8> {
     rand::random::<[u8; SECRET_BYTES]>().to_vec()
 }
 
 impl Token {
     /// Parses a pasted token. Line breaks, surrounding quotes and a leading `tidewater join` are ignored.
-    pub(crate) fn parse(text: &str) -> Result<Self, Failure> {
+    pub fn parse(text: &str) -> Result<Self, Failure> {
         let invalid = |why: &str| {
             Failure::new(Code::Usage, format!("invalid join token: {why}"))
                 .hint("paste the whole word that `tidewater join-token create` printed")
@@ -84,7 +90,8 @@ impl Token {
         token.filter(is_complete).ok_or_else(|| invalid("it is incomplete or mistyped"))
     }
 
-    pub(crate) fn text(&self) -> String {
+    /// The word that an administrator hands over. It contains the secret.
+    pub fn text(&self) -> String {
         let mut bytes = self.encode_to_vec();
         let checksum = sha256(&bytes);
         bytes.extend(&checksum[..CHECKSUM_BYTES]);
@@ -103,13 +110,15 @@ impl Token {
         derived
     }
 
-    pub(crate) fn id(&self) -> String {
+    /// The public id, under which the cluster lists the token.
+    pub fn id(&self) -> String {
         let id =
             self.derive("id")[..ID_BYTES].iter().fold(0, |id, &byte| id << 8 | u64::from(byte));
         format!("{id:012x}")
     }
 
-    pub(crate) fn proof(&self) -> Vec<u8> {
+    /// The value that a machine presents. The cluster stores only its hash.
+    pub fn proof(&self) -> Vec<u8> {
         self.derive("proof").to_vec()
     }
 
@@ -120,7 +129,7 @@ impl Token {
     }
 
     /// Encrypts `files`, and binds them to every field of the token.
-    pub(crate) fn seal(&self, files: &Files) -> String {
+    pub fn seal(&self, files: &Files) -> String {
         let nonce: [u8; NONCE_LEN] = rand::random();
         let mut bytes = serde_json::to_vec(files).expect("strings serialize");
         let (unique, bound) =

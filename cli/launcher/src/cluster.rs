@@ -10,19 +10,19 @@ use std::{
 };
 
 use rustix::process::Signal;
+use tidewater_base::config::{
+    ChunkserverFile, ExportFile, GatewayFile, JournalFile, MetaFile, ModeName, TakeOverName,
+    TlsFile, TlsModeName, TopologyFile,
+};
 use tidewater_client::{Cluster as Control, MetaError};
-use tidewater_proto::rpc;
+use tidewater_proto::{
+    rpc,
+    units::{ByteSize, Span},
+};
 
 use super::{
     ClusterError, ClusterSpec, Daemon, ExportMode, ExportSpec, ScratchDir, ports::Ports,
     process::Process, wait_until,
-};
-use crate::{
-    config::{
-        ChunkserverFile, ExportFile, GatewayFile, JournalFile, MetaFile, ModeName, TakeOverName,
-        TlsFile, TlsModeName, TopologyFile,
-    },
-    units::{ByteSize, Span},
 };
 
 /// Environment variable that names the TLS directory of the servers. It applies only if this process uses TLS itself.
@@ -102,7 +102,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::start`], but one server at a time, so that [`Daemon::name`] names each server and its files.
-    pub(crate) fn start_named(spec: ClusterSpec) -> Result<Self, ClusterError> {
+    pub fn start_named(spec: ClusterSpec) -> Result<Self, ClusterError> {
         Self::start_with(spec, Naming::Id)
     }
 

@@ -1,22 +1,14 @@
 //! Former names of public items, kept for code that was written against a released version.
 
-// Enums are re-exported, because variants cannot be imported through a type alias.
-#[doc(hidden)]
-pub use crate::launcher::Daemon as Seat;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ScratchDir`")]
-pub type Folder = crate::launcher::ScratchDir;
-
-impl crate::launcher::ScratchDir {
+impl crate::ScratchDir {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `create`")]
-    pub fn make(parent: Option<&std::path::Path>) -> Result<Self, crate::launcher::ClusterError> {
+    pub fn make(parent: Option<&std::path::Path>) -> Result<Self, crate::ClusterError> {
         Self::create(parent)
     }
 }
 
-impl crate::launcher::Cluster {
+impl crate::Cluster {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `directory`")]
     pub fn folder(&self) -> &std::path::Path {
@@ -31,7 +23,7 @@ impl crate::launcher::Cluster {
 
     #[doc(hidden)]
     #[deprecated(note = "renamed to `daemons`")]
-    pub fn seats(&self) -> impl Iterator<Item = Seat> {
+    pub fn seats(&self) -> impl Iterator<Item = crate::Daemon> {
         self.daemons()
     }
 
@@ -40,7 +32,7 @@ impl crate::launcher::Cluster {
     pub fn seat_of(
         &self,
         server: u64,
-    ) -> Result<Option<Seat>, tidewater_proto::meta_client::MetaError> {
+    ) -> Result<Option<crate::Daemon>, tidewater_proto::meta_client::MetaError> {
         self.daemon_of(server)
     }
 }

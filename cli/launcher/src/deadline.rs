@@ -6,8 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidewater_base::{
+    failure::Failure,
+    process::{runtime, stop_signal},
+};
+
 use super::ClusterError;
-use crate::{failure::Failure, server::stop_signal};
 
 /// Polling interval. Child processes do not notify the launcher of state changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -21,8 +25,7 @@ static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 ///
 /// Fails if the signal handlers cannot be installed.
 pub fn stop_at_signal() -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(anyhow::Error::from)?;
+    let runtime = runtime()?;
     let stop = {
         let _entered = runtime.enter();
         stop_signal()?

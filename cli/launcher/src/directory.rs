@@ -9,9 +9,9 @@ use std::{
 };
 
 use rustix::fs::{Mode, OFlags};
+use tidewater_base::file_system::is_in_memory;
 
 use super::ClusterError;
-use crate::file_system::is_in_memory;
 
 /// Alignment that every disk accepts.
 const DIRECT_BYTES: usize = 4096;

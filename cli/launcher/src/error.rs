@@ -2,6 +2,7 @@
 
 use std::{io, net::SocketAddr, path::PathBuf, process::ExitStatus, time::Duration};
 
+use tidewater_base::failure::{Code, Failure};
 use tidewater_client::MetaError;
 
 use super::spec::Daemon;
@@ -95,5 +96,17 @@ impl ClusterError {
 
     pub(crate) fn process(seat: Daemon) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Process { seat, source }
+    }
+}
+
+impl From<ClusterError> for Failure {
+    fn from(error: ClusterError) -> Self {
+        match error {
+            ClusterError::Meta(error) => error.into(),
+            error @ ClusterError::NoDirectIo { .. } => Self::new(Code::Usage, error.to_string()),
+            error @ ClusterError::Interrupted => Self::new(Code::Interrupted, error.to_string()),
+            error @ ClusterError::Timeout { .. } => Self::new(Code::TimedOut, error.to_string()),
+            error => Self::new(Code::Other, error.to_string()),
+        }
     }
 }

@@ -1,17 +1,25 @@
-//! Starts `tidewater` processes on this machine, for `tidewater up` and the demo.
+//! Starts `tidewater` processes on this machine, for `tidewater up`, the demo, tests and benchmarks.
 //!
-//! A [`Process`] logs to a file and never outlives its parent. A [`Cluster`] is a temporary set of such processes,
-//! with a directory for their configuration, logs and data. Every wait has a timeout.
+//! A [`Cluster`] is temporary. It owns its processes and a directory with their configuration, logs and data. Processes
+//! can be killed, paused and restarted, and every wait has a timeout. Dropping the cluster kills them; if the launcher
+//! itself is killed, the kernel does. The cluster of [`up`] is persistent, and restarts processes that exit.
+//!
+//! Calls block on a private runtime, so async code must make them from a separate thread.
 
 mod cluster;
 mod companion;
+mod compat;
 mod deadline;
 mod directory;
 mod error;
+mod harness;
 mod metadata;
+pub mod nbd_client;
 mod ports;
 mod process;
+pub mod scrape;
 mod spec;
+pub mod up;
 
 pub use cluster::{Cluster, SERVER_TLS_VARIABLE, ServerRun};
 pub use companion::{Companion, isolate_mounts};
@@ -20,5 +28,6 @@ pub use directory::{ScratchDir, check_direct_io};
 pub use error::ClusterError;
 pub use ports::Ports;
 pub(crate) use process::Process;
-pub use process::{PARENT_VARIABLE, binary, follow_parent};
+pub use process::binary;
 pub use spec::{ClusterSpec, Daemon, DeviceSpec, ExportMode, ExportSpec, Host, Relay};
+pub use tidewater_base::process::{PARENT_VARIABLE, follow_parent};

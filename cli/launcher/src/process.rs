@@ -13,30 +13,14 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal};
+use tidewater_base::process::PARENT_VARIABLE;
 
 use super::{ClusterError, Daemon, wait_until};
 
-/// Environment variable that passes the launcher's pid to its children; see [`follow_parent`].
-pub const PARENT_VARIABLE: &str = "TIDEWATER_PARENT";
 /// Environment variable that overrides the path of the `tidewater` binary.
 const BINARY_VARIABLE: &str = "TIDEWATER_BIN";
 /// Number of log lines included in an error.
 const LOG_TAIL_LINES: usize = 30;
-
-/// In a child of the launcher: asks the kernel for SIGKILL when the launcher ends, however it ends.
-pub fn follow_parent() {
-    let Some(parent) = env::var(PARENT_VARIABLE).ok().and_then(|text| text.parse::<i32>().ok())
-    else {
-        return;
-    };
-    let asked = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
-    // The launcher may have ended before the request.
-    let alive = rustix::process::getppid().map(Pid::as_raw_nonzero).map(std::num::NonZero::get);
-    if asked.is_err() || alive != Some(parent) {
-        eprintln!("exiting because the parent process has exited");
-        std::process::exit(1);
-    }
-}
 
 /// The `tidewater` binary that belongs to the running program.
 ///

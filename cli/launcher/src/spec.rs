@@ -9,9 +9,11 @@ use std::{
     time::Duration,
 };
 
-use crate::config::{DeviceFile, LimitsFile, TierName};
-use crate::server::DEFAULT_LOG_FILTER;
-use crate::units::{ByteSize, Span};
+use tidewater_base::{
+    config::{DeviceFile, LimitsFile, TierName},
+    process::DEFAULT_LOG_FILTER,
+};
+use tidewater_proto::units::{ByteSize, Span};
 
 /// Environment variable that sets `RUST_LOG` for child processes.
 const LOG_VARIABLE: &str = "TIDEWATER_LOG";
@@ -38,7 +40,7 @@ impl Daemon {
     }
 
     /// The name that the CLI prints for this process, if the chunkservers registered in the order of their indexes.
-    pub(crate) fn name(self) -> String {
+    pub fn name(self) -> String {
         match self {
             Self::Meta(i) => format!("m{}", i + 1),
             Self::Chunkserver(i) => format!("s{}", i + 1),

@@ -1,10 +1,11 @@
 //! `tidewater cluster`: the Raft group of meta nodes.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
 
 use clap::Subcommand;
 use serde::Serialize;
-use tidewater_client::{Cluster, MetaError};
+use tidewater_base::status_of;
+use tidewater_client::Cluster;
 use tidewater_proto::{
     geometry::{CHUNK_BYTES, SEGMENT_BYTES},
     rpc,
@@ -17,9 +18,6 @@ use crate::{
     output::{Item, Sizes},
     units::ByteSize,
 };
-
-/// Timeout for a status request to a single meta node.
-const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node as `ID=HOST:PORT`.
 #[derive(Clone, Debug)]
@@ -183,12 +181,6 @@ pub(crate) async fn status(context: &Context) -> Result<rpc::StatusReply, Failur
         return Ok(status);
     }
     Ok(status_of(&status.leader_address).await.unwrap_or(status))
-}
-
-/// Fetches the local status of the node at `address`.
-pub(crate) async fn status_of(address: &str) -> Result<rpc::StatusReply, MetaError> {
-    let node = Cluster::builder().endpoints([address]).timeout(NODE_TIMEOUT).build()?;
-    node.status(rpc::StatusRequest {}).await
 }
 
 #[derive(Serialize)]

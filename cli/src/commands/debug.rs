@@ -8,7 +8,7 @@ use std::{
 use clap::Subcommand;
 use serde::Serialize;
 use tidewater_chunkserver::store::verify::{
-    CopySeen, CopyState, DeviceSeen, Finding, JournalSeen, Offline, Report, VerifyError,
+    CopySeen, CopyState, DeviceSeen, Finding, JournalSeen, Offline, Report,
 };
 use tidewater_proto::{ids::Position, units::counted};
 
@@ -113,17 +113,6 @@ fn open(dir: &Path, devices: Devices) -> Result<Offline, Failure> {
     let directories: BTreeMap<_, _> =
         devices.devices.into_iter().map(|d| (d.name, d.directory)).collect();
     Ok(Offline::open(dir, &directories)?)
-}
-
-impl From<VerifyError> for Failure {
-    fn from(error: VerifyError) -> Self {
-        match error {
-            VerifyError::NotAStore(_) => Self::new(Code::NotFound, error.to_string())
-                .hint("pass the chunkserver's `data-dir`"),
-            VerifyError::Identity(error) => error.into(),
-            VerifyError::Store(error) => error.into(),
-        }
-    }
 }
 
 /// Output of `verify-store`.

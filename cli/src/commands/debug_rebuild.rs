@@ -8,7 +8,7 @@ use std::{
 
 use serde::Serialize;
 use tidewater_chunkserver::store::verify::{CopySeen, CopyState, FINDINGS_MAX, Offline};
-use tidewater_meta::{CopyLeft, ImageError, Remains, VolumeLeft, write_image};
+use tidewater_meta::{CopyLeft, Remains, VolumeLeft, write_image};
 use tidewater_proto::{ids::ServerId, record::Durability, units::counted};
 
 use super::debug::{FindingView, table};
@@ -143,16 +143,6 @@ fn left(server: ServerId, copy: &CopySeen) -> CopyLeft {
 
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-}
-
-impl From<ImageError> for Failure {
-    fn from(error: ImageError) -> Self {
-        let code = match &error {
-            ImageError::Exists(_) => Code::Conflict,
-            ImageError::Io { .. } | ImageError::Store(_) => Code::Other,
-        };
-        Self::new(code, format!("{:#}", anyhow::Error::from(error)))
-    }
 }
 
 /// Output of `rebuild-table`.

@@ -1,4 +1,4 @@
-//! `tidewater join-token`: the administrator's side of [adding a machine](crate::join).
+//! `tidewater join-token`: the administrator's side of [adding a machine](tidewater_join).
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use clap::{Subcommand, ValueEnum};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde::Serialize;
 use tidewater_client::{MetaCode, MetaError};
+use tidewater_join::{Token, new_secret, sha256};
 use tidewater_proto::{
     meta_client::endpoint,
     rpc::{self, meta_client::MetaClient},
@@ -15,7 +16,6 @@ use tidewater_proto::{
 use super::{Context, cert::in_memory::Subject, cluster};
 use crate::{
     failure::{Code, Failure},
-    join::token::{Token, new_secret, sha256},
     output::{self, Format, Item, Sizes},
     units::Span,
 };

@@ -10,10 +10,11 @@ use std::{
 
 use futures::future::join_all;
 use serde::Serialize;
+use tidewater_base::status_of;
 use tidewater_client::{Cluster, MetaError};
 use tidewater_proto::rpc;
 
-use super::{Context, cluster::status_of};
+use super::Context;
 use crate::{
     failure::{Code, Failure},
     output::{Item, Sizes},

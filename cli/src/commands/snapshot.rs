@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use serde::Serialize;
-use tidewater_client::{Kind, MetaCode, SnapshotError, gateway::GatewayError};
+use tidewater_client::{Kind, MetaCode, SnapshotError};
 use tidewater_proto::rpc;
 
 use crate::{
@@ -127,38 +127,6 @@ pub(crate) enum ScheduleVerb {
         /// Volume name
         volume: String,
     },
-}
-
-impl From<SnapshotError> for Failure {
-    fn from(error: SnapshotError) -> Self {
-        match error {
-            SnapshotError::Meta(error) => error.into(),
-            SnapshotError::Open(error) => {
-                let failure = Self::from(GatewayError::Open(error));
-                // These commands have no --take-over.
-                if failure.hint.as_ref().is_some_and(|hint| hint.contains("--take-over")) {
-                    return failure.hint("`tidewater attach list` shows the holder, which must release the volume first");
-                }
-                failure
-            }
-            SnapshotError::Io(error) => error.into(),
-            SnapshotError::Cancelled => Self::new(Code::Conflict, error.to_string())
-                .hint("`tidewater job list` and `tidewater event list` show what happened"),
-            SnapshotError::NotRolledBack(ref cause) => {
-                Self { message: error.to_string(), ..cause.clone().into() }
-            }
-            SnapshotError::Unfinished(cause) => {
-                let cause = Self::from(*cause);
-                let message = format!(
-                    "the rollback is unfinished, and the volume cannot be attached: {cause}"
-                );
-                Self::new(cause.code, message).hint(
-                    "repeat the command, or see `tidewater job list` and `tidewater job cancel --help`",
-                )
-            }
-            other => anyhow::Error::from(other).into(),
-        }
-    }
 }
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {

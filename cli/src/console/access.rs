@@ -70,7 +70,7 @@ impl Access {
 
 fn read_password(path: &Path) -> Result<blake3::Hash, Failure> {
     let shown = path.display();
-    let text = crate::config::read_text(path)?;
+    let text = tidewater_base::config::read_text(path)?;
     let password = text.trim_start_matches('\u{feff}').trim();
     if password.len() < PASSWORD_BYTES_MIN {
         let message = format!("the password in {shown} is shorter than {PASSWORD_BYTES_MIN} bytes");

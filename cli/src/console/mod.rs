@@ -15,13 +15,13 @@ use std::{
 
 use axum::{Router, middleware, routing::get};
 use clap::Subcommand;
+use tidewater_base::process::{runtime, stop_signal};
 use tokio::sync::oneshot;
 
 use crate::{
     failure::{Code, FREE_ADDRESS, Failure},
     metrics::http::{LimitedListener, close_connection},
     output::line,
-    server::stop_signal,
 };
 use access::Access;
 
@@ -47,8 +47,7 @@ pub(crate) fn run(verb: Verb, endpoints: &[String]) -> Result<(), Failure> {
     let Verb::Run { listen, password_file, allow_host } = verb;
     tidewater_proto::resources::set_up();
     let access = Access::new(listen, password_file.as_deref(), allow_host)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(anyhow::Error::from)?.block_on(async {
+    runtime()?.block_on(async {
         let stop = stop_signal()?;
         let console = Embedded::with_access(endpoints, listen, access)?;
         line(&console.url())?;

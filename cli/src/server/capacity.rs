@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::file_system::existing;
+use tidewater_base::file_system::existing;
 
 /// Unit of `st_blocks` in stat(2), regardless of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;

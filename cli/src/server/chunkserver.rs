@@ -7,6 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tidewater_base::{
+    config::{ChunkserverFile, DeviceFile, TierName, required, warn_of_plaintext},
+    file_system::check_on_disk,
+    process::{runtime, stop_signal},
+};
 use tidewater_chunkserver::{
     ChunkserverConfig, ServerError, ServerMetrics,
     replica::Timing,
@@ -26,12 +31,9 @@ use super::{
     resources::Resources,
     set_up_process,
     sizing::{self, Disks},
-    stop_signal,
 };
 use crate::{
-    config::{ChunkserverFile, DeviceFile, TierName, required, warn_of_plaintext},
     failure::{Code, Failure},
-    file_system::check_on_disk,
     metrics::{self, Exposition, Kind},
     units::ByteSize,
 };
@@ -63,8 +65,7 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     warn_of_plaintext(&config.shard_listen);
     abort_on_panic();
     // Shards have threads of their own; this one talks to the metadata cluster.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(anyhow::Error::from)?.block_on(serve(config, metrics_listen))
+    runtime()?.block_on(serve(config, metrics_listen))
 }
 
 async fn serve(

@@ -1,8 +1,7 @@
 //! Parser for the gateway's `--export` argument.
 
 use clap::ValueEnum as _;
-
-use crate::config::{ModeName, TakeOverName};
+use tidewater_base::config::{ModeName, TakeOverName};
 
 /// `VOLUME[,program=NAME][,instance=ID][,mode=MODE][,take-over[=WHOM]]`. A volume whose name has a comma can only
 /// be exported from a file.

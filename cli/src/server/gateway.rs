@@ -8,6 +8,12 @@ use std::{
 };
 
 use listenfd::ListenFd;
+use tidewater_base::{
+    config::{
+        Count, ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName, warn_of_plaintext,
+    },
+    process::{runtime, stop_signal},
+};
 use tidewater_client::{
     Mode,
     gateway::{
@@ -21,11 +27,8 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{GatewayVerb, file_or_default, resources::Resources, set_up_process, stop_signal};
+use super::{GatewayVerb, file_or_default, resources::Resources, set_up_process};
 use crate::{
-    config::{
-        Count, ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName, warn_of_plaintext,
-    },
     failure::{Code, Failure},
     metrics::{self, Exposition},
 };
@@ -90,8 +93,7 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     }
     set_up_process();
     // The gateway's future stays on this thread, and starts others for further exports.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(anyhow::Error::from)?.block_on(serve(file, template, placeholder, reload))
+    runtime()?.block_on(serve(file, template, placeholder, reload))
 }
 
 /// The take-over policy of an export in the file. The flag adds to it, or forbids every take-over.
@@ -249,7 +251,7 @@ impl Reload {
     fn exports(&self, path: &Path) -> Result<Vec<ExportConfig>, Failure> {
         // Flags that say `any` apply only at start-up; they must not fence clients that attached later.
         let own = |take_over: TakeOverName| take_over.min(TakeOverName::Own);
-        let listed = crate::config::read::<GatewayFile>(path)?.export.into_iter();
+        let listed = tidewater_base::config::read::<GatewayFile>(path)?.export.into_iter();
         let listed = listed
             .map(|e| ExportFile { take_over: policy(e.take_over, self.take_over.map(own)), ..e });
         let flagged =

@@ -3,9 +3,7 @@
 use std::io::{self, IsTerminal as _, Write};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-
-/// Hides openraft's warnings, which are routine during elections and peer failures.
-pub(crate) const DEFAULT_LOG_FILTER: &str = "info,openraft=error";
+use tidewater_base::process::DEFAULT_LOG_FILTER;
 
 /// Standard error, except that a line is dropped if its reader has stopped reading.
 struct Lossy;

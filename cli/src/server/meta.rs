@@ -2,6 +2,11 @@
 
 use std::{path::Path, time::Duration};
 
+use tidewater_base::{
+    config::{MetaFile, warn_of_plaintext},
+    file_system::check_on_disk,
+    process::stop_signal,
+};
 use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryConfig};
 use tidewater_proto::{
     rpc::{BackupStatus, Quota, Severity, Throttling, VolumeLimits},
@@ -9,11 +14,9 @@ use tidewater_proto::{
     units::counted,
 };
 
-use super::{MetaVerb, abort_on_panic, file_or_default, set_up_process, stop_signal};
+use super::{MetaVerb, abort_on_panic, file_or_default, set_up_process};
 use crate::{
-    config::{MetaFile, warn_of_plaintext},
     failure::{Code, Failure},
-    file_system::check_on_disk,
     metrics::{self, Exposition, Kind},
 };
 

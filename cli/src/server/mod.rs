@@ -4,7 +4,6 @@
 mod background_metrics;
 mod capacity;
 mod chunkserver;
-mod errors;
 mod export_arg;
 mod gateway;
 mod log;
@@ -17,13 +16,11 @@ mod tier_metrics;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use tokio::signal::unix::{SignalKind, signal};
-
-pub(crate) use self::log::DEFAULT_LOG_FILTER;
-use crate::{
-    config::{self, ChunkserverFile, GatewayFile, MetaFile, ModeName, TakeOverName},
-    failure::Failure,
+use tidewater_base::config::{
+    self, ChunkserverFile, GatewayFile, MetaFile, ModeName, TakeOverName,
 };
+
+use crate::failure::Failure;
 
 pub(crate) use chunkserver::run as run_chunkserver;
 pub(crate) use export_arg::ExportArg;
@@ -131,22 +128,6 @@ pub(crate) fn set_up_process() {
 /// This machine's name.
 pub(crate) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
-}
-
-/// Resolves at SIGINT or SIGTERM.
-///
-/// # Errors
-///
-/// Fails if the signal handlers cannot be installed.
-pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send, Failure> {
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(anyhow::Error::from)?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    })
 }
 
 #[cfg(test)]

@@ -3,11 +3,11 @@
 
 use std::net::SocketAddr;
 
+use tidewater_base::config::{ChunkserverFile, Count};
 use tidewater_chunkserver::store::{SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN};
 
 use super::resources::Resources;
 use crate::{
-    config::{ChunkserverFile, Count},
     failure::{Code, Failure},
     units::ByteSize,
 };

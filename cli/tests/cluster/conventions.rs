@@ -73,7 +73,7 @@ const EXCEPTIONS: &[(&str, &[&str])] = &[
         "chunkserver/",
         &["Folder {", "Folder,", "::Mended", "Mended {", "TellCopies", "TellFragments"],
     ),
-    ("cli/src/launcher/", &["seat:", "{ seat,", "folder:", ".folder"]),
+    ("cli/launcher/", &["seat:", "{ seat,", "folder:", ".folder"]),
     (
         "jepsen/",
         &[

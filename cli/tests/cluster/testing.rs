@@ -28,9 +28,11 @@ pub(crate) fn sources() -> Vec<PathBuf> {
 #[test]
 fn product_code_does_not_use_the_harness() {
     let source = root().join("cli/src");
-    let mut product = files(&source, "rs");
+    let mut product = files(&root().join("cli"), "rs");
+    let exempt =
+        ["tests", "src/harness.rs", "src/lib.rs", "launcher/src/harness", "launcher/src/lib.rs"];
     product
-        .retain(|path| !path.starts_with(source.join("harness")) && *path != source.join("lib.rs"));
+        .retain(|path| !exempt.iter().any(|name| path.starts_with(root().join("cli").join(name))));
     assert!(product.len() > 50, "too few source files were found");
     for path in product {
         let text = fs::read_to_string(&path).expect("UTF-8");

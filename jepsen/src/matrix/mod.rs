@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tidewater_cli::cluster::{PARENT_VARIABLE, wait_until};
+use tidewater_launcher::{PARENT_VARIABLE, wait_until};
 
 use self::coverage::{extra_run, rank, text};
 use crate::{

@@ -13,7 +13,7 @@ use std::{
 };
 
 use rustix::net::sockopt::set_socket_linger;
-use tidewater_cli::cluster::wait_until;
+use tidewater_launcher::wait_until;
 
 use crate::net::Place;
 
@@ -168,7 +168,7 @@ fn is_outside(logged: f64, from: f64, until: f64) -> bool {
 mod tests {
     use std::{process::Command, time::UNIX_EPOCH};
 
-    use tidewater_cli::cluster::Daemon;
+    use tidewater_launcher::Daemon;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tidewater_cli::cluster::Daemon;
+use tidewater_launcher::Daemon;
 
 use crate::disk::{Access, Class, Effect, FaultyDisk, Rule, places};
 

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidewater_cli::cluster::{ClusterError, Daemon, wait_until};
+use tidewater_launcher::{ClusterError, Daemon, wait_until};
+
 use tidewater_client::rpc;
 
 use super::injector::{InjectError, Injector};

@@ -8,7 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_cli::cluster::{Cluster, ClusterError, Daemon};
+use tidewater_launcher::{Cluster, ClusterError, Daemon};
+
 use tidewater_client::MetaError;
 
 use super::{

@@ -1,6 +1,7 @@
 //! Membership faults: disk replacement, draining and graceful restarts.
 
-use tidewater_cli::cluster::{ClusterError, Daemon, wait_until};
+use tidewater_launcher::{ClusterError, Daemon, wait_until};
+
 use tidewater_client::{MetaCode, rpc};
 
 use super::{

@@ -1,7 +1,7 @@
 //! Computes network partitions between servers.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use tidewater_cli::cluster::Daemon;
+use tidewater_launcher::Daemon;
 
 use super::fault_kind::Harm;
 

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_cli::cluster::{ClusterError, Daemon};
+use tidewater_launcher::{ClusterError, Daemon};
 
 use super::injector::{InjectError, Injector};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tidewater_cli::cluster::{Daemon, wait_until};
+use tidewater_launcher::{Daemon, wait_until};
 
 use super::{
     fault_kind::{Harm, On},

@@ -29,7 +29,7 @@ use std::{
     },
 };
 
-use tidewater_cli::cluster::{Daemon, Host};
+use tidewater_launcher::{Daemon, Host};
 
 pub use proxy::{Passage, Proxies};
 use rules::{Rules, dropped, held_up};

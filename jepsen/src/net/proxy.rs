@@ -14,7 +14,8 @@ use std::{
     time::Duration,
 };
 
-use tidewater_cli::cluster::{Daemon, Host, Relay};
+use tidewater_launcher::{Daemon, Host, Relay};
+
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},

@@ -5,7 +5,7 @@ use std::{
     sync::{Mutex, MutexGuard, atomic::AtomicBool},
 };
 
-use tidewater_cli::cluster::Daemon;
+use tidewater_launcher::Daemon;
 
 use super::announce_attach;
 use crate::recorder::{Call, ProcessLog, Recorder};

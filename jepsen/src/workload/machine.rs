@@ -13,7 +13,7 @@ use rustix::{
     io::Errno,
     mount::{UnmountFlags, unmount},
 };
-use tidewater_cli::cluster::wait_until;
+use tidewater_launcher::wait_until;
 
 use super::{Gateway, RunContext, VOLUME};
 use crate::{

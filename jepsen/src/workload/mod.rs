@@ -41,7 +41,8 @@ use std::{
 pub(crate) use ledger::Ledger;
 pub use machine::can_mount_volumes;
 pub use remote::be_a_client;
-use tidewater_cli::cluster::{ExportMode, ExportSpec};
+use tidewater_launcher::{ExportMode, ExportSpec};
+
 use tidewater_client::{Cluster, Open, Volume, blocking::Disk, rpc};
 
 pub(crate) use device::{Device, Failure, Registers};

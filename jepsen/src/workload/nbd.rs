@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidewater_cli::nbd_client::{NbdClient, NbdError};
+use tidewater_launcher::nbd_client::{NbdClient, NbdError};
 
 use super::{Failure, Gateway, Registers};
 use crate::{content::Layout, history::RegisterValue};

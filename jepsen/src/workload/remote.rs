@@ -9,8 +9,8 @@ use std::{
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use tidewater_cli::cluster::{PARENT_VARIABLE, follow_parent};
 use tidewater_client::{Open, blocking::Disk};
+use tidewater_launcher::{PARENT_VARIABLE, follow_parent};
 
 use super::{Device, Failure, Registers, open};
 use crate::{

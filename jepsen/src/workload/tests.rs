@@ -13,10 +13,10 @@ use std::{
 
 use bytes::Bytes;
 use clap::ValueEnum as _;
-use tidewater_cli::cluster::wait_until;
 use tidewater_client::{
     BlockDevice, BlockError, DeviceInfo, FaultyDevice, Io, IoDone, MemDevice, blocking::Disk,
 };
+use tidewater_launcher::wait_until;
 
 use super::{Device, Mix, RESHAPED_BYTES, RunContext, Worker, Workload, perform};
 use crate::{

@@ -7,7 +7,8 @@ use std::{
     time::Duration,
 };
 
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, ScratchDir, wait_until};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir, wait_until};
+
 use tidewater_client::{Open, blocking, rpc};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, can_mount};
 

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidewater_cli::cluster::ScratchDir;
+use tidewater_launcher::ScratchDir;
+
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
     disk::can_mount,

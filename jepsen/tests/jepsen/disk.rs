@@ -11,8 +11,8 @@ use std::{
 
 use rustix::{fs::OFlags, io::Errno};
 use tempfile::TempDir;
-use tidewater_cli::cluster::wait_until;
 use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Keep, Rule, can_mount};
+use tidewater_launcher::wait_until;
 
 const SECTOR: usize = 512;
 const LIMIT: Duration = Duration::from_secs(10);
@@ -285,7 +285,7 @@ fn locks_and_direct_access_work_as_on_other_disks() {
         .custom_flags(flags)
         .open(scene.path("x"));
     direct.expect("opened past the page cache");
-    tidewater_cli::cluster::check_direct_io(scene.disk.path()).expect("a disk");
+    tidewater_launcher::check_direct_io(scene.disk.path()).expect("a disk");
 }
 
 #[test]

@@ -13,15 +13,12 @@ use std::{
 
 use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use rustix::process::{Pid, Signal, kill_process};
-use tidewater_cli::{
-    harness::{
-        Cluster, ClusterSpec, Daemon, ExportSpec, PARENT_VARIABLE, Ports, ScratchDir, binary,
-        wait_until,
-    },
-    nbd_client::NbdClient,
-};
 use tidewater_client::rpc;
 use tidewater_jepsen::disk::{FaultyDisk, Keep, can_mount};
+use tidewater_launcher::{
+    Cluster, ClusterSpec, Daemon, ExportSpec, PARENT_VARIABLE, Ports, ScratchDir, binary,
+    nbd_client::NbdClient, wait_until,
+};
 use tidewater_proto::testing;
 
 const LIMIT: Duration = Duration::from_mins(2);

@@ -5,10 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, Daemon, ExportSpec, ScratchDir, wait_until},
-    nbd_client::NbdClient,
+use tidewater_launcher::{
+    Cluster, ClusterSpec, Daemon, ExportSpec, ScratchDir, nbd_client::NbdClient, wait_until,
 };
+
 use tidewater_client::rpc;
 use tidewater_jepsen::{
     disk::{Access, Effect, FaultyDisk, Rule, can_mount},

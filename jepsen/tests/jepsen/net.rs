@@ -12,8 +12,8 @@ use std::{
 };
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use tidewater_cli::cluster::{Daemon, wait_until};
 use tidewater_jepsen::net::{Net, Passage, Proxies, Wire, can_cut, sweep};
+use tidewater_launcher::{Daemon, wait_until};
 use tidewater_proto::socket::Socket;
 use tokio::{io::AsyncReadExt as _, runtime::Builder, time::timeout};
 

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, ScratchDir};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir};
+
 use tidewater_client::{Open, blocking, rpc};
 use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Keep, Rule, can_mount};
 

@@ -14,9 +14,9 @@ use std::{
 };
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-use tidewater_cli::cluster::{Cluster, ClusterSpec, Daemon, ScratchDir, wait_until};
 use tidewater_client::{Open, blocking, rpc};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, RuleId, can_mount};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir, wait_until};
 
 const METAS: usize = 3;
 const SERVERS: usize = 5;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, ScratchDir};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir};
+
 use tidewater_client::{MetaCode, rpc::Durability};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, can_mount};
 

@@ -18,7 +18,7 @@ use axum::{
     response::IntoResponse,
 };
 use serde_json::Value;
-use tidewater_cli::harness::{Cluster, binary};
+use tidewater_launcher::{Cluster, binary};
 
 use super::{BLOCK, MIB, create, fill, snapshot};
 use crate::table::print_row;

@@ -6,116 +6,108 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::rpc;
+use tidewater_proto::{
+    rpc,
+    units::{ByteSize, Span},
+};
 
 use super::{Count, TlsFile};
-use crate::units::{ByteSize, Span};
 
 /// `tidewater chunkserver run --config FILE`; flags override keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub(crate) struct ChunkserverFile {
+pub struct ChunkserverFile {
     /// Directory for the journal, the catalog and the default device
     #[arg(long)]
-    pub(crate) data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// Comma-separated meta node addresses (host:port)
     #[arg(long, value_delimiter = ',')]
-    pub(crate) meta: Vec<String>,
+    pub meta: Vec<String>,
     /// Control address (default 127.0.0.1:7410)
     #[arg(long)]
-    pub(crate) listen: Option<SocketAddr>,
+    pub listen: Option<SocketAddr>,
     /// Data-plane addresses, one per shard; with --shards, the first of consecutive ports (default 127.0.0.1:7411)
     #[arg(long, value_delimiter = ',')]
-    pub(crate) shard_listen: Vec<SocketAddr>,
+    pub shard_listen: Vec<SocketAddr>,
     /// Number of shards, or `auto` to follow the cores (default: one per --shard-listen address, else auto)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) shards: Option<Count>,
+    pub shards: Option<Count>,
     /// Memory for caches and write buffers (default: a quarter of the machine's, or 512MiB per listed shard)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) memory: Option<ByteSize>,
+    pub memory: Option<ByteSize>,
     /// Total size of the caches, in place of their share of --memory
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) cache_size: Option<ByteSize>,
+    pub cache_size: Option<ByteSize>,
     /// IP address to advertise instead of the listen address; ports stay the same
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) advertise: Option<IpAddr>,
+    pub advertise: Option<IpAddr>,
     /// TLS credentials
     #[command(flatten)]
     #[serde(skip_serializing_if = "TlsFile::is_unset")]
-    pub(crate) tls: TlsFile,
+    pub tls: TlsFile,
     /// Prometheus metrics address (default 127.0.0.1:7491, or a fallback port if in use)
     #[arg(long)]
-    pub(crate) metrics_listen: Option<SocketAddr>,
+    pub metrics_listen: Option<SocketAddr>,
     /// Rebuild rate per shard while clients are idle (default 400MiB)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) rebuild_bytes_per_second: Option<ByteSize>,
+    pub rebuild_bytes_per_second: Option<ByteSize>,
     /// Rebuild rate per shard guaranteed under client load (default 20MiB)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) rebuild_bytes_per_second_min: Option<ByteSize>,
+    pub rebuild_bytes_per_second_min: Option<ByteSize>,
     /// Rate per shard of background checksum verification; 0 disables it (default 8MiB)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) scrub_bytes_per_second: Option<ByteSize>,
+    pub scrub_bytes_per_second: Option<ByteSize>,
     /// Time within which the scrub reads all stored data, also under load (default 14d)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) scrub_interval: Option<Span>,
+    pub scrub_interval: Option<Span>,
     /// Location of the server, used to spread replicas across failure domains
     #[command(flatten)]
-    pub(crate) topology: TopologyFile,
+    pub topology: TopologyFile,
     /// Whether contending volumes are served by weight. On by default.
     #[arg(skip)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) fair_sharing: Option<bool>,
+    pub fair_sharing: Option<bool>,
     /// Journal of each shard.
     #[arg(skip)]
-    pub(crate) journal: JournalFile,
+    pub journal: JournalFile,
     /// Devices that store chunks.
     #[arg(skip)]
-    pub(crate) device: Vec<DeviceFile>,
+    pub device: Vec<DeviceFile>,
 }
 
 /// `[topology]`
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub(crate) struct TopologyFile {
+pub struct TopologyFile {
     /// Region this process runs in
     #[arg(long, default_value = "")]
     #[serde(deserialize_with = "super::lenient::text")]
-    pub(crate) region: String,
+    pub region: String,
     /// Zone this process runs in
     #[arg(long, default_value = "")]
     #[serde(deserialize_with = "super::lenient::text")]
-    pub(crate) zone: String,
+    pub zone: String,
     /// Rack this process runs in
     #[arg(long, default_value = "")]
     #[serde(deserialize_with = "super::lenient::text")]
-    pub(crate) rack: String,
+    pub rack: String,
     /// Host this process runs on
     #[arg(long, default_value = "")]
     #[serde(deserialize_with = "super::lenient::text")]
-    pub(crate) host: String,
+    pub host: String,
 }
 
 /// `[journal]`
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub(crate) struct JournalFile {
+pub struct JournalFile {
     /// Journal size per shard, fixed when the data directory is created.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) size: Option<ByteSize>,
+    pub size: Option<ByteSize>,
 }
 
 /// Speed class of a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum TierName {
+pub enum TierName {
     /// Fastest tier
     #[default]
     Nvme,
@@ -128,36 +120,31 @@ pub(crate) enum TierName {
 /// One `[[device]]`
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub(crate) struct DeviceFile {
+pub struct DeviceFile {
     /// Device name. Defaults to "d0", "d1" and so on, by position.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) name: Option<String>,
+    pub name: Option<String>,
     /// Device directory. A relative path starts at the data directory.
-    pub(crate) path: PathBuf,
+    pub path: PathBuf,
     /// Speed class.
     #[serde(deserialize_with = "super::lenient::any_case")]
-    pub(crate) tier: TierName,
+    pub tier: TierName,
     /// Maximum space to use. Defaults to all free space.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) capacity: Option<ByteSize>,
+    pub capacity: Option<ByteSize>,
     /// Throttling that the chunkserver applies to the device.
     #[serde(skip_serializing_if = "LimitsFile::is_none")]
-    pub(crate) limits: LimitsFile,
+    pub limits: LimitsFile,
 }
 
 /// `[device.limits]`
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub(crate) struct LimitsFile {
+pub struct LimitsFile {
     /// Maximum operations per second.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) iops: Option<u32>,
+    pub iops: Option<u32>,
     /// Maximum throughput.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) bytes_per_second: Option<ByteSize>,
+    pub bytes_per_second: Option<ByteSize>,
     /// Delay added to each operation.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) added_latency: Option<Span>,
+    pub added_latency: Option<Span>,
 }
 
 impl LimitsFile {
@@ -168,7 +155,7 @@ impl LimitsFile {
 
 impl ChunkserverFile {
     /// Overrides the file's settings with those given in `flags`.
-    pub(crate) fn overridden(self, flags: Self) -> Self {
+    pub fn overridden(self, flags: Self) -> Self {
         let list = |flags: Vec<_>, file| if flags.is_empty() { file } else { flags };
         Self {
             data_dir: flags.data_dir.or(self.data_dir),

@@ -9,14 +9,16 @@ const COUNT_MAX: usize = 256;
 
 /// `auto` or a positive number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Count {
+pub enum Count {
     /// Derived from the machine's resources.
     Auto,
+    /// Given by the operator.
     Exactly(NonZeroUsize),
 }
 
 impl Count {
-    pub(crate) fn exactly(self) -> Option<NonZeroUsize> {
+    /// The number, unless it is `auto`.
+    pub fn exactly(self) -> Option<NonZeroUsize> {
         match self {
             Self::Auto => None,
             Self::Exactly(count) => Some(count),

@@ -12,7 +12,7 @@ const MIB_MAX: u64 = 4;
 const QUOTED_CHARS_MAX: usize = 1000;
 
 /// Reads a text file of limited size.
-pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
+pub fn read_text(path: &Path) -> Result<String, Failure> {
     let fail = |why: String| Failure::config(format!("cannot read {}: {why}", path.display()));
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|f| f.take((MIB_MAX << 20) + 1).read_to_end(&mut bytes));
@@ -27,7 +27,7 @@ pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
 /// # Errors
 ///
 /// `Usage`, with the file, line and key.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
+pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
     toml::from_str(&read_text(path)?).map_err(|error| {
         let lines: Vec<_> = error.to_string().trim_end().lines().map(printable).collect();
         Failure::config(format!("{}: {}", path.display(), lines.join("\n")))

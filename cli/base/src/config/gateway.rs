@@ -3,84 +3,80 @@
 use std::{net::SocketAddr, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
+use tidewater_proto::units::Span;
 
 use super::{Count, TlsFile, TopologyFile};
-use crate::units::Span;
 
 /// `tidewater gateway run --config FILE`; flags override keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub(crate) struct GatewayFile {
+pub struct GatewayFile {
     /// Meta node addresses (host:port). Defaults to `--endpoint`.
     #[arg(skip)]
-    pub(crate) meta: Vec<String>,
+    pub meta: Vec<String>,
     /// TCP address for NBD clients (default 127.0.0.1:10809 unless --unix is given)
     #[arg(long)]
-    pub(crate) listen: Option<SocketAddr>,
+    pub listen: Option<SocketAddr>,
     /// Unix socket for NBD clients
     #[arg(long)]
-    pub(crate) unix: Option<PathBuf>,
+    pub unix: Option<PathBuf>,
     /// Permissions of the Unix socket, in octal (default 0660 with --unix-group, otherwise set by the umask)
     #[arg(long, value_name = "MODE")]
-    pub(crate) unix_mode: Option<String>,
+    pub unix_mode: Option<String>,
     /// Group of the Unix socket, by name or id
     #[arg(long, value_name = "GROUP")]
     #[serde(deserialize_with = "super::lenient::some_text")]
-    pub(crate) unix_group: Option<String>,
+    pub unix_group: Option<String>,
     /// Clients that are made to reconnect, and so see the new size, when their volume has grown (default auto)
     #[arg(long, value_enum, value_name = "WHEN")]
     #[serde(deserialize_with = "super::lenient::some_any_case")]
-    pub(crate) reconnect_on_resize: Option<ReconnectName>,
+    pub reconnect_on_resize: Option<ReconnectName>,
     /// TLS credentials
     #[command(flatten)]
     #[serde(skip_serializing_if = "TlsFile::is_unset")]
-    pub(crate) tls: TlsFile,
+    pub tls: TlsFile,
     /// Prometheus metrics address (default 127.0.0.1:7492, or a fallback port if in use)
     #[arg(long)]
-    pub(crate) metrics_listen: Option<SocketAddr>,
+    pub metrics_listen: Option<SocketAddr>,
     /// How long a request waits for unavailable servers before failing with EIO (default 10m)
     #[arg(long)]
-    pub(crate) io_timeout: Option<Span>,
+    pub io_timeout: Option<Span>,
     /// Most event loops over which exports are spread, or `auto` for one per core (default auto)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) threads: Option<Count>,
+    pub threads: Option<Count>,
     /// Threads that work for each volume, or `auto` to add threads while a volume is busy (default auto)
     #[arg(long, value_name = "THREADS")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) volume_threads: Option<Count>,
+    pub volume_threads: Option<Count>,
     /// Also export every other volume, attached only while it has clients
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) export_all: bool,
+    pub export_all: bool,
     /// Attach the listed exports only while they have clients
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) on_demand: bool,
+    pub on_demand: bool,
     /// Take a volume over from any holder that has been silent for this long, at least 6s (default never)
     #[arg(long, value_name = "DURATION")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) take_over_after: Option<Span>,
+    pub take_over_after: Option<Span>,
     /// Limit each exclusive volume to one client, which may use several connections
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) one_client: bool,
+    pub one_client: bool,
     /// Directory for the record of clients that may reconnect [default: `$STATE_DIRECTORY`, or `~/.local/state/tidewater`]
     #[arg(long, value_name = "DIR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) state_dir: Option<PathBuf>,
+    pub state_dir: Option<PathBuf>,
     /// Location of the gateway, shown with its attachments
     #[command(flatten)]
-    pub(crate) topology: TopologyFile,
+    pub topology: TopologyFile,
     /// Volumes to export.
     #[arg(skip)]
-    pub(crate) export: Vec<ExportFile>,
+    pub export: Vec<ExportFile>,
 }
 
 /// The clients that reconnect after a resize.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum ReconnectName {
+pub enum ReconnectName {
     /// Local QEMU processes whose command line gives the disk a reconnect-delay
     Auto,
     /// All clients; those that cannot reconnect get I/O errors
@@ -92,7 +88,7 @@ pub(crate) enum ReconnectName {
 /// How a volume is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum ModeName {
+pub enum ModeName {
     /// This gateway is the only writer
     #[default]
     Exclusive,
@@ -117,7 +113,7 @@ pub(crate) enum ModeName {
     clap::ValueEnum,
 )]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum TakeOverName {
+pub enum TakeOverName {
     /// Never fence another client
     #[default]
     Never,
@@ -130,25 +126,25 @@ pub(crate) enum TakeOverName {
 /// One `[[export]]`
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub(crate) struct ExportFile {
+pub struct ExportFile {
     /// The volume; also the export's name.
-    pub(crate) volume: String,
+    pub volume: String,
     /// Attachment mode.
     #[serde(default, deserialize_with = "super::lenient::any_case")]
-    pub(crate) mode: ModeName,
+    pub mode: ModeName,
     /// Policy for fencing an existing exclusive holder.
     #[serde(default, deserialize_with = "super::lenient::any_case")]
-    pub(crate) take_over: TakeOverName,
+    pub take_over: TakeOverName,
     /// Program that owns the attachment.
-    pub(crate) program: String,
+    pub program: String,
     /// Instance of the program.
     #[serde(deserialize_with = "super::lenient::text")]
-    pub(crate) instance: String,
+    pub instance: String,
 }
 
 impl GatewayFile {
     /// Overrides the file's settings with those given in `flags`.
-    pub(crate) fn overridden(self, flags: Self) -> Self {
+    pub fn overridden(self, flags: Self) -> Self {
         Self {
             meta: self.meta,
             listen: flags.listen.or(self.listen),

@@ -4,126 +4,102 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 use tidewater_meta::MetaConfig;
+use tidewater_proto::units::{ByteSize, Span};
 
 use super::{TlsFile, required, telemetry::HistoryName};
-use crate::{
-    failure::Failure,
-    units::{ByteSize, Span},
-};
+use crate::failure::Failure;
 
 const DEFAULT_LISTEN: ([u8; 4], u16) = ([127, 0, 0, 1], 7400);
 
+// There is one field for each released key. Grouping them needs `serde(flatten)`, which cannot report an unknown key
+// with its line and the valid keys.
 /// `tidewater meta run --config FILE`; flags override keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub(crate) struct MetaFile {
+pub struct MetaFile {
     /// Id of this node, from 1; unique in the cluster
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) id: Option<u64>,
+    pub id: Option<u64>,
     /// Directory for the Raft log and state
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// Expected cluster id; refuse a data directory from another cluster
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) cluster: Option<String>,
+    pub cluster: Option<String>,
     /// Address to listen on (default 127.0.0.1:7400)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) listen: Option<SocketAddr>,
+    pub listen: Option<SocketAddr>,
     /// Address to advertise instead of the listen address
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) advertise: Option<String>,
+    pub advertise: Option<String>,
     /// TLS credentials
     #[command(flatten)]
     #[serde(skip_serializing_if = "TlsFile::is_unset")]
-    pub(crate) tls: TlsFile,
+    pub tls: TlsFile,
     /// Prometheus metrics address (default 127.0.0.1:7490, or a fallback port if in use)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) metrics_listen: Option<SocketAddr>,
+    pub metrics_listen: Option<SocketAddr>,
     /// Interval between Raft heartbeats; must exceed the round trip between meta nodes (default 200ms)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) heartbeat_interval: Option<Span>,
+    pub heartbeat_interval: Option<Span>,
     /// Shortest Raft election timeout (default 400ms)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) election_timeout_min: Option<Span>,
+    pub election_timeout_min: Option<Span>,
     /// Longest Raft election timeout, and the length of the leader lease (default 700ms)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) election_timeout_max: Option<Span>,
+    pub election_timeout_max: Option<Span>,
     /// Time without a heartbeat before a chunkserver is declared dead (default 1s)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) server_dead_after: Option<Span>,
+    pub server_dead_after: Option<Span>,
     /// Delay before a missing replica is rebuilt on another server (default 30s)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) repair_delay: Option<Span>,
+    pub repair_delay: Option<Span>,
     /// Repair a segment with one replica left even if that leaves no room for writes (default false)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) prefer_redundancy: Option<bool>,
+    pub prefer_redundancy: Option<bool>,
     /// Place new segments by present and forecast load as well as by space (default false)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) place_by_load: Option<bool>,
+    pub place_by_load: Option<bool>,
     /// Mark a chunkserver slow after it is ten times slower than its peers for this long; 0s disables
     /// (default 1500ms)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) slow_after: Option<Span>,
+    pub slow_after: Option<Span>,
     /// Latency up to which a chunkserver is never marked slow (default 5ms)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) slow_floor: Option<Span>,
+    pub slow_floor: Option<Span>,
     /// How long a slow chunkserver must perform normally before it receives replicas; doubles on each relapse
     /// (default 30s)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) slow_hold: Option<Span>,
+    pub slow_hold: Option<Span>,
     /// Collect load reports from chunkservers (default true)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) telemetry: Option<bool>,
+    pub telemetry: Option<bool>,
     /// Database for the history of load (default embedded)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) history: Option<HistoryName>,
+    pub history: Option<HistoryName>,
     /// Base URL of the Prometheus or InfluxDB server
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) history_url: Option<String>,
+    pub history_url: Option<String>,
     /// InfluxDB database (default tidewater)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) history_database: Option<String>,
+    pub history_database: Option<String>,
     /// Size limit of the embedded history (default 1GiB)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) history_max_size: Option<ByteSize>,
+    pub history_max_size: Option<ByteSize>,
     /// How long the embedded history keeps hourly means (default 400d)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) history_retention: Option<Span>,
+    pub history_retention: Option<Span>,
     /// Log entries between snapshots (default 5000)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) snapshot_entries: Option<u64>,
+    pub snapshot_entries: Option<u64>,
     /// Longest time without a snapshot, if anything has changed (default 1h)
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) snapshot_interval: Option<Span>,
+    pub snapshot_interval: Option<Span>,
 }
 
 impl MetaFile {
     /// Overrides the file's settings with those given in `flags`.
-    pub(crate) fn overridden(self, flags: Self) -> Self {
+    pub fn overridden(self, flags: Self) -> Self {
         Self {
             id: flags.id.or(self.id),
             data_dir: flags.data_dir.or(self.data_dir),
@@ -158,7 +134,7 @@ impl MetaFile {
     /// # Errors
     ///
     /// `Usage` if a key is missing.
-    pub(crate) fn config(self) -> Result<MetaConfig, Failure> {
+    pub fn config(self) -> Result<MetaConfig, Failure> {
         let node = required(self.id, "id")?;
         let dir = required(self.data_dir, "data-dir")?;
         let listen = self.listen.unwrap_or_else(|| DEFAULT_LISTEN.into());

@@ -6,24 +6,25 @@ mod chunkserver;
 mod count;
 mod file;
 mod gateway;
-pub(crate) mod lenient;
+pub mod lenient;
 mod meta;
 mod telemetry;
 mod tls;
 
-pub(crate) use chunkserver::{
+pub use chunkserver::{
     ChunkserverFile, DeviceFile, JournalFile, LimitsFile, TierName, TopologyFile,
 };
-pub(crate) use count::Count;
-pub(crate) use file::{read, read_text};
-pub(crate) use gateway::{ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName};
-pub(crate) use meta::MetaFile;
-pub(crate) use tls::{TlsFile, TlsModeName, warn_of_plaintext};
+pub use count::Count;
+pub use file::{read, read_text};
+pub use gateway::{ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName};
+pub use meta::MetaFile;
+pub use telemetry::HistoryName;
+pub use tls::{TlsFile, TlsModeName, warn_of_plaintext};
 
 use crate::failure::{Code, Failure};
 
 /// Unwraps a mandatory setting, or returns a usage error that names `key`.
-pub(crate) fn required<T>(value: Option<T>, key: &str) -> Result<T, Failure> {
+pub fn required<T>(value: Option<T>, key: &str) -> Result<T, Failure> {
     value.ok_or_else(|| {
         Failure::new(Code::Usage, format!("{key} is not set"))
             .hint(format!("give --{key}, or `{key} = ...` in the file named with --config"))

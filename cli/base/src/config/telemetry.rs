@@ -11,7 +11,8 @@ const DEFAULT_DATABASE: &str = "tidewater";
 /// Value of the `history` key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum HistoryName {
+#[expect(missing_docs, reason = "clap would print the comments in --help")]
+pub enum HistoryName {
     Embedded,
     Prometheus,
     Influxdb,
@@ -19,7 +20,7 @@ pub(crate) enum HistoryName {
 
 impl MetaFile {
     /// Converts to a [`TelemetryConfig`], filling in defaults.
-    pub(crate) fn telemetry_config(&self) -> Result<TelemetryConfig, Failure> {
+    pub fn telemetry_config(&self) -> Result<TelemetryConfig, Failure> {
         let mut config = TelemetryConfig::default();
         config.enabled = self.telemetry.unwrap_or(config.enabled);
         let history = &mut config.history;

@@ -10,19 +10,19 @@ use crate::failure::{Code, Failure};
 /// `[tls]`
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub(crate) struct TlsFile {
+pub struct TlsFile {
     /// Directory with the TLS certificate, key and CA (default `TIDEWATER_TLS_DIR`, or plaintext)
     #[arg(id = "tls_dir", long = "tls-dir", value_name = "DIR")]
-    pub(crate) dir: Option<PathBuf>,
+    pub dir: Option<PathBuf>,
     /// How to treat plaintext while a cluster changes over to TLS (default require)
     #[arg(id = "tls_mode", long = "tls-mode", value_name = "MODE", value_enum)]
-    pub(crate) mode: Option<TlsModeName>,
+    pub mode: Option<TlsModeName>,
 }
 
 /// How a server treats plaintext.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum TlsModeName {
+pub enum TlsModeName {
     /// Accept TLS and plaintext; connect in plaintext
     Allow,
     /// Accept TLS and plaintext; connect with TLS
@@ -33,12 +33,12 @@ pub(crate) enum TlsModeName {
 
 impl TlsFile {
     /// Overrides the file's settings with those given in `flags`.
-    pub(crate) fn overridden(self, flags: Self) -> Self {
+    pub fn overridden(self, flags: Self) -> Self {
         Self { dir: flags.dir.or(self.dir), mode: flags.mode.or(self.mode) }
     }
 
     /// Whether the table can be left out of a file, which the first release can then read.
-    pub(crate) fn is_unset(&self) -> bool {
+    pub fn is_unset(&self) -> bool {
         *self == Self::default()
     }
 
@@ -47,7 +47,7 @@ impl TlsFile {
     /// # Errors
     ///
     /// `Usage` if the directory is unusable or its certificate has none of the `roles`.
-    pub(crate) fn install(&self, roles: &[Role]) -> Result<(), Failure> {
+    pub fn install(&self, roles: &[Role]) -> Result<(), Failure> {
         let inherited = || std::env::var_os(tls::DIR_VARIABLE).filter(|dir| !dir.is_empty());
         let Some(dir) = self.dir.clone().or_else(|| inherited().map(PathBuf::from)) else {
             return match self.mode {
@@ -75,12 +75,14 @@ impl TlsFile {
 }
 
 /// Logs a warning for each address beyond loopback that accepts plaintext.
-pub(crate) fn warn_of_plaintext<'a>(addresses: impl IntoIterator<Item = &'a SocketAddr>) {
+pub fn warn_of_plaintext<'a>(addresses: impl IntoIterator<Item = &'a SocketAddr>) {
     if matches!(tls::current(), Ok(Some(credentials)) if credentials.mode() == Mode::Require) {
         return;
     }
     for address in addresses.into_iter().filter(|a| !a.ip().to_canonical().is_loopback()) {
+        // `RUST_LOG` filters select the servers' start-up messages by the prefix `tidewater_cli`.
         tracing::warn!(
+            target: "tidewater_cli::config::tls",
             %address,
             "accepting plaintext beyond loopback: anyone who can reach this address has full access; \
              see docs/guides/security.md"

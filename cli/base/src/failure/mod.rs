@@ -1,9 +1,13 @@
 //! Command errors, each with an exit code, a message and an optional hint.
 
-use serde::Serialize;
-use tidewater_client::{BlockError, Kind, MetaCode, MetaError, OpenError, gateway::GatewayError};
+mod mount;
+mod server;
 
-use crate::launcher::ClusterError;
+use serde::Serialize;
+use tidewater_client::{
+    BlockError, Kind, MetaCode, MetaError, OpenError, SnapshotError, agent::StartError,
+    gateway::GatewayError,
+};
 
 /// Error category, which determines the exit code and the `code` field in JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -43,7 +47,7 @@ impl Code {
 }
 
 /// Hint for a failure to bind a listen address.
-pub(crate) const FREE_ADDRESS: &str = "use a local address and a port or socket that is free";
+pub const FREE_ADDRESS: &str = "use a local address and a port or socket that is free";
 
 /// Why a command did not succeed.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +68,7 @@ impl Failure {
     }
 
     /// Creates a usage error for an invalid configuration.
-    pub(crate) fn config(message: impl Into<String>) -> Self {
+    pub fn config(message: impl Into<String>) -> Self {
         Self::new(Code::Usage, message)
             .hint("see docs/reference/configuration.md for valid settings")
     }
@@ -206,14 +210,46 @@ impl From<GatewayError> for Failure {
     }
 }
 
-impl From<ClusterError> for Failure {
-    fn from(error: ClusterError) -> Self {
+impl From<SnapshotError> for Failure {
+    fn from(error: SnapshotError) -> Self {
         match error {
-            ClusterError::Meta(error) => error.into(),
-            error @ ClusterError::NoDirectIo { .. } => Self::new(Code::Usage, error.to_string()),
-            error @ ClusterError::Interrupted => Self::new(Code::Interrupted, error.to_string()),
-            error @ ClusterError::Timeout { .. } => Self::new(Code::TimedOut, error.to_string()),
-            error => Self::new(Code::Other, error.to_string()),
+            SnapshotError::Meta(error) => error.into(),
+            SnapshotError::Open(error) => {
+                let failure = Self::from(GatewayError::Open(error));
+                // These commands have no --take-over.
+                if failure.hint.as_ref().is_some_and(|hint| hint.contains("--take-over")) {
+                    return failure.hint("`tidewater attach list` shows the holder, which must release the volume first");
+                }
+                failure
+            }
+            SnapshotError::Io(error) => error.into(),
+            SnapshotError::Cancelled => Self::new(Code::Conflict, error.to_string())
+                .hint("`tidewater job list` and `tidewater event list` show what happened"),
+            SnapshotError::NotRolledBack(ref cause) => {
+                Self { message: error.to_string(), ..cause.clone().into() }
+            }
+            SnapshotError::Unfinished(cause) => {
+                let cause = Self::from(*cause);
+                let message = format!(
+                    "the rollback is unfinished, and the volume cannot be attached: {cause}"
+                );
+                Self::new(cause.code, message).hint(
+                    "repeat the command, or see `tidewater job list` and `tidewater job cancel --help`",
+                )
+            }
+            other => anyhow::Error::from(other).into(),
+        }
+    }
+}
+
+impl From<StartError> for Failure {
+    fn from(error: StartError) -> Self {
+        match error {
+            StartError::Meta(error) => error.into(),
+            StartError::Listen { .. } => {
+                Self::new(Code::Usage, error.to_string()).hint(FREE_ADDRESS)
+            }
+            _ => Self::new(Code::Usage, error.to_string()),
         }
     }
 }

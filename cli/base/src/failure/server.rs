@@ -2,9 +2,9 @@
 
 use tidewater_chunkserver::{
     IdentityError, ServerError,
-    store::{OpenError, device::DeviceOpenError, disk::DiskError},
+    store::{OpenError, device::DeviceOpenError, disk::DiskError, verify::VerifyError},
 };
-use tidewater_meta::{MetaError, StoreError};
+use tidewater_meta::{ImageError, MetaError, StoreError};
 use tidewater_proto::lineage;
 
 use crate::failure::{Code, FREE_ADDRESS, Failure};
@@ -151,6 +151,27 @@ impl From<StoreError> for Failure {
         };
         // The message already includes the source error.
         Self::new(code, error.to_string()).hint(hint)
+    }
+}
+
+impl From<VerifyError> for Failure {
+    fn from(error: VerifyError) -> Self {
+        match error {
+            VerifyError::NotAStore(_) => Self::new(Code::NotFound, error.to_string())
+                .hint("pass the chunkserver's `data-dir`"),
+            VerifyError::Identity(error) => error.into(),
+            VerifyError::Store(error) => error.into(),
+        }
+    }
+}
+
+impl From<ImageError> for Failure {
+    fn from(error: ImageError) -> Self {
+        let code = match &error {
+            ImageError::Exists(_) => Code::Conflict,
+            ImageError::Io { .. } | ImageError::Store(_) => Code::Other,
+        };
+        Self::new(code, format!("{:#}", anyhow::Error::from(error)))
     }
 }
 

@@ -7,15 +7,13 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use tidewater_base::failure::{Code, Failure};
 use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec};
 use tidewater_proto::rpc;
 
 use super::{Load, PLACEMENT_LIMIT, Program, Spec, VOLUME_BYTES, cordon, load::Mix, set_slo};
-use crate::{
-    demo::pattern::BLOCK_BYTES,
-    failure::{Code, Failure},
-    launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec},
-};
+use crate::pattern::BLOCK_BYTES;
 
 /// The number of chunkservers.
 pub const SERVERS: usize = 6;

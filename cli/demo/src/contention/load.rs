@@ -13,15 +13,13 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
+use tidewater_base::failure::Failure;
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
 use tidewater_proto::numeric::{Rank, percentile};
 use tokio::{runtime::Runtime, sync::mpsc, task::JoinHandle};
 
 use super::{Program, Spec, VOLUME_BYTES};
-use crate::{
-    demo::pattern::{BLOCK_BYTES, fill},
-    failure::Failure,
-};
+use crate::pattern::{BLOCK_BYTES, fill};
 
 const CHUNK: usize = 1 << 20;
 const TABLE_BYTES: usize = VOLUME_BYTES as usize - CHUNK;

@@ -11,12 +11,9 @@ mod load;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 pub use load::{Load, Report, Timing};
+use tidewater_base::failure::Failure;
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec};
 use tidewater_proto::rpc;
-
-use crate::{
-    failure::Failure,
-    launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec},
-};
 
 /// The size of each volume.
 pub const VOLUME_BYTES: u64 = 16 << 20;

@@ -7,24 +7,26 @@ mod summary;
 
 use std::{collections::BTreeSet, ops::Range};
 
-use tidewater_proto::rpc;
+use tidewater_base::{
+    chart,
+    failure::{Code, Failure},
+};
+use tidewater_launcher::Cluster;
+use tidewater_proto::{
+    rpc,
+    units::{ByteSize, Span},
+};
 
 use super::{
-    DemoArgs,
+    Options,
     observer::{self, Observer, retry},
     report::Screen,
     script::{DAY_STEPS, Peaks, STEP, Script},
     trace,
 };
-use crate::{
-    chart,
-    demo::contention::{
-        Program, Spec, VOLUME_BYTES,
-        fleet::{self, IOPS, PEAK_RATE, PROGRAMS_MAX, SEGMENTS, SERVERS, SLO},
-    },
-    failure::{Code, Failure},
-    launcher::{self, Cluster},
-    units::{ByteSize, Span},
+use crate::contention::{
+    Program, Spec, VOLUME_BYTES,
+    fleet::{self, IOPS, PEAK_RATE, PROGRAMS_MAX, SEGMENTS, SERVERS, SLO},
 };
 use summary::Outcome;
 
@@ -49,7 +51,7 @@ const MEASURED_STEPS: usize = 2 * DAY_STEPS;
 /// An overloaded server answers a request up to this many steps after it was issued.
 const REPLY_STEPS: usize = 2;
 
-fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
+fn script(args: &Options, screen: &Screen) -> Result<Script, Failure> {
     if let Some(path) = &args.trace {
         return Ok(Script::recorded(trace::read(path, trace::choose_fleet)?, PEAKS, screen));
     }
@@ -63,9 +65,9 @@ fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
     Ok(Script::daily(PROGRAMS.map(daily).into(), PEAKS))
 }
 
-pub(super) fn run(args: &DemoArgs, screen: &Screen) -> Result<(), Failure> {
+pub(super) fn run(args: &Options, screen: &Screen) -> Result<(), Failure> {
     let seed = args.seed.unwrap_or_else(rand::random);
-    launcher::stop_at_signal()?;
+    tidewater_launcher::stop_at_signal()?;
     screen.print_line(
         "tidewater demo: segments move before their load arrives; every read is checked",
     );
@@ -86,7 +88,7 @@ pub(super) fn run(args: &DemoArgs, screen: &Screen) -> Result<(), Failure> {
     screen.print_line(&format!(
         "started    3 meta nodes, {SERVERS} equal servers of {IOPS} IOPS each"
     ));
-    let _console = super::announce(&cluster, screen)?;
+    let _console = super::announce(args, &cluster, screen)?;
     let (count, size, slo) = (spec.programs.len(), ByteSize(VOLUME_BYTES), Span(SLO));
     screen.print_line(&format!(
         "volumes    {count} of {size}, each in {SEGMENTS} segments of which one is hot; SLO p99 {slo}   seed {seed}"
@@ -224,7 +226,7 @@ impl Stage<'_> {
     fn needs_leader_kill(&self) -> bool {
         self.leader_kill_state().is_none_or(|state| state == "rolled-back")
             && self.observer.cluster.daemons().all(|daemon| {
-                !matches!(daemon, launcher::Daemon::Meta(_))
+                !matches!(daemon, tidewater_launcher::Daemon::Meta(_))
                     || self.observer.cluster.is_running(daemon)
             })
     }

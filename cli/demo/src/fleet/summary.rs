@@ -2,16 +2,15 @@
 
 use std::{fmt, ops::Range, time::Duration};
 
+use tidewater_base::failure::Failure;
+use tidewater_proto::units::ByteSize;
+
 use super::Seen;
 use crate::{
-    demo::contention::{Load, Report, fleet::SLO},
-    demo::{
-        observer::{self, Moves},
-        report::Screen,
-        script::Script,
-    },
-    failure::Failure,
-    units::ByteSize,
+    contention::{Load, Report, fleet::SLO},
+    observer::{self, Moves},
+    report::Screen,
+    script::Script,
 };
 
 /// What the clients measured in some steps.

@@ -4,20 +4,20 @@
 
 mod summary;
 
+use tidewater_base::{
+    chart,
+    failure::{Code, Failure},
+};
+use tidewater_proto::units::{ByteSize, Span};
+
 use super::{
-    DemoArgs,
+    Options,
     observer::{self, Observer},
     report::Screen,
     script::{DAY_STEPS, Peaks, STEP, Script},
     trace,
 };
-use crate::{
-    chart,
-    demo::contention::{self, FAST, OVERLOAD_RATE, Program, SLO, SLOW_IOPS, Spec, VOLUME_BYTES},
-    failure::{Code, Failure},
-    launcher::{self},
-    units::{ByteSize, Span},
-};
+use crate::contention::{self, FAST, OVERLOAD_RATE, Program, SLO, SLOW_IOPS, Spec, VOLUME_BYTES};
 
 /// The leader is killed during the migration that follows this many finished moves to the fast server.
 const MOVES_BEFORE_LEADER_KILL: usize = 2;
@@ -25,7 +25,7 @@ const MOVES_BEFORE_LEADER_KILL: usize = 2;
 const MOVES_BEFORE_ROLLBACK: usize = 4;
 const PEAKS: Peaks = Peaks { rate: OVERLOAD_RATE, lead_steps: DAY_STEPS / 2 };
 
-fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
+fn script(args: &Options, screen: &Screen) -> Result<Script, Failure> {
     if let Some(path) = &args.trace {
         return Ok(Script::recorded(trace::read(path, trace::choose_pair)?, PEAKS, screen));
     }
@@ -36,9 +36,9 @@ fn script(args: &DemoArgs, screen: &Screen) -> Result<Script, Failure> {
     Ok(Script::daily(vec![daily("shop", 12), daily("reports", 36)], PEAKS))
 }
 
-pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
+pub(super) fn run(args: &Options) -> Result<(), Failure> {
     let (seed, screen) = (args.seed.unwrap_or_else(rand::random), Screen::lines());
-    launcher::stop_at_signal()?;
+    tidewater_launcher::stop_at_signal()?;
     screen.print_line(
         "tidewater demo: replicas move before their load arrives; every read is checked",
     );
@@ -50,7 +50,7 @@ pub(super) fn run(args: &DemoArgs) -> Result<(), Failure> {
     screen.print_line(&format!(
         "started    3 meta nodes, 3 slow servers ({SLOW_IOPS} IOPS each), and s{fast}: fast, with room for one volume"
     ));
-    let _console = super::announce(&cluster, &screen)?;
+    let _console = super::announce(args, &cluster, &screen)?;
     let (size, slo) = (ByteSize(VOLUME_BYTES), Span(SLO));
     screen.print_line(&format!(
         "volumes    {size} each, on the slow servers; SLO p99 {slo}   seed {seed}"

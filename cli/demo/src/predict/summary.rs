@@ -1,14 +1,13 @@
 //! The predict scenario's final summary.
 
+use tidewater_base::failure::Failure;
+
 use super::Faults;
 use crate::{
-    demo::contention::{Load, Report, SLO},
-    demo::{
-        observer::{self, Moves},
-        report::Screen,
-        script::Script,
-    },
-    failure::Failure,
+    contention::{Load, Report, SLO},
+    observer::{self, Moves},
+    report::Screen,
+    script::Script,
 };
 
 /// Prints the summary. Fails if data was wrong, or if the synthetic load did not show all that it should.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::{Cluster, ClusterError, ClusterSpec, Daemon, scrape};
+use crate::{Cluster, ClusterError, ClusterSpec, Daemon, scrape};
 
 /// Longer than a process stalls on a busy machine, and short enough to wait for after a kill.
 const SERVER_DEAD_AFTER: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ impl Cluster {
     /// [`ClusterError::Timeout`] if a server is paused, or if writes never pause.
     pub fn destage(&self) -> Result<(), ClusterError> {
         let await_count = |server: Daemon, wanted: f64| {
-            super::wait_until(&format!("{server} to destage"), DESTAGE_TIMEOUT, || {
+            crate::wait_until(&format!("{server} to destage"), DESTAGE_TIMEOUT, || {
                 let text = scrape::metrics(self.metrics_address(server));
                 let text = text.map_err(|error| error.to_string())?;
                 let count = scrape::total(&text, "tidewater_requested_destages_total");

@@ -9,7 +9,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{Cluster, ClusterError, ClusterSpec};
+use crate::{Cluster, ClusterError, ClusterSpec};
 
 impl ClusterSpec {
     /// One meta node and seven chunkservers with 8 MiB segments: six hosts for 4+2, and a spare.

@@ -10,19 +10,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tidewater_proto::units::counted;
-
-use super::{
-    UpArgs,
-    names::{self, config_path, name},
-};
-use crate::{
+use tidewater_base::{
     config::{self, ChunkserverFile, DeviceFile, GatewayFile, JournalFile, MetaFile, required},
     failure::{Code, FREE_ADDRESS, Failure},
     file_system::check_on_disk,
-    launcher::Daemon,
-    units::ByteSize,
 };
+use tidewater_proto::units::{ByteSize, counted};
+
+use super::{
+    Options,
+    names::{self, config_path, name},
+};
+use crate::Daemon;
 
 const DEFAULT_META: ([u8; 4], u16) = ([127, 0, 0, 1], 7400);
 const DEFAULT_NBD: ([u8; 4], u16) = ([127, 0, 0, 1], 10_809);
@@ -35,10 +34,13 @@ const CAPACITY_MIN: u64 = 256 << 20;
 const LOCK_FILE: &str = "up.lock";
 
 /// A locked directory whose configuration files all exist.
-pub(super) struct Layout {
-    pub(super) directory: PathBuf,
-    pub(super) meta: SocketAddr,
-    pub(super) nbd: SocketAddr,
+pub struct Layout {
+    /// Absolute path of the directory.
+    pub directory: PathBuf,
+    /// Address of the meta node.
+    pub meta: SocketAddr,
+    /// Address for NBD clients.
+    pub nbd: SocketAddr,
     /// Each chunkserver with its control address, oldest first.
     pub(super) chunkservers: Vec<(Daemon, SocketAddr)>,
     _lock: File,
@@ -46,7 +48,7 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Locks the directory, makes it the working directory and writes any missing configuration.
-    pub(super) fn prepare(args: &UpArgs) -> Result<Self, Failure> {
+    pub fn prepare(args: &Options) -> Result<Self, Failure> {
         if args.listen.is_some_and(|a| a.ip().is_unspecified() || a.port() == 0) {
             return Err(Failure::new(Code::Usage, "--listen needs a specific address and port")
                 .hint("other servers and clients connect to this address"));
@@ -60,11 +62,14 @@ impl Layout {
         let meta = meta(args)?;
         let chunkservers = chunkservers(args, meta)?;
         let nbd = gateway(args, meta)?;
+        // Otherwise the readiness probes could mistake another cluster for this one.
+        check_free(meta)?;
+        check_free(nbd)?;
         Ok(Self { directory, meta, nbd, chunkservers, _lock: lock })
     }
 }
 
-pub(super) fn check_free(address: SocketAddr) -> Result<(), Failure> {
+fn check_free(address: SocketAddr) -> Result<(), Failure> {
     std::net::TcpListener::bind(address).map(drop).map_err(|error| {
         Failure::new(Code::Usage, format!("cannot listen on {address}: {error}")).hint(FREE_ADDRESS)
     })
@@ -96,7 +101,7 @@ fn lock(directory: &Path) -> Result<File, Failure> {
     }
 }
 
-fn meta(args: &UpArgs) -> Result<SocketAddr, Failure> {
+fn meta(args: &Options) -> Result<SocketAddr, Failure> {
     let daemon = Daemon::Meta(0);
     if !config_path(daemon).exists() {
         let listen = args.listen.unwrap_or_else(|| DEFAULT_META.into());
@@ -126,7 +131,7 @@ fn server_address(meta: SocketAddr, slot: usize, offset: usize) -> Result<Socket
     Ok(SocketAddr::new(meta.ip(), u16::try_from(port).map_err(too_high)?))
 }
 
-fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(Daemon, SocketAddr)>, Failure> {
+fn chunkservers(args: &Options, meta: SocketAddr) -> Result<Vec<(Daemon, SocketAddr)>, Failure> {
     let existing = names::chunkserver_indexes().map_err(|error| failed(&args.dir, &error))?;
     let next = existing.last().map_or(0, |last| last + 1);
     let default = if existing.is_empty() { DEFAULT_SERVERS } else { existing.len() };
@@ -175,7 +180,7 @@ fn chunkservers(args: &UpArgs, meta: SocketAddr) -> Result<Vec<(Daemon, SocketAd
 
 /// Capacity of each new server. The servers share one file system, and all refuse new data if that fills up, so
 /// the default divides the space that is not `promised` to other servers and leaves one share unused.
-fn capacity(args: &UpArgs, promised: u64, added: u64) -> Result<ByteSize, Failure> {
+fn capacity(args: &Options, promised: u64, added: u64) -> Result<ByteSize, Failure> {
     let found = rustix::fs::statvfs(".").map_err(|error| failed(&args.dir, &error.into()))?;
     let free = (found.f_bavail * found.f_frsize).saturating_sub(promised + added * JOURNAL_BYTES);
     let capacity = args.capacity.unwrap_or(ByteSize((free / (added + 1)) >> 20 << 20));
@@ -197,7 +202,7 @@ fn allocated_bytes(path: &Path) -> u64 {
     entries.flatten().map(size).sum()
 }
 
-fn gateway(args: &UpArgs, meta: SocketAddr) -> Result<SocketAddr, Failure> {
+fn gateway(args: &Options, meta: SocketAddr) -> Result<SocketAddr, Failure> {
     let (daemon, path) = (Daemon::Gateway(0), config_path(Daemon::Gateway(0)));
     let mut file = if path.exists() {
         config::read(&path)?

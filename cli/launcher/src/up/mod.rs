@@ -1,4 +1,4 @@
-//! `tidewater up`: a persistent single-machine cluster with a gateway and the console.
+//! The persistent single-machine cluster of `tidewater up`.
 
 mod layout;
 mod names;
@@ -6,24 +6,21 @@ mod supervisor;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
+use tidewater_base::{failure::Failure, process::runtime};
 use tidewater_client::Cluster;
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, units::ByteSize};
 
-use crate::{
-    failure::Failure,
-    launcher::{self, Daemon},
-    output::line,
-    units::ByteSize,
-};
-use layout::Layout;
+use crate::Daemon;
+pub use layout::Layout;
 use supervisor::Supervisor;
 
 /// Timeout of one readiness probe.
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 const SEGMENT_BYTES: u64 = 1 << 30;
 
+/// The directory, size and addresses of the cluster.
 #[derive(Debug, clap::Args)]
-pub(crate) struct UpArgs {
+pub struct Options {
     /// Directory for configuration, logs and data; created if missing
     #[arg(long)]
     dir: PathBuf,
@@ -40,28 +37,15 @@ pub(crate) struct UpArgs {
     /// Address for NBD clients; saved for later starts [default: 127.0.0.1:10809]
     #[arg(long, value_name = "ADDRESS")]
     nbd_listen: Option<SocketAddr>,
-    /// Loopback address of the console
-    #[arg(long, value_name = "ADDRESS", default_value = crate::console::DEFAULT_LISTEN)]
-    console_listen: SocketAddr,
 }
 
-pub(crate) fn run(args: &UpArgs) -> Result<(), Failure> {
-    launcher::stop_at_signal()?;
-    let layout = Layout::prepare(args)?;
-    // Otherwise the probes below could mistake another cluster for this one.
-    for address in [layout.meta, layout.nbd] {
-        layout::check_free(address)?;
-    }
-    let endpoints = [layout.meta.to_string()];
-    let console = crate::console::Embedded::start(&endpoints, args.console_listen)?;
+/// Starts the cluster, calls `on_ready`, and supervises the processes until SIGINT or SIGTERM. The caller must have
+/// called [`stop_at_signal`](crate::stop_at_signal).
+pub fn run(layout: &Layout, on_ready: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
     let mut supervisor = Supervisor::new(&layout.directory);
-    let started = start(&layout, &mut supervisor);
+    let started = start(layout, &mut supervisor);
     if started.is_ok() {
-        line(&format!("directory  {}", layout.directory.display()))?;
-        line(&format!("endpoint   {}", layout.meta))?;
-        line(&format!("volumes    nbd://{}/VOLUME", layout.nbd))?;
-        line(&format!("console    {}", console.url()))?;
-        eprintln!("The cluster is ready. Press Ctrl-C to stop it; its data is kept.");
+        on_ready()?;
         supervisor.supervise();
     }
     let stopped = supervisor.stop();
@@ -69,8 +53,7 @@ pub(crate) fn run(args: &UpArgs) -> Result<(), Failure> {
 }
 
 fn start(layout: &Layout, supervisor: &mut Supervisor) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(anyhow::Error::from)?;
+    let runtime = runtime()?;
     let address = layout.meta.to_string();
     let cluster = Cluster::builder().endpoints([&address]).timeout(PROBE_LIMIT).build()?;
 

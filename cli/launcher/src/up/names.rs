@@ -9,12 +9,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::layout::{failed, write};
-use crate::{
+use tidewater_base::{
     config::{self, ChunkserverFile},
     failure::Failure,
-    launcher::Daemon,
 };
+
+use super::layout::{failed, write};
+use crate::Daemon;
 
 fn has_released_name(daemon: Daemon) -> bool {
     Path::new(&format!("{daemon}.toml")).exists()

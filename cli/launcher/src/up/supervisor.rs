@@ -9,13 +9,10 @@ use std::{
 };
 
 use rustix::process::Signal;
+use tidewater_base::{failure::Failure, process::DEFAULT_LOG_FILTER};
 
 use super::names::{config_path, name};
-use crate::{
-    failure::Failure,
-    launcher::{ClusterError, Daemon, Process, binary, is_interrupted, wait_until},
-    server::DEFAULT_LOG_FILTER,
-};
+use crate::{ClusterError, Daemon, Process, binary, is_interrupted, wait_until};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two starts of a process.

@@ -3,10 +3,11 @@
 use std::fs;
 
 use anyhow::Context as _;
+use tidewater_join::Files;
 use tidewater_proto::tls::{Credentials, Identity, Mode};
 
-use super::{Authority, CaArg, LIFETIME, RoleName, identity};
-use crate::{failure::Failure, join::token::Files, units::Span};
+use super::{Authority, CaArg, RoleName, identity};
+use crate::{failure::Failure, units::Span};
 
 /// The certificate that a join token delivers.
 #[derive(Debug, clap::Args)]
@@ -43,10 +44,7 @@ impl Subject {
 
     pub(crate) fn issue(&self) -> Result<Issued, Failure> {
         let authority = Authority::open(&self.ca.ca)?;
-        if let Some(Span(lifetime)) = self.valid_for {
-            authority.check_lifetime(lifetime)?;
-        }
-        let lifetime = self.valid_for.map_or(LIFETIME, |span| span.0);
+        let lifetime = authority.lifetime(self.valid_for.map(|span| span.0))?;
         // The key passes through the CA's directory, which is private, and not through a shared one.
         let out = tempfile::tempdir_in(&self.ca.ca)
             .with_context(|| format!("cannot write to {}", self.ca.ca.display()))?;

@@ -1,22 +1,15 @@
 //! `tidewater cert`: a certificate authority in a directory. Only publishing a revocation list contacts the cluster.
 
-mod authority;
-mod chain;
 pub(crate) mod in_memory;
 mod publish;
-mod serial;
-mod signer;
 
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
-use serde::Serialize;
+use tidewater_ca::{Authority, Certificate, Selection, parse_serial};
 use tidewater_proto::tls::{Identity, Role};
 
-use self::{
-    authority::{Authority, Selection},
-    publish::Publisher,
-};
+use self::publish::Publisher;
 use crate::{
     failure::{Code, Failure},
     output::{Item, Output, Sizes},
@@ -26,7 +19,6 @@ use crate::{
 /// Limits that keep a certificate well below the 64 KiB of a TLS handshake message.
 const NAME_BYTES_MAX: usize = 255;
 const NAMES_BYTES_MAX: usize = 16 << 10;
-const LIFETIME: Duration = Duration::from_hours(365 * 24);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -115,23 +107,6 @@ pub(crate) enum RoleName {
     Program,
 }
 
-/// A certificate, as printed.
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Certificate {
-    name: String,
-    role: &'static str,
-    volumes: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    programs: Vec<String>,
-    serial: String,
-    expires: String,
-    state: &'static str,
-    /// After `cert revoke`, whether the cluster has the new list.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    published: Option<bool>,
-}
-
 pub(crate) fn run(
     output: Output,
     verb: Verb,
@@ -144,15 +119,12 @@ pub(crate) fn run(
         Verb::Issue { name, ca, role, volumes, programs, hosts, valid_for, out } => {
             let identity = identity(name, role, volumes, programs)?;
             let authority = Authority::open(&ca.ca)?;
-            if let Some(Span(lifetime)) = valid_for {
-                authority.check_lifetime(lifetime)?;
-            }
-            let lifetime = valid_for.map_or(LIFETIME, |span| span.0);
+            let lifetime = authority.lifetime(valid_for.map(|span| span.0))?;
             output.one(&authority.issue(&identity, &hosts, lifetime, &out)?)
         }
         Verb::Revoke { name, ca, serial, cert, no_publish } => {
             let selection = match (serial, cert) {
-                (Some(serial), _) => Selection::Serial(serial::parse(&serial)?),
+                (Some(serial), _) => Selection::Serial(parse_serial(&serial)?),
                 (None, Some(path)) => Selection::File(path),
                 (None, None) => Selection::Name(name.unwrap_or_default()),
             };

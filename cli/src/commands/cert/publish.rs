@@ -6,6 +6,8 @@ use std::{
 };
 
 use serde::Serialize;
+use tidewater_base::process::runtime;
+use tidewater_ca::{Authority, read_lists};
 use tidewater_client::{Cluster, MetaCode};
 use tidewater_proto::{
     rpc,
@@ -15,7 +17,6 @@ use tidewater_proto::{
     },
 };
 
-use super::authority::{Authority, read_lists};
 use crate::{
     args::check_endpoint,
     failure::{Code, Failure},
@@ -117,9 +118,8 @@ impl Publisher<'_> {
         }
         tls::current()?;
         let cluster = Cluster::builder().endpoints(self.endpoints).timeout(self.timeout).build()?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let sent = cluster.publish_revocations(rpc::PublishRevocationsRequest { pem });
-        runtime.map_err(anyhow::Error::from)?.block_on(sent).map_err(|error| {
+        runtime()?.block_on(sent).map_err(|error| {
             // These messages say what to do, so the general hint would mislead.
             if error.code == MetaCode::Conflict {
                 Failure::new(Code::Conflict, error.message)

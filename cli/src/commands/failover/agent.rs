@@ -3,7 +3,8 @@
 use std::{net::SocketAddr, path::PathBuf};
 
 use anyhow::Context as _;
-use tidewater_client::agent::{Agent, AgentConfig, StartError};
+use tidewater_base::process::stop_signal;
+use tidewater_client::agent::{Agent, AgentConfig};
 use tidewater_mount::{Config, Driver, set_io_flusher, supervise};
 use tidewater_proto::rpc;
 use tokio::sync::watch;
@@ -12,7 +13,7 @@ use super::values::{Escaped, Named, pairs};
 use crate::commands::mount::MountFlags;
 use crate::{
     commands::Context,
-    failure::{Code, FREE_ADDRESS, Failure},
+    failure::{Code, Failure},
     server,
     units::Span,
 };
@@ -119,18 +120,6 @@ impl RunArgs {
     }
 }
 
-impl From<StartError> for Failure {
-    fn from(error: StartError) -> Self {
-        match error {
-            StartError::Meta(error) => error.into(),
-            StartError::Listen { .. } => {
-                Self::new(Code::Usage, error.to_string()).hint(FREE_ADDRESS)
-            }
-            _ => Self::new(Code::Usage, error.to_string()),
-        }
-    }
-}
-
 pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure> {
     let driver = if args.mount.is_empty() { Driver::Nbd } else { args.mounting.driver.select()? };
     if !rustix::process::geteuid().is_root() {
@@ -138,7 +127,7 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
     }
     server::set_up_process();
     set_io_flusher(true);
-    let (signal, (stop, mut stopping)) = (server::stop_signal()?, watch::channel(false));
+    let (signal, (stop, mut stopping)) = (stop_signal()?, watch::channel(false));
     tokio::spawn(async move {
         signal.await;
         stop.send_replace(true);

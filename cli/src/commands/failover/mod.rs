@@ -6,6 +6,7 @@ mod values;
 
 use std::{net::SocketAddr, path::PathBuf};
 
+use tidewater_base::process::stop_signal;
 use tidewater_client::redirector::{Redirector, RedirectorConfig};
 
 use self::values::{Named, pairs};
@@ -51,7 +52,7 @@ pub(crate) struct RedirectorArgs {
 pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
     let Noun::Redirector(RedirectorVerb::Run(args)) = noun;
     server::set_up_process();
-    let stop = server::stop_signal()?;
+    let stop = stop_signal()?;
     let mut config = RedirectorConfig::new(args.name);
     (config.tcp, config.udp) = (pairs(args.tcp), pairs(args.udp));
     (config.max_connections, config.max_flows) =

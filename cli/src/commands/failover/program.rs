@@ -114,7 +114,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 }
 
 async fn apply(context: &Context, path: &Path) -> Result<rpc::SupervisedProgram, Failure> {
-    let mut file: ProgramFile = crate::config::read(path)?;
+    let mut file: ProgramFile = tidewater_base::config::read(path)?;
     if file.volumes.is_empty() {
         let name = lease_volume(&file.name);
         let servers = context.cluster.list_servers(rpc::Empty {}).await?.servers.len();

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use tidewater_base::status_of;
 use tidewater_client::MetaCode;
 use tidewater_proto::{health::Findings, ids::ServerId, record::SegmentRecord, rpc};
 
@@ -62,7 +63,7 @@ pub(super) async fn with_older_leader(
 
 /// Probes each meta node and reports those that are unreachable, have the wrong id or have a hung disk.
 async fn check_meta_nodes(status: &rpc::StatusReply) -> Findings {
-    let answers = join_all(status.nodes.iter().map(|node| cluster::status_of(&node.address))).await;
+    let answers = join_all(status.nodes.iter().map(|node| status_of(&node.address))).await;
     let mut findings = Findings::default();
     for (node, answer) in status.nodes.iter().zip(answers) {
         let why = match answer {

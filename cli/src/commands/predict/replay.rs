@@ -42,7 +42,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
     let name = args.file.display().to_string();
-    let (is_block, mut input) = crate::block_trace::sniff(open(&args.file)?)
+    let (is_block, mut input) = tidewater_base::block_trace::sniff(open(&args.file)?)
         .map_err(|error| Failure::new(Code::Other, format!("read {name}: {error}")))?;
     if is_block && args.html.is_some() {
         return Err(Failure::new(Code::Usage, "--html needs a series, and this is a block trace"));

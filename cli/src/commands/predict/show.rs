@@ -1,11 +1,11 @@
 //! `predict show`: a volume's load history and forecast.
 
 use serde::Serialize;
+use tidewater_base::chart;
 use tidewater_proto::rpc;
 
 use super::{AffinityView, BandView, cell, span};
 use crate::{
-    chart,
     commands::Context,
     failure::Failure,
     output::{Format, Item, Sizes, line, time},

@@ -8,6 +8,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use tidewater_base::process::stop_signal;
 use tidewater_client::profile::{Profiler, Sampler, Target};
 use tidewater_proto::rpc;
 use tokio::signal::unix::{SignalKind, signal};
@@ -15,7 +16,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
-    server::stop_signal,
 };
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";

@@ -1,6 +1,7 @@
 //! `tidewater tier heat`.
 
 use serde::Serialize;
+use tidewater_base::chart::draw_heat;
 use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
 use super::{ClassBytes, TierBytes, prediction::PredictionView};
@@ -8,13 +9,7 @@ use crate::{
     commands::Context,
     failure::Failure,
     output::{Format, Item, Sizes, line},
-    units::ByteSize,
 };
-
-const ROW_CELLS: usize = 32;
-/// From no recent access to the volume's hottest cell.
-const SHADES: [char; 5] = ['·', '░', '▒', '▓', '█'];
-const TIER_LETTERS: [char; 3] = ['N', 's', '.'];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -32,7 +27,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         eprintln!("warning: s{server} has not reported, so the map may be incomplete");
     }
     if context.output.format == Format::Table {
-        return draw(&map).iter().try_for_each(|row| line(row));
+        return draw_heat(&map).iter().try_for_each(|row| line(row));
     }
     let cell_bytes = map.cell_chunks * CHUNK_BYTES;
     let cell = |cell: &rpc::HeatCell| CellView {
@@ -49,34 +44,6 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         cells: map.cells.iter().map(cell).collect(),
         prediction: PredictionView::of(&map.summary.unwrap_or_default()),
     })
-}
-
-/// Draws heat and tiers side by side, followed by a legend.
-pub(crate) fn draw(map: &rpc::HeatMap) -> Vec<String> {
-    let cell_bytes = map.cell_chunks.max(1) * CHUNK_BYTES;
-    let mut cells = vec![(' ', ' '); map.size_bytes.div_ceil(cell_bytes) as usize];
-    let hottest = map.cells.iter().map(|cell| cell.accesses).fold(1.0, f64::max);
-    for cell in &map.cells {
-        let level = ((cell.accesses / hottest).sqrt() * 4.0).round() as usize;
-        let tiers = cell.tier_chunks.iter().zip(TIER_LETTERS).filter(|(chunks, _)| **chunks > 0);
-        let tier = tiers.max_by_key(|(chunks, _)| **chunks).map_or('m', |(_, letter)| letter);
-        if let Some(drawn) = cells.get_mut(cell.index as usize) {
-            *drawn = (SHADES[level.min(4)], tier);
-        }
-    }
-    let mut rows = vec![format!("{:>9}   {:ROW_CELLS$}   TIER", "OFFSET", "HEAT")];
-    for (row, cells) in cells.chunks(ROW_CELLS).enumerate() {
-        let (heat, tiers): (String, String) = cells.iter().copied().unzip();
-        let offset = ByteSize((row * ROW_CELLS) as u64 * cell_bytes).to_string();
-        rows.push(format!("{offset:>9}  |{heat:ROW_CELLS$}| |{tiers:ROW_CELLS$}|"));
-    }
-    let shades = String::from_iter(SHADES);
-    rows.push(format!(
-        "cell: {}   heat: {shades} up to {hottest:.0} recent accesses",
-        ByteSize(cell_bytes)
-    ));
-    rows.push("tier: N nvme, s ssd, . hdd, m not yet destaged   blank: no data".to_owned());
-    rows
 }
 
 #[derive(Serialize)]
@@ -109,27 +76,5 @@ impl Item for MapView {
 
     fn cells(&self, _: Sizes) -> Vec<String> {
         vec![self.name()]
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_map_shows_heat_and_the_majority_tier_of_each_cell() {
-        let cell = |index, accesses, tiers: [u64; 3]| rpc::HeatCell {
-            index,
-            accesses,
-            tier_chunks: tiers.into(),
-            class_chunks: Vec::new(),
-        };
-        let cells =
-            vec![cell(0, 100.0, [2, 0, 0]), cell(2, 0.0, [0, 0, 2]), cell(33, 25.0, [0, 1, 0])];
-        let map =
-            rpc::HeatMap { size_bytes: 68 << 20, cell_chunks: 2, cells, ..Default::default() };
-        let rows = draw(&map);
-        assert_eq!(rows[1], format!("       0B  |{:32}| |{:32}|", "█ ·", "N ."));
-        assert_eq!(rows[2], format!("    64MiB  |{:32}| |{:32}|", " ▒", " s"));
     }
 }

@@ -12,7 +12,6 @@ use serde::Serialize;
 use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
 use crate::{commands::Context, failure::Failure};
-pub(crate) use heat::draw as draw_heat;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Noun {

@@ -4,12 +4,12 @@ use std::process::Command;
 
 use quick_xml::escape::escape;
 use serde::Serialize;
+use tidewater_join::quoted;
 use tidewater_proto::rpc;
 
 use crate::{
     commands::{Context, volume},
     failure::{Code, Failure},
-    join::settings::quoted,
     output::{Format, Item, Sizes, line},
 };
 

@@ -11,13 +11,14 @@ use std::{
 
 use futures::future::join_all;
 use serde::Deserialize;
+use tidewater_base::{
+    config::{self, GatewayFile},
+    process::runtime,
+};
 use tidewater_client::{Cluster, Handover, MetaCode, MetaError, tls::Role};
 use tidewater_proto::rpc;
 
-use crate::{
-    config::{self, GatewayFile},
-    failure::{Code, Failure},
-};
+use crate::failure::{Code, Failure};
 
 /// Time for QEMU to open its disks. It is short because no `release` follows a migration that never starts QEMU.
 const LIFETIME: Duration = Duration::from_mins(1);
@@ -123,12 +124,7 @@ pub(crate) fn run(args: &HookArgs, endpoints: &[String], timeout: Duration) -> R
         file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
         let endpoints = if file.meta.is_empty() { endpoints } else { &file.meta };
         let cluster = Cluster::builder().endpoints(endpoints).timeout(timeout).build()?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.map_err(anyhow::Error::from)?.block_on(apply_all(
-            &cluster,
-            args.operation,
-            &volumes,
-        ))
+        runtime()?.block_on(apply_all(&cluster, args.operation, &volumes))
     });
     match outcome {
         // Another NBD server may own the port. If the gateway does, it refuses the unannounced guest.

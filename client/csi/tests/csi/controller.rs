@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, fmt::Debug};
 
-use tidewater_cli::harness::Daemon;
+use tidewater_launcher::Daemon;
+
 use tidewater_client::{BlockDeviceExt as _, Cluster, Open, rpc};
 use tidewater_csi::spec::{
     self,

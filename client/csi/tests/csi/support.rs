@@ -10,12 +10,12 @@ use std::{
 };
 
 use hyper_util::rt::TokioIo;
-use tidewater_cli::harness::{self, ClusterSpec};
 use tidewater_client::Cluster;
 use tidewater_csi::spec::{
     self,
     volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume, access_mode::Mode},
 };
+use tidewater_launcher::ClusterSpec;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
@@ -35,21 +35,22 @@ pub(crate) async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Op
 }
 
 pub(crate) fn tidewater_binary() -> PathBuf {
-    harness::binary().expect("the tidewater binary is built")
+    tidewater_launcher::binary().expect("the tidewater binary is built")
 }
 
 /// One meta node and three chunkservers, without TLS.
-pub(crate) struct Tidewater(Option<harness::Cluster>);
+pub(crate) struct Tidewater(Option<tidewater_launcher::Cluster>);
 
 impl Tidewater {
     pub(crate) async fn start() -> Self {
         let binary = Some(tidewater_binary());
         let spec = ClusterSpec { binary, metas: 1, chunkservers: 3, ..ClusterSpec::for_tests() };
-        let started = tokio::task::spawn_blocking(|| harness::Cluster::start(spec)).await;
+        let started =
+            tokio::task::spawn_blocking(|| tidewater_launcher::Cluster::start(spec)).await;
         Self(Some(started.unwrap().expect("a cluster")))
     }
 
-    fn cluster(&self) -> &harness::Cluster {
+    fn cluster(&self) -> &tidewater_launcher::Cluster {
         self.0.as_ref().expect("only a drop takes the cluster")
     }
 
@@ -68,7 +69,7 @@ impl Tidewater {
     /// Acts on the cluster's processes. The harness has its own runtime, so it needs a thread outside the test's.
     pub(crate) fn control<T: Send>(
         &mut self,
-        action: impl FnOnce(&mut harness::Cluster) -> T + Send,
+        action: impl FnOnce(&mut tidewater_launcher::Cluster) -> T + Send,
     ) -> T {
         let cluster = self.0.as_mut().expect("only a drop takes the cluster");
         thread::scope(|scope| scope.spawn(|| action(cluster)).join()).unwrap()

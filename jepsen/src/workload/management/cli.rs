@@ -12,7 +12,7 @@ use std::{
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tidewater_cli::cluster::{PARENT_VARIABLE, binary};
+use tidewater_launcher::{PARENT_VARIABLE, binary};
 
 use super::{Fault, STUCK_AFTER};
 use crate::{

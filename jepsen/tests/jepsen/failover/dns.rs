@@ -55,7 +55,7 @@ fn follows(flows: u32, max_flows: usize) {
     answer("the standby", &|name| name.starts_with(other(&active)));
 
     let processes = [&stage.agents[other(&active)], &stage.redirectors[0]];
-    let before = processes.map(tidewater_cli::harness::Companion::resident_bytes);
+    let before = processes.map(tidewater_launcher::Companion::resident_bytes);
     for flow in 0..flows {
         let client = UdpSocket::bind((Ipv4Addr::from(0x7f01_0000 + flow), 0)).expect("binds");
         until("an answer to a new flow", || who(&client, server));

@@ -2,7 +2,8 @@
 
 use std::{fs, process::Command};
 
-use tidewater_cli::harness::binary;
+use tidewater_launcher::binary;
+
 use tidewater_proto::rpc::Durability;
 
 use super::stage::{Stage, run};

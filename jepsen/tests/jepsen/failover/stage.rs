@@ -11,9 +11,9 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal};
-use tidewater_cli::harness::{Cluster, ClusterSpec, Companion, Daemon, Ports, binary, wait_until};
 use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Open};
 use tidewater_jepsen::net::{Net, can_cut};
+use tidewater_launcher::{Cluster, ClusterSpec, Companion, Daemon, Ports, binary, wait_until};
 use tidewater_proto::rpc;
 
 pub(crate) const LIMIT: Duration = Duration::from_mins(3);

@@ -14,7 +14,7 @@ use std::{
 };
 
 use rustix::{mount::UnmountFlags, process::Signal};
-use tidewater_cli::harness::Daemon;
+use tidewater_launcher::Daemon;
 use tonic::Code;
 
 use super::host::{

@@ -13,13 +13,13 @@ use rustix::{
     mount::{MountPropagationFlags, UnmountFlags},
     process::{Pid, Signal},
 };
-use tidewater_cli::harness::{Cluster, ClusterSpec, isolate_mounts, wait_until};
 use tidewater_client::rpc;
 use tidewater_csi::spec::{
     self,
     node_client::NodeClient,
     volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume, access_mode::Mode},
 };
+use tidewater_launcher::{Cluster, ClusterSpec, isolate_mounts, wait_until};
 use tidewater_proto::testing::skip;
 use tonic::{
     Code, Response, Status,

@@ -9,9 +9,9 @@ use std::{
 };
 
 use rustix::mount::{MountFlags, MountPropagationFlags};
-use tidewater_cli::harness::Cluster;
 use tidewater_client::{BlockDevice as _, Io, IoDone, Open};
 use tidewater_csi::spec::volume_capability::access_mode::Mode;
+use tidewater_launcher::Cluster;
 use tonic::Code;
 
 use super::host::{

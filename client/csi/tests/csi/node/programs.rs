@@ -11,8 +11,8 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tidewater_cli::harness::{ClusterSpec, DeviceSpec, SERVER_TLS_VARIABLE};
 use tidewater_client::rpc;
+use tidewater_launcher::{ClusterSpec, DeviceSpec, SERVER_TLS_VARIABLE};
 use tidewater_proto::tls::DIR_VARIABLE;
 
 use super::{
