@@ -154,15 +154,12 @@ impl Cluster {
                 meta: self.endpoints.clone(),
                 listen: Some(place.listen),
                 shard_listen,
-                shards: None,
-                memory: None,
                 cache_size: self.spec.cache_bytes.map(ByteSize),
                 tls: server_tls(None),
                 advertise: (reached != listens).then_some(reached),
                 metrics_listen: Some(place.metrics),
                 scrub_bytes_per_second: self.spec.scrub_bytes_per_second.map(ByteSize),
                 rebuild_bytes_per_second: self.spec.rebuild_bytes_per_second.map(ByteSize),
-                rebuild_bytes_per_second_min: None,
                 scrub_interval: self.spec.scrub_interval.map(Span),
                 topology: TopologyFile {
                     region: "local".to_owned(),
@@ -170,9 +167,9 @@ impl Cluster {
                     rack: format!("r{}", i + 1),
                     host: format!("h{}", i + 1),
                 },
-                fair_sharing: None,
                 journal: JournalFile { size: Some(ByteSize(self.spec.journal_bytes)) },
                 device: devices.iter().map(super::DeviceSpec::file).collect(),
+                ..ChunkserverFile::default()
             };
             write_toml(&place.config, &file)?;
         }
@@ -561,22 +558,11 @@ impl Cluster {
             meta: self.endpoints().to_vec(),
             listen: Some(place.listen),
             unix: place.socket.clone(),
-            unix_mode: None,
-            unix_group: None,
-            reconnect_on_resize: None,
             // The harness's own NBD client has no TLS.
             tls: server_tls(Some(TlsModeName::Prefer)),
             metrics_listen: Some(place.metrics),
-            io_timeout: None,
-            threads: None,
-            volume_threads: None,
-            export_all: false,
-            on_demand: false,
-            take_over_after: None,
-            one_client: false,
-            state_dir: None,
-            topology: TopologyFile::default(),
             export: exports.iter().map(export_file).collect(),
+            ..GatewayFile::default()
         };
         write_toml(&place.config, &file)?;
         self.places.insert(daemon, place);

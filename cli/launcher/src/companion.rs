@@ -1,29 +1,23 @@
 //! Agents, redirectors and other `tidewater` processes that run beside a cluster.
 
-use std::{
-    fs::{self, File},
-    io,
-    os::unix::process::CommandExt as _,
-    path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    sync::mpsc,
-    thread,
-    time::Duration,
-};
+use std::{fs, io, path::Path, sync::mpsc, thread, time::Duration};
 
 use rustix::{
     mount::{MountPropagationFlags, UnmountFlags},
-    process::{Pid, Signal},
+    process::Signal,
 };
 use tidewater_proto::rpc;
 
-use super::{Cluster, ClusterError, PARENT_VARIABLE, binary, wait_until};
+use super::{
+    Cluster, ClusterError, binary,
+    child::{Child, command},
+    wait_until,
+};
 
 /// A `tidewater` process that is killed on drop, and when the launcher exits.
 #[derive(Debug)]
 pub struct Companion {
     child: Child,
-    log: PathBuf,
     /// Keeps the spawning thread alive, because the death signal is tied to it.
     _parent: mpsc::Sender<()>,
 }
@@ -42,22 +36,10 @@ impl Companion {
         network: Option<&Path>,
     ) -> io::Result<Self> {
         let binary = binary().map_err(io::Error::other)?;
-        let mut command =
-            Command::new(if network.is_some() { Path::new("nsenter") } else { &binary });
-        if let Some(network) = network {
-            command.arg(format!("--net={}", network.display())).arg(&binary);
-        }
         let (directory, log) =
             (cluster.directory().to_path_buf(), cluster.directory().join(format!("{name}.log")));
-        let file = File::options().create(true).append(true).open(&log)?;
-        command
-            .args(args)
-            .env(PARENT_VARIABLE, std::process::id().to_string())
-            .env("TIDEWATER_ENDPOINT", cluster.endpoints().join(","))
-            .stdin(Stdio::null())
-            .stdout(file.try_clone()?)
-            .stderr(file)
-            .process_group(0);
+        let mut command = command(&binary, network, &log)?;
+        command.args(args).env("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
         let ((started, child), (parent, dropped)) = (mpsc::channel(), mpsc::channel());
         thread::spawn(move || {
             // Without the privilege to do this, the process cannot create namespaces either.
@@ -65,12 +47,13 @@ impl Companion {
             drop(started.send(command.spawn()));
             let _ = dropped.recv();
         });
-        Ok(Self { child: child.recv().map_err(io::Error::other)??, log, _parent: parent })
+        let process = child.recv().map_err(io::Error::other)??;
+        Ok(Self { child: Child { process, log }, _parent: parent })
     }
 
     /// The process id.
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.child.process.id()
     }
 
     /// Sends a signal.
@@ -79,12 +62,12 @@ impl Companion {
     ///
     /// Fails if the process cannot be signalled.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
-        Ok(rustix::process::kill_process(Pid::from_child(&self.child), signal)?)
+        self.child.signal(signal)
     }
 
     /// The process's output so far.
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
+        self.child.read_log().unwrap_or_default()
     }
 
     /// The process's resident memory in bytes, or 0 if it has exited.
@@ -92,12 +75,6 @@ impl Companion {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0_u64) << 10
-    }
-}
-
-impl Drop for Companion {
-    fn drop(&mut self) {
-        drop(self.child.kill().and_then(|()| self.child.wait()));
     }
 }
 

@@ -6,6 +6,7 @@
 //!
 //! Calls block on a private runtime, so async code must make them from a separate thread.
 
+mod child;
 mod cluster;
 mod companion;
 mod compat;

@@ -1,21 +1,21 @@
-//! A child process that logs to a file and never outlives the launcher.
+//! A server or gateway process of a temporary or persistent cluster.
 
 use std::{
-    env,
-    fs::{self, File},
-    io,
-    os::unix::process::CommandExt,
+    env, io,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus},
     sync::{OnceLock, mpsc},
     thread,
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal};
-use tidewater_base::process::PARENT_VARIABLE;
+use rustix::process::Signal;
 
-use super::{ClusterError, Daemon, wait_until};
+use super::{
+    ClusterError, Daemon,
+    child::{Child, command},
+    wait_until,
+};
 
 /// Environment variable that overrides the path of the `tidewater` binary.
 const BINARY_VARIABLE: &str = "TIDEWATER_BIN";
@@ -46,15 +46,7 @@ pub fn binary() -> Result<PathBuf, ClusterError> {
     Err(ClusterError::NoBinary { looked })
 }
 
-/// Builds a `tidewater` command. `nsenter` execs the binary, which preserves the pid and parent.
-fn command(binary: &Path, namespace: Option<&Path>) -> Command {
-    let Some(namespace) = namespace else { return Command::new(binary) };
-    let mut command = Command::new("nsenter");
-    command.arg(format!("--net={}", namespace.display())).arg(binary);
-    command
-}
-
-type Started = io::Result<Child>;
+type Started = io::Result<std::process::Child>;
 type Job = (Command, mpsc::SyncSender<Started>);
 
 /// Starts `command` from a thread that lives as long as this process: the kernel sends the
@@ -84,7 +76,6 @@ fn spawn_from_lasting_thread(command: Command) -> Started {
 pub(crate) struct Process {
     daemon: Daemon,
     child: Child,
-    log: PathBuf,
 }
 
 impl Process {
@@ -99,41 +90,30 @@ impl Process {
         variables: &[(String, String)],
         namespace: Option<&Path>,
     ) -> Result<Self, ClusterError> {
-        let file = File::options().create(true).append(true).open(log);
-        let file = file.map_err(ClusterError::file(log))?;
-        let copy = file.try_clone().map_err(ClusterError::file(log))?;
-        let mut command = command(binary, namespace);
+        let mut command = command(binary, namespace, log).map_err(ClusterError::file(log))?;
         command
             .args(args)
-            .env(PARENT_VARIABLE, std::process::id().to_string())
             .env("RUST_LOG", filter)
             .env("NO_COLOR", "1")
             // A gateway's state belongs to the cluster, not to the user's home directory.
             .env("STATE_DIRECTORY", log.with_extension("state"))
             .env_remove(tidewater_proto::tls::DIR_VARIABLE)
-            .envs(variables.iter().map(|(name, value)| (name, value)))
-            .stdin(Stdio::null())
-            .stdout(file)
-            .stderr(copy)
-            // A Ctrl-C at the terminal is for the launcher; it stops the children in order.
-            .process_group(0);
-        let child = spawn_from_lasting_thread(command).map_err(ClusterError::process(daemon))?;
-        Ok(Self { daemon, child, log: log.to_path_buf() })
+            .envs(variables.iter().map(|(name, value)| (name, value)));
+        let process = spawn_from_lasting_thread(command).map_err(ClusterError::process(daemon))?;
+        Ok(Self { daemon, child: Child { process, log: log.to_path_buf() } })
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
+        self.child.process.id()
     }
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<(), ClusterError> {
-        let pid = Pid::from_child(&self.child);
-        let sent = rustix::process::kill_process(pid, signal).map_err(io::Error::from);
-        sent.map_err(ClusterError::process(self.daemon))
+        self.child.signal(signal).map_err(ClusterError::process(self.daemon))
     }
 
     /// Fails if the process has exited.
     pub(crate) fn check(&mut self) -> Result<(), ClusterError> {
-        match self.child.try_wait().map_err(ClusterError::process(self.daemon))? {
+        match self.child.process.try_wait().map_err(ClusterError::process(self.daemon))? {
             None => Ok(()),
             Some(status) => {
                 Err(ClusterError::Ended { seat: self.daemon, status, log: self.tail() })
@@ -143,18 +123,18 @@ impl Process {
 
     /// Sends SIGKILL without waiting. Does nothing if the process has exited.
     pub(crate) fn begin_kill(&mut self) -> Result<(), ClusterError> {
-        self.child.kill().map_err(ClusterError::process(self.daemon))
+        self.child.process.kill().map_err(ClusterError::process(self.daemon))
     }
 
     /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(mut self) -> Result<(), ClusterError> {
-        self.end()
+        self.child.kill().map(drop).map_err(ClusterError::process(self.daemon))
     }
 
     /// Waits up to `limit` for the process to exit, ignoring a signal that interrupts other waits.
     pub(crate) fn await_exit(mut self, limit: Duration) -> Result<(), ClusterError> {
         let start = Instant::now();
-        while self.child.try_wait().map_err(ClusterError::process(self.daemon))?.is_none() {
+        while self.child.process.try_wait().map_err(ClusterError::process(self.daemon))?.is_none() {
             if start.elapsed() > limit {
                 let (what, last) = (format!("{} to stop", self.daemon), "still running".to_owned());
                 return Err(ClusterError::Timeout { what, waited: limit, last });
@@ -168,7 +148,7 @@ impl Process {
     pub(crate) fn stop(mut self, limit: Duration) -> Result<ExitStatus, ClusterError> {
         self.signal(Signal::TERM)?;
         let what = format!("{} to stop", self.daemon);
-        let status = wait_until(&what, limit, || match self.child.try_wait() {
+        let status = wait_until(&what, limit, || match self.child.process.try_wait() {
             Ok(Some(status)) => Ok(status),
             Ok(None) => Err("still running".to_owned()),
             Err(error) => Err(error.to_string()),
@@ -178,22 +158,8 @@ impl Process {
 
     /// The last lines of the log.
     pub(crate) fn tail(&self) -> String {
-        let text = fs::read(&self.log).unwrap_or_else(|e| e.to_string().into_bytes());
-        let text = String::from_utf8_lossy(&text);
+        let text = self.child.read_log().unwrap_or_else(|error| error.to_string());
         let lines: Vec<_> = text.lines().collect();
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
-    }
-
-    fn end(&mut self) -> Result<(), ClusterError> {
-        let killed = self.child.kill().and_then(|()| self.child.wait());
-        killed.map(|_| ()).map_err(ClusterError::process(self.daemon))
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        if let Err(error) = self.end() {
-            eprintln!("cannot kill a child process: {error}");
-        }
     }
 }
