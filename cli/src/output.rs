@@ -43,6 +43,43 @@ pub(crate) trait Item: Serialize {
     fn cells(&self, sizes: Sizes) -> Vec<String>;
 }
 
+/// Implements [`Item`] from a list that has each heading beside its cell. A name or a cell is any `Display` value.
+/// An item that extends the columns of another implements the trait directly.
+macro_rules! item {
+    (
+        $kind:literal for $type:ty, |$this:ident, $sizes:pat_param|
+        name: $name:expr;
+        $(let $binding:pat = $value:expr;)*
+        $($heading:literal => $cell:expr,)+
+    ) => {
+        impl $crate::output::Item for $type {
+            const KIND: &'static str = $kind;
+            const COLUMNS: &'static [&'static str] = &[$($heading),+];
+
+            fn name(&$this) -> String {
+                ToString::to_string(&$name)
+            }
+
+            fn cells(&$this, $sizes: $crate::output::Sizes) -> Vec<String> {
+                $(let $binding = $value;)*
+                vec![$(ToString::to_string(&$cell)),+]
+            }
+        }
+    };
+}
+pub(crate) use item;
+
+/// A table cell that is a dash if `value` is absent or empty.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    let text = value.map(|value| value.to_string()).filter(|text| !text.is_empty());
+    text.unwrap_or_else(|| "-".to_owned())
+}
+
+/// Server ids as a table cell, such as "s1,s4".
+pub(crate) fn servers(ids: &[u64]) -> String {
+    ids.iter().map(|id| format!("s{id}")).collect::<Vec<_>>().join(",")
+}
+
 /// How tables show sizes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sizes {
@@ -67,16 +104,14 @@ pub(crate) struct Output {
 #[serde(rename_all = "camelCase")]
 struct Document<'a, T> {
     api_version: &'static str,
-    kind: String,
+    kind: &'a str,
     #[serde(flatten)]
-    content: Content<'a, T>,
+    content: T,
 }
 
 #[derive(Serialize)]
-#[serde(untagged)]
-enum Content<'a, T> {
-    List { items: &'a [T] },
-    One(&'a T),
+struct List<'a, T> {
+    items: &'a [T],
 }
 
 /// A result without fields.
@@ -92,17 +127,19 @@ impl Output {
     pub(crate) fn list<T: Item>(self, items: &[T]) -> Result<(), Failure> {
         match self.format {
             Format::Table => self.table(items),
-            Format::Json => {
-                let kind = format!("{}List", T::KIND);
-                line(&pretty(&Document {
-                    api_version: API_VERSION,
-                    kind,
-                    content: Content::List { items },
-                })?)
-            }
+            Format::Json => document(&format!("{}List", T::KIND), List { items }),
             Format::Jsonl => items.iter().try_for_each(|item| line(&compact(item)?)),
             Format::Name => items.iter().try_for_each(|item| line(&item.name())),
         }
+    }
+
+    /// Prints a blank line and a further table, unless it is empty. The other formats have the items in the main result.
+    pub(crate) fn section<T: Item>(self, items: &[T]) -> Result<(), Failure> {
+        if self.format != Format::Table || items.is_empty() {
+            return Ok(());
+        }
+        line("")?;
+        self.table(items)
     }
 
     /// Prints one item. The table format uses one line per field.
@@ -115,14 +152,7 @@ impl Output {
                     line(&format!("{:width$}  {cell}", column.to_lowercase()))
                 })
             }
-            Format::Json => {
-                let kind = T::KIND.to_owned();
-                line(&pretty(&Document {
-                    api_version: API_VERSION,
-                    kind,
-                    content: Content::One(item),
-                })?)
-            }
+            Format::Json => document(T::KIND, item),
             Format::Jsonl => line(&compact(item)?),
             Format::Name => line(&item.name()),
         }
@@ -132,11 +162,7 @@ impl Output {
     pub(crate) fn done(self) -> Result<(), Failure> {
         match self.format {
             Format::Table | Format::Name => Ok(()),
-            Format::Json => line(&pretty(&Document {
-                api_version: API_VERSION,
-                kind: "Done".to_owned(),
-                content: Content::One(&Done {}),
-            })?),
+            Format::Json => document("Done", Done {}),
             Format::Jsonl => line(&compact(&Done {})?),
         }
     }
@@ -167,8 +193,9 @@ pub(crate) fn escaped(text: &str) -> String {
     if text.contains(is_unsafe) { text.chars().map(escape).collect() } else { text.to_owned() }
 }
 
-fn pretty<T: Serialize>(value: &T) -> Result<String, Failure> {
-    Ok(serde_json::to_string_pretty(value).map_err(anyhow::Error::from)?)
+fn document(kind: &str, content: impl Serialize) -> Result<(), Failure> {
+    let document = Document { api_version: API_VERSION, kind, content };
+    line(&serde_json::to_string_pretty(&document).map_err(anyhow::Error::from)?)
 }
 
 fn compact<T: Serialize>(value: &T) -> Result<String, Failure> {

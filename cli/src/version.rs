@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use serde::Serialize;
 
-use crate::output::{Item, Sizes};
+use crate::output::item;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -34,15 +34,9 @@ impl Version {
     }
 }
 
-impl Item for Version {
-    const KIND: &'static str = "Version";
-    const COLUMNS: &'static [&'static str] = &["TIDEWATER", "COMMIT"];
-
-    fn name(&self) -> String {
-        self.version.to_owned()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.version.to_owned(), self.commit.to_owned()]
-    }
+item! {
+    "Version" for Version, |self, _|
+    name: self.version;
+    "TIDEWATER" => self.version,
+    "COMMIT" => self.commit,
 }

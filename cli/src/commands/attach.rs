@@ -9,7 +9,7 @@ use super::{node::TopologyView, volume};
 use crate::{
     commands::Context,
     failure::Failure,
-    output::{Item, Sizes, time},
+    output::{item, time},
     units::Span,
 };
 
@@ -168,42 +168,21 @@ impl AttachmentView {
     }
 }
 
-impl Item for AttachmentView {
-    const KIND: &'static str = "Attachment";
-    const COLUMNS: &'static [&'static str] = &[
-        "SESSION",
-        "VOLUME",
-        "MODE",
-        "HOLDER",
-        "HOST",
-        "LOCATION",
-        "TOKEN",
-        "READY",
-        "CREATED",
-        "HEARTBEAT",
-        "HANDOVER",
-    ];
-
-    fn name(&self) -> String {
-        self.session.to_string()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let is_incoming = self.handover == INCOMING;
-        let unready = if is_incoming { INCOMING } else { "fencing" };
-        let is_source = !is_incoming && !self.handover_to.is_empty();
-        vec![
-            self.session.to_string(),
-            self.volume.clone(),
-            self.mode.to_owned(),
-            self.holder(),
-            self.host.clone(),
-            self.topology.text(),
-            self.token.to_string(),
-            if self.ready { "yes" } else { unready }.to_owned(),
-            self.created.clone(),
-            self.heartbeat_age_seconds.map_or_else(|| "none".to_owned(), |age| format!("{age}s")),
-            if is_source { format!("to {}", self.handover_to) } else { "-".to_owned() },
-        ]
-    }
+item! {
+    "Attachment" for AttachmentView, |self, _|
+    name: self.session;
+    let is_incoming = self.handover == INCOMING;
+    let unready = if is_incoming { INCOMING } else { "fencing" };
+    let is_source = !is_incoming && !self.handover_to.is_empty();
+    "SESSION" => self.session,
+    "VOLUME" => self.volume,
+    "MODE" => self.mode,
+    "HOLDER" => self.holder(),
+    "HOST" => self.host,
+    "LOCATION" => self.topology.text(),
+    "TOKEN" => self.token,
+    "READY" => if self.ready { "yes" } else { unready },
+    "CREATED" => self.created,
+    "HEARTBEAT" => self.heartbeat_age_seconds.map_or_else(|| "none".to_owned(), |age| format!("{age}s")),
+    "HANDOVER" => if is_source { format!("to {}", self.handover_to) } else { "-".to_owned() },
 }

@@ -15,7 +15,7 @@ use super::{ServerArg, maintenance, upgrade};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
-    output::{Item, Sizes},
+    output::item,
     units::ByteSize,
 };
 
@@ -190,17 +190,11 @@ struct InitView {
     segment_bytes: u64,
 }
 
-impl Item for InitView {
-    const KIND: &'static str = "Cluster";
-    const COLUMNS: &'static [&'static str] = &["CLUSTER", "SEGMENT"];
-
-    fn name(&self) -> String {
-        self.cluster.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![self.cluster.clone(), sizes.show(self.segment_bytes)]
-    }
+item! {
+    "Cluster" for InitView, |self, sizes|
+    name: self.cluster;
+    "CLUSTER" => self.cluster,
+    "SEGMENT" => sizes.show(self.segment_bytes),
 }
 
 #[derive(Serialize)]
@@ -257,37 +251,18 @@ impl From<&rpc::StatusReply> for Info {
     }
 }
 
-impl Item for Info {
-    const KIND: &'static str = "Cluster";
-    const COLUMNS: &'static [&'static str] = &[
-        "CLUSTER",
-        "SEGMENT",
-        "LEADER",
-        "ADDRESS",
-        "TERM",
-        "APPLIED",
-        "MEMBERS",
-        "STATE-HASH",
-        "RESTORE",
-    ];
-
-    fn name(&self) -> String {
-        self.cluster.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![
-            self.cluster.clone(),
-            sizes.show(self.segment_bytes),
-            self.leader.map_or_else(|| "none".to_owned(), |id| format!("m{id}")),
-            self.leader_address.clone(),
-            self.term.to_string(),
-            self.applied.to_string(),
-            self.members.to_string(),
-            self.state_hash.clone(),
-            self.restore.as_ref().map_or_else(|| "none".to_owned(), Restore::text),
-        ]
-    }
+item! {
+    "Cluster" for Info, |self, sizes|
+    name: self.cluster;
+    "CLUSTER" => self.cluster,
+    "SEGMENT" => sizes.show(self.segment_bytes),
+    "LEADER" => self.leader.map_or_else(|| "none".to_owned(), |id| format!("m{id}")),
+    "ADDRESS" => self.leader_address,
+    "TERM" => self.term,
+    "APPLIED" => self.applied,
+    "MEMBERS" => self.members,
+    "STATE-HASH" => self.state_hash,
+    "RESTORE" => self.restore.as_ref().map_or_else(|| "none".to_owned(), Restore::text),
 }
 
 #[derive(Serialize)]
@@ -307,26 +282,16 @@ impl From<&rpc::MetaNode> for MemberView {
     }
 }
 
-impl Item for MemberView {
-    const KIND: &'static str = "Member";
-    const COLUMNS: &'static [&'static str] = &["ID", "ADDRESS", "ROLE", "MATCHED"];
-
-    fn name(&self) -> String {
-        self.id.to_string()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let role = match (self.leader, self.voter) {
-            (true, _) => "leader",
-            (false, true) => "voter",
-            (false, false) => "learner",
-        };
-        vec![
-            format!("m{}", self.id),
-            self.address.clone(),
-            role.to_owned(),
-            // Only the leader tracks replication progress.
-            if self.matched == 0 { "-".to_owned() } else { self.matched.to_string() },
-        ]
-    }
+item! {
+    "Member" for MemberView, |self, _|
+    name: self.id;
+    "ID" => format!("m{}", self.id),
+    "ADDRESS" => self.address,
+    "ROLE" => match (self.leader, self.voter) {
+        (true, _) => "leader",
+        (false, true) => "voter",
+        (false, false) => "learner",
+    },
+    // Only the leader tracks replication progress.
+    "MATCHED" => if self.matched == 0 { "-".to_owned() } else { self.matched.to_string() },
 }

@@ -15,7 +15,7 @@ use tidewater_proto::{ids::Position, units::counted};
 use super::{debug_meta, debug_rebuild};
 use crate::{
     failure::{Code, Failure},
-    output::{Format, Item, Output, Sizes, line},
+    output::{Output, item},
 };
 
 #[derive(Debug, Subcommand)]
@@ -90,23 +90,12 @@ fn verify_store(output: Output, dir: &Path, devices: Devices) -> Result<(), Fail
     let report = store.verify();
     let shown = StoreReport::new(dir, server, cluster, &report);
     output.one(&shown)?;
-    if output.format == Format::Table {
-        table(output, &shown.copies)?;
-        table(output, &shown.first_findings)?;
-    }
+    output.section(&shown.copies)?;
+    output.section(&shown.first_findings)?;
     match shown.findings {
         0 => Ok(()),
         count => Err(Failure::new(Code::Unhealthy, counted(count, "finding"))),
     }
-}
-
-/// Prints a blank line and a table, unless `items` is empty.
-pub(super) fn table<T: Item>(output: Output, items: &[T]) -> Result<(), Failure> {
-    if items.is_empty() {
-        return Ok(());
-    }
-    line("")?;
-    output.list(items)
 }
 
 fn open(dir: &Path, devices: Devices) -> Result<Offline, Failure> {
@@ -257,33 +246,21 @@ impl std::fmt::Display for PositionView {
     }
 }
 
-impl Item for StoreReport {
-    const KIND: &'static str = "StoreReport";
-    const COLUMNS: &'static [&'static str] = &[
-        "FOLDER", "SERVER", "CLUSTER", "DEVICES", "JOURNALS", "COPIES", "BLOCKS", "PENDING",
-        "FINDINGS",
-    ];
-
-    fn name(&self) -> String {
-        self.directory.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let device = |d: &Device| format!("{}: {} of {} slots", d.name, d.used, d.slots);
-        let devices: Vec<_> = self.devices.iter().map(device).collect();
-        let journals: Vec<_> = self.journals.iter().map(ToString::to_string).collect();
-        vec![
-            self.directory.clone(),
-            format!("s{}", self.server),
-            self.cluster.clone(),
-            devices.join(", "),
-            journals.join(", "),
-            self.copies.len().to_string(),
-            self.blocks.to_string(),
-            self.blocks_pending.to_string(),
-            self.findings.to_string(),
-        ]
-    }
+item! {
+    "StoreReport" for StoreReport, |self, _|
+    name: self.directory;
+    let device = |d: &Device| format!("{}: {} of {} slots", d.name, d.used, d.slots);
+    let devices = self.devices.iter().map(device).collect::<Vec<_>>();
+    let journals = self.journals.iter().map(ToString::to_string).collect::<Vec<_>>();
+    "FOLDER" => self.directory,
+    "SERVER" => format!("s{}", self.server),
+    "CLUSTER" => self.cluster,
+    "DEVICES" => devices.join(", "),
+    "JOURNALS" => journals.join(", "),
+    "COPIES" => self.copies.len(),
+    "BLOCKS" => self.blocks,
+    "PENDING" => self.blocks_pending,
+    "FINDINGS" => self.findings,
 }
 
 impl std::fmt::Display for Journal {
@@ -296,40 +273,24 @@ impl std::fmt::Display for Journal {
     }
 }
 
-impl Item for ReplicaView {
-    const KIND: &'static str = "Copy";
-    const COLUMNS: &'static [&'static str] =
-        &["COPY", "SEGMENT", "STATE", "EPOCH", "TOKEN", "BASE", "COMMIT", "LAST", "CHUNKS", "BAD"];
-
-    fn name(&self) -> String {
-        format!("c{}", self.replica)
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![
-            self.name(),
-            format!("v{}.{}", self.volume, self.segment),
-            self.state.to_owned(),
-            format!("e{}", self.epoch),
-            self.token.to_string(),
-            self.base.to_string(),
-            format!("#{}", self.commit),
-            self.last.to_string(),
-            self.chunks.to_string(),
-            self.bad_blocks.to_string(),
-        ]
-    }
+item! {
+    "Copy" for ReplicaView, |self, _|
+    name: format!("c{}", self.replica);
+    "COPY" => self.name(),
+    "SEGMENT" => format!("v{}.{}", self.volume, self.segment),
+    "STATE" => self.state,
+    "EPOCH" => format!("e{}", self.epoch),
+    "TOKEN" => self.token,
+    "BASE" => self.base,
+    "COMMIT" => format!("#{}", self.commit),
+    "LAST" => self.last,
+    "CHUNKS" => self.chunks,
+    "BAD" => self.bad_blocks,
 }
 
-impl Item for FindingView {
-    const KIND: &'static str = "Finding";
-    const COLUMNS: &'static [&'static str] = &["CODE", "MESSAGE"];
-
-    fn name(&self) -> String {
-        self.code.to_owned()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.code.to_owned(), self.message.clone()]
-    }
+item! {
+    "Finding" for FindingView, |self, _|
+    name: self.code;
+    "CODE" => self.code,
+    "MESSAGE" => self.message,
 }

@@ -7,10 +7,10 @@ use tidewater_meta::{NodeFinding, NodeSeen, verify_node};
 
 use tidewater_proto::units::counted;
 
-use super::debug::{FindingView, table};
+use super::debug::FindingView;
 use crate::{
     failure::{Code, Failure},
-    output::{Format, Item, Output, Sizes},
+    output::{Output, item},
 };
 
 pub(super) fn run(output: Output, dir: &Path) -> Result<(), Failure> {
@@ -21,9 +21,7 @@ pub(super) fn run(output: Output, dir: &Path) -> Result<(), Failure> {
     }
     let shown = NodeReport::new(dir, &verify_node(dir)?);
     output.one(&shown)?;
-    if output.format == Format::Table {
-        table(output, &shown.first_findings)?;
-    }
+    output.section(&shown.first_findings)?;
     match shown.findings {
         0 => Ok(()),
         count => Err(Failure::new(Code::Unhealthy, counted(count, "finding"))),
@@ -70,35 +68,16 @@ impl NodeReport {
     }
 }
 
-impl Item for NodeReport {
-    const KIND: &'static str = "NodeReport";
-    const COLUMNS: &'static [&'static str] = &[
-        "FOLDER",
-        "NODE",
-        "CLUSTER",
-        "APPLIED",
-        "LAST ENTRY",
-        "ENTRIES",
-        "ROWS",
-        "STATE",
-        "FINDINGS",
-    ];
-
-    fn name(&self) -> String {
-        self.directory.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![
-            self.directory.clone(),
-            self.node.to_string(),
-            self.cluster.clone().unwrap_or_default(),
-            self.applied.to_string(),
-            self.last_entry.to_string(),
-            self.entries.to_string(),
-            self.rows.to_string(),
-            self.state_hash.clone(),
-            self.findings.to_string(),
-        ]
-    }
+item! {
+    "NodeReport" for NodeReport, |self, _|
+    name: self.directory;
+    "FOLDER" => self.directory,
+    "NODE" => self.node,
+    "CLUSTER" => self.cluster.clone().unwrap_or_default(),
+    "APPLIED" => self.applied,
+    "LAST ENTRY" => self.last_entry,
+    "ENTRIES" => self.entries,
+    "ROWS" => self.rows,
+    "STATE" => self.state_hash,
+    "FINDINGS" => self.findings,
 }

@@ -11,10 +11,10 @@ use tidewater_chunkserver::store::verify::{CopySeen, CopyState, FINDINGS_MAX, Of
 use tidewater_meta::{CopyLeft, Remains, VolumeLeft, write_image};
 use tidewater_proto::{ids::ServerId, record::Durability, units::counted};
 
-use super::debug::{FindingView, table};
+use super::debug::FindingView;
 use crate::{
     failure::{Code, Failure},
-    output::{Format, Item, Output, Sizes},
+    output::{Output, item},
 };
 
 /// Explains the defaults used for settings that chunkservers do not store.
@@ -47,10 +47,8 @@ pub(super) fn run(
         first_findings: findings.first,
     };
     output.one(&rebuilt)?;
-    if output.format == Format::Table {
-        table(output, &rebuilt.volumes)?;
-        table(output, &rebuilt.first_findings)?;
-    }
+    output.section(&rebuilt.volumes)?;
+    output.section(&rebuilt.first_findings)?;
     if !output.format.is_json() {
         eprintln!("{NOTE}");
     }
@@ -197,45 +195,25 @@ impl From<&VolumeLeft> for Volume {
     }
 }
 
-impl Item for Rebuilt {
-    const KIND: &'static str = "RebuiltTable";
-    const COLUMNS: &'static [&'static str] =
-        &["BACKUP", "CLUSTER", "SEGMENT", "SERVERS", "VOLUMES", "FINDINGS"];
-
-    fn name(&self) -> String {
-        self.backup.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let server = |s: &Source| format!("s{}: {}", s.server, counted(s.copies, "replica"));
-        vec![
-            self.backup.clone(),
-            self.cluster.clone(),
-            sizes.show(self.segment_bytes),
-            self.servers.iter().map(server).collect::<Vec<_>>().join(", "),
-            self.volumes.len().to_string(),
-            self.findings.to_string(),
-        ]
-    }
+item! {
+    "RebuiltTable" for Rebuilt, |self, sizes|
+    name: self.backup;
+    let server = |s: &Source| format!("s{}: {}", s.server, counted(s.copies, "replica"));
+    "BACKUP" => self.backup,
+    "CLUSTER" => self.cluster,
+    "SEGMENT" => sizes.show(self.segment_bytes),
+    "SERVERS" => self.servers.iter().map(server).collect::<Vec<_>>().join(", "),
+    "VOLUMES" => self.volumes.len(),
+    "FINDINGS" => self.findings,
 }
 
-impl Item for Volume {
-    const KIND: &'static str = "RebuiltVolume";
-    const COLUMNS: &'static [&'static str] =
-        &["NAME", "SIZE", "REPLICAS", "DURABILITY", "SEGMENTS", "LOST"];
-
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            sizes.show(self.size_bytes),
-            self.replicas.to_string(),
-            self.durability.to_owned(),
-            self.segments.to_string(),
-            self.lost.to_string(),
-        ]
-    }
+item! {
+    "RebuiltVolume" for Volume, |self, sizes|
+    name: self.name;
+    "NAME" => self.name,
+    "SIZE" => sizes.show(self.size_bytes),
+    "REPLICAS" => self.replicas,
+    "DURABILITY" => self.durability,
+    "SEGMENTS" => self.segments,
+    "LOST" => self.lost,
 }

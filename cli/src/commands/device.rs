@@ -15,7 +15,7 @@ use super::{
 use crate::{
     failure::{Code, Failure},
     helper,
-    output::{Item, Sizes},
+    output::item,
 };
 
 #[derive(Debug, Subcommand)]
@@ -85,27 +85,17 @@ fn shown(path: Option<&Path>) -> String {
     path.map_or("-".to_owned(), |path| path.display().to_string())
 }
 
-impl Item for DeviceView {
-    const KIND: &'static str = "Device";
-    const COLUMNS: &'static [&'static str] =
-        &["DEVICE", "VOLUME", "DIRECTORY", "DRIVER", "ACCESS", "PID", "STATE"];
-
-    fn name(&self) -> String {
-        shown(self.device.as_deref())
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let reason = self.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
-        vec![
-            self.name(),
-            self.volume.clone(),
-            shown(self.directory.as_deref()),
-            format!("{:?}", self.driver).to_lowercase(),
-            if self.read_only { "ro" } else { "rw" }.to_owned(),
-            self.server_pid.map_or("-".to_owned(), |pid| pid.to_string()),
-            format!("{:?}", self.state).to_lowercase() + &reason,
-        ]
-    }
+item! {
+    "Device" for DeviceView, |self, _|
+    name: shown(self.device.as_deref());
+    let reason = self.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
+    "DEVICE" => self.name(),
+    "VOLUME" => self.volume,
+    "DIRECTORY" => shown(self.directory.as_deref()),
+    "DRIVER" => format!("{:?}", self.driver).to_lowercase(),
+    "ACCESS" => if self.read_only { "ro" } else { "rw" },
+    "PID" => self.server_pid.map_or("-".to_owned(), |pid| pid.to_string()),
+    "STATE" => format!("{:?}", self.state).to_lowercase() + &reason,
 }
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {

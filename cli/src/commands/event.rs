@@ -9,7 +9,7 @@ use tidewater_proto::rpc;
 use crate::{
     commands::Context,
     failure::Failure,
-    output::{Format, Item, Output, Sizes, time},
+    output::{Format, Output, item, time},
     units::Span,
 };
 
@@ -118,18 +118,14 @@ impl From<rpc::Event> for EventView {
     }
 }
 
-impl Item for EventView {
-    const KIND: &'static str = "Event";
-    const COLUMNS: &'static [&'static str] =
-        &["REVISION", "TIME", "KIND", "SUBJECT", "ACTOR", "REASON", "DETAIL"];
-
-    fn name(&self) -> String {
-        self.revision.to_string()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let Self { revision, time, kind, actor, reason, subject, detail } = self;
-        let texts = [time, kind, subject, actor, reason, detail];
-        std::iter::once(revision.to_string()).chain(texts.into_iter().cloned()).collect()
-    }
+item! {
+    "Event" for EventView, |self, _|
+    name: self.revision;
+    "REVISION" => self.revision,
+    "TIME" => self.time,
+    "KIND" => self.kind,
+    "SUBJECT" => self.subject,
+    "ACTOR" => self.actor,
+    "REASON" => self.reason,
+    "DETAIL" => self.detail,
 }

@@ -7,7 +7,7 @@ use crate::{
     commands::{ConfirmArgs, Context},
     failure::{Code, Failure},
     interrupt,
-    output::{Item, Sizes, time},
+    output::{item, time},
     progress::Progress,
 };
 
@@ -91,30 +91,18 @@ impl From<rpc::Job> for JobView {
     }
 }
 
-impl Item for JobView {
-    const KIND: &'static str = "Job";
-    const COLUMNS: &'static [&'static str] =
-        &["ID", "SUBJECT", "STATE", "PROGRESS", "RESERVED", "DETAIL"];
-
-    fn name(&self) -> String {
-        self.id.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let Self { done, total, unit, .. } = self;
-        let progress = match unit.as_str() {
-            _ if *total == 0 => "-".to_owned(),
-            "bytes" => format!("{} of {}", sizes.show(*done), sizes.show(*total)),
-            _ => format!("{done} of {total} {unit}"),
-        };
-        let detail = if self.detail.is_empty() { "-" } else { &self.detail };
-        vec![
-            self.name(),
-            self.subject.clone(),
-            self.state.clone(),
-            progress,
-            sizes.show(self.reserved_bytes),
-            detail.to_owned(),
-        ]
-    }
+item! {
+    "Job" for JobView, |self, sizes|
+    name: self.id;
+    let Self { done, total, unit, .. } = self;
+    "ID" => self.id,
+    "SUBJECT" => self.subject,
+    "STATE" => self.state,
+    "PROGRESS" => match unit.as_str() {
+        _ if *total == 0 => "-".to_owned(),
+        "bytes" => format!("{} of {}", sizes.show(*done), sizes.show(*total)),
+        _ => format!("{done} of {total} {unit}"),
+    },
+    "RESERVED" => sizes.show(self.reserved_bytes),
+    "DETAIL" => if self.detail.is_empty() { "-" } else { &self.detail },
 }

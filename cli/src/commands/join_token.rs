@@ -16,7 +16,7 @@ use tidewater_proto::{
 use super::{Context, cert::in_memory::Subject, cluster};
 use crate::{
     failure::{Code, Failure},
-    output::{self, Format, Item, Sizes},
+    output::{self, Format, item},
     units::Span,
 };
 
@@ -209,19 +209,14 @@ impl From<rpc::JoinToken> for TokenView {
     }
 }
 
-impl Item for TokenView {
-    const KIND: &'static str = "JoinToken";
-    const COLUMNS: &'static [&'static str] =
-        &["ID", "NAME", "ROLE", "STATE", "EXPIRES", "FROM", "SERIAL"];
-
-    fn name(&self) -> String {
-        self.id.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let from = self.claimed_from.as_deref().unwrap_or("-");
-        let cells: [&str; 7] =
-            [&self.id, &self.name, &self.role, &self.state, &self.expires, from, &self.serial];
-        cells.map(str::to_owned).into()
-    }
+item! {
+    "JoinToken" for TokenView, |self, _|
+    name: self.id;
+    "ID" => self.id,
+    "NAME" => self.name,
+    "ROLE" => self.role,
+    "STATE" => self.state,
+    "EXPIRES" => self.expires,
+    "FROM" => self.claimed_from.as_deref().unwrap_or("-"),
+    "SERIAL" => self.serial,
 }

@@ -17,7 +17,7 @@ use tidewater_proto::rpc;
 use super::Context;
 use crate::{
     failure::{Code, Failure},
-    output::{Item, Sizes},
+    output::item,
 };
 
 /// Timeout for a call to one meta node.
@@ -106,15 +106,9 @@ struct BackupView {
     size_bytes: u64,
 }
 
-impl Item for BackupView {
-    const KIND: &'static str = "MetadataBackup";
-    const COLUMNS: &'static [&'static str] = &["FILE", "SIZE"];
-
-    fn name(&self) -> String {
-        self.file.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![self.name(), sizes.show(self.size_bytes)]
-    }
+item! {
+    "MetadataBackup" for BackupView, |self, sizes|
+    name: self.file;
+    "FILE" => self.file,
+    "SIZE" => sizes.show(self.size_bytes),
 }

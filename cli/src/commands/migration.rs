@@ -5,16 +5,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::{Subcommand, ValueEnum};
+use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use tidewater_proto::rpc;
 
-use super::{ServerArg, segment::actor};
+use super::{ServerArg, segment::actor, tiering::TierArg};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
-    output::{Format, Item, Sizes, line, time},
+    output::{Format, item, line, or_dash, servers, time},
     units::Span,
 };
 
@@ -45,13 +45,6 @@ pub(crate) struct MigrateArgs {
     /// Check the request and print the plan, without changing anything
     #[arg(long)]
     dry_run: bool,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum TierArg {
-    Nvme,
-    Ssd,
-    Hdd,
 }
 
 /// An inclusive range of segment indexes, which may be open at the end.
@@ -104,16 +97,10 @@ pub(crate) struct Watched {
 }
 
 pub(crate) async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure> {
-    let tier = match args.to_tier {
-        None => rpc::Tier::Unspecified,
-        Some(TierArg::Nvme) => rpc::Tier::Nvme,
-        Some(TierArg::Ssd) => rpc::Tier::Ssd,
-        Some(TierArg::Hdd) => rpc::Tier::Hdd,
-    };
     let request = rpc::StartMigrationRequest {
         volume: args.volume,
         servers: args.to.iter().map(|server| server.0).collect(),
-        tier: tier.into(),
+        tier: TierArg::or_unspecified(args.to_tier).into(),
         first_segment: args.segments.map(|range| range.0),
         last_segment: args.segments.and_then(|range| range.1),
         probation_ms: args.probation.map(|span| span.0.as_millis().try_into().unwrap_or(u64::MAX)),
@@ -210,10 +197,6 @@ fn state_of(state: &str, paused: bool) -> String {
     if paused { format!("{state} (paused)") } else { state.to_owned() }
 }
 
-fn servers(ids: &[u64]) -> String {
-    ids.iter().map(|id| format!("s{id}")).collect::<Vec<_>>().join(",")
-}
-
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct View {
@@ -223,10 +206,8 @@ struct View {
     reason: String,
     decision: Option<u64>,
     paused: bool,
-    started: String,
-    ended: Option<String>,
-    started_ms: u64,
-    ended_ms: Option<u64>,
+    #[serde(flatten)]
+    times: TimesView,
     probation_ms: u64,
     detail: String,
     sources: Vec<u64>,
@@ -239,6 +220,15 @@ struct View {
     progress_percent: Option<u32>,
     transitions: Vec<TransitionView>,
     segments: Vec<SegmentView>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TimesView {
+    started: String,
+    ended: Option<String>,
+    started_ms: u64,
+    ended_ms: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -275,10 +265,12 @@ impl From<rpc::Migration> for View {
             reason: m.reason,
             decision: m.decision,
             paused: m.paused,
-            started: time(m.started_ms),
-            ended: m.ended_ms.map(time),
-            started_ms: m.started_ms,
-            ended_ms: m.ended_ms,
+            times: TimesView {
+                started: time(m.started_ms),
+                ended: m.ended_ms.map(time),
+                started_ms: m.started_ms,
+                ended_ms: m.ended_ms,
+            },
             probation_ms: m.probation_ms,
             detail: m.detail,
             sources: m.sources,
@@ -299,48 +291,20 @@ impl From<rpc::Migration> for View {
     }
 }
 
-impl Item for View {
-    const KIND: &'static str = "Migration";
-    const COLUMNS: &'static [&'static str] = &[
-        "ID", "VOLUME", "STATE", "PROGRESS", "REASON", "FROM", "TO", "SIZE", "STARTED", "ENDED",
-        "DETAIL",
-    ];
-
-    fn name(&self) -> String {
-        self.id.to_string()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let cells = [
-            self.name(),
-            self.volume.clone(),
-            state_of(&self.state, self.paused),
-            self.progress_percent.map(|percent| format!("{percent}%")).unwrap_or_default(),
-            self.reason.clone(),
-            servers(&self.sources),
-            servers(&self.destinations),
-            sizes.show(self.bytes),
-            self.started.clone(),
-            self.ended.clone().unwrap_or_default(),
-            self.detail.clone(),
-        ];
-        cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).into()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn segment_ranges_are_inclusive_and_may_be_open() {
-        assert_eq!("7".parse(), Ok(SegmentRange(7, Some(7))));
-        assert_eq!(" 0 - 15 ".parse(), Ok(SegmentRange(0, Some(15))));
-        assert_eq!("16-".parse(), Ok(SegmentRange(16, None)));
-        for bad in ["", "-", "-3", "5-4", "1-2-3", "x", "4294967296"] {
-            assert!(bad.parse::<SegmentRange>().is_err(), "{bad:?}");
-        }
-    }
+item! {
+    "Migration" for View, |self, sizes|
+    name: self.id;
+    "ID" => self.id,
+    "VOLUME" => or_dash(Some(&self.volume)),
+    "STATE" => or_dash(Some(state_of(&self.state, self.paused))),
+    "PROGRESS" => or_dash(self.progress_percent.map(|percent| format!("{percent}%"))),
+    "REASON" => or_dash(Some(&self.reason)),
+    "FROM" => or_dash(Some(servers(&self.sources))),
+    "TO" => or_dash(Some(servers(&self.destinations))),
+    "SIZE" => sizes.show(self.bytes),
+    "STARTED" => self.times.started,
+    "ENDED" => or_dash(self.times.ended.as_ref()),
+    "DETAIL" => or_dash(Some(&self.detail)),
 }
 
 /// Where a volume is pinned. Both fields are empty after a move of only some segments.
@@ -360,11 +324,25 @@ impl From<&rpc::VolumePin> for PinView {
 
 impl std::fmt::Display for PinView {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let servers: Vec<_> = self.servers.iter().map(|id| format!("s{id}")).collect();
         match &self.tier {
             Some(tier) => write!(f, "to tier {tier}"),
-            None if servers.is_empty() => f.write_str("in place"),
-            None => write!(f, "to {}", servers.join(",")),
+            None if self.servers.is_empty() => f.write_str("in place"),
+            None => write!(f, "to {}", servers(&self.servers)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn segment_ranges_are_inclusive_and_may_be_open() {
+        assert_eq!("7".parse(), Ok(SegmentRange(7, Some(7))));
+        assert_eq!(" 0 - 15 ".parse(), Ok(SegmentRange(0, Some(15))));
+        assert_eq!("16-".parse(), Ok(SegmentRange(16, None)));
+        for bad in ["", "-", "-3", "5-4", "1-2-3", "x", "4294967296"] {
+            assert!(bad.parse::<SegmentRange>().is_err(), "{bad:?}");
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::{
     commands::Context,
     failure::{Code, Failure},
     helper,
-    output::{Item, Sizes},
+    output::item,
 };
 
 /// Marks the server, which reports success on the socket that is its standard input.
@@ -139,19 +139,14 @@ struct MountView {
     pid: u32,
 }
 
-impl Item for MountView {
-    const KIND: &'static str = "Mount";
-    const COLUMNS: &'static [&'static str] = &["VOLUME", "DIRECTORY", "DRIVER", "FORMATTED", "PID"];
-
-    fn name(&self) -> String {
-        self.directory.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let driver = format!("{:?}", self.driver).to_lowercase();
-        let formatted = if self.formatted { "yes" } else { "no" }.to_owned();
-        vec![self.volume.clone(), self.directory.clone(), driver, formatted, self.pid.to_string()]
-    }
+item! {
+    "Mount" for MountView, |self, _|
+    name: self.directory;
+    "VOLUME" => self.volume,
+    "DIRECTORY" => self.directory,
+    "DRIVER" => format!("{:?}", self.driver).to_lowercase(),
+    "FORMATTED" => if self.formatted { "yes" } else { "no" },
+    "PID" => self.pid,
 }
 
 pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Failure> {

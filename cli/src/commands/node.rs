@@ -8,7 +8,7 @@ use super::ServerArg;
 use crate::{
     commands::Context,
     failure::{Code, Failure},
-    output::{Item, Sizes},
+    output::item,
 };
 
 #[derive(Debug, Subcommand)]
@@ -186,48 +186,27 @@ impl From<&rpc::Device> for DeviceView {
     }
 }
 
-impl Item for NodeView {
-    const KIND: &'static str = "Node";
-    const COLUMNS: &'static [&'static str] = &[
-        "ID",
-        "STATE",
-        "ADDRESS",
-        "LOCATION",
-        "SEGMENTS",
-        "PRIMARIES",
-        "USED",
-        "CAPACITY",
-        "DEVICES",
-        "FRAGMENTS",
+item! {
+    "Node" for NodeView, |self, sizes|
+    name: format!("s{}", self.id);
+    let marks = [
+        (self.cordoned && !self.draining, "cordoned"),
+        (self.draining, "draining"),
+        (self.slow, "slow"),
     ];
-
-    fn name(&self) -> String {
-        format!("s{}", self.id)
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let marks = [
-            (self.cordoned && !self.draining, "cordoned"),
-            (self.draining, "draining"),
-            (self.slow, "slow"),
-        ];
-        let marks = marks.iter().filter(|(is, _)| *is).map(|(_, mark)| *mark);
-        let state = std::iter::once(self.state).chain(marks).collect::<Vec<_>>().join(",");
-        let devices = self.devices.iter().map(|d| {
-            let failed = if d.failed { " failed" } else { "" };
-            format!("{}:{}{failed}", d.name, d.tier)
-        });
-        vec![
-            self.name(),
-            state,
-            self.control.clone(),
-            self.topology.text(),
-            self.segments.to_string(),
-            self.primaries.to_string(),
-            sizes.show(self.devices.iter().map(|d| d.used_bytes).sum()),
-            sizes.show(self.devices.iter().map(|d| d.capacity_bytes).sum()),
-            devices.collect::<Vec<_>>().join(","),
-            self.fragments.to_string(),
-        ]
-    }
+    let marks = marks.iter().filter(|(is, _)| *is).map(|(_, mark)| *mark);
+    let devices = self.devices.iter().map(|d| {
+        let failed = if d.failed { " failed" } else { "" };
+        format!("{}:{}{failed}", d.name, d.tier)
+    });
+    "ID" => self.name(),
+    "STATE" => std::iter::once(self.state).chain(marks).collect::<Vec<_>>().join(","),
+    "ADDRESS" => self.control,
+    "LOCATION" => self.topology.text(),
+    "SEGMENTS" => self.segments,
+    "PRIMARIES" => self.primaries,
+    "USED" => sizes.show(self.devices.iter().map(|d| d.used_bytes).sum()),
+    "CAPACITY" => sizes.show(self.devices.iter().map(|d| d.capacity_bytes).sum()),
+    "DEVICES" => devices.collect::<Vec<_>>().join(","),
+    "FRAGMENTS" => self.fragments,
 }

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     commands::Context,
     failure::{Code, Failure},
-    output::{Item, Sizes, time},
+    output::{Item, item, time},
 };
 
 #[derive(Debug, Subcommand)]
@@ -146,22 +146,18 @@ impl ProgramView {
     }
 }
 
-impl Item for ProgramView {
-    const KIND: &'static str = "Program";
-    const COLUMNS: &'static [&'static str] =
-        &["NAME", "INSTANCES", "ATTACHED", "CREATED", "PHASE", "ACTIVE", "STANDBYS", "STATUS"];
-
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let instances = self.instances.iter().map(|i| at(&i.id, &i.topology.to_string()));
-        let attached = self.attachments.iter().map(|a| at(a.volume(), &a.location()));
-        let (instances, attached) = (listed(instances), listed(attached));
-        let cells = [self.name.clone(), instances, attached, self.created.clone()];
-        cells.into_iter().chain(SupervisedView::summary(self.failover.as_ref())).collect()
-    }
+item! {
+    "Program" for ProgramView, |self, _|
+    name: self.name;
+    let [phase, active, standbys, status] = SupervisedView::summary(self.failover.as_ref());
+    "NAME" => self.name,
+    "INSTANCES" => listed(self.instances.iter().map(|i| at(&i.id, &i.topology.to_string()))),
+    "ATTACHED" => listed(self.attachments.iter().map(|a| at(a.volume(), &a.location()))),
+    "CREATED" => self.created,
+    "PHASE" => phase,
+    "ACTIVE" => active,
+    "STANDBYS" => standbys,
+    "STATUS" => status,
 }
 
 /// Formats "1@r1/z1/k1/h1", omitting an unknown location.

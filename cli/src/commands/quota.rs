@@ -7,7 +7,7 @@ use tidewater_proto::rpc;
 use crate::{
     commands::Context,
     failure::{Code, Failure},
-    output::{Item, Sizes},
+    output::item,
     units::ByteSize,
 };
 
@@ -112,25 +112,15 @@ impl QuotaView {
     }
 }
 
-impl Item for QuotaView {
-    const KIND: &'static str = "Quota";
-    const COLUMNS: &'static [&'static str] =
-        &["PREFIX", "VOLUMES", "PROVISIONED", "LIMIT", "USE", "OVERCOMMIT"];
-
-    fn name(&self) -> String {
-        self.prefix.as_deref().unwrap_or("(cluster)").to_owned()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let percent =
-            (u128::from(self.provisioned_bytes) * 100).checked_div(self.limit_bytes.into());
-        vec![
-            self.name(),
-            self.volumes.to_string(),
-            sizes.show(self.provisioned_bytes),
-            sizes.show(self.limit_bytes),
-            percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%")),
-            self.overcommit.map_or_else(|| "-".to_owned(), |factor| factor.to_string()),
-        ]
-    }
+item! {
+    "Quota" for QuotaView, |self, sizes|
+    name: self.prefix.as_deref().unwrap_or("(cluster)");
+    let percent =
+        (u128::from(self.provisioned_bytes) * 100).checked_div(self.limit_bytes.into());
+    "PREFIX" => self.name(),
+    "VOLUMES" => self.volumes,
+    "PROVISIONED" => sizes.show(self.provisioned_bytes),
+    "LIMIT" => sizes.show(self.limit_bytes),
+    "USE" => percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%")),
+    "OVERCOMMIT" => self.overcommit.map_or_else(|| "-".to_owned(), |factor| factor.to_string()),
 }

@@ -8,7 +8,7 @@ use super::{ServerArg, volume};
 use crate::{
     commands::{ConfirmArgs, Context},
     failure::Failure,
-    output::{Item, Sizes},
+    output::item,
     server::host_name,
 };
 
@@ -161,29 +161,19 @@ impl From<&rpc::Segment> for SegmentView {
     }
 }
 
-impl Item for SegmentView {
-    const KIND: &'static str = "Segment";
-    const COLUMNS: &'static [&'static str] =
-        &["SEGMENT", "EPOCH", "TOKEN", "PRIMARY", "MEMBERS", "LEARNERS", "FORMER", "ACTIVE"];
-
-    fn name(&self) -> String {
-        format!("v{}.{}", self.volume, self.index)
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let servers = |copies: &[ReplicaView]| {
-            let names: Vec<_> = copies.iter().map(|c| format!("s{}", c.server)).collect();
-            if names.is_empty() { "-".to_owned() } else { names.join(",") }
-        };
-        vec![
-            self.name(),
-            self.epoch.to_string(),
-            self.token.to_string(),
-            format!("s{}", self.primary),
-            servers(&self.members),
-            servers(&self.learners),
-            servers(&self.former),
-            if self.active { "yes" } else { "no" }.to_owned(),
-        ]
-    }
+item! {
+    "Segment" for SegmentView, |self, _|
+    name: format!("v{}.{}", self.volume, self.index);
+    let servers = |copies: &[ReplicaView]| {
+        let names: Vec<_> = copies.iter().map(|c| format!("s{}", c.server)).collect();
+        if names.is_empty() { "-".to_owned() } else { names.join(",") }
+    };
+    "SEGMENT" => self.name(),
+    "EPOCH" => self.epoch,
+    "TOKEN" => self.token,
+    "PRIMARY" => format!("s{}", self.primary),
+    "MEMBERS" => servers(&self.members),
+    "LEARNERS" => servers(&self.learners),
+    "FORMER" => servers(&self.former),
+    "ACTIVE" => if self.active { "yes" } else { "no" },
 }

@@ -10,7 +10,7 @@ use tidewater_proto::rpc;
 use crate::{
     commands::{ConfirmArgs, Context, volume},
     failure::{Code, Failure},
-    output::{Item, Sizes, time},
+    output::{Item as _, item, time},
     progress::Progress,
     units::{ByteSize, Span},
 };
@@ -277,24 +277,14 @@ impl From<rpc::Snapshot> for SnapshotView {
     }
 }
 
-impl Item for SnapshotView {
-    const KIND: &'static str = "Snapshot";
-    const COLUMNS: &'static [&'static str] = &["NAME", "SIZE", "STATE", "CREATED", "CLONES"];
-
-    fn name(&self) -> String {
-        format!("{}@{}", self.volume, self.name)
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let clones = if self.clones.is_empty() { "-".to_owned() } else { self.clones.join(",") };
-        vec![
-            self.name(),
-            sizes.show(self.size_bytes),
-            self.state.into(),
-            self.created.clone(),
-            clones,
-        ]
-    }
+item! {
+    "Snapshot" for SnapshotView, |self, sizes|
+    name: format!("{}@{}", self.volume, self.name);
+    "NAME" => self.name(),
+    "SIZE" => sizes.show(self.size_bytes),
+    "STATE" => self.state,
+    "CREATED" => self.created,
+    "CLONES" => if self.clones.is_empty() { "-".to_owned() } else { self.clones.join(",") },
 }
 
 #[derive(Serialize)]
@@ -303,17 +293,11 @@ struct RangeView {
     bytes: u64,
 }
 
-impl Item for RangeView {
-    const KIND: &'static str = "ChangedRange";
-    const COLUMNS: &'static [&'static str] = &["OFFSET", "LENGTH"];
-
-    fn name(&self) -> String {
-        format!("{}+{}", self.offset, self.bytes)
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![self.offset.to_string(), sizes.show(self.bytes)]
-    }
+item! {
+    "ChangedRange" for RangeView, |self, sizes|
+    name: format!("{}+{}", self.offset, self.bytes);
+    "OFFSET" => self.offset,
+    "LENGTH" => sizes.show(self.bytes),
 }
 
 #[derive(Serialize)]
@@ -330,16 +314,10 @@ impl From<rpc::SnapshotSchedule> for ScheduleView {
     }
 }
 
-impl Item for ScheduleView {
-    const KIND: &'static str = "SnapshotSchedule";
-    const COLUMNS: &'static [&'static str] = &["VOLUME", "EVERY", "KEEP"];
-
-    fn name(&self) -> String {
-        self.volume.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let every = Span(Duration::from_millis(self.every_ms));
-        vec![self.name(), every.to_string(), self.keep.to_string()]
-    }
+item! {
+    "SnapshotSchedule" for ScheduleView, |self, _|
+    name: self.volume;
+    "VOLUME" => self.volume,
+    "EVERY" => Span(Duration::from_millis(self.every_ms)),
+    "KEEP" => self.keep,
 }

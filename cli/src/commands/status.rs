@@ -4,11 +4,7 @@ use serde::Serialize;
 use tidewater_proto::rpc;
 
 use super::{cluster, health, node};
-use crate::{
-    commands::Context,
-    failure::Failure,
-    output::{Item, Sizes},
-};
+use crate::{commands::Context, failure::Failure, output::item};
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let status = cluster::status(context).await?;
@@ -79,42 +75,31 @@ fn tiers(servers: &[rpc::Server]) -> Vec<TierView> {
     all.into_iter().filter(|tier| tier.capacity_bytes > 0).collect()
 }
 
-impl Item for Status {
-    const KIND: &'static str = "Status";
-    const COLUMNS: &'static [&'static str] =
-        &["CLUSTER", "HEALTH", "META", "SERVERS", "SPACE", "VOLUMES", "SEGMENTS"];
-
-    fn name(&self) -> String {
-        self.cluster.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let health = match self.findings {
-            0 => "OK".to_owned(),
-            1 => "1 finding: see `tidewater health`".to_owned(),
-            many => format!("{many} findings: see `tidewater health`"),
-        };
-        let leader = self.leader.map_or_else(|| "none".to_owned(), |id| format!("m{id}"));
-        let space = |t: &TierView| {
-            format!("{} {} of {}", t.tier, sizes.show(t.used_bytes), sizes.show(t.capacity_bytes))
-        };
-        vec![
-            self.cluster.clone(),
-            health,
-            format!(
-                "{} node{}, leader {leader}",
-                self.meta_nodes,
-                if self.meta_nodes == 1 { "" } else { "s" }
-            ),
-            format!("{} of {} up", self.servers_alive, self.servers),
-            self.tiers.iter().map(space).collect::<Vec<_>>().join(", "),
-            self.volumes.to_string(),
-            format!(
-                "{} placed, {} degraded, {} inactive",
-                self.segments, self.segments_degraded, self.segments_inactive
-            ),
-        ]
-    }
+item! {
+    "Status" for Status, |self, sizes|
+    name: self.cluster;
+    let leader = self.leader.map_or_else(|| "none".to_owned(), |id| format!("m{id}"));
+    let space = |t: &TierView| {
+        format!("{} {} of {}", t.tier, sizes.show(t.used_bytes), sizes.show(t.capacity_bytes))
+    };
+    "CLUSTER" => self.cluster,
+    "HEALTH" => match self.findings {
+        0 => "OK".to_owned(),
+        1 => "1 finding: see `tidewater health`".to_owned(),
+        many => format!("{many} findings: see `tidewater health`"),
+    },
+    "META" => format!(
+        "{} node{}, leader {leader}",
+        self.meta_nodes,
+        if self.meta_nodes == 1 { "" } else { "s" }
+    ),
+    "SERVERS" => format!("{} of {} up", self.servers_alive, self.servers),
+    "SPACE" => self.tiers.iter().map(space).collect::<Vec<_>>().join(", "),
+    "VOLUMES" => self.volumes,
+    "SEGMENTS" => format!(
+        "{} placed, {} degraded, {} inactive",
+        self.segments, self.segments_degraded, self.segments_inactive
+    ),
 }
 
 #[cfg(test)]

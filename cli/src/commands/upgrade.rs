@@ -7,7 +7,7 @@ use tidewater_proto::{feature_level::SUPPORTED, rpc};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
-    output::{Item, Sizes},
+    output::item,
 };
 
 #[derive(Debug, Subcommand)]
@@ -66,20 +66,15 @@ struct ServerView {
     supported_level: Option<u32>,
 }
 
-impl Item for UpgradeView {
-    const KIND: &'static str = "Upgrade";
-    const COLUMNS: &'static [&'static str] = &["STATE", "LEVEL", "SUPPORTED", "SERVERS"];
-
-    fn name(&self) -> String {
-        self.state.to_owned()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let server = |server: &ServerView| match server.supported_level {
-            Some(level) => format!("{}: {level}", server.name),
-            None => format!("{}: no answer", server.name),
-        };
-        let servers = self.servers.iter().map(server).collect::<Vec<_>>().join(", ");
-        vec![self.name(), self.level.to_string(), self.supported_level.to_string(), servers]
-    }
+item! {
+    "Upgrade" for UpgradeView, |self, _|
+    name: self.state;
+    let server = |server: &ServerView| match server.supported_level {
+        Some(level) => format!("{}: {level}", server.name),
+        None => format!("{}: no answer", server.name),
+    };
+    "STATE" => self.state,
+    "LEVEL" => self.level,
+    "SUPPORTED" => self.supported_level,
+    "SERVERS" => self.servers.iter().map(server).collect::<Vec<_>>().join(", "),
 }

@@ -145,29 +145,21 @@ impl MetaFile {
         config.heartbeat_ms = self.heartbeat_interval.map_or(config.heartbeat_ms, ms);
         config.election_min_ms = self.election_timeout_min.map_or(config.election_min_ms, ms);
         config.election_max_ms = self.election_timeout_max.map_or(config.election_max_ms, ms);
-        if let Some(span) = self.server_dead_after {
-            config.server_dead_after_ms = ms(span);
-        }
-        if let Some(span) = self.repair_delay {
-            config.repair_delay_ms = ms(span);
-        }
+        config.server_dead_after_ms =
+            self.server_dead_after.map_or(config.server_dead_after_ms, ms);
+        config.repair_delay_ms = self.repair_delay.map_or(config.repair_delay_ms, ms);
         config.place_by_load = self.place_by_load.unwrap_or(config.place_by_load);
         config.prefer_redundancy = self.prefer_redundancy.unwrap_or(config.prefer_redundancy);
-        if let Some(span) = self.slow_after {
-            config.slow_after_ms = ms(span);
-        }
+        config.slow_after_ms = self.slow_after.map_or(config.slow_after_ms, ms);
         if let Some(span) = self.slow_floor {
             config.slow_floor_us = span.0.as_micros() as u64;
         }
-        if let Some(span) = self.slow_hold {
-            config.slow_hold_ms = ms(span);
-        }
+        config.slow_hold_ms = self.slow_hold.map_or(config.slow_hold_ms, ms);
         if let Some(entries) = self.snapshot_entries {
             config.snapshot_entries = entries;
         }
-        if let Some(span) = self.snapshot_interval {
-            config.snapshot_interval_ms = ms(span);
-        }
+        config.snapshot_interval_ms =
+            self.snapshot_interval.map_or(config.snapshot_interval_ms, ms);
         Ok(config)
     }
 }

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tidewater_backup::{Backup, Pruned, Verified};
 
-use crate::output::{Item, Sizes, time};
+use crate::output::{item, time};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -43,21 +43,17 @@ impl From<Backup> for BackupView {
     }
 }
 
-impl Item for BackupView {
-    const KIND: &'static str = "Backup";
-    const COLUMNS: &'static [&'static str] =
-        &["ID", "VOLUME", "SNAPSHOT", "TAKEN", "SIZE", "DATA", "ADDED", "VOLUME ID"];
-
-    fn name(&self) -> String {
-        self.id.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let texts =
-            [&self.id, &self.volume, &self.snapshot, &self.snapshot_time].map(String::clone);
-        let bytes = [self.size_bytes, self.data_bytes, self.added_bytes].map(|b| sizes.show(b));
-        texts.into_iter().chain(bytes).chain([self.volume_id.to_string()]).collect()
-    }
+item! {
+    "Backup" for BackupView, |self, sizes|
+    name: self.id;
+    "ID" => self.id,
+    "VOLUME" => self.volume,
+    "SNAPSHOT" => self.snapshot,
+    "TAKEN" => self.snapshot_time,
+    "SIZE" => sizes.show(self.size_bytes),
+    "DATA" => sizes.show(self.data_bytes),
+    "ADDED" => sizes.show(self.added_bytes),
+    "VOLUME ID" => self.volume_id,
 }
 
 #[derive(Serialize)]
@@ -69,54 +65,30 @@ pub(super) struct RestoreView {
     pub(super) data_bytes: u64,
 }
 
-impl Item for RestoreView {
-    const KIND: &'static str = "BackupRestore";
-    const COLUMNS: &'static [&'static str] = &["BACKUP", "VOLUME", "SIZE", "DATA"];
-
-    fn name(&self) -> String {
-        self.volume.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![
-            self.backup.clone(),
-            self.name(),
-            sizes.show(self.size_bytes),
-            sizes.show(self.data_bytes),
-        ]
-    }
+item! {
+    "BackupRestore" for RestoreView, |self, sizes|
+    name: self.volume;
+    "BACKUP" => self.backup,
+    "VOLUME" => self.volume,
+    "SIZE" => sizes.show(self.size_bytes),
+    "DATA" => sizes.show(self.data_bytes),
 }
 
-impl Item for Verified {
-    const KIND: &'static str = "BackupVerification";
-    const COLUMNS: &'static [&'static str] = &["BACKUPS", "CHUNKS", "DAMAGED"];
-
-    fn name(&self) -> String {
-        self.damaged.iter().map(|damage| damage.object.as_str()).collect::<Vec<_>>().join("\n")
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        [self.backups, self.chunks, self.damaged.len()].map(|count| count.to_string()).into()
-    }
+item! {
+    "BackupVerification" for Verified, |self, _|
+    name: self.damaged.iter().map(|damage| damage.object.as_str()).collect::<Vec<_>>().join("\n");
+    "BACKUPS" => self.backups,
+    "CHUNKS" => self.chunks,
+    "DAMAGED" => self.damaged.len(),
 }
 
-impl Item for Pruned {
-    const KIND: &'static str = "BackupPrune";
-    const COLUMNS: &'static [&'static str] =
-        &["DRY RUN", "REMOVED BACKUPS", "KEPT BACKUPS", "REMOVED OBJECTS", "FREED"];
-
-    fn name(&self) -> String {
-        self.removed_backups.join("\n")
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let removed = self.removed_backups.join(", ");
-        vec![
-            if self.dry_run { "yes" } else { "no" }.to_owned(),
-            if removed.is_empty() { "-".to_owned() } else { removed },
-            self.kept_backups.to_string(),
-            self.removed_objects.to_string(),
-            sizes.show(self.freed_bytes),
-        ]
-    }
+item! {
+    "BackupPrune" for Pruned, |self, sizes|
+    name: self.removed_backups.join("\n");
+    let removed = self.removed_backups.join(", ");
+    "DRY RUN" => if self.dry_run { "yes" } else { "no" },
+    "REMOVED BACKUPS" => if removed.is_empty() { "-".to_owned() } else { removed },
+    "KEPT BACKUPS" => self.kept_backups,
+    "REMOVED OBJECTS" => self.removed_objects,
+    "FREED" => sizes.show(self.freed_bytes),
 }

@@ -12,7 +12,7 @@ use tidewater_proto::tls::{Identity, Role};
 use self::publish::Publisher;
 use crate::{
     failure::{Code, Failure},
-    output::{Item, Output, Sizes},
+    output::{Output, item},
     units::Span,
 };
 
@@ -194,17 +194,13 @@ fn identity(
     Ok(identity)
 }
 
-impl Item for Certificate {
-    const KIND: &'static str = "Certificate";
-    const COLUMNS: &'static [&'static str] =
-        &["NAME", "ROLE", "VOLUMES", "SERIAL", "EXPIRES", "STATE"];
-
-    fn name(&self) -> String {
-        self.serial.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let Self { name, role, volumes, serial, expires, state, .. } = self.clone();
-        vec![name, role.to_owned(), volumes.join(","), serial, expires, state.to_owned()]
-    }
+item! {
+    "Certificate" for Certificate, |self, _|
+    name: self.serial;
+    "NAME" => self.name,
+    "ROLE" => self.role,
+    "VOLUMES" => self.volumes.join(","),
+    "SERIAL" => self.serial,
+    "EXPIRES" => self.expires,
+    "STATE" => self.state,
 }

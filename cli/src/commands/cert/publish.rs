@@ -20,7 +20,7 @@ use tidewater_proto::{
 use crate::{
     args::check_endpoint,
     failure::{Code, Failure},
-    output::{Item, Sizes},
+    output::item,
 };
 
 /// The cluster to publish to.
@@ -130,15 +130,9 @@ impl Publisher<'_> {
     }
 }
 
-impl Item for Publication {
-    const KIND: &'static str = "Publication";
-    const COLUMNS: &'static [&'static str] = &["REVOKED", "ADDED"];
-
-    fn name(&self) -> String {
-        self.revoked.to_string()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.revoked.to_string(), self.added.to_string()]
-    }
+item! {
+    "Publication" for Publication, |self, _|
+    name: self.revoked;
+    "REVOKED" => self.revoked,
+    "ADDED" => self.added,
 }

@@ -51,30 +51,8 @@ pub(crate) struct RunArgs {
     /// Send client addresses to this TCP port in a PROXY protocol v2 header
     #[arg(long, value_name = "PORT")]
     proxy_protocol: Vec<String>,
-    /// Shell command that succeeds while the program is healthy
-    #[arg(long, value_name = "COMMAND")]
-    check: Option<String>,
-    /// Request that each worker of a TCP port must answer; \r, \n and \xNN are escapes
-    #[arg(long, value_name = "PORT=TEXT")]
-    tcp_probe: Vec<Named<Escaped>>,
-    /// Datagram that each worker of a UDP port must answer
-    #[arg(long, value_name = "PORT=TEXT")]
-    udp_probe: Vec<Named<Escaped>>,
-    /// Pause between checks, and between probes
-    #[arg(long, default_value = "500ms")]
-    check_interval: Span,
-    /// Time allowed for one check
-    #[arg(long, default_value = "3s")]
-    check_timeout: Span,
-    /// Time allowed for one probe
-    #[arg(long, default_value = "1s")]
-    probe_timeout: Span,
-    /// Kill the program after it has been unhealthy for this long
-    #[arg(long, default_value = "5s")]
-    unhealthy_after: Span,
-    /// Time allowed to become healthy, including recovery
-    #[arg(long, default_value = "10m")]
-    start_timeout: Span,
+    #[command(flatten)]
+    health: HealthFlags,
     /// Local restarts before a failover
     #[arg(long, default_value_t = 1)]
     restarts: u32,
@@ -104,17 +82,47 @@ pub(crate) struct RunArgs {
     command: Vec<String>,
 }
 
+#[derive(Debug, clap::Args)]
+struct HealthFlags {
+    /// Shell command that succeeds while the program is healthy
+    #[arg(long, value_name = "COMMAND")]
+    check: Option<String>,
+    /// Request that each worker of a TCP port must answer; \r, \n and \xNN are escapes
+    #[arg(long, value_name = "PORT=TEXT")]
+    tcp_probe: Vec<Named<Escaped>>,
+    /// Datagram that each worker of a UDP port must answer
+    #[arg(long, value_name = "PORT=TEXT")]
+    udp_probe: Vec<Named<Escaped>>,
+    /// Pause between checks, and between probes
+    #[arg(long, default_value = "500ms")]
+    check_interval: Span,
+    /// Time allowed for one check
+    #[arg(long, default_value = "3s")]
+    check_timeout: Span,
+    /// Time allowed for one probe
+    #[arg(long, default_value = "1s")]
+    probe_timeout: Span,
+    /// Kill the program after it has been unhealthy for this long
+    #[arg(long, default_value = "5s")]
+    unhealthy_after: Span,
+    /// Time allowed to become healthy, including recovery
+    #[arg(long, default_value = "10m")]
+    start_timeout: Span,
+}
+
 impl RunArgs {
     fn into_config(self, driver: Driver) -> Config {
         let mut config = Config::new(self.instance, self.command, self.mounting.options(driver));
+        let health = self.health;
         config.mounts = pairs(self.mount);
         (config.tcp, config.udp) = (pairs(self.tcp), pairs(self.udp));
-        (config.tcp_probes, config.udp_probes) = (pairs(self.tcp_probe), pairs(self.udp_probe));
+        (config.tcp_probes, config.udp_probes) = (pairs(health.tcp_probe), pairs(health.udp_probe));
         config.proxy_protocol = self.proxy_protocol;
-        (config.check, config.check_interval) = (self.check, self.check_interval.0);
-        (config.check_timeout, config.probe_timeout) = (self.check_timeout.0, self.probe_timeout.0);
+        (config.check, config.check_interval) = (health.check, health.check_interval.0);
+        (config.check_timeout, config.probe_timeout) =
+            (health.check_timeout.0, health.probe_timeout.0);
         (config.unhealthy_after, config.start_timeout) =
-            (self.unhealthy_after.0, self.start_timeout.0);
+            (health.unhealthy_after.0, health.start_timeout.0);
         (config.restarts, config.stop_signal) = (self.restarts, self.stop_signal as i32);
         config
     }

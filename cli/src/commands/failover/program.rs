@@ -13,7 +13,7 @@ use tidewater_proto::rpc::{self, ProgramAction, ProgramPhase};
 use crate::{
     commands::{Context, node::TopologyView},
     failure::{Code, Failure},
-    output::{Item, Sizes},
+    output::item,
     units::Span,
 };
 
@@ -305,19 +305,14 @@ impl SupervisedView {
     }
 }
 
-impl Item for SupervisedView {
-    const KIND: &'static str = "SupervisedProgram";
-    const COLUMNS: &'static [&'static str] =
-        &["NAME", "GENERATION", "PHASE", "ACTIVE", "STANDBYS", "STATUS"];
-
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        [self.name.clone(), self.generation.to_string()]
-            .into_iter()
-            .chain(Self::summary(Some(self)))
-            .collect()
-    }
+item! {
+    "SupervisedProgram" for SupervisedView, |self, _|
+    name: self.name;
+    let [phase, active, standbys, status] = Self::summary(Some(self));
+    "NAME" => self.name,
+    "GENERATION" => self.generation,
+    "PHASE" => phase,
+    "ACTIVE" => active,
+    "STANDBYS" => standbys,
+    "STATUS" => status,
 }

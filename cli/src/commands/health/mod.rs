@@ -11,7 +11,7 @@ use super::cluster;
 use crate::{
     commands::Context,
     failure::{Code, Failure},
-    output::{Format, Item, Sizes, line},
+    output::{Format, item, line},
 };
 
 /// Findings per code in a table. The other formats have all that the leader lists.
@@ -83,16 +83,11 @@ fn rows(groups: &[rpc::FindingGroup], format: Format) -> Vec<Finding> {
     rows
 }
 
-impl Item for Finding {
-    const KIND: &'static str = "Finding";
-    const COLUMNS: &'static [&'static str] = &["CODE", "SEVERITY", "SUBJECT", "MESSAGE"];
-
-    fn name(&self) -> String {
-        self.code.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let Self { code, severity, subject, message, .. } = self;
-        vec![code.clone(), (*severity).to_owned(), subject.clone(), message.clone()]
-    }
+item! {
+    "Finding" for Finding, |self, _|
+    name: self.code;
+    "CODE" => self.code,
+    "SEVERITY" => self.severity,
+    "SUBJECT" => self.subject,
+    "MESSAGE" => self.message,
 }

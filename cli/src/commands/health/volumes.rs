@@ -80,13 +80,7 @@ pub(in crate::commands) async fn show(
     if let Some(backup) = view.backup.as_ref().filter(|_| output.format == Format::Table) {
         line(&format!("\n{backup}"))?;
     }
-    match view.findings {
-        Some(findings) if output.format == Format::Table && !findings.is_empty() => {
-            line("")?;
-            output.list(&findings)
-        }
-        _ => Ok(()),
-    }
+    output.section(&view.findings.unwrap_or_default())
 }
 
 impl Item for View<'_> {

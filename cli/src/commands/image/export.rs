@@ -22,7 +22,7 @@ use crate::{
     },
     failure::Failure,
     interrupt,
-    output::{Item, Sizes},
+    output::item,
     progress::Progress,
 };
 
@@ -110,16 +110,12 @@ struct ExportView {
     data_bytes: u64,
 }
 
-impl Item for ExportView {
-    const KIND: &'static str = "VolumeExport";
-    const COLUMNS: &'static [&'static str] = &["SOURCE", "FILE", "FORMAT", "SIZE", "DATA"];
-
-    fn name(&self) -> String {
-        self.file.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let [size, data] = [self.size_bytes, self.data_bytes].map(|bytes| sizes.show(bytes));
-        vec![self.source.clone(), self.name(), self.format.to_owned(), size, data]
-    }
+item! {
+    "VolumeExport" for ExportView, |self, sizes|
+    name: self.file;
+    "SOURCE" => self.source,
+    "FILE" => self.file,
+    "FORMAT" => self.format,
+    "SIZE" => sizes.show(self.size_bytes),
+    "DATA" => sizes.show(self.data_bytes),
 }

@@ -3,11 +3,11 @@
 use serde::Serialize;
 use tidewater_proto::rpc;
 
-use super::{cell, percent, servers};
+use super::{cell, percent};
 use crate::{
     commands::{Context, segment::actor},
     failure::Failure,
-    output::{Item, Sizes, time},
+    output::{item, servers, time},
 };
 
 #[derive(Debug, clap::Subcommand)]
@@ -126,61 +126,35 @@ impl From<rpc::Decision> for View {
     }
 }
 
-impl Item for View {
-    const KIND: &'static str = "Decision";
-    const COLUMNS: &'static [&'static str] = &[
-        "ID",
-        "VOLUME",
-        "STATE",
-        "REASON",
-        "FROM",
-        "TO",
-        "SIZE",
-        "CREATED",
-        "MIGRATION",
-        "PROMISED",
-        "REALISED",
-        "PAID",
-        "ACTION",
-        "SEGMENTS",
-        "P99",
-        "SERVER LOAD",
-    ];
-
-    fn name(&self) -> String {
-        self.id.to_string()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let state = self.migration_state.as_deref().unwrap_or("ended");
-        vec![
-            self.name(),
-            self.volume.clone(),
-            self.state.clone(),
-            self.reason.clone(),
-            servers(&self.sources),
-            servers(&self.targets),
-            sizes.show(self.bytes),
-            self.created.clone(),
-            cell(self.migration.map(|id| format!("{id} ({state})"))),
-            format!("{:.1}s", self.promised_gain_seconds),
-            cell(
-                self.realised_gain_seconds
-                    .map(|seconds| format!("{seconds:.1}s").replace("-0.0", "0.0")),
-            ),
-            cell(self.paid.map(|paid| if paid { "yes" } else { "no" })),
-            cell(Some(&self.action)),
-            self.segments.to_string(),
-            change(self.before.p99_seconds, self.after.p99_seconds, milliseconds),
-            change(self.before.utilization, self.after.utilization, percent),
-        ]
-    }
+item! {
+    "Decision" for View, |self, sizes|
+    name: self.id;
+    let state = self.migration_state.as_deref().unwrap_or("ended");
+    "ID" => self.id,
+    "VOLUME" => self.volume,
+    "STATE" => self.state,
+    "REASON" => self.reason,
+    "FROM" => servers(&self.sources),
+    "TO" => servers(&self.targets),
+    "SIZE" => sizes.show(self.bytes),
+    "CREATED" => self.created,
+    "MIGRATION" => cell(self.migration.map(|id| format!("{id} ({state})"))),
+    "PROMISED" => format!("{:.1}s", self.promised_gain_seconds),
+    "REALISED" => cell(
+        self.realised_gain_seconds
+            .map(|seconds| format!("{seconds:.1}s").replace("-0.0", "0.0")),
+    ),
+    "PAID" => cell(self.paid.map(|paid| if paid { "yes" } else { "no" })),
+    "ACTION" => cell(Some(&self.action)),
+    "SEGMENTS" => self.segments,
+    "P99" => change(self.before.p99_seconds, self.after.p99_seconds, milliseconds),
+    "SERVER LOAD" => change(self.before.utilization, self.after.utilization, percent),
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::{Format, Output};
+    use crate::output::{Format, Item as _, Output};
 
     #[test]
     fn row_shows_measurements_before_and_after() {

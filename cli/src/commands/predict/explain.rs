@@ -3,11 +3,11 @@
 use serde::Serialize;
 use tidewater_proto::{rpc, units::counted};
 
-use super::{AffinityView, BandView, cell, decision, percent, servers, span, top_rows};
+use super::{AffinityView, BandView, cell, decision, percent, span, top_rows};
 use crate::{
     commands::Context,
     failure::Failure,
-    output::{Format, Item, Sizes, line, time},
+    output::{Format, Item, Sizes, item, line, servers, time},
 };
 
 #[derive(Debug, clap::Subcommand)]
@@ -109,17 +109,12 @@ struct MoveView {
     target: Vec<u64>,
 }
 
-impl Item for MoveView {
-    const KIND: &'static str = "SegmentMove";
-    const COLUMNS: &'static [&'static str] = &["SEGMENT", "FROM (PRIMARY FIRST)", "TO"];
-
-    fn name(&self) -> String {
-        self.index.to_string()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.name(), servers(&self.source), servers(&self.target)]
-    }
+item! {
+    "SegmentMove" for MoveView, |self, _|
+    name: self.index;
+    "SEGMENT" => self.index,
+    "FROM (PRIMARY FIRST)" => servers(&self.source),
+    "TO" => servers(&self.target),
 }
 
 #[derive(Serialize)]
@@ -129,19 +124,14 @@ struct StepView {
     actual: Option<f32>,
 }
 
-impl Item for StepView {
-    const KIND: &'static str = "ForecastStep";
-    const COLUMNS: &'static [&'static str] = &["INTERVAL ENDING", "P20", "P50", "P90", "ACTUAL"];
-
-    fn name(&self) -> String {
-        time(self.band.time_ms)
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let rates = [Some(self.band.p20), Some(self.band.p50), Some(self.band.p90), self.actual];
-        let rates = rates.map(|rate| cell(rate.map(|rate| format!("{rate:.0}"))));
-        [self.name()].into_iter().chain(rates).collect()
-    }
+item! {
+    "ForecastStep" for StepView, |self, _|
+    name: time(self.band.time_ms);
+    "INTERVAL ENDING" => self.name(),
+    "P20" => format!("{:.0}", self.band.p20),
+    "P50" => format!("{:.0}", self.band.p50),
+    "P90" => format!("{:.0}", self.band.p90),
+    "ACTUAL" => cell(self.actual.map(|rate| format!("{rate:.0}"))),
 }
 
 #[derive(Serialize)]
@@ -152,15 +142,10 @@ struct DestinationView {
     description: String,
 }
 
-impl Item for DestinationView {
-    const KIND: &'static str = "Destination";
-    const COLUMNS: &'static [&'static str] = &["SERVER", "PEAK UTILIZATION", "VERDICT"];
-
-    fn name(&self) -> String {
-        self.server.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.name(), percent(self.utilization), self.description.clone()]
-    }
+item! {
+    "Destination" for DestinationView, |self, _|
+    name: self.server;
+    "SERVER" => self.server,
+    "PEAK UTILIZATION" => percent(self.utilization),
+    "VERDICT" => self.description,
 }

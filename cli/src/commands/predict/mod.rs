@@ -20,7 +20,7 @@ use tidewater_proto::rpc;
 use crate::{
     commands::Context,
     failure::Failure,
-    output::{Item, line},
+    output::{Item, escaped, line, or_dash},
     units::Span,
 };
 
@@ -86,10 +86,6 @@ fn percent(fraction: f64) -> String {
     format!("{:.0}%", 100.0 * fraction)
 }
 
-fn servers(ids: &[u64]) -> String {
-    ids.iter().map(|id| format!("s{id}")).collect::<Vec<_>>().join(",")
-}
-
 /// Prints a blank line and the first rows, if there are any. `rest` describes the rows that are left out.
 fn top_rows(context: &Context, rows: &[impl Item], rest: &str) -> Result<(), Failure> {
     if rows.is_empty() {
@@ -105,8 +101,7 @@ fn top_rows(context: &Context, rows: &[impl Item], rest: &str) -> Result<(), Fai
 
 /// A table cell. Control characters in a name are escaped, and an absent value is a dash.
 fn cell(value: Option<impl ToString>) -> String {
-    let text = value.map(|value| value.to_string()).filter(|text| !text.is_empty());
-    text.map_or_else(|| "-".to_owned(), |text| crate::output::escaped(&text))
+    escaped(&or_dash(value))
 }
 
 /// The Data Affinity Score and its terms.

@@ -10,11 +10,7 @@ use tidewater_proto::{
 };
 
 use super::{cell, span};
-use crate::{
-    commands::Context,
-    failure::Failure,
-    output::{Item, Sizes},
-};
+use crate::{commands::Context, failure::Failure, output::item};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -114,26 +110,16 @@ struct ModelView {
     coverage90: f32,
 }
 
-impl Item for LeaderView {
-    const KIND: &'static str = "Backtest";
-    const COLUMNS: &'static [&'static str] =
-        &["SUBJECT", "SERIES", "HORIZON", "PERIOD", "LEADER", "ERROR/LAST", "P90 COVERAGE"];
-
-    fn name(&self) -> String {
-        format!("{}/{}/{}", cell(Some(&self.subject)), self.metric, span(self.horizon_ms))
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![
-            cell(Some(&self.subject)),
-            self.metric.clone(),
-            span(self.horizon_ms),
-            cell(self.period_ms.map(span)),
-            self.leader.clone(),
-            ratio(self.relative_error),
-            ratio(self.coverage90),
-        ]
-    }
+item! {
+    "Backtest" for LeaderView, |self, _|
+    name: format!("{}/{}/{}", cell(Some(&self.subject)), self.metric, span(self.horizon_ms));
+    "SUBJECT" => cell(Some(&self.subject)),
+    "SERIES" => self.metric,
+    "HORIZON" => span(self.horizon_ms),
+    "PERIOD" => cell(self.period_ms.map(span)),
+    "LEADER" => self.leader,
+    "ERROR/LAST" => ratio(self.relative_error),
+    "P90 COVERAGE" => ratio(self.coverage90),
 }
 
 #[derive(Serialize)]
@@ -149,31 +135,14 @@ struct AccuracyView {
     coverage90: Option<f32>,
 }
 
-impl Item for AccuracyView {
-    const KIND: &'static str = "ModelAccuracy";
-    const COLUMNS: &'static [&'static str] = &[
-        "HORIZON",
-        "MODEL",
-        "SCORED",
-        "LEADS",
-        "MEDIAN ERROR/LAST",
-        "WORST ERROR/LAST",
-        "P90 COVERAGE",
-    ];
-
-    fn name(&self) -> String {
-        format!("{}/{}", self.model, span(self.horizon_ms))
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![
-            span(self.horizon_ms),
-            self.model.to_owned(),
-            self.series.to_string(),
-            self.leads.to_string(),
-            ratio(self.median_relative_error),
-            ratio(self.worst_relative_error),
-            ratio(self.coverage90),
-        ]
-    }
+item! {
+    "ModelAccuracy" for AccuracyView, |self, _|
+    name: format!("{}/{}", self.model, span(self.horizon_ms));
+    "HORIZON" => span(self.horizon_ms),
+    "MODEL" => self.model,
+    "SCORED" => self.series,
+    "LEADS" => self.leads,
+    "MEDIAN ERROR/LAST" => ratio(self.median_relative_error),
+    "WORST ERROR/LAST" => ratio(self.worst_relative_error),
+    "P90 COVERAGE" => ratio(self.coverage90),
 }

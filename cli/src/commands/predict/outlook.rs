@@ -4,7 +4,7 @@ use serde::Serialize;
 use tidewater_proto::rpc;
 
 use super::{cell, percent};
-use crate::output::{Item, Sizes};
+use crate::output::item;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -33,29 +33,20 @@ pub(super) fn busiest_first(servers: Vec<rpc::ServerOutlook>) -> Vec<ServerView>
     views
 }
 
-impl Item for ServerView {
-    const KIND: &'static str = "ServerOutlook";
-    const COLUMNS: &'static [&'static str] =
-        &["SERVER", "CAPACITY", "UTILIZATION", "FORECAST PEAK", "LIMIT"];
-
-    fn name(&self) -> String {
-        format!("s{}", self.server)
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![
-            self.name(),
-            format!("{:.0} IOPS ({})", self.capacity, self.capacity_source),
-            cell(self.utilization.map(percent)),
-            percent(self.peak_utilization),
-            percent(self.limit),
-        ]
-    }
+item! {
+    "ServerOutlook" for ServerView, |self, _|
+    name: format!("s{}", self.server);
+    "SERVER" => self.name(),
+    "CAPACITY" => format!("{:.0} IOPS ({})", self.capacity, self.capacity_source),
+    "UTILIZATION" => cell(self.utilization.map(percent)),
+    "FORECAST PEAK" => percent(self.peak_utilization),
+    "LIMIT" => percent(self.limit),
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::output::Item;
 
     #[test]
     fn servers_above_their_limit_come_first() {

@@ -15,7 +15,7 @@ use tidewater_proto::units::counted;
 use super::{replay_html, replay_input};
 use crate::{
     failure::{Code, Failure},
-    output::{Format, Item, Output, Sizes, line},
+    output::{Format, Output, item, line},
     progress::Progress,
 };
 
@@ -121,12 +121,6 @@ pub(super) fn duration(seconds: &serde_json::Number) -> String {
     }
 }
 
-pub(super) fn demand_cells(row: &DemandRow) -> Vec<String> {
-    let figures = [row.mase_median, row.mase_mean, row.worst_ratio, row.coverage90];
-    let names = [duration(&row.horizon_seconds), row.model.to_owned()];
-    names.into_iter().chain(figures.map(|figure| format!("{figure:.3}"))).collect()
-}
-
 /// Says what was simulated, or why nothing was.
 pub(super) fn fleet_note(evaluation: &Evaluation) -> String {
     let Some(setup) = &evaluation.fleet_setup else {
@@ -152,53 +146,29 @@ pub(super) fn fleet_note(evaluation: &Evaluation) -> String {
     )
 }
 
-pub(super) fn fleet_cells(row: &FleetRow, sizes: Sizes) -> Vec<String> {
-    vec![
-        row.policy.to_owned(),
-        format!("{:.3}%", 100.0 * row.overload_share),
-        format!("{:.2}", row.capacity_needed),
-        format!("{:.1}", row.handovers_per_day),
-        sizes.show(row.bytes_per_day.round() as u64),
-    ]
+item! {
+    "Replay" for Evaluation, |self, _|
+    name: summary(&self.report);
+    "SERIES" => summary(&self.report),
 }
 
-impl Item for Evaluation {
-    const KIND: &'static str = "Replay";
-    const COLUMNS: &'static [&'static str] = &["SERIES"];
-
-    fn name(&self) -> String {
-        summary(&self.report)
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![summary(&self.report)]
-    }
+item! {
+    "ReplayDemand" for DemandRow, |self, _|
+    name: self.model;
+    "HORIZON" => duration(&self.horizon_seconds),
+    "MODEL" => self.model,
+    "MASE MEDIAN" => format!("{:.3}", self.mase_median),
+    "MASE MEAN" => format!("{:.3}", self.mase_mean),
+    "WORST RATIO" => format!("{:.3}", self.worst_ratio),
+    "P90 COVERAGE" => format!("{:.3}", self.coverage90),
 }
 
-impl Item for DemandRow {
-    const KIND: &'static str = "ReplayDemand";
-    const COLUMNS: &'static [&'static str] =
-        &["HORIZON", "MODEL", "MASE MEDIAN", "MASE MEAN", "WORST RATIO", "P90 COVERAGE"];
-
-    fn name(&self) -> String {
-        self.model.to_owned()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        demand_cells(self)
-    }
-}
-
-impl Item for FleetRow {
-    const KIND: &'static str = "ReplayFleet";
-    const COLUMNS: &'static [&'static str] =
-        &["POLICY", "OVERLOAD", "CAPACITY NEEDED", "HANDOVERS/DAY", "COPIED/DAY"];
-
-    fn name(&self) -> String {
-        self.policy.to_owned()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        fleet_cells(self, sizes)
-    }
+item! {
+    "ReplayFleet" for FleetRow, |self, sizes|
+    name: self.policy;
+    "POLICY" => self.policy,
+    "OVERLOAD" => format!("{:.3}%", 100.0 * self.overload_share),
+    "CAPACITY NEEDED" => format!("{:.2}", self.capacity_needed),
+    "HANDOVERS/DAY" => format!("{:.1}", self.handovers_per_day),
+    "COPIED/DAY" => sizes.show(self.bytes_per_day.round() as u64),
 }

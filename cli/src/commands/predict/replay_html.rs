@@ -2,8 +2,8 @@
 
 use tidewater_meta::predict::replay::{DemandRow, Evaluation, FleetRow, Plot, Report};
 
-use super::replay::{DEMAND_NOTE, demand_cells, duration, fleet_cells, fleet_note, summary};
-use crate::output::{Item, Sizes};
+use super::replay::{DEMAND_NOTE, duration, fleet_note, summary};
+use crate::output::{Item as _, Sizes};
 
 const WIDTH: f32 = 900.0;
 const HEIGHT: f32 = 150.0;
@@ -24,10 +24,10 @@ pub(super) fn page(file: &str, evaluation: &Evaluation, sizes: Sizes) -> String 
     let report = &evaluation.report;
     let title = format!("Replay of {}", escape(file));
     let demand = report.demand.iter();
-    let demand = demand.map(|r| (demand_cells(r), f64::from(r.mase_median), r.model == "gated"));
+    let demand = demand.map(|r| (r.cells(sizes), f64::from(r.mase_median), r.model == "gated"));
     let demand = table(DemandRow::COLUMNS, "MASE MEDIAN", &demand.collect::<Vec<_>>());
     let policies: Vec<_> = (evaluation.fleet.iter())
-        .map(|r| (fleet_cells(r, sizes), r.overload_share, r.policy == "predictive"))
+        .map(|r| (r.cells(sizes), r.overload_share, r.policy == "predictive"))
         .collect();
     let fleet = if policies.is_empty() {
         String::new()

@@ -7,7 +7,7 @@ use super::{cell, percent, span};
 use crate::{
     commands::Context,
     failure::Failure,
-    output::{Format, Item, Sizes, line, time},
+    output::{Format, Item, Sizes, item, line, time},
 };
 
 #[derive(Debug, clap::Args)]
@@ -59,20 +59,6 @@ impl Figures {
             ..higher
         }
     }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let duration = |seconds: u64| span(seconds.saturating_mul(1_000));
-        let peak = |server| format!("{} on s{server}", percent(self.peak_utilization));
-        vec![
-            self.overloads_prevented.to_string(),
-            duration(self.prevented_seconds),
-            duration(self.overloaded_seconds),
-            self.handovers.to_string(),
-            self.migrations.to_string(),
-            sizes.show(self.bytes_moved),
-            cell(self.peak_server.map(peak)),
-        ]
-    }
 }
 
 #[derive(Serialize)]
@@ -103,26 +89,20 @@ impl From<rpc::PredictDay> for DayView {
     }
 }
 
-impl Item for DayView {
-    const KIND: &'static str = "PredictDay";
-    const COLUMNS: &'static [&'static str] = &[
-        "DAY",
-        "OVERLOADS PREVENTED",
-        "TIME PREVENTED",
-        "TIME OVERLOADED",
-        "HANDOVERS",
-        "MIGRATIONS",
-        "MOVED",
-        "HIGHEST FORECAST",
-    ];
-
-    fn name(&self) -> String {
-        self.day.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        [vec![self.name()], self.figures.cells(sizes)].concat()
-    }
+item! {
+    "PredictDay" for DayView, |self, sizes|
+    name: self.day;
+    let figures = self.figures;
+    let duration = |seconds: u64| span(seconds.saturating_mul(1_000));
+    let peak = |server| format!("{} on s{server}", percent(figures.peak_utilization));
+    "DAY" => self.day,
+    "OVERLOADS PREVENTED" => figures.overloads_prevented,
+    "TIME PREVENTED" => duration(figures.prevented_seconds),
+    "TIME OVERLOADED" => duration(figures.overloaded_seconds),
+    "HANDOVERS" => figures.handovers,
+    "MIGRATIONS" => figures.migrations,
+    "MOVED" => sizes.show(figures.bytes_moved),
+    "HIGHEST FORECAST" => cell(figures.peak_server.map(peak)),
 }
 
 #[derive(Serialize)]
@@ -148,7 +128,7 @@ impl Item for View {
     }
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {
-        [vec![self.name()], self.total.cells(sizes)].concat()
+        DayView { day: self.name(), start_ms: 0, figures: self.total }.cells(sizes)
     }
 }
 

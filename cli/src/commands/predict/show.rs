@@ -8,7 +8,7 @@ use super::{AffinityView, BandView, cell, span};
 use crate::{
     commands::Context,
     failure::Failure,
-    output::{Format, Item, Sizes, line, time},
+    output::{Format, Item, Sizes, item, line, time},
 };
 
 const CHART_COLUMNS: usize = 96;
@@ -92,39 +92,19 @@ impl From<rpc::VolumeScore> for ScoreView {
     }
 }
 
-impl Item for ScoreView {
-    const KIND: &'static str = "VolumeScore";
-    const COLUMNS: &'static [&'static str] = &[
-        "VOLUME",
-        "PROGRAM",
-        "SCORE",
-        "IOPS",
-        "PEAK IOPS",
-        "NEXT PEAK",
-        "PERIOD",
-        "MODEL",
-        "STRIKES",
-        "HELD",
-    ];
-
-    fn name(&self) -> String {
-        self.volume.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![
-            self.name(),
-            cell(Some(&self.program)),
-            format!("{:.0}", self.score),
-            format!("{:.0}", self.load),
-            format!("{:.0}", self.peak_load),
-            cell(self.next_peak_ms.map(|ms| time(ms / 1_000 * 1_000))),
-            cell(self.period_ms.map(span)),
-            self.model.clone(),
-            self.strikes.to_string(),
-            cell(Some(&self.hold)),
-        ]
-    }
+item! {
+    "VolumeScore" for ScoreView, |self, _|
+    name: self.volume;
+    "VOLUME" => self.volume,
+    "PROGRAM" => cell(Some(&self.program)),
+    "SCORE" => format!("{:.0}", self.score),
+    "IOPS" => format!("{:.0}", self.load),
+    "PEAK IOPS" => format!("{:.0}", self.peak_load),
+    "NEXT PEAK" => cell(self.next_peak_ms.map(|ms| time(ms / 1_000 * 1_000))),
+    "PERIOD" => cell(self.period_ms.map(span)),
+    "MODEL" => self.model,
+    "STRIKES" => self.strikes,
+    "HELD" => cell(Some(&self.hold)),
 }
 
 #[derive(Serialize)]
@@ -170,23 +150,19 @@ struct SeriesView {
     burst_probability: Option<f32>,
 }
 
-impl Item for SeriesView {
-    const KIND: &'static str = "SeriesForecast";
-    const COLUMNS: &'static [&'static str] =
-        &["SERIES", "MODEL", "LATEST", "PEAK IN 12 INTERVALS", "BURST"];
-
-    fn name(&self) -> String {
-        self.metric.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let show = |value: f32| match self.metric.as_str() {
-            "cpu" => format!("{value:.2} cores"),
-            "memory" => sizes.show(value as u64),
-            "network" => format!("{}/s", sizes.show(value as u64)),
-            _ => format!("{value:.0}/s"),
-        };
-        let burst = self.burst_probability.map(|share| format!("{:.0}%", 100.0 * share));
-        vec![self.name(), self.model.clone(), show(self.latest), show(self.peak), cell(burst)]
-    }
+item! {
+    "SeriesForecast" for SeriesView, |self, sizes|
+    name: self.metric;
+    let show = |value: f32| match self.metric.as_str() {
+        "cpu" => format!("{value:.2} cores"),
+        "memory" => sizes.show(value as u64),
+        "network" => format!("{}/s", sizes.show(value as u64)),
+        _ => format!("{value:.0}/s"),
+    };
+    let burst = self.burst_probability.map(|share| format!("{:.0}%", 100.0 * share));
+    "SERIES" => self.metric,
+    "MODEL" => self.model,
+    "LATEST" => show(self.latest),
+    "PEAK IN 12 INTERVALS" => show(self.peak),
+    "BURST" => cell(burst),
 }

@@ -4,11 +4,7 @@ use serde::Serialize;
 use tidewater_proto::rpc;
 
 use super::{cell, span};
-use crate::{
-    commands::Context,
-    failure::Failure,
-    output::{Item, Sizes},
-};
+use crate::{commands::Context, failure::Failure, output::item};
 
 pub(super) async fn run(context: &Context) -> Result<(), Failure> {
     let forecasts = context.cluster.list_space_forecasts(rpc::Empty {}).await?.forecasts;
@@ -42,27 +38,17 @@ fn rough(ms: u64) -> String {
     if ms < 1_000 { "0s".to_owned() } else { span(ms - ms % unit.unwrap_or(1_000)) }
 }
 
-impl Item for SpaceView {
-    const KIND: &'static str = "SpaceForecast";
-    const COLUMNS: &'static [&'static str] =
-        &["SCOPE", "NAME", "USED", "CAPACITY", "GROWTH/DAY", "FULL IN", "HISTORY"];
-
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let growth = |bytes: i64| {
-            format!("{}{}", if bytes < 0 { "-" } else { "" }, sizes.show(bytes.unsigned_abs()))
-        };
-        vec![
-            self.scope.clone(),
-            self.name.clone(),
-            sizes.show(self.used_bytes),
-            sizes.show(self.capacity_bytes),
-            self.growth_bytes_per_day.map_or_else(|| "learning".to_owned(), growth),
-            cell(self.time_to_full_ms.map(rough)),
-            rough(self.history_ms),
-        ]
-    }
+item! {
+    "SpaceForecast" for SpaceView, |self, sizes|
+    name: self.name;
+    let growth = |bytes: i64| {
+        format!("{}{}", if bytes < 0 { "-" } else { "" }, sizes.show(bytes.unsigned_abs()))
+    };
+    "SCOPE" => self.scope,
+    "NAME" => self.name,
+    "USED" => sizes.show(self.used_bytes),
+    "CAPACITY" => sizes.show(self.capacity_bytes),
+    "GROWTH/DAY" => self.growth_bytes_per_day.map_or_else(|| "learning".to_owned(), growth),
+    "FULL IN" => cell(self.time_to_full_ms.map(rough)),
+    "HISTORY" => rough(self.history_ms),
 }

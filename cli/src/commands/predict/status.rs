@@ -13,7 +13,7 @@ use super::{
 use crate::{
     commands::{Context, segment::actor},
     failure::Failure,
-    output::{Format, Item, Sizes},
+    output::{Format, Item, Sizes, item},
     units::{ByteSize, Span},
 };
 
@@ -133,24 +133,14 @@ impl From<&rpc::PredictStatus> for SettingsView {
     }
 }
 
-impl Item for SettingsView {
-    const KIND: &'static str = "PredictSettings";
-    const COLUMNS: &'static [&'static str] =
-        &["MODE", "INTERVAL", "COOLDOWN", "PROBATION", "BUDGET"];
-
-    fn name(&self) -> String {
-        self.mode.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![
-            format!("{}{}", self.mode, if self.react_only { " (react only)" } else { "" }),
-            span(self.interval_ms),
-            span(self.cooldown_ms),
-            span(self.probation_ms),
-            format!("{} per day", sizes.show(self.budget_bytes_per_day)),
-        ]
-    }
+item! {
+    "PredictSettings" for SettingsView, |self, sizes|
+    name: self.mode;
+    "MODE" => format!("{}{}", self.mode, if self.react_only { " (react only)" } else { "" }),
+    "INTERVAL" => span(self.interval_ms),
+    "COOLDOWN" => span(self.cooldown_ms),
+    "PROBATION" => span(self.probation_ms),
+    "BUDGET" => format!("{} per day", sizes.show(self.budget_bytes_per_day)),
 }
 
 #[derive(Serialize)]
@@ -238,15 +228,9 @@ struct ProgramView {
     score: f32,
 }
 
-impl Item for ProgramView {
-    const KIND: &'static str = "ProgramScore";
-    const COLUMNS: &'static [&'static str] = &["PROGRAM", "SCORE"];
-
-    fn name(&self) -> String {
-        self.program.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![cell(Some(&self.program)), format!("{:.0}", self.score)]
-    }
+item! {
+    "ProgramScore" for ProgramView, |self, _|
+    name: self.program;
+    "PROGRAM" => cell(Some(&self.program)),
+    "SCORE" => format!("{:.0}", self.score),
 }

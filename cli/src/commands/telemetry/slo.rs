@@ -8,7 +8,7 @@ use super::{cell, milliseconds, seconds};
 use crate::{
     commands::Context,
     failure::Failure,
-    output::{Item, Sizes},
+    output::item,
     units::{ByteSize, Span},
 };
 
@@ -123,25 +123,15 @@ impl SloView {
     }
 }
 
-impl Item for SloView {
-    const KIND: &'static str = "Slo";
-    const COLUMNS: &'static [&'static str] =
-        &["TYPE", "NAME", "P99", "IOPS", "BYTES/S", "STATUS", "P99-NOW", "IOPS-NOW"];
-
-    fn name(&self) -> String {
-        self.program.clone().or_else(|| self.volume.clone()).unwrap_or_default()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![
-            if self.program.is_some() { "program" } else { "volume" }.to_owned(),
-            self.name(),
-            cell(self.p99_seconds, milliseconds),
-            cell(self.iops, |iops| iops.to_string()),
-            cell(self.bytes_per_second, |bytes| sizes.show(bytes)),
-            self.status.to_owned(),
-            cell(self.measured_p99_seconds, milliseconds),
-            format!("{:.0}", self.measured_iops),
-        ]
-    }
+item! {
+    "Slo" for SloView, |self, sizes|
+    name: self.program.clone().or_else(|| self.volume.clone()).unwrap_or_default();
+    "TYPE" => if self.program.is_some() { "program" } else { "volume" },
+    "NAME" => self.name(),
+    "P99" => cell(self.p99_seconds, milliseconds),
+    "IOPS" => cell(self.iops, |iops| iops.to_string()),
+    "BYTES/S" => cell(self.bytes_per_second, |bytes| sizes.show(bytes)),
+    "STATUS" => self.status,
+    "P99-NOW" => cell(self.measured_p99_seconds, milliseconds),
+    "IOPS-NOW" => format!("{:.0}", self.measured_iops),
 }

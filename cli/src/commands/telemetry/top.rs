@@ -9,7 +9,7 @@ use super::{cell, milliseconds, seconds};
 use crate::{
     commands::Context,
     failure::Failure,
-    output::{Format, Item, Sizes},
+    output::{Format, Item, Sizes, item},
 };
 
 const REFRESH: Duration = Duration::from_secs(2);
@@ -224,26 +224,16 @@ impl DeviceView {
     }
 }
 
-impl Item for DeviceView {
-    const KIND: &'static str = "DeviceLoad";
-    const COLUMNS: &'static [&'static str] =
-        &["DEVICE", "USED", "CAPACITY", "IOPS", "BYTES/S", "BUSY", "LATENCY"];
-
-    fn name(&self) -> String {
-        format!("s{}/{}", self.server, printable(&self.name))
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![
-            self.name(),
-            sizes.show(self.used_bytes),
-            sizes.show(self.capacity_bytes),
-            format!("{:.0}", self.iops),
-            sizes.show(self.bytes_per_second as u64),
-            format!("{:.0}%", self.utilization * 100.0),
-            milliseconds(self.latency_seconds),
-        ]
-    }
+item! {
+    "DeviceLoad" for DeviceView, |self, sizes|
+    name: format!("s{}/{}", self.server, printable(&self.name));
+    "DEVICE" => self.name(),
+    "USED" => sizes.show(self.used_bytes),
+    "CAPACITY" => sizes.show(self.capacity_bytes),
+    "IOPS" => format!("{:.0}", self.iops),
+    "BYTES/S" => sizes.show(self.bytes_per_second as u64),
+    "BUSY" => format!("{:.0}%", self.utilization * 100.0),
+    "LATENCY" => milliseconds(self.latency_seconds),
 }
 
 #[derive(Serialize)]
@@ -253,15 +243,10 @@ struct RoundTripView {
     seconds: f64,
 }
 
-impl Item for RoundTripView {
-    const KIND: &'static str = "RoundTrip";
-    const COLUMNS: &'static [&'static str] = &["HOST", "SERVER", "ROUND-TRIP"];
-
-    fn name(&self) -> String {
-        format!("{}/s{}", self.host, self.server)
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.host.clone(), format!("s{}", self.server), milliseconds(self.seconds)]
-    }
+item! {
+    "RoundTrip" for RoundTripView, |self, _|
+    name: format!("{}/s{}", self.host, self.server);
+    "HOST" => self.host,
+    "SERVER" => format!("s{}", self.server),
+    "ROUND-TRIP" => milliseconds(self.seconds),
 }

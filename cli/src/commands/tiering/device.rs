@@ -10,7 +10,7 @@ use super::tier_name;
 use crate::{
     commands::{Context, ServerArg, segment::actor},
     failure::{Code, Failure},
-    output::{Item, Sizes},
+    output::item,
     units::ByteSize,
 };
 
@@ -103,23 +103,13 @@ struct DeviceView {
     used_bytes: u64,
 }
 
-impl Item for DeviceView {
-    const KIND: &'static str = "Device";
-    const COLUMNS: &'static [&'static str] =
-        &["SERVER", "DEVICE", "TIER", "STATE", "USED", "CAPACITY"];
-
-    fn name(&self) -> String {
-        format!("s{}/{}", self.server, self.name)
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![
-            format!("s{}", self.server),
-            self.name.clone(),
-            self.tier.clone(),
-            self.state.to_owned(),
-            sizes.show(self.used_bytes),
-            sizes.show(self.capacity_bytes),
-        ]
-    }
+item! {
+    "Device" for DeviceView, |self, sizes|
+    name: format!("s{}/{}", self.server, self.name);
+    "SERVER" => format!("s{}", self.server),
+    "DEVICE" => self.name,
+    "TIER" => self.tier,
+    "STATE" => self.state,
+    "USED" => sizes.show(self.used_bytes),
+    "CAPACITY" => sizes.show(self.capacity_bytes),
 }

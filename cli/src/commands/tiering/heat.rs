@@ -8,7 +8,7 @@ use super::{ClassBytes, TierBytes, prediction::PredictionView};
 use crate::{
     commands::Context,
     failure::Failure,
-    output::{Format, Item, Sizes, line},
+    output::{Format, item, line},
 };
 
 #[derive(Debug, clap::Args)]
@@ -66,15 +66,8 @@ struct CellView {
     class_bytes: ClassBytes,
 }
 
-impl Item for MapView {
-    const KIND: &'static str = "HeatMap";
-    const COLUMNS: &'static [&'static str] = &["VOLUME"];
-
-    fn name(&self) -> String {
-        self.volume.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.name()]
-    }
+item! {
+    "HeatMap" for MapView, |self, _|
+    name: self.volume;
+    "VOLUME" => self.volume,
 }

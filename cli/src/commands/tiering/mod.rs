@@ -9,7 +9,7 @@ mod status;
 
 use clap::Subcommand;
 use serde::Serialize;
-use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
+use tidewater_proto::{geometry::CHUNK_BYTES, rpc, tiering::TIERS};
 
 use crate::{commands::Context, failure::Failure};
 
@@ -74,5 +74,18 @@ struct ClassBytes {
 impl ClassBytes {
     fn of(chunks: &[u64]) -> Self {
         Self { hot: bytes_at(chunks, 0), warm: bytes_at(chunks, 1), cold: bytes_at(chunks, 2) }
+    }
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(super) enum TierArg {
+    Nvme,
+    Ssd,
+    Hdd,
+}
+
+impl TierArg {
+    pub(super) fn or_unspecified(flag: Option<Self>) -> rpc::Tier {
+        flag.map_or(rpc::Tier::Unspecified, |tier| TIERS[tier as usize])
     }
 }

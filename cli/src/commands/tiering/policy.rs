@@ -1,14 +1,14 @@
 //! `tidewater tier policy`.
 
-use clap::{ArgGroup, Subcommand, ValueEnum};
+use clap::{ArgGroup, Subcommand};
 use serde::Serialize;
-use tidewater_proto::{feature_level::RELEASE_0_2, rpc, tiering::TIERS};
+use tidewater_proto::{feature_level::RELEASE_0_2, rpc};
 
-use super::tier_name;
+use super::{TierArg, tier_name};
 use crate::{
     commands::{Context, segment::actor},
     failure::{Code, Failure},
-    output::{Item, Sizes},
+    output::{Sizes, item},
     units::{ByteSize, Span},
 };
 
@@ -64,13 +64,6 @@ pub(crate) struct SetArgs {
     move_rate: Option<ByteSize>,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum TierArg {
-    Nvme,
-    Ssd,
-    Hdd,
-}
-
 pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     let (scope, policy) = match verb {
         Verb::List => {
@@ -88,7 +81,7 @@ pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             }
             let millis = |span: Span| span.0.as_millis().try_into().unwrap_or(u64::MAX);
             let policy = rpc::TierPolicy {
-                pin: args.pin.map_or(rpc::Tier::Unspecified, |tier| TIERS[tier as usize]).into(),
+                pin: TierArg::or_unspecified(args.pin).into(),
                 fast_quota_bytes: args.fast_quota.map(|size| size.0),
                 cold_after_ms: args.cold_after.map(millis),
                 off: args.off,
@@ -170,16 +163,10 @@ fn view(entry: rpc::ScopedTierPolicy) -> ScopedView {
     ScopedView { scope, name, policy: PolicyView::of(entry.policy) }
 }
 
-impl Item for ScopedView {
-    const KIND: &'static str = "TierPolicy";
-    const COLUMNS: &'static [&'static str] = &["SCOPE", "NAME", "POLICY"];
-
-    fn name(&self) -> String {
-        self.name.clone().unwrap_or_else(|| self.scope.to_owned())
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let name = self.name.clone().unwrap_or_else(|| "-".to_owned());
-        vec![self.scope.to_owned(), name, self.policy.text(sizes)]
-    }
+item! {
+    "TierPolicy" for ScopedView, |self, sizes|
+    name: self.name.clone().unwrap_or_else(|| self.scope.to_owned());
+    "SCOPE" => self.scope,
+    "NAME" => self.name.clone().unwrap_or_else(|| "-".to_owned()),
+    "POLICY" => self.policy.text(sizes),
 }

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tidewater_proto::rpc;
 
-use crate::output::{Item, Sizes};
+use crate::output::item;
 
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -29,20 +29,12 @@ impl PredictionView {
 #[derive(Serialize)]
 pub(super) struct PredictionRow<'a>(pub(super) &'a str, pub(super) PredictionView);
 
-impl Item for PredictionRow<'_> {
-    const KIND: &'static str = "VolumePrediction";
-    const COLUMNS: &'static [&'static str] =
-        &["VOLUME", "GUESSED CHUNKS", "READS SERVED EARLY", "WASTED", "TIME SAVED"];
-
-    fn name(&self) -> String {
-        self.0.to_owned()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        let PredictionView { promotions, early_reads, wasted_promotions, saved_ms } = self.1;
-        let mut cells = vec![self.name()];
-        cells.extend([promotions, early_reads, wasted_promotions].map(|count| count.to_string()));
-        cells.push(format!("{:.1}s", saved_ms as f64 / 1e3));
-        cells
-    }
+item! {
+    "VolumePrediction" for PredictionRow<'_>, |self, _|
+    name: self.0;
+    "VOLUME" => self.0,
+    "GUESSED CHUNKS" => self.1.promotions,
+    "READS SERVED EARLY" => self.1.early_reads,
+    "WASTED" => self.1.wasted_promotions,
+    "TIME SAVED" => format!("{:.1}s", self.1.saved_ms as f64 / 1e3),
 }

@@ -10,7 +10,7 @@ use tidewater_proto::units::counted;
 
 use crate::{
     failure::{Code, Failure},
-    output::{Format, Item, Output, Sizes, line},
+    output::{Format, Output, item, line},
     progress::Progress,
     units::{ByteSize, Span},
 };
@@ -100,17 +100,10 @@ struct Report {
     policies: Vec<PolicyRow>,
 }
 
-impl Item for Report {
-    const KIND: &'static str = "BlockReplay";
-    const COLUMNS: &'static [&'static str] = &["REQUESTS"];
-
-    fn name(&self) -> String {
-        self.requests.to_string()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.name()]
-    }
+item! {
+    "BlockReplay" for Report, |self, _|
+    name: self.requests;
+    "REQUESTS" => self.requests,
 }
 
 #[derive(Serialize)]
@@ -123,24 +116,14 @@ struct PolicyRow {
     wasted_promotions: u64,
 }
 
-impl Item for PolicyRow {
-    const KIND: &'static str = "TierPolicyScore";
-    const COLUMNS: &'static [&'static str] =
-        &["POLICY", "HIT RATIO", "MOVED", "SLOW READS", "SLOW-DISK TIME", "WASTED PROMOTIONS"];
-
-    fn name(&self) -> String {
-        self.name.to_owned()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let percent = |ratio: f64| format!("{:.1}%", 100.0 * ratio);
-        vec![
-            self.name(),
-            percent(self.hit_ratio),
-            sizes.show(self.bytes_moved),
-            percent(self.slow_read_ratio),
-            percent(self.slow_disk_time),
-            self.wasted_promotions.to_string(),
-        ]
-    }
+item! {
+    "TierPolicyScore" for PolicyRow, |self, sizes|
+    name: self.name;
+    let percent = |ratio: f64| format!("{:.1}%", 100.0 * ratio);
+    "POLICY" => self.name,
+    "HIT RATIO" => percent(self.hit_ratio),
+    "MOVED" => sizes.show(self.bytes_moved),
+    "SLOW READS" => percent(self.slow_read_ratio),
+    "SLOW-DISK TIME" => percent(self.slow_disk_time),
+    "WASTED PROMOTIONS" => self.wasted_promotions,
 }

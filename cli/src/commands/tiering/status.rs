@@ -15,7 +15,7 @@ use crate::{
         erasure::{self, CodingView},
     },
     failure::Failure,
-    output::{Format, Item, Sizes, line},
+    output::{Item, item},
 };
 
 pub(super) async fn run(context: &Context) -> Result<(), Failure> {
@@ -53,21 +53,11 @@ pub(super) async fn run(context: &Context) -> Result<(), Failure> {
         return output.one(&view);
     }
     output.list(&view.tiers)?;
-    if output.format == Format::Table && !view.volumes.is_empty() {
-        line("")?;
-        output.list(&view.volumes)?;
-    }
+    output.section(&view.volumes)?;
     let predicted = view.volumes.iter().filter(|volume| volume.heat.prediction.promotions > 0);
     let predicted: Vec<_> = predicted.map(|v| PredictionRow(&v.name, v.heat.prediction)).collect();
-    if output.format == Format::Table && !predicted.is_empty() {
-        line("")?;
-        output.list(&predicted)?;
-    }
-    if output.format == Format::Table && !view.erasure.is_empty() {
-        line("")?;
-        output.list(&view.erasure)?;
-    }
-    Ok(())
+    output.section(&predicted)?;
+    output.section(&view.erasure)
 }
 
 fn share(part: f64, whole: f64) -> f64 {
@@ -83,17 +73,10 @@ struct StatusView {
     erasure: Vec<CodingView>,
 }
 
-impl Item for StatusView {
-    const KIND: &'static str = "TierStatus";
-    const COLUMNS: &'static [&'static str] = &["TIERS"];
-
-    fn name(&self) -> String {
-        self.tiers.iter().map(Item::name).collect::<Vec<_>>().join(",")
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.name()]
-    }
+item! {
+    "TierStatus" for StatusView, |self, _|
+    name: self.tiers.iter().map(Item::name).collect::<Vec<_>>().join(",");
+    "TIERS" => self.name(),
 }
 
 #[derive(Serialize)]
@@ -108,25 +91,15 @@ struct TierView {
     moves_out: u64,
 }
 
-impl Item for TierView {
-    const KIND: &'static str = "Tier";
-    const COLUMNS: &'static [&'static str] =
-        &["TIER", "USED", "CAPACITY", "HIT RATIO", "MOVES IN", "MOVES OUT"];
-
-    fn name(&self) -> String {
-        self.tier.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        vec![
-            self.name(),
-            sizes.show(self.used_bytes),
-            sizes.show(self.capacity_bytes),
-            format!("{:.1}%", 100.0 * self.hit_ratio),
-            self.moves_in.to_string(),
-            self.moves_out.to_string(),
-        ]
-    }
+item! {
+    "Tier" for TierView, |self, sizes|
+    name: self.tier;
+    "TIER" => self.tier,
+    "USED" => sizes.show(self.used_bytes),
+    "CAPACITY" => sizes.show(self.capacity_bytes),
+    "HIT RATIO" => format!("{:.1}%", 100.0 * self.hit_ratio),
+    "MOVES IN" => self.moves_in,
+    "MOVES OUT" => self.moves_out,
 }
 
 #[derive(Serialize)]
@@ -165,24 +138,18 @@ struct VolumeView {
     heat: HeatView,
 }
 
-impl Item for VolumeView {
-    const KIND: &'static str = "VolumeTiers";
-    const COLUMNS: &'static [&'static str] =
-        &["VOLUME", "PROGRAM", "NVME", "SSD", "HDD", "HOT", "WARM", "COLD", "POLICY"];
-
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self, sizes: Sizes) -> Vec<String> {
-        let TierBytes { nvme, ssd, hdd } = self.heat.tier_bytes;
-        let ClassBytes { hot, warm, cold } = self.heat.class_bytes;
-        let program = self.program.as_deref().unwrap_or("-").to_owned();
-        let mut cells = vec![self.name(), program];
-        cells.extend([nvme, ssd, hdd, hot, warm, cold].map(|bytes| sizes.show(bytes)));
-        cells.push(self.policy.text(sizes));
-        cells
-    }
+item! {
+    "VolumeTiers" for VolumeView, |self, sizes|
+    name: self.name;
+    "VOLUME" => self.name,
+    "PROGRAM" => self.program.as_deref().unwrap_or("-"),
+    "NVME" => sizes.show(self.heat.tier_bytes.nvme),
+    "SSD" => sizes.show(self.heat.tier_bytes.ssd),
+    "HDD" => sizes.show(self.heat.tier_bytes.hdd),
+    "HOT" => sizes.show(self.heat.class_bytes.hot),
+    "WARM" => sizes.show(self.heat.class_bytes.warm),
+    "COLD" => sizes.show(self.heat.class_bytes.cold),
+    "POLICY" => self.policy.text(sizes),
 }
 
 #[derive(Serialize)]

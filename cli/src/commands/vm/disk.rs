@@ -10,7 +10,7 @@ use tidewater_proto::rpc;
 use crate::{
     commands::{Context, volume},
     failure::{Code, Failure},
-    output::{Format, Item, Sizes, line},
+    output::{Format, item, line},
 };
 
 /// The gateway's default `io-timeout`. [`WRAPPER`] sets the same delay.
@@ -202,17 +202,11 @@ struct DiskView {
     qemu_arguments: [String; 4],
 }
 
-impl Item for DiskView {
-    const KIND: &'static str = "VmDisk";
-    const COLUMNS: &'static [&'static str] = &["TARGET", "VOLUME"];
-
-    fn name(&self) -> String {
-        self.disk.target.clone()
-    }
-
-    fn cells(&self, _: Sizes) -> Vec<String> {
-        vec![self.name(), self.disk.volume.clone()]
-    }
+item! {
+    "VmDisk" for DiskView, |self, _|
+    name: self.disk.target;
+    "TARGET" => self.disk.target,
+    "VOLUME" => self.disk.volume,
 }
 
 #[cfg(test)]
