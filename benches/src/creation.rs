@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use tidewater_launcher::Cluster;
-
 use tidewater_proto::rpc::Durability;
 
 use crate::{report::Row, targets::at_most};

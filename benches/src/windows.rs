@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_launcher::Daemon;
-
 use tidewater_proto::rpc;
 
 use crate::number::{median, shown};

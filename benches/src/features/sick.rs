@@ -2,10 +2,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir};
-
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
 use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Rule};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir};
 use tidewater_proto::rpc::{self, Tier};
 
 use crate::{

@@ -2,9 +2,8 @@
 
 use std::{fs, thread, time::Duration};
 
-use tidewater_launcher::{Cluster, ClusterSpec, Daemon};
-
 use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon};
 use tidewater_proto::rpc;
 
 use crate::{

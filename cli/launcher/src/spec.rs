@@ -31,7 +31,7 @@ pub enum Daemon {
 
 impl Daemon {
     /// The subcommand that runs this kind of process.
-    pub(crate) fn role(self) -> &'static str {
+    pub fn role(self) -> &'static str {
         match self {
             Self::Meta(_) => "meta",
             Self::Chunkserver(_) => "chunkserver",

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde::Serialize;
 use tidewater_base::status_of;
-use tidewater_client::Cluster;
 use tidewater_proto::{
     geometry::{CHUNK_BYTES, SEGMENT_BYTES},
     rpc,

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use serde::Serialize;
 use tidewater_meta::{NodeFinding, NodeSeen, verify_node};
-
 use tidewater_proto::units::counted;
 
 use super::debug::FindingView;

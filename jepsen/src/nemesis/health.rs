@@ -2,9 +2,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidewater_launcher::{ClusterError, Daemon, wait_until};
-
 use tidewater_client::rpc;
+use tidewater_launcher::{ClusterError, Daemon, wait_until};
 
 use super::injector::{InjectError, Injector};
 use crate::replicas::segments;

@@ -8,9 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_launcher::{Cluster, ClusterError, Daemon};
-
 use tidewater_client::MetaError;
+use tidewater_launcher::{Cluster, ClusterError, Daemon};
 
 use super::{
     clocks::{Clocks, is_wrong},

@@ -1,8 +1,7 @@
 //! Membership faults: disk replacement, draining and graceful restarts.
 
-use tidewater_launcher::{ClusterError, Daemon, wait_until};
-
 use tidewater_client::{MetaCode, rpc};
+use tidewater_launcher::{ClusterError, Daemon, wait_until};
 
 use super::{
     health::is_replaced,

@@ -15,7 +15,6 @@ use std::{
 };
 
 use tidewater_launcher::{Daemon, Host, Relay};
-
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},

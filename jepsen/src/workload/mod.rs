@@ -41,9 +41,8 @@ use std::{
 pub(crate) use ledger::Ledger;
 pub use machine::can_mount_volumes;
 pub use remote::be_a_client;
-use tidewater_launcher::{ExportMode, ExportSpec};
-
 use tidewater_client::{Cluster, Open, Volume, blocking::Disk, rpc};
+use tidewater_launcher::{ExportMode, ExportSpec};
 
 pub(crate) use device::{Device, Failure, Registers};
 pub(crate) use gateway::{Attachment, Gateway};

@@ -7,10 +7,9 @@ use std::{
     time::Duration,
 };
 
-use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir, wait_until};
-
 use tidewater_client::{Open, blocking, rpc};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, can_mount};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir, wait_until};
 
 const SERVERS: usize = 3;
 const SEGMENTS: u64 = 6;

@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidewater_launcher::ScratchDir;
-
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
     disk::can_mount,
@@ -13,6 +11,7 @@ use tidewater_jepsen::{
     run::{Outcome, RunSpec, run_until},
     workload::Workload,
 };
+use tidewater_launcher::ScratchDir;
 
 /// Extra time that a run may take on a busy machine to produce the events that a test needs. The run and its checks
 /// must fit in the ten minutes that nextest allows.

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use tidewater_launcher::ScratchDir;
-
 use tidewater_jepsen::{
     checker::{Rank, Verdict},
     history::{Event, Kind, Op},
@@ -12,6 +10,7 @@ use tidewater_jepsen::{
     run::{RunSpec, run_until},
     workload::{Workload, can_mount_volumes},
 };
+use tidewater_launcher::ScratchDir;
 
 const COMMITTED_MIN: usize = 100;
 /// Extra time that a slow machine may take to produce the events a test needs.

@@ -5,14 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_launcher::{
-    Cluster, ClusterSpec, Daemon, ExportSpec, ScratchDir, nbd_client::NbdClient, wait_until,
-};
-
 use tidewater_client::rpc;
 use tidewater_jepsen::{
     disk::{Access, Effect, FaultyDisk, Rule, can_mount},
     net::{Net, can_cut},
+};
+use tidewater_launcher::{
+    Cluster, ClusterSpec, Daemon, ExportSpec, ScratchDir, nbd_client::NbdClient, wait_until,
 };
 use tidewater_proto::testing;
 

@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
-use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir};
-
 use tidewater_client::{Open, blocking, rpc};
 use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Keep, Rule, can_mount};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir};
 
 const SERVERS: usize = 3;
 const BLOCK: usize = 4096;

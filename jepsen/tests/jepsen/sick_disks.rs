@@ -2,10 +2,9 @@
 
 use std::{process::Command, time::Duration};
 
-use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir, binary};
-
 use tidewater_client::{Open, Volume, blocking, rpc};
 use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Rule, can_mount};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir, binary};
 use tidewater_proto::erasure::Scheme;
 
 const MIB: usize = 1 << 20;

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir};
-
 use tidewater_client::{MetaCode, rpc::Durability};
 use tidewater_jepsen::disk::{Access, Effect, FaultyDisk, Rule, can_mount};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, ScratchDir};
 
 const SYNC_TIME: Duration = Duration::from_millis(150);
 

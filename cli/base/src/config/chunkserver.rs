@@ -155,6 +155,7 @@ impl LimitsFile {
 
 impl ChunkserverFile {
     /// Overrides the file's settings with those given in `flags`.
+    #[must_use]
     pub fn overridden(self, flags: Self) -> Self {
         let list = |flags: Vec<_>, file| if flags.is_empty() { file } else { flags };
         Self {

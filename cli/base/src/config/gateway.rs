@@ -144,6 +144,7 @@ pub struct ExportFile {
 
 impl GatewayFile {
     /// Overrides the file's settings with those given in `flags`.
+    #[must_use]
     pub fn overridden(self, flags: Self) -> Self {
         Self {
             meta: self.meta,

@@ -99,6 +99,7 @@ pub struct MetaFile {
 
 impl MetaFile {
     /// Overrides the file's settings with those given in `flags`.
+    #[must_use]
     pub fn overridden(self, flags: Self) -> Self {
         Self {
             id: flags.id.or(self.id),

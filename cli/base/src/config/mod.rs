@@ -6,7 +6,7 @@ mod chunkserver;
 mod count;
 mod file;
 mod gateway;
-pub mod lenient;
+mod lenient;
 mod meta;
 mod telemetry;
 mod tls;

@@ -33,6 +33,7 @@ pub enum TlsModeName {
 
 impl TlsFile {
     /// Overrides the file's settings with those given in `flags`.
+    #[must_use]
     pub fn overridden(self, flags: Self) -> Self {
         Self { dir: flags.dir.or(self.dir), mode: flags.mode.or(self.mode) }
     }

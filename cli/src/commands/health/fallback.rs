@@ -8,7 +8,7 @@ use tidewater_client::MetaCode;
 use tidewater_proto::{health::Findings, ids::ServerId, record::SegmentRecord, rpc};
 
 use crate::{
-    commands::{Context, cluster, node, segment, volume},
+    commands::{Context, node, segment, volume},
     failure::Failure,
 };
 

@@ -9,7 +9,6 @@ use std::{
 
 use anyhow::Context as _;
 use tidewater_meta::predict::replay::{self, DemandRow, Evaluation, FleetRow, ReadError, Report};
-
 use tidewater_proto::units::counted;
 
 use super::{replay_html, replay_input};

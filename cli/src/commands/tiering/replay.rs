@@ -5,7 +5,6 @@ use std::io::Read;
 use serde::Serialize;
 use tidewater_base::block_trace::{self, TraceError};
 use tidewater_chunkserver::tiering::replay::{Score, Setup, replay_with_progress};
-
 use tidewater_proto::units::counted;
 
 use crate::{

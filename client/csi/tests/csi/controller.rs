@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeSet, fmt::Debug};
 
-use tidewater_launcher::Daemon;
-
 use tidewater_client::{BlockDeviceExt as _, Cluster, Open, rpc};
 use tidewater_csi::spec::{
     self,
@@ -12,6 +10,7 @@ use tidewater_csi::spec::{
     volume_capability::{AccessMode, access_mode::Mode},
     volume_content_source::{SnapshotSource, Type, VolumeSource},
 };
+use tidewater_launcher::Daemon;
 use tonic::{Code, Status, transport::Channel};
 
 use crate::support::{

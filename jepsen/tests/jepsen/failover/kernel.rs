@@ -3,7 +3,6 @@
 use std::{fs, process::Command};
 
 use tidewater_launcher::binary;
-
 use tidewater_proto::rpc::Durability;
 
 use super::stage::{Stage, run};
