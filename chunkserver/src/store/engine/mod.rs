@@ -8,17 +8,18 @@
 //! reads and journal writes block the calling thread.
 
 mod abandoned;
-mod admission;
-mod capacity;
+mod accounts;
+mod backpressure;
 mod chunk_index;
-mod compaction;
 mod completion;
 mod destaged;
+mod destaging;
 mod direct;
 mod fragments;
 mod hold;
 mod inspect;
 mod integrity;
+mod moves;
 mod pacing;
 mod read_path;
 mod recovery;
@@ -28,7 +29,6 @@ mod reservations;
 mod retention;
 mod sharing;
 mod tails;
-mod tiers;
 mod transfer;
 mod write_totals;
 
@@ -72,11 +72,13 @@ use super::{
     read::fetcher::Fetcher,
     read::reader::{self, Reader},
 };
-use admission::Admission;
-pub(crate) use capacity::Budget;
-use capacity::Drawing;
+pub(crate) use accounts::Budget;
+use accounts::Drawing;
+use backpressure::Admission;
 use chunk_index::{ChunkIndex, Mapped};
 pub use completion::{Completion, Failure, ReadError, Ready};
+pub use moves::MOVES_MAX;
+use moves::Tiers;
 use pacing::Pacer;
 use read_path::PendingRead;
 pub(super) use recovery::{ReplayedLog, journal_from};
@@ -85,8 +87,6 @@ use replicas::Replicas;
 use reservations::Reservations;
 use retention::Retention;
 use tails::Tails;
-pub use tiers::MOVES_MAX;
-use tiers::Tiers;
 pub use transfer::ChunkImage;
 use transfer::{PendingImages, Transfer};
 use write_totals::WriteTotals;

@@ -18,9 +18,9 @@ use super::{
     abandoned,
     chunk_index::CHUNKS,
     hold::Hold,
+    moves::Tiers,
     reservations::{Reservations, Target},
     retention,
-    tiers::Tiers,
 };
 use crate::store::{
     catalog::{
