@@ -1,5 +1,7 @@
 //! Former names of public items, kept for code that was written against a released version.
 
+mod shard_store;
+
 // Enums are re-exported, because variants cannot be imported through a type alias.
 #[doc(hidden)]
 pub use crate::store::Execution as Crew;

@@ -14,7 +14,7 @@ use tidewater_proto::{
 use super::Local;
 use crate::{
     replica::{Replica, RequestId, Time},
-    store::ShardStore,
+    store::Backpressure,
 };
 
 /// Limits on the number and total size of queued writes (INV-BOUND).
@@ -64,10 +64,10 @@ impl Admission {
     pub(super) fn is_throttled(
         &mut self,
         replica: &Replica<Payload>,
-        store: &ShardStore,
+        pressure: &Backpressure<'_>,
         local: &Local,
     ) -> bool {
-        if store.has_room_to_spare() {
+        if pressure.has_room_to_spare() {
             return false;
         }
         let (id, now) = (replica.id(), local.now());
@@ -76,12 +76,12 @@ impl Admission {
         let oldest = unchanged.or(first.map(|first| (first, now)));
         self.oldest_uncommitted.extend(oldest.map(|oldest| (id, oldest)));
         oldest.is_some_and(|(_, since)| now.since(since) >= STUCK_AFTER)
-            || store.has_more_than_its_share(id)
+            || pressure.has_more_than_its_share(id)
     }
 
     /// Whether a new write must wait, either for room or behind earlier writes.
-    pub(super) fn must_queue(&self, store: &ShardStore) -> bool {
-        !store.room() || !self.queue.writes.is_empty()
+    pub(super) fn must_queue(&self, pressure: &Backpressure<'_>) -> bool {
+        !pressure.room() || !self.queue.writes.is_empty()
     }
 
     /// Queues a write, or refuses it as busy if the queue is full.
@@ -96,9 +96,12 @@ impl Admission {
     }
 
     /// Takes the oldest queued write if the store has room.
-    pub(super) fn dequeue(&mut self, store: &ShardStore) -> Option<(RequestId, Request<Payload>)> {
-        let slow = self.slow.pop_if(|| store.room() && !store.has_slow_backlog());
-        slow.or_else(|| self.queue.pop_if(|| store.room()))
+    pub(super) fn dequeue(
+        &mut self,
+        pressure: &Backpressure<'_>,
+    ) -> Option<(RequestId, Request<Payload>)> {
+        let slow = self.slow.pop_if(|| pressure.has_room_for_slow_writes());
+        slow.or_else(|| self.queue.pop_if(|| pressure.room()))
     }
 
     /// Stops tracking a replica that the shard no longer runs.

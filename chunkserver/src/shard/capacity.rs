@@ -12,7 +12,7 @@ use tidewater_proto::{
     peer::Room,
 };
 
-use crate::store::{Budget, ShardStore, pool::Account, spare_chunks};
+use crate::store::{Budget, Contents, pool::Account, spare_chunks};
 
 /// About `1 / KEPT_SHARE` of the capacity is reserved for in-flight writes, on top of the destage reserve.
 const KEPT_SHARE: u64 = 32;
@@ -141,7 +141,7 @@ impl Space {
 
 /// The unallocated chunks that `change` writes to.
 pub(super) fn unallocated(
-    store: &ShardStore,
+    contents: &Contents,
     id: ReplicaId,
     change: &Change<Payload>,
 ) -> impl Iterator<Item = u32> {
@@ -149,7 +149,7 @@ pub(super) fn unallocated(
         Change::Write { extent, .. } => extent.chunks(),
         Change::Activate | Change::Zero { .. } | Change::Code { .. } => 0..0,
     };
-    chunks.filter(move |&chunk| !store.holds(id, chunk))
+    chunks.filter(move |&chunk| !contents.holds(id, chunk))
 }
 
 #[cfg(test)]

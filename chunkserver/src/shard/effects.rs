@@ -38,7 +38,7 @@ impl Shard {
             Effect::Send(envelope) => self.send_peer(envelope),
             Effect::Apply(entry) => {
                 self.zeroed |= matches!(entry.change, Change::Zero { .. } | Change::Code { .. });
-                self.transfers.mark_complete(&mut self.store, id, &entry);
+                self.transfers.mark_complete(&mut self.store.contents, id, &entry);
                 self.verifier.applied(id, &entry);
                 self.store.apply(id, &entry);
                 self.with_tiering(|tiering, cx| tiering.applied(cx, id, &entry.change));
@@ -53,7 +53,7 @@ impl Shard {
                 self.read_stored(ReadJob::new(id, extent, Purpose::Client(request)));
             }
             Effect::Extents(request, extent) => {
-                let runs = self.store.extents(id, extent);
+                let runs = self.store.contents.extents(id, extent);
                 self.reply(request, Reply::Extents(runs));
             }
             Effect::Coding(what) => self.events.push(ShardEvent::Erasure(Task::Effect(id, what))),
@@ -110,7 +110,7 @@ impl Shard {
                         .records
                         .get(&segment)
                         .is_some_and(|r| r.member(replica).is_some());
-                for chunk in unallocated(&self.store, replica, &entry.change) {
+                for chunk in unallocated(&self.store.contents, replica, &entry.change) {
                     self.space.claim(replica, chunk);
                 }
                 let bytes = entry_bytes(&entry);
@@ -234,18 +234,18 @@ impl Shard {
         let tag = self.jobs.start(Job::Read(read));
         self.with_stats(|stats, cx| stats.watches.time_read(cx, tag, extent));
         let found = if lossy {
-            self.store.read_lossy(replica, extent, tag)
+            self.store.reader().read_lossy(replica, extent, tag)
         } else if is_scrub {
-            self.store.read_uncached(replica, extent, aside, tag)
+            self.store.reader().read_uncached(replica, extent, aside, tag)
         } else {
-            self.store.read(replica, extent, aside, tag)
+            self.store.reader().read(replica, extent, aside, tag)
         };
         if let Some(found) = found {
             self.stats.watches.forget_read(&self.local, tag);
             return self.read_done(tag, Ok(found));
         }
         if is_client {
-            self.store.note_client_read(replica, extent);
+            self.store.contents.note_client_read(replica, extent);
         }
         self.local.wake();
     }

@@ -22,18 +22,24 @@ use super::{
 };
 use crate::replica::{Event, RequestId, Time};
 
-/// Declares a feature's `Context`, which borrows the listed fields of [`Shard`], and the method that lends it.
+/// Declares a feature's `Context`, which borrows the listed fields of [`Shard`] and the listed parts of its store,
+/// and the method that lends it.
 macro_rules! context {
-    ($with:ident($state:ident: $feature:ty) { $($field:ident: $borrow:ty,)* }) => {
+    (
+        $with:ident($state:ident: $feature:ty) { $($field:ident: $borrow:ty,)* }
+        store { $($part:ident: $part_borrow:ty,)* }
+    ) => {
         /// The parts of the shard that this feature borrows for one event.
         pub(super) struct Context<'a> {
             $($field: $borrow,)*
+            $($part: $part_borrow,)*
         }
 
         impl super::Shard {
             pub(super) fn $with<T>(&mut self, f: impl FnOnce(&mut $feature, &mut Context<'_>) -> T) -> T {
-                let Self { $state, $($field,)* .. } = self;
-                f($state, &mut Context { $($field),* })
+                let Self { $state, $($field,)* store, .. } = self;
+                let crate::store::ShardStore { $($part,)* .. } = store;
+                f($state, &mut Context { $($field,)* $($part),* })
             }
         }
     };
@@ -149,14 +155,14 @@ impl Shard {
             ShardEvent::Reply(id, reply) => self.reply(id, reply),
             ShardEvent::Read(read) => self.read(read),
             ShardEvent::Report(report) => self.reports.send(report),
-            ShardEvent::Destage if self.store.is_destaging() => {}
+            ShardEvent::Destage if self.store.destaging.is_running() => {}
             ShardEvent::Destage => self.freeze(),
             ShardEvent::Verified(result) => {
                 let traffic = Some(self.streams.sender.report(&result.matched));
                 self.reports.send(ShardReport::Verified(rpc::VerifyResult { traffic, ..result }));
             }
             ShardEvent::Request(replica, id, request) => {
-                let fresh = fresh_chunks(&self.store, replica, &request.action);
+                let fresh = fresh_chunks(&self.store.contents, replica, &request.action);
                 self.step_replica(replica, Event::Request { id, request, fresh });
             }
             ShardEvent::SnapshotRead(segment, extent) => {
@@ -182,7 +188,7 @@ impl Shard {
             ShardEvent::Retry(read) => self.read_ended(read, Err(&GONE)),
             ShardEvent::Fail(read, error) => self.read_ended(read, Err(&error)),
             ShardEvent::PlanCopy(replica, learner) => {
-                let chunks = self.store.chunk_table(replica);
+                let chunks = self.store.contents.chunk_table(replica);
                 self.step_replica(replica, Event::CopyPlan { learner, chunks });
             }
             ShardEvent::ReadChunk(id, transfer, chunk) => self.read_chunk(id, transfer, chunk),

@@ -39,20 +39,21 @@ impl Shard {
 
     /// The name of the device that stores a chunk or piece, and the slot's offset in the device's file.
     pub fn slot_of(&self, id: ReplicaId, chunk: u32) -> Option<(String, u64)> {
-        self.store.slot_of(id, chunk)
+        self.store.contents.slot_of(id, chunk)
     }
 
     /// Reads and hashes a fragment, under the conditions of [`content`](Self::content). Returns `None` if it is
     /// absent, unsealed or corrupt.
     pub fn fragment_hash(&mut self, id: ReplicaId) -> Option<FragmentHash> {
-        let sealed = self.store.fragment_description(id).filter(|found| found.hash.is_some())?;
+        let sealed =
+            self.store.contents.fragment_description(id).filter(|found| found.hash.is_some())?;
         let mut digests = Vec::new();
-        for (stripe, _) in self.store.chunk_table(id) {
+        for (stripe, _) in self.store.contents.chunk_table(id) {
             let extent = blocks_extent(stripe, 0..CHUNK_BLOCKS as u32)?;
-            self.store.evict(id, extent);
+            self.store.reads.evict(id, extent);
             let mut piece = Piece::data(self.content(id, extent).ok()?);
             if sealed.column >= sealed.scheme.data {
-                piece.checks = self.store.piece_checks(id, stripe)?;
+                piece.checks = self.store.contents.piece_checks(id, stripe)?;
             }
             digests.push(piece.digest());
         }
@@ -66,7 +67,7 @@ impl Shard {
     ///
     /// [`ReadError`] if the read fails or does not complete synchronously.
     pub fn content(&mut self, replica: ReplicaId, extent: Extent) -> Result<Payload, ReadError> {
-        if let Some(payload) = self.store.read(replica, extent, false, LOOK) {
+        if let Some(payload) = self.store.reader().read(replica, extent, false, LOOK) {
             return Ok(payload);
         }
         let (mut done, mut found) = (Vec::new(), Err(ReadError::Gone));

@@ -422,11 +422,11 @@ impl Jobs {
 impl Shard {
     /// Creates a shard with the replicas recovered from its store. `clock` is the lease clock.
     pub fn new(mut parts: ShardParts, clock: Box<dyn Clock>, recovered: Vec<Recovered>) -> Self {
-        parts.store.enable_holds();
+        parts.store.destaging.enable_holds();
         let ShardParts { index, cluster, server, run, timing, segment_bytes, counters, .. } = parts;
         let mut shard = Self {
             replicas: Replicas::new(clock.now()),
-            space: Space::new(parts.store.account()),
+            space: Space::new(parts.store.accounts.account()),
             store: parts.store,
             events: Events::default(),
             journaled: VecDeque::new(),
@@ -468,7 +468,7 @@ impl Shard {
         }
         let start = run.0 as usize % shard.replicas.owned.len().max(1);
         let before = shard.replicas.owned.keys().take(start).next_back().copied();
-        shard.verifier.scrub.resume(shard.store.load_scrub(index), before);
+        shard.verifier.scrub.resume(shard.store.contents.load_scrub(index), before);
         shard.refresh_space();
         shard
     }
@@ -496,7 +496,7 @@ impl Shard {
         self.peers.send_leases();
         self.store.submit();
         if self.open.len() == 1 || self.open.len() == 0 && self.fragments.has_lone_read() {
-            self.store.submit_read();
+            self.store.reads.submit();
             self.poll_store();
         }
     }

@@ -124,7 +124,7 @@ impl Replicas {
     /// Lets the store abandon the replicas on a failed device that are no longer needed.
     fn release_spares(&self, store: &mut ShardStore, now: Time) {
         let waited = now.since(self.failed_at);
-        store.release_held(|id| {
+        store.destaging.release_held(&store.contents, &mut store.journal, |id| {
             // Retired replicas are not needed, and fragments survive being abandoned.
             let Some(held) = self.lost.get(&id).filter(|_| !self.retired.contains_key(&id)) else {
                 return true;
@@ -149,7 +149,7 @@ impl Shard {
     /// Loads a replica found on disk. A damaged replica is reported as lost until it is due to be rebuilt.
     pub(super) fn recover(&mut self, found: Recovered) {
         if found.is_fragment() {
-            return self.fragments.recover(&mut self.store, &found);
+            return self.fragments.recover(&self.store.contents, &found);
         }
         let (id, segment) = (found.replica, found.segment);
         if found.damaged {
@@ -280,9 +280,10 @@ impl Shard {
     fn create_fresh(&mut self, record: &SegmentRecord) {
         let mine = |m: &&Member| m.server == self.local.server && m.fresh;
         let fresh = record.members.iter().chain(&record.learners).find(mine).map(|m| m.replica);
-        let missing = |id: &ReplicaId| !self.replicas.has(*id) && !self.store.has_given_up(*id);
+        let missing =
+            |id: &ReplicaId| !self.replicas.has(*id) && !self.store.damaged.has_given_up(*id);
         let Some(id) = fresh.filter(missing) else { return };
-        self.store.create_deferred(id, record.segment);
+        self.store.destaging.create_deferred(&mut self.store.contents, id, record.segment);
         self.own(Restored::empty(id, record.segment));
     }
 
@@ -325,7 +326,7 @@ impl Shard {
         if let Some(replica) = self.replicas.get(id) {
             let lost =
                 CopyReport { lost: true, last: replica.freeze_point().at, ..replica.report(None) };
-            self.store.note_lost(id, (lost.epoch, lost.token), lost.last);
+            self.store.destaging.note_lost(id, (lost.epoch, lost.token), lost.last);
             self.replicas.lost.insert(id, lost);
         }
         let Some(segment) = self.disown(id) else { return };
@@ -362,7 +363,8 @@ impl Shard {
         let record = self.replicas.records.get(&segment);
         let named = record.and_then(|r| r.copies().find(|m| m.replica == id));
         let local = named.filter(|m| m.server == self.local.server);
-        local.is_some_and(|m| !m.fresh || self.store.has_given_up(id)) && !self.replicas.has(id)
+        local.is_some_and(|m| !m.fresh || self.store.damaged.has_given_up(id))
+            && !self.replicas.has(id)
     }
 
     /// Reports a lost primary to the metadata cluster, and any other lost member to its primary. Followers do
@@ -390,7 +392,7 @@ impl Shard {
             self.refresh_space();
             self.stats.users.sweep(self.local.now());
             self.return_space();
-            if self.store.is_holding() {
+            if self.store.destaging.is_holding() {
                 self.replicas.release_spares(&mut self.store, self.local.now());
                 self.local.wake();
             }
@@ -404,22 +406,23 @@ impl Shard {
         }
         self.ticks += 1;
         self.reports.retry();
-        self.pace.tick(&self.store, self.local.now(), self.open.len());
+        self.pace.tick(self.store.contents.devices(), self.local.now(), self.open.len());
         self.transfer_handler().place_chunks();
         while self.repair().skip_silent() {
             self.drain();
         }
         self.with_verifier(|verifier, cx| verifier.scrub.tick(cx));
         self.drain();
-        self.stats.watches.note_pacing(&mut self.store);
+        let delay = self.store.journal.take_longest_delay();
+        self.stats.watches.note_pacing(delay, self.store.backpressure().round_time());
         // A read-only workload would not otherwise reveal a slow journal.
         if self.ticks.is_multiple_of(TICKS_PER_PROBE) && self.pace.has_clients(self.local.now()) {
             self.with_stats(|stats, cx| stats.watches.probe_journal(cx));
         }
         if self.ticks.is_multiple_of(TICKS_PER_TIDYING) && self.pace.is_idle(self.local.now()) {
-            self.store.tidy();
+            self.store.destaging.tidy(&self.store.contents);
         }
-        self.pace.publish(&self.store, &self.local);
+        self.pace.publish(self.store.contents.devices(), &self.local);
         self.tick_awake();
         self.patrol();
         self.peers.send_keepalives(self.local.now());
@@ -427,7 +430,7 @@ impl Shard {
     }
 
     fn publish_counters(&self) {
-        let (counters, writes) = (&self.local.counters, self.store.write_totals());
+        let (counters, writes) = (&self.local.counters, self.store.journal.write_totals());
         counters.replicas.store(self.replicas.owned.len() as u64, Relaxed);
         counters.primaries.store(self.replicas.activity.primaries.len() as u64, Relaxed);
         counters.large_direct_bytes.store(writes.direct_bytes, Relaxed);
@@ -443,13 +446,13 @@ impl Shard {
             let mut awake = self.replicas.activity.awake().filter_map(|id| self.replicas.get(id));
             awake.all(|replica| replica.uncommitted().next().is_none())
         };
-        if !self.store.is_destaging()
+        if !self.store.destaging.is_running()
             && (self.local.counters.destage_requests.starts_round(is_committed)
                 || self.zeroed && self.ticks.is_multiple_of(period))
         {
             self.freeze();
         }
-        self.store.reclaim(self.pace.is_idle(self.local.now()));
+        self.store.destaging.reclaim(self.pace.is_idle(self.local.now()));
     }
 
     /// Recomputes free space, less the chunks that uncommitted entries will allocate.
@@ -457,18 +460,20 @@ impl Shard {
         let mut claimed = BTreeSet::new();
         for id in self.replicas.activity.awake() {
             for entry in self.replicas.get(id).into_iter().flat_map(Replica::uncommitted) {
-                claimed.extend(unallocated(&self.store, id, &entry.change).map(|c| (id, c)));
+                claimed
+                    .extend(unallocated(&self.store.contents, id, &entry.change).map(|c| (id, c)));
             }
         }
         let budget = self.store.measure(claimed.len() as u64, self.replicas.owned.len() as u64);
         self.space.look(budget, self.local.segment_bytes.div_ceil(CHUNK_BYTES), claimed);
-        self.store.resume_destaging();
+        self.store.destaging.resume();
         self.announce_room();
         self.drain();
         let short = self.announced_room != Room::ANY;
-        let frees = short && (self.zeroed || self.store.has_slots_to_settle());
+        let frees =
+            short && (self.zeroed || self.store.accounts.has_slots_to_settle(&self.store.contents));
         let is_due = frees || budget.has_surplus || self.space.hides_use(budget);
-        if is_due && !self.store.is_destaging() {
+        if is_due && !self.store.destaging.is_running() {
             self.freeze();
         }
         self.transfer_handler().place_chunks();
@@ -492,9 +497,9 @@ impl Shard {
     /// Starts a destage round of everything committed.
     pub(super) fn freeze(&mut self) {
         self.zeroed = false;
-        let changed = self.store.destageable().filter_map(|id| self.replicas.get(id));
+        let changed = self.store.contents.destageable().filter_map(|id| self.replicas.get(id));
         let moved: Vec<_> =
-            changed.filter(|r| self.store.has_moved(r.id(), r.committed())).collect();
+            changed.filter(|r| self.store.contents.has_moved(r.id(), r.committed())).collect();
         let primaries = moved.iter().filter(|r| r.leads()).map(|r| r.id()).collect();
         let points = moved.iter().map(|r| frozen(r.id(), r.freeze_point())).collect();
         self.store.freeze_with_primaries(points, primaries);

@@ -117,7 +117,7 @@ async fn run(start: ShardStart) -> io::Result<()> {
 async fn turns(shard: &Rc<RefCell<Shard>>, turn: &Notify) {
     loop {
         turn.notified().await;
-        if shard.borrow().store.has_queued() || shard.borrow().verifier.is_hashing() {
+        if shard.borrow().store.journal.has_queued() || shard.borrow().verifier.is_hashing() {
             tokio::task::yield_now().await;
         }
         shard.borrow_mut().end_turn();

@@ -29,7 +29,7 @@ use super::{
 use crate::{
     replica::{RequestId, Time},
     sharing::{self, Arrival, Demand, Direction, Grant, Objective, Verdict},
-    store::{ShardStore, Ticket},
+    store::{Backpressure, Contents, Destaging, Journal, Reads, Ticket},
 };
 
 /// Limit on the size of a shard's waiting requests (INV-BOUND). Each counts [`REQUEST_BYTES`] plus its payload.
@@ -64,8 +64,8 @@ struct QueueId {
 }
 
 impl QueueId {
-    fn is_blocked(self, store: &ShardStore) -> bool {
-        self.direction == Direction::Write && store.is_nearly_full(self.device)
+    fn is_blocked(self, pressure: &Backpressure<'_>) -> bool {
+        self.direction == Direction::Write && pressure.is_nearly_full(self.device)
     }
 }
 
@@ -158,20 +158,28 @@ context!(with_sharing(sharing: Sharing) {
     replicas: &'a Replicas,
     open: &'a OpenRequests,
     jobs: &'a Jobs,
-    store: &'a mut ShardStore,
     stats: &'a mut Stats,
     events: &'a mut Events,
+} store {
+    contents: &'a Contents,
+    journal: &'a Journal,
+    destaging: &'a Destaging,
+    reads: &'a mut Reads,
 });
 
 impl Context<'_> {
+    fn backpressure(&self) -> Backpressure<'_> {
+        Backpressure::new(self.contents, self.journal, self.destaging)
+    }
+
     fn schedule<T>(&self, device: usize, change: impl FnOnce(&mut sharing::Scheduler) -> T) -> T {
-        self.store.devices()[device].scheduler().with(Some(self.local.index), change)
+        self.contents.devices()[device].scheduler().with(Some(self.local.index), change)
     }
 
     /// Whether `volume` has a device to itself. The scheduler of a rate-limited device must see every request,
     /// because it charges destaging to the last writer.
     fn is_alone(&self, device: usize, volume: VolumeId) -> bool {
-        let device = &self.store.devices()[device];
+        let device = &self.contents.devices()[device];
         device.is_unlimited() && device.scheduler().is_alone(volume)
     }
 
@@ -179,7 +187,7 @@ impl Context<'_> {
     fn start(&mut self, queue: QueueId, grant: Grant, request: Request<Payload>) {
         // Without its connection nobody awaits the request, and a retry may already have been answered.
         if self.open.contains(grant.id) {
-            self.store.prioritise_reads(grant.is_light);
+            self.reads.prioritise(grant.is_light);
             self.events.push(match queue.direction {
                 Direction::Read => ShardEvent::Serve(grant.id, request),
                 Direction::Write => ShardEvent::Write(grant.id, request),
@@ -235,9 +243,9 @@ impl Sharing {
         request: Request<Payload>,
     ) -> Option<Request<Payload>> {
         let volume = request.segment.volume;
-        let class = classify(&request.action).filter(|_| cx.store.shares_fairly());
+        let class = classify(&request.action).filter(|_| cx.contents.store.config.fair_sharing);
         let Some((direction, extent)) = class else { return Some(request) };
-        if cx.store.devices().len() == 1 && cx.is_alone(0, volume) {
+        if cx.contents.devices().len() == 1 && cx.is_alone(0, volume) {
             return Some(request);
         }
         let Some(&replica) = cx.replicas.by_segment.get(&request.segment) else {
@@ -245,21 +253,21 @@ impl Sharing {
         };
         let device = match self.waiting.writes.get(&request.op) {
             Some(&(device, _)) if direction == Direction::Write => device,
-            _ => cx.store.serving_device(replica, extent.chunks().start),
+            _ => cx.contents.serving_device(replica, extent.chunks().start),
         };
         if cx.is_alone(device, volume) {
             return Some(request);
         }
         let queue = QueueId { device, direction };
         let cost = match direction {
-            Direction::Read => cx.store.devices()[device].cost(extent.len()),
+            Direction::Read => cx.contents.devices()[device].cost(extent.len()),
             Direction::Write => sharing::cost(payload_bytes(&request) as u64),
         };
         let arrival = Arrival {
             shard: cx.local.index,
             id,
             demand: self.demand(volume, cost),
-            is_blocked: queue.is_blocked(cx.store),
+            is_blocked: queue.is_blocked(&cx.backpressure()),
             may_wait: self.waiting.has_room_for(&request),
         };
         match cx.schedule(device, |scheduler| scheduler.submit(direction, arrival)) {
@@ -285,7 +293,7 @@ impl Sharing {
         if !self.waiting.by_queue.contains_key(&queue) {
             return false;
         }
-        let (shard, is_blocked) = (cx.local.index, queue.is_blocked(cx.store));
+        let (shard, is_blocked) = (cx.local.index, queue.is_blocked(&cx.backpressure()));
         let next = cx.schedule(queue.device, |s| s.queue(queue.direction).next(shard, is_blocked));
         let Some(grant) = next else { return false };
         let (request, since) = self.waiting.remove(queue, grant.id);
@@ -304,18 +312,18 @@ impl Sharing {
     pub(super) fn started(&mut self, cx: &mut Context<'_>, started: &Started) {
         let &Started { queue, grant, last_tag } = started;
         let QueueId { device, direction } = queue;
-        cx.store.prioritise_reads(false);
-        let (tag, ticket) = (cx.jobs.last_tag, cx.store.last_ticket());
+        cx.reads.prioritise(false);
+        let (tag, ticket) = (cx.jobs.last_tag, cx.journal.last_ticket());
         let is_reading = || matches!(cx.jobs.pending.get(&tag), Some(Job::Read(_)));
         match direction {
             Direction::Read if tag > last_tag && is_reading() => {
                 self.reading.insert(tag, (device, grant));
             }
             // Beside a fast device, the processor is scarce too, so only slow devices refund reads from memory.
-            Direction::Read if !cx.store.devices()[device].is_quick() => {
+            Direction::Read if !cx.contents.devices()[device].is_quick() => {
                 cx.schedule(device, |scheduler| scheduler.queue(direction).cancel(grant));
             }
-            Direction::Write if !cx.store.is_durable(ticket) => {
+            Direction::Write if !cx.journal.is_durable(ticket) => {
                 self.writing.push_back((ticket, device, grant));
             }
             Direction::Read | Direction::Write => {
@@ -344,7 +352,7 @@ impl Sharing {
     /// Ends the writes that are durable, and starts every request whose turn has come.
     pub(super) fn advance(&mut self, cx: &mut Context<'_>) {
         while let Some((_, device, grant)) =
-            self.writing.pop_front_if(|(ticket, ..)| cx.store.is_durable(*ticket))
+            self.writing.pop_front_if(|(ticket, ..)| cx.journal.is_durable(*ticket))
         {
             cx.schedule(device, |scheduler| scheduler.queue(Direction::Write).finish(grant));
         }
@@ -361,8 +369,8 @@ impl Sharing {
         bytes: u64,
     ) {
         let volume = cx.replicas[replica].segment().volume;
-        let device = cx.store.serving_device(replica, extent.chunks().start);
-        if cx.store.shares_fairly() && !cx.is_alone(device, volume) {
+        let device = cx.contents.serving_device(replica, extent.chunks().start);
+        if cx.contents.store.config.fair_sharing && !cx.is_alone(device, volume) {
             let demand = self.demand(volume, sharing::cost(bytes));
             cx.schedule(device, |scheduler| scheduler.charge_replicated(demand));
         }
@@ -380,7 +388,7 @@ impl Sharing {
     /// Runs the timers. Must be followed by [`advance`](Self::advance).
     pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
         let now = cx.local.now();
-        for device in 0..cx.store.devices().len() {
+        for device in 0..cx.contents.devices().len() {
             cx.schedule(device, |scheduler| scheduler.tick(cx.local.index, now));
         }
         let elapsed = now.since(self.reviewed_at);

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     replica::{self, RequestId, Time},
     snapshot::{self, Keeper, Probe, Step, Stored, TABLE_CHUNK, Verdict},
-    store::ShardStore,
+    store::{Backpressure, Contents, Destaging, Journal},
 };
 
 /// Limits on the number and total size of a shard's waiting requests (INV-BOUND).
@@ -76,7 +76,7 @@ pub(super) struct Snapshots {
     waiting_bytes: usize,
 }
 
-struct Replica<'a>(&'a ShardStore, &'a replica::Replica<Payload>);
+struct Replica<'a>(&'a Contents, &'a replica::Replica<Payload>);
 
 impl Stored for Replica<'_> {
     fn holds(&self, chunk: u32) -> bool {
@@ -107,12 +107,19 @@ pub(super) struct Pass {
 context!(with_snapshots(snapshots: Snapshots) {
     local: &'a Local,
     replicas: &'a Replicas,
-    store: &'a ShardStore,
     reports: &'a mut Reports,
     events: &'a mut Events,
+} store {
+    contents: &'a Contents,
+    journal: &'a Journal,
+    destaging: &'a Destaging,
 });
 
 impl Context<'_> {
+    fn backpressure(&self) -> Backpressure<'_> {
+        Backpressure::new(self.contents, self.journal, self.destaging)
+    }
+
     /// The segment's replica and the first epoch of its term, if it is the active primary.
     fn term_of(&self, segment: SegmentId) -> Option<(ReplicaId, Epoch)> {
         let replica = self.replicas.of_segment(segment)?;
@@ -163,7 +170,7 @@ impl Snapshots {
     fn has_state(&self, cx: &Context<'_>, segment: SegmentId, replica: ReplicaId) -> bool {
         self.kept.contains_key(&segment)
             || cx.replicas.records.get(&segment).is_some_and(|record| !record.snapshots.is_empty())
-            || cx.store.holds(replica, TABLE_CHUNK)
+            || cx.contents.holds(replica, TABLE_CHUNK)
     }
 
     /// Must follow every new record of a replica, and its activation.
@@ -247,7 +254,7 @@ impl Snapshots {
                 self.settle(cx, segment, done, None);
             }
             (Purpose::Client(probe, (id, request)), Some(((replica, _), kept))) => {
-                let stored = Replica(cx.store, &cx.replicas[replica]);
+                let stored = Replica(cx.contents, &cx.replicas[replica]);
                 match kept.keeper.probed(&request.action, probe, reply, &stored) {
                     Some(reply) => cx.events.reply(id, reply),
                     None => self.gate(cx, id, request),
@@ -346,7 +353,9 @@ impl Snapshots {
         let action = &request.action;
         let is_read = matches!(action, Action::Read { .. } | Action::Extents { .. });
         match self.with_keeper(cx, replica, kept, |keeper, cx| keeper.judge(action, cx)) {
-            Verdict::Pass if is_read || cx.store.room() => cx.events.pass(replica, id, request),
+            Verdict::Pass if is_read || cx.backpressure().room() => {
+                cx.events.pass(replica, id, request);
+            }
             Verdict::Pass | Verdict::Wait => {
                 let bytes = payload_bytes(&request);
                 if self.waiting >= WAITING_MAX || self.waiting_bytes + bytes > WAITING_BYTES_MAX {
@@ -384,11 +393,11 @@ impl Snapshots {
         kept: &mut Kept,
         call: impl FnOnce(&mut Keeper, &mut snapshot::Context<'_>) -> T,
     ) -> T {
-        let stored = Replica(cx.store, &cx.replicas[replica]);
+        let stored = Replica(cx.contents, &cx.replicas[replica]);
         let segment = stored.1.segment();
         let budget = LARGE_STEPS_MAX.saturating_sub(self.large_steps);
         let mut context = snapshot::Context {
-            has_room: cx.store.room(),
+            has_room: cx.backpressure().room(),
             may_prepare: self.may_prepare(),
             may_replace: cx.local.feature_level >= SEGMENT_PLANNING,
             ..snapshot::Context::new(&stored, budget)

@@ -383,9 +383,14 @@ impl Store {
         self.in_service().any(Device::is_host_full)
     }
 
+    /// Number of shards that share the devices.
+    pub(crate) fn shards(&self) -> usize {
+        self.config.shards.max(1)
+    }
+
     /// The capacity divided by the number of shards.
     pub(crate) fn share_chunks(&self) -> u64 {
-        self.capacity_chunks() / self.config.shards.max(1) as u64
+        self.capacity_chunks() / self.shards() as u64
     }
 
     /// Whether read latency reflects device health: no device is rate-limited or rotational.

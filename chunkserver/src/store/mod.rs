@@ -2,7 +2,7 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | [`engine`](ShardStore) | per-shard API: admission, journal retention, transfers and recovery |
+//! | [`engine`](ShardStore) | one shard's journal, contents, reads, destaging and space accounts; start here to follow a read or a write |
 //! | [`directory`](Store) | the data directory, catalog and devices that shards share |
 //! | `identity` | the data directory's identity file and lock |
 //! | [`journal`] | write-ahead log in a ring of files |
@@ -57,7 +57,10 @@ pub use directory::{
     Backends, CACHE_BYTES, DeviceConfig, Identity, JOURNAL_BYTES, LimitsConfig, OVERLAY_BYTES,
     OpenError, READ_THREADS, Store, StoreConfig,
 };
-pub(crate) use engine::Budget;
+pub(crate) use engine::{
+    Backpressure, Budget, Contents, Damaged, Destaging, FragmentStore, Journal, Moves, Reads,
+    TransferStore,
+};
 pub use engine::{
     ChunkImage, Completion, Failure, MOVES_MAX, ReadError, Ready, Recovered, Salvage, ShardStore,
     Ticket, chunk_extent,

@@ -93,13 +93,19 @@ impl Store {
         }
     }
 
+    /// Free slots that the device with this index needs for mixed slots and direct full-chunk writes, provided
+    /// that a slower tier has room.
+    pub(crate) fn reserve_slots(&self, device: usize) -> u32 {
+        self.devices().get(device).map_or(0, |device| MIXED_UNITS * bounded_unit(device) + 1)
+    }
+
     /// Most mixed slots that the devices allow each shard.
     pub(super) fn mixed_share(&self) -> u64 {
         let flash = self.in_service().filter(|device| device.tier != Tier::Hdd);
         let share = |device| if self.can_spill(device) { MIXED_SHARE } else { 1 };
         let slots: u64 =
             flash.map(|device| u64::from(device.room().1.div_ceil(share(device)))).sum();
-        slots.div_ceil(self.config.shards.max(1) as u64)
+        slots.div_ceil(self.shards() as u64)
     }
 }
 
@@ -132,7 +138,8 @@ fn allocate_on(devices: &[&Device]) -> Result<Place, DeviceError> {
         return Err(DeviceError::Failed { device: "every device".to_string(), source: None });
     };
     // An overwrite allocates before it frees, and must succeed even if the capacity was reduced below current usage.
-    let beyond =
-        |device: &&Device| Some(Place { device: device.id, slot: device.allocate_beyond()? });
+    let beyond = |device: &&Device| {
+        Some(Place { device: device.id, slot: device.slots().allocate_beyond()? })
+    };
     devices.iter().find_map(beyond).ok_or(full.into())
 }

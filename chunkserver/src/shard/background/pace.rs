@@ -10,7 +10,7 @@ use crate::{
     budget::{Allowance, Class, ClientLatency, RebuildRate, Troughs, Work},
     replica::Time,
     shard::Local,
-    store::{Device, ShardStore},
+    store::{Contents, Device},
 };
 
 /// Background I/O keeps low priority for this long after client I/O.
@@ -74,14 +74,14 @@ impl Pace {
     }
 
     /// Reports the clients to the budgets. `open` is the number of unanswered requests.
-    pub(in crate::shard) fn tick(&mut self, store: &ShardStore, now: Time, open: usize) {
+    pub(in crate::shard) fn tick(&mut self, devices: &[Device], now: Time, open: usize) {
         if open == 0 {
             self.answered = now;
         }
         self.allowance.set_awaited(now.since(self.answered) >= STARVED_AFTER);
         // A request may depend on any device, through the journal, destaging or the cache.
         if let Some(latencies) = self.latencies.take().or((open > 0).then(ClientLatency::default)) {
-            for device in store.devices() {
+            for device in devices {
                 device.budget().observe(now, latencies);
             }
         }
@@ -108,10 +108,10 @@ impl Pace {
     }
 
     /// Updates the shard's metrics.
-    pub(in crate::shard) fn publish(&self, store: &ShardStore, local: &Local) {
+    pub(in crate::shard) fn publish(&self, devices: &[Device], local: &Local) {
         let now = local.now();
         let rate = |device: &Device| self.allowance.rate(&device.budget(), now, Work::Repair);
-        let highest = store.devices().iter().map(rate).max().unwrap_or(0);
+        let highest = devices.iter().map(rate).max().unwrap_or(0);
         local.counters.rebuild_rate.store(highest, Relaxed);
         local.counters.background.is_deferring.store(self.is_deferring, Relaxed);
     }
@@ -119,12 +119,12 @@ impl Pace {
 
 /// Charges I/O on a chunk that is not paced here, because another server or another device has admitted it.
 pub(in crate::shard) fn charge(
-    store: &ShardStore,
+    contents: &Contents,
     now: Time,
     class: Class,
     (replica, chunk): (ReplicaId, u32),
 ) {
-    store.device_for(replica, chunk).budget().charge(now, class, CHUNK_BYTES);
+    contents.device_for(replica, chunk).budget().charge(now, class, CHUNK_BYTES);
 }
 
 #[cfg(test)]

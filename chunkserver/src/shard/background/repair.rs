@@ -25,7 +25,7 @@ use crate::{
         Events, Job, Jobs, Local, Peers, Purpose, ReadJob, Replicas, Shard, ShardEvent,
         effects::ReadFailure, verify::unreadable::Unreadable,
     },
-    store::{ReadError, RepairOutcome, ShardStore},
+    store::{Contents, Destaging, ReadError, Reads, RepairOutcome, ShardStore},
 };
 
 /// Maximum concurrent repairs. Reads that need another fail as busy.
@@ -74,7 +74,9 @@ pub(in crate::shard) struct BlockRepair {
 pub(in crate::shard) struct RepairHandler<'a> {
     state: &'a mut BlockRepair,
     unreadable: &'a mut Unreadable,
-    store: &'a mut ShardStore,
+    contents: &'a Contents,
+    reads: &'a mut Reads,
+    destaging: &'a mut Destaging,
     jobs: &'a mut Jobs,
     local: &'a Local,
     replicas: &'a Replicas,
@@ -159,7 +161,14 @@ impl RepairHandler<'_> {
         (repair.exhausted, repair.tag) = (true, Some(tag));
         let (replica, extent) = (repair.replica, repair.extent);
         let zeroes = Payload::new(extent, vec![0; extent.len() as usize].into());
-        self.store.repair_blocks(replica, extent, zeroes, None, tag);
+        self.destaging.repair_blocks(
+            self.contents,
+            self.reads,
+            (replica, extent),
+            zeroes,
+            None,
+            tag,
+        );
         self.local.wake();
     }
 
@@ -250,7 +259,7 @@ impl RepairHandler<'_> {
         let Some(at) = self.asking(who, extent) else { return };
         let tag = self.jobs.start(Job::Repair);
         self.state.open[at].tag = Some(tag);
-        self.store.repair_blocks(who.0, extent, image, of, tag);
+        self.destaging.repair_blocks(self.contents, self.reads, (who.0, extent), image, of, tag);
         self.local.wake();
     }
 
@@ -264,7 +273,7 @@ impl RepairHandler<'_> {
             self.state.open[at].doubtful.push(who.1);
             return self.ask_next(at);
         }
-        let changed = self.store.last_change(who.0, extent.chunks().start);
+        let changed = self.contents.last_change(who.0, extent.chunks().start);
         let zeroes = Payload::new(extent, vec![0; extent.len() as usize].into());
         self.take_blocks(who, extent, zeroes, changed.filter(|changed| *changed <= upto));
     }
@@ -304,7 +313,7 @@ impl RepairHandler<'_> {
         let Some(stored) = stored.filter(|_| extent.is_stored(self.local.segment_bytes)) else {
             return self.send(back.with(RepairBody::Nothing));
         };
-        if self.store.is_hole(replica, extent.chunks().start) {
+        if self.contents.is_hole(replica, extent.chunks().start) {
             let upto = stored.commit_point();
             return self.send(back.with(RepairBody::Hole { upto }));
         }
@@ -313,7 +322,7 @@ impl RepairHandler<'_> {
         }
         self.state.answers += 1;
         // Do not start a nested repair. A client read or the scrub will find any local corruption.
-        let changed = self.store.last_change(replica, extent.chunks().start);
+        let changed = self.contents.last_change(replica, extent.chunks().start);
         let purpose = Purpose::Repair { back: Box::new(back), changed };
         self.events.read(ReadJob::new(replica, extent, purpose).once());
     }
@@ -326,7 +335,7 @@ impl RepairHandler<'_> {
         found: Option<Payload>,
     ) {
         self.state.answers -= 1;
-        let changed = self.store.last_change(back.from, back.extent.chunks().start);
+        let changed = self.contents.last_change(back.from, back.extent.chunks().start);
         let changed = changed.filter(|_| changed == before);
         let message = match found {
             Some(image) => RepairBody::Blocks { image, changed },
@@ -363,7 +372,19 @@ impl Shard {
         let Self { repair: state, verifier, store, jobs, local, replicas, peers, events, .. } =
             self;
         let unreadable = &mut verifier.unreadable;
-        RepairHandler { state, unreadable, store, jobs, local, replicas, peers, events }
+        let ShardStore { contents, reads, destaging, .. } = store;
+        RepairHandler {
+            state,
+            unreadable,
+            contents,
+            reads,
+            destaging,
+            jobs,
+            local,
+            replicas,
+            peers,
+            events,
+        }
     }
 }
 

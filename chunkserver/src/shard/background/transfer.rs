@@ -18,7 +18,7 @@ use crate::{
         Job, Jobs, Pace, Purpose, ReadJob, Replicas, Shard, Space, background::pace::charge,
         replicas::frozen,
     },
-    store::{ChunkImage, ShardStore, chunk_extent},
+    store::{ChunkImage, Contents, TransferStore, chunk_extent},
 };
 
 /// Fixed cost of a turn that sends entries. A returning server may have missed only a few entries in each of
@@ -68,14 +68,14 @@ impl Transfers {
     /// they can be destaged before the transfer ends.
     pub(in crate::shard) fn mark_complete(
         &self,
-        store: &mut ShardStore,
+        contents: &mut Contents,
         id: ReplicaId,
         entry: &Entry<Payload>,
     ) {
         let incoming = self.incoming.get(&id);
         let (Some(incoming), Some(extent)) = (incoming, entry.change.extent()) else { return };
         for chunk in extent.chunks().filter(|chunk| !incoming.follow.contains(chunk)) {
-            store.mark_whole(id, chunk);
+            contents.mark_whole(id, chunk);
         }
     }
 
@@ -93,7 +93,7 @@ impl Transfers {
 /// Writes incoming transfers to the store.
 pub(in crate::shard) struct TransferHandler<'a> {
     state: &'a mut Transfers,
-    store: &'a mut ShardStore,
+    store: TransferStore<'a>,
     space: &'a mut Space,
     jobs: &'a mut Jobs,
     turn: &'a Notify,
@@ -115,7 +115,7 @@ impl TransferHandler<'_> {
     ) {
         let at = incoming.at.sequence;
         // Include chunks hidden by newer zeroes: those zeroes may be discarded with a superseded transfer.
-        let mut gone = self.store.stored_chunks(id);
+        let mut gone = self.store.contents.stored_chunks(id);
         gone.retain(|chunk| !incoming.live.contains(chunk));
         self.state.incoming.insert(id, incoming);
         self.state.discard_chunks(id);
@@ -143,17 +143,17 @@ impl TransferHandler<'_> {
     /// Repair is never held here, because each primary is guaranteed its minimum rate.
     fn admit(&mut self, id: ReplicaId, chunk: u32) -> bool {
         if is_repair(self.replicas, id, id) {
-            charge(self.store, self.now, Class::Repair, (id, chunk));
+            charge(self.store.contents, self.now, Class::Repair, (id, chunk));
             return true;
         }
-        self.pace.admit(self.store.device_for(id, chunk), self.now, Work::Receive)
+        self.pace.admit(self.store.contents.device_for(id, chunk), self.now, Work::Receive)
     }
 
     /// Stores the queued chunks for which there is space and budget.
     pub(in crate::shard) fn place_chunks(&mut self) {
         for (id, copy, image) in std::mem::take(&mut self.state.unplaced) {
             let chunk = image.chunk;
-            let new = image.image.is_some() && !self.store.holds(id, chunk);
+            let new = image.image.is_some() && !self.store.contents.holds(id, chunk);
             let lacks_space = new && self.space.room() == Room::NONE;
             if lacks_space || image.image.is_some() && !self.admit(id, chunk) {
                 self.state.unplaced.push_back((id, copy, image));
@@ -179,7 +179,7 @@ impl TransferHandler<'_> {
     /// Consumes the plan and returns the chunks to keep: those live at the start, and those written since.
     fn chunks_kept(&mut self, id: ReplicaId) -> Option<BTreeSet<u32>> {
         let Incoming { at, live, .. } = self.state.incoming.remove(&id)?;
-        let table = self.store.chunk_table(id);
+        let table = self.store.contents.chunk_table(id);
         let since = table.iter().filter(|(_, changed)| *changed > at.sequence).map(|(c, _)| *c);
         Some(live.into_iter().chain(since).collect())
     }
@@ -194,7 +194,7 @@ impl Shard {
             pace: &mut self.pace,
             replicas: &self.replicas,
             state: &mut self.transfers,
-            store: &mut self.store,
+            store: self.store.transfers(),
             space: &mut self.space,
             jobs: &mut self.jobs,
             turn: &self.local.turn,
@@ -216,7 +216,7 @@ impl Shard {
             let chunk = primary.and_then(|primary| primary.turn_chunk(learner));
             let entries = primary.and_then(|primary| primary.turn_bytes(learner)).unwrap_or(0);
             let bytes = if chunk.is_some() { CHUNK_BYTES } else { entries + TURN_OVERHEAD_BYTES };
-            let mut budget = self.store.device_for(id, chunk.unwrap_or(0)).budget();
+            let mut budget = self.store.contents.device_for(id, chunk.unwrap_or(0)).budget();
             self.pace.allowance.admit(&mut budget, self.local.now(), work, bytes.min(CHUNK_BYTES))
         })
     }
@@ -230,8 +230,8 @@ impl Shard {
     ) {
         let extent =
             chunk_extent(chunk, self.local.segment_bytes).expect("a chunk lies in its segment");
-        let changed = self.store.last_change(replica, chunk);
-        let changed = changed.filter(|_| self.store.holds(replica, chunk));
+        let changed = self.store.contents.last_change(replica, chunk);
+        let changed = changed.filter(|_| self.store.contents.holds(replica, chunk));
         let Some(changed) = changed else {
             let changed = self.replicas.get(replica).map(Replica::commit_point).unwrap_or_default();
             self.events

@@ -138,7 +138,7 @@ impl Erasure {
         if is_tracked {
             let term = cx.replicas[id].term();
             let tracked = jobs.tracked.entry(id).or_insert_with(|| {
-                let saved = cx.store.load_write_ages(id).unwrap_or_default();
+                let saved = cx.contents.load_write_ages(id).unwrap_or_default();
                 Tracked { ages: WriteAges::load(&saved, now), job: None }
             });
             if tracked.job.as_ref().map(|job| job.0) != term {
@@ -191,7 +191,7 @@ impl Erasure {
         if let Some(cold_after) = cold_after {
             ages.observe(now, replica.commit_point(), cold_after);
             if let Some(saved) = ages.save(now, cold_after) {
-                cx.store.save_write_ages(id, saved);
+                cx.destaging.save_write_ages(cx.contents, id, saved);
             }
         }
         let mut next = cold_after.and_then(|cold_after| ages.next_event(now, cold_after));
@@ -200,7 +200,7 @@ impl Erasure {
         if epoch != record.epoch {
             return next;
         }
-        let mut table = cx.store.chunk_table(id);
+        let mut table = cx.contents.chunk_table(id);
         table.retain(|(chunk, _)| u64::from(*chunk) < cx.local.segment_bytes / CHUNK_BYTES);
         let mut cold = ChunkSet::default();
         if let Some(cold_after) = cold_after
@@ -258,7 +258,7 @@ impl Erasure {
         base: BaseId,
         chunks: Range<u32>,
     ) {
-        if let Some(job) = self.jobs.job(id).filter(|_| cx.store.room()) {
+        if let Some(job) = self.jobs.job(id).filter(|_| cx.backpressure().room()) {
             job.offered(chunks.clone());
             cx.events.step(id, Event::Coding(CodingEvent::Code { base, chunks }));
         }

@@ -28,7 +28,11 @@ use super::{
     Space, Tiering, context,
     fragments::{FragmentEvent, Service},
 };
-use crate::{erasure::Command, replica::CodingEffect, store::ShardStore};
+use crate::{
+    erasure::Command,
+    replica::CodingEffect,
+    store::{Backpressure, Contents, Damaged, Destaging, FragmentStore, Journal, Moves, Reads},
+};
 pub(super) use reads::Consumer;
 pub(super) use thaws::Thaws;
 
@@ -71,7 +75,6 @@ pub(super) enum Task {
 context!(with_erasure(erasure: Erasure) {
     local: &'a Local,
     replicas: &'a Replicas,
-    store: &'a mut ShardStore,
     space: &'a mut Space,
     pace: &'a mut Pace,
     peers: &'a Peers,
@@ -79,15 +82,28 @@ context!(with_erasure(erasure: Erasure) {
     tiering: &'a Tiering,
     fragments: &'a mut Fragments,
     events: &'a mut Events,
+} store {
+    contents: &'a mut Contents,
+    reads: &'a mut Reads,
+    destaging: &'a mut Destaging,
+    moves: &'a mut Moves,
+    journal: &'a Journal,
+    damaged: &'a Damaged,
 });
 
 impl Context<'_> {
+    fn backpressure(&self) -> Backpressure<'_> {
+        Backpressure::new(self.contents, self.journal, self.destaging)
+    }
+
     fn queue(&mut self, task: Task) {
         self.events.push(ShardEvent::Erasure(task));
     }
 
     fn fragments(&mut self) -> Service<'_> {
-        let Self { fragments, local, replicas, store, space, pace, peers, .. } = self;
+        let Self { contents, reads, destaging, moves, journal, damaged, .. } = self;
+        let store = FragmentStore { contents, reads, destaging, moves, journal, damaged };
+        let Self { fragments, local, replicas, space, pace, peers, .. } = self;
         fragments.service(local, replicas, store, space, pace, peers)
     }
 

@@ -57,7 +57,7 @@ impl Context<'_> {
         for chunk in extent.chunks() {
             let start = (u64::from(chunk) * CHUNK_BYTES).max(extent.offset());
             let bytes = ((u64::from(chunk + 1) * CHUNK_BYTES).min(extent.end()) - start) as u32;
-            let has_data = coded.base_of(chunk).is_some() || self.store.holds(replica, chunk);
+            let has_data = coded.base_of(chunk).is_some() || self.contents.holds(replica, chunk);
             match runs.last_mut() {
                 Some((run, kind)) if *kind == has_data => *run += bytes,
                 _ => runs.push((bytes, has_data)),

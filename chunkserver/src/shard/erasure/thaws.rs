@@ -18,7 +18,7 @@ use crate::{
     budget::Work,
     replica::{CodingEvent, Event, RequestId},
     shard::{Events, ShardEvent},
-    store::chunk_extent,
+    store::{Backpressure, chunk_extent},
 };
 
 /// Thaws in progress per shard (INV-BOUND). Each holds one chunk from its fetch until its write is acknowledged.
@@ -169,7 +169,11 @@ impl Erasure {
         while let Some(target @ (replica, chunk)) = self.thaws.next_drained() {
             let base = cx.base_at_tail(target).filter(|base| cx.is_draining(replica, *base));
             if let Some(base) = base.filter(|_| !self.thaws.known.contains(&target)) {
-                if !cx.pace.admit(cx.store.device_for(replica, chunk), cx.local.now(), Work::Code) {
+                if !cx.pace.admit(
+                    cx.contents.device_for(replica, chunk),
+                    cx.local.now(),
+                    Work::Code,
+                ) {
                     return;
                 }
                 self.thaws.begin(target);
@@ -202,12 +206,13 @@ impl Erasure {
 
     /// Offers the oldest fetched chunk to its replica, under the same admission control as a client's writes.
     pub(super) fn write_thaw(&mut self, cx: &mut Context<'_>) {
-        let fetched = self.thaws.fetched.pop_front_if(|_| cx.store.room());
+        let fetched = self.thaws.fetched.pop_front_if(|_| cx.backpressure().room());
         let Some((target @ (replica, chunk), base, data)) = fetched else { return };
         let owned = cx.replicas.get(replica);
-        if owned.is_none_or(|owned| cx.admission.is_throttled(owned, cx.store, cx.local)) {
+        let pressure = Backpressure::new(cx.contents, cx.journal, cx.destaging);
+        if owned.is_none_or(|owned| cx.admission.is_throttled(owned, &pressure, cx.local)) {
             self.end_thaw(cx, target, Some(Refusal::Busy));
-        } else if cx.store.delays_write(replica, cx.thawed_extent(chunk)) {
+        } else if cx.contents.delays_write(replica, cx.thawed_extent(chunk)) {
             self.thaws.fetched.push_back((target, base, data));
         } else {
             self.thaws.last_request += 1;

@@ -25,7 +25,7 @@ use crate::{
     fragment::{Layout, Piece},
     replica::Time,
     shard::{Lane, background::pace::Pace, capacity::Space, net::peers::Peers},
-    store::ShardStore,
+    store::FragmentStore,
 };
 
 /// Delay before an unanswered request is sent again.
@@ -143,7 +143,7 @@ pub(super) struct Context<'a> {
     pub(super) now: Time,
     pub(super) server: ServerId,
     pub(super) shared: &'a mut Shared,
-    pub(super) store: &'a mut ShardStore,
+    pub(super) store: FragmentStore<'a>,
     pub(super) space: &'a mut Space,
     pub(super) pace: &'a mut Pace,
     pub(super) records: &'a BTreeMap<SegmentId, SegmentRecord>,
@@ -163,7 +163,7 @@ impl<'a> Context<'a> {
 
     /// Charges `work` on a chunk of a replica, or on a piece of a fragment, if it may start now.
     pub(super) fn admit(&mut self, work: Work, id: ReplicaId, chunk: u32) -> bool {
-        self.pace.admit(self.store.device_for(id, chunk), self.now, work)
+        self.pace.admit(self.store.contents.device_for(id, chunk), self.now, work)
     }
 
     /// Sends a message. Returns false if the link is down or congested.

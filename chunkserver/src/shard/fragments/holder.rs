@@ -26,7 +26,7 @@ use crate::{
     budget::Class,
     fragment::{Hash, Piece, blocks_extent, fragment_hash},
     shard::background::pace::charge,
-    store::{ReadError, Recovered, ShardStore, Tier},
+    store::{Contents, ReadError, Recovered, Tier},
 };
 
 /// Maximum blocks that a shard reads for clients at once: 32 MiB.
@@ -83,16 +83,16 @@ pub(super) struct Holder {
 }
 
 impl Holder {
-    pub(super) fn recover(&mut self, store: &mut ShardStore, found: &Recovered) {
+    pub(super) fn recover(&mut self, contents: &Contents, found: &Recovered) {
         let (id, segment) = (found.replica, found.segment);
-        let description = store.fragment_description(id);
+        let description = contents.fragment_description(id);
         let health = match description.as_ref().filter(|_| !found.damaged) {
             None => Health::Lost,
             Some(FragmentDescription { hash: None, .. }) => Health::Incomplete,
-            Some(sealed) if store.chunk_count(id) == u64::from(pieces(sealed)) => Health::Intact,
+            Some(sealed) if contents.chunk_count(id) == u64::from(pieces(sealed)) => Health::Intact,
             Some(_) => Health::Damaged,
         };
-        store.set_home_tier(id, Some(Tier::Hdd));
+        contents.set_home_tier(id, Some(Tier::Hdd));
         self.held.insert(id, Held { segment, description, health, digests: BTreeMap::new() });
     }
 
@@ -154,7 +154,7 @@ impl Holder {
 
     /// Checks the catalog row of a parity piece whose blocks the scrub has verified.
     pub(super) fn scrubbed(&mut self, context: &Context<'_>, id: ReplicaId, stripe: u32) {
-        if self.is_parity(id) && context.store.piece_checks(id, stripe).is_none() {
+        if self.is_parity(id) && context.store.contents.piece_checks(id, stripe).is_none() {
             self.damage(context, id, stripe);
         }
     }
@@ -212,8 +212,8 @@ impl Holder {
         }
         let blocks = body.first_block..body.first_block.saturating_add(body.blocks);
         // The store would read an absent piece as zeroes.
-        let extent =
-            blocks_extent(body.stripe, blocks).filter(|_| context.store.holds(id, body.stripe));
+        let extent = blocks_extent(body.stripe, blocks)
+            .filter(|_| context.store.contents.holds(id, body.stripe));
         let Some(extent) = extent else { return Some(request.reply(Kind::Failed)) };
         let permit = if body.background { context.shared.budget.pieces.take() } else { None };
         if permit.is_none() && (body.background || self.reading_blocks >= READING_BLOCKS_MAX) {
@@ -224,14 +224,14 @@ impl Holder {
             let is_repair =
                 base.is_some_and(|b| b.fragments.iter().any(|f| f.replacement.is_some()));
             let class = if is_repair { Class::Repair } else { Class::Coding };
-            charge(context.store, context.now, class, (id, body.stripe));
+            charge(context.store.contents, context.now, class, (id, body.stripe));
         } else {
             self.reading_blocks += body.blocks;
             context.pace.serve(context.now);
         }
         let tag = self.begin(context, (from, request), Task::Read, permit);
         let aside = body.background && context.pace.has_clients(context.now);
-        if let Some(found) = context.store.read(id, extent, aside, tag) {
+        if let Some(found) = context.store.reader().read(id, extent, aside, tag) {
             self.read_done(context, tag, Ok(found));
         }
         None
@@ -261,7 +261,7 @@ impl Holder {
         let Some(piece) = permit.as_ref().and_then(|_| request.piece(CHUNK_BLOCKS)) else {
             return Some(request.reply(Kind::Busy));
         };
-        if !context.store.holds(id, stripe) {
+        if !context.store.contents.holds(id, stripe) {
             if context.space.room() == Room::NONE {
                 return Some(request.reply(Kind::Failed));
             }
@@ -269,7 +269,7 @@ impl Holder {
         }
         // A rebuild has charged its pieces before fetching them.
         if placement(context, request).is_some_and(|base| base.state == BaseState::Building) {
-            charge(context.store, context.now, Class::Coding, (id, stripe));
+            charge(context.store.contents, context.now, Class::Coding, (id, stripe));
         }
         let tag = self.begin(context, (from, request), Task::Put, permit);
         let checks = self.is_parity(id).then_some(piece.checks);
@@ -284,7 +284,7 @@ impl Holder {
         if self.held.contains_key(&id) {
             return self.addressed(request).map(drop).ok_or(Kind::Failed);
         }
-        if self.deleted.contains(&id) || context.store.has_given_up(id) {
+        if self.deleted.contains(&id) || context.store.damaged.has_given_up(id) {
             return Err(Kind::Failed);
         }
         let column = request.body.column as usize;
@@ -338,7 +338,7 @@ impl Holder {
             Health::Incomplete => {
                 let task = Task::Seal(Box::new(sealed.clone()));
                 let tag = self.begin(context, (from, request), task, None);
-                context.store.describe_fragment(&sealed, tag);
+                context.store.destaging.describe_fragment(&sealed, tag);
                 return None;
             }
             Health::Intact if sealed == *description => return Some(request.reply(Kind::Sealed)),
@@ -363,7 +363,7 @@ impl Holder {
         let extent = blocks_extent(stripe, 0..CHUNK_BLOCKS as u32).expect("checked on arrival");
         let aside = context.pace.has_clients(context.now);
         context.turn.notify_one();
-        if let Some(found) = context.store.read(id, extent, aside, tag) {
+        if let Some(found) = context.store.reader().read(id, extent, aside, tag) {
             self.read_done(context, tag, Ok(found));
         }
     }
@@ -381,7 +381,7 @@ impl Holder {
         let piece = match result {
             Ok(image) if self.is_parity(id) => {
                 let wanted = first..first + image.sums.len();
-                let checks = context.store.piece_checks(id, stripe);
+                let checks = context.store.contents.piece_checks(id, stripe);
                 let checks = checks.filter(|all| all.len() >= wanted.end);
                 checks.map(|all| Piece { image, checks: all.slice(wanted) })
             }

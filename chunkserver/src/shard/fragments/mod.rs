@@ -51,7 +51,7 @@ use self::{
     writer::{Build, BuildError},
 };
 use super::{Local, Pace, Peers, Replicas, Shard, Space};
-use crate::store::{ReadError, Recovered, ShardStore};
+use crate::store::{Contents, FragmentStore, ReadError, Recovered};
 
 /// The first store tag of the fragment service. The shard's other tags count up from 1.
 pub(super) const TAGS: u64 = 1 << 63;
@@ -120,7 +120,7 @@ impl Fragments {
         &'a mut self,
         local: &'a Local,
         replicas: &'a Replicas,
-        store: &'a mut ShardStore,
+        store: FragmentStore<'a>,
         space: &'a mut Space,
         pace: &'a mut Pace,
         peers: &'a Peers,
@@ -137,8 +137,8 @@ impl Fragments {
         std::mem::take(&mut self.shared.events)
     }
 
-    pub(super) fn recover(&mut self, store: &mut ShardStore, found: &Recovered) {
-        self.parts.holder.recover(store, found);
+    pub(super) fn recover(&mut self, contents: &Contents, found: &Recovered) {
+        self.parts.holder.recover(contents, found);
     }
 
     /// Notes a new record, which the next tick compares with the local fragments.
@@ -352,6 +352,6 @@ impl Service<'_> {
 impl Shard {
     pub(super) fn fragments(&mut self) -> Service<'_> {
         let Self { fragments, local, replicas, store, space, pace, peers, .. } = self;
-        fragments.service(local, replicas, store, space, pace, peers)
+        fragments.service(local, replicas, store.fragments(), space, pace, peers)
     }
 }

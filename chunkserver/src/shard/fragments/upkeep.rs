@@ -20,7 +20,7 @@ use super::{
 use crate::{
     budget::Work,
     replica::Time,
-    store::{Device, Tier},
+    store::{Device, FragmentStore, Tier},
 };
 
 /// Interval at which reports are repeated, and draining devices are searched for pieces.
@@ -51,7 +51,9 @@ impl Upkeep {
             self.repeat_at = context.now.after(PERIOD);
             holder.changed.append(&mut self.unreflected);
             self.orders.retain(|_, (order, _)| order.base(context).is_some());
-            if self.moves.is_empty() && context.store.devices().iter().any(Device::is_draining) {
+            if self.moves.is_empty()
+                && context.store.contents.devices().iter().any(Device::is_draining)
+            {
                 self.find_moves(context, holder);
             }
         }
@@ -132,9 +134,10 @@ impl Upkeep {
     }
 
     fn find_moves(&mut self, context: &Context<'_>, holder: &Holder) {
-        let store = &*context.store;
-        let pieces = holder.ids().flat_map(|id| store.chunk_devices(id, 0).map(move |at| (id, at)));
-        let draining = pieces.filter(|(_, (_, device))| store.devices()[*device].is_draining());
+        let contents = &*context.store.contents;
+        let pieces =
+            holder.ids().flat_map(|id| contents.chunk_devices(id, 0).map(move |at| (id, at)));
+        let draining = pieces.filter(|(_, (_, device))| contents.devices()[*device].is_draining());
         self.moves =
             draining.map(|(id, (stripe, _))| (id, stripe)).take(MOVES_QUEUED_MAX).collect();
     }
@@ -144,12 +147,14 @@ impl Upkeep {
         let next =
             self.moves.pop_if(|&mut (id, stripe)| context.admit(Work::MovePiece, id, stripe));
         let Some((id, stripe)) = next else { return };
-        let store = &mut *context.store;
+        let FragmentStore { contents, destaging, moves, .. } = &mut context.store;
         let is_draining =
-            store.device_of(id, stripe).is_some_and(|at| store.devices()[at].is_draining());
+            contents.device_of(id, stripe).is_some_and(|at| contents.devices()[at].is_draining());
         self.last_move += 1;
         for tier in [Tier::Hdd, Tier::Ssd, Tier::Nvme] {
-            if !is_draining || store.move_chunk(id, stripe, tier, TAGS + self.last_move) {
+            if !is_draining
+                || moves.move_chunk(contents, destaging, id, stripe, tier, TAGS + self.last_move)
+            {
                 break;
             }
         }

@@ -28,7 +28,7 @@ use crate::{
             usage::{Kind, Usage},
         },
     },
-    store::ShardStore,
+    store::Contents,
 };
 
 /// Limit on unanswered requests per shard. Further requests are refused as busy.
@@ -179,13 +179,15 @@ impl Shard {
         let replica = self.replicas.of_segment(request.segment);
         let is_slow = match (&request.action, replica) {
             (Action::Write { extent, .. } | Action::Compare { extent, .. }, Some(replica)) => {
-                self.store.delays_write(replica.id(), *extent)
+                self.store.contents.delays_write(replica.id(), *extent)
             }
             _ => false,
         };
-        if replica.is_some_and(|r| self.admission.is_throttled(r, &self.store, &self.local)) {
+        if replica.is_some_and(|r| {
+            self.admission.is_throttled(r, &self.store.backpressure(), &self.local)
+        }) {
             self.reply(id, Reply::Refused(Refusal::Busy));
-        } else if !is_slow && !self.admission.must_queue(&self.store) {
+        } else if !is_slow && !self.admission.must_queue(&self.store.backpressure()) {
             self.serve(id, request);
         } else if let Err(refusal) = self.admission.enqueue(id, request, is_slow) {
             self.reply(id, Reply::Refused(refusal));
@@ -194,7 +196,7 @@ impl Shard {
 
     /// Serves queued writes while the store has room.
     pub(in crate::shard) fn resume_writes(&mut self) {
-        while let Some((id, request)) = self.admission.dequeue(&self.store) {
+        while let Some((id, request)) = self.admission.dequeue(&self.store.backpressure()) {
             if let Some(open) = self.open.open.get(&id) {
                 let waited = self.local.now().since(open.came);
                 self.stats.telemetry.delayed(open.segment.volume, waited);
@@ -292,7 +294,7 @@ impl Shard {
 
 /// Returns the unallocated chunks that `action` would write to.
 pub(in crate::shard) fn fresh_chunks(
-    store: &ShardStore,
+    contents: &Contents,
     replica: ReplicaId,
     action: &Action<Payload>,
 ) -> Vec<u32> {
@@ -306,5 +308,5 @@ pub(in crate::shard) fn fresh_chunks(
         | Action::CopyUp { .. }
         | Action::Extents { .. } => 0..0,
     };
-    chunks.filter(|&chunk| !store.holds(replica, chunk)).collect()
+    chunks.filter(|&chunk| !contents.holds(replica, chunk)).collect()
 }

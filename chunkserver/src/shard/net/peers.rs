@@ -415,7 +415,7 @@ impl Shard {
         else {
             return Some(wire);
         };
-        let has_room = self.store.takes_entry(wire.to);
+        let has_room = self.store.backpressure().takes_entry(wire.to);
         if has_room && self.has_space_for(&wire, entry) {
             return Some(wire);
         }
@@ -436,7 +436,7 @@ impl Shard {
         }
         let record = self.replicas.records.get(&wire.segment);
         let learns = record.is_some_and(|r| r.learners.iter().any(|l| l.replica == wire.to));
-        let mut new = unallocated(&self.store, wire.to, &entry.change);
+        let mut new = unallocated(&self.store.contents, wire.to, &entry.change);
         !(learns || self.space.is_full()) || new.all(|c| self.space.is_claimed(wire.to, c))
     }
 }

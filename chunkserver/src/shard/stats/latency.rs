@@ -20,7 +20,7 @@ use super::Context;
 use crate::{
     replica::{Replica, Time, entry_bytes},
     shard::{Job, Local, Purpose, ReadJob, Replicas},
-    store::{ShardStore, Ticket},
+    store::Ticket,
 };
 
 /// Maximum samples kept per server between heartbeats.
@@ -204,8 +204,7 @@ impl Stopwatches {
     }
 
     /// Records the journal's delays since the last call, and the duration of a destage round.
-    pub(in crate::shard) fn note_pacing(&self, store: &mut ShardStore) {
-        let (delay, round) = (store.take_longest_delay(), store.round_time());
+    pub(in crate::shard) fn note_pacing(&self, delay: Duration, round: Duration) {
         let report = &mut self.latencies.lock().backpressure;
         report.delay_us = report.delay_us.max(delay.as_micros() as u64);
         report.round_ms = report.round_ms.max(round.as_millis() as u64);
@@ -280,9 +279,9 @@ impl Stopwatches {
     /// Starts timing a small read. Throttled and rotational devices are expected to be slow and are not
     /// sampled.
     pub(in crate::shard) fn time_read(&mut self, cx: &Context<'_>, job: u64, extent: Extent) {
-        if self.read.is_none() && extent.len() <= READ_BYTES_MAX && cx.store.is_quick() {
+        if self.read.is_none() && extent.len() <= READ_BYTES_MAX && cx.contents.store.is_quick() {
             self.read = Some(job);
-            let bytes = cx.store.bytes_being_read() + extent.len();
+            let bytes = cx.reads.bytes_being_read() + extent.len();
             self.latencies.read_begins(cx.local.index, cx.local.now(), bytes);
         }
     }
@@ -308,14 +307,14 @@ impl Stopwatches {
             let read = ReadJob::new(ReplicaId::default(), extent, Purpose::Probe);
             let tag = cx.jobs.start(Job::Read(read));
             self.time_read(cx, tag, extent);
-            cx.store.probe_devices(tag);
+            cx.reads.probe_devices(tag);
             cx.local.wake();
         }
     }
 
     /// Issues a probe write to measure the latency of an idle journal.
     pub(in crate::shard) fn probe_journal(&mut self, cx: &mut Context<'_>) {
-        if !self.probes && self.own.is_none() && cx.store.probe_journal() {
+        if !self.probes && self.own.is_none() && cx.journal.probe(cx.contents, cx.destaging) {
             self.probes = true;
             let local = cx.local;
             self.latencies.journal_begins(local.index, local.server, local.now(), Duration::ZERO);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use self::{latency::Stopwatches, telemetry::Recorder, usage::Users};
 use super::{Jobs, Latencies, Local, Replicas, ShardCounters, context};
-use crate::store::ShardStore;
+use crate::store::{Contents, Destaging, Journal, Reads};
 
 /// A shard's statistics.
 pub(super) struct Stats {
@@ -27,6 +27,10 @@ impl Stats {
 context!(with_stats(stats: Stats) {
     local: &'a Local,
     replicas: &'a Replicas,
-    store: &'a mut ShardStore,
     jobs: &'a mut Jobs,
+} store {
+    contents: &'a Contents,
+    journal: &'a mut Journal,
+    reads: &'a mut Reads,
+    destaging: &'a mut Destaging,
 });

@@ -199,7 +199,7 @@ impl Context<'_> {
         replica.leads().then(|| rpc::SegmentSize {
             volume: segment.volume.0,
             index: segment.index,
-            bytes: (self.store.chunk_count(replica.id()) + coded) * CHUNK_BYTES,
+            bytes: (self.contents.chunk_count(replica.id()) + coded) * CHUNK_BYTES,
         })
     }
 
@@ -210,7 +210,7 @@ impl Context<'_> {
         replicas.peek()?;
         let mut chunks = BTreeMap::<usize, usize>::new();
         for replica in replicas {
-            for (_, device) in self.store.chunk_devices(replica.id(), 0).take(DEVICE_SAMPLE) {
+            for (_, device) in self.contents.chunk_devices(replica.id(), 0).take(DEVICE_SAMPLE) {
                 *chunks.entry(device).or_default() += 1;
             }
         }

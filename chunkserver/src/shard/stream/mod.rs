@@ -32,7 +32,7 @@ use self::{
 };
 use super::{Events, Local, Peers, Replicas, Shard, coder::Coder, context};
 use crate::store::{
-    Execution, ShardStore,
+    Contents, Execution,
     executor::{Inbox, WorkerPool},
 };
 
@@ -114,9 +114,10 @@ pub(super) struct Streams {
 context!(with_streams(streams: Streams) {
     local: &'a Local,
     replicas: &'a Replicas,
-    store: &'a ShardStore,
     peers: &'a Peers,
     events: &'a mut Events,
+} store {
+    contents: &'a Contents,
 });
 
 impl Context<'_> {
@@ -143,7 +144,7 @@ impl Context<'_> {
         let is_eligible = record.is_some_and(|r| r.joining().any(|m| m.replica == wire.from));
         if self.local.feature_level == BASE
             || !is_eligible
-            || self.store.stored_chunks(wire.to).is_empty()
+            || self.contents.stored_chunks(wire.to).is_empty()
         {
             return wire;
         }

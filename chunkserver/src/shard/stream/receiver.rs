@@ -148,8 +148,8 @@ impl Streams {
     /// interrupted transfer may have stored it, and the index does not survive a restart.
     fn locate(&self, cx: &Context<'_>, hash: &Hash, body: &rpc::StreamBody) -> Option<Location> {
         let (workers, replica, chunk) = (&self.workers, ReplicaId(body.replica), body.chunk);
-        if cx.store.last_change(replica, chunk) == Some(Sequence(body.changed))
-            && cx.store.holds(replica, chunk)
+        if cx.contents.last_change(replica, chunk) == Some(Sequence(body.changed))
+            && cx.contents.holds(replica, chunk)
         {
             return Some(Location { shard: workers.shard, chunk, replica });
         }
@@ -158,7 +158,7 @@ impl Streams {
 
     pub(super) fn read_for_loan(&mut self, cx: &mut Context<'_>, loan: Loan, at: Location) {
         let Location { replica, chunk, .. } = at;
-        let is_stored = cx.replicas.has(replica) && cx.store.holds(replica, chunk);
+        let is_stored = cx.replicas.has(replica) && cx.contents.holds(replica, chunk);
         match chunk_extent(chunk, cx.local.segment_bytes) {
             // A corrupt chunk is not worth a repair here, because the sender has the data.
             Ok(extent) if is_stored => {

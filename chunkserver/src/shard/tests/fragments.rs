@@ -301,8 +301,8 @@ fn a_half_written_fragment_is_never_sealed_and_stays_until_it_is_retired() {
     for id in 2..8 {
         assert_eq!(used_slots(&mut net, id), 0);
         let store = &net.shard(id).store;
-        assert_eq!(store.fragment_description(ReplicaId(id)), None);
-        assert_eq!(store.piece_checks(ReplicaId(id), 0), None);
+        assert_eq!(store.contents.fragment_description(ReplicaId(id)), None);
+        assert_eq!(store.contents.piece_checks(ReplicaId(id), 0), None);
     }
 }
 

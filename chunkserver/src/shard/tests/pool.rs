@@ -125,7 +125,7 @@ impl Member {
                     store.apply(id, entry);
                 }
             }
-            let (space, content) = (Space::new(store.account()), BTreeMap::new());
+            let (space, content) = (Space::new(store.accounts.account()), BTreeMap::new());
             Self { id, segment, store, space, last, content, has_failed: false }
         };
         let mut members: Vec<_> = (0..shards).map(open).collect();
@@ -137,7 +137,7 @@ impl Member {
     fn measure(&mut self) {
         let budget = self.store.measure(0, 1);
         self.space.look(budget, SEGMENT_CHUNKS, BTreeSet::new());
-        self.store.resume_destaging();
+        self.store.destaging.resume();
         if budget.has_surplus {
             self.freeze();
         }

@@ -86,10 +86,10 @@ fn destage_round_examines_only_changed_replicas() {
     let mut net = many_idle(100);
     net.shard(1).freeze();
     net.run_for(SECOND / 2);
-    assert_eq!(net.shard(1).store.destageable().count(), 0);
+    assert_eq!(net.shard(1).store.contents.destageable().count(), 0);
     assert!(matches!(net.write(extent(0, 4096), 6), Reply::Done(_)));
     net.run_for(SECOND / 2);
-    assert!(net.shard(1).store.destageable().eq([ReplicaId(1)]));
+    assert!(net.shard(1).store.contents.destageable().eq([ReplicaId(1)]));
 }
 
 #[test]

@@ -120,12 +120,12 @@ fn a_scrub_pass_continues_where_a_restart_interrupted_it() {
 
     let shard = net.shard(1);
     shard.verifier.scrub = Scrub::new(CHUNK_BYTES);
-    shard.verifier.scrub.resume(shard.store.load_scrub(0), None);
+    shard.verifier.scrub.resume(shard.store.contents.load_scrub(0), None);
     net.run_for(Duration::from_millis(1_500));
     let counters = &net.shard(1).local.counters;
     assert_eq!(counters.scrub_rounds.load(Relaxed), 1);
     assert_eq!(counters.scrubbed_bytes.load(Relaxed), 2 * CHUNK_BYTES);
-    assert_eq!(net.shard(1).store.load_scrub(0), None);
+    assert_eq!(net.shard(1).store.contents.load_scrub(0), None);
 }
 
 #[test]

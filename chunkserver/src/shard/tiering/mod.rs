@@ -28,7 +28,7 @@ use super::{
 use crate::{
     budget::{Class, Work},
     replica::Time,
-    store::{Device, MOVES_MAX, ShardStore, Tier},
+    store::{Contents, Destaging, Device, MOVES_MAX, Moves, Tier},
     tiering::{Access, ChunkId, Classes, Move, Placement as _, Policy, Rule, SegmentKey, TIERS},
 };
 use backlog::Backlog;
@@ -91,11 +91,14 @@ fn segment_id((volume, index): SegmentKey) -> SegmentId {
 context!(with_tiering(tiering: Tiering) {
     local: &'a Local,
     replicas: &'a Replicas,
-    store: &'a mut ShardStore,
     peers: &'a Peers,
     pace: &'a mut Pace,
     events: &'a mut Events,
     ticks: &'a u64,
+} store {
+    contents: &'a Contents,
+    moves: &'a mut Moves,
+    destaging: &'a mut Destaging,
 });
 
 impl Context<'_> {
@@ -104,7 +107,7 @@ impl Context<'_> {
     }
 
     fn has_several_devices(&self) -> bool {
-        self.store.devices().len() > 1
+        self.contents.devices().len() > 1
     }
 }
 
@@ -211,7 +214,7 @@ impl Tiering {
         (self.off, self.may_move) = (orders.off, orders.move_bytes_per_second > 0);
         cx.pace.allowance.set_cap(Work::Move, orders.move_bytes_per_second);
         self.maps = orders.maps.iter().map(|map| (map.volume, map.cell_chunks)).collect();
-        for device in cx.store.devices() {
+        for device in cx.contents.devices() {
             device.set_draining(orders.draining.iter().any(|name| name == device.name()));
         }
         self.update_homes(cx);
@@ -226,7 +229,7 @@ impl Tiering {
         for &volume in volumes.filter(|volume| old.get(volume) != homes.get(volume)) {
             let tier = homes.get(&volume).map(|&tier| STORE_TIERS[tier]);
             for replica in cx.replicas.of_volume(VolumeId(volume)) {
-                cx.store.set_home_tier(replica.id(), tier);
+                cx.contents.set_home_tier(replica.id(), tier);
             }
         }
     }
@@ -249,14 +252,15 @@ impl Tiering {
         }
         self.save_heat(cx, now);
         if self.policy.surveys() > surveys {
-            self.policy.set_miss_cost(summary::miss_cost(cx.store.devices()));
+            self.policy.set_miss_cost(summary::miss_cost(cx.contents.devices()));
         }
         self.start_moves(cx);
         // A chunk can move only after it has been destaged, and a drain must also flush reserved slots.
         if self.policy.surveys() > surveys && cx.has_several_devices() {
             let is_drained =
                 |device: &Device| device.is_draining() && device.room().0 < device.room().1;
-            let wanted = self.policy.wants_destage() || cx.store.devices().iter().any(is_drained);
+            let wanted =
+                self.policy.wants_destage() || cx.contents.devices().iter().any(is_drained);
             if wanted {
                 cx.events.push(ShardEvent::Destage);
             }
@@ -271,8 +275,8 @@ impl Tiering {
             let Some(segment) = self.unloaded.pop() else { return };
             let Some(&replica) = cx.replicas.by_segment.get(&segment) else { continue };
             let home = self.homes.get(&segment.volume.0);
-            cx.store.set_home_tier(replica, home.map(|&tier| STORE_TIERS[tier]));
-            if let Some(saved) = cx.store.load_heat(replica) {
+            cx.contents.set_home_tier(replica, home.map(|&tier| STORE_TIERS[tier]));
+            if let Some(saved) = cx.contents.load_heat(replica) {
                 self.policy.import(key(segment), &saved, now, cx);
             }
         }
@@ -309,14 +313,14 @@ impl Tiering {
             && let Some(&replica) = cx.replicas.by_segment.get(&segment)
             && let Some(records) = self.export(cx, segment, now)
         {
-            cx.store.save_heat(replica, records);
+            cx.destaging.save_heat(cx.contents, replica, records);
         }
     }
 
     fn update_rooms(&mut self, cx: &Context<'_>) {
         let Self { policy, moving, .. } = self;
         let moving = moving.values().map(|moving| moving.wanted);
-        policy.set_rooms(space::rooms(cx.store, &moving, policy.residents()));
+        policy.set_rooms(space::rooms(&cx.contents.store, &moving, policy.residents()));
     }
 
     /// Starts the promotions that this turn's requests triggered, without waiting for a tick.
@@ -337,7 +341,7 @@ impl Tiering {
         let in_flight_max = if cx.pace.has_clients(time) { MOVES_MAX / 2 } else { MOVES_MAX };
         for _ in 0..MOVES_MAX {
             let mut pay = |at: &mut usize| {
-                let device = &cx.store.devices()[*at];
+                let device = &cx.contents.devices()[*at];
                 // A waiting guess gets the idle time of the device, which the budget would leave to clients.
                 let takes_idle_time = self.policy.has_guesses() && device.is_idle();
                 takes_idle_time && cx.pace.allowance.admit_idle_move(&mut device.budget(), time)
@@ -366,9 +370,10 @@ impl Tiering {
         self.last_tag += 1;
         let (chunk, to) = (wanted.chunk.chunk.into(), STORE_TIERS[wanted.to]);
         let keeps = |device: &Device| device.tier() == to && device.keeps((replica, chunk));
-        let copies = !cx.store.devices().iter().any(keeps);
-        let source = cx.store.device_of(replica, chunk).filter(|_| copies);
-        let started = cx.store.move_chunk(replica, chunk, to, self.last_tag);
+        let copies = !cx.contents.devices().iter().any(keeps);
+        let source = cx.contents.device_of(replica, chunk).filter(|_| copies);
+        let started =
+            cx.moves.move_chunk(cx.contents, cx.destaging, replica, chunk, to, self.last_tag);
         if started {
             self.unpaid.extend(source);
             self.policy.started(wanted);
@@ -382,7 +387,7 @@ impl Tiering {
 
     /// Records the moves that the store has finished, and starts the next ones.
     pub(super) fn finish_moves(&mut self, cx: &mut Context<'_>) {
-        let finished = cx.store.take_moved();
+        let finished = cx.moves.take_moved();
         if finished.is_empty() {
             return;
         }
@@ -396,7 +401,7 @@ impl Tiering {
             let replica = cx.replicas.by_segment.get(&segment_id(ended.chunk.segment));
             if let Some(&replica) = replica.filter(|_| moved && copies) {
                 charge(
-                    cx.store,
+                    cx.contents,
                     cx.local.now(),
                     Class::Tiering,
                     (replica, ended.chunk.chunk.into()),

@@ -4,7 +4,7 @@ use tidewater_proto::ids::ReplicaId;
 
 use super::{Context, segment_id};
 use crate::{
-    store::ShardStore,
+    store::Store,
     tiering::{ChunkId, Location, Move, Placement, Room, SegmentKey, TIERS},
 };
 
@@ -20,8 +20,8 @@ impl Context<'_> {
 impl Placement for Context<'_> {
     fn list(&self, segment: SegmentKey, into: &mut Vec<Location>) -> bool {
         let Some(replica) = self.replica(segment) else { return false };
-        let devices = self.store.devices();
-        into.extend(self.store.chunk_devices(replica, 0).filter_map(|(chunk, device)| {
+        let devices = self.contents.devices();
+        into.extend(self.contents.chunk_devices(replica, 0).filter_map(|(chunk, device)| {
             let (tier, draining) = (devices[device].tier() as usize, devices[device].is_draining());
             Some(Location { chunk: chunk.try_into().ok()?, tier, draining })
         }));
@@ -29,17 +29,18 @@ impl Placement for Context<'_> {
     }
 
     fn holds(&self, id: ChunkId) -> bool {
-        self.replica(id.segment).is_some_and(|replica| self.store.holds(replica, id.chunk.into()))
+        self.replica(id.segment)
+            .is_some_and(|replica| self.contents.holds(replica, id.chunk.into()))
     }
 
     fn tier(&self, id: ChunkId) -> Option<usize> {
-        let device = self.store.device_of(self.replica(id.segment)?, id.chunk.into())?;
-        Some(self.store.devices()[device].tier() as usize)
+        let device = self.contents.device_of(self.replica(id.segment)?, id.chunk.into())?;
+        Some(self.contents.devices()[device].tier() as usize)
     }
 
     fn is_buffered(&self, id: ChunkId) -> bool {
         let replica = self.replica(id.segment);
-        replica.is_some_and(|replica| self.store.is_buffered(replica, id.chunk.into()))
+        replica.is_some_and(|replica| self.moves.is_buffered(replica, id.chunk.into()))
     }
 
     fn leads(&self, segment: SegmentKey) -> bool {
@@ -57,7 +58,7 @@ struct Slots {
 
 /// The space of each tier, for a shard that has `residents` chunks on them and `moving` in flight.
 pub(super) fn rooms(
-    store: &ShardStore,
+    store: &Store,
     moving: &(impl Iterator<Item = Move> + Clone),
     residents: [u64; TIERS],
 ) -> [Option<Room>; TIERS] {

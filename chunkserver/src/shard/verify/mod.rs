@@ -33,7 +33,7 @@ use super::{
 use crate::{
     budget::Work,
     replica::Time,
-    store::{ShardStore, chunk_extent},
+    store::{Contents, Destaging, Reads, chunk_extent},
 };
 
 /// Chunks that a shard compares at a time as primary.
@@ -67,10 +67,13 @@ struct Hashing {
 context!(with_verifier(verifier: Verifier) {
     local: &'a Local,
     replicas: &'a Replicas,
-    store: &'a mut ShardStore,
     peers: &'a Peers,
     pace: &'a mut Pace,
     events: &'a mut Events,
+} store {
+    contents: &'a Contents,
+    reads: &'a mut Reads,
+    destaging: &'a mut Destaging,
 });
 
 impl Context<'_> {
@@ -191,12 +194,12 @@ impl Verifier {
         if !cx.can_verify(&request) || self.reading.len() >= READS_MAX {
             return self.answer(cx, Kind::Retry, request);
         }
-        if !is_primary && !cx.store.is_destaged(id, Sequence(request.since)) {
+        if !is_primary && !cx.contents.is_destaged(id, Sequence(request.since)) {
             cx.events.push(ShardEvent::Destage);
             return self.answer(cx, Kind::Retry, request);
         }
         let Some(chunk) = request.chunk else {
-            let chunks = cx.store.chunk_table(id).into_iter().map(|(chunk, _)| chunk).collect();
+            let chunks = cx.contents.chunk_table(id).into_iter().map(|(chunk, _)| chunk).collect();
             let coded = cx.replicas[id].coded().encode().into();
             return self.answer(cx, Kind::Found, rpc::VerifyBody { chunks, coded, ..request });
         };
@@ -215,13 +218,13 @@ impl Verifier {
             if !cx.can_verify(&request) {
                 self.reading.remove(&(id, chunk));
                 self.answer(cx, Kind::Retry, request);
-            } else if cx.pace.admit(cx.store.device_for(id, chunk), cx.local.now(), work) {
+            } else if cx.pace.admit(cx.contents.device_for(id, chunk), cx.local.now(), work) {
                 let extent =
                     chunk_extent(chunk, cx.local.segment_bytes).expect("checked on receipt");
                 let mut read = ReadJob::new(id, extent, Purpose::Verify(Box::new(request)));
                 if !is_primary {
                     // Neither the cache nor block repair may hide corruption on the destination.
-                    cx.store.evict(id, extent);
+                    cx.reads.evict(id, extent);
                     read = read.once();
                 }
                 cx.events.read(read);

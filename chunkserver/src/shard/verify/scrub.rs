@@ -103,7 +103,7 @@ impl Scrub {
         }
         self.failed.retain(|(replica, _)| cx.replicas.has(*replica));
         let retry = self.next_failed(now);
-        let Some((replica, chunk)) = retry.or_else(|| cx.store.chunk_after(self.last)) else {
+        let Some((replica, chunk)) = retry.or_else(|| cx.contents.chunk_after(self.last)) else {
             return self.end_pass(cx);
         };
         if !self.admit(cx, now, (replica, chunk)) {
@@ -125,29 +125,29 @@ impl Scrub {
         let Some(minimum) = self.pass.minimum(cx.pace.is_deferring(), share) else { return false };
         let cap = if cx.pace.is_deferring() {
             minimum
-        } else if cx.store.is_scattered() && !cx.pace.has_clients(now) {
+        } else if cx.destaging.is_scattered() && !cx.pace.has_clients(now) {
             minimum.max(self.pass.cap / SCATTERED_SHARE)
         } else {
             self.pass.cap
         };
         cx.pace.allowance.set_cap(Work::Scrub, cap);
         cx.pace.allowance.set_minimum(Work::Scrub, minimum);
-        cx.pace.admit(cx.store.device_for(replica, chunk), now, Work::Scrub)
+        cx.pace.admit(cx.contents.device_for(replica, chunk), now, Work::Scrub)
     }
 
     /// Updates the age and the remaining bytes of the pass, and saves its position.
     fn track(&mut self, cx: &mut Context<'_>, now: Time) {
         let pass = &mut self.pass;
-        pass.interval = cx.store.scrub_interval();
+        pass.interval = cx.contents.store.config.scrub_interval;
         pass.age += self.aged_at.replace(now).map_or(Duration::ZERO, |at| now.since(at));
         let period = (pass.interval / CHECKPOINTS).min(CHECKPOINT_PERIOD_MAX);
         if self.checkpoint.is_none_or(|age| pass.age >= age + period) {
             self.checkpoint = Some(pass.age);
-            pass.remaining_bytes = cx.store.chunks_after(self.last) * CHUNK_BYTES;
+            pass.remaining_bytes = cx.contents.chunks_after(self.last) * CHUNK_BYTES;
             if let Some(last) = self.last.filter(|_| cx.local.feature_level >= SEGMENT_PLANNING) {
                 let (is_full_pass, age_ms) = (self.is_full_pass, pass.age.as_millis() as u64);
                 let row = ScrubRow { last, is_full_pass, age_ms, saved_at_us: now.0 };
-                cx.store.save_scrub(cx.local.index, Some(row));
+                cx.destaging.save_scrub(cx.local.index, Some(row));
                 self.is_saved = true;
             }
         }
@@ -161,7 +161,7 @@ impl Scrub {
         }
         (self.is_full_pass, self.pass.age) = (true, Duration::ZERO);
         if std::mem::take(&mut self.is_saved) {
-            cx.store.save_scrub(cx.local.index, None);
+            cx.destaging.save_scrub(cx.local.index, None);
         }
     }
 

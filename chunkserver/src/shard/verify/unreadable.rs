@@ -74,7 +74,7 @@ impl Unreadable {
             return;
         }
         for (replica, chunk) in self.queue.clone() {
-            if !cx.replicas.has(replica) || cx.store.is_hole(replica, chunk) {
+            if !cx.replicas.has(replica) || cx.contents.is_hole(replica, chunk) {
                 self.forget((replica, chunk));
             }
         }
@@ -94,7 +94,7 @@ impl Unreadable {
         let is_member =
             cx.replicas.record_of(chunk.0).is_some_and(|record| record.member(chunk.0).is_some());
         let is_certain =
-            is_member && !cx.store.devices().iter().any(crate::store::Device::fails_reads);
+            is_member && !cx.contents.devices().iter().any(crate::store::Device::fails_reads);
         match cx.replicas.get(chunk.0).filter(|_| is_lost && is_certain) {
             Some(replica) => drop(self.confirmed.insert(chunk, replica.segment())),
             None => self.forget(chunk),

@@ -36,7 +36,7 @@ pub(in crate::store) fn read_best_effort(
                 }
                 Err(DeviceError::Unreadable { .. }) if tries < READ_TRIES => {
                     tries += 1;
-                    device.pause(READ_PAUSE);
+                    device.time.sleep(READ_PAUSE);
                 }
                 Err(error @ DeviceError::Unreadable { .. }) => {
                     // If the device is gone, the sync takes it out of service.

@@ -117,7 +117,8 @@ impl Mixed {
 
     /// Reserves the blocks that contain a recovered journal record's payload, so that they are not reused.
     pub(crate) fn found_hold(&mut self, store: &Store, place: Place, blocks: Range<usize>) -> Hold {
-        let take = || store.device(place.device).is_some_and(|device| device.take(place.slot));
+        let take =
+            || store.device(place.device).is_some_and(|device| device.slots().take(place.slot));
         self.recovered.entry(place).or_insert_with(take);
         self.extents.recover_hold(place, blocks)
     }

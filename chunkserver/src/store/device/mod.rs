@@ -133,7 +133,7 @@ pub struct Device {
     limits: Limits,
     bucket: Mutex<Bucket>,
     budget: Mutex<DeviceBudget>,
-    time: Arc<dyn HostTime>,
+    pub(super) time: Arc<dyn HostTime>,
     failed: AtomicBool,
     pub(super) condition: Condition,
     draining: AtomicBool,
@@ -232,16 +232,6 @@ impl Device {
     /// Whether the device is neither rotational nor rate-limited.
     pub(crate) fn is_quick(&self) -> bool {
         self.is_unlimited() && self.tier != Tier::Hdd
-    }
-
-    /// Allocates a slot beyond the configured capacity, if the file has one.
-    pub(crate) fn allocate_beyond(&self) -> Option<u32> {
-        self.slots().allocate_beyond()
-    }
-
-    /// Takes this slot; false if it is not free.
-    pub(crate) fn take(&self, slot: u32) -> bool {
-        self.slots().take(slot)
     }
 
     /// Frees a slot.
@@ -497,11 +487,6 @@ impl Device {
         Ok(())
     }
 
-    /// Sleeps on the device's clock.
-    pub(crate) fn pause(&self, duration: Duration) {
-        self.time.sleep(duration);
-    }
-
     fn fail(&self, error: DiskError) -> DeviceError {
         if !self.failed.swap(true, Ordering::AcqRel) {
             tracing::error!(device = %self.name, error = &error as &dyn std::error::Error, "device is out of service");
@@ -509,7 +494,8 @@ impl Device {
         DeviceError::Failed { device: self.name.clone(), source: Some(error) }
     }
 
-    fn slots(&self) -> MutexGuard<'_, Slots> {
+    /// Locks the slot allocator.
+    pub(super) fn slots(&self) -> MutexGuard<'_, Slots> {
         self.slots.lock().expect("lock is not poisoned")
     }
 }

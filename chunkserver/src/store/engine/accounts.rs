@@ -1,61 +1,29 @@
 //! Space accounting for a shard: its claim on the [pool](crate::store::pool), and what is left for it.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tidewater_proto::{
     entry::Change,
     feature_level::{RELEASE_0_2, SEGMENT_PLANNING},
-    ids::ReplicaId,
+    ids::{ReplicaId, Sequence},
 };
 
-use super::{Recovered, ShardStore, reservations::Target};
+use super::{
+    Contents, Destaging, Journal, Recovered,
+    reservations::{Reservations, Target},
+};
 use crate::store::{
-    Execution,
-    destage::Job,
+    Execution, Store,
     overlay::Generation,
+    placement::spared_from_mixing,
     pool::{Account, Claim},
 };
 
-/// How a shard draws on the pool.
-#[derive(Debug)]
-pub(super) struct Drawing {
-    account: Account,
-    /// Whether the shard must stay within an equal share of the devices.
-    is_capped: bool,
-    /// Whether all peers understand the announcement of a metadata reserve.
-    has_reserve: bool,
-    /// Slots charged for direct overwrites since the claim was last published.
-    overwrites: u64,
-    /// The destager waits for other shards or the file system to provide slots.
-    pub(super) is_starved: bool,
-}
-
-impl Drawing {
-    pub(super) fn new(account: Account) -> Self {
-        Self { account, is_capped: false, has_reserve: false, overwrites: 0, is_starved: false }
-    }
-
-    /// Below level 2 the server may return to a release whose shards each count on an equal share. If another shard had
-    /// taken that space, they would accept writes that they cannot destage.
-    pub(super) fn set_feature_level(&mut self, level: u32) {
-        self.is_capped = level < SEGMENT_PLANNING;
-        self.has_reserve = level >= RELEASE_0_2;
-    }
-
-    /// Charges the second slot that a chunk holds until its overwrite is destaged.
-    pub(super) fn charge_overwrite(&mut self) {
-        self.overwrites += 1;
-        self.account.charge();
-    }
-
-    /// Refunds the overwrites that must have ended, because the shard has only `reserved` slots.
-    pub(super) fn limit_overwrites(&mut self, reserved: u64) {
-        if self.overwrites > reserved {
-            self.account.refund(self.overwrites - reserved);
-            self.overwrites = reserved;
-        }
-    }
-}
+/// Maximum extent slots per shard. Tracking each takes about 400 bytes of memory.
+const EXTENT_SLOTS_MAX: usize = 65_536;
 
 /// The space on which a shard draws, in chunks.
 #[derive(Clone, Copy, Debug, Default)]
@@ -77,59 +45,107 @@ pub(crate) struct Budget {
     pub(crate) unavailable: u64,
 }
 
-impl ShardStore {
-    /// The device capacity divided by the number of shards, in chunks.
-    pub fn share_chunks(&self) -> u64 {
-        self.store.share_chunks()
+/// A shard's claim on the pool, and the slots that it holds besides those of its replicas' chunks.
+#[derive(Debug)]
+pub(crate) struct Accounts {
+    store: Arc<Store>,
+    account: Account,
+    /// Whether the shard must stay within an equal share of the devices.
+    is_capped: bool,
+    /// Whether all peers understand the announcement of a metadata reserve.
+    has_reserve: bool,
+    /// Slots charged for direct overwrites since the claim was last published.
+    overwrites: u64,
+    pub(super) reserved: Reservations,
+    /// Number of slots still held by each removed replica.
+    pub(super) leaving: BTreeMap<ReplicaId, u64>,
+    pub(super) extent_slots_max: usize,
+}
+
+impl Accounts {
+    pub(super) fn new(
+        store: &Arc<Store>,
+        shard: usize,
+        reserved: Reservations,
+        leaving: BTreeMap<ReplicaId, u64>,
+    ) -> Self {
+        Self {
+            store: store.clone(),
+            account: store.pool.account(shard),
+            is_capped: false,
+            has_reserve: false,
+            overwrites: 0,
+            reserved,
+            leaving,
+            extent_slots_max: 0,
+        }
+    }
+
+    /// Below level 2 the server may return to a release whose shards each count on an equal share. If another shard had
+    /// taken that space, they would accept writes that they cannot destage.
+    pub(super) fn set_feature_level(&mut self, level: u32) {
+        self.is_capped = level < SEGMENT_PLANNING;
+        self.has_reserve = level >= RELEASE_0_2;
+    }
+
+    /// Charges the second slot that a chunk holds until its overwrite is destaged.
+    pub(super) fn charge_overwrite(&mut self) {
+        self.overwrites += 1;
+        self.account.charge();
     }
 
     pub(crate) fn account(&self) -> Account {
-        self.drawing.account.clone()
+        self.account.clone()
     }
 
     /// The capacity on which this shard draws, in chunks, and the number of shards that do so.
     pub(super) fn limit(&self) -> (u64, u64) {
-        if self.drawing.is_capped {
-            (self.share_chunks(), 1)
+        if self.is_capped {
+            (self.store.share_chunks(), 1)
         } else {
-            (self.store.capacity_chunks(), self.shards() as u64)
+            (self.store.capacity_chunks(), self.store.shards() as u64)
         }
     }
 
     /// Number of chunks that can still be stored: the capacity, less all shards' reserved slots and chunks with data
     /// on disk or in memory. Slots held temporarily by a destage round are not counted, because the round
     /// releases them before it would run out of space.
-    pub fn free_chunks(&self) -> u64 {
-        self.free_beside(self.used_slots().0)
+    pub(crate) fn free_chunks(&self, contents: &Contents) -> u64 {
+        self.free_beside(self.used_slots(contents).0)
     }
 
     fn free_beside(&self, used: u64) -> u64 {
-        let unclaimed =
-            self.store.capacity_chunks().saturating_sub(self.drawing.account.others().slots);
+        let unclaimed = self.store.capacity_chunks().saturating_sub(self.account.others().slots);
         unclaimed.min(self.limit().0).saturating_sub(used)
     }
 
     /// Publishes the shard's claim and returns its budget. `claimed` is the number of chunks that uncommitted entries
     /// will allocate.
-    pub(crate) fn measure(&mut self, claimed: u64, replicas: u64) -> Budget {
-        self.replicas.settle();
+    pub(super) fn measure(
+        &mut self,
+        contents: &mut Contents,
+        destaging: &Destaging,
+        claimed: u64,
+        replicas: u64,
+    ) -> Budget {
+        contents.replicas.settle();
         if self.store.execution == Execution::Inline {
             self.store.host.measure(&self.store);
         }
-        let (used, unstored) = self.used_slots();
+        let (used, unstored) = self.used_slots(contents);
         let free = self.free_beside(used);
-        let surplus = self.mixed_surplus(free);
+        let surplus = self.mixed_surplus(destaging, free);
         self.limit_extent_slots(free);
-        self.drawing.overwrites = 0;
-        self.drawing.account.publish(Claim { slots: used + claimed, replicas, surplus });
+        self.overwrites = 0;
+        self.account.publish(Claim { slots: used + claimed, replicas, surplus });
         let (capacity, shards) = self.limit();
         let (free, replicas) = if shards > 1 {
-            (capacity.saturating_sub(used), replicas + self.drawing.account.others().replicas)
+            (capacity.saturating_sub(used), replicas + self.account.others().replicas)
         } else {
             (free, replicas)
         };
         // A disk quota or the maximum file size does not show in the file system's free space.
-        let denied = if self.drawing.is_starved && self.store.is_host_full() { free } else { 0 };
+        let denied = if destaging.is_starved && self.store.is_host_full() { free } else { 0 };
         let overdrawn = used.saturating_sub(capacity);
         Budget {
             capacity,
@@ -138,13 +154,18 @@ impl ShardStore {
             free: free - denied,
             unstored,
             has_surplus: surplus > 0,
-            has_reserve: self.drawing.has_reserve,
+            has_reserve: self.has_reserve,
             unavailable: (self.store.host.shortfall() + denied).saturating_sub(overdrawn),
         }
     }
 
     /// Publishes the first claim, so that no shard starts before the others' journals are accounted for.
-    pub(super) fn publish_recovered(&mut self, recovered: &[Recovered]) {
+    pub(super) fn publish_recovered(
+        &mut self,
+        contents: &mut Contents,
+        destaging: &Destaging,
+        recovered: &[Recovered],
+    ) {
         let mut new = BTreeSet::new();
         for &Recovered { replica, ref entries, .. } in recovered {
             for entry in entries {
@@ -154,70 +175,110 @@ impl ShardStore {
                         Some(Target::Chunk(_))
                     )
                 {
-                    let chunks = extent.chunks().filter(|&chunk| !self.holds(replica, chunk));
+                    let chunks = extent.chunks().filter(|&chunk| !contents.holds(replica, chunk));
                     new.extend(chunks.map(|chunk| (replica, chunk)));
                 }
             }
         }
-        self.measure(new.len() as u64, recovered.len() as u64);
-    }
-
-    /// Lets a destager that has run out of slots try again. Call this five times per second.
-    pub(crate) fn resume_destaging(&mut self) {
-        if std::mem::take(&mut self.drawing.is_starved) {
-            self.destager.give(Job::Resume);
-        }
+        self.measure(contents, destaging, new.len() as u64, recovered.len() as u64);
     }
 
     /// The slots that this shard holds or has promised to applied entries, and how many of them are only promised.
-    fn used_slots(&self) -> (u64, u64) {
+    fn used_slots(&self, contents: &Contents) -> (u64, u64) {
         let leaving: u64 = self.leaving.values().sum();
-        let stored = self.replicas.stored_chunks();
-        let changed = self.layers().flat_map(Generation::iter);
-        let is_stored = |replica: ReplicaId, chunk: u32| {
-            let mapped = self.replicas.get(&replica).and_then(|r| r.chunks.get(chunk));
-            mapped.is_some_and(|mapped| mapped.data)
-        };
+        let stored = contents.replicas.stored_chunks();
+        let changed = contents.overlay.layers().flat_map(Generation::iter);
         // A chunk already in a reserved slot needs no second slot.
         let mut new: BTreeSet<(ReplicaId, u32)> = changed
             .filter(|&(replica, chunk, over)| {
-                over.stored.is_none() && !is_stored(replica, chunk) && over.has_data()
+                over.stored.is_none() && !contents.is_stored(replica, chunk) && over.has_data()
             })
             .map(|(replica, chunk, _)| (replica, chunk))
             .collect();
         // Include the chunks that starting transfers have handed to the destager.
-        let waiting = self
+        let waiting = contents
             .replicas
             .receiving()
             .flat_map(|(id, r)| r.transfer.flushing().map(move |c| (id, c)));
-        new.extend(waiting.filter(|&(replica, chunk)| !is_stored(replica, chunk)));
+        new.extend(waiting.filter(|&(replica, chunk)| !contents.is_stored(replica, chunk)));
         let new = new.len() as u64;
         (stored + leaving + new + self.reserved.slots() as u64, new)
     }
 
-    /// Whether a chunk holds data after all applied changes, so that writing to it needs no new space.
-    pub fn holds(&self, replica: ReplicaId, chunk: u32) -> bool {
-        let mapped = self.replicas.get(&replica).and_then(|state| state.chunks.get(chunk));
-        let below = mapped.is_some_and(|mapped| mapped.data);
-        if below && !self.layers().any(Generation::zeroes) {
-            return true;
+    /// Maximum number of mixed slots with `free` chunks left: this shard's part of the free space that chunks are
+    /// unlikely to need soon.
+    pub(super) fn mixed_max(&self, free: u64) -> usize {
+        let (capacity, shards) = self.limit();
+        let unneeded = free.saturating_sub(spared_from_mixing(capacity));
+        (unneeded / shards).min(self.store.mixed_share()) as usize
+    }
+
+    /// Leaves a quarter of the mixed slots to small writes, because compaction does not empty extent slots.
+    pub(super) fn limit_extent_slots(&mut self, free: u64) {
+        self.extent_slots_max = (self.mixed_max(free) / 4 * 3).min(EXTENT_SLOTS_MAX);
+    }
+
+    /// Number of mixed slots that cannot wait for the shard's next round, with `free` chunks left. Other shards may
+    /// fill the devices while this one is idle. The threshold is above [`mixed_max`](Self::mixed_max), so that a small
+    /// change of the free space starts no round.
+    fn mixed_surplus(&self, destaging: &Destaging, free: u64) -> u64 {
+        let (capacity, shards) = self.limit();
+        let tolerated = free.saturating_sub(spared_from_mixing(capacity) / 2) / shards;
+        if self.store.shards() > 1 {
+            (destaging.compaction.mixed.slots as u64).saturating_sub(tolerated)
+        } else {
+            0
         }
-        self.layers()
-            .filter_map(|layer| layer.chunk(replica, chunk))
-            .fold(below, |held, over| over.has_data() || held && !over.zeroed)
     }
 
-    /// Number of a replica's chunks that hold data, on a device or in memory. Unlike a chunk list, this is cheap.
-    pub fn chunk_count(&self, replica: ReplicaId) -> u64 {
-        let Some(state) = self.replicas.get(&replica) else { return 0 };
-        let is_stored = |chunk| state.chunks.get(chunk).is_some_and(|mapped| mapped.data);
-        let changed = self.layers().flat_map(|layer| layer.chunks(replica));
-        let new = changed.filter(|(chunk, over)| over.has_data() && !is_stored(*chunk));
-        state.chunks.stored + new.map(|(chunk, _)| chunk).collect::<BTreeSet<_>>().len() as u64
+    /// Whether a destage round would free or adopt any reserved slot. Extent slots count only when space is short:
+    /// they are nearly always held, and frequent rounds would make small writes dearer.
+    pub(crate) fn has_slots_to_settle(&self, contents: &Contents) -> bool {
+        let mut settled = self.reserved.applied(&contents.replicas).peekable();
+        settled.peek().is_some()
+            && (settled.any(Target::is_chunk)
+                || self.free_chunks(contents) <= spared_from_mixing(self.limit().0))
     }
 
-    /// Whether a destage round is running.
-    pub fn is_destaging(&self) -> bool {
-        self.round.is_some()
+    /// Whether an applied entry's payload is on a failed device. A destage round rewrites it elsewhere.
+    pub(super) fn has_stranded_slots(&self, contents: &Contents) -> bool {
+        let failed = self.store.failed_devices();
+        self.reserved
+            .applied(&contents.replicas)
+            .any(|target| failed.contains(&target.place().device))
+    }
+
+    /// Frees slots that neither a row nor recovery needs.
+    pub(super) fn release_slots(&mut self, contents: &Contents, journal: &Journal) {
+        self.reserved.leave_destaged(&contents.replicas);
+        self.free_slots(journal);
+    }
+
+    /// Releases all of a replica's reserved slots.
+    pub(super) fn release_slots_of(&mut self, journal: &Journal, replica: ReplicaId) {
+        self.reserved.leave(replica, Sequence(u64::MAX));
+        self.free_slots(journal);
+    }
+
+    /// Frees the obsolete slots that no in-flight journal record refers to.
+    pub(super) fn free_slots(&mut self, journal: &Journal) {
+        self.reserved.free(&self.store, journal);
+        // Each overwrite in progress has a reserved slot, so any further ones must have ended.
+        let reserved = self.reserved.slots() as u64;
+        if self.overwrites > reserved {
+            self.account.refund(self.overwrites - reserved);
+            self.overwrites = reserved;
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn reserved_slots(&self) -> usize {
+        self.reserved.len()
+    }
+
+    /// Number of reserved slots adopted by catalog rows so far.
+    #[cfg(test)]
+    pub(crate) fn adopted_slots(&self) -> u64 {
+        self.reserved.adopted
     }
 }

@@ -1,115 +1,123 @@
 //! Applies the destager's reports to the shard's in-memory state.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::sync::Arc;
 
-use tidewater_proto::ids::{Position, ReplicaId};
-
-use super::{Completion, Failure, Mapped, ShardStore, destage, writer};
+use super::{Completion, Failure, Mapped, ShardStore};
+use crate::store::destage::{Changed, Job, Report};
 
 impl ShardStore {
-    pub(super) fn destaged(&mut self, report: destage::Report, out: &mut Vec<Completion>) {
+    pub(super) fn destaged(&mut self, report: Report, out: &mut Vec<Completion>) {
         match report {
-            destage::Report::Emptied { changed, mixed, tidied } => {
+            Report::Emptied { changed, mixed, tidied } => {
                 if tidied {
-                    self.tidying = false;
+                    self.destaging.compaction.tidying = false;
                     #[cfg(test)]
                     {
-                        self.tidied += changed.len();
+                        self.destaging.compaction.tidied += changed.len();
                     }
                 }
                 self.remap(&changed);
-                self.mixed = mixed;
+                self.destaging.compaction.mixed = mixed;
             }
-            destage::Report::Defragmented { reads, changed, mixed } => {
-                self.defragmenting -= reads;
+            Report::Defragmented { reads, changed, mixed } => {
+                self.destaging.compaction.defragmenting -= reads;
                 self.remap(&changed);
-                self.mixed = mixed;
+                self.destaging.compaction.mixed = mixed;
             }
-            destage::Report::Round { changed, points, promises, ended, mixed } => {
-                self.mixed = mixed;
+            Report::Round { changed, points, promises, ended, mixed } => {
+                self.destaging.compaction.mixed = mixed;
                 self.remap(&changed);
                 for (replica, promise) in promises {
-                    if let Some(state) = self.replicas.get_mut(&replica) {
+                    if let Some(state) = self.contents.replicas.get_mut(&replica) {
                         state.saved = promise;
                     }
                 }
-                self.finish_round(&points);
+                // Freeing the frozen generation takes time, so the journal is released first.
+                if let Some(_frozen) = self.destaging.finish_round(&mut self.contents, &points) {
+                    self.release_destaged();
+                }
                 for (replica, tag) in ended {
-                    if let Some(state) = self.replicas.get_mut(&replica) {
+                    if let Some(state) = self.contents.replicas.get_mut(&replica) {
                         state.transfer.finish();
                     }
                     out.push(Completion::CopyEnded { tag });
                 }
                 out.push(Completion::Destaged(points));
             }
-            destage::Report::CopyBegun { replica, changed, base } => {
+            Report::CopyBegun { replica, changed, base } => {
                 self.remap(&changed);
-                if let Some(state) = self.replicas.get_mut(&replica) {
+                if let Some(state) = self.contents.replicas.get_mut(&replica) {
                     state.transfer.start_persisted();
                     if let Some(base) = base {
                         state.base = base;
-                        self.release_journal();
-                        self.release_slots();
+                        self.release_destaged();
                     }
                 }
             }
-            destage::Report::ChunksPut(done, changed) => {
+            Report::ChunksPut(done, changed) => {
                 for (replica, chunk, tag) in done {
-                    self.arriving.remove(replica, chunk, tag);
+                    self.destaging.arriving.remove(replica, chunk, tag);
                     out.push(Completion::ChunkPut { tag });
                 }
                 self.note_devices(&changed);
             }
-            destage::Report::Staged(copy) => self.destager.give(destage::Job::Switch(vec![copy])),
-            destage::Report::NotMoved { tag } => self.tiers.finish(&self.store, tag, false),
-            destage::Report::Switched { outcomes, changed, mixed } => {
-                self.mixed = mixed;
+            Report::Staged(copy) => self.destaging.give(Job::Switch(vec![copy])),
+            Report::NotMoved { tag } => self.moves.finish(tag, false),
+            Report::Switched { outcomes, changed, mixed } => {
+                self.destaging.compaction.mixed = mixed;
                 self.remap(&changed);
                 for (tag, moved) in outcomes {
-                    self.tiers.finish(&self.store, tag, moved);
+                    self.moves.finish(tag, moved);
                 }
             }
-            destage::Report::Reclaimed => self.reclaiming = false,
-            destage::Report::Repaired { tag, outcome, changed } => {
+            Report::Reclaimed => self.destaging.compaction.reclaiming = false,
+            Report::Repaired { tag, outcome, changed } => {
                 self.remap(&changed);
                 out.push(Completion::Mended { tag, outcome });
             }
-            destage::Report::Lost(lost) => {
+            Report::Lost(lost) => {
                 for (replica, left) in lost {
                     self.give_up(replica, left, out);
-                    self.hold.replicas.insert(replica);
+                    self.destaging.hold.replicas.insert(replica);
                 }
-                self.release_held(|_| false);
+                self.destaging.release_held(&self.contents, &mut self.journal, |_| false);
             }
-            destage::Report::Deleted { replica } => {
-                self.leaving.remove(&replica);
-                self.release_slots_of(replica);
+            Report::Deleted { replica } => {
+                self.accounts.leaving.remove(&replica);
+                self.accounts.release_slots_of(&self.journal, replica);
                 out.push(Completion::Deleted { replica });
             }
-            destage::Report::Written => {}
-            destage::Report::Starved => self.drawing.is_starved = true,
-            destage::Report::Released(pass) => {
+            Report::Written => {}
+            Report::Starved => self.destaging.is_starved = true,
+            Report::Released(pass) => {
                 debug_assert!(
-                    !self.is_holding(),
+                    !self.destaging.is_holding(),
                     "INV-HELD: the journal was released during a hold"
                 );
-                self.journal.give(writer::Job::Release(pass));
+                self.journal.reuse(pass);
             }
-            destage::Report::Failed(fault) => self.fail(Failure::Destage(fault), out),
+            Report::Failed(fault) => self.fail(Failure::Destage(fault), out),
         }
-        self.retry_parked(out);
+        self.reader().retry_parked(out);
     }
 
-    fn remap(&mut self, changed: &[destage::Changed]) {
+    /// Releases the journal files and the reserved slots that the replicas' new bases cover.
+    fn release_destaged(&mut self) {
+        self.journal.release(&self.contents, &mut self.destaging);
+        self.accounts.release_slots(&self.contents, &self.journal);
+    }
+
+    /// Updates the chunk index and the row cache with the rows that the destager has written.
+    fn remap(&mut self, changed: &[Changed]) {
         for change in changed {
             let place = change.row.as_ref().and_then(|row| row.place);
             if let Some(place) = place {
-                self.reserved.adopted(change.replica, change.at, place);
+                self.accounts.reserved.adopted(change.replica, change.at, place);
             }
-            let Some(state) = self.replicas.get_mut(&change.replica) else { continue };
+            let Some(state) = self.contents.replicas.get_mut(&change.replica) else { continue };
             // A queued peer image supersedes this change, even if the image is older because the transfer
             // restarted.
-            if self.arriving.contains(change.replica, change.chunk) {
+            if self.destaging.arriving.contains(change.replica, change.chunk) {
                 continue;
             }
             match change.data {
@@ -123,31 +131,22 @@ impl ShardStore {
             }
             let key = (change.replica, change.chunk);
             match &change.row {
-                Some(row) => self.rows.insert(key, Arc::clone(row)),
-                None => self.rows.remove(key),
+                Some(row) => self.reads.rows.insert(key, Arc::clone(row)),
+                None => self.reads.rows.remove(key),
             }
         }
     }
 
-    fn finish_round(&mut self, points: &[(ReplicaId, Position)]) {
-        for (replica, base) in points {
-            if let Some(state) = self.replicas.get_mut(replica) {
-                state.base = *base;
+    /// Records the devices that received chunk images.
+    fn note_devices(&mut self, images: &[Changed]) {
+        for image in images.iter().filter(|c| !self.destaging.arriving.contains(c.replica, c.chunk))
+        {
+            if let Some(state) = self.contents.replicas.get_mut(&image.replica)
+                && let Some(mapped) = state.chunks.get(image.chunk)
+            {
+                let device = image.row.as_ref().and_then(|row| Some(row.place?.device));
+                state.chunks.insert(image.chunk, Mapped { device, ..mapped });
             }
         }
-        let Some(round) = self.round.take() else { return };
-        let is_behind = round.urgent.load(Relaxed);
-        let now = self.store.time.now();
-        if round.is_full {
-            self.admission.full_round = Some(round.pacer.age(now));
-        }
-        self.admission.backlog = is_behind.then(|| round.pacer.finish(now, round.frozen.bytes()));
-        for (replica, released) in round.points {
-            if let Some(state) = self.replicas.get_mut(&replica) {
-                state.released = state.released.max(released);
-            }
-        }
-        self.release_journal();
-        self.release_slots();
     }
 }

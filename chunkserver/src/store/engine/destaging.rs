@@ -1,64 +1,388 @@
-//! Schedules the compaction of mixed slots, which hold scattered blocks of many chunks, and the return of
-//! free space to the host.
+//! The shard's side of the destager: starts its jobs and tracks those in flight. `destaged` handles its reports.
+//!
+//! Besides destage rounds, the destager stores chunk images, repairs blocks, compacts mixed slots, which hold
+//! scattered blocks of many chunks, and returns free space to the host.
 
-use tidewater_proto::geometry::BLOCK_BYTES;
+use std::{
+    collections::BTreeSet,
+    io,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
-use super::ShardStore;
+use tidewater_proto::{
+    entry::Payload,
+    erasure::FragmentDescription,
+    feature_level::SEGMENT_PLANNING,
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
+    ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, Token},
+};
+
+use super::{
+    Contents, Journal, Mapped, Reads, Replica, Report,
+    pacing::{Backlog, Pacer},
+    retention::Retention,
+    transfer::PendingImages,
+};
 use crate::store::{
-    catalog::rows::ChunkRow,
-    destage::{Fragmented, Job},
-    device::{Device, Reclaim},
-    extent_slots::EXTENT_BLOCKS_MIN,
-    placement::spared_from_mixing,
+    Device, Execution, Record, Store,
+    catalog::{
+        Deferred,
+        rows::{
+            ChunkRow, FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_INDEXED, ReplicaRow,
+            ScrubRow, heat_key, replica_key, scrub_key, write_ages_key,
+        },
+    },
+    destage::{BlockRepair, Census, Destager, Fragmented, Freeze, Job, Mixed, Put},
+    device::Reclaim,
+    executor::{Inbox, WorkerPool},
+    extent_slots::{EXTENT_BLOCKS_MIN, ExtentSlots},
+    overlay::Generation,
     read::reader::{self, Run},
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
-/// Maximum extent slots per shard. Tracking each takes about 400 bytes of memory.
-const EXTENT_SLOTS_MAX: usize = 65_536;
 /// A read defragments its range if it needed an extra disk operation per this many blocks, and at least two.
 const BLOCKS_PER_FRAGMENT: usize = 64;
 /// Maximum reads whose blocks wait for the destager. Each keeps up to 1 MiB of memory.
 const DEFRAGMENTING_MAX: usize = 16;
 
-impl ShardStore {
-    /// Maximum number of mixed slots with `free` chunks left: this shard's part of the free space that chunks are
-    /// unlikely to need soon.
-    pub(super) fn mixed_max(&self, free: u64) -> usize {
-        let (capacity, shards) = self.limit();
-        let unneeded = free.saturating_sub(spared_from_mixing(capacity));
-        (unneeded / shards).min(self.store.mixed_share()) as usize
+/// A destage round in progress.
+#[derive(Debug)]
+struct Round {
+    /// Per replica, the sequence up to which the journal can be released after the round.
+    points: Vec<(ReplicaId, Sequence)>,
+    /// Asks the destager to finish the round sooner, at the expense of journal latency.
+    urgent: Arc<AtomicBool>,
+    pacer: Pacer,
+    /// Half of the overlay or of the journal was in use at the start, so the duration is comparable between servers.
+    is_full: bool,
+}
+
+/// The destager's queue, and the state of the jobs in it.
+#[derive(Debug)]
+pub(crate) struct Destaging {
+    store: Arc<Store>,
+    worker: WorkerPool<Destager>,
+    inbox: Arc<Inbox<Report>>,
+    round: Option<Round>,
+    /// The previous destage round, if it fell behind.
+    backlog: Option<Backlog>,
+    /// Duration of the last destage round that was [full](Round::is_full).
+    pub(super) full_round: Option<Duration>,
+    pub(super) arriving: PendingImages,
+    /// Includes every replica whose transfer is ending, so that a poll need not scan all replicas.
+    pub(super) ending: Vec<ReplicaId>,
+    pub(super) compaction: Compaction,
+    deferred: Arc<Deferred>,
+    /// Format version of the directory, including a queued upgrade.
+    version: u32,
+    pub(super) failed_devices: usize,
+    pub(super) hold: Hold,
+    /// The destager waits for other shards or the file system to provide slots.
+    pub(super) is_starved: bool,
+    /// Set at the store's first fatal failure, after which nothing becomes durable.
+    pub(super) has_failed: bool,
+}
+
+/// The slots that need compaction, and the jobs in flight that free space.
+#[derive(Debug, Default)]
+pub(super) struct Compaction {
+    /// The mixed slots at the destager's last report.
+    pub(super) mixed: Census,
+    extents: Arc<ExtentSlots>,
+    /// Number of reads whose scattered blocks wait for the destager.
+    pub(super) defragmenting: usize,
+    pub(super) tidying: bool,
+    pub(super) reclaiming: bool,
+    /// Number of chunks updated by `tidy` so far.
+    #[cfg(test)]
+    pub(super) tidied: usize,
+}
+
+/// Keeps the replicas on a failed device recoverable until their segments can spare them (INV-HELD).
+///
+/// Held replicas are out of service, but their rows are unchanged, the destager waits and the journal is not released.
+/// Reopening the store therefore recovers them as after a crash.
+#[derive(Debug, Default)]
+pub(super) struct Hold {
+    is_enabled: bool,
+    pub(super) replicas: BTreeSet<ReplicaId>,
+}
+
+impl Destaging {
+    pub(super) fn start(
+        store: &Arc<Store>,
+        shard: usize,
+        (mut mixed, extents): (Mixed, Arc<ExtentSlots>),
+        deferred: Arc<Deferred>,
+        inbox: &Arc<Inbox<Report>>,
+    ) -> io::Result<Self> {
+        let compaction = Compaction { mixed: mixed.census(), extents, ..Compaction::default() };
+        // The first destage round sets the real limit.
+        mixed.limit(usize::MAX);
+        let workers = vec![Destager::new(store.clone(), shard, mixed, deferred.clone())];
+        Ok(Self {
+            store: store.clone(),
+            worker: WorkerPool::start(
+                store.execution,
+                &format!("destage-{shard}"),
+                workers,
+                inbox,
+            )?,
+            inbox: inbox.clone(),
+            round: None,
+            backlog: None,
+            full_round: None,
+            arriving: PendingImages::default(),
+            ending: Vec::new(),
+            compaction,
+            deferred,
+            version: store.marker.version,
+            failed_devices: 0,
+            hold: Hold::default(),
+            is_starved: false,
+            has_failed: false,
+        })
     }
 
-    /// Leaves a quarter of the mixed slots to small writes, because compaction does not empty extent slots.
-    pub(super) fn limit_extent_slots(&mut self, free: u64) {
-        self.extent_slots_max = (self.mixed_max(free) / 4 * 3).min(EXTENT_SLOTS_MAX);
+    pub(super) fn give(&mut self, job: Job) {
+        self.worker.give(job);
     }
 
-    /// Number of mixed slots that cannot wait for the shard's next round, with `free` chunks left. Other shards may
-    /// fill the devices while this one is idle. The threshold is above [`mixed_max`](Self::mixed_max), so that a small
-    /// change of the free space starts no round.
-    pub(super) fn mixed_surplus(&self, free: u64) -> u64 {
-        let (capacity, shards) = self.limit();
-        let tolerated = free.saturating_sub(spared_from_mixing(capacity) / 2) / shards;
-        if self.shards() > 1 { (self.mixed.slots as u64).saturating_sub(tolerated) } else { 0 }
+    pub(super) fn turn(&mut self) {
+        self.worker.turn(&self.inbox);
     }
 
+    /// Whether a destage round is running.
+    pub(crate) fn is_running(&self) -> bool {
+        self.round.is_some()
+    }
+
+    pub(super) fn can_start_round(&self) -> bool {
+        self.round.is_none() && !self.has_failed
+    }
+
+    /// Freezes the overlay and queues the round that writes it to slots.
+    pub(super) fn start_round(
+        &mut self,
+        contents: &mut Contents,
+        journal: &Retention,
+        points: Vec<Freeze>,
+        primaries: BTreeSet<ReplicaId>,
+        mixed_max: usize,
+    ) {
+        let Contents { overlay, replicas, .. } = contents;
+        let (frozen, ends) = overlay.freeze(replicas);
+        self.ending.retain(|id| replicas.get(id).is_some_and(|r| r.transfer.is_ending()));
+        let promises = replicas.promises_to_save();
+        let mut done: Vec<_> = points.iter().map(|p| (p.replica, p.at.sequence)).collect();
+        done.extend(ends.iter().map(|end| (end.replica, end.at.sequence)));
+        let urgent = Arc::<AtomicBool>::default();
+        let pacer = self.pacer_for(frozen.bytes());
+        let is_full = frozen.bytes() >= self.store.config.overlay_bytes / 2 || journal.is_filling();
+        self.round = Some(Round { points: done, urgent: urgent.clone(), pacer, is_full });
+        self.give(Job::Round { frozen, points, promises, ends, primaries, mixed_max, urgent });
+    }
+
+    /// Advances the replicas to `points`, and takes the frozen generation out of the overlay.
+    pub(super) fn finish_round(
+        &mut self,
+        contents: &mut Contents,
+        points: &[(ReplicaId, Position)],
+    ) -> Option<Arc<Generation>> {
+        for (replica, base) in points {
+            if let Some(state) = contents.replicas.get_mut(replica) {
+                state.base = *base;
+            }
+        }
+        let (round, frozen) = self.round.take().zip(contents.overlay.frozen.take())?;
+        let is_behind = round.urgent.load(Relaxed);
+        let now = self.store.time.now();
+        if round.is_full {
+            self.full_round = Some(round.pacer.age(now));
+        }
+        self.backlog = is_behind.then(|| round.pacer.finish(now, frozen.bytes()));
+        for (replica, released) in round.points {
+            if let Some(state) = contents.replicas.get_mut(&replica) {
+                state.released = state.released.max(released);
+            }
+        }
+        Some(frozen)
+    }
+
+    /// Asks the destager to finish the running round sooner.
+    pub(super) fn hurry(&self) {
+        if let Some(round) = &self.round {
+            round.urgent.store(true, Relaxed);
+        }
+    }
+
+    pub(super) fn round_age(&self) -> Option<Duration> {
+        self.round.as_ref().map(|round| round.pacer.age(self.store.time.now()))
+    }
+
+    /// Whether the writers are too far ahead of the running round for [`pace`](Self::pace) to slow them.
+    pub(super) fn is_overdrawn(&self) -> bool {
+        self.round.as_ref().is_some_and(|round| round.pacer.is_overdrawn(self.store.time.now()))
+    }
+
+    /// Creates the pacer for a round that destages `bytes`. The duration is estimated from the previous round if that
+    /// fell behind recently, and otherwise from the devices' rate limits.
+    fn pacer_for(&self, bytes: u64) -> Pacer {
+        let now = self.store.time.now();
+        let backlog = self.backlog.filter(|backlog| backlog.is_recent(now));
+        let by_limits =
+            || self.store.in_service().map(|device| device.limits().time_for(bytes)).min();
+        let expected = backlog.map(|backlog| backlog.time_for(bytes)).or_else(by_limits);
+        Pacer::new(now, expected.unwrap_or_default())
+    }
+
+    /// The period for which the journal should delay `records`, with only `room` bytes left. Volumes that
+    /// contend for a device are paced by fair sharing instead, which spares the light ones.
+    pub(super) fn pace(&mut self, records: &[Record], room: u64) -> Option<Range<Duration>> {
+        // An inline round ends before the next append.
+        let round = self.round.as_mut().filter(|_| self.store.execution == Execution::Threads)?;
+        if self.store.devices().iter().any(|d| d.scheduler().is_contended()) {
+            return None;
+        }
+        let bytes = records.iter().map(Record::payload_bytes).sum();
+        let now = self.store.time.now();
+        Some(now..round.pacer.schedule(now, bytes, room)?)
+    }
+
+    /// Lets a destager that has run out of slots try again. Call this five times per second.
+    pub(crate) fn resume(&mut self) {
+        if std::mem::take(&mut self.is_starved) {
+            self.give(Job::Resume);
+        }
+    }
+}
+
+/// Catalog rows, chunk images and repairs.
+impl Destaging {
+    /// Creates an empty replica without blocking. Its catalog row becomes durable before any of its records or chunks.
+    pub(crate) fn create_deferred(
+        &mut self,
+        contents: &mut Contents,
+        replica: ReplicaId,
+        segment: SegmentId,
+    ) {
+        if contents.replicas.contains_key(&replica) {
+            return;
+        }
+        let row = ReplicaRow::empty(segment);
+        self.deferred.push(replica_key(replica), row.encode());
+        contents.replicas.insert(replica, Replica::new(&row));
+        self.give(Job::Write(Vec::new()));
+    }
+
+    /// Raises the directory's format version if the cluster's feature level allows it. Start-up then trusts the
+    /// catalog's index, large writes use extent slots, and older binaries refuse the directory.
+    pub(super) fn set_feature_level(&mut self, level: u32) {
+        let version = match level {
+            0 => FORMAT_VERSION_BASE,
+            SEGMENT_PLANNING.. => FORMAT_VERSION,
+            _ => FORMAT_VERSION_INDEXED,
+        };
+        if self.version < version {
+            self.version = version;
+            self.give(Job::Upgrade(version));
+        }
+    }
+
+    /// Saves an opaque heat summary in the background. It is deleted with the replica.
+    pub(crate) fn save_heat(&mut self, contents: &Contents, replica: ReplicaId, heat: Vec<u8>) {
+        if contents.replicas.contains_key(&replica) {
+            self.give(Job::Write(vec![(heat_key(replica), Some(heat))]));
+        }
+    }
+
+    /// Saves opaque write ages in the background. They are deleted with the replica.
+    pub(crate) fn save_write_ages(
+        &mut self,
+        contents: &Contents,
+        replica: ReplicaId,
+        ages: Vec<u8>,
+    ) {
+        if contents.replicas.contains_key(&replica) {
+            self.give(Job::Write(vec![(write_ages_key(replica), Some(ages))]));
+        }
+    }
+
+    /// Saves or deletes the position of a shard's scrub, in the background.
+    pub(crate) fn save_scrub(&mut self, shard: usize, row: Option<ScrubRow>) {
+        self.give(Job::Write(vec![(scrub_key(shard), row.map(ScrubRow::encode))]));
+    }
+
+    /// Replaces a fragment's description. Reports `ChunkPut` when it is durable.
+    pub(crate) fn describe_fragment(&mut self, description: &FragmentDescription, tag: u64) {
+        let (replica, row) = (description.id, description.to_bytes());
+        self.give(Job::Describe { replica, row, tag });
+    }
+
+    /// Queues a chunk image, which replaces the chunk in the index, the overlay and the caches.
+    pub(super) fn put(&mut self, contents: &mut Contents, reads: &mut Reads, put: Put) {
+        let Put { replica, chunk, changed, tag, .. } = put;
+        let Some(state) = contents.replicas.get_mut(&replica) else { return };
+        let (active, data) = (&mut contents.overlay.active, put.image.is_some());
+        // Entries are applied in order, so the image supersedes an overlay that is no newer than it.
+        if active.chunk(replica, chunk).is_some_and(|over| over.changed <= changed) {
+            active.remove_chunk(replica, chunk);
+        }
+        self.arriving.insert(replica, chunk, tag);
+        state.chunks.insert(chunk, Mapped { changed, data, device: None });
+        reads.forget_chunk(replica, chunk);
+        state.transfer.mark_complete(chunk);
+        self.give(Job::PutChunks(vec![put]));
+    }
+
+    /// Repairs corrupt blocks from a peer's `image` and reports `Completion::Mended`. `extent` must consist of full
+    /// blocks within one chunk, and the image must match its own checksums.
+    ///
+    /// A block of the image is used if it matches the stored checksum, or if `of`, the image's last change,
+    /// equals the local chunk's. That change may still be in the overlay, which takes precedence for reads.
+    pub(crate) fn repair_blocks(
+        &mut self,
+        contents: &Contents,
+        reads: &mut Reads,
+        (replica, extent): (ReplicaId, Extent),
+        image: Payload,
+        of: Option<Sequence>,
+        tag: u64,
+    ) {
+        let block = extent.blocks().start;
+        let (chunk, first) = (block / CHUNK_BLOCKS as u32, (block % CHUNK_BLOCKS as u32) as u16);
+        let same = of.is_some() && of == contents.last_change(replica, chunk);
+        if same {
+            // In-flight reads could otherwise patch older overlay sectors over the newer, repaired block.
+            reads.retry(replica, chunk);
+        }
+        let repair = BlockRepair { replica, chunk, first, image, same };
+        self.give(Job::Repair { repair, tag });
+        self.turn();
+    }
+}
+
+/// Compaction.
+impl Destaging {
     /// Whether [`tidy`](Self::tidy) has work.
-    pub fn is_scattered(&self) -> bool {
-        self.mixed.loose > 0 || self.reserved.extents.has_waiting()
+    pub(crate) fn is_scattered(&self) -> bool {
+        self.compaction.mixed.loose > 0 || self.compaction.extents.has_waiting()
     }
 
-    /// Returns some free space to the host in the background, and more of it if `idle`. Call this only once all
-    /// shards are open: until then, a slot that a journal refers to may appear free.
-    pub fn reclaim(&mut self, idle: bool) {
-        let step = if idle { Reclaim::IDLE } else { Reclaim::BUSY };
-        if !self.reclaiming
-            && !self.failed
-            && self.devices().iter().any(|device| device.can_reclaim(step))
-        {
-            self.reclaiming = true;
-            self.destager.give(Job::Reclaim(step));
+    /// Moves the blocks of one mixed slot back to their chunks, unless a destage round or transfer is
+    /// running.
+    pub(crate) fn tidy(&mut self, contents: &Contents) {
+        let is_free = !self.compaction.tidying && self.can_start_round();
+        let is_receiving = || contents.replicas.receiving().any(|(_, r)| r.transfer.is_active());
+        if self.is_scattered() && is_free && !is_receiving() {
+            self.compaction.tidying = true;
+            self.give(Job::Tidy);
         }
     }
 
@@ -67,8 +391,8 @@ impl ShardStore {
     pub(super) fn defragment(&mut self, job: &reader::Job, row: &ChunkRow, runs: &[Run]) {
         let device = row.place.and_then(|place| self.store.device(place.device));
         if job.blocks.len() < EXTENT_BLOCKS_MIN
-            || self.defragmenting >= DEFRAGMENTING_MAX
-            || self.failed
+            || self.compaction.defragmenting >= DEFRAGMENTING_MAX
+            || self.has_failed
             || !device.is_some_and(Device::is_quick)
         {
             return;
@@ -84,24 +408,74 @@ impl ShardStore {
             (run.first..).map(|block| block as u8).zip(data)
         });
         let chunk = Fragmented { replica: job.replica, chunk: job.chunk, blocks: blocks.collect() };
-        self.defragmenting += 1;
-        self.destager.give(Job::Defragment(vec![chunk]));
+        self.compaction.defragmenting += 1;
+        self.give(Job::Defragment(vec![chunk]));
+    }
+
+    /// Returns some free space to the host in the background, and more of it if `idle`. Call this only once all
+    /// shards are open: until then, a slot that a journal refers to may appear free.
+    pub(crate) fn reclaim(&mut self, idle: bool) {
+        let step = if idle { Reclaim::IDLE } else { Reclaim::BUSY };
+        if !self.compaction.reclaiming
+            && !self.has_failed
+            && self.store.devices().iter().any(|device| device.can_reclaim(step))
+        {
+            self.compaction.reclaiming = true;
+            self.give(Job::Reclaim(step));
+        }
     }
 
     /// Number of chunks updated by `tidy` so far.
     #[cfg(test)]
     pub(crate) fn tidied(&self) -> usize {
-        self.tidied
+        self.compaction.tidied
+    }
+}
+
+/// Failed devices.
+impl Destaging {
+    /// Abandons the replicas on newly failed devices, whichever shard saw the failure. The store fails if no
+    /// device remains.
+    pub(super) fn look_at_devices(&mut self) {
+        let failed = self.store.devices().iter().filter(|d| d.has_failed()).count();
+        if failed > self.failed_devices && !self.has_failed {
+            self.give(Job::GiveUp);
+        }
+        self.failed_devices = failed;
     }
 
-    /// Moves the blocks of one mixed slot back to their chunks, unless a destage round or transfer is
-    /// running.
-    pub fn tidy(&mut self) {
-        let is_free = !self.tidying && self.round.is_none() && !self.failed;
-        let is_receiving = || self.replicas.receiving().any(|(_, r)| r.transfer.is_active());
-        if self.is_scattered() && is_free && !is_receiving() {
-            self.tidying = true;
-            self.destager.give(Job::Tidy);
+    /// Saves the promise and log position of a replica lost with a device, before the journal is overwritten.
+    pub(crate) fn note_lost(
+        &mut self,
+        replica: ReplicaId,
+        promised: (Epoch, Token),
+        last: Position,
+    ) {
+        self.give(Job::NoteLost { replica, promised, last });
+    }
+
+    /// Holds each replica of a later `Completion::Lost` until it is [released](Self::release_held).
+    pub(crate) fn enable_holds(&mut self) {
+        self.hold.is_enabled = true;
+    }
+
+    /// Whether a failed device keeps the destager waiting.
+    pub(crate) fn is_holding(&self) -> bool {
+        !self.hold.replicas.is_empty()
+    }
+
+    /// Releases the held replicas that `is_spare` accepts. Once none is left, all are durably marked as lost.
+    pub(crate) fn release_held(
+        &mut self,
+        contents: &Contents,
+        journal: &mut Journal,
+        is_spare: impl Fn(ReplicaId) -> bool,
+    ) {
+        let Hold { is_enabled, replicas } = &mut self.hold;
+        replicas.retain(|&id| *is_enabled && !is_spare(id));
+        if replicas.is_empty() {
+            self.give(Job::Abandon);
+            journal.release(contents, self);
         }
     }
 }

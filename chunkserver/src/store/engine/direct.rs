@@ -9,14 +9,13 @@ use tidewater_proto::{
 };
 
 use super::{
-    Record, ShardStore,
+    Accounts, Contents, Destaging, Ticket,
     reservations::{RESERVED_MAX, Target},
 };
 use crate::store::{
+    Device, Record, Store,
     catalog::rows::{FORMAT_VERSION, Place},
     destage::spare_chunks,
-    device::Device,
-    directory::Store,
     extent_slots::{ChunkId, EXTENT_BLOCKS_MIN, Hold},
     placement::{DIRECT_UNITS, sole_unit},
 };
@@ -47,12 +46,19 @@ pub(super) fn is_ample(store: &Store, device: &Device, reserved: usize) -> bool 
     reserved < (slots / DEVICE_SHARE) as usize && free > DIRECT_UNITS * store.reserve_unit(device)
 }
 
-impl ShardStore {
-    /// Directs the payload of a large write to a slot, if there is room.
-    pub(super) fn reserve(&mut self, record: &mut Record) {
+/// Reserves slots for the records that are about to be appended.
+pub(super) struct DirectWrites<'a> {
+    pub(super) accounts: &'a mut Accounts,
+    pub(super) contents: &'a mut Contents,
+    pub(super) destaging: &'a Destaging,
+}
+
+impl DirectWrites<'_> {
+    /// Directs the payload of a large write to a slot, if there is room. The record will receive `ticket`.
+    pub(super) fn reserve(&mut self, record: &mut Record, ticket: Ticket) {
         let Record::Entry { replica, entry, slot, block, .. } = record else { return };
         let (Change::Write { extent, .. }, Some(state)) =
-            (&entry.change, self.replicas.get_mut(replica))
+            (&entry.change, self.contents.replicas.get_mut(replica))
         else {
             return;
         };
@@ -65,12 +71,12 @@ impl ShardStore {
         }
         let mapped = state.chunks.get(chunk).filter(|mapped| mapped.data);
         let current = mapped.and_then(|mapped| mapped.device);
-        let is_known = self.reserved.target(*replica, entry.position).is_some();
-        if is_known || self.failed || mapped.is_some() && current.is_none() {
+        let is_known = self.accounts.reserved.target(*replica, entry.position).is_some();
+        if is_known || self.destaging.has_failed || mapped.is_some() && current.is_none() {
             return;
         }
-        let Some(device) = fast_device(&self.store, *replica, current) else { return };
-        let before = self.reserved.len();
+        let Some(device) = fast_device(&self.contents.store, *replica, current) else { return };
+        let before = self.accounts.reserved.len();
         let target = if blocks.len() == CHUNK_BLOCKS {
             self.may_reserve(device).then(|| allocate(device)).flatten().map(Target::Chunk)
         } else {
@@ -79,11 +85,12 @@ impl ShardStore {
         };
         let Some(target) = target else { return };
         (*slot, *block) = (Some(target.place()), target.block());
-        self.reserved.add(*replica, entry.position, target, self.retention.next());
+        self.accounts.reserved.add(*replica, entry.position, target, ticket);
         // The shard has already claimed the slot of a new chunk, but not an extent slot beside it.
-        let is_claimed = matches!(target, Target::Chunk(_)) && !self.holds(*replica, chunk);
-        if self.reserved.len() > before && !is_claimed {
-            self.drawing.charge_overwrite();
+        let is_claimed =
+            matches!(target, Target::Chunk(_)) && !self.contents.holds(*replica, chunk);
+        if self.accounts.reserved.len() > before && !is_claimed {
+            self.accounts.charge_overwrite();
         }
     }
 
@@ -93,7 +100,8 @@ impl ShardStore {
         let previous = extent.chunks().start.checked_sub(1);
         extent.offset() % CHUNK_BYTES < EXTENT_BLOCKS_MIN as u64 * BLOCK_BYTES
             && (follows
-                || previous.is_none_or(|c| self.reserved.extents.has_dedicated((replica, c))))
+                || previous
+                    .is_none_or(|c| self.accounts.reserved.extents.has_dedicated((replica, c))))
     }
 
     /// Holds blocks of an extent slot. `is_stream` asks for a dedicated one.
@@ -104,10 +112,13 @@ impl ShardStore {
         blocks: Range<usize>,
         is_stream: bool,
     ) -> Option<Hold> {
-        if self.store.version() < FORMAT_VERSION || !device.is_quick() || device.is_draining() {
+        if self.contents.store.version() < FORMAT_VERSION
+            || !device.is_quick()
+            || device.is_draining()
+        {
             return None;
         }
-        let (slots, len) = (&self.reserved.extents, blocks.len());
+        let (slots, len) = (&self.accounts.reserved.extents, blocks.len());
         let has_dedicated = slots.has_dedicated(chunk);
         if !has_dedicated
             && !is_stream
@@ -128,24 +139,25 @@ impl ShardStore {
             return Some(slots.open_dedicated(open()?, chunk, blocks));
         }
         slots.hold_reused(device.id, len).or_else(|| {
-            let place = (slots.len() < self.extent_slots_max).then(open)??;
+            let place = (slots.len() < self.accounts.extent_slots_max).then(open)??;
             Some(slots.open_shared(place, len))
         })
     }
 
     /// Whether the shard may tie up another slot of `device` until the next destage round.
     fn may_reserve(&self, device: &Device) -> bool {
-        let reserved = self.reserved.len();
+        let reserved = self.accounts.reserved.len();
         reserved < RESERVED_MAX
-            && is_ample(&self.store, device, reserved)
+            && is_ample(&self.contents.store, device, reserved)
             && !self.lacks_unpromised_slots()
     }
 
     /// Whether another reservation might take a slot that a new chunk in the overlay needs. The device counts such
     /// slots as free. The exact count is slow, and unnecessary while the destage spare covers the reservations.
     fn lacks_unpromised_slots(&self) -> bool {
-        self.reserved.len() as u64 + 1 >= spare_chunks(self.share_chunks())
-            && self.free_chunks() <= u64::from(DIRECT_UNITS) * sole_unit(self.limit().0)
+        self.accounts.reserved.len() as u64 + 1 >= spare_chunks(self.contents.store.share_chunks())
+            && self.accounts.free_chunks(self.contents)
+                <= u64::from(DIRECT_UNITS) * sole_unit(self.accounts.limit().0)
     }
 }
 

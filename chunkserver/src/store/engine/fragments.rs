@@ -8,11 +8,11 @@ use tidewater_proto::{
     ids::{ReplicaId, Sequence},
 };
 
-use super::{ChunkImage, Recovered, Replica, ShardStore};
+use super::{Contents, Damaged, Destaging, Journal, Moves, ReadHandler, Reads, Recovered, Replica};
 use crate::store::{
     Tier,
-    catalog::rows::{FRAGMENT_EPOCH, ReplicaRow, checks_key, fragment_key, replica_key},
-    destage::Job,
+    catalog::rows::{FRAGMENT_EPOCH, ReplicaRow, fragment_key, replica_key},
+    destage::{Job, Put},
 };
 
 /// The last change of every piece. Pieces are immutable.
@@ -25,7 +25,22 @@ impl Recovered {
     }
 }
 
-impl ShardStore {
+/// Stores, reads and moves the pieces of fragments.
+pub(crate) struct FragmentStore<'a> {
+    pub(crate) contents: &'a mut Contents,
+    pub(crate) reads: &'a mut Reads,
+    pub(crate) destaging: &'a mut Destaging,
+    pub(crate) moves: &'a mut Moves,
+    pub(crate) journal: &'a Journal,
+    pub(crate) damaged: &'a Damaged,
+}
+
+impl FragmentStore<'_> {
+    pub(crate) fn reader(&mut self) -> ReadHandler<'_> {
+        let Self { reads, contents, moves, journal, destaging, .. } = self;
+        ReadHandler { reads, contents, moves, journal, destaging }
+    }
+
     /// Creates an empty fragment on the slowest tier. Its rows become durable before any of its pieces.
     pub(crate) fn create_fragment(&mut self, description: &FragmentDescription) {
         let (id, row) = (description.id, ReplicaRow::fragment(description.segment));
@@ -33,9 +48,9 @@ impl ShardStore {
             (replica_key(id), Some(row.encode())),
             (fragment_key(id), Some(description.to_bytes())),
         ];
-        self.replicas.insert(id, Replica::new(&row));
-        self.set_home_tier(id, Some(Tier::Hdd));
-        self.destager.give(Job::Write(rows));
+        self.contents.replicas.insert(id, Replica::new(&row));
+        self.contents.set_home_tier(id, Some(Tier::Hdd));
+        self.destaging.give(Job::Write(rows));
     }
 
     /// Stores a piece, atomically with the `checks` of a parity piece. Reports `ChunkPut` when it is durable.
@@ -46,24 +61,8 @@ impl ShardStore {
         aside: bool,
         tag: u64,
     ) {
-        let image = ChunkImage { chunk: stripe, changed: WRITTEN, image: Some(image) };
-        self.put_with_checks(id, image, checks, aside, tag);
-    }
-
-    /// Replaces a fragment's description. Reports `ChunkPut` when it is durable.
-    pub(crate) fn describe_fragment(&mut self, description: &FragmentDescription, tag: u64) {
-        let (replica, row) = (description.id, description.to_bytes());
-        self.destager.give(Job::Describe { replica, row, tag });
-    }
-
-    /// Reads a fragment's description from the catalog. An unreadable row counts as absent.
-    pub(crate) fn fragment_description(&self, id: ReplicaId) -> Option<FragmentDescription> {
-        let row = self.store.catalog.get(&fragment_key(id)).ok()??;
-        FragmentDescription::from_bytes(&row).ok()
-    }
-
-    /// Reads the checks of a parity piece from the catalog. An unreadable row counts as absent.
-    pub(crate) fn piece_checks(&self, id: ReplicaId, stripe: u32) -> Option<Bytes> {
-        self.store.catalog.get(&checks_key(id, stripe)).ok()?.map(Bytes::from)
+        let image = Some(image);
+        let put = Put { replica: id, chunk: stripe, changed: WRITTEN, image, checks, aside, tag };
+        self.destaging.put(self.contents, self.reads, put);
     }
 }

@@ -14,13 +14,11 @@ use tidewater_proto::{
 };
 
 use super::{
-    Admission, Drawing, Mapped, PendingImages, Recovered, Replica, Retention, ShardStore, Ticket,
-    abandoned,
+    Accounts, Contents, Damaged, Destaging, Journal, Mapped, Moves, Reads, Recovered, Replica,
+    ShardStore, Ticket, abandoned,
     chunk_index::CHUNKS,
-    hold::Hold,
-    moves::Tiers,
     reservations::{Reservations, Target},
-    retention,
+    retention::{self, Retention},
 };
 use crate::store::{
     catalog::{
@@ -28,7 +26,7 @@ use crate::store::{
         index::{self, Mapping},
         rows::{self, Place, ReplicaRow},
     },
-    destage::{Census, Destager, Mixed, read_best_effort},
+    destage::{Mixed, read_best_effort},
     device::DeviceError,
     directory::{OpenError, Store},
     disk::{DiskFile, Mode},
@@ -40,10 +38,6 @@ use crate::store::{
         recover::{Damage, Recovery, recover, scan},
         writer::Writer,
     },
-    overlay::Generation,
-    read::cache::Cache,
-    read::fetcher::Fetcher,
-    read::reader::Reader,
 };
 
 /// The slot of a payload that is outside the journal, and its first block there.
@@ -125,7 +119,7 @@ impl ShardStore {
         let leaving = given_up.iter().map(|&id| Ok((id, stored_chunks(store, id)?)));
         let leaving = leaving.collect::<Result<_, CatalogError>>()?;
         note_opened(store, &recovered, news.into_iter().collect())?;
-        let opened_at = journal.next.number;
+        let damaged = Damaged { given_up, left, opened_at: journal.next.number };
         let deferred = Arc::<Deferred>::default();
         let writer = Writer::new(
             Arc::clone(store),
@@ -137,83 +131,25 @@ impl ShardStore {
             deferred.clone(),
         );
         mixed.finish_recovery(store);
-        let census = mixed.census();
-        // The first destage round sets the real limit.
-        mixed.limit(usize::MAX);
-        let destager = Destager::new(Arc::clone(store), shard, mixed, deferred.clone());
-        let mut shard =
-            Self::start(store, shard, replicas, retention, (writer, destager), deferred)?;
-        (shard.reserved, shard.given_up) = (reserved, given_up);
-        (shard.mixed, shard.leaving, shard.left) = (census, leaving, left);
-        shard.opened_at = opened_at;
-        shard.publish_recovered(&recovered);
-        Ok((shard, recovered))
-    }
-
-    fn start(
-        store: &Arc<Store>,
-        shard: usize,
-        replicas: BTreeMap<ReplicaId, Replica>,
-        retention: Retention,
-        (writer, destager): (Writer, Destager),
-        deferred: Arc<Deferred>,
-    ) -> Result<Self, OpenError> {
+        let mixed = (mixed, Arc::clone(&reserved.extents));
+        let contents = Contents::new(store, replicas.into());
+        let accounts = Accounts::new(store, shard, reserved, leaving);
         let inbox = Inbox::new();
         for device in store.devices() {
             device.scheduler().register(shard, inbox.notifier());
         }
-        let name = |work: &str| format!("{work}-{shard}");
-        let readers =
-            (0..store.config.read_threads.max(1)).map(|_| Reader::new(store.clone())).collect();
-        let aside = vec![Reader::aside(store.clone())];
-        let execution = store.execution;
-        Ok(Self {
-            store: store.clone(),
-            replicas: replicas.into(),
-            given_up: BTreeSet::new(),
-            left: BTreeMap::new(),
-            opened_at: 0,
-            leaving: BTreeMap::new(),
-            active: Generation::default(),
-            round: None,
-            arriving: PendingImages::default(),
-            retention,
-            admission: Admission::new(store.config.overlay_bytes, store.shape),
-            reserved: Reservations::default(),
-            drawing: Drawing::new(store.pool.account(shard)),
-            totals: super::WriteTotals::default(),
-
-            reads: BTreeMap::new(),
-            next_read: 0,
-            reading_until: Ticket(0),
-            journal: WorkerPool::share(execution, &name("journal"), writer, &inbox)
-                .map_err(OpenError::Thread)?,
-            destager: WorkerPool::start(execution, &name("destage"), vec![destager], &inbox)
-                .map_err(OpenError::Thread)?,
-            inline: Reader::new(store.clone()),
-            fetcher: Fetcher::new(store.clone()),
-            rows: Cache::new(store.config.cached_rows()),
-            blocks: Cache::new((store.config.cache_bytes / BLOCK_BYTES) as usize),
-            reader: WorkerPool::start(execution, &name("read"), readers, &inbox)
-                .map_err(OpenError::Thread)?,
-            aside: WorkerPool::start(execution, &name("aside"), aside, &inbox)
-                .map_err(OpenError::Thread)?,
-            tiers: Tiers::start(store, shard, &inbox).map_err(OpenError::Thread)?,
-            deferred,
-            version: store.marker.version,
-            reclaiming: false,
-            mixed: Census::default(),
-            extent_slots_max: 0,
-            defragmenting: 0,
-            tidying: false,
-            #[cfg(test)]
-            tidied: 0,
-            inbox,
-            failed_devices: 0,
-            hold: Hold::default(),
-            ending: Vec::new(),
-            failed: false,
-        })
+        let start_workers = || {
+            let name = format!("journal-{shard}");
+            let writer = WorkerPool::share(store.execution, &name, writer, &inbox)?;
+            let journal = Journal::new(retention, writer, inbox.clone());
+            let destaging = Destaging::start(store, shard, mixed, deferred, &inbox)?;
+            let reads = Reads::start(&contents, shard, &inbox)?;
+            let moves = Moves::start(store, shard, &inbox)?;
+            Ok(Self { contents, damaged, accounts, journal, destaging, reads, moves, inbox })
+        };
+        let mut opened = start_workers().map_err(OpenError::Thread)?;
+        opened.accounts.publish_recovered(&mut opened.contents, &opened.destaging, &recovered);
+        Ok((opened, recovered))
     }
 }
 
@@ -340,7 +276,8 @@ pub(super) fn revive(
                 let hold = mixed.found_hold(store, place, blocks);
                 reserved.add(id, entry.position, Target::Extent(hold), Ticket(0));
             } else if !places.contains(&place) {
-                if store.device(place.device).is_some_and(|device| device.take(place.slot)) {
+                if store.device(place.device).is_some_and(|device| device.slots().take(place.slot))
+                {
                     reserved.add(id, entry.position, Target::Chunk(place), Ticket(0));
                 } else {
                     corrupted = true;

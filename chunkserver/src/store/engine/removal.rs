@@ -1,14 +1,19 @@
 //! Deleting replicas, abandoning damaged ones and reinstating their surviving data.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
-    ids::{Epoch, Position, ReplicaId, Sequence, Token},
+    ids::{ReplicaId, Sequence},
 };
 
-use super::{Completion, Mapped, Recovered, Replica, ShardStore, Transfer, destage};
-use crate::store::catalog::{
-    Batch, CatalogError,
-    rows::{ChunkRow, ReplicaRow, chunks_prefix, replica_key},
+use super::{Completion, Mapped, Recovered, Replica, ShardStore, Transfer};
+use crate::store::{
+    catalog::{
+        Batch, CatalogError,
+        rows::{ChunkRow, ReplicaRow, chunks_prefix, replica_key},
+    },
+    destage,
 };
 
 /// How to use the surviving data of a damaged replica.
@@ -45,33 +50,41 @@ fn has_bytes(entry: &Entry<Payload>) -> bool {
     }
 }
 
-impl ShardStore {
-    /// Saves the promise and log position of a replica lost with a device, before the journal is overwritten.
-    pub fn note_lost(&mut self, replica: ReplicaId, promised: (Epoch, Token), last: Position) {
-        self.destager.give(destage::Job::NoteLost { replica, promised, last });
-    }
+/// The replicas that are out of service.
+#[derive(Debug)]
+pub(crate) struct Damaged {
+    /// Damaged replicas that remain on disk until they are deleted or reinstated.
+    pub(super) given_up: BTreeSet<ReplicaId>,
+    /// Damaged replicas that can catch up, with their recovered entries. Bounded by the journal size.
+    pub(super) left: BTreeMap<ReplicaId, (Replica, Recovered)>,
+    /// First journal batch of this run. Earlier batches are ignored for a reinstated replica.
+    pub(super) opened_at: u64,
+}
 
+impl Damaged {
     /// Whether the replica was abandoned as damaged and has not been deleted or reinstated.
-    pub fn has_given_up(&self, replica: ReplicaId) -> bool {
+    pub(crate) fn has_given_up(&self, replica: ReplicaId) -> bool {
         self.given_up.contains(&replica)
     }
+}
 
+impl ShardStore {
     /// Removes a replica from memory immediately and reports `Deleted` when the deletion is durable.
     pub fn delete(&mut self, replica: ReplicaId) {
         self.leave(replica);
-        self.retention.tails.forget(replica);
-        self.given_up.remove(&replica);
-        self.left.remove(&replica);
-        self.active.remove(replica);
-        self.store.drop_kept(&((replica, 0)..=(replica, u32::MAX)));
-        self.destager.give(destage::Job::Delete { replica });
-        self.release_journal();
+        self.journal.retention.tails.forget(replica);
+        self.damaged.given_up.remove(&replica);
+        self.damaged.left.remove(&replica);
+        self.contents.overlay.active.remove(replica);
+        self.contents.store.drop_kept(&((replica, 0)..=(replica, u32::MAX)));
+        self.destaging.give(destage::Job::Delete { replica });
+        self.journal.release(&self.contents, &mut self.destaging);
     }
 
     /// Whether a damaged replica has surviving data from which it can catch up, now or after a restart.
     pub fn has_left(&self, replica: ReplicaId) -> bool {
-        self.left.get(&replica).is_some_and(|(_, found)| found.left.is_some())
-            || self.hold.replicas.contains(&replica)
+        self.damaged.left.get(&replica).is_some_and(|(_, found)| found.left.is_some())
+            || self.destaging.hold.replicas.contains(&replica)
     }
 
     /// Reinstates a damaged replica, or returns `None` if no data survives. Blocks until the catalog update
@@ -84,9 +97,11 @@ impl ShardStore {
         if rest == Salvage::IsFilled && !self.has_left(replica) {
             return Ok(None);
         }
-        let Some((mut state, mut found)) = self.left.remove(&replica) else { return Ok(None) };
+        let Some((mut state, mut found)) = self.damaged.left.remove(&replica) else {
+            return Ok(None);
+        };
         let key = replica_key(replica);
-        let Some(row) = self.store.catalog.get(&key)? else { return Ok(None) };
+        let Some(row) = self.contents.store.catalog.get(&key)? else { return Ok(None) };
         let before = ReplicaRow::decode(&row)?;
         if before.left != found.left {
             return Ok(None);
@@ -95,7 +110,7 @@ impl ShardStore {
             lost: false,
             left: None,
             base: found.base,
-            since: self.opened_at,
+            since: self.damaged.opened_at,
             ..before
         };
         let mut batch = Batch::new();
@@ -118,21 +133,21 @@ impl ShardStore {
         };
         (found.copying, found.damaged, found.left) = (taken.copying, false, None);
         batch.push((key.clone(), Some(taken.encode())));
-        self.store.catalog.write(batch)?;
+        self.contents.store.catalog.write(batch)?;
         // Check for device failures that raced with the write. Later failures are handled as for any replica.
         let is_there = |(_, mapped): (u32, Mapped)| {
-            mapped.device.is_none_or(|device| self.store.is_in_service(device))
+            mapped.device.is_none_or(|device| self.contents.store.is_in_service(device))
         };
         if !state.chunks.iter().all(is_there) {
             let lost = ReplicaRow { copying: None, lost: true, ..taken };
-            self.store.catalog.write(vec![(key, Some(lost.encode()))])?;
+            self.contents.store.catalog.write(vec![(key, Some(lost.encode()))])?;
             return Ok(None);
         }
-        self.given_up.remove(&replica);
-        self.leaving.remove(&replica);
+        self.damaged.given_up.remove(&replica);
+        self.accounts.leaving.remove(&replica);
         // The same entries may be appended again with different slots.
-        self.release_slots_of(replica);
-        self.replicas.insert(replica, state);
+        self.accounts.release_slots_of(&self.journal, replica);
+        self.contents.replicas.insert(replica, state);
         Ok(Some(found))
     }
 
@@ -145,7 +160,7 @@ impl ShardStore {
         state: &mut Replica,
         batch: &mut Batch,
     ) -> Result<(), CatalogError> {
-        self.store.catalog.scan(&chunks_prefix(replica), &mut |key, row| {
+        self.contents.store.catalog.scan(&chunks_prefix(replica), &mut |key, row| {
             let row = ChunkRow::decode(row)?;
             if row.changed > last {
                 let row = ChunkRow { changed: last, ..row };
@@ -162,23 +177,23 @@ impl ShardStore {
     }
 
     /// Removes a replica from memory. Its slots count as used until it is deleted.
-    pub(super) fn leave(&mut self, replica: ReplicaId) {
-        self.store.homes.set(replica, None);
-        if let Some(state) = self.replicas.remove(&replica) {
-            self.leaving.insert(replica, state.chunks.stored);
+    fn leave(&mut self, replica: ReplicaId) {
+        self.contents.store.homes.set(replica, None);
+        if let Some(state) = self.contents.replicas.remove(&replica) {
+            self.accounts.leaving.insert(replica, state.chunks.stored);
         }
     }
 
     /// Abandons a replica after a device failure. `left` is the number of its chunks on working devices.
     pub(super) fn give_up(&mut self, replica: ReplicaId, left: u64, out: &mut Vec<Completion>) {
         self.leave(replica);
-        self.leaving.entry(replica).and_modify(|stored| *stored = left);
-        self.retention.tails.forget(replica);
-        self.left.remove(&replica);
-        self.given_up.insert(replica);
-        self.active.remove(replica);
+        self.accounts.leaving.entry(replica).and_modify(|stored| *stored = left);
+        self.journal.retention.tails.forget(replica);
+        self.damaged.left.remove(&replica);
+        self.damaged.given_up.insert(replica);
+        self.contents.overlay.active.remove(replica);
         // Catalog rows may refer to the reserved slots, so only a restart can free them.
-        self.reserved.forget(replica, |device| self.store.is_in_service(device));
+        self.accounts.reserved.forget(replica, |device| self.contents.store.is_in_service(device));
         out.push(Completion::Lost { replica });
     }
 }

@@ -6,9 +6,54 @@ use std::{
     ops::{Bound, Deref},
 };
 
-use tidewater_proto::ids::ReplicaId;
+use tidewater_proto::ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, Token};
 
-use super::Replica;
+use super::{Transfer, chunk_index::ChunkIndex};
+use crate::store::{Freeze, catalog::rows::ReplicaRow};
+
+#[derive(Debug)]
+pub(super) struct Replica {
+    pub(super) segment: SegmentId,
+    pub(super) chunks: ChunkIndex,
+    pub(super) base: Position,
+    /// Last entry applied.
+    pub(super) applied: Sequence,
+    /// Entries up to this sequence no longer need to be retained in the journal.
+    pub(super) released: Sequence,
+    /// The promise saved in the catalog. `promised` is the latest one appended to the journal.
+    pub(super) saved: (Epoch, Token),
+    pub(super) promised: (Epoch, Token),
+    pub(super) transfer: Transfer,
+    /// Offset at which the last appended write ended.
+    pub(super) write_end: u64,
+}
+
+impl Replica {
+    pub(super) fn new(row: &ReplicaRow) -> Self {
+        Self {
+            segment: row.segment,
+            chunks: ChunkIndex::default(),
+            base: row.base,
+            applied: row.base.sequence,
+            released: row.base.sequence,
+            saved: row.promised,
+            promised: row.promised,
+            transfer: Transfer::recovered(row.copying),
+            write_end: 0,
+        }
+    }
+
+    /// Whether destaging at `point` is valid and advances the replica.
+    pub(super) fn moves(&self, point: &Freeze) -> bool {
+        let at = point.at.sequence;
+        let sound = at <= self.applied || self.transfer.is_active();
+        debug_assert!(sound, "{point:?} lies above {}", self.applied);
+        if !sound {
+            tracing::error!(replica = %point.replica, %at, applied = %self.applied, "ignoring a destage point beyond the applied sequence");
+        }
+        sound && at > self.released
+    }
+}
 
 /// A replica joins every index when it is borrowed mutably, so no change can be missed. [`settle`](Self::settle)
 /// removes it from those that do not apply.
@@ -122,6 +167,14 @@ impl Replicas {
         self.unsaved.union(&self.receiving).copied()
     }
 
+    /// Promises not yet saved in the catalog.
+    pub(super) fn promises_to_save(&self) -> BTreeMap<ReplicaId, (Epoch, Token)> {
+        self.unsaved()
+            .filter(|(_, replica)| replica.promised > replica.saved)
+            .map(|(id, replica)| (id, replica.promised))
+            .collect()
+    }
+
     fn visit<'a>(
         &'a self,
         ids: impl Iterator<Item = &'a ReplicaId>,
@@ -141,13 +194,9 @@ fn is_receiving(replica: &Replica) -> bool {
 #[cfg(test)]
 mod tests {
     use proptest::{collection::vec, prelude::*};
-    use tidewater_proto::ids::{SegmentId, Sequence};
 
     use super::*;
-    use crate::store::{
-        catalog::rows::ReplicaRow,
-        engine::{Mapped, Transfer},
-    };
+    use crate::store::engine::Mapped;
 
     fn empty() -> Replica {
         Replica::new(&ReplicaRow::empty(SegmentId::default()))

@@ -17,11 +17,12 @@ use tidewater_proto::{
     ids::{Epoch, Position, ReplicaId, Sequence},
 };
 
-use super::{ShardStore, Ticket, direct::large_write};
+use super::{Journal, Replicas, Ticket, direct::large_write};
 use crate::store::{
+    Store,
     catalog::rows::Place,
     extent_slots::{ExtentSlots, Hold},
-    placement::spared_from_mixing,
+    overlay::Generation,
 };
 
 /// Maximum number of reserved slots per shard.
@@ -54,7 +55,7 @@ impl Target {
         }
     }
 
-    fn is_chunk(self) -> bool {
+    pub(super) fn is_chunk(self) -> bool {
         matches!(self, Self::Chunk(_))
     }
 }
@@ -77,7 +78,7 @@ pub(super) struct Reservations {
     /// Number of slots that stay allocated until a restart.
     forgotten: usize,
     #[cfg(test)]
-    adopted: u64,
+    pub(super) adopted: u64,
 }
 
 impl Reservations {
@@ -140,7 +141,7 @@ impl Reservations {
     }
 
     /// Marks the replica's reservations up to `last` as obsolete.
-    fn leave(&mut self, replica: ReplicaId, last: Sequence) {
+    pub(super) fn leave(&mut self, replica: ReplicaId, last: Sequence) {
         let left: Vec<Reserved> = self.take(replica, last, |_| true).collect();
         self.leaving.extend(left.into_iter().map(|reserved| (reserved.ticket, reserved.target)));
     }
@@ -153,32 +154,25 @@ impl Reservations {
         self.chunks -= devices.len();
         self.forgotten += devices.into_iter().filter(|&device| is_in_service(device)).count();
     }
-}
-
-impl ShardStore {
-    #[cfg(test)]
-    pub(crate) fn reserved_slots(&self) -> usize {
-        self.reserved.len()
-    }
-
-    /// Number of reserved slots adopted by catalog rows so far.
-    #[cfg(test)]
-    pub(crate) fn adopted_slots(&self) -> u64 {
-        self.reserved.adopted
-    }
 
     /// Notes in the overlay that an applied entry is durable in its slot, so that destaging can adopt the payload.
-    pub(super) fn note_stored(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
-        let Some(reserved) = self.reserved.find(replica, entry.position) else { return };
-        if self.retention.is_durable(reserved.ticket)
+    pub(super) fn note_stored(
+        &self,
+        active: &mut Generation,
+        journal: &Journal,
+        replica: ReplicaId,
+        entry: &Entry<Payload>,
+    ) {
+        let Some(reserved) = self.find(replica, entry.position) else { return };
+        if journal.is_durable(reserved.ticket)
             && let Some((chunk, blocks)) = large_write(entry)
         {
             let (changed, blocks) =
                 (entry.position.sequence, blocks.start as u16..blocks.end as u16);
             match reserved.target {
-                Target::Chunk(place) => self.active.store(replica, chunk, changed, place),
+                Target::Chunk(place) => active.store(replica, chunk, changed, place),
                 Target::Extent(hold) => {
-                    self.active.store_extent((replica, chunk), changed, blocks, hold);
+                    active.store_extent((replica, chunk), changed, blocks, hold);
                 }
             }
         }
@@ -186,73 +180,48 @@ impl ShardStore {
 
     /// Whether the overlay holds enough payloads of reserved slots, and few small writes. Delaying the round then
     /// saves nothing, and ties up memory and free slots. On a nearly full device, later chunks would go to the journal.
-    pub(super) fn has_slots_to_adopt(&self) -> bool {
-        let (large, stored) = (self.active.large_bytes(), self.active.stored_bytes());
-        stored >= ADOPTED_BYTES && self.active.bytes() <= large + large / 8
-            || stored >= ADOPTED_BYTES / 8 && self.reserved.extents.held() >= ADOPTED_EXTENT_SLOTS
+    pub(super) fn has_slots_to_adopt(&self, active: &Generation) -> bool {
+        let (large, stored) = (active.large_bytes(), active.stored_bytes());
+        stored >= ADOPTED_BYTES && active.bytes() <= large + large / 8
+            || stored >= ADOPTED_BYTES / 8 && self.extents.held() >= ADOPTED_EXTENT_SLOTS
     }
 
-    /// Whether a destage round would free or adopt any reserved slot. Extent slots count only when space is short:
-    /// they are nearly always held, and frequent rounds would make small writes dearer.
-    pub fn has_slots_to_settle(&self) -> bool {
-        let settles = |(replica, sequence, _): &(ReplicaId, Sequence, Epoch)| {
-            let state = self.replicas.get(replica);
-            state.is_some_and(|state| !state.transfer.is_active() && *sequence <= state.applied)
-        };
-        let mut settled = self.reserved.by_entry.iter().filter(|(key, _)| settles(key)).peekable();
-        settled.peek().is_some()
-            && (settled.any(|(_, reserved)| reserved.target.is_chunk())
-                || self.free_chunks() <= spared_from_mixing(self.limit().0))
+    /// The targets of the applied entries that the next destage round would cover.
+    pub(super) fn applied(&self, replicas: &Replicas) -> impl Iterator<Item = Target> {
+        self.by_entry.iter().filter_map(|((replica, sequence, _), reserved)| {
+            let state = replicas.get(replica)?;
+            (!state.transfer.is_active() && *sequence <= state.applied).then_some(reserved.target)
+        })
     }
 
-    /// Whether an applied entry's payload is on a failed device. A destage round rewrites it elsewhere.
-    pub(super) fn has_stranded_slots(&self) -> bool {
-        let failed = self.store.failed_devices();
-        let is_stranded = |(&(replica, sequence, _), reserved): (&(_, _, _), &Reserved)| {
-            let state = self.replicas.get(&replica);
-            failed.contains(&reserved.target.place().device)
-                && state
-                    .is_some_and(|state| !state.transfer.is_active() && sequence <= state.applied)
-        };
-        self.reserved.by_entry.iter().any(is_stranded)
-    }
-
-    /// Frees slots that neither a row nor recovery needs.
-    pub(super) fn release_slots(&mut self) {
-        let holders = self.reserved.by_entry.keys().map(|&(id, ..)| id);
+    /// Marks the reservations that their replica's base covers as obsolete.
+    pub(super) fn leave_destaged(&mut self, replicas: &Replicas) {
+        let holders = self.by_entry.keys().map(|&(id, ..)| id);
         let bases: BTreeMap<_, _> =
-            holders.filter_map(|id| Some((id, self.replicas.get(&id)?.base.sequence))).collect();
+            holders.filter_map(|id| Some((id, replicas.get(&id)?.base.sequence))).collect();
         for (replica, base) in bases {
-            self.reserved.leave(replica, base);
+            self.leave(replica, base);
         }
-        self.free_slots();
     }
 
-    /// Releases all of a replica's reserved slots.
-    pub(super) fn release_slots_of(&mut self, replica: ReplicaId) {
-        self.reserved.leave(replica, Sequence(u64::MAX));
-        self.free_slots();
-    }
-
-    /// Frees the obsolete slots that no in-flight journal record refers to.
-    pub(super) fn free_slots(&mut self) {
-        while let Some(&(ticket, target)) = self.reserved.leaving.first()
-            && self.retention.is_durable(ticket)
+    /// Returns obsolete targets to their devices once their records are durable.
+    pub(super) fn free(&mut self, store: &Store, journal: &Journal) {
+        while let Some(&(ticket, target)) = self.leaving.first()
+            && journal.is_durable(ticket)
         {
-            self.reserved.leaving.pop_first();
+            self.leaving.pop_first();
             match target {
                 Target::Chunk(place) => {
-                    self.reserved.chunks -= 1;
-                    self.store.release(place);
+                    self.chunks -= 1;
+                    store.release(place);
                 }
                 Target::Extent(hold) => {
-                    if let Some(unused) = self.reserved.extents.release(hold) {
-                        self.store.release_mixed(unused);
+                    if let Some(unused) = self.extents.release(hold) {
+                        store.release_mixed(unused);
                     }
                 }
             }
         }
-        self.drawing.limit_overwrites(self.reserved.slots() as u64);
     }
 }
 
@@ -266,7 +235,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::store::{Record, engine::direct::is_ample, tests::World};
+    use crate::store::{Record, ShardStore, engine::direct::is_ample, tests::World};
 
     const ONE: ReplicaId = ReplicaId(1);
 
@@ -276,6 +245,10 @@ mod tests {
         let position = Position { epoch: Epoch(1), sequence: Sequence(1) };
         let change = Change::Write { extent, data };
         Entry { position, token: Token(1), op: None, lowest_open: 0, change }
+    }
+
+    fn has_slots_to_adopt(shard: &ShardStore) -> bool {
+        shard.accounts.reserved.has_slots_to_adopt(&shard.contents.overlay.active)
     }
 
     fn append(shard: &mut ShardStore, entry: Entry<Payload>) {
@@ -290,10 +263,10 @@ mod tests {
         shard.create(ONE, SegmentId::default()).expect("created");
         let free = store.devices()[0].room().0;
         append(&mut shard, whole_chunk());
-        shard.release_slots_of(ONE);
-        assert_eq!((shard.reserved_slots(), store.devices()[0].room().0), (1, free - 1));
+        shard.accounts.release_slots_of(&shard.journal, ONE);
+        assert_eq!((shard.accounts.reserved_slots(), store.devices()[0].room().0), (1, free - 1));
         shard.poll(&mut Vec::new());
-        assert_eq!((shard.reserved_slots(), store.devices()[0].room().0), (0, free));
+        assert_eq!((shard.accounts.reserved_slots(), store.devices()[0].room().0), (0, free));
     }
 
     #[test]
@@ -306,9 +279,12 @@ mod tests {
         shard.poll(&mut Vec::new());
         world.device.fail(5);
         assert!(shard.fail_a_device());
-        assert!(!shard.has_stranded_slots(), "the entry is not applied yet");
+        assert!(
+            !shard.accounts.has_stranded_slots(&shard.contents),
+            "the entry is not applied yet"
+        );
         shard.apply(ONE, &whole_chunk());
-        assert!(shard.has_stranded_slots());
+        assert!(shard.accounts.has_stranded_slots(&shard.contents));
     }
 
     #[test]
@@ -320,10 +296,10 @@ mod tests {
             let slot = store.devices()[0].allocate().expect("room");
             let at = Position { epoch: Epoch(1), sequence: Sequence(sequence) };
             let place = Place { device: store.devices()[0].id, slot };
-            shard.reserved.add(ONE, at, Target::Chunk(place), Ticket(0));
+            shard.accounts.reserved.add(ONE, at, Target::Chunk(place), Ticket(0));
         }
-        shard.release_slots_of(ONE);
-        assert_eq!((shard.reserved_slots(), store.devices()[0].room().0), (0, free));
+        shard.accounts.release_slots_of(&shard.journal, ONE);
+        assert_eq!((shard.accounts.reserved_slots(), store.devices()[0].room().0), (0, free));
     }
 
     #[test]
@@ -348,19 +324,19 @@ mod tests {
             Entry { position, ..whole_chunk() }
         };
         for sequence in 1..=16 {
-            assert!(!shard.has_slots_to_adopt());
+            assert!(!has_slots_to_adopt(&shard));
             append(&mut shard, entry(sequence));
             shard.poll(&mut Vec::new());
             shard.apply(ONE, &entry(sequence));
         }
-        assert!(shard.has_slots_to_adopt() && shard.freeze_wanted());
+        assert!(has_slots_to_adopt(&shard) && shard.freeze_wanted());
         (17..20).for_each(|unreserved| shard.apply(ONE, &entry(unreserved)));
-        assert!(shard.has_slots_to_adopt(), "journalled chunks do not delay the round");
+        assert!(has_slots_to_adopt(&shard), "journalled chunks do not delay the round");
         let extent = Extent::new(0, CHUNK_BYTES / 32, CHUNK_BYTES).expect("valid");
         let data = Payload::new(extent, Bytes::from(vec![1; extent.len() as usize]));
         let change = Change::Write { extent, data };
         (20..116).for_each(|n| shard.apply(ONE, &Entry { change: change.clone(), ..entry(n) }));
-        assert!(!shard.has_slots_to_adopt());
+        assert!(!has_slots_to_adopt(&shard));
     }
 
     #[test]
@@ -388,6 +364,6 @@ mod tests {
         for sequence in 241..261 {
             append(&mut shard, Entry { position: position(sequence), ..whole_chunk() });
         }
-        assert_eq!(shard.reserved_slots(), 7);
+        assert_eq!(shard.accounts.reserved_slots(), 7);
     }
 }

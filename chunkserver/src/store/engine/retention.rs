@@ -8,14 +8,14 @@ use tidewater_proto::{
 };
 
 use super::{
-    Record, Replica, Reservations, ShardStore, Tails, Ticket, reservations::Target, writer,
+    Replica, Ticket,
+    reservations::{Reservations, Target},
+    tails::Tails,
 };
-use crate::store::{
-    destage,
-    journal::{
-        Shape, format,
-        recover::{Batch, Next},
-    },
+use crate::store::journal::{
+    Record, Shape, format,
+    recover::{Batch, Next},
+    writer,
 };
 
 /// Client writes wait while less than 1/N of the files are free. The rest is for entries from other primaries
@@ -376,25 +376,5 @@ impl Summary {
                 Self::Promise(*replica, (*epoch, *token))
             }
         }
-    }
-}
-
-impl ShardStore {
-    /// Records the new start of the journal in the catalog. Files are reused only after that is durable.
-    pub(super) fn release_journal(&mut self) {
-        if !self.is_holding()
-            && let Some((pass, from)) = self.retention.release(&self.replicas)
-        {
-            self.destager.give(destage::Job::Release { pass, from });
-        }
-    }
-
-    /// Promises not yet saved in the catalog.
-    pub(super) fn promises_to_save(&self) -> BTreeMap<ReplicaId, (Epoch, Token)> {
-        self.replicas
-            .unsaved()
-            .filter(|(_, replica)| replica.promised > replica.saved)
-            .map(|(id, replica)| (id, replica.promised))
-            .collect()
     }
 }

@@ -4,18 +4,17 @@
 //! A changed chunk is therefore incomplete, and must stay in the overlay until its image arrives or the
 //! transfer ends.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use tidewater_proto::{
     entry::Payload,
-    geometry::CHUNK_BLOCKS,
     ids::{Position, ReplicaId, Sequence},
     peer::Past,
 };
 
-use super::{Mapped, ShardStore};
+use super::{Contents, Destaging, Journal, Reads};
 use crate::store::{
-    destage::{Changed, End, Freeze, Job, Put},
+    destage::{End, Freeze, Job, Put},
     overlay::Generation,
 };
 
@@ -95,7 +94,7 @@ impl Transfer {
         }
     }
 
-    fn mark_complete(&mut self, chunk: u32) {
+    pub(super) fn mark_complete(&mut self, chunk: u32) {
         if let Some(progress) = &mut self.progress {
             progress.complete.insert(chunk);
         }
@@ -120,7 +119,7 @@ impl Transfer {
 pub(super) struct PendingImages(BTreeSet<(ReplicaId, u32, u64)>);
 
 impl PendingImages {
-    fn insert(&mut self, replica: ReplicaId, chunk: u32, tag: u64) {
+    pub(super) fn insert(&mut self, replica: ReplicaId, chunk: u32, tag: u64) {
         self.0.insert((replica, chunk, tag));
     }
 
@@ -133,128 +132,74 @@ impl PendingImages {
     }
 }
 
-impl ShardStore {
-    /// Lists the chunks that hold data, with the sequence of each one's last change.
-    pub fn chunk_table(&self, replica: ReplicaId) -> Vec<(u32, Sequence)> {
-        let Some(state) = self.replicas.get(&replica) else { return Vec::new() };
-        let mut table: BTreeMap<u32, Mapped> = state.chunks.iter().collect();
-        for layer in self.layers() {
-            for (chunk, over) in layer.chunks(replica) {
-                let below = table.get(&chunk).is_some_and(|mapped| mapped.data);
-                let data = over.has_data() || below && !over.zeroed;
-                table.insert(chunk, Mapped { changed: over.changed, data, device: None });
-            }
-        }
-        table.into_iter().filter(|(_, m)| m.data).map(|(chunk, m)| (chunk, m.changed)).collect()
-    }
+/// Starts, feeds and ends incoming transfers.
+pub(crate) struct TransferStore<'a> {
+    pub(crate) contents: &'a mut Contents,
+    pub(super) journal: &'a mut Journal,
+    pub(super) reads: &'a mut Reads,
+    pub(super) destaging: &'a mut Destaging,
+}
 
-    /// Lists the chunks with data in a slot or the overlay, including data that has since been zeroed.
-    pub fn stored_chunks(&self, replica: ReplicaId) -> BTreeSet<u32> {
-        let Some(state) = self.replicas.get(&replica) else { return BTreeSet::new() };
-        let below = state.chunks.iter().filter(|(_, mapped)| mapped.data).map(|(chunk, _)| chunk);
-        let over = self.layers().flat_map(|layer| layer.chunks(replica));
-        let over = over.filter(|(_, over)| !over.blocks.is_empty()).map(|(chunk, _)| chunk);
-        below.chain(over).chain(state.transfer.flushing()).collect()
-    }
-
+impl TransferStore<'_> {
     /// Starts a transfer to a replica whose log is applied up to `have`. Until the transfer ends, a restart
     /// recovers the replica as of `have`, plus the chunks received since.
     ///
     /// The journal retains the entries up to `have` for the duration of the transfer;
     /// [`begin_copy_at`](Self::begin_copy_at) avoids that.
-    pub fn begin_copy(&mut self, replica: ReplicaId, have: Sequence) {
+    pub(crate) fn begin_copy(&mut self, replica: ReplicaId, have: Sequence) {
         self.begin(replica, have, None);
     }
 
     /// Starts a transfer and advances the replica's base to `point`.
-    pub fn begin_copy_at(&mut self, point: Freeze) {
+    pub(crate) fn begin_copy_at(&mut self, point: Freeze) {
         self.begin(point.replica, point.at.sequence, Some(point));
     }
 
     fn begin(&mut self, replica: ReplicaId, have: Sequence, point: Option<Freeze>) {
-        let Some(state) = self.replicas.get_mut(&replica) else { return };
+        let Some(state) = self.contents.replicas.get_mut(&replica) else { return };
         state.transfer.start(have);
-        self.retention.tails.forget(replica);
-        self.retention.forget_above(replica, have);
+        self.journal.retention.tails.forget(replica);
+        self.journal.retention.forget_above(replica, have);
         // Destage the replica's own changes first, so they cannot shadow incoming images. Drop changes from
         // an earlier transfer: they may be incomplete and will be sent again.
-        let chunks = self.active.chunks(replica).filter(|(_, over)| over.changed <= have);
+        let active = &mut self.contents.overlay.active;
+        let chunks = active.chunks(replica).filter(|(_, over)| over.changed <= have);
         let its_own: BTreeSet<u32> = chunks.map(|(chunk, _)| chunk).collect();
         let mut own = Generation::default();
-        self.active.split(replica, &mut own, |chunk| its_own.contains(&chunk));
-        self.active.remove(replica);
-        if let Some(state) = self.replicas.get_mut(&replica) {
-            let with_data = own.chunks(replica).filter(|(_, over)| over.has_data());
-            state.transfer.flushing.extend(with_data.map(|(chunk, _)| chunk));
-        }
-        self.destager.give(Job::BeginCopy { replica, have, own, point });
+        active.split(replica, &mut own, |chunk| its_own.contains(&chunk));
+        active.remove(replica);
+        let with_data = own.chunks(replica).filter(|(_, over)| over.has_data());
+        state.transfer.flushing.extend(with_data.map(|(chunk, _)| chunk));
+        self.destaging.give(Job::BeginCopy { replica, have, own, point });
     }
 
     /// Drops a chunk's overlay because an image that includes all applied changes has arrived. The caller
     /// stores the image once there is space.
-    pub fn expect_chunk(&mut self, replica: ReplicaId, chunk: u32) {
-        self.active.remove_chunk(replica, chunk);
+    pub(crate) fn expect_chunk(&mut self, replica: ReplicaId, chunk: u32) {
+        self.contents.overlay.active.remove_chunk(replica, chunk);
     }
 
     /// Stores a chunk image in a fresh slot and reports `ChunkPut` when it is durable. Applied changes newer
     /// than the image stay in the overlay. `aside` selects background priority.
-    pub fn put_chunk(&mut self, replica: ReplicaId, image: ChunkImage, aside: bool, tag: u64) {
-        self.put_with_checks(replica, image, None, aside, tag);
-    }
-
-    /// Like [`put_chunk`](Self::put_chunk), and also stores the `checks` of a parity piece.
-    pub(super) fn put_with_checks(
+    pub(crate) fn put_chunk(
         &mut self,
         replica: ReplicaId,
         image: ChunkImage,
-        checks: Option<bytes::Bytes>,
         aside: bool,
         tag: u64,
     ) {
-        let Some(state) = self.replicas.get_mut(&replica) else { return };
         let ChunkImage { chunk, changed, image } = image;
-        let data = image.is_some();
-        // Entries are applied in order, so the image supersedes an overlay that is no newer than it.
-        if self.active.chunk(replica, chunk).is_some_and(|over| over.changed <= changed) {
-            self.active.remove_chunk(replica, chunk);
-        }
-        self.arriving.insert(replica, chunk, tag);
-        state.chunks.insert(chunk, Mapped { changed, data, device: None });
-        self.rows.remove((replica, chunk));
-        for block in chunk * CHUNK_BLOCKS as u32..(chunk + 1) * CHUNK_BLOCKS as u32 {
-            self.blocks.remove((replica, block));
-        }
-        state.transfer.mark_complete(chunk);
-        let put = Put { replica, chunk, changed, image, checks, aside, tag };
-        self.destager.give(Job::PutChunks(vec![put]));
-    }
-
-    /// Records the devices that received chunk images.
-    pub(super) fn note_devices(&mut self, images: &[Changed]) {
-        for image in images.iter().filter(|c| !self.arriving.contains(c.replica, c.chunk)) {
-            if let Some(state) = self.replicas.get_mut(&image.replica)
-                && let Some(mapped) = state.chunks.get(image.chunk)
-            {
-                let device = image.row.as_ref().and_then(|row| Some(row.place?.device));
-                state.chunks.insert(image.chunk, Mapped { device, ..mapped });
-            }
-        }
-    }
-
-    /// Marks a chunk as complete without an image, so that its changes can be destaged during the transfer.
-    pub fn mark_whole(&mut self, replica: ReplicaId, chunk: u32) {
-        if let Some(state) = self.replicas.get_mut(&replica) {
-            state.transfer.mark_complete(chunk);
-        }
+        let put = Put { replica, chunk, changed, image, checks: None, aside, tag };
+        self.destaging.put(self.contents, self.reads, put);
     }
 
     /// Ends a transfer. All chunks must have arrived and all entries up to `at` must be applied. `applied` is
-    /// the operation table as of `at`, and `at` must not precede an earlier [`freeze`](Self::freeze) point.
+    /// the operation table as of `at`, and `at` must not precede an earlier `freeze` point.
     /// Chunks not in `keep` are dropped.
     ///
     /// Takes effect at the next `freeze`, which `freeze_wanted` now requests. Reports `CopyEnded` when
     /// durable.
-    pub fn end_copy(
+    pub(crate) fn end_copy(
         &mut self,
         replica: ReplicaId,
         at: Position,
@@ -262,10 +207,10 @@ impl ShardStore {
         keep: Option<BTreeSet<u32>>,
         tag: u64,
     ) {
-        let Some(state) = self.replicas.get_mut(&replica) else { return };
+        let Some(state) = self.contents.replicas.get_mut(&replica) else { return };
 
         state.applied = state.applied.max(at.sequence);
         state.transfer.request_end(End { replica, at, applied, keep, tag });
-        self.ending.push(replica);
+        self.destaging.ending.push(replica);
     }
 }

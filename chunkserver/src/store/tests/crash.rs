@@ -171,9 +171,9 @@ fn nothing_durable_is_lost_and_nothing_uncommitted_is_applied_at_any_crash() {
     let points = world.clock.ops();
     assert!(!whole.failed && whole.destaged > 4, "the workload runs through");
     assert!(whole.known.values().all(|known| known.commit > 20), "and commits");
-    assert!(whole.store.adopted_slots() > 0, "a whole chunk stayed in its slot");
+    assert!(whole.store.accounts.adopted_slots() > 0, "a whole chunk stayed in its slot");
     assert!(
-        whole.store.is_scattered() && whole.store.tidied() > 0,
+        whole.store.is_scattered() && whole.store.destaging.tidied() > 0,
         "blocks went to mixed slots, and home"
     );
     println!("{points} crash points, {} ways each", KEEPS.len());

@@ -280,7 +280,7 @@ impl Driver {
 
     /// The journal of these tests cannot take a chunk, so the slots must not run out.
     fn fill(&mut self, replica: ReplicaId, chunk: u64, byte: u8) {
-        if self.store.reserved_slots() < SLOTS_MAX {
+        if self.store.accounts.reserved_slots() < SLOTS_MAX {
             let extent = Extent::new(chunk * CHUNK_BYTES, CHUNK_BYTES, SEGMENT).expect("valid");
             let data = Payload::new(extent, Bytes::from(vec![byte; CHUNK_BYTES as usize]));
             self.append(replica, Change::Write { extent, data });

@@ -169,15 +169,15 @@ fn a_directory_that_a_release_can_open_has_no_extents() {
     let world = world();
     let mut driver = filled(&world, 1);
     write(&mut driver, 32, 32);
-    assert_eq!(driver.store.reserved_slots(), 0);
+    assert_eq!(driver.store.accounts.reserved_slots(), 0);
     destage(&mut driver);
     assert_eq!((away(&world), world.store().expect("opens").marker.version), (0, 6));
     driver.store.set_feature_level(SEGMENT_PLANNING);
     write(&mut driver, 96, 32);
-    assert_eq!(driver.store.reserved_slots(), 0, "the new version was not yet durable");
+    assert_eq!(driver.store.accounts.reserved_slots(), 0, "the new version was not yet durable");
     write(&mut driver, 160, 32);
     assert_eq!(
-        (driver.store.reserved_slots(), world.store().expect("opens").marker.version),
+        (driver.store.accounts.reserved_slots(), world.store().expect("opens").marker.version),
         (1, 7)
     );
 }
@@ -331,6 +331,6 @@ proptest! {
         }
         driver.poll();
         settle(&mut driver);
-        prop_assert_eq!((allocated(&driver), driver.store.reserved_slots()), (0, 0));
+        prop_assert_eq!((allocated(&driver), driver.store.accounts.reserved_slots()), (0, 0));
     }
 }

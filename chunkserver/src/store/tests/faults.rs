@@ -477,13 +477,13 @@ fn a_whole_chunk_whose_device_fails_goes_to_the_journal() {
     world.second = Some(SimDisk::new(&world.clock, "second"));
     let mut driver = start(&world);
     driver.step(&fill(0, 7));
-    assert_eq!(driver.store.reserved_slots(), 1);
+    assert_eq!(driver.store.accounts.reserved_slots(), 1);
     world.device.fail(EIO);
     for op in [Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
         driver.step(&op);
     }
     assert_eq!((driver.durable.0, driver.failed, driver.destaged), (1, false, 1));
-    assert_eq!(driver.store.adopted_slots(), 0, "it is not where it was to go");
+    assert_eq!(driver.store.accounts.adopted_slots(), 0, "it is not where it was to go");
     assert_eq!(start_of(&mut driver, 0), 7);
 }
 
@@ -495,7 +495,7 @@ fn slots_of_entries_that_are_overwritten_before_a_round_are_free_after_it() {
     for op in [fill(0, 1), fill(0, 2), fill(1, 3), write(0, 4), Op::Poll, COMMIT] {
         driver.step(&op);
     }
-    assert_eq!(driver.store.reserved_slots(), 3);
+    assert_eq!(driver.store.accounts.reserved_slots(), 3);
     assert_eq!(
         driver.store.free_chunks(),
         free - 4,
@@ -506,8 +506,12 @@ fn slots_of_entries_that_are_overwritten_before_a_round_are_free_after_it() {
         driver.step(&op);
     }
     assert!(!driver.store.has_slots_to_settle(), "else the shard would turn for nothing");
-    let reserved = driver.store.reserved_slots();
-    assert_eq!((driver.store.adopted_slots(), reserved), (1, 0), "chunk 1 alone is as it came");
+    let reserved = driver.store.accounts.reserved_slots();
+    assert_eq!(
+        (driver.store.accounts.adopted_slots(), reserved),
+        (1, 0),
+        "chunk 1 alone is as it came"
+    );
     assert_eq!(driver.store.free_chunks(), free - 2);
     assert_eq!((start_of(&mut driver, 0), start_of(&mut driver, 1)), (4, 3));
 }

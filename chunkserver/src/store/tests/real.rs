@@ -137,7 +137,7 @@ async fn a_slow_destage_round_delays_writes_before_the_overlay_is_full() {
     let (mut store, _) = ShardStore::open(&store, 0).expect("opens");
     store.create(REPLICA, segment()).expect("created");
     let mut written = 0;
-    while store.write_totals().paced.is_zero() {
+    while store.journal.write_totals().paced.is_zero() {
         // The first 1 MiB is being destaged. Pacing must start before another 1 MiB fills half of the 2 MiB overlay.
         assert!(
             written * WRITE < 2 << 20,
@@ -163,13 +163,13 @@ async fn a_slow_destage_round_delays_writes_before_the_overlay_is_full() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
-    let totals = store.write_totals();
+    let totals = store.journal.write_totals();
     assert_eq!((totals.direct_bytes, totals.journalled_bytes), (0, written * WRITE));
     assert_eq!(
-        [store.take_longest_delay(), store.take_longest_delay()],
+        [store.journal.take_longest_delay(), store.journal.take_longest_delay()],
         [totals.paced, Duration::ZERO]
     );
-    assert!(store.round_time() >= Duration::from_millis(100));
+    assert!(store.backpressure().round_time() >= Duration::from_millis(100));
 }
 
 #[tokio::test]

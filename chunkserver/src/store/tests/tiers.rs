@@ -141,13 +141,13 @@ fn promotion_serves_reads_before_its_switch() {
     let (_world, mut driver) = two_tiers(16);
     assert!(move_to(&mut driver, Tier::Hdd));
     assert!(driver.store.move_chunk(ONE, 0, Tier::Nvme, 7));
-    assert!(!driver.store.is_buffered(ONE, 0));
+    assert!(!driver.store.moves.is_buffered(ONE, 0));
     driver.store.stage_moves();
-    assert!(driver.store.is_buffered(ONE, 0));
+    assert!(driver.store.moves.is_buffered(ONE, 0));
     let before = operations(&driver)[1];
     assert_intact(&mut driver);
     assert_eq!(operations(&driver)[1], before, "the read went to the slow device");
-    assert!(finish(&mut driver) && !driver.store.is_buffered(ONE, 0));
+    assert!(finish(&mut driver) && !driver.store.moves.is_buffered(ONE, 0));
 }
 
 #[test]

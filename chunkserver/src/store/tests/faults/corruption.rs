@@ -60,7 +60,7 @@ fn an_uncached_read_finds_corruption_under_a_cached_block() {
         "served from the cache"
     );
     let chunk = Extent::new(0, CHUNK_BYTES, SEGMENT).expect("valid");
-    assert!(driver.store.read_uncached(ReplicaId(1), chunk, true, 5).is_none());
+    assert!(driver.store.reader().read_uncached(ReplicaId(1), chunk, true, 5).is_none());
     let out = completions(&mut driver.store);
     assert!(matches!(&out[..], [Completion::Read { tag: 5, result: Err(ReadError::Corrupt) }]));
 }
@@ -314,7 +314,10 @@ fn an_entry_revived_by_corruption_does_not_take_the_slot_of_another_replica() {
     for op in [Op::Fill { replica: 2, chunk: 0, byte: 9 }, Op::Poll] {
         driver.step(&op);
     }
-    assert_eq!((driver.store.reserved_slots(), driver.store.devices()[0].room().0), (1, 255));
+    assert_eq!(
+        (driver.store.accounts.reserved_slots(), driver.store.devices()[0].room().0),
+        (1, 255)
+    );
     drop(driver);
     world.journal.flip("journal-0-0", batches(&world)[replaced].0 + 100, 0);
     let (_, found) = world.open().expect("opens");

@@ -6,7 +6,7 @@ use super::*;
 fn fail_under_a_write(world: &mut World, holds: bool) -> Driver {
     let mut driver = on_two_devices(world);
     if holds {
-        driver.store.enable_holds();
+        driver.store.destaging.enable_holds();
     }
     for op in [write(8, 7), Op::Poll, COMMIT] {
         driver.step(&op);
@@ -42,7 +42,10 @@ fn held_replica_is_recovered_although_others_fill_the_journal() {
     assert_has_both_writes(&mut store, &found[0]);
 
     assert!(driver.store.has_left(ReplicaId(1)) && driver.store.is_destaging());
-    driver.store.release_held(|_| true);
+    driver
+        .store
+        .destaging
+        .release_held(&driver.store.contents, &mut driver.store.journal, |_| true);
     driver.poll();
     assert!(!driver.store.has_left(ReplicaId(1)) && !driver.store.is_destaging());
     assert!(world.after_crash(Keep::None, 1).open().expect("opens").1[0].damaged);

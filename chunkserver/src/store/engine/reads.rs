@@ -1,0 +1,316 @@
+//! A shard's readers, caches and reads in flight. `read_path` takes a read through them.
+
+use std::{collections::BTreeMap, io, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use tidewater_proto::{
+    entry::{Entry, Payload},
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
+    ids::ReplicaId,
+};
+
+use super::{
+    Contents, Moves, Ticket,
+    pending_read::{BLOCK, Block, PendingRead, ReadMode},
+};
+use crate::store::{
+    Device, Store,
+    catalog::rows::ChunkRow,
+    executor::{Inbox, WorkerPool},
+    overlay::{Look, look, patch},
+    read::{
+        cache::Cache,
+        fetcher::Fetcher,
+        reader::{Found, Job, Reader, Report, Run},
+    },
+};
+
+/// Maximum blocks in a short read. Short reads are cached, and run on the shard's thread if no other is in
+/// flight.
+const SHORT_BLOCKS_MAX: usize = 4;
+
+/// The state of a shard's reads.
+#[derive(Debug)]
+pub(crate) struct Reads {
+    pub(super) pending: BTreeMap<u64, PendingRead>,
+    next_read: u64,
+    /// Clients count as reading until this journal record is appended.
+    pub(super) reading_until: Ticket,
+    reader: WorkerPool<Reader>,
+    /// Low-priority reader for scrub and rebuild.
+    aside: WorkerPool<Reader>,
+    /// Reads on the shard's thread when the chunk row is cached. `inline` does so when it is not.
+    pub(super) fetcher: Fetcher,
+    inline: Reader,
+    /// Cache of recently used chunk rows.
+    pub(super) rows: Cache<(ReplicaId, u32), Arc<ChunkRow>>,
+    /// Cache of recently read blocks and checksums, by block number in the segment. Writes invalidate
+    /// entries.
+    blocks: Cache<(ReplicaId, u32), (Bytes, u64)>,
+    /// Each slow device has its own readers, so that its queue cannot delay reads from other devices.
+    slow_readers: BTreeMap<u16, WorkerPool<Reader>>,
+    /// Serves the reads of light volumes from rate-limited devices. `None` without such a device.
+    priority_readers: Option<WorkerPool<Reader>>,
+    has_priority: bool,
+    inbox: Arc<Inbox<super::Report>>,
+}
+
+impl Reads {
+    pub(super) fn start(
+        contents: &Contents,
+        shard: usize,
+        inbox: &Arc<Inbox<super::Report>>,
+    ) -> io::Result<Self> {
+        let store = &contents.store;
+        let threads = store.config.read_threads.max(1);
+        let pool = |name: String, threads, new: fn(Arc<Store>) -> Reader| {
+            let readers = (0..threads).map(|_| new(store.clone())).collect();
+            WorkerPool::start(store.execution, &name, readers, inbox)
+        };
+        let slow = |&id| Ok((id, pool(format!("read-{shard}-{id}"), threads, Reader::new)?));
+        let priority = || pool(format!("priority-{shard}"), threads, Reader::with_priority);
+        let is_limited = !store.devices().iter().all(Device::is_unlimited);
+        Ok(Self {
+            pending: BTreeMap::new(),
+            next_read: 0,
+            reading_until: Ticket(0),
+            inline: Reader::new(store.clone()),
+            fetcher: Fetcher::new(store.clone()),
+            rows: Cache::new(store.config.cached_rows()),
+            blocks: Cache::new((store.config.cache_bytes / BLOCK_BYTES) as usize),
+            reader: pool(format!("read-{shard}"), threads, Reader::new)?,
+            aside: pool(format!("aside-{shard}"), 1, Reader::aside)?,
+            slow_readers: contents.slow_devices.iter().map(slow).collect::<io::Result<_>>()?,
+            priority_readers: is_limited.then(priority).transpose()?,
+            has_priority: false,
+            inbox: inbox.clone(),
+        })
+    }
+
+    /// Resolves blocks from memory and returns read jobs for the rest.
+    pub(super) fn look_up(&mut self, contents: &Contents, reading: &mut PendingRead) -> Vec<Job> {
+        let (replica, extent) = (reading.replica, reading.extent);
+        let mut jobs = Vec::new();
+        for chunk in extent.chunks() {
+            let layers = contents.overlay.of_chunk(replica, chunk);
+            let mapped = contents.mapped(replica, chunk);
+            let lossy = reading.mode == ReadMode::Lossy;
+            let mut job = Job { id: 0, replica, chunk, blocks: Vec::new(), exactly: None, lossy };
+            for block in blocks_in(extent, chunk) {
+                let within = (block % CHUNK_BLOCKS as u32) as u16;
+                let found = match look(layers, within) {
+                    Look::Known(data, sum) => Block::Known(data, sum),
+                    Look::Below(sectors) if mapped.is_some_and(|m| m.data) => {
+                        if reading.uses_cache
+                            && sectors.is_none()
+                            && let Some((data, sum)) = self.blocks.get((replica, block))
+                        {
+                            Block::Known(data.clone(), Some(*sum))
+                        } else {
+                            job.blocks.push(within);
+                            if sectors.is_some() {
+                                job.exactly = mapped.map(|mapped| mapped.changed);
+                            }
+                            Block::Below(sectors)
+                        }
+                    }
+                    Look::Zero | Look::Below(None) => Block::Zero,
+                    Look::Below(Some(sectors)) => {
+                        let mut data = vec![0; BLOCK];
+                        patch(&mut data, &sectors);
+                        Block::Known(data.into(), None)
+                    }
+                };
+                reading.blocks.push(found);
+            }
+            if !job.blocks.is_empty() {
+                jobs.push(job);
+            }
+        }
+        jobs
+    }
+
+    /// Registers a read that waits for `jobs` reports, and returns its id.
+    fn register(&mut self, mut reading: PendingRead, jobs: usize) -> u64 {
+        self.next_read += 1;
+        reading.waiting = jobs;
+        self.pending.insert(self.next_read, reading);
+        self.next_read
+    }
+
+    /// Gives each job of a read to the reader that suits its priority and its device.
+    pub(super) fn issue(
+        &mut self,
+        contents: &Contents,
+        moves: &Moves,
+        reading: PendingRead,
+        jobs: Vec<Job>,
+    ) {
+        let (alone, aside) = (self.pending.is_empty(), reading.mode != ReadMode::Plain);
+        let uses_cache = reading.uses_cache;
+        let id = self.register(reading, jobs.len());
+        for job in jobs {
+            let job = Job { id, ..job };
+            if aside {
+                self.aside.give(job);
+                continue;
+            }
+            let buffer = moves.buffer(job.replica, job.chunk).filter(|_| uses_cache);
+            if let Some(buffer) = buffer
+                && let Some(changed) = contents.changed(job.replica, job.chunk)
+                && let Some(runs) = buffer.read(changed, &job.blocks)
+            {
+                self.inbox.push(Report { job, found: Found::Blocks(runs), row: None }.into());
+                continue;
+            }
+            let device = contents.device_id(job.replica, job.chunk);
+            if self.has_priority
+                && device
+                    .and_then(|id| contents.store.device(id))
+                    .is_some_and(|d| !d.is_unlimited())
+                && let Some(readers) = &mut self.priority_readers
+            {
+                readers.give(job);
+                continue;
+            }
+            if let Some(readers) = device.and_then(|id| self.slow_readers.get_mut(&id)) {
+                readers.give(job);
+                continue;
+            }
+            let begun = match self.row(contents, job.replica, job.chunk) {
+                Some(row) => self.fetcher.begin(job, row),
+                None => Err(job),
+            };
+            let Err(job) = begun else { continue };
+            let is_quick =
+                device.and_then(|id| contents.store.device(id)).is_some_and(Device::is_quick);
+            let is_short = job.blocks.len() <= SHORT_BLOCKS_MAX && is_quick;
+            if alone && is_short && contents.store.is_fast() {
+                // Blocking briefly is cheaper than a thread hand-off.
+                let report = self.inline.report(job);
+                self.inbox.push(report.into());
+            } else {
+                self.reader.give(job);
+            }
+        }
+    }
+
+    /// Returns the cached row of a chunk if it is current.
+    fn row(
+        &mut self,
+        contents: &Contents,
+        replica: ReplicaId,
+        chunk: u32,
+    ) -> Option<Arc<ChunkRow>> {
+        let mapped = contents.mapped(replica, chunk)?;
+        let row = self.rows.get((replica, chunk))?;
+        // A tier move changes the device but not the sequence.
+        (row.changed == mapped.changed && row.place.map(|place| place.device) == mapped.device)
+            .then(|| Arc::clone(row))
+    }
+
+    /// Submits queued reads. Waits for a lone read, which is cheaper than a trip through the event loop.
+    pub(crate) fn submit(&mut self) {
+        self.fetcher.submit(true);
+    }
+
+    /// Runs the readers that have no thread of their own.
+    pub(super) fn turn(&mut self) {
+        self.reader.turn(&self.inbox);
+        self.aside.turn(&self.inbox);
+        for pool in self.priority_readers.iter_mut().chain(self.slow_readers.values_mut()) {
+            pool.turn(&self.inbox);
+        }
+    }
+
+    /// Caches the blocks of a short read that have no overlay changes. The caller checks that the row is
+    /// current.
+    pub(super) fn keep(&mut self, contents: &Contents, job: &Job, runs: &[Run]) {
+        let is_short = job.blocks.len() <= SHORT_BLOCKS_MAX && !job.lossy;
+        if !is_short || !contents.is_readable(job.replica) {
+            return;
+        }
+        let layers = contents.overlay.of_chunk(job.replica, job.chunk);
+        for run in runs {
+            for (i, sum) in (0..).zip(&run.sums) {
+                let within = run.first + i;
+                if !matches!(look(layers, within), Look::Below(None)) {
+                    continue;
+                }
+                let data = run.data.slice(usize::from(i) * BLOCK..(usize::from(i) + 1) * BLOCK);
+                let alone = runs.len() == 1 && run.sums.len() == 1;
+                // Copy, because a slice would keep the entire read's buffer alive.
+                let data = if alone { data } else { Bytes::copy_from_slice(&data) };
+                let block = job.chunk * CHUNK_BLOCKS as u32 + u32::from(within);
+                self.blocks.insert((job.replica, block), (data, *sum));
+            }
+        }
+    }
+
+    /// Drops the cached blocks of `extent`, so that the next read goes to the device.
+    pub(crate) fn evict(&mut self, replica: ReplicaId, extent: Extent) {
+        for block in extent.blocks() {
+            self.blocks.remove((replica, block));
+        }
+    }
+
+    /// Invalidates the cached blocks that an entry changes.
+    pub(super) fn forget_changed(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
+        let Some(extent) = entry.change.extent() else { return };
+        let changed = extent.blocks();
+        if changed.len() > self.blocks.len() {
+            self.blocks.retain(|(of, block)| *of != replica || !changed.contains(block));
+        } else {
+            self.evict(replica, extent);
+        }
+    }
+
+    /// Invalidates the cached row and blocks of a chunk.
+    pub(super) fn forget_chunk(&mut self, replica: ReplicaId, chunk: u32) {
+        self.rows.remove((replica, chunk));
+        for block in chunk * CHUNK_BLOCKS as u32..(chunk + 1) * CHUNK_BLOCKS as u32 {
+            self.blocks.remove((replica, block));
+        }
+    }
+
+    /// Forces in-flight reads of a chunk to retry.
+    pub(super) fn retry(&mut self, replica: ReplicaId, chunk: u32) {
+        let reads = self.pending.values_mut().filter(|reading| reading.replica == replica);
+        for reading in reads.filter(|reading| reading.extent.chunks().contains(&chunk)) {
+            reading.again = true;
+        }
+    }
+
+    /// While set, new reads overtake the other operations that wait for a rate-limited device.
+    pub(crate) fn prioritise(&mut self, has_priority: bool) {
+        self.has_priority = has_priority;
+    }
+
+    /// Reads the first block of each device to measure latency. On success the completion carries
+    /// [`ReadError::Gone`](super::ReadError::Gone).
+    pub(crate) fn probe_devices(&mut self, tag: u64) {
+        let extent = Extent::new(0, BLOCK_BYTES, BLOCK_BYTES).expect("a block");
+        let reading = PendingRead::new(ReplicaId::default(), extent, ReadMode::Background, tag);
+        let nothing = Job {
+            id: self.register(reading, 1),
+            replica: ReplicaId::default(),
+            chunk: 0,
+            blocks: Vec::new(),
+            exactly: None,
+            lossy: false,
+        };
+        self.aside.give(nothing);
+    }
+
+    /// Total length of the reads in flight.
+    pub(crate) fn bytes_being_read(&self) -> u64 {
+        self.pending.values().map(|reading| reading.extent.len()).sum()
+    }
+}
+
+/// Blocks of the extent that lie in the chunk.
+fn blocks_in(extent: Extent, chunk: u32) -> Range<u32> {
+    let first = chunk * CHUNK_BLOCKS as u32;
+    let blocks = extent.blocks();
+    first.max(blocks.start)..(first + CHUNK_BLOCKS as u32).min(blocks.end)
+}

@@ -1,0 +1,124 @@
+//! The steps of a write, in order: `append`, `submit`, `written`, `apply` and `freeze`.
+
+use std::collections::BTreeSet;
+
+use tidewater_proto::{
+    entry::{Change, Entry, Payload},
+    ids::ReplicaId,
+};
+
+use super::{Completion, Failure, ShardStore, Ticket, direct::DirectWrites};
+use crate::store::{Record, destage::Freeze, disk::DiskError, journal::writer};
+
+impl ShardStore {
+    /// Queues a record for the next group commit. Call [`submit`](Self::submit) once per event-loop
+    /// iteration.
+    ///
+    /// An entry that reuses a sequence replaces the earlier entry and all entries after it.
+    pub fn append(&mut self, mut record: Record) -> Ticket {
+        let Self { accounts, contents, destaging, journal, .. } = self;
+        DirectWrites { accounts, contents, destaging }
+            .reserve(&mut record, journal.retention.next());
+        journal.append(&mut contents.replicas, record)
+    }
+
+    /// Passes queued records to the journal writer and submits queued reads.
+    pub fn submit(&mut self) {
+        self.reads.fetcher.submit(false);
+        if self.journal.retention.has_queued() {
+            let records = self.journal.retention.take_queued();
+            let pressure = self.backpressure();
+            let room = pressure.is_short_of_room().then(|| pressure.room_bytes());
+            if let Some(delay) = room.and_then(|room| self.destaging.pace(&records, room)) {
+                self.journal.delay(delay);
+            }
+            self.journal.write(records);
+            self.journal.turn(self.reads.reading_until);
+        }
+    }
+
+    /// Handles the journal writer's report of a batch.
+    pub(super) fn written(
+        &mut self,
+        written: Result<writer::Written, DiskError>,
+        out: &mut Vec<Completion>,
+    ) {
+        match written {
+            Ok(written) => {
+                let probe = written.records == 0;
+                let durable = self.journal.retention.written(written);
+                self.accounts.free_slots(&self.journal);
+                if self.journal.retention.has_carried() {
+                    self.journal.release(&self.contents, &mut self.destaging);
+                }
+                out.push(if probe { Completion::Probed } else { Completion::Durable(durable) });
+            }
+            Err(error) => self.fail(Failure::Journal(error), out),
+        }
+    }
+
+    /// Applies a committed entry; entries of a replica come in order. An entry that a chunk already
+    /// has is skipped.
+    pub fn apply(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
+        let Some(state) = self.contents.replicas.get_mut(&replica) else { return };
+        let sequence = entry.position.sequence;
+        self.journal.retention.tails.applied(replica, sequence);
+        state.applied = state.applied.max(sequence);
+        self.reads.forget_changed(replica, entry);
+        let (chunks, active) = (&state.chunks, &mut self.contents.overlay.active);
+        active.apply(replica, entry, |chunk| {
+            chunks.get(chunk).is_none_or(|mapped| mapped.changed < sequence)
+        });
+        self.accounts.reserved.note_stored(active, &self.journal, replica, entry);
+        if let Change::Write { extent, .. } = entry.change
+            && self.contents.is_on_slow_device(replica, extent)
+        {
+            self.contents.overlay.slow_writes += 1;
+        }
+    }
+
+    /// Whether it is time to [`freeze`](Self::freeze).
+    pub fn freeze_wanted(&self) -> bool {
+        let Self { contents, journal, destaging, accounts, .. } = self;
+        let ending = || {
+            let mut replicas = destaging.ending.iter().filter_map(|id| contents.replicas.get(id));
+            replicas.any(|replica| replica.transfer.is_ending())
+        };
+        let full = contents.overlay.active.bytes() >= contents.store.config.overlay_bytes / 2
+            || contents.has_slow_backlog()
+            || accounts.reserved.has_slots_to_adopt(&contents.overlay.active);
+        let filling = || journal.retention.is_filling() && journal.can_free(contents);
+        let stranded = || destaging.failed_devices > 0 && accounts.has_stranded_slots(contents);
+        destaging.can_start_round() && (full || filling() || ending() || stranded())
+    }
+
+    /// Starts a destage round for all applied changes, unless one is running. `points` must cover every
+    /// replica that has committed entries since its last round.
+    ///
+    /// A point beyond the applied sequence is ignored, because destaging it would lose the entries in
+    /// between.
+    pub fn freeze(&mut self, points: Vec<Freeze>) {
+        self.freeze_with_primaries(points, BTreeSet::new());
+    }
+
+    /// Like [`freeze`](Self::freeze), but writes the small changes of `primaries` in place. Only primaries serve reads,
+    /// so only their chunks need to stay contiguous.
+    pub(crate) fn freeze_with_primaries(
+        &mut self,
+        mut points: Vec<Freeze>,
+        primaries: BTreeSet<ReplicaId>,
+    ) {
+        let Self { contents, journal, destaging, accounts, .. } = self;
+        if !destaging.can_start_round() {
+            return;
+        }
+        points
+            .retain(|point| contents.replicas.get(&point.replica).is_some_and(|r| r.moves(point)));
+        let free = accounts.free_chunks(contents);
+        let mixed_max = accounts.mixed_max(free);
+        accounts.limit_extent_slots(free);
+        journal.retention.carry_over(&contents.replicas, &mut accounts.reserved);
+        destaging.start_round(contents, &journal.retention, points, primaries, mixed_max);
+        self.submit();
+    }
+}
