@@ -32,24 +32,3 @@ impl<'a> Fields<'a> {
         self.array().map(u64::from_le_bytes)
     }
 }
-
-/// Appends fields.
-pub(crate) trait PutFields {
-    fn put_u16(&mut self, value: u16);
-    fn put_u32(&mut self, value: u32);
-    fn put_u64(&mut self, value: u64);
-}
-
-impl PutFields for Vec<u8> {
-    fn put_u16(&mut self, value: u16) {
-        self.extend(value.to_le_bytes());
-    }
-
-    fn put_u32(&mut self, value: u32) {
-        self.extend(value.to_le_bytes());
-    }
-
-    fn put_u64(&mut self, value: u64) {
-        self.extend(value.to_le_bytes());
-    }
-}

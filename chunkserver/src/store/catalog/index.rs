@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use bytes::BufMut;
 use tidewater_proto::ids::{ReplicaId, Sequence};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -16,7 +17,7 @@ use super::{
     Batch, Catalog, CatalogError, EachRow,
     rows::{self, CHUNK_PREFIX, ChunkRow, INDEX_PREFIX, Marker, Place},
 };
-use crate::store::fields::{Fields, PutFields};
+use crate::store::fields::Fields;
 
 const ROW_VERSION: u8 = 1;
 /// Index rows per batch during a rebuild.
@@ -38,11 +39,11 @@ impl Mapping {
         let place = row.place.unwrap_or(Place { device: 0, slot: 0 });
         let mut out = Vec::with_capacity(16 + 4 * row.away.len());
         out.extend([ROW_VERSION, u8::from(row.place.is_some())]);
-        out.put_u16(place.device);
-        out.put_u32(place.slot);
-        out.put_u64(row.changed.0);
+        out.put_u16_le(place.device);
+        out.put_u32_le(place.slot);
+        out.put_u64_le(row.changed.0);
         for (_, spot) in &row.away {
-            out.put_u32(spot.slot);
+            out.put_u32_le(spot.slot);
         }
         out
     }

@@ -29,6 +29,7 @@
 //! blocks is of version 1, the only one that format version 1 knew.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use bytes::BufMut;
 use tidewater_proto::{
     coded::CodedMap,
     geometry::CHUNK_BLOCKS,
@@ -36,7 +37,7 @@ use tidewater_proto::{
     peer::{AppliedSession, Past},
 };
 
-use crate::store::fields::{Fields, PutFields};
+use crate::store::fields::Fields;
 
 /// Version of the whole data directory's format.
 pub const FORMAT_VERSION: u32 = 7;
@@ -227,9 +228,9 @@ pub(crate) struct ScrubRow {
 impl ScrubRow {
     pub(crate) fn encode(self) -> Vec<u8> {
         let mut row = vec![ROW_VERSION, self.is_full_pass.into()];
-        row.put_u32(self.last.1);
+        row.put_u32_le(self.last.1);
         for field in [self.last.0.0, self.age_ms, self.saved_at_us] {
-            row.put_u64(field);
+            row.put_u64_le(field);
         }
         row
     }
@@ -300,10 +301,10 @@ impl Marker {
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        out.put_u32(self.version);
-        out.put_u32(self.shards);
+        out.put_u32_le(self.version);
+        out.put_u32_le(self.shards);
         out.extend(self.store);
-        out.put_u64(self.server.0);
+        out.put_u64_le(self.server.0);
         out.extend(self.cluster.as_bytes());
         out
     }
@@ -372,36 +373,36 @@ impl ReplicaRow {
             (false, false) => ROW_VERSION_CODED,
         };
         let mut out = vec![version, copying, u8::from(self.lost), epochs.len() as u8];
-        out.put_u32(self.segment.index);
+        out.put_u32_le(self.segment.index);
         let (epoch, token) = self.promised;
         let base = self.base;
         let volume = self.segment.volume.0;
         let base = [base.epoch.0, base.sequence.0];
         for word in [volume, epoch.0, token.0, base[0], base[1], self.commit.0, whole_upto] {
-            out.put_u64(word);
+            out.put_u64_le(word);
         }
-        out.put_u32(sessions.len() as u32);
+        out.put_u32_le(sessions.len() as u32);
         for session in sessions {
             for word in [session.session.0, session.token.0, session.lowest_open] {
-                out.put_u64(word);
+                out.put_u64_le(word);
             }
-            out.put_u32(session.applied.len() as u32);
+            out.put_u32_le(session.applied.len() as u32);
             for (number, at) in &session.applied {
                 for word in [*number, at.epoch.0, at.sequence.0] {
-                    out.put_u64(word);
+                    out.put_u64_le(word);
                 }
             }
         }
         for first in epochs {
-            out.put_u64(first.epoch.0);
-            out.put_u64(first.sequence.0);
+            out.put_u64_le(first.epoch.0);
+            out.put_u64_le(first.sequence.0);
         }
         if !is_plain {
-            out.put_u64(self.since);
-            out.put_u32(self.lacks.len() as u32);
+            out.put_u64_le(self.since);
+            out.put_u32_le(self.lacks.len() as u32);
             for (first, last) in &self.lacks {
-                out.put_u32(*first);
-                out.put_u32(*last);
+                out.put_u32_le(*first);
+                out.put_u32_le(*last);
             }
         }
         out.extend(coded.encode());
@@ -494,24 +495,24 @@ impl ChunkRow {
         let version = if self.away.is_empty() { ROW_VERSION } else { ROW_VERSION_AWAY };
         out.extend([version, u8::from(self.place.is_some())]);
         let place = self.place.unwrap_or(Place { device: 0, slot: 0 });
-        out.put_u16(place.device);
+        out.put_u16_le(place.device);
         for word in [place.slot, self.references, 0] {
-            out.put_u32(word);
+            out.put_u32_le(word);
         }
-        out.put_u64(self.changed.0);
-        out.put_u64(self.owner.number());
+        out.put_u64_le(self.changed.0);
+        out.put_u64_le(self.owner.number());
         out.extend(self.hash);
         for byte in self.sums.chunks(8) {
             out.push(byte.iter().rev().fold(0, |bits, sum| bits << 1 | u8::from(sum.is_some())));
         }
         for sum in self.sums.iter().flatten() {
-            out.put_u64(*sum);
+            out.put_u64_le(*sum);
         }
         if !self.away.is_empty() {
-            out.put_u32(self.away.len() as u32);
+            out.put_u32_le(self.away.len() as u32);
             for (block, spot) in &self.away {
                 out.extend([*block, spot.block, 0, 0]);
-                out.put_u32(spot.slot);
+                out.put_u32_le(spot.slot);
             }
         }
         out

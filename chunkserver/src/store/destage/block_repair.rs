@@ -111,7 +111,7 @@ impl BlockRepair {
             let key = chunk_key(replica, chunk, Owner::Volume);
             store.catalog.write(vec![(key, Some(row.encode()))])?;
             let (at, row) = (row.changed, Some(Arc::new(row)));
-            changed.push(Changed { replica, chunk, at, data: Some(true), row });
+            changed.push(Changed { replica, chunk, at, row });
         }
         Ok((outcome, changed))
     }

@@ -232,7 +232,7 @@ impl<'a> Pending<'a> {
     fn empty(&mut self, replica: ReplicaId, chunk: u32, row: Option<&ChunkRow>, at: Sequence) {
         match row {
             Some(row) => self.remove(replica, chunk, row, at),
-            None => self.changed.push(Changed { replica, chunk, at, data: None, row: None }),
+            None => self.changed.push(Changed { replica, chunk, at, row: None }),
         }
     }
 
@@ -240,7 +240,7 @@ impl<'a> Pending<'a> {
     pub(super) fn remove(&mut self, replica: ReplicaId, chunk: u32, row: &ChunkRow, at: Sequence) {
         self.batch.push((chunk_key(replica, chunk, Owner::Volume), None));
         self.free(replica, chunk, row);
-        self.changed.push(Changed { replica, chunk, at, data: None, row: None });
+        self.changed.push(Changed { replica, chunk, at, row: None });
     }
 
     /// Stores a chunk's image from a peer in a fresh slot.
@@ -352,21 +352,6 @@ impl<'a> Pending<'a> {
         row
     }
 
-    /// Returns the updated row, without mixed-slot references for the changed blocks.
-    fn without_changed(
-        &mut self,
-        replica: ReplicaId,
-        chunk: u32,
-        old: ChunkRow,
-        over: &ChunkOverlay,
-    ) -> ChunkRow {
-        let mut row = ChunkRow { changed: over.changed, hash: [0; 32], ..old };
-        self.detach_mixed(replica, chunk, &mut row, |block, _| {
-            over.blocks.contains_key(&u16::from(block))
-        });
-        row
-    }
-
     /// Removes and returns the row's mixed-slot references that match `wanted`.
     fn detach_mixed(
         &mut self,
@@ -415,7 +400,11 @@ impl<'a> Pending<'a> {
         over: &ChunkOverlay,
         spots: Vec<Spot>,
     ) -> ChunkRow {
-        let mut row = self.without_changed(replica, chunk, old, over);
+        let mut row = ChunkRow { changed: over.changed, hash: [0; 32], ..old };
+        // The changed blocks leave their previous mixed slots.
+        self.detach_mixed(replica, chunk, &mut row, |block, _| {
+            over.blocks.contains_key(&block.into())
+        });
         let device = row.place.expect("planned in place").device;
         let runs = note_whole(over, &mut row.sums);
         let blocks = runs.into_iter().flat_map(|(first, run)| (first..).zip(run));
@@ -593,8 +582,7 @@ impl<'a> Pending<'a> {
     fn put_row(&mut self, replica: ReplicaId, chunk: u32, row: ChunkRow) {
         self.store.drop_kept(&((replica, chunk)..=(replica, chunk)));
         self.batch.push((chunk_key(replica, chunk, Owner::Volume), Some(row.encode())));
-        let (at, data) = (row.changed, Some(row.place.is_some()));
-        self.changed.push(Changed { replica, chunk, at, data, row: Some(Arc::new(row)) });
+        self.changed.push(Changed { replica, chunk, at: row.changed, row: Some(Arc::new(row)) });
     }
 
     /// Schedules the release of a row's mixed-slot blocks and, unless shared, its slot.

@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Destager, DeviceError, Fault, Fragmented, Job, Place, Report, mixed::Emptying,
+    Destager, DeviceError, Fault, Fragmented, Job, Place, Report, Round, mixed::Emptying,
     read_best_effort, spare_chunks,
 };
 use crate::store::slots::NoSpace;
@@ -26,7 +26,7 @@ impl Destager {
     pub(super) fn make_room(&mut self, job: &Job) -> Result<Option<Report>, Fault> {
         let is_first = self.emptied == 0 && !self.is_cramped;
         let (coming, chunks) = match job {
-            Job::Round { frozen, mixed_max, .. } => {
+            Job::Round(Round { frozen, mixed_max, .. }) => {
                 if is_first {
                     self.mixed.limit(*mixed_max);
                     if let Some(report) = self.promote(false)? {

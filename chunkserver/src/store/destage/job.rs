@@ -44,21 +44,25 @@ pub(crate) struct End {
     pub(crate) tag: u64,
 }
 
+/// A request to write a frozen overlay to slots.
+#[derive(Debug)]
+pub(crate) struct Round {
+    pub(crate) frozen: Arc<Generation>,
+    pub(crate) points: Vec<Freeze>,
+    pub(crate) promises: BTreeMap<ReplicaId, (Epoch, Token)>,
+    pub(crate) ends: Vec<End>,
+    /// Replicas whose scattered blocks are written in place.
+    pub(crate) primaries: BTreeSet<ReplicaId>,
+    /// Maximum number of mixed slots that the free space allows.
+    pub(crate) mixed_max: usize,
+    /// Set by the shard once client writes are about to wait for this round.
+    pub(crate) urgent: Arc<AtomicBool>,
+}
+
 /// Work for the destager, executed in order.
 #[derive(Debug)]
 pub(crate) enum Job {
-    Round {
-        frozen: Arc<Generation>,
-        points: Vec<Freeze>,
-        promises: BTreeMap<ReplicaId, (Epoch, Token)>,
-        ends: Vec<End>,
-        /// Replicas whose scattered blocks are written in place.
-        primaries: BTreeSet<ReplicaId>,
-        /// Maximum number of mixed slots that the free space allows.
-        mixed_max: usize,
-        /// Set by the shard once client writes are about to wait for this round.
-        urgent: Arc<AtomicBool>,
-    },
+    Round(Round),
     BeginCopy {
         replica: ReplicaId,
         have: Sequence,
@@ -140,8 +144,7 @@ pub(crate) struct Changed {
     pub(crate) chunk: u32,
     /// Sequence of the chunk's last change.
     pub(crate) at: Sequence,
-    /// Whether the chunk has data, or `None` if its row was deleted.
-    pub(crate) data: Option<bool>,
+    /// `None` if the row was deleted.
     pub(crate) row: Option<Arc<ChunkRow>>,
 }
 

@@ -22,10 +22,10 @@ mod writes;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
 };
 
-use tidewater_proto::ids::{Epoch, Position, ReplicaId, Sequence, Token};
+use tidewater_proto::ids::{Position, ReplicaId, Sequence};
 
 use super::{
     catalog::{
@@ -45,7 +45,7 @@ pub(crate) use block_repair::BlockRepair;
 pub use block_repair::RepairOutcome;
 use chunk::Pending;
 use device_failure::Outage;
-pub(crate) use job::{Changed, End, Fragmented, Job, Put, Report};
+pub(crate) use job::{Changed, End, Fragmented, Job, Put, Report, Round};
 pub use job::{Fault, Freeze};
 pub(crate) use mixed::{Census, Mixed};
 pub(crate) use moves::{Buffer, Move, Mover, Staged, Staging};
@@ -134,46 +134,31 @@ impl Worker for Destager {
         if self.shortage.is_waiting() || self.outage.is_waiting() {
             return None;
         }
-        while let Some(job) = self.jobs.pop_front() {
-            if self.broken {
-                continue;
-            }
-            let done = match self.make_room(&job) {
-                Ok(None) => self.run(&job),
-                Ok(Some(report)) => {
-                    self.jobs.push_front(job);
-                    return Some(report);
-                }
-                Err(fault) => Err(fault),
-            };
-            let done = match done {
-                Err(Fault::Device(DeviceError::NoSpace(none))) => match self.make_any_room(none) {
-                    Ok(report) => {
-                        self.jobs.push_front(job);
-                        return Some(report);
-                    }
-                    fault => fault,
-                },
-                done => done,
-            };
-            match done {
+        if self.broken {
+            self.jobs.clear();
+        }
+        let job = self.jobs.pop_front()?;
+        let interim = match self.make_room(&job).transpose() {
+            Some(interim) => interim,
+            None => match self.run(&job) {
                 Ok(report) => {
                     (self.is_cramped, self.shortage) = (false, Shortage::default());
                     return Some(report);
                 }
-                Err(fault) => match self.recover_from(fault) {
-                    Ok(report) => {
-                        self.jobs.push_front(job);
-                        return Some(report);
-                    }
-                    Err(fault) => {
-                        self.broken = true;
-                        return Some(Report::Failed(fault));
-                    }
-                },
-            }
+                fault => fault,
+            },
+        };
+        let interim = match interim {
+            Err(Fault::Device(DeviceError::NoSpace(none))) => self.make_any_room(none),
+            other => other,
+        };
+        // The job is unfinished. It is retried after this report, unless the fault is fatal.
+        let report = interim.or_else(|fault| self.recover_from(fault));
+        match report {
+            Ok(_) => self.jobs.push_front(job),
+            Err(_) => self.broken = true,
         }
-        None
+        Some(report.unwrap_or_else(Report::Failed))
     }
 }
 
@@ -201,12 +186,7 @@ impl Destager {
     fn run(&mut self, job: &Job) -> Result<Report, Fault> {
         self.deferred.flush(&*self.store.catalog)?;
         match job {
-            Job::Round { frozen, points, promises, ends, primaries, urgent, .. } => {
-                let (changed, points, ended) =
-                    self.round(frozen, points, promises, ends, (primaries, urgent))?;
-                let (promises, mixed) = (promises.clone(), self.mixed.census());
-                Ok(Report::Round { changed, points, promises, ended, mixed })
-            }
+            Job::Round(round) => self.round(round),
             Job::BeginCopy { replica, have, own, point } => {
                 self.begin_copy(*replica, *have, own, point.as_ref())
             }
@@ -322,15 +302,8 @@ impl Destager {
         if batch.is_empty() { Ok(()) } else { Ok(self.store.catalog.write(batch)?) }
     }
 
-    #[allow(clippy::type_complexity)] // taken apart by the one caller
-    fn round(
-        &mut self,
-        frozen: &Generation,
-        points: &[Freeze],
-        promises: &BTreeMap<ReplicaId, (Epoch, Token)>,
-        ends: &[End],
-        (primaries, urgent): (&BTreeSet<ReplicaId>, &Arc<AtomicBool>),
-    ) -> Result<(Vec<Changed>, Vec<(ReplicaId, Position)>, Vec<(ReplicaId, u64)>), Fault> {
+    fn round(&mut self, round: &Round) -> Result<Report, Fault> {
+        let Round { frozen, points, promises, ends, primaries, urgent, .. } = round;
         self.note_commits(points.iter().map(|point| (point.replica, point.committed)))?;
         let mut moved = Vec::new();
         let changed = self.fill(|this, pending| {
@@ -344,11 +317,12 @@ impl Destager {
                 let over = frozen.chunk(*replica, *chunk).expect("listed from this generation");
                 pending.adopt(*replica, *chunk, row.as_ref(), over);
             }
-            moved = this.points(&mut pending.batch, points, promises, ends)?;
+            moved = this.points(&mut pending.batch, round)?;
             Ok(())
         })?;
         let ended = ends.iter().map(|end| (end.replica, end.tag)).collect();
-        Ok((changed, moved, ended))
+        let (promises, mixed) = (promises.clone(), self.mixed.census());
+        Ok(Report::Round { changed, points: moved, promises, ended, mixed })
     }
 
     /// Writes the changed chunks, except those already in reserved slots, which are returned. Their rows must
@@ -449,9 +423,7 @@ impl Destager {
     fn points(
         &self,
         batch: &mut Batch,
-        points: &[Freeze],
-        promises: &BTreeMap<ReplicaId, (Epoch, Token)>,
-        ends: &[End],
+        Round { points, promises, ends, .. }: &Round,
     ) -> Result<Vec<(ReplicaId, Position)>, Fault> {
         let points: BTreeMap<_, _> = points.iter().map(|p| (p.replica, p)).collect();
         let ended: BTreeMap<_, _> = ends.iter().map(|end| (end.replica, end)).collect();

@@ -120,19 +120,14 @@ impl ShardStore {
             if self.destaging.arriving.contains(change.replica, change.chunk) {
                 continue;
             }
-            match change.data {
-                Some(data) => {
-                    let device = place.map(|place| place.device);
-                    state.chunks.insert(change.chunk, Mapped { changed: change.at, data, device });
-                }
-                None => {
-                    state.chunks.remove(change.chunk);
-                }
-            }
             let key = (change.replica, change.chunk);
-            match &change.row {
-                Some(row) => self.reads.rows.insert(key, Arc::clone(row)),
-                None => self.reads.rows.remove(key),
+            if let Some(row) = &change.row {
+                let (data, device) = (place.is_some(), place.map(|place| place.device));
+                state.chunks.insert(change.chunk, Mapped { changed: change.at, data, device });
+                self.reads.rows.insert(key, Arc::clone(row));
+            } else {
+                state.chunks.remove(change.chunk);
+                self.reads.rows.remove(key);
             }
         }
     }

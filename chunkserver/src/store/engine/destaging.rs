@@ -37,7 +37,7 @@ use crate::store::{
             ScrubRow, heat_key, replica_key, scrub_key, write_ages_key,
         },
     },
-    destage::{BlockRepair, Census, Destager, Fragmented, Freeze, Job, Mixed, Put},
+    destage::{BlockRepair, Census, Destager, Fragmented, Freeze, Job, Mixed, Put, Round},
     device::Reclaim,
     executor::{Inbox, WorkerPool},
     extent_slots::{EXTENT_BLOCKS_MIN, ExtentSlots},
@@ -53,7 +53,7 @@ const DEFRAGMENTING_MAX: usize = 16;
 
 /// A destage round in progress.
 #[derive(Debug)]
-struct Round {
+struct RunningRound {
     /// Per replica, the sequence up to which the journal can be released after the round.
     points: Vec<(ReplicaId, Sequence)>,
     /// Asks the destager to finish the round sooner, at the expense of journal latency.
@@ -69,10 +69,10 @@ pub(crate) struct Destaging {
     store: Arc<Store>,
     worker: WorkerPool<Destager>,
     inbox: Arc<Inbox<Report>>,
-    round: Option<Round>,
+    round: Option<RunningRound>,
     /// The previous destage round, if it fell behind.
     backlog: Option<Backlog>,
-    /// Duration of the last destage round that was [full](Round::is_full).
+    /// Duration of the last destage round that was [full](RunningRound::is_full).
     pub(super) full_round: Option<Duration>,
     pub(super) arriving: PendingImages,
     /// Includes every replica whose transfer is ending, so that a poll need not scan all replicas.
@@ -185,8 +185,9 @@ impl Destaging {
         let urgent = Arc::<AtomicBool>::default();
         let pacer = self.pacer_for(frozen.bytes());
         let is_full = frozen.bytes() >= self.store.config.overlay_bytes / 2 || journal.is_filling();
-        self.round = Some(Round { points: done, urgent: urgent.clone(), pacer, is_full });
-        self.give(Job::Round { frozen, points, promises, ends, primaries, mixed_max, urgent });
+        self.round = Some(RunningRound { points: done, urgent: urgent.clone(), pacer, is_full });
+        let round = Round { frozen, points, promises, ends, primaries, mixed_max, urgent };
+        self.give(Job::Round(round));
     }
 
     /// Advances the replicas to `points`, and takes the frozen generation out of the overlay.

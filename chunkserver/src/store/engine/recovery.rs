@@ -121,15 +121,8 @@ impl ShardStore {
         note_opened(store, &recovered, news.into_iter().collect())?;
         let damaged = Damaged { given_up, left, opened_at: journal.next.number };
         let deferred = Arc::<Deferred>::default();
-        let writer = Writer::new(
-            Arc::clone(store),
-            files,
-            store.shape,
-            tag,
-            journal.next,
-            released,
-            deferred.clone(),
-        );
+        let writer =
+            Writer::new(Arc::clone(store), files, tag, journal.next, released, deferred.clone());
         mixed.finish_recovery(store);
         let mixed = (mixed, Arc::clone(&reserved.extents));
         let contents = Contents::new(store, replicas.into());

@@ -34,7 +34,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use tidewater_proto::{
     aligned::AlignedBuf,
     entry::{Change, Entry, Payload},
@@ -46,10 +46,7 @@ use tidewater_proto::{
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::Record;
-use crate::store::{
-    catalog::rows::Place,
-    fields::{Fields, PutFields},
-};
+use crate::store::{catalog::rows::Place, fields::Fields};
 
 /// Unit of the journal, bytes.
 pub const BLOCK: usize = 4096;
@@ -240,14 +237,14 @@ fn padded(data: &[u8]) -> Bytes {
 
 fn put_fixed(head: &mut [u8], stamp: &Stamp, bytes: usize, records: usize) -> u64 {
     let mut fixed = Vec::with_capacity(FIXED_BYTES);
-    fixed.put_u32(MAGIC);
-    fixed.put_u32(VERSION);
+    fixed.put_u32_le(MAGIC);
+    fixed.put_u32_le(VERSION);
     for word in [stamp.number, stamp.pass, stamp.chain, stamp.tag] {
-        fixed.put_u64(word);
+        fixed.put_u64_le(word);
     }
     let blocks = |bytes: usize| (bytes / BLOCK) as u32;
     for word in [blocks(stamp.offset as usize), blocks(head.len()), blocks(bytes), records as u32] {
-        fixed.put_u32(word);
+        fixed.put_u32_le(word);
     }
     head[..SUM_AT].copy_from_slice(&fixed);
     let sum = header_sum(head);
@@ -263,11 +260,11 @@ fn header_sum(head: &[u8]) -> u64 {
 }
 
 fn put_before(out: &mut Vec<u8>, before: &Before) {
-    out.put_u32((before.offset / BLOCK as u64) as u32);
-    out.put_u32(before.shares.len() as u32);
+    out.put_u32_le((before.offset / BLOCK as u64) as u32);
+    out.put_u32_le(before.shares.len() as u32);
     for (replica, Share { last, promise: (epoch, token) }) in &before.shares {
         for word in [replica.0, last.0, epoch.0, token.0] {
-            out.put_u64(word);
+            out.put_u64_le(word);
         }
     }
 }
@@ -279,8 +276,8 @@ fn put_record(out: &mut Vec<u8>, record: &Record) {
         }
         Record::Promise { replica, segment, epoch, token } => {
             put_common(out, [2, 0, 0, 0], 0, *replica, *segment, 0);
-            out.put_u64(epoch.0);
-            out.put_u64(token.0);
+            out.put_u64_le(epoch.0);
+            out.put_u64_le(token.0);
         }
     }
 }
@@ -294,11 +291,11 @@ fn put_common(
     sums: usize,
 ) {
     out.extend(kind);
-    out.put_u32(payload as u32);
-    out.put_u64(replica.0);
-    out.put_u64(segment.volume.0);
-    out.put_u32(segment.index);
-    out.put_u32(sums as u32);
+    out.put_u32_le(payload as u32);
+    out.put_u64_le(replica.0);
+    out.put_u64_le(segment.volume.0);
+    out.put_u32_le(segment.index);
+    out.put_u32_le(sums as u32);
 }
 
 fn put_entry(
@@ -325,19 +322,19 @@ fn put_entry(
     let words =
         [epoch.0, sequence.0, entry.token.0, op.session.0, op.number, entry.lowest_open, commit.0];
     for word in words {
-        out.put_u64(word);
+        out.put_u64_le(word);
     }
     let (offset, len) = entry.change.extent().map_or((0, 0), |e| (e.packed_offset(), e.len()));
-    out.put_u32(offset);
-    out.put_u32(len as u32);
+    out.put_u32_le(offset);
+    out.put_u32_le(len as u32);
     if let Some((Place { device, slot }, block)) = slot {
-        out.put_u16(device);
-        out.put_u16(block.into());
-        out.put_u32(slot);
+        out.put_u16_le(device);
+        out.put_u16_le(block.into());
+        out.put_u32_le(slot);
     }
     out.extend(sums);
     if let Change::Code { base, .. } = entry.change {
-        out.put_u64(base.0);
+        out.put_u64_le(base.0);
     }
 }
 

@@ -74,7 +74,6 @@ impl Writer {
     pub(crate) fn new(
         store: Arc<Store>,
         files: Vec<Arc<dyn DiskFile>>,
-        shape: Shape,
         tag: u64,
         next: Next,
         released: u64,
@@ -83,9 +82,9 @@ impl Writer {
         let queue = VecDeque::new();
         Self {
             deferred,
+            shape: store.shape,
             store,
             files,
-            shape,
             tag,
             next,
             released,
