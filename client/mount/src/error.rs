@@ -243,7 +243,7 @@ impl Error {
             Self::StillAttached => {
                 "it is detached once no bind mount or other mount namespace uses the file system"
             }
-            Self::Config(_) => "compare the settings with the program's definition",
+            Self::Config(_) => "correct that setting",
             Self::Unkillable => "find the blocked process on this host before restarting the agent",
             Self::Step { step, source } => system_hint(step, source),
             Self::Unmount { error, .. } | Self::Io(error) => system_hint("", error),
