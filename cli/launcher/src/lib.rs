@@ -15,13 +15,13 @@ mod directory;
 mod error;
 mod harness;
 mod metadata;
-pub mod nbd_client;
 mod ports;
 mod process;
 pub mod scrape;
 mod spec;
 pub mod up;
 
+pub use tidewater_client::nbd::client as nbd_client;
 pub use cluster::{Cluster, SERVER_TLS_VARIABLE, ServerRun};
 pub use companion::{Companion, isolate_mounts};
 pub use deadline::{is_interrupted, stop_at_signal, wait_until};

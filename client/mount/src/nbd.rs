@@ -12,8 +12,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::{Buf as _, BufMut as _};
-use tidewater_client::{Io, IoDone};
+use bytes::BytesMut;
+use tidewater_client::{
+    Io, IoDone,
+    nbd::{Command, Header, REQUEST_HEADER_BYTES, Request, put_simple},
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::UnixStream,
@@ -29,10 +32,6 @@ use crate::{
     sys::blocking,
 };
 
-const REQUEST_MAGIC: u32 = 0x2560_9513;
-const REPLY_MAGIC: u32 = 0x6744_6698;
-const FLAG_FUA: u16 = 1;
-const FLAG_NO_HOLE: u16 = 2;
 /// The driver's queue depth.
 const IN_FLIGHT_MAX: usize = 128;
 const POLL: Duration = Duration::from_millis(20);
@@ -203,22 +202,26 @@ async fn transmit(socket: StdStream, disk: &Disk) -> io::Result<()> {
     let requests = async move {
         let mut reader = BufReader::new(reader);
         loop {
-            let mut head = [0; 28];
+            let mut head = [0; REQUEST_HEADER_BYTES];
             reader.read_exact(&mut head).await?;
-            let mut head = &head[..];
-            let (magic, flags, command) = (head.get_u32(), head.get_u16(), head.get_u16());
-            let (cookie, offset, len) = (head.get_u64(), head.get_u64(), head.get_u32());
-            let (fua, discard) = (flags & FLAG_FUA != 0, flags & FLAG_NO_HOLE == 0);
-            let io = match (magic, command) {
-                (REQUEST_MAGIC, 0) => Io::Read { offset, len },
-                (REQUEST_MAGIC, 1) => {
-                    let mut data = vec![0; len as usize];
-                    reader.read_exact(&mut data).await?;
-                    Io::Write { offset, data: data.into(), fua }
+            let header =
+                Header::decode(&head).filter(Header::is_known).ok_or(io::ErrorKind::InvalidData)?;
+            if header.is_disconnect() {
+                return Ok(());
+            }
+            let mut payload = vec![0; header.payload_bytes() as usize];
+            reader.read_exact(&mut payload).await?;
+            let Request { cookie, command, .. } = header.into_request(payload.into());
+            let io = match command {
+                Command::Read { offset, len } => Io::Read { offset, len },
+                Command::Write { offset, data, fua } => Io::Write { offset, data, fua },
+                Command::Flush => Io::Flush,
+                Command::Trim { offset, len, fua } => {
+                    Io::WriteZeroes { offset, len: len.into(), discard: true, fua }
                 }
-                (REQUEST_MAGIC, 2) => return Ok(()),
-                (REQUEST_MAGIC, 3) => Io::Flush,
-                (REQUEST_MAGIC, 4 | 6) => Io::WriteZeroes { offset, len: len.into(), discard, fua },
+                Command::WriteZeroes { offset, len, no_hole, fua } => {
+                    Io::WriteZeroes { offset, len: len.into(), discard: !no_hole, fua }
+                }
                 _ => return Err(io::ErrorKind::InvalidData.into()),
             };
             let (disk, completed) = (disk.clone(), completed.clone());
@@ -229,10 +232,8 @@ async fn transmit(socket: StdStream, disk: &Disk) -> io::Result<()> {
     };
     let replies = async {
         while let Some((cookie, done)) = completions.recv().await {
-            let mut head = Vec::with_capacity(16);
-            head.put_u32(REPLY_MAGIC);
-            head.put_i32(done.as_ref().err().copied().unwrap_or(0));
-            head.put_u64(cookie);
+            let mut head = BytesMut::new();
+            put_simple(&mut head, cookie, done.as_ref().err().map_or(0, |&errno| errno as u32));
             let data = if let Ok(IoDone::Data(data)) = &done { &data[..] } else { &[] };
             // A broken connection also ends the requests.
             drop(writer.write_all_buf(&mut bytes::Buf::chain(&head[..], data)).await);

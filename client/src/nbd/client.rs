@@ -1,7 +1,6 @@
 //! A blocking NBD client: fixed newstyle, `GO`, simple replies, one request at a time.
 //!
-//! It exists so that the demo and the tests need no other program. Specification: the NBD project's
-//! doc/proto.md.
+//! It exists so that the demo and the tests need no other program.
 
 use std::{
     io::{self, Read, Write},
@@ -9,33 +8,19 @@ use std::{
     time::Duration,
 };
 
-const INIT_MAGIC: u64 = 0x4e42_444d_4147_4943; // "NBDMAGIC"
-const OPTION_MAGIC: u64 = 0x4948_4156_454f_5054; // "IHAVEOPT"
-const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
-const REQUEST_MAGIC: u32 = 0x2560_9513;
-const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
+use bytes::BufMut as _;
 
-const FLAG_FIXED_NEWSTYLE: u16 = 1;
-const FLAG_NO_ZEROES: u16 = 2;
-const OPTION_GO: u32 = 7;
-const REPLY_ACK: u32 = 1;
-const REPLY_INFO: u32 = 3;
-const REPLY_ERROR: u32 = 1 << 31;
-const INFO_EXPORT: u16 = 0;
+use super::{
+    cursor::Cursor,
+    request::Header,
+    wire::{
+        FLAG_FIXED_NEWSTYLE, FLAG_NO_ZEROES, NBD_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC,
+        SIMPLE_REPLY_MAGIC, command, info, option, reply,
+    },
+};
 
-const COMMAND_FLAG_FUA: u16 = 1;
 /// Largest option reply that is read; servers send short texts.
 const OPTION_REPLY_BYTES_MAX: u32 = 64 << 10;
-
-#[derive(Clone, Copy)]
-#[repr(u16)]
-enum Command {
-    Read = 0,
-    Write = 1,
-    Disconnect = 2,
-    Flush = 3,
-    Trim = 4,
-}
 
 /// Why an NBD operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -87,17 +72,17 @@ impl NbdClient {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
-        expect(INIT_MAGIC, u64::from_be_bytes(take(&mut stream)?))?;
+        expect(NBD_MAGIC, u64::from_be_bytes(take(&mut stream)?))?;
         expect(OPTION_MAGIC, u64::from_be_bytes(take(&mut stream)?))?;
         let offered =
             u16::from_be_bytes(take(&mut stream)?) & (FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES);
         let mut hello = u32::from(offered).to_be_bytes().to_vec();
-        hello.extend(OPTION_MAGIC.to_be_bytes());
-        hello.extend(OPTION_GO.to_be_bytes());
-        hello.extend((export.len() as u32 + 6).to_be_bytes());
-        hello.extend((export.len() as u32).to_be_bytes());
-        hello.extend(export.as_bytes());
-        hello.extend(0_u16.to_be_bytes());
+        hello.put_u64(OPTION_MAGIC);
+        hello.put_u32(option::GO);
+        hello.put_u32(export.len() as u32 + 6);
+        hello.put_u32(export.len() as u32);
+        hello.put_slice(export.as_bytes());
+        hello.put_u16(0);
         stream.write_all(&hello)?;
         let (size_bytes, flags) = negotiate(&mut stream)?;
         Ok(Self { stream, size_bytes, flags, cookie: 0 })
@@ -119,7 +104,7 @@ impl NbdClient {
     ///
     /// [`NbdError`].
     pub fn read(&mut self, offset: u64, into: &mut [u8]) -> Result<(), NbdError> {
-        self.request(Command::Read, 0, offset, into.len() as u32, &[])?;
+        self.request(command::READ, 0, offset, into.len() as u32, &[])?;
         self.stream.read_exact(into)?;
         Ok(())
     }
@@ -130,8 +115,8 @@ impl NbdClient {
     ///
     /// [`NbdError`].
     pub fn write(&mut self, offset: u64, data: &[u8], fua: bool) -> Result<(), NbdError> {
-        let flags = if fua { COMMAND_FLAG_FUA } else { 0 };
-        self.request(Command::Write, flags, offset, data.len() as u32, data)
+        let flags = if fua { command::FLAG_FUA } else { 0 };
+        self.request(command::WRITE, flags, offset, data.len() as u32, data)
     }
 
     /// Makes everything written durable.
@@ -140,7 +125,7 @@ impl NbdClient {
     ///
     /// [`NbdError`].
     pub fn flush(&mut self) -> Result<(), NbdError> {
-        self.request(Command::Flush, 0, 0, 0, &[])
+        self.request(command::FLUSH, 0, 0, 0, &[])
     }
 
     /// Discards `len` bytes at `offset`.
@@ -149,7 +134,7 @@ impl NbdClient {
     ///
     /// [`NbdError`].
     pub fn trim(&mut self, offset: u64, len: u32) -> Result<(), NbdError> {
-        self.request(Command::Trim, 0, offset, len, &[])
+        self.request(command::TRIM, 0, offset, len, &[])
     }
 
     /// Sends a disconnect request and closes the connection.
@@ -158,26 +143,20 @@ impl NbdClient {
     ///
     /// [`NbdError::Io`].
     pub fn disconnect(mut self) -> Result<(), NbdError> {
-        let head = self.head(Command::Disconnect, 0, 0, 0);
+        let head = self.head(command::DISC, 0, 0, 0);
         self.stream.write_all(&head)?;
         Ok(())
     }
 
-    fn head(&mut self, command: Command, flags: u16, offset: u64, len: u32) -> Vec<u8> {
+    fn head(&mut self, command: u16, flags: u16, offset: u64, len: u32) -> Vec<u8> {
         self.cookie += 1;
-        let mut head = REQUEST_MAGIC.to_be_bytes().to_vec();
-        head.extend(flags.to_be_bytes());
-        head.extend((command as u16).to_be_bytes());
-        head.extend(self.cookie.to_be_bytes());
-        head.extend(offset.to_be_bytes());
-        head.extend(len.to_be_bytes());
-        head
+        Header { flags, command, cookie: self.cookie, offset, len }.encode()
     }
 
     /// Sends a request and reads the head of its reply.
     fn request(
         &mut self,
-        command: Command,
+        command: u16,
         flags: u16,
         offset: u64,
         len: u32,
@@ -199,7 +178,7 @@ fn negotiate(stream: &mut TcpStream) -> Result<(u64, u16), NbdError> {
     let mut export = None;
     loop {
         expect(OPTION_REPLY_MAGIC, u64::from_be_bytes(take(stream)?))?;
-        expect(OPTION_GO.into(), u32::from_be_bytes(take(stream)?).into())?;
+        expect(option::GO.into(), u32::from_be_bytes(take(stream)?).into())?;
         let reply = u32::from_be_bytes(take(stream)?);
         let len = u32::from_be_bytes(take(stream)?);
         if len > OPTION_REPLY_BYTES_MAX {
@@ -211,25 +190,22 @@ fn negotiate(stream: &mut TcpStream) -> Result<(u64, u16), NbdError> {
         let mut data = vec![0; len as usize];
         stream.read_exact(&mut data)?;
         match (reply, export, export_info(&data)) {
-            (REPLY_ACK, Some(export), _) => return Ok(export),
-            (REPLY_INFO, _, found) => export = found.or(export),
-            (reply, _, _) if reply & REPLY_ERROR != 0 => {
+            (reply::ACK, Some(export), _) => return Ok(export),
+            (reply::INFO, _, found) => export = found.or(export),
+            (reply, _, _) if reply & reply::FLAG_ERROR != 0 => {
                 let text = String::from_utf8_lossy(&data).into_owned();
                 return Err(NbdError::Refused { reply, text });
             }
             (reply, _, _) => {
-                return Err(NbdError::Protocol { want: REPLY_INFO.into(), got: reply.into() });
+                return Err(NbdError::Protocol { want: reply::INFO.into(), got: reply.into() });
             }
         }
     }
 }
 
 fn export_info(data: &[u8]) -> Option<(u64, u16)> {
-    let (kind, rest) = data.split_first_chunk()?;
-    let (size, rest) = rest.split_first_chunk()?;
-    let (flags, _) = rest.split_first_chunk()?;
-    let is_export = u16::from_be_bytes(*kind) == INFO_EXPORT;
-    is_export.then(|| (u64::from_be_bytes(*size), u16::from_be_bytes(*flags)))
+    let mut cursor = Cursor::new(data);
+    (cursor.u16()? == info::EXPORT).then_some((cursor.u64()?, cursor.u16()?))
 }
 
 fn take<const N: usize>(stream: &mut TcpStream) -> io::Result<[u8; N]> {

@@ -96,7 +96,8 @@ fn merge(len: u32, runs: &[Run]) -> Vec<Run> {
     merged
 }
 
-fn put_simple(out: &mut BytesMut, cookie: u64, error: u32) {
+/// Appends the header of a simple reply. `error` is an errno, or 0 for success.
+pub fn put_simple(out: &mut BytesMut, cookie: u64, error: u32) {
     out.reserve(SIMPLE_REPLY_BYTES);
     out.put_u32(SIMPLE_REPLY_MAGIC);
     out.put_u32(error);

@@ -1,12 +1,14 @@
-//! Decoding and validation of NBD transmission requests.
+//! Encoding, decoding and validation of NBD transmission requests.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 
 use super::{
     cursor::Cursor,
     export::ExportInfo,
-    wire::{BLOCK_BYTES_MIN, Errno, PAYLOAD_BYTES_MAX, REQUEST_MAGIC, command},
+    wire::{
+        BLOCK_BYTES_MIN, Errno, PAYLOAD_BYTES_MAX, REQUEST_HEADER_BYTES, REQUEST_MAGIC, command,
+    },
 };
 
 /// A request that passed every check that can be made without the device.
@@ -81,7 +83,7 @@ pub enum Command {
 
 /// A request's header, as sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
+pub struct Header {
     pub(crate) flags: u16,
     pub(crate) command: u16,
     pub(crate) cookie: u64,
@@ -100,7 +102,7 @@ pub(crate) struct Terms<'a> {
 
 impl Header {
     /// Decodes a header. Returns `None` on a bad magic number, which means that framing is lost.
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut cursor = Cursor::new(bytes);
         if cursor.u32()? != REQUEST_MAGIC {
             return None;
@@ -114,8 +116,29 @@ impl Header {
         })
     }
 
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(REQUEST_HEADER_BYTES);
+        out.put_u32(REQUEST_MAGIC);
+        out.put_u16(self.flags);
+        out.put_u16(self.command);
+        out.put_u64(self.cookie);
+        out.put_u64(self.offset);
+        out.put_u32(self.len);
+        out
+    }
+
+    /// Whether the protocol defines the command.
+    pub fn is_known(&self) -> bool {
+        self.command <= command::BLOCK_STATUS
+    }
+
+    /// Whether the client is closing the connection. This request has no reply.
+    pub fn is_disconnect(&self) -> bool {
+        self.command == command::DISC
+    }
+
     /// Returns the length of the payload that follows the header.
-    pub(crate) fn payload_bytes(&self) -> u32 {
+    pub fn payload_bytes(&self) -> u32 {
         if self.command == command::WRITE { self.len } else { 0 }
     }
 
@@ -143,8 +166,8 @@ impl Header {
 
     /// All checks that need no device, in the order in which the protocol names its errors.
     pub(crate) fn check(&self, terms: &Terms<'_>) -> Result<(), Errno> {
-        let known = self.command <= command::BLOCK_STATUS && self.command != command::DISC;
-        if !known || self.flags & !self.flags_allowed(terms) != 0 {
+        if !self.is_known() || self.is_disconnect() || self.flags & !self.flags_allowed(terms) != 0
+        {
             return Err(Errno::Inval);
         }
         if self.command == command::FLUSH {
@@ -181,8 +204,8 @@ impl Header {
         Ok(())
     }
 
-    /// Builds the request from a header that passed [`check`](Self::check) and its payload.
-    pub(crate) fn into_request(self, data: Bytes) -> Request {
+    /// Builds the request from a header and its payload. The command must be known, and not a disconnect.
+    pub fn into_request(self, data: Bytes) -> Request {
         let Self { flags, offset, len, .. } = self;
         let fua = flags & command::FLAG_FUA != 0;
         let command = match self.command {

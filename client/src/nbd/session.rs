@@ -17,8 +17,7 @@ use super::{
     request::{Header, Request, Terms},
     wire::{
         Errno, FLAG_FIXED_NEWSTYLE, FLAG_NO_ZEROES, OPTION_BYTES_MAX, OPTION_HEADER_BYTES,
-        OPTION_MAGIC, OPTIONS_MAX, PAYLOAD_BYTES_MAX, REQUEST_HEADER_BYTES, REQUEST_MAGIC, command,
-        option, reply,
+        OPTION_MAGIC, OPTIONS_MAX, PAYLOAD_BYTES_MAX, REQUEST_HEADER_BYTES, option, reply,
     },
 };
 
@@ -171,10 +170,7 @@ impl Session {
     /// Returns whether the buffered input ends with `NBD_CMD_DISC`.
     pub fn ends_in_goodbye(&self) -> bool {
         let last = self.input.last_chunk::<REQUEST_HEADER_BYTES>();
-        last.is_some_and(|header| {
-            header[..4] == REQUEST_MAGIC.to_be_bytes()
-                && header[6..8] == command::DISC.to_be_bytes()
-        })
+        last.and_then(|bytes| Header::decode(bytes)).is_some_and(|header| header.is_disconnect())
     }
 
     /// Returns an encoder for the negotiated reply format.
@@ -327,7 +323,7 @@ impl Session {
         let Some(header) = Header::decode(&self.input[..REQUEST_HEADER_BYTES]) else {
             return self.close(Close::Garbage);
         };
-        if header.command == command::DISC {
+        if header.is_disconnect() {
             return self.close(Close::Disconnect);
         }
         let terms = Terms {

@@ -17,7 +17,7 @@ pub(crate) const CHUNK_MAGIC: u32 = 0x668e_33ef;
 /// Bytes of an option before its data.
 pub(crate) const OPTION_HEADER_BYTES: usize = 16;
 /// Bytes of a request before its payload.
-pub(crate) const REQUEST_HEADER_BYTES: usize = 28;
+pub const REQUEST_HEADER_BYTES: usize = 28;
 /// Bytes of a simple reply before its payload.
 pub(crate) const SIMPLE_REPLY_BYTES: usize = 16;
 /// Bytes of a structured chunk before its payload.
@@ -47,12 +47,13 @@ pub(crate) mod reply {
     pub(crate) const SERVER: u32 = 2;
     pub(crate) const INFO: u32 = 3;
     pub(crate) const META_CONTEXT: u32 = 4;
-    pub(crate) const ERR_UNSUP: u32 = 1 << 31 | 1;
-    pub(crate) const ERR_POLICY: u32 = 1 << 31 | 2;
-    pub(crate) const ERR_INVALID: u32 = 1 << 31 | 3;
-    pub(crate) const ERR_TLS_REQD: u32 = 1 << 31 | 5;
-    pub(crate) const ERR_UNKNOWN: u32 = 1 << 31 | 6;
-    pub(crate) const ERR_TOO_BIG: u32 = 1 << 31 | 9;
+    pub(crate) const FLAG_ERROR: u32 = 1 << 31;
+    pub(crate) const ERR_UNSUP: u32 = FLAG_ERROR | 1;
+    pub(crate) const ERR_POLICY: u32 = FLAG_ERROR | 2;
+    pub(crate) const ERR_INVALID: u32 = FLAG_ERROR | 3;
+    pub(crate) const ERR_TLS_REQD: u32 = FLAG_ERROR | 5;
+    pub(crate) const ERR_UNKNOWN: u32 = FLAG_ERROR | 6;
+    pub(crate) const ERR_TOO_BIG: u32 = FLAG_ERROR | 9;
 }
 
 /// Kinds of information in a reply to `INFO` and `GO`.
