@@ -50,8 +50,9 @@
 // | module | purpose |
 // | --- | --- |
 // | `error`, `device`, `open` | errors, the block device traits, and the options of an attachment |
-// | `split`, `retry`, `nbd` | protocol logic without I/O |
+// | `split`, `retry`, `nbd` | protocol logic without I/O, and a blocking NBD client for tests and the demo |
 // | `throttle`, `in_flight`, `stats` | a volume's limits and counters |
+// | `metrics` | the Prometheus text format |
 // | `offload`, `socket` | I/O threads, and sockets that can be lent to them |
 // | `session` | one attachment, on one thread |
 // | `volume`, `cluster`, `blocking` | the handles that programs use |
@@ -70,6 +71,8 @@ pub mod device;
 mod error;
 pub mod gateway;
 mod in_flight;
+#[doc(hidden)]
+pub mod metrics;
 pub mod nbd;
 mod offload;
 mod open;

@@ -1,4 +1,4 @@
-//! Collects a snapshot of a server's statistics for `prometheus-client` to encode.
+//! Collects a process's statistics for `prometheus-client` to encode. All servers and the CSI driver use it.
 //!
 //! The output is the Prometheus text format 0.0.4. The `OpenMetrics` format omits `_total` from a counter's
 //! `HELP` line, so text-format parsers such as `promtool` would see counters without help.
@@ -13,48 +13,47 @@ use prometheus_client::{
         prometheus_text,
     },
     metrics::MetricType,
-    registry::Registry,
+    registry::{Metric, Registry},
 };
 
-/// Type of a metric with one value per series.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// Never decreases. The name must end in `_total`.
-    Counter,
-    /// May increase or decrease.
-    Gauge,
-}
+pub use prometheus_text::CONTENT_TYPE;
 
 /// The metric families of one scrape.
 #[derive(Debug, Default)]
-pub(crate) struct Exposition {
+pub struct Exposition {
+    registry: Registry,
     families: Vec<Family>,
 }
 
 impl Exposition {
-    /// Adds a counter or gauge, to be filled with [`Family::sample`].
-    pub(crate) fn family(&mut self, name: &str, kind: Kind, help: &str) -> &mut Family {
-        debug_assert_eq!(kind == Kind::Counter, name.ends_with("_total"), "{name}");
-        match kind {
-            // The encoder appends the suffix itself.
-            Kind::Counter => self.add(name.trim_end_matches("_total"), MetricType::Counter, help),
-            Kind::Gauge => self.add(name, MetricType::Gauge, help),
-        }
+    /// Adds a counter, whose name must end in `_total`.
+    pub fn counter(&mut self, name: &str, help: &str) -> &mut Family {
+        debug_assert!(name.ends_with("_total"), "{name}");
+        // The encoder appends the suffix itself.
+        self.add(name.trim_end_matches("_total"), MetricType::Counter, help)
+    }
+
+    /// Adds a gauge.
+    pub fn gauge(&mut self, name: &str, help: &str) -> &mut Family {
+        debug_assert!(!name.ends_with("_total"), "{name}");
+        self.add(name, MetricType::Gauge, help)
     }
 
     /// Adds a histogram, to be filled with [`Family::distribution`].
-    pub(crate) fn histogram(&mut self, name: &str, help: &str) -> &mut Family {
+    pub fn histogram(&mut self, name: &str, help: &str) -> &mut Family {
         self.add(name, MetricType::Histogram, help)
     }
 
-    /// Adds a metric with one sample and no labels.
-    pub(crate) fn single(&mut self, name: &str, kind: Kind, help: &str, value: f64) {
-        self.family(name, kind, help).sample(&[], value);
+    /// Adds a metric that `prometheus-client` accumulates. It is omitted while it has no series.
+    pub fn register(&mut self, name: &str, help: &str, metric: &(impl Metric + Clone)) {
+        // The registry appends both suffixes itself.
+        let (name, help) = (name.trim_end_matches("_total"), help.trim_end_matches('.'));
+        self.registry.register(name, help, metric.clone());
     }
 
-    /// Encodes the families in the order they were added.
-    pub(crate) fn finish(self) -> String {
-        let mut registry = Registry::default();
+    /// Encodes the registered metrics and then the other families, each in the order they were added.
+    pub fn finish(self) -> String {
+        let mut registry = self.registry;
         for family in self.families {
             registry.register_collector(Box::new(family));
         }
@@ -73,22 +72,49 @@ impl Exposition {
 
 /// All series that share a metric name.
 #[derive(Debug)]
-pub(crate) struct Family {
+pub struct Family {
     name: String,
     help: String,
     kind: MetricType,
     series: Vec<(Vec<(String, String)>, Value)>,
 }
 
+/// The value of one series.
 #[derive(Debug)]
-enum Value {
-    Scalar(f64),
+pub struct Value(Data);
+
+#[derive(Debug)]
+enum Data {
+    Integer(u64),
+    Float(f64),
     Histogram { sum: f64, count: u64, buckets: Vec<(f64, u64)> },
+}
+
+impl Value {
+    /// A number that is printed with a fraction even if it is whole.
+    pub(crate) fn float(value: f64) -> Self {
+        Self(Data::Float(value))
+    }
+}
+
+impl From<u64> for Value {
+    fn from(value: u64) -> Self {
+        // The encoder refuses larger integers in a gauge.
+        if value < i64::MAX as u64 { Self(Data::Integer(value)) } else { Self::float(value as f64) }
+    }
+}
+
+impl From<f64> for Value {
+    fn from(value: f64) -> Self {
+        // Print integers without ".0", for scripts that parse them as integers.
+        let is_integer = value.fract() == 0.0 && (0.0..i64::MAX as f64).contains(&value);
+        if is_integer { Self(Data::Integer(value as u64)) } else { Self::float(value) }
+    }
 }
 
 impl Family {
     /// Adds a histogram series. `within` pairs ascending upper bounds with cumulative counts.
-    pub(crate) fn distribution(
+    pub fn distribution(
         &mut self,
         labels: &[(&str, &str)],
         within: impl IntoIterator<Item = (f64, u64)>,
@@ -100,18 +126,19 @@ impl Family {
             .into_iter()
             .map(|(bound, total)| (bound, total.saturating_sub(mem::replace(&mut below, total))))
             .collect();
-        self.push(labels, Value::Histogram { sum, count, buckets });
+        self.sample(labels, Value(Data::Histogram { sum, count, buckets }));
+    }
+
+    /// Adds the only sample of a metric without labels.
+    pub fn set(&mut self, value: impl Into<Value>) {
+        self.sample(&[], value);
     }
 
     /// Adds a sample. Label values may be any text; the encoder escapes them.
-    pub(crate) fn sample(&mut self, labels: &[(&str, &str)], value: f64) -> &mut Self {
-        self.push(labels, Value::Scalar(value));
-        self
-    }
-
-    fn push(&mut self, labels: &[(&str, &str)], value: Value) {
+    pub fn sample(&mut self, labels: &[(&str, &str)], value: impl Into<Value>) -> &mut Self {
         let labels = labels.iter().map(|&(name, text)| (name.to_owned(), text.to_owned()));
-        self.series.push((labels.collect(), value));
+        self.series.push((labels.collect(), value.into()));
+        self
     }
 
     fn encode_scalar(
@@ -132,13 +159,10 @@ impl Collector for Family {
         let mut family = out.encode_descriptor(&self.name, &self.help, None, self.kind)?;
         self.series.iter().try_for_each(|(labels, value)| {
             let mut series = family.encode_family(labels)?;
-            match value {
-                // Print integers without ".0", for scripts that parse them as integers.
-                Value::Scalar(v) if v.fract() == 0.0 && (0.0..i64::MAX as f64).contains(v) => {
-                    self.encode_scalar(series, &(*v as u64))
-                }
-                Value::Scalar(v) => self.encode_scalar(series, v),
-                Value::Histogram { sum, count, buckets } => {
+            match &value.0 {
+                Data::Integer(value) => self.encode_scalar(series, value),
+                Data::Float(value) => self.encode_scalar(series, value),
+                Data::Histogram { sum, count, buckets } => {
                     series.encode_histogram::<NoLabelSet>(*sum, *count, buckets, None)
                 }
             }
@@ -154,10 +178,10 @@ mod tests {
     fn labels_are_escaped_and_whole_numbers_stay_whole() {
         let mut metrics = Exposition::default();
         metrics
-            .family("tidewater_volume_ops_total", Kind::Counter, "Operations.")
+            .counter("tidewater_volume_ops_total", "Operations.")
             .sample(&[("volume", "a\"b\\c\nd"), ("op", "read")], 3.0)
             .sample(&[("volume", "x"), ("op", "write")], 12_345_678_901.0);
-        metrics.single("tidewater_gateway_sessions", Kind::Gauge, "Sessions.", 0.5);
+        metrics.gauge("tidewater_gateway_sessions", "Sessions.").set(0.5);
         assert_eq!(
             metrics.finish(),
             "# HELP tidewater_volume_ops_total Operations.\n\
@@ -168,6 +192,22 @@ mod tests {
              # TYPE tidewater_gateway_sessions gauge\n\
              tidewater_gateway_sessions 0.5\n"
         );
+    }
+
+    #[test]
+    fn registered_metrics_and_unusual_numbers_keep_their_spelling() {
+        let mut metrics = Exposition::default();
+        metrics.register(
+            "a_total",
+            "A.",
+            &prometheus_client::metrics::counter::Counter::<u64>::default(),
+        );
+        metrics.gauge("b", "B.").set(Value::float(0.0));
+        metrics.gauge("c", "C.").set(u64::MAX);
+        let text = metrics.finish();
+        for part in ["# HELP a_total A.\n", "\na_total 0\n", "\nb 0.0\n", "\nc 1"] {
+            assert!(text.contains(part), "{part:?} is not in {text}");
+        }
     }
 
     #[test]

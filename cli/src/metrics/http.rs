@@ -10,7 +10,7 @@ use axum::{
     routing::get,
     serve::Listener,
 };
-use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
+use tidewater_client::metrics::CONTENT_TYPE;
 use tokio::{
     io::{self, AsyncReadExt as _, DuplexStream},
     net::TcpListener,

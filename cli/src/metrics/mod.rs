@@ -1,11 +1,10 @@
 //! Prometheus text format over HTTP, for one process.
 
-mod exposition;
 pub(crate) mod http;
 
 use std::{io, net::SocketAddr};
 
-pub(crate) use exposition::{Exposition, Kind};
+pub(crate) use tidewater_client::metrics::Exposition;
 use tokio::net::TcpListener;
 
 use crate::failure::{Code, FREE_ADDRESS, Failure};
@@ -65,7 +64,7 @@ async fn near(default: SocketAddr) -> io::Result<TcpListener> {
 
 /// Version and role of the process.
 pub(crate) fn build_info(out: &mut Exposition, role: &str) {
-    out.family("tidewater_build_info", Kind::Gauge, "Version and role; always 1.")
+    out.gauge("tidewater_build_info", "Version and role; always 1.")
         .sample(&[("version", env!("CARGO_PKG_VERSION")), ("role", role)], 1.0);
 }
 

@@ -7,12 +7,12 @@ use tidewater_chunkserver::{
     budget::{Class, Spending},
 };
 
-use crate::metrics::{Exposition, Kind};
+use crate::metrics::Exposition;
 
 pub(super) fn add(out: &mut Exposition, metrics: &ServerMetrics) {
     let budgets = metrics.budgets();
     let mut by_class = |name, help, value: fn(Spending) -> f64| {
-        let family = out.family(name, Kind::Counter, help);
+        let family = out.counter(name, help);
         for budget in &budgets {
             for (class, spending) in Class::ALL.into_iter().zip(budget.spending) {
                 let labels = [("device", budget.device.as_str()), ("class", class.name())];
@@ -26,21 +26,15 @@ pub(super) fn add(out: &mut Exposition, metrics: &ServerMetrics) {
     by_class("tidewater_background_wait_seconds_total", help, |s| s.waited.as_secs_f64());
 
     let help = "The device's background budget beside clients, or 0 while it is unlimited.";
-    let family = out.family("tidewater_background_rate_bytes_per_second", Kind::Gauge, help);
+    let family = out.gauge("tidewater_background_rate_bytes_per_second", help);
     for budget in &budgets {
         family.sample(&[("device", budget.device.as_str())], budget.rate.unwrap_or(0) as f64);
     }
     let shards = || metrics.shards.iter().map(|shard| &shard.background);
-    out.single(
-        "tidewater_background_deferring",
-        Kind::Gauge,
-        "1 while deferrable work waits for a forecast trough.",
-        f64::from(u8::from(shards().any(|shard| shard.is_deferring.load(Relaxed)))),
-    );
-    out.single(
-        "tidewater_scrub_pass_age_seconds",
-        Kind::Gauge,
-        "Age of the oldest unfinished scrub pass.",
-        shards().map(|shard| shard.scrub_pass().age).max().unwrap_or_default().as_secs_f64(),
-    );
+    let help = "1 while deferrable work waits for a forecast trough.";
+    out.gauge("tidewater_background_deferring", help)
+        .set(f64::from(u8::from(shards().any(|shard| shard.is_deferring.load(Relaxed)))));
+    let help = "Age of the oldest unfinished scrub pass.";
+    out.gauge("tidewater_scrub_pass_age_seconds", help)
+        .set(shards().map(|shard| shard.scrub_pass().age).max().unwrap_or_default().as_secs_f64());
 }

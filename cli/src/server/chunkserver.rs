@@ -15,7 +15,7 @@ use tidewater_base::{
 use tidewater_chunkserver::{
     ChunkserverConfig, ServerError, ServerMetrics,
     replica::Timing,
-    shard::{FragmentCounters, LATENCY_BOUNDS_US, RebuildRate, SCRUB_BYTES_PER_SECOND},
+    shard::{LATENCY_BOUNDS_US, RebuildRate, SCRUB_BYTES_PER_SECOND, ShardCounters},
     store::{DeviceConfig, LimitsConfig, StoreConfig, device::Tier, existing_shards},
 };
 use tidewater_proto::{rpc, tls::Role};
@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     failure::{Code, Failure},
-    metrics::{self, Exposition, Kind},
+    metrics::{self, Exposition},
     units::ByteSize,
 };
 
@@ -235,21 +235,23 @@ fn library_device(
     })
 }
 
+/// Sums a counter over all shards.
+fn total(metrics: &ServerMetrics, counter: fn(&ShardCounters) -> &AtomicU64) -> f64 {
+    metrics.shards.iter().map(|shard| counter(shard).load(Ordering::Relaxed)).sum::<u64>() as f64
+}
+
 fn text(metrics: Option<&ServerMetrics>) -> String {
     let mut out = Exposition::default();
     metrics::build_info(&mut out, "chunkserver");
     let Some(metrics) = metrics else { return out.finish() };
-    let sum = |value: fn(&Counters) -> u64| -> f64 {
-        metrics.shards.iter().map(|shard| value(shard)).sum::<u64>() as f64
-    };
-    let ops = out.family("tidewater_shard_ops_total", Kind::Counter, "Client requests completed.");
-    ops.sample(&[("op", "read")], sum(|s| s.reads.load(Ordering::Relaxed)));
-    ops.sample(&[("op", "write")], sum(|s| s.writes.load(Ordering::Relaxed)));
-    ops.sample(&[("op", "flush")], sum(|s| s.flushes.load(Ordering::Relaxed)));
-    ops.sample(&[("op", "refused")], sum(|s| s.refused.load(Ordering::Relaxed)));
-    let replicas = out.family("tidewater_replicas", Kind::Gauge, "Replicas held, by role.");
-    let (held, led) =
-        (sum(|s| s.replicas.load(Ordering::Relaxed)), sum(|s| s.primaries.load(Ordering::Relaxed)));
+    let sum = |counter| total(metrics, counter);
+    let ops = out.counter("tidewater_shard_ops_total", "Client requests completed.");
+    ops.sample(&[("op", "read")], sum(|s| &s.reads));
+    ops.sample(&[("op", "write")], sum(|s| &s.writes));
+    ops.sample(&[("op", "flush")], sum(|s| &s.flushes));
+    ops.sample(&[("op", "refused")], sum(|s| &s.refused));
+    let replicas = out.gauge("tidewater_replicas", "Replicas held, by role.");
+    let (held, led) = (sum(|s| &s.replicas), sum(|s| &s.primaries));
     replicas.sample(&[("role", "primary")], led).sample(&[("role", "secondary")], held - led);
     usage_text(&mut out, metrics);
     super::sharing_metrics::add(&mut out, metrics);
@@ -257,124 +259,69 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     devices_text(&mut out, &metrics.devices());
     super::background_metrics::add(&mut out, metrics);
     super::tier_metrics::add(&mut out, &metrics.tiering());
-    out.single(
-        "tidewater_shard_busy_seconds_total",
-        Kind::Counter,
-        "Time that shard threads spent working.",
-        sum(|s| s.busy_us.load(Ordering::Relaxed)) / 1e6,
-    );
-    out.single(
-        "tidewater_rebuild_bytes_total",
-        Kind::Counter,
-        "Chunk bytes sent to replicas that are catching up.",
-        sum(|s| s.copied_bytes.load(Ordering::Relaxed)),
-    );
-    out.single(
-        "tidewater_rebuild_rate_bytes_per_second",
-        Kind::Gauge,
-        "Current rebuild rate limit, summed over shards.",
-        sum(|s| s.rebuild_rate.load(Ordering::Relaxed)),
-    );
-    out.single(
-        "tidewater_scrub_bytes_total",
-        Kind::Counter,
-        "Stored bytes verified by the scrub.",
-        sum(|s| s.scrubbed_bytes.load(Ordering::Relaxed)),
-    );
-    out.single(
-        "tidewater_scrub_rounds_total",
-        Kind::Counter,
-        "Completed scrub passes, summed over shards.",
-        sum(|s| s.scrub_rounds.load(Ordering::Relaxed)),
-    );
-    out.single(
-        "tidewater_rotten_reads_total",
-        Kind::Counter,
-        "Reads that found a checksum mismatch in stored data.",
-        sum(|s| s.rotten_reads.load(Ordering::Relaxed)),
-    );
-    out.single(
-        "tidewater_mended_blocks_total",
-        Kind::Counter,
-        "Corrupt blocks repaired from another replica.",
-        sum(|s| s.mended_blocks.load(Ordering::Relaxed)),
-    );
-    out.single(
-        "tidewater_rotten_given_up_total",
-        Kind::Counter,
-        "Block repairs abandoned because no replica had intact data.",
-        sum(|s| s.rotten_given_up.load(Ordering::Relaxed)),
-    );
-    out.single(
-        "tidewater_shards_low_on_space",
-        Kind::Gauge,
-        "Shards that reject new chunks because space is low.",
-        sum(|s| s.low_on_space.load(Ordering::Relaxed)),
-    );
+    let help = "Time that shard threads spent working.";
+    out.counter("tidewater_shard_busy_seconds_total", help).set(sum(|s| &s.busy_us) / 1e6);
+    let help = "Chunk bytes sent to replicas that are catching up.";
+    out.counter("tidewater_rebuild_bytes_total", help).set(sum(|s| &s.copied_bytes));
+    let help = "Current rebuild rate limit, summed over shards.";
+    out.gauge("tidewater_rebuild_rate_bytes_per_second", help).set(sum(|s| &s.rebuild_rate));
+    let help = "Stored bytes verified by the scrub.";
+    out.counter("tidewater_scrub_bytes_total", help).set(sum(|s| &s.scrubbed_bytes));
+    let help = "Completed scrub passes, summed over shards.";
+    out.counter("tidewater_scrub_rounds_total", help).set(sum(|s| &s.scrub_rounds));
+    let help = "Reads that found a checksum mismatch in stored data.";
+    out.counter("tidewater_rotten_reads_total", help).set(sum(|s| &s.rotten_reads));
+    let help = "Corrupt blocks repaired from another replica.";
+    out.counter("tidewater_mended_blocks_total", help).set(sum(|s| &s.mended_blocks));
+    let help = "Block repairs abandoned because no replica had intact data.";
+    out.counter("tidewater_rotten_given_up_total", help).set(sum(|s| &s.rotten_given_up));
+    let help = "Shards that reject new chunks because space is low.";
+    out.gauge("tidewater_shards_low_on_space", help).set(sum(|s| &s.low_on_space));
     fragments_text(&mut out, metrics);
     out.finish()
 }
 
 /// Adds the metrics of the write path.
 fn writes_text(out: &mut Exposition, metrics: &ServerMetrics) {
-    let sum = |counter: fn(&Counters) -> &AtomicU64| {
-        metrics.shards.iter().map(|shard| counter(shard).load(Ordering::Relaxed)).sum::<u64>()
-            as f64
-    };
+    let sum = |counter| total(metrics, counter);
     let help = "Bytes of writes of 64 KiB and more. Those in the journal reach the disk twice.";
-    let family = out.family("tidewater_large_write_bytes_total", Kind::Counter, help);
+    let family = out.counter("tidewater_large_write_bytes_total", help);
     family.sample(&[("path", "direct")], sum(|s| &s.large_direct_bytes));
     family.sample(&[("path", "journal")], sum(|s| &s.large_journalled_bytes));
     let help = "Time during which writes were delayed because destaging fell behind.";
-    out.single(
-        "tidewater_write_pacing_seconds_total",
-        Kind::Counter,
-        help,
-        sum(|s| &s.paced_us) / 1e6,
-    );
+    out.counter("tidewater_write_pacing_seconds_total", help).set(sum(|s| &s.paced_us) / 1e6);
     let help = "Destage rounds that SIGUSR1 requested and that all shards have finished.";
     let finished = metrics.requested_destages() as f64;
-    out.single("tidewater_requested_destages_total", Kind::Counter, help, finished);
+    out.counter("tidewater_requested_destages_total", help).set(finished);
 }
 
 /// Adds the metrics of erasure-coded data.
 fn fragments_text(out: &mut Exposition, metrics: &ServerMetrics) {
-    let sum = |counter: fn(&FragmentCounters) -> &AtomicU64| {
-        let shards = metrics.shards.iter();
-        shards.map(|shard| counter(&shard.fragments).load(Ordering::Relaxed)).sum::<u64>() as f64
-    };
+    let sum = |counter| total(metrics, counter);
     let help = "Fragments of erasure-coded data on this server.";
-    out.single("tidewater_fragments", Kind::Gauge, help, sum(|c| &c.held));
+    out.gauge("tidewater_fragments", help).set(sum(|s| &s.fragments.held));
     let help = "Reads of erasure-coded data by this server's primaries.";
-    let family = out.family("tidewater_coded_reads_total", Kind::Counter, help);
-    family.sample(&[("result", "direct")], sum(|c| &c.direct_reads));
-    family.sample(&[("result", "decoded")], sum(|c| &c.decoded_reads));
-    family.sample(&[("result", "failed")], sum(|c| &c.failed_reads));
+    let family = out.counter("tidewater_coded_reads_total", help);
+    family.sample(&[("result", "direct")], sum(|s| &s.fragments.direct_reads));
+    family.sample(&[("result", "decoded")], sum(|s| &s.fragments.decoded_reads));
+    family.sample(&[("result", "failed")], sum(|s| &s.fragments.failed_reads));
     let help = "Chunk bytes that this server's primaries encoded.";
-    out.single("tidewater_encoded_bytes_total", Kind::Counter, help, sum(|c| &c.encoded_bytes));
+    out.counter("tidewater_encoded_bytes_total", help).set(sum(|s| &s.fragments.encoded_bytes));
     let help = "Bytes written to this server's fragments.";
-    out.single(
-        "tidewater_fragment_written_bytes_total",
-        Kind::Counter,
-        help,
-        sum(|c| &c.stored_bytes),
-    );
+    out.counter("tidewater_fragment_written_bytes_total", help)
+        .set(sum(|s| &s.fragments.stored_bytes));
     let help = "Bytes written to replacements of lost or moved fragments.";
-    out.single(
-        "tidewater_fragment_rebuilt_bytes_total",
-        Kind::Counter,
-        help,
-        sum(|c| &c.rebuilt_bytes),
-    );
+    out.counter("tidewater_fragment_rebuilt_bytes_total", help)
+        .set(sum(|s| &s.fragments.rebuilt_bytes));
     let help = "Fragments in which a corrupt piece was found.";
-    out.single("tidewater_damaged_fragments_total", Kind::Counter, help, sum(|c| &c.damaged));
+    out.counter("tidewater_damaged_fragments_total", help).set(sum(|s| &s.fragments.damaged));
 }
 
 fn devices_text(out: &mut Exposition, devices: &[rpc::Device]) {
     let tier = |device: &rpc::Device| device.tier().as_str_name().to_lowercase();
     let tiers: Vec<_> = devices.iter().map(|device| (device, tier(device))).collect();
     let help = "Capacity and usage of a device, rounded to chunks.";
-    let family = out.family("tidewater_device_bytes", Kind::Gauge, help);
+    let family = out.gauge("tidewater_device_bytes", help);
     for (device, tier) in &tiers {
         for (kind, bytes) in [("capacity", device.capacity_bytes), ("used", device.used_bytes)] {
             let labels = [("device", &*device.name), ("tier", tier), ("kind", kind)];
@@ -382,7 +329,7 @@ fn devices_text(out: &mut Exposition, devices: &[rpc::Device]) {
         }
     }
     let help = "Whether the device has failed a write and is out of service.";
-    let family = out.family("tidewater_device_failed", Kind::Gauge, help);
+    let family = out.gauge("tidewater_device_failed", help);
     for (device, tier) in &tiers {
         let labels = [("device", &*device.name), ("tier", tier)];
         family.sample(&labels, f64::from(u8::from(device.failed)));
@@ -400,7 +347,7 @@ fn usage_text(out: &mut Exposition, metrics: &ServerMetrics) {
         })
         .collect();
     let help = "Requests answered, by program and volume.";
-    let family = out.family("tidewater_program_ops_total", Kind::Counter, help);
+    let family = out.counter("tidewater_program_ops_total", help);
     for (program, volume, op, counts) in &samples {
         let labels = [("program", *program), ("volume", volume.as_str()), ("op", *op)];
         family.sample(&labels, counts.ops as f64);
@@ -412,7 +359,7 @@ fn usage_text(out: &mut Exposition, metrics: &ServerMetrics) {
         family.sample(&labels, counts.refused as f64);
     }
     let help = "Bytes read and written, by program and volume.";
-    let family = out.family("tidewater_program_bytes_total", Kind::Counter, help);
+    let family = out.counter("tidewater_program_bytes_total", help);
     for (program, volume, op, counts) in &samples {
         let labels = [("program", *program), ("volume", volume.as_str()), ("op", *op)];
         family.sample(&labels, counts.bytes as f64);
@@ -426,5 +373,3 @@ fn usage_text(out: &mut Exposition, metrics: &ServerMetrics) {
         family.distribution(&labels, within, counts.ops, counts.micros as f64 / 1e6);
     }
 }
-
-type Counters = tidewater_chunkserver::shard::ShardCounters;

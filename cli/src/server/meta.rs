@@ -17,7 +17,7 @@ use tidewater_proto::{
 use super::{MetaVerb, abort_on_panic, file_or_default, set_up_process};
 use crate::{
     failure::{Code, Failure},
-    metrics::{self, Exposition, Kind},
+    metrics::{self, Exposition},
 };
 
 /// Default metrics address. Chunkservers and gateways use the next two ports.
@@ -118,43 +118,43 @@ fn text(
         ("tidewater_coded_stored_bytes", "Space taken by all fragments.", m.fragment_bytes),
     ];
     for (name, help, value) in gauges {
-        out.single(name, Kind::Gauge, help, value as f64);
+        out.gauge(name, help).set(value as f64);
     }
-    let volumes = out.family("tidewater_volumes", Kind::Gauge, "Volumes by state.");
+    let volumes = out.gauge("tidewater_volumes", "Volumes by state.");
     volumes.sample(&[("state", "present")], m.volumes as f64);
     volumes.sample(&[("state", "trash")], m.volumes_trashed as f64);
-    let servers = out.family("tidewater_servers", Kind::Gauge, "Chunkservers by state.");
+    let servers = out.gauge("tidewater_servers", "Chunkservers by state.");
     servers.sample(&[("state", "registered")], m.servers as f64);
     if let Some(alive) = m.servers_alive {
         servers.sample(&[("state", "alive")], alive as f64);
     }
-    let segments = out.family("tidewater_segments", Kind::Gauge, "Placed segments by state.");
+    let segments = out.gauge("tidewater_segments", "Placed segments by state.");
     segments.sample(&[("state", "placed")], m.segments as f64);
     segments.sample(&[("state", "degraded")], m.segments_degraded as f64);
     segments.sample(&[("state", "inactive")], m.segments_inactive as f64);
-    let bases = out.family("tidewater_bases", Kind::Gauge, "Erasure-coded bases by state.");
+    let bases = out.gauge("tidewater_bases", "Erasure-coded bases by state.");
     bases.sample(&[("state", "placed")], m.bases as f64);
     bases.sample(&[("state", "degraded")], m.bases_degraded as f64);
     bases.sample(&[("state", "unreadable")], m.bases_unreadable as f64);
     let help = "Forecast time until a growing server, tier or cluster refuses new data.";
-    let full = out.family("tidewater_time_to_full_seconds", Kind::Gauge, help);
+    let full = out.gauge("tidewater_time_to_full_seconds", help);
     for (scope, name, time) in times_to_full {
         full.sample(&[("scope", scope), ("name", name)], time.as_secs_f64());
     }
     let help = "Health findings by code; only the leader reports them.";
-    let health = out.family("tidewater_health_findings", Kind::Gauge, help);
+    let health = out.gauge("tidewater_health_findings", help);
     for &(code, severity, total) in findings {
         health.sample(&[("code", code), ("severity", severity.label())], total as f64);
     }
     let help = "Unix time of the snapshot in a volume's last backup; only the leader reports it.";
-    let last = out.family("tidewater_backup_timestamp_seconds", Kind::Gauge, help);
+    let last = out.gauge("tidewater_backup_timestamp_seconds", help);
     for (volume, status) in backups {
         if let Some(backup) = &status.last {
             last.sample(&[("volume", volume.as_str())], (backup.snapshot_ms / 1_000) as f64);
         }
     }
     let help = "Whether a volume's expected backup is overdue; only the leader reports it.";
-    let overdue = out.family("tidewater_backup_overdue", Kind::Gauge, help);
+    let overdue = out.gauge("tidewater_backup_overdue", help);
     for (volume, status) in backups.iter().filter(|(_, status)| status.every_ms > 0) {
         overdue.sample(&[("volume", volume.as_str())], f64::from(u8::from(status.overdue)));
     }
@@ -165,7 +165,7 @@ fn text(
 
 fn add_quotas(out: &mut Exposition, quotas: &[Quota]) {
     let mut gauge = |name, help, value: fn(&Quota) -> u64| {
-        let family = out.family(name, Kind::Gauge, help);
+        let family = out.gauge(name, help);
         for quota in quotas {
             let scope = if quota.prefix.is_empty() { "cluster" } else { "prefix" };
             family.sample(&[("scope", scope), ("prefix", &quota.prefix)], value(quota) as f64);
@@ -179,7 +179,7 @@ fn add_quotas(out: &mut Exposition, quotas: &[Quota]) {
 
 fn add_limits(out: &mut Exposition, volumes: &[(String, VolumeLimits, Throttling)]) {
     let mut gauge = |name, help, value: fn(&VolumeLimits, &Throttling) -> Option<f64>| {
-        let family = out.family(name, Kind::Gauge, help);
+        let family = out.gauge(name, help);
         for (volume, limits, throttling) in volumes {
             if let Some(value) = value(limits, throttling) {
                 family.sample(&[("volume", volume.as_str())], value);

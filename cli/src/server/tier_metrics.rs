@@ -7,7 +7,7 @@ use tidewater_proto::{
     tiering::{CLASSES, TIERS},
 };
 
-use crate::metrics::{Exposition, Kind};
+use crate::metrics::Exposition;
 
 pub(super) fn add(out: &mut Exposition, report: &rpc::TierReport) {
     let names = TIERS.map(|tier| tier.as_str_name().to_lowercase());
@@ -15,18 +15,18 @@ pub(super) fn add(out: &mut Exposition, report: &rpc::TierReport) {
     let bytes = |chunks: u64| (chunks * CHUNK_BYTES) as f64;
 
     let help = "Chunk accesses by clients, by the tier that held the chunk.";
-    let family = out.family("tidewater_tier_accesses_total", Kind::Counter, help);
+    let family = out.counter("tidewater_tier_accesses_total", help);
     for (tier, counters) in tiers() {
         family.sample(&[("tier", tier)], counters.accesses as f64);
     }
     let recent: f64 = report.counters.iter().map(|counters| counters.recent_accesses).sum();
     let help = "The tier's share of recent chunk accesses, with a half-life of one minute.";
-    let family = out.family("tidewater_tier_hit_ratio", Kind::Gauge, help);
+    let family = out.gauge("tidewater_tier_hit_ratio", help);
     for (tier, counters) in tiers() {
         family.sample(&[("tier", tier)], counters.recent_accesses / recent.max(f64::MIN_POSITIVE));
     }
     let help = "Chunks moved into or out of a tier.";
-    let family = out.family("tidewater_tier_moves_total", Kind::Counter, help);
+    let family = out.counter("tidewater_tier_moves_total", help);
     for (tier, counters) in tiers() {
         family.sample(&[("tier", tier), ("direction", "in")], counters.moves_in as f64);
         family.sample(&[("tier", tier), ("direction", "out")], counters.moves_out as f64);
@@ -35,21 +35,21 @@ pub(super) fn add(out: &mut Exposition, report: &rpc::TierReport) {
     let volumes: Vec<_> =
         report.volumes.iter().map(|heat| (VolumeId(heat.volume).to_string(), heat)).collect();
     let help = "Bytes of a volume's replicas on a tier.";
-    let family = out.family("tidewater_tier_volume_bytes", Kind::Gauge, help);
+    let family = out.gauge("tidewater_tier_volume_bytes", help);
     for (volume, heat) in &volumes {
         for (tier, &chunks) in names.iter().zip(&heat.tier_chunks).filter(|(_, n)| **n > 0) {
             family.sample(&[("volume", volume), ("tier", tier)], bytes(chunks));
         }
     }
     let help = "Bytes of a volume's primaries in a heat class.";
-    let family = out.family("tidewater_tier_class_bytes", Kind::Gauge, help);
+    let family = out.gauge("tidewater_tier_class_bytes", help);
     for (volume, heat) in &volumes {
         for (class, &chunks) in CLASSES.iter().zip(&heat.class_chunks).filter(|(_, n)| **n > 0) {
             family.sample(&[("volume", volume), ("class", class)], bytes(chunks));
         }
     }
     let mut benefit = |name, help, value: fn(&rpc::VolumeHeat) -> f64| {
-        let family = out.family(name, Kind::Counter, help);
+        let family = out.counter(name, help);
         for (volume, heat) in volumes.iter().filter(|(_, heat)| heat.guessed_chunks > 0) {
             family.sample(&[("volume", volume)], value(heat));
         }
@@ -64,10 +64,10 @@ pub(super) fn add(out: &mut Exposition, report: &rpc::TierReport) {
     benefit("tidewater_tier_saved_seconds_total", help, |heat| heat.saved_seconds);
     let misplaced = volumes.iter().map(|(_, heat)| heat.misplaced_chunks).sum();
     let help = "Bytes that are not on the tier that their policy requires.";
-    out.single("tidewater_tier_misplaced_bytes", Kind::Gauge, help, bytes(misplaced));
+    out.gauge("tidewater_tier_misplaced_bytes", help).set(bytes(misplaced));
 
     let help = "Whether the device is being drained or kept empty.";
-    let family = out.family("tidewater_device_draining", Kind::Gauge, help);
+    let family = out.gauge("tidewater_device_draining", help);
     for usage in &report.devices {
         if let Some(device) = &usage.device {
             family.sample(&[("device", &device.name)], f64::from(u8::from(usage.draining)));

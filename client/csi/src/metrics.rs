@@ -6,11 +6,10 @@ use std::{
     time::Instant,
 };
 
-use prometheus_client::{
-    encoding::prometheus_text,
-    metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
-    registry::Registry,
+use prometheus_client::metrics::{
+    counter::Counter, family::Family, gauge::Gauge, histogram::Histogram,
 };
+use tidewater_client::metrics::Exposition;
 use tonic::{
     Code, Status,
     codegen::{BoxFuture, Service, http},
@@ -58,23 +57,17 @@ impl Metrics {
     }
 
     pub(crate) fn encode(&self) -> String {
-        let mut all = Registry::with_prefix("tidewater");
-        all.register("build_info", "Version and role; always 1", self.build.clone());
-        all.register(
-            "csi_operation_seconds",
-            "Duration of CSI operations",
-            self.operations.clone(),
-        );
-        all.register(
-            "csi_events",
-            "Events and failures of the Kubernetes loops",
-            self.events.clone(),
-        );
-        all.register("csi_controller_active", "1 on the active controller", self.active.clone());
-        all.register("csi_nodes_needed", "Nodes whose drain would wait", self.nodes_needed.clone());
-        let mut text = String::new();
-        prometheus_text::encode(&mut text, &all).expect("writing to a String cannot fail");
-        text
+        let mut out = Exposition::default();
+        out.register("tidewater_build_info", "Version and role; always 1.", &self.build);
+        let help = "Duration of CSI operations.";
+        out.register("tidewater_csi_operation_seconds", help, &self.operations);
+        let help = "Events and failures of the Kubernetes loops.";
+        out.register("tidewater_csi_events_total", help, &self.events);
+        let help = "1 on the active controller.";
+        out.register("tidewater_csi_controller_active", help, &self.active);
+        let help = "Nodes whose drain would wait.";
+        out.register("tidewater_csi_nodes_needed", help, &self.nodes_needed);
+        out.finish()
     }
 }
 

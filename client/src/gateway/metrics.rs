@@ -1,34 +1,22 @@
-//! Gateway counters and their Prometheus collector.
+//! Gateway counters and their Prometheus metrics.
 
-use std::{
-    fmt,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
-    },
+use std::sync::{
+    Arc, Mutex, PoisonError,
+    atomic::{AtomicU64, AtomicUsize, Ordering},
 };
 
-use prometheus_client::{
-    collector::Collector,
-    encoding::{DescriptorEncoder, NoLabelSet, prometheus_text},
-    metrics::MetricType,
-    registry::Registry,
-};
 use tokio::sync::Notify;
 
-use crate::stats::{OpSnapshot, VolumeStats};
+use crate::{
+    metrics::{Exposition, Family, Value},
+    stats::{OpSnapshot, VolumeStats},
+};
 
 /// Upper bounds of the latency buckets, microseconds.
 const BUCKETS_US: [u64; 14] = [
     50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 500_000, 1_000_000,
     5_000_000,
 ];
-
-/// Name, help text and accessor of a per-operation counter. The encoder appends `_total` to the name.
-type Family = (&'static str, &'static str, fn(&OpSnapshot) -> u64);
-
-/// The `volume` and `program` labels.
-type Labels = [(&'static str, String); 2];
 
 #[derive(Default)]
 struct Counters {
@@ -64,16 +52,21 @@ impl ExportCounters {
     }
 }
 
+/// Counters, and the labels of their series.
 #[derive(Clone)]
-struct ExportEntry {
-    labels: Labels,
-    counters: Arc<ExportCounters>,
+struct Entry<T> {
+    volume: String,
+    program: String,
+    counters: T,
 }
 
-#[derive(Clone)]
-struct VolumeEntry {
-    labels: Labels,
-    stats: Arc<VolumeStats>,
+type ExportEntry = Entry<Arc<ExportCounters>>;
+type VolumeEntry = Entry<Arc<VolumeStats>>;
+
+impl<T> Entry<T> {
+    fn labels(&self) -> [(&str, &str); 2] {
+        [("volume", &self.volume), ("program", &self.program)]
+    }
 }
 
 /// Thread-safe gateway counters. Clones share the same counters.
@@ -109,14 +102,13 @@ impl Drop for OpenConnection {
 
 impl GatewayMetrics {
     pub(crate) fn add_volume(&self, volume: &str, program: &str, stats: Arc<VolumeStats>) {
-        let labels = labels(volume, program);
-        let mut volumes = self.0.volumes.lock().unwrap_or_else(PoisonError::into_inner);
-        volumes.push(VolumeEntry { labels, stats });
+        let entry = Entry { volume: volume.into(), program: program.into(), counters: stats };
+        self.0.volumes.lock().unwrap_or_else(PoisonError::into_inner).push(entry);
     }
 
     /// Includes an export's counters in the metrics.
     pub(crate) fn add_export(&self, volume: &str, program: &str, counters: Arc<ExportCounters>) {
-        let entry = ExportEntry { labels: labels(volume, program), counters };
+        let entry = Entry { volume: volume.into(), program: program.into(), counters };
         self.0.exports.lock().unwrap_or_else(PoisonError::into_inner).push(entry);
     }
 
@@ -125,7 +117,7 @@ impl GatewayMetrics {
         let mut exports = self.0.exports.lock().unwrap_or_else(PoisonError::into_inner);
         exports.retain(|entry| !Arc::ptr_eq(&entry.counters, counters));
         let mut volumes = self.0.volumes.lock().unwrap_or_else(PoisonError::into_inner);
-        volumes.retain(|entry| !Arc::ptr_eq(&entry.stats, stats));
+        volumes.retain(|entry| !Arc::ptr_eq(&entry.counters, stats));
     }
 
     fn exports(&self) -> Vec<ExportEntry> {
@@ -182,140 +174,70 @@ impl GatewayMetrics {
 
     /// All counters in Prometheus' text format.
     pub fn prometheus_text(&self) -> String {
-        let mut registry = Registry::default();
-        registry.register_collector(Box::new(GatewayCollector(self.clone())));
-        let mut text = String::new();
-        prometheus_text::encode(&mut text, &registry).expect("writing to a String cannot fail");
-        // `le` is part of a series' identity, so the 50 µs bucket keeps its published spelling.
-        text.replace("le=\"5e-05\"", "le=\"0.00005\"")
+        let mut out = Exposition::default();
+        let help = "NBD connections accepted.";
+        out.counter("tidewater_gateway_accepted_total", help).set(self.accepted());
+        let help = "NBD connections rejected at the limit.";
+        out.counter("tidewater_gateway_rejected_total", help)
+            .set(self.0.rejected.load(Ordering::Relaxed));
+        add_exports(&mut out, &self.exports(), self.connections());
+        let volumes = self.0.volumes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        add_volumes(&mut out, &volumes);
+        out.finish()
     }
 }
 
-/// Reads the gateway's counters at scrape time.
-struct GatewayCollector(GatewayMetrics);
-
-impl fmt::Debug for GatewayCollector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GatewayCollector").finish_non_exhaustive()
+/// Adds one sample for each entry.
+fn sample<T, V: Into<Value>>(family: &mut Family, entries: &[Entry<T>], value: impl Fn(&T) -> V) {
+    for entry in entries {
+        family.sample(&entry.labels(), value(&entry.counters));
     }
 }
 
-impl Collector for GatewayCollector {
-    fn encode(&self, mut out: DescriptorEncoder<'_>) -> fmt::Result {
-        let Self(metrics) = self;
-        let Counters { accepted, rejected, volumes, .. } = &*metrics.0;
-        for (name, help, value) in [
-            ("tidewater_gateway_accepted", "NBD connections accepted.", accepted),
-            ("tidewater_gateway_rejected", "NBD connections rejected at the limit.", rejected),
-        ] {
-            out.encode_descriptor(name, help, None, MetricType::Counter)?
-                .encode_counter::<NoLabelSet, _, u64>(&value.load(Ordering::Relaxed), None)?;
-        }
-        encode_exports(&mut out, &metrics.exports(), metrics.connections())?;
-        let volumes = volumes.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        encode_volumes(&mut out, &volumes)
-    }
+fn add_exports(out: &mut Exposition, exports: &[ExportEntry], connections: usize) {
+    let help = "Open NBD connections. Labels are empty until the client selects an export.";
+    let family = out.gauge("tidewater_gateway_sessions", help);
+    sample(family, exports, |c| c.sessions.load(Ordering::Relaxed) as u64);
+    let sessions = exports.iter().map(|e| e.counters.sessions.load(Ordering::Relaxed)).sum();
+    family.sample(&[("volume", ""), ("program", "")], connections.saturating_sub(sessions) as u64);
+    let family = out.gauge("tidewater_gateway_inflight_requests", "NBD requests in flight.");
+    sample(family, exports, |c| c.in_flight.load(Ordering::Relaxed) as u64);
+    let family = out.counter("tidewater_gateway_requests_total", "NBD requests completed.");
+    sample(family, exports, |c| c.requests());
+    let family = out.counter("tidewater_gateway_failed_total", "NBD requests that failed.");
+    sample(family, exports, |c| c.failed.load(Ordering::Relaxed));
 }
 
-fn encode_exports(
-    out: &mut DescriptorEncoder<'_>,
-    exports: &[ExportEntry],
-    connections: usize,
-) -> fmt::Result {
-    let each = |value: fn(&ExportCounters) -> u64| {
-        exports.iter().map(move |export| (&export.labels[..], value(&export.counters)))
-    };
-    let sessions = each(|c| c.sessions.load(Ordering::Relaxed) as u64);
-    let negotiating = (connections as u64).saturating_sub(sessions.clone().map(|(_, n)| n).sum());
-    let no_export = labels("", "");
-    gauge(
-        out,
-        "tidewater_gateway_sessions",
-        "Open NBD connections. Labels are empty until the client selects an export.",
-        sessions.chain([(&no_export[..], negotiating)]),
-    )?;
-    let in_flight = each(|c| c.in_flight.load(Ordering::Relaxed) as u64);
-    gauge(out, "tidewater_gateway_inflight_requests", "NBD requests in flight.", in_flight)?;
-    let requests = each(|c| c.requests.load(Ordering::Relaxed));
-    counter(out, "tidewater_gateway_requests", "NBD requests completed.", requests)?;
-    let failed = each(|c| c.failed.load(Ordering::Relaxed));
-    counter(out, "tidewater_gateway_failed", "NBD requests that failed.", failed)
-}
-
-fn encode_volumes(out: &mut DescriptorEncoder<'_>, volumes: &[VolumeEntry]) -> fmt::Result {
+fn add_volumes(out: &mut Exposition, volumes: &[VolumeEntry]) {
     let mut ops = Vec::new();
-    for volume in volumes {
-        for snapshot in volume.stats.snapshot() {
-            let op = [("op", snapshot.op.name().to_owned())];
-            ops.push(([&volume.labels[..], &op].concat(), snapshot));
+    for entry in volumes {
+        let [volume, program] = entry.labels();
+        for snapshot in entry.counters.snapshot() {
+            ops.push(([volume, program, ("op", snapshot.op.name())], snapshot));
         }
     }
-    let families: [Family; 3] = [
-        ("tidewater_volume_ops", "Volume operations that succeeded.", |s| s.count),
-        ("tidewater_volume_bytes", "Bytes covered by successful operations.", |s| s.bytes),
-        ("tidewater_volume_errors", "Volume operations that failed.", |s| s.errors),
-    ];
-    for (name, help, value) in families {
-        counter(out, name, help, ops.iter().map(|(labels, s)| (&labels[..], value(s))))?;
-    }
-    let retries = volumes.iter().map(|v| (&v.labels[..], v.stats.retries()));
-    counter(out, "tidewater_volume_retries", "Requests to chunkservers retried.", retries)?;
-    let (name, help) =
-        ("tidewater_volume_throttled_seconds", "Time in which requests waited for a limit.");
-    let mut family = out.encode_descriptor(name, help, None, MetricType::Counter)?;
-    for volume in volumes {
-        let (labels, seconds) = (&volume.labels[..], volume.stats.throttled().as_secs_f64());
-        family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&seconds, None)?;
-    }
+    let mut by_op = |name, help, value: fn(&OpSnapshot) -> u64| {
+        let family = out.counter(name, help);
+        for (labels, snapshot) in &ops {
+            family.sample(labels, value(snapshot));
+        }
+    };
+    by_op("tidewater_volume_ops_total", "Volume operations that succeeded.", |s| s.count);
+    by_op("tidewater_volume_bytes_total", "Bytes covered by successful operations.", |s| s.bytes);
+    by_op("tidewater_volume_errors_total", "Volume operations that failed.", |s| s.errors);
+    let family = out.counter("tidewater_volume_retries_total", "Requests to chunkservers retried.");
+    sample(family, volumes, |stats| stats.retries());
+    let help = "Time in which requests waited for a limit.";
+    let family = out.counter("tidewater_volume_throttled_seconds_total", help);
+    sample(family, volumes, |stats| Value::float(stats.throttled().as_secs_f64()));
 
-    let (name, help) = ("tidewater_io_duration_seconds", "Latency of volume operations.");
-    let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
-    for (labels, snapshot) in ops {
-        // The encoder takes per-bucket counts, not cumulative ones.
-        let mut below = 0;
-        let buckets = BUCKETS_US.map(|bound_us| {
-            let cumulative = snapshot.latency_us.count_between(0, bound_us);
-            (bound_us as f64 / 1e6, cumulative - std::mem::replace(&mut below, cumulative))
-        });
+    let family = out.histogram("tidewater_io_duration_seconds", "Latency of volume operations.");
+    for ([volume, program, op], snapshot) in ops {
+        let labels = [("role", "client"), volume, program, op];
+        let bucket = |us| (us as f64 / 1e6, snapshot.latency_us.count_between(0, us));
         let sum = snapshot.micros as f64 / 1e6;
-        family.encode_family(&([("role", "client")], labels))?.encode_histogram::<NoLabelSet>(
-            sum,
-            snapshot.count,
-            &buckets,
-            None,
-        )?;
+        family.distribution(&labels, BUCKETS_US.map(bucket), snapshot.count, sum);
     }
-    Ok(())
-}
-
-/// Labels and value of one series.
-type Sample<'a> = (&'a [(&'static str, String)], u64);
-
-/// Encodes a counter family, appending `_total` to `name`.
-fn counter<'a>(
-    out: &mut DescriptorEncoder<'_>,
-    name: &str,
-    help: &str,
-    mut samples: impl Iterator<Item = Sample<'a>>,
-) -> fmt::Result {
-    let mut family = out.encode_descriptor(name, help, None, MetricType::Counter)?;
-    samples.try_for_each(|(labels, value)| {
-        family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&value, None)
-    })
-}
-
-fn gauge<'a>(
-    out: &mut DescriptorEncoder<'_>,
-    name: &str,
-    help: &str,
-    mut samples: impl Iterator<Item = Sample<'a>>,
-) -> fmt::Result {
-    let mut family = out.encode_descriptor(name, help, None, MetricType::Gauge)?;
-    samples.try_for_each(|(labels, value)| family.encode_family(&labels)?.encode_gauge(&value))
-}
-
-fn labels(volume: &str, program: &str) -> Labels {
-    [("volume", volume.to_owned()), ("program", program.to_owned())]
 }
 
 #[cfg(test)]
