@@ -9,7 +9,7 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
-use tidewater_cli::harness::{Ports, wait_until};
+use tidewater_cli::harness::{Ports, scrape::http_client, wait_until};
 
 const LIMIT: Duration = Duration::from_mins(2);
 
@@ -21,14 +21,13 @@ pub(crate) struct Browser {
 }
 
 fn post(url: &str, body: &Value) -> Result<Value, String> {
-    let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
-    let agent: ureq::Agent = config.timeout_global(Some(LIMIT)).build().into();
-    let request = agent.post(url).content_type("application/json");
-    let reply = if body.is_null() { agent.get(url).call() } else { request.send(body.to_string()) };
-    let mut reply = reply.map_err(|error| error.to_string())?;
-    let text = reply.body_mut().read_to_string().map_err(|error| error.to_string())?;
+    let client = http_client(LIMIT).map_err(|error| error.to_string())?;
+    let request = client.post(url).header("content-type", "application/json");
+    let request = if body.is_null() { client.get(url) } else { request.body(body.to_string()) };
+    let reply = request.send().map_err(|error| format!("{error:?}"))?;
+    let (status, text) = (reply.status(), reply.text().map_err(|error| error.to_string())?);
     let mut document: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
-    if reply.status().is_success() { Ok(document["value"].take()) } else { Err(text) }
+    if status.is_success() { Ok(document["value"].take()) } else { Err(text) }
 }
 
 impl Browser {

@@ -90,7 +90,7 @@ impl HistoryConfig {
                 "history-url must encode /, ? and # in a password as %2F, %3F and %23, and @ in a path as %40",
             );
         }
-        let is_valid = url.parse::<ureq::http::Uri>().is_ok_and(|uri| {
+        let is_valid = url.parse::<http::Uri>().is_ok_and(|uri| {
             matches!(uri.scheme_str(), Some("http" | "https"))
                 && uri.host().is_some_and(|host| !host.is_empty())
                 && !url.contains(['?', '#'])

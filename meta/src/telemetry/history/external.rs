@@ -1,11 +1,21 @@
 //! An external time-series database: its HTTP client, and the meaning of its errors.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    error::Error,
+    io::Read as _,
+    iter,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use percent_encoding::percent_decode_str;
+use reqwest::{
+    blocking::{Client, RequestBuilder},
+    redirect,
+};
+use rustls::{ClientConfig, RootCertStore};
 use serde::de::DeserializeOwned;
-use ureq::{Agent, Body, RequestBuilder, http::Response, tls::TlsConfig, typestate::WithBody};
 
 use super::{
     HistoryBackend, Query, Series, config::split_credentials, influx, prometheus, samples::Sample,
@@ -17,6 +27,7 @@ pub(super) const PREFIX: &str = "tidewater_history_";
 pub(super) const CLUSTER_LABEL: &str = "cluster";
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const REPLY_BYTES_MAX: u64 = 64 << 20;
 const MESSAGE_CHARS_MAX: usize = 200;
 /// Samples per request.
@@ -37,6 +48,12 @@ impl HttpError {
         Self { status, message: prefix + &text }
     }
 
+    /// Reports the innermost cause, because the outer messages omit why a connection failed.
+    fn unanswered(error: impl Error) -> Self {
+        let cause = iter::successors(error.source(), |&cause| cause.source()).last();
+        Self::new(None, &cause.map_or_else(|| error.to_string(), ToString::to_string))
+    }
+
     /// Whether the server refused the samples themselves, so that sending them again cannot succeed.
     pub(super) fn is_final(&self) -> bool {
         // The excepted codes concern the credentials, the server's settings or its load.
@@ -51,56 +68,76 @@ impl HttpError {
     }
 }
 
+/// The process's client. It is created on first use, because creating and dropping a client both block.
+///
+/// It trusts the built-in public authorities, ignores the environment's proxies and follows no redirects.
+fn client() -> Result<&'static Client, HttpError> {
+    static CLIENT: OnceLock<Client> = OnceLock::new();
+    if let Some(client) = CLIENT.get() {
+        return Ok(client);
+    }
+    #[expect(deprecated, reason = "ring is the only provider in the build")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let tls = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(HttpError::unanswered)?
+        .with_root_certificates(RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() })
+        .with_no_client_auth();
+    let client = Client::builder()
+        .tls_backend_preconfigured(tls)
+        .user_agent("tidewater")
+        .pool_idle_timeout(IDLE_TIMEOUT)
+        .redirect(redirect::Policy::none())
+        .no_proxy()
+        .build()
+        .map_err(HttpError::unanswered)?;
+    Ok(CLIENT.get_or_init(|| client))
+}
+
 pub(super) struct Http {
-    agent: Agent,
     /// Has no credentials, so that no error or log line can reveal them.
     url: String,
     authorization: Option<String>,
 }
 
-type Sent = Result<Response<Body>, ureq::Error>;
-
 impl Http {
     fn new(url: &str) -> Self {
-        #[expect(deprecated, reason = "ring is the only provider in the build")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = Agent::config_builder()
-            .tls_config(TlsConfig::builder().unversioned_rustls_crypto_provider(provider).build())
-            .timeout_global(Some(TIMEOUT))
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .proxy(None);
         let (url, credentials) = split_credentials(url.trim_end_matches('/'));
         let authorization = credentials.map(|credentials| {
             let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
             let pair: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
             format!("Basic {}", BASE64_STANDARD.encode(pair))
         });
-        Self { agent: config.build().new_agent(), url, authorization }
+        Self { url, authorization }
     }
 
-    pub(super) fn post(&self, path: &str) -> RequestBuilder<WithBody> {
-        let request = self.agent.post(format!("{}{path}", self.url));
-        match &self.authorization {
+    pub(super) fn post(&self, path: &str) -> Result<RequestBuilder, HttpError> {
+        let request = client()?.post(format!("{}{path}", self.url)).timeout(TIMEOUT);
+        Ok(match &self.authorization {
             Some(value) => request.header("authorization", value),
             None => request,
-        }
+        })
     }
 
-    /// Returns the body of a successful response.
-    pub(super) fn body(sent: Sent) -> Result<Vec<u8>, HttpError> {
-        let failed = |error: ureq::Error| HttpError::new(None, &error.to_string());
-        let mut response = sent.map_err(failed)?;
-        let body = response.body_mut().with_config().limit(REPLY_BYTES_MAX).read_to_vec();
-        let (status, body) = (response.status(), body.map_err(failed)?);
+    /// Sends the request, and returns the body of a successful response.
+    pub(super) fn body(request: RequestBuilder) -> Result<Vec<u8>, HttpError> {
+        let response = request.send().map_err(HttpError::unanswered)?;
+        let (status, mut body) = (response.status(), Vec::new());
+        response.take(REPLY_BYTES_MAX + 1).read_to_end(&mut body).map_err(HttpError::unanswered)?;
+        if body.len() as u64 > REPLY_BYTES_MAX {
+            return Err(HttpError::new(
+                None,
+                &format!("the reply exceeds {REPLY_BYTES_MAX} bytes"),
+            ));
+        }
         if status.is_success() {
             return Ok(body);
         }
         Err(HttpError::new(Some(status.as_u16()), &String::from_utf8_lossy(&body)))
     }
 
-    pub(super) fn json<T: DeserializeOwned>(sent: Sent) -> Result<T, HttpError> {
-        serde_json::from_slice(&Self::body(sent)?)
+    pub(super) fn json<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, HttpError> {
+        serde_json::from_slice(&Self::body(request)?)
             .map_err(|error| HttpError::new(None, &format!("unexpected reply: {error}")))
     }
 }

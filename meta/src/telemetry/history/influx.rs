@@ -35,9 +35,8 @@ pub(super) fn encode(cluster: &str, time_ms: u64, samples: &[Sample]) -> Vec<u8>
 }
 
 pub(super) fn write(http: &Http, database: &str, body: &[u8]) -> Result<(), HttpError> {
-    let send = || {
-        Http::body(http.post("/write").query("db", database).query("precision", "ms").send(body))
-    };
+    let query = [("db", database), ("precision", "ms")];
+    let send = || Http::body(http.post("/write")?.query(&query).body(body.to_vec()));
     match send() {
         Err(HttpError { status: Some(404), .. }) => {
             let name = database.replace('\\', "\\\\").replace('"', "\\\"");
@@ -70,8 +69,8 @@ struct Row {
 }
 
 fn run(http: &Http, database: &str, statement: &str) -> Result<Vec<Row>, HttpError> {
-    let request = http.post("/query").query("db", database).query("epoch", "ms");
-    let reply: Reply = Http::json(request.send_form([("q", statement)]))?;
+    let request = http.post("/query")?.query(&[("db", database), ("epoch", "ms")]);
+    let reply: Reply = Http::json(request.form(&[("q", statement)]))?;
     let result = reply.results.into_iter().next().unwrap_or_default();
     match result.error {
         // The first write creates the database.

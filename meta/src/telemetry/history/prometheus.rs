@@ -56,11 +56,11 @@ pub(super) fn encode(cluster: &str, time_ms: u64, samples: &[Sample]) -> Vec<u8>
 
 pub(super) fn write(http: &Http, body: &[u8]) -> Result<(), HttpError> {
     let request = http
-        .post("/api/v1/write")
+        .post("/api/v1/write")?
         .header("content-type", "application/x-protobuf")
         .header("content-encoding", "snappy")
         .header("x-prometheus-remote-write-version", "0.1.0");
-    Http::body(request.send(body)).map(drop)
+    Http::body(request.body(body.to_vec())).map(drop)
 }
 
 #[derive(Deserialize)]
@@ -98,7 +98,7 @@ pub(super) fn query(http: &Http, cluster: &str, query: &Query) -> Result<Vec<Ser
         ("end", seconds(query.to_ms - 1 + back)),
         ("step", format!("{}ms", query.step_ms)),
     ];
-    let reply: Reply = Http::json(http.post("/api/v1/query_range").send_form(form))?;
+    let reply: Reply = Http::json(http.post("/api/v1/query_range")?.form(&form))?;
     let series = |Row { metric: mut labels, values }| {
         labels.remove(CLUSTER_LABEL);
         let point = |(seconds, value): (f64, String)| {
