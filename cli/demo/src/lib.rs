@@ -18,6 +18,7 @@ mod script;
 pub mod slow_tier;
 mod tiering;
 mod trace;
+mod verifier;
 
 use std::{
     any::Any,

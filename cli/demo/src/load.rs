@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
@@ -15,7 +15,10 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tidewater_base::failure::{Code, Failure};
 use tidewater_launcher::nbd_client::NbdClient;
 
-use super::pattern::{BLOCK_BYTES, fill};
+use super::{
+    pattern::BLOCK_BYTES,
+    verifier::{Block, Tally, Verifier},
+};
 
 /// Connections, one worker each, one request at a time.
 const WORKERS: u64 = 8;
@@ -45,44 +48,26 @@ pub(super) struct Slow {
 /// Statistics and stop flag shared by all workers.
 #[derive(Debug)]
 struct Shared {
-    stop: AtomicBool,
+    verifier: Verifier,
     epoch: Instant,
     /// When each worker began its open operation, milliseconds since `epoch`; or `IDLE`.
     open_since_ms: Vec<AtomicU64>,
-    reads: AtomicU64,
-    writes: AtomicU64,
-    bytes_verified: AtomicU64,
     /// Highest latency since the last call to [`Load::slowest`].
     slowest_us: AtomicU64,
     /// Rarely contended: locked only after a slow operation and for reports.
     slow: Mutex<Vec<Slow>>,
-    /// First I/O error or data mismatch.
-    wrong: Mutex<Option<String>>,
 }
 
 impl Shared {
     fn new() -> Self {
         Self {
-            stop: AtomicBool::new(false),
+            verifier: Verifier::default(),
             epoch: Instant::now(),
             open_since_ms: (0..WORKERS).map(|_| AtomicU64::new(IDLE)).collect(),
-            reads: AtomicU64::new(0),
-            writes: AtomicU64::new(0),
-            bytes_verified: AtomicU64::new(0),
             slowest_us: AtomicU64::new(0),
             slow: Mutex::default(),
-            wrong: Mutex::default(),
         }
     }
-}
-
-/// Snapshot of the workload's counters.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Tally {
-    pub(super) reads: u64,
-    pub(super) writes: u64,
-    pub(super) bytes_verified: u64,
-    pub(super) wrong: Option<String>,
 }
 
 /// A running load.
@@ -111,13 +96,12 @@ impl Load {
         for id in 0..WORKERS {
             let client =
                 NbdClient::connect(server, export, IO_LIMIT).map_err(anyhow::Error::from)?;
+            let block = |slot| Block::unwritten(seed, (slot * WORKERS + id) * stride);
             let worker = Worker {
                 client,
-                seed,
                 id,
-                stride,
                 random: StdRng::seed_from_u64(seed ^ (id << 32)),
-                versions: vec![0; BLOCKS_PER_WORKER as usize],
+                blocks: (0..BLOCKS_PER_WORKER).map(block).collect(),
                 shared: Arc::clone(&shared),
             };
             let named = thread::Builder::new().name(format!("load-{id}"));
@@ -128,13 +112,7 @@ impl Load {
 
     /// Counts so far.
     pub(super) fn tally(&self) -> Tally {
-        let Shared { reads, writes, bytes_verified, wrong, .. } = &*self.shared;
-        Tally {
-            reads: reads.load(Ordering::Relaxed),
-            writes: writes.load(Ordering::Relaxed),
-            bytes_verified: bytes_verified.load(Ordering::Relaxed),
-            wrong: wrong.lock().expect("lock is not poisoned").clone(),
-        }
+        self.shared.verifier.tally()
     }
 
     /// Longest stall after `moment`, among operations in flight then or started within `after`.
@@ -164,36 +142,30 @@ impl Load {
 
     /// Stops the workers; each reads all its blocks once more before it ends.
     pub(super) fn finish(self) -> Tally {
-        self.shared.stop.store(true, Ordering::Relaxed);
-        let Self { shared, workers } = self;
-        for worker in workers {
+        let verifier = &self.shared.verifier;
+        verifier.stop();
+        for worker in self.workers {
             if worker.join().is_err() {
-                note(&shared, || "a worker panicked".to_owned());
+                verifier.fail("a worker panicked".to_owned());
             }
         }
-        Self { shared, workers: Vec::new() }.tally()
+        verifier.tally()
     }
-}
-
-fn note(shared: &Shared, what: impl FnOnce() -> String) {
-    shared.wrong.lock().expect("lock is not poisoned").get_or_insert_with(what);
 }
 
 struct Worker {
     client: NbdClient,
-    seed: u64,
     id: u64,
-    stride: u64,
     random: StdRng,
     /// Version of each block that was acknowledged; only this worker writes it.
-    versions: Vec<u32>,
+    blocks: Vec<Block>,
     shared: Arc<Shared>,
 }
 
 impl Worker {
     fn run(mut self) {
-        while !self.shared.stop.load(Ordering::Relaxed) {
-            let slot = self.random.random_range(0..self.versions.len());
+        while !self.shared.verifier.is_stopping() {
+            let slot = self.random.random_range(0..self.blocks.len());
             let begun = Instant::now();
             self.open(Some(begun));
             let done = if self.random.random_bool(WRITE_RATIO) {
@@ -204,57 +176,35 @@ impl Worker {
             self.open(None);
             self.note_time(begun);
             if let Err(wrong) = done {
-                note(&self.shared, || wrong);
+                self.shared.verifier.fail(wrong);
                 return;
             }
         }
-        for slot in 0..self.versions.len() {
+        for slot in 0..self.blocks.len() {
             // Skip the final verification once another worker has failed.
-            if self.shared.wrong.lock().expect("lock is not poisoned").is_some() {
+            if self.shared.verifier.tally().wrong.is_some() {
                 return;
             }
             if let Err(wrong) = self.read(slot) {
-                note(&self.shared, || format!("final verification: {wrong}"));
+                self.shared.verifier.fail(format!("final verification: {wrong}"));
                 return;
             }
         }
         if let Err(error) = self.client.disconnect() {
-            note(&self.shared, || error.to_string());
+            self.shared.verifier.fail(error.to_string());
         }
-    }
-
-    /// The volume's block behind a worker's slot.
-    fn block(&self, slot: usize) -> u64 {
-        (slot as u64 * WORKERS + self.id) * self.stride
     }
 
     fn write(&mut self, slot: usize) -> Result<(), String> {
-        let (block, version) = (self.block(slot), self.versions[slot] + 1);
-        let mut data = [0; BLOCK_BYTES];
-        fill(&mut data, self.seed, block, version);
-        self.client
-            .write(block * BLOCK_BYTES as u64, &data, false)
-            .map_err(|e| format!("write of block {block}: {e}"))?;
-        self.versions[slot] = version;
-        self.shared.writes.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+        let block = &mut self.blocks[slot];
+        let reply = self.client.write(block.offset(), &block.next_version().content(), false);
+        self.shared.verifier.check_write(block, reply)
     }
 
     fn read(&mut self, slot: usize) -> Result<(), String> {
-        let (block, version) = (self.block(slot), self.versions[slot]);
-        let (mut data, mut want) = ([0; BLOCK_BYTES], [0; BLOCK_BYTES]);
-        self.client
-            .read(block * BLOCK_BYTES as u64, &mut data)
-            .map_err(|e| format!("read of block {block}: {e}"))?;
-        fill(&mut want, self.seed, block, version);
-        if data != want {
-            return Err(format!(
-                "block {block} is not at version {version}, which was acknowledged"
-            ));
-        }
-        self.shared.reads.fetch_add(1, Ordering::Relaxed);
-        self.shared.bytes_verified.fetch_add(BLOCK_BYTES as u64, Ordering::Relaxed);
-        Ok(())
+        let (block, mut data) = (self.blocks[slot], [0; BLOCK_BYTES]);
+        let reply = self.client.read(block.offset(), &mut data).map(|()| &data);
+        self.shared.verifier.check_read(block.offset(), &block.content(), reply)
     }
 
     fn open(&self, since: Option<Instant>) {

@@ -10,7 +10,7 @@ use tidewater_proto::units::ByteSize;
 
 use super::{
     faults::{Fault, RESUME_LIMIT},
-    load::Tally,
+    verifier::Tally,
 };
 
 /// Writes timestamped lines to stdout or stderr.

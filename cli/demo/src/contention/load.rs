@@ -19,7 +19,10 @@ use tidewater_proto::numeric::{Rank, percentile};
 use tokio::{runtime::Runtime, sync::mpsc, task::JoinHandle};
 
 use super::{Program, Spec, VOLUME_BYTES};
-use crate::pattern::{BLOCK_BYTES, fill};
+use crate::{
+    pattern::BLOCK_BYTES,
+    verifier::{Block, Verifier},
+};
 
 const CHUNK: usize = 1 << 20;
 const TABLE_BYTES: usize = VOLUME_BYTES as usize - CHUNK;
@@ -94,17 +97,19 @@ fn p99(mut latencies: Vec<Duration>) -> Option<Duration> {
 
 #[derive(Default)]
 struct Shared {
-    report: Report,
-    stopping: bool,
+    report: Mutex<Report>,
+    verifier: Verifier,
 }
 
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+impl Shared {
+    fn report(&self) -> MutexGuard<'_, Report> {
+        self.report.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// The load of all programs. Dropping it stops the load without the final check.
 pub struct Load {
-    shared: Arc<Mutex<Shared>>,
+    shared: Arc<Shared>,
     clients: Vec<Arc<Client>>,
     tasks: Vec<JoinHandle<()>>,
     step: Duration,
@@ -120,14 +125,7 @@ struct Client {
     table: Bytes,
     mix: Mix,
     seed: u64,
-    shared: Arc<Mutex<Shared>>,
-}
-
-/// The right to have one request in flight. It owns one block of the log.
-struct Slot {
-    block: usize,
-    /// The last acknowledged version of the block.
-    version: u32,
+    shared: Arc<Shared>,
 }
 
 impl Load {
@@ -145,7 +143,7 @@ impl Load {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.context("cannot start the load")?;
         let cluster = tidewater_client::Cluster::builder().endpoints(endpoints).timeout(IO_LIMIT);
-        let (cluster, shared) = (cluster.build()?, Arc::<Mutex<Shared>>::default());
+        let (cluster, shared) = (cluster.build()?, Arc::<Shared>::default());
         let open = async |(index, program): (usize, &Program)| {
             let seed = spec.seed.wrapping_add(index as u64);
             let mut data = vec![0; TABLE_BYTES];
@@ -191,15 +189,17 @@ impl Load {
 
     /// Calls `read` with the results so far.
     pub fn with_report<T>(&self, read: impl FnOnce(&Report) -> T) -> T {
-        read(&lock(&self.shared).report)
+        let (tally, mut report) = (self.shared.verifier.tally(), self.shared.report());
+        (report.bytes_verified, report.wrong) = (tally.bytes_verified, tally.wrong);
+        read(&report)
     }
 
     /// Stops the load and checks every byte that was written.
     pub fn finish(&mut self) -> Report {
-        lock(&self.shared).stopping = true;
+        self.shared.verifier.stop();
         for task in self.tasks.drain(..) {
             if let Err(error) = self.runtime.block_on(task) {
-                lock(&self.shared).report.wrong.get_or_insert(error.to_string());
+                self.shared.verifier.fail(error.to_string());
             }
         }
         self.with_report(Report::clone)
@@ -221,14 +221,16 @@ async fn open_and_fill(
 
 impl Client {
     async fn run(self: Arc<Self>, begun: Instant, step_length: Duration) {
+        // Each request in flight holds a slot, which is one block of the log.
         let (release, mut free) = mpsc::channel(self.mix.slots);
         for block in 0..self.mix.slots {
-            release.try_send(Slot { block, version: 0 }).expect("the channel has room for all");
+            let slot = Block::unwritten(self.seed, (TABLE_BYTES / BLOCK_BYTES + block) as u64);
+            release.try_send(slot).expect("the channel has room for all");
         }
         let (mut random, mut due) = (StdRng::seed_from_u64(!self.seed), Duration::ZERO);
         for number in 0_u64.. {
             tokio::time::sleep_until((begun + due).into()).await;
-            if lock(&self.shared).stopping {
+            if self.shared.verifier.is_stopping() {
                 break;
             }
             let step = (due.as_nanos() / step_length.as_nanos()) as usize;
@@ -241,11 +243,11 @@ impl Client {
                 let issued = Instant::now();
                 let result = match number % (2 * every) {
                     turn if turn % every == 0 => client.write_log(&mut slot).await,
-                    turn if turn == every / 2 => client.read_log(&slot).await,
-                    _ => client.check(at, &client.table[at..at + READ_BYTES]).await,
+                    turn if turn == every / 2 => client.check(slot.offset(), &slot.content()).await,
+                    _ => client.check(at as u64, &client.table[at..at + READ_BYTES]).await,
                 };
                 let timing = Timing { program: client.index, step, latency: issued.elapsed() };
-                lock(&client.shared).report.timings.push(timing);
+                client.shared.report().timings.push(timing);
                 client.note(result);
                 release.send(slot).await.ok();
             });
@@ -254,12 +256,12 @@ impl Client {
         self.note(self.check_all(free).await);
     }
 
-    async fn check_all(&self, mut free: mpsc::Receiver<Slot>) -> Result<(), String> {
+    async fn check_all(&self, mut free: mpsc::Receiver<Block>) -> Result<(), String> {
         while let Some(slot) = free.recv().await {
-            self.read_log(&slot).await?;
+            self.check(slot.offset(), &slot.content()).await?;
         }
         for (number, expected) in self.table.chunks(CHUNK).enumerate() {
-            self.check(number * CHUNK, expected).await?;
+            self.check((number * CHUNK) as u64, expected).await?;
         }
         Ok(())
     }
@@ -267,37 +269,18 @@ impl Client {
     fn note(&self, result: Result<(), String>) {
         if let Err(wrong) = result {
             let wrong = format!("volume {}: {wrong}", self.program.name);
-            lock(&self.shared).report.wrong.get_or_insert(wrong);
+            self.shared.verifier.fail(wrong);
         }
     }
 
-    /// The offset and content of one version of a log block.
-    fn log_block(&self, block: usize, version: u32) -> (usize, Vec<u8>) {
-        let mut data = vec![0; BLOCK_BYTES];
-        fill(&mut data, self.seed, block as u64, version);
-        (TABLE_BYTES + block * BLOCK_BYTES, data)
+    async fn write_log(&self, block: &mut Block) -> Result<(), String> {
+        let reply = self.volume.write_at(block.offset(), block.next_version().content()).await;
+        self.shared.verifier.check_write(block, reply)
     }
 
-    async fn write_log(&self, slot: &mut Slot) -> Result<(), String> {
-        let (at, data) = self.log_block(slot.block, slot.version + 1);
-        let written = self.volume.write_at(at as u64, data).await;
-        written.map_err(|error| format!("write at offset {at}: {error}"))?;
-        slot.version += 1;
-        Ok(())
-    }
-
-    async fn read_log(&self, slot: &Slot) -> Result<(), String> {
-        let (at, expected) = self.log_block(slot.block, slot.version);
-        self.check(at, &expected).await
-    }
-
-    async fn check(&self, at: usize, expected: &[u8]) -> Result<(), String> {
-        let read = self.volume.read_at(at as u64, expected.len() as u32).await;
-        if read.map_err(|error| format!("read at offset {at}: {error}"))? != expected {
-            return Err(format!("the data at offset {at} differs from what was acknowledged"));
-        }
-        lock(&self.shared).report.bytes_verified += expected.len() as u64;
-        Ok(())
+    async fn check(&self, offset: u64, expected: &[u8]) -> Result<(), String> {
+        let reply = self.volume.read_at(offset, expected.len() as u32).await;
+        self.shared.verifier.check_read(offset, expected, reply)
     }
 }
 
