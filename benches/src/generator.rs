@@ -115,6 +115,15 @@ impl Generator {
     }
 }
 
+/// Writes the first `span_bytes` of a volume in order, so that reads find data.
+pub(crate) async fn prefill(volume: &Volume, span_bytes: u64) -> anyhow::Result<()> {
+    const MIB: usize = 1 << 20;
+    for offset in (0..span_bytes).step_by(MIB) {
+        volume.write_at(offset, vec![1; MIB]).await?;
+    }
+    Ok(())
+}
+
 pub(crate) fn histogram() -> Histogram<u64> {
     Histogram::new_with_max(LATENCY_US_MAX, LATENCY_DIGITS).expect("constants are valid")
 }

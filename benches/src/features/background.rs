@@ -6,12 +6,12 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tidewater_client::{Open, Volume};
 use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec};
 use tidewater_proto::rpc;
 
 use crate::{
-    generator::{Generator, Mix},
+    generator::{Generator, Mix, prefill},
     scrape,
     table::{self, RESULTS, print_row},
 };
@@ -81,9 +81,7 @@ fn fill(cluster: &mut Cluster) -> anyhow::Result<Volume> {
     cluster.create_volume("v", VOLUME_BYTES + MIB, 1, rpc::Durability::Sync)?;
     let volume = cluster.block_on(async {
         let volume = cluster.control().volume("v").open(Open::exclusive()).await?;
-        for offset in (0..VOLUME_BYTES).step_by(MIB as usize) {
-            volume.write_at(offset, vec![1; MIB as usize]).await?;
-        }
+        prefill(&volume, VOLUME_BYTES).await?;
         anyhow::Ok(volume)
     })?;
     cluster.destage()?;

@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, fs, num::NonZeroUsize, time::Duration};
 
 use anyhow::Context as _;
-use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_client::Open;
 use tidewater_launcher::{Cluster, ClusterSpec, ExportSpec};
 use tidewater_proto::rpc::Durability;
 
 use crate::{
     fio::Device,
-    generator::iops,
+    generator::{iops, prefill},
     library::MIXES,
     number::median,
     table::{
@@ -57,9 +57,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let open = |options| cluster.control().volume(LIBRARY_VOLUME).open(options);
     cluster.block_on(async {
         let volume = open(Open::exclusive()).await?;
-        for offset in (0..SPAN_BYTES).step_by(1 << 20) {
-            volume.write_at(offset, vec![1; 1 << 20]).await?;
-        }
+        prefill(&volume, SPAN_BYTES).await?;
         anyhow::Ok(volume.close().await?)
     })?;
 

@@ -13,7 +13,7 @@ use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec};
 use tidewater_proto::rpc::{self, LimitSetting};
 
 use crate::{
-    generator::{Generator, Mix, histogram, iops, saturate},
+    generator::{Generator, Mix, histogram, iops, prefill, saturate},
     number::median,
     table::{
         self,
@@ -144,9 +144,7 @@ impl Side {
             let volume = side.cluster.block_on(async {
                 let open = Open::exclusive().io_timeout(LIMIT);
                 let volume = side.cluster.control().volume(name).open(open).await?;
-                for offset in (0..VOLUME_BYTES).step_by(MIB as usize) {
-                    volume.write_at(offset, vec![1; MIB as usize]).await?;
-                }
+                prefill(&volume, VOLUME_BYTES).await?;
                 anyhow::Ok(volume)
             })?;
             side.volumes.push(volume);

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tidewater_client::{Open, Volume};
 use tidewater_launcher::{Cluster, ClusterSpec};
 use tidewater_proto::rpc::{self, LimitSetting};
 
 use crate::{
-    generator::{Mix, iops},
+    generator::{Mix, iops, prefill},
     table::{
         self,
         Column::{Left, Right},
@@ -86,9 +86,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     cluster.create_volume("v", VOLUME_BYTES, 3, rpc::Durability::Sync)?;
     let open = || cluster.block_on(cluster.control().volume("v").open(Open::shared()));
     let volumes = [open()?, open()?];
-    for offset in (0..VOLUME_BYTES).step_by(MIB as usize) {
-        cluster.block_on(volumes[0].write_at(offset, vec![1; MIB as usize]))?;
-    }
+    cluster.block_on(prefill(&volumes[0], VOLUME_BYTES))?;
 
     let columns =
         [Left("load"), Right("limit"), Right("measured"), Right("error"), Right("target")];

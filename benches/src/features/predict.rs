@@ -3,8 +3,8 @@
 
 use std::{hint::black_box, thread, time::Duration};
 
-use tidewater_demo::contention::{self, Program, SLO, SLOW_IOPS, Spec};
 use anyhow::Context;
+use tidewater_demo::contention::{self, Program, SLO, SLOW_IOPS, Spec};
 use tidewater_meta::predict::{
     forecast::{Config, Engine},
     planner::Demand,

@@ -2,18 +2,17 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tidewater_client::{BlockDeviceExt as _, Open, Volume};
+use tidewater_client::{Open, Volume};
 use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Rule};
 use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir};
 use tidewater_proto::rpc::{self, Tier};
 
 use crate::{
-    generator::{Mix, saturate},
+    generator::{Mix, prefill, saturate},
     table::{self, RESULTS, print_row},
 };
 
 const SERVERS: usize = 3;
-const MIB: usize = 1 << 20;
 const VOLUME_BYTES: u64 = 96 << 20;
 
 #[derive(clap::Args)]
@@ -51,9 +50,7 @@ impl Scene {
         let id = cluster.create_volume("v", VOLUME_BYTES, 3, rpc::Durability::Sync)?.id;
         let volume = cluster.block_on(async {
             let volume = cluster.control().volume("v").open(Open::exclusive()).await?;
-            for offset in (0..VOLUME_BYTES).step_by(MIB) {
-                volume.write_at(offset, vec![1; MIB]).await?;
-            }
+            prefill(&volume, VOLUME_BYTES).await?;
             anyhow::Ok(volume)
         })?;
         cluster.destage()?;

@@ -2,12 +2,12 @@
 
 use std::{fs, thread, time::Duration};
 
-use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_client::Open;
 use tidewater_launcher::{Cluster, ClusterSpec, Daemon};
 use tidewater_proto::rpc;
 
 use crate::{
-    generator::{Mix, iops},
+    generator::{Mix, iops, prefill},
     table::{
         self,
         Column::{Left, Right},
@@ -39,9 +39,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     cluster.create_volume("v", VOLUME_BYTES, 3, rpc::Durability::Sync)?;
     let open = Open::exclusive().program("bench", "1");
     let volume = cluster.block_on(cluster.control().volume("v").open(open))?;
-    for offset in (0..VOLUME_BYTES).step_by(MIB as usize) {
-        cluster.block_on(volume.write_at(offset, vec![1; MIB as usize]))?;
-    }
+    cluster.block_on(prefill(&volume, VOLUME_BYTES))?;
     let path = cluster.directory().join("meta-1.toml");
     let config = fs::read_to_string(&path)?;
 

@@ -9,13 +9,14 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use tidewater_client::{
-    BlockDeviceExt as _, Open,
+    Open,
     tls::{self, Credentials, Mode},
 };
 use tidewater_launcher::{Cluster, ClusterSpec, Daemon, Host, ScratchDir, binary};
 use tidewater_proto::rpc::Durability;
 
 use crate::{
+    generator::prefill,
     library::{MIXES, Mix, Place, measure},
     number::median,
     table::{
@@ -116,9 +117,7 @@ impl Side {
         cluster.create_volume(VOLUME, SPAN_BYTES, 3, Durability::Sync)?;
         cluster.block_on(async {
             let volume = cluster.control().volume(VOLUME).open(Open::exclusive()).await?;
-            for offset in (0..SPAN_BYTES).step_by(MIB as usize) {
-                volume.write_at(offset, vec![1; MIB as usize]).await?;
-            }
+            prefill(&volume, SPAN_BYTES).await?;
             anyhow::Ok(volume.close().await?)
         })?;
         Ok(Self { cluster, program })
