@@ -27,7 +27,7 @@ help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; about 5 minutes"
 	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; about 5 minutes"
 	echo "make test-system  the other cluster tests and the long searches; about 20 minutes, best as root"
-	echo "make lint    formatting, clippy, licences and advisories"
+	echo "make lint    formatting, clippy, unused dependencies, licences and advisories"
 	echo "make build   release build"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
 	echo "make deb     build a Debian package with systemd units"
@@ -48,7 +48,7 @@ deps-test:
 	scripts/deps.sh build test package browser nextest
 
 deps-lint:
-	scripts/deps.sh build lint deny helm ruff
+	scripts/deps.sh build lint deny machete helm ruff
 
 build: deps-build
 	$(rocksdb)
@@ -107,6 +107,12 @@ lint: deps-lint
 	scripts/lint-kubernetes.sh
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
+	if cargo machete --version >/dev/null 2>&1; then
+	  cargo machete --with-metadata
+	else
+	  echo "cargo-machete is not installed: unused dependencies are not checked" \
+	    "(cargo install --locked cargo-machete)"
+	fi
 	if cargo deny --version >/dev/null 2>&1; then
 	  cargo deny --workspace check licenses bans sources
 	  if cargo deny fetch db; then

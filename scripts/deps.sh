@@ -6,10 +6,11 @@
 #   scripts/deps.sh ceph         Ceph, which only the benchmark runs
 #   scripts/deps.sh nextest      cargo-nextest, which runs the tests
 #   scripts/deps.sh deny         cargo-deny, which checks licences and advisories
+#   scripts/deps.sh machete      cargo-machete, which finds unused dependencies
 #
 # Debian packages are installed as root or with a sudo that asks nothing; otherwise the line to run is
 # printed. A missing test tool is an error only with TIDEWATER_REQUIRE_TOOLS=1: elsewhere its tests are
-# skipped. cargo-nextest and cargo-deny come from conda-forge or are compiled; where they cannot be had, as without a
+# skipped. The cargo tools come from conda-forge or are compiled; where they cannot be had, as without a
 # network, `make test` stops, and `make lint` leaves those checks out.
 set -euo pipefail
 
@@ -109,7 +110,7 @@ missing=()
 required=no
 for set in "$@"; do
   case $set in
-    nextest | deny)
+    nextest | deny | machete)
       cargo_tool "$set" || true
       continue
       ;;
