@@ -21,7 +21,6 @@ pub mod scrape;
 mod spec;
 pub mod up;
 
-pub use tidewater_client::nbd::client as nbd_client;
 pub use cluster::{Cluster, SERVER_TLS_VARIABLE, ServerRun};
 pub use companion::{Companion, isolate_mounts};
 pub use deadline::{is_interrupted, stop_at_signal, wait_until};
@@ -32,3 +31,4 @@ pub(crate) use process::Process;
 pub use process::binary;
 pub use spec::{ClusterSpec, Daemon, DeviceSpec, ExportMode, ExportSpec, Host, Relay};
 pub use tidewater_base::process::{PARENT_VARIABLE, follow_parent};
+pub use tidewater_client::nbd::client as nbd_client;

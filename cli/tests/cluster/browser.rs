@@ -9,7 +9,7 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
-use tidewater_cli::harness::{Ports, scrape::http_client, wait_until};
+use tidewater_launcher::{Ports, scrape::http_client, wait_until};
 
 const LIMIT: Duration = Duration::from_mins(2);
 
