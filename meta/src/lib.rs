@@ -13,8 +13,14 @@
 //! | `node` | start-up ([`MetaNode`], [`run`]), configuration, the leader loop and metrics | yes |
 //! | [`sim`] | the pure modules behind one interface, for simulators | no |
 
+mod config;
+mod consensus;
+mod diagnosis;
+mod environment;
 mod health;
+mod leader;
 mod node;
+mod predictor;
 mod raft;
 mod schedule;
 mod service;
@@ -30,13 +36,9 @@ pub mod predict {
     pub use tidewater_predict::{affinity, forecast, planner, replay};
 }
 
-pub use node::{
-    MetaError, MetaNode,
-    config::{ConfigError, MetaConfig},
-    metrics::MetaMetrics,
-    predictor::isolation::recovers_from_panic,
-    run,
-};
+pub use config::{ConfigError, MetaConfig};
+pub use node::{MetaError, MetaNode, metrics::MetaMetrics, run};
+pub use predictor::isolation::recovers_from_panic;
 pub use raft::{
     image::{CopyLeft, ImageError, Remains, VolumeLeft, write_image},
     restore::{RestoreError, Restored, restore},

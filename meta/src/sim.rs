@@ -16,16 +16,15 @@ use tidewater_proto::{
     record::{Durability, SegmentRecord, ServerAddress, SetChange},
 };
 
-pub use self::migration::MigrationStatus;
 use crate::{
+    config::defaults,
     health::{
         detector::{Detector, Heartbeat, Millis},
-        fleet,
         latencies::Sample,
         slowness::Limits,
     },
-    node::{config::defaults, predictor::inline::InlinePredictor},
-    schedule::{Planner, Timeouts, plan::plan, snapshot::Cuts},
+    predictor::inline::InlinePredictor,
+    schedule::{Planner, Timeouts, fleet, plan::plan, snapshot::Cuts},
     state::{
         State,
         apply::{apply, segments::is_news},
@@ -37,6 +36,8 @@ use crate::{
         rows::{AttachMode, AttachState, Device, Holder, Liveness, Tier, Topology},
     },
 };
+
+pub use self::migration::MigrationStatus;
 
 /// Planner timeouts in milliseconds, as in [`MetaConfig`](crate::MetaConfig).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,10 +10,7 @@ use std::{
 use tidewater_proto::ids::ServerId;
 
 use super::{Node, metrics::MetaMetrics};
-use crate::{
-    health::{detector::Liveness, fleet},
-    state::rows::EventRow,
-};
+use crate::{health::detector::Liveness, schedule::fleet, state::rows::EventRow};
 
 const TICK: Duration = Duration::from_secs(1);
 /// Ticks between two lines about segment health.

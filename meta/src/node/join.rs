@@ -6,8 +6,9 @@ use futures::{Stream, StreamExt as _, future::ready};
 use tidewater_proto::tls::{Credentials, join};
 use tokio::{net::TcpStream, sync::Semaphore, time::timeout};
 
-use super::{Node, group::Group as _};
+use super::Node;
 use crate::{
+    consensus::group::Group as _,
     service,
     state::{command::Command, join::Op},
 };

@@ -2,29 +2,11 @@
 
 mod accept;
 mod change_log;
-pub(crate) mod config;
-pub(crate) mod environment;
-mod erasure;
-pub(crate) mod failover;
-pub(crate) mod feed;
 mod file_reserve;
-pub(crate) mod group;
-pub(crate) mod health;
-mod holders;
-pub(crate) mod jobs;
 mod join;
-mod leader;
-pub(crate) mod live;
 mod membership;
 pub(crate) mod metrics;
-mod placement;
-pub(crate) mod predictor;
 mod revocations;
-mod schedules;
-pub(crate) mod snapshot;
-mod space;
-pub(crate) mod survey;
-pub(crate) mod tiering;
 mod watchdog;
 
 use std::{
@@ -44,13 +26,10 @@ use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Server;
 
-use self::{
+use self::metrics::MetaMetrics;
+use crate::{
     config::{ConfigError, MetaConfig},
     environment::{Environment, System},
-    live::Live,
-    metrics::MetaMetrics,
-};
-use crate::{
     health::{
         detector::{Detector, Heartbeat, Millis},
         holders::Holders,
@@ -60,9 +39,11 @@ use crate::{
         processes::Processes,
         warnings::{self, Warnings},
     },
+    leader::absence::AbsenceLeases,
     raft::{
         Raft, acknowledged, backup,
         disk::DiskMonitor,
+        live::Live,
         log::LogStore,
         machine::Machine,
         network::{Factory, MESSAGE_BYTES_MAX},
@@ -71,7 +52,7 @@ use crate::{
         service::RaftService,
         store::{Store, StoreError},
     },
-    service::{self, MetaService, absence::AbsenceLeases, access::Authorized},
+    service::{self, MetaService, access::Authorized},
     telemetry::{self, TelemetryConfig},
 };
 

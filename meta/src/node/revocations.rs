@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use tidewater_proto::tls::{self, Credentials};
 
-use super::{Node, live::Live};
+use super::Node;
+use crate::raft::live::Live;
 
 /// Adopts the lists in the applied state unless their hash is `known`, and returns their hash.
 pub(super) fn adopt(credentials: &Credentials, live: &Live, known: u64) -> u64 {

@@ -10,10 +10,13 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tidewater_proto::rpc;
 use tokio::time::{sleep, timeout};
 
-use super::{Node, health::peers};
-use crate::raft::{
-    disk::{TICK, Withdrawal},
-    store::Store,
+use super::Node;
+use crate::{
+    leader::health::peers,
+    raft::{
+        disk::{TICK, Withdrawal},
+        store::Store,
+    },
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);

@@ -23,7 +23,7 @@ use super::{
     store::{Store, StoreError, StoredRow, read_checkpoint},
 };
 use crate::{
-    node::{
+    raft::{
         feed::Feed,
         live::{Live, View},
     },

@@ -3,7 +3,9 @@
 pub(crate) mod acknowledged;
 pub(crate) mod backup;
 pub(crate) mod disk;
+pub(crate) mod feed;
 pub(crate) mod image;
+pub(crate) mod live;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod network;

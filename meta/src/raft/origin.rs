@@ -11,7 +11,7 @@ use tonic::{Status, metadata::MetadataMap};
 
 use super::{Entry, log::LogReader, store::StoreError};
 use crate::{
-    node::live::Live,
+    raft::live::Live,
     state::command::{Command, InitCluster},
 };
 
@@ -120,7 +120,7 @@ impl Origin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::live::View;
+    use crate::raft::live::View;
 
     #[test]
     fn a_node_that_knows_no_cluster_votes_only_while_one_is_created() {

@@ -14,10 +14,8 @@ use super::{
     store::{Store, StoreError, read_checkpoint},
 };
 use crate::{
-    node::{
-        config::{ConfigError, MetaConfig},
-        environment::{Environment as _, System},
-    },
+    config::{ConfigError, MetaConfig},
+    environment::{Environment as _, System},
     state::{
         State,
         apply::restore::{begin, beyond},

@@ -8,15 +8,16 @@
 mod balance;
 pub(crate) mod erasure;
 pub(crate) mod failover;
+pub(crate) mod fleet;
 pub(crate) mod jobs;
 pub(crate) mod migration;
+mod partition;
 pub(crate) mod placement;
 pub(crate) mod plan;
 pub(crate) mod rebalance;
 pub(crate) mod repair;
 mod reroute;
 pub(crate) mod retention;
-pub(crate) mod size;
 pub(crate) mod snapshot;
 pub(crate) mod steering;
 #[cfg(test)]

@@ -11,7 +11,7 @@ use tidewater_proto::{ids::ServerId, units::counted};
 
 use crate::{
     health::headroom::Heat,
-    state::{State, index::ReplicaCount, rows::Topology},
+    state::{State, domains::has_several_hosts, index::ReplicaCount, rows::Topology},
 };
 
 /// Minimum free space needed to start a replica.
@@ -112,16 +112,10 @@ pub(crate) struct Needs {
 }
 
 impl Needs {
-    /// The requirements in this cluster. When counting hosts, dead servers are included; draining and
-    /// unlabelled ones are not.
+    /// The requirements in this cluster.
     pub(crate) fn of(state: &State) -> Self {
         let segment_bytes = state.cluster().map_or(0, |cluster| cluster.segment_bytes);
-        let staying = state.servers.iter().filter(|(_, row)| !row.draining);
-        let hosts = staying.map(|(_, row)| &row.topology.host);
-        let mut hosts = hosts.filter(|host| !host.is_empty());
-        let first = hosts.next();
-        let own_host = hosts.any(|host| Some(host) != first);
-        Self { bytes: segment_bytes.min(COPY_BYTES_MIN), own_host }
+        Self { bytes: segment_bytes.min(COPY_BYTES_MIN), own_host: has_several_hosts(state) }
     }
 
     /// The requirements for a replica that already holds `bytes`.

@@ -4,12 +4,9 @@
 use std::ops::DerefMut;
 
 use crate::{
-    health::{
-        detector::{Detector, Millis},
-        fleet,
-    },
-    schedule::{Planner, Timeouts, World, size::Sizes},
-    state::{State, apply::batch, command::Command},
+    health::detector::{Detector, Millis},
+    schedule::{Planner, Timeouts, World, fleet},
+    state::{State, apply::batch, command::Command, size::Sizes},
 };
 
 /// Returns the commands to propose now. Releases the detector before planning, so that heartbeats are not

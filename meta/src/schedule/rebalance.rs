@@ -18,19 +18,19 @@ use tidewater_proto::{
 use super::{
     migration::request::{Destination, Request, usable_bytes},
     placement::{Candidate, Needs, pick_one},
-    size::{self, Sizes},
 };
 use crate::{
     health::{
         detector::{Detector, Millis},
-        fleet,
         headroom::{Headroom, Part, Transfer},
         space::{CLUSTER_HORIZON, Scope, SpaceMap, Usage},
     },
+    schedule::fleet,
     state::{
         State,
         migration::{Reason, Spec, placement_of},
         rows::{ServerRow, Topology},
+        size::{self, Sizes},
     },
 };
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{ids::ServerId, record::SegmentRecord};
 
-use super::{placement::Candidate, size::Sizes};
+use super::placement::Candidate;
 use crate::{
     health::{
         clients::Links,
@@ -14,7 +14,7 @@ use crate::{
         restarts::Restarts,
         slowness::{Edge, Limits},
     },
-    state::{State, rows::ServerRow},
+    state::{State, rows::ServerRow, size::Sizes},
 };
 
 /// Timeouts and thresholds used by the planner.

@@ -9,14 +9,15 @@ use tidewater_proto::{
 };
 
 use super::{
-    failure::Failure,
     holders::{self, Predecessors},
     snapshot::describe_contents,
     wire,
 };
 use crate::{
+    consensus::failure::Failure,
     health::succession::Claim,
-    node::{Node, live::View},
+    node::Node,
+    raft::live::View,
     state::{
         State,
         apply::attachments::is_fenced,

@@ -5,8 +5,9 @@ use tidewater_proto::{
     rpc::{self, backups_server},
 };
 
-use super::{failure::Failure, unary_service};
+use super::unary_service;
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     state::{backup::Op, command::Command},
 };

@@ -1,6 +1,9 @@
 //! Handlers for cluster initialisation, status, Raft membership and events.
 
-use std::{collections::BTreeMap, collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use openraft::{
     BasicNode, ChangeMembers, Instant as _, RaftMetrics,
@@ -16,8 +19,9 @@ use tidewater_proto::{
 };
 use tokio::time::Instant;
 
-use super::{failure::Failure, upgrade};
+use super::upgrade;
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     raft::TypeConfig,
     state::{

@@ -6,12 +6,14 @@ use tidewater_proto::{
     rpc::{self, erasure_server},
 };
 
-use super::{failure::Failure, unary_service};
+use super::unary_service;
 use crate::{
-    health::fleet,
-    node::{Node, jobs::Admission},
+    consensus::failure::Failure,
+    leader::jobs::Admission,
+    node::Node,
     schedule::{
         erasure::{placement::Pool, reports, status},
+        fleet,
         jobs::JobId,
     },
     state::{command::Command, erasure::Op, job, outcome::Rejected, rows::VolumeRow},

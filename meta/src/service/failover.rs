@@ -8,9 +8,11 @@ use tidewater_proto::{
     rpc::{self, ProgramAction, ProgramPhase, failovers_server},
 };
 
-use super::{failure::Failure, unary_service, wire};
+use super::{unary_service, wire};
 use crate::{
-    node::{Node, live::View},
+    consensus::failure::Failure,
+    node::Node,
+    raft::live::View,
     schedule::failover::{Decision, Report},
     state::{
         State,

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use tidewater_proto::{ids::SessionId, rpc};
 
-use super::{failure::Failure, wire};
+use super::wire;
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     state::{
         State,

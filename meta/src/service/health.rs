@@ -7,13 +7,12 @@ use tidewater_proto::{
     rpc::{self, health_server},
 };
 
-use super::{failure::Failure, unary_service};
+use super::unary_service;
 use crate::{
+    consensus::failure::Failure,
     health::backups,
-    node::{
-        Node,
-        health::{VOLUME_BATCH, peers, review},
-    },
+    leader::health::{VOLUME_BATCH, peers, review},
+    node::Node,
     state::outcome::Rejected,
     telemetry,
 };

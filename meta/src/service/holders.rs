@@ -10,16 +10,16 @@ use tidewater_proto::{
 
 use super::{
     attachments,
-    failure::Failure,
     handover::{announce_handover, claim_lock, watch_handover, withdraw_handover, yield_lock},
     snapshot, unary_service, wire,
 };
 use crate::{
+    consensus::{failure::Failure, group::Group as _},
     health::{
         detector::Millis,
         succession::{Claim, Fate},
     },
-    node::{Node, group::Group as _},
+    node::Node,
     state::{
         State,
         apply::{attachments::conflict, snapshot::ancestor_attachment},
@@ -61,7 +61,7 @@ async fn send_heartbeats(
     let ended = hear(node, term, request.cluster.clone(), &request.sessions)?;
     record_reports(node, term, &request);
     let rpc::SessionHeartbeats { mut sessions, mut usage, mut lost_writes, .. } = request;
-    crate::node::health::resources::hear_client(node, &sessions, request.resources);
+    crate::leader::health::resources::hear_client(node, &sessions, request.resources);
     // The access rule covers only `sessions`.
     sessions.sort_unstable();
     usage.retain(|usage| sessions.binary_search(&usage.session).is_ok());

@@ -8,13 +8,14 @@ use tidewater_proto::{
     rpc::{self, jobs_server},
 };
 
-use super::{access, failure::Failure, run_to_completion, unary_service, volumes};
+use super::{access, run_to_completion, unary_service, volumes};
 use crate::{
-    node::{
-        Node,
+    consensus::failure::Failure,
+    leader::{
         jobs::{self, Admission},
         snapshot,
     },
+    node::Node,
     schedule::jobs::{Job, JobId, space::Demand},
     state::{
         State,

@@ -11,8 +11,9 @@ use tidewater_proto::{
 };
 use tonic::Status;
 
-use super::{cluster, failure::Failure, run_to_completion, unary_service, upgrade};
+use super::{cluster, run_to_completion, unary_service, upgrade};
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     state::{
         command::Command,

@@ -2,8 +2,9 @@
 
 use tidewater_proto::rpc::{self, limits_server};
 
-use super::{failure::Failure, unary_service, volumes};
+use super::{unary_service, volumes};
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     state::{
         command::Command,

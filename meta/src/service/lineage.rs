@@ -7,8 +7,8 @@ use tidewater_proto::{
     lineage::{DUPLICATE, REFUSAL},
 };
 
-use super::failure::Failure;
 use crate::{
+    consensus::failure::Failure,
     health::{
         detector::Millis,
         lineage::{Inquiry, Verdict},

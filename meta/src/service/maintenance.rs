@@ -11,8 +11,8 @@ use tidewater_proto::rpc::{
 };
 use tonic::{Request, Status};
 
-use super::{Answer, answer, cluster::check_address, failure::Failure};
-use crate::{node::Node, raft::backup, state::outcome::Rejected};
+use super::{Answer, answer, cluster::check_address};
+use crate::{consensus::failure::Failure, node::Node, raft::backup, state::outcome::Rejected};
 
 const PART_BYTES: usize = 1 << 20;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);

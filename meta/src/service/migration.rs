@@ -8,13 +8,12 @@ use tidewater_proto::{
     tiering::TIERS,
 };
 
-use super::{failure::Failure, unary_service};
+use super::unary_service;
 use crate::{
-    node::{Node, jobs::Admission},
-    schedule::{
-        migration::request::{self, Destination, Request},
-        size,
-    },
+    consensus::failure::Failure,
+    leader::jobs::Admission,
+    node::Node,
+    schedule::migration::request::{self, Destination, Request},
     state::{
         State,
         apply::migration::{find, prepare},
@@ -22,6 +21,7 @@ use crate::{
         migration::{Home, Intent, MigrationRow, Op, Phase, Reason, Spec, Start},
         outcome::{Applied, Rejected},
         rows::Tier,
+        size,
     },
 };
 

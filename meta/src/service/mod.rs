@@ -1,15 +1,12 @@
 //! The `Meta` gRPC service. Handlers are grouped into modules by resource.
 
-pub(crate) mod absence;
 pub(crate) mod access;
 mod attachments;
 mod backups;
 mod cluster;
-mod consensus;
 mod console;
 mod erasure;
 mod failover;
-pub(crate) mod failure;
 mod handover;
 mod health;
 mod holders;
@@ -34,7 +31,6 @@ mod sizes;
 mod snapshot;
 mod space;
 mod telemetry;
-mod text;
 mod tiering;
 mod upgrade;
 mod volumes;
@@ -47,8 +43,7 @@ use std::sync::Arc;
 use tidewater_proto::rpc::{self, meta_server::Meta};
 use tonic::{Request, Response, Status, service::Routes};
 
-use self::failure::Failure;
-use crate::node::Node;
+use crate::{consensus::failure::Failure, node::Node};
 
 /// The service of one node.
 pub(crate) struct MetaService {

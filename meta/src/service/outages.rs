@@ -7,16 +7,13 @@ use tidewater_proto::{
     rpc::{self, outages_server},
 };
 
-use super::{cluster, failure::Failure, health::blocking, unary_service};
+use super::{cluster, health::blocking, unary_service};
 use crate::{
-    health::{
-        detector::Liveness,
-        outage::{Voter, quorum_obstacle, segment_obstacle},
-    },
-    node::{
-        Node,
-        health::{BATCH, peers, raised},
-    },
+    consensus::failure::Failure,
+    diagnosis::outage::{Voter, quorum_obstacle, segment_obstacle},
+    health::detector::Liveness,
+    leader::health::{BATCH, peers, raised},
+    node::Node,
 };
 
 unary_service! {

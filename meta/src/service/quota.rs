@@ -4,8 +4,9 @@ use std::ops::RangeInclusive;
 
 use tidewater_proto::rpc::{self, quotas_server};
 
-use super::{failure::Failure, unary_service};
+use super::unary_service;
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     state::{
         command::Command,

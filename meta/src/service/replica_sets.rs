@@ -6,10 +6,11 @@ use tidewater_proto::{
     rpc::{self, change_set_request::Change, replica_sets_server},
 };
 
-use super::{failure::Failure, segments::record, unary_service};
+use super::{segments::record, unary_service};
 use crate::{
-    health::fleet,
+    consensus::failure::Failure,
     node::Node,
+    schedule::fleet,
     state::{
         apply::batch::BATCH_MAX,
         command::{ChangeSet, Command},

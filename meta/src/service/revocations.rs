@@ -15,8 +15,9 @@ use tidewater_proto::{
 };
 use tokio::{net::TcpStream, time::timeout};
 
-use super::{access, failure::Failure, unary_service};
+use super::{access, unary_service};
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     state::{
         command::Command,

@@ -3,8 +3,8 @@
 use tidewater_proto::rpc::{self, security_server};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{access, failure::Failure, unary_service};
-use crate::node::Node;
+use super::{access, unary_service};
+use crate::{consensus::failure::Failure, node::Node};
 
 unary_service! {
     security_server::Security, security_server::SecurityServer<Service>;

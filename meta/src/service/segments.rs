@@ -9,10 +9,13 @@ use tidewater_proto::{
 };
 use tokio::time::timeout;
 
-use super::{failure::Failure, wire};
+use super::wire;
 use crate::{
-    health::{detector::Liveness, fleet},
-    node::{Node, live::View},
+    consensus::failure::Failure,
+    health::detector::Liveness,
+    node::Node,
+    raft::live::View,
+    schedule::fleet,
     state::{
         apply::segments::is_news,
         command::{Active, ChangeSet, Command, CreateSegment},

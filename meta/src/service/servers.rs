@@ -8,15 +8,17 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{failure::Failure, lineage, wire};
+use super::{lineage, wire};
 use crate::{
+    consensus::failure::Failure,
     health::{
         detector::{Heartbeat, Liveness},
-        fleet,
         latencies::Sample,
     },
-    node::{Node, jobs::Admission},
+    leader::jobs::Admission,
+    node::Node,
     schedule::{
+        fleet,
         jobs::JobId,
         migration::{self, verification},
     },

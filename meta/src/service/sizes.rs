@@ -2,8 +2,9 @@
 
 use tidewater_proto::rpc::{self, sizes_server};
 
-use super::{failure::Failure, unary_service, volumes::change};
+use super::{unary_service, volumes::change};
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     state::{command::Command, snapshot::Op},
 };

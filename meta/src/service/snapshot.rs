@@ -7,9 +7,11 @@ use tidewater_proto::{
     rpc::{self, snapshots_server},
 };
 
-use super::{access, failure::Failure, run_to_completion, unary_service, wire};
+use super::{access, run_to_completion, unary_service, wire};
 use crate::{
-    node::{Node, snapshot},
+    consensus::failure::Failure,
+    leader::snapshot,
+    node::Node,
     state::{
         State,
         command::Command,

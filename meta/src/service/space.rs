@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use tidewater_proto::rpc::{self, space_server};
 
-use super::{failure::Failure, unary_service};
+use super::unary_service;
 use crate::{
+    consensus::failure::Failure,
     health::space::{Scope, Usage},
     node::Node,
 };

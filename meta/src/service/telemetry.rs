@@ -7,8 +7,9 @@ use tidewater_proto::{
     rpc::{self, relayed_report::Report, telemetry_server},
 };
 
-use super::{failure::Failure, unary_service};
+use super::unary_service;
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     state::{
         State,

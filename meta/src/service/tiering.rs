@@ -10,13 +10,14 @@ use tidewater_proto::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{failure::Failure, unary_service};
+use super::unary_service;
 use crate::{
-    node::{
-        Node,
+    consensus::failure::Failure,
+    leader::{
         jobs::Admission,
         tiering::{Reports, orders},
     },
+    node::Node,
     schedule::jobs::JobId,
     state::{
         State,

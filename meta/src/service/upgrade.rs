@@ -11,8 +11,9 @@ use tidewater_proto::{
     rpc::{self, upgrades_server},
 };
 
-use super::{failure::Failure, migration::await_heartbeats, unary_service};
+use super::{migration::await_heartbeats, unary_service};
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     state::{command::Command, outcome::Rejected},
 };

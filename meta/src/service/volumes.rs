@@ -2,8 +2,9 @@
 
 use tidewater_proto::{ids::VolumeId, rpc};
 
-use super::{failure::Failure, holders, wire};
+use super::{holders, wire};
 use crate::{
+    consensus::failure::Failure,
     node::Node,
     state::{
         command::{Command, CreateVolume},

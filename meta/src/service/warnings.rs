@@ -2,8 +2,8 @@
 
 use tidewater_proto::rpc::{self, warnings_server};
 
-use super::{failure::Failure, unary_service};
-use crate::node::Node;
+use super::unary_service;
+use crate::{consensus::failure::Failure, node::Node};
 
 unary_service! {
     warnings_server::Warnings, warnings_server::WarningsServer<Service>;

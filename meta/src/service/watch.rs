@@ -12,8 +12,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{failure::Failure, wire};
-use crate::node::{Node, feed::Change, live::View};
+use super::wire;
+use crate::{
+    consensus::failure::Failure,
+    node::Node,
+    raft::{feed::Change, live::View},
+};
 
 /// Maximum segments per reply. Larger updates are split, and only the last reply carries the revision.
 const SEGMENTS_MAX: usize = 4_096;
@@ -241,8 +245,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        node::feed::Feed,
-        raft::LogId,
+        raft::{LogId, feed::Feed},
         testing::{member, record, segment},
     };
 

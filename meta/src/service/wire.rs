@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 
 use tidewater_proto::{ids::ServerId, record::SegmentRecord, rpc};
 
-use super::failure::Failure;
-use crate::state::{
-    State,
-    handover::Stage,
-    rows::{
-        AttachMode, AttachState, AttachmentRow, Device, EventRow, Instance, Liveness, ProgramRow,
-        Tier, Topology, VolumeRow,
+use crate::{
+    consensus::failure::Failure,
+    state::{
+        State,
+        handover::Stage,
+        rows::{
+            AttachMode, AttachState, AttachmentRow, Device, EventRow, Instance, Liveness,
+            ProgramRow, Tier, Topology, VolumeRow,
+        },
     },
 };
 

@@ -6,7 +6,10 @@ use tidewater_proto::{
 };
 
 use super::{Command, Entry, Millis, SimMeta};
-use crate::{health::fleet, schedule::erasure::reports, state::erasure::Op};
+use crate::{
+    schedule::{erasure::reports, fleet},
+    state::erasure::Op,
+};
 
 impl Command {
     /// Replaces a volume's erasure policy.

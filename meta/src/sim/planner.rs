@@ -4,10 +4,8 @@ use tidewater_proto::ids::{SegmentId, ServerId};
 
 use super::{Command, Entry, Millis, SimMeta};
 use crate::{
-    node::{
-        live::{Live, View},
-        predictor::{inline::InlinePredictor, input::Sources},
-    },
+    predictor::{inline::InlinePredictor, input::Sources},
+    raft::live::{Live, View},
     state::{
         migration,
         predict::{Choices, Mode, Op},

@@ -5,6 +5,7 @@
 pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod command;
+pub(crate) mod domains;
 pub(crate) mod erasure;
 pub(crate) mod failover;
 pub(crate) mod handover;
@@ -19,6 +20,7 @@ pub(crate) mod predict;
 pub(crate) mod quota;
 pub(crate) mod revocations;
 pub(crate) mod rows;
+pub(crate) mod size;
 pub(crate) mod slo;
 pub(crate) mod snapshot;
 pub(crate) mod table;

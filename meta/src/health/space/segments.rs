@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use super::trend::DAY;
-use crate::{schedule::size, state::State};
+use crate::state::{State, size};
 
 /// A replica that a server has gained or lost.
 #[derive(Clone, Copy, Debug)]

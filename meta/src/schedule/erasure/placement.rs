@@ -4,82 +4,24 @@
 //! A scheme has at least one parity fragment per extra replica. Fragments never share a host, unless the cluster
 //! has only one. If replicas span zones, no zone gets more fragments than the scheme can lose.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use tidewater_proto::{
     erasure::{Base, Scheme},
     geometry::CHUNK_BYTES,
     ids::ServerId,
-    units::counted,
 };
 
 use crate::{
     schedule::placement::{Candidate, Needs, pick_one},
-    state::{State, outcome::Rejected, rows::Topology},
+    state::{
+        State,
+        domains::{zone, zone_limit},
+    },
 };
 
 /// A server receives no fragment of a new base while it is writing this many.
 const BUILDS_MAX: u32 = 16;
 /// The same limit for replacements. It is higher, so that encoding cannot delay a repair.
 const REBUILDS_MAX: u32 = 32;
-
-fn zone(topology: &Topology) -> (&str, &str) {
-    (&topology.region, &topology.zone)
-}
-
-/// The most fragments of one base that a zone may hold.
-fn zone_limit(state: &State, scheme: Scheme, replicas: u8) -> usize {
-    let mut zones =
-        state.servers.iter().filter(|(_, row)| !row.draining).map(|(_, row)| zone(&row.topology));
-    let first = zones.next();
-    let spans_zones = replicas > 1 && zones.any(|other| Some(other) != first);
-    if spans_zones { scheme.parity.into() } else { scheme.width() }
-}
-
-/// Fails with the reason if the uncordoned servers could not hold a base, even with all of them up and empty.
-pub(crate) fn check_scheme(state: &State, scheme: Scheme, replicas: u8) -> Result<(), Rejected> {
-    Scheme::new(scheme.data.into(), scheme.parity.into())
-        .map_err(|error| Rejected::invalid(error.to_string()))?;
-    let (width, parity, tolerated) = (scheme.width(), scheme.parity, replicas.saturating_sub(1));
-    if parity < tolerated {
-        return Err(Rejected::invalid(format!(
-            "{scheme} survives fewer losses than the volume's {replicas} replicas; use at least \
-             {}",
-            counted(tolerated, "parity fragment")
-        )));
-    }
-    let own_host = Needs::of(state).own_host;
-    let mut zones = BTreeMap::<_, usize>::new();
-    let mut seen = BTreeSet::new();
-    for (_, row) in state.servers.iter().filter(|(_, row)| !row.cordoned) {
-        let host = &row.topology.host;
-        if !own_host || host.is_empty() || seen.insert(host) {
-            *zones.entry(zone(&row.topology)).or_default() += 1;
-        }
-    }
-    let hosts: usize = zones.values().sum();
-    if hosts < width {
-        let unit = if own_host { "hosts" } else { "chunkservers" };
-        let advice = match hosts.saturating_sub(parity.into()) {
-            data @ 2.. => format!("add {unit}, or use {data}+{parity}"),
-            _ => format!("add {unit}"),
-        };
-        return Err(Rejected::conflict(format!(
-            "{scheme} needs {width} {unit}, one per fragment, and {hosts} are available; {advice}"
-        )));
-    }
-    let limit = zone_limit(state, scheme, replicas);
-    let usable: usize = zones.values().map(|&hosts| hosts.min(limit)).sum();
-    if usable < width {
-        return Err(Rejected::conflict(format!(
-            "{scheme} would not survive the loss of a zone: with at most {} per zone, the \
-             {} zones hold {usable} of {width}; use fewer data fragments or more parity",
-            counted(parity, "fragment"),
-            zones.len()
-        )));
-    }
-    Ok(())
-}
 
 /// The servers that can take a fragment, including the effect of the choices made so far.
 pub(crate) struct Pool<'a> {

@@ -11,16 +11,16 @@ use tidewater_proto::{
     units::counted,
 };
 
-use super::{
-    placement::{Pool, check_scheme},
-    reports::references,
-};
+use super::{placement::Pool, reports::references};
 use crate::{
-    schedule::{
-        placement::Candidate,
+    schedule::placement::Candidate,
+    state::{
+        State,
+        domains::check_scheme,
+        erasure::pieces,
+        rows::VolumeRow,
         size::{self, Sizes},
     },
-    state::{State, erasure::pieces, rows::VolumeRow},
 };
 
 /// The number of undamaged fragments on servers that are up.

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use tidewater_proto::erasure::{CodingReport, Order, Report, Scheme, Usage};
 
-use super::{placement::check_scheme, *};
+use super::*;
 use crate::{
     health::{
         detector::{Detector, Heartbeat},
-        fleet,
         slowness::Limits,
     },
-    schedule::{Timeouts, placement::Candidate},
+    schedule::{Timeouts, fleet, placement::Candidate},
     state::{
         apply::erasure::tests::SCHEME,
         command::{RegisterServer, UpdateServer},
+        domains::check_scheme,
         erasure::Op,
         rows::Topology,
     },

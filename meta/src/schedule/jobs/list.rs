@@ -16,10 +16,9 @@ use super::{
     space::{self, Growth},
 };
 use crate::{
-    health::fleet,
     schedule::{
         erasure::{placement::Pool, status},
-        rebalance,
+        fleet, rebalance,
     },
     state::{
         job::{JobRow, Task},

@@ -15,10 +15,9 @@ use tidewater_proto::{
 };
 
 use self::space::Growth;
-use super::size::Sizes;
 use crate::{
     health::detector::{Detector, Millis},
-    state::{State, named::named, outcome::Rejected},
+    state::{State, named::named, outcome::Rejected, size::Sizes},
 };
 
 /// The leader's knowledge, from which jobs are derived.

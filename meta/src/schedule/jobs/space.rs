@@ -12,17 +12,14 @@ use tidewater_proto::{
 
 use super::{Job, Sources};
 use crate::{
-    health::fleet,
     schedule::{
-        erasure::{
-            placement::{Pool, check_scheme},
-            reports::references,
-            status::largest_base,
-        },
+        erasure::{placement::Pool, reports::references, status::largest_base},
+        fleet,
         migration::request::usable_bytes,
     },
     state::{
         apply::erasure::default_scheme,
+        domains::check_scheme,
         outcome::Rejected,
         rows::{ServerRow, VolumeRow},
     },

@@ -13,13 +13,10 @@ use tidewater_proto::{
 };
 
 use crate::{
-    health::{
-        detector::{Detector, Millis},
-        fleet,
-    },
+    health::detector::{Detector, Millis},
     schedule::{
+        fleet,
         placement::{Candidate, Needs, pick_one},
-        size,
     },
     state::{
         State,
@@ -27,6 +24,7 @@ use crate::{
         migration::{Home, Move, Spec, Start, member_on, placement_of},
         outcome::Rejected,
         rows::{ServerRow, Tier},
+        size,
     },
 };
 

@@ -14,13 +14,13 @@ use crate::{
     schedule::{
         World, add_learner,
         placement::{Candidate, Needs, pick_one},
-        size,
     },
     state::{
         State,
         command::{Command, LearnerSource},
         index::ReplicaCount,
         rows::Topology,
+        size,
     },
 };
 

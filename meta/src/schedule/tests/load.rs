@@ -8,11 +8,10 @@ use super::*;
 use crate::{
     health::{
         detector::{Detector, Heartbeat},
-        fleet,
         headroom::tests::load_map,
         space::SpaceMap,
     },
-    schedule::migration::tests::Model,
+    schedule::{fleet, migration::tests::Model},
     state::command::CreateSegment,
     testing::volume,
 };

@@ -3,10 +3,12 @@
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::health::{
-    detector::{Detector, Heartbeat},
-    fleet,
-    restarts::{START_WINDOW, STOP_WINDOW},
+use crate::{
+    health::{
+        detector::{Detector, Heartbeat},
+        restarts::{START_WINDOW, STOP_WINDOW},
+    },
+    schedule::fleet,
 };
 
 const STEP: Millis = 100;

@@ -13,10 +13,10 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use tidewater_proto::tls::{Caller, Identity, Role};
 use tonic::{Status, body::Body, codegen::http};
 
-pub(super) use self::scope::check_grants;
 use self::scope::{Denial, Scope};
-use super::failure::Failure;
-use crate::node::Node;
+use crate::{consensus::failure::Failure, node::Node};
+
+pub(super) use self::scope::check_grants;
 
 /// The largest request of a program. It equals tonic's default message limit.
 const REQUEST_BYTES_MAX: usize = 4 << 20;

@@ -8,8 +8,8 @@ use tidewater_proto::{
 };
 
 use crate::{
+    consensus::failure::Failure,
     schedule::jobs::JobId,
-    service::failure::Failure,
     state::{State, outcome::Rejected, snapshot::SnapshotKey},
 };
 

@@ -6,8 +6,9 @@ use tidewater_proto::{ids::VolumeId, rpc};
 
 use super::page::Page;
 use crate::{
+    consensus::failure::Failure,
     node::Node,
-    service::{failure::Failure, health::blocking, wire},
+    service::{health::blocking, wire},
     state::State,
 };
 

@@ -4,6 +4,7 @@ mod events;
 mod outlook;
 mod page;
 mod programs;
+pub(crate) mod survey;
 mod volumes;
 
 use std::sync::Arc;
@@ -16,10 +17,9 @@ use self::{
     programs::search_programs,
     volumes::{get_volume_detail, search_volumes},
 };
-use super::{failure::Failure, health::blocking, telemetry::row, unary_service};
+use super::{health::blocking, telemetry::row, unary_service};
 use crate::{
-    node::{Node, survey},
-    state::slo::Slo,
+    consensus::failure::Failure, node::Node, service::console::survey, state::slo::Slo,
     telemetry::Load,
 };
 

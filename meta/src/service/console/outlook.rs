@@ -6,8 +6,8 @@ use tidewater_predict::{balancer::HORIZON, forecast::Config};
 use tidewater_proto::rpc;
 
 use crate::{
+    consensus::failure::Failure,
     node::Node,
-    service::failure::Failure,
     telemetry::{self, history},
 };
 

@@ -9,8 +9,9 @@ use tidewater_proto::{ids::VolumeId, rpc};
 
 use super::{load_key, page::Page, targets};
 use crate::{
-    node::{Node, survey},
-    service::{failure::Failure, health::blocking, telemetry::program_row},
+    consensus::failure::Failure,
+    node::Node,
+    service::{console::survey, health::blocking, telemetry::program_row},
 };
 
 const COLUMNS: &[&str] =

@@ -13,13 +13,17 @@ use tidewater_proto::{
 
 use super::{load_key, page::Page, targets};
 use crate::{
-    health::{backups, findings::volumes_on},
-    node::{
-        Node,
-        health::review,
-        survey::{self, Stored},
+    consensus::failure::Failure,
+    diagnosis::findings::volumes_on,
+    health::backups,
+    leader::health::review,
+    node::Node,
+    service::{
+        console::survey::{self, Stored},
+        health::blocking,
+        telemetry::volume_row,
+        wire,
     },
-    service::{failure::Failure, health::blocking, telemetry::volume_row, wire},
     state::{State, outcome::Rejected, rows::VolumeRow},
     telemetry::Frame,
 };

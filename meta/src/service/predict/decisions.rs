@@ -4,15 +4,14 @@ use tidewater_proto::{ids::ServerId, rpc};
 
 use super::{actor, affinity};
 use crate::{
-    node::{
-        Node,
-        predictor::{
-            decide::{self, Evidence},
-            ledger::{Measured, Outcome},
-        },
-    },
+    consensus::failure::Failure,
+    node::Node,
     predict::{forecast::Model, planner::Destination},
-    service::{failure::Failure, migration},
+    predictor::{
+        decide::{self, Evidence},
+        ledger::{Measured, Outcome},
+    },
+    service::migration,
     state::{
         State,
         apply::predict::{find, wrong_status},

@@ -4,18 +4,16 @@ use tidewater_proto::{ids::VolumeId, rpc};
 
 use super::{affinity, read_models};
 use crate::{
-    node::{
-        Node,
-        predictor::{
-            models::{Models, RESOURCES, VolumeModel},
-            outlook::series_peak,
-        },
-    },
+    consensus::failure::Failure,
+    node::Node,
     predict::{
         forecast::{Model, SeriesKey},
         planner::Hold,
     },
-    service::failure::Failure,
+    predictor::{
+        models::{Models, RESOURCES, VolumeModel},
+        outlook::series_peak,
+    },
     state::{State, outcome::Rejected},
 };
 

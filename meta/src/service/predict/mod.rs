@@ -6,22 +6,25 @@ mod status;
 
 use tidewater_proto::rpc::{self, predictions_server};
 
-pub(super) use self::status::get_predict_report;
 use self::{
     decisions::{approve_decision, get_decision, list_decisions, veto_decision},
     forecasts::{get_forecast, list_backtests, list_scores},
     status::get_predict_status,
 };
-use super::{failure::Failure, unary_service};
+use super::unary_service;
 use crate::{
-    node::{Node, predictor::models::Models},
+    consensus::failure::Failure,
+    node::Node,
     predict::affinity::Affinity,
+    predictor::models::Models,
     state::{
         command::Command,
         outcome::Rejected,
         predict::{Choices, Mode, Op},
     },
 };
+
+pub(super) use self::status::get_predict_report;
 
 unary_service! {
     predictions_server::Predictions, predictions_server::PredictionsServer<Service>;

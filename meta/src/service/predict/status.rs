@@ -4,11 +4,9 @@ use tidewater_proto::{feature_level::SEGMENT_PLANNING, rpc, units::counted};
 
 use super::read_models;
 use crate::{
-    node::{
-        Node,
-        predictor::{capacity::Basis, decide::migration_speed, monitor::Monitor},
-    },
-    service::failure::Failure,
+    consensus::failure::Failure,
+    node::Node,
+    predictor::{capacity::Basis, decide::migration_speed, monitor::Monitor},
     state::{
         State,
         outcome::Rejected,

@@ -18,15 +18,13 @@ use tidewater_proto::{
 };
 
 use super::{Step, events::Note, volumes::named};
-use crate::{
-    schedule::erasure::placement::check_scheme,
-    state::{
-        State,
-        erasure::Op,
-        migration::{Intent, Reason, Start},
-        outcome::{Applied, Outcome, Rejected},
-        rows::{EventKind, VolumeRow},
-    },
+use crate::state::{
+    State,
+    domains::check_scheme,
+    erasure::Op,
+    migration::{Intent, Reason, Start},
+    outcome::{Applied, Outcome, Rejected},
+    rows::{EventKind, VolumeRow},
 };
 
 pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {

@@ -17,17 +17,17 @@ use super::gauges::Gauge;
 use crate::{
     health::{
         detector::{Detector, Liveness, Millis},
-        fleet,
         load_map::VolumePeak,
     },
-    node::live::Live,
-    schedule::{migration::request::usable_bytes, placement::Needs, size},
+    raft::live::Live,
+    schedule::{fleet, migration::request::usable_bytes, placement::Needs},
     state::{
         State,
         index::is_settled,
         migration::{Phase, placement_of},
         predict::{Status, elapsed_ms},
         rows::VolumeRow,
+        size,
         slo::Slo,
     },
 };

@@ -17,9 +17,11 @@ use crate::{
     schedule::{
         placement::{Candidate, Needs, pick_one},
         repair::write_room,
+    },
+    state::{
+        State,
         size::{self, Sizes},
     },
-    state::State,
 };
 
 /// The segments that can have findings, unsorted and with duplicates.
@@ -203,7 +205,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        health::{detector::Detector, fleet},
+        health::detector::Detector,
+        schedule::fleet,
         state::{
             command::Command,
             snapshot::{Ranges, SnapshotKey, SnapshotRow},

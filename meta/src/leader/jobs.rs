@@ -8,15 +8,16 @@ use std::{
 
 use tidewater_proto::ids::VolumeId;
 
-use super::{Node, group::Group as _};
 use crate::{
+    consensus::{failure::Failure, group::Group as _},
     health::detector::Millis,
+    node::Node,
     schedule::jobs::{
         Job, JobId, Sources, Status,
         progress::Tracker,
         space::{self, Growth},
     },
-    service::{failure::Failure, migration::await_heartbeats},
+    service::migration::await_heartbeats,
     state::{State, command::Command, job::Op, outcome::Rejected},
 };
 

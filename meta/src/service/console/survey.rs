@@ -12,12 +12,10 @@ use tidewater_proto::{
     ids::{ServerId, VolumeId},
 };
 
-use super::{
-    Node,
-    health::{VOLUME_BATCH, review},
-};
 use crate::{
     health::detector::{Liveness, Millis},
+    leader::health::{VOLUME_BATCH, review},
+    node::Node,
     state::State,
     telemetry::Frame,
 };

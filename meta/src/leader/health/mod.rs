@@ -13,16 +13,17 @@ use tidewater_proto::{
 };
 use tokio::time::sleep;
 
-use super::{Node, group::Group as _};
 use crate::{
+    consensus::group::Group as _,
+    diagnosis::findings::{self, SegmentCheck},
     health::{
         backups,
         credentials::{self, Reporter},
         detector::{Detector, Liveness},
-        findings::{self, SegmentCheck},
-        fleet,
         warnings::Raised,
     },
+    node::Node,
+    schedule::fleet,
     service,
     state::State,
 };

@@ -6,7 +6,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::MissedTickBehavior;
 
 use crate::{
-    node::{Node, group::Group},
+    consensus::group::Group,
+    node::Node,
     schedule::{Planner, plan::plan},
     state::command::{Command, Proposal},
 };
@@ -83,11 +84,9 @@ mod tests {
     use super::*;
     use crate::{
         MetaConfig,
-        node::{
-            environment::simulated::Simulated,
-            group::simulated::SingleNode,
-            live::{Live, View},
-        },
+        consensus::group::simulated::SingleNode,
+        environment::simulated::Simulated,
+        raft::live::{Live, View},
         testing::{MIB, volume},
     };
 

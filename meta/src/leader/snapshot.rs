@@ -9,10 +9,11 @@ use std::{
 use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId, rpc};
 use tokio::{sync::watch, time::sleep};
 
-use super::{Node, group::Group as _, live::View};
 use crate::{
+    consensus::{failure::Failure, group::Group as _},
+    node::Node,
+    raft::live::View,
     schedule::snapshot::{Cuts, Progress, hold_ms},
-    service::failure::Failure,
     state::{
         State,
         apply::snapshot::check_begin,

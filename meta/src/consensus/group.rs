@@ -59,7 +59,10 @@ pub(crate) mod simulated {
     use tidewater_proto::ids::Revision;
 
     use super::{Group, Outcome, Proposal};
-    use crate::{node::live::Live, raft::LogId, state::apply::apply};
+    use crate::{
+        raft::{LogId, live::Live},
+        state::apply::apply,
+    };
 
     /// A group of one node, in memory.
     pub(crate) struct SingleNode {
@@ -109,7 +112,7 @@ mod tests {
     use super::{simulated::SingleNode, *};
     use crate::{
         MetaConfig, MetaNode,
-        node::live::{Live, View},
+        raft::live::{Live, View},
         state::{command::Command, outcome::Rejected},
         testing::{MIB, volume},
     };

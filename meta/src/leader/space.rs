@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tidewater_proto::ids::ServerId;
 
-use super::Node;
 use crate::{
     health::space::{
         hour_ms,
         tracker::{Level, Tracker},
         trend::{DAY, WINDOW},
     },
+    node::Node,
     state::State,
     telemetry::{
         Frame,

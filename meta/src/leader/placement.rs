@@ -7,15 +7,16 @@ use tidewater_proto::{
     ids::{Revision, SegmentId, ServerId},
 };
 
-use super::{Node, group::Group};
 use crate::{
-    health::{detector::Millis, fleet},
+    consensus::{failure::Failure, group::Group},
+    health::detector::Millis,
+    node::Node,
     schedule::{
-        erasure,
+        erasure, fleet,
         migration::request::{Destination, Request},
         rebalance::{self, Goal},
     },
-    service::{self, failure::Failure},
+    service,
     state::{
         State,
         command::Command,

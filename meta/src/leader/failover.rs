@@ -9,7 +9,8 @@ use std::{
 use futures::future::join_all;
 
 use crate::{
-    node::{Node, group::Group as _},
+    consensus::group::Group as _,
+    node::Node,
     schedule::failover::{Decision, Supervisor},
     state::{
         command::Command,

@@ -1,5 +1,9 @@
 //! Raft helpers for request handlers: proposals, linearizable reads and bounded waits.
 
+pub(crate) mod failure;
+pub(crate) mod group;
+mod text;
+
 use std::{future::Future, time::Duration};
 
 use openraft::{
@@ -10,10 +14,10 @@ use openraft::{
     },
 };
 
-use super::failure::Failure;
 use crate::{
-    node::{Node, group::Group, live::View},
-    raft::TypeConfig,
+    consensus::{failure::Failure, group::Group},
+    node::Node,
+    raft::{TypeConfig, live::View},
     state::{
         command::{Command, Proposal},
         outcome::{Applied, Rejected},

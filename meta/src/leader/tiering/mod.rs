@@ -18,9 +18,11 @@ use tidewater_proto::{
 use tokio::time::Instant;
 
 use crate::{
-    node::{Node, group::Group as _},
+    consensus::group::Group as _,
+    node::Node,
     state::{State, command::Command, tiering::Op},
 };
+
 pub(crate) use orders::orders;
 
 const PERIOD: Duration = Duration::from_secs(1);

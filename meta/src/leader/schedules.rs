@@ -9,9 +9,11 @@ use futures::{StreamExt as _, stream};
 use tidewater_proto::ids::VolumeId;
 use tokio::time::sleep;
 
-use super::{Node, group::Group as _, snapshot::create};
+use super::snapshot::create;
 use crate::{
+    consensus::group::Group as _,
     health::detector::Millis,
+    node::Node,
     schedule::{
         retention::Retention,
         snapshot::{Due, due},

@@ -13,10 +13,10 @@ use crate::{
     health::{
         detector::{Detector, Liveness, Millis},
         headroom::Heat,
-        partition,
     },
     schedule::{
         erasure::status::awaits_rebuild,
+        partition,
         placement::{self, Candidate, Needs, NoPlacement},
         steering::steer,
     },

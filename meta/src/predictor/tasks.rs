@@ -23,8 +23,9 @@ use super::{
     warm,
 };
 use crate::{
+    consensus::group::Group,
     health::load_map::LoadMap,
-    node::{Node, group::Group},
+    node::Node,
     state::{
         command::{Command, Proposal},
         predict::Op,

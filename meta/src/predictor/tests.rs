@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     health::load_map::LoadMap,
-    node::live::{Live, View},
+    raft::live::{Live, View},
     schedule::migration::tests::Model,
     state::{
         apply::apply,

@@ -4,7 +4,7 @@ use tidewater_proto::ids::ServerId;
 use tonic::{Code, Status, metadata::MetadataValue};
 
 use crate::{
-    health::fleet::Unplaced,
+    schedule::fleet::Unplaced,
     state::outcome::{Applied, RefusalKind, Rejected},
 };
 

@@ -5,9 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use tidewater_proto::rpc::MountProblem;
 
-use super::{Node, group::Group as _};
 use crate::{
+    consensus::group::Group as _,
     health::holders::Verdict,
+    node::Node,
     state::{command::Command, handover::Op},
 };
 

@@ -6,8 +6,7 @@ use tidewater_proto::ids::Revision;
 use tokio::sync::watch;
 
 use crate::{
-    node::feed::Feed,
-    raft::{LogId, StoredMembership},
+    raft::{LogId, StoredMembership, feed::Feed},
     state::{State, table::Change},
 };
 

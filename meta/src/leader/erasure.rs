@@ -8,10 +8,13 @@ use std::{
 
 use tidewater_proto::{erasure::Usage, ids::SegmentId};
 
-use super::{Node, group::Group};
 use crate::{
-    health::fleet,
-    schedule::erasure::{forecast, placement::Pool, status},
+    consensus::group::Group,
+    node::Node,
+    schedule::{
+        erasure::{forecast, placement::Pool, status},
+        fleet,
+    },
     state::{apply::batch, command::Proposal},
 };
 

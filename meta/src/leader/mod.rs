@@ -1,0 +1,15 @@
+//! The leader's loops, each with the unreplicated state that it shares with the request handlers. They run on every
+//! meta node, and propose commands only while it leads.
+
+pub(crate) mod absence;
+pub(crate) mod erasure;
+pub(crate) mod failover;
+pub(crate) mod health;
+pub(crate) mod holders;
+pub(crate) mod jobs;
+pub(crate) mod placement;
+pub(crate) mod planning;
+pub(crate) mod schedules;
+pub(crate) mod snapshot;
+pub(crate) mod space;
+pub(crate) mod tiering;
