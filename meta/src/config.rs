@@ -4,8 +4,6 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{health::slowness::Limits, schedule::Timeouts};
-
 /// A meta node's configuration. Times are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -211,22 +209,6 @@ impl MetaConfig {
     /// Time for a follower to receive and sync a batch of entries. Keepalives detect a dead peer much sooner.
     pub(crate) fn append_timeout(&self) -> Duration {
         Duration::from_millis(self.election_max_ms.saturating_mul(10))
-    }
-
-    /// The timeouts used by the planner.
-    pub(crate) fn timeouts(&self) -> Timeouts {
-        Timeouts {
-            dead_after: self.server_dead_after_ms,
-            repair_delay: self.repair_delay_ms,
-            activation: self.activation_ms,
-            prefers_redundancy: self.prefer_redundancy,
-            slow: Limits {
-                factor: self.slow_factor,
-                floor_us: self.slow_floor_us,
-                after: self.slow_after_ms,
-                hold: self.slow_hold_ms,
-            },
-        }
     }
 
     pub(crate) fn raft(&self) -> Result<openraft::Config, openraft::ConfigError> {

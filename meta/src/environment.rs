@@ -4,12 +4,10 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
-use crate::health::detector::Millis;
-
 /// Clocks and randomness.
 pub(crate) trait Environment: Send + Sync + 'static {
     /// Milliseconds of this process's monotonic clock.
-    fn now(&self) -> Millis;
+    fn now(&self) -> u64;
     /// Unix time in milliseconds, used to timestamp proposals for display. No scheduling decision depends on
     /// it.
     fn wall_ms(&self) -> u64;
@@ -29,8 +27,8 @@ impl System {
 }
 
 impl Environment for System {
-    fn now(&self) -> Millis {
-        self.started.elapsed().as_millis() as Millis
+    fn now(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
     }
 
     fn wall_ms(&self) -> u64 {
@@ -46,7 +44,7 @@ impl Environment for System {
 pub(crate) mod simulated {
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use super::{Environment, Millis};
+    use super::Environment;
 
     /// Uses tokio's clock and generates sequential names.
     pub(crate) struct Simulated {
@@ -64,8 +62,8 @@ pub(crate) mod simulated {
     }
 
     impl Environment for Simulated {
-        fn now(&self) -> Millis {
-            self.started.elapsed().as_millis() as Millis
+        fn now(&self) -> u64 {
+            self.started.elapsed().as_millis() as u64
         }
 
         fn wall_ms(&self) -> u64 {

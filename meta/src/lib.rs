@@ -1,16 +1,24 @@
 //! The metadata cluster: a Raft group that records the replica set, epoch and fencing token of every segment.
 //! Decisions are made in pure code, which receives time and heartbeats as arguments.
 //!
+//! A module uses only those listed before it.
+//!
 //! | module | responsibility | I/O |
 //! | --- | --- | --- |
+//! | `sync`, `environment`, `config` | locks, clocks and [`MetaConfig`] | clocks |
+//! | [`predict`] | forecasts and trace replay | no |
 //! | `state` | tables, commands and `apply` (INV-META, INV-EPOCH, INV-FENCE) | no |
+//! | `raft` | storage and network for openraft, the applied state, backup and restore | yes |
 //! | `health` | failure and slowness detection | no |
 //! | `schedule` | placement, repair, primary balancing and trash expiry | no |
-//! | [`predict`] | forecasts and trace replay | no |
-//! | `raft` | storage and network for openraft, backup and restore | yes |
-//! | `service` | the gRPC service | yes |
+//! | `diagnosis` | findings about the data, and the safety of an outage | no |
+//! | `reports` | what chunkservers and clients have reported to this node | no |
+//! | `consensus` | proposals, linearizable reads and their errors | yes |
 //! | `telemetry` | load reports, their history and the probation verdict | yes |
-//! | `node` | start-up ([`MetaNode`], [`run`]), configuration, the leader loop and metrics | yes |
+//! | `predictor` | live forecasts and the moves that they call for | yes |
+//! | `leader` | the leader's loops | yes |
+//! | `service` | the gRPC services | yes |
+//! | `node` | start-up ([`MetaNode`], [`run`]), shutdown and metrics | yes |
 //! | [`sim`] | the pure modules behind one interface, for simulators | no |
 
 mod config;
@@ -22,10 +30,12 @@ mod leader;
 mod node;
 mod predictor;
 mod raft;
+mod reports;
 mod schedule;
 mod service;
 pub mod sim;
 mod state;
+mod sync;
 mod telemetry;
 #[cfg(test)]
 mod testing;

@@ -12,6 +12,9 @@ use crate::{
 /// if unknown.
 const LEADER: &str = "tidewater-leader";
 
+/// The result of a request, or of one of its steps.
+pub(crate) type Reply<T> = Result<T, Failure>;
+
 /// An error returned by a request handler.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {

@@ -1,10 +1,15 @@
-//! Raft helpers for request handlers: proposals, linearizable reads and bounded waits.
+//! The Raft group as handlers and loops use it: proposals, linearizable reads and bounded waits.
 
-pub(crate) mod failure;
+pub(crate) mod caller;
+mod failure;
 pub(crate) mod group;
 mod text;
 
-use std::{future::Future, time::Duration};
+use std::{
+    future::Future,
+    sync::{Arc, RwLockReadGuard},
+    time::Duration,
+};
 
 use openraft::{
     ReadPolicy,
@@ -13,11 +18,21 @@ use openraft::{
         ChangeMembershipError, ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError,
     },
 };
+use tidewater_proto::rpc;
+use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::failure::{Failure, Reply};
+use self::group::Group;
 use crate::{
-    consensus::{failure::Failure, group::Group},
-    node::Node,
-    raft::{TypeConfig, live::View},
+    environment::Environment,
+    health::detector::Millis,
+    raft::{
+        Metrics, Raft, StoredMembership, TypeConfig,
+        disk::DiskMonitor,
+        live::{Live, View},
+        peers::Peers,
+    },
+    reports::Clients,
     state::{
         command::{Command, Proposal},
         outcome::{Applied, Rejected},
@@ -58,14 +73,87 @@ fn read_failure(error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>)
     }
 }
 
-impl Node {
+/// This node's membership of the Raft group, the state that it has applied, and the clocks that time its proposals.
+/// Tests substitute another [`Group`].
+pub(crate) struct Consensus<G = Raft> {
+    pub(crate) id: u64,
+    pub(crate) raft: G,
+    pub(crate) live: Arc<Live>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) disk: Arc<DiskMonitor>,
+    /// Cancelled at shutdown, which interrupts every wait.
+    pub(crate) closing: CancellationToken,
+    /// Only read to explain a refusal.
+    clients: Arc<Clients>,
+    environment: Box<dyn Environment>,
+}
+
+impl<G: Group> Consensus<G> {
+    pub(crate) fn new(
+        id: u64,
+        raft: G,
+        live: Arc<Live>,
+        peers: Arc<Peers>,
+        disk: Arc<DiskMonitor>,
+        clients: Arc<Clients>,
+        environment: impl Environment,
+    ) -> Self {
+        let (closing, environment) = (CancellationToken::new(), Box::new(environment));
+        Self { id, raft, live, peers, disk, closing, clients, environment }
+    }
+
+    /// Locks the applied state. It may be stale, unless [`Consensus::linearized`] came first.
+    pub(crate) fn view(&self) -> RwLockReadGuard<'_, View> {
+        self.live.read()
+    }
+
+    /// See [`Group::led_term`].
+    pub(crate) fn led_term(&self) -> Option<u64> {
+        self.raft.led_term()
+    }
+
+    /// See [`Environment::now`].
+    pub(crate) fn now(&self) -> Millis {
+        self.environment.now()
+    }
+
+    /// See [`Environment::wall_ms`].
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.environment.wall_ms()
+    }
+
+    /// See [`Environment::unique_name`].
+    pub(crate) fn unique_name(&self) -> String {
+        self.environment.unique_name()
+    }
+}
+
+impl Consensus {
+    pub(crate) fn metrics(&self) -> Metrics {
+        self.raft.metrics().borrow_watched().clone()
+    }
+
+    /// The newest membership in the log, which may not be committed yet.
+    pub(crate) fn members(&self) -> Arc<StoredMembership> {
+        Arc::clone(&self.raft.metrics().borrow_watched().membership_config)
+    }
+
+    /// Drops what is known about nodes that have left the group.
+    pub(crate) fn forget_removed_peers(&self) {
+        let members = self.members();
+        // The metrics are empty until the Raft core has started.
+        if members.log_id().is_some() {
+            self.peers.retain(|id| members.membership().get_node(&id).is_some());
+        }
+    }
+
     /// Runs `work` until it completes, `limit` elapses or the node shuts down.
     fn bounded<T>(
         &self,
         limit: Duration,
         late: Failure,
         work: impl Future<Output = T>,
-    ) -> impl Future<Output = Result<T, Failure>> {
+    ) -> impl Future<Output = Reply<T>> {
         // Raft's futures take kilobytes, which every handler would otherwise contain.
         let work = Box::pin(work);
         async move {
@@ -77,8 +165,8 @@ impl Node {
     }
 
     /// Commits the command and applies it.
-    pub(crate) async fn propose(&self, command: Command) -> Result<Applied, Failure> {
-        super::text::check(&command)?;
+    pub(crate) async fn propose(&self, command: Command) -> Reply<Applied> {
+        text::check(&command)?;
         let level = command.required_level();
         if self.live.read().state.check_level(level).is_err() {
             // The local state may be stale, so only a confirmed leader refuses.
@@ -95,7 +183,34 @@ impl Node {
             }
         });
         let outcome = written.await?.map_err(write_failure)?.data;
-        Ok(outcome.map_err(|rejected| super::holders::explain(self, rejected))?)
+        Ok(outcome.map_err(|rejected| self.explain(rejected))?)
+    }
+
+    /// Like [`Self::propose`], for a request whose reply is empty.
+    pub(crate) async fn execute(&self, command: Command) -> Reply<rpc::Empty> {
+        self.propose(command).await.map(|_| rpc::Empty {})
+    }
+
+    /// Like [`Self::propose`], for a loop that tries again in its next round. Logs `failed` on an error.
+    pub(crate) async fn attempt(&self, command: Command, failed: &str) {
+        if let Err(error) = self.propose(command).await {
+            tracing::debug!(%error, "{failed}");
+        }
+    }
+
+    /// Adds what is known about the holder's heartbeat or handover to a refusal that names an attachment.
+    fn explain(&self, rejected: Rejected) -> Rejected {
+        let Rejected::Attached { session, .. } = &rejected else { return rejected };
+        let (term, view) = (self.raft.led_term().unwrap_or_default(), self.live.read());
+        let row = view.state.attachments.get(session);
+        let handover = row.and_then(|row| view.state.handover(row.volume));
+        let announced = handover
+            .map(|to| format!("a handover is announced for one client on host {:?}", to.host));
+        match row.and_then(|row| self.clients.holders().advice(term, row, self.now())).or(announced)
+        {
+            Some(advice) => Rejected::conflict(format!("{rejected}; {advice}")),
+            None => rejected,
+        }
     }
 
     /// Names the request's authenticated caller as the command's actor, if every meta node can read that.
@@ -104,7 +219,7 @@ impl Node {
             Command::InitCluster(args) => args.level > tidewater_proto::feature_level::BASE,
             _ => self.live.read().state.check_upgraded().is_ok(),
         };
-        match super::access::caller().filter(|_| is_upgraded()) {
+        match caller::caller().filter(|_| is_upgraded()) {
             Some(caller) => Command::By { actor: caller.to_string(), command: command.into() },
             None => command,
         }
@@ -121,7 +236,7 @@ impl Node {
     }
 
     /// Waits for a change of the log to be committed.
-    pub(crate) async fn commit<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
+    pub(crate) async fn commit<T>(&self, work: impl Future<Output = T>) -> Reply<T> {
         let late = Failure::NoQuorum { limit_ms: COMMIT_TIMEOUT.as_millis() as u64 };
         self.bounded(COMMIT_TIMEOUT, late, work).await
     }
@@ -131,7 +246,7 @@ impl Node {
         &self,
         limit: Duration,
         change: impl Fn() -> F,
-    ) -> Result<T, Failure>
+    ) -> Reply<T>
     where
         F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
     {
@@ -149,19 +264,25 @@ impl Node {
 
     /// Waits until the local state includes everything committed before the call, and returns the term. Fails
     /// on a follower.
-    pub(crate) async fn linearized(&self) -> Result<u64, Failure> {
+    pub(crate) async fn linearized(&self) -> Reply<u64> {
         let read = self.commit(self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await?;
         read.map(|read| read.committed_leader_id().term).map_err(read_failure)
     }
 
+    /// Like [`Self::linearized`], but also fails during a restore.
+    pub(crate) async fn authoritative(&self) -> Reply<u64> {
+        let term = self.linearized().await?;
+        self.check_decides().map(|()| term)
+    }
+
     /// Fails if the leader lease has expired, in which case another node may have been elected.
-    pub(crate) async fn check_lease(&self) -> Result<(), Failure> {
+    pub(crate) async fn check_lease(&self) -> Reply<()> {
         let read = self.commit(self.raft.ensure_linearizable(ReadPolicy::LeaseRead)).await?;
         read.map(|_| ()).map_err(read_failure)
     }
 
     /// Fails while the cluster, restored from a backup, waits for its chunkservers.
-    pub(crate) fn check_decides(&self) -> Result<(), Failure> {
+    pub(crate) fn check_decides(&self) -> Reply<()> {
         match self.live.read().state.restoring() {
             Some(_) => Err(Rejected::Restoring.into()),
             None => Ok(()),
@@ -169,7 +290,7 @@ impl Node {
     }
 
     /// Returns the term if this node believes that it is the leader. Does not contact a quorum.
-    pub(crate) fn check_leads(&self) -> Result<u64, Failure> {
+    pub(crate) fn check_leads(&self) -> Reply<u64> {
         if let Some(term) = self.raft.led_term() {
             return Ok(term);
         }
@@ -187,7 +308,7 @@ impl Node {
         limit: Duration,
         what: &'static str,
         mut check: impl FnMut(&View) -> Option<T>,
-    ) -> Result<T, Failure> {
+    ) -> Reply<T> {
         let mut moved = self.live.watch();
         let late = Failure::Waiting { what, limit_ms: limit.as_millis() as u64 };
         let found = self.bounded(limit, late, async {

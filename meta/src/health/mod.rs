@@ -1,5 +1,5 @@
-//! The cluster's health as seen by the leader: liveness, network partitions, slowness, lost replicas, forecast load
-//! and space, and the findings that operators see.
+//! The cluster's health as seen by the leader: liveness, slowness, lost replicas, forecast load and space, and the
+//! findings about processes and clients.
 
 pub(crate) mod backups;
 pub(crate) mod clients;

@@ -2,13 +2,15 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use tidewater_proto::{
     health::{Code, LISTED_MAX},
     rpc,
 };
+
+use crate::sync::lock;
 
 /// Codes that followers keep current too. All others end with the leadership term in which they were raised.
 const OUTLAST_TERM: &[&str] = &[
@@ -42,20 +44,16 @@ impl Warnings {
     ) {
         debug_assert!(Code::named(code).is_some(), "{code} is not in the table of codes");
         let found = found.into_iter().collect();
-        self.lock().insert(code, found);
+        lock(&self.0).insert(code, found);
     }
 
     /// Drops the findings that only a leader keeps current.
     pub(crate) fn end_term(&self) {
-        self.lock().retain(|code, _| OUTLAST_TERM.contains(code));
+        lock(&self.0).retain(|code, _| OUTLAST_TERM.contains(code));
     }
 
     pub(crate) fn all(&self) -> Raised {
-        self.lock().clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Raised> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).clone()
     }
 }
 

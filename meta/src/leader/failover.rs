@@ -2,20 +2,21 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::Duration,
 };
 
 use futures::future::join_all;
 
 use crate::{
-    consensus::group::Group as _,
-    node::Node,
+    consensus::Consensus,
+    health::warnings::Warnings,
     schedule::failover::{Decision, Supervisor},
     state::{
         command::Command,
         failover::{Op, Phase},
     },
+    sync::lock,
 };
 
 const TICK: Duration = Duration::from_millis(50);
@@ -33,7 +34,7 @@ pub(crate) struct Failover(Mutex<Term>);
 impl Failover {
     /// Locks the supervisors, discarding those of earlier terms. Take the view's lock first.
     pub(crate) fn lead(&self, number: u64) -> MutexGuard<'_, Term> {
-        let mut term = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut term = lock(&self.0);
         if term.number < number {
             *term = Term { number, ..Term::default() };
         }
@@ -42,31 +43,26 @@ impl Failover {
 }
 
 /// Runs on every meta node until it stops.
-pub(crate) async fn run(node: Arc<Node>) {
-    let supervise = async {
-        loop {
-            tokio::time::sleep(TICK).await;
-            let Some(term) = node.raft.led_term() else { continue };
-            let proposals = decide(&node, term).into_iter().map(Command::Failover);
-            for result in join_all(proposals.map(|command| node.propose(command))).await {
-                if let Err(error) = result {
-                    tracing::debug!(%error, "failover command was not applied");
-                }
-            }
-        }
-    };
-    node.closing.run_until_cancelled(supervise).await;
+pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, failover: &Failover) {
+    loop {
+        tokio::time::sleep(TICK).await;
+        let Some(term) = consensus.led_term() else { continue };
+        let proposals =
+            decide(consensus, warnings, failover, term).into_iter().map(Command::Failover);
+        let attempt = |command| consensus.attempt(command, "failover command was not applied");
+        join_all(proposals.map(attempt)).await;
+    }
 }
 
-fn decide(node: &Node, term: u64) -> Vec<Op> {
-    let view = node.live.read();
-    let (state, mut term) = (&view.state, node.failover.lead(term));
+fn decide(consensus: &Consensus, warnings: &Warnings, failover: &Failover, term: u64) -> Vec<Op> {
+    let view = consensus.view();
+    let (state, mut term) = (&view.state, failover.lead(term));
     term.supervisors.retain(|name, _| state.failover.programs.contains(name));
     let (mut ops, mut unavailable) = (Vec::new(), Vec::new());
     let (mut alone, mut paused) = (Vec::new(), Vec::new());
     for (name, row) in state.failover.programs.iter().filter(|_| state.restoring().is_none()) {
         let supervisor = term.supervisors.entry(name.clone()).or_default();
-        if supervisor.lacks_standby(row, node.now()) {
+        if supervisor.lacks_standby(row, consensus.now()) {
             let message = "no standby can take over; start an agent on another host";
             alone.push((name.clone(), message.to_owned()));
         }
@@ -74,7 +70,7 @@ fn decide(node: &Node, term: u64) -> Vec<Op> {
             let message = "failover is paused; `tidewater program resume` enables it";
             paused.push((name.clone(), message.to_owned()));
         }
-        match supervisor.decide(state, row, node.now()) {
+        match supervisor.decide(state, row, consensus.now()) {
             Decision::Propose(transition) => {
                 tracing::info!(program = name, row.generation, ?transition, "program transition");
                 ops.push(Op::Advance {
@@ -91,8 +87,8 @@ fn decide(node: &Node, term: u64) -> Vec<Op> {
             Decision::Idle => {}
         }
     }
-    node.warnings.set("PROGRAM_UNAVAILABLE", unavailable);
-    node.warnings.set("PROGRAM_NO_STANDBY", alone);
-    node.warnings.set("PROGRAM_PAUSED", paused);
+    warnings.set("PROGRAM_UNAVAILABLE", unavailable);
+    warnings.set("PROGRAM_NO_STANDBY", alone);
+    warnings.set("PROGRAM_PAUSED", paused);
     ops
 }

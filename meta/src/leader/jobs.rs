@@ -2,120 +2,127 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use tidewater_proto::ids::VolumeId;
 
+use super::erasure::Usages;
 use crate::{
-    consensus::{failure::Failure, group::Group as _},
-    health::detector::Millis,
-    node::Node,
+    consensus::{Consensus, Reply},
+    health::{detector::Millis, warnings::Warnings},
+    reports::Fleet,
     schedule::jobs::{
         Job, JobId, Sources, Status,
         progress::Tracker,
         space::{self, Growth},
     },
-    service::migration::await_heartbeats,
     state::{State, command::Command, job::Op, outcome::Rejected},
+    sync::lock,
+    telemetry::Telemetry,
 };
 
 const TICK: Duration = Duration::from_secs(1);
 /// An import is abandoned if its client has not attached and reported by this time.
 const CLAIM_TIMEOUT: Millis = 30_000;
 
-/// Leader-local job state.
-#[derive(Default)]
+/// The progress and admission of jobs, with the sources from which the jobs are derived.
 pub(crate) struct Jobs {
     tracker: Mutex<Tracker>,
     /// Held from a job's space check until its command is applied, so that two jobs never count the same space.
     admission: tokio::sync::Mutex<()>,
+    consensus: Arc<Consensus>,
+    fleet: Arc<Fleet>,
+    telemetry: Arc<Telemetry>,
+    coding: Arc<Usages>,
 }
 
 impl Jobs {
-    fn tracker(&self) -> MutexGuard<'_, Tracker> {
-        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn new(
+        consensus: Arc<Consensus>,
+        fleet: Arc<Fleet>,
+        telemetry: Arc<Telemetry>,
+        coding: Arc<Usages>,
+    ) -> Self {
+        let (tracker, admission) = Default::default();
+        Self { tracker, admission, consensus, fleet, telemetry, coding }
     }
-}
 
-fn with_sources<T>(node: &Node, look: impl FnOnce(&Sources<'_>) -> T) -> T {
-    let view = node.live.read();
-    let detector = node.detector().clone();
-    let usage = node.coding.lock();
-    let sizes = &|segment| node.telemetry.stored_bytes(segment);
-    look(&Sources {
-        state: &view.state,
-        detector: &detector,
-        usage: &usage,
-        sizes,
-        now: node.now(),
-    })
-}
+    /// Waits for the right to start a job.
+    pub(crate) async fn admit(&self) -> Reply<Admission<'_>> {
+        self.consensus.authoritative().await?;
+        await_heartbeats(&self.consensus, &self.fleet).await;
+        let turn = self.admission.lock().await;
+        Ok(Admission { jobs: self, running: self.list(), _turn: turn })
+    }
 
-/// Returns the unfinished jobs, and publishes their reservations to the planners.
-#[expect(clippy::redundant_closure_for_method_calls, reason = "the method has one lifetime")]
-pub(crate) fn list(node: &Node) -> Vec<Job> {
-    let mut jobs = with_sources(node, |sources| sources.jobs());
-    node.jobs.tracker().observe(&mut jobs, node.now());
-    // The reservations of migrations are part of the state.
-    let others = jobs.iter().filter(|job| !matches!(job.id, JobId::Migration(_)));
-    node.detector().set_reserved(space::reserved(others));
-    jobs
+    /// Calls `look` with the state, the coding reports and a snapshot of the heartbeats.
+    pub(crate) fn with_sources<T>(&self, look: impl FnOnce(&Sources<'_>) -> T) -> T {
+        let view = self.consensus.view();
+        let detector = self.fleet.detector().clone();
+        let usage = lock(&self.coding);
+        let sizes = &|segment| self.telemetry.stored_bytes(segment);
+        look(&Sources {
+            state: &view.state,
+            detector: &detector,
+            usage: &usage,
+            sizes,
+            now: self.consensus.now(),
+        })
+    }
+
+    /// Returns the unfinished jobs, and publishes their reservations to the planners.
+    #[expect(clippy::redundant_closure_for_method_calls, reason = "the method has one lifetime")]
+    pub(crate) fn list(&self) -> Vec<Job> {
+        let mut jobs = self.with_sources(|sources| sources.jobs());
+        lock(&self.tracker).observe(&mut jobs, self.consensus.now());
+        // The reservations of migrations are part of the state.
+        let others = jobs.iter().filter(|job| !matches!(job.id, JobId::Migration(_)));
+        self.fleet.detector().set_reserved(space::reserved(others));
+        jobs
+    }
 }
 
 /// The exclusive right to start a job. Drop it after the job's command has been applied.
 pub(crate) struct Admission<'a> {
-    node: &'a Node,
-    jobs: Vec<Job>,
+    jobs: &'a Jobs,
+    running: Vec<Job>,
     _turn: tokio::sync::MutexGuard<'a, ()>,
 }
 
-impl<'a> Admission<'a> {
-    pub(crate) async fn acquire(node: &'a Node) -> Result<Self, Failure> {
-        node.linearized().await?;
-        node.check_decides()?;
-        await_heartbeats(node).await;
-        let turn = node.jobs.admission.lock().await;
-        Ok(Self { node, jobs: list(node), _turn: turn })
-    }
-
+impl Admission<'_> {
     /// Runs a space check, given the reservations of all jobs but `own`, which the new job would replace.
     pub(crate) fn check<T>(
         &self,
         own: Option<&JobId>,
         check: impl FnOnce(&Sources<'_>, &Growth) -> Result<T, Rejected>,
     ) -> Result<T, Rejected> {
-        let others = space::reserved(self.jobs.iter().filter(|job| Some(&job.id) != own));
-        with_sources(self.node, |sources| check(sources, &others))
+        let others = space::reserved(self.running.iter().filter(|job| Some(&job.id) != own));
+        self.jobs.with_sources(|sources| check(sources, &others))
     }
 }
 
 /// Runs on every meta node until it stops.
-pub(super) async fn run(node: Arc<Node>) {
+pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, jobs: &Jobs) {
     let (mut unclaimed, mut term) = (BTreeMap::new(), None);
-    let rounds = async {
-        loop {
-            tokio::time::sleep(TICK).await;
-            let leads = node.raft.led_term().filter(|_| node.check_decides().is_ok());
-            if std::mem::replace(&mut term, leads) != leads {
-                *node.jobs.tracker() = Tracker::default();
-                unclaimed.clear();
-            }
-            if leads.is_none() {
-                report(&node, &[]);
-                continue;
-            }
-            report(&node, &list(&node));
-            let ops = abandoned(&node.live.read().state, &mut unclaimed, node.now());
-            for op in ops {
-                if let Err(error) = node.propose(Command::Job(op)).await {
-                    tracing::debug!(%error, "cannot clean up an abandoned job");
-                }
-            }
+    loop {
+        tokio::time::sleep(TICK).await;
+        let leads = consensus.led_term().filter(|_| consensus.check_decides().is_ok());
+        if std::mem::replace(&mut term, leads) != leads {
+            *lock(&jobs.tracker) = Tracker::default();
+            unclaimed.clear();
         }
-    };
-    node.closing.run_until_cancelled(Box::pin(rounds)).await;
+        if leads.is_none() {
+            report(consensus, warnings, &[]);
+            continue;
+        }
+        report(consensus, warnings, &jobs.list());
+        let ops = abandoned(&consensus.view().state, &mut unclaimed, consensus.now());
+        for op in ops {
+            consensus.attempt(Command::Job(op), "cannot clean up an abandoned job").await;
+        }
+    }
 }
 
 /// `unclaimed` holds the time at which each import without a session was first seen.
@@ -128,7 +135,7 @@ fn abandoned(state: &State, unclaimed: &mut BTreeMap<VolumeId, Millis>, now: Mil
     rows.map(|(&volume, row)| Op::Abandon { volume, session: row.session }).collect()
 }
 
-fn report(node: &Node, jobs: &[Job]) {
+fn report(consensus: &Consensus, warnings: &Warnings, jobs: &[Job]) {
     let with = |status| jobs.iter().filter(move |job| job.status == status);
     let stuck = with(Status::Stuck).map(|Job { id, subject, detail, .. }| {
         (
@@ -136,9 +143,9 @@ fn report(node: &Node, jobs: &[Job]) {
             format!("job {id} has made {detail}; `tidewater job cancel {id}` ends it"),
         )
     });
-    node.warnings.set("JOB_STUCK", stuck);
+    warnings.set("JOB_STUCK", stuck);
     let interrupted = with(Status::Interrupted).map(|Job { id, subject, volume, .. }| {
-        let can_undo = volume.is_some_and(|id| node.live.read().state.jobs.undo(id).is_some());
+        let can_undo = volume.is_some_and(|id| consensus.view().state.jobs.undo(id).is_some());
         let undo = if can_undo {
             format!(", or undo it with `tidewater job cancel {id}`")
         } else {
@@ -150,5 +157,18 @@ fn report(node: &Node, jobs: &[Job]) {
         );
         (subject.clone(), message)
     });
-    node.warnings.set("ROLLBACK_UNFINISHED", interrupted.collect::<Vec<_>>());
+    warnings.set("ROLLBACK_UNFINISHED", interrupted.collect::<Vec<_>>());
+}
+
+/// Waits until every chunkserver has either reported to this leader or been declared dead.
+pub(crate) async fn await_heartbeats(consensus: &Consensus, fleet: &Fleet) {
+    let is_pending = || {
+        let (view, now) = (consensus.view(), consensus.now());
+        let detector = fleet.detector();
+        let mut servers = view.state.servers.iter();
+        servers.any(|(&id, _)| detector.beat(id).is_none() && !detector.judge(id, now).is_dead())
+    };
+    while consensus.check_leads().is_ok() && is_pending() {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }

@@ -7,6 +7,7 @@ pub(crate) mod failover;
 pub(crate) mod health;
 pub(crate) mod holders;
 pub(crate) mod jobs;
+pub(crate) mod join_tokens;
 pub(crate) mod placement;
 pub(crate) mod planning;
 pub(crate) mod schedules;

@@ -8,21 +8,23 @@ use tidewater_proto::{
 };
 
 use crate::{
-    consensus::{failure::Failure, group::Group},
-    health::detector::Millis,
-    node::Node,
+    config::MetaConfig,
+    consensus::{Consensus, Reply},
+    health::{detector::Millis, warnings::Warnings},
+    predictor::Predictor,
+    reports::Fleet,
     schedule::{
         erasure, fleet,
-        migration::request::{Destination, Request},
+        migration::request::{self, Destination, Request},
         rebalance::{self, Goal},
     },
-    service,
     state::{
         State,
         command::Command,
-        migration::{Op, Phase, Reason},
-        outcome::Applied,
+        migration::{Op, Phase, Reason, Start},
+        outcome::{Applied, Rejected},
     },
+    telemetry::Telemetry,
 };
 
 const TICK: Duration = Duration::from_secs(2);
@@ -55,13 +57,23 @@ struct Rebalancer {
     deferred_since: Option<Millis>,
 }
 
-pub(super) async fn run(node: Arc<Node>) {
+pub(crate) async fn run(
+    consensus: &Consensus,
+    config: &MetaConfig,
+    fleet: &Fleet,
+    telemetry: &Telemetry,
+    predictor: &Predictor,
+    warnings: &Warnings,
+) {
     let mut rebalancer = Rebalancer::default();
-    while node.closing.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
-        if node.raft.led_term().is_none() {
+    loop {
+        tokio::time::sleep(TICK).await;
+        if consensus.led_term().is_none() {
             rebalancer = Rebalancer::default();
-        } else if let Some(request) = rebalancer.scan(&node) {
-            match start(&node, &request).await {
+        } else if let Some(request) =
+            rebalancer.scan(consensus, config, fleet, telemetry, predictor, warnings)
+        {
+            match start(consensus, fleet, telemetry, &request).await {
                 Ok(Applied::Id(id)) => rebalancer.started = Some(id),
                 outcome => tracing::debug!(?outcome, "rebalancing did not start"),
             }
@@ -69,28 +81,54 @@ pub(super) async fn run(node: Arc<Node>) {
     }
 }
 
-async fn start(node: &Node, request: &Request) -> Result<Applied, Failure> {
-    let start = service::migration::plan(node, request)?;
-    node.propose(Command::Migration(Op::Start(start))).await
+/// Plans a migration against the leader's current view. Commit the result as [`Op::Start`].
+pub(crate) fn plan_migration(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    telemetry: &Telemetry,
+    request: &Request,
+) -> Result<Start, Rejected> {
+    // A snapshot, because heartbeats wait for the detector and planning a large volume takes a while.
+    let detector = fleet.detector().clone();
+    let stored_bytes = |segment| telemetry.stored_bytes(segment);
+    request::plan(&consensus.view().state, &detector, consensus.now(), request, &stored_bytes)
+}
+
+async fn start(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    telemetry: &Telemetry,
+    request: &Request,
+) -> Reply<Applied> {
+    let start = plan_migration(consensus, fleet, telemetry, request)?;
+    consensus.propose(Command::Migration(Op::Start(start))).await
 }
 
 impl Rebalancer {
     /// Refreshes the placement warnings and returns the migration to start, if any.
-    fn scan(&mut self, node: &Node) -> Option<Request> {
-        let (view, now) = (node.live.read(), node.now());
+    fn scan(
+        &mut self,
+        consensus: &Consensus,
+        config: &MetaConfig,
+        fleet: &Fleet,
+        telemetry: &Telemetry,
+        predictor: &Predictor,
+        warnings: &Warnings,
+    ) -> Option<Request> {
+        let (view, now) = (consensus.view(), consensus.now());
         let state = &view.state;
         let mut unsettled = state.index.unsettled.iter().filter_map(|&id| state.segment(id));
         let is_degraded = unsettled.any(|record| record.members.len() < record.replicas.into());
         if is_degraded || self.servers_hash != state.servers.hash() {
             (self.disturbed, self.servers_hash) = (now, state.servers.hash());
         }
-        let space = Arc::clone(node.detector().space_map());
+        let space = Arc::clone(fleet.detector().space_map());
         if let Some(ended) = self.started.and_then(|id| state.migrations.history.get(&id)) {
             self.started = None;
             self.space_generation = space.generation + FRAMES_TO_SETTLE;
             self.resumes = if ended.phase == Phase::Done { now } else { now + BACKOFF };
         }
-        let delay = node.config.repair_delay_ms;
+        let delay = config.repair_delay_ms;
         let goals = [(Goal::SeparateHosts, delay), (Goal::FreeSpace, delay), (Goal::EvenOut, CALM)];
         // The generation starts again with a new interval.
         self.space_generation = self.space_generation.min(space.generation + FRAMES_TO_SETTLE);
@@ -110,16 +148,16 @@ impl Rebalancer {
         let due: Vec<_> = due_at(now).map(|&(goal, _)| goal).collect();
         self.scanned = Some((view.revision(), now));
 
-        let detector = node.detector().clone();
+        let detector = fleet.detector().clone();
         let candidates = fleet::candidates(state, &detector, now);
-        let stored_bytes = |segment| node.telemetry.stored_bytes(segment);
+        let stored_bytes = |segment| telemetry.stored_bytes(segment);
         let mut drains = rebalance::blocked_drains(state, &candidates, &stored_bytes);
         drains.extend(erasure::status::blocked_drains(state, &candidates));
-        node.warnings.set("DRAIN_BLOCKED", drains);
-        node.warnings.set("REPLICAS_SHARE_HOST", rebalance::shared_hosts(state));
+        warnings.set("DRAIN_BLOCKED", drains);
+        warnings.set("REPLICAS_SHARE_HOST", rebalance::shared_hosts(state));
         let blocked = rebalance::filling::blocked(state, &detector, now, &stored_bytes);
         self.wants_space = blocked.len() < space.filling.len();
-        node.warnings.set("NODE_FILLING", blocked);
+        warnings.set("NODE_FILLING", blocked);
         if now < self.resumes || state.check_upgraded().is_err() {
             return None;
         }
@@ -130,7 +168,7 @@ impl Rebalancer {
         for goal in due.into_iter().filter(may_start) {
             let request = plan(goal);
             if goal == Goal::EvenOut {
-                let is_peak = |server| node.predictor.is_peak(server, now);
+                let is_peak = |server| predictor.is_peak(server, now);
                 let meets_peak = request.as_ref().is_some_and(|r| involves(state, r, is_peak));
                 if self.defers(meets_peak, now) {
                     continue;

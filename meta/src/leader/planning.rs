@@ -1,15 +1,20 @@
 //! The leader loop: repeatedly runs the planner and proposes its commands. Plans derive from the replicated
 //! state, so a new leader resumes its predecessor's work.
 
-use std::{sync::Arc, time::Duration};
+use std::{sync::Mutex, time::Duration};
 
 use tokio::time::MissedTickBehavior;
 
+use super::absence::AbsenceLeases;
 use crate::{
-    consensus::group::Group,
-    node::Node,
-    schedule::{Planner, plan::plan},
+    config::MetaConfig,
+    consensus::{Consensus, group::Group},
+    health::{slowness::Limits, warnings::Warnings},
+    reports::Fleet,
+    schedule::{Planner, Timeouts, plan::plan},
     state::command::{Command, Proposal},
+    sync::lock,
+    telemetry::Telemetry,
 };
 
 /// Planning interval while the cluster is idle.
@@ -17,73 +22,95 @@ const TICK: Duration = Duration::from_millis(100);
 /// Delay before planning after a state change, to batch further changes.
 const GAP: Duration = Duration::from_millis(10);
 
-/// Runs the planner whenever this node is the leader. Returns on shutdown.
-pub(crate) async fn run(node: Arc<Node<impl Group>>) {
+/// Runs the planner whenever this node is the leader. Never returns.
+pub(crate) async fn run(
+    consensus: &Consensus<impl Group>,
+    config: &MetaConfig,
+    fleet: &Fleet,
+    telemetry: &Telemetry,
+    warnings: &Warnings,
+    absence: &Mutex<AbsenceLeases>,
+) {
     let mut planner = Planner::default();
     let mut leading: Option<u64> = None;
     let mut has_warned = false;
-    let mut moved = node.live.watch();
+    let mut moved = consensus.live.watch();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let event = async {
-            tokio::select! {
-                _ = tick.tick() => {}
-                Ok(()) = moved.changed(), if leading.is_some() => tokio::time::sleep(GAP).await,
-            }
-        };
         tokio::select! {
-            () = event => {}
-            () = node.closing.cancelled() => return,
+            _ = tick.tick() => {}
+            Ok(()) = moved.changed(), if leading.is_some() => tokio::time::sleep(GAP).await,
         }
-        let term = node.raft.led_term();
+        let term = consensus.led_term();
         if let Some(term) = term.filter(|_| term != leading) {
-            tracing::info!(node = node.id, term, "became the leader");
+            tracing::info!(node = consensus.id, term, "became the leader");
             planner = Planner::default();
-            node.detector().lead(term, node.now());
-            node.absence().lead(term, node.now());
+            fleet.detector().lead(term, consensus.now());
+            lock(absence).lead(term, consensus.now());
         }
         if term.is_none() || leading.is_some_and(|led| Some(led) != term) {
-            node.warnings.end_term();
+            warnings.end_term();
         }
         leading = term;
         if leading.is_some() {
-            let (now, timeouts) = (node.now(), node.config.timeouts());
-            let sizes = |segment| node.telemetry.stored_bytes(segment);
-            let commands =
-                plan(&mut planner, &node.live.read().state, node.detector(), now, timeouts, &sizes);
-            let failing = planner.not_rejoining(&node.live.read().state);
+            let (now, timeouts) = (consensus.now(), timeouts(config));
+            let sizes = |segment| telemetry.stored_bytes(segment);
+            let commands = plan(
+                &mut planner,
+                &consensus.view().state,
+                fleet.detector(),
+                now,
+                timeouts,
+                &sizes,
+            );
+            let failing = planner.not_rejoining(&consensus.view().state);
             if has_warned || !failing.is_empty() {
                 has_warned = !failing.is_empty();
-                node.warnings.set("NODE_NOT_REJOINING", failing);
+                warnings.set("NODE_NOT_REJOINING", failing);
             }
-            tokio::select! {
-                () = propose(&node, commands) => {}
-                () = node.closing.cancelled() => return,
-            }
+            propose(consensus, commands).await;
         }
     }
 }
 
 /// Proposes a batch and waits until it is applied, so that the next plan sees the result.
-async fn propose(node: &Node<impl Group>, commands: Vec<Command>) {
+async fn propose(consensus: &Consensus<impl Group>, commands: Vec<Command>) {
     if commands.is_empty() {
         return;
     }
-    let now_ms = node.wall_ms();
+    let now_ms = consensus.wall_ms();
     let proposals = commands.into_iter().map(|command| Proposal { now_ms, command }).collect();
-    for rejected in node.raft.propose_all(proposals).await.into_iter().filter_map(Result::err) {
+    for rejected in consensus.raft.propose_all(proposals).await.into_iter().filter_map(Result::err)
+    {
         tracing::debug!(%rejected, "planned command was rejected");
+    }
+}
+
+/// The timeouts used by the planner.
+pub(crate) fn timeouts(config: &MetaConfig) -> Timeouts {
+    Timeouts {
+        dead_after: config.server_dead_after_ms,
+        repair_delay: config.repair_delay_ms,
+        activation: config.activation_ms,
+        prefers_redundancy: config.prefer_redundancy,
+        slow: Limits {
+            factor: config.slow_factor,
+            floor_us: config.slow_floor_us,
+            after: config.slow_after_ms,
+            hold: config.slow_hold_ms,
+        },
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use tokio::{task::JoinHandle, time::sleep};
 
     use super::*;
     use crate::{
-        MetaConfig,
         consensus::group::simulated::SingleNode,
         environment::simulated::Simulated,
         raft::live::{Live, View},
@@ -93,33 +120,56 @@ mod tests {
     const YEAR_MS: u64 = 365 * 24 * 3_600_000;
     const MINUTE: Duration = Duration::from_mins(1);
 
-    type Led = (Arc<Node<SingleNode>>, JoinHandle<()>);
+    struct Led {
+        consensus: Arc<Consensus<SingleNode>>,
+        warnings: Arc<Warnings>,
+        driver: JoinHandle<Option<()>>,
+    }
 
     /// Starts a leader whose wall clock begins at `wall_ms`.
     fn lead(live: &Arc<Live>, term: u64, wall_ms: u64) -> Led {
         let config = MetaConfig::new(term, ([127, 0, 0, 1], 1).into(), "/nowhere".into());
         let group = SingleNode::new(Arc::clone(live));
         group.lead(term);
-        let node = Node::new(config, group, Arc::clone(live), Simulated::new(wall_ms));
-        let node = Arc::new(node);
-        (Arc::clone(&node), tokio::spawn(run(node)))
+        let environment = Simulated::new(wall_ms);
+        let (peers, disk, clients) = Default::default();
+        let consensus = Arc::new(Consensus::new(
+            term,
+            group,
+            Arc::clone(live),
+            peers,
+            disk,
+            clients,
+            environment,
+        ));
+        let warnings = Arc::new(Warnings::default());
+        let shared = (Arc::clone(&consensus), Arc::clone(&warnings));
+        let driver = tokio::spawn(async move {
+            let (consensus, warnings) = shared;
+            let fleet = Fleet::new(config.server_dead_after_ms, consensus.now());
+            let telemetry = Telemetry::new(&config.dir, crate::TelemetryConfig::default());
+            let absence = Mutex::default();
+            let planning = run(&consensus, &config, &fleet, &telemetry, &warnings, &absence);
+            consensus.closing.run_until_cancelled(planning).await
+        });
+        Led { consensus, warnings, driver }
     }
 
-    async fn stop((node, driver): Led) {
-        node.closing.cancel();
+    async fn stop(Led { consensus, driver, .. }: Led) {
+        consensus.closing.cancel();
         driver.await.expect("no panic");
     }
 
     #[tokio::test(start_paused = true)]
     async fn warnings_of_a_former_term_are_dropped() {
         let led = lead(&Arc::new(Live::new(View::default())), 1, 0);
-        let codes = || led.0.warnings.all().into_keys().collect::<Vec<_>>();
+        let codes = || led.warnings.all().into_keys().collect::<Vec<_>>();
         for code in ["JOB_STUCK", "PLANNER_FAILED"] {
-            led.0.warnings.set(code, [Default::default()]);
+            led.warnings.set(code, [Default::default()]);
         }
         sleep(10 * TICK).await;
         assert_eq!(codes(), ["JOB_STUCK", "PLANNER_FAILED"]);
-        led.0.raft.lead(3);
+        led.consensus.raft.lead(3);
         sleep(10 * TICK).await;
         assert_eq!(codes(), ["PLANNER_FAILED"]);
         stop(led).await;
@@ -138,7 +188,7 @@ mod tests {
                 Command::CreateVolume(volume("v", 1)),
                 Command::DeleteVolume { name: "v".to_owned(), keep_ms: 3_600_000 },
             ];
-            propose(&led.0, commands).await;
+            propose(&led.consensus, commands).await;
             sleep(25 * MINUTE).await;
             stop(led).await;
             let led = lead(&live, 2, second);

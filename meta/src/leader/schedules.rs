@@ -9,11 +9,10 @@ use futures::{StreamExt as _, stream};
 use tidewater_proto::ids::VolumeId;
 use tokio::time::sleep;
 
-use super::snapshot::create;
+use super::snapshot::{Snapshotter, create};
 use crate::{
-    consensus::group::Group as _,
-    health::detector::Millis,
-    node::Node,
+    consensus::Consensus,
+    health::{detector::Millis, warnings::Warnings},
     schedule::{
         retention::Retention,
         snapshot::{Due, due},
@@ -40,55 +39,59 @@ struct Failed {
 }
 
 /// Never returns.
-pub(super) async fn run(node: &Node) {
+pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, snapshotter: &Snapshotter) {
     let (mut failed, mut retention) = (BTreeMap::<VolumeId, Failed>::new(), Retention::default());
     loop {
         sleep(TICK).await;
-        if node.raft.led_term().is_none() || node.check_decides().is_err() {
+        if consensus.led_term().is_none() || consensus.check_decides().is_err() {
             (failed, retention) = Default::default();
             continue;
         }
-        let blocked = retention.blocked(&node.live.read().state, node.now());
-        node.warnings.set("SNAPSHOT_RETENTION_BLOCKED", blocked);
-        let mut runs = due(&node.live.read().state, node.wall_ms());
+        let blocked = retention.blocked(&consensus.view().state, consensus.now());
+        warnings.set("SNAPSHOT_RETENTION_BLOCKED", blocked);
+        let mut runs = due(&consensus.view().state, consensus.wall_ms());
         let ids: BTreeSet<_> = runs.iter().map(|due| due.id).collect();
         failed.retain(|id, _| ids.contains(id));
-        report(node, &failed);
-        runs.retain(|due| failed.get(&due.id).is_none_or(|last| node.now() >= last.retry_at));
+        report(consensus, warnings, &failed);
+        runs.retain(|due| failed.get(&due.id).is_none_or(|last| consensus.now() >= last.retry_at));
         let mut runs = stream::iter(runs)
-            .map(|due| async move { (due.id, run_one(node, &due).await) })
+            .map(|due| async move { (due.id, run_one(consensus, snapshotter, &due).await) })
             .buffer_unordered(CONCURRENT_MAX);
         // One slow run must not delay the report of the others for long.
-        let mut reported = node.now();
+        let mut reported = consensus.now();
         while let Some((id, result)) = runs.next().await {
             match result {
                 Ok(()) => failed.remove(&id),
                 Err(failure) => failed.insert(id, failure),
             };
-            if node.now() >= reported + REFUSAL_BACKOFF {
-                reported = node.now();
-                report(node, &failed);
+            if consensus.now() >= reported + REFUSAL_BACKOFF {
+                reported = consensus.now();
+                report(consensus, warnings, &failed);
             }
         }
     }
 }
 
-fn report(node: &Node, failed: &BTreeMap<VolumeId, Failed>) {
-    let view = node.live.read();
+fn report(consensus: &Consensus, warnings: &Warnings, failed: &BTreeMap<VolumeId, Failed>) {
+    let view = consensus.view();
     let found = failed.iter().filter_map(|(id, failed)| {
         Some((view.state.volumes.get(id)?.name.clone(), failed.message.clone()))
     });
-    node.warnings.set("SNAPSHOT_SCHEDULE_FAILING", found);
+    warnings.set("SNAPSHOT_SCHEDULE_FAILING", found);
 }
 
 /// Deletes the expired snapshots and creates the next. A failed deletion does not prevent the snapshot.
-async fn run_one(node: &Node, due: &Due) -> Result<(), Failed> {
-    let failed = |message, backoff| Failed { message, retry_at: node.now() + backoff };
+async fn run_one(
+    consensus: &Consensus,
+    snapshotter: &Snapshotter,
+    due: &Due,
+) -> Result<(), Failed> {
+    let failed = |message, backoff| Failed { message, retry_at: consensus.now() + backoff };
     let mut deleted = Ok(());
     for name in &due.expired {
         let (volume, actor) = (due.volume.clone(), "schedule".to_owned());
         let delete = Op::Delete { volume, name: name.clone(), actor };
-        if let Err(error) = node.propose(Command::Snapshot(delete)).await {
+        if let Err(error) = consensus.propose(Command::Snapshot(delete)).await {
             let message = format!("cannot delete the expired snapshot {name:?}: {error}");
             deleted = Err(failed(message, REFUSAL_BACKOFF));
             break;
@@ -96,12 +99,12 @@ async fn run_one(node: &Node, due: &Due) -> Result<(), Failed> {
     }
     if due.create {
         let (volumes, name) =
-            (vec![due.volume.clone()], format!("auto-{}", node.wall_ms() / 1_000));
+            (vec![due.volume.clone()], format!("auto-{}", consensus.wall_ms() / 1_000));
         let begin = Begin { volumes, name, scheduled: true, ..Begin::default() };
         let what = "cannot create the scheduled snapshot";
-        let checked = check_begin(&node.live.read().state, &begin);
+        let checked = check_begin(&consensus.view().state, &begin);
         checked.map_err(|error| failed(format!("{what}: {error}"), REFUSAL_BACKOFF))?;
-        let created = create(node, begin).await;
+        let created = create(consensus, snapshotter, begin).await;
         created.map_err(|error| failed(format!("{what}: {error}"), CUT_BACKOFF))?;
     }
     deleted

@@ -1,17 +1,12 @@
 //! The leader's side of volume snapshots: drives cuts.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId, rpc};
 use tokio::{sync::watch, time::sleep};
 
 use crate::{
-    consensus::{failure::Failure, group::Group as _},
-    node::Node,
+    consensus::{Consensus, Failure, Reply},
     raft::live::View,
     schedule::snapshot::{Cuts, Progress, hold_ms},
     state::{
@@ -21,6 +16,7 @@ use crate::{
         outcome::{Applied, Rejected},
         snapshot::{Begin, Op},
     },
+    sync::lock,
 };
 
 /// Cuts that may be late before a request fails.
@@ -46,13 +42,9 @@ pub(crate) struct Snapshotter {
 }
 
 impl Snapshotter {
-    fn cuts(&self) -> MutexGuard<'_, Cuts> {
-        self.cuts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a request, or returns the channel of the copy that is already in progress.
     fn claim(&self, request: u64) -> Result<watch::Sender<Decided>, watch::Receiver<Decided>> {
-        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = lock(&self.requests);
         requests.retain(|_, outcome| outcome.has_changed().is_ok());
         if let Some(outcome) = requests.get(&request).filter(|_| request != 0) {
             return Err(outcome.clone());
@@ -63,7 +55,7 @@ impl Snapshotter {
     }
 
     pub(crate) fn report(&self, state: &State, reports: &[rpc::SnapshotReport]) {
-        let mut cuts = self.cuts();
+        let mut cuts = lock(&self.cuts);
         for report in reports {
             cuts.report(state, report);
         }
@@ -86,9 +78,13 @@ fn is_served(state: &State, volume: VolumeId) -> bool {
 /// Creates a snapshot and returns its id. `args.hold_ms` is ignored.
 ///
 /// A client repeats its request while a slow cut is in progress. Those copies share the outcome of the first.
-pub(crate) async fn create(node: &Node, args: Begin) -> Result<u64, Failure> {
+pub(crate) async fn create(
+    consensus: &Consensus,
+    snapshotter: &Snapshotter,
+    args: Begin,
+) -> Reply<u64> {
     let decided = loop {
-        match node.snapshotter.claim(args.request) {
+        match snapshotter.claim(args.request) {
             Ok(decided) => break decided,
             Err(mut first) => {
                 let outcome = first.wait_for(Option::is_some).await.map(|found| found.clone());
@@ -98,7 +94,7 @@ pub(crate) async fn create(node: &Node, args: Begin) -> Result<u64, Failure> {
             }
         }
     };
-    let result = drive(node, &args).await;
+    let result = drive(consensus, snapshotter, &args).await;
     match &result {
         Ok(id) => drop(decided.send_replace(Some(Ok(*id)))),
         Err(Failure::Rejected(rejected)) => drop(decided.send_replace(Some(Err(rejected.clone())))),
@@ -107,13 +103,13 @@ pub(crate) async fn create(node: &Node, args: Begin) -> Result<u64, Failure> {
     result
 }
 
-async fn drive(node: &Node, args: &Begin) -> Result<u64, Failure> {
+async fn drive(consensus: &Consensus, snapshotter: &Snapshotter, args: &Begin) -> Reply<u64> {
     let (mut late, mut failed) = (None, 0);
     for _ in 0..PROPOSALS_MAX {
         if failed >= ATTEMPTS_MAX {
             break;
         }
-        node.linearized().await?;
+        consensus.linearized().await?;
         let mut is_queued = false;
         let ready = |view: &View| {
             let state = &view.state;
@@ -129,7 +125,7 @@ async fn drive(node: &Node, args: &Begin) -> Result<u64, Failure> {
                 are_served && volumes.iter().any(|v| state.snapshots.cut_of(v.id).is_some());
             (are_served && !is_queued).then_some(Ok(None))
         };
-        match node.wait_until(READY_TIMEOUT, "active primaries", ready).await {
+        match consensus.wait_until(READY_TIMEOUT, "active primaries", ready).await {
             Ok(Ok(Some(id))) => return Ok(id),
             Ok(Ok(None)) => {}
             Ok(Err(rejected)) => return Err(rejected.into()),
@@ -138,11 +134,11 @@ async fn drive(node: &Node, args: &Begin) -> Result<u64, Failure> {
             Err(Failure::Waiting { .. }) => break,
             Err(failure) => return Err(failure),
         }
-        let prepares = node.live.read().state.feature_level() >= SEGMENT_PLANNING;
+        let prepares = consensus.view().state.feature_level() >= SEGMENT_PLANNING;
         let ended = if prepares {
-            prepared_cut(node, args, &mut failed).await
+            prepared_cut(consensus, snapshotter, args, &mut failed).await
         } else {
-            unprepared_cut(node, args, &mut failed).await
+            unprepared_cut(consensus, snapshotter, args, &mut failed).await
         };
         match ended {
             Ok((id, Progress::Consistent)) => return Ok(id),
@@ -163,43 +159,46 @@ async fn drive(node: &Node, args: &Begin) -> Result<u64, Failure> {
     Err(Rejected::conflict(message).into())
 }
 
-fn hold_for(node: &Node, args: &Begin, failed: u32) -> u32 {
-    let state = &node.live.read().state;
+fn hold_for(consensus: &Consensus, args: &Begin, failed: u32) -> u32 {
+    let state = &consensus.view().state;
     let volumes = args.volumes.iter().filter_map(|name| state.volume_named(name));
     hold_ms(volumes.map(|volume| state.segments_of(volume.id, 0).count()).sum(), failed)
 }
 
 /// One attempt below feature level 2, where the primaries write their version tables while they hold writes.
 async fn unprepared_cut(
-    node: &Node,
+    consensus: &Consensus,
+    snapshotter: &Snapshotter,
     args: &Begin,
     failed: &mut u32,
-) -> Result<(u64, Progress), Failure> {
-    let hold_ms = hold_for(node, args, *failed);
-    let (id, progress) = run_phase(node, Op::Begin(Begin { hold_ms, ..args.clone() })).await?;
+) -> Reply<(u64, Progress)> {
+    let hold_ms = hold_for(consensus, args, *failed);
+    let (id, progress) =
+        run_phase(consensus, snapshotter, Op::Begin(Begin { hold_ms, ..args.clone() })).await?;
     *failed += u32::from(matches!(progress, Progress::Late(_)));
-    end(node, id, progress).await
+    end(consensus, id, progress).await
 }
 
 /// Prepares a cut and holds writes for it, and restarts it after a hold that was too short.
 async fn prepared_cut(
-    node: &Node,
+    consensus: &Consensus,
+    snapshotter: &Snapshotter,
     args: &Begin,
     failed: &mut u32,
-) -> Result<(u64, Progress), Failure> {
+) -> Reply<(u64, Progress)> {
     let mut prepare = Op::Prepare(args.clone());
     loop {
-        let (id, progress) = run_phase(node, prepare).await?;
+        let (id, progress) = run_phase(consensus, snapshotter, prepare).await?;
         if progress != Progress::Prepared {
             // A stalled segment has already had the time for a failover.
             *failed = if progress == Progress::Late(None) { *failed + 1 } else { ATTEMPTS_MAX };
-            return end(node, id, progress).await;
+            return end(consensus, id, progress).await;
         }
-        let hold = Op::Hold { id, hold_ms: hold_for(node, args, *failed) };
-        let progress = match run_phase(node, hold).await {
+        let hold = Op::Hold { id, hold_ms: hold_for(consensus, args, *failed) };
+        let progress = match run_phase(consensus, snapshotter, hold).await {
             Ok((_, progress)) => progress,
             Err(refusal @ Failure::Rejected(_)) => {
-                node.propose(Command::Snapshot(Op::Abort { id })).await?;
+                consensus.propose(Command::Snapshot(Op::Abort { id })).await?;
                 return Err(refusal);
             }
             Err(failure) => return Err(failure),
@@ -207,24 +206,28 @@ async fn prepared_cut(
         let is_late = matches!(progress, Progress::Late(_));
         *failed += u32::from(is_late);
         if !is_late || *failed >= ATTEMPTS_MAX {
-            return end(node, id, progress).await;
+            return end(consensus, id, progress).await;
         }
         prepare = Op::Restart { id };
     }
 }
 
 /// Proposes a phase of a cut, and waits until the primaries have completed it or it has failed.
-async fn run_phase(node: &Node, op: Op) -> Result<(u64, Progress), Failure> {
-    let mut reported = node.snapshotter.reported.subscribe();
-    let proposed = node.now();
-    let applied = node.propose(Command::Snapshot(op)).await?;
+async fn run_phase(
+    consensus: &Consensus,
+    snapshotter: &Snapshotter,
+    op: Op,
+) -> Reply<(u64, Progress)> {
+    let mut reported = snapshotter.reported.subscribe();
+    let proposed = consensus.now();
+    let applied = consensus.propose(Command::Snapshot(op)).await?;
     let Applied::Id(id) = applied else { return Err(Failure::Unexpected { applied }) };
     loop {
         let progress = {
-            let view = node.live.read();
-            let mut cuts = node.snapshotter.cuts();
-            cuts.observe(&view.state, id, node.now());
-            cuts.progress(&view.state, id, proposed, node.now())
+            let view = consensus.view();
+            let mut cuts = lock(&snapshotter.cuts);
+            cuts.observe(&view.state, id, consensus.now());
+            cuts.progress(&view.state, id, proposed, consensus.now())
         };
         if !matches!(progress, Progress::Awaits(_)) {
             return Ok((id, progress));
@@ -232,34 +235,27 @@ async fn run_phase(node: &Node, op: Op) -> Result<(u64, Progress), Failure> {
         tokio::select! {
             _ = reported.changed() => {}
             () = sleep(DEADLINE_CHECK) => {}
-            () = node.closing.cancelled() => return Err(Failure::Stopping),
+            () = consensus.closing.cancelled() => return Err(Failure::Stopping),
         }
     }
 }
 
-async fn end(node: &Node, id: u64, progress: Progress) -> Result<(u64, Progress), Failure> {
+async fn end(consensus: &Consensus, id: u64, progress: Progress) -> Reply<(u64, Progress)> {
     let op = if progress == Progress::Consistent { Op::Finish { id } } else { Op::Abort { id } };
-    node.propose(Command::Snapshot(op)).await?;
+    consensus.propose(Command::Snapshot(op)).await?;
     Ok((id, progress))
 }
 
 /// Runs on every meta node until it stops.
-pub(super) async fn run(node: Arc<Node>) {
-    let both = async { tokio::join!(abort_orphans(&node), super::schedules::run(&node)) };
-    node.closing.run_until_cancelled(Box::pin(both)).await;
-}
-
-async fn abort_orphans(node: &Node) {
+pub(crate) async fn abort_orphans(consensus: &Consensus, snapshotter: &Snapshotter) {
     loop {
         sleep(TICK).await;
         let aborts = {
-            let view = node.live.read();
-            node.snapshotter.cuts().orphans(&view.state, node.now())
+            let view = consensus.view();
+            lock(&snapshotter.cuts).orphans(&view.state, consensus.now())
         };
-        for abort in aborts.into_iter().filter(|_| node.raft.led_term().is_some()) {
-            if let Err(error) = node.propose(abort).await {
-                tracing::debug!(%error, "cannot abort an abandoned snapshot");
-            }
+        for abort in aborts.into_iter().filter(|_| consensus.led_term().is_some()) {
+            consensus.attempt(abort, "cannot abort an abandoned snapshot").await;
         }
     }
 }

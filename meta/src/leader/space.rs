@@ -5,15 +5,19 @@ use std::{collections::BTreeMap, sync::Arc};
 use tidewater_proto::ids::ServerId;
 
 use crate::{
-    health::space::{
-        hour_ms,
-        tracker::{Level, Tracker},
-        trend::{DAY, WINDOW},
+    consensus::Consensus,
+    health::{
+        space::{
+            hour_ms,
+            tracker::{Level, Tracker},
+            trend::{DAY, WINDOW},
+        },
+        warnings::Warnings,
     },
-    node::Node,
+    reports::Fleet,
     state::State,
     telemetry::{
-        Frame,
+        Frame, Telemetry,
         history::{
             self, Query,
             reload::{self, Unread},
@@ -22,15 +26,17 @@ use crate::{
 };
 
 /// Runs on every meta node until it stops.
-pub(super) async fn run(node: Arc<Node>) {
-    node.closing.run_until_cancelled(follow(&node)).await;
-}
-
-async fn follow(node: &Arc<Node>) {
-    let mut frames = node.telemetry.subscribe();
+pub(crate) async fn run(
+    consensus: &Arc<Consensus>,
+    fleet: &Arc<Fleet>,
+    telemetry: &Arc<Telemetry>,
+    warnings: &Arc<Warnings>,
+) {
+    let mut frames = telemetry.subscribe();
     // The tracker, and the length of its hours.
     let mut current: Option<(Tracker, u64)> = None;
-    let (mut recovery, mut has_recovered) = (Box::pin(reload::await_recovery(node, None)), false);
+    let (mut recovery, mut has_recovered) =
+        (Box::pin(reload::await_recovery(consensus, telemetry, None)), false);
     loop {
         let frame = tokio::select! {
             frame = frames.recv() => frame,
@@ -43,34 +49,47 @@ async fn follow(node: &Arc<Node>) {
         if frame.servers.is_empty() {
             continue;
         }
-        let hour_ms = hour_ms(node.live.read().state.predict_settings().interval_ms);
-        let mut tracker = match current.take().filter(|(_, length)| *length == hour_ms) {
+        let hour_ms = hour_ms(consensus.view().state.predict_settings().interval_ms);
+        let tracker = match current.take().filter(|(_, length)| *length == hour_ms) {
             Some((tracker, _)) if !has_recovered => tracker,
             previous => {
-                let (restored, unread) = restore(node, hour_ms, frame.time_ms / hour_ms).await;
+                let (restored, unread) =
+                    restore(consensus, telemetry, hour_ms, frame.time_ms / hour_ms).await;
                 let previous = previous.filter(|_| unread.is_some());
-                (recovery, has_recovered) = (Box::pin(reload::await_recovery(node, unread)), false);
+                (recovery, has_recovered) =
+                    (Box::pin(reload::await_recovery(consensus, telemetry, unread)), false);
                 previous.map_or(restored, |(tracker, _)| tracker)
             }
         };
-        let node = Arc::clone(node);
-        let step = tokio::task::spawn_blocking(move || {
-            publish(&node, &mut tracker, &frame);
-            (tracker, hour_ms)
-        });
-        current = step.await.ok();
+        current = step(consensus, fleet, telemetry, warnings, tracker, frame)
+            .await
+            .map(|tracker| (tracker, hour_ms));
     }
 }
 
-fn publish(node: &Node, tracker: &mut Tracker, frame: &Frame) {
-    let map = {
-        let state = &node.live.read().state;
-        let stored_bytes = |segment| node.telemetry.stored_bytes(segment);
-        tracker.observe(state, frame.time_ms, &levels(state, frame), &stored_bytes)
+/// Publishes the forecast after `frame`, from a blocking thread. Returns `None` if that thread fails.
+async fn step(
+    consensus: &Arc<Consensus>,
+    fleet: &Arc<Fleet>,
+    telemetry: &Arc<Telemetry>,
+    warnings: &Arc<Warnings>,
+    mut tracker: Tracker,
+    frame: Arc<Frame>,
+) -> Option<Tracker> {
+    let (consensus, fleet) = (Arc::clone(consensus), Arc::clone(fleet));
+    let (telemetry, warnings) = (Arc::clone(telemetry), Arc::clone(warnings));
+    let publish = move || {
+        let map = {
+            let state = &consensus.view().state;
+            let stored_bytes = |segment| telemetry.stored_bytes(segment);
+            tracker.observe(state, frame.time_ms, &levels(state, &frame), &stored_bytes)
+        };
+        warnings.set("CLUSTER_FILLING", map.cluster_warning());
+        warnings.set("TIER_FILLING", map.tier_warnings());
+        fleet.detector().set_space_map(map);
+        tracker
     };
-    node.warnings.set("CLUSTER_FILLING", map.cluster_warning());
-    node.warnings.set("TIER_FILLING", map.tier_warnings());
-    node.detector().set_space_map(map);
+    tokio::task::spawn_blocking(publish).await.ok()
 }
 
 fn is_working(state: &State, server: ServerId, device: &str) -> bool {
@@ -92,15 +111,20 @@ fn levels(state: &State, frame: &Frame) -> BTreeMap<ServerId, Level> {
 
 /// A tracker that has seen the recorded hours before `hour`, up to the query that failed, if any. The history does not
 /// show which data was moved.
-async fn restore(node: &Node, hour_ms: u64, hour: u64) -> (Tracker, Option<Box<Unread>>) {
+async fn restore(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    hour_ms: u64,
+    hour: u64,
+) -> (Tracker, Option<Box<Unread>>) {
     let mut tracker = Tracker::new(hour_ms);
     for first in (hour.saturating_sub(WINDOW as u64)..hour).step_by(DAY) {
         let (from_ms, to_ms) = (first * hour_ms, hour.min(first + DAY as u64) * hour_ms);
         let metric = "device_used_bytes".to_owned();
         let query = Query { metric, labels: Vec::new(), from_ms, to_ms, step_ms: hour_ms };
-        match reload::read(node, query).await {
+        match reload::read(consensus, telemetry, query).await {
             Ok(series) => {
-                let state = &node.live.read().state;
+                let state = &consensus.view().state;
                 // The mean of an hour stands for the level at its end.
                 for (start_ms, used) in by_time(state, series) {
                     tracker.sample(state, start_ms / hour_ms + 1, used);

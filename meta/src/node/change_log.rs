@@ -3,14 +3,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
 use tidewater_proto::ids::ServerId;
 
-use super::{Node, metrics::MetaMetrics};
-use crate::{health::detector::Liveness, schedule::fleet, state::rows::EventRow};
+use super::metrics::MetaMetrics;
+use crate::{
+    consensus::Consensus, health::detector::Liveness, leader::health::Reviewer, reports::Fleet,
+    schedule::fleet, state::rows::EventRow,
+};
 
 const TICK: Duration = Duration::from_secs(1);
 /// Ticks between two lines about segment health.
@@ -32,10 +34,11 @@ struct Logged {
     warnings: BTreeMap<(String, String), String>,
 }
 
-pub(super) async fn run(node: Arc<Node>) {
-    let mut logged = Logged { event: last_event(&node), ..Logged::default() };
-    while node.closing.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
-        let metrics = MetaMetrics::of(&node);
+pub(super) async fn run(consensus: &Consensus, fleet: &Fleet, reviewer: &Reviewer) {
+    let mut logged = Logged { event: last_event(consensus), ..Logged::default() };
+    loop {
+        tokio::time::sleep(TICK).await;
+        let metrics = MetaMetrics::of(consensus, fleet);
         if std::mem::replace(&mut logged.leader, metrics.leader) != metrics.leader {
             if let Some(leader) = metrics.leader {
                 tracing::info!(leader, term = metrics.term, "meta leader changed");
@@ -44,19 +47,19 @@ pub(super) async fn run(node: Arc<Node>) {
             }
         }
         if metrics.is_leader {
-            logged.servers(&node);
-            logged.events(&node);
+            logged.servers(consensus, fleet);
+            logged.events(consensus);
             logged.segments(&metrics);
-            logged.warnings(&node);
+            logged.warnings(reviewer);
         } else {
             logged =
-                Logged { leader: logged.leader, event: last_event(&node), ..Logged::default() };
+                Logged { leader: logged.leader, event: last_event(consensus), ..Logged::default() };
         }
     }
 }
 
-fn last_event(node: &Node) -> u64 {
-    node.live.read().state.events.iter().next_back().map_or(0, |(&number, _)| number)
+fn last_event(consensus: &Consensus) -> u64 {
+    consensus.view().state.events.iter().next_back().map_or(0, |(&number, _)| number)
 }
 
 fn names<'a>(servers: impl Iterator<Item = &'a ServerId>) -> Option<String> {
@@ -65,8 +68,8 @@ fn names<'a>(servers: impl Iterator<Item = &'a ServerId>) -> Option<String> {
 }
 
 impl Logged {
-    fn servers(&mut self, node: &Node) {
-        let liveness = fleet::liveness(&node.live.read().state, &node.detector(), node.now());
+    fn servers(&mut self, consensus: &Consensus, fleet: &Fleet) {
+        let liveness = fleet::liveness(&consensus.view().state, &fleet.detector(), consensus.now());
         let is_down = |id: &&ServerId| matches!(liveness[id], Liveness::Dead { .. });
         let down: BTreeSet<_> = liveness.keys().filter(is_down).copied().collect();
         if let Some(servers) = names(down.difference(&self.down)) {
@@ -80,9 +83,9 @@ impl Logged {
         self.down = down;
     }
 
-    fn events(&mut self, node: &Node) {
+    fn events(&mut self, consensus: &Consensus) {
         let lines = {
-            let view = node.live.read();
+            let view = consensus.view();
             let newest_first = view.state.events.iter().rev();
             let new: Vec<_> =
                 newest_first.take_while(|(number, _)| **number > self.event).collect();
@@ -108,8 +111,8 @@ impl Logged {
         }
     }
 
-    fn warnings(&mut self, node: &Node) {
-        let current = node.current_warnings().into_iter();
+    fn warnings(&mut self, reviewer: &Reviewer) {
+        let current = reviewer.current_warnings().into_iter();
         let current: BTreeMap<_, _> = current.map(|w| ((w.code, w.subject), w.message)).collect();
         let mut raised = current.iter().filter(|(key, _)| !self.warnings.contains_key(key));
         for ((code, subject), detail) in raised.by_ref().take(LINES_MAX) {

@@ -3,18 +3,13 @@
 //! The node holds spare descriptors and frees them when `accept` fails. Until it can take them back, it closes each new
 //! connection after a short time, so that waiting clients take turns.
 
-use std::{
-    fs::File,
-    io,
-    net::SocketAddr,
-    os::fd::AsFd as _,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fs::File, io, net::SocketAddr, os::fd::AsFd as _, sync::Mutex, time::Duration};
 
 use rustix::net::{Shutdown, shutdown};
 use tidewater_proto::resources::{is_out_of_files, open_files, record_out_of_files};
 use tokio::net::{TcpListener, TcpStream};
+
+use crate::sync::lock;
 
 const SPARES_MAX: u64 = 32;
 /// Long enough for a health check.
@@ -36,10 +31,6 @@ impl FileReserve {
         Self(Mutex::new(Some(take_spares().unwrap_or_default())))
     }
 
-    fn spares(&self) -> MutexGuard<'_, Option<Vec<File>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) async fn accept(
         &self,
         listener: &TcpListener,
@@ -47,10 +38,10 @@ impl FileReserve {
         let (socket, peer) = listener.accept().await.inspect_err(|error| {
             if is_out_of_files(error) {
                 record_out_of_files();
-                *self.spares() = None;
+                *lock(&self.0) = None;
             }
         })?;
-        let mut spares = self.spares();
+        let mut spares = lock(&self.0);
         *spares = spares.take().or_else(take_spares);
         if spares.is_none() {
             record_out_of_files();

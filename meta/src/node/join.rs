@@ -1,4 +1,4 @@
-//! Serves the connections of joining machines, and expires join tokens.
+//! Serves the connections of joining machines.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -6,14 +6,8 @@ use futures::{Stream, StreamExt as _, future::ready};
 use tidewater_proto::tls::{Credentials, join};
 use tokio::{net::TcpStream, sync::Semaphore, time::timeout};
 
-use super::Node;
-use crate::{
-    consensus::group::Group as _,
-    service,
-    state::{command::Command, join::Op},
-};
+use crate::{consensus::Consensus, service};
 
-const TICK: Duration = Duration::from_secs(1);
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections whose first byte is awaited. Further ones wait in the kernel's backlog.
 const UNSORTED_MAX: usize = 1_024;
@@ -24,14 +18,14 @@ const EXCHANGES_MAX: usize = 256;
 
 /// Serves the join connections among `sockets`, and passes the others on.
 pub(super) fn divert(
-    node: Arc<Node>,
+    consensus: Arc<Consensus>,
     sockets: impl Stream<Item = io::Result<TcpStream>>,
     credentials: Option<Credentials>,
 ) -> impl Stream<Item = io::Result<TcpStream>> {
     let permits = Arc::new(Semaphore::new(EXCHANGES_MAX));
     let sort = move |socket: io::Result<TcpStream>| {
-        let (node, credentials, permits) =
-            (Arc::clone(&node), credentials.clone(), Arc::clone(&permits));
+        let (consensus, credentials, permits) =
+            (Arc::clone(&consensus), credentials.clone(), Arc::clone(&permits));
         async move {
             let (socket, credentials) = match (socket, credentials) {
                 (Ok(socket), Some(credentials)) => (socket, credentials),
@@ -42,8 +36,8 @@ pub(super) fn divert(
             }
             let permit = permits.try_acquire_owned().ok()?;
             tokio::spawn(async move {
-                let served = Box::pin(serve(&node, socket, &credentials));
-                if let Some(Err(error)) = node.closing.run_until_cancelled(served).await {
+                let served = Box::pin(serve(&consensus, socket, &credentials));
+                if let Some(Err(error)) = consensus.closing.run_until_cancelled(served).await {
                     tracing::debug!(%error, "a join connection failed");
                 }
                 drop(permit);
@@ -54,27 +48,12 @@ pub(super) fn divert(
     sockets.map(sort).buffer_unordered(UNSORTED_MAX).filter_map(ready)
 }
 
-async fn serve(node: &Arc<Node>, socket: TcpStream, credentials: &Credentials) -> io::Result<()> {
+async fn serve(
+    consensus: &Arc<Consensus>,
+    socket: TcpStream,
+    credentials: &Credentials,
+) -> io::Result<()> {
     let from = socket.peer_addr()?.ip();
-    let answer = |request| service::join::answer(node, request, from);
+    let answer = |request| service::join::answer(consensus, request, from);
     timeout(EXCHANGE_TIMEOUT, Box::pin(join::serve(socket, credentials, answer))).await?
-}
-
-/// Records each expiry, so that a later leader with a slower clock cannot accept the token.
-pub(super) async fn run(node: Arc<Node>) {
-    let sweep = async {
-        loop {
-            tokio::time::sleep(TICK).await;
-            let now_ms = node.wall_ms();
-            let is_due =
-                node.live.read().state.join.tokens.iter().any(|(_, row)| row.due_ms <= now_ms);
-            if is_due
-                && node.raft.led_term().is_some()
-                && let Err(error) = node.propose(Command::Join(Op::Sweep)).await
-            {
-                tracing::debug!(%error, "cannot expire join tokens");
-            }
-        }
-    };
-    node.closing.run_until_cancelled(Box::pin(sweep)).await;
 }

@@ -1,26 +1,29 @@
 //! Upkeep of the Raft group: finishes interrupted membership changes, reports stale peers and stores what the
 //! peers have acknowledged.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
-use openraft::{ChangeMembers, async_runtime::watch::WatchReceiver as _};
+use openraft::ChangeMembers;
 use tidewater_proto::ids::MetaId;
 
-use super::Node;
-use crate::raft::{LogId, acknowledged, store::Store};
+use crate::{
+    consensus::Consensus,
+    health::warnings::Warnings,
+    raft::{LogId, acknowledged, store::Store},
+};
 
 const TICK: Duration = Duration::from_millis(500);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const STALE: &str = "its data directory is empty or an older copy, so it may have forgotten a vote; mount the \
                      right disk, or replace the node with one that has a new id";
 
-pub(super) async fn run(node: Arc<Node>, store: Store) {
-    let (mut saved, mut joint) = (node.peers.acknowledged.floors(), None);
+pub(super) async fn run(consensus: &Consensus, warnings: &Warnings, store: Store) {
+    let (mut saved, mut joint) = (consensus.peers.acknowledged.floors(), None);
     loop {
-        let slept = node.closing.run_until_cancelled(tokio::time::sleep(TICK)).await;
-        node.forget_removed_peers();
-        raise_own_floor(&node);
-        let floors = node.peers.acknowledged.floors();
+        let slept = consensus.closing.run_until_cancelled(tokio::time::sleep(TICK)).await;
+        consensus.forget_removed_peers();
+        raise_own_floor(consensus);
+        let floors = consensus.peers.acknowledged.floors();
         if floors != saved {
             match acknowledged::save(&store, &floors) {
                 Ok(()) => saved = floors,
@@ -30,53 +33,42 @@ pub(super) async fn run(node: Arc<Node>, store: Store) {
         if slept.is_none() {
             return;
         }
-        let stale = node.peers.acknowledged.stale().into_iter();
-        node.warnings
-            .set("META_NODE_STALE", stale.map(|id| (MetaId(id).to_string(), STALE.into())));
+        let stale = consensus.peers.acknowledged.stale().into_iter();
+        warnings.set("META_NODE_STALE", stale.map(|id| (MetaId(id).to_string(), STALE.into())));
         // A change that is still running proposes its second step as soon as the first is committed.
-        let before = std::mem::replace(&mut joint, committed_joint(&node));
+        let before = std::mem::replace(&mut joint, committed_joint(consensus));
         if joint.is_some() && joint == before {
-            leave_joint(&node).await;
+            leave_joint(consensus).await;
         }
     }
 }
 
 /// Lets the followers detect an older copy of the leader's directory too.
-fn raise_own_floor(node: &Node) {
-    let applied = node.live.read().applied;
+fn raise_own_floor(consensus: &Consensus) {
+    let applied = consensus.view().applied;
     // Two followers can commit an entry before the leader has synced it.
-    let synced = node.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
+    let synced = consensus.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
     if let Some(applied) = applied.filter(|_| synced >= applied) {
-        node.peers.acknowledged.merge(&[(node.id, applied.index)].into());
+        consensus.peers.acknowledged.merge(&[(consensus.id, applied.index)].into());
     }
 }
 
 /// The entry of the joint configuration, if this node leads a group that is in one.
-fn committed_joint(node: &Node) -> Option<LogId> {
-    let metrics = node.raft.metrics().borrow_watched().clone();
+fn committed_joint(consensus: &Consensus) -> Option<LogId> {
+    let metrics = consensus.metrics();
     let effective = &metrics.membership_config;
     let is_joint = effective.membership().get_joint_config().len() > 1;
     let is_committed = effective.log_id() == metrics.committed_membership_config.log_id();
     effective.log_id().filter(|_| metrics.state.is_leader() && is_joint && is_committed)
 }
 
-async fn leave_joint(node: &Node) {
+async fn leave_joint(consensus: &Consensus) {
     // An empty change moves to the configuration that the interrupted change was aiming for.
-    let finish = || node.raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false);
-    match node.reconfigure(CHANGE_TIMEOUT, finish).await {
+    let finish =
+        || consensus.raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false);
+    match consensus.reconfigure(CHANGE_TIMEOUT, finish).await {
         Ok(_) => tracing::info!("finished an interrupted membership change"),
         Err(error) => tracing::debug!(%error, "cannot finish the membership change yet"),
-    }
-}
-
-impl Node {
-    /// Drops what is known about nodes that have left the group.
-    pub(crate) fn forget_removed_peers(&self) {
-        let members = self.raft.metrics().borrow_watched().membership_config.clone();
-        // The metrics are empty until the Raft core has started.
-        if members.log_id().is_some() {
-            self.peers.retain(|id| members.membership().get_node(&id).is_some());
-        }
     }
 }
 
@@ -104,16 +96,16 @@ mod tests {
             nodes.push(node);
         }
         let first = nodes.remove(0);
-        first.node.raft.initialize(members.clone()).await.unwrap();
+        first.node.consensus.raft.initialize(members.clone()).await.unwrap();
         let is_ready =
             |m: &Metrics| m.state.is_leader() && m.last_applied.is_some_and(|l| l.index > 0);
-        first.node.raft.wait(LIMIT).metrics(is_ready, "a leader").await.unwrap();
+        first.node.consensus.raft.wait(LIMIT).metrics(is_ready, "a leader").await.unwrap();
 
         // The leader commits only the first step of its own removal.
         let configs = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3])];
         let joint = Membership::new(configs, members).unwrap();
-        first.node.raft.append_membership(joint, EntryPayload::Blank, []).await.unwrap();
-        first.node.raft.shutdown().await.unwrap();
+        first.node.consensus.raft.append_membership(joint, EntryPayload::Blank, []).await.unwrap();
+        first.node.consensus.raft.shutdown().await.unwrap();
         first.stop().await;
 
         let is_finished = |metrics: &Metrics| {
@@ -121,7 +113,13 @@ mod tests {
             *members.get_joint_config() == [BTreeSet::from([2, 3])] && members.nodes().count() == 2
         };
         for node in &nodes {
-            node.node.raft.wait(LIMIT).metrics(is_finished, "the second step").await.unwrap();
+            node.node
+                .consensus
+                .raft
+                .wait(LIMIT)
+                .metrics(is_finished, "the second step")
+                .await
+                .unwrap();
         }
         for node in nodes {
             node.stop().await;

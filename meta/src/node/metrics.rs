@@ -2,14 +2,16 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use openraft::{Instant as _, async_runtime::watch::WatchReceiver};
+use openraft::Instant as _;
 use tidewater_proto::{geometry::CHUNK_BYTES, rpc};
 
 use crate::{
+    consensus::Consensus,
     health::detector::{Detector, Liveness},
-    node::Node,
     raft::Metrics,
+    reports::Fleet,
     schedule::erasure::status,
+    telemetry::Telemetry,
 };
 
 /// A snapshot of a node's metrics. Only the leader reports chunkserver liveness.
@@ -59,13 +61,13 @@ pub struct MetaMetrics {
 }
 
 impl MetaMetrics {
-    pub(crate) fn of(node: &Node) -> Self {
-        let raft = node.raft.metrics().borrow_watched().clone();
-        let is_leader = leads(node, &raft);
-        let now = node.now();
-        let view = node.live.read();
+    pub(crate) fn of(consensus: &Consensus, fleet: &Fleet) -> Self {
+        let raft = consensus.metrics();
+        let is_leader = leads(consensus, &raft);
+        let now = consensus.now();
+        let view = consensus.view();
         let state = &view.state;
-        let detector = is_leader.then(|| node.detector());
+        let detector = is_leader.then(|| fleet.detector());
         let alive = |detector: &Detector| {
             let judged = state.servers.iter().map(|(&id, _)| detector.judge(id, now));
             judged.filter(|liveness| *liveness == Liveness::Alive).count() as u64
@@ -113,31 +115,24 @@ impl MetaMetrics {
     }
 }
 
-/// The name, limits and throttled time of each limited volume, if this node leads.
-pub(super) fn limited_volumes(node: &Node) -> Vec<(String, rpc::VolumeLimits, rpc::Throttling)> {
-    let raft = node.raft.metrics().borrow_watched().clone();
-    if !leads(node, &raft) {
-        return Vec::new();
-    }
-    let state = &node.live.read().state;
+/// The name, limits and throttled time of each limited volume.
+pub(super) fn limited_volumes(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+) -> Vec<(String, rpc::VolumeLimits, rpc::Throttling)> {
+    let state = &consensus.view().state;
     let limited = state.limits.rows.iter().filter_map(|(&id, &limits)| {
         let volume = state.volumes.get(&id).filter(|volume| volume.trashed.is_none())?;
-        Some((volume.name.clone(), limits.into(), node.telemetry.throttling(state, id)?))
+        Some((volume.name.clone(), limits.into(), telemetry.throttling(state, id)?))
     });
     limited.collect()
 }
 
-/// Each quota and its use, if this node leads.
-pub(super) fn quotas(node: &Node) -> Vec<rpc::Quota> {
-    let raft = node.raft.metrics().borrow_watched().clone();
-    if leads(node, &raft) { crate::state::quota::list(&node.live.read().state) } else { Vec::new() }
-}
-
 /// Whether this node is the leader with a quorum. openraft leaders do not step down after losing their
 /// quorum.
-pub(super) fn leads(node: &Node, raft: &Metrics) -> bool {
+pub(super) fn leads(consensus: &Consensus, raft: &Metrics) -> bool {
     let voters = raft.membership_config.membership().voter_ids().count();
-    let silence = Duration::from_millis(node.raft.config().election_timeout_max) * 2;
+    let silence = Duration::from_millis(consensus.raft.config().election_timeout_max) * 2;
     let is_heard = raft.last_quorum_acked.is_some_and(|at| at.elapsed() < silence);
     raft.state.is_leader() && (voters == 1 || is_heard)
 }

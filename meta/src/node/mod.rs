@@ -1,4 +1,4 @@
-//! A meta node: shared state, start-up and shutdown.
+//! A meta node: start-up, shutdown, the listener and the upkeep of its own process.
 
 mod accept;
 mod change_log;
@@ -7,19 +7,14 @@ mod join;
 mod membership;
 pub(crate) mod metrics;
 mod revocations;
+mod tasks;
 mod watchdog;
 
-use std::{
-    future::Future,
-    net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tidewater_proto::{
-    ids::ServerId,
-    rpc::{self, meta_server::MetaServer, raft_server::RaftServer},
+    rpc::{self, raft_server::RaftServer},
     tls::{self, Credentials},
 };
 use tokio::{net::TcpListener, task::JoinHandle};
@@ -29,20 +24,11 @@ use tonic::transport::Server;
 use self::metrics::MetaMetrics;
 use crate::{
     config::{ConfigError, MetaConfig},
-    environment::{Environment, System},
-    health::{
-        detector::{Detector, Heartbeat, Millis},
-        holders::Holders,
-        lineage::Registrations,
-        lost::LostReplicas,
-        mounts::MountReports,
-        processes::Processes,
-        warnings::{self, Warnings},
-    },
-    leader::absence::AbsenceLeases,
+    consensus::Consensus,
+    environment::System,
+    health::backups,
     raft::{
         Raft, acknowledged, backup,
-        disk::DiskMonitor,
         live::Live,
         log::LogStore,
         machine::Machine,
@@ -52,8 +38,9 @@ use crate::{
         service::RaftService,
         store::{Store, StoreError},
     },
-    service::{self, MetaService, access::Authorized},
-    telemetry::{self, TelemetryConfig},
+    service::{self, access::Authorized, handles::Handles},
+    state::quota,
+    telemetry::{Telemetry, TelemetryConfig},
 };
 
 /// Grace period for in-flight requests at shutdown, and the interval between slow-shutdown warnings.
@@ -100,144 +87,10 @@ pub enum MetaError {
     ServerGone,
 }
 
-/// State shared by the request handlers and the leader loop. Tests substitute another
-/// [`Group`](group::Group).
-pub(crate) struct Node<G = Raft> {
-    pub(crate) id: u64,
-    pub(crate) config: MetaConfig,
-    pub(crate) raft: G,
-    pub(crate) live: Arc<Live>,
-    /// Cancelled at shutdown, which interrupts every wait.
-    pub(crate) closing: CancellationToken,
-    pub(crate) warnings: Warnings,
-    pub(crate) probed: health::peers::Probed,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) disk: Arc<DiskMonitor>,
-    shortages: health::resources::ClientShortages,
-    pub(crate) snapshotter: snapshot::Snapshotter,
-    pub(crate) jobs: jobs::Jobs,
-    surveys: survey::Surveys,
-    pub(crate) telemetry: telemetry::Telemetry,
-    pub(crate) shares: crate::service::shares::ShareCache,
-    pub(crate) predictor: predictor::Predictor,
-    pub(crate) tiering: tiering::Tiering,
-    pub(crate) coding: erasure::Usages,
-    pub(crate) failover: failover::Failover,
-    /// Held while revocation lists are merged and proposed.
-    pub(crate) publishing: tokio::sync::Mutex<()>,
-    // Shared between request tasks and the leader loop. These locks are never held across an await.
-    detector: Mutex<Detector>,
-    absence: Mutex<AbsenceLeases>,
-    holders: Mutex<Holders>,
-    mounts: Mutex<MountReports>,
-    lost: Mutex<LostReplicas>,
-    processes: Mutex<Processes>,
-    registrations: Mutex<Registrations>,
-    environment: Box<dyn Environment>,
-}
-
-impl<G> Node<G> {
-    pub(crate) fn new(
-        config: MetaConfig,
-        raft: G,
-        live: Arc<Live>,
-        environment: impl Environment,
-    ) -> Self {
-        Self {
-            id: config.node,
-            detector: Mutex::new(Detector::new(config.server_dead_after_ms, environment.now())),
-            telemetry: telemetry::Telemetry::new(&config.dir, TelemetryConfig::default()),
-            shares: crate::service::shares::ShareCache::default(),
-            config,
-            raft,
-            live,
-            closing: CancellationToken::new(),
-            warnings: Warnings::default(),
-            probed: health::peers::Probed::default(),
-            snapshotter: snapshot::Snapshotter::default(),
-            jobs: jobs::Jobs::default(),
-            surveys: survey::Surveys::default(),
-            peers: Arc::default(),
-            disk: Arc::default(),
-            shortages: health::resources::ClientShortages::default(),
-            predictor: predictor::Predictor::default(),
-            tiering: tiering::Tiering::default(),
-            coding: erasure::Usages::default(),
-            failover: failover::Failover::default(),
-            absence: Mutex::default(),
-            holders: Mutex::default(),
-            mounts: Mutex::default(),
-            lost: Mutex::default(),
-            processes: Mutex::default(),
-            publishing: tokio::sync::Mutex::default(),
-            registrations: Mutex::default(),
-            environment: Box::new(environment),
-        }
-    }
-
-    /// See [`Environment::now`].
-    pub(crate) fn now(&self) -> Millis {
-        self.environment.now()
-    }
-
-    /// See [`Environment::wall_ms`].
-    pub(crate) fn wall_ms(&self) -> u64 {
-        self.environment.wall_ms()
-    }
-
-    /// See [`Environment::unique_name`].
-    pub(crate) fn unique_name(&self) -> String {
-        self.environment.unique_name()
-    }
-
-    pub(crate) fn detector(&self) -> MutexGuard<'_, Detector> {
-        self.detector.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Take the view's lock first.
-    pub(crate) fn holders(&self) -> MutexGuard<'_, Holders> {
-        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn mounts(&self) -> MutexGuard<'_, MountReports> {
-        self.mounts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn lost(&self) -> MutexGuard<'_, LostReplicas> {
-        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn processes(&self) -> MutexGuard<'_, Processes> {
-        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn registrations(&self) -> MutexGuard<'_, Registrations> {
-        self.registrations.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Records a heartbeat received as leader in `term`, which the leader loop may not have observed yet.
-    pub(crate) fn heard(&self, term: u64, server: ServerId, beat: Heartbeat) {
-        let (mut detector, now) = (self.detector(), self.now());
-        detector.lead(term, now);
-        detector.heard(server, now, beat);
-    }
-
-    pub(crate) fn absence(&self) -> MutexGuard<'_, AbsenceLeases> {
-        self.absence.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Node {
-    /// The first findings of each code that this node has raised.
-    pub(crate) fn current_warnings(&self) -> Vec<rpc::Warning> {
-        warnings::listed(&health::raised(self))
-    }
-}
-
 /// A running meta node. Dropping it starts a shutdown on its original runtime; [`stop`](Self::stop) also
 /// waits for completion. The database is closed once the node has stopped or its runtime has been dropped.
 pub struct MetaNode {
-    pub(crate) node: Arc<Node>,
+    pub(crate) node: Arc<Handles>,
     address: SocketAddr,
     /// `None` after [`Self::failed`] has reported the server's exit.
     server: Option<JoinHandle<Result<(), tonic::transport::Error>>>,
@@ -308,42 +161,34 @@ impl MetaNode {
         let raft = Raft::new(config.node, raft_config, network, log, machine)
             .await
             .map_err(|fatal| MetaError::Raft { reason: fatal.to_string() })?;
-        let telemetry = telemetry::Telemetry::new(&config.dir, telemetry);
-        let node = Node::new(config, raft, live, System::new());
-        let node = Arc::new(Node {
-            peers: Arc::clone(&peers),
-            disk: Arc::clone(&disk),
-            telemetry,
-            ..node
-        });
-        let (raft, dir, is_stale) = (node.raft.clone(), node.config.dir.clone(), false.into());
-        let raft_service =
-            RaftService { node: node.id, origin, raft, peers, dir, disk, is_stale, snapshots };
+        let telemetry = Telemetry::new(&config.dir, telemetry);
+        let clients = Arc::default();
+        let consensus = Consensus::new(
+            config.node,
+            raft.clone(),
+            live,
+            Arc::clone(&peers),
+            Arc::clone(&disk),
+            Arc::clone(&clients),
+            System::new(),
+        );
+        let (dir, is_stale) = (config.dir.clone(), false.into());
+        let node = Arc::new(Handles::new(config, consensus, clients, telemetry));
+        let raft_service = RaftService {
+            node: node.consensus.id,
+            origin,
+            raft,
+            peers,
+            dir,
+            disk,
+            is_stale,
+            snapshots,
+        };
         let server =
             Some(tokio::spawn(serve(Arc::clone(&node), raft_service, listener, credentials)));
-        let tasks = vec![
-            (tokio::spawn(leader::run(Arc::clone(&node))), "leader loop"),
-            (tokio::spawn(create_snapshots(Arc::clone(&node))), "snapshots"),
-            (tokio::spawn(watchdog::run(Arc::clone(&node), store.clone())), "disk watchdog"),
-            (tokio::spawn(membership::run(Arc::clone(&node), store)), "membership"),
-            (tokio::spawn(change_log::run(Arc::clone(&node))), "change log"),
-            (tokio::spawn(placement::run(Arc::clone(&node))), "placement"),
-            (tokio::spawn(snapshot::run(Arc::clone(&node))), "volume snapshots"),
-            (tokio::spawn(jobs::run(Arc::clone(&node))), "jobs"),
-            (tokio::spawn(join::run(Arc::clone(&node))), "join tokens"),
-            (tokio::spawn(holders::run(Arc::clone(&node))), "attachment expiry"),
-            (tokio::spawn(telemetry::run(Arc::clone(&node))), "telemetry"),
-            (tokio::spawn(predictor::run(Arc::clone(&node))), "predictor"),
-            (tokio::spawn(space::run(Arc::clone(&node))), "space forecast"),
-            (tokio::spawn(tiering::run(Arc::clone(&node))), "tiering"),
-            (tokio::spawn(erasure::run(Arc::clone(&node))), "erasure coding"),
-            (tokio::spawn(failover::run(Arc::clone(&node))), "failover"),
-            (tokio::spawn(revocations::run(Arc::clone(&node))), "revocation lists"),
-            (tokio::spawn(health::run(Arc::clone(&node))), "health"),
-            (tokio::spawn(close(Arc::clone(&node))), "shutdown"),
-        ];
-        tracing::info!(node = node.id, %address, "meta node started");
-        let guard = node.closing.clone().drop_guard();
+        let tasks = tasks::spawn_all(&node, store);
+        tracing::info!(node = node.consensus.id, %address, "meta node started");
+        let guard = node.consensus.closing.clone().drop_guard();
         Ok(Self { node, address, server, tasks, closed, _closing: guard })
     }
 
@@ -354,13 +199,12 @@ impl MetaNode {
 
     /// Returns the current metrics.
     pub fn metrics(&self) -> MetaMetrics {
-        MetaMetrics::of(&self.node)
+        MetaMetrics::of(&self.node.consensus, &self.node.fleet)
     }
 
     /// Returns a metrics callback that does not borrow the node or keep it alive.
     pub fn metrics_source(&self) -> impl Fn() -> MetaMetrics + Send + Sync + 'static {
-        let node = Arc::downgrade(&self.node);
-        move || node.upgrade().map(|node| MetaMetrics::of(&node)).unwrap_or_default()
+        self.source(|node| MetaMetrics::of(&node.consensus, &node.fleet))
     }
 
     /// Like [`metrics_source`](Self::metrics_source), for the time until each growing server, tier and the cluster
@@ -368,16 +212,14 @@ impl MetaNode {
     pub fn time_to_full_source(
         &self,
     ) -> impl Fn() -> Vec<(&'static str, String, Duration)> + Send + Sync + 'static {
-        let node = Arc::downgrade(&self.node);
-        move || {
-            let map = node.upgrade().map(|node| Arc::clone(node.detector().space_map()));
-            let map = map.unwrap_or_default();
+        self.source(|node| {
+            let map = Arc::clone(node.fleet.detector().space_map());
             let times = map.usages.iter().filter_map(|(scope, &usage)| {
                 let (kind, name) = scope.labels();
                 Some((kind, name, map.time_to_full(usage)?))
             });
             times.collect()
-        }
+        })
     }
 
     /// Like [`metrics_source`](Self::metrics_source), for the number of health findings. There is an entry for each
@@ -385,14 +227,7 @@ impl MetaNode {
     pub fn findings_source(
         &self,
     ) -> impl Fn() -> Vec<(&'static str, rpc::Severity, u64)> + Send + Sync + 'static {
-        let node = Arc::downgrade(&self.node);
-        move || {
-            let leader = node.upgrade().filter(|node| {
-                let raft = node.raft.metrics().borrow_watched().clone();
-                metrics::leads(node, &raft)
-            });
-            leader.map(|node| health::totals(&node)).unwrap_or_default()
-        }
+        self.leader_source(|node| node.reviewer.totals())
     }
 
     /// Like [`metrics_source`](Self::metrics_source), for each volume with a recorded or an expected backup. There are
@@ -400,16 +235,9 @@ impl MetaNode {
     pub fn backups_source(
         &self,
     ) -> impl Fn() -> Vec<(String, rpc::BackupStatus)> + Send + Sync + 'static {
-        let node = Arc::downgrade(&self.node);
-        move || {
-            let Some(node) = node.upgrade() else { return Vec::new() };
-            let raft = node.raft.metrics().borrow_watched().clone();
-            if !metrics::leads(&node, &raft) {
-                return Vec::new();
-            }
-            let view = node.live.read();
-            crate::health::backups::statuses(&view.state, node.wall_ms())
-        }
+        self.leader_source(|node| {
+            backups::statuses(&node.consensus.view().state, node.consensus.wall_ms())
+        })
     }
 
     /// Like [`metrics_source`](Self::metrics_source), for each volume with an IOPS or bandwidth limit. There are no
@@ -419,13 +247,30 @@ impl MetaNode {
     ) -> impl Fn() -> Vec<(String, rpc::VolumeLimits, rpc::Throttling)> + Send + Sync + 'static
     {
         let node = Arc::downgrade(&self.node);
-        move || node.upgrade().map(|node| metrics::limited_volumes(&node)).unwrap_or_default()
+        move || {
+            node.upgrade()
+                .map(|node| metrics::limited_volumes(&node.consensus, &node.telemetry))
+                .unwrap_or_default()
+        }
     }
 
     /// Like [`metrics_source`](Self::metrics_source), for each quota. There are no entries unless this node leads.
     pub fn quotas_source(&self) -> impl Fn() -> Vec<rpc::Quota> + Send + Sync + 'static {
+        self.leader_source(|node| quota::list(&node.consensus.view().state))
+    }
+
+    /// A callback that returns the default once the node is gone.
+    fn source<T: Default, F: Fn(&Handles) -> T>(&self, read: F) -> impl Fn() -> T + use<T, F> {
         let node = Arc::downgrade(&self.node);
-        move || node.upgrade().map(|node| metrics::quotas(&node)).unwrap_or_default()
+        move || node.upgrade().map(|node| read(&node)).unwrap_or_default()
+    }
+
+    /// A callback that returns no entries unless this node leads.
+    fn leader_source<T>(&self, read: fn(&Handles) -> Vec<T>) -> impl Fn() -> Vec<T> + use<T> {
+        self.source(move |node| {
+            let leads = metrics::leads(&node.consensus, &node.consensus.metrics());
+            if leads { read(node) } else { Vec::new() }
+        })
     }
 
     /// Waits for a fatal error and returns it.
@@ -447,11 +292,11 @@ impl MetaNode {
     /// the process.
     pub async fn stop(self) {
         // The snapshot is a current backup of a stopped cluster. A failed node cannot take one.
-        let snapshot = backup::snapshot_now(&self.node.raft);
+        let snapshot = backup::snapshot_now(&self.node.consensus.raft);
         if tokio::time::timeout(LAST_SNAPSHOT_TIMEOUT, snapshot).await.is_err() {
             tracing::warn!("timed out taking a snapshot; stopping without it");
         }
-        self.node.closing.cancel();
+        self.node.consensus.closing.cancel();
         if let Some(mut server) = self.server
             && tokio::time::timeout(STOP_TIMEOUT, &mut server).await.is_err()
         {
@@ -469,35 +314,8 @@ impl MetaNode {
     }
 }
 
-/// Stops the Raft core at shutdown, releasing its handle on the data directory.
-async fn close(node: Arc<Node>) {
-    node.closing.cancelled().await;
-    if let Err(error) = node.raft.shutdown().await {
-        tracing::warn!(%error, "raft did not shut down cleanly");
-    }
-}
-
-/// Takes periodic snapshots even if the log is short, because backups are copied from the latest snapshot.
-async fn create_snapshots(node: Arc<Node>) {
-    let interval = Duration::from_millis(node.config.snapshot_interval_ms);
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(interval) => {}
-            () = node.closing.cancelled() => return,
-        }
-        let is_due = {
-            let metrics = node.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.last_applied > metrics.snapshot
-        };
-        if is_due && let Err(error) = node.raft.trigger().snapshot().await {
-            tracing::warn!(%error, "cannot trigger the periodic snapshot");
-        }
-    }
-}
-
-async fn raft_failed(node: &Node) -> MetaError {
-    let raft = &node.raft;
+async fn raft_failed(node: &Handles) -> MetaError {
+    let raft = &node.consensus.raft;
     // This is the least frequently updated Raft channel, and it closes when the core exits.
     let mut role = raft.server_metrics();
     while role.changed().await.is_ok() {}
@@ -524,25 +342,25 @@ fn check_cluster(config: &MetaConfig, live: &Live) -> Result<(), StoreError> {
 }
 
 async fn serve(
-    node: Arc<Node>,
+    node: Arc<Handles>,
     raft: RaftService,
     listener: TcpListener,
     credentials: Option<Credentials>,
 ) -> Result<(), tonic::transport::Error> {
-    let closing = node.closing.clone();
+    let closing = node.consensus.closing.clone();
     let raft = RaftServer::new(raft)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let sockets = join::divert(Arc::clone(&node), accept::incoming(listener), credentials.clone());
+    let sockets =
+        join::divert(Arc::clone(&node.consensus), accept::incoming(listener), credentials.clone());
     let incoming = tls::grpc::incoming(sockets, credentials);
-    let guarded = Arc::clone(&node);
-    let access = move |inner| Authorized { node: Arc::clone(&guarded), inner };
+    let guarded = Arc::clone(&node.consensus);
+    let access = move |inner| Authorized { consensus: Arc::clone(&guarded), inner };
     Server::builder()
         .layer(tower::layer::layer_fn(access))
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
-        .add_routes(service::feature_routes(&node))
-        .add_service(MetaServer::new(MetaService { node }))
+        .add_routes(service::routes(&node))
         .add_service(raft)
         .serve_with_incoming_shutdown(incoming, closing.cancelled_owned())
         .await
@@ -574,7 +392,7 @@ mod tests {
         let listen = ([127, 0, 0, 1], 0).into();
         let config = MetaConfig::new(1, listen, dir.path().to_owned());
         let mut node = MetaNode::start(config).await.expect("starts");
-        let raft = node.node.raft.clone();
+        let raft = node.node.consensus.raft.clone();
         raft.initialize(std::collections::BTreeMap::from([(1, openraft::BasicNode::new("x"))]))
             .await
             .expect("a group of one");

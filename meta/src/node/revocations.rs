@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use tidewater_proto::tls::{self, Credentials};
 
-use super::Node;
-use crate::raft::live::Live;
+use crate::{consensus::Consensus, raft::live::Live};
 
 /// Adopts the lists in the applied state unless their hash is `known`, and returns their hash.
 pub(super) fn adopt(credentials: &Credentials, live: &Live, known: u64) -> u64 {
@@ -23,22 +22,18 @@ pub(super) fn adopt(credentials: &Credentials, live: &Live, known: u64) -> u64 {
 }
 
 /// Runs on every meta node until it stops.
-pub(super) async fn run(node: Arc<Node>) {
+pub(super) async fn run(consensus: &Consensus) {
     let Ok(Some(credentials)) = tls::current() else { return };
-    let follow = async {
-        let (mut applied, mut known) = (node.live.watch(), 0);
-        loop {
-            if node.live.read().state.revocations.hash() != known {
-                // Adopting syncs the cache files.
-                let (credentials, live) = (credentials.clone(), Arc::clone(&node.live));
-                let adopted =
-                    tokio::task::spawn_blocking(move || adopt(&credentials, &live, known));
-                known = adopted.await.unwrap_or(known);
-            }
-            if applied.changed().await.is_err() {
-                return;
-            }
+    let (mut applied, mut known) = (consensus.live.watch(), 0);
+    loop {
+        if consensus.view().state.revocations.hash() != known {
+            // Adopting syncs the cache files.
+            let (credentials, live) = (credentials.clone(), Arc::clone(&consensus.live));
+            let adopted = tokio::task::spawn_blocking(move || adopt(&credentials, &live, known));
+            known = adopted.await.unwrap_or(known);
         }
-    };
-    node.closing.run_until_cancelled(follow).await;
+        if applied.changed().await.is_err() {
+            return;
+        }
+    }
 }

@@ -3,15 +3,14 @@
 //! A withdrawn node sends no Raft messages and answers only status calls, so the others treat it as partitioned. It
 //! withdraws only if they have a majority with responsive disks: when a shared disk stalls, an election cannot help.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures::future::join_all;
-use openraft::async_runtime::watch::WatchReceiver as _;
 use tidewater_proto::rpc;
 use tokio::time::{sleep, timeout};
 
-use super::Node;
 use crate::{
+    consensus::Consensus,
     leader::health::peers,
     raft::{
         disk::{TICK, Withdrawal},
@@ -24,11 +23,11 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest stall of a responsive disk. With the probe interval, it must stay below the disk deadline.
 const RESPONSIVE_MS: u64 = 1_000;
 
-pub(super) async fn run(node: Arc<Node>, store: Store) {
+pub(super) async fn run(consensus: &Consensus, store: Store) {
     let clock = async {
         loop {
             sleep(TICK).await;
-            node.disk.tick();
+            consensus.disk.tick();
         }
     };
     let probe = async {
@@ -40,27 +39,26 @@ pub(super) async fn run(node: Arc<Node>, store: Store) {
             }
         }
     };
-    let all = async { tokio::join!(clock, probe, withdraw_while_hung(&node)) };
-    node.closing.run_until_cancelled(all).await;
+    tokio::join!(clock, probe, withdraw_while_hung(consensus));
 }
 
-async fn withdraw_while_hung(node: &Node) {
+async fn withdraw_while_hung(consensus: &Consensus) {
     let mut was_dispensable = false;
     loop {
         sleep(TICK).await;
-        let is_withdrawn = node.disk.withdrawal.borrow().is_some();
-        if !node.disk.is_hung() {
+        let is_withdrawn = consensus.disk.withdrawal.borrow().is_some();
+        if !consensus.disk.is_hung() {
             was_dispensable = false;
             if is_withdrawn {
-                node.disk.withdrawal.send_replace(None);
+                consensus.disk.withdrawal.send_replace(None);
                 tracing::info!("the disk answers again; rejoining the other meta nodes");
             }
             continue;
         }
-        let (is_dispensable, leader) = ask_peers(node).await;
+        let (is_dispensable, leader) = ask_peers(consensus).await;
         // Two rounds must agree, because a shared stall may end for the peers a moment earlier.
         if is_withdrawn || is_dispensable && was_dispensable {
-            node.disk.withdrawal.send_replace(Some(Withdrawal { leader }));
+            consensus.disk.withdrawal.send_replace(Some(Withdrawal { leader }));
             if !is_withdrawn {
                 // The log may be on the same disk.
                 tokio::task::spawn_blocking(|| {
@@ -73,11 +71,11 @@ async fn withdraw_while_hung(node: &Node) {
 }
 
 /// Returns whether the peers with responsive disks form a quorum, and the peer that leads.
-async fn ask_peers(node: &Node) -> (bool, Option<rpc::MetaNode>) {
-    let members = node.raft.metrics().borrow_watched().membership_config.clone();
+async fn ask_peers(consensus: &Consensus) -> (bool, Option<rpc::MetaNode>) {
+    let members = consensus.members();
     let mut asked = Vec::new();
-    for (&id, member) in members.membership().nodes().filter(|(id, _)| **id != node.id) {
-        let address = node.peers.address(id, &member.addr);
+    for (&id, member) in members.membership().nodes().filter(|(id, _)| **id != consensus.id) {
+        let address = consensus.peers.address(id, &member.addr);
         asked.push(async move {
             let status = timeout(PEER_TIMEOUT, peers::status(&address)).await.ok()?.ok()?;
             let stall_ms = status.health.as_ref().map_or(0, |own| own.disk_stall_ms);
@@ -89,5 +87,5 @@ async fn ask_peers(node: &Node) -> (bool, Option<rpc::MetaNode>) {
         2 * responsive.iter().filter(|peer| voters.contains(&peer.node)).count() > voters.len()
     });
     let latest = responsive.into_iter().max_by_key(|peer| peer.term).unwrap_or_default();
-    (has_quorum, latest.nodes.into_iter().find(|peer| peer.leader && peer.id != node.id))
+    (has_quorum, latest.nodes.into_iter().find(|peer| peer.leader && peer.id != consensus.id))
 }

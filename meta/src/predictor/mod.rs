@@ -55,7 +55,7 @@ mod warm;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
@@ -64,11 +64,12 @@ use tidewater_proto::{
     rpc,
 };
 
-pub(crate) use self::tasks::run;
 use self::{
     curves::Curves, models::Models, monitor::Monitor, published::Published, schedule::Schedule,
 };
-use crate::{health::detector::Millis, state::predict::INTERVALS_MS};
+use crate::{health::detector::Millis, state::predict::INTERVALS_MS, sync::lock};
+
+pub(crate) use self::tasks::{Loops, run};
 
 pub(crate) struct Predictor {
     /// Held for up to the length of a step's forecasts, so lock it only on a blocking thread.
@@ -93,10 +94,6 @@ impl Default for Predictor {
             utilisations: Mutex::default(),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Predictor {

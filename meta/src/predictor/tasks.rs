@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -10,9 +11,9 @@ use tidewater_proto::feature_level::SEGMENT_PLANNING;
 use tokio::{sync::broadcast::error::RecvError, task::JoinError};
 
 use super::{
+    Predictor,
     input::Sources,
     isolation::isolated,
-    lock,
     memory::Memory,
     models::Models,
     monitor::Monitor,
@@ -23,15 +24,16 @@ use super::{
     warm,
 };
 use crate::{
-    consensus::group::Group,
-    health::load_map::LoadMap,
-    node::Node,
+    consensus::{Consensus, group::Group},
+    health::{load_map::LoadMap, warnings::Warnings},
+    reports::Fleet,
     state::{
         command::{Command, Proposal},
         predict::Op,
     },
+    sync::lock,
     telemetry::{
-        Frame,
+        Frame, Telemetry,
         history::reload::{self, Unread},
     },
 };
@@ -43,55 +45,65 @@ const WARNING_TIME: Duration = Duration::from_hours(1);
 /// The least time between two writes of the [`Memory`].
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The inputs and outputs of the two loops, which they share with their blocking threads.
+pub(crate) struct Loops {
+    pub(crate) predictor: Arc<Predictor>,
+    pub(crate) consensus: Arc<Consensus>,
+    pub(crate) fleet: Arc<Fleet>,
+    pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) warnings: Arc<Warnings>,
+    /// The meta node's data directory.
+    pub(crate) dir: PathBuf,
+}
+
 /// Runs on every meta node until it stops.
-pub(crate) async fn run(node: Arc<Node>) {
-    let shared = Arc::clone(&node);
+pub(crate) async fn run(loops: Arc<Loops>) {
+    let shared = Arc::clone(&loops);
     let restore = move || {
-        lock(&shared.predictor.monitor).gauges.capacities =
-            Memory::load(&shared.config.dir).capacities;
+        lock(&shared.predictor.monitor).gauges.capacities = Memory::load(&shared.dir).capacities;
     };
     drop(isolated(restore).await);
     tokio::join!(
-        supervise(&node, "PLANNER_FAILED", "planning loop", || plan_at_one_interval(&node)),
-        supervise(&node, "MONITOR_FAILED", "fast loop", || monitor(&node)),
+        supervise(&loops, "PLANNER_FAILED", "planning loop", || plan_at_one_interval(&loops)),
+        supervise(&loops, "MONITOR_FAILED", "fast loop", || monitor(&loops)),
     );
 }
 
 /// Runs a loop again whenever it returns, and reports its failures.
-async fn supervise<F>(node: &Node, code: &'static str, name: &str, work: impl Fn() -> F)
+async fn supervise<F>(loops: &Loops, code: &'static str, name: &str, work: impl Fn() -> F)
 where
     F: Future<Output = Result<(), JoinError>>,
 {
-    while !node.closing.is_cancelled() {
+    while !loops.consensus.closing.is_cancelled() {
         let mut running = std::pin::pin!(work());
         let result = tokio::select! {
             result = &mut running => result,
             () = tokio::time::sleep(WARNING_TIME) => {
-                node.warnings.set(code, []);
+                loops.warnings.set(code, []);
                 running.await
             }
         };
         if let Err(error) = result {
             tracing::error!(%error, "the planner's {name} failed and starts afresh");
             let message = format!("the planner's {name} failed and started afresh: {error}");
-            node.warnings.set(code, [(format!("meta node {}", node.id), message)]);
-            node.closing.run_until_cancelled(tokio::time::sleep(RESTART_DELAY)).await;
+            loops.warnings.set(code, [(format!("meta node {}", loops.consensus.id), message)]);
+            loops.consensus.closing.run_until_cancelled(tokio::time::sleep(RESTART_DELAY)).await;
         }
     }
 }
 
-fn with_sources<T>(node: &Node, work: impl FnOnce(&Sources<'_>) -> T) -> T {
-    let detector = node.detector().clone();
+fn with_sources<T>(loops: &Loops, work: impl FnOnce(&Sources<'_>) -> T) -> T {
+    let detector = loops.fleet.detector().clone();
     let round_trips = |host: &str| {
-        let times = node.telemetry.round_trips(host).into_iter();
+        let times = loops.telemetry.round_trips(host).into_iter();
         times.map(|(server, time)| (server, time.as_secs_f64())).collect()
     };
     work(&Sources {
-        live: &node.live,
+        live: &loops.consensus.live,
         detector: &detector,
-        now: node.now(),
-        wall_ms: node.wall_ms(),
-        stored_bytes: &|segment| node.telemetry.stored_bytes(segment),
+        now: loops.consensus.now(),
+        wall_ms: loops.consensus.wall_ms(),
+        stored_bytes: &|segment| loops.telemetry.stored_bytes(segment),
         round_trips: &round_trips,
     })
 }
@@ -102,22 +114,23 @@ struct Tenure(Option<u64>);
 
 impl Tenure {
     /// Whether the node has led since the last call, and so has heard from every server.
-    fn continues(&mut self, node: &Node) -> bool {
-        let term = node.raft.led_term();
+    fn continues(&mut self, consensus: &Consensus) -> bool {
+        let term = consensus.led_term();
         std::mem::replace(&mut self.0, term) == term && term.is_some()
     }
 }
 
 /// Handles frames until the node stops.
-async fn monitor(node: &Arc<Node>) -> Result<(), JoinError> {
-    let (mut frames, mut tenure) = (node.telemetry.subscribe(), Tenure::default());
-    while let Some(frame) = node.closing.run_until_cancelled(frames.recv()).await {
+async fn monitor(loops: &Arc<Loops>) -> Result<(), JoinError> {
+    let (mut frames, mut tenure) = (loops.telemetry.subscribe(), Tenure::default());
+    while let Some(frame) = loops.consensus.closing.run_until_cancelled(frames.recv()).await {
         let Ok(frame) = frame else { continue };
-        let (shared, leads) = (Arc::clone(node), tenure.continues(node) && frames.is_empty());
+        let (shared, leads) =
+            (Arc::clone(loops), tenure.continues(&loops.consensus) && frames.is_empty());
         match isolated(move || observe(&shared, &frame, leads)).await {
-            Ok(commands) => propose(node, commands).await,
+            Ok(commands) => propose(&loops.consensus, commands).await,
             Err(error) => {
-                let shared = Arc::clone(node);
+                let shared = Arc::clone(loops);
                 isolated(move || *lock(&shared.predictor.monitor) = Monitor::default()).await?;
                 return Err(error);
             }
@@ -126,8 +139,8 @@ async fn monitor(node: &Arc<Node>) -> Result<(), JoinError> {
     Ok(())
 }
 
-fn observe(node: &Node, frame: &Frame, leads: bool) -> Vec<Op> {
-    let predictor = &node.predictor;
+fn observe(loops: &Loops, frame: &Frame, leads: bool) -> Vec<Op> {
+    let predictor = &loops.predictor;
     let affinities: BTreeMap<_, _> = {
         let mut published = lock(&predictor.published);
         published.add_newcomers(frame);
@@ -135,16 +148,16 @@ fn observe(node: &Node, frame: &Frame, leads: bool) -> Vec<Op> {
     };
     let affinity = |id| affinities.get(&id).copied().unwrap_or_default();
     let mut monitor = lock(&predictor.monitor);
-    let reaction = with_sources(node, |sources| monitor.observe(sources, frame, &affinity, leads));
+    let reaction = with_sources(loops, |sources| monitor.observe(sources, frame, &affinity, leads));
     let gauges = monitor.gauges.servers.iter();
     let utilisations =
         gauges.filter_map(|(&id, gauge)| Some((id, gauge.estimate.utilisation?))).collect();
-    lock(&predictor.schedule).measure(&utilisations, node.now());
+    lock(&predictor.schedule).measure(&utilisations, loops.consensus.now());
     *lock(&predictor.utilisations) = utilisations;
-    node.warnings.set("NODE_SATURATED", monitor.strain.saturated());
-    node.warnings.set("SLO_VIOLATED", monitor.strain.violated(&node.live.read().state));
+    loops.warnings.set("NODE_SATURATED", monitor.strain.saturated());
+    loops.warnings.set("SLO_VIOLATED", monitor.strain.violated(&loops.consensus.view().state));
     if let Some(map) = reaction.load_map {
-        node.detector().set_load_map(map);
+        loops.fleet.detector().set_load_map(map);
     }
     reaction.commands
 }
@@ -163,12 +176,12 @@ struct Worker {
 
 impl Worker {
     /// Runs one step and returns the commands to propose. A step that `is_stale` only updates the models.
-    fn step(&mut self, node: &Node, sample: &Sample, is_stale: bool) -> Vec<Op> {
-        let predictor = &node.predictor;
+    fn step(&mut self, loops: &Loops, sample: &Sample, is_stale: bool) -> Vec<Op> {
+        let predictor = &loops.predictor;
         let step = {
             let mut models = predictor.models();
             models.observe(sample);
-            let state = &node.live.read().state;
+            let state = &loops.consensus.view().state;
             models.prune(|id| state.volumes.contains(&id));
             let retrains = state.predict_totals().retrains;
             if self.retrains.replace(retrains).is_some_and(|seen| seen != retrains) {
@@ -176,11 +189,12 @@ impl Worker {
             }
             Duration::from_millis(models.interval_ms)
         };
-        self.allowance.train(predictor, step, &node.closing);
+        self.allowance.train(predictor, step, &loops.consensus.closing);
         let mut models = predictor.models();
         models.forecast();
-        let commands = plan(node, &mut models, self.tenure.continues(node) && !is_stale);
-        let may_save = node.live.read().state.feature_level() >= SEGMENT_PLANNING;
+        let commands =
+            plan(loops, &mut models, self.tenure.continues(&loops.consensus) && !is_stale);
+        let may_save = loops.consensus.view().state.feature_level() >= SEGMENT_PLANNING;
         let is_due = self.saved.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL);
         if may_save && is_due && !self.awaits_history && !models.volumes.is_empty() {
             self.saved = Some(Instant::now());
@@ -188,22 +202,22 @@ impl Worker {
             let capacities = lock(&predictor.monitor).gauges.capacities.clone();
             let memory = Memory { capacities, shares: shares.collect() };
             drop(models);
-            memory.save(&node.config.dir);
+            memory.save(&loops.dir);
         }
         commands
     }
 }
 
 /// Publishes the models' outlooks and the load that they imply, and returns the commands of a node that `leads`.
-fn plan(node: &Node, models: &mut Models, leads: bool) -> Vec<Op> {
-    let predictor = &node.predictor;
+fn plan(loops: &Loops, models: &mut Models, leads: bool) -> Vec<Op> {
+    let predictor = &loops.predictor;
     *lock(&predictor.published) = Published::of(models);
     // The fast loop must not wait for the round, so the round gets a copy of its measurements.
     let gauges = lock(&predictor.monitor).gauges.servers.clone();
-    with_sources(node, |sources| {
+    with_sources(loops, |sources| {
         let mut round = Round::run(sources, models, &gauges, leads);
         let mut schedule = lock(&predictor.schedule);
-        (schedule.planned_at, schedule.step_ms) = (node.now(), models.interval_ms);
+        (schedule.planned_at, schedule.step_ms) = (loops.consensus.now(), models.interval_ms);
         schedule.servers = std::mem::take(&mut round.troughs);
         drop(schedule);
         *lock(&predictor.curves) = Arc::new(round.curves(models));
@@ -215,44 +229,48 @@ fn plan(node: &Node, models: &mut Models, leads: bool) -> Vec<Op> {
         let commands = round.commands(sources, models, &monitor.gauges);
         monitor.gauges.period_ms = round.period_ms;
         let map = monitor.set_forecast(round.into_load_map());
-        node.detector().set_load_map(map);
+        loops.fleet.detector().set_load_map(map);
         commands
     })
 }
 
 /// Gives the rebuilt models the segment shares that were saved, and publishes their forecast.
-fn resume(node: &Node) {
-    let (mut saved, mut models) = (Memory::load(&node.config.dir).shares, node.predictor.models());
+fn resume(loops: &Loops) {
+    let (mut saved, mut models) = (Memory::load(&loops.dir).shares, loops.predictor.models());
     for (id, volume) in &mut models.volumes {
         volume.profile.shares = saved.remove(&id.0).unwrap_or_default();
     }
     models.update_outlooks();
     // A forecast of the servers' load needs their estimates, and the first frame may be seconds away.
-    let mut monitor = lock(&node.predictor.monitor);
+    let mut monitor = lock(&loops.predictor.monitor);
     if monitor.gauges.servers.is_empty() {
-        monitor.gauges.observe(&node.live.read().state, &Frame::default(), &LoadMap::default());
+        monitor.gauges.observe(
+            &loops.consensus.view().state,
+            &Frame::default(),
+            &LoadMap::default(),
+        );
     }
     drop(monitor);
-    plan(node, &mut models, false);
+    plan(loops, &mut models, false);
 }
 
 /// Builds new models from the history. If the node `has_models` at this interval, a failed or empty load keeps them.
 async fn rebuild(
-    node: &Arc<Node>,
+    loops: &Arc<Loops>,
     step_ms: u64,
     has_models: bool,
 ) -> Result<warm::Loaded, JoinError> {
-    let shared = Arc::clone(node);
+    let shared = Arc::clone(loops);
     let replace = move || std::mem::replace(&mut *shared.predictor.models(), Models::new(step_ms));
     let previous = isolated(move || Some(replace()).filter(|_| has_models)).await?;
-    let mut loaded = warm::load(node, step_ms).await?;
+    let mut loaded = warm::load(loops, step_ms).await?;
     let problem = loaded.unread.as_ref().map(|unread| {
         tracing::warn!(error = %unread.error, "cannot load the history");
         let message = format!("forecasts use only the load seen since the start: {}", unread.error);
-        (format!("meta node {}", node.id), message)
+        (format!("meta node {}", loops.consensus.id), message)
     });
-    node.warnings.set("HISTORY_NOT_LOADED", problem);
-    let shared = Arc::clone(node);
+    loops.warnings.set("HISTORY_NOT_LOADED", problem);
+    let shared = Arc::clone(loops);
     let is_incomplete = loaded.unread.is_some() || loaded.end_ms.is_none();
     if let Some(previous) = previous.filter(|_| is_incomplete) {
         loaded.end_ms = None;
@@ -266,14 +284,15 @@ async fn rebuild(
 /// Builds new models and runs steps until the interval changes or the node stops.
 ///
 /// While the history is unreadable, the models learn from live telemetry. They are rebuilt when it is back.
-async fn plan_at_one_interval(node: &Arc<Node>) -> Result<(), JoinError> {
-    let interval = || node.live.read().state.predict_settings().interval_ms;
-    let (step_ms, mut frames) = (interval(), node.telemetry.subscribe());
-    let loaded = rebuild(node, step_ms, false).await?;
+async fn plan_at_one_interval(loops: &Arc<Loops>) -> Result<(), JoinError> {
+    let interval = || loops.consensus.view().state.predict_settings().interval_ms;
+    let (step_ms, mut frames) = (interval(), loops.telemetry.subscribe());
+    let loaded = rebuild(loops, step_ms, false).await?;
     let (mut sampler, mut worker) = (Sampler::new(step_ms, loaded.end_ms), Worker::default());
     worker.awaits_history = loaded.unread.as_deref().is_some_and(Unread::is_temporary);
-    let mut recovery = Box::pin(reload::await_recovery(node, loaded.unread));
-    let mut changed = node.live.watch();
+    let mut recovery =
+        Box::pin(reload::await_recovery(&loops.consensus, &loops.telemetry, loaded.unread));
+    let mut changed = loops.consensus.live.watch();
     while interval() == step_ms {
         let frame = tokio::select! {
             frame = frames.recv() => match frame {
@@ -282,38 +301,38 @@ async fn plan_at_one_interval(node: &Arc<Node>) -> Result<(), JoinError> {
             },
             () = &mut recovery => {
                 // The history covers the frames that are waiting.
-                frames = node.telemetry.subscribe();
-                let loaded = rebuild(node, step_ms, true).await?;
+                frames = loops.telemetry.subscribe();
+                let loaded = rebuild(loops, step_ms, true).await?;
                 if loaded.end_ms.is_some() {
                     sampler = Sampler::new(step_ms, loaded.end_ms);
                 }
                 worker.awaits_history = loaded.unread.as_deref().is_some_and(Unread::is_temporary);
-                recovery = Box::pin(reload::await_recovery(node, loaded.unread));
+                recovery = Box::pin(reload::await_recovery(&loops.consensus, &loops.telemetry, loaded.unread));
                 continue;
             }
             Ok(()) = changed.changed() => continue,
-            () = node.closing.cancelled() => break,
+            () = loops.consensus.closing.cancelled() => break,
         };
         if let Some(sample) = sampler.push(&frame) {
             let is_stale = frames.len() as u64 * frame.interval_ms > step_ms;
-            let shared = Arc::clone(node);
+            let shared = Arc::clone(loops);
             let step = move || (worker.step(&shared, &sample, is_stale), worker);
             let commands;
             (commands, worker) = isolated(step).await?;
-            propose(node, commands).await;
+            propose(&loops.consensus, commands).await;
         }
     }
     Ok(())
 }
 
-async fn propose(node: &Node, commands: Vec<Op>) {
+async fn propose(consensus: &Consensus, commands: Vec<Op>) {
     if commands.is_empty() {
         return;
     }
-    let now_ms = node.wall_ms();
+    let now_ms = consensus.wall_ms();
     let proposal = |op| Proposal { now_ms, command: Command::Predict(op) };
-    let proposed = node.raft.propose_all(commands.into_iter().map(proposal).collect());
-    let outcomes = node.closing.run_until_cancelled(proposed).await.unwrap_or_default();
+    let proposed = consensus.raft.propose_all(commands.into_iter().map(proposal).collect());
+    let outcomes = consensus.closing.run_until_cancelled(proposed).await.unwrap_or_default();
     for rejected in outcomes.into_iter().filter_map(Result::err) {
         tracing::info!(%rejected, "a planner decision was rejected");
     }

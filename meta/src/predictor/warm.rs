@@ -9,13 +9,16 @@ use std::{
 use tidewater_proto::ids::VolumeId;
 use tokio::task::JoinError;
 
-use super::{sample::Sample, training::Allowance};
+use super::{Loops, sample::Sample, training::Allowance};
 use crate::{
-    node::Node,
+    consensus::Consensus,
     state::rows::AttachMode,
-    telemetry::history::{
-        Query,
-        reload::{self, Unread},
+    telemetry::{
+        Telemetry,
+        history::{
+            Query,
+            reload::{self, Unread},
+        },
     },
 };
 
@@ -73,7 +76,8 @@ fn covered_steps(
 
 /// Reads the steps that start from `from_ms` up to `to_ms`, keyed by their start.
 async fn read(
-    node: &Node,
+    consensus: &Consensus,
+    telemetry: &Telemetry,
     (from_ms, to_ms): (u64, u64),
     step_ms: u64,
 ) -> Result<BTreeMap<u64, Sample>, Box<Unread>> {
@@ -82,7 +86,7 @@ async fn read(
     for (metric, field) in METRICS {
         let query =
             Query { metric: metric.to_owned(), labels: Vec::new(), from_ms, to_ms, step_ms };
-        let found = reload::read(node, query).await?;
+        let found = reload::read(consensus, telemetry, query).await?;
         starts.extend(found.iter().flat_map(|series| &series.points).map(|point| point.0));
         for series in found {
             let volume =
@@ -126,23 +130,23 @@ pub(super) struct Loaded {
 }
 
 /// Feeds the recorded steps to the node's new models.
-pub(super) async fn load(node: &Arc<Node>, step_ms: u64) -> Result<Loaded, JoinError> {
-    let frame_ms = node.live.read().state.telemetry_interval_ms();
+pub(super) async fn load(loops: &Arc<Loops>, step_ms: u64) -> Result<Loaded, JoinError> {
+    let frame_ms = loops.consensus.view().state.telemetry_interval_ms();
     // A frame is recorded at its end, so a step of a single frame appears to start where it ends.
     let length_ms = if step_ms > frame_ms { step_ms } else { 0 };
-    let shared = Arc::clone(node);
+    let shared = Arc::clone(loops);
     let steps = super::isolation::isolated(move || {
         shared.predictor.models().series.engine.config().history
     });
-    let end_ms = node.wall_ms() / step_ms * step_ms;
+    let end_ms = loops.consensus.wall_ms() / step_ms * step_ms;
     let first_ms = end_ms.saturating_sub(steps.await? as u64 * step_ms);
     let first_ms = first_ms - if uses_hourly_means(step_ms) { first_ms % HOUR_MS } else { 0 };
     let (mut previous_ms, mut loaded_ms) = (None, None);
     for from_ms in (first_ms..end_ms).step_by((PAGE_STEPS * step_ms) as usize) {
         let page = (from_ms, end_ms.min(from_ms + PAGE_STEPS * step_ms));
         let page = tokio::select! {
-            page = read(node, page, step_ms) => page,
-            () = node.closing.cancelled() => break,
+            page = read(&loops.consensus, &loops.telemetry, page, step_ms) => page,
+            () = loops.consensus.closing.cancelled() => break,
         };
         let page = match page {
             Ok(page) => page,
@@ -158,18 +162,18 @@ pub(super) async fn load(node: &Arc<Node>, step_ms: u64) -> Result<Loaded, JoinE
                 samples.push(sample);
             }
         }
-        let shared = Arc::clone(node);
+        let shared = Arc::clone(loops);
         super::isolation::isolated(move || replay(&shared, samples, step_ms, end_ms)).await?;
     }
     Ok(Loaded { end_ms: loaded_ms, unread: None })
 }
 
 /// Blocks, and pauses after each step to leave CPU time for the rest of the node.
-fn replay(node: &Node, samples: Vec<Sample>, step_ms: u64, end_ms: u64) {
-    let (predictor, mut allowance) = (&node.predictor, Allowance::default());
-    for mut sample in samples.into_iter().take_while(|_| !node.closing.is_cancelled()) {
+fn replay(loops: &Loops, samples: Vec<Sample>, step_ms: u64, end_ms: u64) {
+    let (predictor, mut allowance) = (&loops.predictor, Allowance::default());
+    for mut sample in samples.into_iter().take_while(|_| !loops.consensus.closing.is_cancelled()) {
         let began = Instant::now();
-        attribute(node, &mut sample);
+        attribute(&loops.consensus, &mut sample);
         let series = {
             let mut models = predictor.models();
             models.observe(&sample);
@@ -178,7 +182,7 @@ fn replay(node: &Node, samples: Vec<Sample>, step_ms: u64, end_ms: u64) {
         let steps =
             (BACKTEST_FORECASTS / series.max(1)).clamp(BACKTEST_STEPS_MIN, BACKTEST_STEPS_MAX);
         if sample.time_ms + steps as u64 * step_ms >= end_ms {
-            allowance.train(predictor, Duration::from_millis(step_ms), &node.closing);
+            allowance.train(predictor, Duration::from_millis(step_ms), &loops.consensus.closing);
             predictor.models().series.engine.forecast();
         }
         std::thread::sleep(began.elapsed().min(Duration::from_secs(1)));
@@ -186,8 +190,8 @@ fn replay(node: &Node, samples: Vec<Sample>, step_ms: u64, end_ms: u64) {
 }
 
 /// The history does not say which program used a volume, so the load counts as that of its present writer.
-fn attribute(node: &Node, sample: &mut Sample) {
-    let state = &node.live.read().state;
+fn attribute(consensus: &Consensus, sample: &mut Sample) {
+    let state = &consensus.view().state;
     for (&id, volume) in &mut sample.volumes {
         let holder = state.attachments_of(id).min_by_key(|a| a.mode == AttachMode::ReadOnly);
         let requests = volume.requests();

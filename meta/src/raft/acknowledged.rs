@@ -12,13 +12,14 @@ use std::{
     fs::{self, File},
     io::{self, Write as _},
     path::Path,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
 };
 
 use rocksdb::WriteBatch;
 use tonic::metadata::MetadataMap;
 
 use super::store::{Store, StoreError};
+use crate::sync::lock;
 
 /// Metadata key for the floors, as `NODE=INDEX,...`. The first release ignores it.
 const HEADER: &str = "tidewater-floors";
@@ -56,13 +57,9 @@ impl Known {
 }
 
 impl Acknowledged {
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that `node` acknowledged the log up to `index` to this leader of `term`.
     pub(super) fn matched(&self, node: u64, term: u64, index: u64) {
-        let mut known = self.lock();
+        let mut known = lock(&self.0);
         let matched = known.matched.entry(node).or_default();
         *matched = (term, index).max(*matched);
         known.stale.remove(&node);
@@ -70,7 +67,7 @@ impl Acknowledged {
 
     /// Raises the followers' floors once this leader of `term` has committed `index`.
     pub(super) fn committed(&self, term: u64, index: u64) {
-        let mut known = self.lock();
+        let mut known = lock(&self.0);
         for node in known.matched.keys().copied().collect::<Vec<_>>() {
             if let Some(matched) = known.matched(node, term) {
                 known.raise(node, matched.min(index));
@@ -80,31 +77,31 @@ impl Acknowledged {
 
     /// Whether `node` has acknowledged `index` to this leader of `term`.
     pub(super) fn has_matched(&self, node: u64, term: u64, index: u64) -> bool {
-        self.lock().matched(node, term) >= Some(index)
+        lock(&self.0).matched(node, term) >= Some(index)
     }
 
     pub(super) fn mark_stale(&self, node: u64) {
-        self.lock().stale.insert(node);
+        lock(&self.0).stale.insert(node);
     }
 
     /// The peers that have lost acknowledged entries.
     pub(crate) fn stale(&self) -> Vec<u64> {
-        self.lock().stale.iter().copied().collect()
+        lock(&self.0).stale.iter().copied().collect()
     }
 
     pub(crate) fn floors(&self) -> Floors {
-        self.lock().floors.clone()
+        lock(&self.0).floors.clone()
     }
 
     pub(crate) fn merge(&self, floors: &Floors) {
-        let mut known = self.lock();
+        let mut known = lock(&self.0);
         for (&node, &index) in floors {
             known.raise(node, index);
         }
     }
 
     pub(super) fn retain(&self, is_member: impl Fn(u64) -> bool) {
-        let mut known = self.lock();
+        let mut known = lock(&self.0);
         known.floors.retain(|node, _| is_member(*node));
         known.matched.retain(|node, _| is_member(*node));
         known.stale.retain(|node| is_member(*node));

@@ -4,16 +4,15 @@
 //! from the group instead. Time is counted in ticks that this process has observed: a pause or a lack of CPU does not
 //! count against the disk.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
 use tidewater_proto::{health::of_process, rpc};
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     sync::watch,
 };
+
+use crate::sync::lock;
 
 pub(crate) const TICK: Duration = Duration::from_millis(250);
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -48,7 +47,7 @@ struct Operation<'a>(&'a DiskMonitor, Duration);
 
 impl Drop for Operation<'_> {
     fn drop(&mut self) {
-        let running = &mut self.0.observed().running;
+        let running = &mut lock(&self.0.observed).running;
         if let Some(place) = running.iter().position(|since| *since == self.1) {
             running.swap_remove(place);
         }
@@ -56,10 +55,6 @@ impl Drop for Operation<'_> {
 }
 
 impl DiskMonitor {
-    fn observed(&self) -> MutexGuard<'_, Observed> {
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs one read, write or sync. Other tasks continue on another thread if it blocks.
     pub(crate) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         self.run_with(Duration::ZERO, work)
@@ -71,8 +66,8 @@ impl DiskMonitor {
     }
 
     fn run_with<T>(&self, allowance: Duration, work: impl FnOnce() -> T) -> T {
-        let now = self.observed().now;
-        self.observed().running.push(now + allowance);
+        let now = lock(&self.observed).now;
+        lock(&self.observed).running.push(now + allowance);
         let _operation = Operation(self, now + allowance);
         let has_workers = Handle::try_current()
             .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
@@ -81,15 +76,15 @@ impl DiskMonitor {
     }
 
     pub(crate) fn tick(&self) {
-        self.observed().now += TICK;
+        lock(&self.observed).now += TICK;
     }
 
     pub(super) fn set_free_bytes(&self, free_bytes: Option<u64>) {
-        self.observed().free_bytes = free_bytes;
+        lock(&self.observed).free_bytes = free_bytes;
     }
 
     fn stall(&self) -> Duration {
-        let observed = self.observed();
+        let observed = lock(&self.observed);
         let oldest = observed.running.iter().min();
         oldest.map_or(Duration::ZERO, |since| observed.now.saturating_sub(*since))
     }
@@ -108,7 +103,7 @@ impl DiskMonitor {
             let reason = format!("{state}; repair the disk, or replace the node");
             health.sick_disks.push(rpc::SickDisk { name: NAME.to_owned(), reason });
         }
-        if let Some(free_bytes @ ..FREE_BYTES_MIN) = self.observed().free_bytes {
+        if let Some(free_bytes @ ..FREE_BYTES_MIN) = lock(&self.observed).free_bytes {
             health
                 .low_file_systems
                 .push(rpc::LowFileSystem { device: NAME.to_owned(), free_bytes });

@@ -4,7 +4,7 @@
 use std::{
     io,
     path::Path,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use futures::{Stream, StreamExt as _};
@@ -32,6 +32,7 @@ use crate::{
         apply::apply,
         outcome::{Applied, Outcome},
     },
+    sync::lock,
 };
 
 pub(super) const KEY_APPLIED: &[u8] = b"applied";
@@ -133,10 +134,6 @@ impl Machine {
         self.store.put_meta(&mut batch, KEY_MEMBERSHIP, &meta.last_membership);
         Ok(self.store.write_synced(batch)?)
     }
-}
-
-fn lock(snapshots: &Mutex<Snapshots>) -> std::sync::MutexGuard<'_, Snapshots> {
-    snapshots.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {

@@ -2,7 +2,7 @@
 //! address could otherwise mix two clusters.
 
 use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError,
+    Arc, Mutex,
     atomic::{AtomicU64, Ordering},
 };
 
@@ -13,6 +13,7 @@ use super::{Entry, log::LogReader, store::StoreError};
 use crate::{
     raft::live::Live,
     state::command::{Command, InitCluster},
+    sync::lock,
 };
 
 /// Metadata key for the sender's cluster id. Absent before initialisation.
@@ -50,7 +51,7 @@ impl Logged {
             && let Command::InitCluster(InitCluster { uuid, .. }) = proposal.command.unattributed()
         {
             // Only the first `InitCluster` counts; `apply` rejects later ones.
-            self.lock().get_or_insert_with(|| (entry.log_id().index, uuid.clone()));
+            lock(&self.init).get_or_insert_with(|| (entry.log_id().index, uuid.clone()));
         }
     }
 
@@ -60,11 +61,7 @@ impl Logged {
 
     /// Clears the cluster id if truncating the log at `from` removes its entry.
     pub(super) fn truncated(&self, from: u64) {
-        self.lock().take_if(|(index, _)| *index >= from);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<(u64, String)>> {
-        self.init.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.init).take_if(|(index, _)| *index >= from);
     }
 }
 
@@ -87,7 +84,7 @@ impl Origin {
 
     /// Adds this node's cluster id to an outgoing message.
     pub(super) fn sign(&self, metadata: &mut MetadataMap) {
-        let logged = || self.logged.lock().as_ref().map(|(_, uuid)| uuid.clone());
+        let logged = || lock(&self.logged.init).as_ref().map(|(_, uuid)| uuid.clone());
         if let Some(Ok(uuid)) = self.applied().or_else(logged).map(|uuid| uuid.parse()) {
             metadata.insert(CLUSTER, uuid);
         }
@@ -96,7 +93,7 @@ impl Origin {
     /// Refuses to vote if this node is empty but the candidate's log, ending at `last`, shows an established
     /// cluster. This node may have lost acknowledged entries that the candidate never received.
     pub(super) fn check_may_vote(&self, metadata: &MetadataMap, last: u64) -> Result<(), Status> {
-        let knows_none = self.applied().is_none() && self.logged.lock().is_none();
+        let knows_none = self.applied().is_none() && lock(&self.logged.init).is_none();
         if knows_none && metadata.contains_key(CLUSTER) && last >= VOTES_FROM_NOTHING {
             tracing::error!(
                 "refusing to vote because this node has lost its data; replace it with a node that has a new id"
@@ -136,7 +133,7 @@ mod tests {
         ] {
             assert_eq!(new.check_may_vote(metadata, last).is_ok(), may, "{last}");
         }
-        *new.logged.lock() = Some((3, "c".to_owned()));
+        *new.lock(&logged.init) = Some((3, "c".to_owned()));
         assert!(new.check_may_vote(&ours, CREATED_BEFORE).is_ok(), "it has a log");
     }
 }

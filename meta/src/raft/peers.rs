@@ -1,14 +1,12 @@
 //! Addresses of the other meta nodes, and the connections used for elections.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
 use tidewater_proto::{meta_client::endpoint, rpc::raft_client::RaftClient, tls};
 use tonic::transport::Channel;
 
 use super::{acknowledged::Acknowledged, network::MESSAGE_BYTES_MAX};
+use crate::sync::lock;
 
 pub(super) type Client = RaftClient<Channel>;
 
@@ -22,10 +20,6 @@ pub(crate) struct Peers {
     /// openraft creates a client for each vote request. Sharing one saves a handshake within the election
     /// timeout.
     ballots: Mutex<BTreeMap<u64, (String, Option<Client>)>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A client that connects on first use, or `None` if the address is malformed.

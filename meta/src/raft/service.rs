@@ -1,11 +1,11 @@
 //! The receiving end of [`network`](super::network).
 
 use std::{
-    fs, io,
-    io::Write,
+    fs,
+    io::{self, Write},
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -24,6 +24,7 @@ use super::{
     peers::Peers,
     snapshot::{SnapshotData, SnapshotDir, Snapshots},
 };
+use crate::sync::lock;
 
 /// Handles Raft RPCs from other meta nodes.
 pub(crate) struct RaftService {
@@ -100,9 +101,7 @@ impl RaftService {
         let missing = || Status::invalid_argument("snapshot ended early");
         let first = parts.message().await?.ok_or_else(missing)?;
         let header: SnapshotHeader = parse(&first.header)?;
-        let path = self
-            .disk
-            .run_bulk(|| self.snapshots.lock().unwrap_or_else(PoisonError::into_inner).building());
+        let path = self.disk.run_bulk(|| lock(&self.snapshots).building());
         self.disk.run(|| fs::create_dir(&path)).map_err(|error| failed(&error))?;
         let dir = SnapshotDir::temporary(path);
         let mut received = vec![0_u64; header.files.len()];

@@ -10,10 +10,12 @@ use std::{
     io::{self, ErrorKind, Write as _},
     os::unix::fs::FileExt as _,
     path::Path,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
+
+use crate::sync::lock;
 
 /// A sequence number and its checksum. They fit in one sector, so a crash cannot tear them.
 type Stored = [u8; 16];
@@ -54,13 +56,13 @@ impl Watermark {
     }
 
     pub(super) fn get(&self) -> u64 {
-        *self.write.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.write)
     }
 
     /// Records that all writes up to `to` are durable. The file is not synced: after a power loss an older
     /// value detects less but is still correct.
     pub(super) fn raise(&self, to: u64) -> io::Result<()> {
-        let mut write = self.write.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut write = lock(&self.write);
         if to > *write {
             self.file.write_all_at(&encode(to), 0)?;
             *write = to;

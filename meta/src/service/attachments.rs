@@ -14,10 +14,11 @@ use super::{
     wire,
 };
 use crate::{
-    consensus::failure::Failure,
+    config::MetaConfig,
+    consensus::{Consensus, Failure, Reply},
     health::succession::Claim,
-    node::Node,
     raft::live::View,
+    reports::Clients,
     state::{
         State,
         apply::attachments::is_fenced,
@@ -37,13 +38,15 @@ const PROCESS_BYTES_MAX: usize = 255;
 /// Attaches a volume and waits until writes with older tokens are fenced. After a timeout the attachment
 /// remains, and a retry resumes the wait.
 pub(super) async fn attach(
-    node: &Node,
+    consensus: &Consensus,
+    config: &MetaConfig,
+    clients: &Clients,
     request: rpc::AttachRequest,
-) -> Result<rpc::AttachReply, Failure> {
+) -> Reply<rpc::AttachReply> {
     // A new leader must know the feature level before it decides which rules apply.
-    node.linearized().await?;
-    let has_terms = node.live.read().state.check_level(RELEASE_0_2).is_ok();
-    let is_monitored = node.live.read().state.check_level(SEGMENT_PLANNING).is_ok();
+    consensus.linearized().await?;
+    let has_terms = consensus.view().state.check_level(RELEASE_0_2).is_ok();
+    let is_monitored = consensus.view().state.check_level(SEGMENT_PLANNING).is_ok();
     let liveness = match (request.expiring, request.sends_heartbeats) {
         (true, _) if is_monitored => Liveness::Expiring,
         (_, true) if is_monitored => Liveness::Monitored,
@@ -81,7 +84,16 @@ pub(super) async fn attach(
         let claim = Claim { process, ended, running, take_over_after: request.take_over_after_ms };
         // A forced take-over ends whatever is in its way, so it need not wait.
         let never_waits = args.take_over || !snapshot.is_empty();
-        match holders::predecessors(node, &args, never_waits, &claim, request.waited_ms).await? {
+        match holders::predecessors(
+            consensus,
+            clients,
+            &args,
+            never_waits,
+            &claim,
+            request.waited_ms,
+        )
+        .await?
+        {
             Predecessors::Gone { own, silent } => {
                 (args.terms.replaces, args.terms.silent) = (Some(own), silent);
             }
@@ -94,43 +106,43 @@ pub(super) async fn attach(
         }
     }
     let is_plain = snapshot.is_empty() && roll_back_to.is_empty();
-    let may_inherit = request.reads_snapshots && node.live.read().state.check_upgraded().is_ok();
+    let may_inherit = request.reads_snapshots && consensus.view().state.check_upgraded().is_ok();
     let command = if request.resume {
-        node.live.read().state.check_level(SEGMENT_PLANNING)?;
+        consensus.view().state.check_level(SEGMENT_PLANNING)?;
         Command::ResumeAttachment { request: args.request, process: args.terms.process }
     } else if is_plain && !may_inherit {
         Command::Attach(args)
     } else {
         Command::Snapshot(Op::Attach { attach: Box::new(args), snapshot, roll_back_to })
     };
-    let applied = node.propose(command).await?;
+    let applied = consensus.propose(command).await?;
     let Applied::Session(session) = applied else { return Err(Failure::Unexpected { applied }) };
-    let limit = if request.resume { RESUME_WAIT } else { node.config.attach_timeout() };
+    let limit = if request.resume { RESUME_WAIT } else { config.attach_timeout() };
     let ready = |view: &View| match view.state.attachments.get(&session) {
         None => Some(Err(Failure::AttachmentEnded)),
         Some(row) => (row.state != AttachState::Fencing).then_some(Ok(())),
     };
     tokio::select! {
-        waited = node.wait_until(limit, "primaries to acknowledge the fencing token", ready) => match waited {
+        waited = consensus.wait_until(limit, "primaries to acknowledge the fencing token", ready) => match waited {
             // The previous process is dead, and a primary refuses the new token until it has fenced the old one.
             // So a segment that is down need not stall the others.
             Err(Failure::Waiting { .. }) if request.resume => {}
             waited => waited??,
         },
-        never = holders::keep_alive(node, session), if liveness != Liveness::Unmonitored => match never {},
+        never = holders::keep_alive(consensus, clients, session), if liveness != Liveness::Unmonitored => match never {},
     }
-    let state = &node.live.read().state;
+    let state = &consensus.view().state;
     reply(state, state.attachments.get(&session).ok_or(Failure::AttachmentEnded)?)
 }
 
-fn process(rpc::ProcessId { machine, scope, key }: rpc::ProcessId) -> Result<Process, Failure> {
+fn process(rpc::ProcessId { machine, scope, key }: rpc::ProcessId) -> Reply<Process> {
     if key.is_empty() || machine.len() + scope.len() + key.len() > PROCESS_BYTES_MAX {
         return Err(Failure::Invalid { field: "process", reason: "no key, or over 255 bytes" });
     }
     Ok(Process { machine, scope, key })
 }
 
-pub(super) fn reply(state: &State, row: &AttachmentRow) -> Result<rpc::AttachReply, Failure> {
+pub(super) fn reply(state: &State, row: &AttachmentRow) -> Reply<rpc::AttachReply> {
     let id = row.volume;
     let volume = state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
     // Clients do not use the bases, which could make the reply for a large volume exceed the message limit.
@@ -150,26 +162,29 @@ pub(super) fn reply(state: &State, row: &AttachmentRow) -> Result<rpc::AttachRep
 
 /// Detaches a session. A forced detach also waits until the holder is fenced.
 pub(super) async fn detach(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::DetachRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let rpc::DetachRequest { session, force, request } = request;
-    node.linearized().await?;
+    consensus.linearized().await?;
     let session = if request.is_empty() {
         SessionId(session)
     } else {
-        let known = node.live.read().state.index.requests.get(&request).copied();
+        let known = consensus.view().state.index.requests.get(&request).copied();
         known.ok_or(Failure::AttachmentEnded)?
     };
-    let attached = node.live.read().state.attachments.get(&session).map(|row| row.volume);
-    node.propose(Command::Detach { session, force }).await?;
+    let attached = consensus.view().state.attachments.get(&session).map(|row| row.volume);
+    consensus.propose(Command::Detach { session, force }).await?;
     if let Some(volume) = attached.filter(|_| force) {
         let fenced = |view: &View| {
             let row = view.state.volumes.get(&volume);
             row.is_none_or(|row| is_fenced(&view.state, volume, row.token)).then_some(())
         };
-        let waited =
-            node.wait_until(FENCE_TIMEOUT, "primaries to acknowledge the fencing token", fenced);
+        let waited = consensus.wait_until(
+            FENCE_TIMEOUT,
+            "primaries to acknowledge the fencing token",
+            fenced,
+        );
         waited.await.map_err(|failure| match failure {
             // Return a non-retryable error, because the attachment has already been removed.
             Failure::Waiting { limit_ms, .. } => Failure::NotFenced { limit_ms },
@@ -179,17 +194,17 @@ pub(super) async fn detach(
     Ok(rpc::Empty {})
 }
 
-pub(super) async fn get(
-    node: &Node,
+pub(super) async fn get_attachment(
+    consensus: &Consensus,
+    clients: &Clients,
     request: rpc::AttachmentRequest,
-) -> Result<rpc::Attachment, Failure> {
-    node.linearized().await?;
-    node.check_decides()?;
+) -> Reply<rpc::Attachment> {
+    consensus.authoritative().await?;
     let session = SessionId(request.session);
-    let view = node.live.read();
+    let view = consensus.view();
     let row = view.state.attachments.get(&session).ok_or(Rejected::UnknownSession { session })?;
     let standalone = !view.state.snapshots.clones.contains(&row.volume);
     let mut attachment = rpc::Attachment { standalone, ..wire::attachment(&view.state, row) };
-    holders::add_ages(node, &view.state, [&mut attachment]);
+    holders::add_ages(consensus, clients, &view.state, [&mut attachment]);
     Ok(attachment)
 }

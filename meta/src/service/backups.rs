@@ -7,32 +7,31 @@ use tidewater_proto::{
 
 use super::unary_service;
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Reply},
     state::{backup::Op, command::Command},
 };
 
 unary_service! {
     backups_server::Backups, backups_server::BackupsServer<Service>;
-    record_backup(RecordBackupRequest) -> Empty;
-    expect_backups(ExpectBackupsRequest) -> Empty;
+    record_backup(consensus; RecordBackupRequest) -> Empty;
+    expect_backups(consensus; ExpectBackupsRequest) -> Empty;
 }
 
-async fn run(node: &Node, op: Op) -> Result<rpc::Empty, Failure> {
-    node.propose(Command::Backup(op)).await.map(|_| rpc::Empty {})
+async fn run(consensus: &Consensus, op: Op) -> Reply<rpc::Empty> {
+    consensus.execute(Command::Backup(op)).await
 }
 
 async fn record_backup(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::RecordBackupRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let rpc::RecordBackupRequest { volume, backup, snapshot_id, snapshot_ms } = request;
-    run(node, Op::Record { volume: VolumeId(volume), backup, snapshot_id, snapshot_ms }).await
+    run(consensus, Op::Record { volume: VolumeId(volume), backup, snapshot_id, snapshot_ms }).await
 }
 
 async fn expect_backups(
-    node: &Node,
+    consensus: &Consensus,
     rpc::ExpectBackupsRequest { volume, every_ms }: rpc::ExpectBackupsRequest,
-) -> Result<rpc::Empty, Failure> {
-    run(node, Op::Expect { volume, every_ms: (every_ms != 0).then_some(every_ms) }).await
+) -> Reply<rpc::Empty> {
+    run(consensus, Op::Expect { volume, every_ms: (every_ms != 0).then_some(every_ms) }).await
 }

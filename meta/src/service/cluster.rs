@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,10 +20,9 @@ use tidewater_proto::{
 };
 use tokio::time::Instant;
 
-use super::upgrade;
+use super::{run_to_completion, upgrade};
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Failure, Reply},
     raft::TypeConfig,
     state::{
         State,
@@ -51,17 +51,17 @@ fn replicated(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<u64> {
     metrics.replication.as_ref()?.get(&id)?.as_ref().map(|log_id| log_id.index)
 }
 
-pub(super) fn status(node: &Node) -> rpc::StatusReply {
-    let metrics = node.raft.metrics().borrow_watched().clone();
+pub(super) fn status(consensus: &Consensus) -> rpc::StatusReply {
+    let metrics = consensus.metrics();
     let members = metrics.membership_config.membership();
     let voters: BTreeSet<u64> = members.voter_ids().collect();
-    let leader = match &*node.disk.withdrawal.borrow() {
+    let leader = match &*consensus.disk.withdrawal.borrow() {
         Some(withdrawal) => withdrawal.leader.as_ref().map(|leader| leader.id),
         None => metrics.current_leader,
     };
-    let health = Some(node.disk.health());
+    let health = Some(consensus.disk.health());
     let matched = |id: u64| {
-        let own = if id == node.id { metrics.last_log_index } else { None };
+        let own = if id == consensus.id { metrics.last_log_index } else { None };
         replicated(&metrics, id).or(own).unwrap_or_default()
     };
     let nodes = members.nodes().map(|(&id, basic)| rpc::MetaNode {
@@ -71,12 +71,12 @@ pub(super) fn status(node: &Node) -> rpc::StatusReply {
         leader: leader == Some(id),
         matched: matched(id),
     });
-    let view = node.live.read();
+    let view = consensus.view();
     let cluster = view.state.cluster();
     rpc::StatusReply {
         cluster: cluster.map_or_else(String::new, |c| c.uuid.clone()),
         segment_bytes: cluster.map_or(0, |c| c.segment_bytes),
-        node: node.id,
+        node: consensus.id,
         leader,
         leader_address: leader
             .and_then(|id| members.get_node(&id))
@@ -102,19 +102,18 @@ fn restore_status(state: &State, row: &RestoreRow) -> rpc::RestoreStatus {
 
 /// Finishes a restore without waiting for the listed servers, which are permanently lost.
 pub(super) async fn finish_restore(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::FinishRestoreRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let without = request.without.into_iter().map(ServerId).collect();
-    node.propose(Command::FinishRestore { without }).await?;
-    Ok(rpc::Empty {})
+    consensus.execute(Command::FinishRestore { without }).await
 }
 
 /// Initialises the Raft group, unless an earlier attempt did, and then creates the cluster.
-pub(super) async fn init(
-    node: &Node,
+pub(super) async fn init_cluster(
+    consensus: &Consensus,
     request: rpc::InitClusterRequest,
-) -> Result<rpc::InitClusterReply, Failure> {
+) -> Reply<rpc::InitClusterReply> {
     let mut voters = BTreeMap::new();
     for voter in &request.nodes {
         if voter.id == 0 || voter.address.is_empty() {
@@ -124,11 +123,11 @@ pub(super) async fn init(
         check_address(&voter.address)?;
         voters.insert(voter.id, BasicNode { addr: voter.address.clone() });
     }
-    if !voters.contains_key(&node.id) || voters.len() != request.nodes.len() {
+    if !voters.contains_key(&consensus.id) || voters.len() != request.nodes.len() {
         let reason = "ids must be distinct and include the node that receives the request";
         return Err(Failure::Invalid { field: "nodes", reason });
     }
-    if let Some(cluster) = node.live.read().state.cluster() {
+    if let Some(cluster) = consensus.view().state.cluster() {
         return Err(Rejected::ClusterExists { uuid: cluster.uuid.clone() }.into());
     }
     // Check every address first, including this node's: correcting one later requires a leader, which a wrong
@@ -137,29 +136,30 @@ pub(super) async fn init(
     for voter in &request.nodes {
         level = level.min(check_new(voter).await?.supported_level);
     }
-    match node.commit(node.raft.initialize(voters)).await? {
+    match consensus.commit(consensus.raft.initialize(voters)).await? {
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         Err(error) => return Err(Failure::Raft(error.to_string())),
     }
-    wait_for_leader(node).await?;
-    if let Some(cluster) = node.live.read().state.cluster() {
+    wait_for_leader(consensus).await?;
+    if let Some(cluster) = consensus.view().state.cluster() {
         return Err(Rejected::ClusterExists { uuid: cluster.uuid.clone() }.into());
     }
     let segment_bytes =
         if request.segment_bytes == 0 { SEGMENT_BYTES } else { request.segment_bytes };
-    let uuid = node.unique_name();
-    node.propose(Command::InitCluster(InitCluster { uuid: uuid.clone(), segment_bytes, level }))
+    let uuid = consensus.unique_name();
+    consensus
+        .propose(Command::InitCluster(InitCluster { uuid: uuid.clone(), segment_bytes, level }))
         .await?;
     Ok(rpc::InitClusterReply { cluster: uuid })
 }
 
-pub(super) fn check_address(address: &str) -> Result<(), Failure> {
+pub(super) fn check_address(address: &str) -> Reply<()> {
     let invalid = Failure::Invalid { field: "address", reason: "must be HOST:PORT" };
     endpoint(address).map(|_| ()).map_err(|_| invalid)
 }
 
 /// Checks that the node at this address has the expected id and belongs to no cluster.
-async fn check_new(node: &rpc::MetaNode) -> Result<rpc::StatusReply, Failure> {
+async fn check_new(node: &rpc::MetaNode) -> Reply<rpc::StatusReply> {
     let unfit =
         |why: String| Failure::NoNewNode { id: node.id, address: node.address.clone(), why };
     let client = MetaClient::new(std::slice::from_ref(&node.address));
@@ -177,9 +177,9 @@ async fn check_new(node: &rpc::MetaNode) -> Result<rpc::StatusReply, Failure> {
     Ok(status)
 }
 
-async fn wait_for_leader(node: &Node) -> Result<(), Failure> {
-    let wait = node.raft.wait(Some(ELECT_TIMEOUT));
-    let id = node.id;
+async fn wait_for_leader(consensus: &Consensus) -> Reply<()> {
+    let wait = consensus.raft.wait(Some(ELECT_TIMEOUT));
+    let id = consensus.id;
     let elected = wait.metrics(
         |metrics| metrics.state.is_leader() || metrics.current_leader.is_some_and(|l| l != id),
         "a leader is elected",
@@ -188,73 +188,86 @@ async fn wait_for_leader(node: &Node) -> Result<(), Failure> {
         elected = elected => elected
             .map(|_| ())
             .map_err(|_| Failure::NoQuorum { limit_ms: ELECT_TIMEOUT.as_millis() as u64 }),
-        () = node.closing.cancelled() => Err(Failure::Stopping),
+        () = consensus.closing.cancelled() => Err(Failure::Stopping),
     }
+}
+
+pub(super) async fn add_meta_node(
+    consensus: &Arc<Consensus>,
+    request: rpc::AddMetaNodeRequest,
+) -> Reply<rpc::Empty> {
+    let consensus = Arc::clone(consensus);
+    run_to_completion(async move { add_node(&consensus, request).await }).await
+}
+
+pub(super) async fn remove_meta_node(
+    consensus: &Arc<Consensus>,
+    request: rpc::RemoveMetaNodeRequest,
+) -> Reply<rpc::Empty> {
+    let consensus = Arc::clone(consensus);
+    run_to_completion(async move { remove_node(&consensus, request).await }).await
 }
 
 /// Adds a voter. The node first catches up as a learner, so that the quorum never waits for it. An existing
 /// learner with the same id and a different address is replaced.
-pub(super) async fn add_node(
-    node: &Node,
-    request: rpc::AddMetaNodeRequest,
-) -> Result<rpc::Empty, Failure> {
+async fn add_node(consensus: &Consensus, request: rpc::AddMetaNodeRequest) -> Reply<rpc::Empty> {
     if request.id == 0 || request.address.is_empty() {
         let reason = "a node needs an address and an id of at least 1";
         return Err(Failure::Invalid { field: "id", reason });
     }
     check_address(&request.address)?;
-    node.check_leads()?;
-    let members = node.raft.metrics().borrow_watched().membership_config.membership().clone();
+    consensus.check_leads()?;
+    let members = consensus.members().membership().clone();
     if members.get_node(&request.id).is_some_and(|known| known.addr != request.address) {
         if members.voter_ids().any(|id| id == request.id) {
             return Err(Failure::OtherAddress { id: request.id });
         }
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([request.id]));
-        let remove = || node.raft.change_membership(change.clone(), false);
-        node.reconfigure(JOIN_TIMEOUT, remove).await?;
+        let remove = || consensus.raft.change_membership(change.clone(), false);
+        consensus.reconfigure(JOIN_TIMEOUT, remove).await?;
     }
-    let level = node.live.read().state.feature_level();
+    let level = consensus.view().state.feature_level();
     if upgrade::level_of(&request.address).await.is_some_and(|supported| supported < level) {
         let message = format!("meta node {} does not support feature level {level}", request.id);
         return Err(Rejected::conflict(message).into());
     }
-    node.forget_removed_peers();
+    consensus.forget_removed_peers();
     let basic = BasicNode { addr: request.address };
-    let add = || node.raft.add_learner(request.id, basic.clone(), false);
-    node.reconfigure(JOIN_TIMEOUT, add).await?;
-    await_caught_up(node, request.id).await?;
+    let add = || consensus.raft.add_learner(request.id, basic.clone(), false);
+    consensus.reconfigure(JOIN_TIMEOUT, add).await?;
+    await_caught_up(consensus, request.id).await?;
     let change = ChangeMembers::AddVoterIds(BTreeSet::from([request.id]));
-    let promote = || node.raft.change_membership(change.clone(), false);
-    node.reconfigure(JOIN_TIMEOUT, promote).await?;
+    let promote = || consensus.raft.change_membership(change.clone(), false);
+    consensus.reconfigure(JOIN_TIMEOUT, promote).await?;
     tracing::info!(node = request.id, "meta node added");
     Ok(rpc::Empty {})
 }
 
 /// Waits until node `id` has replicated the current log. openraft's own wait returns immediately for a short
 /// log, even if the node is unreachable.
-async fn await_caught_up(node: &Node, id: u64) -> Result<(), Failure> {
-    let last = node.raft.metrics().borrow_watched().last_log_index;
+async fn await_caught_up(consensus: &Consensus, id: u64) -> Reply<()> {
+    let last = consensus.raft.metrics().borrow_watched().last_log_index;
     let caught_up = move |metrics: &RaftMetrics<TypeConfig>| {
         !metrics.state.is_leader() || replicated(metrics, id) >= last
     };
     let what = "the new node to catch up";
     let limit_ms = JOIN_TIMEOUT.as_millis() as u64;
-    let wait = node.raft.wait(Some(JOIN_TIMEOUT));
+    let wait = consensus.raft.wait(Some(JOIN_TIMEOUT));
     tokio::select! {
         reached = wait.metrics(caught_up, what) => {
             reached.map_err(|_| Failure::Waiting { what, limit_ms })?;
         }
-        () = node.closing.cancelled() => return Err(Failure::Stopping),
+        () = consensus.closing.cancelled() => return Err(Failure::Stopping),
     }
-    node.check_leads().map(drop)
+    consensus.check_leads().map(drop)
 }
 
-pub(super) async fn remove_node(
-    node: &Node,
+async fn remove_node(
+    consensus: &Consensus,
     request: rpc::RemoveMetaNodeRequest,
-) -> Result<rpc::Empty, Failure> {
-    node.check_leads()?;
-    let members = node.raft.metrics().borrow_watched().membership_config.membership().clone();
+) -> Reply<rpc::Empty> {
+    consensus.check_leads()?;
+    let members = consensus.members().membership().clone();
     if members.get_node(&request.id).is_none() {
         return Err(Failure::NoMember { id: request.id });
     }
@@ -262,65 +275,65 @@ pub(super) async fn remove_node(
         return Err(Failure::LastVoter);
     }
     let ids = BTreeSet::from([request.id]);
-    let voter = node.raft.voter_ids().any(|id| id == request.id);
+    let voter = consensus.raft.voter_ids().any(|id| id == request.id);
     let begun = Instant::now();
-    while let Some(silent) = missed_without(node, request.id, begun).filter(|_| voter) {
+    while let Some(silent) = missed_without(consensus, request.id, begun).filter(|_| voter) {
         if begun.elapsed() >= HEARD_WITHIN {
             return Err(Failure::NoQuorumLeft { id: request.id, silent });
         }
         tokio::time::sleep(HEARD_WITHIN / 20).await;
     }
-    super::join::retire_meta_id(node, request.id).await?;
+    super::join::retire_meta_id(consensus, request.id).await?;
     let change =
         if voter { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) };
-    let remove = || node.raft.change_membership(change.clone(), false);
-    node.reconfigure(JOIN_TIMEOUT, remove).await?;
+    let remove = || consensus.raft.change_membership(change.clone(), false);
+    consensus.reconfigure(JOIN_TIMEOUT, remove).await?;
     tracing::info!(node = request.id, "meta node removed");
     Ok(rpc::Empty {})
 }
 
 /// Returns an unresponsive voter if removing `leaving` would leave no majority that has responded after
 /// `since`. Such a removal could not be undone.
-fn missed_without(node: &Node, leaving: u64, since: Instant) -> Option<u64> {
-    let metrics = node.raft.metrics().borrow_watched().clone();
+fn missed_without(consensus: &Consensus, leaving: u64, since: Instant) -> Option<u64> {
+    let metrics = consensus.metrics();
     let heard = metrics.heartbeat.unwrap_or_default();
     let answers = |id: &u64| {
         let at = heard.get(id).and_then(|at| at.as_ref());
-        *id == node.id || at.is_some_and(|at| at.elapsed() <= since.elapsed())
+        *id == consensus.id || at.is_some_and(|at| at.elapsed() <= since.elapsed())
     };
-    let stay: Vec<u64> = node.raft.voter_ids().filter(|id| *id != leaving).collect();
+    let stay: Vec<u64> = consensus.raft.voter_ids().filter(|id| *id != leaving).collect();
     let (here, silent): (Vec<u64>, Vec<u64>) = stay.into_iter().partition(answers);
     silent.first().copied().filter(|_| here.len() <= silent.len())
 }
 
 pub(super) async fn transfer_leader(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::TransferLeaderRequest,
-) -> Result<rpc::Empty, Failure> {
-    node.check_leads()?;
-    if !node.raft.voter_ids().any(|id| id == request.to) {
+) -> Reply<rpc::Empty> {
+    consensus.check_leads()?;
+    if !consensus.raft.voter_ids().any(|id| id == request.to) {
         return Err(Failure::Invalid { field: "to", reason: "no such voter" });
     }
-    if request.to == node.id {
+    if request.to == consensus.id {
         return Ok(rpc::Empty {});
     }
-    let asked = node.commit(node.raft.trigger().transfer_leader(request.to)).await?;
+    let asked = consensus.commit(consensus.raft.trigger().transfer_leader(request.to)).await?;
     asked.map_err(|error| Failure::Raft(error.to_string()))?;
     let (what, limit) = ("the leadership transfer", TRANSFER_TIMEOUT);
     let leads = |metrics: &RaftMetrics<TypeConfig>| metrics.current_leader == Some(request.to);
-    let moved = node.raft.wait(Some(limit)).metrics(leads, what).await;
+    let moved = consensus.raft.wait(Some(limit)).metrics(leads, what).await;
     let limit_ms = limit.as_millis() as u64;
     moved.map(|_| rpc::Empty {}).map_err(|_| Failure::Waiting { what, limit_ms })
 }
 
 /// Lists events after a revision, oldest first. A page never splits the events of one revision.
-pub(super) async fn events(
-    node: &Node,
+pub(super) async fn list_events(
+    consensus: &Consensus,
     request: rpc::ListEventsRequest,
-) -> Result<rpc::ListEventsReply, Failure> {
-    node.linearized().await?;
+) -> Reply<rpc::ListEventsReply> {
+    consensus.linearized().await?;
     let limit = if request.limit == 0 { EVENTS_DEFAULT } else { request.limit } as usize;
-    let view = node.live.read();
+    let view = consensus.view();
     let mut events = Vec::new();
     let mut last = 0;
     let after = view.state.events.iter().filter(|(_, e)| e.revision > request.after_revision);

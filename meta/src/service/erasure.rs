@@ -6,17 +6,19 @@ use tidewater_proto::{
     rpc::{self, erasure_server},
 };
 
-use super::unary_service;
+use super::{unary_service, wire::find_volume};
 use crate::{
-    consensus::failure::Failure,
-    leader::jobs::Admission,
-    node::Node,
+    consensus::{Consensus, Failure, Reply},
+    leader::{erasure::Usages, jobs::Jobs},
+    reports::Fleet,
     schedule::{
         erasure::{placement::Pool, reports, status},
         fleet,
-        jobs::JobId,
+        jobs::{JobId, Sources},
     },
     state::{command::Command, erasure::Op, job, outcome::Rejected, rows::VolumeRow},
+    sync::lock,
+    telemetry::Telemetry,
 };
 
 /// Maximum reports per request.
@@ -24,20 +26,18 @@ const REPORTS_MAX: usize = 4_096;
 
 unary_service! {
     erasure_server::Erasure, erasure_server::ErasureServer<Service>;
-    set_erasure_policy(SetErasurePolicyRequest) -> CodingStatus;
-    encode_volume(EncodeVolumeRequest) -> CodingStatus;
-    thaw_volume(ThawVolumeRequest) -> CodingStatus;
-    list_coding_status(ListCodingStatusRequest) -> ListCodingStatusReply;
-    report_coding(ReportCodingRequest) -> ReportCodingReply;
+    set_erasure_policy(consensus, telemetry, jobs; SetErasurePolicyRequest) -> CodingStatus;
+    encode_volume(consensus, telemetry, jobs; EncodeVolumeRequest) -> CodingStatus;
+    thaw_volume(consensus, telemetry, jobs; ThawVolumeRequest) -> CodingStatus;
+    list_coding_status(consensus, jobs; ListCodingStatusRequest) -> ListCodingStatusReply;
+    report_coding(consensus, fleet, coding; ReportCodingRequest) -> ReportCodingReply;
 }
 
 /// Returns the status of the named volume, or else of all that have a policy or coded data.
-fn statuses(node: &Node, name: Option<&str>) -> Result<Vec<rpc::CodingStatus>, Rejected> {
-    let (view, now) = (node.live.read(), node.now());
-    let state = &view.state;
+fn statuses(sources: &Sources<'_>, name: Option<&str>) -> Result<Vec<rpc::CodingStatus>, Rejected> {
+    let Sources { state, detector, usage, sizes, now } = *sources;
     let volumes: Vec<_> = if let Some(name) = name {
-        let unknown = || Rejected::UnknownVolume { name: name.to_owned() };
-        vec![state.volume_named(name).ok_or_else(unknown)?]
+        vec![find_volume(state, name)?]
     } else {
         let ids = state.index.names.values();
         let coded = ids.filter(|&&id| {
@@ -45,21 +45,24 @@ fn statuses(node: &Node, name: Option<&str>) -> Result<Vec<rpc::CodingStatus>, R
         });
         coded.filter_map(|id| state.volumes.get(id)).collect()
     };
-    let detector = node.detector().clone();
-    let pool = Pool::idle(state, &fleet::candidates(state, &detector, now));
+    let pool = Pool::idle(state, &fleet::candidates(state, detector, now));
     let is_up = |server| !detector.judge(server, now).is_dead();
-    let usage = node.coding.lock();
     let describe = |volume: &VolumeRow| rpc::CodingStatus {
-        blocked: status::blocked(state, &|id| node.telemetry.stored_bytes(id), &pool, volume)
-            .unwrap_or_default(),
-        ..status::of_volume(state, volume, &usage, is_up)
+        blocked: status::blocked(state, sizes, &pool, volume).unwrap_or_default(),
+        ..status::of_volume(state, volume, usage, is_up)
     };
     Ok(volumes.into_iter().map(describe).collect())
 }
 
-async fn change(node: &Node, volume: &str, op: Op) -> Result<rpc::CodingStatus, Failure> {
-    let admission = Admission::acquire(node).await?;
-    let row = node.live.read().state.volume_named(volume).cloned();
+async fn change(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    jobs: &Jobs,
+    volume: &str,
+    op: Op,
+) -> Reply<rpc::CodingStatus> {
+    let admission = jobs.admit().await?;
+    let row = consensus.view().state.volume_named(volume).cloned();
     match (&op, &row) {
         (Op::Thaw { .. } | Op::SetPolicy { policy: None, .. }, Some(row)) => {
             admission.check(Some(&JobId::Thaw(row.id)), |sources, others| {
@@ -68,79 +71,91 @@ async fn change(node: &Node, volume: &str, op: Op) -> Result<rpc::CodingStatus, 
             })?;
         }
         (Op::Encode { .. }, Some(row)) => {
-            crate::telemetry::refresh_sizes(node, row.id).await;
+            crate::telemetry::refresh_sizes(consensus, telemetry, row.id).await;
             let own = JobId::Encode(row.id);
             admission.check(Some(&own), |sources, others| sources.admit_encode(row, others))?;
             // Otherwise the order would wait for the thaw, which may lack the space to finish.
-            match node.propose(Command::Job(job::Op::CancelThaw { volume: row.id })).await {
+            match consensus.propose(Command::Job(job::Op::CancelThaw { volume: row.id })).await {
                 Ok(_) | Err(Failure::Rejected(_)) => {}
                 Err(failure) => return Err(failure),
             }
         }
         _ => {}
     }
-    node.propose(Command::Erasure(op)).await?;
-    Ok(statuses(node, Some(volume))?.pop().unwrap_or_default())
+    consensus.propose(Command::Erasure(op)).await?;
+    Ok(jobs.with_sources(|sources| statuses(sources, Some(volume)))?.pop().unwrap_or_default())
 }
 
 async fn set_erasure_policy(
-    node: &Node,
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    jobs: &Jobs,
     rpc::SetErasurePolicyRequest { volume, policy }: rpc::SetErasurePolicyRequest,
-) -> Result<rpc::CodingStatus, Failure> {
+) -> Reply<rpc::CodingStatus> {
     let policy = policy.map(Policy::try_from).transpose();
     let policy = policy.map_err(|error| Rejected::invalid(error.to_string()))?;
-    change(node, &volume, Op::SetPolicy { volume: volume.clone(), policy }).await
+    change(consensus, telemetry, jobs, &volume, Op::SetPolicy { volume: volume.clone(), policy })
+        .await
 }
 
 async fn encode_volume(
-    node: &Node,
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    jobs: &Jobs,
     rpc::EncodeVolumeRequest { volume }: rpc::EncodeVolumeRequest,
-) -> Result<rpc::CodingStatus, Failure> {
-    change(node, &volume, Op::Encode { volume: volume.clone() }).await
+) -> Reply<rpc::CodingStatus> {
+    change(consensus, telemetry, jobs, &volume, Op::Encode { volume: volume.clone() }).await
 }
 
 async fn thaw_volume(
-    node: &Node,
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    jobs: &Jobs,
     rpc::ThawVolumeRequest { volume }: rpc::ThawVolumeRequest,
-) -> Result<rpc::CodingStatus, Failure> {
-    change(node, &volume, Op::Thaw { volume: volume.clone() }).await
+) -> Reply<rpc::CodingStatus> {
+    change(consensus, telemetry, jobs, &volume, Op::Thaw { volume: volume.clone() }).await
 }
 
 async fn list_coding_status(
-    node: &Node,
+    consensus: &Consensus,
+    jobs: &Jobs,
     request: rpc::ListCodingStatusRequest,
-) -> Result<rpc::ListCodingStatusReply, Failure> {
-    node.linearized().await?;
+) -> Reply<rpc::ListCodingStatusReply> {
+    consensus.linearized().await?;
     let name = Some(request.volume.as_str()).filter(|name| !name.is_empty());
-    Ok(rpc::ListCodingStatusReply { volumes: statuses(node, name)? })
+    Ok(rpc::ListCodingStatusReply {
+        volumes: jobs.with_sources(|sources| statuses(sources, name))?,
+    })
 }
 
 async fn report_coding(
-    node: &Node,
+    consensus: &Consensus,
+    fleet: &Fleet,
+    coding: &Usages,
     request: rpc::ReportCodingRequest,
-) -> Result<rpc::ReportCodingReply, Failure> {
+) -> Reply<rpc::ReportCodingReply> {
     if request.reports.len() > REPORTS_MAX {
         return Err(Failure::Invalid { field: "reports", reason: "more than 4,096 at once" });
     }
-    node.check_leads()?;
+    consensus.check_leads()?;
     let server = ServerId(request.server);
     let reported: Vec<_> =
         request.reports.iter().map(CodingReport::try_from).collect::<Result<_, _>>()?;
     let commands = {
-        let view = node.live.read();
+        let view = consensus.view();
         let state = &view.state;
         for CodingReport { segment, kind } in &reported {
             if let Report::Usage(usage) = kind
                 && state.segment(*segment).is_some_and(|r| reports::is_current(r, server, usage))
             {
-                node.coding.lock().insert(*segment, usage.clone());
+                lock(coding).insert(*segment, usage.clone());
             }
         }
-        let candidates = fleet::candidates(state, &node.detector(), node.now());
+        let candidates = fleet::candidates(state, &fleet.detector(), consensus.now());
         reports::commands(state, &candidates, server, &reported)
     };
     for command in commands {
-        match node.propose(command).await {
+        match consensus.propose(command).await {
             // The record changed meanwhile. The server repeats a report that still applies.
             Ok(_) | Err(Failure::Rejected(_)) => {}
             Err(failure) => return Err(failure),

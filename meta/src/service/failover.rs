@@ -10,8 +10,8 @@ use tidewater_proto::{
 
 use super::{unary_service, wire};
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Failure, Reply},
+    leader::failover::Failover,
     raft::live::View,
     schedule::failover::{Decision, Report},
     state::{
@@ -28,16 +28,17 @@ const TEXT_BYTES_MAX: usize = 255;
 
 unary_service! {
     failovers_server::Failovers, failovers_server::FailoversServer<Service>;
-    apply_program(ProgramSpec) -> SupervisedProgram;
-    list_supervised_programs(SupervisedProgramsRequest) -> SupervisedProgramsReply;
-    control_program(ControlProgramRequest) -> SupervisedProgram;
-    agent_heartbeat(AgentHeartbeatRequest) -> AgentHeartbeatReply;
+    apply_program(consensus, failover; ProgramSpec) -> SupervisedProgram;
+    list_supervised_programs(consensus, failover; SupervisedProgramsRequest) -> SupervisedProgramsReply;
+    control_program(consensus, failover; ControlProgramRequest) -> SupervisedProgram;
+    agent_heartbeat(consensus, failover; AgentHeartbeatRequest) -> AgentHeartbeatReply;
 }
 
 async fn apply_program(
-    node: &Node,
+    consensus: &Consensus,
+    failover: &Failover,
     spec: rpc::ProgramSpec,
-) -> Result<rpc::SupervisedProgram, Failure> {
+) -> Reply<rpc::SupervisedProgram> {
     let (default, or) = (Policy::default(), |ms, default| if ms == 0 { default } else { ms });
     let policy = Policy {
         dead_after_ms: or(spec.dead_after_ms, default.dead_after_ms),
@@ -47,31 +48,34 @@ async fn apply_program(
     };
     let rpc::ProgramSpec { name, volumes, tcp_ports, udp_ports, .. } = spec;
     let definition = Definition { volumes, tcp_ports, udp_ports, policy };
-    node.propose(Command::Failover(Op::Define { name: name.clone(), definition })).await?;
-    describe(node, node.check_leads()?, &name)
+    consensus.propose(Command::Failover(Op::Define { name: name.clone(), definition })).await?;
+    describe(consensus, failover, consensus.check_leads()?, &name)
 }
 
 async fn list_supervised_programs(
-    node: &Node,
+    consensus: &Consensus,
+    failover: &Failover,
     request: rpc::SupervisedProgramsRequest,
-) -> Result<rpc::SupervisedProgramsReply, Failure> {
-    let term = node.linearized().await?;
+) -> Reply<rpc::SupervisedProgramsReply> {
+    let term = consensus.linearized().await?;
     if !request.name.is_empty() {
         return Ok(rpc::SupervisedProgramsReply {
-            programs: vec![describe(node, term, &request.name)?],
+            programs: vec![describe(consensus, failover, term, &request.name)?],
         });
     }
     let names: Vec<_> =
-        node.live.read().state.failover.programs.iter().map(|(name, _)| name.clone()).collect();
-    let programs = names.iter().filter_map(|name| describe(node, term, name).ok()).collect();
+        consensus.view().state.failover.programs.iter().map(|(name, _)| name.clone()).collect();
+    let programs =
+        names.iter().filter_map(|name| describe(consensus, failover, term, name).ok()).collect();
     Ok(rpc::SupervisedProgramsReply { programs })
 }
 
 async fn control_program(
-    node: &Node,
+    consensus: &Consensus,
+    failover: &Failover,
     request: rpc::ControlProgramRequest,
-) -> Result<rpc::SupervisedProgram, Failure> {
-    let term = node.linearized().await?;
+) -> Reply<rpc::SupervisedProgram> {
+    let term = consensus.linearized().await?;
     let (name, action) = (request.name.clone(), request.action());
     let op = match action {
         ProgramAction::Unspecified => {
@@ -84,7 +88,7 @@ async fn control_program(
             Op::SetPaused { name, paused: action == ProgramAction::Pause }
         }
         ProgramAction::Switchover | ProgramAction::Failover => {
-            let agent = target(node, term, &request)?;
+            let agent = target(consensus, failover, term, &request)?;
             let transition = if action == ProgramAction::Switchover {
                 Transition::Switchover { to: agent.instance }
             } else {
@@ -94,17 +98,22 @@ async fn control_program(
             Op::Advance { name, generation: request.generation, transition }
         }
     };
-    node.propose(Command::Failover(op)).await?;
-    describe(node, term, &request.name)
+    consensus.propose(Command::Failover(op)).await?;
+    describe(consensus, failover, term, &request.name)
 }
 
 /// Selects the standby for an operator's switchover or failover.
-fn target(node: &Node, term: u64, request: &rpc::ControlProgramRequest) -> Result<Agent, Rejected> {
-    let view = node.live.read();
+fn target(
+    consensus: &Consensus,
+    failover: &Failover,
+    term: u64,
+    request: &rpc::ControlProgramRequest,
+) -> Result<Agent, Rejected> {
+    let view = consensus.view();
     let row = named(&view.state, &request.name)?;
-    let mut term = node.failover.lead(term);
+    let mut term = failover.lead(term);
     let supervisor = term.supervisors.entry(request.name.clone()).or_default();
-    let (to, now) = (&request.to, node.now());
+    let (to, now) = (&request.to, consensus.now());
     let mut agents = supervisor.candidates(&view.state, row, now).into_iter();
     if let Some(found) = agents.find(|a| to.is_empty() || a.report.agent.instance == *to) {
         return Ok(found.report.agent.clone());
@@ -118,30 +127,31 @@ fn target(node: &Node, term: u64, request: &rpc::ControlProgramRequest) -> Resul
 }
 
 async fn agent_heartbeat(
-    node: &Node,
+    consensus: &Consensus,
+    failover: &Failover,
     request: rpc::AgentHeartbeatRequest,
-) -> Result<rpc::AgentHeartbeatReply, Failure> {
+) -> Reply<rpc::AgentHeartbeatReply> {
     // A deposed leader must not absorb heartbeats that its successor is waiting for.
-    node.check_lease().await?;
-    let term = node.check_leads()?;
+    consensus.check_lease().await?;
+    let term = consensus.check_leads()?;
     let (name, run) = (request.program.clone(), RunId(request.run));
     let seen = (request.seen_generation, request.seen_phase());
     let report = report(request)?;
-    if named(&node.live.read().state, &name).is_err() {
-        node.linearized().await?;
+    if named(&consensus.view().state, &name).is_err() {
+        consensus.linearized().await?;
     }
     {
-        let view = node.live.read();
+        let view = consensus.view();
         let row = named(&view.state, &name)?;
-        let mut term = node.failover.lead(term);
-        term.supervisors.entry(name.clone()).or_default().heard(row, report, node.now());
+        let mut term = failover.lead(term);
+        term.supervisors.entry(name.clone()).or_default().heard(row, report, consensus.now());
     }
     let changed = |view: &View| {
         let now = named(&view.state, &name).map(|row| (row.generation, phase(row.phase)));
         (now != Ok(seen)).then_some(())
     };
-    drop(node.wait_until(Duration::from_millis(RENEW_MS), "a change", changed).await);
-    let view = node.live.read();
+    drop(consensus.wait_until(Duration::from_millis(RENEW_MS), "a change", changed).await);
+    let view = consensus.view();
     let row = named(&view.state, &name)?;
     let is_holder = row.holder.as_ref().is_some_and(|holder| holder.run == run);
     let attached = row.sessions.iter().filter_map(|session| view.state.attachments.get(session));
@@ -154,7 +164,7 @@ async fn agent_heartbeat(
     })
 }
 
-fn report(request: rpc::AgentHeartbeatRequest) -> Result<Report, Failure> {
+fn report(request: rpc::AgentHeartbeatRequest) -> Reply<Report> {
     let progress = request.progress();
     let address = request.address.parse();
     let address =
@@ -203,10 +213,15 @@ fn spec(state: &State, name: &str, row: &Supervised) -> rpc::ProgramSpec {
     }
 }
 
-fn describe(node: &Node, term: u64, name: &str) -> Result<rpc::SupervisedProgram, Failure> {
-    let view = node.live.read();
+fn describe(
+    consensus: &Consensus,
+    failover: &Failover,
+    term: u64,
+    name: &str,
+) -> Reply<rpc::SupervisedProgram> {
+    let view = consensus.view();
     let (state, row) = (&view.state, named(&view.state, name)?);
-    let (mut term, now) = (node.failover.lead(term), node.now());
+    let (mut term, now) = (failover.lead(term), consensus.now());
     let supervisor = term.supervisors.entry(name.to_owned()).or_default();
     let waiting = match (supervisor.decide(state, row, now), row.phase) {
         (Decision::Wait(why), _) => why,

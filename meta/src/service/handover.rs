@@ -6,8 +6,7 @@ use tidewater_proto::{ids::SessionId, rpc};
 
 use super::wire;
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Failure, Reply},
     state::{
         State,
         command::Command,
@@ -23,11 +22,11 @@ const WAIT: Duration = Duration::from_secs(2);
 
 /// Waits until the state `is_reached`, or for `limit`.
 async fn wait(
-    node: &Node,
+    consensus: &Consensus,
     limit: Duration,
     is_reached: impl Fn(&State) -> bool,
-) -> Result<(), Failure> {
-    match node
+) -> Reply<()> {
+    match consensus
         .wait_until(limit, "a handover", move |view| is_reached(&view.state).then_some(()))
         .await
     {
@@ -38,49 +37,47 @@ async fn wait(
 
 /// Returns the attachment once it `is_reached`, or after `limit`.
 async fn await_attachment(
-    node: &Node,
+    consensus: &Consensus,
     session: SessionId,
     limit: Duration,
     is_reached: impl Fn(rpc::Attachment) -> bool,
-) -> Result<rpc::Attachment, Failure> {
+) -> Reply<rpc::Attachment> {
     let get = move |state: &State| {
         state.attachments.get(&session).map(|row| wire::attachment(state, row))
     };
-    wait(node, limit, move |state| get(state).is_none_or(&is_reached)).await?;
-    Ok(get(&node.live.read().state).ok_or(Rejected::UnknownSession { session })?)
+    wait(consensus, limit, move |state| get(state).is_none_or(&is_reached)).await?;
+    Ok(get(&consensus.view().state).ok_or(Rejected::UnknownSession { session })?)
 }
 
 pub(super) async fn announce_handover(
-    node: &Node,
+    consensus: &Consensus,
     rpc::HandoverRequest { volume, host, lifetime_ms }: rpc::HandoverRequest,
-) -> Result<rpc::AnnounceHandoverReply, Failure> {
-    node.linearized().await?;
+) -> Reply<rpc::AnnounceHandoverReply> {
+    consensus.linearized().await?;
     // A gateway needs a moment to notice that the previous migration has ended.
     let is_settled = |state: &State| {
         state.volume_named(&volume).is_none_or(|row| state.incoming(row.id).is_none())
     };
-    wait(node, WAIT, is_settled).await?;
+    wait(consensus, WAIT, is_settled).await?;
     let applied =
-        node.propose(Command::Handover(Op::Announce { volume, host, lifetime_ms })).await?;
+        consensus.propose(Command::Handover(Op::Announce { volume, host, lifetime_ms })).await?;
     Ok(rpc::AnnounceHandoverReply { announced: applied == Applied::Done })
 }
 
 pub(super) async fn withdraw_handover(
-    node: &Node,
+    consensus: &Consensus,
     rpc::HandoverRequest { volume, host, .. }: rpc::HandoverRequest,
-) -> Result<rpc::Empty, Failure> {
-    node.propose(Command::Handover(Op::Withdraw { volume, host })).await?;
-    Ok(rpc::Empty {})
+) -> Reply<rpc::Empty> {
+    consensus.execute(Command::Handover(Op::Withdraw { volume, host })).await
 }
 
 pub(super) async fn watch_handover(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::WatchHandoverRequest,
-) -> Result<rpc::Attachment, Failure> {
-    node.linearized().await?;
-    node.check_decides()?;
+) -> Reply<rpc::Attachment> {
+    consensus.authoritative().await?;
     let known = request.known();
-    await_attachment(node, SessionId(request.session), WAIT, move |now| match known {
+    await_attachment(consensus, SessionId(request.session), WAIT, move |now| match known {
         rpc::HandoverStage::None => true,
         rpc::HandoverStage::Incoming => now.ready,
         _ => now.handover() != known,
@@ -89,22 +86,21 @@ pub(super) async fn watch_handover(
 }
 
 pub(super) async fn claim_lock(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::AttachmentRequest,
-) -> Result<rpc::Attachment, Failure> {
+) -> Reply<rpc::Attachment> {
     let session = SessionId(request.session);
     let has_moved = |now: rpc::Attachment| now.handover() != rpc::HandoverStage::Incoming;
-    node.propose(Command::Handover(Op::Claim { session, force: false })).await?;
-    if !has_moved(await_attachment(node, session, YIELD_TIME, has_moved).await?) {
-        node.propose(Command::Handover(Op::Claim { session, force: true })).await?;
+    consensus.propose(Command::Handover(Op::Claim { session, force: false })).await?;
+    if !has_moved(await_attachment(consensus, session, YIELD_TIME, has_moved).await?) {
+        consensus.propose(Command::Handover(Op::Claim { session, force: true })).await?;
     }
-    await_attachment(node, session, WAIT, |now| now.ready).await
+    await_attachment(consensus, session, WAIT, |now| now.ready).await
 }
 
 pub(super) async fn yield_lock(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::AttachmentRequest,
-) -> Result<rpc::Empty, Failure> {
-    node.propose(Command::Handover(Op::Yield { session: SessionId(request.session) })).await?;
-    Ok(rpc::Empty {})
+) -> Reply<rpc::Empty> {
+    consensus.execute(Command::Handover(Op::Yield { session: SessionId(request.session) })).await
 }

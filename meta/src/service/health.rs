@@ -7,73 +7,92 @@ use tidewater_proto::{
     rpc::{self, health_server},
 };
 
-use super::unary_service;
+use super::{unary_service, wire::find_volume};
 use crate::{
-    consensus::failure::Failure,
+    consensus::{Consensus, Failure, Reply},
     health::backups,
-    leader::health::{VOLUME_BATCH, peers, review},
-    node::Node,
-    state::outcome::Rejected,
-    telemetry,
+    leader::health::{
+        Reviewer, VOLUME_BATCH,
+        peers::{self, Probed},
+    },
+    telemetry::{self, Telemetry},
 };
 
 unary_service! {
     health_server::Health, health_server::HealthServer<Service>;
-    get_health(Empty) -> HealthReport;
-    list_volume_health(ListVolumeHealthRequest) -> ListVolumeHealthReply;
+    get_health(consensus, probed, reviewer; Empty) -> HealthReport;
+    list_volume_health(consensus, telemetry, reviewer; ListVolumeHealthRequest) -> ListVolumeHealthReply;
 }
 
 /// Runs `work` on a blocking thread, because the review of a large outage would delay heartbeats.
-pub(super) async fn blocking<T: Send + 'static>(
-    node: &Arc<Node>,
-    work: impl FnOnce(&Node) -> T + Send + 'static,
-) -> Result<T, Failure> {
-    let node = Arc::clone(node);
-    tokio::task::spawn_blocking(move || work(&node)).await.map_err(|_| Failure::Stopping)
+pub(super) async fn blocking<H: Send + Sync + 'static, T: Send + 'static>(
+    handle: &Arc<H>,
+    work: impl FnOnce(&H) -> T + Send + 'static,
+) -> Reply<T> {
+    let handle = Arc::clone(handle);
+    tokio::task::spawn_blocking(move || work(&handle)).await.map_err(|_| Failure::Stopping)
 }
 
-async fn get_health(node: &Arc<Node>, _: rpc::Empty) -> Result<rpc::HealthReport, Failure> {
-    node.linearized().await?;
-    peers::probe(node, peers::Wait::ForNodesLastUp).await;
-    let groups = blocking(node, |node| review(node, None).into_groups()).await?;
-    let view = node.live.read();
+async fn get_health(
+    consensus: &Consensus,
+    probed: &Probed,
+    reviewer: &Arc<Reviewer>,
+    _: rpc::Empty,
+) -> Reply<rpc::HealthReport> {
+    consensus.linearized().await?;
+    peers::probe(consensus, probed, peers::Wait::ForNodesLastUp).await;
+    let groups = blocking(reviewer, |reviewer| reviewer.review(None).into_groups()).await?;
+    let view = consensus.view();
     let (volumes, segments) = (view.state.index.names.len(), view.state.segment_count());
     Ok(rpc::HealthReport { groups, volumes: volumes as u64, segments: segments as u64 })
 }
 
 async fn list_volume_health(
-    node: &Arc<Node>,
+    consensus: &Arc<Consensus>,
+    telemetry: &Arc<Telemetry>,
+    reviewer: &Arc<Reviewer>,
     request: rpc::ListVolumeHealthRequest,
-) -> Result<rpc::ListVolumeHealthReply, Failure> {
-    node.linearized().await?;
+) -> Reply<rpc::ListVolumeHealthReply> {
+    consensus.linearized().await?;
     let mut only = None;
     if !request.volume.is_empty() {
-        let id = node.live.read().state.volume_named(&request.volume).map(|row| row.id);
-        let id = id.ok_or(Rejected::UnknownVolume { name: request.volume })?;
-        if node.telemetry.is_on(&node.live.read().state) {
-            telemetry::refresh_sizes(node, id).await;
+        let id = find_volume(&consensus.view().state, &request.volume)?.id;
+        if telemetry.is_on(&consensus.view().state) {
+            telemetry::refresh_sizes(consensus, telemetry, id).await;
         }
         only = Some(id);
     }
-    let volumes = blocking(node, move |node| describe(node, only)).await?;
+    let (consensus, telemetry) = (Arc::clone(consensus), Arc::clone(telemetry));
+    let volumes =
+        blocking(reviewer, move |reviewer| describe(&consensus, &telemetry, reviewer, only))
+            .await?;
     Ok(rpc::ListVolumeHealthReply { volumes })
 }
 
-fn describe(node: &Node, only: Option<VolumeId>) -> Vec<rpc::VolumeHealth> {
-    let findings = review(node, only);
-    let all = || node.live.read().state.index.names.values().copied().collect::<Vec<_>>();
+fn describe(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    reviewer: &Reviewer,
+    only: Option<VolumeId>,
+) -> Vec<rpc::VolumeHealth> {
+    let findings = reviewer.review(only);
+    let all = || consensus.view().state.index.names.values().copied().collect::<Vec<_>>();
     let mut volumes = Vec::new();
     for batch in only.map_or_else(all, |id| vec![id]).chunks(VOLUME_BATCH) {
-        let state = &node.live.read().state;
+        let state = &consensus.view().state;
         volumes.extend(batch.iter().map(|&id| {
             let snapshots = || state.snapshots.of(id);
             let listed = only.into_iter().flat_map(|_| snapshots());
             rpc::VolumeHealth {
                 id: id.0,
                 severity: findings.severity_of(id).into(),
-                used_bytes: node.telemetry.volume_bytes(state, id),
+                used_bytes: telemetry.volume_bytes(state, id),
                 snapshots: snapshots().count() as u32,
-                backup: state.backups.rows.get(&id).map(|row| backups::status(row, node.wall_ms())),
+                backup: state
+                    .backups
+                    .rows
+                    .get(&id)
+                    .map(|row| backups::status(row, consensus.wall_ms())),
                 snapshot_names: listed.map(|(_, row)| row.name.clone()).collect(),
                 groups: Vec::new(),
             }

@@ -14,12 +14,13 @@ use super::{
     snapshot, unary_service, wire,
 };
 use crate::{
-    consensus::{failure::Failure, group::Group as _},
+    consensus::{Consensus, Failure, Reply},
     health::{
         detector::Millis,
         succession::{Claim, Fate},
     },
-    node::Node,
+    leader::snapshot::Snapshotter,
+    reports::{Clients, Fleet},
     state::{
         State,
         apply::{attachments::conflict, snapshot::ancestor_attachment},
@@ -28,7 +29,7 @@ use crate::{
         rows::AttachmentRow,
         snapshot::Op,
     },
-    telemetry,
+    telemetry::{self, Telemetry},
 };
 
 /// Interval at which a waiting attach call counts as a heartbeat.
@@ -37,54 +38,72 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 unary_service! {
     attachments_server::Attachments, attachments_server::AttachmentsServer<Service>;
-    send_heartbeats(SessionHeartbeats) -> SessionHeartbeatsReply;
-    attribute_attachment(AttributeRequest) -> Empty;
-    announce_handover(HandoverRequest) -> AnnounceHandoverReply;
-    withdraw_handover(HandoverRequest) -> Empty;
-    watch_handover(WatchHandoverRequest) -> Attachment;
-    claim_lock(AttachmentRequest) -> Attachment;
-    yield_lock(AttachmentRequest) -> Empty;
-    open_ancestor(AncestorRequest) -> AttachReply;
-    get_ancestor(AncestorRequest) -> Attachment;
-    create_temporary_snapshot(CreateSnapshotRequest) -> ListSnapshotsReply;
-    release_snapshot(SnapshotRequest) -> Empty;
-    report_mount(MountReport) -> Empty;
+    send_heartbeats(consensus, fleet, clients, telemetry; SessionHeartbeats) -> SessionHeartbeatsReply;
+    attribute_attachment(consensus; AttributeRequest) -> Empty;
+    announce_handover(consensus; HandoverRequest) -> AnnounceHandoverReply;
+    withdraw_handover(consensus; HandoverRequest) -> Empty;
+    watch_handover(consensus; WatchHandoverRequest) -> Attachment;
+    claim_lock(consensus; AttachmentRequest) -> Attachment;
+    yield_lock(consensus; AttachmentRequest) -> Empty;
+    open_ancestor(consensus; AncestorRequest) -> AttachReply;
+    get_ancestor(consensus; AncestorRequest) -> Attachment;
+    create_temporary_snapshot(consensus, snapshotter; CreateSnapshotRequest) -> ListSnapshotsReply;
+    release_snapshot(consensus; SnapshotRequest) -> Empty;
+    report_mount(consensus, clients; MountReport) -> Empty;
 }
 
 async fn send_heartbeats(
-    node: &Node,
+    consensus: &Consensus,
+    fleet: &Fleet,
+    clients: &Clients,
+    telemetry: &Telemetry,
     request: rpc::SessionHeartbeats,
-) -> Result<rpc::SessionHeartbeatsReply, Failure> {
+) -> Reply<rpc::SessionHeartbeatsReply> {
     // A deposed leader must not keep heartbeats from its successor, or report a new session as ended.
-    let term = node.linearized().await?;
-    node.check_decides()?;
-    let ended = hear(node, term, request.cluster.clone(), &request.sessions)?;
-    record_reports(node, term, &request);
+    let term = consensus.authoritative().await?;
+    let ended = hear(consensus, clients, term, request.cluster.clone(), &request.sessions)?;
+    record_reports(consensus, fleet, term, &request);
     let rpc::SessionHeartbeats { mut sessions, mut usage, mut lost_writes, .. } = request;
-    crate::leader::health::resources::hear_client(node, &sessions, request.resources);
+    clients.record_resources(
+        &consensus.view().state,
+        &sessions,
+        request.resources,
+        consensus.now(),
+    );
     // The access rule covers only `sessions`.
     sessions.sort_unstable();
     usage.retain(|usage| sessions.binary_search(&usage.session).is_ok());
     lost_writes.retain(|session| sessions.binary_search(session).is_ok());
-    node.holders().lost_writes.extend(lost_writes.into_iter().map(SessionId));
-    let shares = telemetry::accept_usage(node, usage);
+    clients.holders().lost_writes.extend(lost_writes.into_iter().map(SessionId));
+    let shares = telemetry::accept_usage(consensus, telemetry, usage);
     Ok(rpc::SessionHeartbeatsReply { ended, shares })
 }
 
-fn record_reports(node: &Node, term: u64, request: &rpc::SessionHeartbeats) {
-    let (view, mut detector, now) = (node.live.read(), node.detector(), node.now());
+fn record_reports(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    term: u64,
+    request: &rpc::SessionHeartbeats,
+) {
+    let (view, mut detector, now) = (consensus.view(), fleet.detector(), consensus.now());
     detector.lead(term, now);
     detector.clients.record(&view.state, request, now);
 }
 
 /// Records the heartbeats of `sessions`, and returns those that have ended.
-fn hear(node: &Node, term: u64, claimed: String, sessions: &[u64]) -> Result<Vec<u64>, Failure> {
-    let state = &node.live.read().state;
+fn hear(
+    consensus: &Consensus,
+    clients: &Clients,
+    term: u64,
+    claimed: String,
+    sessions: &[u64],
+) -> Reply<Vec<u64>> {
+    let state = &consensus.view().state;
     let cluster = &state.cluster().ok_or(Rejected::NoCluster)?.uuid;
     if *cluster != claimed {
         return Err(Failure::OtherCluster { claimed, actual: cluster.clone() });
     }
-    let (mut holders, now, mut ended) = (node.holders(), node.now(), Vec::new());
+    let (mut holders, now, mut ended) = (clients.holders(), consensus.now(), Vec::new());
     for session in sessions.iter().copied().map(SessionId) {
         if state.attachments.contains(&session) {
             holders.heard(term, session, now);
@@ -96,25 +115,32 @@ fn hear(node: &Node, term: u64, claimed: String, sessions: &[u64]) -> Result<Vec
 }
 
 async fn attribute_attachment(
-    node: &Node,
+    consensus: &Consensus,
     rpc::AttributeRequest { session, program, instance }: rpc::AttributeRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let to = (!program.is_empty()).then_some((program, instance));
-    node.propose(Command::AttributeAttachment { session: SessionId(session), to }).await?;
-    Ok(rpc::Empty {})
+    consensus.execute(Command::AttributeAttachment { session: SessionId(session), to }).await
 }
 
-async fn report_mount(node: &Node, report: rpc::MountReport) -> Result<rpc::Empty, Failure> {
-    node.linearized().await?;
-    node.mounts().record(&report, node.now());
+async fn report_mount(
+    consensus: &Consensus,
+    clients: &Clients,
+    report: rpc::MountReport,
+) -> Reply<rpc::Empty> {
+    consensus.linearized().await?;
+    clients.mounts().record(&report, consensus.now());
     Ok(rpc::Empty {})
 }
 
 /// Stands in for the heartbeats of a client that is waiting for its session id, until dropped.
-pub(super) async fn keep_alive(node: &Node, session: SessionId) -> Infallible {
+pub(super) async fn keep_alive(
+    consensus: &Consensus,
+    clients: &Clients,
+    session: SessionId,
+) -> Infallible {
     loop {
-        if let Some(term) = node.raft.led_term() {
-            node.holders().heard(term, session, node.now());
+        if let Some(term) = consensus.led_term() {
+            clients.holders().heard(term, session, consensus.now());
         }
         tokio::time::sleep(WAITING_INTERVAL).await;
     }
@@ -133,16 +159,17 @@ pub(super) enum Predecessors {
 /// Judges the attachments that `args` could replace. A client that says how long it has `waited` does its own waiting,
 /// so that it can give up without leaving a request behind that would fence the holder.
 pub(super) async fn predecessors(
-    node: &Node,
+    consensus: &Consensus,
+    clients: &Clients,
     args: &Attach,
     never_waits: bool,
     claim: &Claim,
     waited: Option<Millis>,
-) -> Result<Predecessors, Failure> {
-    let since = node.now().saturating_sub(waited.unwrap_or(0));
+) -> Reply<Predecessors> {
+    let since = consensus.now().saturating_sub(waited.unwrap_or(0));
     loop {
-        let term = node.linearized().await?;
-        match judge(node, term, args, claim, (!never_waits).then_some(since)) {
+        let term = consensus.linearized().await?;
+        match judge(consensus, clients, term, args, claim, (!never_waits).then_some(since)) {
             Predecessors::Undecided if waited.is_none() => tokio::time::sleep(WATCH_INTERVAL).await,
             judged => return Ok(judged),
         }
@@ -150,21 +177,22 @@ pub(super) async fn predecessors(
 }
 
 fn judge(
-    node: &Node,
+    consensus: &Consensus,
+    clients: &Clients,
     term: u64,
     args: &Attach,
     claim: &Claim,
     waiting_since: Option<Millis>,
 ) -> Predecessors {
-    let state = &node.live.read().state;
-    let (holders, now) = (node.holders(), node.now());
+    let state = &consensus.view().state;
+    let (holders, now) = (clients.holders(), consensus.now());
     let live = state.volume_named(&args.volume);
     let volume = live.or_else(|| state.volume_named(args.volume.rsplit_once('@')?.0));
     let volume = volume.filter(|_| !state.index.requests.contains_key(&args.request));
     let held = || volume.into_iter().flat_map(|v| state.attachments_of(v.id));
     // The two sides of a handover are not in each other's way.
     let is_party = live.is_some_and(|v| {
-        v.expects(args, node.wall_ms()) || held().any(|row| v.is_continued(row, args))
+        v.expects(args, consensus.wall_ms()) || held().any(|row| v.is_continued(row, args))
     });
     let (mut own, mut silent, mut unknown, mut is_undecided) =
         (Vec::new(), Vec::new(), Vec::new(), false);
@@ -197,40 +225,26 @@ fn judge(
 
 /// Fills in the heartbeat ages of attachments that were read from `state`.
 pub(super) fn add_ages<'a>(
-    node: &Node,
+    consensus: &Consensus,
+    clients: &Clients,
     state: &State,
     attachments: impl IntoIterator<Item = &'a mut rpc::Attachment>,
 ) {
-    let term = node.raft.led_term().unwrap_or_default();
-    let (holders, now) = (node.holders(), node.now());
+    let term = consensus.led_term().unwrap_or_default();
+    let (holders, now) = (clients.holders(), consensus.now());
     for attachment in attachments {
         let row = state.attachments.get(&SessionId(attachment.session));
         attachment.heartbeat_age_ms = row.and_then(|row| holders.age(term, row, now));
     }
 }
 
-/// Adds what is known about the holder's heartbeat or handover to a refusal that names an attachment.
-pub(super) fn explain(node: &Node, rejected: Rejected) -> Rejected {
-    let Rejected::Attached { session, .. } = &rejected else { return rejected };
-    let (term, view) = (node.raft.led_term().unwrap_or_default(), node.live.read());
-    let row = view.state.attachments.get(session);
-    let handover = row.and_then(|row| view.state.handover(row.volume));
-    let announced =
-        handover.map(|to| format!("a handover is announced for one client on host {:?}", to.host));
-    match row.and_then(|row| node.holders().advice(term, row, node.now())).or(announced) {
-        Some(advice) => Rejected::conflict(format!("{rejected}; {advice}")),
-        None => rejected,
-    }
-}
-
 async fn ancestor<T>(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::AncestorRequest,
-    describe: impl FnOnce(&State, &AttachmentRow) -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    node.linearized().await?;
-    node.check_decides()?;
-    let state = &node.live.read().state;
+    describe: impl FnOnce(&State, &AttachmentRow) -> Reply<T>,
+) -> Reply<T> {
+    consensus.authoritative().await?;
+    let state = &consensus.view().state;
     describe(
         state,
         &ancestor_attachment(state, SessionId(request.session), VolumeId(request.volume))?,
@@ -238,32 +252,32 @@ async fn ancestor<T>(
 }
 
 async fn open_ancestor(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::AncestorRequest,
-) -> Result<rpc::AttachReply, Failure> {
-    ancestor(node, request, attachments::reply).await
+) -> Reply<rpc::AttachReply> {
+    ancestor(consensus, request, attachments::reply).await
 }
 
 async fn get_ancestor(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::AncestorRequest,
-) -> Result<rpc::Attachment, Failure> {
-    ancestor(node, request, |state, row| Ok(wire::attachment(state, row))).await
+) -> Reply<rpc::Attachment> {
+    ancestor(consensus, request, |state, row| Ok(wire::attachment(state, row))).await
 }
 
 async fn create_temporary_snapshot(
-    node: &Arc<Node>,
+    consensus: &Arc<Consensus>,
+    snapshotter: &Arc<Snapshotter>,
     request: rpc::CreateSnapshotRequest,
-) -> Result<rpc::ListSnapshotsReply, Failure> {
-    node.linearized().await?;
-    let temporary = node.live.read().state.check_level(SEGMENT_PLANNING).is_ok();
-    snapshot::take(node, request, temporary).await
+) -> Reply<rpc::ListSnapshotsReply> {
+    consensus.linearized().await?;
+    let temporary = consensus.view().state.check_level(SEGMENT_PLANNING).is_ok();
+    snapshot::take(consensus, snapshotter, request, temporary).await
 }
 
 async fn release_snapshot(
-    node: &Node,
+    consensus: &Consensus,
     rpc::SnapshotRequest { volume, name }: rpc::SnapshotRequest,
-) -> Result<rpc::Empty, Failure> {
-    node.propose(Command::Snapshot(Op::Release { volume, name })).await?;
-    Ok(rpc::Empty {})
+) -> Reply<rpc::Empty> {
+    consensus.execute(Command::Snapshot(Op::Release { volume, name })).await
 }

@@ -8,14 +8,13 @@ use tidewater_proto::{
     rpc::{self, jobs_server},
 };
 
-use super::{access, run_to_completion, unary_service, volumes};
+use super::{access, run_to_completion, unary_service, volumes, wire::find_volume};
 use crate::{
-    consensus::failure::Failure,
+    consensus::{Consensus, Failure, Reply},
     leader::{
-        jobs::{self, Admission},
-        snapshot,
+        jobs::Jobs,
+        snapshot::{self, Snapshotter},
     },
-    node::Node,
     schedule::jobs::{Job, JobId, space::Demand},
     state::{
         State,
@@ -31,17 +30,17 @@ use crate::{
 
 unary_service! {
     jobs_server::Jobs, jobs_server::JobsServer<Service>;
-    list_jobs(ListJobsRequest) -> ListJobsReply;
-    cancel_job(CancelJobRequest) -> Empty;
-    begin_job(BeginJobRequest) -> Empty;
-    lock_rollback(AttachmentRequest) -> Empty;
-    begin_import(BeginImportRequest) -> Volume;
-    finish_import(AttachmentRequest) -> Volume;
-    report_job(JobProgress) -> Empty;
+    list_jobs(consensus, jobs; ListJobsRequest) -> ListJobsReply;
+    cancel_job(consensus, jobs; CancelJobRequest) -> Empty;
+    begin_job(consensus, jobs; BeginJobRequest) -> Empty;
+    lock_rollback(consensus, snapshotter; AttachmentRequest) -> Empty;
+    begin_import(consensus, jobs; BeginImportRequest) -> Volume;
+    finish_import(consensus; AttachmentRequest) -> Volume;
+    report_job(consensus; JobProgress) -> Empty;
 }
 
-async fn run(node: &Node, op: Op) -> Result<rpc::Empty, Failure> {
-    node.propose(Command::Job(op)).await.map(|_| rpc::Empty {})
+async fn run(consensus: &Consensus, op: Op) -> Reply<rpc::Empty> {
+    consensus.execute(Command::Job(op)).await
 }
 
 fn describe(state: &State, job: Job) -> rpc::Job {
@@ -69,15 +68,15 @@ fn describe(state: &State, job: Job) -> rpc::Job {
 }
 
 async fn list_jobs(
-    node: &Node,
+    consensus: &Consensus,
+    jobs: &Jobs,
     rpc::ListJobsRequest { volume: name }: rpc::ListJobsRequest,
-) -> Result<rpc::ListJobsReply, Failure> {
-    node.linearized().await?;
-    let mut all = jobs::list(node);
-    let state = &node.live.read().state;
+) -> Reply<rpc::ListJobsReply> {
+    consensus.linearized().await?;
+    let mut all = jobs.list();
+    let state = &consensus.view().state;
     if !name.is_empty() {
-        let id = state.volume_named(&name).map(|row| row.id);
-        let id = id.ok_or(Rejected::UnknownVolume { name })?;
+        let id = find_volume(state, &name)?.id;
         all.retain(|job| job.volume == Some(id));
     }
     if let Some(program) = access::program() {
@@ -91,12 +90,13 @@ async fn list_jobs(
 }
 
 async fn cancel_job(
-    node: &Node,
+    consensus: &Consensus,
+    jobs: &Jobs,
     rpc::CancelJobRequest { id, force }: rpc::CancelJobRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let id: JobId = id.parse()?;
-    node.linearized().await?;
-    if jobs::list(node).iter().all(|job| job.id != id) {
+    consensus.linearized().await?;
+    if jobs.list().iter().all(|job| job.id != id) {
         return Err(Rejected::not_found(format!("no job {id}; it may have finished")).into());
     }
     let actor = "operator".to_owned();
@@ -118,7 +118,7 @@ async fn cancel_job(
             Command::Tiering(tiering::Op::Drain { server, device, draining: false, actor })
         }
     };
-    node.propose(command).await.map(|_| rpc::Empty {})
+    consensus.execute(command).await
 }
 
 fn plan(total_bytes: u64, demand: Demand) -> Plan {
@@ -126,11 +126,15 @@ fn plan(total_bytes: u64, demand: Demand) -> Plan {
     Plan { total_bytes, growth }
 }
 
-async fn begin_job(node: &Node, request: rpc::BeginJobRequest) -> Result<rpc::Empty, Failure> {
+async fn begin_job(
+    consensus: &Consensus,
+    jobs: &Jobs,
+    request: rpc::BeginJobRequest,
+) -> Reply<rpc::Empty> {
     let rpc::BeginJobRequest { session, snapshot, no_undo, total_bytes, growth } = request;
     let session = SessionId(session);
-    let admission = Admission::acquire(node).await?;
-    let attached = node.live.read().state.attachments.get(&session).map(|row| row.volume);
+    let admission = jobs.admit().await?;
+    let attached = consensus.view().state.attachments.get(&session).map(|row| row.volume);
     let id = attached.ok_or(Rejected::UnknownSession { session })?;
     let own = if snapshot.is_empty() { JobId::Flatten(id) } else { JobId::Rollback(id) };
     let demand = admission.check(Some(&own), |sources, others| {
@@ -149,79 +153,89 @@ async fn begin_job(node: &Node, request: rpc::BeginJobRequest) -> Result<rpc::Em
     } else {
         Op::BeginRollback { session, snapshot, wants_undo: !no_undo, plan }
     };
-    run(node, op).await
+    run(consensus, op).await
 }
 
 async fn lock_rollback(
-    node: &Arc<Node>,
+    consensus: &Arc<Consensus>,
+    snapshotter: &Arc<Snapshotter>,
     request: rpc::AttachmentRequest,
-) -> Result<rpc::Empty, Failure> {
-    let node = Arc::clone(node);
+) -> Reply<rpc::Empty> {
+    let (consensus, snapshotter) = (Arc::clone(consensus), Arc::clone(snapshotter));
     // An abandoned cut would hold writes until it expires.
-    run_to_completion(async move { lock(&node, SessionId(request.session)).await }).await
+    run_to_completion(
+        async move { lock(&consensus, &snapshotter, SessionId(request.session)).await },
+    )
+    .await
 }
 
-async fn lock(node: &Node, session: SessionId) -> Result<rpc::Empty, Failure> {
-    node.linearized().await?;
+async fn lock(
+    consensus: &Consensus,
+    snapshotter: &Snapshotter,
+    session: SessionId,
+) -> Reply<rpc::Empty> {
+    consensus.linearized().await?;
     let undo = {
-        let state = &node.live.read().state;
+        let state = &consensus.view().state;
         let (id, _) = of_session(state, session)?;
         state.volumes.get(&id).map(|row| row.name.clone()).zip(state.jobs.pending_undo(id))
     };
-    let Some((volume, name)) = undo else { return run(node, Op::LockRollback { session }).await };
+    let Some((volume, name)) = undo else {
+        return run(consensus, Op::LockRollback { session }).await;
+    };
     let (volumes, request) = (vec![volume.clone()], session.0);
     let owner = access::owner();
     let args = Begin { volumes, name: name.clone(), request, owner, ..Begin::default() };
-    snapshot::create(node, args).await?;
-    let locked = run(node, Op::LockRollback { session }).await;
+    snapshot::create(consensus, snapshotter, args).await?;
+    let locked = run(consensus, Op::LockRollback { session }).await;
     if matches!(locked, Err(Failure::Rejected(_))) {
         // The job may have been cleaned up before its snapshot existed. A snapshot that a lock needs is not deleted.
         let delete = crate::state::snapshot::Op::Delete { volume, name, actor: "rollback".into() };
-        drop(node.propose(Command::Snapshot(delete)).await);
+        drop(consensus.propose(Command::Snapshot(delete)).await);
     }
     locked
 }
 
 async fn begin_import(
-    node: &Node,
+    consensus: &Consensus,
+    jobs: &Jobs,
     request: rpc::BeginImportRequest,
-) -> Result<rpc::Volume, Failure> {
+) -> Reply<rpc::Volume> {
     let rpc::BeginImportRequest { volume, temporary_name, data_bytes } = request;
     let wanted = volumes::parse(volume.unwrap_or_default());
-    let admission = Admission::acquire(node).await?;
-    let earlier = node.live.read().state.volume_named(&temporary_name).map(|row| row.id);
+    let admission = jobs.admit().await?;
+    let earlier = consensus.view().state.volume_named(&temporary_name).map(|row| row.id);
     let demand = admission.check(earlier.map(JobId::Restore).as_ref(), |sources, others| {
         let demand = sources.spread(others, None, data_bytes, wanted.replicas);
         sources.admit("new volume", &demand, others).map(|()| demand)
     })?;
     let (name, plan) = (wanted.name.clone(), plan(data_bytes, demand));
     let volume = CreateVolume { name: temporary_name, ..wanted };
-    volumes::change(node, Command::Job(Op::BeginImport { volume, name, plan })).await
+    volumes::change(consensus, Command::Job(Op::BeginImport { volume, name, plan })).await
 }
 
 async fn finish_import(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::AttachmentRequest,
-) -> Result<rpc::Volume, Failure> {
+) -> Reply<rpc::Volume> {
     let session = SessionId(request.session);
-    volumes::change(node, Command::Job(Op::FinishImport { session })).await
+    volumes::change(consensus, Command::Job(Op::FinishImport { session })).await
 }
 
 async fn report_job(
-    node: &Node,
+    consensus: &Consensus,
     rpc::JobProgress { session, done_bytes }: rpc::JobProgress,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let session = SessionId(session);
-    node.linearized().await?;
-    node.check_decides()?;
+    consensus.authoritative().await?;
     let is_current = {
-        let state = &node.live.read().state;
+        let state = &consensus.view().state;
         let (_, row) = of_session(state, session)?;
         row.session.is_some() && row.done_bytes == done_bytes
     };
     if is_current {
         Ok(rpc::Empty {})
     } else {
-        run(node, Op::Progress { session, done_bytes }).await
+        run(consensus, Op::Progress { session, done_bytes }).await
     }
 }

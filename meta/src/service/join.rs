@@ -2,7 +2,6 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use openraft::async_runtime::watch::WatchReceiver as _;
 use ring::digest::{SHA256, digest};
 use tidewater_proto::{
     feature_level::SEGMENT_PLANNING,
@@ -11,10 +10,9 @@ use tidewater_proto::{
 };
 use tonic::Status;
 
-use super::{cluster, run_to_completion, unary_service, upgrade};
+use super::{cluster, unary_service, upgrade};
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Failure, Reply},
     state::{
         command::Command,
         join::{Claimant, Digest, Invitation, Op, Stage, TokenRow, unknown},
@@ -24,15 +22,15 @@ use crate::{
 
 unary_service! {
     join_tokens_server::JoinTokens, join_tokens_server::JoinTokensServer<Service>;
-    create_join_token(CreateJoinTokenRequest) -> JoinToken;
-    list_join_tokens(Empty) -> JoinTokenList;
-    delete_join_token(JoinTokenRequest) -> JoinToken;
+    create_join_token(consensus; CreateJoinTokenRequest) -> JoinToken;
+    list_join_tokens(consensus; Empty) -> JoinTokenList;
+    delete_join_token(consensus; JoinTokenRequest) -> JoinToken;
 }
 
 async fn create_join_token(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::CreateJoinTokenRequest,
-) -> Result<rpc::JoinToken, Failure> {
+) -> Reply<rpc::JoinToken> {
     let rpc::CreateJoinTokenRequest {
         id,
         name,
@@ -52,40 +50,40 @@ async fn create_join_token(
         return Err(Failure::Invalid { field: "sealed", reason: "must have 1 byte to 2 MiB" });
     }
     let invitation = Box::new(Invitation { name, role, serial, adds_meta_node, verifier, sealed });
-    node.propose(Command::Join(Op::Create { id: id.clone(), invitation, ttl_ms })).await?;
-    Ok(describe(node, &id, &row(node, &id)?))
+    consensus.propose(Command::Join(Op::Create { id: id.clone(), invitation, ttl_ms })).await?;
+    Ok(describe(consensus, &id, &row(consensus, &id)?))
 }
 
-async fn list_join_tokens(node: &Node, _: rpc::Empty) -> Result<rpc::JoinTokenList, Failure> {
-    node.linearized().await?;
-    let view = node.live.read();
+async fn list_join_tokens(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::JoinTokenList> {
+    consensus.linearized().await?;
+    let view = consensus.view();
     view.state.cluster().ok_or(Rejected::NoCluster)?;
     view.state.check_level(SEGMENT_PLANNING)?;
-    let tokens = view.state.join.tokens.iter().map(|(id, row)| describe(node, id, row));
+    let tokens = view.state.join.tokens.iter().map(|(id, row)| describe(consensus, id, row));
     let mut tokens: Vec<_> = tokens.collect();
     tokens.sort_by_key(|token| token.expires_ms);
     Ok(rpc::JoinTokenList { tokens })
 }
 
 async fn delete_join_token(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::JoinTokenRequest,
-) -> Result<rpc::JoinToken, Failure> {
-    node.propose(Command::Join(Op::Delete { id: request.id.clone() })).await?;
-    Ok(describe(node, &request.id, &row(node, &request.id)?))
+) -> Reply<rpc::JoinToken> {
+    consensus.propose(Command::Join(Op::Delete { id: request.id.clone() })).await?;
+    Ok(describe(consensus, &request.id, &row(consensus, &request.id)?))
 }
 
-fn row(node: &Node, id: &str) -> Result<TokenRow, Rejected> {
-    node.live.read().state.join.tokens.get(&id.to_owned()).cloned().ok_or_else(|| unknown(id))
+fn row(consensus: &Consensus, id: &str) -> Result<TokenRow, Rejected> {
+    consensus.view().state.join.tokens.get(&id.to_owned()).cloned().ok_or_else(|| unknown(id))
 }
 
-fn describe(node: &Node, id: &str, row: &TokenRow) -> rpc::JoinToken {
+fn describe(consensus: &Consensus, id: &str, row: &TokenRow) -> rpc::JoinToken {
     rpc::JoinToken {
         id: id.to_owned(),
         name: row.invitation.name.clone(),
         role: row.invitation.role.clone(),
         serial: row.invitation.serial.clone(),
-        state: row.stage_at(node.wall_ms()).name().to_owned(),
+        state: row.stage_at(consensus.wall_ms()).name().to_owned(),
         expires_ms: row.expires_ms,
         claimed_from: row
             .claimant
@@ -97,21 +95,21 @@ fn describe(node: &Node, id: &str, row: &TokenRow) -> rpc::JoinToken {
 }
 
 /// Records that meta node `id` is leaving. A node with an empty disk must never get an id that has voted.
-pub(super) async fn retire_meta_id(node: &Node, id: u64) -> Result<(), Failure> {
-    let is_possible = node.live.read().state.check_level(SEGMENT_PLANNING).is_ok();
-    if is_possible && node.check_decides().is_ok() {
-        node.propose(Command::Join(Op::RetireMetaId { id })).await?;
+pub(super) async fn retire_meta_id(consensus: &Consensus, id: u64) -> Reply<()> {
+    let is_possible = consensus.view().state.check_level(SEGMENT_PLANNING).is_ok();
+    if is_possible && consensus.check_decides().is_ok() {
+        consensus.propose(Command::Join(Op::RetireMetaId { id })).await?;
     }
     Ok(())
 }
 
 /// Answers a machine that has no certificate.
 pub(crate) async fn answer(
-    node: &Arc<Node>,
+    consensus: &Arc<Consensus>,
     request: rpc::JoinRequest,
     from: IpAddr,
 ) -> rpc::JoinReply {
-    let failure = match perform(node, request, from).await {
+    let failure = match perform(consensus, request, from).await {
         Ok(reply) => return reply,
         Err(failure) => failure,
     };
@@ -129,37 +127,38 @@ fn sha256(bytes: &[u8]) -> Digest {
 }
 
 /// The id and address of each meta node.
-fn members(node: &Node) -> Vec<(u64, String)> {
-    let config = node.raft.metrics().borrow_watched().membership_config.clone();
+fn members(consensus: &Consensus) -> Vec<(u64, String)> {
+    let config = consensus.members();
     config.membership().nodes().map(|(&id, member)| (id, member.addr.clone())).collect()
 }
 
 async fn perform(
-    node: &Arc<Node>,
+    consensus: &Arc<Consensus>,
     request: rpc::JoinRequest,
     from: IpAddr,
-) -> Result<rpc::JoinReply, Failure> {
-    node.linearized().await?;
+) -> Reply<rpc::JoinReply> {
+    consensus.linearized().await?;
     let (id, claim) = (request.id.clone(), sha256(&request.claim));
     // Nothing is proposed for a request that cannot succeed, so a stranger cannot grow the log.
-    let known = row(node, &id)?;
+    let known = row(consensus, &id)?;
     if known.invitation.verifier != sha256(&request.proof) {
         return Err(unknown(&id).into());
     }
-    match (request.step(), known.admit(&id, &claim, node.wall_ms())?) {
+    match (request.step(), known.admit(&id, &claim, consensus.wall_ms())?) {
         (Step::Claim, Stage::Unused) => {
             let claimant = Claimant { digest: claim, from: from.to_canonical().to_string() };
-            let highest_member = members(node).into_iter().map(|(id, _)| id).max().unwrap_or(0);
+            let highest_member =
+                members(consensus).into_iter().map(|(id, _)| id).max().unwrap_or(0);
             let op = Op::Claim { id: id.clone(), claimant, highest_member };
-            node.propose(Command::Join(op)).await?;
+            consensus.propose(Command::Join(op)).await?;
         }
         (Step::AddMetaNode, Stage::Joining) => {
             let refusal = || Rejected::conflict(format!("join token {id} allows no meta node"));
             let meta_id = known.meta_id.ok_or_else(refusal)?;
-            add_meta_node(node, meta_id, request.meta_address.clone()).await?;
+            add_meta_node(consensus, meta_id, request.meta_address.clone()).await?;
         }
         (Step::Finish, Stage::Joining) => {
-            node.propose(Command::Join(Op::Finish { id: id.clone(), claim })).await?;
+            consensus.propose(Command::Join(Op::Finish { id: id.clone(), claim })).await?;
         }
         // Repetitions by the machine that claimed the token.
         (Step::Claim, Stage::Joining) | (Step::AddMetaNode | Step::Finish, Stage::Used) => {}
@@ -167,24 +166,23 @@ async fn perform(
             return Err(Rejected::conflict(format!("join token {id} is {}", stage.name())).into());
         }
     }
-    let TokenRow { invitation, meta_id, .. } = row(node, &id)?;
-    let cluster = node.live.read().state.cluster().ok_or(Rejected::NoCluster)?.uuid.clone();
+    let TokenRow { invitation, meta_id, .. } = row(consensus, &id)?;
+    let cluster = consensus.view().state.cluster().ok_or(Rejected::NoCluster)?.uuid.clone();
     Ok(rpc::JoinReply {
         sealed: if request.step() == Step::Claim { invitation.sealed } else { String::new() },
         cluster,
-        endpoints: members(node).into_iter().map(|(_, address)| address).collect(),
+        endpoints: members(consensus).into_iter().map(|(_, address)| address).collect(),
         meta_id: meta_id.unwrap_or_default(),
         ..rpc::JoinReply::default()
     })
 }
 
-async fn add_meta_node(node: &Arc<Node>, id: u64, address: String) -> Result<(), Failure> {
+async fn add_meta_node(consensus: &Arc<Consensus>, id: u64, address: String) -> Reply<()> {
     cluster::check_address(&address)?;
     // Otherwise the machine would wait minutes for a learner that cannot catch up.
     if upgrade::level_of(&address).await.is_none() {
         let why = "the leader cannot reach it; check the address and the firewall".to_owned();
         return Err(Failure::NoNewNode { id, address, why });
     }
-    let (node, request) = (Arc::clone(node), rpc::AddMetaNodeRequest { id, address });
-    run_to_completion(async move { cluster::add_node(&node, request).await }).await.map(drop)
+    cluster::add_meta_node(consensus, rpc::AddMetaNodeRequest { id, address }).await.map(drop)
 }

@@ -4,8 +4,7 @@ use tidewater_proto::rpc::{self, limits_server};
 
 use super::{unary_service, volumes};
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Reply},
     state::{
         command::Command,
         limits::{Change, Op, Setting},
@@ -15,25 +14,25 @@ use crate::{
 
 unary_service! {
     limits_server::Limits, limits_server::LimitsServer<Service>;
-    set_volume_limits(SetVolumeLimitsRequest) -> Volume;
-    create_limited_volume(CreateLimitedVolumeRequest) -> Volume;
+    set_volume_limits(consensus; SetVolumeLimitsRequest) -> Volume;
+    create_limited_volume(consensus; CreateLimitedVolumeRequest) -> Volume;
 }
 
 async fn set_volume_limits(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::SetVolumeLimitsRequest,
-) -> Result<rpc::Volume, Failure> {
+) -> Reply<rpc::Volume> {
     let op = Op::Set { volume: request.volume, changes: checked(&request.changes)? };
-    volumes::change(node, Command::Limits(op)).await
+    volumes::change(consensus, Command::Limits(op)).await
 }
 
 async fn create_limited_volume(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::CreateLimitedVolumeRequest,
-) -> Result<rpc::Volume, Failure> {
+) -> Reply<rpc::Volume> {
     let volume = volumes::parse(request.volume.unwrap_or_default());
     let op = Op::Create { volume, changes: checked(&request.changes)? };
-    volumes::change(node, Command::Limits(op)).await
+    volumes::change(consensus, Command::Limits(op)).await
 }
 
 fn checked(changes: &[rpc::LimitChange]) -> Result<Vec<Change>, Rejected> {

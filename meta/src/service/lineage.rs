@@ -8,12 +8,12 @@ use tidewater_proto::{
 };
 
 use crate::{
-    consensus::failure::Failure,
+    consensus::{Consensus, Failure, Reply},
     health::{
         detector::Millis,
         lineage::{Inquiry, Verdict},
     },
-    node::Node,
+    reports::Fleet,
     state::{command::RegisterServer, outcome::Rejected},
 };
 
@@ -22,7 +22,7 @@ const WAIT: Millis = 750;
 const POLL: Duration = Duration::from_millis(20);
 
 /// Keeps other registrations of a server out until it is dropped, so that two copies cannot both be admitted.
-pub(super) struct Admitted<'a>(&'a Node, ServerId);
+pub(super) struct Admitted<'a>(&'a Fleet, ServerId);
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
@@ -32,34 +32,35 @@ impl Drop for Admitted<'_> {
 
 /// Checks the directory of a registering server, which has recorded `runs`.
 pub(super) async fn admit<'a>(
-    node: &'a Node,
+    consensus: &Consensus,
+    fleet: &'a Fleet,
     term: u64,
     new: &RegisterServer,
     runs: &[u64],
-) -> Result<Option<Admitted<'a>>, Failure> {
-    let asked = node.now();
+) -> Reply<Option<Admitted<'a>>> {
+    let asked = consensus.now();
     let mut inquiry = Inquiry::new(asked);
     loop {
         {
-            let (view, now) = (node.live.read(), node.now());
+            let (view, now) = (consensus.view(), consensus.now());
             let state = &view.state;
             let row = state.index.stores.get(&new.store).and_then(|id| state.servers.get(id));
             // A restored backup holds an old run, which proves nothing.
             let Some(row) = row.filter(|_| state.restoring().is_none()) else { return Ok(None) };
             let verdict = {
                 // Silence from before this term, or during a stall of this process, proves nothing.
-                let mut detector = node.detector();
+                let mut detector = fleet.detector();
                 detector.lead(term, now);
                 detector.tick(now);
                 inquiry.judge(row, (new, runs), &detector, now)
             };
             let (server, registered) = (row.id, &row.topology.host);
             let why = match verdict {
-                Verdict::Current if node.registrations().committing.insert(server) => {
+                Verdict::Current if fleet.registrations().committing.insert(server) => {
                     if row.run != new.run {
-                        node.registrations().forget(server);
+                        fleet.registrations().forget(server);
                     }
-                    return Ok(Some(Admitted(node, server)));
+                    return Ok(Some(Admitted(fleet, server)));
                 }
                 Verdict::Current | Verdict::Undecided => None,
                 Verdict::Stale => Some(format!(
@@ -72,11 +73,11 @@ pub(super) async fn admit<'a>(
             if let Some(why) = why {
                 let (host, address) = (&new.topology.host, new.control);
                 let finding = format!("refused the directory on host {host:?} at {address}: {why}");
-                node.registrations().refuse(server, now, finding);
+                fleet.registrations().refuse(server, now, finding);
                 return Err(Rejected::conflict(format!("{REFUSAL}: {why}")).into());
             }
         }
-        if node.now() >= asked + WAIT {
+        if consensus.now() >= asked + WAIT {
             return Err(Failure::Waiting {
                 what: "the server's previous run to end",
                 limit_ms: WAIT,

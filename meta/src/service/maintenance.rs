@@ -1,55 +1,49 @@
 //! The `Maintenance` gRPC service: metadata backups and address changes.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::BoxStream};
-use openraft::{BasicNode, ChangeMembers, async_runtime::watch::WatchReceiver as _};
+use openraft::{BasicNode, ChangeMembers};
 use tidewater_proto::rpc::{
     self,
     maintenance_server::{Maintenance, MaintenanceServer},
 };
 use tonic::{Request, Status};
 
-use super::{Answer, answer, cluster::check_address};
-use crate::{consensus::failure::Failure, node::Node, raft::backup, state::outcome::Rejected};
+use super::{Answer, answer, cluster::check_address, unary_service};
+use crate::{
+    consensus::{Consensus, Failure, Reply},
+    raft::backup,
+    state::outcome::Rejected,
+};
 
 const PART_BYTES: usize = 1 << 20;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Parts = BoxStream<'static, Result<rpc::MetadataBackupPart, Status>>;
 
-struct Service(Arc<Node>);
+unary_service! {
+    Maintenance, MaintenanceServer<Service>;
+    set_meta_addresses(consensus; SetMetaAddressesRequest) -> SetMetaAddressesReply;
+    {
+        type BackUpMetadataStream = Parts;
 
-pub(super) fn register(node: &Arc<Node>, routes: &mut tonic::service::RoutesBuilder) {
-    routes.add_service(MaintenanceServer::new(Service(Arc::clone(node))));
-}
-
-#[tonic::async_trait]
-impl Maintenance for Service {
-    type BackUpMetadataStream = Parts;
-
-    async fn back_up_metadata(&self, _: Request<rpc::Empty>) -> Answer<Parts> {
-        answer(back_up(&self.0).await)
-    }
-
-    async fn set_meta_addresses(
-        &self,
-        request: Request<rpc::SetMetaAddressesRequest>,
-    ) -> Answer<rpc::SetMetaAddressesReply> {
-        answer(set_addresses(&self.0, request.into_inner()).await)
+        async fn back_up_metadata(&self, _: Request<rpc::Empty>) -> Answer<Parts> {
+            answer(back_up(&self.0.consensus).await)
+        }
     }
 }
 
-async fn back_up(node: &Node) -> Result<Parts, Failure> {
-    node.linearized().await?;
-    node.check_decides()?;
+async fn back_up(consensus: &Consensus) -> Reply<Parts> {
+    consensus.authoritative().await?;
     let revision = {
-        let view = node.live.read();
+        let view = consensus.view();
         view.state.cluster().ok_or(Rejected::NoCluster)?;
         view.revision()
     };
-    let file = node.closing.run_until_cancelled(backup::create(&node.raft, revision.0)).await;
+    let file =
+        consensus.closing.run_until_cancelled(backup::create(&consensus.raft, revision.0)).await;
     let file = file.ok_or(Failure::Stopping)?.map_err(|error| Failure::Raft(error.to_string()))?;
     let (total, file) = (file.len(), Bytes::from(file));
     let part = move |start| {
@@ -60,15 +54,15 @@ async fn back_up(node: &Node) -> Result<Parts, Failure> {
 }
 
 /// Makes this node use the new addresses. The leader also commits them.
-async fn set_addresses(
-    node: &Node,
+async fn set_meta_addresses(
+    consensus: &Consensus,
     request: rpc::SetMetaAddressesRequest,
-) -> Result<rpc::SetMetaAddressesReply, Failure> {
-    let actual = node.live.read().state.cluster().ok_or(Rejected::NoCluster)?.uuid.clone();
+) -> Reply<rpc::SetMetaAddressesReply> {
+    let actual = consensus.view().state.cluster().ok_or(Rejected::NoCluster)?.uuid.clone();
     if request.cluster != actual {
         return Err(Failure::OtherCluster { claimed: request.cluster, actual });
     }
-    let members = node.raft.metrics().borrow_watched().membership_config.clone();
+    let members = consensus.members();
     let mut moves = Vec::new();
     for rpc::MetaNode { id, address, .. } in request.nodes {
         check_address(&address)?;
@@ -76,13 +70,14 @@ async fn set_addresses(
         moves.push((id, &listed.addr, address));
     }
     for (id, listed, address) in &moves {
-        node.peers.set_address(*id, listed, address);
+        consensus.peers.set_address(*id, listed, address);
     }
-    let committed = node.check_leads().is_ok();
+    let committed = consensus.check_leads().is_ok();
     if committed {
         let nodes = moves.into_iter().map(|(id, _, addr)| (id, BasicNode { addr }));
         let change = ChangeMembers::SetNodes(nodes.collect::<BTreeMap<_, _>>());
-        node.reconfigure(CHANGE_TIMEOUT, || node.raft.change_membership(change.clone(), false))
+        consensus
+            .reconfigure(CHANGE_TIMEOUT, || consensus.raft.change_membership(change.clone(), false))
             .await?;
         tracing::info!(%change, "meta node addresses changed");
     }

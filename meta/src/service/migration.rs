@@ -1,28 +1,33 @@
 //! The `Migrations` gRPC service.
 
-use std::time::Duration;
-
 use tidewater_proto::{
     ids::{SegmentId, ServerId},
     rpc::{self, migrations_server},
     tiering::TIERS,
 };
 
-use super::unary_service;
+use super::{
+    unary_service,
+    wire::{actor, find_volume, ids},
+};
 use crate::{
-    consensus::failure::Failure,
-    leader::jobs::Admission,
-    node::Node,
-    schedule::migration::request::{self, Destination, Request},
+    consensus::{Consensus, Failure, Reply},
+    leader::{
+        jobs::{Jobs, await_heartbeats},
+        placement::plan_migration,
+    },
+    reports::Fleet,
+    schedule::migration::request::{Destination, Request},
     state::{
         State,
         apply::migration::{find, prepare},
         command::Command,
-        migration::{Home, Intent, MigrationRow, Op, Phase, Reason, Spec, Start},
+        migration::{Home, Intent, MigrationRow, Op, Phase, Reason, Spec},
         outcome::{Applied, Rejected},
         rows::Tier,
         size,
     },
+    telemetry::Telemetry,
 };
 
 const PROBATION_DEFAULT_MS: u64 = 60_000;
@@ -30,31 +35,18 @@ const PROBATION_MAX_MS: u64 = 7 * 24 * 3_600_000;
 
 unary_service! {
     migrations_server::Migrations, migrations_server::MigrationsServer<Service>;
-    start_migration(StartMigrationRequest) -> Migration;
-    list_migrations(Empty) -> ListMigrationsReply;
-    get_migration(MigrationRequest) -> Migration;
-    pause_migration(MigrationRequest) -> Migration;
-    resume_migration(MigrationRequest) -> Migration;
-    roll_back_migration(MigrationRequest) -> Migration;
-    set_replicas(SetReplicasRequest) -> Empty;
-}
-
-/// Plans a migration against the leader's current view. Commit the result as [`Op::Start`].
-pub(crate) fn plan(node: &Node, request: &Request) -> Result<Start, Rejected> {
-    // A snapshot, because heartbeats wait for the detector and planning a large volume takes a while.
-    let detector = node.detector().clone();
-    let stored_bytes = |segment| node.telemetry.stored_bytes(segment);
-    request::plan(&node.live.read().state, &detector, node.now(), request, &stored_bytes)
-}
-
-fn actor(given: &str) -> String {
-    if given.is_empty() { "operator" } else { given }.to_owned()
+    start_migration(consensus, fleet, telemetry, jobs; StartMigrationRequest) -> Migration;
+    list_migrations(consensus; Empty) -> ListMigrationsReply;
+    get_migration(consensus; MigrationRequest) -> Migration;
+    pause_migration(consensus; MigrationRequest) -> Migration;
+    resume_migration(consensus; MigrationRequest) -> Migration;
+    roll_back_migration(consensus; MigrationRequest) -> Migration;
+    set_replicas(consensus, telemetry, jobs; SetReplicasRequest) -> Empty;
 }
 
 fn parse(state: &State, request: &rpc::StartMigrationRequest) -> Result<Request, Rejected> {
     state.check_upgraded()?;
-    let volume = state.volume_named(&request.volume);
-    let volume = volume.ok_or_else(|| Rejected::UnknownVolume { name: request.volume.clone() })?;
+    let volume = find_volume(state, &request.volume)?;
     let destination = match (request.tier(), request.servers.as_slice()) {
         (rpc::Tier::Nvme, []) => Destination::Tier(Tier::Nvme),
         (rpc::Tier::Ssd, []) => Destination::Tier(Tier::Ssd),
@@ -83,103 +75,101 @@ fn parse(state: &State, request: &rpc::StartMigrationRequest) -> Result<Request,
     Ok(Request { spec, actor, destination, segments: Some(segments), primary: None })
 }
 
-/// Waits until every chunkserver has either reported to this leader or been declared dead.
-pub(crate) async fn await_heartbeats(node: &Node) {
-    let is_pending = || {
-        let (view, now) = (node.live.read(), node.now());
-        let detector = node.detector();
-        let mut servers = view.state.servers.iter();
-        servers.any(|(&id, _)| detector.beat(id).is_none() && !detector.judge(id, now).is_dead())
-    };
-    while node.check_leads().is_ok() && is_pending() {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 async fn start_migration(
-    node: &Node,
+    consensus: &Consensus,
+    fleet: &Fleet,
+    telemetry: &Telemetry,
+    jobs: &Jobs,
     request: rpc::StartMigrationRequest,
-) -> Result<rpc::Migration, Failure> {
-    node.linearized().await?;
-    node.check_decides()?;
-    let started = start_once(node, &request).await;
+) -> Reply<rpc::Migration> {
+    consensus.authoritative().await?;
+    let started = start_once(consensus, fleet, telemetry, jobs, &request).await;
     // An earlier attempt of this request may have committed while this one was being planned.
-    started.or_else(|failure| earlier_attempt(node, &request).ok_or(failure))
+    started.or_else(|failure| earlier_attempt(consensus, &request).ok_or(failure))
 }
 
-fn earlier_attempt(node: &Node, request: &rpc::StartMigrationRequest) -> Option<rpc::Migration> {
-    let state = &node.live.read().state;
+fn earlier_attempt(
+    consensus: &Consensus,
+    request: &rpc::StartMigrationRequest,
+) -> Option<rpc::Migration> {
+    let state = &consensus.view().state;
     let is_same = |row: &&MigrationRow| request.request != 0 && row.spec.request == request.request;
     state.migrations.all().find(is_same).map(|row| summary(state, row))
 }
 
 async fn start_once(
-    node: &Node,
+    consensus: &Consensus,
+    fleet: &Fleet,
+    telemetry: &Telemetry,
+    jobs: &Jobs,
     request: &rpc::StartMigrationRequest,
-) -> Result<rpc::Migration, Failure> {
-    if let Some(migration) = earlier_attempt(node, request) {
+) -> Reply<rpc::Migration> {
+    if let Some(migration) = earlier_attempt(consensus, request) {
         return Ok(migration);
     }
-    let parsed = parse(&node.live.read().state, request)?;
-    await_heartbeats(node).await;
-    crate::telemetry::refresh_sizes(node, parsed.spec.volume).await;
-    let _admission = Admission::acquire(node).await?;
-    let start = plan(node, &parsed)?;
+    let parsed = parse(&consensus.view().state, request)?;
+    await_heartbeats(consensus, fleet).await;
+    crate::telemetry::refresh_sizes(consensus, telemetry, parsed.spec.volume).await;
+    let _admission = jobs.admit().await?;
+    let start = plan_migration(consensus, fleet, telemetry, &parsed)?;
     {
         // Refuses an impossible request before it reaches the log.
-        let state = &node.live.read().state;
+        let state = &consensus.view().state;
         let (row, intents) = prepare(state, &start)?;
         if request.dry_run {
             let segments = intents.iter().map(|(id, intent)| segment(*id, intent)).collect();
-            let started_ms = node.wall_ms();
+            let started_ms = consensus.wall_ms();
             return Ok(rpc::Migration { started_ms, segments, ..summary(state, &row) });
         }
     }
-    match node.propose(Command::Migration(Op::Start(start))).await? {
-        Applied::Id(id) => show(node, id),
+    match consensus.propose(Command::Migration(Op::Start(start))).await? {
+        Applied::Id(id) => show(consensus, id),
         applied => Err(Failure::Unexpected { applied }),
     }
 }
 
-async fn list_migrations(node: &Node, _: rpc::Empty) -> Result<rpc::ListMigrationsReply, Failure> {
-    node.linearized().await?;
-    let state = &node.live.read().state;
+async fn list_migrations(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::ListMigrationsReply> {
+    consensus.linearized().await?;
+    let state = &consensus.view().state;
     let mut migrations: Vec<_> = state.migrations.all().map(|row| summary(state, row)).collect();
     migrations.sort_by_key(|migration| migration.id);
     Ok(rpc::ListMigrationsReply { migrations })
 }
 
-type Shown = Result<rpc::Migration, Failure>;
+type Shown = Reply<rpc::Migration>;
 
-async fn get_migration(node: &Node, request: rpc::MigrationRequest) -> Shown {
-    node.linearized().await?;
-    show(node, request.id)
+async fn get_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
+    consensus.linearized().await?;
+    show(consensus, request.id)
 }
 
-async fn pause_migration(node: &Node, request: rpc::MigrationRequest) -> Shown {
+async fn pause_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
     let (id, actor) = (request.id, actor(&request.actor));
-    change(node, id, Op::SetPaused { id, paused: true, actor }).await
+    change(consensus, id, Op::SetPaused { id, paused: true, actor }).await
 }
 
-async fn resume_migration(node: &Node, request: rpc::MigrationRequest) -> Shown {
+async fn resume_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
     let (id, actor) = (request.id, actor(&request.actor));
-    change(node, id, Op::SetPaused { id, paused: false, actor }).await
+    change(consensus, id, Op::SetPaused { id, paused: false, actor }).await
 }
 
-async fn roll_back_migration(node: &Node, request: rpc::MigrationRequest) -> Shown {
+async fn roll_back_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
     let (id, actor) = (request.id, actor(&request.actor));
-    change(node, id, Op::RollBack { id, actor, cause: "requested by an operator".to_owned() }).await
+    change(consensus, id, Op::RollBack { id, actor, cause: "requested by an operator".to_owned() })
+        .await
 }
 
 async fn set_replicas(
-    node: &Node,
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    jobs: &Jobs,
     request: rpc::SetReplicasRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let replicas = u8::try_from(request.replicas).unwrap_or(u8::MAX);
-    let admission = Admission::acquire(node).await?;
-    let row = node.live.read().state.volume_named(&request.volume).cloned();
+    let admission = jobs.admit().await?;
+    let row = consensus.view().state.volume_named(&request.volume).cloned();
     if let Some(row) = row.filter(|row| row.replicas < replicas) {
-        crate::telemetry::refresh_sizes(node, row.id).await;
+        crate::telemetry::refresh_sizes(consensus, telemetry, row.id).await;
         admission.check(None, |sources, others| {
             let records = sources.state.segments_of(row.id, 0);
             let bytes = records.map(|record| size::at_least(sources.sizes, record)).sum();
@@ -187,17 +177,15 @@ async fn set_replicas(
             sources.admit("change of replicas", &demand, others)
         })?;
     }
-    node.propose(Command::SetReplicas { name: request.volume, replicas }).await?;
-    Ok(rpc::Empty {})
+    consensus.execute(Command::SetReplicas { name: request.volume, replicas }).await
 }
 
 pub(super) async fn unpin_volume(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::UnpinVolumeRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let op = Op::Unpin { volume: request.volume, actor: actor(&request.actor) };
-    node.propose(Command::Migration(op)).await?;
-    Ok(rpc::Empty {})
+    consensus.execute(Command::Migration(op)).await
 }
 
 pub(super) fn pin(home: &Home) -> rpc::VolumePin {
@@ -209,13 +197,13 @@ pub(super) fn pin(home: &Home) -> rpc::VolumePin {
     rpc::VolumePin { servers, tier: tier.into() }
 }
 
-async fn change(node: &Node, id: u64, op: Op) -> Shown {
-    node.propose(Command::Migration(op)).await?;
-    show(node, id)
+async fn change(consensus: &Consensus, id: u64, op: Op) -> Shown {
+    consensus.propose(Command::Migration(op)).await?;
+    show(consensus, id)
 }
 
-fn show(node: &Node, id: u64) -> Shown {
-    let state = &node.live.read().state;
+fn show(consensus: &Consensus, id: u64) -> Shown {
+    let state = &consensus.view().state;
     let row = find(state, id)?;
     let mut migration = summary(state, row);
     if migration.ended_ms.is_none() {
@@ -224,10 +212,6 @@ fn show(node: &Node, id: u64) -> Shown {
             moves.map(|(record, intent)| segment(record.segment, intent)).collect();
     }
     Ok(migration)
-}
-
-fn ids<'a>(servers: impl IntoIterator<Item = &'a ServerId>) -> Vec<u64> {
-    servers.into_iter().map(|server| server.0).collect()
 }
 
 fn segment(id: SegmentId, intent: &Intent) -> rpc::MigrationSegment {

@@ -7,55 +7,67 @@ use tidewater_proto::{
     rpc::{self, outages_server},
 };
 
-use super::{cluster, health::blocking, unary_service};
+use super::{cluster, unary_service};
 use crate::{
-    consensus::failure::Failure,
+    consensus::{Consensus, Failure, Reply},
     diagnosis::outage::{Voter, quorum_obstacle, segment_obstacle},
     health::detector::Liveness,
-    leader::health::{BATCH, peers, raised},
-    node::Node,
+    leader::health::{
+        BATCH, Reviewer,
+        peers::{self, Probed},
+    },
+    reports::Fleet,
 };
 
 unary_service! {
     outages_server::Outages, outages_server::OutagesServer<Service>;
-    check_outage(CheckOutageRequest) -> CheckOutageReply;
+    check_outage(consensus, fleet, probed, reviewer; CheckOutageRequest) -> CheckOutageReply;
 }
 
 async fn check_outage(
-    node: &Arc<Node>,
+    consensus: &Arc<Consensus>,
+    fleet: &Arc<Fleet>,
+    probed: &Arc<Probed>,
+    reviewer: &Arc<Reviewer>,
     request: rpc::CheckOutageRequest,
-) -> Result<rpc::CheckOutageReply, Failure> {
-    node.linearized().await?;
-    node.check_decides()?;
-    peers::probe(node, peers::Wait::ForNodesLastUp).await;
+) -> Reply<rpc::CheckOutageReply> {
+    consensus.authoritative().await?;
+    peers::probe(consensus, probed, peers::Wait::ForNodesLastUp).await;
     let hosts = request.hosts;
-    let check = move |node: &Node| {
-        let (voters, up) = (voters(node), reliable_servers(node, &hosts));
+    let (consensus, fleet) = (Arc::clone(consensus), Arc::clone(fleet));
+    let (probed, reviewer) = (Arc::clone(probed), Arc::clone(reviewer));
+    let check = move || {
+        let (voters, up) =
+            (voters(&consensus, &probed, &reviewer), reliable_servers(&consensus, &fleet, &hosts));
         let obstacles = hosts.iter().map(|host| {
-            let data = data_obstacle(node, &host.name, &up);
+            let data = data_obstacle(&consensus, &host.name, &up);
             data.or_else(|| quorum_obstacle(&voters, &hosts, host)).unwrap_or_default()
         });
         rpc::CheckOutageReply { obstacles: obstacles.collect() }
     };
-    blocking(node, check).await
+    tokio::task::spawn_blocking(check).await.map_err(|_| Failure::Stopping)
 }
 
-fn voters(node: &Node) -> Vec<Voter> {
-    let (findings, answers) = (raised(node), node.probed.reports());
+fn voters(consensus: &Consensus, probed: &Probed, reviewer: &Reviewer) -> Vec<Voter> {
+    let (findings, answers) = (reviewer.raised(), probed.reports());
     let is_healthy = |id: MetaId| {
         let faults =
             ["META_DISK_HUNG", "META_NODE_STALE"].into_iter().filter_map(|code| findings.get(code));
-        (id.0 == node.id || answers.iter().any(|(other, _)| *other == id))
+        (id.0 == consensus.id || answers.iter().any(|(other, _)| *other == id))
             && faults.flat_map(|all| all.iter()).all(|(subject, _)| *subject != id.to_string())
     };
-    Voter::among(&cluster::status(node).nodes, is_healthy)
+    Voter::among(&cluster::status(consensus).nodes, is_healthy)
 }
 
 /// The servers that this leader hears, that have no sick disk, and whose hosts are not absent.
-fn reliable_servers(node: &Node, hosts: &[rpc::OutageHost]) -> BTreeSet<ServerId> {
+fn reliable_servers(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    hosts: &[rpc::OutageHost],
+) -> BTreeSet<ServerId> {
     let absent: BTreeSet<_> =
         hosts.iter().filter(|host| host.absent).map(|host| &host.name).collect();
-    let (view, detector, now) = (node.live.read(), node.detector(), node.now());
+    let (view, detector, now) = (consensus.view(), fleet.detector(), consensus.now());
     let reliable = view.state.servers.iter().map(|(_, row)| row).filter(|row| {
         detector.beat(row.id).is_some_and(|beat| beat.health.sick_disks.is_empty())
             && detector.judge(row.id, now) == Liveness::Alive
@@ -64,10 +76,10 @@ fn reliable_servers(node: &Node, hosts: &[rpc::OutageHost]) -> BTreeSet<ServerId
     reliable.map(|row| row.id).collect()
 }
 
-fn data_obstacle(node: &Node, host: &str, up: &BTreeSet<ServerId>) -> Option<String> {
+fn data_obstacle(consensus: &Consensus, host: &str, up: &BTreeSet<ServerId>) -> Option<String> {
     let (mut leaving, mut segments) = (BTreeSet::new(), Vec::new());
     {
-        let state = &node.live.read().state;
+        let state = &consensus.view().state;
         for (&id, _) in state.servers.iter().filter(|(_, row)| row.topology.host == host) {
             leaving.insert(id);
             segments.extend(state.index.on_server(id));
@@ -75,7 +87,7 @@ fn data_obstacle(node: &Node, host: &str, up: &BTreeSet<ServerId>) -> Option<Str
         }
     }
     segments.chunks(BATCH).find_map(|batch| {
-        let state = &node.live.read().state;
+        let state = &consensus.view().state;
         batch.iter().find_map(|&id| {
             let obstacle = segment_obstacle(state.segment(id)?, &leaving, up)?;
             let volume = state.volumes.get(&id.volume)?;

@@ -6,5 +6,5 @@ use super::{migration::unpin_volume, unary_service};
 
 unary_service! {
     pins_server::Pins, pins_server::PinsServer<Service>;
-    unpin_volume(UnpinVolumeRequest) -> Empty;
+    unpin_volume(consensus; UnpinVolumeRequest) -> Empty;
 }

@@ -6,5 +6,5 @@ use super::{predict::get_predict_report, unary_service};
 
 unary_service! {
     predict_reports_server::PredictReports, predict_reports_server::PredictReportsServer<Service>;
-    get_predict_report(PredictReportRequest) -> PredictReport;
+    get_predict_report(consensus; PredictReportRequest) -> PredictReport;
 }

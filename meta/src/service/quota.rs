@@ -6,8 +6,7 @@ use tidewater_proto::rpc::{self, quotas_server};
 
 use super::unary_service;
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Reply},
     state::{
         command::Command,
         outcome::Rejected,
@@ -19,13 +18,12 @@ const OVERCOMMIT: RangeInclusive<f64> = 0.001..=1_000.0;
 
 unary_service! {
     quotas_server::Quotas, quotas_server::QuotasServer<Service>;
-    set_quota(SetQuotaRequest) -> Empty;
-    list_quotas(Empty) -> ListQuotasReply;
+    set_quota(consensus; SetQuotaRequest) -> Empty;
+    list_quotas(consensus; Empty) -> ListQuotasReply;
 }
 
-async fn set_quota(node: &Node, request: rpc::SetQuotaRequest) -> Result<rpc::Empty, Failure> {
-    node.propose(Command::Quota(parse(request).map_err(Rejected::invalid)?)).await?;
-    Ok(rpc::Empty {})
+async fn set_quota(consensus: &Consensus, request: rpc::SetQuotaRequest) -> Reply<rpc::Empty> {
+    consensus.execute(Command::Quota(parse(request).map_err(Rejected::invalid)?)).await
 }
 
 fn parse(request: rpc::SetQuotaRequest) -> Result<Op, &'static str> {
@@ -46,7 +44,7 @@ fn parse(request: rpc::SetQuotaRequest) -> Result<Op, &'static str> {
     }
 }
 
-async fn list_quotas(node: &Node, _: rpc::Empty) -> Result<rpc::ListQuotasReply, Failure> {
-    node.linearized().await?;
-    Ok(rpc::ListQuotasReply { quotas: quota::list(&node.live.read().state) })
+async fn list_quotas(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::ListQuotasReply> {
+    consensus.linearized().await?;
+    Ok(rpc::ListQuotasReply { quotas: quota::list(&consensus.view().state) })
 }

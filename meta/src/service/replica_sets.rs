@@ -8,8 +8,8 @@ use tidewater_proto::{
 
 use super::{segments::record, unary_service};
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Failure, Reply},
+    reports::Fleet,
     schedule::fleet,
     state::{
         apply::batch::BATCH_MAX,
@@ -19,24 +19,24 @@ use crate::{
 
 unary_service! {
     replica_sets_server::ReplicaSets, replica_sets_server::ReplicaSetsServer<Service>;
-    change_sets(ChangeSetsRequest) -> ChangeSetsReply;
+    change_sets(consensus, fleet; ChangeSetsRequest) -> ChangeSetsReply;
 }
 
 /// Handles one request. The reply contains the current record, even if the change was rejected or another
 /// was made instead.
 pub(super) async fn change_set(
-    node: &Node,
+    consensus: &Consensus,
+    fleet: &Fleet,
     request: rpc::ChangeSetRequest,
-) -> Result<rpc::ChangeSetReply, Failure> {
-    node.linearized().await?;
-    node.check_decides()?;
+) -> Reply<rpc::ChangeSetReply> {
+    consensus.authoritative().await?;
     let segment = segment_of(&request);
-    let current = record(&node.live.read(), segment)?;
+    let current = record(&consensus.view(), segment)?;
     let asked = parse(&request)?;
     let mut changed = false;
-    if let Some(args) = decide(node, &current, &request, asked) {
+    if let Some(args) = decide(consensus, fleet, &current, &request, asked) {
         let as_asked = args.change == asked;
-        match node.propose(Command::ChangeSet(args)).await {
+        match consensus.propose(Command::ChangeSet(args)).await {
             Ok(_) => changed = as_asked,
             Err(Failure::Rejected(rejected)) => {
                 tracing::debug!(%segment, %rejected, "set change refused");
@@ -44,29 +44,29 @@ pub(super) async fn change_set(
             Err(other) => return Err(other),
         }
     }
-    let now = record(&node.live.read(), segment)?;
+    let now = record(&consensus.view(), segment)?;
     Ok(rpc::ChangeSetReply { segment: Some(now.as_ref().into()), changed })
 }
 
 async fn change_sets(
-    node: &Node,
+    consensus: &Consensus,
+    fleet: &Fleet,
     request: rpc::ChangeSetsRequest,
-) -> Result<rpc::ChangeSetsReply, Failure> {
+) -> Reply<rpc::ChangeSetsReply> {
     if request.changes.len() > BATCH_MAX {
         return Err(Failure::Invalid { field: "changes", reason: "more than 256 at once" });
     }
     let asked = request.changes.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-    node.linearized().await?;
-    node.check_decides()?;
+    consensus.authoritative().await?;
     let mut commands = Vec::new();
     for (change, asked) in request.changes.iter().zip(asked) {
-        let Ok(current) = record(&node.live.read(), segment_of(change)) else { continue };
-        commands.extend(decide(node, &current, change, asked).map(Command::ChangeSet));
+        let Ok(current) = record(&consensus.view(), segment_of(change)) else { continue };
+        commands.extend(decide(consensus, fleet, &current, change, asked).map(Command::ChangeSet));
     }
     if !commands.is_empty() {
-        node.propose(Command::Batch(commands)).await?;
+        consensus.propose(Command::Batch(commands)).await?;
     }
-    let view = node.live.read();
+    let view = consensus.view();
     let records =
         request.changes.iter().filter_map(|change| view.state.segment(segment_of(change)));
     Ok(rpc::ChangeSetsReply { segments: records.map(|record| record.as_ref().into()).collect() })
@@ -76,7 +76,7 @@ fn segment_of(request: &rpc::ChangeSetRequest) -> SegmentId {
     SegmentId { volume: VolumeId(request.volume), index: request.index }
 }
 
-fn parse(request: &rpc::ChangeSetRequest) -> Result<SetChange, Failure> {
+fn parse(request: &rpc::ChangeSetRequest) -> Reply<SetChange> {
     if request.reason.is_empty() {
         return Err(Failure::Invalid { field: "reason", reason: "a value is required" });
     }
@@ -93,7 +93,8 @@ fn parse(request: &rpc::ChangeSetRequest) -> Result<SetChange, Failure> {
 /// Chooses the change to commit, if any. Servers repeat their requests, so those that would change nothing
 /// are kept out of the log.
 fn decide(
-    node: &Node,
+    consensus: &Consensus,
+    fleet: &Fleet,
     current: &SegmentRecord,
     request: &rpc::ChangeSetRequest,
     asked: SetChange,
@@ -102,7 +103,7 @@ fn decide(
         (asked, &current.members[..])
         && last.replica == replica
     {
-        node.lost().note(current.segment, replica, node.now());
+        fleet.lost().note(current.segment, replica, consensus.now());
         if !current.is_active() && current.learners.is_empty() {
             return None;
         }
@@ -111,9 +112,13 @@ fn decide(
         return None;
     }
     let change = match asked {
-        SetChange::Remove { replica } => {
-            fleet::judge(&node.live.read().state, &node.detector(), node.now(), current, replica)?
-        }
+        SetChange::Remove { replica } => fleet::judge(
+            &consensus.view().state,
+            &fleet.detector(),
+            consensus.now(),
+            current,
+            replica,
+        )?,
         other => other,
     };
     let proposer = ServerId(request.proposer);

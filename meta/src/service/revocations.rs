@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use openraft::async_runtime::watch::WatchReceiver as _;
 use tidewater_proto::{
     feature_level::SEGMENT_PLANNING,
     ids::MetaId,
@@ -15,10 +14,10 @@ use tidewater_proto::{
 };
 use tokio::{net::TcpStream, time::timeout};
 
-use super::{access, unary_service};
+use super::unary_service;
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Reply, caller::caller},
+    reports::Clients,
     state::{
         command::Command,
         outcome::Rejected,
@@ -31,41 +30,43 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 unary_service! {
     revocations_server::Revocations, revocations_server::RevocationsServer<Service>;
-    publish_revocations(PublishRevocationsRequest) -> PublishRevocationsReply;
-    sync_revocations(SyncRevocationsRequest) -> SyncRevocationsReply;
+    publish_revocations(consensus, publishing; PublishRevocationsRequest) -> PublishRevocationsReply;
+    sync_revocations(consensus, clients; SyncRevocationsRequest) -> SyncRevocationsReply;
 }
 
 async fn sync_revocations(
-    node: &Node,
+    consensus: &Consensus,
+    clients: &Clients,
     request: rpc::SyncRevocationsRequest,
-) -> Result<rpc::SyncRevocationsReply, Failure> {
-    node.linearized().await?;
+) -> Reply<rpc::SyncRevocationsReply> {
+    consensus.linearized().await?;
     if let Some(report) = request.process {
-        let caller = access::caller().map_or_else(|| "plaintext".to_owned(), |who| who.to_string());
-        node.processes().heard(caller, report, node.now());
+        let caller = caller().map_or_else(|| "plaintext".to_owned(), |who| who.to_string());
+        clients.processes().heard(caller, report, consensus.now());
     }
-    let lists = &node.live.read().state.revocations;
+    let lists = &consensus.view().state.revocations;
     let pem = if lists.hash() == request.hash { "" } else { lists.pem() };
     Ok(rpc::SyncRevocationsReply { hash: lists.hash(), pem: pem.to_owned() })
 }
 
 async fn publish_revocations(
-    node: &Node,
+    consensus: &Consensus,
+    publishing: &tokio::sync::Mutex<()>,
     request: rpc::PublishRevocationsRequest,
-) -> Result<rpc::PublishRevocationsReply, Failure> {
+) -> Reply<rpc::PublishRevocationsReply> {
     check_size(&request.pem)?;
     let offered = Revocations::parse(request.pem.as_bytes()).map_err(Rejected::invalid)?;
     if offered.is_empty() {
         return Err(Rejected::invalid("the request holds no revocation list").into());
     }
     // Concurrent publications would refuse each other.
-    let _turn = node.publishing.lock().await;
-    node.linearized().await?;
-    node.live.read().state.check_level(SEGMENT_PLANNING)?;
+    let _turn = publishing.lock().await;
+    consensus.linearized().await?;
+    consensus.view().state.check_level(SEGMENT_PLANNING)?;
     let Ok(Some(credentials)) = tls::current() else {
         return Err(Rejected::conflict("the meta leader does not use TLS").into());
     };
-    let stored = node.live.read().state.revocations.pem().to_owned();
+    let stored = consensus.view().state.revocations.pem().to_owned();
     let before = Revocations::parse(stored.as_bytes()).map_err(Rejected::invalid)?;
     let (trusted, ignored) = credentials.trusted(offered);
     let (was_revoked, _) = before.digest();
@@ -81,10 +82,10 @@ async fn publish_revocations(
     }
     let (pem, (revoked, _)) = (after.pem(), after.digest());
     check_size(&pem)?;
-    check_quorum(node, &credentials, &after).await?;
+    check_quorum(consensus, &credentials, &after).await?;
     let lists = Published { hash: published_hash(&pem), pem, revoked };
     let expected_hash = published_hash(&stored);
-    node.propose(Command::PublishRevocations(Publish { expected_hash, lists })).await?;
+    consensus.propose(Command::PublishRevocations(Publish { expected_hash, lists })).await?;
     Ok(rpc::PublishRevocationsReply { revoked, added, ignored })
 }
 
@@ -102,17 +103,17 @@ fn check_size(pem: &str) -> Result<(), Rejected> {
 
 /// Refuses lists that revoke a voter's current certificate, unless a majority of responsive voters remains.
 async fn check_quorum(
-    node: &Node,
+    consensus: &Consensus,
     credentials: &Credentials,
     lists: &Revocations,
 ) -> Result<(), Rejected> {
-    let members = node.raft.metrics().borrow_watched().membership_config.clone();
+    let members = consensus.members();
     let voters: Vec<_> = members.membership().voter_ids().collect();
     let mut probes = Vec::new();
     for (&id, member) in members.membership().nodes().filter(|(id, _)| voters.contains(id)) {
-        let address = node.peers.address(id, &member.addr);
+        let address = consensus.peers.address(id, &member.addr);
         probes.push(async move {
-            let chain = if id == node.id {
+            let chain = if id == consensus.id {
                 Some(credentials.chain())
             } else {
                 timeout(HANDSHAKE_TIMEOUT, chain_at(credentials, &address)).await.ok().flatten()

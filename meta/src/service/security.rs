@@ -4,19 +4,19 @@ use tidewater_proto::rpc::{self, security_server};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{access, unary_service};
-use crate::{consensus::failure::Failure, node::Node};
+use crate::consensus::{Consensus, Reply};
 
 unary_service! {
     security_server::Security, security_server::SecurityServer<Service>;
-    get_volume_names(VolumeNamesRequest) -> VolumeNames;
+    get_volume_names(consensus; VolumeNamesRequest) -> VolumeNames;
 }
 
 async fn get_volume_names(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::VolumeNamesRequest,
-) -> Result<rpc::VolumeNames, Failure> {
-    node.linearized().await?;
-    let (program, state) = (access::program(), &node.live.read().state);
+) -> Reply<rpc::VolumeNames> {
+    consensus.linearized().await?;
+    let (program, state) = (access::program(), &consensus.view().state);
     let is_visible = |id| {
         program.as_ref().is_none_or(|program| access::check_grants(state, program, id).is_ok())
     };

@@ -8,15 +8,16 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{lineage, wire};
+use super::{lineage, shares::ShareCache, wire};
 use crate::{
-    consensus::failure::Failure,
-    health::{
-        detector::{Heartbeat, Liveness},
-        latencies::Sample,
+    consensus::{Consensus, Failure, Reply},
+    health::{detector::Heartbeat, latencies::Sample},
+    leader::{
+        health::servers::describe,
+        jobs::{Admission, Jobs},
     },
-    leader::jobs::Admission,
-    node::Node,
+    predictor::Predictor,
+    reports::Fleet,
     schedule::{
         fleet,
         jobs::JobId,
@@ -28,18 +29,20 @@ use crate::{
         outcome::{Applied, Rejected},
         rows::Device,
     },
+    telemetry::Telemetry,
 };
 
 /// Maximum number of replicas per report.
 const COPIES_MAX: usize = 4_096;
 
-pub(super) async fn register(
-    node: &Node,
+pub(super) async fn register_server(
+    consensus: &Consensus,
+    fleet: &Fleet,
     request: rpc::RegisterServerRequest,
-) -> Result<rpc::RegisterServerReply, Failure> {
-    let term = node.linearized().await?;
+) -> Reply<rpc::RegisterServerReply> {
+    let term = consensus.linearized().await?;
     // `cluster init` elects a leader before it creates the cluster. A server that was waiting for it must keep waiting.
-    let cluster = node.live.read().state.cluster().cloned();
+    let cluster = consensus.view().state.cluster().cloned();
     let cluster = cluster.ok_or(Failure::NotLeader { leader: None })?;
     if !request.cluster.is_empty() && request.cluster != cluster.uuid {
         let (claimed, actual) = (request.cluster, cluster.uuid);
@@ -60,16 +63,16 @@ pub(super) async fn register(
         devices: wire::devices(request.devices)?,
     };
     let (run, devices) = (args.run, args.devices.clone());
-    let _admitted = lineage::admit(node, term, &args, &request.recorded_runs).await?;
-    let previous_run = node.live.read().state.servers.get(&ServerId(request.server)).map(|r| r.run);
-    let applied = node.propose(Command::RegisterServer(args)).await?;
+    let _admitted = lineage::admit(consensus, fleet, term, &args, &request.recorded_runs).await?;
+    let previous_run = consensus.view().state.servers.get(&ServerId(request.server)).map(|r| r.run);
+    let applied = consensus.propose(Command::RegisterServer(args)).await?;
     let Applied::Server(server) = applied else { return Err(Failure::Unexpected { applied }) };
     // A new server must first create its data directory. It registers again once it is serving.
     if request.server == 0 {
-        node.detector().joining(server);
+        fleet.detector().joining(server);
     } else {
         let older_level = older_level(request.supported_level);
-        let (mut detector, now) = (node.detector(), node.now());
+        let (mut detector, now) = (fleet.detector(), consensus.now());
         detector.lead(term, now);
         if previous_run != Some(run) {
             detector.restarted(server, now);
@@ -81,7 +84,7 @@ pub(super) async fn register(
         );
     }
     let (cluster, segment_bytes) = (cluster.uuid, cluster.segment_bytes);
-    let report_copies = is_awaited(&node.live.read().state, server, run);
+    let report_copies = is_awaited(&consensus.view().state, server, run);
     Ok(rpc::RegisterServerReply { cluster, server: server.0, segment_bytes, report_copies })
 }
 
@@ -95,10 +98,14 @@ fn essentials(devices: &[Device]) -> Vec<(&str, u64, bool)> {
 }
 
 pub(super) async fn heartbeat(
-    node: &Node,
+    consensus: &Consensus,
+    fleet: &Fleet,
+    telemetry: &Telemetry,
+    predictor: &Predictor,
+    shares: &ShareCache,
     request: rpc::HeartbeatRequest,
-) -> Result<rpc::HeartbeatReply, Failure> {
-    let term = node.check_leads()?;
+) -> Reply<rpc::HeartbeatReply> {
+    let term = consensus.check_leads()?;
     let server = ServerId(request.server);
     let mut beat = Heartbeat {
         run: RunId(request.run),
@@ -118,7 +125,7 @@ pub(super) async fn heartbeat(
         deducted_us: l.deducted_us.into(),
     });
     let (changed, servers_hash, servers, probe) = {
-        let view = node.live.read();
+        let view = consensus.view();
         beat.latencies = latencies.filter(|l| view.state.servers.contains(&l.subject)).collect();
         let row = view.state.servers.get(&server).filter(|row| row.run == beat.run);
         let row = row.filter(|_| !is_awaited(&view.state, server, beat.run));
@@ -132,22 +139,32 @@ pub(super) async fn heartbeat(
         let servers = if is_known { Vec::new() } else { wire::addresses(&view.state) };
         // While a live server is marked slow, all servers probe their latency to provide a baseline for its
         // recovery.
-        let (detector, now) = (node.detector(), node.now());
+        let (detector, now) = (fleet.detector(), consensus.now());
         let lives = |server| !detector.judge(server, now).is_dead();
         let probe = view.state.servers.iter().any(|(&id, row)| row.slow && lives(id));
         (changed.then(|| beat.devices.clone()), hash, servers, probe)
     };
-    node.heard(term, server, beat);
-    node.check_lease().await?;
+    {
+        // The leader loop may not have observed this term yet.
+        let (mut detector, now) = (fleet.detector(), consensus.now());
+        detector.lead(term, now);
+        detector.heard(server, now, beat);
+    }
+    consensus.check_lease().await?;
     let may_leave = request.leaving
-        && fleet::can_do_without(&node.live.read().state, &node.detector(), node.now(), server);
+        && fleet::can_do_without(
+            &consensus.view().state,
+            &fleet.detector(),
+            consensus.now(),
+            server,
+        );
     if changed.is_some() {
         let update = UpdateServer { devices: changed, ..UpdateServer::of(server) };
-        node.propose(Command::UpdateServer(update)).await?;
+        consensus.propose(Command::UpdateServer(update)).await?;
     }
-    commit_certificates(node, server, &request.verified).await;
-    let state = &node.live.read().state;
-    let feature_level = node.detector().common_level(state.feature_level());
+    commit_certificates(consensus, server, &request.verified).await;
+    let state = &consensus.view().state;
+    let feature_level = fleet.detector().common_level(state.feature_level());
     let verify = if feature_level >= DATA_SERVICES {
         verification::orders(state, server)
     } else {
@@ -155,7 +172,7 @@ pub(super) async fn heartbeat(
     };
     let background = rpc::BackgroundOrder {
         urgent_migration: migration::is_urgent_on(state, server),
-        ..node.predictor.troughs(server, node.now())
+        ..predictor.troughs(server, consensus.now())
     };
     Ok(rpc::HeartbeatReply {
         background: (background.horizon_ms > 0 || background.urgent_migration)
@@ -167,15 +184,20 @@ pub(super) async fn heartbeat(
         may_leave,
         feature_level,
         verify,
-        shares: request.shares_version.and_then(|known| node.shares.newer_than(state, known)),
-        telemetry: node.telemetry.order(state, server),
+        shares: request.shares_version.and_then(|known| shares.newer_than(state, known)),
+        telemetry: telemetry.order(state, server),
     })
 }
 
 /// Commits new verification results. The server repeats any result that fails to commit.
-async fn commit_certificates(node: &Node, server: ServerId, results: &[rpc::VerifyResult]) {
-    let certify = |result| verification::certify(&node.live.read().state, server, result);
-    let proposals: Vec<_> = results.iter().filter_map(certify).map(|c| node.propose(c)).collect();
+async fn commit_certificates(
+    consensus: &Consensus,
+    server: ServerId,
+    results: &[rpc::VerifyResult],
+) {
+    let certify = |result| verification::certify(&consensus.view().state, server, result);
+    let proposals: Vec<_> =
+        results.iter().filter_map(certify).map(|c| consensus.propose(c)).collect();
     for error in futures::future::join_all(proposals).await.into_iter().filter_map(Result::err) {
         tracing::debug!(%error, %server, "verification result was not committed");
     }
@@ -183,9 +205,9 @@ async fn commit_certificates(node: &Node, server: ServerId, results: &[rpc::Veri
 
 /// Records a server's replica inventory during a restore.
 pub(super) async fn report_copies(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::ReportCopiesRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     if request.copies.len().max(request.fragments.len()) > COPIES_MAX {
         return Err(Failure::Invalid { field: "copies", reason: "more than 4,096 at once" });
     }
@@ -200,54 +222,33 @@ pub(super) async fn report_copies(
         servers: request.servers.into_iter().map(ServerId).collect(),
         last: request.last,
     };
-    node.propose(Command::ReportCopies(args)).await?;
-    Ok(rpc::Empty {})
+    consensus.execute(Command::ReportCopies(args)).await
 }
 
-pub(super) async fn list(node: &Node) -> Result<rpc::ListServersReply, Failure> {
-    node.linearized().await?;
-    Ok(rpc::ListServersReply { servers: describe(node) })
+pub(super) async fn list_servers(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    _: rpc::Empty,
+) -> Reply<rpc::ListServersReply> {
+    consensus.linearized().await?;
+    Ok(rpc::ListServersReply { servers: describe(consensus, fleet) })
 }
 
-pub(crate) fn describe(node: &Node) -> Vec<rpc::Server> {
-    let now = node.now();
-    let view = node.live.read();
-    let detector = node.detector();
-    let servers = view.state.servers.iter().map(|(&id, row)| {
-        let load = view.state.index.load(id);
-        rpc::Server {
-            address: Some((&row.address).into()),
-            topology: Some((&row.topology).into()),
-            devices: fleet::devices(row, &detector).iter().map(wire::device).collect(),
-            run: row.run.0,
-            alive: detector.judge(id, now) == Liveness::Alive,
-            cordoned: row.cordoned,
-            draining: row.draining,
-            slow: row.slow,
-            low_on_space: detector.beat(id).is_some_and(|beat| beat.low),
-            segments: load.copies,
-            primaries: load.primaries,
-            fragments: view.state.index.erasure.count(id).all,
-        }
-    });
-    servers.collect()
-}
-
-pub(super) async fn set(
-    node: &Node,
+pub(super) async fn set_server(
+    consensus: &Consensus,
+    jobs: &Jobs,
     request: rpc::SetServerRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let server = ServerId(request.server);
     let rpc::SetServerRequest { cordoned, draining, .. } = request;
     let update = UpdateServer { cordoned, draining, ..UpdateServer::of(server) };
     let _admission =
-        if draining == Some(true) { Some(admit_drain(node, server).await?) } else { None };
-    node.propose(Command::UpdateServer(update)).await?;
-    Ok(rpc::Empty {})
+        if draining == Some(true) { Some(admit_drain(jobs, server).await?) } else { None };
+    consensus.execute(Command::UpdateServer(update)).await
 }
 
-async fn admit_drain(node: &Node, server: ServerId) -> Result<Admission<'_>, Failure> {
-    let admission = Admission::acquire(node).await?;
+async fn admit_drain(jobs: &Jobs, server: ServerId) -> Reply<Admission<'_>> {
+    let admission = jobs.admit().await?;
     admission.check(Some(&JobId::Drain(server)), |sources, others| {
         let row = sources.state.servers.get(&server).ok_or(Rejected::UnknownServer { server })?;
         // Repair moves the replicas of a server that is down in any case.
@@ -258,13 +259,14 @@ async fn admit_drain(node: &Node, server: ServerId) -> Result<Admission<'_>, Fai
     Ok(admission)
 }
 
-pub(super) async fn remove(
-    node: &Node,
+pub(super) async fn remove_server(
+    consensus: &Consensus,
+    fleet: &Fleet,
     request: rpc::RemoveServerRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let server = ServerId(request.server);
-    node.propose(Command::RemoveServer { server }).await?;
-    node.detector().forget(server);
-    node.registrations().forget(server);
+    consensus.propose(Command::RemoveServer { server }).await?;
+    fleet.detector().forget(server);
+    fleet.registrations().forget(server);
     Ok(rpc::Empty {})
 }

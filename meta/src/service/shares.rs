@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::state::State;
+use crate::{state::State, sync::lock};
 
 /// The list is rebuilt, and so resent, at most this often, however fast volumes and attachments change.
 const REBUILD_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,7 +34,7 @@ struct Cached {
 impl ShareCache {
     /// Returns the list, unless the server has this version of it.
     pub(super) fn newer_than(&self, state: &State, version: u64) -> Option<VolumeShares> {
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock(&self.0);
         let is_outdated =
             |at: Instant| cached.state_hash != state.hash() && at.elapsed() >= REBUILD_INTERVAL;
         if cached.built_at.is_none_or(is_outdated) {

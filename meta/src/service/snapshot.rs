@@ -7,31 +7,30 @@ use tidewater_proto::{
     rpc::{self, snapshots_server},
 };
 
-use super::{access, run_to_completion, unary_service, wire};
+use super::{access, run_to_completion, unary_service, volumes, wire::find_volume};
 use crate::{
-    consensus::failure::Failure,
-    leader::snapshot,
-    node::Node,
+    consensus::{Consensus, Reply},
+    leader::snapshot::{self, Snapshotter},
     state::{
         State,
         command::Command,
-        outcome::{Applied, Rejected},
+        outcome::Rejected,
         snapshot::{Begin, Op, Schedule, SnapshotKey, TableReport},
     },
 };
 
 unary_service! {
     snapshots_server::Snapshots, snapshots_server::SnapshotsServer<Service>;
-    create_snapshot(CreateSnapshotRequest) -> ListSnapshotsReply;
-    list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
-    get_snapshot(SnapshotRequest) -> Snapshot;
-    delete_snapshot(SnapshotRequest) -> Empty;
-    clone_snapshot(CloneSnapshotRequest) -> Volume;
-    finish_rollback(AttachmentRequest) -> Empty;
-    finish_flatten(AttachmentRequest) -> Empty;
-    set_snapshot_schedule(SnapshotSchedule) -> Empty;
-    list_snapshot_schedules(Empty) -> ListSnapshotSchedulesReply;
-    report_snapshots(ReportSnapshotsRequest) -> Empty;
+    create_snapshot(consensus, snapshotter; CreateSnapshotRequest) -> ListSnapshotsReply;
+    list_snapshots(consensus; ListSnapshotsRequest) -> ListSnapshotsReply;
+    get_snapshot(consensus; SnapshotRequest) -> Snapshot;
+    delete_snapshot(consensus; SnapshotRequest) -> Empty;
+    clone_snapshot(consensus; CloneSnapshotRequest) -> Volume;
+    finish_rollback(consensus; AttachmentRequest) -> Empty;
+    finish_flatten(consensus; AttachmentRequest) -> Empty;
+    set_snapshot_schedule(consensus; SnapshotSchedule) -> Empty;
+    list_snapshot_schedules(consensus; Empty) -> ListSnapshotSchedulesReply;
+    report_snapshots(consensus, snapshotter; ReportSnapshotsRequest) -> Empty;
 }
 
 fn describe(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
@@ -67,44 +66,47 @@ pub(super) fn describe_contents(state: &State, key: SnapshotKey) -> Option<rpc::
     })
 }
 
-async fn run(node: &Node, op: Op) -> Result<rpc::Empty, Failure> {
-    node.propose(Command::Snapshot(op)).await.map(|_| rpc::Empty {})
+async fn run(consensus: &Consensus, op: Op) -> Reply<rpc::Empty> {
+    consensus.execute(Command::Snapshot(op)).await
 }
 
 async fn create_snapshot(
-    node: &Arc<Node>,
+    consensus: &Arc<Consensus>,
+    snapshotter: &Arc<Snapshotter>,
     request: rpc::CreateSnapshotRequest,
-) -> Result<rpc::ListSnapshotsReply, Failure> {
-    take(node, request, false).await
+) -> Reply<rpc::ListSnapshotsReply> {
+    take(consensus, snapshotter, request, false).await
 }
 
 pub(super) async fn take(
-    node: &Arc<Node>,
+    consensus: &Arc<Consensus>,
+    snapshotter: &Arc<Snapshotter>,
     request: rpc::CreateSnapshotRequest,
     temporary: bool,
-) -> Result<rpc::ListSnapshotsReply, Failure> {
+) -> Reply<rpc::ListSnapshotsReply> {
     let rpc::CreateSnapshotRequest { volumes, name, request } = request;
-    let (owner, driver) = (access::owner(), Arc::clone(node));
+    let owner = access::owner();
     let args = Begin { volumes, name, request, temporary, owner, ..Begin::default() };
+    let (driver, snapshotter) = (Arc::clone(consensus), Arc::clone(snapshotter));
     // An abandoned cut would hold writes until it expires.
-    let id = run_to_completion(async move { snapshot::create(&driver, args).await }).await?;
-    let state = &node.live.read().state;
+    let id = run_to_completion(async move { snapshot::create(&driver, &snapshotter, args).await })
+        .await?;
+    let state = &consensus.view().state;
     let keys = state.snapshots.rows.iter().map(|(&key, _)| key).filter(|key| key.id == id);
     let snapshots = keys.filter_map(|key| describe(state, key)).collect();
     Ok(rpc::ListSnapshotsReply { snapshots, freeing_segments: 0 })
 }
 
 async fn list_snapshots(
-    node: &Node,
+    consensus: &Consensus,
     rpc::ListSnapshotsRequest { volume: name }: rpc::ListSnapshotsRequest,
-) -> Result<rpc::ListSnapshotsReply, Failure> {
-    node.linearized().await?;
-    let state = &node.live.read().state;
+) -> Reply<rpc::ListSnapshotsReply> {
+    consensus.linearized().await?;
+    let state = &consensus.view().state;
     let (volumes, freeing_segments): (Vec<VolumeId>, _) = if name.is_empty() {
         (state.index.names.values().copied().collect(), 0)
     } else {
-        let id = state.volume_named(&name).map(|volume| volume.id);
-        let id = id.ok_or(Rejected::UnknownVolume { name })?;
+        let id = find_volume(state, &name)?.id;
         let freeing = state.segments_of(id, 0).filter(|r| !r.snapshots.deleted.is_empty());
         (vec![id], freeing.count() as u32)
     };
@@ -114,66 +116,63 @@ async fn list_snapshots(
 }
 
 async fn get_snapshot(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::SnapshotRequest,
-) -> Result<rpc::Snapshot, Failure> {
-    node.linearized().await?;
-    let state = &node.live.read().state;
+) -> Reply<rpc::Snapshot> {
+    consensus.linearized().await?;
+    let state = &consensus.view().state;
     let (key, _) = state.snapshot_named(&request.volume, &request.name)?;
     Ok(describe(state, key).ok_or(Rejected::UnknownVolumeId { id: key.volume })?)
 }
 
 async fn delete_snapshot(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::SnapshotRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let rpc::SnapshotRequest { volume, name } = request;
     let op = match access::program() {
         Some(program) => Op::DeleteOwn { volume, name, owner: program.name.clone() },
         None => Op::Delete { volume, name, actor: "operator".to_owned() },
     };
-    run(node, op).await
+    run(consensus, op).await
 }
 
 async fn clone_snapshot(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::CloneSnapshotRequest,
-) -> Result<rpc::Volume, Failure> {
+) -> Reply<rpc::Volume> {
     let rpc::CloneSnapshotRequest { volume, snapshot, name } = request;
-    let applied = node.propose(Command::Snapshot(Op::Clone { volume, snapshot, name })).await?;
-    let Applied::Volume(id) = applied else { return Err(Failure::Unexpected { applied }) };
-    let state = &node.live.read().state;
-    Ok(wire::volume(state, state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?))
+    volumes::change(consensus, Command::Snapshot(Op::Clone { volume, snapshot, name })).await
 }
 
 async fn finish_rollback(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::AttachmentRequest,
-) -> Result<rpc::Empty, Failure> {
-    run(node, Op::FinishRollback { session: SessionId(request.session) }).await
+) -> Reply<rpc::Empty> {
+    run(consensus, Op::FinishRollback { session: SessionId(request.session) }).await
 }
 
 async fn finish_flatten(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::AttachmentRequest,
-) -> Result<rpc::Empty, Failure> {
-    run(node, Op::FinishFlatten { session: SessionId(request.session) }).await
+) -> Reply<rpc::Empty> {
+    run(consensus, Op::FinishFlatten { session: SessionId(request.session) }).await
 }
 
 async fn set_snapshot_schedule(
-    node: &Node,
+    consensus: &Consensus,
     rpc::SnapshotSchedule { volume, every_ms, keep }: rpc::SnapshotSchedule,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let schedule = (every_ms != 0).then_some(Schedule { every_ms, keep });
-    run(node, Op::SetSchedule { volume, schedule }).await
+    run(consensus, Op::SetSchedule { volume, schedule }).await
 }
 
 async fn list_snapshot_schedules(
-    node: &Node,
+    consensus: &Consensus,
     _: rpc::Empty,
-) -> Result<rpc::ListSnapshotSchedulesReply, Failure> {
-    node.linearized().await?;
-    let state = &node.live.read().state;
+) -> Reply<rpc::ListSnapshotSchedulesReply> {
+    consensus.linearized().await?;
+    let state = &consensus.view().state;
     let schedules =
         state.snapshots.schedules.iter().filter_map(|(id, &Schedule { every_ms, keep })| {
             let volume = state.volumes.get(id).filter(|row| row.trashed.is_none())?;
@@ -183,14 +182,15 @@ async fn list_snapshot_schedules(
 }
 
 async fn report_snapshots(
-    node: &Node,
+    consensus: &Consensus,
+    snapshotter: &Snapshotter,
     request: rpc::ReportSnapshotsRequest,
-) -> Result<rpc::Empty, Failure> {
-    node.check_leads()?;
+) -> Reply<rpc::Empty> {
+    consensus.check_leads()?;
     let tables: Vec<_> = {
-        let state = &node.live.read().state;
-        node.snapshotter.report(state, &request.reports);
+        let state = &consensus.view().state;
+        snapshotter.report(state, &request.reports);
         request.reports.iter().filter_map(|report| TableReport::current(state, report)).collect()
     };
-    if tables.is_empty() { Ok(rpc::Empty {}) } else { run(node, Op::Reconcile(tables)).await }
+    if tables.is_empty() { Ok(rpc::Empty {}) } else { run(consensus, Op::Reconcile(tables)).await }
 }

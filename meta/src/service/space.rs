@@ -6,25 +6,26 @@ use tidewater_proto::rpc::{self, space_server};
 
 use super::unary_service;
 use crate::{
-    consensus::failure::Failure,
+    consensus::{Consensus, Reply},
     health::space::{Scope, Usage},
-    node::Node,
+    reports::Fleet,
 };
 
 const DAY_MS: f64 = 86_400_000.0;
 
 unary_service! {
     space_server::Space, space_server::SpaceServer<Service>;
-    list_space_forecasts(Empty) -> ListSpaceForecastsReply;
+    list_space_forecasts(consensus, fleet; Empty) -> ListSpaceForecastsReply;
 }
 
 async fn list_space_forecasts(
-    node: &Node,
+    consensus: &Consensus,
+    fleet: &Fleet,
     _: rpc::Empty,
-) -> Result<rpc::ListSpaceForecastsReply, Failure> {
-    node.linearized().await?;
-    node.live.read().state.check_upgraded()?;
-    let map = Arc::clone(node.detector().space_map());
+) -> Reply<rpc::ListSpaceForecastsReply> {
+    consensus.linearized().await?;
+    consensus.view().state.check_upgraded()?;
+    let map = Arc::clone(fleet.detector().space_map());
     let forecast = |(scope, &usage): (&Scope, &Usage)| {
         let (kind, name) = scope.labels();
         rpc::SpaceForecast {

@@ -7,10 +7,10 @@ use tidewater_proto::{
     rpc::{self, relayed_report::Report, telemetry_server},
 };
 
-use super::unary_service;
+use super::{unary_service, wire::actor};
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Failure, Reply},
+    predictor::Predictor,
     state::{
         State,
         command::Command,
@@ -18,7 +18,7 @@ use crate::{
         rows::{Instance, Topology},
         slo::{Op, Slo, Subject},
     },
-    telemetry::{self, Frame, Latency, Rates, Resources, history},
+    telemetry::{self, Frame, Latency, Rates, Resources, Telemetry, history},
 };
 
 /// Servers that a client measures per call.
@@ -29,33 +29,38 @@ const ROUND_TRIP_ROWS_MAX: usize = 10_000;
 
 unary_service! {
     telemetry_server::Telemetry, telemetry_server::TelemetryServer<Service>;
-    report_server(ServerReport) -> Empty;
-    report_resources(ResourceReport) -> ResourceReportReply;
-    report_round_trips(RoundTripReport) -> RoundTripReportReply;
-    relay_report(RelayedReport) -> Empty;
-    get_load(LoadRequest) -> LoadReply;
-    query_metrics(MetricsQuery) -> MetricsReply;
-    set_slo(SetSloRequest) -> Slo;
-    list_slos(Empty) -> ListSlosReply;
-    clear_slo(ClearSloRequest) -> Empty;
+    report_server(consensus, telemetry; ServerReport) -> Empty;
+    report_resources(consensus, telemetry; ResourceReport) -> ResourceReportReply;
+    report_round_trips(consensus, telemetry; RoundTripReport) -> RoundTripReportReply;
+    relay_report(consensus, telemetry; RelayedReport) -> Empty;
+    get_load(consensus, telemetry, predictor; LoadRequest) -> LoadReply;
+    query_metrics(consensus, telemetry; MetricsQuery) -> MetricsReply;
+    set_slo(consensus, telemetry; SetSloRequest) -> Slo;
+    list_slos(consensus, telemetry; Empty) -> ListSlosReply;
+    clear_slo(consensus; ClearSloRequest) -> Empty;
 }
 
 #[expect(clippy::unused_async, reason = "the service awaits every handler")]
-async fn report_server(node: &Node, report: rpc::ServerReport) -> Result<rpc::Empty, Failure> {
-    node.check_leads()?;
-    telemetry::accept(node, Report::Server(report));
+async fn report_server(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    report: rpc::ServerReport,
+) -> Reply<rpc::Empty> {
+    consensus.check_leads()?;
+    telemetry::accept(consensus, telemetry, Report::Server(report));
     Ok(rpc::Empty {})
 }
 
 /// Also registers the instance, unless it is registered already.
 async fn report_resources(
-    node: &Node,
+    consensus: &Consensus,
+    telemetry: &Telemetry,
     report: rpc::ResourceReport,
-) -> Result<rpc::ResourceReportReply, Failure> {
-    node.check_leads()?;
+) -> Reply<rpc::ResourceReportReply> {
+    consensus.check_leads()?;
     check_host(&report.host)?;
     let is_known = {
-        let state = &node.live.read().state;
+        let state = &consensus.view().state;
         state.check_upgraded()?;
         // Promotions register a supervised program's instance. A fenced one must not register itself again.
         state.failover.programs.contains(&report.program)
@@ -65,7 +70,7 @@ async fn report_resources(
                 .is_some_and(|p| p.instances.contains_key(&report.instance))
     };
     let reply =
-        rpc::ResourceReportReply { period_ms: telemetry::period_ms(&node.live.read().state) };
+        rpc::ResourceReportReply { period_ms: telemetry::period_ms(&consensus.view().state) };
     if !is_known {
         if report.only_if_registered {
             return Ok(reply);
@@ -73,13 +78,13 @@ async fn report_resources(
         let topology = Topology { host: report.host.clone(), ..Topology::default() };
         let instance = (report.instance.clone(), Instance { host: report.host.clone(), topology });
         let name = report.program.clone();
-        node.propose(Command::RegisterProgram { name, instances: vec![instance] }).await?;
+        consensus.propose(Command::RegisterProgram { name, instances: vec![instance] }).await?;
     }
-    telemetry::accept(node, Report::Resources(report));
+    telemetry::accept(consensus, telemetry, Report::Resources(report));
     Ok(reply)
 }
 
-fn check_host(host: &str) -> Result<(), Failure> {
+fn check_host(host: &str) -> Reply<()> {
     if host.len() > HOST_BYTES_MAX || host.chars().any(char::is_control) {
         return Err(Failure::Invalid { field: "host", reason: "too long or not printable" });
     }
@@ -88,29 +93,34 @@ fn check_host(host: &str) -> Result<(), Failure> {
 
 #[expect(clippy::unused_async, reason = "the service awaits every handler")]
 async fn report_round_trips(
-    node: &Node,
+    consensus: &Consensus,
+    telemetry: &Telemetry,
     report: rpc::RoundTripReport,
-) -> Result<rpc::RoundTripReportReply, Failure> {
-    node.check_leads()?;
+) -> Reply<rpc::RoundTripReportReply> {
+    consensus.check_leads()?;
     check_host(&report.host)?;
     let host = report.host.clone();
     if !report.round_trips.is_empty() {
-        telemetry::accept(node, Report::RoundTrips(report));
+        telemetry::accept(consensus, telemetry, Report::RoundTrips(report));
     }
-    let state = &node.live.read().state;
+    let state = &consensus.view().state;
     state.check_upgraded()?;
-    let due = state.servers.iter().filter(|(id, _)| node.telemetry.claim_round_trip(&host, **id));
+    let due = state.servers.iter().filter(|(id, _)| telemetry.claim_round_trip(&host, **id));
     let measure = due.take(MEASURED_MAX).map(|(_, row)| (&row.address).into()).collect();
     Ok(rpc::RoundTripReportReply { measure })
 }
 
 #[expect(clippy::unused_async, reason = "the service awaits every handler")]
-async fn relay_report(node: &Node, relayed: rpc::RelayedReport) -> Result<rpc::Empty, Failure> {
-    let state = &node.live.read().state;
+async fn relay_report(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    relayed: rpc::RelayedReport,
+) -> Reply<rpc::Empty> {
+    let state = &consensus.view().state;
     if let Some(report) = relayed.report {
-        node.telemetry.record(state, report);
+        telemetry.record(state, report);
     }
-    node.telemetry.record_usage(state, &relayed.sessions);
+    telemetry.record_usage(state, &relayed.sessions);
     Ok(rpc::Empty {})
 }
 
@@ -123,17 +133,22 @@ fn default_step_ms(state: &State, range_ms: u64) -> u64 {
 }
 
 async fn query_metrics(
-    node: &Node,
+    consensus: &Consensus,
+    telemetry: &Telemetry,
     request: rpc::MetricsQuery,
-) -> Result<rpc::MetricsReply, Failure> {
-    node.linearized().await?;
+) -> Reply<rpc::MetricsReply> {
+    consensus.linearized().await?;
     let rpc::MetricsQuery { metric, labels, to_ms, range_ms, step_ms } = request;
-    let to_ms = if to_ms == 0 { node.wall_ms() } else { to_ms };
+    let to_ms = if to_ms == 0 { consensus.wall_ms() } else { to_ms };
     let step_ms =
-        if step_ms == 0 { default_step_ms(&node.live.read().state, range_ms) } else { step_ms };
+        if step_ms == 0 { default_step_ms(&consensus.view().state, range_ms) } else { step_ms };
     let (labels, from_ms) = (labels.into_iter().collect(), to_ms.saturating_sub(range_ms));
-    let found =
-        telemetry::query(node, history::Query { metric, labels, from_ms, to_ms, step_ms }).await;
+    let found = telemetry::query(
+        consensus,
+        telemetry,
+        history::Query { metric, labels, from_ms, to_ms, step_ms },
+    )
+    .await;
     let found = found.map_err(|error| match error {
         history::Error::Invalid(_) | history::Error::TooLarge => {
             Rejected::invalid(error.to_string())
@@ -182,22 +197,27 @@ pub(super) fn program_row(frame: &Frame, name: &str) -> rpc::LoadRow {
     rpc::LoadRow { resources, throttled, ..row(name, load.rates, Some(load.latency)) }
 }
 
-async fn get_load(node: &Node, request: rpc::LoadRequest) -> Result<rpc::LoadReply, Failure> {
-    node.linearized().await?;
-    let frame = node.telemetry.current();
-    let round_trips = node.telemetry.all_round_trips(ROUND_TRIP_ROWS_MAX);
+async fn get_load(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    predictor: &Predictor,
+    request: rpc::LoadRequest,
+) -> Reply<rpc::LoadReply> {
+    consensus.linearized().await?;
+    let frame = telemetry.current();
+    let round_trips = telemetry.all_round_trips(ROUND_TRIP_ROWS_MAX);
     let mut reply = rpc::LoadReply { round_trips, ..rpc::LoadReply::default() };
     let (volumes, programs) = {
-        let state = &node.live.read().state;
+        let state = &consensus.view().state;
         reply.interval_ms = state.telemetry_interval_ms();
         in_use(state, &frame)
     };
     for (&id, name) in &volumes {
-        let affinity = node.predictor.volume_score(id);
+        let affinity = predictor.volume_score(id);
         reply.volumes.push(rpc::LoadRow { affinity, ..volume_row(&frame, id, name) });
     }
     for name in &programs {
-        let affinity = node.predictor.program_score(name);
+        let affinity = predictor.program_score(name);
         reply.programs.push(rpc::LoadRow { affinity, ..program_row(&frame, name) });
     }
     for (name, program) in &frame.programs {
@@ -251,30 +271,36 @@ fn subject(volume: String, program: String) -> Result<Subject, Rejected> {
     }
 }
 
-fn actor(given: String) -> String {
-    if given.is_empty() { "operator".to_owned() } else { given }
-}
-
-async fn set_slo(node: &Node, request: rpc::SetSloRequest) -> Result<rpc::Slo, Failure> {
+async fn set_slo(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    request: rpc::SetSloRequest,
+) -> Reply<rpc::Slo> {
     let rpc::Slo { volume, program, p99_us, iops, bytes_per_second, .. } =
         request.slo.unwrap_or_default();
     let subject = subject(volume.clone(), program.clone())?;
     let slo = Slo { p99_us, iops, bytes_per_second };
-    node.propose(Command::Slo(Op::Set { subject, slo, actor: actor(request.actor) })).await?;
-    let set = slos(node).into_iter().find(|slo| slo.volume == volume && slo.program == program);
+    consensus.propose(Command::Slo(Op::Set { subject, slo, actor: actor(&request.actor) })).await?;
+    let set = slos(consensus, telemetry)
+        .into_iter()
+        .find(|slo| slo.volume == volume && slo.program == program);
     Ok(set.ok_or_else(|| {
         Rejected::conflict("the SLO was set, and then removed by another request")
     })?)
 }
 
-async fn list_slos(node: &Node, _: rpc::Empty) -> Result<rpc::ListSlosReply, Failure> {
-    node.linearized().await?;
-    Ok(rpc::ListSlosReply { slos: slos(node) })
+async fn list_slos(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    _: rpc::Empty,
+) -> Reply<rpc::ListSlosReply> {
+    consensus.linearized().await?;
+    Ok(rpc::ListSlosReply { slos: slos(consensus, telemetry) })
 }
 
-fn slos(node: &Node) -> Vec<rpc::Slo> {
-    let frame = node.telemetry.current();
-    let state = &node.live.read().state;
+fn slos(consensus: &Consensus, telemetry: &Telemetry) -> Vec<rpc::Slo> {
+    let frame = telemetry.current();
+    let state = &consensus.view().state;
     let shown = |slo: &Slo, load| {
         let Slo { p99_us, iops, bytes_per_second } = *slo;
         rpc::Slo { p99_us, iops, bytes_per_second, load: Some(load), ..rpc::Slo::default() }
@@ -290,8 +316,7 @@ fn slos(node: &Node) -> Vec<rpc::Slo> {
     programs.chain(volumes).collect()
 }
 
-async fn clear_slo(node: &Node, request: rpc::ClearSloRequest) -> Result<rpc::Empty, Failure> {
+async fn clear_slo(consensus: &Consensus, request: rpc::ClearSloRequest) -> Reply<rpc::Empty> {
     let subject = subject(request.volume, request.program)?;
-    node.propose(Command::Slo(Op::Clear { subject, actor: actor(request.actor) })).await?;
-    Ok(rpc::Empty {})
+    consensus.execute(Command::Slo(Op::Clear { subject, actor: actor(&request.actor) })).await
 }

@@ -10,14 +10,15 @@ use tidewater_proto::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::unary_service;
+use super::{unary_service, wire::find_volume};
 use crate::{
-    consensus::failure::Failure,
+    consensus::{Consensus, Reply},
     leader::{
-        jobs::Admission,
-        tiering::{Reports, orders},
+        jobs::Jobs,
+        tiering::{Reports, Tiering, orders},
     },
-    node::Node,
+    predictor::Predictor,
+    reports::Fleet,
     schedule::jobs::JobId,
     state::{
         State,
@@ -27,6 +28,7 @@ use crate::{
         table::Single,
         tiering::{Op, Policy, Scope},
     },
+    sync::lock,
 };
 
 /// How long a request waits for the reports of live servers. It is shorter than a client's timeout per attempt.
@@ -36,16 +38,12 @@ const CELLS_MAX: u32 = 4_096;
 
 unary_service! {
     tiering_server::Tiering, tiering_server::TieringServer<Service>;
-    set_tier_policy(SetTierPolicyRequest) -> Empty;
-    list_tier_policies(Empty) -> ListTierPoliciesReply;
-    get_tier_status(Empty) -> TierStatus;
-    get_heat_map(HeatMapRequest) -> HeatMap;
-    drain_device(DrainDeviceRequest) -> Empty;
-    report_tiers(TierReport) -> TierOrders;
-}
-
-fn volume<'a>(state: &'a State, name: &str) -> Result<&'a VolumeRow, Rejected> {
-    state.volume_named(name).ok_or_else(|| Rejected::UnknownVolume { name: name.to_owned() })
+    set_tier_policy(consensus; SetTierPolicyRequest) -> Empty;
+    list_tier_policies(consensus; Empty) -> ListTierPoliciesReply;
+    get_tier_status(consensus, fleet, tiering; Empty) -> TierStatus;
+    get_heat_map(consensus, fleet, tiering; HeatMapRequest) -> HeatMap;
+    drain_device(consensus, tiering, jobs; DrainDeviceRequest) -> Empty;
+    report_tiers(consensus, predictor, tiering; TierReport) -> TierOrders;
 }
 
 fn policy_message(policy: Policy) -> rpc::TierPolicy {
@@ -77,28 +75,27 @@ fn policy_row(message: rpc::TierPolicy) -> Result<Policy, Rejected> {
 }
 
 async fn set_tier_policy(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::SetTierPolicyRequest,
-) -> Result<rpc::Empty, Failure> {
-    node.linearized().await?;
+) -> Reply<rpc::Empty> {
+    consensus.linearized().await?;
     let rpc::TierScope { volume: name, program } = request.scope.unwrap_or_default();
     let scope = match (name, program) {
         (None, None) => Scope::Cluster,
         (None, Some(program)) => Scope::Program(program),
-        (Some(name), None) => Scope::Volume(volume(&node.live.read().state, &name)?.id),
+        (Some(name), None) => Scope::Volume(find_volume(&consensus.view().state, &name)?.id),
         (Some(_), Some(_)) => return Err(Rejected::invalid("name a volume or a program").into()),
     };
     let policy = request.policy.map(policy_row).transpose()?;
-    node.propose(Command::Tiering(Op::SetPolicy { scope, policy, actor: request.actor })).await?;
-    Ok(rpc::Empty {})
+    consensus.execute(Command::Tiering(Op::SetPolicy { scope, policy, actor: request.actor })).await
 }
 
 async fn list_tier_policies(
-    node: &Node,
+    consensus: &Consensus,
     _: rpc::Empty,
-) -> Result<rpc::ListTierPoliciesReply, Failure> {
-    node.linearized().await?;
-    let view = node.live.read();
+) -> Reply<rpc::ListTierPoliciesReply> {
+    consensus.linearized().await?;
+    let view = consensus.view();
     let tables = &view.state.tiering;
     let entry = |volume, program, policy| rpc::ScopedTierPolicy {
         scope: Some(rpc::TierScope { volume, program }),
@@ -116,18 +113,17 @@ async fn list_tier_policies(
 
 /// Waits until the report of every live server passes `is_ready`, or for [`REPORT_WAIT`].
 async fn await_reports(
-    node: &Node,
+    consensus: &Consensus,
+    fleet: &Fleet,
+    tiering: &Tiering,
     is_ready: impl Fn(&rpc::TierReport) -> bool,
-) -> Result<(), Failure> {
-    node.linearized().await?;
-    node.live.read().state.check_upgraded()?;
+) -> Reply<()> {
+    consensus.linearized().await?;
+    consensus.view().state.check_upgraded()?;
     let is_pending = || {
-        let servers: Vec<_> = node.live.read().state.servers.iter().map(|(&id, _)| id).collect();
-        let is_alive = |id: &ServerId| !node.detector().judge(*id, node.now()).is_dead();
-        servers
-            .into_iter()
-            .filter(is_alive)
-            .any(|id| !node.tiering.lock().of(id).is_some_and(&is_ready))
+        let servers: Vec<_> = consensus.view().state.servers.iter().map(|(&id, _)| id).collect();
+        let is_alive = |id: &ServerId| !fleet.detector().judge(*id, consensus.now()).is_dead();
+        servers.into_iter().filter(is_alive).any(|id| !lock(tiering).of(id).is_some_and(&is_ready))
     };
     let deadline = Instant::now() + REPORT_WAIT;
     while is_pending() && Instant::now() < deadline {
@@ -136,10 +132,15 @@ async fn await_reports(
     Ok(())
 }
 
-async fn get_tier_status(node: &Node, _: rpc::Empty) -> Result<rpc::TierStatus, Failure> {
-    await_reports(node, |report| !report.partial).await?;
-    let mut status = status(&node.live.read().state, &node.tiering.lock());
-    let detector = node.detector();
+async fn get_tier_status(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    tiering: &Tiering,
+    _: rpc::Empty,
+) -> Reply<rpc::TierStatus> {
+    await_reports(consensus, fleet, tiering, |report| !report.partial).await?;
+    let mut status = status(&consensus.view().state, &lock(tiering));
+    let detector = fleet.detector();
     for usage in &mut status.devices {
         if let (Some(beat), Some(device)) = (detector.beat(ServerId(usage.server)), &usage.device) {
             usage.sick = beat.health.sick_disks.iter().any(|disk| disk.name == device.name);
@@ -182,19 +183,24 @@ fn status(state: &State, reports: &Reports) -> rpc::TierStatus {
     }
 }
 
-async fn get_heat_map(node: &Node, request: rpc::HeatMapRequest) -> Result<rpc::HeatMap, Failure> {
+async fn get_heat_map(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    tiering: &Tiering,
+    request: rpc::HeatMapRequest,
+) -> Reply<rpc::HeatMap> {
     if !(1..=CELLS_MAX).contains(&request.cells) {
         return Err(Rejected::invalid(format!("a heat map has 1 to {CELLS_MAX} cells")).into());
     }
-    node.linearized().await?;
-    let VolumeRow { id, size_bytes, .. } = *volume(&node.live.read().state, &request.volume)?;
+    consensus.linearized().await?;
+    let VolumeRow { id, size_bytes, .. } = *find_volume(&consensus.view().state, &request.volume)?;
     let cell_chunks = size_bytes.div_ceil(CHUNK_BYTES).div_ceil(request.cells.into());
-    node.tiering.lock().request_map(id.0, cell_chunks);
+    lock(tiering).request_map(id.0, cell_chunks);
     let is_wanted = move |map: &&rpc::HeatMap| (map.volume, map.cell_chunks) == (id.0, cell_chunks);
     let has_map = |report: &rpc::TierReport| report.maps.iter().any(|map| is_wanted(&map));
-    await_reports(node, has_map).await?;
-    let view = node.live.read();
-    let reports = node.tiering.lock();
+    await_reports(consensus, fleet, tiering, has_map).await?;
+    let view = consensus.view();
+    let reports = lock(tiering);
     let maps = reports.all().flat_map(|report| &report.maps).filter(is_wanted);
     let missing = view.state.servers.iter().map(|(&server, _)| server).filter(|&server| {
         let first = tidewater_proto::ids::SegmentId { volume: id, index: 0 };
@@ -214,17 +220,19 @@ async fn get_heat_map(node: &Node, request: rpc::HeatMapRequest) -> Result<rpc::
 }
 
 async fn drain_device(
-    node: &Node,
+    consensus: &Consensus,
+    tiering: &Tiering,
+    jobs: &Jobs,
     request: rpc::DrainDeviceRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let rpc::DrainDeviceRequest { server, device, cancel, actor } = request;
     let server = ServerId(server);
-    let admission = Admission::acquire(node).await?;
+    let admission = jobs.admit().await?;
     if !cancel {
         let own = JobId::DeviceDrain(server, device.clone());
         let reserved = admission.check(Some(&own), |_, others| Ok(others.get(&server).copied()))?;
-        let view = node.live.read();
-        let (used, free) = node.tiering.lock().drain_space(&view.state, server, &device);
+        let view = consensus.view();
+        let (used, free) = lock(tiering).drain_space(&view.state, server, &device);
         let free = free.saturating_sub(reserved.unwrap_or_default());
         let has_others = view.state.servers.get(&server).is_some_and(|row| row.devices.len() > 1);
         if has_others && used > free {
@@ -236,23 +244,29 @@ async fn drain_device(
             .into());
         }
     }
-    node.propose(Command::Tiering(Op::Drain { server, device, draining: !cancel, actor })).await?;
-    Ok(rpc::Empty {})
+    consensus
+        .execute(Command::Tiering(Op::Drain { server, device, draining: !cancel, actor }))
+        .await
 }
 
-async fn report_tiers(node: &Node, report: rpc::TierReport) -> Result<rpc::TierOrders, Failure> {
-    node.check_lease().await?;
-    let (server, view) = (ServerId(report.server), node.live.read());
+async fn report_tiers(
+    consensus: &Consensus,
+    predictor: &Predictor,
+    tiering: &Tiering,
+    report: rpc::TierReport,
+) -> Reply<rpc::TierOrders> {
+    consensus.check_lease().await?;
+    let (server, view) = (ServerId(report.server), consensus.view());
     if !view.state.servers.contains(&server) {
         return Err(Rejected::UnknownServer { server }.into());
     }
     let advise = |volume: VolumeId| {
         let program = view.state.tier_program(volume);
-        let score = program.and_then(|program| node.predictor.program_score(program));
-        let score = score.or_else(|| node.predictor.volume_score(volume));
-        (score.map(|score| score as f32), node.predictor.next_peak(volume))
+        let score = program.and_then(|program| predictor.program_score(program));
+        let score = score.or_else(|| predictor.volume_score(volume));
+        (score.map(|score| score as f32), predictor.next_peak(volume))
     };
-    let mut reports = node.tiering.lock();
+    let mut reports = lock(tiering);
     reports.record(report);
     Ok(orders(&view.state, &reports, server, advise))
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use openraft::async_runtime::watch::WatchReceiver;
 use tidewater_proto::{
     feature_level::SUPPORTED,
     ids::MetaId,
@@ -11,10 +10,11 @@ use tidewater_proto::{
     rpc::{self, upgrades_server},
 };
 
-use super::{migration::await_heartbeats, unary_service};
+use super::unary_service;
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Reply},
+    leader::jobs::await_heartbeats,
+    reports::Fleet,
     state::{command::Command, outcome::Rejected},
 };
 
@@ -22,8 +22,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 unary_service! {
     upgrades_server::Upgrades, upgrades_server::UpgradesServer<Service>;
-    get_upgrade_status(Empty) -> UpgradeStatus;
-    finalize_upgrade(Empty) -> UpgradeStatus;
+    get_upgrade_status(consensus, fleet; Empty) -> UpgradeStatus;
+    finalize_upgrade(consensus, fleet; Empty) -> UpgradeStatus;
 }
 
 /// The highest level that the meta node at `address` supports, or `None` if it does not answer.
@@ -35,20 +35,24 @@ pub(super) async fn level_of(address: &str) -> Option<u32> {
     Some(status.await.ok()?.supported_level)
 }
 
-async fn get_upgrade_status(node: &Node, _: rpc::Empty) -> Result<rpc::UpgradeStatus, Failure> {
-    node.linearized().await?;
-    let membership = node.raft.metrics().borrow_watched().membership_config.clone();
+async fn get_upgrade_status(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    _: rpc::Empty,
+) -> Reply<rpc::UpgradeStatus> {
+    consensus.linearized().await?;
+    let membership = consensus.members();
     let mut queries = Vec::new();
     for (&id, member) in membership.membership().nodes() {
         queries.push(async move {
             let supported_level =
-                if id == node.id { Some(SUPPORTED) } else { level_of(&member.addr).await };
+                if id == consensus.id { Some(SUPPORTED) } else { level_of(&member.addr).await };
             rpc::ProcessLevel { name: MetaId(id).to_string(), supported_level }
         });
     }
-    let (mut processes, ()) = tokio::join!(join_all(queries), await_heartbeats(node));
-    let (view, now) = (node.live.read(), node.now());
-    let detector = node.detector();
+    let (mut processes, ()) = tokio::join!(join_all(queries), await_heartbeats(consensus, fleet));
+    let (view, now) = (consensus.view(), consensus.now());
+    let detector = fleet.detector();
     for (&id, _) in view.state.servers.iter() {
         let beat = detector.beat(id).filter(|_| !detector.judge(id, now).is_dead());
         let supported_level = beat.map(|beat| beat.older_level.unwrap_or(SUPPORTED));
@@ -58,8 +62,12 @@ async fn get_upgrade_status(node: &Node, _: rpc::Empty) -> Result<rpc::UpgradeSt
     Ok(rpc::UpgradeStatus { level, supported_level: SUPPORTED, processes })
 }
 
-async fn finalize_upgrade(node: &Node, request: rpc::Empty) -> Result<rpc::UpgradeStatus, Failure> {
-    let status = get_upgrade_status(node, request).await?;
+async fn finalize_upgrade(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    request: rpc::Empty,
+) -> Reply<rpc::UpgradeStatus> {
+    let status = get_upgrade_status(consensus, fleet, request).await?;
     if status.level >= SUPPORTED {
         return Ok(status);
     }
@@ -74,6 +82,6 @@ async fn finalize_upgrade(node: &Node, request: rpc::Empty) -> Result<rpc::Upgra
         let message = format!("cannot finalize: {blockers}; upgrade or remove each server first");
         return Err(Rejected::conflict(message).into());
     }
-    node.propose(Command::RaiseFeatureLevel { level: SUPPORTED }).await?;
+    consensus.propose(Command::RaiseFeatureLevel { level: SUPPORTED }).await?;
     Ok(rpc::UpgradeStatus { level: SUPPORTED, ..status })
 }

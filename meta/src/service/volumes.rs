@@ -2,33 +2,38 @@
 
 use tidewater_proto::{ids::VolumeId, rpc};
 
-use super::{holders, wire};
+use super::{
+    holders,
+    wire::{self, find_volume},
+};
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    config::MetaConfig,
+    consensus::{Consensus, Failure, Reply},
+    reports::Clients,
     state::{
         command::{Command, CreateVolume},
         outcome::{Applied, Rejected},
         rows::Instance,
     },
+    telemetry::Telemetry,
 };
 
 const REPLICAS_DEFAULT: u8 = 3;
 
 /// Proposes a change of a volume and answers with the volume.
-pub(super) async fn change(node: &Node, command: Command) -> Result<rpc::Volume, Failure> {
-    let applied = node.propose(command).await?;
+pub(super) async fn change(consensus: &Consensus, command: Command) -> Reply<rpc::Volume> {
+    let applied = consensus.propose(command).await?;
     let Applied::Volume(id) = applied else { return Err(Failure::Unexpected { applied }) };
-    let view = node.live.read();
+    let view = consensus.view();
     let row = view.state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
     Ok(wire::volume(&view.state, row))
 }
 
-pub(super) async fn create(
-    node: &Node,
+pub(super) async fn create_volume(
+    consensus: &Consensus,
     request: rpc::CreateVolumeRequest,
-) -> Result<rpc::Volume, Failure> {
-    change(node, Command::CreateVolume(parse(request))).await
+) -> Reply<rpc::Volume> {
+    change(consensus, Command::CreateVolume(parse(request))).await
 }
 
 pub(super) fn parse(request: rpc::CreateVolumeRequest) -> CreateVolume {
@@ -41,107 +46,117 @@ pub(super) fn parse(request: rpc::CreateVolumeRequest) -> CreateVolume {
     CreateVolume { name, size_bytes, replicas, durability }
 }
 
-pub(super) async fn list(
-    node: &Node,
+pub(super) async fn list_volumes(
+    consensus: &Consensus,
+    clients: &Clients,
+    telemetry: &Telemetry,
     request: rpc::ListVolumesRequest,
-) -> Result<rpc::ListVolumesReply, Failure> {
-    node.linearized().await?;
-    let view = node.live.read();
+) -> Reply<rpc::ListVolumesReply> {
+    consensus.linearized().await?;
+    let view = consensus.view();
     let rows = view.state.volumes.iter().map(|(_, row)| row);
     let asked = rows.filter(|row| row.trashed.is_some() == request.trash);
     let mut volumes: Vec<_> = asked.map(|row| wire::volume(&view.state, row)).collect();
-    holders::add_ages(node, &view.state, volumes.iter_mut().flat_map(|v| &mut v.attachments));
+    holders::add_ages(
+        consensus,
+        clients,
+        &view.state,
+        volumes.iter_mut().flat_map(|v| &mut v.attachments),
+    );
     for volume in &mut volumes {
-        volume.throttling = node.telemetry.throttling(&view.state, VolumeId(volume.id));
+        volume.throttling = telemetry.throttling(&view.state, VolumeId(volume.id));
     }
     volumes.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     Ok(rpc::ListVolumesReply { volumes })
 }
 
-pub(super) async fn get(
-    node: &Node,
+pub(super) async fn get_volume(
+    consensus: &Consensus,
+    clients: &Clients,
+    telemetry: &Telemetry,
     request: rpc::GetVolumeRequest,
-) -> Result<rpc::Volume, Failure> {
-    node.linearized().await?;
-    let view = node.live.read();
-    let row = view.state.volume_named(&request.name);
-    let row = row.ok_or(Rejected::UnknownVolume { name: request.name })?;
+) -> Reply<rpc::Volume> {
+    consensus.linearized().await?;
+    let view = consensus.view();
+    let row = find_volume(&view.state, &request.name)?;
     let mut volume = wire::volume(&view.state, row);
-    holders::add_ages(node, &view.state, &mut volume.attachments);
-    volume.throttling = node.telemetry.throttling(&view.state, row.id);
+    holders::add_ages(consensus, clients, &view.state, &mut volume.attachments);
+    volume.throttling = telemetry.throttling(&view.state, row.id);
     Ok(volume)
 }
 
-pub(super) async fn resize(
-    node: &Node,
+pub(super) async fn resize_volume(
+    consensus: &Consensus,
     request: rpc::ResizeVolumeRequest,
-) -> Result<rpc::Volume, Failure> {
+) -> Reply<rpc::Volume> {
     let (name, size_bytes) = (request.name, request.size_bytes);
-    change(node, Command::ResizeVolume { name, size_bytes }).await
+    change(consensus, Command::ResizeVolume { name, size_bytes }).await
 }
 
-pub(super) async fn rename(
-    node: &Node,
+pub(super) async fn rename_volume(
+    consensus: &Consensus,
     request: rpc::RenameVolumeRequest,
-) -> Result<rpc::Volume, Failure> {
-    change(node, Command::RenameVolume { name: request.name, to: request.to }).await
+) -> Reply<rpc::Volume> {
+    change(consensus, Command::RenameVolume { name: request.name, to: request.to }).await
 }
 
-pub(super) async fn delete(
-    node: &Node,
+pub(super) async fn delete_volume(
+    consensus: &Consensus,
+    config: &MetaConfig,
     request: rpc::DeleteVolumeRequest,
-) -> Result<rpc::Volume, Failure> {
+) -> Reply<rpc::Volume> {
     let keep_ms = match request.keep_seconds {
-        0 => node.config.trash_keep_ms,
+        0 => config.trash_keep_ms,
         seconds => seconds.saturating_mul(1_000),
     };
-    change(node, Command::DeleteVolume { name: request.name, keep_ms }).await
+    change(consensus, Command::DeleteVolume { name: request.name, keep_ms }).await
 }
 
-pub(super) async fn restore(
-    node: &Node,
+pub(super) async fn restore_volume(
+    consensus: &Consensus,
     request: rpc::RestoreVolumeRequest,
-) -> Result<rpc::Volume, Failure> {
+) -> Reply<rpc::Volume> {
     let (id, name) = (VolumeId(request.id), request.name);
-    change(node, Command::RestoreVolume { id, name }).await
+    change(consensus, Command::RestoreVolume { id, name }).await
 }
 
-pub(super) async fn purge(
-    node: &Node,
+pub(super) async fn purge_volume(
+    consensus: &Consensus,
     request: rpc::PurgeVolumeRequest,
-) -> Result<rpc::Empty, Failure> {
-    node.propose(Command::PurgeVolume { id: VolumeId(request.id), deletion: None }).await?;
-    Ok(rpc::Empty {})
+) -> Reply<rpc::Empty> {
+    consensus.execute(Command::PurgeVolume { id: VolumeId(request.id), deletion: None }).await
 }
 
 pub(super) async fn register_program(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::RegisterProgramRequest,
-) -> Result<rpc::Program, Failure> {
+) -> Reply<rpc::Program> {
     let instance = |i: rpc::Instance| {
         let topology = wire::topology(i.topology);
         (i.id, Instance { host: i.host, topology })
     };
     let instances = request.instances.into_iter().map(instance).collect();
     let name = request.name;
-    node.propose(Command::RegisterProgram { name: name.clone(), instances }).await?;
-    let view = node.live.read();
+    consensus.propose(Command::RegisterProgram { name: name.clone(), instances }).await?;
+    let view = consensus.view();
     let row = view.state.programs.get(&name);
     Ok(wire::program(&name, row.ok_or(Rejected::UnknownProgram { name: name.clone() })?))
 }
 
-pub(super) async fn list_programs(node: &Node) -> Result<rpc::ListProgramsReply, Failure> {
-    node.linearized().await?;
-    let view = node.live.read();
+pub(super) async fn list_programs(
+    consensus: &Consensus,
+    _: rpc::Empty,
+) -> Reply<rpc::ListProgramsReply> {
+    consensus.linearized().await?;
+    let view = consensus.view();
     let programs = view.state.programs.iter().map(|(name, row)| wire::program(name, row));
     Ok(rpc::ListProgramsReply { programs: programs.collect() })
 }
 
 pub(super) async fn remove_program(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::RemoveProgramRequest,
-) -> Result<rpc::Empty, Failure> {
+) -> Reply<rpc::Empty> {
     let instance = (!request.instance.is_empty()).then_some(request.instance);
-    node.propose(Command::RemoveProgram { name: request.name, instance }).await?;
-    Ok(rpc::Empty {})
+    consensus.execute(Command::RemoveProgram { name: request.name, instance }).await
 }

@@ -3,14 +3,21 @@
 use tidewater_proto::rpc::{self, warnings_server};
 
 use super::unary_service;
-use crate::{consensus::failure::Failure, node::Node};
+use crate::{
+    consensus::{Consensus, Reply},
+    leader::health::Reviewer,
+};
 
 unary_service! {
     warnings_server::Warnings, warnings_server::WarningsServer<Service>;
-    list_warnings(Empty) -> ListWarningsReply;
+    list_warnings(consensus, reviewer; Empty) -> ListWarningsReply;
 }
 
-async fn list_warnings(node: &Node, _: rpc::Empty) -> Result<rpc::ListWarningsReply, Failure> {
-    node.linearized().await?;
-    Ok(rpc::ListWarningsReply { warnings: node.current_warnings() })
+async fn list_warnings(
+    consensus: &Consensus,
+    reviewer: &Reviewer,
+    _: rpc::Empty,
+) -> Reply<rpc::ListWarningsReply> {
+    consensus.linearized().await?;
+    Ok(rpc::ListWarningsReply { warnings: reviewer.current_warnings() })
 }

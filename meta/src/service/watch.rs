@@ -14,8 +14,7 @@ use tonic::Status;
 
 use super::wire;
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Failure, Reply},
     raft::{feed::Change, live::View},
 };
 
@@ -33,7 +32,7 @@ enum Filter {
 
 pub(super) type Stream = ReceiverStream<Result<rpc::WatchReply, Status>>;
 
-pub(super) fn watch(node: Arc<Node>, request: &rpc::WatchRequest) -> Result<Stream, Failure> {
+pub(super) fn watch(consensus: Arc<Consensus>, request: &rpc::WatchRequest) -> Reply<Stream> {
     use rpc::watch_request::Filter as Asked;
     let filter = match request.filter {
         Some(Asked::Server(server)) => Filter::Server(ServerId(server)),
@@ -41,24 +40,24 @@ pub(super) fn watch(node: Arc<Node>, request: &rpc::WatchRequest) -> Result<Stre
         None => return Err(Failure::Invalid { field: "filter", reason: "a value is required" }),
     };
     let (replies, stream) = mpsc::channel(REPLIES_AHEAD);
-    tokio::spawn(feed(node, filter, Revision(request.from_revision), replies));
+    tokio::spawn(feed(consensus, filter, Revision(request.from_revision), replies));
     Ok(ReceiverStream::new(stream))
 }
 
 async fn feed(
-    node: Arc<Node>,
+    consensus: Arc<Consensus>,
     filter: Filter,
     from: Revision,
     replies: mpsc::Sender<Result<rpc::WatchReply, Status>>,
 ) {
-    let mut moved = node.live.watch();
-    let mut withdrawal = node.disk.withdrawal.subscribe();
+    let mut moved = consensus.live.watch();
+    let mut withdrawal = consensus.disk.withdrawal.subscribe();
     // Revision 0 requests the full state, flagged as such.
     let mut cursor = Cursor { at: (from > Revision(0)).then_some(from), ..Cursor::default() };
     let mut greets = true;
     loop {
         moved.mark_unchanged();
-        let update = cursor.next(&node.live.read(), filter);
+        let update = cursor.next(&consensus.view(), filter);
         // Send the current revision even without changes, so that the receiver's next watch resumes from it.
         let greeting = (greets && update.is_empty()).then(|| cursor.greeting()).flatten();
         greets = false;
@@ -71,7 +70,7 @@ async fn feed(
             changed = moved.changed() => if changed.is_err() { return },
             () = replies.closed() => return,
             _ = withdrawal.wait_for(Option::is_some) => return,
-            () = node.closing.cancelled() => return,
+            () = consensus.closing.cancelled() => return,
         }
     }
 }
@@ -294,7 +293,7 @@ mod tests {
         assert_eq!(steps.update(Some(10)), (false, vec![0, 2], vec![]));
         assert_eq!(steps.update(Some(12)), (false, vec![2], vec![]));
         assert_eq!(steps.update(Some(13)), (false, vec![], vec![]));
-        assert_eq!(steps.update(Some(99)), (false, vec![], vec![]), "ahead of this node");
+        assert_eq!(steps.update(Some(99)), (false, vec![], vec![]), "ahead of this consensus");
         let ahead = next(&steps.view, Filter::Server(ServerId(1)), Some(Revision(99)));
         assert_eq!(ahead.revision, Revision(99));
     }

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use tidewater_proto::{ids::ServerId, record::SegmentRecord, rpc};
 
 use crate::{
-    consensus::failure::Failure,
+    consensus::{Failure, Reply},
     state::{
         State,
         handover::Stage,
+        outcome::Rejected,
         rows::{
             AttachMode, AttachState, AttachmentRow, Device, EventRow, Instance, Liveness,
             ProgramRow, Tier, Topology, VolumeRow,
@@ -16,39 +17,13 @@ use crate::{
     },
 };
 
-impl From<&Topology> for rpc::Topology {
-    fn from(t: &Topology) -> Self {
-        Self {
-            region: t.region.clone(),
-            zone: t.zone.clone(),
-            rack: t.rack.clone(),
-            host: t.host.clone(),
-        }
-    }
-}
-
 /// An absent topology is one with empty labels.
 pub(super) fn topology(message: Option<rpc::Topology>) -> Topology {
     let t = message.unwrap_or_default();
     Topology { region: t.region, zone: t.zone, rack: t.rack, host: t.host }
 }
 
-pub(super) fn device(d: &Device) -> rpc::Device {
-    let tier = match d.tier {
-        Tier::Nvme => rpc::Tier::Nvme,
-        Tier::Ssd => rpc::Tier::Ssd,
-        Tier::Hdd => rpc::Tier::Hdd,
-    };
-    rpc::Device {
-        name: d.name.clone(),
-        tier: tier.into(),
-        capacity_bytes: d.capacity_bytes,
-        used_bytes: d.used_bytes,
-        failed: d.failed,
-    }
-}
-
-pub(super) fn devices(messages: Vec<rpc::Device>) -> Result<Vec<Device>, Failure> {
+pub(super) fn devices(messages: Vec<rpc::Device>) -> Reply<Vec<Device>> {
     let one = |d: rpc::Device| {
         let tier = match d.tier() {
             rpc::Tier::Nvme => Tier::Nvme,
@@ -182,4 +157,18 @@ pub(super) fn addresses_of<'a>(
         records.flat_map(SegmentRecord::copies).map(|member| member.server).collect();
     let rows = servers.iter().filter_map(|server| state.servers.get(server));
     rows.map(|row| (&row.address).into()).collect()
+}
+
+/// The actor that a request names, which defaults to "operator".
+pub(super) fn actor(given: &str) -> String {
+    if given.is_empty() { "operator" } else { given }.to_owned()
+}
+
+/// The volume that a request names.
+pub(super) fn find_volume<'a>(state: &'a State, name: &str) -> Result<&'a VolumeRow, Rejected> {
+    state.volume_named(name).ok_or_else(|| Rejected::UnknownVolume { name: name.to_owned() })
+}
+
+pub(super) fn ids<'a>(servers: impl IntoIterator<Item = &'a ServerId>) -> Vec<u64> {
+    servers.into_iter().map(|server| server.0).collect()
 }

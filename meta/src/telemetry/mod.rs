@@ -22,11 +22,10 @@ mod window;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
-use openraft::async_runtime::watch::WatchReceiver as _;
 use tidewater_proto::{
     ids::{SegmentId, ServerId, SessionId, VolumeId},
     rpc::{self, relayed_report::Report},
@@ -36,15 +35,18 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+use self::{collector::Collector, probation::Probation, relay::Relay, window::Window};
+use crate::{
+    consensus::Consensus,
+    health::warnings::Warnings,
+    state::{State, apply::migration::ACTOR, command::Command, migration},
+    sync::lock,
+};
+
 pub(crate) use self::frame::{
     DeviceLoad, Frame, InstanceLoad, Latency, Load, Rates, Resources, ServerLoad,
 };
 pub(crate) use self::history::query;
-use self::{collector::Collector, probation::Probation, relay::Relay, window::Window};
-use crate::{
-    node::Node,
-    state::{State, apply::migration::ACTOR, command::Command, migration},
-};
 
 /// Longest time between two reports of one reporter.
 const PERIOD_MAX_MS: u64 = 2_000;
@@ -54,6 +56,9 @@ const PERIOD_WATCHED_MS: u64 = 250;
 const FRAMES_QUEUED: usize = 16;
 /// Longest wait for the reports that [`refresh_sizes`] requests.
 const REFRESH_LIMIT: Duration = Duration::from_secs(1);
+
+/// Returns the utilisation of each server, which the predictor derives from the frames and the history records.
+pub(crate) type Utilisations<'a> = dyn Fn() -> BTreeMap<ServerId, f32> + Sync + 'a;
 
 /// A meta node's telemetry settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,10 +85,6 @@ pub(crate) struct Telemetry {
     relay: Relay,
     frames: broadcast::Sender<Arc<Frame>>,
     started: Instant,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Telemetry {
@@ -205,45 +206,46 @@ pub(crate) fn period_ms(state: &State) -> u64 {
 }
 
 /// Records a report on the leader and relays it to the other meta nodes.
-pub(crate) fn accept(node: &Node, report: Report) {
+pub(crate) fn accept(consensus: &Consensus, telemetry: &Telemetry, report: Report) {
     let relayed = rpc::RelayedReport { report: Some(report), sessions: Vec::new() };
-    relay(node, &relayed);
+    relay(consensus, telemetry, &relayed);
     if let Some(report) = relayed.report {
-        node.telemetry.record(&node.live.read().state, report);
+        telemetry.record(&consensus.view().state, report);
     }
 }
 
 /// Like [`accept`], for the usage of limited sessions. Returns their shares of the limits.
 pub(crate) fn accept_usage(
-    node: &Node,
+    consensus: &Consensus,
+    telemetry: &Telemetry,
     sessions: Vec<rpc::SessionUsage>,
 ) -> Vec<rpc::SessionShare> {
     if sessions.is_empty() {
         return Vec::new();
     }
     let relayed = rpc::RelayedReport { report: None, sessions };
-    relay(node, &relayed);
-    let (state, telemetry) = (&node.live.read().state, &node.telemetry);
+    relay(consensus, telemetry, &relayed);
+    let state = &consensus.view().state;
     telemetry.record_usage(state, &relayed.sessions);
     let (collector, now) = (lock(&telemetry.collector), telemetry.now());
     let sessions = relayed.sessions.iter().map(|usage| SessionId(usage.session));
     sessions.filter_map(|session| collector.sessions.share(state, session, now)).collect()
 }
 
-fn relay(node: &Node, relayed: &rpc::RelayedReport) {
-    let members = Arc::clone(&node.raft.metrics().borrow_watched().membership_config);
-    let others = members.membership().nodes().filter(|(id, _)| **id != node.id);
+fn relay(consensus: &Consensus, telemetry: &Telemetry, relayed: &rpc::RelayedReport) {
+    let members = consensus.members();
+    let others = members.membership().nodes().filter(|(id, _)| **id != consensus.id);
     let others: Vec<_> = others.map(|(_, member)| member.addr.clone()).collect();
-    node.telemetry.relay.send(&others, relayed);
+    telemetry.relay.send(&others, relayed);
 }
 
 /// Waits briefly for new reports from the primaries of `volume`, so that its size includes the latest writes.
-pub(crate) async fn refresh_sizes(node: &Node, volume: VolumeId) {
+pub(crate) async fn refresh_sizes(consensus: &Consensus, telemetry: &Telemetry, volume: VolumeId) {
     let primaries: BTreeSet<_> = {
-        let state = &node.live.read().state;
+        let state = &consensus.view().state;
         state.segments_of(volume, 0).map(|record| record.primary_member().server).collect()
     };
-    let collector = &node.telemetry.collector;
+    let collector = &telemetry.collector;
     lock(collector).hurried.extend(&primaries);
     let deadline = Instant::now() + REFRESH_LIMIT;
     while Instant::now() < deadline && !lock(collector).hurried.is_disjoint(&primaries) {
@@ -252,23 +254,28 @@ pub(crate) async fn refresh_sizes(node: &Node, volume: VolumeId) {
 }
 
 /// Runs on every meta node until it stops.
-pub(crate) async fn run(node: Arc<Node>) {
+pub(crate) async fn run(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    warnings: &Warnings,
+    utilisations: &Utilisations<'_>,
+) {
     tokio::select! {
-        () = build_frames(&node) => {}
-        () = history::record(&node) => {}
-        () = judge_probations(&node) => {}
-        () = prune(&node) => {}
-        () = node.closing.cancelled() => {}
+        () = build_frames(consensus, telemetry) => {}
+        () = history::record(consensus, telemetry, warnings, utilisations) => {}
+        () = judge_probations(consensus, telemetry) => {}
+        () = prune(consensus, telemetry) => {}
+        () = consensus.closing.cancelled() => {}
     }
-    node.telemetry.history.close().await;
+    telemetry.history.close().await;
 }
 
 /// Closes a frame whenever Unix time passes a multiple of the interval.
-async fn build_frames(node: &Node) {
-    let mut closed_ms = node.wall_ms();
+async fn build_frames(consensus: &Consensus, telemetry: &Telemetry) {
+    let mut closed_ms = consensus.wall_ms();
     loop {
         let (interval_ms, now_ms) =
-            (node.live.read().state.telemetry_interval_ms(), node.wall_ms());
+            (consensus.view().state.telemetry_interval_ms(), consensus.wall_ms());
         let time_ms = now_ms - now_ms % interval_ms;
         if time_ms <= closed_ms {
             // The clock may have been set back. Waking early applies a shortened interval at once.
@@ -277,35 +284,35 @@ async fn build_frames(node: &Node) {
             continue;
         }
         closed_ms = time_ms;
-        let window = lock(&node.telemetry.collector).take(node.telemetry.now());
+        let window = lock(&telemetry.collector).take(telemetry.now());
         let closing = tokio::task::spawn_blocking(move || window.close(time_ms, interval_ms));
         if let Ok(frame) = closing.await.map(Arc::new) {
             // Sending fails only without subscribers.
-            drop(node.telemetry.frames.send(frame));
+            drop(telemetry.frames.send(frame));
         }
     }
 }
 
-async fn judge_probations(node: &Node) {
+async fn judge_probations(consensus: &Consensus, telemetry: &Telemetry) {
     loop {
         sleep(Duration::from_millis(PERIOD_WATCHED_MS)).await;
         let verdicts = {
-            let state = &node.live.read().state;
-            lock(&node.telemetry.probation).verdicts(state)
+            let state = &consensus.view().state;
+            lock(&telemetry.probation).verdicts(state)
         };
-        for (id, cause) in verdicts.into_iter().filter(|_| node.check_leads().is_ok()) {
+        for (id, cause) in verdicts.into_iter().filter(|_| consensus.check_leads().is_ok()) {
             let roll_back = migration::Op::RollBack { id, actor: ACTOR.to_owned(), cause };
-            if let Err(error) = node.propose(Command::Migration(roll_back)).await {
+            if let Err(error) = consensus.propose(Command::Migration(roll_back)).await {
                 tracing::debug!(%error, id, "probation rollback was not committed");
             }
         }
     }
 }
 
-async fn prune(node: &Node) {
+async fn prune(consensus: &Consensus, telemetry: &Telemetry) {
     loop {
         sleep(Duration::from_mins(1)).await;
-        let state = &node.live.read().state;
-        lock(&node.telemetry.collector).prune(state, node.telemetry.now());
+        let state = &consensus.view().state;
+        lock(&telemetry.collector).prune(state, telemetry.now());
     }
 }

@@ -1,14 +1,8 @@
 //! Probes the other meta nodes for the leader's health findings.
 
-use std::{
-    collections::BTreeMap,
-    error::Error,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, error::Error, sync::Mutex, time::Duration};
 
 use futures::future::join_all;
-use openraft::async_runtime::watch::WatchReceiver as _;
 use tidewater_proto::{
     ids::MetaId,
     meta_client::endpoint,
@@ -16,7 +10,7 @@ use tidewater_proto::{
     tls,
 };
 
-use crate::node::Node;
+use crate::{consensus::Consensus, sync::lock};
 
 /// Below the three seconds for which a client waits for the leader's answer.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -31,16 +25,12 @@ type Answer = Result<rpc::ProcessHealth, String>;
 pub(crate) struct Probed(Mutex<BTreeMap<MetaId, Answer>>);
 
 impl Probed {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MetaId, Answer>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn clear(&self) {
-        self.lock().clear();
+        lock(&self.0).clear();
     }
 
     pub(super) fn down(&self) -> Vec<(String, String)> {
-        let answers = self.lock();
+        let answers = lock(&self.0);
         answers.iter().filter_map(|(id, got)| Some((id.to_string(), got.clone().err()?))).collect()
     }
 
@@ -52,7 +42,7 @@ impl Probed {
     }
 
     pub(crate) fn reports(&self) -> Vec<(MetaId, rpc::ProcessHealth)> {
-        self.lock().iter().filter_map(|(&id, got)| Some((id, got.clone().ok()?))).collect()
+        lock(&self.0).iter().filter_map(|(&id, got)| Some((id, got.clone().ok()?))).collect()
     }
 }
 
@@ -64,12 +54,12 @@ pub(crate) enum Wait {
 }
 
 /// Asks every other meta node for its status, and records the answers.
-pub(crate) async fn probe(node: &Node, wait: Wait) {
-    let members = node.raft.metrics().borrow_watched().membership_config.clone();
+pub(crate) async fn probe(consensus: &Consensus, probed: &Probed, wait: Wait) {
+    let members = consensus.members();
     let mut probes = Vec::new();
-    for (&id, member) in members.membership().nodes().filter(|(id, _)| **id != node.id) {
-        let address = node.peers.address(id, &member.addr);
-        let was_down = node.probed.lock().get(&MetaId(id)).is_some_and(Result::is_err);
+    for (&id, member) in members.membership().nodes().filter(|(id, _)| **id != consensus.id) {
+        let address = consensus.peers.address(id, &member.addr);
+        let was_down = lock(&probed.0).get(&MetaId(id)).is_some_and(Result::is_err);
         let limit = if was_down && wait == Wait::ForNodesLastUp { BRIEF_TIMEOUT } else { TIMEOUT };
         probes.push(async move {
             let answer = match tokio::time::timeout(limit, status(&address)).await {
@@ -82,7 +72,7 @@ pub(crate) async fn probe(node: &Node, wait: Wait) {
         });
     }
     let answers = join_all(probes).await.into_iter().collect();
-    *node.probed.lock() = answers;
+    *lock(&probed.0) = answers;
 }
 
 /// Makes one attempt, so that a refused connection is reported at once.

@@ -3,11 +3,7 @@
 
 mod orders;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use tidewater_proto::{
     geometry::CHUNK_BYTES,
@@ -18,9 +14,10 @@ use tidewater_proto::{
 use tokio::time::Instant;
 
 use crate::{
-    consensus::group::Group as _,
-    node::Node,
+    consensus::Consensus,
+    health::warnings::Warnings,
     state::{State, command::Command, tiering::Op},
+    sync::lock,
 };
 
 pub(crate) use orders::orders;
@@ -37,8 +34,8 @@ const BLOCKED_CHECKS: u32 = 3;
 /// Owners recorded per Raft command.
 const OWNERS_PER_COMMAND: usize = 256;
 
-#[derive(Default)]
-pub(crate) struct Tiering(Mutex<Reports>);
+/// Take this lock after the state's, and never hold it across an await.
+pub(crate) type Tiering = Mutex<Reports>;
 
 #[derive(Default)]
 pub(crate) struct Reports {
@@ -47,13 +44,6 @@ pub(crate) struct Reports {
     maps: BTreeMap<(u64, u64), Instant>,
     /// For each volume with a quota, the chunks allowed per unit of demand.
     quota_ratios: BTreeMap<VolumeId, f64>,
-}
-
-impl Tiering {
-    /// Take this lock after the state's, and never hold it across an await.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Reports> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Reports {
@@ -99,23 +89,19 @@ impl Reports {
 }
 
 /// Runs on every meta node until it stops.
-pub(crate) async fn run(node: Arc<Node>) {
+pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, tiering: &Tiering) {
     let mut blocked_for = BTreeMap::new();
     loop {
-        let round = async {
-            tokio::time::sleep(PERIOD).await;
-            review(&node, &mut blocked_for);
-            let owners = new_owners(&node.live.read().state);
-            if node.raft.led_term().is_some()
-                && !owners.is_empty()
-                && let Err(error) = node.propose(Command::Tiering(Op::SetOwners(owners))).await
-            {
-                tracing::debug!(%error, "cannot record the programs of volumes");
-            }
-        };
-        tokio::select! {
-            () = round => {}
-            () = node.closing.cancelled() => return,
+        tokio::time::sleep(PERIOD).await;
+        review(consensus, warnings, tiering, &mut blocked_for);
+        let owners = new_owners(&consensus.view().state);
+        if consensus.led_term().is_some() && !owners.is_empty() {
+            consensus
+                .attempt(
+                    Command::Tiering(Op::SetOwners(owners)),
+                    "cannot record the programs of volumes",
+                )
+                .await;
         }
     }
 }
@@ -135,9 +121,14 @@ fn new_owners(state: &State) -> Vec<(VolumeId, String)> {
 }
 
 /// Expires reports, divides the quotas and updates the warnings.
-fn review(node: &Node, blocked_for: &mut BTreeMap<VolumeId, u32>) {
-    let view = node.live.read();
-    let (state, mut reports) = (&view.state, node.tiering.lock());
+fn review(
+    consensus: &Consensus,
+    warnings: &Warnings,
+    tiering: &Tiering,
+    blocked_for: &mut BTreeMap<VolumeId, u32>,
+) {
+    let view = consensus.view();
+    let (state, mut reports) = (&view.state, lock(tiering));
     reports
         .latest
         .retain(|id, (at, _)| at.elapsed() < REPORT_LIFETIME && state.servers.contains(id));
@@ -158,7 +149,7 @@ fn review(node: &Node, blocked_for: &mut BTreeMap<VolumeId, u32>) {
         let volume = state.volumes.get(id).filter(|volume| volume.trashed.is_none())?;
         Some((volume.name.clone(), message))
     });
-    node.warnings.set("TIER_POLICY_UNMET", unmet);
+    warnings.set("TIER_POLICY_UNMET", unmet);
 
     let drains =
         state.tiering.drains.iter().flat_map(|(&id, all)| all.iter().map(move |d| (id, d)));
@@ -168,5 +159,5 @@ fn review(node: &Node, blocked_for: &mut BTreeMap<VolumeId, u32>) {
             format!("device {device:?} cannot drain, because the other devices lack space");
         (used > free).then(|| (server.to_string(), message))
     });
-    node.warnings.set("DEVICE_DRAIN_BLOCKED", stuck);
+    warnings.set("DEVICE_DRAIN_BLOCKED", stuck);
 }

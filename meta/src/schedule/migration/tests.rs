@@ -142,7 +142,11 @@ impl Model {
                 self.commit(command);
             }
         }
-        let timeouts = MetaConfig::new(1, ([127, 0, 0, 1], 1).into(), "".into()).timeouts();
+        let timeouts = crate::leader::planning::timeouts(&MetaConfig::new(
+            1,
+            ([127, 0, 0, 1], 1).into(),
+            "".into(),
+        ));
         let state = &self.log.state;
         for command in
             plan(&mut self.planner, state, &mut self.detector, self.now, timeouts, &|_| None)

@@ -14,21 +14,15 @@ use tidewater_proto::tls::{Caller, Identity, Role};
 use tonic::{Status, body::Body, codegen::http};
 
 use self::scope::{Denial, Scope};
-use crate::{consensus::failure::Failure, node::Node};
+use crate::consensus::{
+    Consensus, Failure,
+    caller::{CALLER, caller},
+};
 
 pub(super) use self::scope::check_grants;
 
 /// The largest request of a program. It equals tonic's default message limit.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
-
-tokio::task_local! {
-    static CALLER: Option<Arc<Identity>>;
-}
-
-/// The authenticated caller of the request that this task serves. `None` in plaintext and in background tasks.
-pub(crate) fn caller() -> Option<Arc<Identity>> {
-    CALLER.try_with(Clone::clone).ok().flatten()
-}
 
 /// The [`caller`], if it is a program. Handlers leave out of their replies what it is not granted.
 pub(super) fn program() -> Option<Arc<Identity>> {
@@ -40,15 +34,10 @@ pub(super) fn owner() -> String {
     program().map(|program| program.name.clone()).unwrap_or_default()
 }
 
-/// Makes the current [`caller`] visible to a future that runs in another task.
-pub(crate) fn for_caller<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    CALLER.scope(caller(), future)
-}
-
 /// Wraps the services of a node.
 #[derive(Clone)]
 pub(crate) struct Authorized<S> {
-    pub(crate) node: Arc<Node>,
+    pub(crate) consensus: Arc<Consensus>,
     pub(crate) inner: S,
 }
 
@@ -68,7 +57,7 @@ where
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         // A withdrawn node's state is stale, and its Raft core may never answer.
-        if let Some(withdrawal) = &*self.node.disk.withdrawal.borrow()
+        if let Some(withdrawal) = &*self.consensus.disk.withdrawal.borrow()
             && request.uri().path() != "/tidewater.v1.Meta/Status"
         {
             let leader = withdrawal.leader.as_ref().map(|leader| leader.address.clone());
@@ -85,9 +74,9 @@ where
         };
         // Take the service that was polled, and leave a clone.
         let clone = self.clone();
-        let Self { node, mut inner } = std::mem::replace(self, clone);
+        let Self { consensus, mut inner } = std::mem::replace(self, clone);
         Box::pin(async move {
-            match authorize(&node, &identity, request).await {
+            match authorize(&consensus, &identity, request).await {
                 Ok(request) => {
                     CALLER.scope(Some(identity), async move { inner.call(request).await }).await
                 }
@@ -99,7 +88,7 @@ where
 
 /// Returns the request if its caller may make it.
 async fn authorize(
-    node: &Node,
+    consensus: &Consensus,
     identity: &Identity,
     request: http::Request<Body>,
 ) -> Result<http::Request<Body>, Status> {
@@ -121,10 +110,10 @@ async fn authorize(
     let (head, body) = request.into_parts();
     let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
     let body = body.map_err(|error| Status::invalid_argument(error.to_string()))?.to_bytes();
-    let run = || check(&Scope { identity, state: &node.live.read().state }, &body);
+    let run = || check(&Scope { identity, state: &consensus.view().state }, &body);
     if run().is_err() {
         // The local state may be stale, so only a confirmed leader refuses.
-        node.linearized().await?;
+        consensus.linearized().await?;
         run().map_err(|denial| match denial {
             Denial::Forbidden(what) => denied(&what),
             Denial::Absent(failure) => failure.into(),

@@ -8,7 +8,7 @@ use tidewater_proto::{
 };
 
 use crate::{
-    consensus::failure::Failure,
+    consensus::Failure,
     schedule::jobs::JobId,
     state::{State, outcome::Rejected, snapshot::SnapshotKey},
 };

@@ -6,8 +6,7 @@ use tidewater_proto::{ids::VolumeId, rpc};
 
 use super::page::Page;
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Reply},
     service::{health::blocking, wire},
     state::State,
 };
@@ -15,12 +14,12 @@ use crate::{
 const COLUMNS: &[&str] = &["time", "kind", "subject", "actor"];
 
 pub(super) async fn search_events(
-    node: &Arc<Node>,
+    consensus: &Arc<Consensus>,
     rpc::SearchEventsRequest { page, subject }: rpc::SearchEventsRequest,
-) -> Result<rpc::EventPage, Failure> {
+) -> Reply<rpc::EventPage> {
     let page = Page::new(&page.unwrap_or_default(), COLUMNS)?;
-    node.linearized().await?;
-    blocking(node, move |node| search(&node.live.read().state, &page, &subject)).await
+    consensus.linearized().await?;
+    blocking(consensus, move |consensus| search(&consensus.view().state, &page, &subject)).await
 }
 
 /// Replaces a segment's id with the name that health findings give it.

@@ -4,7 +4,7 @@ mod events;
 mod outlook;
 mod page;
 mod programs;
-pub(crate) mod survey;
+pub(super) mod survey;
 mod volumes;
 
 use std::sync::Arc;
@@ -19,28 +19,42 @@ use self::{
 };
 use super::{health::blocking, telemetry::row, unary_service};
 use crate::{
-    consensus::failure::Failure, node::Node, service::console::survey, state::slo::Slo,
-    telemetry::Load,
+    consensus::{Consensus, Reply},
+    leader::health::Reviewer,
+    predictor::Predictor,
+    reports::Fleet,
+    state::slo::Slo,
+    telemetry::{Load, Telemetry},
 };
+
+/// The results that the console's queries share, and their sources.
+pub(crate) struct Console {
+    pub(super) surveys: survey::Surveys,
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) fleet: Arc<Fleet>,
+    pub(super) telemetry: Arc<Telemetry>,
+    pub(super) predictor: Arc<Predictor>,
+    pub(super) reviewer: Arc<Reviewer>,
+}
 
 unary_service! {
     console_server::Console, console_server::ConsoleServer<Service>;
-    get_summary(Empty) -> ClusterSummary;
-    search_volumes(SearchVolumesRequest) -> VolumePage;
-    get_volume_detail(GetVolumeRequest) -> VolumeDetail;
-    search_programs(PageRequest) -> ProgramPage;
-    search_events(SearchEventsRequest) -> EventPage;
-    get_outlook(Empty) -> ClusterOutlook;
+    get_summary(console; Empty) -> ClusterSummary;
+    search_volumes(console; SearchVolumesRequest) -> VolumePage;
+    get_volume_detail(console; GetVolumeRequest) -> VolumeDetail;
+    search_programs(console; PageRequest) -> ProgramPage;
+    search_events(consensus; SearchEventsRequest) -> EventPage;
+    get_outlook(consensus, telemetry, predictor; Empty) -> ClusterOutlook;
 }
 
-async fn get_summary(node: &Arc<Node>, _: rpc::Empty) -> Result<rpc::ClusterSummary, Failure> {
-    node.linearized().await?;
-    blocking(node, summarize).await
+async fn get_summary(console: &Arc<Console>, _: rpc::Empty) -> Reply<rpc::ClusterSummary> {
+    console.consensus.linearized().await?;
+    blocking(console, summarize).await
 }
 
-fn summarize(node: &Node) -> rpc::ClusterSummary {
-    let ((findings, health_age_ms), frame) = (survey::health(node), survey::load(node));
-    let (down, utilisations) = (survey::servers_down(node), node.predictor.utilisations());
+fn summarize(console: &Console) -> rpc::ClusterSummary {
+    let ((findings, health_age_ms), frame) = (survey::health(console), survey::load(console));
+    let (down, utilisations) = (survey::servers_down(console), console.predictor.utilisations());
     let load_row = |load: Load| row("", load.rates, Some(load.latency));
     let servers = frame.iter().flat_map(|frame| &frame.servers);
     let servers =
@@ -49,13 +63,13 @@ fn summarize(node: &Node) -> rpc::ClusterSummary {
             load: Some(load_row(server.load)),
             utilisation: utilisations.get(id).copied(),
         });
-    let state = &node.live.read().state;
+    let state = &console.consensus.view().state;
     let count = |severity| {
         findings.volumes_with(severity).filter(|id| !state.index.trashed.contains(id)).count()
             as u64
     };
     rpc::ClusterSummary {
-        time_ms: node.wall_ms(),
+        time_ms: console.consensus.wall_ms(),
         health: Some(rpc::HealthReport {
             groups: findings.groups(),
             volumes: state.index.names.len() as u64,
@@ -64,7 +78,10 @@ fn summarize(node: &Node) -> rpc::ClusterSummary {
         health_age_ms,
         volumes_warning: count(rpc::Severity::Warning),
         volumes_error: count(rpc::Severity::Error),
-        telemetry_interval_ms: node.telemetry.is_on(state).then(|| state.telemetry_interval_ms()),
+        telemetry_interval_ms: console
+            .telemetry
+            .is_on(state)
+            .then(|| state.telemetry_interval_ms()),
         load: frame.as_ref().map(|frame| load_row(frame.total)),
         servers: servers.collect(),
         servers_total: state.servers.len() as u32,

@@ -6,9 +6,9 @@ use tidewater_predict::{balancer::HORIZON, forecast::Config};
 use tidewater_proto::rpc;
 
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
-    telemetry::{self, history},
+    consensus::{Consensus, Reply},
+    predictor::Predictor,
+    telemetry::{self, Telemetry, history},
 };
 
 /// Columns on each side of the present.
@@ -34,24 +34,26 @@ fn highest(points: impl Iterator<Item = (u64, f32)>, from_ms: u64, column_ms: u6
 }
 
 pub(super) async fn get_outlook(
-    node: &Node,
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    predictor: &Predictor,
     _: rpc::Empty,
-) -> Result<rpc::ClusterOutlook, Failure> {
-    node.linearized().await?;
-    let step_ms = node.live.read().state.predict_settings().interval_ms;
-    let (time_ms, column_ms) = (node.wall_ms(), column_ms(step_ms));
+) -> Reply<rpc::ClusterOutlook> {
+    consensus.linearized().await?;
+    let step_ms = consensus.view().state.predict_settings().interval_ms;
+    let (time_ms, column_ms) = (consensus.wall_ms(), column_ms(step_ms));
     let present_ms = time_ms - time_ms % column_ms;
     let from_ms = present_ms.saturating_sub((COLUMNS - 1) * column_ms);
     let metric = "server_utilization".to_owned();
     let query = history::Query { metric, labels: Vec::new(), from_ms, to_ms: time_ms, step_ms };
-    let (series, history_error) = match telemetry::query(node, query).await {
+    let (series, history_error) = match telemetry::query(consensus, telemetry, query).await {
         Ok(series) => (series, String::new()),
         Err(error) => (Vec::new(), error.to_string()),
     };
     let measured: BTreeMap<_, _> =
         series.iter().filter_map(|one| Some((one.labels.get("server")?, &one.points))).collect();
-    let curves = node.predictor.curves();
-    let state = &node.live.read().state;
+    let curves = predictor.curves();
+    let state = &consensus.view().state;
     let servers = state.servers.iter().map(|(&id, _)| {
         let past = measured.get(&id.to_string()).copied().into_iter().flatten();
         let past = past.map(|&(start_ms, value)| (start_ms, value as f32));

@@ -7,10 +7,9 @@ use std::{
 
 use tidewater_proto::{ids::VolumeId, rpc};
 
-use super::{load_key, page::Page, targets};
+use super::{Console, load_key, page::Page, targets};
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::Reply,
     service::{console::survey, health::blocking, telemetry::program_row},
 };
 
@@ -25,18 +24,18 @@ struct Attached<'a> {
 }
 
 pub(super) async fn search_programs(
-    node: &Arc<Node>,
+    console: &Arc<Console>,
     request: rpc::PageRequest,
-) -> Result<rpc::ProgramPage, Failure> {
+) -> Reply<rpc::ProgramPage> {
     let page = Page::new(&request, COLUMNS)?;
-    node.linearized().await?;
-    blocking(node, move |node| search(node, &page)).await
+    console.consensus.linearized().await?;
+    blocking(console, move |console| search(console, &page)).await
 }
 
-fn search(node: &Node, page: &Page) -> rpc::ProgramPage {
-    let frame = survey::load(node);
+fn search(console: &Console, page: &Page) -> rpc::ProgramPage {
+    let frame = survey::load(console);
     let frame = frame.as_deref();
-    let state = &node.live.read().state;
+    let state = &console.consensus.view().state;
     // A program can attach volumes and report resources without being registered.
     let registered = state.programs.iter().map(|(name, _)| name);
     let named = registered.chain(frame.into_iter().flat_map(|frame| frame.programs.keys()));
@@ -53,7 +52,7 @@ fn search(node: &Node, page: &Page) -> rpc::ProgramPage {
         match page.column {
             "name" => Some(rank as f64),
             "volumes" => Some(attached.volumes.len() as f64),
-            "affinity" => node.predictor.program_score(name),
+            "affinity" => console.predictor.program_score(name),
             "cpu" => Some(program?.resources?.cpu),
             "memory" => Some(program?.resources?.memory_bytes),
             column => load_key(column, program.map(|program| program.load).unwrap_or_default()),
@@ -61,7 +60,7 @@ fn search(node: &Node, page: &Page) -> rpc::ProgramPage {
     });
     let programs = rows.into_iter().map(|(_, (&name, attached))| {
         let volumes = attached.volumes.iter().filter_map(|id| state.volumes.get(id));
-        let affinity = node.predictor.program_score(name);
+        let affinity = console.predictor.program_score(name);
         rpc::ProgramSummary {
             name: name.to_owned(),
             volumes: volumes.take(NAMES_MAX).map(|row| row.name.clone()).collect(),

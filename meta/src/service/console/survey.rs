@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -12,11 +12,12 @@ use tidewater_proto::{
     ids::{ServerId, VolumeId},
 };
 
+use super::Console;
 use crate::{
     health::detector::{Liveness, Millis},
-    leader::health::{VOLUME_BATCH, review},
-    node::Node,
+    leader::health::VOLUME_BATCH,
     state::State,
+    sync::lock,
     telemetry::Frame,
 };
 
@@ -51,7 +52,7 @@ fn lifetime(cost: Duration) -> Millis {
 impl<T> Shared<T> {
     /// Returns the result and its age. Callers that arrive during a survey wait for it.
     fn get(&self, now: Millis, survey: impl FnOnce() -> T) -> (Arc<T>, Millis) {
-        let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = lock(&self.0);
         slot.take_if(|taken| now >= taken.at + taken.lifetime);
         let taken = slot.get_or_insert_with(|| {
             let began = thread_time();
@@ -71,11 +72,16 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
-    pub(crate) fn of(node: &Node, state: &State, id: VolumeId, down: &BTreeSet<ServerId>) -> Self {
+    pub(crate) fn of(
+        console: &Console,
+        state: &State,
+        id: VolumeId,
+        down: &BTreeSet<ServerId>,
+    ) -> Self {
         let up = state.segments_of(id, 0).map(|record| {
             record.members.iter().filter(|member| !down.contains(&member.server)).count() as u32
         });
-        Self { used_bytes: node.telemetry.volume_bytes(state, id), replicas_up: up.min() }
+        Self { used_bytes: console.telemetry.volume_bytes(state, id), replicas_up: up.min() }
     }
 }
 
@@ -88,33 +94,35 @@ pub(crate) struct Surveys {
 }
 
 /// The findings and their age.
-pub(crate) fn health(node: &Node) -> (Arc<Findings>, Millis) {
-    node.surveys.health.get(node.now(), || review(node, None))
+pub(crate) fn health(console: &Console) -> (Arc<Findings>, Millis) {
+    console.surveys.health.get(console.consensus.now(), || console.reviewer.review(None))
 }
 
 /// The present load, or `None` if no server has reported recently.
-pub(crate) fn load(node: &Node) -> Option<Arc<Frame>> {
-    let (frame, _) = node.surveys.load.get(node.now(), || node.telemetry.current());
+pub(crate) fn load(console: &Console) -> Option<Arc<Frame>> {
+    let (frame, _) =
+        console.surveys.load.get(console.consensus.now(), || console.telemetry.current());
     (!frame.servers.is_empty()).then_some(frame)
 }
 
-pub(crate) fn stored(node: &Node) -> Arc<BTreeMap<VolumeId, Stored>> {
+pub(crate) fn stored(console: &Console) -> Arc<BTreeMap<VolumeId, Stored>> {
     let survey = || {
-        let down = servers_down(node);
-        let ids: Vec<_> = node.live.read().state.volumes.iter().map(|(&id, _)| id).collect();
+        let down = servers_down(console);
+        let ids: Vec<_> =
+            console.consensus.view().state.volumes.iter().map(|(&id, _)| id).collect();
         let mut all = BTreeMap::new();
         for batch in ids.chunks(VOLUME_BATCH) {
-            let state = &node.live.read().state;
-            all.extend(batch.iter().map(|&id| (id, Stored::of(node, state, id, &down))));
+            let state = &console.consensus.view().state;
+            all.extend(batch.iter().map(|&id| (id, Stored::of(console, state, id, &down))));
         }
         all
     };
-    node.surveys.stored.get(node.now(), survey).0
+    console.surveys.stored.get(console.consensus.now(), survey).0
 }
 
-pub(crate) fn servers_down(node: &Node) -> BTreeSet<ServerId> {
-    let (view, now) = (node.live.read(), node.now());
-    let detector = node.detector();
+pub(crate) fn servers_down(console: &Console) -> BTreeSet<ServerId> {
+    let (view, now) = (console.consensus.view(), console.consensus.now());
+    let detector = console.fleet.detector();
     let servers = view.state.servers.iter().map(|(&id, _)| id);
     servers.filter(|&id| detector.judge(id, now) != Liveness::Alive).collect()
 }

@@ -11,13 +11,11 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{load_key, page::Page, targets};
+use super::{Console, load_key, page::Page, targets};
 use crate::{
-    consensus::failure::Failure,
+    consensus::Reply,
     diagnosis::findings::volumes_on,
     health::backups,
-    leader::health::review,
-    node::Node,
     service::{
         console::survey::{self, Stored},
         health::blocking,
@@ -43,7 +41,7 @@ const COLUMNS: &[&str] = &[
 
 /// The surveys that describe a volume.
 struct Sources<'a> {
-    node: &'a Node,
+    console: &'a Console,
     state: &'a State,
     findings: &'a Findings,
     frame: Option<&'a Frame>,
@@ -73,9 +71,9 @@ impl Sources<'_> {
     }
 
     fn summary(&self, row: &VolumeRow) -> rpc::VolumeSummary {
-        let (node, state, id) = (self.node, self.state, row.id);
+        let (Console { consensus, predictor, .. }, state, id) = (self.console, self.state, row.id);
         let Stored { used_bytes, replicas_up } = self.stored(id);
-        let affinity = node.predictor.volume_score(id);
+        let affinity = predictor.volume_score(id);
         rpc::VolumeSummary {
             volume: Some(wire::volume(state, row)),
             severity: self.findings.severity_of(id).into(),
@@ -83,28 +81,32 @@ impl Sources<'_> {
             used_bytes,
             replicas_up,
             snapshots: state.snapshots.of(id).count() as u32,
-            backup: state.backups.rows.get(&id).map(|row| backups::status(row, node.wall_ms())),
+            backup: state
+                .backups
+                .rows
+                .get(&id)
+                .map(|row| backups::status(row, consensus.wall_ms())),
             load: self.frame.map(|frame| rpc::LoadRow { affinity, ..volume_row(frame, id, "") }),
         }
     }
 }
 
 pub(super) async fn search_volumes(
-    node: &Arc<Node>,
+    console: &Arc<Console>,
     request: rpc::SearchVolumesRequest,
-) -> Result<rpc::VolumePage, Failure> {
+) -> Reply<rpc::VolumePage> {
     let rpc::SearchVolumesRequest { page, unhealthy, server } = request;
     let page = Page::new(&page.unwrap_or_default(), COLUMNS)?;
-    node.linearized().await?;
-    blocking(node, move |node| search(node, &page, unhealthy, server)).await
+    console.consensus.linearized().await?;
+    blocking(console, move |console| search(console, &page, unhealthy, server)).await
 }
 
-fn search(node: &Node, page: &Page, unhealthy: bool, server: u64) -> rpc::VolumePage {
-    let ((findings, _), frame) = (survey::health(node), survey::load(node));
-    let stored = survey::stored(node);
-    let state = &node.live.read().state;
+fn search(console: &Console, page: &Page, unhealthy: bool, server: u64) -> rpc::VolumePage {
+    let ((findings, _), frame) = (survey::health(console), survey::load(console));
+    let stored = survey::stored(console);
+    let state = &console.consensus.view().state;
     let sources =
-        Sources { node, state, findings: &findings, frame: frame.as_deref(), stored: &stored };
+        Sources { console, state, findings: &findings, frame: frame.as_deref(), stored: &stored };
     let on_server = (server != 0).then(|| volumes_on(state, ServerId(server)));
     let matching = state.index.names.iter().filter(|&(name, &id)| {
         let programs = std::iter::once(id).flat_map(|id| state.attachments_of(id));
@@ -123,23 +125,23 @@ fn search(node: &Node, page: &Page, unhealthy: bool, server: u64) -> rpc::Volume
 }
 
 pub(super) async fn get_volume_detail(
-    node: &Arc<Node>,
+    console: &Arc<Console>,
     request: rpc::GetVolumeRequest,
-) -> Result<rpc::VolumeDetail, Failure> {
-    node.linearized().await?;
-    Ok(blocking(node, move |node| detail(node, &request.name)).await??)
+) -> Reply<rpc::VolumeDetail> {
+    console.consensus.linearized().await?;
+    Ok(blocking(console, move |console| detail(console, &request.name)).await??)
 }
 
-fn detail(node: &Node, name: &str) -> Result<rpc::VolumeDetail, Rejected> {
+fn detail(console: &Console, name: &str) -> Result<rpc::VolumeDetail, Rejected> {
     let unknown = || Rejected::UnknownVolume { name: name.to_owned() };
-    let id = node.live.read().state.volume_named(name).ok_or_else(unknown)?.id;
-    let (findings, frame) = (review(node, Some(id)), survey::load(node));
-    let down = survey::servers_down(node);
-    let state = &node.live.read().state;
+    let id = console.consensus.view().state.volume_named(name).ok_or_else(unknown)?.id;
+    let (findings, frame) = (console.reviewer.review(Some(id)), survey::load(console));
+    let down = survey::servers_down(console);
+    let state = &console.consensus.view().state;
     let row = state.volumes.get(&id).ok_or_else(unknown)?;
-    let stored = BTreeMap::from([(id, Stored::of(node, state, id, &down))]);
+    let stored = BTreeMap::from([(id, Stored::of(console, state, id, &down))]);
     let sources =
-        Sources { node, state, findings: &findings, frame: frame.as_deref(), stored: &stored };
+        Sources { console, state, findings: &findings, frame: frame.as_deref(), stored: &stored };
     let schedule = state.snapshots.schedules.get(&id).map(|schedule| rpc::SnapshotSchedule {
         volume: row.name.clone(),
         every_ms: schedule.every_ms,

@@ -1,17 +1,18 @@
 //! Handlers that list, explain, approve and veto decisions.
 
-use tidewater_proto::{ids::ServerId, rpc};
+use tidewater_proto::rpc;
 
-use super::{actor, affinity};
+use super::affinity;
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Reply},
+    leader::{jobs::await_heartbeats, placement::plan_migration},
     predict::{forecast::Model, planner::Destination},
     predictor::{
         decide::{self, Evidence},
         ledger::{Measured, Outcome},
     },
-    service::migration,
+    reports::Fleet,
+    service::wire::{actor, ids},
     state::{
         State,
         apply::predict::{find, wrong_status},
@@ -19,32 +20,37 @@ use crate::{
         migration::MigrationRow,
         predict::{DecisionRow, Op, Status},
     },
+    telemetry::Telemetry,
 };
 
-type Shown = Result<rpc::Decision, Failure>;
+type Shown = Reply<rpc::Decision>;
 
 pub(super) async fn list_decisions(
-    node: &Node,
+    consensus: &Consensus,
     _: rpc::Empty,
-) -> Result<rpc::ListDecisionsReply, Failure> {
-    node.linearized().await?;
-    let state = &node.live.read().state;
+) -> Reply<rpc::ListDecisionsReply> {
+    consensus.linearized().await?;
+    let state = &consensus.view().state;
     let decisions = state.predict.decisions.iter().map(|(_, row)| decision(state, row)).collect();
     Ok(rpc::ListDecisionsReply { decisions })
 }
 
-pub(super) async fn get_decision(node: &Node, request: rpc::DecisionRequest) -> Shown {
-    node.linearized().await?;
-    show(node, request.id)
+pub(super) async fn get_decision(consensus: &Consensus, request: rpc::DecisionRequest) -> Shown {
+    consensus.linearized().await?;
+    show(consensus, request.id)
 }
 
-pub(super) async fn approve_decision(node: &Node, request: rpc::DecisionRequest) -> Shown {
-    node.linearized().await?;
-    node.check_decides()?;
+pub(super) async fn approve_decision(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    telemetry: &Telemetry,
+    request: rpc::DecisionRequest,
+) -> Shown {
+    consensus.authoritative().await?;
     let id = request.id;
     let actor = actor(&request.actor);
     let wanted = {
-        let state = &node.live.read().state;
+        let state = &consensus.view().state;
         let row = find(state, id)?;
         match row.status {
             Status::Pending if !row.recommendation.is_handover() => {
@@ -55,23 +61,23 @@ pub(super) async fn approve_decision(node: &Node, request: rpc::DecisionRequest)
         }
     };
     if let Some(wanted) = wanted {
-        migration::await_heartbeats(node).await;
-        let start = Box::new(migration::plan(node, &wanted)?);
-        node.propose(Command::Predict(Op::Approve { id, start })).await?;
-    } else if find(&node.live.read().state, id)?.status == Status::Pending {
-        node.propose(Command::Predict(Op::ApproveHandover { id, actor })).await?;
+        await_heartbeats(consensus, fleet).await;
+        let start = Box::new(plan_migration(consensus, fleet, telemetry, &wanted)?);
+        consensus.propose(Command::Predict(Op::Approve { id, start })).await?;
+    } else if find(&consensus.view().state, id)?.status == Status::Pending {
+        consensus.propose(Command::Predict(Op::ApproveHandover { id, actor })).await?;
     }
-    show(node, id)
+    show(consensus, id)
 }
 
-pub(super) async fn veto_decision(node: &Node, request: rpc::DecisionRequest) -> Shown {
+pub(super) async fn veto_decision(consensus: &Consensus, request: rpc::DecisionRequest) -> Shown {
     let id = request.id;
-    node.propose(Command::Predict(Op::Veto { id, actor: actor(&request.actor) })).await?;
-    show(node, id)
+    consensus.propose(Command::Predict(Op::Veto { id, actor: actor(&request.actor) })).await?;
+    show(consensus, id)
 }
 
-fn show(node: &Node, id: u64) -> Shown {
-    let state = &node.live.read().state;
+fn show(consensus: &Consensus, id: u64) -> Shown {
+    let state = &consensus.view().state;
     let row = find(state, id)?;
     let moves = row.recommendation.moves.iter().map(|planned| rpc::SegmentMove {
         index: planned.index,
@@ -79,10 +85,6 @@ fn show(node: &Node, id: u64) -> Shown {
         target: ids(&planned.target),
     });
     Ok(rpc::Decision { moves: moves.collect(), ..decision(state, row) })
-}
-
-fn ids(servers: &[ServerId]) -> Vec<u64> {
-    servers.iter().map(|server| server.0).collect()
 }
 
 fn measured(load: Measured) -> rpc::MeasuredLoad {

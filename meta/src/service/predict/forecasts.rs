@@ -4,25 +4,21 @@ use tidewater_proto::{ids::VolumeId, rpc};
 
 use super::{affinity, read_models};
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Reply},
     predict::{
         forecast::{Model, SeriesKey},
         planner::Hold,
     },
     predictor::{
+        Predictor,
         models::{Models, RESOURCES, VolumeModel},
         outlook::series_peak,
     },
-    state::{State, outcome::Rejected},
+    service::wire::find_volume,
+    state::State,
 };
 
 const HISTORY_DEFAULT_STEPS: usize = 144;
-
-fn volume_named(node: &Node, name: &str) -> Result<VolumeId, Rejected> {
-    let id = node.live.read().state.volume_named(name).map(|volume| volume.id);
-    id.ok_or_else(|| Rejected::UnknownVolume { name: name.to_owned() })
-}
 
 /// A volume's summary without the fields that come from the replicated state.
 fn score(models: &Models, id: VolumeId, volume: &VolumeModel) -> rpc::VolumeScore {
@@ -50,11 +46,12 @@ fn complete(state: &State, score: rpc::VolumeScore) -> Option<rpc::VolumeScore> 
 }
 
 pub(super) async fn list_scores(
-    node: &Node,
+    consensus: &Consensus,
+    predictor: &Predictor,
     _: rpc::Empty,
-) -> Result<rpc::ListScoresReply, Failure> {
-    node.linearized().await?;
-    let listed = read_models(node, |models| {
+) -> Reply<rpc::ListScoresReply> {
+    consensus.linearized().await?;
+    let listed = read_models(predictor, |models| {
         let volumes = models.volumes.iter().map(|(&id, volume)| score(models, id, volume));
         let programs = models.program_scores.clone().into_iter();
         let programs = programs.map(|(program, score)| rpc::ProgramScore { program, score });
@@ -64,7 +61,7 @@ pub(super) async fn list_scores(
     let rank = |volume: &rpc::VolumeScore| volume.affinity.unwrap_or_default().score;
     volumes.sort_by(|a, b| rank(b).total_cmp(&rank(a)));
     programs.sort_by(|a, b| b.score.total_cmp(&a.score));
-    let state = &node.live.read().state;
+    let state = &consensus.view().state;
     let volumes = volumes.into_iter().filter_map(|score| complete(state, score)).collect();
     Ok(rpc::ListScoresReply { volumes, programs })
 }
@@ -78,15 +75,16 @@ fn resource_series<'a>(
 }
 
 pub(super) async fn get_forecast(
-    node: &Node,
+    consensus: &Consensus,
+    predictor: &Predictor,
     request: rpc::GetForecastRequest,
-) -> Result<rpc::VolumeForecast, Failure> {
-    node.linearized().await?;
-    let id = volume_named(node, &request.volume)?;
+) -> Reply<rpc::VolumeForecast> {
+    consensus.linearized().await?;
+    let id = find_volume(&consensus.view().state, &request.volume)?.id;
     let steps = Some(request.history_steps as usize).filter(|&steps| steps > 0);
     let steps = steps.unwrap_or(HISTORY_DEFAULT_STEPS);
-    let mut reply = read_models(node, move |models| forecast(models, id, steps)).await?;
-    reply.summary = reply.summary.and_then(|score| complete(&node.live.read().state, score));
+    let mut reply = read_models(predictor, move |models| forecast(models, id, steps)).await?;
+    reply.summary = reply.summary.and_then(|score| complete(&consensus.view().state, score));
     Ok(reply)
 }
 
@@ -124,16 +122,17 @@ fn forecast(models: &Models, id: VolumeId, history_steps: usize) -> rpc::VolumeF
 }
 
 pub(super) async fn list_backtests(
-    node: &Node,
+    consensus: &Consensus,
+    predictor: &Predictor,
     request: rpc::ListBacktestsRequest,
-) -> Result<rpc::ListBacktestsReply, Failure> {
-    node.linearized().await?;
+) -> Reply<rpc::ListBacktestsReply> {
+    consensus.linearized().await?;
     let only = Some(request.volume).filter(|name| !name.is_empty());
     let names = match &only {
-        Some(name) => vec![(name.clone(), volume_named(node, name)?)],
-        None => node.live.read().state.index.names.clone().into_iter().collect(),
+        Some(name) => vec![(name.clone(), find_volume(&consensus.view().state, name)?.id)],
+        None => consensus.view().state.index.names.clone().into_iter().collect(),
     };
-    let listed = read_models(node, move |models| {
+    let listed = read_models(predictor, move |models| {
         let mut all = Vec::new();
         let mut programs: Vec<_> = models.programs.keys().map(String::as_str).collect();
         for (name, id) in &names {

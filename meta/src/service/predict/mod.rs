@@ -11,12 +11,11 @@ use self::{
     forecasts::{get_forecast, list_backtests, list_scores},
     status::get_predict_status,
 };
-use super::unary_service;
+use super::{unary_service, wire::actor};
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
+    consensus::{Consensus, Failure, Reply},
     predict::affinity::Affinity,
-    predictor::models::Models,
+    predictor::{Predictor, models::Models},
     state::{
         command::Command,
         outcome::Rejected,
@@ -28,20 +27,16 @@ pub(super) use self::status::get_predict_report;
 
 unary_service! {
     predictions_server::Predictions, predictions_server::PredictionsServer<Service>;
-    get_predict_status(Empty) -> PredictStatus;
-    set_predict_settings(SetPredictSettingsRequest) -> PredictStatus;
-    retrain_models(RetrainModelsRequest) -> PredictStatus;
-    list_scores(Empty) -> ListScoresReply;
-    get_forecast(GetForecastRequest) -> VolumeForecast;
-    list_backtests(ListBacktestsRequest) -> ListBacktestsReply;
-    list_decisions(Empty) -> ListDecisionsReply;
-    get_decision(DecisionRequest) -> Decision;
-    approve_decision(DecisionRequest) -> Decision;
-    veto_decision(DecisionRequest) -> Decision;
-}
-
-fn actor(given: &str) -> String {
-    if given.is_empty() { "operator" } else { given }.to_owned()
+    get_predict_status(consensus, predictor; Empty) -> PredictStatus;
+    set_predict_settings(consensus, predictor; SetPredictSettingsRequest) -> PredictStatus;
+    retrain_models(consensus, predictor; RetrainModelsRequest) -> PredictStatus;
+    list_scores(consensus, predictor; Empty) -> ListScoresReply;
+    get_forecast(consensus, predictor; GetForecastRequest) -> VolumeForecast;
+    list_backtests(consensus, predictor; ListBacktestsRequest) -> ListBacktestsReply;
+    list_decisions(consensus; Empty) -> ListDecisionsReply;
+    get_decision(consensus; DecisionRequest) -> Decision;
+    approve_decision(consensus, fleet, telemetry; DecisionRequest) -> Decision;
+    veto_decision(consensus; DecisionRequest) -> Decision;
 }
 
 fn affinity(terms: Affinity) -> rpc::AffinityScore {
@@ -50,16 +45,17 @@ fn affinity(terms: Affinity) -> rpc::AffinityScore {
 }
 
 async fn read_models<T: Send + 'static>(
-    node: &Node,
+    predictor: &Predictor,
     read: impl FnOnce(&Models) -> T + Send + 'static,
-) -> Result<T, Failure> {
-    node.predictor.read(read).await.ok_or(Failure::Stopping)
+) -> Reply<T> {
+    predictor.read(read).await.ok_or(Failure::Stopping)
 }
 
 async fn set_predict_settings(
-    node: &Node,
+    consensus: &Consensus,
+    predictor: &Predictor,
     request: rpc::SetPredictSettingsRequest,
-) -> Result<rpc::PredictStatus, Failure> {
+) -> Reply<rpc::PredictStatus> {
     let parse = |name: &String| {
         let mode = Mode::ALL.into_iter().find(|mode| mode.name() == name);
         mode.ok_or_else(|| Rejected::invalid("the mode must be off, shadow, approve or auto"))
@@ -72,14 +68,15 @@ async fn set_predict_settings(
         budget_bytes_per_day: request.budget_bytes_per_day,
         react_only: request.react_only,
     };
-    node.propose(Command::Predict(Op::Set { choices, actor: actor(&request.actor) })).await?;
-    get_predict_status(node, rpc::Empty {}).await
+    consensus.propose(Command::Predict(Op::Set { choices, actor: actor(&request.actor) })).await?;
+    get_predict_status(consensus, predictor, rpc::Empty {}).await
 }
 
 async fn retrain_models(
-    node: &Node,
+    consensus: &Consensus,
+    predictor: &Predictor,
     request: rpc::RetrainModelsRequest,
-) -> Result<rpc::PredictStatus, Failure> {
-    node.propose(Command::Predict(Op::Retrain { actor: actor(&request.actor) })).await?;
-    get_predict_status(node, rpc::Empty {}).await
+) -> Reply<rpc::PredictStatus> {
+    consensus.propose(Command::Predict(Op::Retrain { actor: actor(&request.actor) })).await?;
+    get_predict_status(consensus, predictor, rpc::Empty {}).await
 }

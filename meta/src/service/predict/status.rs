@@ -4,9 +4,8 @@ use tidewater_proto::{feature_level::SEGMENT_PLANNING, rpc, units::counted};
 
 use super::read_models;
 use crate::{
-    consensus::failure::Failure,
-    node::Node,
-    predictor::{capacity::Basis, decide::migration_speed, monitor::Monitor},
+    consensus::{Consensus, Failure, Reply},
+    predictor::{Predictor, capacity::Basis, decide::migration_speed, monitor::Monitor},
     state::{
         State,
         outcome::Rejected,
@@ -19,11 +18,12 @@ const REPORT_DEFAULT_DAYS: u64 = 7;
 const REQUEST_BYTES: f32 = 4_096.0;
 
 pub(super) async fn get_predict_status(
-    node: &Node,
+    consensus: &Consensus,
+    predictor: &Predictor,
     _: rpc::Empty,
-) -> Result<rpc::PredictStatus, Failure> {
-    node.linearized().await?;
-    let of_models = read_models(node, |models| {
+) -> Reply<rpc::PredictStatus> {
+    consensus.linearized().await?;
+    let of_models = read_models(predictor, |models| {
         let engine = &models.series.engine;
         let counts = engine.counts();
         let rhythms = models.volumes.values().filter(|volume| volume.outlook.period.is_some());
@@ -43,10 +43,9 @@ pub(super) async fn get_predict_status(
         }
     });
     let of_models = of_models.await?;
-    let measured =
-        node.predictor.read_monitor(|monitor| (servers(monitor), monitor.gauges.period_ms));
+    let measured = predictor.read_monitor(|monitor| (servers(monitor), monitor.gauges.period_ms));
     let (servers, period_ms) = measured.await.ok_or(Failure::Stopping)?;
-    let state = &node.live.read().state;
+    let state = &consensus.view().state;
     let settings = state.predict_settings();
     let status = rpc::PredictStatus {
         mode: settings.mode.name().to_owned(),
@@ -54,7 +53,7 @@ pub(super) async fn get_predict_status(
         cooldown_ms: settings.cooldown_ms,
         probation_ms: settings.probation_ms,
         budget_bytes_per_day: settings.budget_bytes_per_day,
-        budget_left_bytes: state.budget_left(node.wall_ms()),
+        budget_left_bytes: state.budget_left(consensus.wall_ms()),
         react_only: settings.react_only,
         upgraded: state.feature_level() >= SEGMENT_PLANNING,
         pending_decisions: state.pending_decisions().count() as u32,
@@ -131,9 +130,9 @@ fn waiting_for(state: &State, status: &rpc::PredictStatus) -> Vec<String> {
 }
 
 pub(crate) async fn get_predict_report(
-    node: &Node,
+    consensus: &Consensus,
     request: rpc::PredictReportRequest,
-) -> Result<rpc::PredictReport, Failure> {
+) -> Reply<rpc::PredictReport> {
     let count = match request.days.into() {
         0 => REPORT_DEFAULT_DAYS,
         count @ ..=DAYS_MAX => count,
@@ -143,8 +142,8 @@ pub(crate) async fn get_predict_report(
             );
         }
     };
-    node.linearized().await?;
-    let (state, today) = (&node.live.read().state, node.wall_ms() / DAY_MS);
+    consensus.linearized().await?;
+    let (state, today) = (&consensus.view().state, consensus.wall_ms() / DAY_MS);
     let days = state.predict.days.range(today.saturating_sub(count - 1)..=today);
     let days = days.map(|(number, day)| rpc::PredictDay {
         start_ms: number * DAY_MS,

@@ -25,15 +25,16 @@ use tokio::{
     task::spawn_blocking,
 };
 
-pub use self::config::{HistoryBackend, HistoryConfig};
 use self::{
     backlog::{Backlog, Sender, Sent},
     external::External,
     local::Local,
     samples::Sampler,
 };
-use super::lock;
-use crate::node::Node;
+use super::{Telemetry, Utilisations};
+use crate::{consensus::Consensus, health::warnings::Warnings, sync::lock};
+
+pub use self::config::{HistoryBackend, HistoryConfig};
 
 /// Limits of one query: steps per series, and points in all.
 const STEPS_MAX: u64 = 11_000;
@@ -150,9 +151,13 @@ impl History {
 }
 
 /// Reads from the configured database. The series are sorted by their labels.
-pub(crate) async fn query(node: &Node, query: Query) -> Result<Vec<Series>, Error> {
-    let (query, history) = (query.checked()?, &node.telemetry.history);
-    let cluster = node.live.read().state.cluster().map(|row| row.uuid.clone()).unwrap_or_default();
+pub(crate) async fn query(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    query: Query,
+) -> Result<Vec<Series>, Error> {
+    let (query, history) = (query.checked()?, &telemetry.history);
+    let cluster = consensus.view().state.cluster().map(|row| row.uuid.clone()).unwrap_or_default();
     let slot = Arc::clone(&history.queries).acquire_owned().await;
     let database = Arc::clone(&history.database);
     let mut series = blocking(move || {
@@ -172,33 +177,45 @@ pub(crate) async fn query(node: &Node, query: Query) -> Result<Vec<Series>, Erro
     Ok(series)
 }
 
-fn warn(node: &Node, code: &'static str, message: Option<String>) {
-    node.warnings.set(code, message.map(|message| (format!("meta node {}", node.id), message)));
+fn warn(consensus: &Consensus, warnings: &Warnings, code: &'static str, message: Option<String>) {
+    warnings.set(code, message.map(|message| (format!("meta node {}", consensus.id), message)));
 }
 
 /// Writes each frame to the database. Never returns.
-pub(super) async fn record(node: &Node) {
+pub(super) async fn record(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    warnings: &Warnings,
+    utilisations: &Utilisations<'_>,
+) {
     let (backlog, queued) = (Arc::default(), Notify::new());
     tokio::select! {
-        () = sample(node, &backlog, &queued) => {}
-        () = send(node, &backlog, &queued) => {}
+        () = sample(consensus, telemetry, warnings, utilisations, &backlog, &queued) => {}
+        () = send(consensus, telemetry, warnings, &backlog, &queued) => {}
     }
 }
 
-async fn sample(node: &Node, backlog: &Arc<Mutex<Backlog>>, queued: &Notify) {
+async fn sample(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    warnings: &Warnings,
+    utilisations: &Utilisations<'_>,
+    backlog: &Arc<Mutex<Backlog>>,
+    queued: &Notify,
+) {
     let sampler = Arc::new(Mutex::new(Sampler::default()));
-    let mut frames = node.telemetry.subscribe();
+    let mut frames = telemetry.subscribe();
     loop {
         // A database that falls behind loses frames.
         let Ok(frame) = frames.recv().await else { continue };
-        let database = Arc::clone(&node.telemetry.history.database);
+        let database = Arc::clone(&telemetry.history.database);
         let is_local = matches!(*database, Database::Local(_));
-        let writes = is_local || node.check_leads().is_ok();
+        let writes = is_local || consensus.check_leads().is_ok();
         if frame.servers.is_empty() || !writes {
             continue;
         }
-        let mut names = lock(&sampler).names(&node.live.read().state, &frame);
-        names.utilisations = node.predictor.utilisations();
+        let mut names = lock(&sampler).names(&consensus.view().state, &frame);
+        names.utilisations = utilisations();
         let (sampler, backlog) = (Arc::clone(&sampler), Arc::clone(backlog));
         let written = blocking(move || {
             let samples = lock(&sampler).samples(&frame, &names);
@@ -221,7 +238,7 @@ async fn sample(node: &Node, backlog: &Arc<Mutex<Backlog>>, queued: &Notify) {
             Err(error) => Some(error.to_string()),
         };
         if is_local {
-            warn(node, "HISTORY_INCOMPLETE", problem);
+            warn(consensus, warnings, "HISTORY_INCOMPLETE", problem);
         } else {
             queued.notify_one();
         }
@@ -229,14 +246,20 @@ async fn sample(node: &Node, backlog: &Arc<Mutex<Backlog>>, queued: &Notify) {
 }
 
 /// Sends the backlog to the external database, in order.
-async fn send(node: &Node, backlog: &Arc<Mutex<Backlog>>, queued: &Notify) {
-    let Database::External(external) = &*node.telemetry.history.database else {
+async fn send(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    warnings: &Warnings,
+    backlog: &Arc<Mutex<Backlog>>,
+    queued: &Notify,
+) {
+    let Database::External(external) = &*telemetry.history.database else {
         return std::future::pending().await;
     };
     let (name, sender) = (external.name(), Arc::new(Mutex::new(Sender::default())));
     let mut last_loss: Option<(Instant, String)> = None;
     loop {
-        let database = Arc::clone(&node.telemetry.history.database);
+        let database = Arc::clone(&telemetry.history.database);
         let (sender, shared) = (Arc::clone(&sender), Arc::clone(backlog));
         let sent = blocking(move || match &*database {
             Database::External(external) => lock(&sender).send(&shared, |b| external.write(b)),
@@ -254,18 +277,28 @@ async fn send(node: &Node, backlog: &Arc<Mutex<Backlog>>, queued: &Notify) {
             last_loss = Some((Instant::now(), message));
         }
         last_loss.take_if(|(at, _)| at.elapsed() > LOSS_WARNING_TIME);
-        warn(node, "HISTORY_INCOMPLETE", last_loss.as_ref().map(|(_, message)| message.clone()));
+        warn(
+            consensus,
+            warnings,
+            "HISTORY_INCOMPLETE",
+            last_loss.as_ref().map(|(_, message)| message.clone()),
+        );
         match sent {
             Sent::Nothing => queued.notified().await,
-            Sent::Accepted => warn(node, "HISTORY_UNREACHABLE", None),
+            Sent::Accepted => warn(consensus, warnings, "HISTORY_UNREACHABLE", None),
             Sent::Refused(error) => {
-                warn(node, "HISTORY_UNREACHABLE", Some(format!("{name} refused samples: {error}")));
+                warn(
+                    consensus,
+                    warnings,
+                    "HISTORY_UNREACHABLE",
+                    Some(format!("{name} refused samples: {error}")),
+                );
             }
             Sent::Failed(error) => {
                 let message = format!(
                     "cannot write to {name}: {error}; {kib} KiB buffered, {dropped} batches dropped"
                 );
-                warn(node, "HISTORY_UNREACHABLE", Some(message));
+                warn(consensus, warnings, "HISTORY_UNREACHABLE", Some(message));
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::{Error, Query, RETRY_PAUSE, Series};
-use crate::node::Node;
+use crate::{consensus::Consensus, telemetry::Telemetry};
 
 /// A slow failure is followed by a pause this many times as long, which spares an overloaded database.
 const PAUSE_FACTOR: u32 = 5;
@@ -23,19 +23,27 @@ impl Unread {
 }
 
 /// Runs a query, and keeps it if it fails.
-pub(crate) async fn read(node: &Node, query: Query) -> Result<Vec<Series>, Box<Unread>> {
-    let found = super::query(node, query.clone()).await;
+pub(crate) async fn read(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    query: Query,
+) -> Result<Vec<Series>, Box<Unread>> {
+    let found = super::query(consensus, telemetry, query.clone()).await;
     found.map_err(|error| Box::new(Unread { query, error }))
 }
 
 /// Returns when the failed query succeeds. Never returns unless there is a temporary failure.
-pub(crate) async fn await_recovery(node: &Node, unread: Option<Box<Unread>>) {
+pub(crate) async fn await_recovery(
+    consensus: &Consensus,
+    telemetry: &Telemetry,
+    unread: Option<Box<Unread>>,
+) {
     let Some(unread) = unread.filter(|unread| unread.is_temporary()) else {
         return std::future::pending().await;
     };
     loop {
         let began = Instant::now();
-        if super::query(node, unread.query.clone()).await.is_ok() {
+        if super::query(consensus, telemetry, unread.query.clone()).await.is_ok() {
             // The leader needs this long to start sending the samples that it buffered.
             return tokio::time::sleep(2 * RETRY_PAUSE).await;
         }

@@ -1,0 +1,56 @@
+//! Describes the chunkservers, for their listing and for the findings about them.
+
+use tidewater_proto::{rpc, tiering::TIERS};
+
+use crate::{
+    consensus::Consensus,
+    health::detector::Liveness,
+    reports::Fleet,
+    schedule::fleet,
+    state::rows::{Device, Topology},
+};
+
+pub(crate) fn describe(consensus: &Consensus, fleet: &Fleet) -> Vec<rpc::Server> {
+    let now = consensus.now();
+    let view = consensus.view();
+    let detector = fleet.detector();
+    let servers = view.state.servers.iter().map(|(&id, row)| {
+        let load = view.state.index.load(id);
+        rpc::Server {
+            address: Some((&row.address).into()),
+            topology: Some((&row.topology).into()),
+            devices: fleet::devices(row, &detector).iter().map(device).collect(),
+            run: row.run.0,
+            alive: detector.judge(id, now) == Liveness::Alive,
+            cordoned: row.cordoned,
+            draining: row.draining,
+            slow: row.slow,
+            low_on_space: detector.beat(id).is_some_and(|beat| beat.low),
+            segments: load.copies,
+            primaries: load.primaries,
+            fragments: view.state.index.erasure.count(id).all,
+        }
+    });
+    servers.collect()
+}
+
+fn device(d: &Device) -> rpc::Device {
+    rpc::Device {
+        name: d.name.clone(),
+        tier: TIERS[d.tier as usize].into(),
+        capacity_bytes: d.capacity_bytes,
+        used_bytes: d.used_bytes,
+        failed: d.failed,
+    }
+}
+
+impl From<&Topology> for rpc::Topology {
+    fn from(t: &Topology) -> Self {
+        Self {
+            region: t.region.clone(),
+            zone: t.zone.clone(),
+            rack: t.rack.clone(),
+            host: t.host.clone(),
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Starts the background tasks of a meta node, each with the handles that it uses.
+
+use std::{sync::Arc, time::Duration};
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio::task::JoinHandle;
+
+use super::{change_log, membership, revocations, watchdog};
+use crate::{
+    config::MetaConfig,
+    consensus::Consensus,
+    leader::{
+        erasure, failover, health, holders, jobs, join_tokens, placement, planning, schedules,
+        snapshot, space, tiering,
+    },
+    predictor::{self, Loops},
+    raft::store::Store,
+    service::handles::Handles,
+    telemetry,
+};
+
+/// Returns the tasks with their names. Each returns once the node is closing.
+pub(super) fn spawn_all(
+    handles: &Arc<Handles>,
+    store: Store,
+) -> Vec<(JoinHandle<()>, &'static str)> {
+    // Runs a loop with the named handles, and drops it at shutdown.
+    macro_rules! until_closing {
+        ($($run:ident)::+($($handle:ident),+ $(; $other:expr)?)) => {{
+            let all = Arc::clone(handles);
+            tokio::spawn(async move {
+                let run = Box::pin($($run)::+($(&all.$handle,)+ $($other)?));
+                all.consensus.closing.run_until_cancelled(run).await;
+            })
+        }};
+    }
+    let loops = Loops {
+        predictor: Arc::clone(&handles.predictor),
+        consensus: Arc::clone(&handles.consensus),
+        fleet: Arc::clone(&handles.fleet),
+        telemetry: Arc::clone(&handles.telemetry),
+        warnings: Arc::clone(&handles.warnings),
+        dir: handles.config.dir.clone(),
+    };
+    let (all, probed_store) = (Arc::clone(handles), store.clone());
+    let membership = async move { membership::run(&all.consensus, &all.warnings, store).await };
+    let all = Arc::clone(handles);
+    let telemetry = async move {
+        let utilisations = || all.predictor.utilisations();
+        telemetry::run(&all.consensus, &all.telemetry, &all.warnings, &utilisations).await;
+    };
+    vec![
+        (
+            until_closing!(planning::run(consensus, config, fleet, telemetry, warnings, absence)),
+            "leader loop",
+        ),
+        (until_closing!(create_snapshots(consensus, config)), "snapshots"),
+        (until_closing!(change_log::run(consensus, fleet, reviewer)), "change log"),
+        (
+            until_closing!(placement::run(
+                consensus, config, fleet, telemetry, predictor, warnings
+            )),
+            "placement",
+        ),
+        (until_closing!(snapshot::abort_orphans(consensus, snapshotter)), "volume snapshots"),
+        (until_closing!(schedules::run(consensus, warnings, snapshotter)), "snapshot schedules"),
+        (until_closing!(jobs::run(consensus, warnings, jobs)), "jobs"),
+        (until_closing!(join_tokens::run(consensus)), "join tokens"),
+        (until_closing!(holders::run(consensus, clients, warnings)), "attachment expiry"),
+        (until_closing!(space::run(consensus, fleet, telemetry, warnings)), "space forecast"),
+        (until_closing!(tiering::run(consensus, warnings, tiering)), "tiering"),
+        (
+            until_closing!(erasure::run(consensus, fleet, telemetry, predictor, warnings, coding)),
+            "erasure coding",
+        ),
+        (until_closing!(failover::run(consensus, warnings, failover)), "failover"),
+        (until_closing!(revocations::run(consensus)), "revocation lists"),
+        (until_closing!(health::run(consensus, warnings, probed)), "health"),
+        (until_closing!(watchdog::run(consensus; probed_store)), "disk watchdog"),
+        // These have work to finish at shutdown, so they watch for it themselves.
+        (tokio::spawn(membership), "membership"),
+        (tokio::spawn(telemetry), "telemetry"),
+        (tokio::spawn(predictor::run(Arc::new(loops))), "predictor"),
+        (tokio::spawn(close(Arc::clone(&handles.consensus))), "shutdown"),
+    ]
+}
+
+/// Stops the Raft core at shutdown, releasing its handle on the data directory.
+async fn close(consensus: Arc<Consensus>) {
+    consensus.closing.cancelled().await;
+    if let Err(error) = consensus.raft.shutdown().await {
+        tracing::warn!(%error, "raft did not shut down cleanly");
+    }
+}
+
+/// Takes periodic snapshots even if the log is short, because backups are copied from the latest snapshot.
+async fn create_snapshots(consensus: &Consensus, config: &MetaConfig) {
+    let interval = Duration::from_millis(config.snapshot_interval_ms);
+    loop {
+        tokio::time::sleep(interval).await;
+        let is_due = {
+            let metrics = consensus.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.last_applied > metrics.snapshot
+        };
+        if is_due && let Err(error) = consensus.raft.trigger().snapshot().await {
+            tracing::warn!(%error, "cannot trigger the periodic snapshot");
+        }
+    }
+}

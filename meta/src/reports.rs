@@ -1,0 +1,103 @@
+//! What chunkservers and clients have reported to this node, shared between the request handlers and the leader's
+//! loops. Nothing here is replicated. Take the view's lock first, and never hold these locks across an await.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard},
+};
+
+use tidewater_proto::{ids::SessionId, rpc::ProcessResources};
+
+use crate::{
+    health::{
+        detector::{Detector, Millis},
+        holders::Holders,
+        lineage::Registrations,
+        lost::LostReplicas,
+        mounts::MountReports,
+        processes::Processes,
+        resources::shortages,
+    },
+    state::State,
+    sync::lock,
+};
+
+/// Clients send a heartbeat every 2 s.
+const FORGET_AFTER: Millis = 10_000;
+const CLIENTS_MAX: usize = 1_000;
+
+/// The chunkservers' heartbeats, registrations and lost replicas.
+pub(crate) struct Fleet {
+    detector: Mutex<Detector>,
+    registrations: Mutex<Registrations>,
+    lost: Mutex<LostReplicas>,
+}
+
+impl Fleet {
+    pub(crate) fn new(dead_after: Millis, now: Millis) -> Self {
+        let detector = Mutex::new(Detector::new(dead_after, now));
+        Self { detector, registrations: Mutex::default(), lost: Mutex::default() }
+    }
+
+    pub(crate) fn detector(&self) -> MutexGuard<'_, Detector> {
+        lock(&self.detector)
+    }
+
+    pub(crate) fn registrations(&self) -> MutexGuard<'_, Registrations> {
+        lock(&self.registrations)
+    }
+
+    pub(crate) fn lost(&self) -> MutexGuard<'_, LostReplicas> {
+        lock(&self.lost)
+    }
+}
+
+type Shortages = BTreeMap<SessionId, (ProcessResources, Millis)>;
+
+/// The clients' heartbeats, mounts, credentials and resources.
+#[derive(Default)]
+pub(crate) struct Clients {
+    holders: Mutex<Holders>,
+    mounts: Mutex<MountReports>,
+    processes: Mutex<Processes>,
+    shortages: Mutex<Shortages>,
+}
+
+impl Clients {
+    pub(crate) fn holders(&self) -> MutexGuard<'_, Holders> {
+        lock(&self.holders)
+    }
+
+    pub(crate) fn mounts(&self) -> MutexGuard<'_, MountReports> {
+        lock(&self.mounts)
+    }
+
+    pub(crate) fn processes(&self) -> MutexGuard<'_, Processes> {
+        lock(&self.processes)
+    }
+
+    /// The client processes that are short of a resource, each under its oldest session.
+    pub(crate) fn shortages(&self, now: Millis) -> MutexGuard<'_, Shortages> {
+        let mut reports = lock(&self.shortages);
+        reports.retain(|_, (_, at)| now.saturating_sub(*at) < FORGET_AFTER);
+        reports
+    }
+
+    /// Records the report of the process that holds `sessions`.
+    pub(crate) fn record_resources(
+        &self,
+        state: &State,
+        sessions: &[u64],
+        report: Option<ProcessResources>,
+        now: Millis,
+    ) {
+        let held =
+            sessions.iter().copied().map(SessionId).filter(|id| state.attachments.contains(id));
+        let Some((session, report)) = held.min().zip(report) else { return };
+        let mut reports = self.shortages(now);
+        reports.remove(&session);
+        if !shortages(&report).is_empty() && reports.len() < CLIENTS_MAX {
+            reports.insert(session, (report, now));
+        }
+    }
+}
