@@ -22,7 +22,7 @@ fn is_overdue(row: &BackupRow, now_ms: u64) -> bool {
 
 /// The rows of the volumes outside the trash, with their names.
 fn rows(state: &State) -> impl Iterator<Item = (&String, &BackupRow)> {
-    state.backups.rows.iter().filter_map(|(id, row)| {
+    state.policies.backups.rows.iter().filter_map(|(id, row)| {
         Some((&state.volumes.get(id).filter(|volume| volume.trashed.is_none())?.name, row))
     })
 }
@@ -145,6 +145,6 @@ mod tests {
         world.run(delete).unwrap();
         world.run(Command::PurgeVolume { id: ID, deletion: None }).unwrap();
         assert!(record(&mut world, 50).is_err());
-        assert!(!world.state.backups.rows.contains(&ID));
+        assert!(!world.state.policies.backups.rows.contains(&ID));
     }
 }

@@ -69,10 +69,10 @@ fn lacking_revocations(all: &[Reporter], published_hash: u64) -> Vec<(String, St
 
 /// Names the holders that predate the distribution of lists. They send no heartbeats, and their host no reports.
 pub(crate) fn unsubscribed(state: &State, hosts: &BTreeSet<String>) -> BTreeSet<(String, String)> {
-    if state.revocations.hash() == 0 {
+    if state.security.revocations.hash() == 0 {
         return BTreeSet::new();
     }
-    let rows = state.attachments.iter().map(|(_, row)| row);
+    let rows = state.attachments.values();
     let holders = rows.filter(|row| row.liveness == Liveness::Unmonitored).map(|row| &row.holder);
     let message = "does not fetch the published revocation lists; upgrade it, or copy them to its TLS directory";
     let unknown = holders.filter(|holder| !hosts.contains(&holder.host));

@@ -121,7 +121,7 @@ pub(super) fn limited_volumes(
     telemetry: &Telemetry,
 ) -> Vec<(String, rpc::VolumeLimits, rpc::Throttling)> {
     let state = &consensus.view().state;
-    let limited = state.limits.rows.iter().filter_map(|(&id, &limits)| {
+    let limited = state.policies.limits.rows.iter().filter_map(|(&id, &limits)| {
         let volume = state.volumes.get(&id).filter(|volume| volume.trashed.is_none())?;
         Some((volume.name.clone(), limits.into(), telemetry.throttling(state, id)?))
     });

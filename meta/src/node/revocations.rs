@@ -9,7 +9,7 @@ use crate::{consensus::Consensus, raft::live::Live};
 /// Adopts the lists in the applied state unless their hash is `known`, and returns their hash.
 pub(super) fn adopt(credentials: &Credentials, live: &Live, known: u64) -> u64 {
     let (hash, pem) = {
-        let lists = &live.read().state.revocations;
+        let lists = &live.read().state.security.revocations;
         if lists.hash() == known {
             return known;
         }
@@ -26,7 +26,7 @@ pub(super) async fn run(consensus: &Consensus) {
     let Ok(Some(credentials)) = tls::current() else { return };
     let (mut applied, mut known) = (consensus.live.watch(), 0);
     loop {
-        if consensus.view().state.revocations.hash() != known {
+        if consensus.view().state.security.revocations.hash() != known {
             // Adopting syncs the cache files.
             let (credentials, live) = (credentials.clone(), Arc::clone(&consensus.live));
             let adopted = tokio::task::spawn_blocking(move || adopt(&credentials, &live, known));

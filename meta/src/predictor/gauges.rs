@@ -98,7 +98,7 @@ impl Gauges {
     pub(super) fn observe(&mut self, state: &State, frame: &Frame, forecast: &LoadMap) {
         let saturated = self.servers.iter().filter(|(_, gauge)| gauge.estimate.is_saturated);
         let usages = usage::of(state, frame, &saturated.map(|(&id, _)| id).collect());
-        let running = state.migrations.running.iter().map(|(_, row)| row);
+        let running = state.migrations.running.values();
         let migrating: BTreeSet<_> =
             running.flat_map(|row| row.sources.iter().chain(&row.destinations)).collect();
         let servers = state.servers.iter().map(|(id, row)| {

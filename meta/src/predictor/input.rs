@@ -130,7 +130,7 @@ fn servers(state: &State, sources: &Sources<'_>, gauges: &BTreeMap<ServerId, Gau
         let (gauge, has_host) =
             (gauges.get(&id).unwrap_or(&unknown), own_host && !place.host.is_empty());
         let free = usable_bytes(row, detector).saturating_sub(*reserved.get(&id).unwrap_or(&0));
-        let running = state.migrations.running.iter().map(|(_, migration)| migration);
+        let running = state.migrations.running.values();
         let involved = running.filter(|m| m.sources.contains(&id) || m.destinations.contains(&id));
         input.servers.push(id);
         input.cluster.servers.push(Server {

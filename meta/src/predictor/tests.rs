@@ -272,6 +272,7 @@ fn a_steady_load_within_its_slo_causes_no_move() {
             site.model
                 .log
                 .state
+                .policies
                 .slo
                 .volumes
                 .insert(VOLUME, Slo { p99_us: Some(p99_us), ..Slo::default() });
@@ -286,7 +287,13 @@ fn a_steady_load_within_its_slo_causes_no_move() {
 fn a_throughput_target_is_not_missed_while_the_volumes_own_limit_holds_it_back() {
     let misses = |throttled: f64| {
         let mut site = Site::new(Mode::Off, 9);
-        site.model.log.state.slo.volumes.insert(VOLUME, Slo { iops: Some(500), ..Slo::default() });
+        site.model
+            .log
+            .state
+            .policies
+            .slo
+            .volumes
+            .insert(VOLUME, Slo { iops: Some(500), ..Slo::default() });
         let mut frame = site.frame(90.0, None);
         frame.throttled_volumes.insert(VOLUME, throttled);
         let saturated = frame.servers.keys().copied().collect();

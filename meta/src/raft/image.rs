@@ -173,8 +173,8 @@ fn table(remains: &Remains) -> (State, Vec<VolumeLeft>) {
         segment_bytes: remains.segment_bytes,
         created_ms: remains.now_ms,
     };
-    state.cluster.insert(Single, cluster);
-    state.counters.insert(Single, counters(remains));
+    state.header.cluster.insert(Single, cluster);
+    state.header.counters.insert(Single, counters(remains));
     for (&id, store) in &remains.servers {
         state.servers.insert(id, server(id, store));
     }
@@ -378,7 +378,7 @@ mod tests {
             .map(|v| (v.name.as_str(), v.size_bytes / SEGMENT_BYTES, v.segments))
             .collect();
         assert_eq!(seen, [("recovered-v3", 1, 1), ("recovered-v12", 8, 2)]);
-        let counters = state.counters.get(&Single).expect("a row");
+        let counters = state.header.counters.get(&Single).expect("a row");
         let Counters { server, volume, replica, session, .. } = counters;
         assert_eq!((*server, *volume, *replica, *session), (4, 12, 91, 70));
         assert_eq!(state.volumes.get(&VolumeId(12)).map(|v| v.token), Some(Token(4)));

@@ -5,10 +5,8 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tidewater_proto::ids::Revision;
 use tokio::sync::watch;
 
-use crate::{
-    raft::{LogId, StoredMembership, feed::Feed},
-    state::{State, table::Change},
-};
+use super::{LogId, StoredMembership, feed::Feed};
+use crate::state::{State, table::Change};
 
 /// State at one log index.
 #[derive(Default)]

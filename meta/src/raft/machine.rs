@@ -19,14 +19,12 @@ use tidewater_proto::ids::Revision;
 use super::{
     Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
     disk::DiskMonitor,
+    feed::Feed,
+    live::{Live, View},
     snapshot::{SnapshotData, SnapshotDir, Snapshots},
     store::{Store, StoreError, StoredRow, read_checkpoint},
 };
 use crate::{
-    raft::{
-        feed::Feed,
-        live::{Live, View},
-    },
     state::{
         State,
         apply::apply,

@@ -9,9 +9,8 @@ use std::sync::{
 use openraft::{EntryPayload, entry::RaftEntry as _};
 use tonic::{Status, metadata::MetadataMap};
 
-use super::{Entry, log::LogReader, store::StoreError};
+use super::{Entry, live::Live, log::LogReader, store::StoreError};
 use crate::{
-    raft::live::Live,
     state::command::{Command, InitCluster},
     sync::lock,
 };
@@ -133,7 +132,7 @@ mod tests {
         ] {
             assert_eq!(new.check_may_vote(metadata, last).is_ok(), may, "{last}");
         }
-        *new.lock(&logged.init) = Some((3, "c".to_owned()));
+        *lock(&new.logged.init) = Some((3, "c".to_owned()));
         assert!(new.check_may_vote(&ours, CREATED_BEFORE).is_ok(), "it has a log");
     }
 }

@@ -89,6 +89,7 @@ fn describe(
                 used_bytes: telemetry.volume_bytes(state, id),
                 snapshots: snapshots().count() as u32,
                 backup: state
+                    .policies
                     .backups
                     .rows
                     .get(&id)

@@ -59,7 +59,8 @@ async fn list_join_tokens(consensus: &Consensus, _: rpc::Empty) -> Reply<rpc::Jo
     let view = consensus.view();
     view.state.cluster().ok_or(Rejected::NoCluster)?;
     view.state.check_level(SEGMENT_PLANNING)?;
-    let tokens = view.state.join.tokens.iter().map(|(id, row)| describe(consensus, id, row));
+    let tokens =
+        view.state.security.join.tokens.iter().map(|(id, row)| describe(consensus, id, row));
     let mut tokens: Vec<_> = tokens.collect();
     tokens.sort_by_key(|token| token.expires_ms);
     Ok(rpc::JoinTokenList { tokens })
@@ -74,7 +75,15 @@ async fn delete_join_token(
 }
 
 fn row(consensus: &Consensus, id: &str) -> Result<TokenRow, Rejected> {
-    consensus.view().state.join.tokens.get(&id.to_owned()).cloned().ok_or_else(|| unknown(id))
+    consensus
+        .view()
+        .state
+        .security
+        .join
+        .tokens
+        .get(&id.to_owned())
+        .cloned()
+        .ok_or_else(|| unknown(id))
 }
 
 fn describe(consensus: &Consensus, id: &str, row: &TokenRow) -> rpc::JoinToken {

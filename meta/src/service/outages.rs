@@ -68,7 +68,7 @@ fn reliable_servers(
     let absent: BTreeSet<_> =
         hosts.iter().filter(|host| host.absent).map(|host| &host.name).collect();
     let (view, detector, now) = (consensus.view(), fleet.detector(), consensus.now());
-    let reliable = view.state.servers.iter().map(|(_, row)| row).filter(|row| {
+    let reliable = view.state.servers.values().filter(|row| {
         detector.beat(row.id).is_some_and(|beat| beat.health.sick_disks.is_empty())
             && detector.judge(row.id, now) == Liveness::Alive
             && !absent.contains(&row.topology.host)

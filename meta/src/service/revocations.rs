@@ -44,7 +44,7 @@ async fn sync_revocations(
         let caller = caller().map_or_else(|| "plaintext".to_owned(), |who| who.to_string());
         clients.processes().heard(caller, report, consensus.now());
     }
-    let lists = &consensus.view().state.revocations;
+    let lists = &consensus.view().state.security.revocations;
     let pem = if lists.hash() == request.hash { "" } else { lists.pem() };
     Ok(rpc::SyncRevocationsReply { hash: lists.hash(), pem: pem.to_owned() })
 }
@@ -66,7 +66,7 @@ async fn publish_revocations(
     let Ok(Some(credentials)) = tls::current() else {
         return Err(Rejected::conflict("the meta leader does not use TLS").into());
     };
-    let stored = consensus.view().state.revocations.pem().to_owned();
+    let stored = consensus.view().state.security.revocations.pem().to_owned();
     let before = Revocations::parse(stored.as_bytes()).map_err(Rejected::invalid)?;
     let (trusted, ignored) = credentials.trusted(offered);
     let (was_revoked, _) = before.digest();

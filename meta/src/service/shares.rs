@@ -48,10 +48,10 @@ impl ShareCache {
 /// Lists the volumes that have a weight or an SLO.
 fn list(state: &State) -> VolumeShares {
     let mut volumes: BTreeSet<VolumeId> = state.weights().map(|(volume, _)| volume).collect();
-    volumes.extend(state.slo.volumes.iter().map(|(&volume, _)| volume));
-    let attachments = state.attachments.iter().map(|(_, attachment)| attachment);
-    let inheriting =
-        attachments.filter(|a| a.holder.programs().any(|name| state.slo.programs.contains(name)));
+    volumes.extend(state.policies.slo.volumes.iter().map(|(&volume, _)| volume));
+    let attachments = state.attachments.values();
+    let inheriting = attachments
+        .filter(|a| a.holder.programs().any(|name| state.policies.slo.programs.contains(name)));
     volumes.extend(inheriting.map(|attachment| attachment.volume));
 
     let shards: usize = state.servers.iter().map(|(_, server)| server.address.shards.len()).sum();

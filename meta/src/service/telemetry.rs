@@ -255,8 +255,7 @@ async fn get_load(
 
 /// The volumes and programs that are attached or appear in `frame`.
 fn in_use(state: &State, frame: &Frame) -> (BTreeMap<VolumeId, String>, BTreeSet<String>) {
-    let attachments =
-        || state.attachments.iter().map(|(_, attachment)| attachment).filter(|a| !a.is_probe());
+    let attachments = || state.attachments.values().filter(|a| !a.is_probe());
     let volumes = attachments().map(|a| a.volume).chain(frame.volumes.keys().copied());
     let volumes = volumes.filter_map(|id| Some((id, state.volumes.get(&id)?.name.clone())));
     let programs = attachments().map(|a| &a.holder.program).chain(frame.programs.keys());
@@ -305,11 +304,11 @@ fn slos(consensus: &Consensus, telemetry: &Telemetry) -> Vec<rpc::Slo> {
         let Slo { p99_us, iops, bytes_per_second } = *slo;
         rpc::Slo { p99_us, iops, bytes_per_second, load: Some(load), ..rpc::Slo::default() }
     };
-    let programs = state.slo.programs.iter().map(|(name, slo)| rpc::Slo {
+    let programs = state.policies.slo.programs.iter().map(|(name, slo)| rpc::Slo {
         program: name.clone(),
         ..shown(slo, program_row(&frame, name))
     });
-    let volumes = state.slo.volumes.iter().filter_map(|(id, slo)| {
+    let volumes = state.policies.slo.volumes.iter().filter_map(|(id, slo)| {
         let name = &state.volumes.get(id).filter(|volume| volume.trashed.is_none())?.name;
         Some(rpc::Slo { volume: name.clone(), ..shown(slo, volume_row(&frame, *id, name)) })
     });

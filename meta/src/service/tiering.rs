@@ -96,7 +96,7 @@ async fn list_tier_policies(
 ) -> Reply<rpc::ListTierPoliciesReply> {
     consensus.linearized().await?;
     let view = consensus.view();
-    let tables = &view.state.tiering;
+    let tables = &view.state.policies.tiering;
     let entry = |volume, program, policy| rpc::ScopedTierPolicy {
         scope: Some(rpc::TierScope { volume, program }),
         policy: Some(policy_message(policy)),

@@ -54,7 +54,7 @@ pub(super) async fn list_volumes(
 ) -> Reply<rpc::ListVolumesReply> {
     consensus.linearized().await?;
     let view = consensus.view();
-    let rows = view.state.volumes.iter().map(|(_, row)| row);
+    let rows = view.state.volumes.values();
     let asked = rows.filter(|row| row.trashed.is_some() == request.trash);
     let mut volumes: Vec<_> = asked.map(|row| wire::volume(&view.state, row)).collect();
     holders::add_ages(

@@ -107,16 +107,20 @@ impl fmt::Display for Limits {
 impl State {
     /// The volume's settings, unless it has none.
     pub(crate) fn limits_of(&self, volume: VolumeId) -> Option<rpc::VolumeLimits> {
-        self.limits.rows.get(&volume).map(|&limits| limits.into())
+        self.policies.limits.rows.get(&volume).map(|&limits| limits.into())
     }
 
     pub(crate) fn weight_of(&self, volume: VolumeId) -> u32 {
-        let weight = self.limits.rows.get(&volume).and_then(|limits| limits.weight);
+        let weight = self.policies.limits.rows.get(&volume).and_then(|limits| limits.weight);
         weight.map_or(WEIGHT_DEFAULT, |weight| weight as u32)
     }
 
     /// The weights that are set.
     pub(crate) fn weights(&self) -> impl Iterator<Item = (VolumeId, u32)> {
-        self.limits.rows.iter().filter_map(|(&id, limits)| Some((id, limits.weight? as u32)))
+        self.policies
+            .limits
+            .rows
+            .iter()
+            .filter_map(|(&id, limits)| Some((id, limits.weight? as u32)))
     }
 }

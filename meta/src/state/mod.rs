@@ -44,11 +44,9 @@ use self::{
         AttachState, AttachmentRow, ClusterRow, Counters, EventRow, LevelRow, ProgramRow,
         ReplicaRow, RestoreRow, RetiredRow, ServerRow, VolumeRow,
     },
-    table::{Change, RetiredKey, Single, Table},
+    table::{Change, RetiredKey, Single, Table, features, tables},
 };
 
-const CLUSTER: u8 = 1;
-const COUNTERS: u8 = 2;
 const SERVERS: u8 = 3;
 const VOLUMES: u8 = 4;
 const SEGMENTS: u8 = 5;
@@ -56,19 +54,47 @@ const RETIRED: u8 = 6;
 const ATTACHMENTS: u8 = 7;
 const PROGRAMS: u8 = 8;
 const EVENTS: u8 = 9;
-const RESTORE: u8 = 10;
-const COPIES: u8 = 11;
-const LEVEL: u8 = 12;
-const LEVEL_GUARD: u8 = 19;
 
 /// Segments changed by a command, each with the servers in its record before or after the change.
 pub(crate) type Touched = BTreeMap<SegmentId, BTreeSet<ServerId>>;
 
+tables! {
+    Header;
+    cluster: Single => ClusterRow = 1,
+    counters: Single => Counters = 2,
+    /// Empty at level 0. A separate table, so that the first release refuses to open an upgraded state.
+    level: Single => LevelRow = 12,
+    /// Repeats the level from level 2 on. A level-1 release accepts any value in `level` and would then apply
+    /// commands differently from its peers, but it refuses a table that it does not know.
+    level_guard: Single => u32 = 19,
+}
+
+tables! {
+    Recovery;
+    /// Restore progress. Empty unless a restore is collecting reports.
+    restore: Single => RestoreRow = 10,
+    copies: ReplicaId => ReplicaRow = 11,
+}
+
+features! {
+    /// Which machines may join, and which certificates are revoked.
+    Security { join: join::Tables, revocations: revocations::Tables }
+}
+
+features! {
+    /// What operators require of volumes and programs.
+    Policies {
+        limits: limits::Tables,
+        quotas: quota::Tables,
+        slo: slo::Tables,
+        backups: backup::Tables,
+        tiering: tiering::Tables,
+    }
+}
+
 /// The result of applying the committed Raft log.
 #[derive(Clone, Debug)]
 pub(crate) struct State {
-    pub(crate) cluster: Table<Single, ClusterRow>,
-    pub(crate) counters: Table<Single, Counters>,
     pub(crate) servers: Table<ServerId, ServerRow>,
     pub(crate) volumes: Table<VolumeId, VolumeRow>,
     /// Private so that every change goes through methods that maintain the index.
@@ -77,25 +103,14 @@ pub(crate) struct State {
     pub(crate) attachments: Table<SessionId, AttachmentRow>,
     pub(crate) programs: Table<String, ProgramRow>,
     pub(crate) events: Table<u64, EventRow>,
-    /// Restore progress. Empty unless a restore is collecting reports.
-    pub(crate) restore: Table<Single, RestoreRow>,
-    pub(crate) copies: Table<ReplicaId, ReplicaRow>,
-    /// Empty at level 0. A separate table, so that the first release refuses to open an upgraded state.
-    pub(crate) level: Table<Single, LevelRow>,
-    /// Repeats the level from level 2 on. A level-1 release accepts any value in `level` and would then apply
-    /// commands differently from its peers, but it refuses a table that it does not know.
-    level_guard: Table<Single, u32>,
+    pub(crate) header: Header,
+    pub(crate) recovery: Recovery,
+    pub(crate) security: Security,
+    pub(crate) policies: Policies,
     pub(crate) jobs: job::Tables,
-    pub(crate) backups: backup::Tables,
-    pub(crate) join: join::Tables,
-    pub(crate) limits: limits::Tables,
-    pub(crate) quotas: quota::Tables,
     pub(crate) migrations: migration::Tables,
     pub(crate) snapshots: snapshot::Tables,
-    pub(crate) slo: slo::Tables,
-    pub(crate) revocations: revocations::Tables,
     pub(crate) predict: predict::Tables,
-    pub(crate) tiering: tiering::Tables,
     pub(crate) erasure: erasure::Tables,
     pub(crate) failover: failover::Tables,
     pub(crate) index: Index,
@@ -114,8 +129,6 @@ pub(crate) struct BadRow {
 impl Default for State {
     fn default() -> Self {
         Self {
-            cluster: Table::new(CLUSTER),
-            counters: Table::new(COUNTERS),
             servers: Table::new(SERVERS),
             volumes: Table::new(VOLUMES),
             segments: Table::new(SEGMENTS),
@@ -123,21 +136,14 @@ impl Default for State {
             attachments: Table::new(ATTACHMENTS),
             programs: Table::new(PROGRAMS),
             events: Table::new(EVENTS),
-            restore: Table::new(RESTORE),
-            copies: Table::new(COPIES),
-            level: Table::new(LEVEL),
-            level_guard: Table::new(LEVEL_GUARD),
+            header: Header::default(),
+            recovery: Recovery::default(),
+            security: Security::default(),
+            policies: Policies::default(),
             jobs: job::Tables::default(),
-            backups: backup::Tables::default(),
-            join: join::Tables::default(),
-            limits: limits::Tables::default(),
-            quotas: quota::Tables::default(),
             migrations: migration::Tables::default(),
             snapshots: snapshot::Tables::default(),
-            slo: slo::Tables::default(),
-            revocations: revocations::Tables::default(),
             predict: predict::Tables::default(),
-            tiering: tiering::Tables::default(),
             erasure: erasure::Tables::default(),
             failover: failover::Tables::default(),
             index: Index::default(),
@@ -167,8 +173,6 @@ impl State {
         let Some((&tag, key)) = stored.split_first() else { return false };
         let hash = &mut self.hash;
         match tag {
-            CLUSTER => self.cluster.load(stored, key, value, hash),
-            COUNTERS => self.counters.load(stored, key, value, hash),
             SERVERS => self.servers.load(stored, key, value, hash),
             VOLUMES => self.volumes.load(stored, key, value, hash),
             SEGMENTS => self.segments.load(stored, key, value, hash),
@@ -176,25 +180,17 @@ impl State {
             ATTACHMENTS => self.attachments.load(stored, key, value, hash),
             PROGRAMS => self.programs.load(stored, key, value, hash),
             EVENTS => self.events.load(stored, key, value, hash),
-            RESTORE => self.restore.load(stored, key, value, hash),
-            COPIES => self.copies.load(stored, key, value, hash),
-            LEVEL => self.level.load(stored, key, value, hash),
-            LEVEL_GUARD => {
-                self.level_guard.load(stored, key, value, hash)
-                    && self.level_guard.get(&Single) <= Some(&feature_level::SUPPORTED)
-            }
             _ => {
-                self.migrations.load(stored, value, hash)
+                if self.header.load(stored, value, hash) {
+                    return self.header.level_guard.get(&Single) <= Some(&feature_level::SUPPORTED);
+                }
+                self.recovery.load(stored, value, hash)
+                    || self.security.load(stored, value, hash)
+                    || self.policies.load(stored, value, hash)
+                    || self.migrations.load(stored, value, hash)
                     || self.jobs.load(stored, value, hash)
-                    || self.backups.load(stored, value, hash)
-                    || self.join.load(stored, value, hash)
-                    || self.limits.load(stored, value, hash)
-                    || self.quotas.load(stored, value, hash)
                     || self.snapshots.load(stored, value, hash)
-                    || self.slo.load(stored, value, hash)
-                    || self.revocations.load(stored, value, hash)
                     || self.predict.load(stored, value, hash)
-                    || self.tiering.load(stored, value, hash)
                     || self.erasure.load(stored, value, hash)
                     || self.failover.load(stored, value, hash)
             }
@@ -237,8 +233,6 @@ impl State {
     pub(crate) fn drain_changes(&mut self) -> Vec<Change> {
         let mut changes = Vec::new();
         let hash = &mut self.hash;
-        self.cluster.drain(&mut changes, hash);
-        self.counters.drain(&mut changes, hash);
         self.servers.drain(&mut changes, hash);
         self.volumes.drain(&mut changes, hash);
         self.segments.drain(&mut changes, hash);
@@ -246,21 +240,14 @@ impl State {
         self.attachments.drain(&mut changes, hash);
         self.programs.drain(&mut changes, hash);
         self.events.drain(&mut changes, hash);
-        self.restore.drain(&mut changes, hash);
-        self.copies.drain(&mut changes, hash);
-        self.level.drain(&mut changes, hash);
-        self.level_guard.drain(&mut changes, hash);
+        self.header.drain(&mut changes, hash);
+        self.recovery.drain(&mut changes, hash);
+        self.security.drain(&mut changes, hash);
+        self.policies.drain(&mut changes, hash);
         self.jobs.drain(&mut changes, hash);
-        self.backups.drain(&mut changes, hash);
-        self.join.drain(&mut changes, hash);
-        self.limits.drain(&mut changes, hash);
-        self.quotas.drain(&mut changes, hash);
         self.migrations.drain(&mut changes, hash);
         self.snapshots.drain(&mut changes, hash);
-        self.slo.drain(&mut changes, hash);
-        self.revocations.drain(&mut changes, hash);
         self.predict.drain(&mut changes, hash);
-        self.tiering.drain(&mut changes, hash);
         self.erasure.drain(&mut changes, hash);
         self.failover.drain(&mut changes, hash);
         changes
@@ -291,11 +278,11 @@ impl State {
     }
 
     pub(crate) fn cluster(&self) -> Option<&ClusterRow> {
-        self.cluster.get(&Single)
+        self.header.cluster.get(&Single)
     }
 
     pub(crate) fn feature_level(&self) -> u32 {
-        self.level.get(&Single).map_or(feature_level::BASE, |row| row.level)
+        self.header.level.get(&Single).map_or(feature_level::BASE, |row| row.level)
     }
 
     /// Fails while the cluster is below feature level `level`.
@@ -316,7 +303,7 @@ impl State {
 
     /// The progress of the current restore, if any.
     pub(crate) fn restoring(&self) -> Option<&RestoreRow> {
-        self.restore.get(&Single)
+        self.recovery.restore.get(&Single)
     }
 
     /// The volume outside the trash that has this name.

@@ -298,7 +298,7 @@ pub(crate) fn elapsed_ms(since_ms: u64, now_ms: u64) -> u64 {
 impl State {
     pub(crate) fn predict_settings(&self) -> Settings {
         let chosen = self.predict.settings.get(&Single).copied().unwrap_or_default();
-        let is_new = self.level.get(&Single).is_some_and(|level| !level.upgraded);
+        let is_new = self.header.level.get(&Single).is_some_and(|level| !level.upgraded);
         let interval_ms = chosen.interval_ms.unwrap_or(INTERVAL_DEFAULT_MS);
         Settings {
             mode: chosen.mode.unwrap_or(if is_new { Mode::Auto } else { Mode::Shadow }),

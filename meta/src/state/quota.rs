@@ -42,7 +42,7 @@ impl Op {
 
 /// Every quota with its use, the cluster's first.
 pub(crate) fn list(state: &State) -> Vec<rpc::Quota> {
-    let prefixes = state.quotas.prefixes.iter();
+    let prefixes = state.policies.quotas.prefixes.iter();
     let prefixes = prefixes.map(|(prefix, &limit)| of_prefix(state, prefix, limit));
     of_cluster(state).into_iter().chain(prefixes).collect()
 }
@@ -67,7 +67,7 @@ pub(super) fn of_prefix(state: &State, prefix: &str, limit_bytes: u64) -> rpc::Q
 }
 
 pub(super) fn of_cluster(state: &State) -> Option<rpc::Quota> {
-    let permille = *state.quotas.overcommit.get(&Single)?;
+    let permille = *state.policies.quotas.overcommit.get(&Single)?;
     let devices = state.servers.iter().flat_map(|(_, server)| &server.devices);
     let capacity: u128 = devices.filter(|d| !d.failed).map(|d| u128::from(d.capacity_bytes)).sum();
     let limit = capacity.saturating_mul(permille.into()) / u128::from(PERMILLE);

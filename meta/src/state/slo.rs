@@ -104,15 +104,15 @@ impl fmt::Display for Subject {
 
 impl State {
     pub(crate) fn telemetry_interval_ms(&self) -> u64 {
-        self.slo.interval.get(&Single).copied().unwrap_or(INTERVAL_DEFAULT_MS)
+        self.policies.slo.interval.get(&Single).copied().unwrap_or(INTERVAL_DEFAULT_MS)
     }
 
     /// The SLO that applies to `volume`. Each target is the volume's own, or else the strictest among the programs
     /// that have it attached.
     pub(crate) fn slo_of(&self, volume: VolumeId) -> Option<Slo> {
         let programs = self.attachments_of(volume).flat_map(|row| row.holder.programs());
-        let inherited = programs.filter_map(|name| self.slo.programs.get(name)).copied();
-        let own = self.slo.volumes.get(&volume).copied();
+        let inherited = programs.filter_map(|name| self.policies.slo.programs.get(name)).copied();
+        let own = self.policies.slo.volumes.get(&volume).copied();
         own.into_iter().chain(inherited.reduce(Slo::strictest)).reduce(Slo::or)
     }
 }

@@ -247,21 +247,22 @@ fn hash_row(stored: &[u8], value: &[u8]) -> u64 {
 }
 
 /// Declares `Tables`, the group of tables that belongs to one feature, as `name: Key => Row = tag`. A tag is
-/// the first byte of each stored key: it must be unique in the state and may never change.
+/// the first byte of each stored key: it must be unique in the state and may never change. A leading `Name;`
+/// gives the group another name.
 macro_rules! tables {
-    ($($(#[$doc:meta])* $name:ident: $key:ty => $row:ty = $tag:literal,)+) => {
+    ($group:ident; $($(#[$doc:meta])* $name:ident: $key:ty => $row:ty = $tag:literal,)+) => {
         #[derive(Clone, Debug)]
-        pub(crate) struct Tables {
+        pub(crate) struct $group {
             $($(#[$doc])* pub(crate) $name: $crate::state::table::Table<$key, $row>,)+
         }
 
-        impl Default for Tables {
+        impl Default for $group {
             fn default() -> Self {
                 Self { $($name: $crate::state::table::Table::new($tag),)+ }
             }
         }
 
-        impl Tables {
+        impl $group {
             /// Loads a stored row. Returns false if it is malformed or belongs to another group.
             pub(crate) fn load(&mut self, stored: &[u8], value: &[u8], hash: &mut u64) -> bool {
                 match stored {
@@ -279,8 +280,31 @@ macro_rules! tables {
             }
         }
     };
+    ($($tables:tt)+) => { $crate::state::table::tables! { Tables; $($tables)+ } };
 }
 pub(crate) use tables;
+
+/// Declares a struct that loads and drains the `Tables` of related features together.
+macro_rules! features {
+    ($(#[$doc:meta])* $group:ident { $($name:ident: $tables:ty),+ $(,)? }) => {
+        $(#[$doc])*
+        #[derive(Clone, Debug, Default)]
+        pub(crate) struct $group {
+            $(pub(crate) $name: $tables,)+
+        }
+
+        impl $group {
+            fn load(&mut self, stored: &[u8], value: &[u8], hash: &mut u64) -> bool {
+                $(self.$name.load(stored, value, hash))||+
+            }
+
+            fn drain(&mut self, changes: &mut Vec<$crate::state::table::Change>, hash: &mut u64) {
+                $(self.$name.drain(changes, hash);)+
+            }
+        }
+    };
+}
+pub(crate) use features;
 
 #[cfg(test)]
 mod tests {

@@ -76,28 +76,29 @@ impl State {
     /// the recorded owner.
     pub(crate) fn tier_program(&self, volume: VolumeId) -> Option<&String> {
         let attached = || self.attachments_of(volume).flat_map(|row| row.holder.programs());
-        let owner = self.tiering.owners.get(&volume);
-        let with_policy = attached().chain(owner).find(|name| self.tiering.programs.contains(name));
+        let owner = self.policies.tiering.owners.get(&volume);
+        let with_policy =
+            attached().chain(owner).find(|name| self.policies.tiering.programs.contains(name));
         with_policy.or_else(|| attached().next()).or(owner)
     }
 
     /// The most specific policy that covers a volume, and its scope.
     pub(crate) fn tier_policy(&self, volume: VolumeId) -> (Scope, Policy) {
-        if let Some(&policy) = self.tiering.volumes.get(&volume) {
+        if let Some(&policy) = self.policies.tiering.volumes.get(&volume) {
             return (Scope::Volume(volume), policy);
         }
         let program = self.tier_program(volume);
-        match program.and_then(|name| Some((name, self.tiering.programs.get(name)?))) {
+        match program.and_then(|name| Some((name, self.policies.tiering.programs.get(name)?))) {
             Some((name, &policy)) => (Scope::Program(name.clone()), policy),
             None => (Scope::Cluster, self.cluster_tier_policy()),
         }
     }
 
     pub(crate) fn cluster_tier_policy(&self) -> Policy {
-        self.tiering.cluster.get(&Single).copied().unwrap_or_default()
+        self.policies.tiering.cluster.get(&Single).copied().unwrap_or_default()
     }
 
     pub(crate) fn is_draining(&self, server: ServerId, device: &str) -> bool {
-        self.tiering.drains.get(&server).is_some_and(|devices| devices.contains(device))
+        self.policies.tiering.drains.get(&server).is_some_and(|devices| devices.contains(device))
     }
 }

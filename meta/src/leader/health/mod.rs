@@ -116,7 +116,7 @@ impl Reviewer {
             let reports = reports(self.consensus.now(), &view.state, &detector);
             servers
                 .extend(reports.filter_map(|(id, own)| Some((id.to_string(), own.tls.clone()?))));
-            (view.state.revocations.hash(), credentials::unsubscribed(&view.state, &hosts))
+            (view.state.security.revocations.hash(), credentials::unsubscribed(&view.state, &hosts))
         };
         let mut all: Vec<_> =
             servers.into_iter().map(|(name, tls)| Reporter::server(name, tls)).collect();

@@ -109,13 +109,14 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, tiering: &Ti
 /// The attached volumes whose program differs from the recorded one.
 fn new_owners(state: &State) -> Vec<(VolumeId, String)> {
     // Only a program's policy is worth a log entry per attachment.
-    if state.tiering.programs.len() == 0 {
+    if state.policies.tiering.programs.len() == 0 {
         return Vec::new();
     }
     let changed = state.attachments.iter().filter_map(|(_, attachment)| {
         let (volume, program) = (attachment.volume, state.tier_program(attachment.volume)?);
-        let is_new = state.tiering.owners.get(&volume) != Some(program);
-        (is_new && state.tiering.programs.contains(program)).then(|| (volume, program.clone()))
+        let is_new = state.policies.tiering.owners.get(&volume) != Some(program);
+        (is_new && state.policies.tiering.programs.contains(program))
+            .then(|| (volume, program.clone()))
     });
     changed.take(OWNERS_PER_COMMAND).collect()
 }
@@ -151,8 +152,12 @@ fn review(
     });
     warnings.set("TIER_POLICY_UNMET", unmet);
 
-    let drains =
-        state.tiering.drains.iter().flat_map(|(&id, all)| all.iter().map(move |d| (id, d)));
+    let drains = state
+        .policies
+        .tiering
+        .drains
+        .iter()
+        .flat_map(|(&id, all)| all.iter().map(move |d| (id, d)));
     let stuck = drains.filter_map(|(server, device)| {
         let (used, free) = reports.drain_space(state, server, device);
         let message =

@@ -45,7 +45,15 @@ pub(crate) fn orders(
         off: cluster.off,
         move_bytes_per_second: cluster.move_bytes_per_second.unwrap_or(MOVE_BYTES_PER_SECOND),
         rules: rules.collect(),
-        draining: state.tiering.drains.get(&server).into_iter().flatten().cloned().collect(),
+        draining: state
+            .policies
+            .tiering
+            .drains
+            .get(&server)
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect(),
         maps: reports.maps.keys().map(map).collect(),
     }
 }

@@ -147,7 +147,7 @@ impl Simulation {
         let Some(mut state) = self.backup.clone() else { return };
         self.restores += 1;
         restore::begin(&mut state, 3, self.restores << 32);
-        state.restore.remove(&Single);
+        state.recovery.restore.remove(&Single);
         for (volume, enforced) in VOLUMES.into_iter().zip(self.enforced) {
             let row = state.volumes.get_mut(&volume).expect("exists");
             row.token = Token(row.token.0.max(enforced) + (self.restores << 20));

@@ -210,7 +210,7 @@ impl Sources<'_> {
 
     fn device_drains(&self) -> Vec<Job> {
         let mut jobs = Vec::new();
-        for (&server, names) in self.state.tiering.drains.iter() {
+        for (&server, names) in self.state.policies.tiering.drains.iter() {
             let row = self.state.servers.get(&server);
             let devices = row.into_iter().flat_map(|row| fleet::devices(row, self.detector));
             for device in

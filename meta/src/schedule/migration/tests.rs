@@ -142,11 +142,8 @@ impl Model {
                 self.commit(command);
             }
         }
-        let timeouts = crate::leader::planning::timeouts(&MetaConfig::new(
-            1,
-            ([127, 0, 0, 1], 1).into(),
-            "".into(),
-        ));
+        let config = MetaConfig::new(1, ([127, 0, 0, 1], 1).into(), "".into());
+        let timeouts = crate::leader::planning::timeouts(&config);
         let state = &self.log.state;
         for command in
             plan(&mut self.planner, state, &mut self.detector, self.now, timeouts, &|_| None)

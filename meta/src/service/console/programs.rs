@@ -67,7 +67,7 @@ fn search(console: &Console, page: &Page) -> rpc::ProgramPage {
             instances: attached.instances.iter().take(NAMES_MAX).map(|&id| id.to_owned()).collect(),
             volume_count: attached.volumes.len() as u32,
             load: frame.map(|frame| rpc::LoadRow { affinity, ..program_row(frame, name) }),
-            slo: state.slo.programs.get(&name.to_owned()).copied().map(targets),
+            slo: state.policies.slo.programs.get(&name.to_owned()).copied().map(targets),
         }
     });
     rpc::ProgramPage { position: Some(position), programs: programs.collect() }

@@ -65,7 +65,9 @@ impl Sources<'_> {
                 self.stored(id).replicas_up.or_else(configured).map(f64::from)
             }
             "snapshots" => Some(state.snapshots.of(id).count() as f64),
-            "backup" => Some(state.backups.rows.get(&id)?.last.as_ref()?.snapshot_ms as f64),
+            "backup" => {
+                Some(state.policies.backups.rows.get(&id)?.last.as_ref()?.snapshot_ms as f64)
+            }
             _ => load_key(column, self.frame?.volumes.get(&id).map(|v| v.load).unwrap_or_default()),
         }
     }
@@ -82,6 +84,7 @@ impl Sources<'_> {
             replicas_up,
             snapshots: state.snapshots.of(id).count() as u32,
             backup: state
+                .policies
                 .backups
                 .rows
                 .get(&id)

@@ -35,11 +35,11 @@ fn record(step: &mut Step<'_>, id: VolumeId, last: LastBackup) -> Outcome {
     if last.snapshot_id >= step.revision.0 || !volumes::is_name(&last.id) {
         return Err(Rejected::invalid("the id of the backup or of its snapshot is invalid"));
     }
-    let row = step.state.backups.rows.get(&id).cloned().unwrap_or_default();
+    let row = step.state.policies.backups.rows.get(&id).cloned().unwrap_or_default();
     if row.last.as_ref().is_some_and(|known| known.snapshot_id > last.snapshot_id) {
         return Ok(Applied::Unchanged);
     }
-    step.state.backups.rows.insert(id, BackupRow { last: Some(last), ..row });
+    step.state.policies.backups.rows.insert(id, BackupRow { last: Some(last), ..row });
     Ok(Applied::Done)
 }
 
@@ -48,16 +48,16 @@ fn expect(step: &mut Step<'_>, name: &str, every_ms: Option<u64>) -> Outcome {
     if every_ms.is_some_and(|every_ms| every_ms < INTERVAL_MS_MIN) {
         return Err(Rejected::invalid("the interval between backups must be at least 1s"));
     }
-    let mut row = step.state.backups.rows.get(&volume.id).cloned().unwrap_or_default();
+    let mut row = step.state.policies.backups.rows.get(&volume.id).cloned().unwrap_or_default();
     if row.expected.map(|expected| expected.every_ms) == every_ms {
         return Ok(Applied::Unchanged);
     }
     let since_ms = row.expected.map_or(step.now_ms, |expected| expected.since_ms);
     row.expected = every_ms.map(|every_ms| Expectation { every_ms, since_ms });
     if row == BackupRow::default() {
-        step.state.backups.rows.remove(&volume.id);
+        step.state.policies.backups.rows.remove(&volume.id);
     } else {
-        step.state.backups.rows.insert(volume.id, row);
+        step.state.policies.backups.rows.insert(volume.id, row);
     }
     let detail =
         every_ms.map_or_else(|| "not expected".to_owned(), |ms| format!("expected every {ms} ms"));

@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn feature_level_0_has_no_batches_and_no_summaries() {
         let mut world = placed();
-        world.state.level.remove(&Single);
+        world.state.header.level.remove(&Single);
         world.run(Command::Batch(vec![remove(0)])).expect_err("not upgraded");
         let (entries, subjects) = fail_over(&mut world);
         assert_eq!([entries, subjects.len()], [SEGMENTS as usize; 2]);

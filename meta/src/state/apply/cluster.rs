@@ -24,7 +24,7 @@ pub(super) fn init(step: &mut Step<'_>, args: &InitCluster) -> Outcome {
         return Err(Rejected::BadSegmentBytes { segment_bytes });
     }
     let row = ClusterRow { uuid: uuid.to_owned(), segment_bytes, created_ms: step.now_ms };
-    step.state.cluster.insert(Single, row);
+    step.state.header.cluster.insert(Single, row);
     if args.level > step.state.feature_level() {
         store_level(step, LevelRow { level: args.level, upgraded: false });
     }
@@ -38,7 +38,7 @@ pub(super) fn raise_level(step: &mut Step<'_>, level: u32) -> Applied {
     if level <= before {
         return Applied::Unchanged;
     }
-    let upgraded = step.state.level.get(&Single).is_none_or(|row| row.upgraded);
+    let upgraded = step.state.header.level.get(&Single).is_none_or(|row| row.upgraded);
     store_level(step, LevelRow { level, upgraded });
     let (subject, detail) = ("cluster".to_owned(), format!("level {level}"));
     let note = Note { actor: "operator", reason: "upgrade finalized", subject, detail };
@@ -52,9 +52,9 @@ pub(super) fn raise_level(step: &mut Step<'_>, level: u32) -> Applied {
 }
 
 fn store_level(step: &mut Step<'_>, row: LevelRow) {
-    step.state.level.insert(Single, row);
+    step.state.header.level.insert(Single, row);
     if row.level >= SEGMENT_PLANNING {
-        step.state.level_guard.insert(Single, row.level);
+        step.state.header.level_guard.insert(Single, row.level);
     }
 }
 
@@ -112,7 +112,7 @@ mod tests {
             let mut state = State::default();
             let step = &mut Step { state: &mut state, revision: Revision(1), now_ms: 0 };
             raise_level(step, level);
-            assert_eq!(state.level_guard.contains(&Single), level >= SEGMENT_PLANNING);
+            assert_eq!(state.header.level_guard.contains(&Single), level >= SEGMENT_PLANNING);
             let rows = state.drain_changes().into_iter().map(|(key, row)| (key, row.unwrap()));
             assert_eq!(State::load(rows).is_ok(), level <= SUPPORTED, "level {level}");
         }

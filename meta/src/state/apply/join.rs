@@ -22,18 +22,18 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::Sweep => Ok(sweep(step)),
         Op::RetireMetaId { id } => {
             let last = last_meta_id(step.state).max(*id);
-            step.state.join.last_meta_id.insert(Single, last);
+            step.state.security.join.last_meta_id.insert(Single, last);
             Ok(Applied::Done)
         }
     }
 }
 
 fn last_meta_id(state: &State) -> u64 {
-    state.join.last_meta_id.get(&Single).copied().unwrap_or_default()
+    state.security.join.last_meta_id.get(&Single).copied().unwrap_or_default()
 }
 
 fn row(step: &Step<'_>, id: &str) -> Result<TokenRow, Rejected> {
-    step.state.join.tokens.get(&id.to_owned()).cloned().ok_or_else(|| unknown(id))
+    step.state.security.join.tokens.get(&id.to_owned()).cloned().ok_or_else(|| unknown(id))
 }
 
 fn create(step: &mut Step<'_>, id: &str, invitation: &Invitation, ttl_ms: u64) -> Outcome {
@@ -50,7 +50,7 @@ fn create(step: &mut Step<'_>, id: &str, invitation: &Invitation, ttl_ms: u64) -
         Ok(_) => return Err(Rejected::conflict(format!("join token {id} exists"))),
         Err(_) => {}
     }
-    if step.state.join.tokens.len() >= TOKENS_MAX {
+    if step.state.security.join.tokens.len() >= TOKENS_MAX {
         return Err(Rejected::conflict("limit reached: 10,000 open or recently ended join tokens"));
     }
     let expires_ms = step.now_ms.saturating_add(ttl_ms);
@@ -74,7 +74,7 @@ fn claim(step: &mut Step<'_>, id: &str, claimant: &Claimant, highest_member: u64
     if row.invitation.adds_meta_node {
         let next = last_meta_id(step.state).max(highest_member).checked_add(1);
         let next = next.ok_or_else(|| Rejected::conflict("no higher meta node id is left"))?;
-        step.state.join.last_meta_id.insert(Single, next);
+        step.state.security.join.last_meta_id.insert(Single, next);
         row.meta_id = Some(next);
     }
     row.stage = Stage::Joining;
@@ -112,14 +112,14 @@ fn delete(step: &mut Step<'_>, id: &str) -> Outcome {
 }
 
 fn sweep(step: &mut Step<'_>) -> Applied {
-    let due = step.state.join.tokens.iter().filter(|(_, row)| row.due_ms <= step.now_ms);
+    let due = step.state.security.join.tokens.iter().filter(|(_, row)| row.due_ms <= step.now_ms);
     let due: Vec<_> = due.map(|(id, row)| (id.clone(), row.clone())).collect();
     let applied = if due.is_empty() { Applied::Unchanged } else { Applied::Done };
     for (id, row) in due {
         if row.stage.is_open() {
             end(step, &id, row, Stage::Expired, "");
         } else {
-            step.state.join.tokens.remove(&id);
+            step.state.security.join.tokens.remove(&id);
         }
     }
     applied
@@ -137,7 +137,7 @@ fn store(step: &mut Step<'_>, id: &str, row: TokenRow, actor: &str, change: &str
     let detail = format!("{change}; for {role}:{name}, certificate {serial}");
     let note = Note::by(actor, format!("join token {id}"), detail);
     step.event(EventKind::JoinTokenChanged, note);
-    step.state.join.tokens.insert(id.to_owned(), row);
+    step.state.security.join.tokens.insert(id.to_owned(), row);
 }
 
 #[cfg(test)]
@@ -191,11 +191,11 @@ mod tests {
                 let outcome = run(&mut state, now_ms, Command::Join(op.clone()));
                 if let (Op::Claim { id, claimant, .. }, Ok(applied)) = (&op, outcome) {
                     prop_assert_eq!(*winners.entry(id.clone()).or_insert(claimant.digest), claimant.digest);
-                    let expires_ms = state.join.tokens.get(id).unwrap().expires_ms;
+                    let expires_ms = state.security.join.tokens.get(id).unwrap().expires_ms;
                     prop_assert!(applied == Applied::Unchanged || now_ms < expires_ms);
                 }
                 let mut meta_ids = BTreeSet::from([1, 2, 3]);
-                for (id, row) in state.join.tokens.iter() {
+                for (id, row) in state.security.join.tokens.iter() {
                     prop_assert_eq!(row.stage.is_open(), !row.invitation.sealed.is_empty());
                     prop_assert!(row.meta_id.is_none_or(|id| meta_ids.insert(id)));
                     if row.stage.is_open() {
@@ -208,7 +208,7 @@ mod tests {
             for days in [2, 4] {
                 run(&mut state, days * RESUME_MS, Command::Join(Op::Sweep)).unwrap();
             }
-            prop_assert_eq!(state.join.tokens.len(), 0);
+            prop_assert_eq!(state.security.join.tokens.len(), 0);
         }
     }
 }

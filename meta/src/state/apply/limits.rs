@@ -22,13 +22,13 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
 
 fn set(step: &mut Step<'_>, name: &str, changes: &[Change]) -> Outcome {
     let volume = volumes::named(step.state, name)?;
-    let before = step.state.limits.rows.get(&volume.id).copied().unwrap_or_default();
+    let before = step.state.policies.limits.rows.get(&volume.id).copied().unwrap_or_default();
     let after = changes.iter().fold(before, Limits::with);
     if after != before {
         if after == Limits::default() {
             forget_volume(step, volume.id);
         } else {
-            step.state.limits.rows.insert(volume.id, after);
+            step.state.policies.limits.rows.insert(volume.id, after);
         }
         let detail = after.to_string();
         let note = Note { actor: "operator", reason: "", subject: volume.name, detail };
@@ -38,7 +38,7 @@ fn set(step: &mut Step<'_>, name: &str, changes: &[Change]) -> Outcome {
 }
 
 pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
-    step.state.limits.rows.remove(&volume);
+    step.state.policies.limits.rows.remove(&volume);
 }
 
 #[cfg(test)]
@@ -60,7 +60,7 @@ mod tests {
     }
 
     fn shown(world: &World) -> Option<String> {
-        world.state.limits.rows.get(&ID).map(Limits::to_string)
+        world.state.policies.limits.rows.get(&ID).map(Limits::to_string)
     }
 
     #[test]
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn a_limited_volume_is_not_created_below_feature_level_2() {
         let mut world = World::new(1);
-        world.state.level.insert(Single, LevelRow { level: 1, upgraded: false });
+        world.state.header.level.insert(Single, LevelRow { level: 1, upgraded: false });
         let refusal = world.run(create(&[(Setting::Iops, Some(5))])).unwrap_err();
         assert!(refusal.to_string().contains("feature level 2"), "{refusal}");
         assert_eq!(world.state.volumes.len(), 0);

@@ -62,11 +62,11 @@ struct Step<'a> {
 impl Step<'_> {
     /// Allocates the next id from `counter`.
     fn draw(&mut self, counter: fn(&mut Counters) -> &mut u64) -> u64 {
-        let mut counters = self.state.counters.get(&Single).cloned().unwrap_or_default();
+        let mut counters = self.state.header.counters.get(&Single).cloned().unwrap_or_default();
         let next = counter(&mut counters);
         *next += 1;
         let drawn = *next;
-        self.state.counters.insert(Single, counters);
+        self.state.header.counters.insert(Single, counters);
         drawn
     }
 

@@ -16,7 +16,7 @@ use crate::state::{
 const PREFIXES_MAX: usize = 1_000;
 
 pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
-    let tables = &mut step.state.quotas;
+    let tables = &mut step.state.policies.quotas;
     let (has_changed, subject, detail) = match op {
         Op::Prefix { prefix, limit_bytes } => {
             if !is_name(prefix) {
@@ -87,7 +87,7 @@ pub(super) fn check_change(state: &State, volume: &VolumeRow) -> Result<(), Reje
 
 /// Only growth is refused, so volumes above a lowered cap can still be renamed.
 fn check(state: &State, before: Charge<'_>, after: Charge<'_>) -> Result<(), Rejected> {
-    for (prefix, &limit) in state.quotas.prefixes.iter() {
+    for (prefix, &limit) in state.policies.quotas.prefixes.iter() {
         if let growth @ 1.. = after.under(prefix).saturating_sub(before.under(prefix)) {
             check_growth(&of_prefix(state, prefix, limit), growth)?;
         }
@@ -158,9 +158,9 @@ mod tests {
             for _ in 0..100 {
                 let command = random_command(&mut random);
                 let mut uncapped = World { state: world.state.clone(), revision: world.revision };
-                let quotas = std::mem::take(&mut uncapped.state.quotas);
+                let quotas = std::mem::take(&mut uncapped.state.policies.quotas);
                 let is_valid = uncapped.run(command.clone()).is_ok();
-                uncapped.state.quotas = quotas;
+                uncapped.state.policies.quotas = quotas;
                 let before = list(&world.state);
                 let exceeds = before.iter().zip(list(&uncapped.state)).any(|(before, after)| {
                     after.provisioned_bytes > before.provisioned_bytes.max(before.limit_bytes)

@@ -394,7 +394,7 @@ proptest! {
         let loaded = State::load(rows).expect("own rows");
         prop_assert_eq!(loaded.hash(), state.hash());
         prop_assert_eq!(&loaded.index, &state.index);
-        prop_assert_eq!(loaded.counters.get(&Single), state.counters.get(&Single));
+        prop_assert_eq!(loaded.header.counters.get(&Single), state.header.counters.get(&Single));
     }
 }
 

@@ -71,22 +71,22 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
             (volume.tenure, volume.handover) = (0, None);
         }
     }
-    let mut counters = state.counters.get(&Single).cloned().unwrap_or_default();
+    let mut counters = state.header.counters.get(&Single).cloned().unwrap_or_default();
     // Avoid ids issued after the backup, which journals and running clients may still use.
     counters.replica = beyond(counters.replica, IDS_SKIPPED, numbers_from);
     counters.volume = beyond(counters.volume, IDS_SKIPPED, numbers_from);
     counters.session = beyond(counters.session, IDS_SKIPPED, numbers_from);
-    state.counters.insert(Single, counters);
-    state.copies.clear();
+    state.header.counters.insert(Single, counters);
+    state.recovery.copies.clear();
     state.erasure.reported.clear();
     keep_trash(state);
     super::snapshot::begin_restore(state);
     // An import may have finished since the backup, so cleaning up its job would destroy data.
     state.jobs.rows.clear();
     // Any token may have been used or deleted since.
-    state.join.tokens.clear();
+    state.security.join.tokens.clear();
     super::failover::restored(state);
-    state.restore.insert(Single, RestoreRow { servers, ..RestoreRow::default() });
+    state.recovery.restore.insert(Single, RestoreRow { servers, ..RestoreRow::default() });
 }
 
 /// Disables trash expiry, because a volume may have been restored from the trash after the backup and be in
@@ -109,9 +109,9 @@ pub(crate) fn beyond(last: u64, skipped: u64, from: u64) -> u64 {
 
 /// Discards the reports of a server that has restarted.
 pub(super) fn restarted(step: &mut Step<'_>, server: ServerId) {
-    if let Some(row) = step.state.restore.get_mut(&Single) {
+    if let Some(row) = step.state.recovery.restore.get_mut(&Single) {
         row.reported.remove(&server);
-        step.state.copies.retain(|row| row.server != server);
+        step.state.recovery.copies.retain(|row| row.server != server);
         step.state.erasure.reported.retain(|row| row.server != server);
     }
 }
@@ -144,7 +144,7 @@ pub(super) fn report(step: &mut Step<'_>, args: &ReportCopies) -> Outcome {
         return Err(Rejected::UnknownServer { server });
     };
     let run = registered.run;
-    let Some(row) = step.state.restore.get_mut(&Single) else {
+    let Some(row) = step.state.recovery.restore.get_mut(&Single) else {
         return Ok(Applied::Unchanged);
     };
     row.named.extend(args.servers.iter().copied());
@@ -158,7 +158,7 @@ pub(super) fn report(step: &mut Step<'_>, args: &ReportCopies) -> Outcome {
         row.named.extend(fragments.map(|fragment| fragment.server));
     }
     for copy in &args.copies {
-        step.state.copies.insert(copy.replica, ReplicaRow { server, copy: copy.clone() });
+        step.state.recovery.copies.insert(copy.replica, ReplicaRow { server, copy: copy.clone() });
     }
     erasure::restore::report(step.state, server, &args.fragments);
     Ok(Applied::Done)
@@ -175,7 +175,7 @@ pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
         return Err(Rejected::ServersAwaited { missing });
     }
     let mut reported = Reported::new();
-    for (_, row) in step.state.copies.iter() {
+    for (_, row) in step.state.recovery.copies.iter() {
         reported.entry(row.copy.segment).or_default().push(row.clone());
     }
     raise_counters(step, &row, &reported);
@@ -187,8 +187,8 @@ pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
     }
     erasure::restore::finish(step, &row);
     let strangers = reported.keys().filter(|s| !step.state.volumes.contains(&s.volume)).count();
-    step.state.copies.clear();
-    step.state.restore.remove(&Single);
+    step.state.recovery.copies.clear();
+    step.state.recovery.restore.remove(&Single);
     let without: Vec<_> = without.iter().map(ToString::to_string).collect();
     let detail = format!(
         "{raised} segments, {} servers, given up: [{}], {strangers} segments of volumes made later",
@@ -205,13 +205,13 @@ pub(super) fn finish(step: &mut Step<'_>, without: &[ServerId]) -> Outcome {
 
 /// Advances the id counters past every reported id.
 fn raise_counters(step: &mut Step<'_>, row: &RestoreRow, reported: &Reported) {
-    let mut counters = step.state.counters.get(&Single).cloned().unwrap_or_default();
+    let mut counters = step.state.header.counters.get(&Single).cloned().unwrap_or_default();
     let servers = row.reported.keys().chain(&row.named).map(|server| server.0);
     counters.server = servers.fold(counters.server, u64::max);
     counters.volume = reported.keys().map(|s| s.volume.0).fold(counters.volume, u64::max);
     let replicas = reported.values().flatten().map(|row| row.copy.replica.0);
     counters.replica = replicas.fold(counters.replica, u64::max);
-    step.state.counters.insert(Single, counters);
+    step.state.header.counters.insert(Single, counters);
 }
 
 /// Raises the volume's token and rebuilds its segment records. Returns the number of segments.

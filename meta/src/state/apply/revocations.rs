@@ -10,10 +10,10 @@ use crate::state::{
 };
 
 pub(super) fn publish(step: &mut Step<'_>, args: &Publish) -> Outcome {
-    if step.state.revocations.hash() != args.expected_hash {
+    if step.state.security.revocations.hash() != args.expected_hash {
         return Err(Rejected::conflict("another publication came first; publish again"));
     }
-    step.state.revocations.published.insert(Single, args.lists.clone());
+    step.state.security.revocations.published.insert(Single, args.lists.clone());
     let detail = format!("revoked certificates: {}", args.lists.revoked);
     step.event(EventKind::RevocationsPublished, Note::by("operator", "cluster", detail));
     Ok(Applied::Done)

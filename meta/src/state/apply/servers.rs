@@ -150,7 +150,7 @@ pub(super) fn remove(step: &mut Step<'_>, server: ServerId) -> Outcome {
     super::erasure::check_no_fragments(step.state, server)?;
     forget_retired(step, server);
     step.state.index.stores.remove(&row.store);
-    step.state.tiering.drains.remove(&server);
+    step.state.policies.tiering.drains.remove(&server);
     step.state.servers.remove(&server);
     step.event(EventKind::ServerRemoved, Note { actor: "operator", ..note(server, row.store) });
     Ok(Applied::Done)

@@ -26,9 +26,9 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
             let removed = match subject {
                 Subject::Volume(name) => {
                     let volume = named(step.state, name)?.id;
-                    step.state.slo.volumes.remove(&volume)
+                    step.state.policies.slo.volumes.remove(&volume)
                 }
-                Subject::Program(name) => step.state.slo.programs.remove(name),
+                Subject::Program(name) => step.state.policies.slo.programs.remove(name),
             };
             removed.ok_or_else(|| Rejected::not_found(format!("{subject} has no SLO")))?;
             record(step, subject, actor, "cleared".to_owned());
@@ -37,7 +37,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
             if !INTERVALS_MS.contains(interval_ms) {
                 return Err(Rejected::invalid("the telemetry interval must be from 100ms to 1h"));
             }
-            step.state.slo.interval.insert(Single, *interval_ms);
+            step.state.policies.slo.interval.insert(Single, *interval_ms);
         }
     }
     Ok(Applied::Done)
@@ -51,12 +51,12 @@ fn set(state: &mut State, subject: &Subject, slo: Slo) -> Result<Slo, Rejected> 
     match subject {
         Subject::Volume(name) => {
             let volume = named(state, name)?.id;
-            let slo = merge(state.slo.volumes.get(&volume));
-            state.slo.volumes.insert(volume, slo);
+            let slo = merge(state.policies.slo.volumes.get(&volume));
+            state.policies.slo.volumes.insert(volume, slo);
             Ok(slo)
         }
         Subject::Program(name) => {
-            let programs = &mut state.slo.programs;
+            let programs = &mut state.policies.slo.programs;
             if !is_name(name) {
                 return Err(Rejected::BadName);
             }

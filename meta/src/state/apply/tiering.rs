@@ -26,7 +26,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         Op::SetOwners(owners) => {
             for (volume, program) in owners {
                 if step.state.volumes.contains(volume) {
-                    step.state.tiering.owners.insert(*volume, program.clone());
+                    step.state.policies.tiering.owners.insert(*volume, program.clone());
                 }
             }
             Ok(Applied::Done)
@@ -39,7 +39,7 @@ fn set_policy(step: &mut Step<'_>, scope: &Scope, policy: Option<Policy>, actor:
         check_form(scope, policy)?;
         check_devices(step.state, scope, policy)?;
     }
-    let tables = &mut step.state.tiering;
+    let tables = &mut step.state.policies.tiering;
     let (subject, changed) = match scope {
         Scope::Cluster => ("cluster".to_owned(), tables.cluster.set(Single, policy)),
         Scope::Program(name) if !is_name(name) => return Err(Rejected::BadName),
@@ -144,10 +144,10 @@ fn drain(step: &mut Step<'_>, id: ServerId, device: &str, draining: bool, actor:
             "{id} has no other working device; use `tidewater node drain {id}`"
         )));
     }
-    let mut devices = state.tiering.drains.get(&id).cloned().unwrap_or_default();
+    let mut devices = state.policies.tiering.drains.get(&id).cloned().unwrap_or_default();
     devices.retain(|name| name != device);
     devices.extend(draining.then(|| device.to_owned()));
-    state.tiering.drains.set(id, Some(devices).filter(|devices| !devices.is_empty()));
+    state.policies.tiering.drains.set(id, Some(devices).filter(|devices| !devices.is_empty()));
     let detail = format!("{device} {}", if draining { "is draining" } else { "is in service" });
     let note = Note { actor, reason: "operator", subject: id.to_string(), detail };
     step.event(EventKind::DeviceChanged, note);

@@ -236,14 +236,14 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     snapshot::forget_volume(step, id);
     step.state.jobs.rows.remove(&id);
     step.state.jobs.cancelled.remove(&id);
-    step.state.backups.rows.remove(&id);
+    step.state.policies.backups.rows.remove(&id);
     super::limits::forget_volume(step, id);
     migration::cancel(step, id, "the volume was purged");
     step.state.migrations.homes.remove(&id);
-    step.state.slo.volumes.remove(&id);
+    step.state.policies.slo.volumes.remove(&id);
     predict::forget_volume(step, id);
-    step.state.tiering.volumes.remove(&id);
-    step.state.tiering.owners.remove(&id);
+    step.state.policies.tiering.volumes.remove(&id);
+    step.state.policies.tiering.owners.remove(&id);
     erasure::forget_volume(step, id);
     let segments: Vec<_> = step.state.segments_of(id, 0).map(|r| r.segment).collect();
     for &segment in &segments {

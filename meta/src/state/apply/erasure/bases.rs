@@ -53,7 +53,7 @@ pub(crate) fn may_begin(record: &SegmentRecord) -> bool {
 
 pub(super) fn apply(step: &mut Step<'_>, segment: SegmentId, change: &Change) -> Outcome {
     let Draft { record, last_id, event, .. } = Draft::of(step.state, segment, change)?;
-    if let Some(counters) = step.state.counters.get_mut(&Single) {
+    if let Some(counters) = step.state.header.counters.get_mut(&Single) {
         counters.replica = last_id;
     }
     let mut actor = REPAIR;
@@ -88,7 +88,7 @@ pub(super) fn retire(record: &mut SegmentRecord, fragments: impl IntoIterator<It
 impl<'a> Draft<'a> {
     fn of(state: &'a State, segment: SegmentId, change: &Change) -> Result<Self, Rejected> {
         let record = state.segment(segment).ok_or(Rejected::UnknownSegment { segment })?;
-        let last_id = state.counters.get(&Single).map_or(0, |counters| counters.replica);
+        let last_id = state.header.counters.get(&Single).map_or(0, |counters| counters.replica);
         let mut draft = Self { state, record: record.as_ref().clone(), last_id, event: None };
         match change {
             Change::Begin { revision, servers } => {

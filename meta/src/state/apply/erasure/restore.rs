@@ -42,7 +42,7 @@ pub(in crate::state::apply) fn finish(step: &mut Step<'_>, row: &RestoreRow) {
     if let Some(last) = reported.values().flatten().map(|row| row.description.id.0).max() {
         // Fragments exist only in an upgraded cluster, and the backup may be older than the upgrade.
         cluster::raise_level(step, feature_level::DATA_SERVICES);
-        if let Some(counters) = step.state.counters.get_mut(&Single) {
+        if let Some(counters) = step.state.header.counters.get_mut(&Single) {
             counters.replica = counters.replica.max(last);
         }
     }

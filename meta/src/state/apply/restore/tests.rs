@@ -68,7 +68,7 @@ fn finish_with(world: &mut World, copies: &[CopyReport]) -> Option<SegmentRecord
         report(world, server, own).expect("registered");
     }
     world.run(Command::FinishRestore { without: Vec::new() }).expect("all servers have reported");
-    assert!(world.state.restoring().is_none() && world.state.copies.len() == 0);
+    assert!(world.state.restoring().is_none() && world.state.recovery.copies.len() == 0);
     world.state.segment(segment(0)).map(|record| record.as_ref().clone())
 }
 
@@ -111,7 +111,7 @@ fn epochs_tokens_and_ids_are_above_all_that_was_reported_and_attachments_have_en
     let volume = world.state.volumes.get(&VolumeId(1)).expect("volume");
     assert_eq!(volume.token, after.token);
     assert_eq!(world.state.attachments.len(), 0);
-    let counters = world.state.counters.get(&Single).expect("counters").clone();
+    let counters = world.state.header.counters.get(&Single).expect("counters").clone();
     assert!(counters.session > 1 << 32 && counters.replica > 1 << 32, "{counters:?}");
     let request = Attach {
         volume: "v".to_owned(),
@@ -185,7 +185,7 @@ fn a_segment_created_after_the_backup_is_taken_over_and_its_volume_grows_to_it()
     let volume = world.state.volumes.get(&VolumeId(1)).expect("volume");
     assert_eq!((volume.size_bytes, volume.token), (71 * MIB, record.token));
     assert!(world.state.segment(stranger).is_none(), "its volume is not known");
-    let counters = world.state.counters.get(&Single).expect("counters");
+    let counters = world.state.header.counters.get(&Single).expect("counters");
     assert!(counters.volume > IDS_SKIPPED, "no id is given again that the backup does not know");
 }
 
@@ -196,7 +196,7 @@ fn a_restarted_server_reports_again_and_one_created_after_the_backup_keeps_its_i
     assert!(!is_awaited(&world.state, ServerId(1), RunId(1)));
     world.run(Command::RegisterServer(register(1, 10))).expect("restarts");
     assert!(is_awaited(&world.state, ServerId(1), RunId(10)));
-    assert_eq!(world.state.copies.len(), 0);
+    assert_eq!(world.state.recovery.copies.len(), 0);
     assert_eq!(world.record(0).epoch, Epoch(4), "a restart decides nothing now");
 
     let mut later = register(7, 7);
@@ -223,7 +223,7 @@ fn a_server_named_by_another_is_awaited_until_it_is_given_up() {
     assert_eq!(world.run(finish(&[3])), Err(Rejected::ServersAwaited { missing: 1 }));
     world.run(finish(&[9])).expect("given up");
     assert_eq!(ids(&world.record(0).members), [1, 2]);
-    let counters = world.state.counters.get(&Single).expect("counters");
+    let counters = world.state.header.counters.get(&Single).expect("counters");
     assert_eq!(counters.server, 9);
 }
 
@@ -243,7 +243,7 @@ fn replicas_of_clusters_restored_from_one_backup_at_two_times_have_ids_of_their_
     let next = |from| {
         let mut world = World::new(1);
         begin(&mut world.state, 1, from);
-        world.state.counters.get(&Single).expect("counters").replica
+        world.state.header.counters.get(&Single).expect("counters").replica
     };
     assert_ne!(next(1 << 50), next((1 << 50) + (1 << 21)));
 }
