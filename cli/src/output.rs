@@ -44,7 +44,7 @@ pub(crate) trait Item: Serialize {
 }
 
 /// Implements [`Item`] from a list that has each heading beside its cell. A name or a cell is any `Display` value.
-/// An item that extends the columns of another implements the trait directly.
+/// An item that builds its cells in another way, as from those of another item, implements the trait directly.
 macro_rules! item {
     (
         $kind:literal for $type:ty, |$this:ident, $sizes:pat_param|
