@@ -67,6 +67,11 @@ struct Args {
     /// The `tidewater` binary that `release` compares with (default: a build of the last release)
     #[arg(long)]
     baseline: Option<PathBuf>,
+    #[command(flatten)]
+    peer: compare::PeerArgs,
+    /// Also run the jobs of a comparison through the client library
+    #[arg(long)]
+    with_library: bool,
     /// Data in each store of a comparison (default 4 GiB, quick 1 GiB); the limit cases use at most 1 GiB
     #[arg(long)]
     prefill: Option<ByteSize>,
@@ -98,7 +103,7 @@ struct Args {
     /// Pairs of windows without and with a rebuild (default 10, quick 2)
     #[arg(long)]
     pairs: Option<usize>,
-    /// Only these, separated by commas: `ceph`, `release`, `alone` (their jobs without another store),
+    /// Only these, separated by commas: `ceph`, `release`, `peer`, `alone` (their jobs without another store),
     /// `cases`, `row-cache`, `full-device`, `mixed-limit`, `busy-reader`, jobs, `nbd`, `library`,
     /// `limits`, `idle`, `memory`, `kills-primary`, `kills-secondary`, `meta-leader`, `meta-outage`,
     /// `slow-server`, `rebuild`
@@ -153,6 +158,7 @@ pub fn main() -> anyhow::Result<()> {
         return feature.run();
     }
     let plan = Plan::new(&args.only, args.quick)?;
+    args.peer.check(plan.references.contains(&Reference::Peer))?;
     if let Some(binary) = &args.binary {
         // SAFETY: the process has no other thread yet.
         unsafe { std::env::set_var("TIDEWATER_BIN", existing(binary)?) };
@@ -224,8 +230,10 @@ fn ratios(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyho
         None if wants(Reference::Release) => available(compare::released_binary(parent), args)?,
         Some(_) | None => None,
     };
-    if plan.alone || with_ceph || baseline.is_some() {
-        compare::stores(&options, with_ceph, baseline.as_deref(), &mut report.comparisons)?;
+    let (baseline, peer) = (baseline.as_deref(), wants(Reference::Peer).then_some(&args.peer));
+    if plan.alone || with_ceph || baseline.is_some() || peer.is_some() {
+        let stores = compare::Stores { with_ceph, baseline, peer, with_library: args.with_library };
+        stores.compare(&options, &mut report.comparisons)?;
     }
     if !plan.cases.is_empty() {
         compare::cases(&options, &plan.cases, &mut report.comparisons)?;

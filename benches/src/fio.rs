@@ -245,6 +245,7 @@ impl Writes {
 }
 
 /// A block device of any store, as fio reaches it.
+#[derive(Clone)]
 pub(crate) struct Device {
     /// fio's options that name engine and target.
     pub(crate) engine: Vec<String>,

@@ -136,17 +136,32 @@ pub(crate) async fn saturate(
     time: Duration,
     seed: u64,
 ) -> anyhow::Result<Histogram<u64>> {
+    saturate_up_to(volume, mix, span_bytes, time, seed, u64::MAX).await
+}
+
+/// Like [`saturate`], but also stops after `requests`.
+pub(crate) async fn saturate_up_to(
+    volume: &Volume,
+    mix: Mix,
+    span_bytes: u64,
+    time: Duration,
+    seed: u64,
+    requests: u64,
+) -> anyhow::Result<Histogram<u64>> {
+    let started = Arc::new(AtomicU64::new(0));
     let (generator, until) = (Generator::new(mix, 0..span_bytes, None), Instant::now() + time);
     let mut workers = JoinSet::new();
     for worker in 0..mix.depth as u64 {
-        let (generator, volume) = (generator.clone(), volume.clone());
+        let (generator, volume, started) = (generator.clone(), volume.clone(), started.clone());
         workers.spawn(async move {
             let mut latency_us = histogram();
             let record = |issued: Instant| {
                 latency_us.saturating_record(issued.elapsed().as_micros() as u64);
                 Ok(())
             };
-            generator.work(&volume, seed ^ worker, || Instant::now() < until, record).await?;
+            let is_running =
+                || Instant::now() < until && started.fetch_add(1, Ordering::Relaxed) < requests;
+            generator.work(&volume, seed ^ worker, is_running, record).await?;
             anyhow::Ok(latency_us)
         });
     }

@@ -17,6 +17,7 @@ const CASES: &str = "cases";
 /// The names of the comparisons with other stores.
 const CEPH: &str = "ceph";
 const RELEASE: &str = "release";
+const PEER: &str = "peer";
 /// The jobs of those comparisons, without another store.
 const ALONE: &str = "alone";
 
@@ -93,6 +94,8 @@ pub enum Reference {
     Ceph,
     /// The last release, or another `tidewater` binary.
     Release,
+    /// A store that is already running.
+    Peer,
 }
 
 /// The selected benchmarks, in execution order.
@@ -143,6 +146,7 @@ impl Plan {
         let references = [
             wanted(CEPH).then_some(Reference::Ceph),
             (named(RELEASE) || only.is_empty() && !quick).then_some(Reference::Release),
+            named(PEER).then_some(Reference::Peer),
         ];
         Ok(Self {
             references: references.into_iter().flatten().collect(),
@@ -183,7 +187,7 @@ impl Plan {
 fn known() -> Vec<&'static str> {
     let jobs = TARGETS.iter().map(|target| target.job);
     let scenarios = Scenario::ALL.into_iter().map(Scenario::name);
-    let groups = [CEPH, RELEASE, ALONE, CASES, LIMITS, NBD, LIBRARY];
+    let groups = [CEPH, RELEASE, PEER, ALONE, CASES, LIMITS, NBD, LIBRARY];
     groups.into_iter().chain(Case::ALL.map(Case::name)).chain(jobs).chain(scenarios).collect()
 }
 

@@ -6,7 +6,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::Context;
 use tidewater_chunkserver::store::JOURNAL_BYTES;
 use tidewater_launcher::{
-    Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec, nbd_client::NbdClient,
+    Cluster, ClusterSpec, Daemon, DeviceSpec, ExportMode, ExportSpec, nbd_client::NbdClient,
 };
 use tidewater_proto::{geometry::SEGMENT_BYTES, rpc::Durability};
 
@@ -45,6 +45,8 @@ pub(crate) struct Setup {
     pub(crate) journal_bytes: u64,
     /// Whether the chunkservers scrub their data.
     pub(crate) scrub: bool,
+    /// Whether the library may open the volume while the gateway has it.
+    pub(crate) is_shared: bool,
 }
 
 impl Setup {
@@ -60,6 +62,7 @@ impl Setup {
             cache_bytes: None,
             journal_bytes: JOURNAL_BYTES,
             scrub: true,
+            is_shared: false,
         }
     }
 }
@@ -68,7 +71,7 @@ impl Setup {
 pub struct Scene {
     /// The processes.
     pub cluster: Cluster,
-    gateway: Daemon,
+    pub(crate) gateway: Daemon,
     filled_bytes: u64,
 }
 
@@ -103,7 +106,9 @@ impl Scene {
         };
         let mut cluster = Cluster::start(spec)?;
         cluster.create_volume(VOLUME, 2 * filled_bytes, REPLICAS, Durability::Sync)?;
-        let export = ExportSpec { take_over: true, ..ExportSpec::exclusive(VOLUME) };
+        let mode = if setup.is_shared { ExportMode::Shared } else { ExportMode::Exclusive };
+        let export =
+            ExportSpec { mode, take_over: !setup.is_shared, ..ExportSpec::exclusive(VOLUME) };
         let gateway = cluster.add_gateway(&[export])?;
         let scene = Self { cluster, gateway, filled_bytes };
         scene.device()?.fill().context("filling the volume")?;
@@ -181,11 +186,15 @@ impl Scene {
     /// Fails if the gateway does not end cleanly.
     pub fn library(&mut self) -> anyhow::Result<Place> {
         self.cluster.stop(self.gateway)?;
-        Ok(Place {
+        Ok(self.place())
+    }
+
+    pub(crate) fn place(&self) -> Place {
+        Place {
             endpoints: self.cluster.endpoints().to_vec(),
             volume: VOLUME,
             span_bytes: self.filled_bytes,
             servers: self.cluster.pids(),
-        })
+        }
     }
 }

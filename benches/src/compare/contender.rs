@@ -13,6 +13,7 @@ use super::{
     ceph::Ceph,
     child::Child,
     drain::{self, Drain, Until},
+    native,
     smoothness::worst_windows,
     trickle::Trickle,
     turn::{Sustained, Turn},
@@ -20,9 +21,14 @@ use super::{
 };
 use crate::{
     fio::{Device, Writes},
+    library::Place,
     machine::Probe,
     scene::Scene,
 };
+
+/// The names of the other stores in the tables.
+pub(super) const CEPH: &str = "Ceph";
+pub(super) const PEER: &str = "peer";
 
 /// The machine is idle if it uses fewer cores than this during one window.
 const IDLE_CORES: f64 = 0.35;
@@ -81,6 +87,7 @@ impl Load {
 enum Store {
     Tidewater { trickle: Option<Trickle>, scene: Box<Scene> },
     Ceph(Ceph),
+    Peer(Device),
 }
 
 /// A running store with a filled device.
@@ -89,6 +96,8 @@ pub(super) struct Contender {
     /// The bytes of writes that each server can acknowledge before it must move them to their final place.
     buffer_bytes: u64,
     store: Store,
+    /// Present if the measured jobs go through the library instead of fio.
+    library: Option<Place>,
 }
 
 impl Contender {
@@ -98,11 +107,26 @@ impl Contender {
         buffer_bytes: u64,
     ) -> anyhow::Result<Self> {
         let trickle = Some(Trickle::start(&scene)?);
-        Ok(Self { name, buffer_bytes, store: Store::Tidewater { trickle, scene: Box::new(scene) } })
+        let store = Store::Tidewater { trickle, scene: Box::new(scene) };
+        Ok(Self { name, buffer_bytes, store, library: None })
     }
 
     pub(super) fn ceph(ceph: Ceph) -> Self {
-        Self { name: "Ceph", buffer_bytes: ceph.buffer_bytes(), store: Store::Ceph(ceph) }
+        Self {
+            name: CEPH,
+            buffer_bytes: ceph.buffer_bytes(),
+            store: Store::Ceph(ceph),
+            library: None,
+        }
+    }
+
+    /// A peer's write buffer is unknown, so `buffer_bytes` is Tidewater's.
+    pub(super) fn peer(device: Device, buffer_bytes: u64) -> Self {
+        Self { name: PEER, buffer_bytes, store: Store::Peer(device), library: None }
+    }
+
+    pub(super) fn through(self, library: Option<Place>) -> Self {
+        Self { library, ..self }
     }
 
     pub(super) fn name(&self) -> &'static str {
@@ -116,6 +140,7 @@ impl Contender {
     fn device(&self) -> anyhow::Result<Device> {
         match &self.store {
             Store::Ceph(ceph) => Ok(ceph.device()),
+            Store::Peer(device) => Ok(device.clone()),
             Store::Tidewater { scene, .. } => scene.device(),
         }
     }
@@ -146,32 +171,33 @@ impl Contender {
     }
 
     fn measure(&self, device: &Device, load: Load, options: &Options) -> anyhow::Result<Turn> {
-        let (limit, log) = (options.time_limit.as_secs(), device.scratch.join("completions"));
-        let sized = |bytes: u64| format!("--time_based=0 --io_size={bytes}");
-        let (seconds, more) = match load.length {
-            Length::Seconds => (options.seconds, String::new()),
-            Length::OnePass => (limit, sized(device.bytes)),
-            Length::Amount(amount) => {
-                let (size, log) = (sized(amount.total_bytes()), log.display());
-                (limit, format!("{size} --per_job_logs=0 --write_iops_log={log}"))
-            }
+        let limit = options.time_limit.as_secs();
+        let (seconds, bytes) = match load.length {
+            Length::Seconds => (options.seconds, None),
+            Length::OnePass => (limit, Some(device.bytes)),
+            Length::Amount(amount) => (limit, Some(amount.total_bytes())),
         };
         let mut meter = Meter::start(&device.servers)?;
-        let job = device.measure_with(self.name, load.job, seconds, &more)?;
+        let job = if let Some(place) = &self.library {
+            native::measure(place, load.job, seconds, bytes)?
+        } else {
+            let mut more = Vec::from_iter(bytes.map(|it| format!("--time_based=0 --io_size={it}")));
+            if matches!(load.length, Length::Amount(_)) {
+                let log = device.scratch.join("completions");
+                more.push(format!("--per_job_logs=0 --write_iops_log={}", log.display()));
+            }
+            device.measure_with(self.name, load.job, seconds, &more.join(" "))?
+        };
         let switches = meter.lap()?.switches;
         let Length::Amount(amount) = load.length else {
             return Ok(Turn { job, switches, sustained: None });
         };
         let drain = drain::wait(slice::from_mut(&mut meter), Until::DRAINED)?[0];
-        let log = device.scratch.join("completions_iops.log");
-        let completions = fs::read_to_string(&log).with_context(|| log.display().to_string())?;
-        // fio would append the next run.
-        fs::remove_file(&log)?;
         let written = job.writes as u64 * amount.block_bytes;
         let sustained = Sustained {
             multiple: written as f64 / self.buffer_bytes as f64,
             is_cut_short: written < amount.bytes,
-            worst_windows: worst_windows(&completions)?,
+            worst_windows: if self.library.is_some() { [None; 2] } else { logged_windows(device)? },
             drain: drain.work,
             is_undrained: drain.is_unfinished,
             ..Sustained::default()
@@ -189,10 +215,19 @@ impl Contender {
             Store::Tidewater { scene, .. } if writes != Writes::LIGHT => {
                 await_writer(scene, &mut writer)?;
             }
-            Store::Tidewater { .. } | Store::Ceph(_) => {}
+            Store::Tidewater { .. } | Store::Ceph(_) | Store::Peer(_) => {}
         }
         Ok(writer)
     }
+}
+
+/// The worst windows of the last fio run on `device`.
+fn logged_windows(device: &Device) -> anyhow::Result<[Option<f64>; 2]> {
+    let log = device.scratch.join("completions_iops.log");
+    let completions = fs::read_to_string(&log).with_context(|| log.display().to_string())?;
+    // fio would append the next run.
+    fs::remove_file(&log)?;
+    worst_windows(&completions)
 }
 
 /// Waits until the servers see the writes of `writer`.

@@ -17,13 +17,16 @@ const UNDRAINED: &str = "**deferred work unfinished**";
 /// The meaning of the columns.
 pub(super) const NOTE: &str = "*Written* is the lowest multiple of the store's write buffer that a run reached. \
     *Drain* is the time that the store kept working after a run, and *idle work* the time that it worked once it \
-    was left idle. The windows are the slowest of any run, relative to its median window.";
+    was left idle. The windows are the slowest of any run, relative to its median window. The disk's limit is \
+    the same job on a plain file with durable writes, each counted three times. Caches and batching can exceed it.";
 
 pub(super) fn header() -> String {
     table::header(&[
         Left("job"),
         Left("store"),
         Right("MB/s"),
+        Right("of the disk's limit"),
+        Right("server CPU (us per request)"),
         Right("written"),
         Right("drain (s)"),
         Right("idle work (s)"),
@@ -34,8 +37,8 @@ pub(super) fn header() -> String {
     ])
 }
 
-/// The row for the turns of one store.
-pub(super) fn line(title: &str, store: &str, turns: &[Turn]) -> String {
+/// The row for the turns of one store. `limit` is the disk's, in requests per second.
+pub(super) fn line(title: &str, store: &str, turns: &[Turn], limit: f64) -> String {
     let sustained = || turns.iter().filter_map(|turn| turn.sustained);
     let lowest = |figure: fn(Sustained) -> Option<f64>| {
         sustained().filter_map(figure).reduce(f64::min).map_or_else(String::new, shown)
@@ -49,6 +52,8 @@ pub(super) fn line(title: &str, store: &str, turns: &[Turn]) -> String {
         title,
         marked(store, turns),
         shown(median(turns.iter().map(|turn| turn.charged().mbps))),
+        shown(median(turns.iter().map(|turn| turn.charged().iops / limit))),
+        shown(median(turns.iter().map(|turn| turn.charged().cpu_servers * 1e3))),
         lowest(|it| Some(it.multiple)),
         middle(|it| it.drain.seconds),
         middle(|it| it.idle.seconds),
@@ -76,8 +81,14 @@ mod tests {
     use crate::fio::Job;
 
     fn turn(sustained: Option<Sustained>) -> Turn {
-        let job =
-            Job { iops: 5.0, mbps: 2.0, requests: 10.0, latency_max_us: 7e3, ..Job::default() };
+        let job = Job {
+            iops: 5.0,
+            mbps: 2.0,
+            cpu_servers: 0.008,
+            requests: 10.0,
+            latency_max_us: 7e3,
+            ..Job::default()
+        };
         Turn { job, switches: 40.0, sustained }
     }
 
@@ -87,9 +98,9 @@ mod tests {
             Sustained { multiple: 3.0, worst_windows: [Some(0.5), None], ..Sustained::default() };
         let cut = Sustained { multiple: 1.5, is_cut_short: true, ..full };
         assert_eq!(
-            line("job", "Ceph", &[turn(Some(full)), turn(Some(cut))]),
+            line("job", "Ceph", &[turn(Some(full)), turn(Some(cut))], 20.0),
             format!(
-                "| job | Ceph, {CUT_SHORT} | 2.00 | 1.50 | 0.00 | 0.00 | 0.50 | | 7.00 | 4.00 |"
+                "| job | Ceph, {CUT_SHORT} | 2.00 | 0.25 | 8.00 | 1.50 | 0.00 | 0.00 | 0.50 | | 7.00 | 4.00 |"
             )
         );
         assert_eq!(marked("job", &[turn(Some(full))]), "job");
@@ -98,8 +109,8 @@ mod tests {
     #[test]
     fn read_job_has_no_write_figures() {
         assert_eq!(
-            line("job", "Ceph", &[turn(None)]),
-            "| job | Ceph | 2.00 | | | | | | 7.00 | 4.00 |"
+            line("job", "Ceph", &[turn(None)], 20.0),
+            "| job | Ceph | 2.00 | 0.25 | 8.00 | | | | | | 7.00 | 4.00 |"
         );
     }
 }

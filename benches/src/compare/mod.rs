@@ -7,7 +7,8 @@
 //! | `contender` | a store under test, and the order of turns |
 //! | `drain`, `usage` | waiting for deferred work, and the resources that it uses |
 //! | `turn`, `smoothness` | the result of one run, with deferred work charged to it |
-//! | `ceph` | a private Ceph cluster |
+//! | `ceph`, `peer` | a private Ceph cluster, and any store that is already running |
+//! | `native`, `disk` | the same jobs through the client library, and on a plain file |
 //! | `cases` | Tidewater at its limits, relative to a normal run |
 //! | `trickle` | light writes that postpone a waiting cluster's idle-time work |
 //! | `child` | child processes that never outlive the benchmark |
@@ -18,7 +19,10 @@ mod ceph;
 mod child;
 mod contender;
 mod details;
+mod disk;
 mod drain;
+mod native;
+mod peer;
 mod rows;
 mod smoothness;
 mod stores;
@@ -39,6 +43,8 @@ use tidewater_proto::units::ByteSize;
 
 pub use cases::{Case, measure as cases};
 pub use ceph::check_installed as check_ceph;
+pub(crate) use peer::PeerArgs;
+pub(crate) use stores::Stores;
 pub use stores::stores;
 pub use table::Comparison;
 

@@ -1,16 +1,19 @@
-//! The comparison of Tidewater with Ceph and with another build, in steady state.
+//! The comparison of Tidewater with other stores and with another build, in steady state.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 use anyhow::Context;
 use tidewater_chunkserver::store::{JOURNAL_BYTES, OVERLAY_BYTES};
+use tidewater_launcher::ScratchDir;
 use tidewater_proto::units::{ByteSize, Span};
 
 use super::{
     Options, SERVERS,
     ceph::{self, Ceph},
-    contender::{Amount, Contender, Length, Load, finish_idle_work, take_turns},
+    contender::{Amount, CEPH, Contender, Length, Load, PEER, finish_idle_work, take_turns},
     details,
+    disk::Disk,
+    peer::PeerArgs,
     rows::{self, Kind, Row},
     table::{Comparison, Goals, Pair},
     turn::{Turn, share_out},
@@ -20,6 +23,11 @@ use crate::{
     scene::{Scene, Setup},
     targets::{DISK_VERSUS_CEPH, KEPT_FROM_RELEASE, SCATTERED_READS_VERSUS_CEPH, target},
 };
+
+/// The names of Tidewater's clusters in the tables.
+const NBD: &str = "Tidewater";
+const LIBRARY: &str = "Tidewater's library";
+const BASELINE: &str = "baseline";
 
 /// Ceph's default number of shards for an OSD on flash.
 const SHARDS_MAX: usize = 8;
@@ -39,58 +47,93 @@ pub fn stores(
     baseline: Option<&Path>,
     tables: &mut Vec<Comparison>,
 ) -> anyhow::Result<()> {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let shards = (cores / SERVERS).clamp(1, SHARDS_MAX);
-    let (first, method) = (tables.len(), method(options));
-    // Ceph comes first, because it outlives the Tidewater clusters.
-    let mut contenders = Vec::new();
-    if with_ceph {
-        let buffer_bytes = ceph::write_buffer_bytes(options.journal_bytes);
-        let ceph = Ceph::start(&options.parent, options.prefill_bytes, shards, buffer_bytes);
-        let ceph = ceph.context("starting Ceph")?;
-        let (version, buffer) = (ceph.version(), ByteSize(buffer_bytes));
-        let note =
-            format!("{method} Reference: {version}, with RocksDB write buffers of {buffer}.");
-        tables.push(Comparison::new("Tidewater / Ceph", note));
-        contenders.push(Contender::ceph(ceph));
-    }
-    if let Some(binary) = baseline {
-        let note = format!("{method} Reference: `{}`.", binary.display());
-        tables.push(Comparison::new("Tidewater / baseline", note));
-    }
-    let note = if tables.len() == first { format!("{method} ") } else { String::new() };
-    tables.push(Comparison::listing("Each store", note + details::NOTE, details::header()));
+    let stores = Stores { with_ceph, baseline, ..Stores::default() };
+    stores.compare(options, tables)
+}
 
-    let (ours, mut running) = (contenders.len(), None);
-    for row in rows::selected(options) {
-        // Small writes get new clusters even if the journal is the same, so that no earlier work is charged to them.
-        let is_small = matches!(row.kind, Kind::SmallWrites { .. });
-        if running.replace(is_small) != Some(is_small) {
-            contenders.truncate(ours);
-            contenders.push(tidewater("Tidewater", None, options, shards, is_small)?);
-            if baseline.is_some() {
-                contenders.push(tidewater("baseline", baseline, options, shards, is_small)?);
+/// The stores that take turns with the binary under test.
+#[derive(Default)]
+pub(crate) struct Stores<'a> {
+    pub(crate) with_ceph: bool,
+    pub(crate) baseline: Option<&'a Path>,
+    pub(crate) peer: Option<&'a PeerArgs>,
+    /// Adds a cluster of the binary under test that is measured through the library.
+    pub(crate) with_library: bool,
+}
+
+impl Stores<'_> {
+    /// See [`stores`].
+    pub(crate) fn compare(
+        &self,
+        options: &Options,
+        tables: &mut Vec<Comparison>,
+    ) -> anyhow::Result<()> {
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let shards = (cores / SERVERS).clamp(1, SHARDS_MAX);
+        let scratch = ScratchDir::create(Some(&options.parent))?;
+        let peer = self.peer.map(|peer| peer.fill(options, &scratch)).transpose()?;
+        let disk = Disk::fill(options, &scratch)?;
+        // Ceph comes first, because it outlives the Tidewater clusters.
+        let (mut contenders, mut references) = (Vec::new(), Vec::new());
+        if self.with_ceph {
+            let buffer_bytes = ceph::write_buffer_bytes(options.journal_bytes);
+            let ceph = Ceph::start(&options.parent, options.prefill_bytes, shards, buffer_bytes);
+            let ceph = ceph.context("starting Ceph")?;
+            let (version, buffer) = (ceph.version(), ByteSize(buffer_bytes));
+            references.push((CEPH, format!("{version}, with RocksDB write buffers of {buffer}")));
+            contenders.push(Contender::ceph(ceph));
+        }
+        references
+            .extend(self.baseline.map(|binary| (BASELINE, format!("`{}`", binary.display()))));
+        references.extend(peer.as_ref().map(|peer| (PEER, format!("`{}`", peer.engine.join(" ")))));
+
+        let (first, method, mut pairs) = (tables.len(), method(options), Vec::new());
+        for (theirs, description) in references {
+            let library = (self.with_library && theirs != BASELINE).then_some(LIBRARY);
+            for ours in std::iter::once(NBD).chain(library) {
+                let note = format!("{method} Reference: {description}.");
+                tables.push(Comparison::new(&format!("{ours} / {theirs}"), note));
+                pairs.push([ours, theirs]);
             }
         }
-        let runs = measure(row, &mut contenders, options)?;
-        let references = [
-            with_ceph.then(|| (&runs[0], goals_versus_ceph(row))),
-            baseline.map(|_| (&runs[ours + 1], Goals::keeping(KEPT_FROM_RELEASE))),
-        ];
-        let (listing, ratios) = tables[first..].split_last_mut().expect("the listing was added");
-        for (table, (theirs, goals)) in ratios.iter_mut().zip(references.into_iter().flatten()) {
-            let name = details::marked(row.title, runs[ours].iter().chain(theirs));
-            table.push(Pair::new(&name, &runs[ours], theirs, goals));
+        let note = if pairs.is_empty() { format!("{method} ") } else { String::new() };
+        tables.push(Comparison::listing("Each store", note + details::NOTE, details::header()));
+
+        let (lasting, mut running) = (contenders.len(), None);
+        for row in rows::selected(options) {
+            // Small writes get new clusters even if the journal is the same, so that no earlier work is charged to them.
+            let is_small = matches!(row.kind, Kind::SmallWrites { .. });
+            if running.replace(is_small) != Some(is_small) {
+                contenders.truncate(lasting);
+                let start = |name, binary| tidewater(name, binary, options, shards, is_small);
+                contenders.push(start(NBD, None)?);
+                if self.with_library {
+                    contenders.push(start(LIBRARY, None)?);
+                }
+                if self.baseline.is_some() {
+                    contenders.push(start(BASELINE, self.baseline)?);
+                }
+                let buffer_bytes = contenders[lasting].buffer_bytes();
+                contenders.extend(peer.clone().map(|peer| Contender::peer(peer, buffer_bytes)));
+            }
+            let runs = measure(row, &mut contenders, options)?;
+            let limit = disk.limit(row, options)?;
+            let runs: BTreeMap<_, _> = contenders.iter().map(Contender::name).zip(runs).collect();
+            let (listing, ratios) =
+                tables[first..].split_last_mut().expect("the listing was added");
+            for (table, pair) in ratios.iter_mut().zip(&pairs) {
+                let [ours, theirs] = pair.map(|name| &runs[name]);
+                let name = details::marked(row.title, ours.iter().chain(theirs));
+                table.push(Pair::new(&name, ours, theirs, goals(pair[1], row)));
+                eprintln!("{}", table.latest(1));
+            }
+            for (store, turns) in &runs {
+                listing.push_line(details::line(row.title, store, turns, limit));
+            }
+            eprintln!("{}", listing.latest(runs.len()));
         }
-        for (contender, turns) in contenders.iter().zip(&runs) {
-            listing.push_line(details::line(row.title, contender.name(), turns));
-        }
-        for table in ratios {
-            eprintln!("{}", table.latest(1));
-        }
-        eprintln!("{}", listing.latest(runs.len()));
+        Ok(())
     }
-    Ok(())
 }
 
 fn method(options: &Options) -> String {
@@ -121,12 +164,14 @@ fn tidewater(
         shards,
         journal_bytes,
         scrub: false,
+        is_shared: name == LIBRARY,
         ..Setup::of(options.prefill_bytes)
     };
     eprintln!("starting {name} with a journal of {}", ByteSize(journal_bytes));
     let scene = Scene::start_with(Some(options.parent.clone()), &setup);
     let scene = scene.with_context(|| format!("starting {name}"))?;
-    Contender::tidewater(name, scene, buffer_bytes * shards as u64)
+    let library = setup.is_shared.then(|| scene.place());
+    Ok(Contender::tidewater(name, scene, buffer_bytes * shards as u64)?.through(library))
 }
 
 /// Runs the rounds of one row, and returns the turns of each contender.
@@ -169,6 +214,14 @@ fn loads(row: Row, buffers: &[u64], options: &Options) -> Vec<Load> {
         Kind::SmallWrites { percent } => writing(multiple * buffer, 4096, percent),
     };
     buffers.iter().map(load).collect()
+}
+
+fn goals(reference: &str, row: Row) -> Goals {
+    match reference {
+        CEPH => goals_versus_ceph(row),
+        BASELINE => Goals::keeping(KEPT_FROM_RELEASE),
+        _ => Goals::default(),
+    }
 }
 
 fn goals_versus_ceph(row: Row) -> Goals {

@@ -127,7 +127,7 @@ impl Pair {
 /// A table of a comparison.
 #[derive(Clone, Debug)]
 pub struct Comparison {
-    title: &'static str,
+    title: String,
     note: String,
     header: String,
     lines: Vec<String>,
@@ -137,7 +137,7 @@ pub struct Comparison {
 
 impl Comparison {
     /// An empty table of ratios.
-    pub(super) fn new(title: &'static str, note: String) -> Self {
+    pub(super) fn new(title: &str, note: String) -> Self {
         let header = table::header(&[
             Left("job"),
             Right("throughput (IOPS)"),
@@ -151,8 +151,8 @@ impl Comparison {
     }
 
     /// An empty table with other columns.
-    pub(super) fn listing(title: &'static str, note: String, header: String) -> Self {
-        Self { title, note, header, lines: Vec::new(), pairs: Vec::new() }
+    pub(super) fn listing(title: &str, note: String, header: String) -> Self {
+        Self { title: title.to_owned(), note, header, lines: Vec::new(), pairs: Vec::new() }
     }
 
     pub(super) fn push(&mut self, pair: Pair) {
