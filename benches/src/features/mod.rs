@@ -4,6 +4,7 @@ mod background;
 mod balance;
 mod console;
 mod cores;
+mod cost;
 mod erasure;
 mod failover;
 mod fairness;
@@ -31,6 +32,8 @@ pub(crate) enum Feature {
     Console(console::Args),
     /// One volume on several threads: throughput, and each thread's CPU time
     Cores(cores::Args),
+    /// Instructions, system calls, allocations and copies per request, counted by Valgrind
+    Cost(cost::Args),
     /// Erasure coding: space, encoding and rebuild rates, memory and read latency
     Erasure(erasure::Args),
     /// Program failover: outages, and the cost of the redirector and gate
@@ -72,6 +75,7 @@ impl Feature {
             Self::Balance(args) => balance::run(args),
             Self::Console(args) => console::run(args),
             Self::Cores(args) => cores::run(args),
+            Self::Cost(args) => cost::run(args),
             Self::Erasure(args) => erasure::run(args),
             Self::Failover(args) => failover::run(args),
             Self::Fairness(args) => fairness::run(args),
