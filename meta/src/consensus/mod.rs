@@ -12,7 +12,7 @@ use std::{
 };
 
 use openraft::{
-    ReadPolicy,
+    BasicNode, ChangeMembers, ReadPolicy,
     async_runtime::watch::WatchReceiver,
     errors::{
         ChangeMembershipError, ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError,
@@ -21,7 +21,6 @@ use openraft::{
 use tidewater_proto::rpc;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::failure::{Failure, Reply};
 use self::group::Group;
 use crate::{
     environment::Environment,
@@ -38,6 +37,8 @@ use crate::{
         outcome::{Applied, Rejected},
     },
 };
+
+pub(crate) use self::failure::{Failure, Reply};
 
 /// Time allowed for a command to be committed and applied.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -110,6 +111,16 @@ impl<G: Group> Consensus<G> {
     /// See [`Group::led_term`].
     pub(crate) fn led_term(&self) -> Option<u64> {
         self.raft.led_term()
+    }
+
+    /// Proposes a planner's batch, waits until it is applied, and returns the rejections.
+    pub(crate) async fn propose_batch(&self, commands: Vec<Command>) -> Vec<Rejected> {
+        if commands.is_empty() {
+            return Vec::new();
+        }
+        let now_ms = self.wall_ms();
+        let proposals = commands.into_iter().map(|command| Proposal { now_ms, command }).collect();
+        self.raft.propose_all(proposals).await.into_iter().filter_map(Result::err).collect()
     }
 
     /// See [`Environment::now`].
@@ -260,6 +271,17 @@ impl Consensus {
             }
         });
         changed.await?.map_err(write_failure)
+    }
+
+    /// [Reconfigures](Self::reconfigure) the group. Removed voters do not stay as learners.
+    pub(crate) async fn change_members(
+        &self,
+        limit: Duration,
+        change: ChangeMembers<u64, BasicNode>,
+    ) -> Reply<()> {
+        self.reconfigure(limit, || self.raft.change_membership(change.clone(), false))
+            .await
+            .map(drop)
     }
 
     /// Waits until the local state includes everything committed before the call, and returns the term. Fails

@@ -2,7 +2,7 @@
 //! Finds the volumes whose expected backup is overdue.
 
 use jiff::Timestamp;
-use tidewater_proto::rpc;
+use tidewater_proto::{ids::VolumeId, rpc};
 
 use crate::state::{State, backup::BackupRow};
 
@@ -58,6 +58,11 @@ pub(crate) fn status(row: &BackupRow, now_ms: u64) -> rpc::BackupStatus {
 /// The name and status of each volume that has a recorded or an expected backup.
 pub(crate) fn statuses(state: &State, now_ms: u64) -> Vec<(String, rpc::BackupStatus)> {
     rows(state).map(|(name, row)| (name.clone(), status(row, now_ms))).collect()
+}
+
+/// The status of a volume that has a recorded or an expected backup.
+pub(crate) fn of(state: &State, volume: VolumeId, now_ms: u64) -> Option<rpc::BackupStatus> {
+    state.policies.backups.rows.get(&volume).map(|row| status(row, now_ms))
 }
 
 #[cfg(test)]

@@ -41,15 +41,8 @@ pub(crate) async fn run(
             lock(coding).clear();
             continue;
         }
-        let proposals = plan(
-            consensus,
-            fleet,
-            telemetry,
-            predictor,
-            warnings,
-            coding,
-            tick.is_multiple_of(REVIEW_EVERY),
-        );
+        let reviews = tick.is_multiple_of(REVIEW_EVERY);
+        let proposals = plan(consensus, fleet, telemetry, predictor, warnings, coding, reviews);
         if !proposals.is_empty() {
             consensus.raft.propose_all(proposals).await;
         }

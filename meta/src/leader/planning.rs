@@ -12,7 +12,6 @@ use crate::{
     health::{slowness::Limits, warnings::Warnings},
     reports::Fleet,
     schedule::{Planner, Timeouts, plan::plan},
-    state::command::{Command, Proposal},
     sync::lock,
     telemetry::Telemetry,
 };
@@ -56,34 +55,20 @@ pub(crate) async fn run(
         if leading.is_some() {
             let (now, timeouts) = (consensus.now(), timeouts(config));
             let sizes = |segment| telemetry.stored_bytes(segment);
-            let commands = plan(
-                &mut planner,
-                &consensus.view().state,
-                fleet.detector(),
-                now,
-                timeouts,
-                &sizes,
-            );
+            let commands = {
+                let state = &consensus.view().state;
+                plan(&mut planner, state, fleet.detector(), now, timeouts, &sizes)
+            };
             let failing = planner.not_rejoining(&consensus.view().state);
             if has_warned || !failing.is_empty() {
                 has_warned = !failing.is_empty();
                 warnings.set("NODE_NOT_REJOINING", failing);
             }
-            propose(consensus, commands).await;
+            // The next plan must see the result of this one.
+            for rejected in consensus.propose_batch(commands).await {
+                tracing::debug!(%rejected, "planned command was rejected");
+            }
         }
-    }
-}
-
-/// Proposes a batch and waits until it is applied, so that the next plan sees the result.
-async fn propose(consensus: &Consensus<impl Group>, commands: Vec<Command>) {
-    if commands.is_empty() {
-        return;
-    }
-    let now_ms = consensus.wall_ms();
-    let proposals = commands.into_iter().map(|command| Proposal { now_ms, command }).collect();
-    for rejected in consensus.raft.propose_all(proposals).await.into_iter().filter_map(Result::err)
-    {
-        tracing::debug!(%rejected, "planned command was rejected");
     }
 }
 
@@ -114,6 +99,7 @@ mod tests {
         consensus::group::simulated::SingleNode,
         environment::simulated::Simulated,
         raft::live::{Live, View},
+        state::command::Command,
         testing::{MIB, volume},
     };
 
@@ -188,7 +174,7 @@ mod tests {
                 Command::CreateVolume(volume("v", 1)),
                 Command::DeleteVolume { name: "v".to_owned(), keep_ms: 3_600_000 },
             ];
-            propose(&led.consensus, commands).await;
+            led.consensus.propose_batch(commands).await;
             sleep(25 * MINUTE).await;
             stop(led).await;
             let led = lead(&live, 2, second);

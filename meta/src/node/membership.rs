@@ -64,10 +64,9 @@ fn committed_joint(consensus: &Consensus) -> Option<LogId> {
 
 async fn leave_joint(consensus: &Consensus) {
     // An empty change moves to the configuration that the interrupted change was aiming for.
-    let finish =
-        || consensus.raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false);
-    match consensus.reconfigure(CHANGE_TIMEOUT, finish).await {
-        Ok(_) => tracing::info!("finished an interrupted membership change"),
+    let finish = ChangeMembers::AddVoterIds(BTreeSet::new());
+    match consensus.change_members(CHANGE_TIMEOUT, finish).await {
+        Ok(()) => tracing::info!("finished an interrupted membership change"),
         Err(error) => tracing::debug!(%error, "cannot finish the membership change yet"),
     }
 }

@@ -24,13 +24,10 @@ use super::{
     warm,
 };
 use crate::{
-    consensus::{Consensus, group::Group},
+    consensus::Consensus,
     health::{load_map::LoadMap, warnings::Warnings},
     reports::Fleet,
-    state::{
-        command::{Command, Proposal},
-        predict::Op,
-    },
+    state::{command::Command, predict::Op},
     sync::lock,
     telemetry::{
         Frame, Telemetry,
@@ -326,14 +323,8 @@ async fn plan_at_one_interval(loops: &Arc<Loops>) -> Result<(), JoinError> {
 }
 
 async fn propose(consensus: &Consensus, commands: Vec<Op>) {
-    if commands.is_empty() {
-        return;
-    }
-    let now_ms = consensus.wall_ms();
-    let proposal = |op| Proposal { now_ms, command: Command::Predict(op) };
-    let proposed = consensus.raft.propose_all(commands.into_iter().map(proposal).collect());
-    let outcomes = consensus.closing.run_until_cancelled(proposed).await.unwrap_or_default();
-    for rejected in outcomes.into_iter().filter_map(Result::err) {
+    let proposed = consensus.propose_batch(commands.into_iter().map(Command::Predict).collect());
+    for rejected in consensus.closing.run_until_cancelled(proposed).await.unwrap_or_default() {
         tracing::info!(%rejected, "a planner decision was rejected");
     }
 }

@@ -144,11 +144,7 @@ pub fn write_image(out: &Path, remains: &Remains) -> Result<Vec<VolumeLeft>, Ima
     };
     let store = Store::open(&partial, NODE)?;
     let mut batch = WriteBatch::default();
-    for (key, row) in state.drain_changes() {
-        if let Some(row) = row {
-            batch.put_cf(store.state(), key, row);
-        }
-    }
+    store.put_changes(&mut batch, state.drain_changes());
     store.write_synced(batch)?;
     let checkpoint = Checkpoint::new(store.db()).map_err(StoreError::from)?;
     checkpoint.create_checkpoint(out).map_err(StoreError::from)?;

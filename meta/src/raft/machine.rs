@@ -102,12 +102,7 @@ impl Machine {
         };
         let changes = view.advance(log_id);
         drop(view);
-        for (key, row) in changes {
-            match row {
-                Some(row) => batch.put_cf(self.store.state(), key, row),
-                None => batch.delete_cf(self.store.state(), key),
-            }
-        }
+        self.store.put_changes(&mut batch, changes);
         self.store.put_meta(&mut batch, KEY_APPLIED, &log_id);
         self.store.write(batch)?;
         Ok(outcome)

@@ -111,12 +111,7 @@ pub fn restore(config: &MetaConfig, backup: &Path, servers: u32) -> Result<Resto
     for (key, row) in &rows {
         batch.put_cf(store.state(), key, row);
     }
-    for (key, row) in state.drain_changes() {
-        match row {
-            Some(row) => batch.put_cf(store.state(), key, row),
-            None => batch.delete_cf(store.state(), key),
-        }
-    }
+    store.put_changes(&mut batch, state.drain_changes());
     put_raft(&store, &mut batch, config, last, from);
     store.write_synced(batch)?;
     Ok(restored)

@@ -22,6 +22,7 @@ use tidewater_proto::rocks_log;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{disk::DiskMonitor, watermark::Watermark};
+use crate::state::table::Change;
 
 /// Version of the database format.
 const FORMAT: u32 = 1;
@@ -254,6 +255,16 @@ impl Store {
     pub(crate) fn put_meta<T: Serialize>(&self, batch: &mut WriteBatch, key: &[u8], value: &T) {
         let bytes = serde_json::to_vec(value).expect("meta values are plain data");
         batch.put_cf(self.family(CF_META), key, bytes);
+    }
+
+    /// Adds the changed rows of the state to `batch`.
+    pub(crate) fn put_changes(&self, batch: &mut WriteBatch, changes: Vec<Change>) {
+        for (key, row) in changes {
+            match row {
+                Some(row) => batch.put_cf(self.state(), key, row),
+                None => batch.delete_cf(self.state(), key),
+            }
+        }
     }
 
     /// Writes a batch without syncing. A later sync makes writes durable in order.

@@ -84,16 +84,8 @@ pub(super) async fn attach(
         let claim = Claim { process, ended, running, take_over_after: request.take_over_after_ms };
         // A forced take-over ends whatever is in its way, so it need not wait.
         let never_waits = args.take_over || !snapshot.is_empty();
-        match holders::predecessors(
-            consensus,
-            clients,
-            &args,
-            never_waits,
-            &claim,
-            request.waited_ms,
-        )
-        .await?
-        {
+        let waited = request.waited_ms;
+        match holders::predecessors(consensus, clients, &args, never_waits, &claim, waited).await? {
             Predecessors::Gone { own, silent } => {
                 (args.terms.replaces, args.terms.silent) = (Some(own), silent);
             }
@@ -122,6 +114,7 @@ pub(super) async fn attach(
         None => Some(Err(Failure::AttachmentEnded)),
         Some(row) => (row.state != AttachState::Fencing).then_some(Ok(())),
     };
+    let keep_alive = holders::keep_alive(consensus, clients, session);
     tokio::select! {
         waited = consensus.wait_until(limit, "primaries to acknowledge the fencing token", ready) => match waited {
             // The previous process is dead, and a primary refuses the new token until it has fenced the old one.
@@ -129,7 +122,7 @@ pub(super) async fn attach(
             Err(Failure::Waiting { .. }) if request.resume => {}
             waited => waited??,
         },
-        never = holders::keep_alive(consensus, clients, session), if liveness != Liveness::Unmonitored => match never {},
+        never = keep_alive, if liveness != Liveness::Unmonitored => match never {},
     }
     let state = &consensus.view().state;
     reply(state, state.attachments.get(&session).ok_or(Failure::AttachmentEnded)?)

@@ -147,9 +147,8 @@ pub(super) async fn init_cluster(
     let segment_bytes =
         if request.segment_bytes == 0 { SEGMENT_BYTES } else { request.segment_bytes };
     let uuid = consensus.unique_name();
-    consensus
-        .propose(Command::InitCluster(InitCluster { uuid: uuid.clone(), segment_bytes, level }))
-        .await?;
+    let init = InitCluster { uuid: uuid.clone(), segment_bytes, level };
+    consensus.propose(Command::InitCluster(init)).await?;
     Ok(rpc::InitClusterReply { cluster: uuid })
 }
 
@@ -223,8 +222,7 @@ async fn add_node(consensus: &Consensus, request: rpc::AddMetaNodeRequest) -> Re
             return Err(Failure::OtherAddress { id: request.id });
         }
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([request.id]));
-        let remove = || consensus.raft.change_membership(change.clone(), false);
-        consensus.reconfigure(JOIN_TIMEOUT, remove).await?;
+        consensus.change_members(JOIN_TIMEOUT, change).await?;
     }
     let level = consensus.view().state.feature_level();
     if upgrade::level_of(&request.address).await.is_some_and(|supported| supported < level) {
@@ -237,8 +235,7 @@ async fn add_node(consensus: &Consensus, request: rpc::AddMetaNodeRequest) -> Re
     consensus.reconfigure(JOIN_TIMEOUT, add).await?;
     await_caught_up(consensus, request.id).await?;
     let change = ChangeMembers::AddVoterIds(BTreeSet::from([request.id]));
-    let promote = || consensus.raft.change_membership(change.clone(), false);
-    consensus.reconfigure(JOIN_TIMEOUT, promote).await?;
+    consensus.change_members(JOIN_TIMEOUT, change).await?;
     tracing::info!(node = request.id, "meta node added");
     Ok(rpc::Empty {})
 }
@@ -286,8 +283,7 @@ async fn remove_node(
     super::join::retire_meta_id(consensus, request.id).await?;
     let change =
         if voter { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) };
-    let remove = || consensus.raft.change_membership(change.clone(), false);
-    consensus.reconfigure(JOIN_TIMEOUT, remove).await?;
+    consensus.change_members(JOIN_TIMEOUT, change).await?;
     tracing::info!(node = request.id, "meta node removed");
     Ok(rpc::Empty {})
 }

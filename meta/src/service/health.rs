@@ -88,12 +88,7 @@ fn describe(
                 severity: findings.severity_of(id).into(),
                 used_bytes: telemetry.volume_bytes(state, id),
                 snapshots: snapshots().count() as u32,
-                backup: state
-                    .policies
-                    .backups
-                    .rows
-                    .get(&id)
-                    .map(|row| backups::status(row, consensus.wall_ms())),
+                backup: backups::of(state, id, consensus.wall_ms()),
                 snapshot_names: listed.map(|(_, row)| row.name.clone()).collect(),
                 groups: Vec::new(),
             }

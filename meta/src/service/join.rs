@@ -75,15 +75,8 @@ async fn delete_join_token(
 }
 
 fn row(consensus: &Consensus, id: &str) -> Result<TokenRow, Rejected> {
-    consensus
-        .view()
-        .state
-        .security
-        .join
-        .tokens
-        .get(&id.to_owned())
-        .cloned()
-        .ok_or_else(|| unknown(id))
+    let tokens = &consensus.view().state.security.join.tokens;
+    tokens.get(&id.to_owned()).cloned().ok_or_else(|| unknown(id))
 }
 
 fn describe(consensus: &Consensus, id: &str, row: &TokenRow) -> rpc::JoinToken {

@@ -76,9 +76,7 @@ async fn set_meta_addresses(
     if committed {
         let nodes = moves.into_iter().map(|(id, _, addr)| (id, BasicNode { addr }));
         let change = ChangeMembers::SetNodes(nodes.collect::<BTreeMap<_, _>>());
-        consensus
-            .reconfigure(CHANGE_TIMEOUT, || consensus.raft.change_membership(change.clone(), false))
-            .await?;
+        consensus.change_members(CHANGE_TIMEOUT, change.clone()).await?;
         tracing::info!(%change, "meta node addresses changed");
     }
     Ok(rpc::SetMetaAddressesReply { committed })

@@ -284,7 +284,7 @@ async fn change_as_asked(
     actor: String,
     reason: &str,
 ) -> Reply<()> {
-    let actor = if actor.is_empty() { "operator".to_owned() } else { actor };
+    let actor = wire::actor(&actor);
     let (proposer, reason) = (None, reason.to_owned());
     let args = ChangeSet { segment, expected_epoch, change, proposer, actor, reason };
     consensus.propose(Command::ChangeSet(args)).await?;

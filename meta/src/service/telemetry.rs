@@ -143,12 +143,8 @@ async fn query_metrics(
     let step_ms =
         if step_ms == 0 { default_step_ms(&consensus.view().state, range_ms) } else { step_ms };
     let (labels, from_ms) = (labels.into_iter().collect(), to_ms.saturating_sub(range_ms));
-    let found = telemetry::query(
-        consensus,
-        telemetry,
-        history::Query { metric, labels, from_ms, to_ms, step_ms },
-    )
-    .await;
+    let query = history::Query { metric, labels, from_ms, to_ms, step_ms };
+    let found = telemetry::query(consensus, telemetry, query).await;
     let found = found.map_err(|error| match error {
         history::Error::Invalid(_) | history::Error::TooLarge => {
             Rejected::invalid(error.to_string())

@@ -244,9 +244,8 @@ async fn drain_device(
             .into());
         }
     }
-    consensus
-        .execute(Command::Tiering(Op::Drain { server, device, draining: !cancel, actor }))
-        .await
+    let op = Op::Drain { server, device, draining: !cancel, actor };
+    consensus.execute(Command::Tiering(op)).await
 }
 
 async fn report_tiers(

@@ -57,12 +57,8 @@ pub(super) async fn list_volumes(
     let rows = view.state.volumes.values();
     let asked = rows.filter(|row| row.trashed.is_some() == request.trash);
     let mut volumes: Vec<_> = asked.map(|row| wire::volume(&view.state, row)).collect();
-    holders::add_ages(
-        consensus,
-        clients,
-        &view.state,
-        volumes.iter_mut().flat_map(|v| &mut v.attachments),
-    );
+    let attachments = volumes.iter_mut().flat_map(|v| &mut v.attachments);
+    holders::add_ages(consensus, clients, &view.state, attachments);
     for volume in &mut volumes {
         volume.throttling = telemetry.throttling(&view.state, VolumeId(volume.id));
     }

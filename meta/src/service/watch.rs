@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(steps.update(Some(10)), (false, vec![0, 2], vec![]));
         assert_eq!(steps.update(Some(12)), (false, vec![2], vec![]));
         assert_eq!(steps.update(Some(13)), (false, vec![], vec![]));
-        assert_eq!(steps.update(Some(99)), (false, vec![], vec![]), "ahead of this consensus");
+        assert_eq!(steps.update(Some(99)), (false, vec![], vec![]), "ahead of this node");
         let ahead = next(&steps.view, Filter::Server(ServerId(1)), Some(Revision(99)));
         assert_eq!(ahead.revision, Revision(99));
     }

@@ -96,12 +96,8 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, tiering: &Ti
         review(consensus, warnings, tiering, &mut blocked_for);
         let owners = new_owners(&consensus.view().state);
         if consensus.led_term().is_some() && !owners.is_empty() {
-            consensus
-                .attempt(
-                    Command::Tiering(Op::SetOwners(owners)),
-                    "cannot record the programs of volumes",
-                )
-                .await;
+            let command = Command::Tiering(Op::SetOwners(owners));
+            consensus.attempt(command, "cannot record the programs of volumes").await;
         }
     }
 }
@@ -152,12 +148,8 @@ fn review(
     });
     warnings.set("TIER_POLICY_UNMET", unmet);
 
-    let drains = state
-        .policies
-        .tiering
-        .drains
-        .iter()
-        .flat_map(|(&id, all)| all.iter().map(move |d| (id, d)));
+    let drains = state.policies.tiering.drains.iter();
+    let drains = drains.flat_map(|(&id, all)| all.iter().map(move |d| (id, d)));
     let stuck = drains.filter_map(|(server, device)| {
         let (used, free) = reports.drain_space(state, server, device);
         let message =

@@ -40,20 +40,13 @@ pub(crate) fn orders(
         };
         (rule != rpc::TierRule { volume: volume.0, ..rpc::TierRule::default() }).then_some(rule)
     });
+    let drains = state.policies.tiering.drains.get(&server);
     let map = |&(volume, cell_chunks)| rpc::HeatMap { volume, cell_chunks, ..Default::default() };
     rpc::TierOrders {
         off: cluster.off,
         move_bytes_per_second: cluster.move_bytes_per_second.unwrap_or(MOVE_BYTES_PER_SECOND),
         rules: rules.collect(),
-        draining: state
-            .policies
-            .tiering
-            .drains
-            .get(&server)
-            .into_iter()
-            .flatten()
-            .cloned()
-            .collect(),
+        draining: drains.into_iter().flatten().cloned().collect(),
         maps: reports.maps.keys().map(map).collect(),
     }
 }

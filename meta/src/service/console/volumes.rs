@@ -83,12 +83,7 @@ impl Sources<'_> {
             used_bytes,
             replicas_up,
             snapshots: state.snapshots.of(id).count() as u32,
-            backup: state
-                .policies
-                .backups
-                .rows
-                .get(&id)
-                .map(|row| backups::status(row, consensus.wall_ms())),
+            backup: backups::of(state, id, consensus.wall_ms()),
             load: self.frame.map(|frame| rpc::LoadRow { affinity, ..volume_row(frame, id, "") }),
         }
     }

@@ -258,6 +258,7 @@ async fn send(
     };
     let (name, sender) = (external.name(), Arc::new(Mutex::new(Sender::default())));
     let mut last_loss: Option<(Instant, String)> = None;
+    let warn = |code, message| warn(consensus, warnings, code, message);
     loop {
         let database = Arc::clone(&telemetry.history.database);
         let (sender, shared) = (Arc::clone(&sender), Arc::clone(backlog));
@@ -277,28 +278,18 @@ async fn send(
             last_loss = Some((Instant::now(), message));
         }
         last_loss.take_if(|(at, _)| at.elapsed() > LOSS_WARNING_TIME);
-        warn(
-            consensus,
-            warnings,
-            "HISTORY_INCOMPLETE",
-            last_loss.as_ref().map(|(_, message)| message.clone()),
-        );
+        warn("HISTORY_INCOMPLETE", last_loss.as_ref().map(|(_, message)| message.clone()));
         match sent {
             Sent::Nothing => queued.notified().await,
-            Sent::Accepted => warn(consensus, warnings, "HISTORY_UNREACHABLE", None),
+            Sent::Accepted => warn("HISTORY_UNREACHABLE", None),
             Sent::Refused(error) => {
-                warn(
-                    consensus,
-                    warnings,
-                    "HISTORY_UNREACHABLE",
-                    Some(format!("{name} refused samples: {error}")),
-                );
+                warn("HISTORY_UNREACHABLE", Some(format!("{name} refused samples: {error}")));
             }
             Sent::Failed(error) => {
                 let message = format!(
                     "cannot write to {name}: {error}; {kib} KiB buffered, {dropped} batches dropped"
                 );
-                warn(consensus, warnings, "HISTORY_UNREACHABLE", Some(message));
+                warn("HISTORY_UNREACHABLE", Some(message));
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
