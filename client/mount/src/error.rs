@@ -203,7 +203,8 @@ impl Error {
             Self::DeviceInUse { .. } => "stop its users first",
             Self::Lost(_) => "unmount the volume, and mount it again",
             Self::WriteFailed(_) | Self::NotClosed(_) | Self::Close(_) => {
-                "run `tidewater health`, then mount the volume again and check its latest data"
+                "run `tidewater health`, and free space if the cluster is full; then mount the volume \
+                 again and check its latest data"
             }
             Self::NeedsRepair => {
                 "free space if the cluster is full, then run `e2fsck -fy` on the device that \
@@ -236,6 +237,9 @@ impl Error {
             Self::NotMounted(_) => "`findmnt` and `tidewater volume device list` show the mounts",
             Self::Unmount { error, .. } if error.kind() == io::ErrorKind::ResourceBusy => {
                 "stop the processes that use the file system"
+            }
+            Self::Unmount { error, .. } if error.kind() == io::ErrorKind::InvalidInput => {
+                "another command may have just unmounted it; check `findmnt`"
             }
             Self::ServerDied => {
                 "mount the volume at the same directory again, or run `tidewater attach detach`"
