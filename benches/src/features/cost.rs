@@ -1,4 +1,4 @@
-//! Counts the work that the gateway and the chunkservers do for one request. Unlike times, the counts hardly depend
+//! Counts the work that the gateway and the chunkservers do for one request. The counts depend less than times do
 //! on the load of the machine.
 
 mod callgrind;
