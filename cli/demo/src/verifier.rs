@@ -94,7 +94,9 @@ impl Verifier {
     ) -> Result<(), String> {
         let found = reply.map_err(|error| format!("read at offset {offset}: {error}"))?;
         if found.as_ref() != expected {
-            return Err(format!("the data at offset {offset} differs from what was acknowledged"));
+            let equal = found.as_ref().iter().zip(expected).take_while(|(a, b)| a == b).count();
+            let block = (offset + equal as u64) / BLOCK_BYTES as u64;
+            return Err(format!("block {block} differs from what was acknowledged"));
         }
         let mut tally = self.lock();
         tally.reads += 1;
