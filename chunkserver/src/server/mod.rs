@@ -291,9 +291,21 @@ async fn start(
         };
         let (access, shutdown) = (access.clone(), shutdown.clone());
         let (streams, coding) = (Arc::clone(&streams), coding.clone());
-        let start =
-            ShardStart { parts, recovered, streams, coding, listener, access, commands, shutdown };
+        let started = CancellationToken::new();
+        let starting = started.clone().drop_guard();
+        let start = ShardStart {
+            parts,
+            recovered,
+            streams,
+            coding,
+            listener,
+            access,
+            commands,
+            shutdown,
+            starting,
+        };
         threads.push(shard::start(start).map_err(ServerError::Thread)?);
+        started.cancelled().await;
         shards.push(to_shard);
     }
 

@@ -23,7 +23,7 @@ use tokio::{
     sync::{Notify, mpsc},
     task::LocalSet,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     Client, CodingBudget, Lane, PeerShard, Shard, ShardCommand, ShardCounters, ShardParts,
@@ -57,6 +57,8 @@ pub(crate) struct ShardStart {
     pub(crate) access: Access,
     pub(crate) commands: mpsc::Receiver<ShardCommand>,
     pub(crate) shutdown: CancellationToken,
+    /// Dropped once the shard has its threads and file descriptors, or has failed.
+    pub(crate) starting: DropGuard,
 }
 
 /// Starts the shard's thread.
@@ -85,6 +87,7 @@ async fn run(start: ShardStart) -> io::Result<()> {
     let streamed = shard.streams.start_threads(start.streams, shard.local.index)?;
     let coded = shard.fragments.start_threads(start.coding)?;
     let (turn, completions) = (shard.turn(), shard.completions()?);
+    drop(start.starting);
     let shard = Rc::new(RefCell::new(shard));
     links::connect(&shard);
     let shutdown = start.shutdown;

@@ -86,8 +86,8 @@ pub(crate) struct Detector {
     seen: BTreeMap<ServerId, Seen>,
     restarts: Restarts,
     pub(crate) clients: ClientReports,
-    /// New servers that have an id but have not yet created their data directory.
-    joining: BTreeSet<ServerId>,
+    /// Servers with a higher id joined in this term, and are still creating their data directory until they are heard.
+    joined_after: Option<ServerId>,
     /// The [`Heartbeat::older_level`] of each server whose last heartbeat had one.
     older_levels: BTreeMap<ServerId, u32>,
     latencies: Latencies,
@@ -109,7 +109,7 @@ impl Detector {
             seen: BTreeMap::new(),
             restarts: Restarts::default(),
             clients: ClientReports::default(),
-            joining: BTreeSet::new(),
+            joined_after: None,
             older_levels: BTreeMap::new(),
             latencies: Latencies::default(),
             headroom: Headroom::default(),
@@ -137,7 +137,7 @@ impl Detector {
             self.seen.clear();
             self.restarts = Restarts::default();
             self.clients = ClientReports::default();
-            self.joining.clear();
+            self.joined_after = None;
             self.older_levels.clear();
             self.latencies = Latencies::default();
         }
@@ -152,9 +152,11 @@ impl Detector {
         self.last_tick = now;
     }
 
-    /// Records a new server, which counts as dead until it reports that it is serving.
-    pub(crate) fn joining(&mut self, server: ServerId) {
-        self.joining.insert(server);
+    /// Counts every server after `newest` as dead until it reports that it is serving. Must precede the proposal that
+    /// adds a server, or the grace period would cover the new row.
+    pub(crate) fn expect_new_server(&mut self, term: u64, now: Millis, newest: ServerId) {
+        self.lead(term, now);
+        self.joined_after.get_or_insert(newest);
     }
 
     /// Records that a known server has registered a new run. Must precede that run's first [`Self::heard`].
@@ -169,7 +171,6 @@ impl Detector {
     pub(crate) fn heard(&mut self, server: ServerId, now: Millis, beat: Heartbeat) {
         // Processing a heartbeat shows that this process is not stalled, even if the leader loop is busy.
         self.tick(now);
-        self.joining.remove(&server);
         self.latencies.heard(server, now, &beat.latencies, beat.backpressure);
         if let Some(level) = beat.older_level {
             self.older_levels.insert(server, level);
@@ -223,7 +224,6 @@ impl Detector {
         self.restarts.forget(server);
         self.latencies.forget(server);
         self.older_levels.remove(&server);
-        self.joining.remove(&server);
     }
 
     /// See [`Latencies::edges`].
@@ -234,7 +234,7 @@ impl Detector {
     pub(crate) fn judge(&self, server: ServerId, now: Millis) -> Liveness {
         let heard = self.seen.get(&server).map_or(0, |seen| seen.at);
         let since = heard.max(self.grace_from);
-        if self.joining.contains(&server) {
+        if self.beat(server).is_none() && self.joined_after.is_some_and(|newest| server > newest) {
             return Liveness::Dead { since };
         }
         let silent = now.saturating_sub(since);
@@ -299,7 +299,10 @@ mod tests {
     #[test]
     fn a_new_server_is_not_there_before_it_serves() {
         let mut detector = Detector::new(1000, 0);
-        detector.joining(S);
+        detector.expect_new_server(1, 0, ServerId(0));
+        detector.expect_new_server(1, 0, S);
+        // The leader loop may notice the term after the request handler.
+        detector.lead(1, 1);
         assert!(detector.judge(S, 1).is_dead());
         detector.heard(S, 2, Heartbeat::default());
         assert_eq!(detector.judge(S, 3), Liveness::Alive);
@@ -308,8 +311,7 @@ mod tests {
     #[test]
     fn a_server_that_joined_under_another_leader_is_not_taken_for_dead() {
         let mut detector = Detector::new(1000, 0);
-        detector.lead(1, 0);
-        detector.joining(S);
+        detector.expect_new_server(1, 0, ServerId(0));
         detector.lead(3, 5000);
         assert_eq!(detector.judge(S, 5001), Liveness::Alive);
     }

@@ -65,12 +65,15 @@ pub(super) async fn register_server(
     let (run, devices) = (args.run, args.devices.clone());
     let _admitted = lineage::admit(consensus, fleet, term, &args, &request.recorded_runs).await?;
     let previous_run = consensus.view().state.servers.get(&ServerId(request.server)).map(|r| r.run);
+    // A new server must first create its data directory. It registers again once it is serving.
+    let is_new = request.server == 0;
+    if is_new {
+        let newest = consensus.view().state.servers.iter().next_back().map(|(&id, _)| id);
+        fleet.detector().expect_new_server(term, consensus.now(), newest.unwrap_or(ServerId(0)));
+    }
     let applied = consensus.propose(Command::RegisterServer(args)).await?;
     let Applied::Server(server) = applied else { return Err(Failure::Unexpected { applied }) };
-    // A new server must first create its data directory. It registers again once it is serving.
-    if request.server == 0 {
-        fleet.detector().joining(server);
-    } else {
+    if !is_new {
         let older_level = older_level(request.supported_level);
         let (mut detector, now) = (fleet.detector(), consensus.now());
         detector.lead(term, now);
