@@ -134,7 +134,7 @@ bench: build
 
 # One feature's benchmark, such as `make bench-migration`: benches/src/features/NAME.rs.
 bench-%: build
-	scripts/deps.sh build test browser
+	scripts/deps.sh build test browser $(filter cost,$*)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $* $(ARGS)
 
 TRACES ?= traces

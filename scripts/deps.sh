@@ -69,6 +69,9 @@ ceph-base monmaptool
 ceph-common rbd
 libgoogle-perftools4 /usr/lib/*/libtcmalloc.so.4
 '
+cost_needs='
+valgrind valgrind
+'
 lint_needs='
 shellcheck shellcheck
 npm npx
