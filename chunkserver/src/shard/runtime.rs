@@ -57,7 +57,7 @@ pub(crate) struct ShardStart {
     pub(crate) access: Access,
     pub(crate) commands: mpsc::Receiver<ShardCommand>,
     pub(crate) shutdown: CancellationToken,
-    /// Dropped once the shard has its threads and file descriptors, or has failed.
+    /// The shard drops this guard when its start-up succeeds or fails. The server waits for that before registering.
     pub(crate) starting: DropGuard,
 }
 

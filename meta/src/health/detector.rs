@@ -86,7 +86,8 @@ pub(crate) struct Detector {
     seen: BTreeMap<ServerId, Seen>,
     restarts: Restarts,
     pub(crate) clients: ClientReports,
-    /// Servers with a higher id joined in this term, and are still creating their data directory until they are heard.
+    /// The highest server id before the first join of this term. A server with a higher id is new, and counts as dead
+    /// until its first heartbeat.
     joined_after: Option<ServerId>,
     /// The [`Heartbeat::older_level`] of each server whose last heartbeat had one.
     older_levels: BTreeMap<ServerId, u32>,
@@ -301,7 +302,7 @@ mod tests {
         let mut detector = Detector::new(1000, 0);
         detector.expect_new_server(1, 0, ServerId(0));
         detector.expect_new_server(1, 0, S);
-        // The leader loop may notice the term after the request handler.
+        // A later `lead` call for the same term must not mark the new server alive.
         detector.lead(1, 1);
         assert!(detector.judge(S, 1).is_dead());
         detector.heard(S, 2, Heartbeat::default());

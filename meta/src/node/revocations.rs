@@ -27,7 +27,7 @@ pub(super) async fn run(consensus: &Consensus) {
     let (mut applied, mut known) = (consensus.live.watch(), 0);
     loop {
         if consensus.view().state.security.revocations.hash() != known {
-            // Storing a new list blocks while its cache file is synced.
+            // Caching a revocation list calls fsync, which must not block the async runtime.
             let (credentials, live) = (credentials.clone(), Arc::clone(&consensus.live));
             let adopted = tokio::task::spawn_blocking(move || adopt(&credentials, &live, known));
             known = adopted.await.unwrap_or(known);

@@ -65,7 +65,8 @@ pub(super) async fn register_server(
     let (run, devices) = (args.run, args.devices.clone());
     let _admitted = lineage::admit(consensus, fleet, term, &args, &request.recorded_runs).await?;
     let previous_run = consensus.view().state.servers.get(&ServerId(request.server)).map(|r| r.run);
-    // A new server must first create its data directory. It registers again once it is serving.
+    // A new server registers twice: first to get an id, and again when its store is open. Only the second
+    // registration counts as a heartbeat.
     let is_new = request.server == 0;
     if is_new {
         let newest = consensus.view().state.servers.iter().next_back().map(|(&id, _)| id);
