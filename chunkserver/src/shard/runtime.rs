@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use tidewater_proto::{
     frame::Frame,
     header,
@@ -90,29 +91,28 @@ async fn run(start: ShardStart) -> io::Result<()> {
     drop(start.starting);
     let shard = Rc::new(RefCell::new(shard));
     links::connect(&shard);
-    let shutdown = start.shutdown;
-    let mut commands = start.commands;
-    let tasks = async {
-        tokio::join!(
-            accept(&shard, &listener, &start.access),
-            turns(&shard, &turn),
-            complete(&shard, &completions),
-            stream(&shard, &streamed),
-            forward(&coded, &turn),
-            tick(&shard, &counters),
-            async {
-                while let Some(command) = commands.recv().await {
-                    shard.borrow_mut().command(command);
-                    links::connect(&shard);
-                }
-            },
-        );
-    };
-    tokio::select! {
-        () = shutdown.cancelled() => {}
-        () = tasks => {}
-    }
+    // A `LocalSet` polls this future whenever any task wakes. Unlike `join!`, the set polls only its woken members.
+    let mut loops = FuturesUnordered::from_iter([
+        accept(&shard, &listener, &start.access).boxed_local(),
+        turns(&shard, &turn).boxed_local(),
+        complete(&shard, &completions).boxed_local(),
+        stream(&shard, &streamed).boxed_local(),
+        forward(&coded, &turn).boxed_local(),
+        tick(&shard, &counters).boxed_local(),
+        commands(&shard, start.commands).boxed_local(),
+        start.shutdown.cancelled().boxed_local(),
+    ]);
+    // Only the shutdown signal completes.
+    loops.next().await;
     Ok(())
+}
+
+async fn commands(shard: &Rc<RefCell<Shard>>, mut commands: mpsc::Receiver<ShardCommand>) {
+    while let Some(command) = commands.recv().await {
+        shard.borrow_mut().command(command);
+        links::connect(shard);
+    }
+    std::future::pending::<()>().await;
 }
 
 /// Submits each event-loop iteration's journal batch. Yields first, so that replication to other members does
