@@ -2,9 +2,11 @@
 
 use std::{
     cell::{Cell, RefCell},
+    future::poll_fn,
     io,
     rc::Rc,
     sync::{Arc, atomic::Ordering},
+    task::Poll,
     thread::JoinHandle,
     time::Duration,
 };
@@ -91,11 +93,13 @@ async fn run(start: ShardStart) -> io::Result<()> {
     drop(start.starting);
     let shard = Rc::new(RefCell::new(shard));
     links::connect(&shard);
+    let has_polled_io = Rc::new(Cell::new(false));
     // A `LocalSet` polls this future whenever any task wakes. Unlike `join!`, the set polls only its woken members.
     let mut loops = FuturesUnordered::from_iter([
         accept(&shard, &listener, &start.access).boxed_local(),
-        turns(&shard, &turn).boxed_local(),
-        complete(&shard, &completions).boxed_local(),
+        as_task(turns(Rc::clone(&shard), Rc::clone(&turn), Rc::clone(&has_polled_io)))
+            .boxed_local(),
+        as_task(complete(Rc::clone(&shard), completions)).boxed_local(),
         stream(&shard, &streamed).boxed_local(),
         forward(&coded, &turn).boxed_local(),
         tick(&shard, &counters).boxed_local(),
@@ -103,7 +107,12 @@ async fn run(start: ShardStart) -> io::Result<()> {
         start.shutdown.cancelled().boxed_local(),
     ]);
     // Only the shutdown signal completes.
-    loops.next().await;
+    poll_fn(|context| {
+        // The runtime polls its sockets and timers between any two polls of this future.
+        has_polled_io.set(true);
+        loops.poll_next_unpin(context)
+    })
+    .await;
     Ok(())
 }
 
@@ -115,21 +124,55 @@ async fn commands(shard: &Rc<RefCell<Shard>>, mut commands: mpsc::Receiver<Shard
     std::future::pending::<()>().await;
 }
 
-/// Submits each event-loop iteration's journal batch. Yields first, so that replication to other members does
-/// not wait for the local journal write, and requests do not wait for a whole chunk to be hashed.
-async fn turns(shard: &Rc<RefCell<Shard>>, turn: &Notify) {
+/// Runs `future` as a task, and propagates its panic. Waking a task from another one costs no `epoll_wait`, whereas
+/// waking the thread's main future does.
+async fn as_task(future: impl Future<Output = ()> + 'static) {
+    if let Err(error) = tokio::task::spawn_local(future).await {
+        std::panic::resume_unwind(error.into_panic());
+    }
+}
+
+/// Lets the tasks that are already woken run first. Unlike `yield_now`, this does not poll the sockets.
+async fn requeue() {
+    let mut is_requeued = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut is_requeued, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Submits each event-loop iteration's journal batch and reads.
+async fn turns(shard: Rc<RefCell<Shard>>, turn: Rc<Notify>, has_polled_io: Rc<Cell<bool>>) {
     loop {
         turn.notified().await;
-        if shard.borrow().store.journal.has_queued() || shard.borrow().verifier.is_hashing() {
+        // Under load, requests that have just arrived join the batch. Requests also must not wait for a series of
+        // turns, or for a whole chunk to be hashed.
+        let is_busy = {
+            let shard = shard.borrow();
+            shard.store.journal.has_queued() && shard.journaled.len() > 1
+                || shard.verifier.is_hashing()
+        };
+        if is_busy || !has_polled_io.get() {
             tokio::task::yield_now().await;
         }
+        // The turn may block on the disk, so the link writers first send their entries and replies.
+        requeue().await;
+        has_polled_io.set(false);
         shard.borrow_mut().end_turn();
     }
 }
 
-async fn complete(shard: &Rc<RefCell<Shard>>, completions: &Ready) {
+async fn complete(shard: Rc<RefCell<Shard>>, completions: Ready) {
     loop {
         completions.wait().await;
+        // Polling writes the queued records, which must not delay their replication.
+        if shard.borrow().store.journal.has_queued() {
+            requeue().await;
+        }
         shard.borrow_mut().poll_store();
     }
 }
@@ -276,4 +319,26 @@ async fn peers(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    #[should_panic(expected = "broken turn")]
+    async fn a_panic_in_a_task_reaches_the_shard_thread() {
+        LocalSet::new().run_until(as_task(async { panic!("broken turn") })).await;
+    }
+
+    #[tokio::test]
+    async fn a_requeued_task_runs_after_the_woken_tasks() {
+        let turn = as_task(async {
+            let writer = tokio::task::spawn_local(async {});
+            assert!(!writer.is_finished());
+            requeue().await;
+            assert!(writer.is_finished());
+        });
+        LocalSet::new().run_until(turn).await;
+    }
 }
