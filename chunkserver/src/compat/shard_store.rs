@@ -230,7 +230,7 @@ impl ShardStore {
     }
 
     pub fn submit_read(&mut self) {
-        self.reads.submit();
+        self.reads.submit_and_signal();
     }
 
     pub fn begin_copy(&mut self, replica: ReplicaId, have: Sequence) {

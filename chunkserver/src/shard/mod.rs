@@ -494,8 +494,13 @@ impl Shard {
         self.drain();
         self.with_tiering(Tiering::promote_queued);
         self.peers.send_leases();
-        self.store.submit();
-        if self.open.len() == 1 || self.open.len() == 0 && self.fragments.has_lone_read() {
+        let is_lone =
+            self.open.len() == 1 || self.open.len() == 0 && self.fragments.has_lone_read();
+        // A lone read is submitted by the system call that waits for it.
+        if !is_lone || self.store.journal.has_queued() {
+            self.store.submit();
+        }
+        if is_lone {
             self.store.reads.submit();
             self.poll_store();
         }

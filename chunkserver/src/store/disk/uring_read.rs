@@ -92,11 +92,22 @@ impl ReadRing {
         }
     }
 
-    /// Submits queued reads. With `wait`, blocks until one completes.
-    pub(crate) fn submit(&mut self, wait: bool) {
-        if self.queued > 0 || wait {
-            self.enter(usize::from(wait));
+    /// Submits queued reads.
+    pub(crate) fn submit(&mut self) {
+        if self.queued > 0 {
+            self.enter(0);
         }
+    }
+
+    /// Submits the only read in flight, and blocks until it completes. The eventfd is not signalled, so the caller
+    /// must [`take`](Self::take) the read.
+    pub(crate) fn finish_lone(&mut self) {
+        assert_eq!(self.in_flight(), 1, "another read would lose its signal");
+        self.ring.completion().disable_eventfd();
+        while self.ring.completion().is_empty() {
+            self.enter(1);
+        }
+        self.ring.completion().enable_eventfd();
     }
 
     fn enter(&mut self, want: usize) {
@@ -165,16 +176,32 @@ mod tests {
         let mut seen = 0;
         for tag in 0..400 {
             if ring.room() == 0 {
-                ring.submit(true);
+                ring.enter(1);
                 seen += check(&mut ring);
             }
             ring.push(file.as_raw_fd(), tag * 512, AlignedBuf::stale(512), tag);
         }
         while ring.in_flight() > 0 {
-            ring.submit(true);
+            ring.enter(1);
             seen += check(&mut ring);
         }
         assert_eq!(seen, 400);
+    }
+
+    #[test]
+    fn only_a_read_that_is_not_awaited_signals_the_eventfd() {
+        let Some(mut ring) = ring() else { return };
+        let file = tempfile::tempfile().expect("a file");
+        file.write_all_at(&[0; 512], 0).expect("written");
+        let is_signalled =
+            |ring: &ReadRing| rustix::io::read(ring.signal(), &mut [0_u8; 8]).is_ok();
+        ring.push(file.as_raw_fd(), 0, AlignedBuf::stale(512), 0);
+        ring.finish_lone();
+        assert_eq!(check(&mut ring), 1);
+        assert!(!is_signalled(&ring));
+        ring.push(file.as_raw_fd(), 0, AlignedBuf::stale(512), 0);
+        ring.enter(1);
+        assert!(is_signalled(&ring));
     }
 
     fn check(ring: &mut ReadRing) -> usize {
@@ -195,7 +222,7 @@ mod tests {
         let (reader, mut writer) = io::pipe().expect("a pipe");
         // A read from an empty pipe stays in flight until the other thread writes.
         ring.push(reader.as_raw_fd(), 0, AlignedBuf::stale(4096), 1);
-        ring.submit(false);
+        ring.submit();
         let (dropped, has_dropped) = mpsc::channel();
         let device = thread::spawn(move || {
             let dropped_early = has_dropped.recv_timeout(Duration::from_millis(200)).is_ok();

@@ -210,8 +210,16 @@ impl Reads {
     }
 
     /// Submits queued reads. Waits for a lone read, which is cheaper than a trip through the event loop.
+    /// The caller must poll the store next.
     pub(crate) fn submit(&mut self) {
         self.fetcher.submit(true);
+    }
+
+    /// Like [`submit`](Self::submit), for a caller that polls only once the store is [`Ready`](super::Ready).
+    pub(crate) fn submit_and_signal(&mut self) {
+        if self.fetcher.submit(true) {
+            self.inbox.notifier().notify_one();
+        }
     }
 
     /// Runs the readers that have no thread of their own.

@@ -135,14 +135,18 @@ impl Fetcher {
     }
 
     /// Submits queued reads. With `wait`, blocks for a lone read on flash, which is cheaper than polling
-    /// later.
-    pub(crate) fn submit(&mut self, wait: bool) {
-        if let Ring::Here(ring) = &mut self.ring {
-            let is_quick =
-                |fetch: &Fetch| self.store.device(fetch.device).is_some_and(Device::is_quick);
-            let is_short = ring.in_flight() == 1 && self.fetches.values().all(is_quick);
-            ring.submit(wait && is_short);
+    /// later. Returns true in that case, and no signal announces the read.
+    pub(crate) fn submit(&mut self, wait: bool) -> bool {
+        let Ring::Here(ring) = &mut self.ring else { return false };
+        let is_quick =
+            |fetch: &Fetch| self.store.device(fetch.device).is_some_and(Device::is_quick);
+        let waits = wait && ring.in_flight() == 1 && self.fetches.values().all(is_quick);
+        if waits {
+            ring.finish_lone();
+        } else {
+            ring.submit();
         }
+        waits
     }
 
     /// Passes the report of each completed job to `out`.
