@@ -93,7 +93,11 @@ pub(super) struct Events {
 
 impl Events {
     pub(super) fn push(&mut self, event: ShardEvent) {
-        self.queue.insert(self.added, event);
+        if self.added == self.queue.len() {
+            self.queue.push_back(event);
+        } else {
+            self.queue.insert(self.added, event);
+        }
         self.added += 1;
     }
 
@@ -130,15 +134,24 @@ impl Shard {
     }
 
     /// Handles the queued events, and all that follow from them.
+    #[inline]
     pub(super) fn drain(&mut self) {
         // A nested step could put its entries in the journal ahead of the outer step's.
         assert!(!self.events.is_draining, "an event handler drained the queue");
+        if !self.events.queue.is_empty() {
+            self.handle_queued();
+        }
+    }
+
+    fn handle_queued(&mut self) {
         self.events.is_draining = true;
         while let Some(event) = self.events.pop() {
             self.handle(event);
         }
         self.events.is_draining = false;
-        self.events.queue.shrink_to(RETAINED_CAPACITY);
+        if self.events.queue.capacity() > RETAINED_CAPACITY {
+            self.events.queue.shrink_to(RETAINED_CAPACITY);
+        }
     }
 
     fn step_replica(&mut self, id: ReplicaId, event: Event<Payload>) {
