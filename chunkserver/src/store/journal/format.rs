@@ -37,6 +37,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes};
 use tidewater_proto::{
     aligned::AlignedBuf,
+    checksum,
     entry::{Change, Entry, Payload},
     geometry::Extent,
     ids::{
@@ -200,17 +201,19 @@ fn payload(entry: &Entry<Payload>) -> Option<&Payload> {
 /// Encodes a batch as consecutive buffers aligned for direct I/O, and returns its header checksum. Aligned
 /// payloads are not copied.
 pub fn encode(stamp: &Stamp, before: &Before, records: &[Record]) -> (Vec<Bytes>, u64) {
-    let mut head = Vec::with_capacity(BLOCK);
+    let sizes = records.iter().map(record_bytes);
+    let (headers, payloads) = sizes.fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1));
+    let mut head = Vec::with_capacity(FIXED_BYTES + headers + before.bytes());
     head.resize(FIXED_BYTES, 0);
     for record in records {
         put_record(&mut head, record);
     }
     put_before(&mut head, before);
-    head.resize(head.len().next_multiple_of(BLOCK), 0);
-    let payloads: usize = records.iter().map(|r| record_bytes(r).1).sum();
+    let mut head = padded(&head);
     let bytes = head.len() + payloads;
     let sum = put_fixed(&mut head, stamp, bytes, records.len());
-    let mut pieces = vec![padded(&head)];
+    let mut pieces = Vec::with_capacity(1 + records.len());
+    pieces.push(head.freeze());
     for record in records {
         if let Record::Entry { entry, slot: None, .. } = record
             && let Some(payload) = payload(entry)
@@ -224,30 +227,33 @@ pub fn encode(stamp: &Stamp, before: &Before, records: &[Record]) -> (Vec<Bytes>
 /// Pads and aligns `data` for direct I/O, copying only if necessary.
 pub(crate) fn aligned(data: &Bytes) -> Bytes {
     let lies_right = data.len().is_multiple_of(BLOCK) && data.as_ptr().addr().is_multiple_of(BLOCK);
-    if lies_right { data.clone() } else { padded(data) }
+    if lies_right { data.clone() } else { padded(data).freeze() }
 }
 
 /// Copies `data` to aligned memory and pads it with zeroes.
-fn padded(data: &[u8]) -> Bytes {
+fn padded(data: &[u8]) -> AlignedBuf {
     let mut out = AlignedBuf::stale(data.len().next_multiple_of(BLOCK));
     out[..data.len()].copy_from_slice(data);
     out[data.len()..].fill(0);
-    out.freeze()
+    out
 }
 
 fn put_fixed(head: &mut [u8], stamp: &Stamp, bytes: usize, records: usize) -> u64 {
-    let mut fixed = Vec::with_capacity(FIXED_BYTES);
+    // The fields start out next to the records, because one contiguous hash is twice as fast as `header_sum`.
+    const SHIFT: usize = FIXED_BYTES - SUM_AT;
+    let area = head.len();
+    let mut fixed = &mut head[SHIFT..FIXED_BYTES];
     fixed.put_u32_le(MAGIC);
     fixed.put_u32_le(VERSION);
     for word in [stamp.number, stamp.pass, stamp.chain, stamp.tag] {
         fixed.put_u64_le(word);
     }
     let blocks = |bytes: usize| (bytes / BLOCK) as u32;
-    for word in [blocks(stamp.offset as usize), blocks(head.len()), blocks(bytes), records as u32] {
+    for word in [blocks(stamp.offset as usize), blocks(area), blocks(bytes), records as u32] {
         fixed.put_u32_le(word);
     }
-    head[..SUM_AT].copy_from_slice(&fixed);
-    let sum = header_sum(head);
+    let sum = checksum::sum(&head[SHIFT..]);
+    head.copy_within(SHIFT..FIXED_BYTES, 0);
     head[SUM_AT..FIXED_BYTES].copy_from_slice(&sum.to_le_bytes());
     sum
 }
