@@ -4,19 +4,17 @@ use std::{
     collections::VecDeque,
     future::poll_fn,
     io,
-    io::IoSlice,
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use tidewater_proto::link::poll_write_queue;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use super::lendable::Lendable;
 use crate::offload::Offload;
 
-/// Maximum number of slices per vectored write. A message with a payload uses two.
-const SLICES: usize = 128;
 /// Allocation size for headers. Many messages share one allocation.
 const HEAD_BYTES: usize = 16 << 10;
 /// A job takes no further slice beyond this size, because its bytes count as queued until it has written them all.
@@ -142,14 +140,7 @@ impl Outbox {
         half: &mut (impl AsyncWrite + Unpin),
     ) -> Poll<io::Result<()>> {
         if self.unflushed == 0 {
-            let mut slices = [IoSlice::new(&[]); SLICES];
-            let mut filled = 0;
-            for (slot, bytes) in slices.iter_mut().zip(&self.slices) {
-                *slot = IoSlice::new(bytes);
-                filled += 1;
-            }
-            self.unflushed =
-                ready!(Pin::new(&mut *half).poll_write_vectored(context, &slices[..filled]))?;
+            self.unflushed = ready!(poll_write_queue(context, half, &self.slices))?;
             if self.unflushed == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }

@@ -3,11 +3,19 @@
 //! The reader and writer run in one `LocalSet`, so requests are handled on the thread that reads them. Frames
 //! queued during one event-loop turn are batched into a vectored write.
 
-use std::{cell::RefCell, collections::VecDeque, io, rc::Rc};
+use std::{
+    cell::RefCell,
+    collections::VecDeque,
+    future::poll_fn,
+    io,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll},
+};
 
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt as _},
+    io::{AsyncReadExt, AsyncWrite, AsyncWriteExt as _},
     sync::Notify,
 };
 
@@ -25,8 +33,10 @@ const READ_BYTES: usize = 128 << 10;
 const LARGE_PAYLOAD_BYTES: usize = 32 << 10;
 /// Read-ahead while payloads are large. It covers a header and the checksums of a full chunk.
 const SHORT_READ_BYTES: usize = 4 << 10;
-/// Maximum number of slices per vectored write.
-const SLICES: usize = 64;
+/// Maximum number of slices per vectored write. A frame with a payload uses two.
+const SLICES: usize = 128;
+/// A queue of up to this many slices does not pay for initialising [`SLICES`] of them.
+const FEW_SLICES: usize = 8;
 /// Allocation size for encoded headers and bodies. Many frames share one allocation.
 const HEAD_BYTES: usize = 64 << 10;
 
@@ -230,8 +240,8 @@ impl Writer {
 
     async fn write_all(&mut self) -> Result<(), LinkError> {
         loop {
-            let batch = self.batch();
-            if batch.is_empty() {
+            self.queue.state.borrow_mut().cut();
+            if self.queue.state.borrow().slices.is_empty() {
                 if self.queue.state.borrow().closed {
                     self.socket.shutdown().await?;
                     return Ok(());
@@ -239,17 +249,13 @@ impl Writer {
                 self.queue.wake.notified().await;
                 continue;
             }
-            let slices: Vec<_> = batch.iter().map(|b| io::IoSlice::new(b)).collect();
-            let written = self.socket.write_some(&slices).await?;
+            let written = poll_fn(|context| {
+                poll_write_queue(context, &mut self.socket, &self.queue.state.borrow().slices)
+            })
+            .await?;
+            self.socket.flush().await?;
             self.advance(written);
         }
-    }
-
-    /// Returns the slices for the next write without removing them from the queue.
-    fn batch(&self) -> Vec<Bytes> {
-        let mut state = self.queue.state.borrow_mut();
-        state.cut();
-        state.slices.iter().take(SLICES).cloned().collect()
     }
 
     fn advance(&self, mut written: usize) {
@@ -262,6 +268,39 @@ impl Writer {
             }
             written -= first.len();
             state.slices.pop_front();
+        }
+    }
+}
+
+/// Writes a prefix of `queue` with one vectored write, and returns its length in bytes.
+#[doc(hidden)]
+pub fn poll_write_queue(
+    context: &mut Context<'_>,
+    socket: &mut (impl AsyncWrite + Unpin),
+    queue: &VecDeque<Bytes>,
+) -> Poll<io::Result<usize>> {
+    let empty = io::IoSlice::new(&[]);
+    let slices: &mut [_] =
+        if queue.len() <= FEW_SLICES { &mut [empty; FEW_SLICES] } else { &mut [empty; SLICES] };
+    for (slice, bytes) in slices.iter_mut().zip(queue) {
+        *slice = io::IoSlice::new(bytes);
+    }
+    Pin::new(socket).poll_write_vectored(context, &slices[..queue.len().min(SLICES)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_vectored_write_takes_a_prefix_of_a_queue_of_any_length() {
+        for len in 1..=SLICES + 1 {
+            let bytes: Vec<u8> = (0..len as u8).collect();
+            let queue = bytes.chunks(1).map(Bytes::copy_from_slice).collect();
+            let mut sent = Vec::<u8>::new();
+            let written = poll_fn(|context| poll_write_queue(context, &mut sent, &queue)).await;
+            assert_eq!(written.expect("a vector has room"), sent.len());
+            assert_eq!(sent, bytes[..len.min(SLICES)]);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{
     socket::{ReadHalf, Socket, WriteHalf, widen},
@@ -106,13 +106,6 @@ impl AsyncRead for Input {
 }
 
 impl Output {
-    /// Hands a prefix of `slices` to the kernel and returns its length.
-    pub(crate) async fn write_some(&mut self, slices: &[io::IoSlice<'_>]) -> io::Result<usize> {
-        let written = self.write_vectored(slices).await?;
-        self.flush().await?;
-        Ok(written)
-    }
-
     fn half(self: Pin<&mut Self>) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
         Pin::new(match &mut self.get_mut().0 {
             Half::Plain(half) => half,
