@@ -1,7 +1,8 @@
 //! Collects the blocks of one read and builds its result.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use tidewater_proto::{
+    aligned::AlignedBuf,
     checksum,
     entry::Payload,
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
@@ -110,27 +111,29 @@ impl PendingRead {
         if let Some((data, sums)) = &self.together {
             return self.cut(data, sums);
         }
-        let mut data = BytesMut::with_capacity(self.extent.len() as usize);
+        match &self.blocks[..] {
+            [Block::Known(data, Some(sum))] => return self.cut(data, &[*sum]),
+            [Block::Zero] => {
+                return self.cut(&Bytes::from_static(&ZEROES), &[checksum::zero_block_sum()]);
+            }
+            _ => {}
+        }
+        // The buffer may hold another volume's data, so the blocks must overwrite all of it.
+        assert_eq!(self.blocks.len(), self.extent.blocks().len(), "a block was not looked up");
+        let mut data = AlignedBuf::stale(self.extent.len() as usize);
         let mut sums = Vec::with_capacity(self.blocks.len() * 8);
-        let mut only = None;
         for (piece, block) in self.extent.pieces().zip(&self.blocks) {
             let range = piece.within..piece.within + piece.data.len();
             let (bytes, sum) = match block {
-                Block::Known(bytes, sum) => (bytes.slice(range), *sum),
-                Block::Zero => {
-                    (Bytes::from_static(&ZEROES[range]), Some(checksum::zero_block_sum()))
-                }
+                Block::Known(bytes, sum) => (&bytes[range], *sum),
+                Block::Zero => (&ZEROES[range], Some(checksum::zero_block_sum())),
                 Block::Below(_) => unreachable!("every block has been read"),
             };
-            let sum = sum.filter(|_| piece.is_whole()).unwrap_or_else(|| checksum::sum(&bytes));
+            let sum = sum.filter(|_| piece.is_whole()).unwrap_or_else(|| checksum::sum(bytes));
             sums.extend(sum.to_le_bytes());
-            if self.blocks.len() == 1 {
-                only = Some(bytes);
-            } else {
-                data.extend_from_slice(&bytes);
-            }
+            data[piece.data].copy_from_slice(bytes);
         }
-        Payload { data: only.unwrap_or_else(|| data.freeze()), sums: sums.into() }
+        Payload { data: data.freeze(), sums: sums.into() }
     }
 
     /// Slices the requested extent out of the blocks that contain it.
