@@ -28,6 +28,9 @@ use crate::store::{
 /// Maximum blocks in a short read. Short reads are cached, and run on the shard's thread if no other is in
 /// flight.
 const SHORT_BLOCKS_MAX: usize = 4;
+/// A read of this many blocks of a chunk ignores the cache. A hit would save no disk operation, but would split the
+/// read into runs that must be copied together.
+const LONG_BLOCKS_MIN: usize = 32;
 
 /// The state of a shard's reads.
 #[derive(Debug)]
@@ -91,17 +94,20 @@ impl Reads {
     pub(super) fn look_up(&mut self, contents: &Contents, reading: &mut PendingRead) -> Vec<Job> {
         let (replica, extent) = (reading.replica, reading.extent);
         let mut jobs = Vec::new();
+        reading.blocks.reserve(extent.blocks().len());
         for chunk in extent.chunks() {
             let layers = contents.overlay.of_chunk(replica, chunk);
             let mapped = contents.mapped(replica, chunk);
             let lossy = reading.mode == ReadMode::Lossy;
             let mut job = Job { id: 0, replica, chunk, blocks: Vec::new(), exactly: None, lossy };
-            for block in blocks_in(extent, chunk) {
+            let blocks = blocks_in(extent, chunk);
+            let uses_cache = reading.uses_cache && blocks.len() < LONG_BLOCKS_MIN;
+            for block in blocks {
                 let within = (block % CHUNK_BLOCKS as u32) as u16;
                 let found = match look(layers, within) {
                     Look::Known(data, sum) => Block::Known(data, sum),
                     Look::Below(sectors) if mapped.is_some_and(|m| m.data) => {
-                        if reading.uses_cache
+                        if uses_cache
                             && sectors.is_none()
                             && let Some((data, sum)) = self.blocks.get((replica, block))
                         {

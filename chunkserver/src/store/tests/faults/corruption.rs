@@ -46,7 +46,7 @@ fn a_corrupt_block_is_never_returned_and_stays_corrupt_when_its_chunk_moves() {
 }
 
 #[test]
-fn an_uncached_read_finds_corruption_under_a_cached_block() {
+fn an_uncached_or_long_read_finds_corruption_under_a_cached_block() {
     let world = World::new();
     let mut driver = start(&world);
     for op in [write(0, 1), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
@@ -59,10 +59,17 @@ fn an_uncached_read_finds_corruption_under_a_cached_block() {
         intact,
         "served from the cache"
     );
-    let chunk = Extent::new(0, CHUNK_BYTES, SEGMENT).expect("valid");
-    assert!(driver.store.reader().read_uncached(ReplicaId(1), chunk, true, 5).is_none());
-    let out = completions(&mut driver.store);
-    assert!(matches!(&out[..], [Completion::Read { tag: 5, result: Err(ReadError::Corrupt) }]));
+    for (len, is_uncached) in [(BLOCK_BYTES, true), (CHUNK_BYTES, true), (CHUNK_BYTES, false)] {
+        let extent = Extent::new(0, len, SEGMENT).expect("valid");
+        let found = if is_uncached {
+            driver.store.reader().read_uncached(ReplicaId(1), extent, true, 5)
+        } else {
+            driver.store.reader().read(ReplicaId(1), extent, false, 5)
+        };
+        assert!(found.is_none(), "{len} bytes were served from the cache");
+        let out = completions(&mut driver.store);
+        assert!(matches!(&out[..], [Completion::Read { tag: 5, result: Err(ReadError::Corrupt) }]));
+    }
 }
 
 fn repair(
