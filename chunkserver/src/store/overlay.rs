@@ -262,11 +262,21 @@ impl ChunkOverlay {
 
     fn write(&mut self, chunk: u32, extent: Extent, data: &Payload) {
         self.invalidate(chunk, extent);
+        let whole = |i, bytes: Bytes| {
+            let sum = data.sum(i).unwrap_or_else(|| checksum::sum(&bytes));
+            BlockOverlay::Whole(bytes, sum)
+        };
+        if extent.whole_chunks().contains(&chunk) {
+            // Building the map from sorted blocks needs no searches or node splits.
+            self.blocks = pieces_in(chunk, extent)
+                .map(|(i, block, piece)| (block, whole(i, data.data.slice(piece.data))))
+                .collect();
+            return;
+        }
         for (i, block, piece) in pieces_in(chunk, extent) {
             let bytes = data.data.slice(piece.data.clone());
             if piece.is_whole() {
-                let sum = data.sum(i).unwrap_or_else(|| checksum::sum(&bytes));
-                self.blocks.insert(block, BlockOverlay::Whole(bytes, sum));
+                self.blocks.insert(block, whole(i, bytes));
             } else {
                 let sectors =
                     (0..bytes.len()).step_by(SECTOR).map(|at| bytes.slice(at..at + SECTOR));
