@@ -1,9 +1,9 @@
 //! Translates NBD commands into block device operations.
 
-use std::{ops::Range, sync::Arc};
+use std::{cell::OnceCell, ops::Range, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES},
     ids::VolumeId,
@@ -325,14 +325,21 @@ impl<D: LocalBlockDevice> Export<D> {
     async fn fill(&self, offset: u64, len: u64, fua: bool) -> Result<Answer, BlockError> {
         let (end, zeroes) = (offset + len, BytesMut::zeroed(CHUNK_BYTES as usize).freeze());
         let chunks = offset / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES);
-        let writes = chunks.map(|chunk| {
+        let failure = OnceCell::new();
+        let writes = chunks.take_while(|_| failure.get().is_none()).map(|chunk| {
             let (from, to) = (chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES);
             let (from, to) = (from.max(offset), to.min(end));
             self.write(from, zeroes.slice(..(to - from) as usize), fua)
         });
-        let writes = stream::iter(writes).buffer_unordered(FILLS_MAX);
-        writes.try_for_each(|_| std::future::ready(Ok(()))).await?;
-        Ok(Answer::Done)
+        let mut writes = stream::iter(writes).buffer_unordered(FILLS_MAX);
+        // Dropping a started write would unlock its range while it can still be applied.
+        while let Some(written) = writes.next().await {
+            if let Err(error) = written {
+                failure.get_or_init(|| error);
+            }
+        }
+        drop(writes);
+        failure.into_inner().map_or(Ok(Answer::Done), Err)
     }
 
     /// Zeroes a range and frees the chunks that it fully covers.
@@ -407,7 +414,7 @@ pub(crate) fn errno(error: &BlockError) -> Errno {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::device::{BlockDeviceExt as _, MemDevice};
+    use crate::device::{BlockDeviceExt as _, DeviceInfo, MemDevice};
 
     #[tokio::test]
     async fn zeroes_that_may_leave_no_hole_take_their_space_and_others_give_it_back() {
@@ -427,5 +434,38 @@ mod tests {
         let read = device.read_at(4 * MIB, 4096).await.expect("read");
         assert_eq!(read, vec![0; 4096]);
         assert_eq!(zero(0, 8 * MIB, false).await, [(8 * MIB, false)]);
+    }
+
+    /// Refuses the second chunk while the write of the first is in flight.
+    struct RefusesSecond(MemDevice);
+
+    impl LocalBlockDevice for RefusesSecond {
+        fn info(&self) -> DeviceInfo {
+            self.0.info()
+        }
+
+        fn submit(&self, io: Io) -> impl Future<Output = Result<IoDone, BlockError>> + 'static {
+            let device = self.0.clone();
+            async move {
+                if let Some((CHUNK_BYTES, len)) = io.range() {
+                    return Err(BlockError::refused(Why::NoSpace, CHUNK_BYTES, len));
+                }
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                device.submit(io).await
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_fill_completes_its_started_writes_and_starts_no_more() {
+        let (device, last) = (MemDevice::new(32 * CHUNK_BYTES), 31 * CHUNK_BYTES);
+        for offset in [0, last] {
+            device.write_at(offset, vec![7; 512]).await.expect("written");
+        }
+        let export = Export::new("disk", "in memory", RefusesSecond(device.clone()));
+        let filled = export.fill(0, 32 * CHUNK_BYTES, false).await;
+        assert_eq!(filled.err().map(|error| error.kind), Some(Why::NoSpace));
+        assert_eq!(device.read_at(0, 512).await.expect("read"), vec![0; 512]);
+        assert_eq!(device.read_at(last, 512).await.expect("read"), vec![7; 512]);
     }
 }
