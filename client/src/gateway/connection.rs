@@ -37,6 +37,7 @@ use crate::{
     nbd::{Close, Command, Errno, Request, Session, Step, handshake},
     offload::Offload,
     socket::Outbox,
+    throttle,
 };
 
 /// Queued reply bytes at which the connection stops accepting requests.
@@ -318,6 +319,9 @@ where
 
     /// Closes the connection after [`run`](Self::run), and waits for its in-flight requests.
     async fn end(mut self, outcome: io::Result<Ended>) -> Ended {
+        // The requests before an `NBD_CMD_DISC` must be executed, even if the client does not wait for them.
+        let has_died =
+            matches!(outcome, Ok(Ended::Left) | Err(_)) && !self.session.ends_in_goodbye();
         let ended = match outcome {
             Ok(ended) => timeout(GRACE, self.finish(ended)).await.unwrap_or(Ended::Left),
             Err(error) => Ended::Io(error),
@@ -326,7 +330,12 @@ where
             // The client may have missed the `Lost` error. Reporting it twice is harmless.
             self.report_loss_again();
         }
-        self.detach().await;
+        let detached = Box::pin(self.detach());
+        if has_died {
+            throttle::abandon(detached).await;
+        } else {
+            detached.await;
+        }
         ended
     }
 
@@ -536,7 +545,8 @@ where
     /// Queues the reply to a finished request.
     fn queue(&mut self, finished: Finished) {
         if let Some((export, _)) = &self.export {
-            count(&self.metrics, export, &finished);
+            let failed = matches!(finished.answer, Answer::Failed(_));
+            self.metrics.request_finished(export.counters(), failed);
         }
         self.loss |= is_loss(&finished);
         let Finished { cookie, cost_bytes, answer } = finished;
@@ -607,7 +617,10 @@ where
         let Some((export, open)) = export else { return };
         drop(open);
         while let Some(finished) = running.next().await {
-            count(&metrics, &export, &finished);
+            // An abandoned request is not an I/O error.
+            let failed =
+                matches!(&finished.answer, Answer::Failed(error) if error.kind != Kind::Closed);
+            metrics.request_finished(export.counters(), failed);
             if is_loss(&finished) {
                 export.device().loss_untold();
             }
@@ -629,15 +642,26 @@ fn is_loss(finished: &Finished) -> bool {
     matches!(&finished.answer, Answer::Failed(error) if error.kind == Kind::Lost)
 }
 
-fn count<D: LocalBlockDevice>(metrics: &GatewayMetrics, export: &Export<D>, finished: &Finished) {
-    let failed = matches!(finished.answer, Answer::Failed(_));
-    metrics.request_finished(export.counters(), failed);
-}
-
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
+    use bytes::BufMut as _;
+    use tidewater_proto::rpc;
+    use tokio::{
+        net::TcpStream,
+        task::{LocalSet, spawn_local},
+    };
+
     use super::*;
-    use crate::session::LocalVolume;
+    use crate::{
+        device::{DeviceInfo, Io, IoDone},
+        error::BlockError,
+        gateway::Listeners,
+        open::Open,
+        session::LocalVolume,
+        throttle::Throttle,
+    };
 
     fn state_bytes<D, F>(_: fn(Rc<Export<D>>, Request) -> F) -> usize {
         size_of::<F>()
@@ -650,5 +674,75 @@ mod tests {
         let bytes = state_bytes(execute::<LocalVolume>);
         println!("{bytes} bytes");
         assert!(bytes <= 2 << 10, "{bytes} bytes");
+    }
+
+    /// Admits one write at once, and the next after more than an hour.
+    #[derive(Clone)]
+    struct Limited {
+        throttle: Rc<Throttle>,
+        written: Rc<Cell<u64>>,
+    }
+
+    impl LocalBlockDevice for Limited {
+        fn info(&self) -> DeviceInfo {
+            DeviceInfo { size_bytes: 1 << 20, read_only: false, fast_zero: true }
+        }
+
+        fn submit(&self, _: Io) -> impl Future<Output = Result<IoDone, BlockError>> + 'static {
+            let Self { throttle, written } = self.clone();
+            async move {
+                if !throttle.wait(4096).await {
+                    return Err(BlockError::refused(Kind::Closed, 0, 0));
+                }
+                written.set(written.get() + 1);
+                Ok(IoDone::Done)
+            }
+        }
+    }
+
+    /// Sends four writes and the `last` command, and hangs up. Returns the number of writes that are executed.
+    async fn written_after_hang_up(last: Option<u32>) -> u64 {
+        let limits = rpc::VolumeLimits { bytes_per_second: Some(1), ..Default::default() };
+        let volume = rpc::Volume { limits: Some(limits), ..Default::default() };
+        let throttle = Throttle::new(&volume, &Open::exclusive(), Arc::default(), Arc::default());
+        let device = Limited { throttle: Rc::new(throttle), written: Rc::default() };
+        let (export, metrics) =
+            (Export::new("disk", "", device.clone()), GatewayMetrics::default());
+        let server = Rc::new(Server::new(vec![export], 1, metrics.clone()));
+        let listeners = Listeners::bind(&[([127, 0, 0, 1], 0).into()], &[]).await.expect("a port");
+        let mut client = TcpStream::connect(listeners.addresses()[0]).await.expect("connects");
+        spawn_local(async move { server.serve(listeners, CancellationToken::new()).await });
+
+        let mut input = b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x04disk".to_vec();
+        let commands = [(1, 512); 4].into_iter().chain(last.map(|command| (command, 0)));
+        for (cookie, (command, len)) in (0..).zip(commands) {
+            input.put_u32(0x2560_9513);
+            input.put_u32(command);
+            input.put_u64(cookie);
+            // Two writes wait for the range lock before they reach the throttle.
+            input.put_u64(cookie % 2 * 512);
+            input.put_u32(len);
+            input.put_bytes(7, len as usize);
+        }
+        client.write_all(&input).await.expect("sent");
+        // The greeting, the export's description and the first reply.
+        client.read_exact(&mut [0; 18 + 10 + 16]).await.expect("answered");
+        client.shutdown().await.expect("closed");
+        tokio::time::pause();
+        client.read_to_end(&mut Vec::new()).await.expect("the gateway closes too");
+        device.throttle.lift();
+        metrics.idle().await;
+        device.written.get()
+    }
+
+    #[tokio::test]
+    async fn throttled_requests_of_a_dead_client_are_dropped() {
+        assert_eq!(LocalSet::new().run_until(written_after_hang_up(None)).await, 1);
+    }
+
+    #[tokio::test]
+    async fn throttled_requests_before_a_clean_disconnect_are_executed() {
+        const DISCONNECT: u32 = 2;
+        assert_eq!(LocalSet::new().run_until(written_after_hang_up(Some(DISCONNECT))).await, 4);
     }
 }

@@ -225,8 +225,10 @@ impl<D: Dial> LocalVolume<D> {
             io.check(self.session.info())?;
             let (op, (offset, len)) = (Op::of(&io), io.range().unwrap_or_default());
             // This wait comes first, so that no timeout, latency or stall detector counts it.
-            if let Some(bytes) = self.session.throttle.check(&io) {
-                Box::pin(self.session.throttle.wait(bytes)).await;
+            if let Some(bytes) = self.session.throttle.check(&io)
+                && !Box::pin(self.session.throttle.wait(bytes)).await
+            {
+                return Err(BlockError::refused(Kind::Closed, offset, len));
             }
             let started = Instant::now();
             let _listed = self.session.waits.operation(started);

@@ -23,6 +23,17 @@ use crate::{device::Io, open::Open};
 /// The longest sleep of the first waiting request. It then notices new limits and shares, a close or fencing.
 const RECHECK: Duration = Duration::from_millis(50);
 
+tokio::task_local! {
+    /// Set while [`abandon`] polls its requests. Unlike a token in each request, it costs live requests nothing.
+    static ABANDONED: ();
+}
+
+/// Drives `requests` whose caller has gone. Those that wait for a limit fail when they reach the head of the queue,
+/// and are not charged. Those that have started run to their end.
+pub(crate) async fn abandon(requests: impl Future<Output = ()>) {
+    ABANDONED.scope((), requests).await;
+}
+
 /// A first-come, first-served queue in front of a [`Limiter`]. The callers' queue depths bound its length.
 pub(crate) struct Throttle {
     is_exempt: bool,
@@ -110,15 +121,19 @@ impl Throttle {
     }
 
     /// Waits until a request may start, or the session is fenced. A request that is dropped here costs nothing.
-    pub(crate) async fn wait(&self, bytes: u64) {
+    /// Returns false if the request was [abandoned](abandon), and must not start.
+    pub(crate) async fn wait(&self, bytes: u64) -> bool {
         let _waiting = Waiting::new(self);
         let _turn = self.turn.acquire().await;
-        while !self.lifted.is_cancelled()
+        let is_wanted = || ABANDONED.try_with(|()| ()).is_err();
+        while is_wanted()
+            && !self.lifted.is_cancelled()
             && !self.fenced.load(Ordering::Relaxed)
             && let Err(wait) = self.admit(bytes)
         {
             sleep(wait.min(RECHECK)).await;
         }
+        is_wanted()
     }
 
     fn admit(&self, bytes: u64) -> Result<(), Duration> {

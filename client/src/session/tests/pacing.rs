@@ -120,3 +120,21 @@ async fn a_server_that_answers_nothing_within_seconds_still_makes_progress() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_requests_leave_the_queue_without_delaying_the_next() {
+    in_memory(|sim| async move {
+        let volume = indebted(&sim).await;
+        let mut backlog = Box::pin(flood(&volume, 200));
+        assert!(timeout(SECOND, &mut backlog).await.is_err());
+        let abandoned = crate::throttle::abandon(async {
+            for result in backlog.await {
+                assert_eq!(result.expect_err("abandoned").outcome, Outcome::NotApplied);
+            }
+        });
+        let ((), next) = futures::join!(abandoned, timeout(16 * SECOND, write(&volume, 0, 3)));
+        next.expect("waits only for the earlier debt").expect("written");
+        assert_eq!(sim.got.borrow().len(), 2);
+    })
+    .await;
+}
