@@ -5,8 +5,12 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tidewater_proto::ids::Revision;
 use tokio::sync::watch;
 
-use super::{LogId, StoredMembership, feed::Feed};
-use crate::state::{State, table::Change};
+use super::{
+    LogId, StoredMembership,
+    feed::Feed,
+    subscribers::{Subscribers, Topic},
+};
+use crate::state::{State, Touched, table::Change};
 
 /// State at one log index.
 #[derive(Default)]
@@ -15,6 +19,7 @@ pub(crate) struct View {
     pub(crate) feed: Feed,
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: StoredMembership,
+    pub(crate) subscribers: Subscribers,
 }
 
 /// The current view, with a notification channel for changes.
@@ -35,8 +40,25 @@ impl View {
     pub(crate) fn advance(&mut self, log_id: LogId) -> Vec<Change> {
         self.applied = Some(log_id);
         let touched = self.state.drain_touched();
+        self.wake_watches(&touched);
         self.feed.push(Revision(log_id.index), touched);
         self.state.drain_changes()
+    }
+
+    /// Must cover every row whose change a watch reports.
+    fn wake_watches(&mut self, touched: &Touched) {
+        let Self { state, subscribers, .. } = self;
+        // All watches are silent until a restore ends.
+        if state.recovery.restore.changed_keys().next().is_some() {
+            *subscribers = Subscribers::default();
+        }
+        if !touched.is_empty() {
+            subscribers.wake(Topic::Segments);
+        }
+        let rows = state.volumes.changed_keys().chain(state.policies.limits.rows.changed_keys());
+        for &volume in rows.chain(touched.keys().map(|segment| &segment.volume)) {
+            subscribers.wake(Topic::Volume(volume));
+        }
     }
 }
 

@@ -66,7 +66,7 @@ fn load(store: &Store) -> Result<View, StoreError> {
     let applied: Option<LogId> = store.meta(KEY_APPLIED)?;
     let membership = store.meta(KEY_MEMBERSHIP)?.unwrap_or_default();
     let feed = Feed::starting_after(Revision(applied.map_or(0, |log_id| log_id.index)));
-    Ok(View { state, feed, applied, membership })
+    Ok(View { state, feed, applied, membership, ..View::default() })
 }
 
 impl Machine {
@@ -203,6 +203,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             feed: Feed::starting_after(revision),
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
+            ..View::default()
         };
         self.live.announce(revision);
         Ok(())

@@ -15,6 +15,7 @@ pub(crate) mod restore;
 pub(crate) mod service;
 pub(crate) mod snapshot;
 pub(crate) mod store;
+pub(crate) mod subscribers;
 pub(crate) mod verify;
 mod watermark;
 

@@ -15,7 +15,7 @@ use tonic::Status;
 use super::wire;
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    raft::{feed::Change, live::View},
+    raft::{feed::Change, live::View, subscribers::Topic},
 };
 
 /// Maximum segments per reply. Larger updates are split, and only the last reply carries the revision.
@@ -28,6 +28,16 @@ const REPLIES_AHEAD: usize = 4;
 enum Filter {
     Server(ServerId),
     Volume(VolumeId),
+}
+
+impl Filter {
+    fn topic(self) -> Topic {
+        match self {
+            // A server's cursor must keep up with the feed, because its full state is large.
+            Self::Server(_) => Topic::Segments,
+            Self::Volume(volume) => Topic::Volume(volume),
+        }
+    }
 }
 
 pub(super) type Stream = ReceiverStream<Result<rpc::WatchReply, Status>>;
@@ -50,14 +60,16 @@ async fn feed(
     from: Revision,
     replies: mpsc::Sender<Result<rpc::WatchReply, Status>>,
 ) {
-    let mut moved = consensus.live.watch();
     let mut withdrawal = consensus.disk.withdrawal.subscribe();
     // Revision 0 requests the full state, flagged as such.
     let mut cursor = Cursor { at: (from > Revision(0)).then_some(from), ..Cursor::default() };
     let mut greets = true;
     loop {
-        moved.mark_unchanged();
-        let update = cursor.next(&consensus.view(), filter);
+        // Both under one lock, so that no change falls in between.
+        let (update, changed) = {
+            let view = consensus.view();
+            (cursor.next(&view, filter), view.subscribers.changed(filter.topic()))
+        };
         // Send the current revision even without changes, so that the receiver's next watch resumes from it.
         let greeting = (greets && update.is_empty()).then(|| cursor.greeting()).flatten();
         greets = false;
@@ -67,7 +79,7 @@ async fn feed(
             }
         }
         tokio::select! {
-            changed = moved.changed() => if changed.is_err() { return },
+            () = changed => {}
             () = replies.closed() => return,
             _ = withdrawal.wait_for(Option::is_some) => return,
             () = consensus.closing.cancelled() => return,
@@ -240,6 +252,7 @@ fn changed<'a>(view: &View, filter: Filter, changes: impl Iterator<Item = &'a Ch
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use openraft::{impls::leader_id_std::LeaderId, vote::RaftLeaderId};
 
     use super::*;
@@ -264,9 +277,19 @@ mod tests {
             change(&mut self.view.state);
             self.revision += 1;
             let leader = LeaderId::<u64, u64>::new(1, 1).to_committed();
-            self.view.applied = Some(LogId::new(leader, self.revision));
-            let touched = self.view.state.drain_touched();
-            self.view.feed.push(Revision(self.revision), touched);
+            self.view.advance(LogId::new(leader, self.revision));
+        }
+
+        /// Whether a step wakes the watches of server 1, volume 1 and volume 2.
+        fn woken_by(&mut self, change: impl FnOnce(&mut crate::state::State)) -> [bool; 3] {
+            let filters = [
+                Filter::Server(ServerId(1)),
+                Filter::Volume(VolumeId(1)),
+                Filter::Volume(VolumeId(2)),
+            ];
+            let watches = filters.map(|filter| self.view.subscribers.changed(filter.topic()));
+            self.step(change);
+            watches.map(|changed| changed.now_or_never().is_some())
         }
 
         fn put(&mut self, index: u32, servers: &[u64]) {
@@ -374,5 +397,23 @@ mod tests {
         let parts: Vec<_> =
             replies.iter().map(|r| (r.full, r.revision, r.segments.len())).collect();
         assert_eq!(parts, [(true, 0, SEGMENTS_MAX), (false, steps.revision, 1)]);
+    }
+
+    #[test]
+    fn a_commit_wakes_only_the_watches_that_it_concerns() {
+        use crate::state::{apply::restore, command::Command, limits::Limits};
+        let (mut steps, mut world) = (Steps::new(), crate::testing::World::new(2));
+        world.run(Command::CreateVolume(crate::testing::volume("v", 2))).expect("create");
+        steps.step(|state| *state = world.state);
+        assert_eq!(steps.woken_by(|_| {}), [false; 3]);
+        assert_eq!(steps.woken_by(|state| state.put_segment(record(&[1, 2]))), [true, true, false]);
+        let resized = steps
+            .woken_by(|state| state.volumes.get_mut(&VolumeId(1)).expect("volume").size_bytes *= 2);
+        assert_eq!(resized, [false, true, false]);
+        let limited = steps
+            .woken_by(|state| state.policies.limits.rows.insert(VolumeId(2), Limits::default()));
+        assert_eq!(limited, [false, false, true]);
+        steps.step(|state| restore::begin(state, 2, 0));
+        assert_eq!(steps.woken_by(|state| state.recovery.restore.clear()), [true; 3]);
     }
 }

@@ -159,6 +159,11 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         self.rows.range(range).map(|(key, row)| (key, &row.value))
     }
 
+    /// The keys of the rows that have changed since the last [`Self::drain`].
+    pub(crate) fn changed_keys(&self) -> impl Iterator<Item = &K> {
+        self.dirty.keys()
+    }
+
     /// Returns the row for modification and marks it dirty.
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let row = self.rows.get_mut(key)?;
