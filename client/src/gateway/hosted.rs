@@ -90,6 +90,11 @@ impl Hosted {
         &self.contents
     }
 
+    /// Whether a heartbeat has confirmed the attachment since the last call.
+    pub(super) fn take_confirmation(&self) -> bool {
+        self.session.reports.take_confirmation()
+    }
+
     /// See [`LocalVolume::check_attachment`].
     pub(super) async fn check_attachment(&self) {
         self.home.call(|export| async move { export.device().check_attachment().await }).await;

@@ -154,7 +154,12 @@ async fn claimed<D: Dial>(session: Weak<Session<D>>) -> Option<Rc<Session<D>>> {
         if stage == Stage::Claimed {
             return Some(session);
         }
-        session.take_reply(Box::pin(session.watch_handover(stage)).await).await;
+        let reply = Box::pin(session.watch_handover(stage)).await;
+        // A watch reports each handover only once.
+        if reply.as_ref().is_err_and(MetaError::is_transient) {
+            changed.notify_one();
+        }
+        session.take_reply(reply).await;
     }
 }
 

@@ -231,15 +231,41 @@ fn take_reply(target: &Target, reply: rpc::SessionHeartbeatsReply) {
         shares.iter().map(|s| (s.session, [s.iops, s.bandwidth])).collect();
     ended.sort_unstable();
     if let Some(sessions) = clusters().sessions.get_mut(target) {
-        sessions.retain(|_, Registered { session, ended: flag, meter, .. }| {
+        sessions.retain(|_, Registered { session, ended: flag, meter, reports, .. }| {
             if let Some(&shares) = shares.get(&session.0) {
                 meter.set_shares(shares);
             }
             let has_ended = ended.binary_search(&session.0).is_ok();
+            reports.set_confirmed(!has_ended);
             if let Some(flag) = flag.as_ref().filter(|_| has_ended) {
                 flag.store(true, Ordering::Relaxed);
             }
             !has_ended
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reply_confirms_each_remaining_attachment_once() {
+        let target: Target = ("confirmations".to_owned(), Vec::new());
+        // With an entry in place, no thread starts.
+        clusters().sessions.insert(target.clone(), Sessions::new());
+        let sessions = [1, 2].map(|id| {
+            let (reports, meter) = (Arc::<Reports>::default(), Arc::default());
+            (
+                Arc::clone(&reports),
+                Heartbeat::start(target.clone(), SessionId(id), None, None, meter, reports),
+            )
+        });
+        let confirmed = || sessions.each_ref().map(|(reports, _)| reports.take_confirmation());
+        for ended in [vec![], vec![2]] {
+            take_reply(&target, rpc::SessionHeartbeatsReply { ended, shares: Vec::new() });
+        }
+        assert_eq!(confirmed(), [true, false]);
+        assert_eq!(confirmed(), [false; 2], "no heartbeat has been answered since");
     }
 }

@@ -1,8 +1,11 @@
-//! Passes the findings of an attachment's watchdogs to the heartbeat thread.
+//! Passes the findings of an attachment's watchdogs to the heartbeat thread, and the heartbeats' results back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use tidewater_proto::{
@@ -24,11 +27,24 @@ struct Report {
 
 /// The reports about an attached volume and its ancestors.
 #[derive(Default)]
-pub(crate) struct Reports(Mutex<BTreeMap<VolumeId, Report>>);
+pub(crate) struct Reports {
+    volumes: Mutex<BTreeMap<VolumeId, Report>>,
+    is_confirmed: AtomicBool,
+}
 
 impl Reports {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Report>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records whether the latest heartbeat has found the attachment.
+    pub(super) fn set_confirmed(&self, is_confirmed: bool) {
+        self.is_confirmed.store(is_confirmed, Ordering::Relaxed);
+    }
+
+    /// Whether the latest heartbeat has found the attachment, and was answered since the last call.
+    pub(crate) fn take_confirmation(&self) -> bool {
+        self.is_confirmed.swap(false, Ordering::Relaxed)
     }
 
     pub(super) fn set_stuck(&self, volume: VolumeId, stuck: Stuck) {

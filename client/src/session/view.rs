@@ -7,7 +7,7 @@ use std::sync::{
 
 use tidewater_proto::ids::VolumeId;
 
-use super::LocalVolume;
+use super::{LocalVolume, reports::Reports};
 use crate::{device::DeviceInfo, offload::Offload};
 
 pub(crate) struct SessionView {
@@ -27,6 +27,7 @@ pub(crate) struct SessionView {
     /// Set when a `Lost` error did not reach its caller.
     pub(crate) unreported_loss: Arc<AtomicBool>,
     pub(crate) offload: Arc<Offload>,
+    pub(crate) reports: Arc<Reports>,
 }
 
 impl SessionView {
@@ -45,6 +46,7 @@ impl SessionView {
             loss: session.loss.clone().unwrap_or_default(),
             unreported_loss: Arc::clone(&unflushed.borrow().unreported_loss),
             offload: Arc::clone(&session.offload),
+            reports: Arc::clone(&session.reports),
         }
     }
 

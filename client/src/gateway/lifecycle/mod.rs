@@ -49,8 +49,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long startup waits for all volumes. After this, serving begins as soon as one is attached.
 const STARTUP_WAIT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(200);
-/// Interval at which meta is asked whether the attachments still exist, and the timeout for asking.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which meta is asked about the attachments that no heartbeat has confirmed. It must exceed the
+/// heartbeats' period.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 type Shared = Rc<Export<Hosted>>;
 
@@ -222,7 +223,12 @@ impl<'a> Exports<'a> {
 
     fn check(&self, reload: Option<Vec<ExportConfig>>) {
         let named = |each: &Attached| (each.config.volume.clone(), Rc::clone(&each.export));
-        self.start(self.tasks.check(self.attached.values().map(named).collect(), reload));
+        let is_due =
+            |each: &&Attached| reload.is_some() || !each.export.device().take_confirmation();
+        let due: Vec<_> = self.attached.values().filter(is_due).map(named).collect();
+        if reload.is_some() || !due.is_empty() {
+            self.start(self.tasks.check(due, reload));
+        }
     }
 
     fn finish(&mut self, done: Done) {

@@ -11,7 +11,7 @@ use tidewater_proto::{
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{CHECK_INTERVAL, Shared, TICK};
+use super::{Shared, TICK};
 use crate::{
     cluster::Cluster,
     device::LocalBlockDevice as _,
@@ -27,6 +27,7 @@ use crate::{
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for asking about a handover that the session may not have noticed yet.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const META_CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(3), total: Duration::from_secs(10) };
 
@@ -183,7 +184,7 @@ impl Tasks<'_> {
     ) -> impl Future<Output = Done> {
         let is_reload = reload.is_some();
         let checks = attached.into_iter().map(|(volume, export)| {
-            timeout(CHECK_INTERVAL, async move {
+            timeout(CHECK_TIMEOUT, async move {
                 export.device().check_attachment().await;
                 let named = if is_reload { self.volume_id(&volume).await.ok() } else { None };
                 named.is_some_and(|id| id != export.device().id()).then_some(export)
