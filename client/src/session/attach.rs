@@ -226,6 +226,7 @@ impl<D: Dial> Session<D> {
         let follower = spawn_local(Rc::clone(&map).follow(
             Rc::clone(&throttle),
             Rc::clone(&lock.changed),
+            Arc::clone(&reports),
             options.lazy_watch,
         ))
         .abort_handle();

@@ -57,9 +57,13 @@ pub(crate) trait Control {
     fn ensure_segment(&self, request: rpc::SegmentRequest) -> Answer<'_, rpc::Segment>;
     /// Begins a watch.
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
-    /// A watch is restarted after this much silence, in case its meta node was removed from the cluster.
+    /// A watch is restarted after this much silence unless its node leads, in case that was removed from the cluster.
     fn watch_quiet_max(&self) -> Duration {
         Duration::from_secs(10)
+    }
+    /// The address of the meta node that the next call tries first, if known.
+    fn node(&self) -> Option<String> {
+        None
     }
 }
 
@@ -100,6 +104,10 @@ impl Control for MetaClient {
 
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News> {
         Box::pin(self.begin_watch(WATCH, request))
+    }
+
+    fn node(&self) -> Option<String> {
+        Some(self.current_node())
     }
 }
 

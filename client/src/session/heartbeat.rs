@@ -164,7 +164,12 @@ async fn run(meta: &MetaClient, target: &Target) {
             let request = request.clone();
             async move { AttachmentsClient::new(channel).send_heartbeats(request).await }
         };
-        match meta.call_service(CALL, call).await {
+        let answer = meta.call_service(CALL, call).await;
+        let leader = answer.is_ok().then(|| Arc::<str>::from(meta.current_node()));
+        for each in clusters().sessions.get(target).into_iter().flat_map(Sessions::values) {
+            each.reports.leader().clone_from(&leader);
+        }
+        match answer {
             Ok(reply) => {
                 take_reply(target, reply);
                 // Only the heartbeat shows that these addresses still belong to the same cluster.

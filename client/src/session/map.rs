@@ -30,6 +30,7 @@ use super::{
     attempts::Attempts,
     environment::Control,
     links::ShardKey,
+    reports::Reports,
 };
 use crate::{retry::Event, throttle::Throttle};
 
@@ -157,11 +158,15 @@ impl Map {
         self: Rc<Self>,
         throttle: Rc<Throttle>,
         handover: Rc<Notify>,
+        reports: Arc<Reports>,
         is_lazy: bool,
     ) {
         let mut revision = 0;
+        let stays_on = |node: &str| !is_lazy && reports.leader().as_deref() == Some(node);
         loop {
-            if let Err(error) = self.follow_once(&mut revision, &throttle, &handover).await {
+            if let Err(error) =
+                self.follow_once(&mut revision, &throttle, &handover, &stays_on).await
+            {
                 tracing::debug!(volume = %self.volume, %error, "watch ended");
             }
             sleep(WATCH_PAUSE).await;
@@ -187,11 +192,20 @@ impl Map {
         revision: &mut u64,
         throttle: &Throttle,
         handover: &Notify,
+        stays_on: &impl Fn(&str) -> bool,
     ) -> Result<(), MetaError> {
         let filter = Some(rpc::watch_request::Filter::Volume(self.volume.0));
         let request = rpc::WatchRequest { from_revision: *revision, filter };
+        let asked = self.control.node();
         let mut updates = self.control.watch(request).await?;
-        while let Ok(news) = timeout(self.control.watch_quiet_max(), updates.try_next()).await {
+        let node = self.control.node().filter(|node| asked.as_ref() == Some(node));
+        loop {
+            let news = match timeout(self.control.watch_quiet_max(), updates.try_next()).await {
+                Ok(news) => news,
+                // The leader is silent only because nothing has changed.
+                Err(_) if node.as_deref().is_some_and(stays_on) => continue,
+                Err(_) => break,
+            };
             let Some(news) = news? else { break };
             self.take(&news.segments, &news.servers);
             // Volumes only grow, so ignore a smaller size from a lagging node.

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -30,6 +30,8 @@ struct Report {
 pub(crate) struct Reports {
     volumes: Mutex<BTreeMap<VolumeId, Report>>,
     is_confirmed: AtomicBool,
+    /// The address of the meta node that answered the latest heartbeat.
+    leader: Mutex<Option<Arc<str>>>,
 }
 
 impl Reports {
@@ -45,6 +47,10 @@ impl Reports {
     /// Whether the latest heartbeat has found the attachment, and was answered since the last call.
     pub(crate) fn take_confirmation(&self) -> bool {
         self.is_confirmed.swap(false, Ordering::Relaxed)
+    }
+
+    pub(super) fn leader(&self) -> MutexGuard<'_, Option<Arc<str>>> {
+        self.leader.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn set_stuck(&self, volume: VolumeId, stuck: Stuck) {

@@ -74,13 +74,23 @@ impl Control for Fake {
         ensure_segment: ensure_segment(SegmentRequest) -> Segment;
     }
 
+    fn node(&self) -> Option<String> {
+        Some("fake".to_owned())
+    }
+
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News> {
+        WATCHES.set(WATCHES.get() + 1);
         Box::pin(async move {
             let begun = Meta::watch(self, Request::new(request)).await;
             let news = begun.map_err(|status| MetaError::from(&status))?.into_inner();
             Ok(news.map(|update| update.map_err(|status| MetaError::from(&status))).boxed_local())
         })
     }
+}
+
+thread_local! {
+    /// The number of watches that this thread's sessions have started.
+    static WATCHES: Cell<u32> = const { Cell::new(0) };
 }
 
 /// Checks the [`Control`] behaviour that a session relies on, for the gRPC and in-memory implementations.

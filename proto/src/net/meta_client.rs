@@ -316,6 +316,13 @@ impl MetaClient {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The address of the node that the next call tries first.
+    #[doc(hidden)]
+    pub fn current_node(&self) -> String {
+        let nodes = self.nodes();
+        nodes.addresses[nodes.current].clone()
+    }
+
     /// Starts a watch and refreshes the list of meta nodes. `timeouts` applies only to starting the watch.
     ///
     /// # Errors

@@ -74,3 +74,18 @@ async fn waiting_for_space_is_reported_but_waiting_for_a_limit_is_not() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_quiet_watch_restarts_only_if_its_node_may_not_be_the_leader() {
+    in_memory(|sim| async move {
+        let volume = sim.open(1, Open::exclusive()).await;
+        sleep(Duration::from_secs(1)).await;
+        for (leader, restarts) in [(Some("fake"), false), (Some("other"), true), (None, true)] {
+            *volume.session.reports.leader() = leader.map(Arc::from);
+            WATCHES.set(0);
+            sleep(Duration::from_secs(25)).await;
+            assert_eq!(WATCHES.get() > 0, restarts, "{leader:?}");
+        }
+    })
+    .await;
+}
