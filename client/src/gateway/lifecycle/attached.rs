@@ -43,6 +43,15 @@ impl Attached {
         }
     }
 
+    /// Whether the export is offered, and its session has nothing new to note.
+    pub(super) fn is_settled(&self) -> bool {
+        let device = self.export.device();
+        self.is_offered
+            && !device.is_fenced()
+            && device.has_lost_writes() == self.has_lost_writes
+            && self.export.handover() == HandoverStage::None
+    }
+
     /// Makes the export's clients stale once the attachment has lost writes.
     pub(super) fn note_loss(&mut self, ledger: &Ledger) {
         if self.export.device().has_lost_writes() && !self.has_lost_writes {

@@ -150,7 +150,7 @@ impl<'a> Exports<'a> {
                     self.check(Some(list));
                 }
                 _ = check.tick() => self.check(None),
-                _ = tick.tick() => {}
+                _ = tick.tick() => if self.wanted.is_settled(&self.attached) { continue },
             }
             self.reconcile();
         }

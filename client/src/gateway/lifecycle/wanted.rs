@@ -24,6 +24,7 @@ const LINGER: Duration = Duration::from_secs(1);
 
 /// An export that should be offered.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Wanted {
     config: ExportConfig,
     /// The time of the next attempt to attach it. `None` after a configured export was fenced.
@@ -35,6 +36,8 @@ struct Wanted {
     is_held_elsewhere: bool,
     /// For an on-demand export, the last time that a client asked for it or used it.
     last_used: Option<Instant>,
+    /// Whether it had a connection when it was last examined, which may be several ticks ago.
+    was_connected: bool,
     /// Handshakes that wait for the attachment.
     waiting: Vec<Reply<Shared>>,
     /// An earlier run's attachment is being taken back, although no client has asked for it.
@@ -186,6 +189,16 @@ impl<'a> WantedExports<'a> {
         wanted.waiting.push(reply);
     }
 
+    /// Whether exactly the wanted exports are offered, and none awaits a timeout. It makes no lookups.
+    pub(super) fn is_settled(&self, attached: &BTreeMap<String, Attached>) -> bool {
+        self.wanted.keys().eq(attached.keys())
+            && self.wanted.values().zip(attached.values()).all(|(wanted, attached)| {
+                attached.is_settled()
+                    && (wanted.last_used.is_none()
+                        || wanted.was_connected && !attached.export.counters().is_idle())
+            })
+    }
+
     /// Answers waiting handshakes, and drops the on-demand exports that are no longer used.
     pub(super) fn serve_demands(
         &mut self,
@@ -196,12 +209,13 @@ impl<'a> WantedExports<'a> {
         self.wanted.retain(|name, wanted| {
             let offered = attached.get(name).filter(|attached| attached.is_offered);
             wanted.waiting.retain(|reply| !reply.is_closed());
-            let is_used = !wanted.waiting.is_empty()
+            let is_connected = offered.is_some_and(|offered| !offered.export.counters().is_idle());
+            let is_used = std::mem::replace(&mut wanted.was_connected, is_connected)
+                || is_connected
+                || !wanted.waiting.is_empty()
                 || wanted.is_resuming
                 || offered.is_some_and(|Attached { export, .. }| {
-                    !export.counters().is_idle()
-                        || export.is_moving()
-                        || ledger.awaits_process(name)
+                    export.is_moving() || ledger.awaits_process(name)
                 });
             if wanted.due.is_none() {
                 wanted.refuse("the export was fenced; reload or restart the gateway");
