@@ -6,11 +6,7 @@
 
 use std::{io, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
-use futures::{
-    FutureExt as _, StreamExt as _,
-    future::{Fuse, FusedFuture as _},
-    stream::FuturesUnordered,
-};
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use tidewater_proto::tls::Caller;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -347,8 +343,10 @@ where
         // When the first reply was sent after the input became suspect.
         let mut replied = None::<Instant>;
         let mut is_resizing = false;
-        let (mut stopped, mut undecided) = (pin!(stop.cancelled()), pin!(sleep(HANDSHAKE_MAX)));
-        let (mut withdrawn, mut lost) = (pin!(Fuse::terminated()), Fuse::terminated());
+        let mut undecided = pin!(sleep(HANDSHAKE_MAX));
+        // The set polls only the futures that were woken. Each poll of a cancellation token takes two locks.
+        let mut endings = FuturesUnordered::new();
+        endings.push(stop.cancelled().map(|()| Ended::Stopping).boxed_local());
         loop {
             // Buffered requests may have been superseded by newer ones on another connection.
             let others = self.metrics.connections() > 1;
@@ -393,7 +391,7 @@ where
                     Some((catalog, lookup)) => {
                         let found = tokio::select! {
                             found = Box::pin(catalog.find(lookup)) => found,
-                            () = &mut stopped => return Ok(Ended::Stopping),
+                            () = stop.cancelled() => return Ok(Ended::Stopping),
                             () = &mut undecided => return Ok(Ended::HandshakeTimeout),
                         };
                         self.session.resolve(found.map(|found| {
@@ -414,9 +412,10 @@ where
                 Next::GrantLost => return Ok(Ended::GrantLost),
                 Next::Refused => return Ok(Ended::Refused),
             };
-            if let Some((export, _)) = self.export.as_ref().filter(|_| withdrawn.is_terminated()) {
-                withdrawn.set(export.disconnected().clone().cancelled_owned().fuse());
-                lost = self.access.lost(export).fuse();
+            if let Some((export, _)) = self.export.as_ref().filter(|_| endings.len() == 1) {
+                let withdrawn = export.disconnected().clone().cancelled_owned();
+                endings.push(withdrawn.map(|()| Ended::Withdrawn).boxed_local());
+                endings.push(self.access.lost(export).map(|()| Ended::GrantLost).boxed_local());
             }
             // Stay suspicious until the partly received request is consumed.
             is_late &= !self.session.input().is_empty();
@@ -449,9 +448,7 @@ where
                         || silent > FAILOVER_THRESHOLD && self.metrics.connections() > 1;
                     (heard, known) = (now, accepted);
                 }
-                () = &mut stopped => return Ok(Ended::Stopping),
-                () = &mut withdrawn => return Ok(Ended::Withdrawn),
-                () = &mut lost => return Ok(Ended::GrantLost),
+                Some(ended) = endings.next() => return Ok(ended),
                 () = &mut undecided, if self.export.is_none() && !self.visit.as_ref().is_some_and(Visit::is_stale) => return Ok(Ended::HandshakeTimeout),
             }
         }
