@@ -41,14 +41,23 @@ unsafe impl Sync for Memory {}
 /// Free allocations by size class.
 struct Pool {
     free: [Vec<Memory>; CLASSES],
+    /// The shortest that each list has been since the last [`trim`]. That many of its first entries went unused.
+    unused: [usize; CLASSES],
     bytes: usize,
 }
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 
+/// Frees the pooled buffers that have not been used since the previous call.
+pub fn trim() {
+    let unused = POOL.lock().ok().map(|mut pool| pool.take_unused());
+    // Freeing can take milliseconds, so the lock is released first.
+    drop(unused);
+}
+
 impl Pool {
     const fn new() -> Self {
-        Self { free: [const { Vec::new() }; CLASSES], bytes: 0 }
+        Self { free: [const { Vec::new() }; CLASSES], unused: [0; CLASSES], bytes: 0 }
     }
 
     /// Takes an allocation of a class. If there is none, the largest class releases as much memory as the caller
@@ -69,8 +78,19 @@ impl Pool {
 
     fn pop(&mut self, class: usize) -> Option<Memory> {
         let memory = self.free[class].pop()?;
+        self.unused[class] = self.unused[class].min(self.free[class].len());
         self.bytes -= memory.capacity;
         Some(memory)
+    }
+
+    fn take_unused(&mut self) -> Vec<Memory> {
+        let mut taken = Vec::new();
+        for (free, unused) in self.free.iter_mut().zip(&mut self.unused) {
+            taken.extend(free.drain(..*unused));
+            *unused = free.len();
+        }
+        self.bytes -= taken.iter().map(|memory| memory.capacity).sum::<usize>();
+        taken
     }
 
     /// Moves the allocation into the pool, unless it is too large or the pool is full.
@@ -221,6 +241,20 @@ mod tests {
             buf.fill(9);
         }
         assert!(AlignedBuf::stale(3 * ALIGN_BYTES).iter().all(|&b| b == 9 || b == 0));
+    }
+
+    #[test]
+    fn trimming_keeps_only_the_buffers_used_since_the_last_trim() {
+        let mut pool = Pool::new();
+        for _ in 0..10 {
+            pool.keep(&mut Memory::allocate(ALIGN_BYTES));
+        }
+        assert!(pool.take_unused().is_empty());
+        for mut memory in [(); 3].map(|()| pool.take(0).expect("pooled")) {
+            pool.keep(&mut memory);
+        }
+        assert_eq!((pool.take_unused().len(), pool.bytes), (7, 3 * ALIGN_BYTES));
+        assert_eq!((pool.take_unused().len(), pool.bytes), (3, 0));
     }
 
     #[test]

@@ -27,7 +27,7 @@ use tokio::{
 use super::{
     ChunkserverVerb, abort_on_panic,
     capacity::{self, Reserved},
-    file_or_default, host_name,
+    file_or_default, host_name, memory,
     resources::Resources,
     set_up_process,
     sizing::{self, Disks},
@@ -55,6 +55,7 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     let mut config = library_config(file)?;
     config.store.given_up = give_up_device;
     set_up_process();
+    memory::start_trimming();
     if accept_stale_directory {
         tidewater_chunkserver::accept_stale_directory(&config.store.dir)?;
     }

@@ -27,7 +27,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{GatewayVerb, file_or_default, resources::Resources, set_up_process};
+use super::{GatewayVerb, file_or_default, memory, resources::Resources, set_up_process};
 use crate::{
     failure::{Code, Failure},
     metrics::{self, Exposition},
@@ -92,6 +92,7 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
         ));
     }
     set_up_process();
+    memory::start_trimming();
     // The gateway's future stays on this thread, and starts others for further exports.
     runtime()?.block_on(serve(file, template, placeholder, reload))
 }

@@ -14,7 +14,7 @@ use tidewater_proto::{
     units::counted,
 };
 
-use super::{MetaVerb, abort_on_panic, file_or_default, set_up_process};
+use super::{MetaVerb, abort_on_panic, file_or_default, memory, set_up_process};
 use crate::{
     failure::{Code, Failure},
     metrics::{self, Exposition},
@@ -68,6 +68,7 @@ fn run_node(file: MetaFile) -> Result<(), Failure> {
     config.validate().map_err(|e| Failure::config(e.to_string()))?;
     check_on_disk(&config.dir)?;
     set_up_process();
+    memory::start_trimming();
     warn_of_plaintext([&config.listen]);
     abort_on_panic();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();

@@ -7,6 +7,7 @@ mod chunkserver;
 mod export_arg;
 mod gateway;
 mod log;
+mod memory;
 mod meta;
 mod resources;
 mod sharing_metrics;
