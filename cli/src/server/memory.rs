@@ -15,6 +15,13 @@ unsafe extern "C" {
     safe fn mi_collect(force: bool);
 }
 
+/// Keeps a small, sparse heap from being rounded up to 2 MiB pages, which mimalloc requests.
+pub(super) fn disable_huge_pages() {
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+        tracing::debug!(%error, "cannot disable transparent huge pages");
+    }
+}
+
 /// Starts a thread that trims the buffer pool and the allocators for the rest of the process's life.
 pub(super) fn start_trimming() {
     let started = thread::Builder::new().name("trim".to_owned()).spawn(|| {

@@ -68,6 +68,7 @@ fn run_node(file: MetaFile) -> Result<(), Failure> {
     config.validate().map_err(|e| Failure::config(e.to_string()))?;
     check_on_disk(&config.dir)?;
     set_up_process();
+    memory::disable_huge_pages();
     memory::start_trimming();
     warn_of_plaintext([&config.listen]);
     abort_on_panic();
