@@ -15,8 +15,8 @@ use tidewater_proto::{
 };
 
 use super::{
-    Owned, Shard, ShardCommand, ShardReport, activity::Activity, capacity::unallocated, last_copy,
-    stats::telemetry::Recorder,
+    Owned, Shard, ShardCommand, ShardReport, TICK, activity::Activity, capacity::unallocated,
+    last_copy, stats::telemetry::Recorder,
 };
 use crate::{
     replica::{Event, FreezePoint, Reason, Replica, Restored, Time},
@@ -35,6 +35,8 @@ const TICKS_PER_TIDYING: u64 = 2;
 /// Trimmed ranges are destaged, which frees their slots, every 2 s while idle and every 30 s under load.
 const TICKS_PER_IDLE_TRIM: u64 = 80;
 const TICKS_PER_BUSY_TRIM: u64 = 1_200;
+/// A shard frees its overlay and its read cache after a minute without client I/O.
+const IDLE_TICKS_UNTIL_RELEASE: u32 = 2_400;
 /// A [burst](Replicas::burst) covers one tick per this many replicas, and at most 200 ms.
 const REPLICAS_PER_BURST_TICK: usize = 512;
 const BURST_TICKS_MAX: usize = 8;
@@ -392,6 +394,7 @@ impl Shard {
             self.refresh_space();
             self.stats.users.sweep(self.local.now());
             self.return_space();
+            self.return_memory();
             if self.store.destaging.is_holding() {
                 self.replicas.release_spares(&mut self.store, self.local.now());
                 self.local.wake();
@@ -453,6 +456,18 @@ impl Shard {
             self.freeze();
         }
         self.store.destaging.reclaim(self.pace.is_idle(self.local.now()));
+    }
+
+    fn return_memory(&mut self) {
+        // A shard that has just started has seen no clients, but they may be about to return.
+        if self.ticks >= u64::from(IDLE_TICKS_UNTIL_RELEASE)
+            && self.pace.is_idle_for(self.local.now(), TICK * IDLE_TICKS_UNTIL_RELEASE)
+        {
+            self.store.reads.shrink_cache();
+            if self.store.can_release_overlay() {
+                self.freeze();
+            }
+        }
     }
 
     /// Recomputes free space, less the chunks that uncommitted entries will allocate.

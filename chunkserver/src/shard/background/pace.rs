@@ -59,7 +59,11 @@ impl Pace {
 
     /// Whether clients have been away long enough to compact mixed slots and punch holes.
     pub(in crate::shard) fn is_idle(&self, now: Time) -> bool {
-        self.served.is_none_or(|at| now.since(at) >= IDLE_AFTER)
+        self.is_idle_for(now, IDLE_AFTER)
+    }
+
+    pub(in crate::shard) fn is_idle_for(&self, now: Time, period: Duration) -> bool {
+        self.served.is_none_or(|at| now.since(at) >= period)
     }
 
     /// Records the success of a client request.

@@ -57,6 +57,18 @@ fn many_idle(segments: u32) -> Net {
 }
 
 #[test]
+fn overlay_is_destaged_after_a_minute_without_clients() {
+    let (mut net, chunk) = (idle(), extent(0, 1 << 20));
+    let held = |net: &mut Net| [1, 2, 3].map(|id| net.shard(id).store.can_release_overlay());
+    assert!(matches!(net.write(chunk, 6), Reply::Done(_)));
+    net.run_for(SECOND * 59);
+    assert_eq!(held(&mut net), [true; 3]);
+    net.run_for(SECOND * 3);
+    assert_eq!(held(&mut net), [false; 3]);
+    assert!(net.read(chunk).iter().all(|&byte| byte == 6));
+}
+
+#[test]
 fn idle_traffic_does_not_grow_with_the_number_of_segments() {
     let bytes = |segments: u32| {
         let mut net = many_idle(segments);

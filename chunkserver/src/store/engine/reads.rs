@@ -32,6 +32,9 @@ const SHORT_BLOCKS_MAX: usize = 4;
 /// read into runs that must be copied together.
 const LONG_BLOCKS_MIN: usize = 32;
 
+/// Cached blocks that are freed at a time. More would delay a client that returns.
+const SHRINK_BLOCKS: usize = 2_048;
+
 /// The state of a shard's reads.
 #[derive(Debug)]
 pub(crate) struct Reads {
@@ -266,6 +269,11 @@ impl Reads {
         for block in extent.blocks() {
             self.blocks.remove((replica, block));
         }
+    }
+
+    /// Frees some cached blocks. Chunk rows stay, because each one speeds up the reads of a whole chunk.
+    pub(crate) fn shrink_cache(&mut self) {
+        self.blocks.shrink(SHRINK_BLOCKS);
     }
 
     /// Invalidates the cached blocks that an entry changes.

@@ -10,6 +10,9 @@ use tidewater_proto::{
 use super::{Completion, Failure, ShardStore, Ticket, direct::DirectWrites};
 use crate::store::{Record, destage::Freeze, disk::DiskError, journal::writer};
 
+/// Least overlay memory that justifies a destage round on an idle shard.
+const RELEASED_BYTES_MIN: u64 = 1 << 20;
+
 impl ShardStore {
     /// Queues a record for the next group commit. Call [`submit`](Self::submit) once per event-loop
     /// iteration.
@@ -90,6 +93,13 @@ impl ShardStore {
         let filling = || journal.retention.is_filling() && journal.can_free(contents);
         let stranded = || destaging.failed_devices > 0 && accounts.has_stranded_slots(contents);
         destaging.can_start_round() && (full || filling() || ending() || stranded())
+    }
+
+    /// Whether a destage round can start, and would free a useful amount of memory.
+    pub(crate) fn can_release_overlay(&self) -> bool {
+        let overlay = &self.contents.overlay;
+        self.destaging.can_start_round()
+            && overlay.active.bytes() >= overlay.incomplete_bytes + RELEASED_BYTES_MIN
     }
 
     /// Starts a destage round for all applied changes, unless one is running. `points` must cover every

@@ -86,6 +86,16 @@ impl<K: Hash + Eq + Copy, V> Cache<K, V> {
         self.young.insert(key, value);
     }
 
+    /// Frees up to `count` entries of the oldest generation. Repeated calls empty the cache and free its tables.
+    pub(crate) fn shrink(&mut self, count: usize) {
+        if self.evicted.len() == 0 {
+            let empty = HashMap::with_hasher(*self.young.hasher());
+            let young = std::mem::replace(&mut self.young, empty);
+            self.evicted = std::mem::replace(&mut self.old, young).into_iter();
+        }
+        self.evicted.by_ref().take(count).for_each(drop);
+    }
+
     pub(crate) fn remove(&mut self, key: K) {
         self.young.remove(&key);
         self.old.remove(&key);
@@ -124,6 +134,20 @@ mod tests {
             recent.insert(n, std::rc::Rc::clone(&value));
             assert!(std::rc::Rc::strong_count(&value) <= 1 + 8, "after {n}");
         }
+    }
+
+    #[test]
+    fn shrinking_frees_the_oldest_entries_first_and_finally_the_tables() {
+        let (value, mut recent) = (std::rc::Rc::new(()), Cache::new(8));
+        for n in 0..8 {
+            recent.insert(n, std::rc::Rc::clone(&value));
+        }
+        for left in [6, 4, 2, 0] {
+            recent.shrink(2);
+            assert_eq!(std::rc::Rc::strong_count(&value), 1 + left);
+            assert_eq!(recent.old.contains_key(&7), left >= 4);
+        }
+        assert_eq!(recent.young.capacity() + recent.old.capacity(), 0);
     }
 
     #[test]
