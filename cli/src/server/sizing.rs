@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use tidewater_base::config::{ChunkserverFile, Count};
-use tidewater_chunkserver::store::{SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN};
+use tidewater_chunkserver::store::{OVERLAY_BYTES, SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN};
 
 use super::resources::Resources;
 use crate::{
@@ -41,6 +41,8 @@ pub(super) struct Disks {
 pub(super) struct Sizing {
     pub(super) shard_listen: Vec<SocketAddr>,
     pub(super) memory_bytes: u64,
+    /// Limits the overlay's share of `memory_bytes`.
+    pub(super) overlay_bytes_max: u64,
 }
 
 /// Whether the configuration leaves the shard count to the server.
@@ -90,7 +92,14 @@ pub(super) fn choose(
         None if is_listed => usual,
         None => share.min(per_shard(AUTO_SHARD_MEMORY_MAX)).max(usual),
     };
-    Ok(Sizing { shard_listen: addresses(&file.shard_listen, shards)?, memory_bytes })
+    // Any sustained writer fills the overlays, so they decide the peak memory of servers that share a machine.
+    let is_small = is_listed && file.memory.is_none();
+    let overlay_bytes_max = if is_small { OVERLAY_BYTES / 2 } else { OVERLAY_BYTES };
+    Ok(Sizing {
+        shard_listen: addresses(&file.shard_listen, shards)?,
+        memory_bytes,
+        overlay_bytes_max,
+    })
 }
 
 /// Extends a single address to consecutive ports. Port 0 lets every shard choose a free one.
@@ -173,6 +182,15 @@ mod tests {
                 existing
             );
         }
+    }
+
+    #[test]
+    fn listed_shards_have_small_overlays_unless_memory_is_set() {
+        let overlay_mib =
+            |text| sized(text, machine(2, 32), NEW).expect("consistent").overlay_bytes_max >> 20;
+        assert_eq!(overlay_mib("shard-listen = ['[::1]:9']"), 64);
+        assert_eq!(overlay_mib("shard-listen = ['[::1]:9']\nmemory = '512MiB'"), 128);
+        assert_eq!(overlay_mib(""), 128);
     }
 
     #[test]

@@ -55,6 +55,7 @@ struct Disks {
     journal: SimDisk,
     device: SimDisk,
     catalog: Arc<SimCatalog>,
+    overlay_bytes: u64,
     capacity_bytes: u64,
 }
 
@@ -128,13 +129,14 @@ impl Disks {
             device: SimDisk::new(&clock, "device"),
             catalog: Arc::new(SimCatalog::new(&clock)),
             power: clock,
+            overlay_bytes: 8 << 20,
             capacity_bytes,
         }
     }
 
     fn store(&self, server: ServerId) -> Arc<Store> {
         let mut config = StoreConfig::new("simulated", 1);
-        config.overlay_bytes = 8 << 20;
+        config.overlay_bytes = self.overlay_bytes;
         config.devices.push(DeviceConfig {
             name: "d1".to_owned(),
             path: "simulated".into(),
@@ -240,6 +242,11 @@ impl Net {
         shard.command(ShardCommand::Servers(addresses));
         server.shard = Some(shard);
         server.reports = Some(reports);
+    }
+
+    /// Sets the overlay limit for a server's next start.
+    pub(super) fn limit_overlay(&mut self, id: ServerId, bytes: u64) {
+        self.servers.get_mut(&id).expect("known").disks.overlay_bytes = bytes;
     }
 
     /// Stops a server abruptly.

@@ -158,3 +158,23 @@ fn idle_servers_keep_hearing_each_other() {
     let shard = net.shard(2);
     assert_eq!(shard.peers.hearing.since(shard.local.now(), HEARS), [ServerId(1), ServerId(3)]);
 }
+
+#[test]
+fn journal_larger_than_the_overlay_limit_is_recovered() {
+    const PIECE: u64 = 32 << 10;
+    let mut net = idle();
+    for piece in 0..32 {
+        assert!(matches!(net.write(extent(piece * PIECE, PIECE), 6), Reply::Done(_)));
+    }
+    for id in [1, 2, 3].map(ServerId) {
+        net.stop(id);
+        net.limit_overlay(id, 4 * PIECE);
+        net.start(id);
+    }
+    net.commit(|r| r.epoch = r.epoch.next());
+    net.run_for(SECOND * 5);
+    assert!(matches!(net.write(extent(0, PIECE), 7), Reply::Done(_)));
+    for id in 1..=3 {
+        assert!(net.content(id, extent(PIECE, 31 * PIECE)).iter().all(|&byte| byte == 6));
+    }
+}
