@@ -84,9 +84,8 @@ struct Uploader<'a> {
 impl Uploader<'_> {
     /// Stores `data` unless the repository has it. Returns `None` for zeroes, which are not stored.
     async fn store(&self, data: Bytes) -> Result<Option<Hash>, Error> {
-        let content = data.clone();
-        let hash =
-            blocking(move || content.iter().any(|&b| b != 0).then(|| blake3::hash(&content)));
+        let (content, cipher) = (data.clone(), self.lock.repository.cipher.clone());
+        let hash = blocking(move || content.iter().any(|&b| b != 0).then(|| cipher.hash(&content)));
         let Some(hash) = hash.await else { return Ok(None) };
         let is_new = self.claimed.borrow_mut().insert(hash);
         if !is_new {
@@ -105,7 +104,9 @@ impl Uploader<'_> {
     }
 
     async fn upload(&self, path: &str, data: Bytes) -> Result<(), Error> {
-        let stored = blocking(move || format::compress(&data)).await;
+        let (cipher, name) = (self.lock.repository.cipher.clone(), path.to_owned());
+        let stored =
+            blocking(move || format::compress(&data).map(|frame| cipher.seal(&name, frame))).await;
         let stored = stored.map_err(|e| Error::storage(format!("cannot compress {path}: {e}")))?;
         self.added_bytes.update(|added| added + stored.len() as u64);
         self.lock.repository.store.put(path, stored).await
@@ -203,7 +204,7 @@ pub async fn create(
         added_bytes: uploader.added_bytes.get(),
         indexes,
     };
-    let (id, stored) = manifest.encode();
+    let (id, stored) = manifest.encode(&repository.cipher);
     let backup = Backup { id, manifest };
     history.write(repository, &backup).await?;
     publish(lock, &backup.id, stored).await?;
@@ -220,7 +221,7 @@ async fn publish(lock: &Lock<'_>, id: &str, manifest: Vec<u8>) -> Result<(), Err
         return Err(error);
     }
     // After a failure the marker stays: the manifest may still arrive, or a prune's listing may have missed it.
-    repository.store.put(&manifest_path(id), manifest).await?;
+    repository.put_record(&manifest_path(id), manifest).await?;
     lock.check().await?;
     // A marker that remains only makes the retention rules keep one more backup.
     repository.release(&pending).await.ok();

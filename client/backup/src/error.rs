@@ -6,7 +6,7 @@ use tidewater_client::BlockError;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The location or its settings are invalid. Nothing was changed.
+    /// The location or its settings are invalid, or the key is missing or wrong. Nothing was changed.
     Invalid,
     /// The repository or the backup does not exist. Nothing was changed.
     NotFound,

@@ -6,6 +6,8 @@ use blake3::Hash;
 use serde::{Deserialize, Serialize};
 use tidewater_proto::geometry::{SECTOR_BYTES, VOLUME_BYTES_MAX};
 
+use crate::cipher::Cipher;
+
 pub(crate) const VERSION: u32 = 1;
 /// Part of the format, and independent of the cluster's chunk size.
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
@@ -134,14 +136,14 @@ impl Manifest {
     }
 
     /// Returns the backup's id and the stored manifest.
-    pub(crate) fn encode(&self) -> (String, Vec<u8>) {
+    pub(crate) fn encode(&self, cipher: &Cipher) -> (String, Vec<u8>) {
         let stored = serde_json::to_vec_pretty(self).expect("a manifest is serialisable");
         let time = id_time(self.created_ms);
-        (format!("{time}-{}", &blake3::hash(&stored).to_hex()[..ID_HASH_DIGITS]), stored)
+        (format!("{time}-{}", &cipher.name(&stored).to_hex()[..ID_HASH_DIGITS]), stored)
     }
 
-    pub(crate) fn decode(id: &str, stored: &[u8]) -> Result<Self, String> {
-        if !id.ends_with(&blake3::hash(stored).to_hex()[..ID_HASH_DIGITS]) {
+    pub(crate) fn decode(cipher: &Cipher, id: &str, stored: &[u8]) -> Result<Self, String> {
+        if !id.ends_with(&cipher.name(stored).to_hex()[..ID_HASH_DIGITS]) {
             return Err("its content does not match the hash in its name".to_owned());
         }
         let manifest: Self = serde_json::from_slice(stored).map_err(|error| error.to_string())?;
@@ -203,7 +205,7 @@ pub(crate) fn compress(data: &[u8]) -> std::io::Result<Vec<u8>> {
 }
 
 /// Returns an object's content, or `None` unless it has `hash`.
-pub(crate) fn decompress(stored: &[u8], hash: Hash) -> Option<Vec<u8>> {
+pub(crate) fn decompress(cipher: &Cipher, stored: &[u8], hash: Hash) -> Option<Vec<u8>> {
     let data = zstd::bulk::decompress(stored, CHUNK_BYTES as usize).ok()?;
-    (blake3::hash(&data) == hash).then_some(data)
+    (cipher.hash(&data) == hash).then_some(data)
 }

@@ -49,7 +49,11 @@ pub struct History {
     is_unrecorded: bool,
 }
 
-fn path(source: &Source) -> String {
+fn path(repository: &Repository, source: &Source) -> String {
+    if repository.unlocked.is_some() {
+        let volume = format!("{}-{}", source.cluster, source.volume_id);
+        return format!("{HISTORIES}/{}.json", repository.cipher.name(volume.as_bytes()));
+    }
     let cluster = blake3::hash(source.cluster.as_bytes()).to_hex();
     format!("{HISTORIES}/{}-{}.json", &cluster[..16], source.volume_id)
 }
@@ -65,7 +69,11 @@ fn usable(result: Result<Option<Backup>, Error>) -> Result<Option<Backup>, Error
 impl History {
     /// Reads the history of the volume that `source` is a snapshot of.
     pub async fn read(lock: &Lock<'_>, source: Source) -> Result<Self, Error> {
-        let stored = lock.repository.store.get(&path(&source), RECORD_BYTES_MAX).await?;
+        let path = path(lock.repository, &source);
+        let stored = lock.repository.store.get(&path, RECORD_BYTES_MAX).await?;
+        // A record that is not authentic is rebuilt, like a malformed one.
+        let stored =
+            stored.map(|s| lock.repository.cipher.open(&path, s.into()).unwrap_or_default());
         let mut record = Record::default();
         match stored.as_ref().map(|stored| serde_json::from_slice(stored)) {
             Some(Ok(stored)) => record = stored,
@@ -144,7 +152,8 @@ impl History {
         backup: &Backup,
     ) -> Result<(), Error> {
         self.record.add(backup);
-        match repository.store.put(&path(&self.source), format::json(&self.record)).await {
+        let path = path(repository, &self.source);
+        match repository.put_record(&path, format::json(&self.record)).await {
             // Some servers forbid overwriting a retained object.
             Err(error) if error.kind == ErrorKind::Refused => Ok(()),
             result => result,

@@ -5,13 +5,16 @@
 //! or stall, and docs/reference/formats.md has the format.
 
 mod catalog;
+mod cipher;
 mod create;
 mod error;
 mod format;
 mod group;
 mod history;
+mod keys;
 mod location;
 mod lock;
+mod marker;
 mod prune;
 mod read;
 mod repository;
@@ -25,6 +28,7 @@ pub use create::{Base, create};
 pub use error::{Error, ErrorKind};
 pub use format::{Backup, Manifest, Source};
 pub use history::History;
+pub use keys::{Key, Secret, SecretKind};
 pub use location::Location;
 pub use lock::{Access, Lock};
 pub use prune::{Pruned, prune};

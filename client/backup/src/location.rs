@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt, io::Read as _, path::Path};
 
 use crate::{
-    Error, ErrorKind,
+    Error, ErrorKind, Secret,
     store::{Bucket, BucketConfig, Directory, Store},
 };
 
@@ -13,6 +13,7 @@ pub struct Location {
     pub(crate) s3_endpoint: Option<String>,
     /// The non-empty `AWS_*` variables.
     pub(crate) variables: BTreeMap<String, String>,
+    pub(crate) secret: Option<Secret>,
 }
 
 /// Omits the credentials.
@@ -42,7 +43,14 @@ impl Location {
             repo: repo.to_owned(),
             s3_endpoint: s3_endpoint.and_then(text),
             variables: variables.collect(),
+            secret: None,
         }
+    }
+
+    /// With a secret, a new repository is encrypted, and an unencrypted one is refused.
+    #[must_use]
+    pub fn with_secret(self, secret: Option<Secret>) -> Self {
+        Self { secret, ..self }
     }
 
     pub(crate) fn connect(&self, create: bool) -> Result<Store, Error> {

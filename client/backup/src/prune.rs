@@ -9,6 +9,7 @@ use serde::Serialize;
 use crate::{
     Backup, CONCURRENCY, Catalog, Error, Lock, Repository, Watcher,
     history::HISTORIES,
+    keys::{self, KEYS},
     repository::{
         MANIFESTS, MARKER, OBJECTS, hash_at, manifest_path, pending_path, released_path,
         revoked_path,
@@ -182,6 +183,12 @@ async fn remove_leftovers(lock: &Lock<'_>, catalog: &Catalog) -> Result<(), Erro
         let is_temporary = |path: &String| Directory::temporary_for(path).is_some();
         paths.extend(catalog.paths.iter().filter(|path| is_temporary(path)).cloned());
         paths.extend(directory.paths(HISTORIES).await?.into_iter().filter(is_temporary));
+        if lock.repository.unlocked.is_some() {
+            let slots = directory.paths(KEYS).await?.into_iter();
+            paths.extend(
+                slots.filter(|p| Directory::temporary_for(p).and_then(keys::id_at).is_some()),
+            );
+        }
         let root = directory.paths("").await?.into_iter();
         paths.extend(root.filter(|path| Directory::temporary_for(path) == Some(MARKER)));
     }

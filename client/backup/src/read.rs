@@ -10,7 +10,7 @@ use tidewater_client::{BlockDevice, BlockDeviceExt as _};
 use crate::{
     CONCURRENCY, Error, ErrorKind, Repository, Watcher,
     format::{self, Backup},
-    repository::{damaged, manifest_path, object_path},
+    repository::{damaged, manifest_path, not_authentic, object_path},
 };
 
 fn misfit(hash: Hash) -> Error {
@@ -66,7 +66,7 @@ pub struct Damage {
     pub object: String,
     /// What is wrong with the file.
     pub problem: String,
-    /// The ids of the backups that need the file.
+    /// The ids of the backups that need the file. Empty for a key.
     pub backups: Vec<String>,
 }
 
@@ -145,9 +145,15 @@ pub async fn verify(
         problem: failure.message,
         backups: vec![id],
     });
+    let slots = if only.is_none() { repository.damaged_slots().await? } else { Vec::new() };
+    let slots = slots.into_iter().map(|object| Damage {
+        problem: not_authentic(&object).message,
+        object,
+        backups: Vec::new(),
+    });
     Ok(Verified {
         backups,
         chunks: checked.len(),
-        damaged: manifests.chain(found.into_values()).collect(),
+        damaged: manifests.chain(found.into_values()).chain(slots).collect(),
     })
 }

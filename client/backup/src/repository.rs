@@ -1,11 +1,13 @@
 //! Opens a repository, and reads its objects and manifests.
 
 use blake3::Hash;
-use serde::{Deserialize, Serialize};
 
 use crate::{
     Backup, Error, ErrorKind, Location, Manifest, blocking,
-    format::{self, CHUNK_BYTES, Index, VERSION},
+    cipher::Cipher,
+    format::{self, CHUNK_BYTES, Index},
+    keys::Unlocked,
+    marker::Opener,
     store::{Store, file_name},
 };
 
@@ -18,16 +20,14 @@ const SPARES_MAX: usize = 64;
 /// The manifest of the largest volume takes about 9 MiB.
 const MANIFEST_BYTES_MAX: u64 = 32 << 20;
 
-#[derive(Serialize, Deserialize)]
-struct Marker {
-    format: u32,
-}
-
 /// An open repository.
 #[derive(Debug)]
 pub struct Repository {
     pub(crate) store: Store,
     pub(crate) name: String,
+    pub(crate) cipher: Cipher,
+    /// `None` unless the repository is encrypted.
+    pub(crate) unlocked: Option<Unlocked>,
 }
 
 pub(crate) fn object_directory(hash: Hash) -> String {
@@ -77,31 +77,33 @@ pub(crate) fn damaged(path: &str, problem: &str) -> Error {
         .hint("`tidewater backup verify` lists the affected backups")
 }
 
+pub(crate) fn not_authentic(path: &str) -> Error {
+    damaged(path, "not authentic: it was changed, or replaced by another file")
+}
+
 impl Repository {
     /// Opens a repository, and initialises it first if `create` is set and there is none.
     pub async fn open(location: &Location, create: bool) -> Result<Self, Error> {
         let (store, name) = (location.connect(create)?, location.repo.clone());
-        match store.get(MARKER, CHUNK_BYTES).await?.map(|found| serde_json::from_slice(&found)) {
-            Some(Ok(Marker { format: VERSION })) => {}
-            Some(Ok(Marker { format })) => {
-                let message = format!(
-                    "repository {name} has format {format}, and this release reads {VERSION}"
-                );
-                return Err(Error::new(ErrorKind::Conflict, message).hint("use a newer release"));
-            }
-            Some(Err(_)) => {
-                let hint = format!(
-                    "if {name} is a backup repository, the file must contain {{\"format\":{VERSION}}}"
-                );
-                return Err(damaged(MARKER, "corrupt").hint(hint));
-            }
-            None if create => store.put(MARKER, format::json(&Marker { format: VERSION })).await?,
-            None => {
-                let message = format!("{name} is not a backup repository: it has no {MARKER}");
-                return Err(Error::new(ErrorKind::NotFound, message));
-            }
-        }
-        Ok(Self { store, name })
+        let opener = Opener { store: &store, name: &name, secret: location.secret.as_ref() };
+        let unlocked = Box::pin(opener.open(create)).await?;
+        let cipher = unlocked.as_ref().map(Unlocked::cipher).unwrap_or_default();
+        Ok(Self { store, name, cipher, unlocked })
+    }
+
+    /// Writes a file other than an object, encrypted if the repository is.
+    pub(crate) async fn put_record(&self, path: &str, content: Vec<u8>) -> Result<(), Error> {
+        self.store.put(path, self.cipher.seal(path, content)).await
+    }
+
+    /// Reads a file that [`Self::put_record`] wrote. `bytes_max` must allow for the padding.
+    pub(crate) async fn record(
+        &self,
+        path: &str,
+        bytes_max: u64,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let Some(stored) = self.store.get(path, bytes_max).await? else { return Ok(None) };
+        self.cipher.open(path, stored.into()).map(Some).ok_or_else(|| not_authentic(path))
     }
 
     /// Deletes lock files or pending markers, or marks them as released if the server retains them.
@@ -116,8 +118,12 @@ impl Repository {
     pub(crate) async fn object_at(&self, path: &str, hash: Hash) -> Result<Vec<u8>, Error> {
         let stored = self.store.get(path, 2 * CHUNK_BYTES).await?;
         let stored = stored.ok_or_else(|| damaged(path, "missing"))?;
-        let data = blocking(move || format::decompress(&stored, hash)).await;
-        data.ok_or_else(|| damaged(path, "corrupt"))
+        let (cipher, path) = (self.cipher.clone(), path.to_owned());
+        blocking(move || {
+            let frame = cipher.open(&path, stored.into()).ok_or_else(|| not_authentic(&path))?;
+            format::decompress(&cipher, &frame, hash).ok_or_else(|| damaged(&path, "corrupt"))
+        })
+        .await
     }
 
     pub(crate) async fn spares(&self, hash: Hash) -> Result<Vec<String>, Error> {
@@ -152,10 +158,11 @@ impl Repository {
         let Some(stored) = self.store.get(&path, MANIFEST_BYTES_MAX).await? else {
             return Ok(None);
         };
-        let manifest = Manifest::decode(id, &stored).map_err(|cause| {
-            damaged(&path, &format!("corrupt: {cause}"))
-                .hint(format!("`tidewater backup prune --backup {id}` removes the backup"))
-        })?;
+        let hint = || format!("`tidewater backup prune --backup {id}` removes the backup");
+        let content = self.cipher.open(&path, stored.into());
+        let content = content.ok_or_else(|| not_authentic(&path).hint(hint()))?;
+        let manifest = Manifest::decode(&self.cipher, id, &content)
+            .map_err(|cause| damaged(&path, &format!("corrupt: {cause}")).hint(hint()))?;
         Ok(Some(Backup { id: id.to_owned(), manifest }))
     }
 

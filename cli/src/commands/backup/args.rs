@@ -1,25 +1,87 @@
 //! The arguments that name a repository and select backups.
 
-use tidewater_backup::{Error, Repository, Retention};
+use std::{ffi::OsString, path::Path, sync::OnceLock};
+
+use tidewater_backup::{Error, ErrorKind, Repository, Retention, Secret, SecretKind};
 
 use crate::units::Span;
 
-/// Where a repository is.
-#[derive(Debug, clap::Args)]
+const KEY_FILE: &str = "TIDEWATER_BACKUP_KEY_FILE";
+const PASSPHRASE_FILE: &str = "TIDEWATER_BACKUP_PASSPHRASE_FILE";
+/// Has no flag, because other users can read a process's arguments.
+const PASSPHRASE: &str = "TIDEWATER_BACKUP_PASSPHRASE";
+
+/// Where a repository is, and its key.
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Location {
     /// Repository: a directory, or `s3://BUCKET/PREFIX` with credentials in `AWS_ACCESS_KEY_ID` and
     /// `AWS_SECRET_ACCESS_KEY`
     #[arg(long, env = "TIDEWATER_BACKUP_REPO", value_name = "LOCATION")]
-    repo: String,
+    pub(crate) repo: String,
     /// URL of an S3-compatible server [default: `AWS_ENDPOINT_URL`, or else Amazon S3 in `AWS_REGION`]
     #[arg(long, env = "AWS_ENDPOINT_URL_S3", value_name = "URL")]
     s3_endpoint: Option<String>,
+    /// Key of an encrypted repository: a file of at least 32 random bytes. A new repository is encrypted with it
+    #[arg(long, env = KEY_FILE, hide_env_values = true, value_name = "FILE")]
+    key_file: Option<OsString>,
+    /// Like --key-file, but the file holds a passphrase [default: the value of `TIDEWATER_BACKUP_PASSPHRASE`]
+    #[arg(long, env = PASSPHRASE_FILE, hide_env_values = true, value_name = "FILE")]
+    passphrase_file: Option<OsString>,
+    /// A pipe can be read only once, whereas a file is read each time so that it can be replaced.
+    #[arg(skip)]
+    piped: OnceLock<Secret>,
+}
+
+pub(super) fn read_secret(option: &str, kind: SecretKind, path: &Path) -> Result<Secret, Error> {
+    Secret::read(kind, path).map_err(|mut error| {
+        error.message = format!("{option}: {}", error.message);
+        error
+    })
 }
 
 impl Location {
-    pub(super) async fn open(&self, create: bool) -> Result<Repository, Error> {
+    pub(crate) async fn open(&self, create: bool) -> Result<Repository, Error> {
         let location = tidewater_backup::Location::new(&self.repo, self.s3_endpoint.as_deref());
-        Repository::open(&location, create).await
+        Repository::open(&location.with_secret(self.secret()?), create).await
+    }
+
+    /// Takes the secret from a flag, or else from a variable. An empty flag or passphrase is an error, so that a
+    /// script's failed lookup cannot create an unencrypted repository.
+    fn secret(&self) -> Result<Option<Secret>, Error> {
+        if let Some(secret) = self.piped.get() {
+            return Ok(Some(secret.clone()));
+        }
+        let passphrase = std::env::var_os(PASSPHRASE);
+        let options = [
+            (&self.key_file, "--key-file", KEY_FILE, SecretKind::KeyFile),
+            (&self.passphrase_file, "--passphrase-file", PASSPHRASE_FILE, SecretKind::Passphrase),
+            (&passphrase, "", PASSPHRASE, SecretKind::Passphrase),
+        ];
+        let (mut flags, mut variables) = (Vec::new(), Vec::new());
+        for (value, flag, variable, kind) in options {
+            match value {
+                Some(text) if std::env::var_os(variable) != *value => {
+                    flags.push((flag, kind, text))
+                }
+                Some(text) if !text.is_empty() => variables.push((variable, kind, text)),
+                _ => {}
+            }
+        }
+        let invalid = |message: String| Err(Error::new(ErrorKind::Invalid, message));
+        let given = if flags.is_empty() { variables } else { flags };
+        match given[..] {
+            [] if passphrase.is_some() => invalid(format!("{PASSPHRASE} is set, but empty")),
+            [] => Ok(None),
+            [(PASSPHRASE, kind, text)] => Secret::new(kind, text.as_encoded_bytes()).map(Some),
+            [(option, kind, path)] => {
+                let secret = read_secret(option, kind, Path::new(path))?;
+                if !Path::new(path).is_file() {
+                    self.piped.get_or_init(|| secret.clone());
+                }
+                Ok(Some(secret))
+            }
+            [(one, ..), (other, ..), ..] => invalid(format!("give either {one} or {other}")),
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod args;
 mod create;
+mod key;
 mod restore;
 pub(super) mod tracking;
 mod view;
@@ -10,10 +11,8 @@ use tidewater_backup::{self as backup, Access, Error, ErrorKind, Lock, Retention
 
 use tidewater_proto::units::counted;
 
-use self::{
-    args::{Location, RetentionArgs},
-    view::BackupView,
-};
+pub(crate) use self::args::Location;
+use self::{args::RetentionArgs, view::BackupView};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
@@ -47,6 +46,9 @@ pub(crate) enum Verb {
     },
     /// Remove the selected backups, and the chunks that no backup needs
     Prune(PruneArgs),
+    /// Manage the keys of an encrypted repository
+    #[command(subcommand)]
+    Key(key::Verb),
 }
 
 #[derive(Debug, clap::Args)]
@@ -71,12 +73,13 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Restore(args) => restore::run(context, args).await,
         Verb::Verify { backup, location } => verify(context, backup, &location).await,
         Verb::Prune(args) => prune(context, args).await,
+        Verb::Key(verb) => key::run(context, verb).await,
     }
 }
 
 /// Shows progress. The first signal stops the task at its next step, so that it can clean up, and the second ends
 /// the process.
-fn watcher(task: &'static str) -> impl Fn(f64) -> Result<(), Error> {
+pub(crate) fn watcher(task: &'static str) -> impl Fn(f64) -> Result<(), Error> {
     interrupt::defer();
     let progress = Progress::start(task);
     move |done| {
@@ -112,14 +115,19 @@ async fn verify(
     context.output.one(&verified)?;
     if context.output.format == Format::Table {
         for damage in &verified.damaged {
-            line(&format!("{}; affects {}", damage.problem, damage.backups.join(", ")))?;
+            let backups = damage.backups.join(", ");
+            let affected = if backups.is_empty() { "only that key" } else { &backups };
+            line(&format!("{}; affects {affected}", damage.problem))?;
         }
     }
     let Some(first) = verified.damaged.first() else { return Ok(()) };
     let message = format!("damaged objects: {}; {}", verified.damaged.len(), first.problem);
-    Err(Failure::new(Code::Unhealthy, message).hint(
-        "`tidewater backup create --full` rewrites the damaged chunks that the volume still has",
-    ))
+    let hint = if first.backups.is_empty() {
+        "remove the key with `tidewater backup key remove`, and add it again"
+    } else {
+        "`tidewater backup create --full` rewrites the damaged chunks that the volume still has"
+    };
+    Err(Failure::new(Code::Unhealthy, message).hint(hint))
 }
 
 async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {

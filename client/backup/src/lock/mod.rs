@@ -112,7 +112,7 @@ impl<'a> Lock<'a> {
     }
 
     async fn write_file(&self) -> Result<(), Error> {
-        self.repository.store.put(&self.path, format::json(&Owner::current())).await?;
+        self.repository.put_record(&self.path, format::json(&Owner::current())).await?;
         self.has_file.set(true);
         Ok(())
     }
@@ -147,10 +147,13 @@ impl<'a> Lock<'a> {
         let mut condemned = HashSet::new();
         for path in files.intents().filter(|_| access == Access::Backup) {
             // A prune deletes its intent only once its deletions have ended.
-            let Some(intent) = store.get(path, INTENT_BYTES_MAX).await? else { continue };
-            let intent = std::str::from_utf8(&intent).map_err(|_| {
-                damaged(path, "corrupt").hint("delete the file when no prune is running")
-            })?;
+            let hint = "delete the file when no prune is running";
+            let intent = match repository.record(path, INTENT_BYTES_MAX).await {
+                Err(error) if error.kind == ErrorKind::Damaged => return Err(error.hint(hint)),
+                result => result?.unwrap_or_default(),
+            };
+            let intent =
+                str::from_utf8(&intent).map_err(|_| damaged(path, "corrupt").hint(hint))?;
             condemned.extend(intent.lines().map(str::to_owned));
         }
         self.condemned.get_or_init(|| condemned);
@@ -218,7 +221,7 @@ impl<'a> Lock<'a> {
         let write = async |number: u32| {
             self.intent.set((number, true));
             let content = paths.join("\n").into_bytes();
-            self.repository.store.put(&intent_path(&self.path, number), content).await
+            self.repository.put_record(&intent_path(&self.path, number), content).await
         };
         match write(number).await {
             // Some servers forbid overwriting a retained object.

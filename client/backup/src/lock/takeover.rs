@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{Error, ErrorKind, Repository};
 
-const LOCK_BYTES_MAX: u64 = 4096;
+const LOCK_BYTES_MAX: u64 = 8192;
 /// A holder that cannot be identified is taken to have died if no heartbeat arrives while it is watched for this long.
 const WATCH_TIME: Duration = HEARTBEAT.saturating_mul(4);
 /// A lock whose latest heartbeat is dated this far in the past or the future is taken over without watching.
@@ -44,6 +44,7 @@ impl Contender<'_> {
                 continue;
             };
             // An unreadable lock is watched like that of an unknown host.
+            let owner = self.repository.cipher.open(&lock, owner.into()).unwrap_or_default();
             let owner = serde_json::from_slice(&owner)
                 .unwrap_or_else(|_| Owner { announces: true, ..Owner::default() });
             let (created_ms, heartbeat_ms) = files.times_ms(&lock);

@@ -180,7 +180,7 @@ impl Mock {
             ("AWS_ENDPOINT_URL", "overridden".to_owned()),
         ];
         let variables = variables.map(|(name, value)| (name.to_owned(), value)).into();
-        Location { repo: "s3://bucket/p".to_owned(), s3_endpoint: None, variables }
+        Location { repo: "s3://bucket/p".to_owned(), s3_endpoint: None, variables, secret: None }
     }
 
     pub(super) fn inject(&self, fault: impl FnMut(&Request) -> Option<Injected> + Send + 'static) {

@@ -61,11 +61,12 @@ impl Fixture {
             repo: directory.path().to_str().unwrap().to_owned(),
             s3_endpoint: None,
             variables: BTreeMap::new(),
+            secret: None,
         }
     }
 
     fn file(&self, seed: u64) -> PathBuf {
-        self.directory.path().join(object_path(blake3::hash(&noise(seed))))
+        self.directory.path().join(object_path(self.repository.cipher.hash(&noise(seed))))
     }
 
     async fn watched(
@@ -218,9 +219,9 @@ async fn damage_is_named_blocks_pruning_and_is_repaired_by_a_full_backup() {
     );
     assert_eq!(f.prune(&[&backup], false).await.unwrap().removed_objects, 4);
 
-    fs::write(f.directory.path().join("repository.json"), r#"{"format":2}"#).unwrap();
+    fs::write(f.directory.path().join("repository.json"), r#"{"format":3}"#).unwrap();
     let newer = Repository::open(&Fixture::location(&f.directory), true).await.err().unwrap();
-    assert!(newer.message.contains("format 2"), "{newer}");
+    assert!(newer.message.contains("format 3"), "{newer}");
 }
 
 fn manifest(volume: &str, snapshot_ms: u64) -> Manifest {
@@ -241,10 +242,11 @@ proptest! {
     #[test]
     fn a_changed_manifest_is_never_accepted(at: prop::sample::Index, change in 1..=255_u8, ms: u32) {
         let original = manifest("prod/db", ms.into());
-        let (id, mut stored) = original.encode();
+        let cipher = crate::cipher::Cipher::default();
+        let (id, mut stored) = original.encode(&cipher);
         prop_assert!(format::is_id(&id));
-        prop_assert_eq!(Manifest::decode(&id, &stored), Ok(original));
+        prop_assert_eq!(Manifest::decode(&cipher, &id, &stored), Ok(original));
         *at.get_mut(&mut stored) ^= change;
-        prop_assert!(Manifest::decode(&id, &stored).is_err());
+        prop_assert!(Manifest::decode(&cipher, &id, &stored).is_err());
     }
 }

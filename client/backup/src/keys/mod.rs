@@ -1,0 +1,137 @@
+//! Lists, adds and removes the keys of an encrypted repository. None of this takes a lock or touches a backup.
+
+mod secret;
+mod slot;
+
+use std::collections::BTreeMap;
+
+pub use self::secret::{Secret, SecretKind};
+use self::slot::{Details, Slot};
+pub(crate) use self::slot::{Slots, Unlocked, id_at};
+use crate::{Error, ErrorKind, Repository};
+
+pub(crate) const KEYS: &str = "keys";
+const KEYS_MAX: usize = 32;
+const LABEL_BYTES_MAX: usize = 128;
+
+/// Describes a secret that opens a repository.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Key {
+    /// Random, and unrelated to the secret.
+    pub id: String,
+    /// `None` if the key is damaged, in which case the label and the time are unknown too.
+    pub kind: Option<SecretKind>,
+    /// The operator's description.
+    pub label: String,
+    /// Unix milliseconds.
+    pub created_ms: u64,
+    /// Whether the repository was opened with this key.
+    pub is_current: bool,
+}
+
+impl Key {
+    fn new(unlocked: &Unlocked, id: &str, slot: Option<&Slot>) -> Self {
+        let (kind, details) = slot.and_then(|s| Some((s.kind, unlocked.details(s)?))).unzip();
+        let Details { label, created_ms } = details.unwrap_or_default();
+        Self { id: id.to_owned(), kind, label, created_ms, is_current: id == unlocked.slot.id }
+    }
+}
+
+pub(crate) fn not_encrypted(name: &str) -> Error {
+    Error::new(ErrorKind::Conflict, format!("repository {name} is not encrypted")).hint(
+        "only a new repository can be encrypted; if this one was, its files have been replaced",
+    )
+}
+
+impl Repository {
+    fn unlocked(&self) -> Result<&Unlocked, Error> {
+        self.unlocked.as_ref().ok_or_else(|| not_encrypted(&self.name))
+    }
+
+    /// Lists the keys, oldest first.
+    pub async fn keys(&self) -> Result<Vec<Key>, Error> {
+        let (unlocked, mut keys) = (self.unlocked()?, BTreeMap::new());
+        for (path, slot) in Slots::read(&self.store).await?.0 {
+            let key = Key::new(unlocked, id_at(&path).unwrap_or_default(), slot.as_ref());
+            if key.kind.is_some() || !keys.contains_key(&key.id) {
+                keys.insert(key.id.clone(), key);
+            }
+        }
+        let mut keys: Vec<_> = keys.into_values().collect();
+        keys.sort_by_key(|key| key.created_ms);
+        Ok(keys)
+    }
+
+    /// The paths of the slots that are not authentic.
+    pub(crate) async fn damaged_slots(&self) -> Result<Vec<String>, Error> {
+        let Some(unlocked) = &self.unlocked else { return Ok(Vec::new()) };
+        let Slots(mut files) = Slots::read(&self.store).await?;
+        files.retain(|(_, slot)| slot.as_ref().and_then(|slot| unlocked.details(slot)).is_none());
+        Ok(files.into_iter().map(|(path, _)| path).collect())
+    }
+
+    /// Lets `secret` open the repository too.
+    pub async fn add_key(&self, secret: &Secret, label: &str) -> Result<Key, Error> {
+        let (unlocked, name) = (self.unlocked()?, &self.name);
+        if label.len() > LABEL_BYTES_MAX || label.contains(char::is_control) {
+            let message = format!("a label must be one line of at most {LABEL_BYTES_MAX} bytes");
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        if self.keys().await?.len() >= KEYS_MAX {
+            let message = format!("repository {name} has {KEYS_MAX} keys, which is the limit");
+            return Err(Error::new(ErrorKind::Conflict, message)
+                .hint("`tidewater backup key remove` removes a key"));
+        }
+        // With two keys, a secret would still work after the removal of one.
+        let slots = Slots::read(&self.store).await?;
+        if let Some(Unlocked { slot, .. }) = slots.unlock(&unlocked.slot.repository, secret).await {
+            let message =
+                format!("the new {} is already key {} of repository {name}", slot.kind, slot.id);
+            return Err(Error::new(ErrorKind::Conflict, message));
+        }
+        let slot = unlocked.new_slot(secret, label).await;
+        slot.write(&self.store).await?;
+        Ok(Key::new(unlocked, &slot.id, Some(&slot)))
+    }
+
+    /// Removes any key but the current one.
+    ///
+    /// A removal lists the files, writes its own key to a new file, and then deletes only listed files. Of any concurrent
+    /// removals, the last one to write therefore keeps its key.
+    pub async fn remove_key(&self, id: &str) -> Result<(), Error> {
+        let (own, store, name) = (&self.unlocked()?.slot, &self.store, &self.name);
+        let failed = |kind, cause: &str| {
+            Error::new(kind, format!("cannot remove key {id:?} from repository {name}: {cause}"))
+                .hint("`tidewater backup key list` shows the keys")
+        };
+        let has = |paths: &[String], id: &str| paths.iter().any(|path| id_at(path) == Some(id));
+        if id == own.id {
+            return Err(failed(ErrorKind::Conflict, "this command uses it")
+                .hint("run the command with a key that will remain"));
+        }
+        let mut listed = slot::paths(store).await?;
+        if !has(&listed, id) {
+            return Err(failed(ErrorKind::NotFound, "it does not exist"));
+        }
+        let written = own.write(store).await?;
+        let mut others = slot::paths(store).await?;
+        others.retain(|path| *path != written);
+        if !has(&others, &own.id) {
+            store.delete(&[written]).await?;
+            return Err(failed(ErrorKind::Conflict, "this command's key has been removed"));
+        }
+        listed.retain(|path| id_at(path).is_some_and(|found| found == id || found == own.id));
+        if has(&store.delete(&listed).await?, id) {
+            return Err(failed(ErrorKind::Refused, "the server refuses to delete it")
+                .hint("check the bucket's policy and retention period"));
+        }
+        if let Some(directory) = store.directory() {
+            directory.sync(KEYS).await?;
+        }
+        if has(&slot::paths(store).await?, id) {
+            return Err(failed(ErrorKind::Conflict, "a concurrent removal uses it"));
+        }
+        Ok(())
+    }
+}
