@@ -98,6 +98,18 @@ if $has_level_2; then "$new" volume unpin v >/dev/null; else refused "$new" volu
 for servers in s3,s4,s5 s1,s2,s3; do migrate "$new" $servers; done
 "$new" volume unpin v >/dev/null
 
+if $has_level_1; then
+  head -c 32 /dev/urandom >"$work/backup.key"
+  "$new" backup create v --repo "$work/vault" --key-file "$work/backup.key" >/dev/null
+  files=$(find "$work/vault" -printf '%p %C@\n')
+  for verb in 'create v' list verify 'restore v copy' 'prune --break-locks --yes'; do
+    read -ra words <<<"$verb"
+    [[ $("$old" backup "${words[@]}" --repo "$work/vault" 2>&1) = *'has format 2'* ]]
+  done
+  [ "$files" = "$(find "$work/vault" -printf '%p %C@\n')" ]
+  echo "the release refuses an encrypted repository"
+fi
+
 halt TERM meta-1
 start "$old" meta-1
 retry grep -q 'malformed' "$work/meta-1.log"

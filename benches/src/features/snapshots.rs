@@ -42,6 +42,8 @@ enum Case {
     Discard,
     /// A small backup in a large repository, and the requests of a prune
     Backup,
+    /// Backups and restores with and without encryption
+    Encryption,
 }
 
 #[derive(clap::Args)]
@@ -82,6 +84,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     if runs(Case::Backup) {
         backups::beside_others(&start(1_024 * MIB)?)?;
         backups::prune_requests()?;
+    }
+    if runs(Case::Encryption) {
+        backups::encryption(&start(1_024 * MIB)?, bytes / 2)?;
     }
     Ok(())
 }

@@ -22,6 +22,7 @@ use crate::{
 const MIB: usize = 1 << 20;
 const SIZE: usize = 24 * MIB + 4096;
 const VOLUME: &str = "prod/db-01";
+const GUIDE_KEY_ID: &str = "7c1e52a90b6df384";
 
 /// A one-server cluster, a shell that talks to it, and the expected content of its volume.
 struct Site {
@@ -196,6 +197,40 @@ fn a_backup_to_s3_is_incremental_and_needs_explicit_credentials() {
 }
 
 #[test]
+fn an_encrypted_backup_in_s3_restores_after_its_key_is_replaced() {
+    let Some(weed) = s3::binary().filter(|_| have(&["bash"])) else { return };
+    let mut site = Site::with_volume();
+    let directory = site.cluster.directory().to_owned();
+    let _server = s3::start(&weed, &mut site.shell, &directory);
+    site.shell.set("TIDEWATER_BACKUP_REPO", format!("s3://{}/vault", s3::BUCKET));
+    site.shell.run(r"head -c 32 /dev/urandom >key; printf '\xef\xbb\xbfopen sesame\r\n' >words");
+    site.json(&format!("backup create {VOLUME} --key-file ''"), 2);
+    site.shell.set("TIDEWATER_BACKUP_PASSPHRASE", "");
+    site.json(&format!("backup create {VOLUME}"), 2);
+    site.shell.set("TIDEWATER_BACKUP_KEY_FILE", "key");
+    let id = site.back_up_twice();
+
+    let added = site.json("backup key add --new-passphrase-file words --label safe", 0);
+    golden::pin("backup", "backup key add", &added);
+    let keys = site.json("backup key list", 0);
+    golden::pin("backup", "backup key list", &keys);
+    let remove = format!("backup key remove {}", keys["items"][0]["id"]);
+    site.json(&format!("{remove} --yes"), 4);
+    site.json(&format!("{remove} --passphrase-file words"), 1);
+    let removed = site.json(&format!("{remove} --yes --passphrase-file <(cat words)"), 0);
+    golden::pin("backup", "backup key remove", &removed);
+    assert!(site.json("backup list", 2).to_string().contains("wrong key file"));
+
+    site.shell.set("TIDEWATER_BACKUP_PASSPHRASE", "open sesame");
+    assert!(site.json("backup list", 2).to_string().contains("give either"));
+    site.shell.set("TIDEWATER_BACKUP_KEY_FILE", "");
+    site.json(&format!("backup restore {id} copy"), 0);
+    site.assert_content("copy", &site.data);
+    site.shell.run("tidewater backup list --help");
+    assert!(!site.shell.printed().contains("sesame"));
+}
+
+#[test]
 fn a_backup_to_a_locked_bucket_survives_a_faulty_https_proxy() {
     let Some(weed) = s3::binary().filter(|_| have(&["bash"])) else { return };
     let mut site = Site::with_volume();
@@ -270,7 +305,9 @@ fn the_backup_guide_runs() {
     let site = Site::with_volume();
     site.cluster.create_volume("prod/wal-01", 1 << 30, 1, Durability::Sync).expect("created");
     for command in BACKUP_SECTIONS.into_iter().flat_map(section) {
-        site.shell.run(&command.replace("/mnt/backups", "backups"));
+        let first_key =
+            "$(tidewater backup key list --repo vault --key-file backup.key -o name | sed -n 1p)";
+        site.shell.run(&command.replace("/mnt/", "").replace(GUIDE_KEY_ID, first_key));
     }
     crate::transcript::assert_current(&BACKUP_SECTIONS, &site.shell.printed());
     site.assert_content("prod/db-01-restored", &site.data);

@@ -56,11 +56,12 @@ pub(crate) const FORCE: &str = "Recovering from one replica";
 /// Run by `readme.rs`.
 pub(crate) const NBD_CLIENTS: &str = "NBD clients";
 /// Run by `backup.rs`.
-pub(crate) const BACKUP_SECTIONS: [&str; 4] = [
+pub(crate) const BACKUP_SECTIONS: [&str; 5] = [
     "Creating backups",
     "Restoring a backup",
     "Verifying and pruning backups",
     "Groups of volumes",
+    "Encryption",
 ];
 /// Run by `replay.rs`.
 pub(crate) const REPLAY: &str = "Replaying a trace";

@@ -1,4 +1,5 @@
-//! Measures how a backup's time depends on the size of its repository, and how many requests a prune sends.
+//! Measures how a backup's time depends on the size of its repository and on encryption, and how many requests a prune
+//! sends.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -17,22 +18,26 @@ use axum::{
     http::{Method, Uri},
     response::IntoResponse,
 };
+use rand::Rng as _;
 use serde_json::Value;
+use tidewater_client::BlockDeviceExt as _;
 use tidewater_launcher::{Cluster, binary};
 
 use super::{BLOCK, MIB, create, fill, snapshot};
-use crate::table::print_row;
+use crate::{number::median, table::print_row};
 
 const OTHER_BACKUPS: usize = 20_000;
 const RUNS: usize = 5;
+/// Even, so that each kind of repository goes first equally often.
+const PAIRS: usize = 8;
 const GARBAGE_OBJECTS: usize = 20_000;
 /// The number of keys in a page of an S3 listing.
 const PAGE: usize = 1000;
 
-/// Runs `tidewater backup`, and returns its output.
-fn backup(args: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<Value> {
+/// Runs `tidewater`, and returns its output.
+fn tidewater(args: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<Value> {
     let mut command = Command::new(binary()?);
-    command.arg("backup").args(args).args(["-o", "json"]).envs(variables.iter().copied());
+    command.args(args).args(["-o", "json"]).envs(variables.iter().copied());
     let output = command.output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(serde_json::from_slice(&output.stdout)?)
@@ -49,7 +54,10 @@ pub(super) fn beside_others(cluster: &Cluster) -> anyhow::Result<()> {
     let (directory, endpoint) = (tempfile::tempdir()?, cluster.endpoints().join(","));
     let back_up = |volume: &str, repository: &Path| {
         let repository = repository.to_str().context("the path is not UTF-8")?;
-        backup(&["create", volume, "--repo", repository], &[("TIDEWATER_ENDPOINT", &endpoint)])
+        tidewater(
+            &["backup", "create", volume, "--repo", repository],
+            &[("TIDEWATER_ENDPOINT", &endpoint)],
+        )
     };
     let repositories = ["few", "many"].map(|name| directory.path().join(name));
     for (repository, others) in repositories.iter().zip([1, OTHER_BACKUPS]) {
@@ -80,6 +88,64 @@ pub(super) fn beside_others(cluster: &Cluster) -> anyhow::Result<()> {
         format!("{few} and {many} ms"),
         "at most twice as long",
     ];
+    Ok(())
+}
+
+/// Alternates between unencrypted and encrypted repositories. Incompressible data, a local directory and a restore to one
+/// replica give the cipher its largest share of the work.
+pub(super) fn encryption(cluster: &Cluster, bytes: u64) -> anyhow::Result<()> {
+    cluster.block_on(async {
+        let volume = create(cluster, "random", bytes).await?;
+        let mut chunk = vec![0_u8; MIB as usize];
+        rand::rng().fill(&mut chunk[..]);
+        for offset in (0..bytes).step_by(MIB as usize) {
+            // Prevents deduplication.
+            chunk[..8].copy_from_slice(&offset.to_le_bytes());
+            volume.write_at(offset, chunk.clone()).await?;
+        }
+        snapshot(cluster, "random", "all".to_owned()).await
+    })?;
+    let (directory, endpoint) = (cluster.directory().display(), cluster.endpoints().join(","));
+    let (repository, key) = (format!("{directory}/repository"), format!("{directory}/backup.key"));
+    fs::write(&key, rand::random::<[u8; 32]>())?;
+    let rates = |key: &str| {
+        let variables = [
+            ("TIDEWATER_ENDPOINT", endpoint.as_str()),
+            ("TIDEWATER_BACKUP_REPO", repository.as_str()),
+            ("TIDEWATER_BACKUP_KEY_FILE", key),
+        ];
+        let rate = |args: &[&str]| {
+            let started = Instant::now();
+            tidewater(args, &variables)?;
+            anyhow::Ok((bytes / MIB) as f64 / started.elapsed().as_secs_f64())
+        };
+        let backup = rate(&["backup", "create", "random@all"])?;
+        let restore = rate(&["backup", "restore", "random", "copy", "--replicas", "1"])?;
+        let id = tidewater(&["volume", "delete", "copy", "--yes"], &variables)?["id"].to_string();
+        tidewater(&["volume", "trash", "purge", &id, "--confirm", "copy"], &variables)?;
+        fs::remove_dir_all(&repository)?;
+        anyhow::Ok([backup, restore])
+    };
+    // Warms the caches.
+    rates("")?;
+    let mut pairs = [[[0.0; 2]; 2]; PAIRS];
+    for (number, pair) in pairs.iter_mut().enumerate() {
+        for side in [number % 2, 1 - number % 2] {
+            pair[side] = rates(["", &key][side])?;
+        }
+    }
+    for (step, name) in ["backup", "restore"].into_iter().enumerate() {
+        let [plain, encrypted] = [0, 1].map(|side| median(pairs.map(|pair| pair[side][step])));
+        let mut costs =
+            pairs.map(|[plain, encrypted]| 100.0 * (1.0 - encrypted[step] / plain[step]));
+        costs.sort_by(f64::total_cmp);
+        let (cost, [least, .., most]) = (median(costs), costs);
+        print_row![
+            format!("{name} of {} MiB, plain and encrypted; cost in {PAIRS} pairs", bytes / MIB),
+            format!("{plain:.0} and {encrypted:.0} MiB/s; {cost:.1} % ({least:.0} to {most:.0} %)"),
+            "at most 10 %",
+        ];
+    }
     Ok(())
 }
 
@@ -144,7 +210,10 @@ pub(super) fn prune_requests() -> anyhow::Result<()> {
         ("AWS_SESSION_TOKEN", ""),
         ("NO_PROXY", "127.0.0.1"),
     ];
-    backup(&["prune", "--repo", "s3://bucket", "--s3-endpoint", &endpoint], &variables)?;
+    tidewater(
+        &["backup", "prune", "--repo", "s3://bucket", "--s3-endpoint", &endpoint],
+        &variables,
+    )?;
     let bucket = bucket.lock().expect("not poisoned");
     ensure!(!bucket.keys.iter().any(|key| key.starts_with("objects/")), "objects remain");
     print_row![

@@ -10,7 +10,7 @@ use super::{
     mock::{Mock, Request},
 };
 use crate::{
-    Access, Base, Error, ErrorKind, Lock, format,
+    Access, Base, Error, ErrorKind, Lock, Secret, format,
     lock::owner::{Liveness, Owner},
     repository::MARKER,
     verify,
@@ -84,8 +84,15 @@ fn take_over(mock: &Mock) {
 
 #[tokio::test]
 async fn late_deletions_of_a_stalled_prune_damage_no_backup() {
+    for secret in [None, Some(super::keys::key(1))] {
+        Box::pin(stall_deletions(secret)).await;
+    }
+}
+
+async fn stall_deletions(secret: Option<Secret>) {
     let mock = Mock::start().await;
-    let (f, disk) = (Fixture::at(&mock.location()).await, device(&[(0, 1), (1, 2)]).await);
+    let location = mock.location().with_secret(secret);
+    let (f, disk) = (Fixture::at(&location).await, device(&[(0, 1), (1, 2)]).await);
     let mut backup = f.create(&disk, Base::Objects).await;
     // The second prune deletes the spares that the first one caused.
     for spares in [3, 0] {

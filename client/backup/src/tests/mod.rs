@@ -1,5 +1,7 @@
 //! Tests of the engine on directories, and on a mock of S3 that injects faults.
 
+mod encryption;
+mod keys;
 mod locks;
 mod mock;
 mod order;
