@@ -23,6 +23,7 @@ mod round_trips;
 mod sizes;
 pub(crate) mod snapshot;
 mod space;
+pub(crate) mod standby;
 mod telemetry;
 mod tiering;
 mod upgrade;

@@ -91,6 +91,7 @@ pub use cluster::{
     Cluster, ClusterBuilder, VolumeRef,
     handover::Handover,
     snapshot::{SnapshotError, SnapshotUsage},
+    standby::StandbyWriter,
 };
 pub use device::{
     BlockDevice, BlockDeviceExt, DeviceInfo, FaultyDevice, FileDevice, Io, IoDone,

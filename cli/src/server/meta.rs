@@ -9,7 +9,7 @@ use tidewater_base::{
 };
 use tidewater_meta::{MetaConfig, MetaMetrics, MetaNode, RestoreError, TelemetryConfig};
 use tidewater_proto::{
-    rpc::{BackupStatus, Quota, Severity, Throttling, VolumeLimits},
+    rpc::{BackupStatus, Quota, Severity, Standby, Throttling, VolumeLimits},
     tls::Role,
     units::counted,
 };
@@ -85,9 +85,19 @@ async fn serve(
     let mut node = MetaNode::start_with_telemetry(config, telemetry).await?;
     let (source, times_to_full) = (node.metrics_source(), node.time_to_full_source());
     let (findings, backups) = (node.findings_source(), node.backups_source());
+    let standbys = node.standbys_source();
     let (limits, quotas) = (node.limits_source(), node.quotas_source());
-    let render =
-        move || text(&source(), &times_to_full(), &findings(), &backups(), &limits(), &quotas());
+    let render = move || {
+        text(
+            &source(),
+            &times_to_full(),
+            &findings(),
+            &backups(),
+            &standbys(),
+            &limits(),
+            &quotas(),
+        )
+    };
     let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, render);
     let ended = tokio::select! {
         () = stop => Ok(()),
@@ -103,6 +113,7 @@ fn text(
     times_to_full: &[(&str, String, Duration)],
     findings: &[(&str, Severity, u64)],
     backups: &[(String, BackupStatus)],
+    standbys: &[Standby],
     limits: &[(String, VolumeLimits, Throttling)],
     quotas: &[Quota],
 ) -> String {
@@ -160,9 +171,26 @@ fn text(
     for (volume, status) in backups.iter().filter(|(_, status)| status.every_ms > 0) {
         overdue.sample(&[("volume", volume.as_str())], f64::from(u8::from(status.overdue)));
     }
+    add_standbys(&mut out, standbys);
     add_limits(&mut out, limits);
     add_quotas(&mut out, quotas);
     out.finish()
+}
+
+fn add_standbys(out: &mut Exposition, standbys: &[Standby]) {
+    const SERIES_MAX: usize = 100;
+    let help = "Standby volumes; 0 except on the leader.";
+    out.gauge("tidewater_standbys", help).sample(&[], standbys.len() as f64);
+    let help = "Standbys that are more than three intervals behind; 0 except on the leader.";
+    let overdue = standbys.iter().filter(|standby| standby.overdue).count();
+    out.gauge("tidewater_standbys_overdue", help).sample(&[], overdue as f64);
+    let mut worst: Vec<_> = standbys.iter().collect();
+    worst.sort_by_key(|standby| std::cmp::Reverse((standby.overdue, standby.lag_ms)));
+    let help = "Age of the data in the 100 standbys furthest behind; only the leader reports it.";
+    let lag = out.gauge("tidewater_standby_lag_seconds", help);
+    for standby in worst.into_iter().take(SERIES_MAX) {
+        lag.sample(&[("volume", standby.volume.as_str())], standby.lag_ms as f64 / 1e3);
+    }
 }
 
 fn add_quotas(out: &mut Exposition, quotas: &[Quota]) {

@@ -4,6 +4,7 @@ mod cost;
 mod database;
 mod faults;
 pub(crate) mod jobs;
+mod standby;
 
 use std::{
     fs,

@@ -215,16 +215,7 @@ impl Cluster {
         let options = self.tool("diff");
         let options = newer.map_or_else(|| options.clone(), |s| options.clone().snapshot(&s.name));
         let opened = self.volume(volume).open(options).await?;
-        let chunks = closing(&opened, self.changed_chunks(&opened, to.as_ref(), &from)).await?;
-        let mut ranges: Vec<Range<u64>> = Vec::new();
-        for start in chunks.into_iter().map(|chunk| chunk * CHUNK_BYTES) {
-            let end = (start + CHUNK_BYTES).min(opened.info().size_bytes);
-            match ranges.last_mut() {
-                Some(last) if last.end == start => last.end = end,
-                _ => ranges.push(start..end),
-            }
-        }
-        Ok(ranges)
+        closing(&opened, self.changed_ranges(&opened, to.as_ref(), Some(&from))).await
     }
 
     /// Measures the space that a volume and its snapshots use.
@@ -301,19 +292,28 @@ impl Cluster {
         }
     }
 
-    async fn changed_chunks(
+    /// The [`marked_chunks`] of all segments, as byte ranges.
+    pub(super) async fn changed_ranges(
         &self,
         volume: &Volume,
         of: Option<&rpc::Snapshot>,
-        since: &rpc::Snapshot,
-    ) -> Result<Vec<u64>, SnapshotError> {
+        since: Option<&rpc::Snapshot>,
+    ) -> Result<Vec<Range<u64>>, SnapshotError> {
         let segments = self.placed_segments(volume).await?;
-        let maps = stream::iter(segments).map(|s| marked_chunks(volume, s.index, of, Some(since)));
+        let maps = stream::iter(segments).map(|s| marked_chunks(volume, s.index, of, since));
         let mut maps = maps.buffered(PARALLEL);
         let mut chunks = Vec::new();
         while let Some(more) = maps.try_next().await? {
             chunks.extend(more);
         }
-        Ok(chunks)
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        for start in chunks.into_iter().map(|chunk| chunk * CHUNK_BYTES) {
+            let end = (start + CHUNK_BYTES).min(volume.info().size_bytes);
+            match ranges.last_mut() {
+                Some(last) if last.end == start => last.end = end,
+                _ => ranges.push(start..end),
+            }
+        }
+        Ok(ranges)
     }
 }

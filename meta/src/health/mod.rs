@@ -17,6 +17,7 @@ pub(crate) mod resources;
 pub(crate) mod restarts;
 pub(crate) mod slowness;
 pub(crate) mod space;
+pub(crate) mod standbys;
 pub(crate) mod succession;
 mod templates;
 pub(crate) mod warnings;

@@ -26,7 +26,7 @@ use crate::{
     config::{ConfigError, MetaConfig},
     consensus::Consensus,
     environment::System,
-    health::backups,
+    health::{backups, standbys},
     raft::{
         Raft, acknowledged, backup,
         live::Live,
@@ -237,6 +237,13 @@ impl MetaNode {
     ) -> impl Fn() -> Vec<(String, rpc::BackupStatus)> + Send + Sync + 'static {
         self.leader_source(|node| {
             backups::statuses(&node.consensus.view().state, node.consensus.wall_ms())
+        })
+    }
+
+    /// Like [`metrics_source`](Self::metrics_source), for each standby. There are no entries unless this node leads.
+    pub fn standbys_source(&self) -> impl Fn() -> Vec<rpc::Standby> + Send + Sync + 'static {
+        self.leader_source(|node| {
+            standbys::statuses(&node.consensus.view().state, node.consensus.wall_ms())
         })
     }
 

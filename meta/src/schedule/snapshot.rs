@@ -171,7 +171,8 @@ pub(crate) fn due(state: &State, wall_ms: u64) -> Vec<Due> {
             tables.of(id).filter(|(key, row)| row.scheduled && !tables.cuts.contains(&key.id));
         let done: Vec<_> = done.collect();
         let is_recent = |created_ms: u64| created_ms.abs_diff(wall_ms) < schedule.every_ms;
-        let create = !done.last().is_some_and(|(_, row)| is_recent(row.created_ms));
+        let create = !done.last().is_some_and(|(_, row)| is_recent(row.created_ms))
+            && !state.is_dirty_standby(id);
         let is_used = |key: SnapshotKey| {
             tables.clones.iter().any(|(_, row)| row.parent == key)
                 || tables.rollbacks.get(&id).is_some_and(|row| row.snapshot == key.id)

@@ -53,6 +53,7 @@ pub(super) async fn attach(
         _ => Liveness::Unmonitored,
     };
     let mode = wire::mode(request.mode());
+    let standby_role = wire::standby_role(request.standby_role());
     let process = request.process.map(process).transpose()?;
     let terms = Terms {
         process: process.clone().map(Box::new),
@@ -61,9 +62,11 @@ pub(super) async fn attach(
         tenure: request.tenure,
         silent: Vec::new(),
         accepts_handover: request.accepts_handover,
+        standby_role,
     };
     let mut args = Attach {
-        terms: if has_terms { terms } else { Terms::default() },
+        // A role must be refused below its feature level, not ignored.
+        terms: if has_terms || standby_role.is_some() { terms } else { Terms::default() },
         liveness,
         mode,
         volume: request.volume,

@@ -10,7 +10,7 @@ use tidewater_proto::{
 use super::{unary_service, wire::find_volume};
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    health::backups,
+    health::{backups, standbys},
     leader::health::{
         Reviewer, VOLUME_BATCH,
         peers::{self, Probed},
@@ -89,6 +89,7 @@ fn describe(
                 used_bytes: telemetry.volume_bytes(state, id),
                 snapshots: snapshots().count() as u32,
                 backup: backups::of(state, id, consensus.wall_ms()),
+                standby: standbys::of(state, id, consensus.wall_ms()),
                 snapshot_names: listed.map(|(_, row)| row.name.clone()).collect(),
                 groups: Vec::new(),
             }

@@ -101,9 +101,10 @@ async fn cancel_job(
     }
     let actor = "operator".to_owned();
     let command = match id {
-        JobId::Rollback(volume) | JobId::Flatten(volume) | JobId::Restore(volume) => {
-            Command::Job(Op::Cancel { volume, force })
-        }
+        JobId::Rollback(volume)
+        | JobId::Flatten(volume)
+        | JobId::Restore(volume)
+        | JobId::Standby(volume) => Command::Job(Op::Cancel { volume, force }),
         JobId::Encode(volume) => Command::Job(Op::CancelEncode { volume }),
         JobId::Thaw(volume) => Command::Job(Op::CancelThaw { volume }),
         JobId::Migration(id) => {
@@ -121,7 +122,7 @@ async fn cancel_job(
     consensus.execute(command).await
 }
 
-fn plan(total_bytes: u64, demand: Demand) -> Plan {
+pub(super) fn plan(total_bytes: u64, demand: Demand) -> Plan {
     let growth = demand.growth.into_iter().filter(|&(_, bytes)| bytes > 0).collect();
     Plan { total_bytes, growth }
 }

@@ -32,6 +32,7 @@ mod shares;
 mod sizes;
 mod snapshot;
 mod space;
+mod standby;
 mod telemetry;
 mod tiering;
 mod upgrade;
@@ -86,6 +87,7 @@ pub(crate) fn routes(handles: &Arc<Handles>) -> Routes {
     security::register(handles, &mut routes);
     snapshot::register(handles, &mut routes);
     space::register(handles, &mut routes);
+    standby::register(handles, &mut routes);
     telemetry::register(handles, &mut routes);
     tiering::register(handles, &mut routes);
     upgrade::register(handles, &mut routes);

@@ -14,6 +14,7 @@ use crate::{
             AttachMode, AttachState, AttachmentRow, Device, EventRow, Instance, Liveness,
             ProgramRow, Tier, Topology, VolumeRow,
         },
+        standby::Role,
     },
 };
 
@@ -52,6 +53,14 @@ pub(super) fn mode(message: rpc::AttachMode) -> AttachMode {
         rpc::AttachMode::Exclusive => AttachMode::Exclusive,
         rpc::AttachMode::Shared => AttachMode::Shared,
         rpc::AttachMode::ReadOnly => AttachMode::ReadOnly,
+    }
+}
+
+pub(super) fn standby_role(message: rpc::StandbyRole) -> Option<Role> {
+    match message {
+        rpc::StandbyRole::None => None,
+        rpc::StandbyRole::Follow => Some(Role::Follow),
+        rpc::StandbyRole::Demote => Some(Role::Demote),
     }
 }
 

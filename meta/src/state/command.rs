@@ -16,7 +16,7 @@ use super::{
     backup, erasure, failover, handover, job, join, limits, migration, predict, quota,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Process, Topology, is_default},
-    slo, snapshot, tiering,
+    slo, snapshot, standby, tiering,
 };
 
 /// The audit trail's actor name for changes initiated by the leader.
@@ -148,6 +148,7 @@ pub(crate) enum Command {
     Erasure(erasure::Op),
     Failover(failover::Op),
     Handover(handover::Op),
+    Standby(standby::Op),
 }
 
 /// Creates the cluster.
@@ -237,6 +238,8 @@ pub(crate) struct Terms {
     pub(crate) silent: Vec<SessionId>,
     #[serde(default)]
     pub(crate) accepts_handover: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) standby_role: Option<standby::Role>,
 }
 
 impl Attach {
@@ -360,6 +363,7 @@ impl Command {
             Self::Erasure(op) => op.required_level(),
             Self::Failover(op) => op.required_level(),
             Self::Handover(op) => op.required_level(),
+            Self::Standby(op) => op.required_level(),
         }
     }
 
@@ -423,6 +427,7 @@ impl Command {
             Self::Erasure(_) => "erasure",
             Self::Failover(_) => "failover",
             Self::Handover(_) => "handover",
+            Self::Standby(_) => "standby",
         }
     }
 }

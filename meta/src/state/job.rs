@@ -41,6 +41,7 @@ pub(crate) enum Task {
         undo: Option<u64>,
     },
     Flatten,
+    UpdateStandby,
     /// Fills the volume `temporary`, which becomes `name` when it is complete.
     Import {
         temporary: String,
@@ -134,7 +135,10 @@ impl Tables {
     pub(crate) fn undo(&self, volume: VolumeId) -> Option<u64> {
         match self.rows.get(&volume)?.task {
             Task::Rollback { undo } => undo,
-            Task::PrepareRollback { .. } | Task::Flatten | Task::Import { .. } => None,
+            Task::PrepareRollback { .. }
+            | Task::Flatten
+            | Task::UpdateStandby
+            | Task::Import { .. } => None,
         }
     }
 }

@@ -23,6 +23,7 @@ pub(crate) mod rows;
 pub(crate) mod size;
 pub(crate) mod slo;
 pub(crate) mod snapshot;
+pub(crate) mod standby;
 pub(crate) mod table;
 pub(crate) mod tiering;
 
@@ -88,6 +89,7 @@ features! {
         quotas: quota::Tables,
         slo: slo::Tables,
         backups: backup::Tables,
+        standbys: standby::Tables,
         tiering: tiering::Tables,
     }
 }

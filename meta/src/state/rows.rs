@@ -241,6 +241,8 @@ pub(crate) struct AttachmentRow {
     /// Set for a reader that caches the live volume, and so conflicts with writers.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) excludes_writers: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) standby_role: Option<super::standby::Role>,
 }
 
 /// A running instance of a program.
@@ -322,6 +324,7 @@ named! {
         ReplicasChanged = "replicas-changed",
         JobChanged = "job-changed",
         BackupChanged = "backup-changed",
+        StandbyChanged = "standby-changed",
         JoinTokenChanged = "join-token-changed",
         LimitsChanged = "limits-changed",
         QuotaChanged = "quota-changed",

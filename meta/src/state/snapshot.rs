@@ -16,6 +16,7 @@ use super::{
     command::Attach,
     outcome::Rejected,
     rows::is_default,
+    standby::SNAPSHOT_ALIAS,
     table::{Key, tables},
 };
 
@@ -209,6 +210,9 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
+            Self::Begin(args) | Self::Prepare(args) if !args.followers.is_empty() => {
+                feature_level::RELEASE_0_2
+            }
             Self::Begin(args) if args.temporary || !args.owner.is_empty() => {
                 feature_level::SEGMENT_PLANNING
             }
@@ -247,6 +251,9 @@ pub(crate) struct Begin {
     /// See [`SnapshotRow::owner`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) owner: String,
+    /// The sessions that are committing these volumes as standbys.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) followers: Vec<SessionId>,
 }
 
 /// The committed version table of a primary that has finished acting on the record at `revision`.
@@ -332,7 +339,10 @@ impl State {
     ) -> Result<(SnapshotKey, &SnapshotRow), Rejected> {
         let unknown = || Rejected::UnknownVolume { name: volume.to_owned() };
         let id = self.volume_named(volume).ok_or_else(unknown)?.id;
-        let found = self.snapshots.named(id, name);
+        let found = self.snapshots.named(id, name).or_else(|| {
+            let key = self.held_snapshot(id).filter(|_| name == SNAPSHOT_ALIAS)?;
+            Some((key, self.snapshots.rows.get(&key)?))
+        });
         found.ok_or_else(|| {
             Rejected::not_found(format!("no snapshot {name:?} of volume {volume:?}"))
         })

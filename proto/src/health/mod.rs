@@ -88,6 +88,7 @@ pub const CODES: &[Code] = &[
     of_volume("SNAPSHOT_INCOMPLETE", Warning),
     of_volume("SNAPSHOT_RETENTION_BLOCKED", Warning),
     of_volume("SNAPSHOT_SCHEDULE_FAILING", Warning),
+    of_volume("STANDBY_BEHIND", Warning),
     general("TIER_FILLING", Warning),
     of_volume("TIER_POLICY_UNMET", Warning),
     general("TLS_NOT_REQUIRED", Warning),

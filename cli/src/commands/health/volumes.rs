@@ -1,6 +1,6 @@
 //! Adds health, used space and snapshots to the output of `volume list` and `volume show`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use serde::Serialize;
 use tidewater_client::MetaCode;
@@ -15,6 +15,7 @@ use crate::{
     },
     failure::Failure,
     output::{Format, Item, Sizes, line},
+    units::Span,
 };
 
 /// A volume with its health. The added fields are null if the leader is of an earlier release.
@@ -29,6 +30,8 @@ struct View<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<StatusView>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    standby: Option<StandbyStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     snapshot_names: Option<&'a [String]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     findings: Option<Vec<Finding>>,
@@ -42,9 +45,48 @@ impl<'a> View<'a> {
             used_bytes: health.and_then(|health| health.used_bytes),
             snapshots: health.map(|health| health.snapshots),
             backup: health.and_then(|health| health.backup.as_ref()).map(StatusView::from),
+            standby: health.and_then(|health| health.standby.as_ref()).map(StandbyStatus::from),
             snapshot_names: None,
             findings: None,
         }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct StandbyStatus {
+    state: String,
+    source: String,
+    source_cluster: String,
+    lag_ms: u64,
+    overdue: bool,
+}
+
+impl From<&rpc::Standby> for StandbyStatus {
+    fn from(standby: &rpc::Standby) -> Self {
+        let source = standby.source.clone().unwrap_or_default();
+        Self {
+            state: standby
+                .state()
+                .as_str_name()
+                .trim_start_matches("STANDBY_STATE_")
+                .to_lowercase(),
+            source: source.volume,
+            source_cluster: source.cluster,
+            lag_ms: standby.lag_ms,
+            overdue: standby.overdue,
+        }
+    }
+}
+
+impl fmt::Display for StandbyStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { state, source, source_cluster, lag_ms, .. } = self;
+        let lag = Span(Duration::from_secs(lag_ms / 1_000));
+        write!(
+            f,
+            "read-only standby of {source} in cluster {source_cluster}: {state}, {lag} behind"
+        )
     }
 }
 
@@ -79,6 +121,9 @@ pub(in crate::commands) async fn show(
     output.one(&view)?;
     if let Some(backup) = view.backup.as_ref().filter(|_| output.format == Format::Table) {
         line(&format!("\n{backup}"))?;
+    }
+    if let Some(standby) = view.standby.as_ref().filter(|_| output.format == Format::Table) {
+        line(&format!("\n{standby}"))?;
     }
     output.section(&view.findings.unwrap_or_default())
 }

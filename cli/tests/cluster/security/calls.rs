@@ -26,6 +26,7 @@ use crate::markdown::{files, root};
 /// The roles that may make any request to a method. Programs also have the methods in [`scoped`].
 const EXPECTED: &[(&[Role], &str)] = &[
     (&Role::ALL, "Meta/Status"),
+    (&Role::ALL, "Standbys/ListStandbys Standbys/ListProtection"),
     (&Role::ALL, "Revocations/SyncRevocations"),
     (&[Role::Admin, Role::Server], "Revocations/PublishRevocations"),
     (&[Role::Admin, Role::Server, Role::Program], "Telemetry/ReportRoundTrips Security/GetVolumeNames"),
@@ -47,6 +48,8 @@ const EXPECTED: &[(&[Role], &str)] = &[
          JoinTokens/CreateJoinToken JoinTokens/ListJoinTokens JoinTokens/DeleteJoinToken
          Limits/SetVolumeLimits Limits/CreateLimitedVolume Quotas/SetQuota Sizes/GrowVolume Sizes/CreateSizedClone
          Migrations/SetReplicas Pins/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
+         Standbys/PrepareStandby Standbys/ExpectStandby Standbys/BeginStandbyUpdate Standbys/CommitStandbys
+         Standbys/PromoteStandbys
          Failovers/ApplyProgram Failovers/ControlProgram
          Attachments/CreateTemporarySnapshot Attachments/ReleaseSnapshot Backups/ExpectBackups
          Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
@@ -102,6 +105,9 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
     let Object { name, volume, session } = *about;
     let reader = rpc::AttachMode::ReadOnly;
     let both = [own.name, name].map(str::to_owned);
+    let standby = rpc::CreateVolumeRequest { name: name.to_owned(), ..Default::default() };
+    let commit =
+        |volume_id, session| [rpc::StandbyCommit { volume_id, session, ..Default::default() }];
     vec![
         call!("Meta/GetVolume", GetVolumeRequest { name: name }),
         call!("Meta/RegisterProgram", RegisterProgramRequest { name: name }),
@@ -116,6 +122,17 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         call!("Jobs/CancelJob", CancelJobRequest { id: format!("rollback-v{volume}") }),
         call!("Backups/RecordBackup", RecordBackupRequest { volume: volume }),
         call!("Backups/ExpectBackups", ExpectBackupsRequest { volume: name }),
+        call!("Standbys/PrepareStandby", PrepareStandbyRequest { volume: standby }),
+        call!("Standbys/ExpectStandby", ExpectStandbyRequest { volume: name }),
+        call!("Standbys/BeginStandbyUpdate", BeginStandbyUpdateRequest { session: session }),
+        call!(
+            "Standbys/CommitStandbys",
+            CommitStandbysRequest { commits: commit(volume, own.session) }
+        ),
+        call!(
+            "Standbys/CommitStandbys",
+            CommitStandbysRequest { commits: commit(own.volume, session) }
+        ),
         call!("Tiering/GetHeatMap", HeatMapRequest { volume: name }),
         call!("Snapshots/CreateSnapshot", CreateSnapshotRequest { volumes: both.clone() }),
         call!("Attachments/CreateTemporarySnapshot", CreateSnapshotRequest { volumes: both }),

@@ -22,6 +22,7 @@ use crate::{
         backups,
         credentials::{self, Reporter},
         detector::{Detector, Liveness, Millis},
+        standbys,
         warnings::{Raised, Warnings, listed},
     },
     reports::{Clients, Fleet},
@@ -141,6 +142,10 @@ impl Reviewer {
         raised.insert(
             "BACKUP_OVERDUE",
             backups::overdue(&view.state, self.consensus.wall_ms()).into(),
+        );
+        raised.insert(
+            "STANDBY_BEHIND",
+            standbys::behind(&view.state, self.consensus.wall_ms()).into(),
         );
         let (detector, level) = (self.fleet.detector(), view.state.feature_level());
         let outdated = detector.below_level(level).map(|server| {

@@ -79,6 +79,7 @@ impl Sources<'_> {
                 (JobId::Rollback(volume), format!("preparing to roll back to {label}"))
             }
             Task::Rollback { .. } => (JobId::Rollback(volume), String::new()),
+            Task::UpdateStandby => (JobId::Standby(volume), String::new()),
             Task::Flatten => (JobId::Flatten(volume), String::new()),
             Task::Import { name, .. } => (JobId::Restore(volume), format!("to become {name:?}")),
         };
@@ -93,8 +94,9 @@ impl Sources<'_> {
             detail,
             obstacle: self.unfit_server(&reserved),
             reserved,
-            // An import of unknown size, as from a pipe, has no progress to judge.
-            is_waiting: total == 0 && matches!(row.task, Task::Import { .. }),
+            // An import of unknown size, as from a pipe, has no progress to judge. A standby waits for its group.
+            is_waiting: total == 0 && matches!(row.task, Task::Import { .. })
+                || remaining == 0 && row.task == Task::UpdateStandby,
             started_ms: Some(row.started_ms),
             ..self.of_volume(id, volume, remaining, "bytes")
         }

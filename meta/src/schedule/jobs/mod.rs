@@ -36,6 +36,7 @@ pub(crate) enum JobId {
     Rollback(VolumeId),
     Flatten(VolumeId),
     Restore(VolumeId),
+    Standby(VolumeId),
     Encode(VolumeId),
     Thaw(VolumeId),
     Migration(u64),
@@ -49,6 +50,7 @@ impl JobId {
             Self::Rollback(_) => "rollback",
             Self::Flatten(_) => "flatten",
             Self::Restore(_) => "restore",
+            Self::Standby(_) => "standby",
             Self::Encode(_) => "encode",
             Self::Thaw(_) => "thaw",
             Self::Migration(_) => "migration",
@@ -64,6 +66,7 @@ impl fmt::Display for JobId {
             Self::Rollback(volume)
             | Self::Flatten(volume)
             | Self::Restore(volume)
+            | Self::Standby(volume)
             | Self::Encode(volume)
             | Self::Thaw(volume) => write!(f, "{kind}-{volume}"),
             Self::Migration(id) => write!(f, "{kind}-{id}"),
@@ -87,6 +90,7 @@ impl FromStr for JobId {
                 ("rollback", None) => volume.map(Self::Rollback),
                 ("flatten", None) => volume.map(Self::Flatten),
                 ("restore", None) => volume.map(Self::Restore),
+                ("standby", None) => volume.map(Self::Standby),
                 ("encode", None) => volume.map(Self::Encode),
                 ("thaw", None) => volume.map(Self::Thaw),
                 ("migration", None) => number("").map(Self::Migration),

@@ -135,7 +135,7 @@ proptest! {
     #[test]
     fn job_ids_round_trip(number: u64, device in ".{1,8}", text in ".{0,20}") {
         let (volume, server) = (VolumeId(number), ServerId(number));
-        let of_volume = [JobId::Rollback, JobId::Flatten, JobId::Restore, JobId::Encode, JobId::Thaw];
+        let of_volume = [JobId::Rollback, JobId::Flatten, JobId::Restore, JobId::Standby, JobId::Encode, JobId::Thaw];
         let others = [JobId::Migration(number), JobId::Drain(server), JobId::DeviceDrain(server, device)];
         for id in of_volume.map(|id| id(volume)).into_iter().chain(others) {
             prop_assert_eq!(id.to_string().parse(), Ok(id));

@@ -207,6 +207,21 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Space", "ListSpaceForecasts") => only(READ),
 
+        ("Standbys", "ListStandbys" | "ListProtection") => only(ANY),
+        ("Standbys", "PrepareStandby") => {
+            or_program!(ADMIN, |s, r: PrepareStandbyRequest| s.prepare_standby(&r))
+        }
+        ("Standbys", "ExpectStandby") => {
+            or_program!(ADMIN, |s, r: ExpectStandbyRequest| s.volume(&r.volume))
+        }
+        ("Standbys", "BeginStandbyUpdate") => {
+            or_program!(ADMIN, |s, r: BeginStandbyUpdateRequest| s.follower(r.session))
+        }
+        ("Standbys", "CommitStandbys") => {
+            or_program!(ADMIN, |s, r: CommitStandbysRequest| s.commit_standbys(&r))
+        }
+        ("Standbys", "PromoteStandbys") => only(ADMIN),
+
         ("Telemetry", "ReportServer" | "RelayReport") => only(SERVER),
         ("Telemetry", "ReportResources") => {
             or_program!(USE, |s, r: ResourceReport| s.program(&r.program))

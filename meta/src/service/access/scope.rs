@@ -10,7 +10,7 @@ use tidewater_proto::{
 use crate::{
     consensus::Failure,
     schedule::jobs::JobId,
-    state::{State, outcome::Rejected, snapshot::SnapshotKey},
+    state::{State, outcome::Rejected, snapshot::SnapshotKey, standby::Role},
 };
 
 /// Why a program's request is not passed to its handler.
@@ -162,6 +162,9 @@ impl Scope<'_> {
     }
 
     pub(super) fn attach(&self, request: &rpc::AttachRequest) -> Result<(), Denial> {
+        if request.standby_role() == rpc::StandbyRole::Demote {
+            return Err(forbidden("demote a volume", "the role admin"));
+        }
         if request.resume {
             let earlier = crate::state::apply::attachments::with_key(self.state, &request.request);
             return earlier.map_or(Ok(()), |row| self.session(row.session.0));
@@ -205,13 +208,15 @@ impl Scope<'_> {
         if volume.is_empty() { Ok(()) } else { self.volume(volume) }
     }
 
-    /// A program may cancel a rollback or a flatten of a granted volume, unless the job is known to be another's. An
-    /// interrupted job has no attachment, and is recognised by its undo snapshot.
+    /// A program may cancel a rollback, flatten or standby update of a granted volume, unless the job is known to be
+    /// another's. An interrupted job has no attachment, and is recognised by its undo snapshot.
     pub(super) fn cancel(&self, id: &str) -> Result<(), Denial> {
         let id: JobId = id.parse().map_err(|error: Rejected| Denial::Absent(error.into()))?;
         let foreign =
             || forbidden(&format!("cancel job {id}, which it did not start"), "the role admin");
-        let (JobId::Rollback(volume) | JobId::Flatten(volume)) = id else { return Err(foreign()) };
+        let (JobId::Rollback(volume) | JobId::Flatten(volume) | JobId::Standby(volume)) = id else {
+            return Err(foreign());
+        };
         self.volume_id(volume.0)?;
         let state = self.state;
         let session = state.snapshots.rollbacks.get(&volume).map(|lock| lock.session);
@@ -221,6 +226,43 @@ impl Scope<'_> {
         let undo = undo.and_then(|id| state.snapshots.rows.get(&SnapshotKey { volume, id }));
         let starter = runner.map(|row| &row.holder.program).or(undo.map(|row| &row.owner));
         if starter.is_none_or(|name| *name == self.identity.name) { Ok(()) } else { Err(foreign()) }
+    }
+
+    /// A program may grow a standby to the size of its next backup, but creates no volumes.
+    pub(super) fn prepare_standby(
+        &self,
+        request: &rpc::PrepareStandbyRequest,
+    ) -> Result<(), Denial> {
+        let name = request.volume.as_ref().map_or("", |volume| &volume.name);
+        self.volume(name)?;
+        let denial = || forbidden(&format!("create standby {name:?}"), "the role admin");
+        self.state.volume_named(name).map(drop).ok_or_else(denial)
+    }
+
+    /// Only a session's holder knows when its update is complete.
+    pub(super) fn follower(&self, session: u64) -> Result<(), Denial> {
+        self.session(session)?;
+        if self
+            .state
+            .attachments
+            .get(&SessionId(session))
+            .is_some_and(|row| row.standby_role == Some(Role::Demote))
+        {
+            return Err(forbidden("demote a volume", "the role admin"));
+        }
+        self.heartbeats(&[session])
+    }
+
+    /// The sessions of a repeated commit have ended.
+    pub(super) fn commit_standbys(
+        &self,
+        request: &rpc::CommitStandbysRequest,
+    ) -> Result<(), Denial> {
+        request.commits.iter().try_for_each(|&rpc::StandbyCommit { volume_id, session, .. }| {
+            self.volume_id(volume_id)?;
+            let is_repeated = self.state.is_committed_by(VolumeId(volume_id), SessionId(session));
+            if is_repeated { Ok(()) } else { self.follower(session) }
+        })
     }
 
     pub(super) fn watch(&self, request: &rpc::WatchRequest) -> Result<(), Denial> {

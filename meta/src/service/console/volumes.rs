@@ -15,7 +15,7 @@ use super::{Console, load_key, page::Page, targets};
 use crate::{
     consensus::Reply,
     diagnosis::findings::volumes_on,
-    health::backups,
+    health::{backups, standbys},
     service::{
         console::survey::{self, Stored},
         health::blocking,
@@ -66,7 +66,8 @@ impl Sources<'_> {
             }
             "snapshots" => Some(state.snapshots.of(id).count() as f64),
             "backup" => {
-                Some(state.policies.backups.rows.get(&id)?.last.as_ref()?.snapshot_ms as f64)
+                let own = || Some(state.policies.backups.rows.get(&id)?.last.as_ref()?.snapshot_ms);
+                Some(state.standby(id).map(standbys::data_ms).or_else(own)? as f64)
             }
             _ => load_key(column, self.frame?.volumes.get(&id).map(|v| v.load).unwrap_or_default()),
         }
@@ -84,6 +85,7 @@ impl Sources<'_> {
             replicas_up,
             snapshots: state.snapshots.of(id).count() as u32,
             backup: backups::of(state, id, consensus.wall_ms()),
+            standby: standbys::of(state, id, consensus.wall_ms()),
             load: self.frame.map(|frame| rpc::LoadRow { affinity, ..volume_row(frame, id, "") }),
         }
     }

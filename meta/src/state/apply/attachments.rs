@@ -20,7 +20,7 @@ use tidewater_proto::{
     ids::{SessionId, Token, VolumeId},
 };
 
-use super::{Step, events::Note, handover, volumes};
+use super::{Step, events::Note, handover, standby::guards, volumes};
 use crate::state::{
     State,
     command::{Attach, Terms},
@@ -67,7 +67,8 @@ pub(crate) fn conflict(held: &AttachmentRow, mode: AttachMode, excludes_writers:
     }
 }
 
-/// Attaches a volume's live contents, or its snapshot with the id `snapshot` unless that is 0.
+/// Attaches a volume's live contents, or its snapshot with the id `snapshot` unless that is 0. A reader of a standby
+/// gets the snapshot that it holds.
 pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outcome {
     if args.request.len() > REQUEST_BYTES_MAX {
         return Err(Rejected::BadName);
@@ -82,6 +83,11 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
         return Err(Rejected::RequestEnded);
     }
     super::failover::check_attach(step.state, volume.id, args)?;
+    let wants_live = snapshot == 0;
+    let snapshot = if wants_live { guards::admit(step.state, volume.id, args)? } else { snapshot };
+    let has_same_target = |a: &AttachmentRow| {
+        a.snapshot == snapshot || wants_live && guards::is_superseded(step.state, a)
+    };
     let held: Vec<_> = step.state.attachments_of(volume.id).cloned().collect();
     let Terms { replaces, excludes_writers, silent, .. } = &args.terms;
     let conflicts = |a: &AttachmentRow| conflict(a, args.mode, *excludes_writers && snapshot == 0);
@@ -90,7 +96,7 @@ pub(super) fn attach(step: &mut Step<'_>, args: &Attach, snapshot: u64) -> Outco
         args.take_over_own
             && a.holder.is_same(&args.holder)
             && replaces.as_ref().is_none_or(|gone| gone.contains(&a.session))
-            && (reads(a.mode) == reads(args.mode) && a.snapshot == snapshot || conflicts(a))
+            && (reads(a.mode) == reads(args.mode) && has_same_target(a) || conflicts(a))
     };
     let (conflicting, staying): (Vec<_>, Vec<_>) =
         held.into_iter().partition(|a| conflicts(a) || is_own(a));
@@ -158,6 +164,7 @@ pub(super) fn resume(step: &mut Step<'_>, request: &str, process: Option<&Proces
         terms: Terms {
             process: process.cloned().map(Box::new),
             excludes_writers: old.excludes_writers,
+            standby_role: old.standby_role,
             ..Terms::default()
         },
     };
@@ -242,6 +249,7 @@ pub(super) fn insert(
         liveness: args.liveness,
         process: args.terms.process.clone(),
         excludes_writers: args.terms.excludes_writers && reads(args.mode) && snapshot == 0,
+        standby_role: args.terms.standby_role.filter(|_| snapshot == 0),
     };
     let role = if is_incoming { " incoming" } else { "" };
     let detail =

@@ -57,6 +57,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::ReplicasChanged
         | K::JobChanged
         | K::BackupChanged
+        | K::StandbyChanged
         | K::JoinTokenChanged
         | K::LimitsChanged
         | K::QuotaChanged

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use tidewater_proto::ids::VolumeId;
 
-use super::{Step, attachments, events::Note, programs, volumes};
+use super::{Step, attachments, events::Note, programs, standby::guards, volumes};
 use crate::state::{
     State,
     command::Attach,
@@ -121,6 +121,7 @@ fn define(step: &mut Step<'_>, name: &str, new: &Definition) -> Result<Supervise
 
 /// Refuses to take volumes from a writer that is not an agent, such as a mount made for maintenance.
 fn check_no_writers(state: &State, volumes: &[VolumeId]) -> Result<(), Rejected> {
+    volumes.iter().try_for_each(|&id| guards::refuse(state, id, "used by a program"))?;
     if volumes.iter().any(|volume| state.snapshots.rollbacks.contains(volume)) {
         return Err(Rejected::conflict(
             "the rollback of one of the program's volumes is unfinished",

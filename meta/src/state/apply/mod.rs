@@ -26,6 +26,7 @@ pub(crate) mod servers;
 pub(crate) mod sets;
 pub(crate) mod slo;
 pub(crate) mod snapshot;
+pub(crate) mod standby;
 pub(crate) mod tiering;
 mod volumes;
 
@@ -158,5 +159,6 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Erasure(op) => erasure::apply(step, op),
         Command::Failover(op) => failover::apply(step, op),
         Command::Handover(op) => handover::apply(step, op),
+        Command::Standby(op) => standby::apply(step, op),
     }
 }

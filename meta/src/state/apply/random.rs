@@ -79,6 +79,17 @@ fn handover_command(volume: String, id: u64, kind: u8) -> Command {
     })
 }
 
+/// Updates need several steps in order, so the standbys' own histories cover them.
+fn standby_command(name: String, kind: u8) -> Command {
+    use crate::state::standby::{Op, Source};
+    let source = Source { cluster: "far".to_owned(), volume_id: 1, volume: name.clone() };
+    Command::Standby(match kind {
+        0 => Op::Prepare { volume: volume(&name, 3), source, may_create: true },
+        1 => Op::Expect { volume: name, every_ms: Some(1_000) },
+        _ => Op::Promote { volumes: vec![name], force: kind == 2 },
+    })
+}
+
 fn step() -> impl Strategy<Value = Step> {
     use AttachMode::{Exclusive, ReadOnly, Shared};
     let mode = prop::sample::select(vec![Exclusive, Shared, ReadOnly]);
@@ -114,6 +125,7 @@ fn step() -> impl Strategy<Value = Step> {
         24 => (any::<Index>(), any::<Index>(), 0_u8..10, server.clone())
             .prop_map(|(segment, base, kind, server)| Step::Code { segment, base, kind, server }),
         1 => (name(), prop::option::of(0..640 * MIB)).prop_map(|(prefix, limit_bytes)| Step::Fixed(Command::Quota(quota::Op::Prefix { prefix, limit_bytes }))),
+        1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(standby_command(name, kind))),
         3 => attach.prop_map(Step::Fixed),
         4 => (name(), 1_u64..5, 0_u8..9).prop_map(|(name, id, kind)| Step::Fixed(handover_command(name, id, kind))),
         1 => (1_u64..9, 0_u64..9).prop_map(|(s, t)| Step::Fixed(Command::AttachReady { session: SessionId(s), token: Token(t) })),

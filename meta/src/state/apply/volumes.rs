@@ -6,7 +6,10 @@ use tidewater_proto::{
     ids::{Revision, Token, VolumeId},
 };
 
-use super::{Step, erasure, events::Note, failover, migration, predict, quota, sets, snapshot};
+use super::{
+    Step, erasure, events::Note, failover, migration, predict, quota, sets, snapshot,
+    standby::guards,
+};
 use crate::state::{
     State,
     command::{CreateVolume, REPAIR},
@@ -80,6 +83,11 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateVolume) -> Outcome {
         return Err(Rejected::LimitReached { what: Limit::Volumes, limit: VOLUMES_MAX });
     }
     quota::check_new(step.state, args, None)?;
+    Ok(Applied::Volume(insert(step, args)))
+}
+
+/// Creates a volume without any check.
+pub(super) fn insert(step: &mut Step<'_>, args: &CreateVolume) -> VolumeId {
     let id = VolumeId(step.draw(|c| &mut c.volume));
     let volume = VolumeRow {
         id,
@@ -101,10 +109,17 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateVolume) -> Outcome {
     step.event(EventKind::VolumeCreated, note(&volume, detail));
     step.state.index.names.insert(args.name.clone(), id);
     step.state.volumes.insert(id, volume);
-    Ok(Applied::Volume(id))
+    id
 }
 
 pub(super) fn resize(step: &mut Step<'_>, name: &str, size_bytes: u64) -> Outcome {
+    if let Some(volume) = step.state.volume_named(name) {
+        guards::refuse(step.state, volume.id, "resized")?;
+    }
+    set_size(step, name, size_bytes)
+}
+
+pub(super) fn set_size(step: &mut Step<'_>, name: &str, size_bytes: u64) -> Outcome {
     check_size(step.state, size_bytes)?;
     let mut volume = named(step.state, name)?;
     if size_bytes < volume.size_bytes {
@@ -237,6 +252,7 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     step.state.jobs.rows.remove(&id);
     step.state.jobs.cancelled.remove(&id);
     step.state.policies.backups.rows.remove(&id);
+    step.state.policies.standbys.rows.remove(&id);
     super::limits::forget_volume(step, id);
     migration::cancel(step, id, "the volume was purged");
     step.state.migrations.homes.remove(&id);

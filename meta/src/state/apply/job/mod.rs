@@ -46,6 +46,7 @@ fn kind(task: &Task) -> &'static str {
     match task {
         Task::PrepareRollback { .. } | Task::Rollback { .. } => "rollback",
         Task::Flatten => "flatten",
+        Task::UpdateStandby => "standby",
         Task::Import { .. } => "restore",
     }
 }

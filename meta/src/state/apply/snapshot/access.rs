@@ -6,7 +6,7 @@ use tidewater_proto::{
     snapshot::Origin,
 };
 
-use super::{Step, attachments, edit_segments, note, rollback, volumes};
+use super::{Step, attachments, edit_segments, guards, note, rollback, volumes};
 use crate::state::{
     State,
     command::{Attach, CreateVolume},
@@ -16,9 +16,12 @@ use crate::state::{
 };
 
 /// Ancestors of a clone. A read may visit each of them.
-const DEPTH_MAX: usize = 8;
+pub(in crate::state::apply) const DEPTH_MAX: usize = 8;
 
-fn readable(state: &State, key: SnapshotKey) -> Result<&SnapshotRow, Rejected> {
+pub(in crate::state::apply) fn readable(
+    state: &State,
+    key: SnapshotKey,
+) -> Result<&SnapshotRow, Rejected> {
     let problem = match state.snapshots.rows.get(&key) {
         Some(_) if state.snapshots.cuts.contains(&key.id) => "is still being created",
         Some(row) if row.is_complete() => return Ok(row),
@@ -65,6 +68,7 @@ pub(in crate::state::apply) fn attach_plain(step: &mut Step<'_>, args: &Attach) 
         step.state.volume_named(&args.volume).filter(|_| !is_retry(step.state, args))
     {
         rollback::check_unlocked(step.state, volume)?;
+        guards::refuse(step.state, volume.id, "attached by a client that predates snapshots")?;
         if step.state.snapshots.clones.contains(&volume.id) {
             let name = &volume.name;
             return Err(Rejected::conflict(format!(

@@ -15,8 +15,11 @@ use tidewater_proto::{
 };
 
 pub(crate) use self::access::ancestor_attachment;
-pub(super) use self::{access::attach_plain, reconcile::begin_restore};
-use super::{Step, attachments, events::Note, volumes};
+pub(super) use self::{
+    access::{DEPTH_MAX, attach_plain, readable},
+    reconcile::begin_restore,
+};
+use super::{Step, attachments, events::Note, standby::guards, volumes};
 use crate::state::{
     State,
     outcome::{Applied, Outcome, Rejected},
@@ -34,7 +37,7 @@ const RESERVED_PREFIXES: [&str; 3] = ["auto-", "before-rollback-", "recovered-"]
 /// Deleted snapshots per segment whose space is not yet free.
 const DELETED_MAX: usize = 1_024;
 /// Volumes in one cut.
-const GROUP_MAX: usize = 64;
+pub(super) const GROUP_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 128;
 const INTERVAL_MS_MIN: u64 = 1_000;
 /// Clones named in one refusal.
@@ -101,8 +104,9 @@ pub(crate) fn check_begin(state: &State, args: &Begin) -> Result<Vec<VolumeRow>,
             return Err(Rejected::SnapshotExists { name: format!("{volume}@{name}") });
         }
         rollback::check_unlocked(state, &row)?;
+        guards::check_snapshot(state, row.id, &args.followers)?;
         let mut sets = state.segments_of(row.id, 0).map(|record| &record.snapshots);
-        // A rollback's undo snapshot may exceed the snapshot limit by one, so the limit never blocks a rollback.
+        // An undo snapshot or a standby's next backup may exceed the limit by one, so the limit blocks neither.
         let is_undo = state.jobs.pending_undo(row.id).is_some_and(|undo| undo == *name);
         let is_owned = !args.owner.is_empty();
         let (most, deleted_most, whose) = if is_owned {
@@ -116,7 +120,7 @@ pub(crate) fn check_begin(state: &State, args: &Begin) -> Result<Vec<VolumeRow>,
             Err(Rejected::invalid(format!(
                 "snapshot names that start with {prefix:?} need the role admin; choose another name"
             )))
-        } else if alike.count() >= most + usize::from(is_undo) {
+        } else if alike.count() >= most + usize::from(is_undo || !args.followers.is_empty()) {
             let limit = format!("volume {volume:?} has {most} snapshots{whose}; delete one first");
             Err(Rejected::conflict(limit))
         } else if sets.any(|set| set.deleted.len() >= deleted_most) {
@@ -225,6 +229,23 @@ fn abort(step: &mut Step<'_>, id: u64) -> Applied {
     Applied::Done
 }
 
+pub(super) fn abort_cut_of(step: &mut Step<'_>, volume: VolumeId) {
+    if let Some((id, _)) = step.state.snapshots.cut_of(volume) {
+        abort(step, id);
+    }
+}
+
+/// Deletes a snapshot now, or leaves it to the leader to delete after its last reader and clone.
+pub(super) fn delete_when_unused(step: &mut Step<'_>, key: SnapshotKey) {
+    let is_used = step.state.attachments_of(key.volume).any(|row| row.snapshot == key.id)
+        || step.state.snapshots.clones.values().any(|clone| clone.parent == key);
+    if !is_used {
+        remove(step, key);
+    } else if let Some(row) = step.state.snapshots.rows.get_mut(&key) {
+        row.temporary = true;
+    }
+}
+
 /// Removes a snapshot's row, and orders the primaries to free its space.
 fn remove(step: &mut Step<'_>, key: SnapshotKey) {
     step.state.snapshots.rows.remove(&key);
@@ -253,6 +274,7 @@ fn delete_own(step: &mut Step<'_>, volume: &str, name: &str, owner: &str) -> Out
 
 fn release(step: &mut Step<'_>, volume: &str, name: &str) -> Outcome {
     let (key, row) = step.state.snapshot_named(volume, name)?;
+    guards::check_not_held(step.state, key)?;
     if !step.state.snapshots.clones.iter().any(|(_, clone)| clone.parent == key) {
         return delete_key(step, key, "operator");
     }
@@ -268,6 +290,7 @@ fn release(step: &mut Step<'_>, volume: &str, name: &str) -> Outcome {
 }
 
 fn delete_key(step: &mut Step<'_>, key: SnapshotKey, actor: &str) -> Outcome {
+    guards::check_not_held(step.state, key)?;
     let label = step.state.snapshot_label(key);
     if step.state.snapshots.cuts.contains(&key.id) {
         return Err(Rejected::conflict(format!("snapshot {label:?} is still being created")));
@@ -337,9 +360,7 @@ fn set_schedule(step: &mut Step<'_>, name: &str, schedule: Option<Schedule>) -> 
 
 /// Removes the rows of a volume that is being purged.
 pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
-    if let Some((id, _)) = step.state.snapshots.cut_of(volume) {
-        abort(step, id);
-    }
+    abort_cut_of(step, volume);
     let tables = &mut step.state.snapshots;
     for key in tables.of(volume).map(|(key, _)| key).collect::<Vec<_>>() {
         tables.rows.remove(&key);

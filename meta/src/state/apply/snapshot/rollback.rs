@@ -11,7 +11,7 @@
 
 use tidewater_proto::ids::{SessionId, VolumeId};
 
-use super::{Step, access::readable_named, attachments, note};
+use super::{Step, access::readable_named, attachments, guards, note};
 use crate::state::{
     State,
     apply::job,
@@ -46,6 +46,7 @@ fn take_lock(step: &mut Step<'_>, key: SnapshotKey, session: SessionId) {
 
 /// Attaches and takes the lock in one step. This resumes a rollback, or begins one that cannot be undone.
 pub(super) fn attach(step: &mut Step<'_>, args: &Attach, key: SnapshotKey) -> Outcome {
+    guards::refuse(step.state, key.volume, "rolled back")?;
     let earlier = step.state.snapshots.rollbacks.get(&key.volume).map(|row| row.session);
     check_unused(step.state, key.volume, earlier)?;
     // Fence an earlier attempt, which may still be running.
@@ -66,6 +67,7 @@ pub(in crate::state::apply) fn begin(
 ) -> Outcome {
     let state = &*step.state;
     let volume = attachments::volume_of(state, session)?;
+    guards::refuse(state, volume, "rolled back")?;
     if state.attachments.get(&session).is_none_or(|row| row.mode != AttachMode::Exclusive) {
         return Err(Rejected::invalid("a rollback needs an exclusive attachment"));
     }
@@ -90,7 +92,7 @@ pub(in crate::state::apply) fn lock(step: &mut Step<'_>, session: SessionId) -> 
     let id = match row.task {
         Task::PrepareRollback { snapshot, .. } => snapshot,
         Task::Rollback { .. } => return Ok(Applied::Unchanged),
-        Task::Flatten | Task::Import { .. } => {
+        Task::Flatten | Task::UpdateStandby | Task::Import { .. } => {
             return Err(Rejected::invalid("the session's job is not a rollback"));
         }
     };

@@ -1,0 +1,97 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Describes standbys, and finds those that have fallen behind.
+
+use jiff::SignedDuration;
+use tidewater_proto::{ids::VolumeId, rpc};
+
+use crate::state::{
+    State,
+    standby::{Backup, Phase, Source, StandbyRow},
+};
+
+/// The source and the follower may each wait for one interval. The transfers have the third.
+const INTERVALS_MAX: u64 = 3;
+
+/// The time of a standby's data. A source whose clock is ahead must not hide the lag.
+pub(crate) fn data_ms(row: &StandbyRow) -> u64 {
+    let taken = row.held.as_ref().map(|held| held.backup.snapshot_ms).filter(|&ms| ms != 0);
+    taken.map_or(row.changed_ms, |ms| ms.min(row.changed_ms))
+}
+
+fn lag_ms(row: &StandbyRow, now_ms: u64) -> u64 {
+    if row.phase == Phase::Promoted { 0 } else { now_ms.abs_diff(data_ms(row)) }
+}
+
+fn is_overdue(row: &StandbyRow, now_ms: u64) -> bool {
+    row.phase == Phase::Unverified
+        || row.every_ms.is_some_and(|ms| lag_ms(row, now_ms) > ms.saturating_mul(INTERVALS_MAX))
+}
+
+/// The standbys outside the trash.
+fn rows(state: &State) -> impl Iterator<Item = (VolumeId, &StandbyRow)> {
+    let rows = state.policies.standbys.rows.iter().map(|(&id, row)| (id, row));
+    rows.filter(|(id, row)| row.phase != Phase::Promoted && !state.index.trashed.contains(id))
+}
+
+/// A subject and a message for each standby that is overdue.
+pub(crate) fn behind(state: &State, now_ms: u64) -> Vec<(String, String)> {
+    let finding = |(id, row): (VolumeId, &StandbyRow)| {
+        let lag = SignedDuration::from_secs((lag_ms(row, now_ms) / 1_000).cast_signed());
+        let advice = "check the source's backups and the job that updates the standby";
+        let message = if row.phase == Phase::Unverified {
+            "the standby stopped following when the metadata was restored; run `tidewater standby demote`, or \
+             `tidewater standby promote --force`"
+                .to_owned()
+        } else if row.held.is_some() {
+            format!("the standby is {lag:#} behind {:?}; {advice}", row.source.volume)
+        } else {
+            format!("the standby holds no complete backup after {lag:#}; {advice}")
+        };
+        (state.volume_name(id).to_owned(), message)
+    };
+    rows(state).filter(|(_, row)| is_overdue(row, now_ms)).map(finding).collect()
+}
+
+pub(crate) fn statuses(state: &State, now_ms: u64) -> Vec<rpc::Standby> {
+    rows(state).filter_map(|(id, _)| describe(state, id, now_ms)).collect()
+}
+
+/// The status of a standby that has not been promoted.
+pub(crate) fn of(state: &State, id: VolumeId, now_ms: u64) -> Option<rpc::Standby> {
+    state.standby(id).and_then(|_| describe(state, id, now_ms))
+}
+
+/// The status of a standby or a promoted volume.
+pub(crate) fn describe(state: &State, id: VolumeId, now_ms: u64) -> Option<rpc::Standby> {
+    let (row, local) = (state.policies.standbys.rows.get(&id)?, state.volumes.get(&id)?);
+    let phase = match row.phase {
+        Phase::Clean => rpc::StandbyState::Ready,
+        Phase::Dirty if row.held.is_none() => rpc::StandbyState::Empty,
+        Phase::Dirty if state.lock_holder(id).is_some() => rpc::StandbyState::Updating,
+        Phase::Dirty => rpc::StandbyState::Interrupted,
+        Phase::Unverified => rpc::StandbyState::Unverified,
+        Phase::Promoted => rpc::StandbyState::Promoted,
+    };
+    let Source { cluster, volume_id, volume } = row.source.clone();
+    let backup = row.held.as_ref().map(|held| {
+        let Backup { id, snapshot_id, snapshot_ms, group, lineage } = held.backup.clone();
+        rpc::StandbyBackup { id, snapshot_id, snapshot_ms, group, lineage }
+    });
+    let snapshot = state.held_snapshot(id).and_then(|key| state.snapshots.rows.get(&key));
+    let parent = state.snapshots.ancestors(id).next();
+    Some(rpc::Standby {
+        volume: local.name.clone(),
+        volume_id: id.0,
+        size_bytes: local.size_bytes,
+        state: phase.into(),
+        source: Some(rpc::StandbySource { cluster, volume_id, volume }),
+        backup,
+        snapshot: snapshot.map(|row| row.name.clone()).unwrap_or_default(),
+        group: row.held.as_ref().map_or(0, |held| held.snapshot),
+        changed_ms: row.changed_ms,
+        lag_ms: lag_ms(row, now_ms),
+        every_ms: row.every_ms.unwrap_or(0),
+        overdue: is_overdue(row, now_ms),
+        parent: parent.map(|key| state.snapshot_label(key)).unwrap_or_default(),
+    })
+}

@@ -1,0 +1,147 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Promotes standbys without any I/O, so that neither their size nor a full disk matters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Serialize, de::DeserializeOwned};
+use tidewater_proto::{ids::VolumeId, template::retired_name};
+
+use super::{Step, attachments, guards, note, snapshot, volumes};
+use crate::state::{
+    State,
+    command::CreateVolume,
+    outcome::{Applied, Outcome, Rejected},
+    snapshot::{CloneRow, SnapshotKey},
+    standby::{Phase, StandbyRow},
+    table::Table,
+};
+
+/// Names in one request.
+const NAMES_MAX: usize = 1_024;
+
+pub(super) fn run(step: &mut Step<'_>, names: &[String], force: bool) -> Outcome {
+    if !(1..=NAMES_MAX).contains(&names.len()) {
+        return Err(Rejected::invalid(format!("a promotion takes 1 to {NAMES_MAX} standbys")));
+    }
+    let state = &*step.state;
+    let named = names.iter().map(|name| volumes::named(state, name).map(|row| row.id));
+    let ids = state.with_standby_groups(named.collect::<Result<_, _>>()?);
+    ids.iter().try_for_each(|&id| check(state, id, force))?;
+    check_same_time(state, &ids)?;
+    let mut applied = Applied::Unchanged;
+    for id in ids {
+        if let Some(row) = step.state.standby(id).cloned() {
+            promote(step, id, row);
+            applied = Applied::Done;
+        }
+    }
+    Ok(applied)
+}
+
+fn check(state: &State, id: VolumeId, force: bool) -> Result<(), Rejected> {
+    match state.policies.standbys.rows.get(&id).map(|row| row.phase) {
+        Some(Phase::Promoted | Phase::Clean) => Ok(()),
+        Some(Phase::Unverified) if force => Ok(()),
+        Some(Phase::Dirty | Phase::Unverified) | None => {
+            guards::complete(state, id)?;
+            let name = retired_name(state.volume_name(id), id);
+            state.volume_named(&name).map_or(Ok(()), |_| Err(Rejected::VolumeExists { name }))
+        }
+    }
+}
+
+/// Members of the source's group can hold different backups if one of them was in the trash, or was created alone.
+fn check_same_time(state: &State, ids: &BTreeSet<VolumeId>) -> Result<(), Rejected> {
+    let held = ids.iter().filter_map(|&id| {
+        let StandbyRow { source, held, .. } = state.standby(id)?;
+        Some(((&source.cluster, source.volume_id), (id, &held.as_ref()?.backup)))
+    });
+    let held: BTreeMap<_, _> = held.collect();
+    for (&(cluster, _), &(id, backup)) in &held {
+        let mut members = backup.group.iter().filter_map(|&member| held.get(&(cluster, member)));
+        if let Some(&(other, _)) = members.find(|(_, b)| b.snapshot_id != backup.snapshot_id) {
+            return Err(Rejected::conflict(format!(
+                "standbys {:?} and {:?} belong to one group, but hold different points in time; update them, or \
+                 promote them separately",
+                state.volume_name(id),
+                state.volume_name(other)
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn promote(step: &mut Step<'_>, id: VolumeId, row: StandbyRow) {
+    if let Some(session) = step.state.lock_holder(id).map(|follower| follower.session) {
+        drop(attachments::detach(step, session, true));
+    }
+    // An unverified standby keeps its snapshot, in case the operator wants to roll back to it.
+    let key = step.state.held_snapshot(id).filter(|_| row.phase != Phase::Unverified);
+    step.state.jobs.rows.remove(&id);
+    step.state.policies.standbys.rows.remove(&id);
+    let clone =
+        key.filter(|_| row.phase == Phase::Dirty).and_then(|key| replace_with_clone(step, key));
+    if let Some(key) = key {
+        snapshot::delete_when_unused(step, key);
+    }
+    let id = clone.unwrap_or(id);
+    let detail = match key.and(row.held.as_ref()) {
+        Some(held) => format!("promoted at backup {:?}", held.backup.id),
+        None => "promoted by force".to_owned(),
+    };
+    note(step, id, detail);
+    let row = StandbyRow { phase: Phase::Promoted, changed_ms: step.now_ms, every_ms: None, ..row };
+    step.state.policies.standbys.rows.insert(id, row);
+}
+
+/// Retires a volume, and gives its name and settings to a clone of its snapshot. No quota may prevent that.
+fn replace_with_clone(step: &mut Step<'_>, parent: SnapshotKey) -> Option<VolumeId> {
+    let old = parent.volume;
+    let size_bytes = step.state.snapshots.rows.get(&parent)?.size_bytes;
+    let row = step.state.volumes.get_mut(&old)?;
+    let retired = retired_name(&row.name, old);
+    let name = std::mem::replace(&mut row.name, retired.clone());
+    let args =
+        CreateVolume { name, size_bytes, replicas: row.replicas, durability: row.durability };
+    step.state.index.names.insert(retired, old);
+    snapshot::abort_cut_of(step, old);
+    let probes = step.state.attachments_of(old).filter(|row| row.is_probe());
+    for session in probes.map(|row| row.session).collect::<Vec<_>>() {
+        drop(attachments::detach(step, session, true));
+    }
+    let new = volumes::insert(step, &args);
+    let State { snapshots, policies, erasure, migrations, failover, .. } = &mut *step.state;
+    snapshots.clones.insert(new, CloneRow { parent, restored: false });
+    // The retired volume still stores the data, so it keeps the settings that place it.
+    copy_row(&mut policies.limits.rows, old, new);
+    copy_row(&mut policies.tiering.volumes, old, new);
+    copy_row(&mut policies.tiering.owners, old, new);
+    copy_row(&mut erasure.policies, old, new);
+    copy_row(&mut migrations.homes, old, new);
+    move_row(&mut policies.slo.volumes, old, new);
+    move_row(&mut policies.backups.rows, old, new);
+    move_row(&mut snapshots.schedules, old, new);
+    let program = failover.owner(old).map(|(name, _)| name.clone());
+    if let Some(program) = program.and_then(|name| failover.programs.get_mut(&name)) {
+        program.volumes.iter_mut().filter(|id| **id == old).for_each(|id| *id = new);
+    }
+    Some(new)
+}
+
+fn copy_row<V>(table: &mut Table<VolumeId, V>, from: VolumeId, to: VolumeId)
+where
+    V: Clone + Serialize + DeserializeOwned,
+{
+    if let Some(row) = table.get(&from).cloned() {
+        table.insert(to, row);
+    }
+}
+
+fn move_row<V>(table: &mut Table<VolumeId, V>, from: VolumeId, to: VolumeId)
+where
+    V: Serialize + DeserializeOwned,
+{
+    if let Some(row) = table.remove(&from) {
+        table.insert(to, row);
+    }
+}
