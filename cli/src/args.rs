@@ -14,7 +14,7 @@ use crate::{
     commands::{
         Context, attach, backup, cert, cluster as cluster_verbs, debug, demo, event, failover,
         health, job, join_token, migration, node, predict, program, quota, segment, snapshot,
-        status, telemetry, tiering, up, vm, volume,
+        standby, status, telemetry, tiering, up, vm, volume,
     },
     failure::{Code, Failure},
     lenient,
@@ -108,6 +108,9 @@ enum Noun {
     /// Back up volumes to a directory or S3, and restore them
     #[command(subcommand)]
     Backup(backup::Verb),
+    /// Follow another cluster's backups, and fail over between sites
+    #[command(subcommand)]
+    Standby(standby::Verb),
     /// Cap the provisioned size of volumes
     #[command(subcommand)]
     Quota(quota::Verb),
@@ -324,6 +327,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Volume(verb) => volume::run(&context, verb).await,
             Noun::Program(verb) => program::run(&context, verb).await,
             Noun::Segment(verb) => segment::run(&context, verb).await,
+            Noun::Standby(verb) => Box::pin(standby::run(&context, verb)).await,
             Noun::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
             Noun::Attach(verb) => attach::run(&context, verb).await,
             Noun::Event(verb) => event::run(&context, verb).await,

@@ -30,6 +30,7 @@ pub(crate) mod quota;
 pub(crate) mod segment;
 pub(crate) mod snapshot;
 mod sources;
+pub(crate) mod standby;
 pub(crate) mod status;
 pub(crate) mod telemetry;
 mod template;

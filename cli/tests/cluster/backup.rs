@@ -1,5 +1,7 @@
 //! Backups of real clusters to a directory and to a real S3 server.
 
+mod standby;
+
 use std::{fs, path::Path};
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};

@@ -245,7 +245,7 @@ fn on_small_disk() -> (Scene, SmallDisk) {
     (Scene { cluster, gateway, volume }, disk)
 }
 
-fn use_default_capacity(directory: &Path) {
+pub(crate) fn use_default_capacity(directory: &Path) {
     let path = directory.with_extension("toml");
     let config = fs::read_to_string(&path).expect("readable");
     let others: Vec<_> = config.lines().filter(|line| !line.starts_with("capacity")).collect();

@@ -63,6 +63,14 @@ pub(crate) const BACKUP_SECTIONS: [&str; 5] = [
     "Groups of volumes",
     "Encryption",
 ];
+/// Run by `backup/standby.rs`.
+pub(crate) const STANDBY_SECTIONS: [&str; 5] = [
+    "Preparing a second site",
+    "Running a drill",
+    "Failing over to the second site",
+    "Returning to the first site",
+    "When both sites were written",
+];
 /// Run by `replay.rs`.
 pub(crate) const REPLAY: &str = "Replaying a trace";
 /// Sections of the security guide, which continue on the cluster of [`DEPLOY`].
@@ -160,6 +168,7 @@ fn every_guide_section_with_commands_is_run() {
             continue;
         }
         if [REPLAY, crate::disk_images::SECTION].contains(&title.as_str())
+            || STANDBY_SECTIONS.contains(&title.as_str())
             || BACKUP_SECTIONS.contains(&title.as_str())
         {
             continue;

@@ -12,7 +12,9 @@ use crate::{
 pub(crate) const BUCKET: &str = "backups";
 /// Has versioning and Object Lock.
 pub(crate) const LOCKED_BUCKET: &str = "locked";
-const KEY_ID: &str = "tidewater-test";
+pub(crate) const WRITER: &str = "tidewater-test";
+/// The id of a key that may only read and list.
+pub(crate) const READER: &str = "tidewater-reader";
 const SECRET: &str = "tidewater-test-secret";
 
 /// The `weed` binary that scripts/deps.sh installs, or else one on the `PATH`.
@@ -30,6 +32,22 @@ pub(crate) fn binary() -> Option<PathBuf> {
     found
 }
 
+/// Sets the endpoint and credentials of `shell`.
+pub(crate) fn connect(shell: &mut Shell, port: u16, key_id: &str) {
+    for (variable, value) in [
+        ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}").as_str()),
+        ("AWS_ENDPOINT_URL_S3", ""),
+        ("AWS_CA_BUNDLE", ""),
+        ("AWS_ACCESS_KEY_ID", key_id),
+        ("AWS_SECRET_ACCESS_KEY", SECRET),
+        ("AWS_SESSION_TOKEN", ""),
+        ("AWS_REGION", "us-east-1"),
+        ("NO_PROXY", "127.0.0.1"),
+    ] {
+        shell.set(variable, value);
+    }
+}
+
 /// Starts a server with both buckets, and sets the endpoint and credentials of `shell` to it. Also returns its port.
 pub(crate) fn start(
     weed: &std::path::Path,
@@ -38,8 +56,12 @@ pub(crate) fn start(
 ) -> (Background, u16) {
     let identity = serde_json::json!({ "identities": [{
         "name": "test",
-        "credentials": [{ "accessKey": KEY_ID, "secretKey": SECRET }],
+        "credentials": [{ "accessKey": WRITER, "secretKey": SECRET }],
         "actions": ["Admin", "Read", "Write", "List"],
+    }, {
+        "name": "reader",
+        "credentials": [{ "accessKey": READER, "secretKey": SECRET }],
+        "actions": ["Read", "List"],
     }]});
     fs::create_dir(directory.join("weed")).expect("writable");
     fs::write(directory.join("s3.json"), identity.to_string()).expect("writable");
@@ -47,18 +69,7 @@ pub(crate) fn start(
     let ports = [("master", master), ("volume", volume), ("filer", filer), ("s3", s3)]
         .map(|(part, (http, grpc))| format!("-{part}.port={http} -{part}.port.grpc={grpc}"))
         .join(" ");
-    for (variable, value) in [
-        ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}", s3.0).as_str()),
-        ("AWS_ENDPOINT_URL_S3", ""),
-        ("AWS_CA_BUNDLE", ""),
-        ("AWS_ACCESS_KEY_ID", KEY_ID),
-        ("AWS_SECRET_ACCESS_KEY", SECRET),
-        ("AWS_SESSION_TOKEN", ""),
-        ("AWS_REGION", "us-east-1"),
-        ("NO_PROXY", "127.0.0.1"),
-    ] {
-        shell.set(variable, value);
-    }
+    connect(shell, s3.0, WRITER);
     let weed = format!("'{}' -logtostderr", weed.display());
     let server = shell.start(&format!(
         "{weed} server -dir=weed -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false {ports} \

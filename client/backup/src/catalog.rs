@@ -102,10 +102,19 @@ impl Catalog {
 impl Repository {
     /// Reads every manifest.
     pub async fn catalog(&self) -> Result<Catalog, Error> {
-        let paths = self.store.list(MANIFESTS).await?.into_iter().map(|file| file.path).collect();
-        let mut catalog = Catalog { paths, ..Catalog::default() };
+        let mut catalog = Catalog::default();
+        self.refresh(&mut catalog).await?;
+        Ok(catalog)
+    }
+
+    /// Brings a catalog of this repository up to date. Manifests never change, so only the new ones are read.
+    pub async fn refresh(&self, catalog: &mut Catalog) -> Result<(), Error> {
+        catalog.paths =
+            self.store.list(MANIFESTS).await?.into_iter().map(|file| file.path).collect();
         let ids = catalog.ids(".json").filter(|id| !catalog.is_revoked(id));
-        let ids: Vec<_> = ids.map(str::to_owned).collect();
+        let mut ids: BTreeSet<_> = ids.map(str::to_owned).collect();
+        catalog.backups.retain(|backup| ids.remove(&backup.id));
+        catalog.damaged.clear();
         let load = |id: String| async move {
             let backup = self.manifest(&id).await;
             (id, backup)
@@ -119,7 +128,7 @@ impl Repository {
             }
         }
         catalog.backups.sort_by(|a, b| a.order().cmp(&b.order()));
-        Ok(catalog)
+        Ok(())
     }
 
     /// Finds a backup by its id, or the newest backup of the volume with that name.

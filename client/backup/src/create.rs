@@ -9,7 +9,7 @@ use std::{
 use blake3::Hash;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tidewater_client::{BlockDevice, BlockDeviceExt as _};
+use tidewater_client::{BlockDevice, BlockDeviceExt as _, Run};
 
 use crate::{
     CONCURRENCY, Error, ErrorKind, History, Lock, Watcher, blocking,
@@ -32,16 +32,26 @@ pub enum Base {
 }
 
 /// The positions of the chunks to read, by index number.
-#[derive(Default)]
-struct Plan(BTreeMap<u64, BTreeSet<u16>>);
+#[derive(Debug, Default)]
+pub(crate) struct Plan(pub(crate) BTreeMap<u64, BTreeSet<u16>>);
 
 impl Plan {
-    fn add(&mut self, range: Range<u64>) {
+    pub(crate) fn add(&mut self, range: Range<u64>) {
         for offset in
             (range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).map(|c| c * CHUNK_BYTES)
         {
             let position = offset % INDEX_SPAN / CHUNK_BYTES;
             self.0.entry(offset / INDEX_SPAN).or_default().insert(position as u16);
+        }
+    }
+
+    /// Adds the data among `runs`, which start at `offset`.
+    pub(crate) fn add_data(&mut self, mut offset: u64, runs: &[Run]) {
+        for run in runs {
+            if run.data {
+                self.add(offset..offset + run.len);
+            }
+            offset += run.len;
         }
     }
 
@@ -58,14 +68,9 @@ impl Plan {
         };
         let starts = (0..size).step_by(INDEX_SPAN as usize);
         let mut answers = stream::iter(starts).map(query).buffered(CONCURRENCY);
-        while let Some((mut offset, runs)) = answers.try_next().await? {
+        while let Some((offset, runs)) = answers.try_next().await? {
             watch(0.0)?;
-            for run in runs {
-                if run.data {
-                    plan.add(offset..offset + run.len);
-                }
-                offset += run.len;
-            }
+            plan.add_data(offset, &runs);
         }
         Ok(plan)
     }

@@ -39,6 +39,25 @@ pub struct Source {
     /// The ids and names of the volumes that are backed up together, including this one. Empty for a single volume.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub group: BTreeMap<u64, String>,
+    /// Set if the volume is a promoted standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+}
+
+/// The backup that a standby held when it was promoted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Origin {
+    /// The cluster of the volume that the standby followed.
+    pub cluster: String,
+    /// That volume's id.
+    pub volume_id: u64,
+    /// The backup's id.
+    pub backup: String,
+    /// The time of the backup's snapshot, in Unix milliseconds.
+    pub snapshot_ms: u64,
+    /// Identifies the backup's contents, even after it has been pruned.
+    pub fingerprint: String,
 }
 
 /// A manifest's reference to the index of one GiB.

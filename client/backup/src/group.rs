@@ -20,15 +20,15 @@ fn is_member(backup: &Backup) -> bool {
 }
 
 /// The newest backup of each snapshot of each volume.
-struct Members<'a>(BTreeMap<MemberKey<'a>, &'a Backup>);
+pub(crate) struct Members<'a>(BTreeMap<MemberKey<'a>, &'a Backup>);
 
 impl<'a> Members<'a> {
-    fn new(backups: impl Iterator<Item = &'a Backup>) -> Self {
+    pub(crate) fn new(backups: impl Iterator<Item = &'a Backup>) -> Self {
         Self(backups.map(|b| (member_key(b, b.manifest.source.volume_id), b)).collect())
     }
 
     /// The backups of `backup`'s group, or the name of a volume that has none.
-    fn of(&self, backup: &'a Backup) -> Result<Vec<&'a Backup>, &'a str> {
+    pub(crate) fn of(&self, backup: &'a Backup) -> Result<Vec<&'a Backup>, &'a str> {
         let volumes = backup.manifest.source.group.iter();
         volumes
             .map(|(&id, name)| self.0.get(&member_key(backup, id)).copied().ok_or(name.as_str()))

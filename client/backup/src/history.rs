@@ -59,7 +59,7 @@ fn path(repository: &Repository, source: &Source) -> String {
 }
 
 /// Damage only rules a backup out as a base.
-fn usable(result: Result<Option<Backup>, Error>) -> Result<Option<Backup>, Error> {
+pub(crate) fn usable<T>(result: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
     match result {
         Err(error) if error.kind == ErrorKind::Damaged => Ok(None),
         result => result,

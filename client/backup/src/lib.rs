@@ -19,6 +19,7 @@ mod prune;
 mod read;
 mod repository;
 mod retention;
+pub mod standby;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -26,7 +27,7 @@ mod tests;
 pub use catalog::{Catalog, Found};
 pub use create::{Base, create};
 pub use error::{Error, ErrorKind};
-pub use format::{Backup, Manifest, Source};
+pub use format::{Backup, Manifest, Origin, Source};
 pub use history::History;
 pub use keys::{Key, Secret, SecretKind};
 pub use location::Location;

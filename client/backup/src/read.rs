@@ -13,7 +13,7 @@ use crate::{
     repository::{damaged, manifest_path, not_authentic, object_path},
 };
 
-fn misfit(hash: Hash) -> Error {
+pub(crate) fn misfit(hash: Hash) -> Error {
     damaged(&object_path(hash), "not of the length that its position requires")
 }
 

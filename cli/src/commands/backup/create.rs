@@ -80,6 +80,7 @@ async fn copy(
     source.snapshot.clone_from(&snapshot.name);
     source.snapshot_id = snapshot.id;
     source.snapshot_ms = snapshot.created_ms;
+    source.origin = cluster.get_standby(&volume.name).await?.as_ref().and_then(backup::Origin::of);
     if group.len() > 1 {
         source.group = group.iter().map(|m| (m.volume.id, m.volume.name.clone())).collect();
     }

@@ -6,6 +6,7 @@ mod locks;
 mod mock;
 mod order;
 mod s3;
+mod standby;
 
 use std::{cell::Cell, collections::BTreeMap, fs, path::PathBuf};
 

@@ -1,0 +1,147 @@
+//! Applies the backups of one snapshot to their standbys, and commits them together.
+
+use tidewater_backup::{
+    Backup, Repository, Watcher,
+    standby::{Contents, Delta, Known, Position, SourceKey},
+};
+use tidewater_client::{Cluster, StandbyWriter, Volume, rpc};
+
+use super::view::Updated;
+use crate::{failure::Failure, output::time};
+
+/// The part of a member's progress that stands for the comparison.
+const COMPARISON_SHARE: f64 = 0.1;
+
+/// The next backup of one standby, or of each standby in a group.
+#[derive(Debug)]
+pub(crate) struct Update {
+    pub(super) members: Vec<Member>,
+}
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) name: String,
+    pub(super) backup: Backup,
+    /// What the cluster records once the backup is applied.
+    pub(super) position: Position,
+    /// Set if the standby must first be created or grown.
+    pub(super) volume: Option<rpc::CreateVolumeRequest>,
+    /// The standby's contents, if a demotion has just read them.
+    pub(super) contents: Option<Contents>,
+}
+
+impl Update {
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.members.iter().map(|member| member.name.clone()).collect()
+    }
+}
+
+pub(super) fn source_of(backup: &Backup) -> rpc::StandbySource {
+    let source = &backup.manifest.source;
+    rpc::StandbySource {
+        cluster: source.cluster.clone(),
+        volume_id: source.volume_id,
+        volume: source.volume.clone(),
+    }
+}
+
+pub(super) fn source_key(standby: &rpc::Standby) -> SourceKey<'_> {
+    standby.source.as_ref().map_or(("", 0), |source| (&source.cluster, source.volume_id))
+}
+
+pub(super) async fn close(writers: Vec<StandbyWriter>) {
+    futures::future::join_all(writers.into_iter().map(StandbyWriter::close)).await;
+}
+
+/// After a failure, every standby still holds its previous backup. An update that another process has overtaken does
+/// nothing.
+pub(crate) async fn apply(
+    cluster: &Cluster,
+    repository: &Repository,
+    Update { members }: Update,
+    watch: Watcher<'_>,
+) -> Result<Vec<Updated>, Failure> {
+    let (mut writers, mut updated) = (Vec::new(), Vec::new());
+    let written = Box::pin(async {
+        for member in &members {
+            if member.volume.is_some() {
+                let (volume, source) = (member.volume.clone(), Some(source_of(&member.backup)));
+                cluster.prepare_standby(rpc::PrepareStandbyRequest { volume, source }).await?;
+            }
+            writers.push(cluster.open_standby(&member.name).await?);
+        }
+        if !is_due(&members, &writers) {
+            return Ok(());
+        }
+        for (index, (member, writer)) in members.iter().zip(&writers).enumerate() {
+            let watch = |done: f64| watch((index as f64 + done) / members.len() as f64);
+            updated.push(Updated {
+                fetched_bytes: write(repository, member, writer, &watch).await?,
+                volume: member.name.clone(),
+                backup: member.backup.id.clone(),
+                snapshot_time: time(member.position.snapshot_ms),
+            });
+        }
+        Ok::<_, Failure>(())
+    })
+    .await;
+    if written.is_err() || updated.is_empty() {
+        close(writers).await;
+        return written.map(|()| Vec::new());
+    }
+    let commits = writers.into_iter().zip(members);
+    let commits = commits.map(|(writer, m)| (writer, source_of(&m.backup), m.position.into()));
+    cluster.commit_standbys(commits.collect()).await?;
+    Ok(updated)
+}
+
+/// Checks the plan against the records, which cannot change while the standbys are attached.
+fn is_due(members: &[Member], writers: &[StandbyWriter]) -> bool {
+    let mut advances = false;
+    for (Member { backup, position, .. }, writer) in members.iter().zip(writers) {
+        let held = writer.standby().and_then(Position::of);
+        if writer.standby().map(source_key) != Some(backup.source_key())
+            || held.as_ref().is_some_and(|held| !held.admits(backup))
+        {
+            return false;
+        }
+        advances |= held.is_none_or(|held| held.snapshot_id < position.snapshot_id);
+    }
+    advances
+}
+
+/// Makes the standby's head equal to the backup, and returns the downloaded bytes.
+async fn write(
+    repository: &Repository,
+    member: &Member,
+    writer: &StandbyWriter,
+    watch: Watcher<'_>,
+) -> Result<u64, Failure> {
+    let base = match writer.standby().and_then(Position::of) {
+        None => Some(Contents::default()),
+        Some(held) => {
+            let base = match &member.contents {
+                Some(contents) => Some(contents.clone()),
+                None => Contents::load(repository, &held.backup).await?,
+            };
+            base.filter(|base| base.fingerprint() == held.fingerprint)
+        }
+    };
+    let leftovers = writer.leftovers().await?;
+    let known = base.map(|base| Known::new(base, &leftovers)).unwrap_or_default();
+    let comparing = |done: f64| watch(done * COMPARISON_SHARE);
+    let delta =
+        Delta::between(repository, &member.backup, writer.volume(), &known, &comparing).await?;
+    let data_bytes = delta.data_bytes();
+    if !(delta.is_empty() && leftovers.is_empty()) {
+        let fill = async |volume: &Volume, report: &dyn Fn(u64)| {
+            let writing = |done: f64| {
+                report((done * data_bytes as f64) as u64);
+                watch(COMPARISON_SHARE + done * (1.0 - COMPARISON_SHARE))
+            };
+            delta.apply(volume, &writing).await.map_err(Failure::from)
+        };
+        Box::pin(writer.update(data_bytes, fill)).await?;
+    }
+    Ok(data_bytes)
+}

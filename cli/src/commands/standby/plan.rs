@@ -1,0 +1,263 @@
+//! Matches a cluster's standbys with a repository's backups. Planning changes neither of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidewater_backup::{
+    Backup, Catalog, Repository,
+    standby::{Position, SourceKey, Sources},
+};
+use tidewater_client::{
+    Cluster,
+    rpc::{self, StandbyState},
+};
+
+use super::apply::{Member, Update, source_key};
+use crate::{
+    commands::new_volume,
+    failure::{Code, Failure},
+};
+
+pub(super) const PLACEHOLDER: &str = "{}";
+
+/// The standbys to update. The other standbys of their groups are always included.
+#[derive(Debug, Default)]
+pub(crate) struct Scope {
+    /// Existing standbys, by name.
+    pub(crate) volumes: BTreeSet<String>,
+    /// Standbys whose names start with one of these. Other clusters' volumes with such names get a standby.
+    pub(crate) prefixes: Vec<String>,
+    /// Names or backup ids of further volumes that get a standby, each with a pattern for the standby's name.
+    pub(crate) create: Vec<(String, String)>,
+    /// Overrides the source's replication factor in new standbys.
+    pub(crate) replicas: Option<u32>,
+    /// Lets standbys leave behind the members of their group that have no newer backup.
+    pub(crate) ungroup: bool,
+}
+
+impl Scope {
+    fn has_prefix_of(&self, name: &str) -> bool {
+        self.prefixes.iter().any(|prefix| name.starts_with(prefix))
+    }
+
+    fn contains(&self, name: &str) -> bool {
+        self.volumes.contains(name) || self.has_prefix_of(name)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Plan {
+    pub(crate) updates: Vec<Update>,
+    /// Why volumes in the scope will not reach their newest backup.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// An existing or a future standby.
+struct Follower<'a> {
+    name: String,
+    standby: Option<&'a rpc::Standby>,
+    is_in_scope: bool,
+}
+
+struct Planner<'a> {
+    scope: &'a Scope,
+    sources: Sources<'a>,
+    followers: BTreeMap<SourceKey<'a>, Follower<'a>>,
+    warnings: Vec<String>,
+}
+
+pub(super) async fn cluster_id(cluster: &Cluster) -> Result<String, Failure> {
+    Ok(cluster.status(rpc::StatusRequest::default()).await?.cluster)
+}
+
+pub(super) async fn volumes(cluster: &Cluster) -> Result<Vec<rpc::Volume>, Failure> {
+    Ok(cluster.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes)
+}
+
+/// Finds the standbys that have a newer backup. A caller that keeps `catalog` reads each manifest only once.
+pub(crate) async fn plan(
+    cluster: &Cluster,
+    repository: &Repository,
+    catalog: &mut Catalog,
+    scope: &Scope,
+) -> Result<Plan, Failure> {
+    let (local, standbys) = (cluster_id(cluster).await?, cluster.list_standbys("").await?);
+    repository.refresh(catalog).await?;
+    let mut planner = Planner {
+        scope,
+        sources: Sources::new(catalog, &local),
+        followers: BTreeMap::new(),
+        warnings: catalog.damaged.iter().map(|(_, error)| error.to_string()).collect(),
+    };
+    for standby in &standbys {
+        planner.add_existing(standby);
+    }
+    for (wanted, pattern) in &scope.create {
+        for name in planner.add_requested(wanted, pattern)? {
+            new_volume::check_free(cluster, &name).await?;
+        }
+    }
+    let discovered = planner.discover(&standbys);
+    if !discovered.is_empty() {
+        planner.add_discovered(&discovered, &local, &volumes(cluster).await?);
+    }
+    Ok(planner.finish())
+}
+
+impl<'a> Planner<'a> {
+    fn add_existing(&mut self, standby: &'a rpc::Standby) {
+        let (name, key) = (&standby.volume, source_key(standby));
+        let is_in_scope = self.scope.contains(name);
+        let problem = match (standby.state(), self.followers.get(&key)) {
+            (StandbyState::Promoted, _) => None,
+            (StandbyState::Unverified, _) => Some(
+                "is unverified after a metadata restore; `tidewater standby demote` checks it"
+                    .to_owned(),
+            ),
+            (_, Some(other)) => {
+                Some(format!("is not updated, because {:?} has the same source", other.name))
+            }
+            (_, None) => {
+                let follower = Follower { name: name.clone(), standby: Some(standby), is_in_scope };
+                self.followers.insert(key, follower);
+                self.problem_with_source(standby)
+            }
+        };
+        let problem = problem.filter(|_| is_in_scope);
+        self.warnings.extend(problem.map(|problem| format!("standby {name:?} {problem}")));
+    }
+
+    fn problem_with_source(&self, standby: &'a rpc::Standby) -> Option<String> {
+        let newest = self.sources.newest(source_key(standby));
+        let name = newest.map_or(&standby.source.as_ref()?.volume, |b| &b.manifest.source.volume);
+        let namesake = self.sources.named(name).ok().flatten();
+        let (backup, reason) = match (namesake, newest) {
+            (Some(other), _) if other.source_key() != source_key(standby) => {
+                (other, "is of another volume with its source's name")
+            }
+            (_, None) => return Some("has no backups in this repository".to_owned()),
+            (_, Some(newest)) if Position::of(standby)?.admits(newest) => return None,
+            (_, Some(newest)) => {
+                (newest, "is older than its own, or of a cluster that was reverted")
+            }
+        };
+        Some(format!(
+            "ignores backup {0}, which {reason}; `tidewater standby demote --from {0}` follows it",
+            backup.id
+        ))
+    }
+
+    /// Adds a volume and the rest of its group, and returns the names of the standbys that do not exist yet.
+    fn add_requested(&mut self, wanted: &str, pattern: &str) -> Result<Vec<String>, Failure> {
+        let source = &self.sources.find(wanted)?.manifest.source;
+        let mut group = source.group.clone();
+        group.insert(source.volume_id, source.volume.clone());
+        if (group.len() > 1 || self.scope.create.len() > 1) && !pattern.contains(PLACEHOLDER) {
+            return Err(Failure::new(
+                Code::Usage,
+                "for several volumes or a group, --name must contain {}",
+            )
+            .hint("'{}' keeps the original names, and '{}-standby' adds a suffix"));
+        }
+        let mut added = Vec::new();
+        for (id, original) in group {
+            let name = pattern.replace(PLACEHOLDER, &original);
+            let follower = self.followers.entry((&source.cluster, id)).or_insert_with(|| {
+                added.push(name.clone());
+                Follower { name: name.clone(), standby: None, is_in_scope: true }
+            });
+            if id == source.volume_id && follower.name != name {
+                let message = format!("{original:?} already has the standby {:?}", follower.name);
+                return Err(Failure::new(Code::Conflict, message)
+                    .hint("`tidewater snapshot clone VOLUME@standby NAME` copies a standby"));
+            }
+            follower.is_in_scope = true;
+        }
+        Ok(added)
+    }
+
+    /// The newest backups of the volumes that match a prefix, and have never had a standby here.
+    fn discover(&mut self, standbys: &[rpc::Standby]) -> Vec<&'a Backup> {
+        let names: BTreeSet<_> = standbys.iter().map(|standby| standby.volume.as_str()).collect();
+        let followed: BTreeSet<_> = standbys.iter().map(source_key).collect();
+        let mut found = Vec::new();
+        for name in self.sources.names().filter(|name| self.scope.has_prefix_of(name)) {
+            match self.sources.named(name) {
+                Ok(backup) => found.extend(backup.filter(|b| !followed.contains(&b.source_key()))),
+                Err(_) if names.contains(name) => {}
+                Err(error) => self.warnings.push(format!("{name:?} gets no standby: {error}")),
+            }
+        }
+        found
+    }
+
+    fn add_discovered(&mut self, backups: &[&'a Backup], local: &str, volumes: &[rpc::Volume]) {
+        let names: BTreeSet<_> = volumes.iter().map(|volume| &volume.name).collect();
+        let keys: BTreeSet<_> = volumes.iter().map(|volume| (local, volume.id)).collect();
+        for backup in backups {
+            let name = &backup.manifest.source.volume;
+            if backup.origin_key().is_some_and(|origin| keys.contains(&origin)) {
+                self.warnings.push(format!(
+                    "{name:?} has been promoted in another cluster; `tidewater standby demote` follows it"
+                ));
+            } else if names.contains(name) {
+                self.warnings
+                    .push(format!("{name:?} gets no standby: another volume here has that name"));
+            } else {
+                let follower = Follower { name: name.clone(), standby: None, is_in_scope: true };
+                self.followers.entry(backup.source_key()).or_insert(follower);
+            }
+        }
+    }
+
+    fn finish(mut self) -> Plan {
+        let positions =
+            self.followers.iter().map(|(&key, f)| (key, f.standby.and_then(Position::of)));
+        let positions: BTreeMap<_, _> = positions.collect();
+        let targets = self.sources.targets(&positions, self.scope.ungroup);
+        let planned: BTreeSet<_> =
+            targets.batches.iter().flatten().map(|b| b.source_key()).collect();
+        for (key, Follower { name, .. }) in self.followers.iter().filter(|(_, f)| f.is_in_scope) {
+            let has_backup = positions[key].as_ref().is_some_and(|held| held.snapshot_id != 0);
+            if let Some(other) = targets.waiting.get(key) {
+                self.warnings.push(format!(
+                    "standby {name:?} waits for a newer backup of {:?}, which is in its group; \
+                     `tidewater standby update --ungroup` separates them",
+                    self.followers[other].name
+                ));
+            } else if !has_backup && !planned.contains(key) {
+                self.warnings.push(format!("{name:?} has no backup in a complete group"));
+            }
+        }
+        let mut updates = Vec::new();
+        for batch in &targets.batches {
+            if batch.iter().any(|backup| self.followers[&backup.source_key()].is_in_scope) {
+                let keys = batch.iter().map(|backup| backup.source_key()).collect();
+                updates.push(Update {
+                    members: batch.iter().map(|b| self.member(b, &keys)).collect(),
+                });
+            }
+        }
+        Plan { updates, warnings: self.warnings }
+    }
+
+    fn member(&self, backup: &'a Backup, batch: &BTreeSet<SourceKey<'a>>) -> Member {
+        let Follower { name, standby, .. } = &self.followers[&backup.source_key()];
+        let (source, size_bytes) = (&backup.manifest.source, backup.manifest.size_bytes);
+        let mut position = Position::at(backup);
+        // A standby that is at another snapshot has left the group.
+        position.group.retain(|&id| {
+            let key = (source.cluster.as_str(), id);
+            batch.contains(&key) || !self.followers.contains_key(&key)
+        });
+        let durability =
+            if source.flush_durability { rpc::Durability::Flush } else { rpc::Durability::Sync };
+        let is_too_small = standby.is_none_or(|standby| standby.size_bytes < size_bytes);
+        let volume = is_too_small.then(|| rpc::CreateVolumeRequest {
+            name: name.clone(),
+            size_bytes,
+            replicas: self.scope.replicas.unwrap_or(source.replicas),
+            durability: durability.into(),
+        });
+        Member { name: name.clone(), backup: backup.clone(), position, volume, contents: None }
+    }
+}

@@ -1,0 +1,77 @@
+//! The output of the standby commands.
+
+use serde::Serialize;
+use tidewater_client::rpc::{self, StandbyState};
+
+use crate::output::{item, or_dash, time};
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct StandbyView {
+    volume: String,
+    state: String,
+    size_bytes: u64,
+    source_cluster: String,
+    source_volume: String,
+    source_volume_id: u64,
+    backup: Option<String>,
+    snapshot_time: Option<String>,
+    /// Equal for the standbys that are promoted together.
+    group: Option<u64>,
+    lag_ms: Option<u64>,
+    every_ms: Option<u64>,
+    overdue: bool,
+}
+
+impl From<rpc::Standby> for StandbyView {
+    fn from(standby: rpc::Standby) -> Self {
+        let state = standby.state();
+        let (source, held) = (standby.source.unwrap_or_default(), standby.backup);
+        Self {
+            volume: standby.volume,
+            state: state.as_str_name().trim_start_matches("STANDBY_STATE_").to_lowercase(),
+            size_bytes: standby.size_bytes,
+            source_cluster: source.cluster,
+            source_volume: source.volume,
+            source_volume_id: source.volume_id,
+            snapshot_time: held.as_ref().map(|held| time(held.snapshot_ms)),
+            backup: held.map(|held| held.id).filter(|id| !id.is_empty()),
+            group: (standby.group != 0).then_some(standby.group),
+            lag_ms: (state != StandbyState::Promoted).then_some(standby.lag_ms),
+            every_ms: (standby.every_ms != 0).then_some(standby.every_ms),
+            overdue: standby.overdue,
+        }
+    }
+}
+
+item! {
+    "Standby" for StandbyView, |self, _|
+    name: self.volume;
+    "VOLUME" => self.volume,
+    "STATE" => format!("{}{}", self.state, if self.overdue { ", behind" } else { "" }),
+    "SOURCE" => self.source_volume,
+    "BACKUP" => or_dash(self.backup.as_ref()),
+    "TAKEN" => or_dash(self.snapshot_time.as_ref()),
+    "LAG" => or_dash(self.lag_ms.map(|ms| format!("{}s", ms / 1000))),
+    "GROUP" => or_dash(self.group),
+}
+
+/// A standby that has received a backup.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Updated {
+    pub(crate) volume: String,
+    pub(crate) backup: String,
+    pub(super) snapshot_time: String,
+    /// The uncompressed size of the downloaded chunks.
+    pub(crate) fetched_bytes: u64,
+}
+
+item! {
+    "StandbyUpdate" for Updated, |self, sizes|
+    name: self.volume;
+    "VOLUME" => self.volume,
+    "BACKUP" => self.backup,
+    "TAKEN" => self.snapshot_time,
+    "FETCHED" => sizes.show(self.fetched_bytes),
+}
