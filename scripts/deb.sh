@@ -19,8 +19,8 @@ gzip -9n "$stage"/usr/share/man/man1/*.1
 cat "$root/LICENSE-MIT" >"$stage/usr/share/doc/tidewater/copyright"
 install -D -m 0644 -t "$stage/lib/systemd/system" "$root"/packaging/systemd/*
 install -D -m 0644 -t "$stage/etc/tidewater" "$root"/packaging/config/*
-# It holds the credentials of the repository. systemd reads it as root.
-chmod 0600 "$stage/etc/tidewater/backup.env"
+# They hold the credentials of the repository. systemd reads them as root.
+chmod 0600 "$stage"/etc/tidewater/backup*.env
 install -d "$stage/etc/tidewater/programs"
 install -D -m 0755 -t "$stage/DEBIAN" "$root"/packaging/debian/{postinst,prerm}
 (cd "$stage" && find etc -type f -printf '/%p\n' | sort) >"$stage/DEBIAN/conffiles"

@@ -81,6 +81,7 @@ binutils strip
 patchelf patchelf
 '
 image_needs='
+ca-certificates /usr/share/ca-certificates/mozilla
 curl curl
 jq jq
 e2fsprogs mkfs.ext4

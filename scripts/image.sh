@@ -24,6 +24,8 @@ shell_tools=(sh cat date df ls mkdir mv rm sha256sum sleep tar curl jq)
 "$scripts/copy-programs.sh" "$stage" /usr/bin "${file_system_tools[@]}" "${shell_tools[@]}"
 
 install -m 0644 /etc/mke2fs.conf "$stage/etc/"
+# For backups to S3. Debian's own authorities, without those that were added to this machine.
+awk 1 /usr/share/ca-certificates/mozilla/*.crt | install -D -m 0644 /dev/stdin "$stage/etc/ssl/certs/ca-certificates.crt"
 ln -s ../proc/self/mounts "$stage/etc/mtab"
 printf '%s\n' root:x:0:0::/:/bin/sh nobody:x:65534:65534::/:/bin/sh >"$stage/etc/passwd"
 printf '%s\n' root:x:0: nobody:x:65534: >"$stage/etc/group"

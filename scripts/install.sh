@@ -46,4 +46,5 @@ cp -r "$root/README.md" "$root/CONTRIBUTING.md" "$root"/LICENSE-* "$root/docs" \
   "$root/cli/src/console/assets/vendor/uPlot.LICENSE" "$docs/"
 install -D -m 0644 "$root/packaging/prometheus/alerts.yml" "$prefix/share/tidewater/alerts.yml"
 install -m 0644 "$root/packaging/grafana/dashboard.json" "$prefix/share/tidewater/grafana-dashboard.json"
+install -m 0644 -t "$prefix/share/tidewater" "$root"/packaging/{systemd/tidewater-backup-schedule.service,config/backup-schedule.env}
 echo "installed $prefix/bin/tidewater" >&2

@@ -4,6 +4,7 @@
 #   scripts/nbd-guest.sh TIDEWATER SCRIPT [QEMU_OPTION...]
 #
 # GUEST_KERNEL=6.12 selects that series instead of the distribution's default kernel.
+# GUEST_CRYPT=1 adds cryptsetup and dm-crypt.
 # GUEST_OUTPUT=DIR writes vmlinuz and an initramfs with only busybox to DIR, instead of booting.
 #
 # The guest has busybox, e2fsprogs and the given tidewater binary, and reaches the host's networks through QEMU's
@@ -38,6 +39,13 @@ if [ -z "${GUEST_OUTPUT:-}" ]; then
   strip "$root/bin/tidewater"
 fi
 modules=(virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci failover net_failover virtio_net virtio_blk nbd)
+if [ -n "${GUEST_CRYPT:-}" ]; then
+  modules+=(dm-mod dm-crypt xts ecb)
+  crypt=$("$(dirname "$0")/unpack-packages.sh" cryptsetup cryptsetup-bin)
+  cp "$(find "$crypt" -path '*/sbin/cryptsetup')" "$root/bin/"
+  LD_LIBRARY_PATH=$crypt/usr/lib/x86_64-linux-gnu:$crypt/lib/x86_64-linux-gnu ldd "$root/bin/cryptsetup" |
+    grep -o '/[^ ]*' | xargs cp -L -t "$root/lib/x86_64-linux-gnu"
+fi
 for module in "${modules[@]}"; do
   # A module that is not found is built into the kernel.
   find "$tools" -name "$module.ko*" -exec cp {} "$root/modules/" \;

@@ -7,6 +7,7 @@ tests:
       - { series: 'tidewater_device_bytes{kind="capacity"}', values: 100x41 }
       - { series: 'tidewater_raft_is_leader', values: 1x20 0x20 }
       - { series: 'tidewater_backup_overdue{volume="db"}', values: 0x20 1x20 }
+      - { series: 'tidewater_standbys_overdue', values: 0x20 1x20 }
       - { series: 'tidewater_raft_term', values: 3x20 3+1x20 }
       - { series: 'tidewater_segments{state="inactive"}', values: 0x20 2x20 }
       - { series: 'tidewater_segments{state="degraded"}', values: 0x20 2x20 }
@@ -29,6 +30,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="TidewaterNoLeader", severity="critical"}', value: 1 }
           - { labels: '{alertname="TidewaterBackupOverdue", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterStandbyBehind", severity="warning"}', value: 1 }
           - { labels: '{alertname="TidewaterLeaderFlapping", severity="warning"}', value: 1 }
           - { labels: '{alertname="TidewaterSegmentsInactive", severity="critical"}', value: 1 }
           - { labels: '{alertname="TidewaterSegmentsDegraded", severity="warning"}', value: 1 }

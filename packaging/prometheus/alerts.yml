@@ -30,6 +30,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: 'The expected backup of volume {{ $labels.volume }} is overdue.' }
+      - alert: TidewaterStandbyBehind
+        expr: 'max(tidewater_standbys_overdue) > 0'
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: 'Some standbys are over three intervals behind; `tidewater standby list` shows their lag.' }
       - alert: TidewaterLeaderFlapping
         expr: 'max(delta(tidewater_raft_term[15m])) > 5'
         for: 1m

@@ -17,6 +17,7 @@ mod predict;
 mod scale;
 mod sick;
 mod snapshots;
+mod standby;
 mod streams;
 mod telemetry;
 mod tiering;
@@ -58,6 +59,8 @@ pub(crate) enum Feature {
     Sick(sick::Args),
     /// Snapshots: write holds, clone discards, reads and writes
     Snapshots(snapshots::Args),
+    /// Standbys: the lag on a one-minute schedule, and the time of a promotion
+    Standby(standby::Args),
     /// The bytes that a migration sends
     Streams(streams::Args),
     /// The cost of telemetry in IOPS
@@ -88,6 +91,7 @@ impl Feature {
             Self::Scale(args) => scale::run(args),
             Self::Sick(args) => sick::run(args),
             Self::Snapshots(args) => snapshots::run(args),
+            Self::Standby(args) => standby::run(args),
             Self::Streams(args) => streams::run(args),
             Self::Telemetry(args) => telemetry::run(args),
             Self::Tiering(args) => tiering::run(args),

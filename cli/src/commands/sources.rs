@@ -8,8 +8,8 @@ use crate::failure::{Code, Failure};
 
 /// Distinct volumes, either all without a snapshot or all with the same group snapshot.
 pub(super) struct Sources {
-    volumes: Vec<rpc::Volume>,
-    snapshots: Vec<rpc::Snapshot>,
+    pub(super) volumes: Vec<rpc::Volume>,
+    pub(super) snapshots: Vec<rpc::Snapshot>,
 }
 
 /// An attached snapshot.

@@ -205,6 +205,7 @@ interface VolumeRow {
   replicasUp?: number | null;
   snapshots?: number | null;
   backup?: { id: string | null; snapshotMs: number | null; everyMs: number | null; overdue: boolean } | null;
+  standby?: { source: string; lagMs: number | null; everyMs: number | null; overdue: boolean } | null;
   load?: Load | null;
 }
 

@@ -330,3 +330,13 @@ pub(crate) fn check_planner_pages(shell: &mut Shell, decision: u64) {
     browser.await_true("document.querySelectorAll('canvas').length >= 3");
     browser.screenshot("decision");
 }
+
+/// Checks that the list of volumes, and the page of `volume`, show `lag`.
+pub(crate) fn check_lag(shell: &mut Shell, volume: &str, lag: &str) {
+    if have(&["chromium", "chromedriver"]) {
+        let session = Session::start(shell);
+        session.visit("volumes", &[volume, lag]);
+        session.browser.follow(volume);
+        session.browser.await_text("main", &[lag, "expected every"]);
+    }
+}

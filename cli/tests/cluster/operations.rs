@@ -184,6 +184,7 @@ fn every_guide_section_with_commands_is_run() {
         let is_run = is_run || SECURITY.contains(&title.as_str());
         let is_run = is_run || SNAPSHOTS.contains(&title.as_str());
         let is_run = is_run || title == crate::scheduled_backups::GUIDE;
+        let is_run = is_run || title == crate::scheduled_backups::command::GUIDE;
         let is_run = is_run || title == crate::snapshot::jobs::GUIDE;
         let is_run = is_run || crate::telemetry::GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::mounting::SECTIONS.contains(&title.as_str());

@@ -52,13 +52,16 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
         "usr/sbin/umount.tidewater",
         "lib/systemd/system/tidewater-backup@.service",
         "lib/systemd/system/tidewater-backup@.timer",
+        "lib/systemd/system/tidewater-backup-schedule.service",
         "usr/share/doc/tidewater/docs/reference/configuration.md",
     ] {
         assert!(root.join(path).is_file(), "{path}");
     }
     assert!(read("DEBIAN/conffiles").contains("/etc/tidewater/meta.toml\n"));
-    let secrets = fs::metadata(root.join("etc/tidewater/backup.env")).expect("packaged");
-    assert_eq!(secrets.permissions().mode() & 0o777, 0o600);
+    for name in ["backup.env", "backup-schedule.env"] {
+        let secrets = fs::metadata(root.join("etc/tidewater").join(name)).expect("packaged");
+        assert_eq!(secrets.permissions().mode() & 0o777, 0o600);
+    }
     let installed = format!("{here}/root/usr/bin/tidewater");
     let libraries = run("env", &["-u", "LD_LIBRARY_PATH", "ldd", &installed]);
     for path in libraries.lines().filter_map(|line| line.split(" => ").nth(1)) {

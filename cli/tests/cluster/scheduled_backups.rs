@@ -1,5 +1,7 @@
 //! The backup timer's services, and the cluster's record of each volume's last backup.
 
+pub(crate) mod command;
+
 use std::fs;
 
 use serde_json::Value;
@@ -11,7 +13,7 @@ use crate::{
     shell::Shell, tool::have,
 };
 
-pub(crate) const GUIDE: &str = "Scheduling backups";
+pub(crate) const GUIDE: &str = "A timer for one volume";
 const VOLUME: &str = "prod/db-01";
 
 /// A script with the settings and commands of a packaged service, for the instance [`VOLUME`].
@@ -65,6 +67,12 @@ fn packaged_services_back_up_and_prune_and_health_reports_a_missing_backup() {
     json(&format!("snapshot create {VOLUME}@old"));
     let repo = directory.path().join("repo").display().to_string();
     let settings = format!("{settings} TIDEWATER_BACKUP_REPO={repo}");
+    shell.run("head -c 32 /dev/urandom | base64 >key");
+    let encrypted = format!("{settings}-encrypted TIDEWATER_BACKUP_KEY_FILE=key");
+    for unit in ["tidewater-backup", "tidewater-backup-prune"] {
+        shell.run(&script(unit, &encrypted));
+    }
+    assert_eq!(shell.code_of("tidewater backup list --repo repo-encrypted"), Some(2));
     for retention in ["", "BACKUP_RETENTION='--keep-last 1'"] {
         shell.run(&script("tidewater-backup", &settings));
         shell.run(&script("tidewater-backup-prune", &format!("{settings} {retention}")));

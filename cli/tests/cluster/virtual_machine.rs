@@ -1,6 +1,7 @@
 //! Runs the guide to virtual machines, with real guests.
 
 mod commands;
+mod encryption;
 mod hypervisors;
 mod libvirt;
 
@@ -22,7 +23,7 @@ const VOLUME: &str = "prod/db-01";
 const FILES: &str = "cli/tests/cluster/virtual_machine";
 const WITHOUT_LIBVIRT: &str = "QEMU without libvirt";
 pub(crate) const REMOTE: &str = "QEMU with a remote gateway";
-pub(crate) const GUIDE: [&str; 7] = [
+pub(crate) const GUIDE: [&str; 8] = [
     "Preparing a hypervisor",
     "From an image to a guest's disks",
     "Defining a guest",
@@ -30,6 +31,7 @@ pub(crate) const GUIDE: [&str; 7] = [
     "Migrating a guest",
     WITHOUT_LIBVIRT,
     REMOTE,
+    encryption::GUIDE,
 ];
 
 #[test]

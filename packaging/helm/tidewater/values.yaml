@@ -94,6 +94,31 @@ volumePrefix: csi/
 # The filter for all logs, such as `debug`.
 logLevel: info
 
+# Backs up volumes and updates standbys with `tidewater backup schedule`. It needs a repository and at least one prefix.
+backupSchedule:
+  # Either s3://BUCKET/PREFIX, or a claim on storage other than Tidewater.
+  repository: ""
+  claim: ""
+  # A Secret whose entries become variables, such as AWS_ACCESS_KEY_ID, AWS_ENDPOINT_URL or TIDEWATER_BACKUP_PASSPHRASE.
+  envSecret: ""
+  # A Secret whose entry `key` is the key file of an encrypted repository.
+  keySecret: ""
+  # A ConfigMap whose entry `ca.crt` has the S3 server's certificate authority, unless that is a public one.
+  caConfigMap: ""
+  every: 1h
+  # Prefixes of volume names; `csi/pvc-` selects all claims. The volumes of a group are backed up at one instant.
+  prefixes: []
+  groups: []
+  standbys: []
+  # The default is the replication factor of each standby's source.
+  standbyReplicas: 0
+  # Without either rule, every backup is kept.
+  keepLast: 0
+  keepWithin: ""
+  parallel: 4
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+
 # Makes `helm uninstall` fail while volumes are in use.
 uninstallGuard:
   enabled: true

@@ -34,33 +34,35 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let sources = Sources::resolve(cluster, &args.source).await?;
     let repository = args.location.open(true).await?;
     let watch = watcher("backing up");
-    let work = async |lock: &Lock<'_>| {
-        let copy_all = async |group: &[Opened]| {
-            let mut backups = Vec::new();
-            for (index, member) in group.iter().enumerate() {
-                let watch = |done: f64| watch((index as f64 + done) / group.len() as f64);
-                backups.push(copy(cluster, lock, member, group, args.full, &watch).await?);
-            }
-            Ok(backups)
-        };
-        sources.read(cluster, "backup", copy_all).await
-    };
+    let work = async |lock: &Lock<'_>| copy_all(cluster, lock, &sources, args.full, &watch).await;
     let backups = Lock::hold(&repository, Access::Backup, false, work).await?;
     drop(watch);
     for backup in &backups {
-        let source = &backup.manifest.source;
-        let request = rpc::RecordBackupRequest {
-            volume: source.volume_id,
-            backup: backup.id.clone(),
-            snapshot_id: source.snapshot_id,
-            snapshot_ms: source.snapshot_ms,
-        };
-        super::tracking::record(cluster, request).await;
+        super::tracking::record(cluster, backup).await;
     }
     match backups.into_iter().map(BackupView::from).collect::<Vec<_>>().as_slice() {
         [single] => context.output.one(single),
         group => context.output.list(group),
     }
+}
+
+/// Backs up one volume, or several as a group.
+pub(super) async fn copy_all(
+    cluster: &Cluster,
+    lock: &Lock<'_>,
+    sources: &Sources,
+    full: bool,
+    watch: Watcher<'_>,
+) -> Result<Vec<Backup>, Failure> {
+    let work = async |group: &[Opened]| {
+        let mut backups = Vec::new();
+        for (index, member) in group.iter().enumerate() {
+            let watch = |done: f64| watch((index as f64 + done) / group.len() as f64);
+            backups.push(Box::pin(copy(cluster, lock, member, group, full, &watch)).await?);
+        }
+        Ok(backups)
+    };
+    sources.read(cluster, "backup", work).await
 }
 
 async fn copy(

@@ -3,6 +3,7 @@
 use std::{fmt, time::Duration};
 
 use serde::Serialize;
+use tidewater_backup::Backup;
 use tidewater_client::{Cluster, MetaCode, rpc};
 
 use crate::{commands::Context, failure::Failure, output::time, units::Span};
@@ -32,7 +33,14 @@ pub(super) async fn expect(context: &Context, args: ExpectArgs) -> Result<(), Fa
 }
 
 /// Reports a complete backup to the cluster. The backup is usable regardless, so a failure is only a warning.
-pub(super) async fn record(cluster: &Cluster, request: rpc::RecordBackupRequest) {
+pub(super) async fn record(cluster: &Cluster, backup: &Backup) {
+    let source = &backup.manifest.source;
+    let request = rpc::RecordBackupRequest {
+        volume: source.volume_id,
+        backup: backup.id.clone(),
+        snapshot_id: source.snapshot_id,
+        snapshot_ms: source.snapshot_ms,
+    };
     if let Err(error) = cluster.record_backup(request).await
         && error.code != MetaCode::Unsupported
     {

@@ -34,6 +34,7 @@ const volumeRow = (volume, load) => ({
   ...volume,
   programs: [...new Set(volume.attachments.map(({ program }) => program))],
   backup: undefined,
+  standby: undefined,
   load,
 });
 

@@ -32,6 +32,15 @@ fn backup(status: &rpc::BackupStatus) -> Value {
     })
 }
 
+fn standby(standby: &rpc::Standby) -> Value {
+    json!({
+        "source": standby.source.as_ref().map(|source| &source.volume),
+        "lagMs": standby.backup.is_some().then_some(standby.lag_ms),
+        "everyMs": (standby.every_ms != 0).then_some(standby.every_ms),
+        "overdue": standby.overdue,
+    })
+}
+
 fn volume_row(row: &rpc::VolumeSummary) -> Value {
     let volume = row.volume.clone().unwrap_or_default();
     let mut programs: Vec<_> = volume.attachments.iter().map(|one| &one.program).collect();
@@ -48,6 +57,7 @@ fn volume_row(row: &rpc::VolumeSummary) -> Value {
         "replicasUp": row.replicas_up,
         "snapshots": row.snapshots,
         "backup": row.backup.as_ref().map(backup),
+        "standby": row.standby.as_ref().map(standby),
         "load": row.load.as_ref().map(load::present),
     })
 }

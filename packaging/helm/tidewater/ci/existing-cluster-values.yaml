@@ -4,3 +4,4 @@ existingCluster:
   nodeSecret: nodes
 image:
   pullSecrets: [registry]
+backupSchedule: {claim: backups, standbys: [""], standbyReplicas: 2, every: 1m}

@@ -19,3 +19,12 @@ storageClass:
   mountOptions: [noatime]
 snapshotter:
   enabled: true
+backupSchedule:
+  repository: s3://backups/site-a
+  envSecret: s3
+  keySecret: backup-key
+  caConfigMap: s3-ca
+  prefixes: [csi/pvc-]
+  groups: [vm/db/]
+  keepLast: 7
+  keepWithin: 30d

@@ -11,6 +11,21 @@ cluster:
   confirmChange: ""
   backup: {schedule: "43 * * * *", beforeUpgrade: true, keep: 48, claim: ""}
   chunkserver: {nodes: {}}
+backupSchedule:
+  repository: ""
+  claim: ""
+  envSecret: ""
+  keySecret: ""
+  caConfigMap: ""
+  every: 1h
+  prefixes: []
+  groups: []
+  standbys: []
+  standbyReplicas: 0
+  keepLast: 0
+  keepWithin: ""
+  parallel: 4
+  resources: {requests: {cpu: 100m, memory: 256Mi}}
 uninstallGuard: {enabled: true}
 jobs: {podAnnotations: {}}
 controller: {priorityClassName: system-cluster-critical, podAnnotations: {}, handleNodeLoss: true}

@@ -90,6 +90,7 @@ function pointers(code, subject, message) {
   }
   if (code === "BACKUP_OVERDUE")
     return [volumeLink(subject), command("backup create", [subject], { repo: "LOCATION" })];
+  if (code.startsWith("STANDBY_")) return [volumeLink(subject), command("standby list")];
   if (OF_VOLUME.test(code)) return [volumeLink(subject), command("volume show", [subject])];
   if (code.endsWith("_FILLING")) return [subject, command("predict space")];
   if (code.startsWith("META_")) return [subject, command("cluster members")];

@@ -234,6 +234,13 @@ const commands = ({ name, parent, pin }) =>
     "Move to the trash": command("volume delete", [name]),
   });
 
+/** @type {(row: VolumeRow) => string} */
+function backupNote({ backup, standby }) {
+  const everyMs = (standby ?? backup)?.everyMs;
+  const notes = [standby && `follows ${standby.source}`, everyMs ? `expected every ${duration(everyMs)}` : backup?.id];
+  return notes.filter(Boolean).join(", ");
+}
+
 /** @type {(summary: Summary, name: string) => Content} */
 export function volume(summary, name) {
   const reading = read("volume-detail", { name });
@@ -258,10 +265,7 @@ export function volume(summary, name) {
               : "up, in the worst segment",
         ),
         Snapshots: figure(number(row.snapshots), scheduled),
-        "Last backup": figure(
-          lastBackup(row),
-          row.backup?.everyMs ? `expected every ${duration(row.backup.everyMs)}` : row.backup?.id,
-        ),
+        "Last backup": figure(lastBackup(row), backupNote(row)),
       }),
       groups.length > 0 && panel("Problems", undefined, findingList(groups, 1)),
       loadPanel(summary, "volume", name, { now: row.load, limits: detail.volume.limits, slo: detail.slo, marks }),

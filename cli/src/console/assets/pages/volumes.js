@@ -1,7 +1,7 @@
 // The list of volumes.
 
 import { actions, command } from "../command.js";
-import { bytes, MISSING, number, percent, plural, time } from "../format.js";
+import { bytes, duration, MISSING, number, percent, plural } from "../format.js";
 import { figureColumn, localList, remoteList, textColumn } from "../list.js";
 import { loadColumns } from "../load.js";
 import { setting, withSettings } from "../route.js";
@@ -19,9 +19,15 @@ export function replicas({ replicas, replicasUp }) {
 }
 
 /** @type {(row: VolumeRow) => Content} */
-export function lastBackup({ backup }) {
+export function lastBackup({ backup, standby }) {
+  if (standby) {
+    const lag = standby.lagMs == null ? "standby, no data yet" : `standby, ${duration(standby.lagMs)} behind`;
+    return standby.overdue ? toned("warning", `${lag}, overdue`) : lag;
+  }
   if (backup === undefined) return MISSING;
-  const text = backup?.snapshotMs ? time(backup.snapshotMs) : "none";
+  // The browser's clock may differ from the cluster's.
+  const nowMs = read("summary").value?.timeMs ?? Date.now();
+  const text = backup?.snapshotMs ? `${duration(Math.max(nowMs - backup.snapshotMs, 0))} ago` : "none";
   return backup?.overdue ? toned("warning", `${text}, overdue`) : backup?.snapshotMs ? text : toned("muted", text);
 }
 

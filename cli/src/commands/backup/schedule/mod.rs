@@ -1,0 +1,56 @@
+//! `backup schedule`: backs up volumes, prunes their backups and updates standbys until a signal arrives.
+//!
+//! The command stores nothing of its own. The snapshots that it keeps, and their attachments, show a restarted or a
+//! second process what is due.
+
+mod backups;
+mod pruner;
+mod queue;
+mod settings;
+mod standbys;
+mod worker;
+
+use std::time::Duration;
+
+pub(super) use self::settings::Args;
+use self::{pruner::Pruner, settings::Schedule};
+use crate::{
+    commands::Context,
+    failure::{Code, Failure},
+    interrupt::{self, or_interrupted},
+    units::Span,
+};
+
+/// The time that tasks have to delete their snapshots and locks after a signal.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
+    crate::server::set_up_process();
+    interrupt::defer();
+    std::thread::spawn(limit_stop);
+    let schedule = &Schedule::new(context.cluster.clone(), args);
+    // Other errors may pass: the server may be down, or the first site may have no backups yet.
+    if let Err(failure) = or_interrupted(schedule.repository(false)).await
+        && matches!(failure.code, Code::Usage | Code::Conflict)
+    {
+        return Err(failure);
+    }
+    tracing::info!(every = %Span(schedule.pace.every), "started the schedule");
+    let pruner = Pruner::default();
+    tokio::join!(
+        Box::pin(backups::serve(schedule, &pruner)),
+        Box::pin(pruner.serve(schedule)),
+        Box::pin(standbys::serve(schedule)),
+    );
+    Ok(())
+}
+
+/// Ends the process after a signal, even if the runtime waits for a thread on a hung file system.
+fn limit_stop() {
+    while !interrupt::is_requested() {
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    std::thread::sleep(STOP_TIMEOUT);
+    tracing::warn!("exiting with unfinished requests; the next run deletes their snapshots");
+    std::process::exit(0);
+}

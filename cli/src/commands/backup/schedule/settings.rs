@@ -1,0 +1,92 @@
+//! The arguments of `backup schedule`, and the state that its parts share.
+
+use std::{
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use tidewater_backup::Repository;
+use tidewater_client::Cluster;
+use tokio::sync::Mutex;
+
+use super::queue::Pace;
+use crate::{commands::backup::Location, failure::Failure, units::Span};
+
+#[derive(Debug, clap::Args)]
+#[command(group(clap::ArgGroup::new("volumes").required(true).multiple(true)))]
+#[command(group(clap::ArgGroup::new("rule").multiple(true)))]
+pub(crate) struct Args {
+    /// Time between the backups of a volume; `health` warns about volumes that fall behind
+    #[arg(long, value_name = "DURATION", value_parser = interval)]
+    every: Duration,
+    /// Back up each volume whose name starts with this; may be repeated
+    #[arg(long = "prefix", value_name = "PREFIX", group = "volumes", value_parser = prefix)]
+    pub(super) prefixes: Vec<String>,
+    /// Back up the volumes whose names start with this at one instant; may be repeated
+    #[arg(long = "group", value_name = "PREFIX", group = "volumes", value_parser = prefix)]
+    pub(super) groups: Vec<String>,
+    /// Keep a standby of each volume of another cluster whose name starts with this; may be repeated
+    #[arg(long = "standby", value_name = "PREFIX", group = "volumes", value_parser = prefix)]
+    pub(super) standbys: Vec<String>,
+    /// Replication factor of new standbys [default: that of the source]
+    #[arg(long, value_name = "N", requires = "standbys", value_parser = clap::value_parser!(u32).range(1..=5))]
+    pub(super) replicas: Option<u32>,
+    /// Keep the newest N backups of each backed-up volume, and remove the others
+    #[arg(long, value_name = "N", group = "rule", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) keep_last: Option<u32>,
+    /// Keep backups younger than this, and each volume's newest backup; remove the others
+    #[arg(long, value_name = "DURATION", group = "rule")]
+    pub(super) keep_within: Option<Span>,
+    /// Time between prunes [default: 1h, or --every if that is longer]
+    #[arg(long, value_name = "DURATION", requires = "rule", value_parser = interval)]
+    pub(super) prune_every: Option<Duration>,
+    /// Volumes or groups to work on at a time, not counting slow ones
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
+    parallel: u8,
+    #[command(flatten)]
+    pub(super) location: Location,
+}
+
+fn interval(text: &str) -> Result<Duration, String> {
+    let Span(interval) = text.parse().map_err(|error| format!("{error}"))?;
+    let is_valid = (Duration::from_secs(1)..=Duration::from_hours(366 * 24)).contains(&interval);
+    is_valid.then_some(interval).ok_or_else(|| "expected an interval from 1s to 366d".to_owned())
+}
+
+/// Also accepts the spelling of a grant, `prod/*`.
+#[expect(clippy::unnecessary_wraps, reason = "the signature of a clap value parser")]
+fn prefix(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(text.strip_suffix('*').unwrap_or(text).to_owned())
+}
+
+pub(super) struct Schedule {
+    pub(super) cluster: Cluster,
+    pub(super) args: Args,
+    pub(super) pace: Pace,
+    opened: Mutex<Option<(Instant, Rc<Repository>)>>,
+}
+
+impl Schedule {
+    pub(super) fn new(cluster: Cluster, args: Args) -> Self {
+        let pace = Pace { every: args.every, parallel: args.parallel.into() };
+        Self { cluster, args, pace, opened: Mutex::default() }
+    }
+
+    /// The prefixes of the volumes that are backed up, alone or in groups.
+    pub(super) fn backup_prefixes(&self) -> impl Iterator<Item = &String> {
+        self.args.prefixes.iter().chain(&self.args.groups)
+    }
+
+    /// Opens the repository once per period, which notices changed keys without deriving one for each volume.
+    pub(super) async fn repository(&self, create: bool) -> Result<Rc<Repository>, Failure> {
+        let mut opened = self.opened.lock().await;
+        if let Some((at, repository)) = &*opened
+            && at.elapsed() < self.pace.period()
+        {
+            return Ok(Rc::clone(repository));
+        }
+        let repository = Rc::new(Box::pin(self.args.location.open(create)).await?);
+        *opened = Some((Instant::now(), Rc::clone(&repository)));
+        Ok(repository)
+    }
+}

@@ -1,0 +1,209 @@
+//! `backup schedule`, on one cluster and on two.
+
+use std::path::Path;
+
+use serde_json::Value;
+use tidewater_cli::harness::{Cluster, ClusterSpec, wait_until};
+use tidewater_client::{BlockDeviceExt as _, Open};
+use tidewater_proto::rpc::{self, Durability};
+
+use crate::{
+    console::check_lag,
+    markdown::page,
+    on_tls::{reran_on_tls, with_certificates},
+    operations::section,
+    shell::{Background, LIMIT, Shell},
+    tool::file,
+};
+
+pub(crate) const GUIDE: &str = "Running a schedule";
+const MIB: u64 = 1 << 20;
+
+struct Site {
+    shell: Shell,
+    cluster: Cluster,
+}
+
+impl Site {
+    /// `shared` holds the repository and its key.
+    fn start(shared: &Path, volumes: &[&str]) -> Self {
+        let spec = ClusterSpec { metas: 1, chunkservers: 1, ..ClusterSpec::for_tests() };
+        let cluster = Cluster::start(spec).expect("the cluster starts");
+        let mut shell = Shell::new(cluster.directory());
+        shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+        shell.set("TIDEWATER_BACKUP_REPO", file(shared, "repo"));
+        shell.set("TIDEWATER_BACKUP_KEY_FILE", file(shared, "key"));
+        shell.set("RUST_LOG", "info");
+        shell
+            .run("k=$TIDEWATER_BACKUP_KEY_FILE; [ -e $k ] || head -c 32 /dev/urandom | base64 >$k");
+        let site = Self { shell, cluster };
+        for name in volumes {
+            site.create(name);
+        }
+        site
+    }
+
+    fn create(&self, name: &str) {
+        self.cluster.create_volume(name, 8 * MIB, 1, Durability::Sync).expect("created");
+        self.write(name, 1, 2 * MIB);
+    }
+
+    fn write(&self, name: &str, byte: u8, len: u64) {
+        self.cluster.block_on(async {
+            let opened = self.cluster.control().volume(name).open(Open::exclusive()).await;
+            let volume = opened.expect("opened");
+            volume.write_at(0, vec![byte; len as usize]).await.expect("written");
+            volume.close().await.expect("closed");
+        });
+    }
+
+    fn first_byte(&self, name: &str) -> Option<u8> {
+        self.cluster.block_on(async {
+            let volume = self.cluster.control().volume(name).open(Open::read_only()).await.ok()?;
+            let data = volume.read_at(0, 4096).await.expect("read");
+            volume.close().await.expect("closed");
+            Some(data[0])
+        })
+    }
+
+    fn schedule(&self, options: &str) -> Background {
+        self.shell.start(&format!("tidewater backup schedule {options}"))
+    }
+
+    /// Empty until the repository exists.
+    fn backups(&self, name: &str) -> Vec<Value> {
+        self.shell.code_of(&format!("tidewater backup list --volume {name} -o json >list"));
+        let listed = std::fs::read(self.cluster.directory().join("list")).expect("readable");
+        let listed: Value = serde_json::from_slice(&listed).unwrap_or_default();
+        listed["items"].as_array().cloned().unwrap_or_default()
+    }
+
+    fn snapshots(&self, name: &str) -> Vec<String> {
+        let request = rpc::ListSnapshotsRequest { volume: name.to_owned() };
+        let listed = self.cluster.block_on(self.cluster.control().list_snapshots(request));
+        listed.expect("listed").snapshots.into_iter().map(|snapshot| snapshot.name).collect()
+    }
+
+    fn wait(&self, what: &str, is_done: impl Fn() -> bool) {
+        wait_until(what, LIMIT, || is_done().then_some(()).ok_or_else(String::new))
+            .unwrap_or_else(|error| panic!("{error}\n{}", self.shell.printed()));
+    }
+
+    fn await_finding(&self, pattern: &str) {
+        self.shell.await_code(&format!("{{ tidewater health || true; }} | grep '{pattern}'"), 0);
+    }
+}
+
+#[test]
+fn packaged_schedule_reads_only_changes_and_prunes_only_its_volumes() {
+    if reran_on_tls() {
+        return;
+    }
+    let shared = tempfile::tempdir().expect("a directory");
+    let mut site = Site::start(shared.path(), &["prod/a", "other"]);
+    let issue = "tidewater cert issue backup --ca /var/lib/tidewater/ca --role program --volume 'prod/*' --out tls";
+    site.shell.run(&with_certificates(issue).expect("on TLS"));
+    site.shell.run("tidewater backup create other; tidewater backup create other");
+    for bad in ["--every 1m", "--every 0s --prefix p", "--every 1m --prefix p --key-file wrong"] {
+        let text =
+            format!("head -c 32 /dev/urandom | base64 >wrong; tidewater backup schedule {bad}");
+        assert_eq!(site.shell.code_of(&text), Some(2), "{bad}");
+    }
+    // This group is too large, so it always fails.
+    for n in 0..65 {
+        site.cluster
+            .create_volume(&format!("prod/0/{n}"), MIB, 1, Durability::Sync)
+            .expect("created");
+    }
+    let options = "--tls-dir tls --every 1s --prefix prod/ --group prod/0/ --parallel 1";
+    site.shell.set("SCHEDULE_OPTIONS", options);
+    let unit = page("packaging/systemd/tidewater-backup-schedule.service");
+    let command = unit.lines().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/"));
+    let schedule = site.shell.start(command.expect("a command"));
+    site.wait("the first backup", || !site.backups("prod/a").is_empty());
+    site.write("prod/a", 2, 4096);
+    site.create("prod/new");
+    site.wait("the change", || site.backups("prod/a").iter().any(|b| b["readBytes"] == MIB));
+    site.wait("the new volume", || !site.backups("prod/new").is_empty());
+    site.await_finding("BACKUP_OVERDUE.* prod/0/");
+    assert!(schedule.stop().success());
+    assert!(site.shell.printed().contains("cannot back up group \"prod/0/\""));
+    assert_eq!(site.snapshots("prod/a").len(), 1);
+
+    let first = site.backups("prod/a").remove(0);
+    let _schedule = site.schedule(&format!("{options} --keep-last 1 --prune-every 1s"));
+    site.wait("a prune", || site.shell.printed().contains("pruned backups"));
+    assert!(site.backups("prod/a")[0] != first);
+    assert_eq!((site.backups("other").len(), site.snapshots("other").len()), (2, 0));
+}
+
+#[test]
+fn schedules_share_their_volumes_and_clean_up_after_a_hung_backup() {
+    let shared = tempfile::tempdir().expect("a directory");
+    let site = Site::start(shared.path(), &["a"]);
+    let both = [(); 2].map(|()| site.schedule("--every 1h --prefix ''"));
+    site.wait("the first backup", || site.shell.printed().contains("created a backup"));
+    drop(both);
+    // Volumes start in the order of their names, so the restarted schedule considers `a` first.
+    site.create("b");
+    let restarted = site.schedule("--every 1h --prefix '' --parallel 1");
+    site.wait("the second volume", || !site.backups("b").is_empty());
+    assert!(restarted.stop().success());
+    assert_eq!(site.backups("a").len(), 1);
+
+    // Reading the volume's record now hangs, as on a dead network file system.
+    let records = "cd $TIDEWATER_BACKUP_REPO/volumes";
+    site.shell.run(&format!("{records}; r=$(ls -rt | sed -n 1p); mv $r ../../record; mkfifo $r"));
+    let base = site.snapshots("a");
+    let schedule = site.schedule("--every 1s --prefix '' --parallel 1");
+    site.wait("the hung backup", || site.snapshots("a").len() == 2);
+    let before = site.backups("b").len();
+    site.wait("other backups", || site.backups("b").len() > before + 1);
+    drop(schedule);
+    let left = site.snapshots("a");
+    assert_eq!((left.len(), &left[0], site.backups("a").len()), (2, &base[0], 1));
+
+    site.shell.run(&format!("{records}; mv ../../record $(find . -type p)"));
+    let schedule = site.schedule("--every 1s --prefix a");
+    site.wait("the clean-up", || site.snapshots("a").iter().all(|name| !left.contains(name)));
+    assert!(schedule.stop().success());
+    assert_eq!(site.snapshots("a").len(), 1);
+    assert_eq!(site.backups("a")[1]["readBytes"], 0);
+}
+
+#[test]
+fn one_schedule_at_both_sites_follows_a_promotion_and_a_demotion() {
+    if reran_on_tls() {
+        return;
+    }
+    let shared = tempfile::tempdir().expect("a directory");
+    let mut first = Site::start(shared.path(), &["prod/db-1", "prod/db-2", "prod/web"]);
+    let mut second = Site::start(shared.path(), &[]);
+    let command = section(GUIDE).remove(0).replace("1m", "2s").replace(" --repo /mnt/backups", "");
+    let [_following, leading] = [&second, &first].map(|site| site.shell.start(&command));
+    second.wait("the standbys", || {
+        ["prod/db-2", "prod/web"].map(|n| second.first_byte(n)) == [Some(1); 2]
+    });
+    assert_eq!(
+        first.backups("prod/db-1")[0]["group"],
+        serde_json::json!(["prod/db-1", "prod/db-2"])
+    );
+    first.write("prod/web", 2, 4096);
+    second.wait("the update", || second.first_byte("prod/web") == Some(2));
+    assert!(!second.shell.printed().contains("created a backup"));
+
+    second.shell.run("tidewater standby promote prod/web");
+    second.write("prod/web", 3, 4096);
+    second.wait("a backup of the promoted volume", || {
+        second.shell.printed().contains("created a backup")
+    });
+    // A demotion is refused while a backup reads the volume.
+    first.shell.await_code("tidewater standby demote prod/web --yes", 0);
+    first.wait("the way back", || first.first_byte("prod/web") == Some(3));
+    assert_eq!(second.first_byte("prod/web"), Some(3));
+
+    assert!(leading.stop().success());
+    check_lag(&mut first.shell, "prod/db-1", "ago, overdue");
+    second.await_finding("STANDBY_BEHIND.* prod/db-1");
+    check_lag(&mut second.shell, "prod/db-1", "behind, overdue");
+}
