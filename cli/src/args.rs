@@ -13,8 +13,8 @@ use tidewater_client::{Cluster, tls};
 use crate::{
     commands::{
         Context, attach, backup, cert, cluster as cluster_verbs, debug, demo, event, failover,
-        health, job, join_token, migration, node, predict, program, quota, segment, snapshot,
-        standby, status, telemetry, tiering, up, vm, volume,
+        health, job, join_token, migration, node, predict, program, quota, schedule, segment,
+        snapshot, standby, status, telemetry, tiering, up, vm, volume,
     },
     failure::{Code, Failure},
     lenient,
@@ -107,7 +107,7 @@ enum Noun {
     Snapshot(snapshot::Verb),
     /// Back up volumes to a directory or S3, and restore them
     #[command(subcommand)]
-    Backup(backup::Verb),
+    Backup(BackupVerb),
     /// Follow another cluster's backups, and fail over between sites
     #[command(subcommand)]
     Standby(standby::Verb),
@@ -170,6 +170,14 @@ enum Noun {
     },
     /// Print the version
     Version,
+}
+
+#[derive(Debug, Subcommand)]
+enum BackupVerb {
+    #[command(flatten)]
+    Once(backup::Verb),
+    /// Back up volumes and update standbys at an interval, until stopped
+    Schedule(schedule::Args),
 }
 
 /// Runs the command line of this process.
@@ -328,7 +336,10 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Program(verb) => program::run(&context, verb).await,
             Noun::Segment(verb) => segment::run(&context, verb).await,
             Noun::Standby(verb) => Box::pin(standby::run(&context, verb)).await,
-            Noun::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
+            Noun::Backup(BackupVerb::Schedule(args)) => {
+                Box::pin(schedule::run(&context, args)).await
+            }
+            Noun::Backup(BackupVerb::Once(verb)) => Box::pin(backup::run(&context, verb)).await,
             Noun::Attach(verb) => attach::run(&context, verb).await,
             Noun::Event(verb) => event::run(&context, verb).await,
             Noun::Quota(verb) => quota::run(&context, verb).await,

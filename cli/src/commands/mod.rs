@@ -27,6 +27,7 @@ pub(crate) mod node;
 pub(crate) mod predict;
 pub(crate) mod program;
 pub(crate) mod quota;
+pub(crate) mod schedule;
 pub(crate) mod segment;
 pub(crate) mod snapshot;
 mod sources;

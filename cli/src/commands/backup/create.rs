@@ -47,7 +47,7 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
 }
 
 /// Backs up one volume, or several as a group.
-pub(super) async fn copy_all(
+pub(in crate::commands) async fn copy_all(
     cluster: &Cluster,
     lock: &Lock<'_>,
     sources: &Sources,

@@ -1,10 +1,9 @@
 //! `tidewater backup`.
 
 mod args;
-mod create;
+pub(super) mod create;
 mod key;
 mod restore;
-mod schedule;
 pub(super) mod tracking;
 mod view;
 
@@ -26,8 +25,6 @@ use crate::{
 pub(crate) enum Verb {
     /// Back up volumes or snapshots, storing only the chunks that the repository lacks
     Create(create::Args),
-    /// Back up volumes and update standbys at an interval, until stopped
-    Schedule(schedule::Args),
     /// Make `health` warn when a volume has no recent backup
     Expect(tracking::ExpectArgs),
     /// List the complete backups, oldest first
@@ -71,7 +68,6 @@ pub(crate) struct PruneArgs {
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Create(args) => create::run(context, args).await,
-        Verb::Schedule(args) => Box::pin(schedule::run(context, args)).await,
         Verb::Expect(args) => tracking::expect(context, args).await,
         Verb::List { volume, location } => list(context, volume, &location).await,
         Verb::Restore(args) => restore::run(context, args).await,

@@ -33,7 +33,7 @@ pub(super) async fn expect(context: &Context, args: ExpectArgs) -> Result<(), Fa
 }
 
 /// Reports a complete backup to the cluster. The backup is usable regardless, so a failure is only a warning.
-pub(super) async fn record(cluster: &Cluster, backup: &Backup) {
+pub(in crate::commands) async fn record(cluster: &Cluster, backup: &Backup) {
     let source = &backup.manifest.source;
     let request = rpc::RecordBackupRequest {
         volume: source.volume_id,

@@ -201,6 +201,7 @@ fn one_schedule_at_both_sites_follows_a_promotion_and_a_demotion() {
     first.shell.await_code("tidewater standby demote prod/web --yes", 0);
     first.wait("the way back", || first.first_byte("prod/web") == Some(3));
     assert_eq!(second.first_byte("prod/web"), Some(3));
+    first.wait("the base to go", || !first.snapshots("prod/web").concat().contains("backup-"));
 
     assert!(leading.stop().success());
     check_lag(&mut first.shell, "prod/db-1", "ago, overdue");

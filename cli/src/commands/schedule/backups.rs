@@ -1,6 +1,9 @@
 //! The scheduled backups, and the snapshot that each volume keeps as the base of its next one.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures::{StreamExt as _, stream};
 use tidewater_backup::{Access, Lock, Watcher};
@@ -67,10 +70,14 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
     if schedule.backup_prefixes().next().is_none() {
         return;
     }
-    let mut is_first = true;
+    let (mut is_first, mut released) = (true, BTreeSet::new());
     let search = async || {
-        let names = select(schedule, is_first).await?;
+        let (names, standbys) = select(schedule, is_first).await?;
         is_first = false;
+        for name in standbys.difference(&released) {
+            release(schedule, name).await?;
+        }
+        released = standbys;
         let mut tasks = BTreeMap::<String, Vec<String>>::new();
         for name in names {
             let groups = schedule.args.groups.iter().filter(|&group| name.starts_with(group));
@@ -86,11 +93,14 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
     worker::serve(schedule.pace, "back up", search, run).await;
 }
 
-/// Lists the volumes to back up, and states their interval. Only the first search replaces another interval, or two
-/// schedules would do so in turn forever.
-async fn select(schedule: &Schedule, is_first: bool) -> Result<Vec<String>, Failure> {
+/// Returns the volumes to back up, whose interval it states, and the standbys. Only the first search replaces another
+/// interval, or two schedules would do so in turn forever.
+async fn select(
+    schedule: &Schedule,
+    is_first: bool,
+) -> Result<(Vec<String>, BTreeSet<String>), Failure> {
     let Schedule { cluster, pace, .. } = schedule;
-    let mut intervals = BTreeMap::new();
+    let (mut intervals, mut standbys) = (BTreeMap::new(), BTreeSet::new());
     for prefix in schedule.backup_prefixes() {
         let mut request =
             rpc::ListProtectionRequest { prefix: prefix.clone(), after: String::new() };
@@ -98,7 +108,11 @@ async fn select(schedule: &Schedule, is_first: bool) -> Result<Vec<String>, Fail
         loop {
             let page = cluster.list_protection(request.clone()).await?;
             is_unmatched &= page.volumes.is_empty();
-            for volume in page.volumes.into_iter().filter(|volume| volume.standby.is_none()) {
+            for volume in page.volumes {
+                if volume.standby.is_some() {
+                    standbys.insert(volume.name);
+                    continue;
+                }
                 intervals.insert(volume.name, volume.backup.map_or(0, |backup| backup.every_ms));
             }
             if page.next.is_empty() {
@@ -124,7 +138,21 @@ async fn select(schedule: &Schedule, is_first: bool) -> Result<Vec<String>, Fail
     stream::iter(unset.map(|(name, _)| name.clone()))
         .for_each_concurrent(pace.parallel, state)
         .await;
-    Ok(intervals.into_keys().collect())
+    Ok((intervals.into_keys().collect(), standbys))
+}
+
+/// The start of the names of the schedule's snapshots.
+fn stem(schedule: &Schedule) -> String {
+    let tag = blake3::hash(schedule.args.location.repo.trim_end_matches('/').as_bytes()).to_hex();
+    format!("backup-{}-", &tag[..8])
+}
+
+/// Deletes the base of a demoted volume, which would otherwise grow with every update.
+async fn release(schedule: &Schedule, name: &str) -> Result<(), Failure> {
+    let (request, stem) = (rpc::ListSnapshotsRequest { volume: name.to_owned() }, stem(schedule));
+    let snapshots = schedule.cluster.list_snapshots(request).await?.snapshots;
+    delete(&schedule.cluster, snapshots.iter().filter(|own| own.name.starts_with(&stem))).await;
+    Ok(())
 }
 
 /// Backs up a volume or a group, and returns the time until it is due again.
@@ -133,11 +161,10 @@ async fn back_up(
     pruner: &Pruner,
     names: &[String],
 ) -> Result<Duration, Failure> {
-    let Schedule { cluster, args, pace, .. } = schedule;
+    let Schedule { cluster, pace, .. } = schedule;
     let _turn = pruner.admit_backup().await;
     let repository = or_interrupted(schedule.repository(true)).await?;
-    let tag = blake3::hash(args.location.repo.trim_end_matches('/').as_bytes()).to_hex();
-    let stem = format!("backup-{}-", &tag[..8]);
+    let stem = stem(schedule);
     let members = or_interrupted(members(cluster, names, &stem)).await?;
     if members.is_empty() || members.iter().any(Member::is_busy) {
         return Ok(GRACE);

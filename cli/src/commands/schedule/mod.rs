@@ -12,7 +12,7 @@ mod worker;
 
 use std::time::Duration;
 
-pub(super) use self::settings::Args;
+pub(crate) use self::settings::Args;
 use self::{pruner::Pruner, settings::Schedule};
 use crate::{
     commands::Context,
@@ -24,7 +24,7 @@ use crate::{
 /// The time that tasks have to delete their snapshots and locks after a signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
+pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     crate::server::set_up_process();
     interrupt::defer();
     std::thread::spawn(limit_stop);
