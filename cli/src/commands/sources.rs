@@ -49,20 +49,25 @@ impl Sources {
         task: &str,
         work: impl AsyncFnOnce(&[Opened]) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let mut temporary = Vec::new();
+        let (mut temporary, mut held) = (Vec::new(), Vec::new());
         if self.snapshots.is_empty() {
             let request = rpc::CreateSnapshotRequest {
                 volumes: self.volumes.iter().map(|volume| volume.name.clone()).collect(),
                 name: format!("{task}-{:08x}", rand::random::<u32>()),
                 request: rand::random(),
             };
-            temporary = cluster.create_temporary_snapshot(request).await?.snapshots;
+            match cluster.create_temporary_snapshot(request).await {
+                Err(error) if error.code == MetaCode::Conflict => {
+                    held = self.held_backups(cluster).await.ok_or(error)?
+                }
+                created => temporary = created?.snapshots,
+            }
         }
         let mut opened = Vec::new();
         let result = Box::pin(async {
             // Attach all first: a temporary snapshot lasts only while it has a reader.
             for volume in &self.volumes {
-                let mut snapshots = self.snapshots.iter().chain(&temporary);
+                let mut snapshots = self.snapshots.iter().chain(&temporary).chain(&held);
                 let snapshot = snapshots.find(|s| s.volume_id == volume.id).ok_or_else(|| {
                     let message = format!("volume {:?} was replaced meanwhile", volume.name);
                     Failure::new(Code::Conflict, message)
@@ -92,6 +97,17 @@ impl Sources {
             }
         }
         result
+    }
+
+    /// The snapshots that the volumes hold, if they are standbys of one group. They refuse new ones during an update.
+    async fn held_backups(&self, cluster: &Cluster) -> Option<Vec<rpc::Snapshot>> {
+        let mut held = Vec::new();
+        for volume in &self.volumes {
+            let standby = cluster.get_standby(&volume.name).await.ok()??;
+            let request = rpc::SnapshotRequest { volume: standby.volume, name: standby.snapshot };
+            held.push(cluster.get_snapshot(request).await.ok()?);
+        }
+        held.iter().all(|snapshot| snapshot.id == held[0].id).then_some(held)
     }
 }
 

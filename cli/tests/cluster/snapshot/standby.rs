@@ -71,6 +71,10 @@ fn partly_updated_standby_is_read_cloned_and_promoted_as_its_complete_backup() {
     assert_leftovers(&cluster, &follower, 3 * MIB);
     assert_contents(&cluster, "a", &vec![2; SIZE]);
     assert_contents(&cluster, "drill", &vec![1; SIZE]);
+    let directory = tempfile::tempdir().unwrap();
+    let image = directory.path().join("a.raw");
+    ok(&cluster, &format!("volume export a {}", image.display()));
+    assert!(std::fs::read(image).unwrap() == vec![2; SIZE], "INV-STANDBY: wrong export");
     refused(&cluster, "snapshot create a@now", 4, "unfinished update");
     refused(&cluster, "snapshot rollback b@standby --confirm b", 4, "is a standby");
     assert_eq!(ok(&cluster, "volume show a")["standby"]["state"], "updating");
