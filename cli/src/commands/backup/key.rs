@@ -9,7 +9,7 @@ use super::{Location, args::read_secret};
 use crate::{
     commands::Context,
     failure::Failure,
-    output::{item, time},
+    output::{item, or_dash, time},
 };
 
 #[derive(Debug, clap::Subcommand)]
@@ -96,7 +96,7 @@ item! {
     name: self.id;
     "ID" => self.id,
     "TYPE" => self.kind.map_or_else(|| "damaged".to_owned(), |kind| kind.to_string()),
-    "CREATED" => self.created.as_deref().unwrap_or("-"),
+    "CREATED" => or_dash(self.created.as_ref()),
     "CURRENT" => if self.current { "yes" } else { "no" },
-    "LABEL" => if self.label.is_empty() { "-" } else { self.label.as_str() },
+    "LABEL" => or_dash(Some(&self.label)),
 }
