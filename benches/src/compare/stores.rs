@@ -143,8 +143,8 @@ fn method(options: &Options) -> String {
     format!(
         "Medians of {rounds} runs on {prefill}. Reads last {seconds} s, or one pass after 1/{SCATTERED_SHARE} of \
          the data was overwritten. A write run lasts until it has written {multiple} times the store's write \
-         buffer, or for at most {}, and includes deferred work. A Tidewater shard has two overlays of {overlay} \
-         and a journal of {journal}, or {small} for the 4 KiB writes and the mix.",
+         buffer, or for at most {}, and includes deferred work. A Tidewater shard has two overlays of at most \
+         {overlay} and a journal of {journal}, or {small} for the 4 KiB writes and the mix.",
         Span(options.time_limit)
     )
 }

@@ -177,7 +177,6 @@ fn library_store(
     let sizing = sizing::choose(file, Resources::detect(), disks)?;
     store.shards = sizing.shard_listen.len();
     store.set_memory(sizing.memory_bytes);
-    store.overlay_bytes = store.overlay_bytes.min(sizing.overlay_bytes_max);
     if let Some(size) = file.cache_size {
         store.set_cache(size.0);
     }

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use tidewater_base::config::{ChunkserverFile, Count};
-use tidewater_chunkserver::store::{OVERLAY_BYTES, SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN};
+use tidewater_chunkserver::store::{SHARD_MEMORY_BYTES, SHARD_MEMORY_BYTES_MIN};
 
 use super::resources::Resources;
 use crate::{
@@ -41,8 +41,6 @@ pub(super) struct Disks {
 pub(super) struct Sizing {
     pub(super) shard_listen: Vec<SocketAddr>,
     pub(super) memory_bytes: u64,
-    /// Limits the overlay's share of `memory_bytes`.
-    pub(super) overlay_bytes_max: u64,
 }
 
 /// Whether the configuration leaves the shard count to the server.
@@ -89,17 +87,10 @@ pub(super) fn choose(
         }
         Some(memory) => memory.0,
         // Servers with listed addresses often share a machine, so they do not grow with it.
-        None if is_listed => usual,
+        None if is_listed => least,
         None => share.min(per_shard(AUTO_SHARD_MEMORY_MAX)).max(usual),
     };
-    // Any sustained writer fills the overlays, so they decide the peak memory of servers that share a machine.
-    let is_small = is_listed && file.memory.is_none();
-    let overlay_bytes_max = if is_small { OVERLAY_BYTES / 2 } else { OVERLAY_BYTES };
-    Ok(Sizing {
-        shard_listen: addresses(&file.shard_listen, shards)?,
-        memory_bytes,
-        overlay_bytes_max,
-    })
+    Ok(Sizing { shard_listen: addresses(&file.shard_listen, shards)?, memory_bytes })
 }
 
 /// Extends a single address to consecutive ports. Port 0 lets every shard choose a free one.
@@ -166,14 +157,14 @@ mod tests {
         let limited = |mib: u64| Resources { limit_bytes: mib << 20, ..machine(8, 32) };
         assert_eq!(chosen("", limited(2_048), NEW), (3, 1_536));
         assert_eq!(chosen("", limited(400), NEW), (1, 400));
-        assert_eq!(chosen("shard-listen = ['[::1]:9']", limited(400), NEW), (1, 400));
+        assert_eq!(chosen("shard-listen = ['[::1]:9']", limited(400), NEW), (1, 256));
     }
 
     #[test]
     fn listed_addresses_and_existing_directories_keep_their_shards() {
         let large = machine(8, 32);
-        assert_eq!(chosen("shard-listen = ['[::1]:9']", large, NEW), (1, 512));
-        assert_eq!(chosen("shard-listen = ['[::1]:9', '[::1]:5']", large, NEW), (2, 1_024));
+        assert_eq!(chosen("shard-listen = ['[::1]:9']", large, NEW), (1, 256));
+        assert_eq!(chosen("shard-listen = ['[::1]:9', '[::1]:5']", large, NEW), (2, 512));
         for existing in [1, 12] {
             let disks = Disks { existing_shards: Some(existing), ..NEW };
             assert_eq!(chosen("", large, disks).0, existing);
@@ -182,15 +173,6 @@ mod tests {
                 existing
             );
         }
-    }
-
-    #[test]
-    fn listed_shards_have_small_overlays_unless_memory_is_set() {
-        let overlay_mib =
-            |text| sized(text, machine(2, 32), NEW).expect("consistent").overlay_bytes_max >> 20;
-        assert_eq!(overlay_mib("shard-listen = ['[::1]:9']"), 64);
-        assert_eq!(overlay_mib("shard-listen = ['[::1]:9']\nmemory = '512MiB'"), 128);
-        assert_eq!(overlay_mib(""), 128);
     }
 
     #[test]

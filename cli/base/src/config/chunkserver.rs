@@ -32,7 +32,7 @@ pub struct ChunkserverFile {
     /// Number of shards, or `auto` to follow the cores (default: one per --shard-listen address, else auto)
     #[arg(long)]
     pub shards: Option<Count>,
-    /// Memory for caches and write buffers (default: a quarter of the machine's, or 320MiB per listed shard)
+    /// Memory for caches and write buffers (default: a quarter of the machine's, or 256MiB per listed shard)
     #[arg(long)]
     pub memory: Option<ByteSize>,
     /// Total size of the caches, in place of their share of --memory
