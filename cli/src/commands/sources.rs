@@ -58,7 +58,7 @@ impl Sources {
             };
             match cluster.create_temporary_snapshot(request).await {
                 Err(error) if error.code == MetaCode::Conflict => {
-                    held = self.held_backups(cluster).await.ok_or(error)?
+                    held = self.held_backups(cluster).await.ok_or(error)?;
                 }
                 created => temporary = created?.snapshots,
             }
