@@ -61,7 +61,7 @@ impl Location {
         for (value, flag, variable, kind) in options {
             match value {
                 Some(text) if std::env::var_os(variable) != *value => {
-                    flags.push((flag, kind, text))
+                    flags.push((flag, kind, text));
                 }
                 Some(text) if !text.is_empty() => variables.push((variable, kind, text)),
                 _ => {}
