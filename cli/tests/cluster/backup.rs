@@ -24,7 +24,7 @@ use crate::{
 const MIB: usize = 1 << 20;
 const SIZE: usize = 24 * MIB + 4096;
 const VOLUME: &str = "prod/db-01";
-const GUIDE_KEY_ID: &str = "7c1e52a90b6df384";
+const GUIDE_KEY_ID: &str = "ceb0aa53f284ace5";
 
 /// A one-server cluster, a shell that talks to it, and the expected content of its volume.
 struct Site {
