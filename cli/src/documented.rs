@@ -28,7 +28,7 @@ fn every_command_of_the_pages_is_understood() {
             let words = text.split('\'').enumerate().flat_map(|(index, part)| {
                 if index % 2 == 1 { vec![part] } else { part.split_whitespace().collect() }
             });
-            let words = words.take_while(|&word| word != "|");
+            let words = words.take_while(|&word| word != "|" && word != "#");
             if let Err(error) = crate::lenient::parse::<Args>(words) {
                 panic!("{name}: {text}\n{error}");
             }

@@ -13,6 +13,7 @@ use tidewater_client::{
     Cluster, StandbyWriter,
     rpc::{self, StandbyState},
 };
+use tidewater_proto::{ids::VolumeId, template::former_name};
 
 use super::{
     apply::{close, source_key, source_of},
@@ -72,7 +73,11 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     for name in &args.volume {
         cluster.get_volume(rpc::GetVolumeRequest { name: name.clone() }).await?;
     }
-    let volumes = plan::volumes(cluster).await?;
+    let mut volumes = plan::volumes(cluster).await?;
+    // A promotion during an update leaves a retired template under the same prefix.
+    volumes.retain(|v| {
+        former_name(&v.name, VolumeId(v.id)).is_none() || args.volume.contains(&v.name)
+    });
     let (local, standbys) = (plan::cluster_id(cluster).await?, cluster.list_standbys("").await?);
     let repository = &args.location.open(false).await?;
     let mut catalog = repository.catalog().await?;
@@ -200,7 +205,7 @@ impl<'a> Demotion<'a> {
                 match self.common_backup(pair.peer, writer, &position.fingerprint) {
                     Some(common) => (position.backup, position.snapshot_ms) = common,
                     None if self.args.discard_local => has_diverged = true,
-                    None => return Err(self.refusal(pair, writer)),
+                    None => return Err(self.refusal(&group, &writers, index)),
                 }
                 positions.push((source_of(pair.peer), position));
                 scanned.insert(pair.volume.name.clone(), contents);
@@ -262,18 +267,36 @@ impl<'a> Demotion<'a> {
         })
     }
 
-    fn refusal(&self, Pair { volume, peer }: &Pair<'a>, writer: &StandbyWriter) -> Failure {
+    /// The snapshot time and the fingerprint of the backup at which either volume was last promoted from the other.
+    fn fork(
+        &self,
+        Pair { volume, peer }: &Pair<'a>,
+        writer: &StandbyWriter,
+    ) -> Option<(u64, String)> {
         let origin = peer.manifest.source.origin.clone();
         let sent = origin.filter(|_| peer.origin_key() == Some((self.local, volume.id)));
         let sent = sent.map(|origin| (origin.snapshot_ms, origin.fingerprint));
         let received = received(peer, writer).filter(|held| held.admits(peer));
-        let reason = match sent.max(received.map(|held| (held.snapshot_ms, held.fingerprint))) {
+        sent.max(received.map(|held| (held.snapshot_ms, held.fingerprint)))
+    }
+
+    /// Explains that the member at `index` has diverged. The other site may have written a different member.
+    fn refusal(&self, group: &[&Pair<'a>], writers: &[StandbyWriter], index: usize) -> Failure {
+        let is_peer_unchanged = group.iter().zip(writers).all(|(pair, writer)| {
+            let fingerprint = Contents::of(pair.peer).fingerprint();
+            self.fork(pair, writer).is_some_and(|(_, common)| common == fingerprint)
+        });
+        let Pair { volume, peer } = group[index];
+        let reason = match self.fork(group[index], &writers[index]).map(|(ms, _)| time(ms)) {
             None => format!("its contents are not in the history of backup {peer}"),
-            Some((ms, common)) if common == Contents::of(peer).fingerprint() => format!(
-                "it has been written since {}, and the other site has backed up no changes",
-                time(ms)
+            Some(since) if is_peer_unchanged => format!(
+                "it has been written since {since}; the other site had no changes at its last backup, of {}",
+                time(peer.manifest.source.snapshot_ms)
             ),
-            Some((ms, _)) => format!("both sites have written it since {}", time(ms)),
+            Some(since) if group.len() > 1 => {
+                format!("both sites have written its group since {since}")
+            }
+            Some(since) => format!("both sites have written it since {since}"),
         };
         Failure::new(Code::Conflict, format!("cannot demote {:?}: {reason}", volume.name)).hint(
             "--discard-local chooses the other site's data; to choose this site's, back it up and demote the other",

@@ -85,8 +85,20 @@ pub(super) async fn update(context: &Context, args: UpdateArgs) -> Result<(), Fa
 
 async fn run(context: &Context, location: &Location, scope: &Scope) -> Result<(), Failure> {
     let repository = location.open(false).await?;
-    let plan = plan(&context.cluster, &repository, &mut Catalog::default(), scope).await?;
-    execute(context, &repository, plan, Vec::new()).await
+    let (mut catalog, mut failures) = (Catalog::default(), Vec::new());
+    let plan = plan(&context.cluster, &repository, &mut catalog, scope).await?;
+    for prefix in &scope.prefixes {
+        if !catalog.backups.iter().any(|backup| backup.manifest.source.volume.starts_with(prefix))
+            && context.cluster.list_standbys(prefix).await?.is_empty()
+        {
+            let message = format!("no standby or backup has a name that starts with {prefix:?}");
+            failures.push(
+                Failure::new(Code::NotFound, message)
+                    .hint("`tidewater backup list` shows the backups"),
+            );
+        }
+    }
+    execute(context, &repository, plan, failures).await
 }
 
 /// Applies and prints every update that succeeds. Then reports the plan's warnings and all failures, including the

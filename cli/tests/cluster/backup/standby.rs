@@ -131,13 +131,9 @@ fn the_guide_survives_the_loss_of_a_site_and_returns() {
     s3::connect(&mut b.shell, port, s3::READER);
     let [prepare, drill, fail_over, go_back, conflict] = STANDBY_SECTIONS;
     let ours = |text: &str| text.replace("/etc/tidewater", directory.to_str().expect("UTF-8"));
-    for text in section(prepare) {
-        for name in ["TIDEWATER_BACKUP_REPO", "TIDEWATER_BACKUP_KEY_FILE"] {
-            if let Some(value) = text.strip_prefix(&format!("export {name}=")) {
-                a.shell.set(name, ours(value));
-                b.shell.set(name, ours(value));
-            }
-        }
+    for site in [&mut a, &mut b] {
+        site.shell.set("TIDEWATER_BACKUP_REPO", "s3://backups/prod");
+        site.shell.set("TIDEWATER_BACKUP_KEY_FILE", ours("/etc/tidewater/backup.key"));
     }
     let run = |a: &Site, b: &Site, commands: &[String]| {
         for text in commands {
@@ -223,7 +219,7 @@ fn a_return_transfers_only_changes_and_either_site_can_be_chosen() {
     a.json(&format!("volume resize {LOG} 26MiB"), 0);
     a.fill(LOG, 23 * MIB..26 * MIB, 2);
     a.json(BACK_UP, 0);
-    b.fill(LOG, 0..512, 3);
+    b.fill(VOLUME, 0..512, 3);
     b.assert_refuses(demote, 4, "both sites");
     b.json(BACK_UP, 0);
     a.assert_refuses(demote, 4, "both sites");
@@ -239,6 +235,7 @@ fn a_standby_follows_its_source_and_never_goes_back() {
         return;
     }
     let (a, b) = following();
+    b.assert_refuses("standby update --prefix prd/", 3, "prd/");
     let first = a.group();
     a.fill(VOLUME, 6 * MIB..8 * MIB, 0);
     a.json(&format!("volume resize {LOG} 30MiB"), 0);
