@@ -187,6 +187,14 @@ impl<'a> Demotion<'a> {
                 Failure::new(Code::Conflict, message).hint("name all the volumes of the group")
             );
         }
+        let mut followers = BTreeMap::new();
+        for Pair { volume, peer } in &group {
+            if let Some(other) = followers.insert(&peer.id, &volume.name) {
+                let message =
+                    format!("{other:?} and {:?} would follow the same volume", volume.name);
+                return Err(Failure::new(Code::Conflict, message).hint("demote only one of them"));
+            }
+        }
         let (mut writers, mut positions, mut scanned) = (Vec::new(), Vec::new(), BTreeMap::new());
         // The attachments keep writers out from the comparison until the commit.
         let checked = async {
@@ -204,6 +212,14 @@ impl<'a> Demotion<'a> {
                 position.fingerprint = contents.fingerprint();
                 match self.common_backup(pair.peer, writer, &position.fingerprint) {
                     Some(common) => (position.backup, position.snapshot_ms) = common,
+                    None if self.args.from.is_none() && is_outdated(pair.peer, writer) => {
+                        let message = format!(
+                            "cannot demote {:?}: it has been written since its promotion, and the other site has made no backup since",
+                            pair.volume.name
+                        );
+                        return Err(Failure::new(Code::Conflict, message)
+                            .hint("back up the volume at the other site, and try again"));
+                    }
                     None if self.args.discard_local => has_diverged = true,
                     None => return Err(self.refusal(&group, &writers, index)),
                 }
@@ -314,6 +330,15 @@ impl<'a> Demotion<'a> {
         }
         Ok(())
     }
+}
+
+/// Whether `peer` precedes the volume's promotion, and so says nothing about the other site's present data.
+fn is_outdated(peer: &Backup, writer: &StandbyWriter) -> bool {
+    let newest = Position::at(peer);
+    let promoted = writer.standby().filter(|standby| standby.state() == StandbyState::Promoted);
+    promoted.and_then(|_| received(peer, writer)).is_some_and(|held| {
+        (newest.generation, newest.snapshot_id) <= (held.generation, held.snapshot_id)
+    })
 }
 
 /// The last backup that the volume received as a standby of `peer`'s volume.

@@ -141,8 +141,8 @@ impl<'a> Planner<'a> {
             }
         };
         Some(format!(
-            "ignores backup {0}, which {reason}; `tidewater standby demote --from {0}` follows it",
-            backup.id
+            "ignores backup {0}, which {reason}; `tidewater standby demote {1} --from {0}` follows it",
+            backup.id, standby.volume
         ))
     }
 

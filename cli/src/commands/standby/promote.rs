@@ -72,7 +72,7 @@ fn warn(promoted: &BTreeMap<String, rpc::Standby>) {
             eprintln!("warning: {name:?} was backed up with volumes that are not promoted with it");
         }
         if !standby.parent.is_empty() {
-            eprintln!("note: {name:?} is a clone; `tidewater volume flatten` makes it independent");
+            eprintln!("note: {name:?} is a clone of {}", standby.parent);
         }
     }
 }

@@ -202,8 +202,12 @@ fn a_return_transfers_only_changes_and_either_site_can_be_chosen() {
     b.fill(VOLUME, 6 * MIB..7 * MIB, 1);
     let common = a.json("backup list", 0);
     assert_eq!(total_mib(&b.json(BACK_UP, 0), "addedBytes"), 1);
+    b.assert_refuses(&format!("{demote} --discard-local"), 4, "no backup since");
+    let unchanged = a.json(BACK_UP, 0);
     b.assert_refuses(demote, 4, "no changes");
-    for backup in common["items"].as_array().expect("a list") {
+    for backup in
+        [common, unchanged].iter().flat_map(|list| list["items"].as_array().expect("a list"))
+    {
         a.json(&format!("backup prune --yes --backup {}", backup["id"]), 0);
     }
     a.assert_refuses(&format!("standby demote {LOG}"), 4, "as a group");
