@@ -220,7 +220,12 @@ impl<'a> Demotion<'a> {
                         return Err(Failure::new(Code::Conflict, message)
                             .hint("back up the volume at the other site, and try again"));
                     }
-                    None if self.args.discard_local => has_diverged = true,
+                    None if self.args.discard_local => {
+                        has_diverged = true;
+                        // Until the update, the standby lacks all that the other site wrote after this time.
+                        position.snapshot_ms =
+                            self.fork(pair, writer).map_or(pair.volume.created_ms, |(ms, _)| ms);
+                    }
                     None => return Err(self.refusal(&group, &writers, index)),
                 }
                 positions.push((source_of(pair.peer), position));
