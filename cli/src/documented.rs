@@ -74,6 +74,7 @@ fn the_fields_of_every_command_are_pinned() {
     const WITHOUT: &[&str] = &[
         "agent-profile",
         "agent-run",
+        "backup-schedule",
         "redirector-run",
         "chunkserver-run",
         "completion",

@@ -47,7 +47,13 @@ impl Pruner {
         while retention.can_remove() && or_interrupted(sleep(delay).map(Ok)).await.is_ok() {
             if self.has_work.get() {
                 let result = self.prune(schedule, &retention).await;
-                let result = result.inspect_err(|failure| warn("prune", failure));
+                match &result {
+                    Err(failure) if failure.code == Code::Conflict => {
+                        tracing::info!("postponed a prune: {failure}")
+                    }
+                    Err(failure) => warn("prune", failure),
+                    Ok(()) => {}
+                }
                 delay = if result.is_ok() { interval } else { retry };
             }
         }
@@ -57,9 +63,9 @@ impl Pruner {
         let cluster = schedule.cluster.status(rpc::StatusRequest::default()).await?.cluster;
         let repository = &*schedule.repository(false).await?;
         // New backups queue behind this request, so it must not wait for a slow one.
-        let _turn = timeout(schedule.pace.period(), self.turns.write()).await.map_err(|_| {
-            Failure::new(Code::Conflict, "a backup is still running; the prune is postponed")
-        })?;
+        let _turn = timeout(schedule.pace.period(), self.turns.write())
+            .await
+            .map_err(|_| Failure::new(Code::Conflict, "a backup is still running"))?;
         // Dropping a prune would withdraw the intent of a deletion that is still in flight.
         let watch = |_| {
             if interrupt::is_requested() {

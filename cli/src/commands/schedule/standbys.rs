@@ -23,13 +23,23 @@ pub(super) async fn serve(schedule: &Schedule) {
     let scope =
         Scope { prefixes: args.standbys.clone(), replicas: args.replicas, ..Scope::default() };
     let (mut catalog, mut logged, mut is_first) = (Catalog::default(), BTreeSet::new(), true);
+    let mut previous = BTreeSet::new();
     let search = async || {
         // This comes first, so that an unreachable repository shows as lag.
         expect(schedule, is_first).await?;
         is_first = false;
         let repository = schedule.repository(false).await?;
         let plan = Box::pin(standby::plan(cluster, &repository, &mut catalog, &scope)).await?;
-        let warnings = BTreeSet::from_iter(plan.warnings);
+        let mut current = BTreeSet::from_iter(plan.warnings);
+        for prefix in &args.standbys {
+            if !catalog.backups.iter().any(|b| b.manifest.source.volume.starts_with(prefix)) {
+                current
+                    .insert(format!("the repository has no backups under the prefix {prefix:?}"));
+            }
+        }
+        // An update that runs during a search can cause a passing warning.
+        let warnings = &current & &previous;
+        previous = current;
         for warning in warnings.difference(&logged) {
             tracing::warn!("{warning}");
         }

@@ -131,7 +131,9 @@ fn packaged_schedule_reads_only_changes_and_prunes_only_its_volumes() {
     assert_eq!(site.snapshots("prod/a").len(), 1);
 
     let first = site.backups("prod/a").remove(0);
-    let _schedule = site.schedule(&format!("{options} --keep-last 1 --prune-every 1s"));
+    let _schedule =
+        site.schedule(&format!("{options} --keep-last 1 --prune-every 1s --standby typo/"));
+    site.wait("a warning", || site.shell.printed().contains("no backups under the prefix"));
     site.wait("a prune", || site.shell.printed().contains("pruned backups"));
     assert!(site.backups("prod/a")[0] != first);
     assert_eq!((site.backups("other").len(), site.snapshots("other").len()), (2, 0));
