@@ -108,7 +108,9 @@ impl<'a> Planner<'a> {
         let (name, key) = (&standby.volume, source_key(standby));
         let is_in_scope = self.scope.contains(name);
         let problem = match (standby.state(), self.followers.get(&key)) {
-            (StandbyState::Promoted, _) => None,
+            (StandbyState::Promoted, _) => self.has_been_succeeded(standby).then(|| {
+                "was promoted here, and later in another cluster; `tidewater standby demote` follows it".to_owned()
+            }),
             (StandbyState::Unverified, _) => Some(
                 "is unverified after a metadata restore; `tidewater standby demote` checks it"
                     .to_owned(),
@@ -124,6 +126,13 @@ impl<'a> Planner<'a> {
         };
         let problem = problem.filter(|_| is_in_scope);
         self.warnings.extend(problem.map(|problem| format!("standby {name:?} {problem}")));
+    }
+
+    fn has_been_succeeded(&self, promoted: &rpc::Standby) -> bool {
+        let successor = self.sources.successor(promoted.volume_id).ok().flatten();
+        let origin = successor.and_then(|backup| backup.manifest.source.origin.as_ref());
+        origin.map(|origin| origin.snapshot_ms)
+            > promoted.backup.as_ref().map(|held| held.snapshot_ms)
     }
 
     fn problem_with_source(&self, standby: &'a rpc::Standby) -> Option<String> {

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_client::rpc::{self, StandbyState};
 
-use super::{apply::source_key, view::StandbyView};
+use super::{
+    apply::source_key,
+    view::{StandbyView, is_only_demoted},
+};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
@@ -21,13 +24,21 @@ pub(crate) struct Args {
     /// Promote the standbys whose names start with this; may be repeated
     #[arg(long)]
     prefix: Vec<String>,
-    /// Also promote standbys that are unverified after a metadata restore, with the contents that they have now
+    /// Also promote standbys that are unverified after a metadata restore, or not updated since their demotion
     #[arg(long)]
     force: bool,
 }
 
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let (mut names, mut empty) = (BTreeSet::from_iter(args.volume), BTreeSet::new());
+    let is_stale = |standby: &rpc::Standby| !args.force && is_only_demoted(standby);
+    for name in &names {
+        if context.cluster.get_standby(name).await?.as_ref().is_some_and(is_stale) {
+            let message = format!("standby {name:?} has received no backup since its demotion");
+            return Err(Failure::new(Code::Conflict, message)
+                .hint("run `tidewater standby update`, or promote its own data with --force"));
+        }
+    }
     for prefix in &args.prefix {
         let standbys = context.cluster.list_standbys(prefix).await?;
         if standbys.is_empty() {
@@ -37,7 +48,8 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         }
         // One new volume must not prevent the failover of a site.
         for standby in standbys {
-            let set = if standby.state() == StandbyState::Empty { &mut empty } else { &mut names };
+            let lacks_backup = standby.state() == StandbyState::Empty || is_stale(&standby);
+            let set = if lacks_backup { &mut empty } else { &mut names };
             set.insert(standby.volume);
         }
     }

@@ -23,13 +23,21 @@ pub(super) struct StandbyView {
     overdue: bool,
 }
 
+/// Whether the standby still holds its own data, because it has received no backup since its demotion.
+pub(super) fn is_only_demoted(standby: &rpc::Standby) -> bool {
+    standby.state() != StandbyState::Promoted
+        && standby.backup.as_ref().is_some_and(|held| held.snapshot_id == 0)
+}
+
 impl From<rpc::Standby> for StandbyView {
     fn from(standby: rpc::Standby) -> Self {
         let state = standby.state();
+        let is_demoted = state == StandbyState::Ready && is_only_demoted(&standby);
+        let state_name = if is_demoted { "demoted" } else { state.as_str_name() };
         let (source, held) = (standby.source.unwrap_or_default(), standby.backup);
         Self {
             volume: standby.volume,
-            state: state.as_str_name().trim_start_matches("STANDBY_STATE_").to_lowercase(),
+            state: state_name.trim_start_matches("STANDBY_STATE_").to_lowercase(),
             size_bytes: standby.size_bytes,
             source_cluster: source.cluster,
             source_volume: source.volume,

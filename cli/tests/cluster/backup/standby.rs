@@ -224,9 +224,16 @@ fn a_return_transfers_only_changes_and_either_site_can_be_chosen() {
     a.fill(LOG, 23 * MIB..26 * MIB, 2);
     a.json(BACK_UP, 0);
     b.fill(VOLUME, 0..512, 3);
+    b.assert_refuses("standby update", 4, "later in another cluster");
     b.assert_refuses(demote, 4, "both sites");
     b.json(BACK_UP, 0);
     a.assert_refuses(demote, 4, "both sites");
+    a.shell.run("mv repository/objects hidden");
+    a.json(&format!("{demote} --discard-local"), 6);
+    assert_eq!(a.json("standby list", 0)["items"][0]["state"], "demoted");
+    a.assert_refuses(&format!("standby promote {LOG}"), 4, "since its demotion");
+    a.json("standby promote --prefix prod/", 4);
+    a.shell.run("mv hidden repository/objects");
     assert_eq!(a.fetched_mib(&format!("{demote} --discard-local")), 1);
     let mut expected = b.group();
     expected[1].resize(26 * MIB, 0);
