@@ -49,7 +49,7 @@ impl Pruner {
                 let result = self.prune(schedule, &retention).await;
                 match &result {
                     Err(failure) if failure.code == Code::Conflict => {
-                        tracing::info!("postponed a prune: {failure}")
+                        tracing::info!("postponed a prune: {failure}");
                     }
                     Err(failure) => warn("prune", failure),
                     Ok(()) => {}
