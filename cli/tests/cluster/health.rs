@@ -50,14 +50,34 @@ fn gauge(cluster: &Cluster, code: &str, severity: &str) -> u64 {
     metric(cluster, Daemon::Meta(0), &series) as u64
 }
 
+/// The cells of each table row in `text`.
+fn table_rows(text: &str) -> Vec<Vec<&str>> {
+    let rows = text.lines().filter(|line| line.starts_with('|'));
+    rows.map(|row| row.trim_matches('|').split('|').map(str::trim).collect()).collect()
+}
+
 #[test]
-fn guide_lists_every_code_with_its_severity() {
+fn guide_lists_every_code_with_its_severity_and_remedy() {
     let guide = page("docs/guides/monitoring.md");
-    let rows = guide.lines().map(|line| line.split('|').map(str::trim).collect::<Vec<_>>());
-    let mut documented: Vec<_> = rows
-        .filter(|cells| matches!(cells.get(2), Some(&("warning" | "error"))))
-        .map(|cells| (cells[1].trim_matches('`'), cells[2]))
-        .collect();
+    let remedies = page("docs/guides/troubleshooting.md");
+    let letters = |text: &str| text.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
+    let mut documented = Vec::new();
+    for cells in table_rows(&guide) {
+        let [link, severity @ ("warning" | "error"), _] = cells[..] else { continue };
+        let (code, target) = link
+            .trim_matches(['[', ')'])
+            .split_once("](troubleshooting.md#")
+            .unwrap_or_else(|| panic!("{link} does not link to a remedy"));
+        let has_remedy = remedies
+            .split("\n## ")
+            .filter(|section| {
+                section.lines().next().is_some_and(|title| letters(title) == letters(target))
+            })
+            .flat_map(table_rows)
+            .any(|row| row[0].contains(code) && !row[1].is_empty());
+        assert!(has_remedy, "troubleshooting.md#{target} has no remedy for {code}");
+        documented.push((code.trim_matches('`'), severity));
+    }
     documented.sort_unstable();
     let codes: Vec<_> = CODES.iter().map(|code| (code.name, code.severity.label())).collect();
     assert_eq!(documented, codes);
