@@ -60,6 +60,8 @@ struct Follower<'a> {
 
 struct Planner<'a> {
     scope: &'a Scope,
+    /// This cluster's id.
+    local: &'a str,
     sources: Sources<'a>,
     followers: BTreeMap<SourceKey<'a>, Follower<'a>>,
     warnings: Vec<String>,
@@ -84,6 +86,7 @@ pub(crate) async fn plan(
     repository.refresh(catalog).await?;
     let mut planner = Planner {
         scope,
+        local: &local,
         sources: Sources::new(catalog, &local),
         followers: BTreeMap::new(),
         warnings: catalog.damaged.iter().map(|(_, error)| error.to_string()).collect(),
@@ -98,7 +101,7 @@ pub(crate) async fn plan(
     }
     let discovered = planner.discover(&standbys);
     if !discovered.is_empty() {
-        planner.add_discovered(&discovered, &local, &volumes(cluster).await?);
+        planner.add_discovered(&discovered, &volumes(cluster).await?);
     }
     Ok(planner.finish())
 }
@@ -108,8 +111,12 @@ impl<'a> Planner<'a> {
         let (name, key) = (&standby.volume, source_key(standby));
         let is_in_scope = self.scope.contains(name);
         let problem = match (standby.state(), self.followers.get(&key)) {
-            (StandbyState::Promoted, _) => self.has_been_succeeded(standby).then(|| {
-                "was promoted here, and later in another cluster; `tidewater standby demote` follows it".to_owned()
+            (StandbyState::Promoted, _) if self.has_been_succeeded(standby) => Some(
+                "was promoted here, and later in another cluster; `tidewater standby demote` follows it".to_owned(),
+            ),
+            (StandbyState::Promoted, _) => self.has_active_source(standby).then(|| {
+                "was promoted here, but its former source has since backed up other data; \
+                 if both are still writable, run `tidewater standby demote` at one site".to_owned()
             }),
             (StandbyState::Unverified, _) => Some(
                 "is unverified after a metadata restore; `tidewater standby demote` checks it"
@@ -133,6 +140,18 @@ impl<'a> Planner<'a> {
         let origin = successor.and_then(|backup| backup.manifest.source.origin.as_ref());
         origin.map(|origin| origin.snapshot_ms)
             > promoted.backup.as_ref().map(|held| held.snapshot_ms)
+    }
+
+    /// Whether the former source still backs up data that `promoted` never received. A demotion leaves no trace in the
+    /// repository, so the source counts as stopped once two local backups are newer than its last one.
+    fn has_active_source(&self, promoted: &'a rpc::Standby) -> bool {
+        let own = self.sources.backups((self.local, promoted.volume_id));
+        let previous_ms = own.iter().rev().take(2).map(|b| b.manifest.source.snapshot_ms).min();
+        let since_ms = promoted.changed_ms.max(previous_ms.unwrap_or(0));
+        let newest = self.sources.newest(source_key(promoted)).map(Position::at);
+        newest.zip(Position::of(promoted)).is_some_and(|(newest, held)| {
+            newest.snapshot_ms > since_ms && newest.fingerprint != held.fingerprint
+        })
     }
 
     fn problem_with_source(&self, standby: &'a rpc::Standby) -> Option<String> {
@@ -199,9 +218,9 @@ impl<'a> Planner<'a> {
         found
     }
 
-    fn add_discovered(&mut self, backups: &[&'a Backup], local: &str, volumes: &[rpc::Volume]) {
+    fn add_discovered(&mut self, backups: &[&'a Backup], volumes: &[rpc::Volume]) {
         let names: BTreeSet<_> = volumes.iter().map(|volume| &volume.name).collect();
-        let keys: BTreeSet<_> = volumes.iter().map(|volume| (local, volume.id)).collect();
+        let keys: BTreeSet<_> = volumes.iter().map(|volume| (self.local, volume.id)).collect();
         for backup in backups {
             let name = &backup.manifest.source.volume;
             if backup.origin_key().is_some_and(|origin| keys.contains(&origin)) {

@@ -172,10 +172,11 @@ fn the_guide_survives_the_loss_of_a_site_and_returns() {
     a.fill(VOLUME, 0..512, 4);
     b.json("standby promote --prefix prod/", 0);
     a.json(BACK_UP, 0);
-    assert_eq!(b.count("standby update --prefix prod/"), 0);
+    b.assert_refuses("standby update --prefix prod/", 4, "former source");
     b.assert_holds(&latest);
     b.fill(VOLUME, MIB..2 * MIB, 5);
     b.json(BACK_UP, 0);
+    b.assert_refuses("standby update", 4, "former source");
     let (lost, commands) = (a.group(), section(conflict));
     assert_eq!(a.shell.code_of(&commands[0]), Some(4), "{}", a.shell.printed());
     assert_eq!(a.count("standby list"), 0, "part of the group was demoted");
@@ -186,6 +187,8 @@ fn the_guide_survives_the_loss_of_a_site_and_returns() {
         0,
     );
     assert!(a.read("lost") == lost[0]);
+    b.json(BACK_UP, 0);
+    assert_eq!(b.count("standby update --prefix prod/"), 0);
     crate::transcript::assert_current(&STANDBY_SECTIONS, &(a.shell.printed() + &b.shell.printed()));
 }
 
@@ -204,6 +207,8 @@ fn a_return_transfers_only_changes_and_either_site_can_be_chosen() {
     assert_eq!(total_mib(&b.json(BACK_UP, 0), "addedBytes"), 1);
     b.assert_refuses(&format!("{demote} --discard-local"), 4, "no backup since");
     let unchanged = a.json(BACK_UP, 0);
+    a.assert_refuses("standby update --prefix prod/", 4, "promoted in another cluster");
+    assert_eq!(b.count("standby update"), 0, "the former source is unchanged");
     b.assert_refuses(demote, 4, "no changes");
     for backup in
         [common, unchanged].iter().flat_map(|list| list["items"].as_array().expect("a list"))
