@@ -243,6 +243,20 @@ fn a_return_transfers_only_changes_and_either_site_can_be_chosen() {
     let mut expected = b.group();
     expected[1].resize(26 * MIB, 0);
     a.assert_holds(&expected);
+
+    // After an interrupted demotion, --force returns the group with its own data.
+    a.json("standby promote --prefix prod/", 0);
+    a.fill(VOLUME, 0..512, 4);
+    let own = a.group();
+    b.fill(VOLUME, 0..512, 5);
+    b.json(BACK_UP, 0);
+    a.shell.run("mv repository/objects hidden");
+    a.json(&format!("{demote} --discard-local"), 6);
+    a.assert_refuses(&format!("standby promote {VOLUME}"), 4, "since its demotion");
+    assert_eq!(a.count(&format!("standby promote {VOLUME} --force")), 2);
+    a.shell.run("grep 'no backup since its demotion' err");
+    a.assert_holds(&own);
+    a.fill(LOG, 0..512, 6);
 }
 
 #[test]
