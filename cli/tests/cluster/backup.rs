@@ -288,10 +288,25 @@ fn a_prune_frees_a_disk_without_blocks_or_inodes() {
     site.json(&format!("backup create {VOLUME}"), 0);
     let temporary = format!("{}#1", largest_file(&point.join("repository/objects")).display());
     fs::write(&temporary, "unfinished").expect("writable");
-    disk.fill();
-    let full = (0..).find_map(|number| fs::write(point.join(format!("{number}")), "").err());
-    assert_eq!(full.expect("finite").kind(), std::io::ErrorKind::StorageFull);
+    let vault = "--repo disk/vault --key-file";
+    site.shell.run("head -c 32 /dev/urandom >kept; head -c 32 /dev/urandom >revoked");
+    site.cluster.create_volume("empty", MIB as u64, 1, Durability::Sync).expect("created");
+    site.json(&format!("backup create empty {vault} kept"), 0);
+    let added = site.json(&format!("backup key add --new-key-file revoked {vault} kept"), 0);
+    let fill = || {
+        disk.fill();
+        let full = (0..).find_map(|number| fs::write(point.join(format!("{number}")), "").err());
+        assert_eq!(full.expect("finite").kind(), std::io::ErrorKind::StorageFull);
+    };
 
+    fill();
+    let remove = format!("backup key remove {} --yes {vault}", added["id"]);
+    site.json(&format!("{remove} revoked"), 4);
+    site.json(&format!("{remove} kept"), 0);
+    site.json(&format!("backup list {vault} revoked"), 2);
+    assert_eq!(site.count(&format!("backup key list {vault} kept")), 1);
+
+    fill();
     assert!(site.json(&format!("backup create {VOLUME}"), 1).to_string().contains("No space"));
     assert_eq!(site.json("backup prune --keep-last 1 --yes", 0)["removedObjects"], 4);
     assert!(!Path::new(&temporary).exists());

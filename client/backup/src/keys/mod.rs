@@ -114,11 +114,7 @@ impl Repository {
         if !has(&listed, id) {
             return Err(failed(ErrorKind::NotFound, "it does not exist"));
         }
-        let written = own.write(store).await?;
-        let mut others = slot::paths(store).await?;
-        others.retain(|path| *path != written);
-        if !has(&others, &own.id) {
-            store.delete(&[written]).await?;
+        if !self.unlocked()?.renew(store).await? {
             return Err(failed(ErrorKind::Conflict, "this command's key has been removed"));
         }
         listed.retain(|path| id_at(path).is_some_and(|found| found == id || found == own.id));

@@ -87,9 +87,13 @@ impl Slot {
         [self.header().as_slice(), &self.salt, &self.master].concat()
     }
 
+    fn new_path(&self) -> String {
+        format!("{KEYS}/{}.{}.json", self.id, new_id())
+    }
+
     /// Writes the slot to a new file, and returns its path.
     pub(crate) async fn write(&self, store: &Store) -> Result<String, Error> {
-        let path = format!("{KEYS}/{}.{}.json", self.id, new_id());
+        let path = self.new_path();
         store.put(&path, format::json(self)).await?;
         Ok(path)
     }
@@ -121,6 +125,30 @@ impl Unlocked {
 
     pub(super) async fn new_slot(&self, secret: &Secret, label: &str) -> Slot {
         Slot::new(self.slot.repository.clone(), &self.master, secret, label).await
+    }
+
+    /// Gives the slot a file that no earlier listing contains. Returns `false` if the slot has been removed.
+    pub(super) async fn renew(&self, store: &Store) -> Result<bool, Error> {
+        let own = &self.slot;
+        let written = match (own.write(store).await, store.directory()) {
+            (Err(error), Some(directory)) if error.kind == ErrorKind::NoSpace => {
+                let is_intact = |slot: &Slot| slot.id == own.id && self.details(slot).is_some();
+                let Slots(files) = Slots::read(store).await?;
+                let found = files.iter().find(|(_, slot)| slot.as_ref().is_some_and(is_intact));
+                let Some((old, _)) = found else { return Ok(false) };
+                let new = own.new_path();
+                directory.rename(old, &new).await?;
+                directory.sync(KEYS).await?;
+                return store.exists(&new).await;
+            }
+            (result, _) => result?,
+        };
+        let exists =
+            paths(store).await?.iter().any(|path| *path != written && id_at(path) == Some(&own.id));
+        if !exists {
+            store.delete(&[written]).await?;
+        }
+        Ok(exists)
     }
 
     /// Returns `None` unless the slot is authentic.
