@@ -181,6 +181,18 @@ fn a_killed_backup_is_not_listed_and_blocks_pruning_only_while_it_runs() {
 }
 
 #[test]
+fn a_command_names_the_repository_that_it_waits_for() {
+    if !have(&["bash"]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let shell = Shell::new(directory.path());
+    shell.run("mkdir hung; mkfifo hung/repository.json");
+    let _list = shell.start("tidewater backup list --repo hung 2>err");
+    shell.await_code("grep 'waiting for repository hung' err", 0);
+}
+
+#[test]
 fn a_backup_to_s3_is_incremental_and_needs_explicit_credentials() {
     let Some(weed) = s3::binary().filter(|_| have(&["bash"])) else { return };
     let mut site = Site::with_volume();

@@ -1,11 +1,21 @@
 //! The arguments that name a repository and select backups.
 
-use std::{ffi::OsString, path::Path, sync::OnceLock};
+use std::{
+    ffi::OsString,
+    io::Write as _,
+    path::Path,
+    sync::{
+        OnceLock,
+        mpsc::{self, RecvTimeoutError},
+    },
+    time::Duration,
+};
 
 use tidewater_backup::{Error, ErrorKind, Repository, Retention, Secret, SecretKind};
 
-use crate::units::Span;
+use crate::{output::escaped, units::Span};
 
+const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const KEY_FILE: &str = "TIDEWATER_BACKUP_KEY_FILE";
 const PASSPHRASE_FILE: &str = "TIDEWATER_BACKUP_PASSPHRASE_FILE";
 /// Has no flag, because other users can read a process's arguments.
@@ -42,7 +52,16 @@ pub(super) fn read_secret(option: &str, kind: SecretKind, path: &Path) -> Result
 impl Location {
     pub(crate) async fn open(&self, create: bool) -> Result<Repository, Error> {
         let location = tidewater_backup::Location::new(&self.repo, self.s3_endpoint.as_deref());
-        Repository::open(&location.with_secret(self.secret()?), create).await
+        let location = location.with_secret(self.secret()?);
+        // A thread, because a dead mount blocks this task. Dropping the sender ends it.
+        let (_opening, opened) = mpsc::channel::<()>();
+        let notice = format!("waiting for repository {}", escaped(&self.repo));
+        std::thread::spawn(move || {
+            if opened.recv_timeout(NOTICE_DELAY) == Err(RecvTimeoutError::Timeout) {
+                writeln!(std::io::stderr(), "{notice}").ok();
+            }
+        });
+        Repository::open(&location, create).await
     }
 
     /// Takes the secret from a flag, or else from a variable. An empty flag or passphrase is an error, so that a
