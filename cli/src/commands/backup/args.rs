@@ -2,7 +2,6 @@
 
 use std::{
     ffi::OsString,
-    io::Write as _,
     path::Path,
     sync::{
         OnceLock,
@@ -55,10 +54,11 @@ impl Location {
         let location = location.with_secret(self.secret()?);
         // A thread, because a dead mount blocks this task. Dropping the sender ends it.
         let (_opening, opened) = mpsc::channel::<()>();
-        let notice = format!("waiting for repository {}", escaped(&self.repo));
+        let notice = format!("waiting for repository {}\n", escaped(&self.repo));
         std::thread::spawn(move || {
             if opened.recv_timeout(NOTICE_DELAY) == Err(RecvTimeoutError::Timeout) {
-                writeln!(std::io::stderr(), "{notice}").ok();
+                // Holding the lock of a full standard error would stall a schedule's log.
+                rustix::io::write(std::io::stderr(), notice.as_bytes()).ok();
             }
         });
         Repository::open(&location, create).await
