@@ -37,6 +37,8 @@ const QUIET_PACE: Duration = Duration::from_millis(10);
 const DELIVERY: Duration = Duration::from_secs(1);
 /// Short turns cancel the machine's drift.
 const TURN: Duration = Duration::from_millis(100);
+/// Turns of each server between restarts.
+const TURNS: usize = 8;
 const READS: Mix = Mix::random("4 KiB reads", 4096, 32, 1.0);
 const WRITES: Mix = Mix::random("4 KiB writes", 4096, 32, 0.0);
 const LARGE_WRITES: Mix = Mix::random("128 KiB writes", 128 << 10, 32, 0.0);
@@ -56,8 +58,8 @@ struct Side {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
-    let (time, turns) =
-        if args.quick { (Duration::from_secs(1), 6) } else { (Duration::from_secs(4), 40) };
+    let (time, samples) =
+        if args.quick { (Duration::from_secs(1), 2) } else { (Duration::from_secs(4), 6) };
     let columns = [Left("measurement"), Right("sharing off"), Right("sharing on"), Right("target")];
     println!("{}", table::header(&columns));
     let throttled = DeviceSpec {
@@ -84,46 +86,53 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let title = format!("{} at weights 100 and 300", LARGE_WRITES.name);
     compare(title, "2.55 to 3.45", &|side| side.ratio(LARGE_WRITES, time))?;
     drop(sides);
-    costs(turns)
+    costs(samples)
 }
 
-/// Alternates between two unthrottled servers. They swap roles halfway, which cancels any difference between them.
-fn costs(turns: usize) -> anyhow::Result<()> {
+/// Alternates between two unthrottled servers. Each sample restarts them and tries both in both roles, because two
+/// server processes can differ in speed for as long as they run.
+fn costs(samples: usize) -> anyhow::Result<()> {
     let device = DeviceSpec::default();
     let mut sides = [Side::start(&device, false)?, Side::start(&device, true)?];
-    let cases = [(READS, 1, "at most 2 % less"), (WRITES, 1, "at most 2 % less"), (READS, 2, "")];
-    // By case: IOPS with sharing off and on, in adjacent turns.
-    let mut samples = cases.map(|_| Vec::new());
-    for is_swapped in [false, true] {
-        if is_swapped {
-            sides.swap(0, 1);
-            sides[0].set_sharing(false)?;
-            sides[1].set_sharing(true)?;
+    // Writes come last: they leave different amounts of data in each server's memory, which speeds up its reads.
+    let cases = [(READS, 1, "at most 2 % less"), (READS, 2, ""), (WRITES, 1, "at most 2 % less")];
+    for (mix, volumes, target) in cases {
+        let (mut rates, mut changes) = (Vec::new(), Vec::new());
+        for _ in 0..samples {
+            let [off, on] = swap_and_measure(&mut sides, mix, volumes)?;
+            let [swapped_off, swapped_on] = swap_and_measure(&mut sides, mix, volumes)?;
+            rates.extend([off, swapped_off]);
+            changes.push(100.0 * f64::midpoint((on / off).ln(), (swapped_on / swapped_off).ln()));
         }
-        for ((mix, volumes, _), samples) in cases.iter().zip(&mut samples) {
-            for turn in 0..=turns {
-                let mut pair = [0.0; 2];
-                for side in [turn % 2, 1 - turn % 2] {
-                    pair[side] = sides[side].total_iops(*mix, *volumes)?;
-                }
-                samples.extend((turn > 0).then_some(pair));
-            }
-        }
-    }
-    for ((mix, volumes, target), samples) in cases.iter().zip(samples) {
-        let count = samples.len() as f64;
-        let changes: Vec<_> = samples.iter().map(|[off, on]| 100.0 * (on / off).ln()).collect();
+        let count = samples as f64;
         let mean = changes.iter().sum::<f64>() / count;
         let variance = changes.iter().map(|c| (c - mean).powi(2)).sum::<f64>() / (count - 1.0);
-        let users = if *volumes == 1 { "one volume" } else { "two volumes" };
+        let users = if volumes == 1 { "one volume" } else { "two volumes" };
         print_row![
             format!("IOPS of {} from {users}, unthrottled", mix.name),
-            format!("{:.0}", median(samples.iter().map(|pair| pair[0]))),
+            format!("{:.0}", median(rates)),
             format!("{mean:+.1} ± {:.1} %", (variance / count).sqrt()),
             target
         ];
     }
     Ok(())
+}
+
+/// Restarts the servers in each other's role. Returns the mean IOPS with sharing off and on.
+fn swap_and_measure(sides: &mut [Side; 2], mix: Mix, volumes: usize) -> anyhow::Result<[f64; 2]> {
+    sides.swap(0, 1);
+    for (side, is_on) in sides.iter_mut().zip([false, true]) {
+        side.set_sharing(is_on)?;
+        // Warms up the caches.
+        side.total_iops(mix, volumes)?;
+    }
+    let mut means = [0.0; 2];
+    for turn in 0..TURNS {
+        for side in [turn % 2, 1 - turn % 2] {
+            means[side] += sides[side].total_iops(mix, volumes)? / TURNS as f64;
+        }
+    }
+    Ok(means)
 }
 
 impl Side {
