@@ -147,6 +147,8 @@ eval: eval-traces build
 
 # The tests that a fresh seed changes: unit tests, for their properties, and those that call `testing::seed`.
 seeded_tests = kind(lib) - test(every_history_) | binary(frames) | test(chosen_seeds_) | test(/^(cluster|crash|database|full|large_writes|snapshot)::/)
+# The ignored tests that `make jepsen` runs.
+long_tests = test(/^(failover|demo|guests|holders|virtual_machine)::/)
 
 jepsen: build
 	scripts/deps.sh build test nextest
@@ -154,8 +156,7 @@ jepsen: build
 	export TIDEWATER_SEED=$${TIDEWATER_SEED:-$$SRANDOM}
 	export PROPTEST_RNG_SEED=$$TIDEWATER_SEED
 	$(if $(ARGS),,echo "TIDEWATER_SEED=$$TIDEWATER_SEED"; scripts/test.sh -E '$(seeded_tests)')
-	$(if $(ARGS),,cargo test --release --workspace --locked --test jepsen -- --ignored --test-threads 1 failover::)
-	$(if $(ARGS),,cargo test --release --workspace --locked --test cluster -- --ignored --test-threads 1 demo:: guests:: holders::thousands virtual_machine::)
+	$(if $(ARGS),,cargo nextest run --workspace --locked --run-ignored only --test-threads 1 -E '$(long_tests)')
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 
 upgrade-test: build
