@@ -42,7 +42,12 @@ fn the_tests_that_catch_planted_bugs_are_there() {
         let text = fs::read_to_string(&patch).expect("text");
         let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
         let package = field("package: tidewater-").expect("a package");
-        let sources = sources(&root().join(if package == "sim" { "jepsen/sim" } else { package }));
+        let directory = match package {
+            "sim" => "jepsen/sim",
+            "backup" => "client/backup",
+            other => other,
+        };
+        let sources = sources(&root().join(directory));
         for name in selected(field("tests: ").expect("a filter")) {
             let is_it = |line: &str| {
                 let line = line.trim_start().trim_start_matches("async ");
