@@ -34,17 +34,18 @@ field() { sed -n "s/^$1: //p" "$here/$2.patch" | head -n 1; }
 
 # Runs the tests of package $1 that filter $2 selects.
 run_tests() {
-  # Builds take longer than the tests, so only the simulator and real clusters get any optimisation.
+  # Builds take longer than the tests, so unit tests get no optimisation. Integration tests select the whole workspace,
+  # so that they have the same features and share one build.
   case $1 in
-    tidewater-sim | tidewater-jepsen) level=1 targets=() ;;
-    tidewater-client) level=0 targets=() ;;
-    *) level=0 targets=(--lib) ;;
+    tidewater-sim) level=1 targets=(--workspace --test simulation) ;;
+    tidewater-client | tidewater-jepsen) level=1 targets=(--workspace --test "${1#tidewater-}") ;;
+    *) level=0 targets=(-p "$1" --lib) ;;
   esac
   quick=(--config "profile.dev.package.tidewater-chunkserver.opt-level=$level"
     --config "profile.dev.package.tidewater-meta.opt-level=$level" --config profile.dev.debug=false)
   # Cluster tests start the binary.
-  if [ "$1" = tidewater-jepsen ]; then cargo build --locked -p tidewater-cli --bin tidewater "${quick[@]}"; fi &&
-    cargo nextest run --locked --max-fail 1:immediate -p "$1" -E "$2" "${targets[@]}" "${quick[@]}"
+  if [ "$1" = tidewater-jepsen ]; then cargo build --locked --bin tidewater "${targets[@]}" "${quick[@]}"; fi &&
+    cargo nextest run --locked --max-fail 1:immediate -E "$2" "${targets[@]}" "${quick[@]}"
 } >"$cache/mutants.log" 2>&1
 first_failure() { grep -m 1 -E '^ +(FAIL|TIMEOUT) ' "$cache/mutants.log" | awk '{ print $NF }'; }
 first_error() { grep -m 1 -E '^error' "$cache/mutants.log" || tail -n 1 "$cache/mutants.log"; }
