@@ -614,7 +614,7 @@ where
         let Some((export, open)) = export else { return };
         drop(open);
         while let Some(finished) = running.next().await {
-            // An abandoned request is not an I/O error.
+            // Requests that were dropped after the client died end as `Closed`, and do not count as errors.
             let failed =
                 matches!(&finished.answer, Answer::Failed(error) if error.kind != Kind::Closed);
             metrics.request_finished(export.counters(), failed);

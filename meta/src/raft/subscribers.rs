@@ -1,4 +1,4 @@
-//! Wakes only the watches that a log entry may concern.
+//! Notifies a watch only of the Raft log entries that can change the state that it watches.
 
 use std::{
     collections::BTreeMap,

@@ -82,7 +82,7 @@ impl Secret {
         Ok(Self { kind, bytes })
     }
 
-    /// Reads a secret from a file or a pipe. Errors omit the path, which may be a secret that was given in its place.
+    /// Reads a secret from a file or a pipe. Errors omit the path, in case the user passed the secret itself.
     pub fn read(kind: SecretKind, path: &Path) -> Result<Self, Error> {
         let mut content = Vec::new();
         File::open(path)

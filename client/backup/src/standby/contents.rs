@@ -85,7 +85,7 @@ pub struct Known {
 }
 
 impl Known {
-    /// Describes a device that equals `base`, except perhaps in the `changed` ranges.
+    /// Records that the device matches `base` outside the `changed` byte ranges, whose contents are unknown.
     pub fn new(base: Contents, changed: &[Range<u64>]) -> Self {
         let mut known = Self { base: Some(base), changed: Plan::default() };
         for range in changed {

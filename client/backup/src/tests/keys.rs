@@ -1,4 +1,4 @@
-//! Secrets, and processes that create a repository or change its keys concurrently.
+//! Tests of key files and passphrases, and of concurrent repository creation and key changes.
 
 use std::path::Path;
 

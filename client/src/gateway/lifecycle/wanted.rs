@@ -36,7 +36,7 @@ struct Wanted {
     is_held_elsewhere: bool,
     /// For an on-demand export, the last time that a client asked for it or used it.
     last_used: Option<Instant>,
-    /// Whether it had a connection when it was last examined, which may be several ticks ago.
+    /// Whether the export had a client at the last check, which may be several ticks ago.
     was_connected: bool,
     /// Handshakes that wait for the attachment.
     waiting: Vec<Reply<Shared>>,

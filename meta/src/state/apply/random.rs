@@ -79,7 +79,7 @@ fn handover_command(volume: String, id: u64, kind: u8) -> Command {
     })
 }
 
-/// Updates need several steps in order, so the standbys' own histories cover them.
+/// Omits standby updates, which need an ordered series of commands. The standby module's tests cover them.
 fn standby_command(name: String, kind: u8) -> Command {
     use crate::state::standby::{Op, Source};
     let source = Source { cluster: "far".to_owned(), volume_id: 1, volume: name.clone() };

@@ -65,7 +65,7 @@ fn prepare(step: &mut Step<'_>, args: &CreateVolume, source: &Source, may_create
     let volume = volumes::named(step.state, &args.name)?;
     check_follows(step.state, volume.id, source)?;
     if args.size_bytes > volume.size_bytes {
-        // The follower's snapshot would be larger than its backup.
+        // Growing the volume during an update would make the update's snapshot larger than its backup.
         if let Some(follower) = step.state.lock_holder(volume.id) {
             return Err(attachments::held_by(follower));
         }
