@@ -139,8 +139,9 @@ proptest! {
     fn the_window_opens_until_the_device_is_busy(depth in 1..300_u64, weight in 1..10_000_u32) {
         let heavy = Client { shard: 0, weight: 1, cost: BLOCK_COST, depth: 512 };
         let quiet = Client { shard: 1, weight, depth: 1, ..heavy };
-        let used: f64 = shares(&[heavy, quiet], 200, 200 * depth, 12).iter().sum();
-        prop_assert!(used > 0.85, "{used}");
+        // At the largest depth, a sample takes 0.7 s. The window must have settled before the measured half begins.
+        let used: f64 = shares(&[heavy, quiet], 200, 200 * depth, 24).iter().sum();
+        prop_assert!(used > 0.92, "{used}");
     }
 }
 
