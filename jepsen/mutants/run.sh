@@ -28,7 +28,8 @@ cd "$copy"
 
 names=("$@")
 if [ ${#names[@]} = 0 ]; then
-  for patch in "$here"/*.patch; do names+=("$(basename "$patch" .patch)"); done
+  # Grouped by package, so that a build need not recompile the crates that other packages' patches have touched.
+  mapfile -t names < <(cd "$here" && grep '^package: ' -- *.patch | sort -k 2 | sed 's/\.patch:.*//')
 fi
 field() { sed -n "s/^$1: //p" "$here/$2.patch" | head -n 1; }
 
