@@ -26,7 +26,7 @@ linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scri
 help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; about 5 minutes"
 	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; about 5 minutes"
-	echo "make test-system  the other cluster tests and the long searches; about 20 minutes, best as root"
+	echo "make test-system  the other cluster tests and the long searches; 20 to 30 minutes, best as root"
 	echo "make lint    formatting, clippy, unused dependencies, licences and advisories"
 	echo "make build   release build"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
@@ -34,7 +34,7 @@ help:
 	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
 	echo "make test-kubernetes  the Helm chart and the CSI driver on three nodes, as root; one part: ARGS=test_volumes"
 	echo "make test-vm guests under QEMU and two libvirt daemons, as root; about 5 minutes"
-	echo "make jepsen  fresh seeds and the standard fault tests, about an hour, as root; shorter: make jepsen ARGS='--seconds 300'"
+	echo "make jepsen  fresh seeds and the standard fault tests, about 90 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
 	echo "make upgrade-test  Rust API compatibility, and a rolling upgrade from each release under load"
 	echo "make bench   the tables of docs/results.md, about 90 minutes; all of it short: make bench ARGS=--quick"
