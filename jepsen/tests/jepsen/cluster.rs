@@ -136,7 +136,9 @@ fn stuck_requests_are_reported_while_links_fail() {
 fn management_commands_match_the_model_while_they_and_servers_are_killed() {
     let has_variety: Goal = |events| {
         let counts = Managed::counts(events);
-        counts.len() >= 12 && counts.contains_key("rollback") && counts.contains_key("interrupted")
+        counts.len() >= 13
+            && counts.contains_key("discard by rollback")
+            && counts.contains_key("interrupted")
     };
     let (outcome, _directory) =
         valid_until(Workload::Management, Nemesis::Kills, 10, Some(has_variety));

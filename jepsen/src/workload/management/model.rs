@@ -25,6 +25,12 @@ impl Image {
         self.0[blocks].fill(tag);
     }
 
+    /// The first aligned range of `length` blocks that holds only zeroes.
+    pub(super) fn hole(&self, length: usize) -> Option<Range<usize>> {
+        let index = self.0.chunks_exact(length).position(|tags| tags.iter().all(|&t| t == 0))?;
+        Some(index * length..(index + 1) * length)
+    }
+
     /// A written block repeats its tag and its index, so misplaced data differs too.
     fn block(&self, index: usize) -> Vec<u8> {
         let place = if self.0[index] == 0 { 0 } else { index as u64 };

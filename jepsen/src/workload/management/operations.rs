@@ -1,6 +1,6 @@
 //! The management operations, each with the results that it may have.
 
-use std::{thread, time::Duration};
+use std::{ops::Range, thread, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
 use serde_json::Value;
@@ -21,7 +21,7 @@ const SNAPSHOTS_MAX: usize = 5;
 /// Volumes stop growing here, in their third segment.
 const BLOCKS_MAX: usize = 10 * CHUNK_BLOCKS;
 /// How long an operator watches a job that runs in the cluster.
-const WATCH_MS: std::ops::Range<u64> = 0..600;
+const WATCH_MS: Range<u64> = 0..600;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operation {
@@ -151,11 +151,20 @@ fn write(operator: &mut Operator<'_>, name: &str) -> Result<(), Fault> {
 
 /// Writes or, with tag 0, discards up to three chunks. Half of the ranges are whole chunks.
 fn store(operator: &mut Operator<'_>, name: &str, tag: u64) -> Result<(), Fault> {
-    let mut image = operator.model.images[name].clone();
+    let size = operator.model.images[name].blocks();
     let unit = if operator.random.random() { CHUNK_BLOCKS } else { 1 };
-    let start = operator.random.random_range(0..image.blocks() / unit) * unit;
+    let start = operator.random.random_range(0..size / unit) * unit;
     let length = operator.random.random_range(1..=3 * CHUNK_BLOCKS / unit) * unit;
-    let blocks = start..image.blocks().min(start + length);
+    fill(operator, name, start..size.min(start + length), tag)
+}
+
+fn fill(
+    operator: &mut Operator<'_>,
+    name: &str,
+    blocks: Range<usize>,
+    tag: u64,
+) -> Result<(), Fault> {
+    let mut image = operator.model.images[name].clone();
     image.fill(blocks.clone(), tag);
     retry(|| operator.data.write(name, &image, blocks.clone()))?;
     let text = format!("blocks {blocks:?} of {name} hold tag {tag:x}");
@@ -202,8 +211,12 @@ fn clone(operator: &mut Operator<'_>, snapshot: String) -> Result<(), Fault> {
 /// An unfinished rollback is repeated or cancelled. It never leaves a mix of the two states.
 fn roll_back(operator: &mut Operator<'_>, snapshot: &str) -> Result<(), Fault> {
     let volume = volume_of(snapshot);
-    // Gives the rollback something to restore.
+    // Gives the rollback data to restore, and if possible a chunk to discard.
     write(operator, volume)?;
+    let hole = operator.model.images[snapshot].hole(CHUNK_BLOCKS);
+    if let Some(blocks) = hole.clone() {
+        fill(operator, volume, blocks, u64::MAX)?;
+    }
     let before = operator.model.images[volume].clone();
     let after = operator.model.images[snapshot].resized(before.blocks());
     let line = format!("snapshot rollback {snapshot} --confirm {volume}");
@@ -224,7 +237,11 @@ fn roll_back(operator: &mut Operator<'_>, snapshot: &str) -> Result<(), Fault> {
         repeat(operator, &line, None)?;
         vec![&after]
     };
-    operator.expect(volume, &allowed)
+    operator.expect(volume, &allowed)?;
+    if hole.is_some() && allowed == [&after] {
+        operator.cli.note(&Managed::Done("discard by rollback".to_owned()));
+    }
+    Ok(())
 }
 
 /// Runs a command until it succeeds, and returns its output.
