@@ -134,14 +134,20 @@ fn stuck_requests_are_reported_while_links_fail() {
 
 #[test]
 fn management_commands_match_the_model_while_they_and_servers_are_killed() {
-    let has_variety: Goal = |events| {
+    fn has_variety(events: &[Event]) -> bool {
         let counts = Managed::counts(events);
         counts.len() >= 13
             && counts.contains_key("discard by rollback")
             && counts.contains_key("interrupted")
+    }
+    // An operator stops at its first violation, so overtime would only delay the failure.
+    let is_over: Goal = |events| {
+        let is_violation =
+            |e: &Event| matches!(&e.value, Value::Text(text) if text.starts_with("violation:"));
+        has_variety(events) || events.iter().any(is_violation)
     };
     let (outcome, _directory) =
-        valid_until(Workload::Management, Nemesis::Kills, 10, Some(has_variety));
+        valid_until(Workload::Management, Nemesis::Kills, 10, Some(is_over));
     assert!(has_variety(&outcome.events), "{:?}", Managed::counts(&outcome.events));
     assert!(outcome.verdicts.iter().any(|(checker, _)| *checker == "modelled"));
 }
