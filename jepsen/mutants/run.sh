@@ -28,7 +28,7 @@ cd "$copy"
 
 names=("$@")
 if [ ${#names[@]} = 0 ]; then
-  # Grouped by package, so that a build need not recompile the crates that other packages' patches have touched.
+  # Run each package's mutants consecutively: alternating between packages would recompile more crates.
   mapfile -t names < <(cd "$here" && grep '^package: ' -- *.patch | sort -k 2 | sed 's/\.patch:.*//')
 fi
 field() { sed -n "s/^$1: //p" "$here/$2.patch" | head -n 1; }

@@ -139,7 +139,8 @@ proptest! {
     fn the_window_opens_until_the_device_is_busy(depth in 1..300_u64, weight in 1..10_000_u32) {
         let heavy = Client { shard: 0, weight: 1, cost: BLOCK_COST, depth: 512 };
         let quiet = Client { shard: 1, weight, depth: 1, ..heavy };
-        // At the largest depth, a sample takes 0.7 s. The window must have settled before the measured half begins.
+        // At the largest depth, the in-flight limit adapts only every 0.7 s. `shares` ignores the first 12 of these
+        // 24 s, which lets the limit converge.
         let used: f64 = shares(&[heavy, quiet], 200, 200 * depth, 24).iter().sum();
         prop_assert!(used > 0.92, "{used}");
     }

@@ -140,7 +140,7 @@ fn management_commands_match_the_model_while_they_and_servers_are_killed() {
             && counts.contains_key("discard by rollback")
             && counts.contains_key("interrupted")
     }
-    // An operator stops at its first violation, so overtime would only delay the failure.
+    // A recorded violation means that all operator threads have exited, so a longer run cannot add operations.
     let is_over: Goal = |events| {
         let is_violation =
             |e: &Event| matches!(&e.value, Value::Text(text) if text.starts_with("violation:"));

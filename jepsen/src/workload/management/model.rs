@@ -25,7 +25,7 @@ impl Image {
         self.0[blocks].fill(tag);
     }
 
-    /// The first aligned range of `length` blocks that holds only zeroes.
+    /// Returns the first run of `length` zeroed blocks that starts at a multiple of `length`.
     pub(super) fn hole(&self, length: usize) -> Option<Range<usize>> {
         let index = self.0.chunks_exact(length).position(|tags| tags.iter().all(|&t| t == 0))?;
         Some(index * length..(index + 1) * length)

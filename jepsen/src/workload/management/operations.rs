@@ -211,7 +211,8 @@ fn clone(operator: &mut Operator<'_>, snapshot: String) -> Result<(), Fault> {
 /// An unfinished rollback is repeated or cancelled. It never leaves a mix of the two states.
 fn roll_back(operator: &mut Operator<'_>, snapshot: &str) -> Result<(), Fault> {
     let volume = volume_of(snapshot);
-    // Gives the rollback data to restore, and if possible a chunk to discard.
+    // Change the volume, so that the rollback has a write to undo. If the snapshot has an empty chunk, also fill
+    // that chunk in the volume, so that the rollback must discard it.
     write(operator, volume)?;
     let hole = operator.model.images[snapshot].hole(CHUNK_BLOCKS);
     if let Some(blocks) = hole.clone() {
