@@ -71,7 +71,7 @@ class Driver(TestCase):
         API.create("persistentvolumes", alias, spec=spec)
         self.space.claim("files", storage_class="", volumeName=alias)
         self.space.pod("files", "files")
-        self.space.await_event("files", "FailedMount", "holds data")
+        self.space.await_event("files", "FailedMount", "a volume with data is never formatted")
         self.space.remove("pods", "files")
 
         self.space.start("raw", "raw", block=True)
