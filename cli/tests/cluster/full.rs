@@ -17,6 +17,7 @@ use crate::{
     health::await_finding,
     scene::{HEAL_LIMIT, IO_LIMIT, Scene, VOLUME, export, three_servers},
     small_disk::SmallDisk,
+    telemetry::await_output,
     tool::{file, run},
 };
 
@@ -144,8 +145,16 @@ fn repair_leaves_room_for_writes_unless_redundancy_is_preferred() {
     }
     scene.await_full_redundancy();
     scene.cluster.destage().expect("destaged");
+    // The repair delay is shorter than the period at which primaries report sizes.
+    let show = format!("volume show {VOLUME}");
+    await_output(&scene.cluster, &show, |shown| shown["usedBytes"] == 8 * 29 * CHUNK_BYTES);
     scene.cluster.kill(Daemon::Chunkserver(2)).expect("killed");
-    await_finding(&scene.cluster, "REPAIR_BLOCKED");
+    // Each of the other servers stops one segment short.
+    wait_until("repair to stop", HEAL_LIMIT, || {
+        let finding = await_finding(&scene.cluster, "REPAIR_BLOCKED");
+        if finding.contains(" 2 segments") { Ok(()) } else { Err(finding) }
+    })
+    .expect("two segments stay degraded");
     nbd.write(31 * CHUNK_BYTES, &[2; 4096], false).expect("new data fits");
 
     let meta = Daemon::Meta(0);

@@ -20,6 +20,7 @@
 
 mod activation;
 mod failed_rejoins;
+mod incoming;
 pub(super) mod learners;
 mod members;
 pub(super) mod rejoin_backoff;
@@ -37,6 +38,7 @@ use tidewater_proto::{
 use self::{
     activation::ActivationTimers,
     failed_rejoins::FailedRejoins,
+    incoming::Incoming,
     learners::{LearnerHistory, LearnerPlanner},
     members::MemberPlanner,
     spare_backoff::SpareBackoff,
@@ -56,6 +58,7 @@ pub(super) struct Repair {
     activation: ActivationTimers,
     learners: LearnerHistory,
     spare_backoff: SpareBackoff,
+    incoming: Incoming,
     /// The next segment of an unfinished pass.
     resume_at: Option<SegmentId>,
     /// Segments examined in the current pass.
@@ -75,7 +78,7 @@ impl Repair {
     /// Appends repairs to `commands`, stopping once it holds at least [`COMMANDS_MAX`].
     pub(super) fn plan(&mut self, world: &World<'_>, commands: &mut Vec<Command>) {
         let first = self.resume_at.take().unwrap_or_else(|| self.begin_pass(world));
-        let spares = SparePool::new(world, &mut self.spare_backoff);
+        let spares = SparePool::new(world, &mut self.spare_backoff, &mut self.incoming);
         let learners = LearnerPlanner::new(world, spares, &mut self.learners);
         let mut round = Round { world, members: MemberPlanner::new(world), learners };
         for (scanned, segment) in suspects(world, first).into_iter().enumerate() {

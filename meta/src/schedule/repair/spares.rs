@@ -8,7 +8,7 @@ use tidewater_proto::{
     record::{Member, SegmentRecord},
 };
 
-use super::{kept, spare_backoff::SpareBackoff, write_room};
+use super::{incoming::Incoming, kept, spare_backoff::SpareBackoff, write_room};
 use crate::{
     health::headroom::{Headroom, Part, Transfer},
     schedule::{
@@ -34,24 +34,6 @@ enum When {
     Eventually,
 }
 
-/// The sizes of each server's new learners. The part that they have already received counts twice, which can only delay
-/// a repair until they finish. Migrations reserve the space of their own learners.
-fn incoming_bytes(world: &World<'_>) -> BTreeMap<ServerId, u64> {
-    let (state, mut incoming) = (world.state, BTreeMap::new());
-    if world.spares.iter().all(|spare| spare.copies.learners == 0) {
-        return incoming;
-    }
-    for record in state.index.unsettled.iter().filter_map(|&segment| state.segment(segment)) {
-        for learner in record.learners.iter().filter(|learner| learner.fresh) {
-            let intent = state.migrations.intent(record.segment);
-            if !intent.is_some_and(|intent| intent.is_incoming(learner.server)) {
-                *incoming.entry(learner.server).or_default() += size::at_least(world.sizes, record);
-            }
-        }
-    }
-    incoming
-}
-
 /// The spare servers and learner slots available in one repair round.
 pub(super) struct SparePool<'a> {
     world: &'a World<'a>,
@@ -59,27 +41,33 @@ pub(super) struct SparePool<'a> {
     spares: Vec<&'a Candidate>,
     /// Learners added to each server in this round.
     learners: BTreeMap<ServerId, u32>,
-    /// Bytes that each server's learners, including those, may still have to store.
-    incoming: BTreeMap<ServerId, u64>,
+    /// The size of each server's [`Incoming`] replicas, including those learners.
+    incoming_bytes: BTreeMap<ServerId, u64>,
     /// Includes the load of those learners.
     headroom: Headroom,
     /// Set once every spare is at its learner limit, to skip the search for thousands of waiting segments.
     all_are_busy: bool,
     backoff: &'a mut SpareBackoff,
+    incoming: &'a mut Incoming,
 }
 
 impl<'a> SparePool<'a> {
-    pub(super) fn new(world: &'a World<'a>, backoff: &'a mut SpareBackoff) -> Self {
+    pub(super) fn new(
+        world: &'a World<'a>,
+        backoff: &'a mut SpareBackoff,
+        incoming: &'a mut Incoming,
+    ) -> Self {
         // A replica on a full server would either never catch up or cause the segment's writes to fail.
         let spares = world.spares.iter().filter(|spare| !spare.slow && !spare.low).collect();
         Self {
             world,
             spares,
             learners: BTreeMap::new(),
-            incoming: incoming_bytes(world),
+            incoming_bytes: incoming.review(world),
             headroom: world.headroom.clone(),
             all_are_busy: false,
             backoff,
+            incoming,
         }
     }
 
@@ -142,7 +130,8 @@ impl<'a> SparePool<'a> {
             if !holds && !avoided && learners < busy {
                 let copies = ReplicaCount { learners, ..candidate.copies };
                 let heat = self.headroom.heat_with(record.segment, Part::Writes, candidate.server);
-                let incoming = self.incoming.get(&candidate.server).filter(|_| when == When::Now);
+                let incoming =
+                    self.incoming_bytes.get(&candidate.server).filter(|_| when == When::Now);
                 let free_bytes = candidate.free_bytes.saturating_sub(*incoming.unwrap_or(&0));
                 if leaves_room && free_bytes < bytes + write_room::bytes(state, candidate) {
                     continue;
@@ -175,7 +164,9 @@ impl<'a> SparePool<'a> {
         self.all_are_busy = picked.is_empty() && are_busy;
         let add = |server: ServerId| {
             *self.learners.entry(server).or_default() += 1;
-            *self.incoming.entry(server).or_default() += size::at_least(self.world.sizes, record);
+            self.incoming.add(record.segment, server);
+            *self.incoming_bytes.entry(server).or_default() +=
+                size::at_least(self.world.sizes, record);
             let (segment, part) = (record.segment, Part::Writes);
             self.headroom.record(Transfer { segment, part, from: None, to: server });
             self.backoff.begun(record.segment, server, self.world.now);

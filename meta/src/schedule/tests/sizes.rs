@@ -56,6 +56,35 @@ fn repair_counts_the_learners_that_are_catching_up() {
 }
 
 #[test]
+fn repair_counts_a_promoted_replica_until_its_server_has_reported() {
+    let servers = servers(&[(3, 31_000)]);
+    // The leader may or may not plan again while the replica is a learner.
+    for plans_during_copy in [false, true] {
+        let (mut log, mut planner) = (Log::new(6), Planner::default());
+        // Server 5 keeps reporting room for one replica.
+        let mut plan = |state: &State, now| {
+            let (free_bytes, copies) = (168 * GIB, state.index.load(ServerId(5)));
+            let spare = [Candidate { free_bytes, copies, ..spares(&servers)[3].clone() }];
+            let world = World { sizes: &|_| Some(40 * GIB), ..world(state, &servers, &spare, now) };
+            learners(&planner.plan(&world)).len()
+        };
+        for index in 0..2 {
+            log.state.put_segment(SegmentRecord { segment: segment(index), ..short() });
+        }
+        assert_eq!(plan(&log.state, NOW), 1);
+        if plans_during_copy {
+            let learners = vec![tidewater_proto::record::Member { fresh: true, ..member(5) }];
+            log.state.put_segment(SegmentRecord { segment: segment(0), learners, ..short() });
+            assert_eq!(plan(&log.state, NOW + 10), 0);
+        }
+        log.state.put_segment(SegmentRecord { segment: segment(0), ..record(&[1, 2, 5]) });
+        let (promoted, timeout) = (NOW + 60_000, TIMEOUTS.dead_after);
+        let added = [0, timeout - 1, timeout].map(|after| plan(&log.state, promoted + after));
+        assert_eq!(added, [0, 0, 1], "plans during the copy: {plans_during_copy}");
+    }
+}
+
+#[test]
 fn a_drain_is_blocked_by_a_replica_that_fits_nowhere() {
     let mut log = Log::new(4);
     log.state.put_segment(record(&[1, 2, 3]));
