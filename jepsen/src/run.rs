@@ -185,11 +185,16 @@ pub fn run_until(
     Ok(outcome)
 }
 
+/// The fault targets that a workload offers on a machine with network namespaces.
+pub(crate) fn targets(workload: Workload) -> Reach {
+    let gateways = !workload.exports().is_empty();
+    let (clients, hosts_clients) = (workload.has_clients(), workload.hosts_clients());
+    Reach { gateways, clients, hosts_clients, network: Network::Own }
+}
+
 /// Determines the run's fault targets, and the fault kinds that this machine cannot inject.
 fn reach(spec: &RunSpec) -> (Reach, Option<LeftOut>) {
-    let gateways = !spec.workload.exports().is_empty();
-    let (clients, hosts_clients) = (spec.workload.has_clients(), spec.workload.hosts_clients());
-    let wanted = Reach { gateways, clients, hosts_clients, network: Network::Own };
+    let wanted = targets(spec.workload);
     let can_cut =
         || if spec.proxied { Err("proxies were asked for".to_owned()) } else { can_cut() };
     let refused = spec.nemesis.cuts().then(can_cut).and_then(Result::err);

@@ -10,6 +10,7 @@ use crate::{
     history::DecisionsOf,
     nemesis::{Nemesis, Reach},
     report::{Faults, Tally},
+    run::targets,
     workload::Workload,
 };
 
@@ -63,9 +64,11 @@ pub(super) fn extra_run(sum: &Tally, decisions: DecisionsOf, number: usize) -> O
 fn densest(kind: &str) -> Option<Remedy> {
     let profiles = Nemesis::value_variants().iter().copied();
     let usable = profiles.filter(|n| !matches!(n, Nemesis::LyingDisks | Nemesis::LongPauses));
-    let nemesis = usable.max_by(|a, b| a.share_of(kind).total_cmp(&b.share_of(kind)))?;
     // Only this workload's reads reliably reach the disk, and only a gateway can be cut off from half of the servers.
-    Some((if nemesis.needs_disks() { Workload::Reshape } else { Workload::Gateway }, nemesis))
+    let runs =
+        usable.map(|n| (if n.needs_disks() { Workload::Reshape } else { Workload::Gateway }, n));
+    let share = |&(workload, nemesis): &Remedy| nemesis.share_of(kind, targets(workload));
+    runs.max_by(|a, b| share(a).total_cmp(&share(b)))
 }
 
 fn totals(sum: &Tally, decisions: DecisionsOf) -> Vec<Total> {
@@ -190,14 +193,24 @@ mod tests {
     }
 
     #[test]
+    fn every_standard_and_extra_run_has_a_fault_target() {
+        let standard = RUNS.map(|(workload, nemesis, _)| (workload, nemesis));
+        let totals = totals(&Tally::default(), DecisionsOf::default());
+        for (workload, nemesis) in totals.iter().filter_map(|total| total.remedy).chain(standard) {
+            assert!(nemesis.can_harm(targets(workload)), "{nemesis:?} under {workload:?}");
+        }
+    }
+
+    #[test]
     fn extra_runs_aim_at_missed_minimums_while_they_can_change_the_verdict() {
         let decisions = DecisionsOf { handovers: DECISIONS_MIN, copies: DECISIONS_MIN };
         assert_eq!(extra_run(&enough(), decisions, 0), None);
         for kind in kinds() {
             let mut sum = enough();
             sum.faults.insert(kind.to_owned(), felt(OF_A_KIND_MIN - 1));
-            let (_, nemesis) = extra_run(&sum, decisions, 0).expect(kind);
-            assert!(nemesis.kinds(Reach::ALL).contains(kind), "{nemesis:?} lacks {kind}");
+            let (workload, nemesis) = extra_run(&sum, decisions, 0).expect(kind);
+            let possible = nemesis.kinds(targets(workload));
+            assert!(possible.contains(kind), "{nemesis:?} lacks {kind} under {workload:?}");
             sum.rank = Some(Rank::Invalid);
             assert_eq!(extra_run(&sum, decisions, 0), None);
         }

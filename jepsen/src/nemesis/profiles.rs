@@ -478,12 +478,12 @@ impl Nemesis {
         texts.map(|text| kind(&text)).chain(self.migrates().then_some(migrations::KIND)).collect()
     }
 
-    /// The share of this profile's faults that are of one kind.
-    pub(crate) fn share_of(self, wanted: &str) -> f64 {
+    /// The share of one kind among the faults that this profile can inject with `reach`.
+    pub(crate) fn share_of(self, wanted: &str, reach: Reach) -> f64 {
         if wanted == migrations::KIND {
             return f64::from(self == Self::Migrations);
         }
-        let faults = self.menus().concat();
+        let faults = self.within(reach).concat();
         let matching = faults.iter().filter(|(harm, _)| kind(&harm.to_string()) == wanted);
         matching.count() as f64 / faults.len().max(1) as f64
     }
