@@ -185,7 +185,7 @@ pub fn run_until(
     Ok(outcome)
 }
 
-/// The fault targets that a workload offers on a machine with network namespaces.
+/// Returns the kinds of process that faults can target under `workload`. Assumes that network namespaces are available.
 pub(crate) fn targets(workload: Workload) -> Reach {
     let gateways = !workload.exports().is_empty();
     let (clients, hosts_clients) = (workload.has_clients(), workload.hosts_clients());

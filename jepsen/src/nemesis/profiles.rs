@@ -478,7 +478,7 @@ impl Nemesis {
         texts.map(|text| kind(&text)).chain(self.migrates().then_some(migrations::KIND)).collect()
     }
 
-    /// The share of one kind among the faults that this profile can inject with `reach`.
+    /// Returns the fraction of this profile's faults that are of kind `wanted`, ignoring faults with no target in `reach`.
     pub(crate) fn share_of(self, wanted: &str, reach: Reach) -> f64 {
         if wanted == migrations::KIND {
             return f64::from(self == Self::Migrations);
