@@ -28,7 +28,7 @@ pub use directory::{ScratchDir, check_direct_io};
 pub use error::ClusterError;
 pub use ports::Ports;
 pub(crate) use process::Process;
-pub use process::binary;
+pub use process::{binary, use_own_binary};
 pub use spec::{ClusterSpec, Daemon, DeviceSpec, ExportMode, ExportSpec, Host, Relay};
 pub use tidewater_base::process::{PARENT_VARIABLE, follow_parent};
 pub use tidewater_client::nbd::client as nbd_client;

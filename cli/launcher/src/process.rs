@@ -22,6 +22,16 @@ const BINARY_VARIABLE: &str = "TIDEWATER_BIN";
 /// Number of log lines included in an error.
 const LOG_TAIL_LINES: usize = 30;
 
+static OWN_BINARY: OnceLock<PathBuf> = OnceLock::new();
+
+/// Declares that the running program is `tidewater`, whatever its file name, so that [`binary`] returns its path.
+/// Call it at start-up: the kernel reports a different path once an upgrade has replaced the file.
+pub fn use_own_binary() {
+    if let Ok(path) = env::current_exe() {
+        OWN_BINARY.get_or_init(|| path);
+    }
+}
+
 /// The `tidewater` binary that belongs to the running program.
 ///
 /// # Errors
@@ -31,10 +41,10 @@ pub fn binary() -> Result<PathBuf, ClusterError> {
     if let Some(path) = env::var_os(BINARY_VARIABLE) {
         return Ok(path.into());
     }
-    let own = env::current_exe().map_err(ClusterError::file("/proc/self/exe"))?;
-    if own.file_name().is_some_and(|name| name == "tidewater") {
-        return Ok(own);
+    if let Some(path) = OWN_BINARY.get() {
+        return Ok(path.clone());
     }
+    let own = env::current_exe().map_err(ClusterError::file("/proc/self/exe"))?;
     // Tests, benches and examples run from a directory below the one with the binaries.
     let mut looked = own.clone();
     for directory in own.ancestors().skip(1).take(2) {
