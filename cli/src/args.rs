@@ -6,7 +6,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand, error::ErrorKind};
 use tidewater_base::process::runtime;
 use tidewater_client::{Cluster, tls};
 
@@ -17,7 +17,7 @@ use crate::{
         snapshot, standby, status, telemetry, tiering, up, vm, volume,
     },
     failure::{Code, Failure},
-    lenient,
+    help, lenient,
     output::{Format, Output},
     server,
     units::Span,
@@ -30,7 +30,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 #[derive(Debug, Parser)]
 #[command(name = "tidewater", version = crate::version::text(), max_term_width = 100)]
 pub(crate) struct Args {
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Global options")]
     global: Global,
     #[command(subcommand)]
     noun: Noun,
@@ -183,10 +183,11 @@ enum BackupVerb {
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     tidewater_launcher::follow_parent();
+    tidewater_launcher::use_own_binary();
     if let Some(code) = crate::helper::run().or_else(crate::fstab::run) {
         return code;
     }
-    let args = match lenient::parse::<Args>(std::env::args_os()) {
+    let args = match parse() {
         Ok(args) => args,
         Err(error) => return report_usage(&error),
     };
@@ -198,6 +199,18 @@ pub fn main() -> ExitCode {
             ExitCode::from(failure.code.exit())
         }
     }
+}
+
+/// Parses the command line. The help text is built only after a first attempt fails, which keeps start-up cheap.
+fn parse() -> Result<Args, clap::Error> {
+    lenient::parse(Args::command(), std::env::args_os()).or_else(|error| {
+        let mut command = help::extend(Args::command());
+        if error.kind() == ErrorKind::MissingSubcommand {
+            // clap shows help for a command without arguments, but counts a set variable as an argument.
+            command = command.mut_arg("endpoint", |arg| arg.env(None::<&str>));
+        }
+        lenient::parse(command, std::env::args_os())
+    })
 }
 
 fn report(failure: &Failure, format: Format) {
@@ -267,7 +280,7 @@ fn run(args: Args) -> Result<(), Failure> {
             tidewater_join::run(&args, global.tls_dir.as_deref(), global.timeout.0, print)
         }
         Noun::Console(verb) => crate::console::run(verb, &global.endpoint),
-        Noun::Man { directory } => crate::manual::write(Args::command(), &directory),
+        Noun::Man { directory } => crate::manual::write(help::extend(Args::command()), &directory),
         Noun::Meta(verb) => server::run_meta(verb),
         Noun::Chunkserver(verb) => server::run_chunkserver(verb),
         Noun::Gateway(verb) => server::run_gateway(verb, &global.endpoint),

@@ -29,7 +29,7 @@ fn every_command_of_the_pages_is_understood() {
                 if index % 2 == 1 { vec![part] } else { part.split_whitespace().collect() }
             });
             let words = words.take_while(|&word| word != "|" && word != "#");
-            if let Err(error) = crate::lenient::parse::<Args>(words) {
+            if let Err(error) = crate::lenient::parse::<Args>(Args::command(), words) {
                 panic!("{name}: {text}\n{error}");
             }
         }

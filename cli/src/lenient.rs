@@ -3,29 +3,32 @@
 
 use std::ffi::OsString;
 
-use clap::{Arg, Command, CommandFactory, FromArgMatches};
+use clap::{Arg, Command, FromArgMatches};
 
 /// Short forms of verbs. A command's own name or alias takes precedence.
 const ALIASES: [(&str, &[&str]); 2] = [("ls", &["list"]), ("rm", &["remove", "delete"])];
 
 /// Parses `words`, which start with the program name.
-pub(crate) fn parse<T: CommandFactory + FromArgMatches>(
+pub(crate) fn parse<T: FromArgMatches>(
+    command: Command,
     words: impl IntoIterator<Item = impl Into<OsString>>,
 ) -> Result<T, clap::Error> {
-    let mut command = relax(T::command());
-    let words = join_lists(&command, words.into_iter().map(Into::into));
+    let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
+    let mut command = relax(command, &|name| words.iter().any(|word| word == name));
+    let words = join_lists(&command, words.into_iter());
     let mut matches = command.try_get_matches_from_mut(words)?;
     T::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
 }
 
-/// Adds the aliases, and makes enumerated values case-insensitive.
-fn relax(command: Command) -> Command {
+/// Adds the aliases, and makes enumerated values case-insensitive. To keep start-up cheap, skips the subcommands
+/// that the command line does not name.
+fn relax(command: Command, is_named: &dyn Fn(&str) -> bool) -> Command {
     let any_case = |arg: Arg| {
         let is_enumerated =
             arg.get_action().takes_values() && !arg.get_possible_values().is_empty();
         if is_enumerated { arg.ignore_case(true) } else { arg }
     };
-    let mut command = command.mut_args(any_case).mut_subcommands(relax);
+    let mut command = command.mut_args(any_case);
     for (alias, verbs) in ALIASES {
         let verb = verbs.iter().find(|verb| command.find_subcommand(verb).is_some());
         if let Some(verb) = verb.filter(|_| command.find_subcommand(alias).is_none()) {
@@ -34,7 +37,10 @@ fn relax(command: Command) -> Command {
             });
         }
     }
-    command
+    command.mut_subcommands(|below| {
+        let is_used = is_named(below.get_name()) || below.get_all_aliases().any(is_named);
+        if is_used { relax(below, is_named) } else { below }
+    })
 }
 
 /// Removes spaces around the commas in the values of list flags, also if the shell has split the list there.
@@ -78,11 +84,13 @@ fn join_lists(root: &Command, words: impl Iterator<Item = OsString>) -> Vec<OsSt
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory as _;
+
     use super::*;
     use crate::args::Args;
 
     fn parsed(words: &[&str]) -> String {
-        let args = parse::<Args>(["tidewater"].iter().chain(words));
+        let args = parse::<Args>(Args::command(), ["tidewater"].iter().chain(words));
         format!("{:?}", args.unwrap_or_else(|error| panic!("{words:?}: {error}")))
     }
 
@@ -93,6 +101,7 @@ mod tests {
         };
         same(&["volume", "trash", "ls", "-o", "JSON"], "volume trash list -o json");
         same(&["volume", "rm", "v"], "volume delete v");
+        same(&["token", "ls"], "join-token list");
         same(&["node", "rm", "S3"], "node remove s3");
         same(&["status", "--endpoint", "a:1, b:1"], "status --endpoint a:1,b:1");
         same(&["--endpoint=a:1,", "b:1", "status"], "status --endpoint a:1,b:1");
@@ -122,7 +131,7 @@ mod tests {
             }
             command.get_subcommands().for_each(check);
         }
-        let command = relax(Args::command());
+        let command = relax(Args::command(), &|_| true);
         check(&command);
         command.debug_assert();
     }

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`units`] | human-readable sizes and durations |
 //! | `args`, `lenient`, `commands` | argument parsing and administrative commands |
+//! | `help` | command groups and examples |
 //! | `output`, [`failure`] | tables, JSON and exit codes |
 //! | `interrupt` | signals during administrative commands |
 //! | `server` | server start-up |
@@ -23,6 +24,7 @@ mod console;
 mod documented;
 mod fstab;
 pub mod harness;
+mod help;
 mod helper;
 mod interrupt;
 mod lenient;

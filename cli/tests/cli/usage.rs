@@ -150,6 +150,21 @@ fn help_is_on_standard_output_and_names_every_noun() {
     }
 }
 
+#[test]
+fn every_form_of_help_groups_the_commands() {
+    let help = tidewater(&["--help"]).expect_code(0).stdout;
+    let headings: Vec<_> = help.lines().filter_map(|line| line.strip_suffix(':')).collect();
+    assert!(matches!(headings[..], ["First steps", .., "Options", "Global options"]), "{help}");
+    assert!(!help.contains("Commands:") && !help.contains(['{', '\x1b']), "{help}");
+    assert_eq!(tidewater(&["-h"]).expect_code(0).stdout, help);
+    assert_eq!(tidewater(&["help"]).expect_code(0).stdout, help);
+    assert_eq!(tidewater(&[]).expect_code(2).stderr, help);
+
+    let mut bare = std::process::Command::new(env!("CARGO_BIN_EXE_tidewater"));
+    let output = bare.env("TIDEWATER_ENDPOINT", "127.0.0.1:1").output().expect("the binary runs");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("First steps:"), "{output:?}");
+}
+
 fn has_memory_file_system() -> bool {
     let there = std::path::Path::new("/dev/shm").is_dir();
     if !there {

@@ -134,6 +134,26 @@ fn on_own_ports(directory: &Path) -> (Shell, String) {
     (shell, flags)
 }
 
+#[test]
+fn a_renamed_binary_starts_its_servers_from_itself() {
+    let directory = ScratchDir::create(None).expect("a directory");
+    let (shell, flags) = on_own_ports(directory.path());
+    let install = r#"built=$(command -v tidewater); ln -L "$built" tw || cp "$built" tw"#;
+    shell.run(install);
+    // No server would start from this neighbour.
+    shell.run("ln -s /bin/false tidewater");
+    let running =
+        up(&shell, &format!("env -u TIDEWATER_BIN ./tw up --dir data --servers 1 {flags}"));
+    let gateway = child(&running, "gateway-1.toml");
+    shell.run(&format!("readlink /proc/{}/exe | grep '/tw$'", gateway.as_raw_nonzero()));
+
+    // A restart also works without a neighbour, and after an upgrade has replaced the file.
+    shell.run(&format!("rm tidewater tw; {install}"));
+    kill_process(child(&running, "m1.toml"), Signal::KILL).expect("killed");
+    shell.await_code("grep -q 'will be restarted' log && ./tw volume list", 0);
+    assert!(running.stop().success(), "{}", shell.printed());
+}
+
 /// Checks that the CLI lists exactly these servers, each with the address in the configuration file of its name.
 fn assert_servers(shell: &Shell, files: &[(&str, &str)]) {
     shell.run(&format!("test $(tidewater node list -o name | wc -l) = {}", files.len()));
