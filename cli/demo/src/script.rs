@@ -6,7 +6,9 @@ use super::{report::Screen, trace::Recorded};
 use crate::contention::Program;
 
 pub(super) const STEP: Duration = Duration::from_secs(1);
+/// A day of the predict scenario, and of a recorded trace.
 pub(super) const DAY_STEPS: usize = 48;
+/// The forecaster trusts a period only from its third occurrence.
 const LEARNING_DAYS: usize = 3;
 /// The demo ends after this many days even if it has not shown everything.
 const DAYS_MAX: usize = 9;
@@ -22,6 +24,7 @@ pub(super) struct Peaks {
 
 pub(super) struct Script {
     pub(super) programs: Vec<Program>,
+    pub(super) day_steps: usize,
     pub(super) learning_steps: usize,
     pub(super) last_step: usize,
     /// Whether the load is a recorded trace, which runs to its end and has no faults.
@@ -30,9 +33,11 @@ pub(super) struct Script {
 }
 
 impl Script {
+    /// The rates of each program must cover exactly one day.
     pub(super) fn daily(programs: Vec<Program>, peaks: Peaks) -> Self {
-        let (learning_steps, last_step) = (LEARNING_DAYS * DAY_STEPS, DAYS_MAX * DAY_STEPS);
-        Self { programs, learning_steps, last_step, is_recorded: false, peaks }
+        let day_steps = programs[0].rates.len();
+        let (learning_steps, last_step) = (LEARNING_DAYS * day_steps, DAYS_MAX * day_steps);
+        Self { programs, day_steps, learning_steps, last_step, is_recorded: false, peaks }
     }
 
     /// Also prints which series each program follows.
@@ -45,7 +50,7 @@ impl Script {
             ));
         }
         let last_step = programs[0].rates.len();
-        Self { programs, learning_steps, last_step, is_recorded: true, peaks }
+        Self { programs, day_steps: DAY_STEPS, learning_steps, last_step, is_recorded: true, peaks }
     }
 
     /// The first step of the program's peak that is under way in `step` or follows it soon.

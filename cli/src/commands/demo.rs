@@ -1,7 +1,8 @@
-//! The arguments of `tidewater demo`.
+//! The arguments of `tidewater demo`, and the commands that it suggests at the end.
 
-use std::{any::Any, path::PathBuf};
+use std::{any::Any, env, path::PathBuf};
 
+use anyhow::Context as _;
 use tidewater_demo::{Options, Scenario};
 
 use crate::{
@@ -41,10 +42,36 @@ pub(crate) fn run(args: DemoArgs) -> Result<(), Failure> {
     let DemoArgs { serve, scenario, trace, size, dir, seconds, seed } = args;
     let options = Options { trace, size, dir, seconds, seed, start_console };
     if serve {
-        tidewater_demo::serve(&options, line)
-    } else {
-        tidewater_demo::run(scenario, &options)
+        return tidewater_demo::serve(&options, line);
     }
+    // Resolve the path first: a rebuild during the demo would unlink the running executable.
+    let tidewater = own_command()?;
+    tidewater_demo::run(scenario, &options)?;
+    line(&format!(
+        r"
+Next, start a cluster that keeps its data:
+
+    {tidewater} up --dir tidewater-data
+
+When it is ready, store data in a new volume from another terminal, and read it back:
+
+    echo 'Hello, Tidewater' | {tidewater} volume import - disk --size 16MiB
+    {tidewater} volume export disk - | tr -d '\0'
+    {tidewater} volume list"
+    ))
+}
+
+/// The shell word that runs this executable: `tidewater` if `PATH` resolves to it, or else its quoted path.
+fn own_command() -> anyhow::Result<String> {
+    const NAME: &str = "tidewater";
+    let own = env::current_exe().context("cannot find the path of the running executable")?;
+    let path = env::var_os("PATH").unwrap_or_default();
+    let found = env::split_paths(&path).map(|entry| entry.join(NAME)).find(|file| file.is_file());
+    // A relative entry of `PATH` may resolve differently in another terminal.
+    let is_on_path = found.is_some_and(|file| {
+        file.is_absolute() && file.canonicalize().is_ok_and(|real| real == own)
+    });
+    Ok(if is_on_path { NAME.to_owned() } else { tidewater_join::quoted(&own.to_string_lossy()) })
 }
 
 fn start_console(endpoints: &[String]) -> Result<(String, Box<dyn Any>), Failure> {

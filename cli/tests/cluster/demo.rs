@@ -1,4 +1,4 @@
-//! The demo, run as the README describes.
+//! The demo, run as its guide describes.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use tidewater_cli::{
     harness::{
-        Cluster, Daemon,
+        Cluster, Daemon, ScratchDir,
         contention::{self, Spec, fleet},
         wait_until,
     },
@@ -19,7 +19,7 @@ use tidewater_cli::{
 };
 use tidewater_proto::rpc;
 
-use crate::{binary::tidewater, tool::finish};
+use crate::{binary::tidewater, shell::Shell, tool::finish};
 
 const START_LIMIT: Duration = Duration::from_mins(1);
 /// Generous: a killed process ends only when the disk has taken what was on the way to it.
@@ -284,6 +284,44 @@ fn a_trace_is_refused_if_it_is_missing_or_the_scenario_takes_none() {
     }
 }
 
+/// Runs the shortest demo with the shell word `program`, and returns the commands that it prints at the end.
+fn suggested_commands(shell: &Shell, program: &str) -> Vec<String> {
+    shell.run("echo timestamp_us,program,volume,op,offset_bytes,length_bytes >reads.csv");
+    shell.run("seq -f %g,p,v,R,0,4096 100 >>reads.csv");
+    shell.run(&format!("{program} demo --scenario tiering --trace reads.csv"));
+    let printed = shell.printed();
+    let (_, ending) = printed.rsplit_once("\nNext, ").expect("the demo suggests commands");
+    ending.lines().filter_map(|line| line.strip_prefix("    ")).map(str::to_owned).collect()
+}
+
+#[test]
+fn the_printed_commands_start_a_cluster_and_use_a_volume() {
+    let directory = ScratchDir::create(None).expect("a directory");
+    let mut shell = Shell::new(directory.path());
+    assert_eq!(suggested_commands(&shell, "tidewater")[0], "tidewater up --dir tidewater-data");
+
+    // This path needs quoting, and `PATH` resolves to another executable.
+    shell.run(r#"mkdir "it's here"; cp "$(command -v tidewater)" "it's here""#);
+    let commands = suggested_commands(&shell, r#""./it's here/tidewater""#);
+    let has_path = |command: &String| command.contains(r"/it'\''s here/tidewater' ");
+    assert!(commands.iter().all(has_path), "{commands:?}");
+
+    let (nbd, console, meta) = (shell.port(), shell.port(), shell.port());
+    shell.set("TIDEWATER_ENDPOINT", format!("127.0.0.1:{meta}"));
+    let running = shell.start(&format!(
+        "{} --listen 127.0.0.1:{meta} --nbd-listen 127.0.0.1:{nbd} --console-listen 127.0.0.1:{console}",
+        commands[0]
+    ));
+    shell.await_code("grep -q 'The cluster is ready' log", 0);
+    let before = shell.printed().len();
+    for command in &commands[1..] {
+        shell.run(command);
+    }
+    let printed = shell.printed();
+    assert!(printed[before..].contains("Hello, Tidewater\n"), "{printed}");
+    assert!(running.stop().success(), "{}", shell.printed());
+}
+
 /// Runs a whole scenario, which fails by itself if it cannot show all that it should.
 fn expect_lines(args: &[&str], parts: &[&str]) {
     let mut demo = Command::new(env!("CARGO_BIN_EXE_tidewater"));
@@ -301,7 +339,14 @@ fn expect_lines(args: &[&str], parts: &[&str]) {
 fn the_default_demo_balances_a_fleet_through_two_faults() {
     expect_lines(
         &[],
-        &["ms without prediction", "period 48s", "handover   decision", "moved      migration"],
+        &[
+            "ms without prediction",
+            "period 28s",
+            "handover   decision",
+            "moved      migration",
+            "s before the peak",
+            " up --dir ",
+        ],
     );
 }
 

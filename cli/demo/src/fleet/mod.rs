@@ -1,7 +1,7 @@
 //! The fleet scenario: ten striped volumes whose peaks collide on equal servers.
 //!
 //! The planner learns while it is off, and is then switched on. The demo kills the destination of its first copy and
-//! the meta leader during the next one. Once the cluster has recovered, it measures two more days.
+//! the meta leader during the next one. Once the cluster has recovered, it measures one more day.
 
 mod summary;
 
@@ -30,24 +30,27 @@ use crate::contention::{
 };
 use summary::Outcome;
 
-/// Each program, with the quarter of the day in which it peaks. The order is that of the collisions in `contention::fleet`.
+/// A day of the synthetic load, a multiple of four. The scenario takes four days plus the time for the faults.
+const SHORT_DAY_STEPS: usize = 28;
+/// Each program, with the step in which its peak starts. The order is that of the collisions in `contention::fleet`.
+///
+/// The planner starts at midnight and copies only in a trough, so three steps on each side of midnight are quiet. The
+/// group of four needs the copy, and peaks last because both faults and the copy take about 13 steps.
 const PROGRAMS: [(&str, usize); PROGRAMS_MAX] = [
-    ("backup", 0),
-    ("index", 0),
-    ("mail", 1),
-    ("wiki", 1),
-    ("build", 2),
-    ("reports", 2),
-    ("shop", 3),
-    ("search", 3),
-    ("video", 3),
-    ("chat", 3),
+    ("backup", 3),
+    ("index", 3),
+    ("mail", 8),
+    ("wiki", 8),
+    ("build", 13),
+    ("reports", 13),
+    ("shop", 20),
+    ("search", 20),
+    ("video", 20),
+    ("chat", 20),
 ];
-const QUARTER_STEPS: usize = DAY_STEPS / 4;
-/// The steps of a peak within its quarter. An overloaded server takes two more to drain its queue.
-const PEAK: Range<usize> = 3..9;
+/// A collision takes three steps to build a queue that exceeds the SLO.
+const PEAK_STEPS: usize = 5;
 const PEAKS: Peaks = Peaks { rate: 0.75 * PEAK_RATE, lead_steps: DAY_STEPS };
-const MEASURED_STEPS: usize = 2 * DAY_STEPS;
 /// An overloaded server answers a request up to this many steps after it was issued.
 const REPLY_STEPS: usize = 2;
 
@@ -56,11 +59,10 @@ fn script(args: &Options, screen: &Screen) -> Result<Script, Failure> {
         return Ok(Script::recorded(trace::read(path, trace::choose_fleet)?, PEAKS, screen));
     }
     screen.print_line(&format!(
-        "programs   three pairs and a group of four peak together, each once a day; a day lasts {DAY_STEPS} s"
+        "programs   three pairs and a group of four peak together, each once a day; a day lasts {SHORT_DAY_STEPS} s"
     ));
-    let daily = |(name, quarter): (&str, usize)| {
-        let start = quarter * QUARTER_STEPS;
-        fleet::daily(name, DAY_STEPS, start + PEAK.start..start + PEAK.end)
+    let daily = |(name, start): (&str, usize)| {
+        fleet::daily(name, SHORT_DAY_STEPS, start..start + PEAK_STEPS)
     };
     Ok(Script::daily(PROGRAMS.map(daily).into(), PEAKS))
 }
@@ -145,9 +147,9 @@ impl Stage<'_> {
             script.learning_steps..script.last_step
         } else {
             self.inject_faults()?;
-            screen.print_line(&format!("measuring  {MEASURED_STEPS} s without faults"));
+            screen.print_line(&format!("measuring  {} s without faults", script.day_steps));
             let start = load.step() + 1;
-            start..start + MEASURED_STEPS
+            start..start + script.day_steps
         };
         while load.step() < steps.end {
             self.tick()?;
@@ -167,7 +169,7 @@ impl Stage<'_> {
     fn tick(&mut self) -> Result<(), Failure> {
         self.observer.tick()?;
         let Observer { load, script, screen, .. } = self.observer;
-        let steps = self.reported..self.reported + QUARTER_STEPS;
+        let steps = self.reported..self.reported + script.day_steps / 4;
         if load.step() < steps.end + REPLY_STEPS {
             return Ok(());
         }
@@ -177,8 +179,8 @@ impl Stage<'_> {
         let when = if script.is_recorded {
             format!("steps {:3}-{:3}", steps.start, steps.end - 1)
         } else {
-            let (day, step) = (steps.start / DAY_STEPS + 1, steps.start % DAY_STEPS);
-            format!("day {day} {:02}:00", 24 * step / DAY_STEPS)
+            let (day, step) = (steps.start / script.day_steps + 1, steps.start % script.day_steps);
+            format!("day {day} {:02}:00", 24 * step / script.day_steps)
         };
         let outcome = load.with_report(|report| Outcome::of(report, &steps));
         screen.print_line(format!("load       {when}  {outcome}   {}", busy.join(" ")).trim_end());
@@ -187,10 +189,10 @@ impl Stage<'_> {
 
     fn show_rhythms(&self) -> Result<(), Failure> {
         let Observer { script, screen, .. } = self.observer;
-        screen.print_line(&format!("learned    the forecast for the next {DAY_STEPS} s:"));
+        screen.print_line(&format!("learned    the forecast for the next {} s:", script.day_steps));
         for Program { name, .. } in &script.programs {
             let (forecast, rhythm) = self.observer.forecast(name)?;
-            let medians = forecast.forecast.iter().take(DAY_STEPS).map(|point| point.p50);
+            let medians = forecast.forecast.iter().take(script.day_steps).map(|point| point.p50);
             let bars = chart::sparkline(medians, PEAK_RATE as f32);
             screen.print_line(&format!("  {name:8} {bars}  {rhythm}"));
         }

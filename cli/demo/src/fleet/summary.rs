@@ -38,7 +38,7 @@ impl fmt::Display for Outcome {
 /// Prints the summary. Fails if data was wrong, or if the synthetic load did not show all that it should.
 ///
 /// `control` is the report of a cluster that had the same load with the planner off. Without one, the comparison is
-/// with the last days of learning, whose load is the same as that of any other days.
+/// with the last day of learning, whose load is the same as that of any other day.
 pub(super) fn print(
     screen: &Screen,
     script: &Script,
