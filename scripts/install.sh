@@ -42,7 +42,7 @@ completion bash bash-completion/completions/tidewater
 completion zsh zsh/vendor-completions/_tidewater
 completion fish fish/vendor_completions.d/tidewater.fish
 
-cp -r "$root/README.md" "$root/CONTRIBUTING.md" "$root"/LICENSE-* "$root/docs" \
+cp -r "$root"/{README,CHANGELOG,CONTRIBUTING}.md "$root"/LICENSE-* "$root/docs" \
   "$root/cli/src/console/assets/vendor/uPlot.LICENSE" "$docs/"
 install -D -m 0644 "$root/packaging/prometheus/alerts.yml" "$prefix/share/tidewater/alerts.yml"
 install -m 0644 "$root/packaging/grafana/dashboard.json" "$prefix/share/tidewater/grafana-dashboard.json"
