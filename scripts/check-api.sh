@@ -3,13 +3,14 @@
 #
 #   scripts/check-api.sh [COMMIT]
 #
-# Without COMMIT, the last two releases are checked in turn. Each crate of the release becomes a user of the current crates: its library, binaries, tests and examples are
-# type-checked, with one more example that imports every item that the crate exported. The only errors allowed
-# come from new fields and variants, where the README permits them.
+# Without COMMIT, each release but the first is checked in turn. Each crate of the release becomes a user of the
+# current crates: its library, binaries, tests and examples are type-checked, with one more example that imports
+# every item that the crate exported. The only errors allowed come from new fields and variants, where
+# docs/reference/compatibility.md permits them.
 set -euo pipefail
 
 if [ $# = 0 ]; then
-  for release in 5b81c25 ace16241; do "$0" $release; done
+  for release in 5b81c25 ace16241 3f1e868b; do "$0" $release; done
   exit
 fi
 commit=$1

@@ -6,8 +6,10 @@ base_port=${BASE_PORT:-9300}
 work=$(mktemp -d)
 export_uri=nbd://127.0.0.1:$((base_port + 51))/v
 declare -A pid_of
-# Optional: more flags for the gateway, and more keys for a chunkserver's device, by process name.
-gateway_flags=()
+# Keeps a gateway's record of its clients from reaching the next run, which has the same address.
+export XDG_STATE_HOME=$work/state
+# Optional: other flags for the gateway, and more keys for a chunkserver's device, by process name.
+gateway_flags=(--take-over)
 declare -A device_keys
 
 clean_up() {
@@ -35,7 +37,7 @@ start() {
   local role=${2%-*} number=${2#*-} flags
   case $role in
     meta) flags=(--id "$number" --data-dir "$work/$2" --listen "127.0.0.1:$((base_port + number))") ;;
-    gateway) flags=(--export v --take-over --listen "127.0.0.1:$((base_port + 51))" "${gateway_flags[@]}") ;;
+    gateway) flags=(--export v --listen "127.0.0.1:$((base_port + 51))" "${gateway_flags[@]}") ;;
     chunkserver)
       printf '%s\n' 'journal = { size = "64MiB" }' \
         'device = [{ name = "d0", path = "d0", tier = "nvme", capacity = "8GiB"'"${device_keys[$2]:-} }]" >"$work/$2.toml"

@@ -8,7 +8,7 @@ set -euo pipefail
 
 new=${1:?path of the new tidewater binary}
 if [ $# = 1 ]; then
-  for release in a992f4f 5b81c25 ace16241; do
+  for release in a992f4f 5b81c25 ace16241 3f1e868b; do
     echo "from $release"
     "$0" "$new" $release
   done
@@ -67,6 +67,11 @@ has_level_1=false
 if "$old" cluster upgrade status >/dev/null 2>&1; then has_level_1=true; fi
 has_level_2=false
 if "$old" volume unpin --help >/dev/null 2>&1; then has_level_2=true; fi
+has_encryption=false
+if "$old" backup key --help >/dev/null 2>&1; then has_encryption=true; fi
+# If the release already has the current feature level, finalizing does nothing, and a downgrade stays possible.
+raises_level=true
+if $has_level_1 && [ "$("$new" cluster upgrade status -o name)" = finalized ]; then raises_level=false; fi
 migrate() {
   "$1" volume migrate v --to "$2" --probation 2s --wait -o name >/dev/null
   retry "$old" health
@@ -79,7 +84,7 @@ for name in chunkserver-1 meta-1; do
   echo "upgraded and downgraded $name"
 done
 for name in chunkserver-{1,2,3} meta-{1,2,3} chunkserver-{4,5}; do
-  refused "$new" cluster upgrade finalize
+  if $raises_level; then refused "$new" cluster upgrade finalize; fi
   replace "$new" "$name"
   echo "upgraded $name"
   if $has_level_1 && [ "$name" = meta-2 ]; then
@@ -98,9 +103,14 @@ if $has_level_2; then "$new" volume unpin v >/dev/null; else refused "$new" volu
 for servers in s3,s4,s5 s1,s2,s3; do migrate "$new" $servers; done
 "$new" volume unpin v >/dev/null
 
-if $has_level_1; then
-  head -c 32 /dev/urandom >"$work/backup.key"
-  "$new" backup create v --repo "$work/vault" --key-file "$work/backup.key" >/dev/null
+vault=(--repo "$work/vault" --key-file "$work/backup.key")
+head -c 32 /dev/urandom >"$work/backup.key"
+if $has_encryption; then
+  for binary in "$new" "$old"; do "$binary" backup create v "${vault[@]}" >/dev/null; done
+  for binary in "$new" "$old"; do "$binary" backup verify "${vault[@]}" >/dev/null; done
+  echo "both versions write and verify the same encrypted repository"
+elif $has_level_1; then
+  "$new" backup create v "${vault[@]}" >/dev/null
   files=$(find "$work/vault" -printf '%p %C@\n')
   for verb in 'create v' list verify 'restore v copy' 'prune --break-locks --yes'; do
     read -ra words <<<"$verb"
@@ -110,13 +120,20 @@ if $has_level_1; then
   echo "the release refuses an encrypted repository"
 fi
 
-halt TERM meta-1
-start "$old" meta-1
-retry grep -q 'malformed' "$work/meta-1.log"
-refused wait "${pid_of[meta-1]}"
-start "$new" meta-1
-retry states_agree
-echo "the released meta node refuses the finalized directory"
+if $raises_level; then
+  halt TERM meta-1
+  start "$old" meta-1
+  retry grep -q 'malformed' "$work/meta-1.log"
+  refused wait "${pid_of[meta-1]}"
+  start "$new" meta-1
+  retry states_agree
+  echo "the released meta node refuses the finalized directory"
+else
+  replace "$old" meta-1
+  retry states_agree
+  replace "$new" meta-1
+  echo "the released meta node still opens the directory"
+fi
 touch "$work/finish"
 wait "${pid_of[workload]}"
 unset "pid_of[workload]"

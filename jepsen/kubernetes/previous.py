@@ -1,4 +1,4 @@
-"""The last released chart. It runs the binaries in KUBERNETES_PREVIOUS_BINARIES, or else the current ones."""
+"""The first released chart. It runs the binaries in KUBERNETES_PREVIOUS_BINARIES, or else the current ones."""
 
 import os
 import subprocess

@@ -2,6 +2,7 @@
 
 mod level_1;
 mod level_2;
+mod level_3;
 
 use std::{fs, ops::Range, process::Command};
 

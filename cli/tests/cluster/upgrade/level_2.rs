@@ -10,8 +10,8 @@ use crate::{
     telemetry::{await_output, ok},
 };
 
-/// The script's writes, by volume or snapshot.
-fn stored(name: &str) -> Vec<u8> {
+/// The writes of `scripts/fixture-cluster.sh`, by volume or snapshot.
+pub(super) fn stored(name: &str) -> Vec<u8> {
     match name {
         "v@first" => written(vec![0; 16 * MIB], &[(1, 0..4 * MIB), (2, 9 * MIB..10 * MIB)]),
         "v" => written(stored("v@first"), &[(5, 4 * KIB..12 * KIB), (0, 9 * MIB..10 * MIB)]),
@@ -35,13 +35,13 @@ fn stored(name: &str) -> Vec<u8> {
     }
 }
 
-/// `restored` names the volume that the backup is restored to.
-fn check(cluster: &mut Cluster, restored: &str) {
+/// Checks the contents that later archives have too. `restored` names the volume that the backup is restored to.
+pub(super) fn check_shared(cluster: &mut Cluster, restored: &str) {
     cluster.await_full_redundancy(1, HEAL_LIMIT).unwrap();
     for name in ["v", "v@first", "clone", "coded", "extents"] {
         assert_holds(cluster, name, &stored(name));
     }
-    assert_eq!(column(cluster, "snapshot list", "name"), json!(["first"]));
+    assert_eq!(column(cluster, "snapshot list v", "name"), json!(["first"]));
     assert_eq!(ok(cluster, "volume show clone")["parent"], "v@first");
     assert_eq!(ok(cluster, "volume show extents")["pin"]["servers"], json!([2, 3]));
     await_output(cluster, "volume show coded", |volume| {
@@ -57,6 +57,11 @@ fn check(cluster: &mut Cluster, restored: &str) {
     );
     ok(cluster, &format!("backup restore v {restored} {repo}"));
     assert_holds(cluster, restored, &stored("v@first"));
+}
+
+fn check(cluster: &mut Cluster, restored: &str) {
+    check_shared(cluster, restored);
+    assert_eq!(column(cluster, "snapshot list", "name"), json!(["first"]));
 }
 
 #[test]

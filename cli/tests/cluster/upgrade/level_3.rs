@@ -1,0 +1,61 @@
+//! A level-3 cluster written by release 0.2.0. `scripts/write-fixture-level-3.sh` created the archive.
+
+use serde_json::json;
+use tidewater_cli::harness::{Cluster, ClusterSpec};
+
+use super::{
+    KIB, MIB, assert_holds, column,
+    level_2::{check_shared, stored},
+    unpack, written,
+};
+use crate::{
+    migration::run,
+    scene::four_servers,
+    telemetry::{await_output, ok},
+};
+
+/// The contents of the volume `team/grown` and of its encrypted backup.
+fn grown() -> Vec<u8> {
+    let mut data = stored("v@first");
+    data.resize(24 * MIB, 0);
+    written(data, &[(31, 23 * MIB..23 * MIB + 64 * KIB)])
+}
+
+fn check(cluster: &mut Cluster, restored: &str) {
+    check_shared(cluster, restored);
+    assert_holds(cluster, "team/grown", &grown());
+    assert_holds(cluster, "standby", &stored("v@first"));
+    assert_eq!(column(cluster, "standby list", "state"), json!(["ready"]));
+    // Both lists start with the row of the cluster.
+    assert_eq!(column(cluster, "tier policy list", "noPrediction"), json!([false, true]));
+    assert_eq!(column(cluster, "quota list", "overcommit"), json!([2.5, null]));
+    let over_quota = "volume create team/large --size 16MiB";
+    assert!(run(cluster, over_quota).expect_code(1).stderr.contains("24MiB of 32MiB"));
+}
+
+fn check_encrypted_repository(cluster: &Cluster) {
+    let vault = cluster.directory().join("vault").display().to_string();
+    run(cluster, &format!("backup list --repo {vault}")).expect_code(2);
+    for secret in ["key", "passphrase"] {
+        let repo = format!("--repo {vault} --{secret}-file {vault}.{secret}");
+        let restored = format!("by-{secret}");
+        ok(cluster, &format!("backup restore team/grown {restored} {repo}"));
+        assert_holds(cluster, &restored, &grown());
+    }
+}
+
+#[test]
+fn level_3_cluster_keeps_its_data_settings_and_encrypted_backups() {
+    let mut cluster = unpack("3f1e868b", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
+    cluster.start_all().unwrap();
+    await_output(&cluster, "cluster upgrade status", |status| status["level"] == 3);
+    check(&mut cluster, "before");
+    check_encrypted_repository(&cluster);
+
+    cluster.destage().unwrap();
+    cluster.kill_all().unwrap();
+    cluster.start_all().unwrap();
+    check(&mut cluster, "after");
+    ok(&cluster, "standby promote standby");
+    assert_holds(&cluster, "standby", &stored("v@first"));
+}
