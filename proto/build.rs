@@ -1,6 +1,7 @@
 //! Generates the gRPC types from every file in `proto/`, without protoc.
 
-use prost_build::{Config, Service, ServiceGenerator};
+use prost_build::{Config, Method, Service, ServiceGenerator};
+use syn::{Arm, ExprLit, Ident, ImplItemFn, Lit, Pat, parse_quote, visit_mut::VisitMut};
 
 /// Released services that have gained methods. Their server traits get default methods, which return
 /// `UNIMPLEMENTED`, so that implementations written for a release still compile. A service with a streaming reply
@@ -13,9 +14,59 @@ impl ServiceGenerator for Services {
     fn generate(&mut self, service: Service, code: &mut String) {
         let is_extended = EXTENDED.contains(&service.name.as_str());
         let builder = tonic_prost_build::configure().generate_default_stubs(is_extended);
-        let mut generator = builder.service_generator();
-        generator.generate(service, code);
-        generator.finalize(code);
+        let (mut generator, mut generated) = (builder.service_generator(), String::new());
+        generator.generate(service.clone(), &mut generated);
+        generator.finalize(&mut generated);
+
+        let mut file = syn::parse_file(&generated).expect("tonic generates valid Rust");
+        let name = format!("{}.{}", service.package, service.proto_name);
+        for method in service.methods.iter().filter(|m| !m.client_streaming && !m.server_streaming)
+        {
+            let path = format!("/{name}/{}", method.proto_name);
+            let mut unary = Unary { method, path: &path, replaced: 0 };
+            unary.visit_file_mut(&mut file);
+            assert_eq!(unary.replaced, 2, "expected one client method and one route for {path}");
+        }
+        code.push_str(&prettyplease::unparse(&file));
+    }
+}
+
+/// Replaces the client's and the server's body of one unary method with a call to `src/net/unary.rs`.
+struct Unary<'a> {
+    method: &'a Method,
+    path: &'a str,
+    replaced: usize,
+}
+
+impl VisitMut for Unary<'_> {
+    fn visit_impl_item_fn_mut(&mut self, function: &mut ImplItemFn) {
+        if function.sig.ident != self.method.name {
+            return self.visit_block_mut(&mut function.block);
+        }
+        let path = self.path;
+        function.block = parse_quote!({
+            let request = crate::net::unary::encode_request(request.into_request());
+            crate::net::unary::decode_reply(crate::net::unary::call(&mut self.inner, #path, request).await)
+        });
+        self.replaced += 1;
+    }
+
+    fn visit_arm_mut(&mut self, arm: &mut Arm) {
+        let Pat::Lit(ExprLit { lit: Lit::Str(route), .. }) = &arm.pat else { return };
+        if route.value() != self.path {
+            return;
+        }
+        let method: Ident = syn::parse_str(&self.method.name).expect("prost escapes keywords");
+        arm.body = parse_quote!({
+            crate::net::unary::serve(
+                (self.accept_compression_encodings, self.send_compression_encodings),
+                (self.max_decoding_message_size, self.max_encoding_message_size),
+                &self.inner,
+                req,
+                |service, request| crate::net::unary::handle(service, request, T::#method),
+            )
+        });
+        self.replaced += 1;
     }
 }
 

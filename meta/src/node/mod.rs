@@ -12,6 +12,7 @@ mod watchdog;
 
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
+use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use tidewater_proto::{
     rpc::{self, raft_server::RaftServer},
@@ -111,15 +112,26 @@ impl MetaNode {
         config: MetaConfig,
         telemetry: TelemetryConfig,
     ) -> Result<Self, MetaError> {
-        config.validate()?;
-        let store = Store::open(&config.dir, config.node)?;
-        let closed = store.closed();
-        let started = Self::start_on(config, telemetry, store).await;
-        if started.is_err() {
-            // Wait for the database to close, so that the caller can reopen the directory.
-            closed.cancelled().await;
-        }
-        started
+        Self::start_boxed(config, telemetry).await
+    }
+
+    /// The body of an `async fn` is compiled in each crate that awaits it. Boxing keeps the server in this crate.
+    #[inline(never)]
+    fn start_boxed(
+        config: MetaConfig,
+        telemetry: TelemetryConfig,
+    ) -> BoxFuture<'static, Result<Self, MetaError>> {
+        Box::pin(async move {
+            config.validate()?;
+            let store = Store::open(&config.dir, config.node)?;
+            let closed = store.closed();
+            let started = Self::start_on(config, telemetry, store).await;
+            if started.is_err() {
+                // Wait for the database to close, so that the caller can reopen the directory.
+                closed.cancelled().await;
+            }
+            started
+        })
     }
 
     async fn start_on(

@@ -49,6 +49,7 @@ use self::handles::Handles;
 use crate::consensus::{Failure, Reply, caller::for_caller};
 
 type Answer<T> = Result<Response<T>, Status>;
+type PendingAnswer<'a, T> = futures::future::BoxFuture<'a, Answer<T>>;
 
 fn answer<T>(done: Reply<T>) -> Answer<T> {
     done.map(Response::new).map_err(Status::from)
@@ -108,11 +109,20 @@ macro_rules! unary_service {
 
         #[tonic::async_trait]
         impl $service for Service {
-            $(async fn $method(
-                &self,
+            $(fn $method<'a: 'f, 'f>(
+                &'a self,
                 request: tonic::Request<tidewater_proto::rpc::$request>,
-            ) -> $crate::service::Answer<tidewater_proto::rpc::$reply> {
-                $crate::service::answer($($module::)?$method($(&self.0.$handle,)+ request.into_inner()).await)
+            ) -> $crate::service::PendingAnswer<'f, tidewater_proto::rpc::$reply> {
+                // Outside the method's lifetime bounds, rustc can reuse its proofs that the handles are `Send`.
+                fn boxed(
+                    handles: &$crate::service::handles::Handles,
+                    request: tidewater_proto::rpc::$request,
+                ) -> $crate::service::PendingAnswer<'_, tidewater_proto::rpc::$reply> {
+                    Box::pin(async move {
+                        $crate::service::answer($($module::)?$method($(&handles.$handle,)+ request).await)
+                    })
+                }
+                boxed(&self.0, request.into_inner())
             })+
 
             $($($others)*)?

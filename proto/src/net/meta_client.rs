@@ -409,46 +409,85 @@ impl MetaClient {
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let deadline = Instant::now() + timeouts.total;
-        let enough = (CONNECT_TIMEOUT + ROUND_PAUSE).min(timeouts.total / 4);
-        let (mut unanswered, mut tries, mut rejections) = (false, 0, 0);
+        let mut retries = Retries {
+            client: self,
+            timeouts,
+            own,
+            deadline: Instant::now() + timeouts.total,
+            node: 0,
+            unanswered: false,
+            tries: 0,
+            rejections: 0,
+        };
         loop {
-            tries += 1;
-            let (node, channel) = self.nodes().channel()?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            let status = match timeout(timeouts.per_try.min(left), call(channel)).await {
+            let (channel, limit) = retries.begin_attempt()?;
+            let status = match timeout(limit, call(channel)).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded("timed out waiting for the metadata cluster"),
             };
-            let mut error = MetaError::from(&status);
-            if unanswered && own.contains(&error.code) {
-                error.code = MetaCode::Unknown;
-            }
-            if !error.is_transient() || Instant::now() >= deadline {
-                return Err(error);
-            }
-            unanswered |= !had_no_effect(&status);
-            let leader = status.metadata().get(LEADER_KEY).and_then(|v| v.to_str().ok());
-            let leader = leader.filter(|l| !l.is_empty());
-            let round_over = self.nodes().fail_over(node, leader);
-            // Followers may redirect to a dead leader until the next election, so also pause by attempt
-            // count.
-            let all_tried = tries % self.nodes().addresses.len() == 0;
-            if round_over || all_tried || leader.is_some() && redirects_to_self(node, &self.nodes())
-            {
-                sleep(ROUND_PAUSE.min(deadline.saturating_duration_since(Instant::now()))).await;
-            }
-            // Retrying cannot help once every node has failed the TLS handshake.
-            rejections = HandshakeError::behind(&status).map_or(0, |_| rejections + 1);
-            if rejections >= self.nodes().addresses.len() {
-                return Err(error);
-            }
-            // An attempt with too little time left would only replace this error with a timeout.
-            if deadline.saturating_duration_since(Instant::now()) < enough {
-                return Err(error);
-            }
+            retries.back_off(status).await?;
         }
+    }
+}
+
+/// The retry state of one call. It is not generic, so its code is shared by all gRPC methods.
+struct Retries<'a> {
+    client: &'a MetaClient,
+    timeouts: CallTimeouts,
+    own: &'a [MetaCode],
+    deadline: Instant,
+    /// The node of the latest attempt.
+    node: usize,
+    /// Whether a failed attempt may have taken effect.
+    unanswered: bool,
+    tries: usize,
+    /// Consecutive failures of the TLS handshake.
+    rejections: usize,
+}
+
+impl Retries<'_> {
+    fn time_left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// Returns the channel and the timeout for the next attempt.
+    fn begin_attempt(&mut self) -> Result<(Channel, Duration), MetaError> {
+        let (node, channel) = self.client.nodes().channel()?;
+        self.node = node;
+        self.tries += 1;
+        Ok((channel, self.timeouts.per_try.min(self.time_left())))
+    }
+
+    /// Waits until the next attempt is due, or returns the call's error if there should be none.
+    async fn back_off(&mut self, status: Status) -> Result<(), MetaError> {
+        let (client, node) = (self.client, self.node);
+        let mut error = MetaError::from(&status);
+        if self.unanswered && self.own.contains(&error.code) {
+            error.code = MetaCode::Unknown;
+        }
+        if !error.is_transient() || self.time_left().is_zero() {
+            return Err(error);
+        }
+        self.unanswered |= !had_no_effect(&status);
+        let leader = status.metadata().get(LEADER_KEY).and_then(|v| v.to_str().ok());
+        let leader = leader.filter(|l| !l.is_empty());
+        let round_over = client.nodes().fail_over(node, leader);
+        // Followers may redirect to a dead leader until the next election, so also pause by attempt count.
+        let all_tried = self.tries.is_multiple_of(client.nodes().addresses.len());
+        if round_over || all_tried || leader.is_some() && redirects_to_self(node, &client.nodes()) {
+            sleep(ROUND_PAUSE.min(self.time_left())).await;
+        }
+        // Retrying cannot help once every node has failed the TLS handshake.
+        self.rejections = HandshakeError::behind(&status).map_or(0, |_| self.rejections + 1);
+        if self.rejections >= client.nodes().addresses.len() {
+            return Err(error);
+        }
+        // An attempt with too little time left would only replace this error with a timeout.
+        if self.time_left() < (CONNECT_TIMEOUT + ROUND_PAUSE).min(self.timeouts.total / 4) {
+            return Err(error);
+        }
+        Ok(())
     }
 }
 

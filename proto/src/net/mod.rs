@@ -5,4 +5,5 @@ pub mod meta_client;
 pub mod socket;
 pub mod tls;
 pub mod transport;
+pub(crate) mod unary;
 pub mod unix;

@@ -1,0 +1,150 @@
+//! Unary gRPC calls on encoded messages. The build script points the generated clients and servers here.
+//!
+//! Tonic's call path is generic over the message types, so it would be compiled again for each of about 150 methods.
+//! Here it handles only [`Bytes`], and each method adds just its encoding and decoding.
+
+use std::{convert::Infallible, sync::Arc};
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::future::BoxFuture;
+use prost::Message;
+use tonic::{
+    GrpcMethod, Request, Response, Status,
+    client::{self, GrpcService},
+    codec::{Codec, DecodeBuf, Decoder, EnabledCompressionEncodings, EncodeBuf, Encoder},
+    codegen::{Body, StdError, http},
+    server::{self, UnaryService},
+};
+
+type Reply<M = Bytes> = Result<Response<M>, Status>;
+type HttpReply = BoxFuture<'static, Result<http::Response<tonic::body::Body>, Infallible>>;
+
+/// A codec that leaves messages encoded.
+struct Encoded;
+
+impl Codec for Encoded {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
+
+/// gRPC specifies `INTERNAL` for a message that cannot be parsed.
+fn malformed(error: &prost::DecodeError) -> Status {
+    Status::internal(error.to_string())
+}
+
+pub(crate) fn encode_request<M: Message>(request: Request<M>) -> Request<Bytes> {
+    let (metadata, extensions, message) = request.into_parts();
+    Request::from_parts(metadata, extensions, message.encode_to_vec().into())
+}
+
+pub(crate) fn decode_reply<M: Message + Default>(reply: Reply) -> Reply<M> {
+    let (metadata, bytes, extensions) = reply?.into_parts();
+    match M::decode(bytes) {
+        Ok(message) => Ok(Response::from_parts(metadata, message, extensions)),
+        Err(error) => Err(malformed(&error)),
+    }
+}
+
+/// Calls the method at `path`, which has the form `/SERVICE/METHOD`.
+pub(crate) async fn call<T>(
+    client: &mut client::Grpc<T>,
+    path: &'static str,
+    mut request: Request<Bytes>,
+) -> Reply
+where
+    T: GrpcService<tonic::body::Body>,
+    T::ResponseBody: Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+{
+    let not_ready = |error: StdError| Status::unknown(format!("Service was not ready: {error}"));
+    client.ready().await.map_err(|error| not_ready(error.into()))?;
+    let (service, method) = path[1..].split_once('/').expect("a generated path");
+    request.extensions_mut().insert(GrpcMethod::new(service, method));
+    client.unary(request, http::uri::PathAndQuery::from_static(path), Encoded).await
+}
+
+/// Decodes `request`, passes it to a method of `service`, and encodes the reply.
+pub(crate) fn handle<'a, T, M: Message + Default, R: Message + 'static>(
+    service: &'a T,
+    request: Request<Bytes>,
+    method: fn(&'a T, Request<M>) -> BoxFuture<'a, Reply<R>>,
+) -> Result<BoxFuture<'a, Reply>, Status> {
+    let (metadata, extensions, bytes) = request.into_parts();
+    match M::decode(bytes) {
+        Ok(message) => {
+            Ok(encode_reply(method(service, Request::from_parts(metadata, extensions, message))))
+        }
+        Err(error) => Err(malformed(&error)),
+    }
+}
+
+fn encode_reply<R: Message + 'static>(reply: BoxFuture<'_, Reply<R>>) -> BoxFuture<'_, Reply> {
+    Box::pin(async move {
+        let (metadata, message, extensions) = reply.await?.into_parts();
+        Ok(Response::from_parts(metadata, message.encode_to_vec().into(), extensions))
+    })
+}
+
+type Method<T> = fn(&T, Request<Bytes>) -> Result<BoxFuture<'_, Reply>, Status>;
+
+/// A method bound to its service.
+struct Handler(Box<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Reply> + Send>);
+
+impl UnaryService<Bytes> for Handler {
+    type Response = Bytes;
+    type Future = BoxFuture<'static, Reply>;
+
+    fn call(&mut self, request: Request<Bytes>) -> Self::Future {
+        self.0(request)
+    }
+}
+
+/// Answers `request` with `method`. Each pair has the setting for requests, and then the one for replies.
+pub(crate) fn serve<T: Send + Sync + 'static, B>(
+    compression: (EnabledCompressionEncodings, EnabledCompressionEncodings),
+    bytes_max: (Option<usize>, Option<usize>),
+    service: &Arc<T>,
+    request: http::Request<B>,
+    method: Method<T>,
+) -> HttpReply
+where
+    B: Body<Error: Into<StdError> + Send> + Send + 'static,
+{
+    let service = Arc::clone(service);
+    let handler = Handler(Box::new(move |request| {
+        let service = Arc::clone(&service);
+        Box::pin(async move { method(&service, request)?.await })
+    }));
+    let mut server = server::Grpc::new(Encoded)
+        .apply_compression_config(compression.0, compression.1)
+        .apply_max_message_size_config(bytes_max.0, bytes_max.1);
+    Box::pin(async move { Ok(server.unary(handler, request).await) })
+}
