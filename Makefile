@@ -6,7 +6,7 @@ SHELL := /bin/bash
 .ONESHELL:
 .SILENT:
 .PHONY: help demo test test-system lint build binary install deb bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
-.PHONY: image csi-binaries test-kubernetes bench-kubernetes test-vm
+.PHONY: image csi-binaries test-kubernetes bench-kubernetes test-vm test-only deps-system bench-binaries
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
 
@@ -20,15 +20,22 @@ endif
 # Points the build at the cached RocksDB. An assignment, so that a failure stops the recipe.
 rocksdb = rocksdb="$$(scripts/rocksdb.sh)"; eval "$$rocksdb"
 
+# Builds `tidewater` and the given programs. Selecting the workspace gives every target the same features, and so one build.
+release = $(rocksdb); cargo build --release --workspace --locked $(addprefix --bin ,tidewater $(1))
+
+# The sets of scripts/deps.sh that the quick gate uses.
+test_tools = build test package nextest
+
 # The two excluded scripts predate the shellcheck run.
 linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/* packaging/libvirt/* packaging/helm/*/files/*.sh jepsen/kubernetes/*.sh))
 
 help:
-	echo "make demo    build, and watch the planner balance ten volumes, through two faults; about 5 minutes"
-	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; about 5 minutes"
+	echo "make demo    build, and watch the planner balance ten volumes, through two faults; 3 minutes once built"
+	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; about 5 minutes once built"
+	echo "make test-only TEST=NAME  the tests whose names contain NAME, on the same build; one crate: CRATE=meta"
 	echo "make test-system  the other cluster tests and the long searches; 20 to 30 minutes, best as root"
 	echo "make lint    formatting, clippy, unused dependencies, licences and advisories"
-	echo "make build   release build"
+	echo "make build   release build of the tidewater binary"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
 	echo "make deb     build a Debian package with systemd units"
 	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
@@ -45,21 +52,21 @@ deps-build:
 	scripts/deps.sh build
 
 deps-test:
-	scripts/deps.sh build test package browser nextest
+	scripts/deps.sh $(test_tools)
+
+deps-system:
+	scripts/deps.sh $(test_tools) system browser
 
 deps-lint:
 	scripts/deps.sh build lint deny machete helm ruff
 
-build: deps-build
-	$(rocksdb)
-	cargo build --release --workspace --locked
-
-binary: deps-build
-	$(rocksdb)
-	cargo build --release --workspace --locked --bin tidewater
+build binary: deps-build
+	$(call release)
 
 # The tests turn on this feature. With the same features and profile, they reuse all that the demo has compiled.
-demo: deps-build
+demo:
+	scripts/announce.sh "On two 2 GHz cores, the first build takes about 12 minutes, and the demo 3." build
+	scripts/deps.sh build
 	$(rocksdb)
 	cargo build --workspace --locked --features tokio/test-util --bin tidewater
 	exec "$(CARGO_TARGET_DIR)/debug/tidewater" demo $(ARGS)
@@ -74,8 +81,7 @@ deb: binary
 	scripts/deb.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/debian"
 
 csi-binaries: deps-build
-	$(rocksdb)
-	cargo build --release --workspace --locked --bin tidewater --bin tidewater-csi
+	$(call release,tidewater-csi)
 
 image: csi-binaries
 	scripts/deps.sh package image
@@ -85,15 +91,28 @@ test-kubernetes bench-kubernetes: %-kubernetes: csi-binaries
 	scripts/deps.sh package image kubernetes
 	exec jepsen/kubernetes/run.sh "$(CARGO_TARGET_DIR)/release" $* $(ARGS)
 
-# .config/nextest.toml divides the tests between these two.
-test: deps-test
+# .config/nextest.toml lists the quick gate. Nextest cannot run doctests, so `cargo test` selects them by the file
+# name in theirs; `--doc` would also run rustdoc on every crate that has none.
+test:
+	scripts/announce.sh "On two 2 GHz cores, the first build takes about 20 minutes, or 10 after make demo, and the tests 5." $(test_tools)
+	scripts/deps.sh $(test_tools)
 	$(rocksdb)
-	cargo test --workspace --locked --doc
+	cargo test --workspace --locked --no-run
+	cargo test --workspace --locked --quiet -- .rs | grep -vE '^(running 0 tests|test result: ok. 0 passed|$$)'
 	exec scripts/test.sh --profile quick $(ARGS)
 
-test-system: deps-test
+test-only: deps-test
+	$(if $(TEST)$(CRATE)$(ARGS),,$(error name the tests to run, as in: make test-only TEST=rule_6))
 	$(rocksdb)
-	exec scripts/test.sh --profile quick --ignore-default-filter -E 'not default()' $(ARGS)
+	exec scripts/test.sh $(if $(CRATE),-E 'package(tidewater-$(CRATE:tidewater-%=%))') $(TEST) $(ARGS)
+
+# The long searches of the replication protocol. scripts/searches.sh lists the sources that they depend on.
+searches = test(every_history_) | test(through_every_random_history) | binary(model)
+
+test-system: deps-system
+	$(rocksdb)
+	$(if $(ARGS),,scripts/searches.sh '$(searches)')
+	exec scripts/test.sh --profile quick --ignore-default-filter -E 'not (default() | $(searches) | test(chosen_seeds_))' $(ARGS)
 
 # The tests unpack QEMU, libvirt and a kernel into the cache. `make jepsen` runs them too.
 test-vm: deps-test
@@ -125,16 +144,19 @@ lint: deps-lint
 	    "(cargo install --locked cargo-deny)"
 	fi
 
+bench-binaries: deps-build
+	$(call release,tidewater-bench)
+
 # Ceph is installed only for a run that compares with it.
-bench: build
+bench: bench-binaries
 	scripts/deps.sh build test $(if $(findstring --only,$(ARGS)),$(findstring ceph,$(ARGS)),ceph)
 	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench" scale)
 	$(if $(ARGS),,if [ "$$(id -u)" = 0 ]; then "$(CARGO_TARGET_DIR)/release/tidewater-bench" mount; fi)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $(ARGS)
 
 # One feature's benchmark, such as `make bench-migration`: benches/src/features/NAME.rs.
-bench-%: build
-	scripts/deps.sh build test browser $(filter cost,$*)
+bench-%: bench-binaries
+	scripts/deps.sh build test $(filter cost,$*) $(if $(filter console,$*),browser) $(if $(filter failover,$*),system)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $* $(ARGS)
 
 TRACES ?= traces
@@ -146,16 +168,15 @@ eval: eval-traces build
 	exec scripts/eval.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(TRACES)" $(ARGS)
 
 # The tests that a fresh seed changes: unit tests, for their properties, and those that call `testing::seed`.
-seeded_tests = kind(lib) - test(every_history_) | binary(frames) | test(chosen_seeds_) | test(/^(cluster|crash|database|full|large_writes|snapshot)::/)
+seeded_tests = kind(lib) | binary(frames) | test(chosen_seeds_) | test(/^(cluster|crash|database|full|large_writes|snapshot)::/)
 # The ignored tests that `make jepsen` runs.
 long_tests = test(/^(failover|demo|guests|holders|virtual_machine)::/)
 
-jepsen: build
-	scripts/deps.sh build test nextest
-	$(rocksdb)
+jepsen: deps-system
+	$(call release,tidewater-jepsen)
 	export TIDEWATER_SEED=$${TIDEWATER_SEED:-$$SRANDOM}
 	export PROPTEST_RNG_SEED=$$TIDEWATER_SEED
-	$(if $(ARGS),,echo "TIDEWATER_SEED=$$TIDEWATER_SEED"; scripts/test.sh -E '$(seeded_tests)')
+	$(if $(ARGS),,echo "TIDEWATER_SEED=$$TIDEWATER_SEED"; scripts/test.sh -E '$(seeded_tests) | $(searches)')
 	$(if $(ARGS),,cargo nextest run --workspace --locked --run-ignored only --test-threads 1 -E '$(long_tests)')
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-jepsen" matrix $(ARGS)
 
@@ -165,6 +186,8 @@ upgrade-test: build
 	scripts/check-api.sh
 	exec scripts/upgrade-test.sh "$(CARGO_TARGET_DIR)/release/tidewater"
 
-mutants: deps-test
+# The simulator's ignored tests are its own planted bugs.
+mutants: deps-system
 	$(rocksdb)
+	$(if $(ARGS),,scripts/test.sh --run-ignored only -E 'package(tidewater-sim)')
 	exec jepsen/mutants/run.sh $(ARGS)

@@ -3,6 +3,8 @@
 #
 #   scripts/deps.sh build        compilers for RocksDB
 #   scripts/deps.sh build test   also the block clients that the tests drive
+#   scripts/deps.sh system       the databases, proxies and other servers of the system tests
+#   scripts/deps.sh --list ...   only prints what is missing
 #   scripts/deps.sh ceph         Ceph, which only the benchmark runs
 #   scripts/deps.sh nextest      cargo-nextest, which runs the tests
 #   scripts/deps.sh deny         cargo-deny, which checks licences and advisories
@@ -14,9 +16,19 @@
 # network, `make test` stops, and `make lint` leaves those checks out.
 set -euo pipefail
 
+list=no
+if [ "${1:-}" = --list ]; then
+  list=yes
+  shift
+fi
+
 # cargo_tool NAME: whether `cargo NAME` is there, or could be installed.
 cargo_tool() {
   ! cargo "$1" --version >/dev/null 2>&1 || return 0
+  if [ $list = yes ]; then
+    echo "cargo-$1"
+    return 0
+  fi
   if prefix=$("$(dirname "$0")/conda-package.sh" "cargo-$1" "cargo-$1"); then
     mkdir -p "${CARGO_HOME:-$HOME/.cargo}/bin"
     ln -sf "$prefix/bin/cargo-$1" "${CARGO_HOME:-$HOME/.cargo}/bin/"
@@ -45,22 +57,24 @@ qemu-utils qemu-img
 openssl openssl
 e2fsprogs mkfs.ext4
 xfsprogs mkfs.xfs
-systemd systemd-analyze
 procps pgrep
 btrfs-progs mkfs.btrfs
 fuse3 fusermount3
 iproute2 ip
 nftables nft
+faketime /usr/lib/*/faketime/libfaketimeMT.so.1
+python3 python3
+git git
+'
+system_needs='
+systemd systemd-analyze
 postgresql /usr/lib/postgresql/*/bin/postgres
+postgresql /usr/lib/postgresql/*/bin/pgbench
 redis-server redis-server
 dnsmasq-base dnsmasq
 haproxy haproxy
-faketime /usr/lib/*/faketime/libfaketimeMT.so.1
 prometheus promtool
 influxdb influxd
-postgresql /usr/lib/postgresql/*/bin/pgbench
-python3 python3
-git git
 '
 ceph_needs='
 ceph-mon ceph-mon
@@ -119,11 +133,11 @@ for set in "$@"; do
       continue
       ;;
     helm | ruff)
-      is_there "$set" || "$(dirname "$0")/conda-package.sh" "$set" "${conda_specs[$set]}" >/dev/null || true
+      [ $list = yes ] || is_there "$set" || "$(dirname "$0")/conda-package.sh" "$set" "${conda_specs[$set]}" >/dev/null || true
       continue
       ;;
   esac
-  if [ "$set" = test ] && ! is_there weed; then
+  if [ "$set" = system ] && [ $list = no ] && ! is_there weed; then
     "$(dirname "$0")/conda-package.sh" seaweedfs 'seaweedfs>=4.18' >/dev/null ||
       echo "missing: SeaweedFS, for the S3 tests (install micromamba, or put weed on the PATH)" >&2
   fi
@@ -139,6 +153,33 @@ done
 [ ${#missing[@]} -gt 0 ] || exit 0
 
 mapfile -t missing < <(printf '%s\n' "${missing[@]}" | sort -u)
+if [ $list = yes ]; then
+  printf '%s\n' "${missing[@]}"
+  exit 0
+fi
+
+# Debian starts a server when it is installed, but the tests start their own. A server that was already
+# installed is left alone.
+services=()
+for package in "${missing[@]}"; do
+  case $package in
+    haproxy | influxdb | postgresql | prometheus | redis-server)
+      [ -e "/lib/systemd/system/$package.service" ] || services+=("$package")
+      ;;
+  esac
+done
+
+# disable_services [sudo -n]
+disable_services() {
+  for service in "${services[@]}"; do
+    if [ -d /run/systemd/system ]; then
+      "$@" systemctl disable --now "$service"
+    else
+      "$@" invoke-rc.d "$service" stop && "$@" update-rc.d "$service" disable
+    fi >&2 || echo "could not disable the $service service, which the tests do not need" >&2
+  done
+}
+
 install=(apt-get install -y --no-install-recommends "${missing[@]}")
 if ! command -v apt-get >/dev/null; then
   echo "missing: ${missing[*]} (no apt-get here: install their equivalents)" >&2
@@ -146,11 +187,13 @@ elif [ "$(id -u)" = 0 ]; then
   echo "installing: ${missing[*]}" >&2
   apt-get update -qq >&2
   DEBIAN_FRONTEND=noninteractive "${install[@]}" >&2
+  disable_services
   exit 0
 elif command -v sudo >/dev/null && sudo -n true 2>/dev/null; then
   echo "installing with sudo: ${missing[*]}" >&2
   sudo -n apt-get update -qq >&2
   sudo -n DEBIAN_FRONTEND=noninteractive "${install[@]}" >&2
+  disable_services sudo -n
   exit 0
 else
   echo "missing: ${missing[*]}; run: sudo ${install[*]}" >&2

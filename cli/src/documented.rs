@@ -44,12 +44,10 @@ fn the_readme_is_at_most_250_lines_and_keeps_its_order() {
     let titles: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("## ")).collect();
     let order = [
         "Quick start",
-        "The demo",
         "From an empty directory to a file system",
         "How it works",
         "Performance",
-        "What Tidewater is not yet",
-        "Compatibility",
+        "Limits",
         "Documentation",
         "Licence",
     ];

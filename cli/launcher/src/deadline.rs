@@ -13,8 +13,9 @@ use tidewater_base::{
 
 use super::ClusterError;
 
-/// Polling interval. Child processes do not notify the launcher of state changes.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Bounds on the pause between polls. Child processes do not notify the launcher of state changes.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Set once SIGINT or SIGTERM arrives.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -55,6 +56,7 @@ pub fn wait_until<T>(
 ) -> Result<T, ClusterError> {
     let start = Instant::now();
     loop {
+        let polled = Instant::now();
         let last = match look() {
             Ok(found) => return Ok(found),
             Err(last) => last,
@@ -65,13 +67,29 @@ pub fn wait_until<T>(
         if is_interrupted() {
             return Err(ClusterError::Interrupted);
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep(pause(start.elapsed(), polled.elapsed()));
     }
+}
+
+/// Backs off until polling takes a tenth of the time. Cheap polls and short waits keep their resolution, which
+/// benchmarks and waits for a brief state depend on.
+fn pause(waited: Duration, poll: Duration) -> Duration {
+    (poll * 9).min(waited / 4).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_expensive_polls_of_long_waits_back_off() {
+        let ms = Duration::from_millis;
+        for (waited, poll, expected) in
+            [(60_000, 1, 10), (40, 40, 10), (400, 40, 100), (5_000, 6, 54), (5_000, 40, 200)]
+        {
+            assert_eq!(pause(ms(waited), ms(poll)), ms(expected), "{waited} ms, {poll} ms");
+        }
+    }
 
     #[test]
     fn a_condition_that_never_holds_is_reported_with_what_was_seen() {

@@ -35,7 +35,7 @@ struct Site {
 
 impl Site {
     fn start(segment_bytes: u64) -> Self {
-        let spec = ClusterSpec { metas: 1, chunkservers: 1, ..four_servers(segment_bytes) };
+        let spec = ClusterSpec { chunkservers: 1, ..four_servers(segment_bytes) };
         let cluster = Cluster::start(spec).expect("the cluster starts");
         let mut shell = Shell::new(cluster.directory());
         shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));

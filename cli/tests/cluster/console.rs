@@ -29,7 +29,7 @@ const PROGRAM: &str = "<b>db</b>";
 pub(crate) const SECTION: &str = "Starting the console";
 
 fn cluster(chunkservers: usize) -> (Cluster, Shell) {
-    let spec = ClusterSpec { metas: 1, chunkservers, ..four_servers(16 << 20) };
+    let spec = ClusterSpec { chunkservers, ..four_servers(16 << 20) };
     let cluster = Cluster::start(spec).expect("the cluster starts");
     let mut shell = Shell::new(cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));

@@ -130,7 +130,7 @@ fn exercise<C: Client>(
 }
 
 fn spec() -> ClusterSpec {
-    ClusterSpec { metas: 1, ..three_servers(VOLUME_BYTES) }
+    three_servers(VOLUME_BYTES)
 }
 
 #[test]

@@ -29,7 +29,6 @@ const DAMAGED_CHUNKS: u64 = 12;
 /// A volume full of random bytes.
 fn full(scrub_bytes_per_second: u64) -> (Scene, NbdClient, Vec<u8>) {
     let spec = ClusterSpec {
-        metas: 1,
         scrub_bytes_per_second: Some(scrub_bytes_per_second),
         ..three_servers(16 * MIB)
     };

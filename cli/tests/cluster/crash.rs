@@ -112,7 +112,7 @@ fn go(
 #[test]
 fn every_acknowledged_write_survives_twenty_kills_of_the_whole_cluster() {
     let seed = tidewater_proto::testing::seed();
-    let spec = ClusterSpec { shards: SHARDS, ..three_servers(SEGMENT_BYTES) };
+    let spec = ClusterSpec { metas: 3, shards: SHARDS, ..three_servers(SEGMENT_BYTES) };
     let mut scene = Scene::start(spec, VOLUME_BYTES);
     let server = scene.server();
     let mut writers: Vec<_> = (0..WRITERS).map(|id| Writer::new(id, seed)).collect();

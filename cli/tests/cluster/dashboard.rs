@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::Value;
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, Ports, wait_until},
+    harness::{Cluster, Ports, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -110,7 +110,7 @@ fn every_query_of_the_dashboard_returns_data() {
     }
     let mut pending = queries();
     assert!(pending.len() > 20, "too few queries were parsed: {pending:?}");
-    let scene = Scene::start(ClusterSpec { metas: 1, ..three_servers(64 * MIB) }, VOLUME_MIB * MIB);
+    let scene = Scene::start(three_servers(64 * MIB), VOLUME_MIB * MIB);
     let cluster = &scene.cluster;
     let mut ports = Ports::claim().expect("a block of ports");
     let address = format!("127.0.0.1:{}", ports.take().expect("a port"));

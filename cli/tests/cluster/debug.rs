@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::Value;
 use tidewater_cli::{
-    harness::{Daemon, ExportSpec, wait_until},
+    harness::{ClusterSpec, Daemon, ExportSpec, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -93,7 +93,8 @@ fn chunk(number: u64) -> Vec<u8> {
 
 /// Fills a fully replicated volume, then rewrites part of every second chunk with small writes.
 fn full() -> (Scene, NbdClient) {
-    let mut scene = Scene::start(three_servers(SEGMENT_BYTES), VOLUME_BYTES);
+    let mut scene =
+        Scene::start(ClusterSpec { metas: 3, ..three_servers(SEGMENT_BYTES) }, VOLUME_BYTES);
     let mut nbd = scene.nbd();
     for number in 0..VOLUME_BYTES / MIB {
         nbd.write(number * MIB, &chunk(number), false).expect("written");

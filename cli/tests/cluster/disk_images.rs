@@ -32,8 +32,7 @@ impl Site {
             return None;
         }
         let devices = vec![DeviceSpec { capacity_bytes: 128 * MIB, ..DeviceSpec::default() }];
-        let cluster =
-            Cluster::start(ClusterSpec { metas: 1, devices, ..three_servers(8 * MIB) }).unwrap();
+        let cluster = Cluster::start(ClusterSpec { devices, ..three_servers(8 * MIB) }).unwrap();
         let mut shell = Shell::new(cluster.directory());
         shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
         shell.set("TMPDIR", cluster.directory().to_str().unwrap());

@@ -112,7 +112,7 @@ fn await_withdrawn(cluster: &Cluster, gateway: Daemon, export: &str) {
 
 #[test]
 fn a_reload_removes_and_replaces_exports_and_leaves_the_others_alone() {
-    let spec = ClusterSpec { metas: 1, chunkservers: 1, ..three_servers(SIZE) };
+    let spec = ClusterSpec { chunkservers: 1, ..three_servers(SIZE) };
     let mut cluster = Cluster::start(spec).expect("starts");
     let create =
         |cluster: &Cluster, name, size| cluster.create_volume(name, size, 1, Durability::Sync);

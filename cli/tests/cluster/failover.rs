@@ -35,12 +35,7 @@ pub(crate) const SECTIONS: [&str; 4] = [
 ];
 
 fn start() -> Cluster {
-    let spec = ClusterSpec {
-        metas: 1,
-        chunkservers: 3,
-        journal_bytes: 64 << 20,
-        ..ClusterSpec::for_tests()
-    };
+    let spec = ClusterSpec { metas: 1, chunkservers: 3, ..ClusterSpec::for_tests() };
     Cluster::start(spec).expect("the cluster starts")
 }
 

@@ -202,7 +202,8 @@ fn a_meta_node_on_a_full_disk_stops_and_the_others_continue() {
     if !SmallDisk::can_be_had() {
         return;
     }
-    let mut scene = Scene::start(three_servers(SEGMENT_BYTES), 4 * SEGMENT_BYTES);
+    let mut scene =
+        Scene::start(ClusterSpec { metas: 3, ..three_servers(SEGMENT_BYTES) }, 4 * SEGMENT_BYTES);
     let leader = scene.cluster.await_leader().expect("a leader");
     let hurt = (0..3).map(Daemon::Meta).find(|daemon| *daemon != leader).expect("a follower");
     scene.cluster.stop(hurt).expect("stopped");
@@ -232,7 +233,6 @@ fn a_meta_node_on_a_full_disk_stops_and_the_others_continue() {
 /// One chunkserver on a file system of its own, so that no other replica hides a failure.
 fn on_small_disk() -> (Scene, SmallDisk) {
     let spec = ClusterSpec {
-        metas: 1,
         chunkservers: 1,
         journal_bytes: JOURNAL_BYTES,
         ..three_servers(VOLUME_BYTES)
@@ -362,8 +362,7 @@ fn a_chunkserver_with_the_default_capacity_refuses_writes_before_its_file_system
     if !SmallDisk::can_be_had() {
         return;
     }
-    let spec =
-        ClusterSpec { metas: 1, journal_bytes: JOURNAL_BYTES, ..three_servers(VOLUME_BYTES) };
+    let spec = ClusterSpec { journal_bytes: JOURNAL_BYTES, ..three_servers(VOLUME_BYTES) };
     let mut scene = Scene::start(spec, VOLUME_BYTES);
     let small = Daemon::Chunkserver(1);
     scene.cluster.stop(small).expect("stopped");

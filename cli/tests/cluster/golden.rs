@@ -243,7 +243,7 @@ impl Commands {
 
 #[test]
 fn every_command_prints_the_fields_that_programs_rely_on() {
-    let spec = ClusterSpec { metas: 1, chunkservers: 3, ..four_servers(64 << 20) };
+    let spec = ClusterSpec { chunkservers: 3, ..four_servers(64 << 20) };
     let cluster = Cluster::start(spec).expect("the cluster starts");
     // Keep one server free of replicas, so that it can be removed.
     let spare = cluster.server_run(Daemon::Chunkserver(2)).expect("up").server;

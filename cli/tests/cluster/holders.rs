@@ -27,7 +27,7 @@ const SERVER: Daemon = Daemon::Chunkserver(0);
 
 /// A cluster whose volumes have a written first segment, an unplaced second one, and a snapshot `s`.
 fn start(volumes: &[&str]) -> Cluster {
-    let spec = ClusterSpec { metas: 1, chunkservers: 1, ..three_servers(MIB) };
+    let spec = ClusterSpec { chunkservers: 1, ..three_servers(MIB) };
     let cluster = Cluster::start(spec).unwrap();
     for name in volumes {
         cluster.create_volume(name, 2 * MIB, 1, Durability::Sync).unwrap();

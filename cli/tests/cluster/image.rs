@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Stdio, time::Duration};
 
-use tidewater_cli::harness::wait_until;
+use tidewater_cli::harness::{ClusterSpec, wait_until};
 
 use crate::{
     scene::{Scene, four_servers},
@@ -66,7 +66,8 @@ fn an_image_goes_in_with_nbdcopy_and_comes_back_through_kills() {
     if !have(&TOOLS) {
         return;
     }
-    let mut scene = Scene::start(four_servers(SEGMENT_BYTES), IMAGE_BYTES);
+    let mut scene =
+        Scene::start(ClusterSpec { metas: 3, ..four_servers(SEGMENT_BYTES) }, IMAGE_BYTES);
     let image = create_image(scene.cluster.directory());
     let uri = scene.uri();
     copy_under_kills(&mut scene, "nbdcopy", &["--flush", &image, &uri]);
@@ -81,7 +82,8 @@ fn an_image_goes_in_with_qemu_img_and_comes_back_through_kills() {
     if !have(&TOOLS) {
         return;
     }
-    let mut scene = Scene::start(four_servers(SEGMENT_BYTES), IMAGE_BYTES);
+    let mut scene =
+        Scene::start(ClusterSpec { metas: 3, ..four_servers(SEGMENT_BYTES) }, IMAGE_BYTES);
     let image = create_image(scene.cluster.directory());
     let uri = scene.uri();
     let args = ["convert", "-n", "-W", "-f", "raw", "-O", "raw", &image, &uri];

@@ -12,7 +12,7 @@ use std::{
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 use tidewater_cli::harness::{
-    Cluster, ClusterSpec, Daemon,
+    Cluster, Daemon,
     counter::{Counter, NAME},
     wait_until,
 };
@@ -203,7 +203,7 @@ fn the_sessions_of_a_volume_share_its_limit() {
 
 #[test]
 fn a_gateway_obeys_a_limit_and_answers_its_backlog_when_it_stops() {
-    let mut scene = Scene::start(ClusterSpec { metas: 1, ..three_servers(16 << 20) }, 16 << 20);
+    let mut scene = Scene::start(three_servers(16 << 20), 16 << 20);
     let mut nbd = scene.nbd();
     let series = "tidewater_volume_throttled_seconds_total{volume=\"v\",program=\"nbd\"}";
     let throttled = |scene: &Scene| metric(&scene.cluster, scene.gateway, series);
@@ -258,8 +258,7 @@ fn a_mount_obeys_a_limit() {
 
 #[test]
 fn a_throttled_worker_is_not_taken_for_a_hung_one() {
-    let cluster =
-        Cluster::start(ClusterSpec { metas: 1, ..three_servers(16 << 20) }).expect("starts");
+    let cluster = Cluster::start(three_servers(16 << 20)).expect("starts");
     let counter = Counter::start(&cluster).expect("starts");
     let generation = cluster.await_serving(NAME, 0, 1).expect("serves").generation;
     ok(&cluster, &format!("volume set {NAME} --iops-limit 1"));

@@ -31,8 +31,7 @@ const SERVER: Daemon = Daemon::Chunkserver(0);
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 fn start(metas: usize, chunkservers: usize) -> Cluster {
-    let journal_bytes = 24 << 20;
-    let spec = ClusterSpec { metas, chunkservers, journal_bytes, ..four_servers(SEGMENT_BYTES) };
+    let spec = ClusterSpec { metas, chunkservers, ..four_servers(SEGMENT_BYTES) };
     Cluster::start(spec).expect("the cluster starts")
 }
 

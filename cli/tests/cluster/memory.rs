@@ -45,7 +45,6 @@ impl Drop for Cgroup {
 fn a_chunkserver_that_catches_up_under_load_stays_within_its_memory() {
     let cgroup = Cgroup::with_limit(LIMIT_BYTES);
     let spec = ClusterSpec {
-        metas: 1,
         shards: 1,
         repair_delay: Duration::from_hours(1),
         // The transfer outlasts the load.

@@ -50,12 +50,7 @@ pub(crate) fn is_possible(tools: &[&str]) -> bool {
 
 impl Host {
     pub(crate) fn spec() -> ClusterSpec {
-        ClusterSpec {
-            metas: 1,
-            chunkservers: 3,
-            journal_bytes: 64 << 20,
-            ..ClusterSpec::for_tests()
-        }
+        ClusterSpec { metas: 1, chunkservers: 3, ..ClusterSpec::for_tests() }
     }
 
     pub(crate) fn start() -> Self {

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_cli::harness::{Cluster, Daemon, wait_until};
+use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, wait_until};
 
 use crate::{
     binary::tidewater,
@@ -43,7 +43,7 @@ pub(crate) fn metric(cluster: &Cluster, daemon: Daemon, name: &str) -> f64 {
 }
 
 fn start() -> Scene {
-    Scene::start(four_servers(64 << 20), 64 << 20)
+    Scene::start(ClusterSpec { metas: 3, ..four_servers(64 << 20) }, 64 << 20)
 }
 
 /// Returns a chunkserver's write count after checking that the related series agree.

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use tidewater_cli::{harness::Daemon, nbd_client::NbdClient};
+use tidewater_cli::{
+    harness::{ClusterSpec, Daemon},
+    nbd_client::NbdClient,
+};
 
 use crate::scene::{IO_LIMIT, Scene, VOLUME, keep_serving, three_servers};
 
@@ -18,7 +21,10 @@ fn block(segment: u64, round: u64) -> Vec<u8> {
 
 #[test]
 fn io_on_placed_segments_continues_while_all_meta_nodes_are_dead() {
-    let mut scene = Scene::start(three_servers(SEGMENT_BYTES), (PLACED + 1) * SEGMENT_BYTES);
+    let mut scene = Scene::start(
+        ClusterSpec { metas: 3, ..three_servers(SEGMENT_BYTES) },
+        (PLACED + 1) * SEGMENT_BYTES,
+    );
     let (server, mut nbd) = (scene.server(), scene.nbd());
     for segment in 0..PLACED {
         nbd.write(segment * SEGMENT_BYTES, &block(segment, 0), false).expect("placed");

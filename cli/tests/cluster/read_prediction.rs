@@ -28,7 +28,7 @@ fn start() -> Cluster {
     let hdd =
         DeviceSpec { name: "hdd".into(), tier: Tier::Hdd, added_latency, ..Default::default() };
     let devices = vec![nvme, hdd];
-    let spec = ClusterSpec { metas: 1, chunkservers: 2, devices, ..four_servers(128 * MIB) };
+    let spec = ClusterSpec { chunkservers: 2, devices, ..four_servers(128 * MIB) };
     let cluster = Cluster::start(spec).unwrap();
     ok(&cluster, "node cordon s2");
     cluster.create_volume("template", CHUNKS * MIB, 1, Durability::Sync).unwrap();

@@ -249,7 +249,8 @@ fn a_server_with_an_empty_directory_at_the_address_of_one_that_is_gone_serves() 
 
 #[test]
 fn a_paused_secondary_and_a_paused_leader_do_not_stop_io() {
-    let (mut cluster, volume, mut nbd) = start(with_a_spare(Duration::from_hours(1)));
+    let (mut cluster, volume, mut nbd) =
+        start(ClusterSpec { metas: 3, ..with_a_spare(Duration::from_hours(1)) });
     let leader = cluster.await_leader().expect("a leader");
     cluster.pause(leader).expect("paused");
     check(&mut nbd, 1);

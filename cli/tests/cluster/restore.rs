@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs};
 
 use tidewater_cli::{
-    harness::{Daemon, wait_until},
+    harness::{ClusterSpec, Daemon, wait_until},
     nbd_client::NbdClient,
 };
 
@@ -82,7 +82,10 @@ fn a_cluster_restored_from_a_backup_continues_with_all_that_was_acknowledged_sin
     if reran_on_tls() || !have(&["bash"]) {
         return;
     }
-    let mut scene = Scene::start(three_servers(SEGMENT_BYTES), SEGMENTS * SEGMENT_BYTES);
+    let mut scene = Scene::start(
+        ClusterSpec { metas: 3, ..three_servers(SEGMENT_BYTES) },
+        SEGMENTS * SEGMENT_BYTES,
+    );
     let (mut nbd, mut acked) = (scene.nbd(), Acked::new());
     write(&mut nbd, &mut acked, 0..PLACED, 1);
     let mut commands = section(RESTORE).into_iter();

@@ -27,7 +27,7 @@ pub(crate) fn binary() -> Option<PathBuf> {
         cache.map(|c| c.join("seaweedfs/bin")).into_iter().chain(env::split_paths(&search));
     let found = directories.map(|directory| directory.join("weed")).find(|weed| weed.is_file());
     if found.is_none() {
-        skip("SeaweedFS is not installed; `make test` installs it with micromamba or conda");
+        skip("SeaweedFS is not installed; `make deps-system` installs it with micromamba or conda");
     }
     found
 }

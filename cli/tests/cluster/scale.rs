@@ -48,7 +48,7 @@ fn await_removal(scene: &mut Scene, daemon: Daemon) {
 
 #[test]
 fn idle_segments_fail_over_in_batches_and_wake_without_meta() {
-    let spec = ClusterSpec { metas: 1, ..three_servers(SEGMENT_BYTES) };
+    let spec = three_servers(SEGMENT_BYTES);
     // The leader batches the failover only if it notices the death before the primaries do.
     let spec = ClusterSpec { slow_after: spec.slow_after, ..spec.with_production_detectors() };
     let mut scene = Scene::start(spec, SEGMENTS * SEGMENT_BYTES);

@@ -19,8 +19,6 @@ pub(crate) const IO_LIMIT: Duration = Duration::from_mins(1);
 pub(crate) const HEAL_LIMIT: Duration = Duration::from_mins(1);
 const ROUNDS_MIN: u64 = 60;
 const REPLICAS: u32 = 3;
-/// Kept small because each server writes its entire journal at first start.
-const JOURNAL_BYTES: u64 = 64 << 20;
 
 pub(crate) struct Scene {
     pub(crate) cluster: Cluster,
@@ -34,9 +32,9 @@ pub(crate) fn three_servers(segment_bytes: u64) -> ClusterSpec {
     ClusterSpec { chunkservers: 3, ..four_servers(segment_bytes) }
 }
 
-/// Four chunkservers, which leaves a spare for each segment.
+/// Four chunkservers, which leaves a spare for each segment. Idle meta nodes cost CPU time, so there is only one.
 pub(crate) fn four_servers(segment_bytes: u64) -> ClusterSpec {
-    ClusterSpec { segment_bytes, journal_bytes: JOURNAL_BYTES, ..ClusterSpec::for_tests() }
+    ClusterSpec { metas: 1, segment_bytes, ..ClusterSpec::for_tests() }
 }
 
 /// Makes server `to` the segment's primary.

@@ -25,8 +25,7 @@ const SEGMENT: u64 = 1 << 20;
 const SEGMENTS: u8 = 8;
 
 fn start(chunkservers: usize) -> Cluster {
-    Cluster::start(ClusterSpec { metas: 1, chunkservers, ..three_servers(SEGMENT) })
-        .expect("starts")
+    Cluster::start(ClusterSpec { chunkservers, ..three_servers(SEGMENT) }).expect("starts")
 }
 
 fn connect(cluster: &Cluster, gateway: Daemon, export: &str) -> NbdClient {

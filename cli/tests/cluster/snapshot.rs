@@ -41,7 +41,7 @@ const SIZE: usize = 3 * SEGMENT;
 const LIMIT: Duration = Duration::from_mins(2);
 
 fn spec(chunkservers: usize) -> ClusterSpec {
-    ClusterSpec { metas: 1, chunkservers, ..three_servers(SEGMENT as u64) }
+    ClusterSpec { chunkservers, ..three_servers(SEGMENT as u64) }
 }
 
 fn ok(cluster: &Cluster, command: &str) -> Value {

@@ -167,7 +167,6 @@ impl Filled {
 fn a_secondary_that_fills_up_refuses_new_chunks_and_nothing_else_and_recovers() {
     let small = DeviceSpec { capacity_bytes: SMALL_BYTES, ..DeviceSpec::default() };
     let spec = ClusterSpec {
-        metas: 1,
         chunkservers: 2,
         journal_bytes: JOURNAL_BYTES,
         devices_of: BTreeMap::from([(1, vec![small])]),

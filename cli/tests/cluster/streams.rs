@@ -45,7 +45,7 @@ fn migrate(cluster: &mut Cluster, name: &str, data: &[u8], [from, to]: [u64; 2])
 
 #[test]
 fn a_migration_reports_its_savings_and_an_identical_volume_is_not_sent_again() {
-    let spec = ClusterSpec { metas: 1, chunkservers: 2, shards: 2, ..four_servers(4 << 20) };
+    let spec = ClusterSpec { chunkservers: 2, shards: 2, ..four_servers(4 << 20) };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let servers = [0, 1].map(|at| cluster.server_run(Daemon::Chunkserver(at)).expect("up").server);
     let mut data = content();

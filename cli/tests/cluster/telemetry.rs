@@ -26,7 +26,7 @@ pub(crate) const GUIDE: [&str; 4] =
 
 /// One meta node and one chunkserver.
 pub(crate) fn small() -> ClusterSpec {
-    ClusterSpec { metas: 1, chunkservers: 1, ..four_servers(SEGMENT) }
+    ClusterSpec { chunkservers: 1, ..four_servers(SEGMENT) }
 }
 
 /// Starts a cluster with the volume `v`, which has one replica.

@@ -151,38 +151,33 @@ fn every_selection_of_tests_that_the_page_shows_selects_some() {
         .collect();
     let mut selections = 0;
     for text in quoted("docs/internals/testing.md", "Kinds of tests") {
-        let Some(arguments) = text.strip_prefix("cargo nextest run") else { continue };
+        let Some(arguments) = text.strip_prefix("make test-only") else { continue };
         selections += 1;
-        let mut words = arguments.split_whitespace();
         let mut package = None;
-        while let Some(word) = words.next() {
-            match word {
-                "-p" => package = words.next().map(|name| directory_of(name, &text)),
-                "--test" => {
-                    let name = words.next().expect("a test's name");
-                    let tests = package.as_ref().expect("-p comes first").join("tests");
-                    let is_there =
-                        tests.join(name).is_dir() || tests.join(format!("{name}.rs")).is_file();
-                    assert!(is_there, "{text}: no test {name}");
-                }
-                "--no-capture" => {}
-                filter => {
-                    let is_named = functions.iter().any(|name| name.contains(filter));
-                    let is_module = || modules.iter().any(|path| path.contains(filter));
-                    assert!(is_named || is_module(), "{text}: selects nothing");
-                }
+        for word in arguments.split_whitespace() {
+            if let Some(name) = word.strip_prefix("CRATE=") {
+                package = Some(directory_of(name, &text));
+            } else if let Some(name) = word.strip_prefix("ARGS=--test=") {
+                let tests = package.as_ref().expect("CRATE comes first").join("tests");
+                let is_there =
+                    tests.join(name).is_dir() || tests.join(format!("{name}.rs")).is_file();
+                assert!(is_there, "{text}: no test {name}");
+            } else {
+                let filter = word.trim_start_matches("TEST=").trim_matches('\'');
+                let is_named = functions.iter().any(|name| name.contains(filter));
+                let is_module = || modules.iter().any(|path| path.contains(filter));
+                assert!(is_named || is_module(), "{text}: selects nothing");
             }
         }
     }
     assert!(selections > 5, "too few table rows were parsed");
 }
 
-fn directory_of(package: &str, text: &str) -> PathBuf {
-    let name = package.strip_prefix("tidewater-").unwrap_or(package);
+fn directory_of(name: &str, text: &str) -> PathBuf {
     let mut directories =
         ["", "jepsen", "client"].map(|parent| root().join(parent).join(name)).into_iter();
     let found = directories.find(|directory| directory.join("Cargo.toml").is_file());
-    found.unwrap_or_else(|| panic!("{text}: no package {package}"))
+    found.unwrap_or_else(|| panic!("{text}: no crate {name}"))
 }
 
 #[test]
@@ -244,6 +239,19 @@ fn every_relative_link_resolves() {
                 );
             }
         }
+    }
+}
+
+#[test]
+fn the_index_links_to_every_page() {
+    let index = page("docs/README.md");
+    for name in pages() {
+        let Some(path) = name.strip_prefix("docs/") else { continue };
+        let link = if path.starts_with("adr/") { "adr/" } else { path };
+        assert!(
+            path == "README.md" || index.contains(&format!("]({link})")),
+            "docs/README.md does not link to {link}"
+        );
     }
 }
 

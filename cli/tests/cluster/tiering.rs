@@ -43,7 +43,7 @@ impl Fixture {
             DeviceSpec { name: "nvme".into(), capacity_bytes: NVME_BYTES, ..Default::default() };
         let hdd = DeviceSpec { name: "hdd".into(), tier: Tier::Hdd, ..DeviceSpec::default() };
         let size = (CHUNKS * MIB) as u64;
-        let spec = ClusterSpec { metas: 1, devices: vec![nvme, hdd], ..three_servers(size) };
+        let spec = ClusterSpec { devices: vec![nvme, hdd], ..three_servers(size) };
         let (scene, random) = (Scene::start(spec, size), StdRng::seed_from_u64(1));
         let mut fixture = Self { scene, data: vec![0; CHUNKS * MIB], random };
         fixture.random.fill_bytes(&mut fixture.data);

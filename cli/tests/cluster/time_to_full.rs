@@ -52,7 +52,6 @@ fn filling_server_is_forecast_reported_and_relieved() {
     }
     let small = vec![DeviceSpec { capacity_bytes: 256 * MIB, ..DeviceSpec::default() }];
     let spec = ClusterSpec {
-        metas: 1,
         devices_of: [(0, small)].into(),
         repair_delay: Duration::from_secs(2),
         ..three_servers(16 * MIB)

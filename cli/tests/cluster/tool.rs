@@ -16,7 +16,7 @@ pub(crate) fn have(programs: &[&str]) -> bool {
     if missing.is_empty() {
         return true;
     }
-    skip(&format!("not installed: {missing:?}; `make test` installs them as root"));
+    skip(&format!("not installed: {missing:?}; `make deps-system` installs them as root"));
     false
 }
 

@@ -5,7 +5,7 @@ mod encryption;
 mod hypervisors;
 mod libvirt;
 
-use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, binary};
+use tidewater_cli::harness::{Cluster, Daemon, binary};
 use tidewater_proto::rpc::Durability;
 
 use crate::{
@@ -40,7 +40,7 @@ fn a_guest_writes_without_error_while_its_gateway_restarts_and_a_chunkserver_die
     if reran_on_tls() || !have(&["apt-get", "nbdcopy"]) {
         return;
     }
-    let spec = ClusterSpec { metas: 1, ..four_servers(1 << 20) };
+    let spec = four_servers(1 << 20);
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     cluster.create_volume(VOLUME, 4 << 20, 3, Durability::Sync).expect("created");
     let mut shell = Shell::new(cluster.directory());

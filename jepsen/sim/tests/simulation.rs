@@ -155,6 +155,7 @@ fn passing_disk_errors_lose_nothing() {
 }
 
 #[test]
+#[ignore = "a planted bug; `make mutants` runs it"]
 fn a_server_that_ignores_weights_is_found() {
     let failure = (1..=6).find_map(|seed| tidewater_sim::compete(seed, false).err());
     assert!(failure.as_ref().is_some_and(|f| f.what.starts_with("INV-FAIR: ")), "{failure:?}");
@@ -220,6 +221,7 @@ fn no_background_work_starves_and_repair_keeps_its_minimum() {
 }
 
 #[test]
+#[ignore = "a planted bug; `make mutants` runs it"]
 fn background_work_without_a_minimum_is_found() {
     for work in Work::ALL {
         let is_found = |seed| {
@@ -249,6 +251,7 @@ fn must_be_found(mutant: Mutant, first: u64, expected: &str) {
 }
 
 #[test]
+#[ignore = "a planted bug; `make mutants` runs it"]
 fn fragments_that_a_purge_leaves_behind_are_found() {
     let is_found = |seed| {
         let plan = Plan { seed, simulated: minutes(1), mutant: Some(Mutant::UnpurgedFragments) };
@@ -260,6 +263,7 @@ fn fragments_that_a_purge_leaves_behind_are_found() {
 macro_rules! planted {
     ($($test:ident: $mutant:ident, $first:literal, $expected:literal;)*) => {
         $(#[test]
+        #[ignore = "a planted bug; `make mutants` runs it"]
         fn $test() {
             must_be_found(Mutant::$mutant, $first, $expected);
         })*

@@ -62,7 +62,6 @@ fn a_slow_device_is_measured_before_its_overload_and_then_sheds_primaries() {
         metas: 1,
         chunkservers: SERVERS,
         segment_bytes: SEGMENT_BYTES,
-        journal_bytes: 24 << 20,
         parent: Some(directory.path().to_path_buf()),
         folders: disks.iter().map(|(daemon, disk)| (*daemon, disk.path().to_path_buf())).collect(),
         ..ClusterSpec::for_tests().with_planner()

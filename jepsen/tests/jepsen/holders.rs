@@ -215,7 +215,6 @@ fn after_writes_are_lost_every_flush_of_an_export_fails_and_health_names_it() {
     let mut cluster = Cluster::start(ClusterSpec {
         metas: 1,
         chunkservers: 1,
-        journal_bytes: 24 << 20,
         parent: Some(directory.path().to_path_buf()),
         folders: [(server, disk.path().to_path_buf())].into(),
         ..ClusterSpec::for_tests()

@@ -201,11 +201,7 @@ fn saturated_slow_disks_are_not_taken_for_broken_links() {
         .map(|server| FaultyDisk::mount_below(directory.path(), server, 1).expect("mounted"));
     let directories =
         SERVERS.into_iter().zip(disks.iter().map(|disk| disk.path().to_owned())).collect();
-    let stage = Stage::start(ClusterSpec {
-        folders: directories,
-        journal_bytes: 24 << 20,
-        ..ClusterSpec::for_tests()
-    });
+    let stage = Stage::start(ClusterSpec { folders: directories, ..ClusterSpec::for_tests() });
     let effect = Effect::Delay(Duration::from_millis(300));
     for disk in &disks {
         disk.add(Rule { access: Access::Sync, class: None, effect, one_in: 1 });

@@ -49,7 +49,6 @@ fn data_left_by_lying_disks_is_served_once_an_operator_accepts_it() {
     let mut cluster = Cluster::start(ClusterSpec {
         metas: 1,
         chunkservers: SERVERS,
-        journal_bytes: 24 << 20,
         parent: Some(directory.path().to_path_buf()),
         folders: (0..).map(Daemon::Chunkserver).zip(directories).collect(),
         ..ClusterSpec::for_tests()

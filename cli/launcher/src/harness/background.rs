@@ -15,6 +15,8 @@ impl ClusterSpec {
     /// off, and a stall does not count as a failure. A test turns on what it examines.
     pub fn for_tests() -> Self {
         Self {
+            // Each server writes its entire journal at first start.
+            journal_bytes: 24 << 20,
             server_dead_after: Some(SERVER_DEAD_AFTER),
             slow_after: Some(Duration::ZERO),
             scrub_bytes_per_second: Some(0),

@@ -17,7 +17,7 @@ use crate::{
 };
 
 fn cluster_with(volumes: &[&str]) -> (Cluster, Shell) {
-    let spec = ClusterSpec { metas: 1, chunkservers: 1, ..four_servers(1 << 20) };
+    let spec = ClusterSpec { chunkservers: 1, ..four_servers(1 << 20) };
     let cluster = Cluster::start(spec).expect("the cluster starts");
     for volume in volumes {
         cluster.create_volume(volume, 1 << 20, 1, Durability::Sync).expect("created");

@@ -69,7 +69,6 @@ impl Stage {
         let spec = ClusterSpec {
             metas: 1,
             chunkservers: 3,
-            journal_bytes: 64 << 20,
             hosts: net.hosts(),
             ..ClusterSpec::for_tests()
         };
