@@ -31,7 +31,7 @@ impl ServiceGenerator for Services {
     }
 }
 
-/// Replaces the client's and the server's body of one unary method with a call to `src/net/unary.rs`.
+/// Rewrites the generated client method and server route of one unary RPC to call `src/net/unary.rs`.
 struct Unary<'a> {
     method: &'a Method,
     path: &'a str,

@@ -32,7 +32,7 @@ pub(crate) fn three_servers(segment_bytes: u64) -> ClusterSpec {
     ClusterSpec { chunkservers: 3, ..four_servers(segment_bytes) }
 }
 
-/// Four chunkservers, which leaves a spare for each segment. Idle meta nodes cost CPU time, so there is only one.
+/// Four chunkservers, so that each segment has a spare server, and a single meta node to save CPU time.
 pub(crate) fn four_servers(segment_bytes: u64) -> ClusterSpec {
     ClusterSpec { metas: 1, segment_bytes, ..ClusterSpec::for_tests() }
 }

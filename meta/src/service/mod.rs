@@ -113,7 +113,8 @@ macro_rules! unary_service {
                 &'a self,
                 request: tonic::Request<tidewater_proto::rpc::$request>,
             ) -> $crate::service::PendingAnswer<'f, tidewater_proto::rpc::$reply> {
-                // Outside the method's lifetime bounds, rustc can reuse its proofs that the handles are `Send`.
+                // This inner function shortens compilation: without the method's lifetime bounds, rustc can cache
+                // its check that the handles are `Send`.
                 fn boxed(
                     handles: &$crate::service::handles::Handles,
                     request: tidewater_proto::rpc::$request,

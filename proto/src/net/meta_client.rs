@@ -459,7 +459,7 @@ impl Retries<'_> {
         Ok((channel, self.timeouts.per_try.min(self.time_left())))
     }
 
-    /// Waits until the next attempt is due, or returns the call's error if there should be none.
+    /// Waits before the next retry. Returns the error instead if it is permanent or the deadline is too close.
     async fn back_off(&mut self, status: Status) -> Result<(), MetaError> {
         let (client, node) = (self.client, self.node);
         let mut error = MetaError::from(&status);
@@ -473,7 +473,8 @@ impl Retries<'_> {
         let leader = status.metadata().get(LEADER_KEY).and_then(|v| v.to_str().ok());
         let leader = leader.filter(|l| !l.is_empty());
         let round_over = client.nodes().fail_over(node, leader);
-        // Followers may redirect to a dead leader until the next election, so also pause by attempt count.
+        // Followers may redirect to a dead leader until the next election, so also pause after as many attempts
+        // as there are nodes.
         let all_tried = self.tries.is_multiple_of(client.nodes().addresses.len());
         if round_over || all_tried || leader.is_some() && redirects_to_self(node, &client.nodes()) {
             sleep(ROUND_PAUSE.min(self.time_left())).await;

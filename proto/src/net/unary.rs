@@ -127,7 +127,7 @@ impl UnaryService<Bytes> for Handler {
     }
 }
 
-/// Answers `request` with `method`. Each pair has the setting for requests, and then the one for replies.
+/// Answers `request` with `method`. `compression` and `bytes_max` are each ordered as (request, reply).
 pub(crate) fn serve<T: Send + Sync + 'static, B>(
     compression: (EnabledCompressionEncodings, EnabledCompressionEncodings),
     bytes_max: (Option<usize>, Option<usize>),
