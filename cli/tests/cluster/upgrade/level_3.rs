@@ -26,7 +26,7 @@ fn check(cluster: &mut Cluster, restored: &str) {
     assert_holds(cluster, "team/grown", &grown());
     assert_holds(cluster, "standby", &stored("v@first"));
     assert_eq!(column(cluster, "standby list", "state"), json!(["ready"]));
-    // Both lists start with the row of the cluster.
+    // In the next two listings, the first row is the cluster-wide setting.
     assert_eq!(column(cluster, "tier policy list", "noPrediction"), json!([false, true]));
     assert_eq!(column(cluster, "quota list", "overcommit"), json!([2.5, null]));
     let over_quota = "volume create team/large --size 16MiB";
