@@ -22,6 +22,8 @@ use crate::{
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
+/// The size in `scripts/local-cluster.sh`. A journal cannot be resized.
+const ARCHIVED_JOURNAL_BYTES: u64 = 64 << 20;
 
 /// The writes of `scripts/write-fixture.sh`.
 fn stored() -> Vec<u8> {
@@ -43,7 +45,8 @@ fn stored() -> Vec<u8> {
 fn unpack(commit: &str, spec: ClusterSpec) -> Cluster {
     // The servers have new addresses, so they register only once their archived runs count as dead. That must happen
     // before a migration gives up on them.
-    let spec = ClusterSpec { server_dead_after: None, ..spec };
+    let spec =
+        ClusterSpec { server_dead_after: None, journal_bytes: ARCHIVED_JOURNAL_BYTES, ..spec };
     let mut cluster = Cluster::start(spec).unwrap();
     cluster.kill_all().unwrap();
     for daemon in cluster.daemons() {

@@ -148,3 +148,85 @@ where
         .apply_max_message_size_config(bytes_max.0, bytes_max.1);
     Box::pin(async move { Ok(server.unary(handler, request).await) })
 }
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+    use tonic_prost::ProstCodec;
+
+    use super::*;
+    use crate::rpc::{
+        Empty, ExpectBackupsRequest, RecordBackupRequest,
+        backups_client::BackupsClient,
+        backups_server::{Backups, BackupsServer},
+    };
+
+    /// Returns each request's volume and caller, as reply metadata or as an error.
+    struct Echo;
+
+    #[tonic::async_trait]
+    impl Backups for Echo {
+        async fn record_backup(&self, request: Request<RecordBackupRequest>) -> Reply<Empty> {
+            Err(Status::not_found(format!("v{}", request.get_ref().volume)))
+        }
+
+        async fn expect_backups(&self, request: Request<ExpectBackupsRequest>) -> Reply<Empty> {
+            let mut reply = Response::new(Empty {});
+            reply.metadata_mut().insert("volume", request.get_ref().volume.parse().unwrap());
+            if let Some(caller) = request.metadata().get("caller") {
+                reply.metadata_mut().insert("caller", caller.clone());
+            }
+            Ok(reply)
+        }
+    }
+
+    const EXPECT_BACKUPS: &str = "/tidewater.v1.Backups/ExpectBackups";
+
+    fn expectation(volume: &str) -> Request<ExpectBackupsRequest> {
+        Request::new(ExpectBackupsRequest { volume: volume.to_owned(), every_ms: 1 })
+    }
+
+    #[tokio::test]
+    async fn messages_metadata_and_errors_pass_in_both_directions() {
+        let mut client = BackupsClient::new(BackupsServer::new(Echo));
+        let mut request = expectation("db");
+        request.metadata_mut().insert("caller", "alice".parse().unwrap());
+        let reply = client.expect_backups(request).await.unwrap();
+        assert_eq!(reply.metadata().get("volume").unwrap(), "db");
+        assert_eq!(reply.metadata().get("caller").unwrap(), "alice");
+
+        let request = RecordBackupRequest { volume: 7, ..Default::default() };
+        let error = client.record_backup(request).await.unwrap_err();
+        assert_eq!((error.code(), error.message()), (Code::NotFound, "v7"));
+    }
+
+    /// Released clients use tonic's own codec.
+    #[tokio::test]
+    async fn a_client_with_the_prost_codec_is_served() {
+        let mut client = client::Grpc::new(BackupsServer::new(Echo));
+        let path = http::uri::PathAndQuery::from_static(EXPECT_BACKUPS);
+        let reply: Reply<Empty> =
+            client.unary(expectation("db"), path, ProstCodec::default()).await;
+        assert_eq!(reply.unwrap().metadata().get("volume").unwrap(), "db");
+    }
+
+    #[tokio::test]
+    async fn a_malformed_message_is_an_internal_error() {
+        let truncated = || Bytes::from_static(b"\x0a\x05db");
+        let mut client = client::Grpc::new(BackupsServer::new(Echo));
+        let reply = call(&mut client, EXPECT_BACKUPS, Request::new(truncated())).await;
+        assert_eq!(reply.unwrap_err().code(), Code::Internal);
+
+        let reply = decode_reply::<ExpectBackupsRequest>(Ok(Response::new(truncated())));
+        assert_eq!(reply.unwrap_err().code(), Code::Internal);
+    }
+
+    #[tokio::test]
+    async fn the_request_size_limit_applies() {
+        let server = BackupsServer::new(Echo).max_decoding_message_size(64);
+        let mut client = BackupsClient::new(server);
+        client.expect_backups(expectation(&"v".repeat(60))).await.unwrap();
+        let error = client.expect_backups(expectation(&"v".repeat(61))).await.unwrap_err();
+        assert_eq!(error.code(), Code::OutOfRange);
+    }
+}
