@@ -1,6 +1,8 @@
-//! Checks that data directories are on persistent file systems.
+//! Checks that data directories are on persistent file systems with enough space.
 
 use std::{io, path::Path};
+
+use tidewater_proto::units::ByteSize;
 
 use crate::failure::{Code, Failure};
 
@@ -48,6 +50,24 @@ pub fn check_on_disk(directory: &Path) -> Result<(), Failure> {
         }
         Err(error) => Err(Failure::new(Code::Usage, format!("{shown}: {error}"))),
     }
+}
+
+/// Checks that the file system of `directory` has `needed` bytes free for `purpose`. The directory need not exist yet.
+///
+/// # Errors
+///
+/// `Usage`, also if the free space cannot be determined.
+pub fn check_free_space(directory: &Path, needed: u64, purpose: &str) -> Result<(), Failure> {
+    let shown = directory.display();
+    let found = existing(directory).and_then(|path| Ok(rustix::fs::statvfs(path)?));
+    let found = found.map_err(|error| Failure::new(Code::Usage, format!("{shown}: {error}")))?;
+    let (free, needed) = (ByteSize(found.f_bavail * found.f_frsize), ByteSize(needed));
+    if free.0 >= needed.0 {
+        return Ok(());
+    }
+    let message = format!("{purpose} needs {needed} of free space, but {shown} has {free}");
+    Err(Failure::new(Code::Usage, message)
+        .hint("free disk space, or choose another disk with --dir"))
 }
 
 #[cfg(test)]

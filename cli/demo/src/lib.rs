@@ -31,6 +31,7 @@ use std::{
 
 use tidewater_base::{
     failure::{Code, Failure},
+    file_system::check_free_space,
     process::{runtime, stop_signal},
 };
 use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec};
@@ -119,6 +120,8 @@ pub fn run(chosen: Option<Scenario>, args: &Options) -> Result<(), Failure> {
             format!("--seconds is at most {}", Span(SECONDS_MAX)),
         ));
     }
+    let directory = args.dir.clone().unwrap_or_else(std::env::temp_dir);
+    check_free_space(&directory, space_needed(scenario, args), "the demo")?;
     let screen = Screen::lines();
     match scenario {
         Scenario::Fleet if chosen.is_none() && args.trace.is_none() => {
@@ -130,6 +133,20 @@ pub fn run(chosen: Option<Scenario>, args: &Options) -> Result<(), Failure> {
         Scenario::Faults => run_with_faults(args, args.size.map_or(LOAD_BYTES, |size| size.0)),
         Scenario::Tiering if args.trace.is_some() => reads::run(args, &screen),
         Scenario::Tiering => tiering::run(args, &screen).and_then(|()| reads::run(args, &screen)),
+    }
+}
+
+/// The disk space without which a scenario would fail midway. A short run fills only part of a large volume.
+fn space_needed(scenario: Scenario, args: &Options) -> u64 {
+    const CLUSTER_BYTES: u64 = 1536 << 20;
+    match scenario {
+        Scenario::Fleet if args.trace.is_some() => 3 * CLUSTER_BYTES,
+        Scenario::Fleet => 2 * CLUSTER_BYTES,
+        Scenario::Faults => {
+            let written = args.size.map_or(LOAD_BYTES, |size| size.0.min(LOAD_BYTES));
+            CLUSTER_BYTES + u64::from(REPLICAS) * written
+        }
+        Scenario::Predict | Scenario::Failover | Scenario::Tiering => CLUSTER_BYTES,
     }
 }
 

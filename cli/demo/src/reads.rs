@@ -85,6 +85,9 @@ fn compare(
 ) -> anyhow::Result<()> {
     let start = |tiering| Rig::tiered(*chunks, tiering, args.dir.clone());
     let rigs = side_by_side([Tiering::Reacting, Tiering::Predicting], start)?;
+    for rig in &rigs {
+        screen.print_line(&format!("directory  {}", rig.cluster.directory().display()));
+    }
     let means = |[without, with]: [&[Duration]; 2]| {
         format!("{:5.2} ms without prediction, {:5.2} ms with it", mean_ms(without), mean_ms(with))
     };
@@ -97,5 +100,9 @@ fn compare(
     }
     let means = means(all.each_ref().map(|all| &all[all.len() / 2..]));
     screen.print_line(&format!("result     mean of the second half: {means}"));
+    if args.trace.is_some() {
+        screen
+            .print_line("           prediction helps only where a trace repeats an order of reads");
+    }
     Ok(())
 }

@@ -50,6 +50,7 @@ impl Script {
             ));
         }
         let last_step = programs[0].rates.len();
+        screen.print_line(&format!("starting   the trace then plays for {last_step} s"));
         Self { programs, day_steps: DAY_STEPS, learning_steps, last_step, is_recorded: true, peaks }
     }
 

@@ -55,8 +55,8 @@ Next, start a cluster that keeps its data:
 
 When it is ready, store data in a new volume from another terminal, and read it back:
 
-    echo 'Hello, Tidewater' | {tidewater} volume import - disk --size 16MiB
-    {tidewater} volume export disk - | tr -d '\0'
+    echo 'Hello, Tidewater' | {tidewater} volume import - hello --size 16MiB
+    {tidewater} volume export hello - | tr -d '\0'
     {tidewater} volume list"
     ))
 }

@@ -13,6 +13,7 @@ use crate::{
     markdown::{page, sections},
     operations::section,
     shell::{Background, LIMIT, Shell},
+    small_disk::SmallDisk,
     tool::{can_mount, have},
     transcript::assert_current,
 };
@@ -132,6 +133,26 @@ fn on_own_ports(directory: &Path) -> (Shell, String) {
         format!("--capacity 1G --listen {meta} --nbd-listen {nbd} --console-listen {console}");
     shell.set("TIDEWATER_ENDPOINT", meta);
     (shell, flags)
+}
+
+#[test]
+fn up_and_the_demo_state_the_space_that_they_need_before_they_start() {
+    if !SmallDisk::can_be_had() {
+        return;
+    }
+    let directory = ScratchDir::create(None).expect("a directory");
+    let (shell, flags) = on_own_ports(directory.path());
+    shell.run("mkdir small");
+    let _disk = SmallDisk::under(directory.path().join("small"), "400M");
+    for (command, cause) in [
+        (format!("up --dir small/up {flags}"), "3 new chunkservers needs 1GiB of free space"),
+        ("demo --dir small/demo".to_owned(), "the demo needs 3GiB of free space"),
+        ("demo --dir small/demo --size 1TiB".to_owned(), "the demo needs 4.5GiB of free space"),
+    ] {
+        assert_eq!(shell.code_of(&format!("tidewater {command}")), Some(2), "{}", shell.printed());
+        assert!(shell.printed().contains(cause), "{}", shell.printed());
+    }
+    shell.run("test $(du -sk small | cut -f 1) -lt 1024");
 }
 
 #[test]

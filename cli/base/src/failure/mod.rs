@@ -170,7 +170,9 @@ impl From<BlockError> for Failure {
     fn from(error: BlockError) -> Self {
         let unanswered = matches!(error.kind, Kind::TimedOut | Kind::Busy);
         let code = if unanswered { Code::Unreachable } else { Code::Other };
-        let hint = if error.kind == Kind::Fenced {
+        let hint = if error.kind == Kind::NoSpace {
+            "run `tidewater health` to find full servers, and check that `tidewater node list` has a server for each replica"
+        } else if error.kind == Kind::Fenced {
             "the command was detached, or was stopped or cut off until its attachment expired; run it again"
         } else {
             "run `tidewater health` to find the cause"

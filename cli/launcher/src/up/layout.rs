@@ -12,8 +12,8 @@ use std::{
 
 use tidewater_base::{
     config::{self, ChunkserverFile, DeviceFile, GatewayFile, JournalFile, MetaFile, required},
-    failure::{Code, FREE_ADDRESS, Failure},
-    file_system::check_on_disk,
+    failure::{Code, Failure},
+    file_system::{check_free_space, check_on_disk},
 };
 use tidewater_proto::units::{ByteSize, counted};
 
@@ -30,6 +30,8 @@ const SERVERS_MAX: usize = 15;
 const PORTS_PER_SERVER: usize = 10;
 /// Smaller than a chunkserver's default, because each server fills its journal before it first serves.
 const JOURNAL_BYTES: u64 = 128 << 20;
+/// The space that an empty server takes: its journal, and the files that RocksDB preallocates.
+const EMPTY_SERVER_BYTES: u64 = 256 << 20;
 const CAPACITY_MIN: u64 = 256 << 20;
 const LOCK_FILE: &str = "up.lock";
 
@@ -63,15 +65,17 @@ impl Layout {
         let chunkservers = chunkservers(args, meta)?;
         let nbd = gateway(args, meta)?;
         // Otherwise the readiness probes could mistake another cluster for this one.
-        check_free(meta)?;
-        check_free(nbd)?;
+        check_free(meta, "--listen")?;
+        check_free(nbd, "--nbd-listen")?;
         Ok(Self { directory, meta, nbd, chunkservers, _lock: lock })
     }
 }
 
-fn check_free(address: SocketAddr) -> Result<(), Failure> {
+fn check_free(address: SocketAddr, flag: &str) -> Result<(), Failure> {
     std::net::TcpListener::bind(address).map(drop).map_err(|error| {
-        Failure::new(Code::Usage, format!("cannot listen on {address}: {error}")).hint(FREE_ADDRESS)
+        Failure::new(Code::Usage, format!("cannot listen on {address}: {error}")).hint(format!(
+            "stop the program that uses this port; a new cluster can choose another with {flag}"
+        ))
     })
 }
 
@@ -107,7 +111,7 @@ fn meta(args: &Options) -> Result<SocketAddr, Failure> {
         let listen = args.listen.unwrap_or_else(|| DEFAULT_META.into());
         server_address(listen, SERVERS_MAX - 1, 1)?;
         // A saved address cannot be changed.
-        check_free(listen)?;
+        check_free(listen, "--listen")?;
         let file = MetaFile {
             id: Some(1),
             data_dir: Some(name(daemon).into()),
@@ -154,6 +158,11 @@ fn chunkservers(args: &Options, meta: SocketAddr) -> Result<Vec<(Daemon, SocketA
     if added == 0 {
         return Ok(servers);
     }
+    // A new cluster also starts its meta node.
+    let starting = added + usize::from(servers.is_empty());
+    let purpose = format!("starting {}", counted(added, "new chunkserver"));
+    let directory = std::env::current_dir().map_err(|error| failed(&args.dir, &error))?;
+    check_free_space(&directory, starting as u64 * EMPTY_SERVER_BYTES, &purpose)?;
     let capacity = capacity(args, promised, added as u64)?;
     let is_free = |&slot: &usize| {
         !server_address(meta, slot, 0).is_ok_and(|address| servers.iter().any(|s| s.1 == address))
