@@ -75,6 +75,11 @@ pub(super) struct Timer {
 }
 
 impl Timer {
+    /// The time for which operations have been in flight without any completing.
+    pub(super) fn stalled(&self) -> Duration {
+        self.stalled
+    }
+
     /// Returns how long an operation has waited, if none has completed within `deadline` or it has been overtaken
     /// for too long.
     pub(super) fn overdue(

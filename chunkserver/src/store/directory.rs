@@ -31,9 +31,9 @@ use super::{
     device::{Device, DeviceError, DeviceOpenError, DeviceSpec, Tier, is_there},
     disk::{Disk, DiskError, RealDisk},
     executor::Execution,
+    homes::Homes,
     host_space::HostSpace,
     journal::Shape,
-    placement::HomeTiers,
     pool::Pool,
     watchdog::Watched,
 };
@@ -254,7 +254,7 @@ pub struct Store {
     pub(crate) shape: Shape,
     pub(crate) execution: Execution,
     pub(crate) time: Arc<dyn HostTime>,
-    pub(crate) homes: HomeTiers,
+    pub(super) homes: Mutex<Homes>,
     pub(crate) staging: Staging,
     pub(crate) pool: Pool,
     pub(crate) watched: Watched,
@@ -320,7 +320,7 @@ impl Store {
             index::rebuild(&*catalog)?;
         }
         catalog.set_suspect(false)?;
-        let on = (&backends.devices[..], &backends.time);
+        let on = (&backends.devices[..], &backends.time, backends.crew);
         let devices = open_devices(&*catalog, &config, on, &marker, &survey.used)?;
         Ok(Arc::new(Self {
             pool: Pool::new(config.shards),
@@ -334,7 +334,7 @@ impl Store {
             shape: backends.shape,
             execution: backends.crew,
             time: backends.time,
-            homes: HomeTiers::default(),
+            homes: Mutex::default(),
             staging: Staging::default(),
             watched,
             host,
@@ -567,7 +567,7 @@ fn write_off(catalog: &dyn Catalog, gone: &BTreeSet<u16>) -> Result<(), CatalogE
 fn open_devices(
     catalog: &dyn Catalog,
     config: &StoreConfig,
-    (disks, time): (&[Arc<dyn Disk>], &Arc<dyn HostTime>),
+    (disks, time, execution): (&[Arc<dyn Disk>], &Arc<dyn HostTime>, Execution),
     marker: &Marker,
     used: &SlotsInUse,
 ) -> Result<Vec<Device>, OpenError> {
@@ -611,6 +611,9 @@ fn open_devices(
             limits: device.limits.into(),
             used: used.get(&id).unwrap_or(&none),
             time,
+            execution,
+            has_siblings: config.devices.iter().filter(|other| other.tier == device.tier).count()
+                > 1,
         };
         devices.push(Device::open(&**disk, &spec)?);
     }

@@ -3,6 +3,7 @@
 use std::{
     collections::VecDeque,
     fmt, io,
+    panic::resume_unwind,
     sync::{Arc, Condvar, Mutex, MutexGuard},
     thread::{self, JoinHandle},
 };
@@ -45,6 +46,30 @@ pub enum Execution {
     Threads,
     /// Jobs run deterministically on the caller's thread, within `submit` and `poll`.
     Inline,
+}
+
+impl Execution {
+    /// Calls `work` for all `items` at once, or in turn in inline mode, and returns the results in order.
+    pub(super) fn concurrently<T: Sync, R: Send>(
+        self,
+        items: &[T],
+        work: impl Fn(&T) -> R + Sync,
+    ) -> Vec<R> {
+        if self == Self::Inline || items.len() < 2 {
+            return items.iter().map(work).collect();
+        }
+        let work = &work;
+        thread::scope(|scope| {
+            let spawn = |item| thread::Builder::new().spawn_scoped(scope, move || work(item));
+            let others: Vec<_> = items[1..].iter().map(|item| (item, spawn(item))).collect();
+            let first = work(&items[0]);
+            let others = others.into_iter().map(|(item, thread)| match thread {
+                Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+                Err(_) => work(item),
+            });
+            std::iter::once(first).chain(others).collect()
+        })
+    }
 }
 
 /// Carries reports from workers to the shard. The lock is held only for a push or a swap.

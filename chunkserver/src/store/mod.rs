@@ -10,6 +10,7 @@
 //! | `destage` | writes the overlay to slots and the catalog; repairs blocks; moves chunks between devices |
 //! | `extent_slots` | space for large writes that bypass the journal |
 //! | `placement` | chooses devices for new slots and sizes their reserves |
+//! | `homes` | each replica's device in each tier |
 //! | `pool` | each shard's claim on the devices |
 //! | `host_space`, `ballast` | the free space of the host's file systems, and an emergency supply |
 //! | `read` | verified slot reads and the read cache |
@@ -17,6 +18,7 @@
 //! | [`device`] | chunk-sized slots, their allocation and rate limits |
 //! | [`disk`] | real and simulated files |
 //! | `executor` | worker pools for blocking I/O |
+//! | `promptness` | whether a disk is fast enough for the shard's thread to wait for it |
 //! | [`watchdog`](Watchdog), `deadline` | disks that hang or keep failing; probation of failed devices |
 //! | [`verify`] | offline check of a data directory |
 //!
@@ -34,12 +36,14 @@ mod engine;
 pub(crate) mod executor;
 mod extent_slots;
 mod fields;
+mod homes;
 mod host_space;
 pub(crate) mod identity;
 pub mod journal;
 mod overlay;
 mod placement;
 pub(crate) mod pool;
+mod promptness;
 mod read;
 mod sizing;
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! Chooses the device for each new slot, and sizes the free-space reserves.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard},
-};
+use std::sync::MutexGuard;
 
 use tidewater_proto::ids::ReplicaId;
 
-use super::{Device, DeviceError, Store, Tier, catalog::rows::Place};
+use super::{
+    Device, DeviceError, Store, Tier,
+    catalog::rows::Place,
+    homes::{Homes, Space, Spread},
+};
 
 /// Largest reserve unit of a device that can spill, in slots.
 const UNIT_MAX: u32 = 256;
@@ -23,36 +24,98 @@ pub(super) const MIXED_UNITS: u32 = 3;
 /// Mixed slots may fill 1/N of a device that can spill. The rest is for hot chunks.
 const MIXED_SHARE: u32 = 16;
 
-/// The tier at which each replica's new chunks start, where that is not the fastest.
-#[derive(Debug, Default)]
-pub(crate) struct HomeTiers(Mutex<BTreeMap<ReplicaId, Tier>>);
-
-impl HomeTiers {
-    pub(super) fn set(&self, replica: ReplicaId, tier: Option<Tier>) {
-        match tier {
-            Some(tier) => self.lock().insert(replica, tier),
-            None => self.lock().remove(&replica),
-        };
+/// Home devices.
+impl Store {
+    pub(super) fn homes(&self) -> MutexGuard<'_, Homes> {
+        self.homes.lock().expect("lock is not poisoned")
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, Tier>> {
-        self.0.lock().expect("lock is not poisoned")
+    /// Whether any tier has several devices.
+    pub(crate) fn has_siblings(&self) -> bool {
+        self.devices.windows(2).any(|pair| pair[0].tier == pair[1].tier)
+    }
+
+    /// The devices of a tier that accept new chunks.
+    fn usable(&self, tier: Tier) -> impl Iterator<Item = &Device> + Clone {
+        self.devices.iter().filter(move |device| device.tier == tier && device.is_usable())
+    }
+
+    fn spaces(&self, tier: Tier) -> Vec<Space> {
+        let space = |device: &Device| {
+            let (capacity, used) = (device.room().1.into(), device.used_slots().into());
+            Space { device: device.id, capacity, used }
+        };
+        self.usable(tier).map(space).collect()
+    }
+
+    /// A replica's home in a tier. It is chosen on first use, and again if that device fails or is drained.
+    pub(super) fn home(&self, replica: ReplicaId, tier: Tier) -> Option<&Device> {
+        let mut usable = self.usable(tier);
+        if usable.clone().nth(1).is_none() {
+            return usable.next();
+        }
+        let mut homes = self.homes();
+        let home = homes.device(replica, tier).and_then(|id| usable.find(|d| d.id == id));
+        home.or_else(|| self.device(homes.assign(replica, tier, &self.spaces(tier))?))
+    }
+
+    /// Starts tracking the homes of a new or recovered replica.
+    pub(super) fn add_resident(&self, replica: ReplicaId, spread: &Spread) {
+        let mut homes = self.homes();
+        homes.insert(replica);
+        for (tier, spread) in self.by_tier(spread).filter(|(_, spread)| !spread.is_empty()) {
+            homes.count(replica, tier, &spread, &self.spaces(tier));
+        }
+    }
+
+    /// Records where a replica's chunks are, and changes its homes if that evens out the devices.
+    pub(super) fn review_homes(&self, replica: ReplicaId, spread: &Spread) {
+        let mut homes = self.homes();
+        for (tier, spread) in self.by_tier(spread) {
+            let spaces = self.spaces(tier);
+            homes.count(replica, tier, &spread, &spaces);
+            homes.rebalance(replica, tier, &spread, &spaces);
+        }
+    }
+
+    fn by_tier(&self, spread: &Spread) -> impl Iterator<Item = (Tier, Spread)> {
+        self.devices.chunk_by(|a, b| a.tier == b.tier).map(|devices| {
+            let counts = devices.iter().filter_map(|d| Some((d.id, *spread.get(&d.id)?)));
+            (devices[0].tier, counts.collect())
+        })
+    }
+
+    /// The usable devices of a tier, starting with the replica's home. The order is fixed, so that a replica spills to
+    /// as few devices as possible.
+    pub(super) fn tier_candidates(
+        &self,
+        replica: ReplicaId,
+        tier: Tier,
+    ) -> impl Iterator<Item = &Device> {
+        let home = self.home(replica, tier).map_or(0, |home| home.id);
+        let later = self.usable(tier).filter(move |device| device.id >= home);
+        later.chain(self.usable(tier).filter(move |device| device.id < home))
     }
 }
 
 impl Store {
     /// Working devices in order of preference for a chunk that is now on `current`: that device, its tier (or the
-    /// replica's home tier), slower tiers, faster tiers, and draining devices last.
-    pub(super) fn candidates(&self, replica: ReplicaId, current: Option<u16>) -> Vec<&Device> {
-        let tier = current.and_then(|id| self.device(id)).map(Device::tier);
-        let tier = tier.or_else(|| self.homes.lock().get(&replica).copied()).unwrap_or(Tier::Nvme);
-        let mut devices: Vec<_> = self.in_service().collect();
-        // Keys are cached because another thread may start a drain during the sort.
-        devices.sort_by_cached_key(|device| {
-            let distance = (device.tier as u8).abs_diff(tier as u8);
-            (device.is_draining(), Some(device.id) != current, device.tier < tier, distance)
-        });
-        devices
+    /// replica's home tier), slower tiers, faster tiers, and draining devices last. A device may appear twice.
+    ///
+    /// The replica gets a home in a tier only once the iteration reaches that tier.
+    pub(super) fn candidates(
+        &self,
+        replica: ReplicaId,
+        current: Option<u16>,
+    ) -> impl Iterator<Item = &Device> {
+        let current = current.and_then(|id| self.device(id));
+        let first = current.map(Device::tier).or_else(|| self.homes().tier(replica));
+        let (faster, slower) = Tier::ALL.split_at(first.map_or(0, |tier| tier as usize));
+        let tiers = slower.iter().chain(faster.iter().rev());
+        let usable = tiers.flat_map(move |&tier| self.tier_candidates(replica, tier));
+        let stays = current.filter(|device| device.is_usable());
+        let draining = current.into_iter().chain(&self.devices);
+        stays.into_iter().chain(usable).chain(draining.filter(|device| !device.has_failed()))
     }
 
     /// Takes a slot on the first [candidate](Self::candidates) with room. Cancels tier moves if their slots are
@@ -62,11 +125,10 @@ impl Store {
         replica: ReplicaId,
         current: Option<u16>,
     ) -> Result<Place, DeviceError> {
-        let devices = self.candidates(replica, current);
-        match allocate_on(&devices) {
+        match allocate_on(self.candidates(replica, current)) {
             Err(DeviceError::NoSpace(_)) => {
                 let _paused = self.staging.cancel_all(self);
-                allocate_on(&devices)
+                allocate_on(self.candidates(replica, current))
             }
             other => other,
         }
@@ -125,14 +187,15 @@ pub(super) fn bounded_unit(device: &Device) -> u32 {
     (slots / 64).clamp(1, UNIT_MAX).min(slots / 8)
 }
 
-fn allocate_on(devices: &[&Device]) -> Result<Place, DeviceError> {
-    let mut full = None;
-    for device in devices {
+fn allocate_on<'a>(candidates: impl Iterator<Item = &'a Device>) -> Result<Place, DeviceError> {
+    let (mut full, mut devices) = (None, Vec::new());
+    for device in candidates {
         match device.allocate() {
             Ok(slot) => return Ok(Place { device: device.id, slot }),
             Err(DeviceError::NoSpace(none)) => full = Some(none),
             Err(error) => return Err(error),
         }
+        devices.push(device);
     }
     let Some(full) = full else {
         return Err(DeviceError::Failed { device: "every device".to_string(), source: None });

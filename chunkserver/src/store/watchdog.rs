@@ -20,6 +20,8 @@ const WRITE_DEADLINE: Duration = Duration::from_secs(5);
 const HDD_READ_DEADLINE: Duration = Duration::from_secs(5);
 /// The time for which a failed device may block destaging.
 const HOLD_DEADLINE: Duration = Duration::from_secs(10);
+/// If the journal or the catalog has stalled for this long, a hung device may share the cause.
+const SHARED_STALL: Duration = Duration::from_secs(1);
 /// Minimum interval between the tests of a suspect device.
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a device stays sick after a repaired block could not be read back.
@@ -95,6 +97,9 @@ impl Watchdog {
                 if device.has_failed() { hold.clone() } else { watch.judge(device, elapsed) };
             found.push((device.name(), reason));
         }
+        if self.journal.stalled().max(self.catalog.stalled()) < SHARED_STALL {
+            self.isolate(&mut found[2..]);
+        }
         let sick = found.into_iter().filter_map(|(name, reason)| {
             reason.map(|reason| SickDisk { name: name.to_owned(), reason })
         });
@@ -105,6 +110,26 @@ impl Watchdog {
         }
         *known = sick;
         !known.is_empty()
+    }
+
+    /// Takes each sick device out of service whose tier has a sound one. That costs the device's replicas, whereas a sick
+    /// disk makes all of the server's replicas leave their sets. `found` has the finding for each device.
+    fn isolate(&self, found: &mut [(&str, Option<String>)]) {
+        let devices = self.store.devices();
+        for (index, (device, watch)) in devices.iter().zip(&self.devices).enumerate() {
+            let is_sound = |(other, (_, reason)): (&Device, &(_, Option<_>))| {
+                other.tier() == device.tier() && !other.has_failed() && reason.is_none()
+            };
+            // A few bad blocks are no reason to give up the rest.
+            if device.is_isolated()
+                && !device.has_failed()
+                && watch.unrepairable_for.is_zero()
+                && devices.iter().zip(&*found).any(is_sound)
+                && let Some(reason) = found[index].1.take()
+            {
+                device.abandon(&reason);
+            }
+        }
     }
 
     /// Whether there are failed devices, and all have passed their tests for `probation`. They return to service when

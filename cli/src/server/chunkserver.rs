@@ -291,6 +291,8 @@ fn writes_text(out: &mut Exposition, metrics: &ServerMetrics) {
     family.sample(&[("path", "journal")], sum(|s| &s.large_journalled_bytes));
     let help = "Time during which writes were delayed because destaging fell behind.";
     out.counter("tidewater_write_pacing_seconds_total", help).set(sum(|s| &s.paced_us) / 1e6);
+    let help = "Chunks that are not on their replica's home device.";
+    out.gauge("tidewater_stray_chunks", help).set(sum(|s| &s.background.stray_chunks));
     let help = "Destage rounds that SIGUSR1 requested and that all shards have finished.";
     let finished = metrics.requested_destages() as f64;
     out.counter("tidewater_requested_destages_total", help).set(finished);
@@ -329,7 +331,7 @@ fn devices_text(out: &mut Exposition, devices: &[rpc::Device]) {
             family.sample(&labels, bytes as f64);
         }
     }
-    let help = "Whether the device has failed a write and is out of service.";
+    let help = "Whether the device has failed and is out of service.";
     let family = out.gauge("tidewater_device_failed", help);
     for (device, tier) in &tiers {
         let labels = [("device", &*device.name), ("tier", tier)];

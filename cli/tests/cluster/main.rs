@@ -17,6 +17,7 @@ mod debug;
 mod demo;
 mod deposed;
 mod disk_images;
+mod disks;
 mod durability;
 mod erasure;
 mod erasure_scene;

@@ -12,7 +12,7 @@ const CHUNKS: usize = 8;
 const EIO: Effect = Effect::Fail(5);
 const LIMIT: Duration = Duration::from_mins(2);
 
-/// One filled segment on servers whose first device is a faulty disk. The field order is the required drop order.
+/// One filled volume on servers whose first device is a faulty disk. The field order is the required drop order.
 struct Scene {
     disk: blocking::Disk<Volume>,
     _client: blocking::Cluster,
@@ -32,6 +32,20 @@ impl Drop for Scene {
 
 impl Scene {
     fn start(servers: usize, replicas: u32, tier: rpc::Tier) -> Option<Self> {
+        // The second device keeps the server running when the first fails. It is too small to attract data.
+        let second = DeviceSpec { tier: rpc::Tier::Hdd, capacity_bytes: 256 << 20, ..second() };
+        Self::with_devices(
+            (servers, replicas),
+            1,
+            vec![DeviceSpec { tier, ..DeviceSpec::default() }, second],
+        )
+    }
+
+    fn with_devices(
+        (servers, replicas): (usize, u32),
+        segments: usize,
+        devices: Vec<DeviceSpec>,
+    ) -> Option<Self> {
         if let Err(why) = can_mount() {
             tidewater_proto::testing::skip(&why);
             return None;
@@ -42,15 +56,12 @@ impl Scene {
             FaultyDisk::mount(&home(server).join("d0"), &home(server).with_extension("d0"), 1)
         };
         let disks: Vec<_> = (0..servers).map(|server| mount(server).expect("mounted")).collect();
-        // The second device keeps the server running when the first fails.
-        let second =
-            DeviceSpec { name: "d1".to_owned(), tier: rpc::Tier::Hdd, ..DeviceSpec::default() };
         let cluster = Cluster::start(ClusterSpec {
             metas: 1,
             chunkservers: servers,
-            segment_bytes: (CHUNKS * MIB) as u64,
+            segment_bytes: (CHUNKS / segments * MIB) as u64,
             journal_bytes: 32 << 20,
-            devices: vec![DeviceSpec { tier, ..DeviceSpec::default() }, second],
+            devices,
             // Only a sick disk marks a server, not the comparison with its peers.
             slow_after: Some(Duration::from_hours(1)),
             slow_hold: Some(Duration::ZERO),
@@ -155,6 +166,10 @@ impl Scene {
     }
 }
 
+fn second() -> DeviceSpec {
+    DeviceSpec { name: "d1".to_owned(), ..DeviceSpec::default() }
+}
+
 fn rule(access: Access, effect: Effect) -> Rule {
     Rule { access, class: Some(Class::Slots), effect, one_in: 1 }
 }
@@ -196,8 +211,8 @@ fn write_errors_under_all_fragments_lose_nothing() {
     scene.heal_and_check();
 }
 
-fn another_replica_answers(replicas: u32, tier: rpc::Tier, effect: Effect) {
-    let Some(mut scene) = Scene::start(replicas as usize, replicas, tier) else { return };
+fn another_replica_answers(scene: Option<Scene>, effect: Effect) {
+    let Some(mut scene) = scene else { return };
     let primary = scene.cluster.busiest(scene.volume).expect("answered").expect("a primary");
     let Daemon::Chunkserver(index) = primary else { panic!("{primary}") };
     let id = scene.cluster.server_run(primary).expect("up").server;
@@ -212,10 +227,64 @@ fn another_replica_answers(replicas: u32, tier: rpc::Tier, effect: Effect) {
 
 #[test]
 fn failing_reads_are_answered_by_another_replica() {
-    another_replica_answers(3, rpc::Tier::Nvme, EIO);
+    another_replica_answers(Scene::start(3, 3, rpc::Tier::Nvme), EIO);
 }
 
 #[test]
 fn reads_from_a_hung_hdd_are_answered_by_another_replica() {
-    another_replica_answers(2, rpc::Tier::Hdd, Effect::Hang);
+    let hdd = DeviceSpec { tier: rpc::Tier::Hdd, ..DeviceSpec::default() };
+    another_replica_answers(Scene::with_devices((2, 2), 1, vec![hdd]), Effect::Hang);
+}
+
+/// Injects a fault into one of a server's two equal devices. `provoke` must then use that device.
+fn costs_only_its_own_replicas(accesses: &[Access], effect: Effect, provoke: fn(&mut Scene)) {
+    let devices = vec![DeviceSpec::default(), second()];
+    let Some(mut scene) = Scene::with_devices((3, 3), CHUNKS, devices) else { return };
+    let server = scene.cluster.server_run(Daemon::Chunkserver(0)).expect("up").server;
+    let volume = scene.volume;
+    for index in 0..CHUNKS as u32 {
+        let request =
+            rpc::MovePrimaryRequest { volume, index, to_server: server, actor: "test".to_owned() };
+        scene.cluster.block_on(scene.cluster.control().move_primary(request)).expect("moved");
+    }
+    let replicas = |cluster: &Cluster| -> Vec<u64> {
+        let members = cluster.segments(volume).expect("listed").into_iter().flat_map(|s| s.members);
+        members.filter(|member| member.server == server).map(|member| member.replica).collect()
+    };
+    let before = replicas(&scene.cluster);
+    for &access in accesses {
+        scene.disks[0].add(rule(access, effect));
+    }
+    provoke(&mut scene);
+    scene.await_count(&format!("DEVICE_FAILED s{server}"), 1);
+    let has_half = |cluster: &Cluster| {
+        let now = replicas(cluster);
+        let kept = now.iter().filter(|id| before.contains(id)).count();
+        if kept == CHUNKS / 2 { Ok(()) } else { Err(format!("{before:?} became {now:?}")) }
+    };
+    scene.cluster.await_condition("the other device's replicas", LIMIT, has_half).expect("kept");
+    // The destager and the journal work although the device has not answered.
+    scene.write(0, MIB, 3);
+    scene.cluster.destage().expect("destaged");
+    scene.check();
+    assert_eq!(scene.listed_as_sick(), [""; 0]);
+    scene.heal_and_check();
+}
+
+#[test]
+fn a_disk_whose_reads_hang_costs_only_its_own_replicas() {
+    costs_only_its_own_replicas(&[Access::Read], Effect::Hang, |scene| scene.check());
+}
+
+#[test]
+fn an_unreadable_disk_costs_only_its_own_replicas() {
+    costs_only_its_own_replicas(&[Access::Read], EIO, |scene| scene.check());
+}
+
+#[test]
+fn a_disk_whose_writes_hang_costs_only_its_own_replicas() {
+    costs_only_its_own_replicas(&[Access::Write, Access::Sync], Effect::Hang, |scene| {
+        scene.write(0, 4_096, 2);
+        scene.request_destage();
+    });
 }

@@ -30,7 +30,7 @@ impl Findings {
             add("NODE_FULL", volumes, message);
         }
         for device in server.devices.iter().filter(|device| device.failed) {
-            let message = "the device failed a write and is out of service";
+            let message = "the device has failed and is out of service";
             self.add("DEVICE_FAILED", &[], || (format!("{id}/{}", device.name), message.into()));
         }
     }

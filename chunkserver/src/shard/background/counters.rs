@@ -1,6 +1,9 @@
 //! The state of a shard's background work that heartbeats and metrics read.
 
-use std::sync::{Mutex, PoisonError, atomic::AtomicBool};
+use std::sync::{
+    Mutex, PoisonError,
+    atomic::{AtomicBool, AtomicU64},
+};
 
 use crate::budget::ScrubPass;
 
@@ -9,6 +12,8 @@ use crate::budget::ScrubPass;
 pub struct BackgroundCounters {
     /// Whether deferrable work is waiting for a forecast trough.
     pub is_deferring: AtomicBool,
+    /// Chunks that the last review found away from their replica's home device.
+    pub stray_chunks: AtomicU64,
     scrub_pass: Mutex<ScrubPass>,
 }
 

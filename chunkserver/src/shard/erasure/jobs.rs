@@ -138,7 +138,7 @@ impl Erasure {
         if is_tracked {
             let term = cx.replicas[id].term();
             let tracked = jobs.tracked.entry(id).or_insert_with(|| {
-                let saved = cx.contents.load_write_ages(id).unwrap_or_default();
+                let saved = cx.contents.take_write_ages(id).unwrap_or_default();
                 Tracked { ages: WriteAges::load(&saved, now), job: None }
             });
             if tracked.job.as_ref().map(|job| job.0) != term {

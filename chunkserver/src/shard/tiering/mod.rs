@@ -2,6 +2,7 @@
 //! and keeps its heat on disk and on the other replicas.
 
 mod backlog;
+mod regroup;
 mod space;
 mod summary;
 
@@ -32,6 +33,7 @@ use crate::{
     tiering::{Access, ChunkId, Classes, Move, Placement as _, Policy, Rule, SegmentKey, TIERS},
 };
 use backlog::Backlog;
+use regroup::Regroup;
 pub use summary::TierSummary;
 
 const STORE_TIERS: [Tier; TIERS] = [Tier::Nvme, Tier::Ssd, Tier::Hdd];
@@ -42,7 +44,7 @@ const SAVE_PERIOD: Duration = Duration::from_secs(5);
 const SAVE_ALL_PERIOD: Duration = Duration::from_hours(1);
 /// Ticks between saves, each of which syncs the catalog.
 const TICKS_PER_SAVE: u64 = 4;
-/// Saved records read per tick after a restart.
+/// Saved records imported per tick after a restart.
 const LOADS_PER_TICK: usize = 32;
 
 struct Moving {
@@ -69,7 +71,7 @@ pub(super) struct Tiering {
     last_tag: u64,
     /// Finished moves by source and target tier.
     moved: [[u64; TIERS]; TIERS],
-    /// Segments whose saved heat has not been read.
+    /// Segments whose saved heat has not been imported.
     unloaded: Vec<SegmentId>,
     unshared: Backlog,
     unsaved: Backlog,
@@ -78,6 +80,7 @@ pub(super) struct Tiering {
     homes: BTreeMap<u64, usize>,
     /// The volume and cell size of each heat map that the metadata cluster wants.
     maps: Vec<(u64, u64)>,
+    regroup: Regroup,
 }
 
 fn key(segment: SegmentId) -> SegmentKey {
@@ -254,6 +257,9 @@ impl Tiering {
         if self.policy.surveys() > surveys {
             self.policy.set_miss_cost(summary::miss_cost(cx.contents.devices()));
         }
+        if self.may_move && cx.contents.store.has_siblings() {
+            self.regroup.review(cx);
+        }
         self.start_moves(cx);
         // A chunk can move only after it has been destaged, and a drain must also flush reserved slots.
         if self.policy.surveys() > surveys && cx.has_several_devices() {
@@ -276,7 +282,7 @@ impl Tiering {
             let Some(&replica) = cx.replicas.by_segment.get(&segment) else { continue };
             let home = self.homes.get(&segment.volume.0);
             cx.contents.set_home_tier(replica, home.map(|&tier| STORE_TIERS[tier]));
-            if let Some(saved) = cx.contents.load_heat(replica) {
+            if let Some(saved) = cx.contents.take_heat(replica) {
                 self.policy.import(key(segment), &saved, now, cx);
             }
         }
@@ -354,7 +360,9 @@ impl Tiering {
             self.update_rooms(cx);
             // One guess at a time reads from a slow device, so that guesses delay a miss by one move at most.
             let may_guess = self.guess.is_none_or(|chunk| cx.is_buffered(chunk));
-            let Some((first, eviction)) = self.policy.choose_move(now, may_guess) else { return };
+            let Some((first, eviction)) = self.policy.choose_move(now, may_guess) else {
+                return self.regroup.start_moves(cx);
+            };
             if self.start_move(cx, first, now)
                 && let Some(eviction) = eviction
             {
@@ -394,6 +402,7 @@ impl Tiering {
         let now = cx.uptime();
         for (tag, moved) in finished {
             let Some(Moving { wanted: ended, began, copies }) = self.moving.remove(&tag) else {
+                self.regroup.finished(cx, tag, moved);
                 continue;
             };
             self.guess.take_if(|chunk| *chunk == ended.chunk);

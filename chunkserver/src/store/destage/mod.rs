@@ -49,6 +49,7 @@ pub(crate) use job::{Changed, End, Fragmented, Job, Put, Report, Round};
 pub use job::{Fault, Freeze};
 pub(crate) use mixed::{Census, Mixed};
 pub(crate) use moves::{Buffer, Move, Mover, Staged, Staging};
+pub(crate) use plan::hdd_time;
 use plan::{NVME, Plan, plan};
 use shortage::Shortage;
 
@@ -349,6 +350,7 @@ impl Destager {
             pending.commit()?;
         }
         let points: BTreeMap<_, _> = points.iter().map(|point| (point.replica, point)).collect();
+        let (mut queued, mut written) = (BTreeMap::<_, usize>::new(), Vec::new());
         for (replica, state, chunks) in all {
             let is_filled = state.copying.is_some();
             let point = points.get(&replica).filter(|_| !is_filled);
@@ -358,11 +360,21 @@ impl Destager {
                     && point.is_some_and(|point| over.changed <= point.at.sequence)
                 {
                     stored.push((replica, chunk, row));
-                } else {
-                    let is_replayed = !is_filled && over.changed <= state.commit;
-                    pending.destage(replica, chunk, row, over, is_replayed)?;
+                    continue;
                 }
+                let current = row.as_ref().and_then(|row| Some(row.place?.device));
+                let device = self.store.candidates(replica, current).next().map(|d| d.id);
+                let turn = *queued.entry(device).and_modify(|turn| *turn += 1).or_default();
+                let is_replayed = !is_filled && over.changed <= state.commit;
+                written.push((turn, replica, chunk, row, over, is_replayed));
             }
+        }
+        // The devices of a tier take turns, so that each batch of gathered writes keeps all of them busy.
+        if self.store.has_siblings() {
+            written.sort_by_key(|(turn, ..)| *turn);
+        }
+        for (_, replica, chunk, row, over, is_replayed) in written {
+            pending.destage(replica, chunk, row, over, is_replayed)?;
         }
         Ok(stored)
     }

@@ -123,12 +123,10 @@ impl Staging {
 }
 
 impl Move {
-    /// A device of the target tier, other than `from`, that accepts chunks: one that keeps the chunk, or the emptiest.
+    /// The replica's home in the target tier, or the device to which it spills. That is never `from`.
     pub(crate) fn target<'a>(&self, store: &'a Store, from: u16) -> Option<&'a Device> {
-        let fits =
-            |d: &&Device| d.tier == self.to && d.id != from && !d.is_draining() && d.room().0 > 0;
-        let key = (self.replica, self.chunk);
-        store.in_service().filter(fits).max_by_key(|device| (device.keeps(key), device.room().0))
+        let mut devices = store.tier_candidates(self.replica, self.to);
+        devices.find(|device| device.id == from || device.room().0 > 0).filter(|d| d.id != from)
     }
 }
 

@@ -1,10 +1,13 @@
 //! How to write one changed chunk. Pure.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use std::time::Duration;
+
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 
 use crate::store::{
     catalog::rows::ChunkRow,
+    limits::Limits,
     overlay::{BlockOverlay, ChunkOverlay},
 };
 
@@ -51,6 +54,26 @@ pub(crate) fn plan(row: Option<&ChunkRow>, over: &ChunkOverlay, cost: Cost) -> P
         true if partial => Plan::Merge,
         true => Plan::InPlace,
     }
+}
+
+/// Estimates the time that a hard disk needs to write `over` as [`plan`] would. Rate limits replace the cost model.
+pub(crate) fn hdd_time(has_slot: bool, over: &ChunkOverlay, limits: Limits) -> Duration {
+    let blocks: Vec<u16> = written(over).collect();
+    let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { return Duration::ZERO };
+    let partial = over.blocks.values().any(|block| matches!(block, BlockOverlay::Partial(_)));
+    let (operations, bytes) = if over.stored.is_some() {
+        return Duration::ZERO;
+    } else if !has_slot || over.zeroed {
+        (1, u64::from(last + 1 - first) * BLOCK_BYTES)
+    } else if partial || in_place_ns(over, HDD) > fresh_ns(HDD) {
+        (2, CHUNK_BYTES)
+    } else {
+        let runs = blocks.chunk_by(|a, b| a + 1 == *b).count();
+        (runs as u32, (blocks.len() / runs) as u64 * BLOCK_BYTES)
+    };
+    let modelled = Duration::from_nanos(HDD.operation_ns + bytes / 1024 * HDD.kilobyte_ns);
+    let limited = limits.time_for(bytes).max(limits.latency);
+    operations * if limits.is_unlimited() { modelled } else { limited }
 }
 
 /// The cost model assumes that 1/N of mixed-slot blocks are later moved home; the rest are overwritten first.
@@ -112,6 +135,16 @@ mod tests {
     fn a_rotating_disk_rewrites_the_chunk_to_save_seeks() {
         assert_eq!(plan(Some(&row()), &whole((0..8).step_by(2)), HDD), Plan::InPlace);
         assert_eq!(plan(Some(&row()), &whole((0..10).step_by(2)), HDD), Plan::Fresh);
+    }
+
+    #[test]
+    fn a_hard_disk_s_time_follows_the_plan() {
+        let limits =
+            Limits { iops: Some(100), bytes_per_second: Some(20 << 20), ..Limits::default() };
+        let ms = |has_slot, over| hdd_time(has_slot, &over, limits).as_millis();
+        assert_eq!(ms(true, whole([3, 9, 10].into_iter())), 20, "two runs in place");
+        assert_eq!(ms(true, whole((0..256).step_by(2))), 100, "a read and a write of the chunk");
+        assert_eq!(ms(false, whole([0, 127].into_iter())), 25, "one write that spans the gap");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Gathers a destage job's slot writes, and issues them in an order and at a size that suit the device.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -13,7 +13,7 @@ use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES};
 
 use crate::store::{
     catalog::rows::Place,
-    device::{DeviceError, Tier},
+    device::{Device, DeviceError, Tier},
     directory::Store,
 };
 
@@ -27,17 +27,24 @@ const MIXED_PIECE_BLOCKS: usize = (256 << 10) / BLOCK;
 /// so that small pieces would make the round last for seconds.
 const URGENT_PIECE_BLOCKS: usize = (4 << 20) / BLOCK;
 
+/// A slot, an offset within it and the data to write there.
+type Write = (u32, u64, Vec<Bytes>);
+
+/// One device's writes that have not been issued.
+#[derive(Default)]
+struct Gathered {
+    chunks: Vec<Write>,
+    /// Blocks of mixed slots, in allocation order.
+    mixing: Vec<(u32, u64, Bytes)>,
+}
+
 /// Slot writes that are not yet durable.
 pub(super) struct Writes<'a> {
     store: &'a Store,
-    /// The slot, the offset within it and the data of each write that has not been issued.
-    gathered: Vec<(Place, u64, Vec<Bytes>)>,
-    /// The same for mixed slots, in allocation order.
-    mixing: Vec<(Place, u64, Bytes)>,
-    /// Size of both lists.
+    /// Has an entry for each device that needs a sync.
+    devices: BTreeMap<u16, Gathered>,
+    /// Size of the gathered writes.
     bytes: usize,
-    /// Devices written since the last sync.
-    dirty: BTreeSet<u16>,
     /// Write at background priority.
     pub(super) aside: bool,
     /// Write in larger pieces, even if that delays the journal.
@@ -46,15 +53,7 @@ pub(super) struct Writes<'a> {
 
 impl<'a> Writes<'a> {
     pub(super) fn new(store: &'a Store) -> Self {
-        Self {
-            store,
-            gathered: Vec::new(),
-            mixing: Vec::new(),
-            bytes: 0,
-            dirty: BTreeSet::new(),
-            aside: false,
-            urgent: Arc::default(),
-        }
+        Self { store, devices: BTreeMap::new(), bytes: 0, aside: false, urgent: Arc::default() }
     }
 
     /// Gathers one write for each run of adjacent blocks.
@@ -87,69 +86,68 @@ impl<'a> Writes<'a> {
     /// Gathers one block of a mixed slot.
     pub(super) fn add_mixed(&mut self, place: Place, block: u8, data: Bytes) {
         self.bytes += BLOCK;
-        self.mixing.push((place, u64::from(block) * BLOCK_BYTES, data));
+        let mixing = &mut self.devices.entry(place.device).or_default().mixing;
+        mixing.push((place.slot, u64::from(block) * BLOCK_BYTES, data));
     }
 
     /// Issues the gathered writes once they have reached [`GATHER_BYTES`].
     pub(super) fn flush_if_full(&mut self) -> Result<(), DeviceError> {
-        if self.bytes >= GATHER_BYTES { self.flush() } else { Ok(()) }
+        if self.bytes >= GATHER_BYTES { self.flush(|_| Ok(())) } else { Ok(()) }
     }
 
     /// Issues the gathered writes, and makes all writes durable.
     pub(super) fn sync(&mut self) -> Result<(), DeviceError> {
-        self.flush()?;
-        for device in std::mem::take(&mut self.dirty) {
-            self.store.named_device(device)?.sync()?;
-        }
+        self.flush(Device::sync)?;
+        self.devices.clear();
         Ok(())
     }
 
     fn add(&mut self, place: Place, offset: u64, pieces: Vec<Bytes>) {
         self.bytes += pieces.iter().map(Bytes::len).sum::<usize>();
-        self.gathered.push((place, offset, pieces));
+        self.devices.entry(place.device).or_default().chunks.push((place.slot, offset, pieces));
     }
 
-    /// Issues the gathered writes in disk order.
-    fn flush(&mut self) -> Result<(), DeviceError> {
-        let mut writes = std::mem::take(&mut self.gathered);
+    /// Issues the gathered writes in disk order and then calls `finish`, on all devices at once.
+    fn flush(&mut self, finish: fn(&Device) -> Result<(), DeviceError>) -> Result<(), DeviceError> {
         self.bytes = 0;
-        writes.sort_by_key(|(place, offset, _)| (*place, *offset));
-        self.issue(&writes)?;
-        self.flush_mixed()
+        let mut all = Vec::new();
+        for (&id, gathered) in &mut self.devices {
+            gathered.chunks.sort_by_key(|(slot, offset, _)| (*slot, *offset));
+            all.push((self.store.named_device(id)?, std::mem::take(gathered)));
+        }
+        let results = self.store.execution.concurrently(&all, |(device, gathered)| {
+            self.issue(device, &gathered.chunks)?;
+            self.issue_mixed(device, &gathered.mixing)?;
+            finish(device)
+        });
+        results.into_iter().collect()
     }
 
-    fn issue(&mut self, writes: &[(Place, u64, Vec<Bytes>)]) -> Result<(), DeviceError> {
-        for of_device in writes.chunk_by(|a, b| a.0.device == b.0.device) {
-            let device = self.store.named_device(of_device[0].0.device)?;
-            self.dirty.insert(device.id);
-            if self.aside {
-                for (place, at, data) in of_device {
-                    device.write_background(place.slot, *at, data)?;
-                }
-                continue;
-            }
-            let parts: Vec<(u32, u64, &[Bytes])> =
-                of_device.iter().map(|(place, at, data)| (place.slot, *at, &data[..])).collect();
-            device.write(&parts)?;
+    fn issue(&self, device: &Device, writes: &[Write]) -> Result<(), DeviceError> {
+        if self.aside || writes.is_empty() {
+            return writes
+                .iter()
+                .try_for_each(|(s, at, data)| device.write_background(*s, *at, data));
         }
-        Ok(())
+        let parts: Vec<(u32, u64, &[Bytes])> =
+            writes.iter().map(|(slot, at, data)| (*slot, *at, &data[..])).collect();
+        device.write(&parts)
     }
 
     /// Writes to mixed slots one piece at a time.
-    fn flush_mixed(&mut self) -> Result<(), DeviceError> {
-        let mixing = std::mem::take(&mut self.mixing);
-        let follows = |a: &(Place, u64, Bytes), b: &(Place, u64, Bytes)| {
-            a.0 == b.0 && a.1 + BLOCK_BYTES == b.1
-        };
-        let mut rest = &mixing[..];
+    fn issue_mixed(
+        &self,
+        device: &Device,
+        mut rest: &[(u32, u64, Bytes)],
+    ) -> Result<(), DeviceError> {
         while !rest.is_empty() {
             let urgent = self.urgent.load(Relaxed);
             let most = if urgent { URGENT_PIECE_BLOCKS } else { MIXED_PIECE_BLOCKS };
             let (piece, later) = rest.split_at(most.min(rest.len()));
-            let writes = piece.chunk_by(follows).map(|run| {
+            let writes = piece.chunk_by(|a, b| a.0 == b.0 && a.1 + BLOCK_BYTES == b.1).map(|run| {
                 (run[0].0, run[0].1, run.iter().map(|(.., data)| data.clone()).collect())
             });
-            self.issue(&writes.collect::<Vec<_>>())?;
+            self.issue(device, &writes.collect::<Vec<_>>())?;
             rest = later;
         }
         Ok(())

@@ -1,11 +1,14 @@
 //! The evidence on whether a device works, and the tests that tell a bad block from a bad device.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+};
 
 use tidewater_proto::aligned::{ALIGN_BYTES, AlignedBuf};
 
 use super::Device;
-use crate::store::deadline::Operations;
+use crate::store::{deadline::Operations, promptness::Promptness};
 
 /// Consecutive failures of a read that rule out a sporadic error.
 const TRIES: usize = 8;
@@ -16,7 +19,9 @@ const SCRATCH_OFFSET: u64 = ALIGN_BYTES as u64;
 pub(crate) struct Condition {
     pub(crate) reads: Operations,
     /// Includes syncs and changes of the file's allocation.
-    pub(crate) writes: Operations,
+    pub(crate) writes: Arc<Operations>,
+    /// Of short reads, including the catalog lookup before each.
+    pub(crate) short_reads: Promptness,
     /// A read has failed since the last test.
     pub(super) is_suspect: AtomicBool,
     fails_reads: AtomicBool,
@@ -64,8 +69,14 @@ impl Device {
 
     /// Tests reads and, on a failed device, writes and syncs.
     pub(crate) fn test(&self) {
+        if !self.has_failed() {
+            self.is_readable();
+            return;
+        }
+        // These calls wait for a hung disk, so that only one test at a time is stuck on it.
+        let read = || self.file.read_at(0, &mut AlignedBuf::stale(ALIGN_BYTES));
         let write = || self.file.write_at(SCRATCH_OFFSET, &AlignedBuf::zeroed(ALIGN_BYTES));
-        if self.is_readable() && self.has_failed() && write().is_ok() && self.file.sync().is_ok() {
+        if (0..TRIES).any(|_| read().is_ok()) && write().is_ok() && self.file.sync().is_ok() {
             self.condition.passed_tests.fetch_add(1, Relaxed);
         } else {
             self.condition.passed_tests.store(0, Relaxed);

@@ -2,16 +2,27 @@
 
 use std::{
     ops::Range,
-    sync::{MutexGuard, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed, mpsc::Receiver},
+    time::Duration,
 };
 
 use tidewater_proto::geometry::CHUNK_BYTES;
 
-use super::{Device, DeviceError, DiskError, NoSpace, reclaim::bytes, slot_offset};
+use super::{Device, DeviceError, DiskError, NoSpace, reclaim::bytes};
 
 /// A file system is low on space with less free than this, or than 1/[`LOW_SHARE`] of the slot file.
 const LOW_BYTES: u64 = 256 << 20;
 const LOW_SHARE: u64 = 16;
+/// The longest time for which the shard's thread waits for the file to grow.
+const GROWTH_WAIT: Duration = Duration::from_millis(100);
+
+/// Slots for which the file system has been asked. They become free once a caller has collected the result.
+#[derive(Debug)]
+pub(super) struct Growth {
+    slots: Range<u32>,
+    is_hole: bool,
+    result: Receiver<Result<(), DiskError>>,
+}
 
 impl Device {
     /// Allocates a slot, blocking to extend the file if necessary.
@@ -20,7 +31,7 @@ impl Device {
             if let Some(slot) = self.slots().allocate() {
                 return Ok(slot);
             }
-            match self.grow(&self.growing.lock().expect("lock is not poisoned")) {
+            match self.grow(&mut self.growing.lock().expect("lock is not poisoned"), None) {
                 Err(DeviceError::NoSpace(full)) => {
                     let mut slots = self.slots();
                     // Another thread may have turned the last kept slot into a free one.
@@ -31,13 +42,15 @@ impl Device {
         }
     }
 
-    /// Allocates a slot that the caller can do without. Returns `None` rather than wait for another thread to extend
-    /// the file, or take the last of the file system's space.
+    /// Allocates a slot that the caller can do without. Returns `None` rather than wait long for the file to grow, or
+    /// take the last of the file system's space.
     pub(crate) fn try_allocate(&self) -> Option<u32> {
         if let Some(slot) = self.slots().allocate() {
             return Some(slot);
         }
-        if self.low_host_bytes().is_some() || self.grow(&self.growing.try_lock().ok()?).is_err() {
+        if self.low_host_bytes().is_some()
+            || self.grow(&mut *self.growing.try_lock().ok()?, Some(GROWTH_WAIT)).is_err()
+        {
             return self.slots().overwrite_kept();
         }
         self.slots().allocate()
@@ -53,7 +66,9 @@ impl Device {
 
     /// The slots below the capacity that still need space from the file system. `None` while that number changes.
     pub(crate) fn unbacked_slots(&self) -> Option<u64> {
-        drop(self.growing.try_lock().ok()?);
+        let mut growing = self.growing.try_lock().ok()?;
+        self.finish_growth(&mut growing, Some(Duration::ZERO)).ok();
+        growing.is_none().then_some(())?;
         let slots = self.slots();
         Some(slots.capacity().saturating_sub(slots.backed()).into())
     }
@@ -74,7 +89,16 @@ impl Device {
     }
 
     /// Fills a hole or extends the file if no slot is free. The allocator stays unlocked during this slow operation.
-    fn grow(&self, _growing: &MutexGuard<'_, ()>) -> Result<(), DeviceError> {
+    ///
+    /// With a `limit`, the growth may be unfinished on return, and later callers with a limit do not wait for it.
+    fn grow(
+        &self,
+        growing: &mut Option<Growth>,
+        limit: Option<Duration>,
+    ) -> Result<(), DeviceError> {
+        if growing.is_some() {
+            return self.finish_growth(growing, limit.and(Some(Duration::ZERO)));
+        }
         let (has_free, grown, retired, next) = {
             let slots = self.slots();
             (slots.has_free(), slots.grown(), slots.next_retired(), slots.next_growth())
@@ -87,13 +111,33 @@ impl Device {
             Some(slots) => slots,
             None => grown..next?,
         });
+        let (file, watched, range) =
+            (Arc::clone(&self.file), self.condition.writes.clone(), bytes(&slots));
         // A hole is allocated before reuse, so that writing its slots cannot fail for lack of space.
-        let taken = self.condition.writes.run(|| {
-            if is_hole {
-                self.file.reserve(bytes(&slots)).map(|()| self.slots().restore(slots))
-            } else {
-                self.file.grow(slot_offset(slots.end)).map(|()| self.slots().grow(slots.end))
+        let take = move || if is_hole { file.reserve(range) } else { file.grow(range.end) };
+        let result = self.threads.start(move || watched.run(take));
+        *growing = Some(Growth { slots, is_hole, result });
+        self.finish_growth(growing, limit)
+    }
+
+    /// Waits for a growth in progress, for at most `limit`, and frees its slots.
+    pub(super) fn finish_growth(
+        &self,
+        growing: &mut Option<Growth>,
+        limit: Option<Duration>,
+    ) -> Result<(), DeviceError> {
+        let Some(growth) = growing.take() else { return Ok(()) };
+        let taken = match limit.map(|limit| growth.result.recv_timeout(limit)) {
+            None => self.wait(&growth.result),
+            Some(Ok(taken)) => taken,
+            Some(Err(_)) => {
+                *growing = Some(growth);
+                return Ok(());
             }
+        };
+        let Growth { slots, is_hole, .. } = growth;
+        let taken = taken.map(|()| {
+            if is_hole { self.slots().restore(slots) } else { self.slots().grow(slots.end) }
         });
         let is_full = matches!(taken, Err(DiskError::Full { .. }));
         let was_full = self.is_host_full.swap(is_full, Relaxed);
@@ -103,7 +147,7 @@ impl Device {
                 if !was_full {
                     tracing::error!(device = %self.name, %error, "cannot allocate slots below the device's capacity");
                 }
-                Err(NoSpace { capacity: grown }.into())
+                Err(NoSpace { capacity: self.slots().grown() }.into())
             }
             Err(error) => Err(self.fail(error)),
         }

@@ -4,6 +4,7 @@ mod busy_time;
 mod condition;
 mod growth;
 pub(super) mod host_time;
+mod io_threads;
 mod kept;
 pub mod limits;
 mod read_priority;
@@ -21,6 +22,7 @@ use std::{
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU32, Ordering},
+        mpsc::{Receiver, RecvTimeoutError},
     },
     time::Duration,
 };
@@ -33,6 +35,7 @@ use tidewater_proto::{
 };
 
 use super::{
+    Execution,
     deadline::Begun,
     disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part},
 };
@@ -43,7 +46,9 @@ use crate::{
 use busy_time::BusyTime;
 pub(crate) use busy_time::Totals;
 use condition::Condition;
+use growth::Growth;
 use host_time::HostTime;
+use io_threads::IoThreads;
 use limits::{Bucket, Limits};
 use read_priority::ReadPriority;
 pub(crate) use reclaim::Reclaim;
@@ -63,6 +68,13 @@ pub enum Tier {
     /// Rotating disk.
     Hdd,
 }
+
+impl Tier {
+    pub(crate) const ALL: [Self; 3] = [Self::Nvme, Self::Ssd, Self::Hdd];
+}
+
+/// Interval at which a caller that waits for a system call checks whether the device has failed.
+const ABANDON_CHECK: Duration = Duration::from_millis(50);
 
 /// Maximum size of one background I/O. Larger ones delay clients' synchronous writes; smaller ones cost more
 /// CPU.
@@ -128,7 +140,10 @@ pub struct Device {
     /// How many of the allocated slots are mixed slots.
     mixed: AtomicU32,
     /// Held while the slot file is being extended, or a hole is being punched or filled.
-    growing: Mutex<()>,
+    growing: Mutex<Option<Growth>>,
+    threads: IoThreads,
+    /// Whether every system call runs on `threads`, so that the server can continue without the device if it hangs.
+    is_isolated: bool,
     scheduler: SharedScheduler,
     limits: Limits,
     bucket: Mutex<Bucket>,
@@ -143,6 +158,15 @@ pub struct Device {
     is_host_full: AtomicBool,
     busy: BusyTime,
     read_priority: ReadPriority,
+}
+
+/// The result of an operation that a failed device has not completed.
+fn abandoned() -> DiskError {
+    DiskError::Io {
+        op: DiskOp::Sync,
+        path: SLOTS_FILE.into(),
+        source: io::ErrorKind::TimedOut.into(),
+    }
 }
 
 /// Whether a disk has been used as a device.
@@ -162,6 +186,9 @@ pub(crate) struct DeviceSpec<'a> {
     /// Slots the catalog refers to.
     pub(crate) used: &'a BTreeSet<u32>,
     pub(crate) time: &'a Arc<dyn HostTime>,
+    pub(crate) execution: Execution,
+    /// Whether the tier has other devices.
+    pub(crate) has_siblings: bool,
 }
 
 impl Device {
@@ -189,6 +216,8 @@ impl Device {
             slots: Mutex::new(slots),
             mixed: AtomicU32::new(0),
             growing: Mutex::default(),
+            threads: IoThreads::new(spec.execution),
+            is_isolated: spec.has_siblings && spec.execution == Execution::Threads,
             scheduler: SharedScheduler::new(spec.limits.is_unlimited() && spec.tier != Tier::Hdd),
             limits: spec.limits,
             bucket: Mutex::default(),
@@ -227,6 +256,16 @@ impl Device {
     /// Whether the device is being drained.
     pub fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed)
+    }
+
+    /// Whether the device accepts new chunks while others have room.
+    pub(crate) fn is_usable(&self) -> bool {
+        !self.has_failed() && !self.is_draining()
+    }
+
+    /// Whether the callers of a device that hangs continue once it is [taken out of service](Self::abandon).
+    pub(super) fn is_isolated(&self) -> bool {
+        self.is_isolated
     }
 
     /// Whether the device is neither rotational nor rate-limited.
@@ -308,7 +347,7 @@ impl Device {
         self.limits.is_unlimited()
     }
 
-    /// Whether a failed write or sync has taken the device out of service.
+    /// Whether a failed write or sync, or the watchdog, has taken the device out of service.
     pub fn has_failed(&self) -> bool {
         self.failed.load(Ordering::Acquire)
     }
@@ -326,6 +365,9 @@ impl Device {
     }
 
     fn read_failed(&self, source: DiskError) -> DeviceError {
+        if self.has_failed() {
+            return self.fail(source);
+        }
         self.condition.is_suspect.store(true, Ordering::Relaxed);
         DeviceError::Unreadable { device: self.name.clone(), source }
     }
@@ -373,7 +415,17 @@ impl Device {
     }
 
     fn read_file(&self, offset: u64, buf: &mut [u8]) -> Result<(), DeviceError> {
-        self.condition.reads.run(|| self.file.read_at(offset, buf)).map_err(|e| self.read_failed(e))
+        let read = || {
+            if !self.is_isolated {
+                return self.file.read_at(offset, buf);
+            }
+            // An abandoned read outlives the caller's buffer.
+            let mut own = AlignedBuf::stale(buf.len());
+            let own = self.call(move |file| file.read_at(offset, &mut own).map(|()| own))?;
+            buf.copy_from_slice(&own);
+            Ok(())
+        };
+        self.condition.reads.run(read).map_err(|e| self.read_failed(e))
     }
 
     /// Reads from a slot in small pieces, so that client I/O can interleave.
@@ -414,12 +466,13 @@ impl Device {
         let _busy = self.busy.begin();
         self.enter(data.iter().map(Bytes::len).sum())?;
         let mut at = slot_offset(slot) + offset;
-        for piece in data.iter().flat_map(|data| data.chunks(self.piece_bytes())) {
-            self.condition
-                .writes
-                .run(|| self.file.write_at(at, piece))
-                .map_err(|e| self.fail(e))?;
-            at += piece.len() as u64;
+        for data in data {
+            for piece in data.chunks(self.piece_bytes()).map(|piece| data.slice_ref(piece)) {
+                let len = piece.len() as u64;
+                let write = || self.call(move |file| file.write_at(at, &piece));
+                self.condition.writes.run(write).map_err(|e| self.fail(e))?;
+                at += len;
+            }
         }
         Ok(())
     }
@@ -442,20 +495,26 @@ impl Device {
             self.enter_as(has_priority, bytes)?;
             total += bytes;
         }
-        let mut writes: Vec<Part<'_>> = Vec::with_capacity(parts.len());
-        for (slot, at, pieces) in parts {
-            let pieces = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
-            writes.push((slot_offset(*slot) + at, pieces));
-        }
-        let write = |parts: &[Part<'_>]| {
-            self.condition.writes.run_large(total, parts.len(), || self.file.write_all_at(parts))
-        };
-        let written = if self.read_priority.note_write(total) {
-            let windows = read_priority::windows(&writes, read_priority::WINDOW_BYTES);
-            windows.iter().try_for_each(|window| write(window))
-        } else {
-            write(&writes)
-        };
+        let own =
+            |(slot, at, pieces): &(u32, u64, &[Bytes])| (slot_offset(*slot) + at, pieces.to_vec());
+        let parts: Vec<(u64, Vec<Bytes>)> = parts.iter().map(own).collect();
+        let (in_windows, watched) =
+            (self.read_priority.note_write(total), self.condition.writes.clone());
+        let written = self.call(move |file| {
+            let writes = parts
+                .iter()
+                .map(|(at, pieces)| (*at, pieces.iter().map(|p| IoSlice::new(p)).collect()));
+            let writes: Vec<Part<'_>> = writes.collect();
+            let write = |parts: &[Part<'_>]| {
+                watched.run_large(total, parts.len(), || file.write_all_at(parts))
+            };
+            if in_windows {
+                let windows = read_priority::windows(&writes, read_priority::WINDOW_BYTES);
+                windows.iter().try_for_each(|window| write(window))
+            } else {
+                write(&writes)
+            }
+        });
         written.map_err(|e| self.fail(e))
     }
 
@@ -463,7 +522,36 @@ impl Device {
     pub(crate) fn sync(&self) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
         self.enter(0)?;
-        self.condition.writes.run(|| self.file.sync()).map_err(|e| self.fail(e))
+        self.condition.writes.run(|| self.call(|file| file.sync())).map_err(|e| self.fail(e))
+    }
+
+    /// Runs an operation on the slot file. If the device is isolated, the wait ends when it fails.
+    fn call<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&dyn DiskFile) -> Result<T, DiskError> + Send + 'static,
+    ) -> Result<T, DiskError> {
+        if !self.is_isolated {
+            return operation(&*self.file);
+        }
+        let file = Arc::clone(&self.file);
+        self.wait(&self.threads.start(move || operation(&*file)))
+    }
+
+    fn wait<T>(&self, result: &Receiver<Result<T, DiskError>>) -> Result<T, DiskError> {
+        loop {
+            match result.recv_timeout(ABANDON_CHECK) {
+                Ok(result) => return result,
+                Err(RecvTimeoutError::Timeout) if !self.has_failed() => {}
+                Err(_) => return Err(abandoned()),
+            }
+        }
+    }
+
+    /// Takes a sick device out of service.
+    pub(super) fn abandon(&self, reason: &str) {
+        if !self.failed.swap(true, Ordering::AcqRel) {
+            tracing::error!(device = %self.name, reason, "device is out of service");
+        }
     }
 
     fn enter(&self, bytes: usize) -> Result<(), DeviceError> {

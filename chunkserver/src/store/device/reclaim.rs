@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::atomic::Ordering};
 
-use super::{Device, slot_offset};
+use super::{Device, DeviceError, slot_offset};
 
 /// How much space one step returns.
 #[derive(Clone, Copy, Debug)]
@@ -33,9 +33,13 @@ impl Device {
     pub(crate) fn reclaim(&self, step: Reclaim) {
         for _ in (0..step.holes).take_while(|_| self.can_reclaim(step)) {
             // Reuse needs this lock too, so no slot is written before its hole is complete.
-            let _growing = self.growing.lock().expect("lock is not poisoned");
+            let mut growing = self.growing.lock().expect("lock is not poisoned");
+            if let Err(DeviceError::Failed { .. }) = self.finish_growth(&mut growing, None) {
+                return;
+            }
             let Some(slots) = self.slots().retire(step.keep) else { return };
-            if let Err(error) = self.condition.writes.run(|| self.file.punch(bytes(&slots))) {
+            let punch = || self.call(move |file| file.punch(bytes(&slots)));
+            if let Err(error) = self.condition.writes.run(punch) {
                 tracing::warn!(device = %self.name, ?error, "cannot return free space to the file system");
                 self.punches.store(false, Ordering::Relaxed);
             }

@@ -31,6 +31,8 @@ fn open_on(disk: &dyn Disk, tier: Tier, limits: Limits) -> Device {
         limits,
         used: &used,
         time: &time,
+        execution: Execution::Inline,
+        has_siblings: false,
     };
     Device::open(disk, &spec).expect("opens")
 }

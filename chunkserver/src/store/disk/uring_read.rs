@@ -17,6 +17,8 @@ use super::uring_write::is_transient;
 const DEPTH: usize = 256;
 /// Number of queued reads that triggers a submission.
 const GROUP: usize = 4;
+/// The longest wait for a lone read. A timer that expires before the kernel's next tick would cost more to set.
+const LONE_WAIT: types::Timespec = types::Timespec::new().nsec(10_000_000);
 
 /// A read ring that must be created, used and dropped on one thread.
 pub(crate) struct ReadRing {
@@ -25,6 +27,8 @@ pub(crate) struct ReadRing {
     flights: Vec<Option<Flight>>,
     free: Vec<u32>,
     queued: usize,
+    /// A read has outlasted [`LONE_WAIT`], and the ring has not been empty since.
+    is_overdue: bool,
     event: OwnedFd,
 }
 
@@ -56,7 +60,14 @@ impl ReadRing {
             .build(DEPTH as u32)?;
         ring.submitter().register_eventfd(event.as_raw_fd())?;
         let flights = (0..DEPTH).map(|_| None).collect();
-        Ok(Self { ring, flights, free: (0..DEPTH as u32).collect(), queued: 0, event })
+        Ok(Self {
+            ring,
+            flights,
+            free: (0..DEPTH as u32).collect(),
+            queued: 0,
+            is_overdue: false,
+            event,
+        })
     }
 
     /// Number of further reads that can be queued.
@@ -77,6 +88,7 @@ impl ReadRing {
     /// Queues a read that fills `buf`. There must be [`room`](Self::room), and `file` must stay open until the
     /// read is taken.
     pub(crate) fn push(&mut self, file: RawFd, offset: u64, buf: AlignedBuf, tag: u64) {
+        self.is_overdue &= self.in_flight() > 0;
         let index = self.free.pop().expect("the caller asked for room");
         let flight = self.flights[index as usize].insert(Flight { tag, buf });
         let (start, len) = (flight.buf.as_mut_ptr(), flight.buf.len() as u32);
@@ -99,15 +111,27 @@ impl ReadRing {
         }
     }
 
-    /// Submits the only read in flight, and blocks until it completes. The eventfd is not signalled, so the caller
-    /// must [`take`](Self::take) the read.
+    /// Whether one read is in flight, and [`finish_lone`](Self::finish_lone) has not given up on it.
+    pub(crate) fn is_lone(&self) -> bool {
+        self.in_flight() == 1 && !self.is_overdue
+    }
+
+    /// Submits the only read in flight, and blocks until it completes or [`LONE_WAIT`] has passed. The eventfd is not
+    /// signalled meanwhile, so the caller must then [`take`](Self::take) the read.
     pub(crate) fn finish_lone(&mut self) {
         assert_eq!(self.in_flight(), 1, "another read would lose its signal");
         self.ring.completion().disable_eventfd();
-        while self.ring.completion().is_empty() {
-            self.enter(1);
+        if self.ring.completion().is_empty() {
+            // `enter` below deals with any error other than the timeout.
+            let limit = types::SubmitArgs::new().timespec(&LONE_WAIT);
+            self.ring.submitter().submit_with_args(1, &limit).ok();
         }
         self.ring.completion().enable_eventfd();
+        self.is_overdue = self.ring.completion().is_empty();
+        if self.is_overdue {
+            self.enter(0);
+        }
+        self.queued = 0;
     }
 
     fn enter(&mut self, want: usize) {
@@ -197,11 +221,31 @@ mod tests {
             |ring: &ReadRing| rustix::io::read(ring.signal(), &mut [0_u8; 8]).is_ok();
         ring.push(file.as_raw_fd(), 0, AlignedBuf::stale(512), 0);
         ring.finish_lone();
+        // On a busy machine, the read may outlast the wait.
+        let was_awaited = !ring.is_overdue;
+        ring.enter(1);
         assert_eq!(check(&mut ring), 1);
-        assert!(!is_signalled(&ring));
+        assert!(!is_signalled(&ring) || !was_awaited);
         ring.push(file.as_raw_fd(), 0, AlignedBuf::stale(512), 0);
         ring.enter(1);
         assert!(is_signalled(&ring));
+    }
+
+    #[test]
+    fn a_lone_read_that_hangs_is_awaited_once_and_then_signals_the_eventfd() {
+        let Some(mut ring) = ring() else { return };
+        let (reader, mut writer) = io::pipe().expect("a pipe");
+        ring.push(reader.as_raw_fd(), 0, AlignedBuf::stale(512), 1);
+        assert!(ring.is_lone());
+        ring.finish_lone();
+        assert!(ring.take().is_none() && !ring.is_lone());
+        writer.write_all(&[1; 512]).expect("written");
+        let is_signalled = |_| {
+            thread::sleep(Duration::from_millis(1));
+            rustix::io::read(ring.signal(), &mut [0_u8; 8]).is_ok()
+        };
+        assert!((0..20_000).any(is_signalled));
+        assert_eq!(check(&mut ring), 1);
     }
 
     fn check(ring: &mut ReadRing) -> usize {

@@ -5,11 +5,12 @@ use std::time::Duration;
 use tidewater_proto::ids::ReplicaId;
 
 use super::{Contents, Destaging, Journal, Replica, retention::Reserve};
+use crate::store::overlay::Generation;
 
 /// Entries from other primaries may exceed the overlay limit by 1/N.
 const SLACK_SHARE: u64 = 4;
-/// A destage round is urgent once the next generation has reached 1/N of the overlay limit.
-const URGENT_SHARE: u64 = 4;
+/// A destage round is urgent once the next generation has reached this share of the overlay's limits.
+const URGENT_FILL: f64 = 0.25;
 /// One replica's uncommitted entries may use 1/N of the journal when space is short.
 const TAIL_SHARE: u64 = 16;
 
@@ -40,7 +41,7 @@ impl<'a> Backpressure<'a> {
 
     /// Whether client writes can be admitted. If not, retry after the next `Destaged` or shard timer tick.
     pub(crate) fn room(&self) -> bool {
-        self.overlay_bytes() < self.client_limit()
+        self.contents.overlay_fill() < 1.0
             && self.journal.retention.has_room()
             && self.journal.retention.can_reappend(Reserve::All)
             && !self.destaging.is_overdrawn()
@@ -98,7 +99,7 @@ impl<'a> Backpressure<'a> {
     /// kept for light volumes. The destager loses no time by this, because its next round is already due.
     pub(crate) fn is_nearly_full(&self, device: usize) -> bool {
         self.destaging.is_running()
-            && (self.overlay_bytes() >= self.client_limit() / 4 * 3
+            && (self.contents.overlay_fill() >= 0.75
                 || self.journal.retention.is_nearly_full()
                 || self.contents.overlay.is_nearly_backlogged()
                     && self.contents.store.is_slow(&self.contents.devices()[device]))
@@ -106,8 +107,7 @@ impl<'a> Backpressure<'a> {
 
     /// Whether client writes wait, or soon will, for the running destage round.
     pub(super) fn is_pressed(&self) -> bool {
-        self.overlay_bytes() >= self.client_limit() / URGENT_SHARE
-            || !self.journal.retention.has_room()
+        self.contents.overlay_fill() >= URGENT_FILL || !self.journal.retention.has_room()
     }
 
     pub(super) fn is_short_of_room(&self) -> bool {
@@ -116,8 +116,10 @@ impl<'a> Backpressure<'a> {
 
     /// Bytes that clients can write until the overlay or the journal makes them wait.
     pub(super) fn room_bytes(&self) -> u64 {
-        let overlay = self.client_limit().saturating_sub(self.overlay_bytes());
-        overlay.min(self.journal.retention.room_bytes())
+        let overlay = &self.contents.overlay;
+        let disks = overlay.disk_time.room_bytes(overlay.layers().map(Generation::bytes).sum());
+        let memory = self.client_limit().saturating_sub(self.overlay_bytes());
+        memory.min(disks).min(self.journal.retention.room_bytes())
     }
 
     /// How long a full destage round takes, or zero if that is unknown. The running round's age is only a lower bound, so

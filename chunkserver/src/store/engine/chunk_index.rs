@@ -2,6 +2,8 @@
 
 use tidewater_proto::{geometry::SNAPSHOT_AREA, ids::Sequence};
 
+use crate::store::homes::Spread;
+
 /// Chunks of a replica.
 pub(super) const CHUNKS: u32 = SNAPSHOT_AREA.end;
 
@@ -94,6 +96,16 @@ impl ChunkIndex {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, Mapped)> + '_ {
         self.starting_at(0)
+    }
+
+    pub(super) fn spread(&self) -> Spread {
+        let mut spread = Spread::new();
+        for run in self.all.chunk_by(|a, b| a.mapped().device == b.mapped().device) {
+            if let Some(device) = run[0].mapped().device {
+                *spread.entry(device).or_default() += run.len() as u64;
+            }
+        }
+        spread
     }
 
     /// Iterates over the chunks numbered `chunk` or higher.

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
-    sync::Arc,
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
@@ -13,13 +13,14 @@ use tidewater_proto::{
     ids::{Position, ReplicaId, Sequence},
 };
 
-use super::{Mapped, Replicas, overlay::Overlay};
+use super::{Mapped, Replica, Replicas, overlay::Overlay};
 use crate::store::{
     Device, Store, Tier,
     catalog::rows::{
         ChunkRow, Owner, ScrubRow, checks_key, chunk_key, fragment_key, heat_key, scrub_key,
         write_ages_key,
     },
+    destage::hdd_time,
     device::slot_offset,
     overlay::Generation,
 };
@@ -33,13 +34,45 @@ pub(crate) struct Contents {
     pub(super) overlay: Overlay,
     /// The devices whose queues must not delay a faster tier.
     pub(super) slow_devices: BTreeSet<u16>,
+    /// The advisory rows of the recovered replicas, by key. They are read at start-up, when a slow disk delays no peer.
+    saved: Mutex<BTreeMap<Vec<u8>, Vec<u8>>>,
 }
 
 impl Contents {
     pub(super) fn new(store: &Arc<Store>, replicas: Replicas) -> Self {
         let slow = store.devices().iter().filter(|device| store.is_slow(device));
         let slow_devices = slow.map(|device| device.id).collect();
-        Self { store: store.clone(), replicas, overlay: Overlay::default(), slow_devices }
+        let mut saved = BTreeMap::new();
+        for (&id, replica) in replicas.iter() {
+            store.add_resident(id, &replica.chunks.spread());
+            let heat = (store.devices().len() > 1).then(|| heat_key(id));
+            for key in heat.into_iter().chain([write_ages_key(id)]) {
+                saved.extend(store.catalog.get(&key).ok().flatten().map(|row| (key, row)));
+            }
+        }
+        Self {
+            store: store.clone(),
+            replicas,
+            overlay: Overlay::default(),
+            slow_devices,
+            saved: saved.into(),
+        }
+    }
+
+    /// Takes the heat summary that a replica had at start-up.
+    pub(crate) fn take_heat(&self, replica: ReplicaId) -> Option<Vec<u8>> {
+        self.saved.lock().expect("lock is not poisoned").remove(&heat_key(replica))
+    }
+
+    /// Takes the write ages that a replica had at start-up.
+    pub(crate) fn take_write_ages(&self, replica: ReplicaId) -> Option<Vec<u8>> {
+        self.saved.lock().expect("lock is not poisoned").remove(&write_ages_key(replica))
+    }
+
+    /// Adds a new or reinstated replica.
+    pub(super) fn insert(&mut self, id: ReplicaId, replica: Replica) {
+        self.store.add_resident(id, &replica.chunks.spread());
+        self.replicas.insert(id, replica);
     }
 
     /// The index entry of a destaged chunk.
@@ -204,13 +237,15 @@ impl Contents {
             return only;
         }
         let holder = self.device_of(replica, chunk).map(|index| &devices[index]);
-        let receiver = || self.store.candidates(replica, None).first().copied();
+        let receiver = || self.store.candidates(replica, None).next();
         holder.or_else(receiver).unwrap_or(&devices[0])
     }
 
-    /// Index of the device that serves a chunk. A chunk without a slot counts for the fastest device.
+    /// Index of the device that serves a chunk. A chunk without a slot counts for the fastest tier.
     pub(crate) fn serving_device(&self, replica: ReplicaId, chunk: u32) -> usize {
-        if self.devices().len() == 1 { 0 } else { self.device_of(replica, chunk).unwrap_or(0) }
+        let [fastest, _, ..] = self.devices() else { return 0 };
+        let home = || self.device_index(self.store.home(replica, fastest.tier)?.id);
+        self.device_of(replica, chunk).or_else(home).unwrap_or(0)
     }
 
     /// Lists a replica's stored chunks numbered `from` or higher, each with the index of its device.
@@ -234,7 +269,7 @@ impl Contents {
 
     /// Makes a replica's new chunks start at `tier` instead of the fastest one, until the next restart.
     pub(crate) fn set_home_tier(&self, replica: ReplicaId, tier: Option<Tier>) {
-        self.store.homes.set(replica, tier.filter(|_| self.replicas.contains_key(&replica)));
+        self.store.homes().set_tier(replica, tier);
     }
 
     /// Records that a client is waiting for a device to read `extent`.
@@ -248,7 +283,18 @@ impl Contents {
     /// Whether a client write should wait because it is bound for a slow device with a backlog. Otherwise such
     /// writes would fill the overlay and the journal, which the fast devices need too.
     pub(crate) fn delays_write(&self, replica: ReplicaId, extent: Extent) -> bool {
-        self.has_slow_backlog() && self.is_on_slow_device(replica, extent)
+        self.has_slow_backlog() && self.slow_device(replica, extent).is_some()
+    }
+
+    /// The share of its limits that the active generation uses, in bytes or in the time of hard disks.
+    pub(super) fn overlay_fill(&self) -> f64 {
+        let bytes = self.overlay.active.bytes() as f64 / self.store.config.overlay_bytes as f64;
+        bytes.max(self.overlay.disk_time.fill())
+    }
+
+    /// Whether the active generation is large enough for a destage round.
+    pub(super) fn is_half_full(&self) -> bool {
+        self.overlay_fill() >= 0.5
     }
 
     /// Whether writes to slow devices must wait for the next destage round.
@@ -256,14 +302,32 @@ impl Contents {
         self.overlay.is_backlogged()
     }
 
-    pub(super) fn is_on_slow_device(&self, replica: ReplicaId, extent: Extent) -> bool {
-        let slow = &self.slow_devices;
+    /// Adds an applied write to the backlog of its device, if that is slow or the server has only hard disks.
+    pub(super) fn count_write(&mut self, replica: ReplicaId, extent: Extent) {
+        if let Some(device) = self.slow_device(replica, extent) {
+            self.overlay.count_slow_write(device);
+        }
+        if self.devices()[0].tier != Tier::Hdd {
+            return;
+        }
+        let Some(Replica { transfer, .. }) = self.replicas.get(&replica) else { return };
+        for chunk in extent.chunks().filter(|&c| !transfer.is_active() || transfer.is_complete(c)) {
+            let [Some(over), frozen] = self.overlay.of_chunk(replica, chunk) else { continue };
+            let has_slot = frozen.is_some() || self.is_stored(replica, chunk);
+            let device = self.device_for(replica, chunk);
+            let (id, time) = (device.id, hdd_time(has_slot, over, device.limits()));
+            self.overlay.disk_time.set((replica, chunk), id, time);
+        }
+    }
+
+    fn slow_device(&self, replica: ReplicaId, extent: Extent) -> Option<u16> {
+        let slow = Some(&self.slow_devices).filter(|slow| !slow.is_empty())?;
         let for_new_chunk = || {
-            let mut devices = self.store.candidates(replica, None).into_iter();
+            let mut devices = self.store.candidates(replica, None);
             devices.find(|device| device.room().0 > 0).map(|device| device.id)
         };
         let device = |chunk| self.device_id(replica, chunk).or_else(for_new_chunk);
-        !slow.is_empty() && extent.chunks().filter_map(device).any(|id| slow.contains(&id))
+        extent.chunks().filter_map(device).find(|id| slow.contains(id))
     }
 }
 

@@ -176,6 +176,7 @@ impl Destaging {
         primaries: BTreeSet<ReplicaId>,
         mixed_max: usize,
     ) {
+        let is_full = contents.is_half_full() || journal.is_filling();
         let Contents { overlay, replicas, .. } = contents;
         let (frozen, ends) = overlay.freeze(replicas);
         self.ending.retain(|id| replicas.get(id).is_some_and(|r| r.transfer.is_ending()));
@@ -183,8 +184,7 @@ impl Destaging {
         let mut done: Vec<_> = points.iter().map(|p| (p.replica, p.at.sequence)).collect();
         done.extend(ends.iter().map(|end| (end.replica, end.at.sequence)));
         let urgent = Arc::<AtomicBool>::default();
-        let pacer = self.pacer_for(frozen.bytes());
-        let is_full = frozen.bytes() >= self.store.config.overlay_bytes / 2 || journal.is_filling();
+        let pacer = self.pacer_for(frozen.bytes(), overlay.disk_time.expected());
         self.round = Some(RunningRound { points: done, urgent: urgent.clone(), pacer, is_full });
         let round = Round { frozen, points, promises, ends, primaries, mixed_max, urgent };
         self.give(Job::Round(round));
@@ -204,6 +204,7 @@ impl Destaging {
         let (round, frozen) = self.round.take().zip(contents.overlay.frozen.take())?;
         let is_behind = round.urgent.load(Relaxed);
         let now = self.store.time.now();
+        contents.overlay.disk_time.finish(round.pacer.age(now));
         if round.is_full {
             self.full_round = Some(round.pacer.age(now));
         }
@@ -232,14 +233,14 @@ impl Destaging {
         self.round.as_ref().is_some_and(|round| round.pacer.is_overdrawn(self.store.time.now()))
     }
 
-    /// Creates the pacer for a round that destages `bytes`. The duration is estimated from the previous round if that
-    /// fell behind recently, and otherwise from the devices' rate limits.
-    fn pacer_for(&self, bytes: u64) -> Pacer {
+    /// Creates the pacer for a round that destages `bytes`. Unless it is `expected`, the duration is estimated from the
+    /// previous round if that fell behind recently, and otherwise from the devices' rate limits.
+    fn pacer_for(&self, bytes: u64, expected: Option<Duration>) -> Pacer {
         let now = self.store.time.now();
         let backlog = self.backlog.filter(|backlog| backlog.is_recent(now));
         let by_limits =
             || self.store.in_service().map(|device| device.limits().time_for(bytes)).min();
-        let expected = backlog.map(|backlog| backlog.time_for(bytes)).or_else(by_limits);
+        let expected = expected.or(backlog.map(|b| b.time_for(bytes))).or_else(by_limits);
         Pacer::new(now, expected.unwrap_or_default())
     }
 
@@ -278,7 +279,7 @@ impl Destaging {
         }
         let row = ReplicaRow::empty(segment);
         self.deferred.push(replica_key(replica), row.encode());
-        contents.replicas.insert(replica, Replica::new(&row));
+        contents.insert(replica, Replica::new(&row));
         self.give(Job::Write(Vec::new()));
     }
 
@@ -436,13 +437,13 @@ impl Destaging {
 /// Failed devices.
 impl Destaging {
     /// Abandons the replicas on newly failed devices, whichever shard saw the failure. The store fails if no
-    /// device remains.
-    pub(super) fn look_at_devices(&mut self) {
+    /// device remains. Returns whether there are such devices.
+    pub(super) fn look_at_devices(&mut self) -> bool {
         let failed = self.store.devices().iter().filter(|d| d.has_failed()).count();
         if failed > self.failed_devices && !self.has_failed {
             self.give(Job::GiveUp);
         }
-        self.failed_devices = failed;
+        failed > std::mem::replace(&mut self.failed_devices, failed)
     }
 
     /// Saves the promise and log position of a replica lost with a device, before the journal is overwritten.

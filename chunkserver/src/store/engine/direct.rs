@@ -36,7 +36,7 @@ pub(super) fn large_write(entry: &Entry<Payload>) -> Option<(u32, Range<usize>)>
 
 /// The chunk's preferred device. Slow devices are excluded because they would stall the journal.
 fn fast_device(store: &Store, replica: ReplicaId, current: Option<u16>) -> Option<&Device> {
-    let device = store.candidates(replica, current).first().copied();
+    let device = store.candidates(replica, current).next();
     device.filter(|device| device.is_unlimited() && !store.is_slow(device))
 }
 

@@ -48,7 +48,7 @@ impl FragmentStore<'_> {
             (replica_key(id), Some(row.encode())),
             (fragment_key(id), Some(description.to_bytes())),
         ];
-        self.contents.replicas.insert(id, Replica::new(&row));
+        self.contents.insert(id, Replica::new(&row));
         self.contents.set_home_tier(id, Some(Tier::Hdd));
         self.destaging.give(Job::Write(rows));
     }

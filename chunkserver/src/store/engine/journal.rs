@@ -1,6 +1,13 @@
 //! A shard's journal: queues records for the writer, and releases the files that recovery no longer needs.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use super::{
     Contents, Destaging, Replicas, Report,
@@ -22,6 +29,8 @@ pub struct Ticket(pub u64);
 pub(crate) struct Journal {
     pub(super) retention: Retention,
     writer: WorkerPool<Writer>,
+    /// See [`Writer::urgent`].
+    urgent: Arc<AtomicUsize>,
     inbox: Arc<Inbox<Report>>,
     totals: WriteTotals,
     /// The longest delay of a batch that has not been reported yet.
@@ -32,10 +41,11 @@ impl Journal {
     pub(super) fn new(
         retention: Retention,
         writer: WorkerPool<Writer>,
+        urgent: Arc<AtomicUsize>,
         inbox: Arc<Inbox<Report>>,
     ) -> Self {
         let totals = WriteTotals::default();
-        Self { retention, writer, inbox, totals, longest_delay: Duration::ZERO }
+        Self { retention, writer, urgent, inbox, totals, longest_delay: Duration::ZERO }
     }
 
     /// Queues a record, and adds it to its replica's tail or promise.
@@ -69,11 +79,12 @@ impl Journal {
 
     /// Passes records to the writer, which starts at the next [`turn`](Self::turn).
     pub(super) fn write(&mut self, records: Vec<Record>) {
+        self.urgent.fetch_add(records.iter().filter(|record| record.is_urgent()).count(), Relaxed);
         self.writer.give(writer::Job::Append(records));
     }
 
-    /// Starts the queued journal writes. The shard's thread writes small batches itself, except while clients are
-    /// reading: their reads would wait for each sync.
+    /// Starts the queued journal writes. The shard's thread writes small batches itself, except while the disk is slow,
+    /// or while clients are reading: their reads would wait for each sync.
     pub(super) fn turn(&mut self, reading_until: Ticket) {
         if self.retention.last() < reading_until {
             self.writer.hand_over(&self.inbox);

@@ -20,8 +20,8 @@
 //! **To follow a read**, start in `read_path.rs`. `reads.rs` looks each block up in the overlay and the cache, and
 //! gives the rest to a reader. `pending_read.rs` assembles the result.
 //!
-//! I/O results arrive through [`poll`](ShardStore::poll). Only `open`, `create`, `take_up` and very short
-//! reads and journal writes block the calling thread.
+//! I/O results arrive through [`poll`](ShardStore::poll). Only `open`, `create` and `take_up` block the calling
+//! thread, and very short reads and journal writes while their disk is [prompt](crate::store::promptness).
 
 mod abandoned;
 mod accounts;
@@ -32,6 +32,7 @@ mod contents;
 mod destaged;
 mod destaging;
 mod direct;
+mod disk_time;
 mod fragments;
 mod journal;
 mod moves;
@@ -41,6 +42,7 @@ mod pending_read;
 mod read_path;
 mod reads;
 mod recovery;
+mod regroup;
 mod removal;
 mod replicas;
 mod reservations;
@@ -195,7 +197,7 @@ impl ShardStore {
         }
         let row = ReplicaRow::empty(segment);
         self.contents.store.catalog.write(vec![(replica_key(replica), Some(row.encode()))])?;
-        self.contents.replicas.insert(replica, Replica::new(&row));
+        self.contents.insert(replica, Replica::new(&row));
         Ok(())
     }
 
@@ -219,7 +221,9 @@ impl ShardStore {
     /// Submits queued work and appends completions to `out`.
     pub fn poll(&mut self, out: &mut Vec<Completion>) {
         self.submit();
-        self.destaging.look_at_devices();
+        if self.destaging.look_at_devices() {
+            self.reads.fetcher.abandon_failed(|report| self.inbox.push(report.into()));
+        }
         if self.destaging.is_running() && self.backpressure().is_pressed() {
             self.destaging.hurry();
         }
@@ -315,6 +319,14 @@ mod test_hooks {
                 let Report::Read(report) = report else { unreachable!("no other worker has run") };
                 self.reader().read_done(report, &mut Vec::new()).expect("the catalog works");
             }
+        }
+
+        pub(crate) fn give_to_destager(&mut self, job: destage::Job) {
+            self.destaging.give(job);
+        }
+
+        pub(crate) fn delay_journal(&mut self, until: std::time::Duration) {
+            self.journal.delay(std::time::Duration::ZERO..until);
         }
 
         /// Runs the movers but not the destager, so that tests can act between a copy and its switch.

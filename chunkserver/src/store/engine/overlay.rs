@@ -1,16 +1,16 @@
 //! The applied changes that a shard holds in memory until a destage round has written them to slots.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use tidewater_proto::ids::ReplicaId;
 
-use super::Replicas;
+use super::{Replicas, disk_time::DiskTime};
 use crate::store::{
     destage::End,
     overlay::{ChunkOverlay, Generation},
 };
 
-/// Writes to slow devices per destage round. Rounds are shared by all devices, so they must stay short.
+/// Writes to each slow device per destage round. Rounds are shared by all devices, so they must stay short.
 const SLOW_WRITES_MAX: u32 = 256;
 
 /// The two generations of changes. Reads see `active` over `frozen` over the slots.
@@ -22,8 +22,9 @@ pub(super) struct Overlay {
     pub(super) frozen: Option<Arc<Generation>>,
     /// Bytes that the last destage round left behind, because their chunks await images.
     pub(super) incomplete_bytes: u64,
-    /// Writes to slow devices applied since the last destage round began.
-    pub(super) slow_writes: u32,
+    /// Writes to each slow device applied since the last destage round began.
+    slow_writes: BTreeMap<u16, u32>,
+    pub(super) disk_time: DiskTime,
 }
 
 impl Overlay {
@@ -42,7 +43,8 @@ impl Overlay {
     /// the transfers that end with it.
     pub(super) fn freeze(&mut self, replicas: &mut Replicas) -> (Arc<Generation>, Vec<End>) {
         let mut frozen = std::mem::take(&mut self.active);
-        self.slow_writes = 0;
+        self.slow_writes.clear();
+        self.disk_time.freeze();
         let mut ends = Vec::new();
         let receiving = replicas.receiving().filter(|(_, r)| r.transfer.is_active());
         for id in receiving.map(|(id, _)| id).collect::<Vec<_>>() {
@@ -57,12 +59,16 @@ impl Overlay {
         (Arc::clone(self.frozen.insert(Arc::new(frozen))), ends)
     }
 
-    /// Whether the next destage round has reached `SLOW_WRITES_MAX`.
+    pub(super) fn count_slow_write(&mut self, device: u16) {
+        *self.slow_writes.entry(device).or_default() += 1;
+    }
+
+    /// Whether the next destage round has reached `SLOW_WRITES_MAX` on any device.
     pub(super) fn is_backlogged(&self) -> bool {
-        self.slow_writes >= SLOW_WRITES_MAX
+        self.slow_writes.values().any(|&writes| writes >= SLOW_WRITES_MAX)
     }
 
     pub(super) fn is_nearly_backlogged(&self) -> bool {
-        self.slow_writes >= SLOW_WRITES_MAX / 4 * 3
+        self.slow_writes.values().any(|&writes| writes >= SLOW_WRITES_MAX / 4 * 3)
     }
 }

@@ -25,9 +25,6 @@ use crate::store::{
     },
 };
 
-/// Maximum blocks in a short read. Short reads are cached, and run on the shard's thread if no other is in
-/// flight.
-const SHORT_BLOCKS_MAX: usize = 4;
 /// A read of this many blocks of a chunk ignores the cache. A hit would save no disk operation, but would split the
 /// read into runs that must be copied together.
 const LONG_BLOCKS_MIN: usize = 32;
@@ -53,7 +50,7 @@ pub(crate) struct Reads {
     /// Cache of recently read blocks and checksums, by block number in the segment. Writes invalidate
     /// entries.
     blocks: Cache<(ReplicaId, u32), (Bytes, u64)>,
-    /// Each slow device has its own readers, so that its queue cannot delay reads from other devices.
+    /// Each rotational or rate-limited device of several has its own readers, so that its queue delays no other.
     slow_readers: BTreeMap<u16, WorkerPool<Reader>>,
     /// Serves the reads of light volumes from rate-limited devices. `None` without such a device.
     priority_readers: Option<WorkerPool<Reader>>,
@@ -73,7 +70,8 @@ impl Reads {
             let readers = (0..threads).map(|_| new(store.clone())).collect();
             WorkerPool::start(store.execution, &name, readers, inbox)
         };
-        let slow = |&id| Ok((id, pool(format!("read-{shard}-{id}"), threads, Reader::new)?));
+        let own = |id| Ok((id, pool(format!("read-{shard}-{id}"), threads, Reader::new)?));
+        let slow = store.devices().iter().filter(|d| !d.is_quick() && store.devices().len() > 1);
         let priority = || pool(format!("priority-{shard}"), threads, Reader::with_priority);
         let is_limited = !store.devices().iter().all(Device::is_unlimited);
         Ok(Self {
@@ -86,7 +84,7 @@ impl Reads {
             blocks: Cache::new((store.config.cache_bytes / BLOCK_BYTES) as usize),
             reader: pool(format!("read-{shard}"), threads, Reader::new)?,
             aside: pool(format!("aside-{shard}"), 1, Reader::aside)?,
-            slow_readers: contents.slow_devices.iter().map(slow).collect::<io::Result<_>>()?,
+            slow_readers: slow.map(|device| own(device.id)).collect::<io::Result<_>>()?,
             priority_readers: is_limited.then(priority).transpose()?,
             has_priority: false,
             inbox: inbox.clone(),
@@ -182,24 +180,30 @@ impl Reads {
                 readers.give(job);
                 continue;
             }
-            if let Some(readers) = device.and_then(|id| self.slow_readers.get_mut(&id)) {
-                readers.give(job);
-                continue;
-            }
-            let begun = match self.row(contents, job.replica, job.chunk) {
+            let is_slow = device.is_some_and(|id| contents.slow_devices.contains(&id));
+            let row = (!is_slow).then(|| self.row(contents, job.replica, job.chunk)).flatten();
+            let begun = match row {
                 Some(row) => self.fetcher.begin(job, row),
                 None => Err(job),
             };
             let Err(job) = begun else { continue };
-            let is_quick =
-                device.and_then(|id| contents.store.device(id)).is_some_and(Device::is_quick);
-            let is_short = job.blocks.len() <= SHORT_BLOCKS_MAX && is_quick;
-            if alone && is_short && contents.store.is_fast() {
+            let store = &contents.store;
+            let is_prompt = |device: &Device| {
+                device.is_quick()
+                    && !device.is_isolated()
+                    && device.condition.short_reads.is_prompt(store.time.now())
+            };
+            if alone
+                && job.is_short()
+                && store.is_fast()
+                && device.and_then(|id| store.device(id)).is_some_and(is_prompt)
+            {
                 // Blocking briefly is cheaper than a thread hand-off.
                 let report = self.inline.report(job);
                 self.inbox.push(report.into());
             } else {
-                self.reader.give(job);
+                let own = device.and_then(|id| self.slow_readers.get_mut(&id));
+                own.unwrap_or(&mut self.reader).give(job);
             }
         }
     }
@@ -243,8 +247,7 @@ impl Reads {
     /// Caches the blocks of a short read that have no overlay changes. The caller checks that the row is
     /// current.
     pub(super) fn keep(&mut self, contents: &Contents, job: &Job, runs: &[Run]) {
-        let is_short = job.blocks.len() <= SHORT_BLOCKS_MAX && !job.lossy;
-        if !is_short || !contents.is_readable(job.replica) {
+        if !job.is_short() || !contents.is_readable(job.replica) {
             return;
         }
         let layers = contents.overlay.of_chunk(job.replica, job.chunk);

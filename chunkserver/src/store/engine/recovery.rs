@@ -133,8 +133,9 @@ impl ShardStore {
         }
         let start_workers = || {
             let name = format!("journal-{shard}");
+            let urgent = Arc::clone(&writer.urgent);
             let writer = WorkerPool::share(store.execution, &name, writer, &inbox)?;
-            let journal = Journal::new(retention, writer, inbox.clone());
+            let journal = Journal::new(retention, writer, urgent, inbox.clone());
             let destaging = Destaging::start(store, shard, mixed, deferred, &inbox)?;
             let reads = Reads::start(&contents, shard, &inbox)?;
             let moves = Moves::start(store, shard, &inbox)?;

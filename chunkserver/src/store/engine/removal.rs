@@ -147,7 +147,7 @@ impl ShardStore {
         self.accounts.leaving.remove(&replica);
         // The same entries may be appended again with different slots.
         self.accounts.release_slots_of(&self.journal, replica);
-        self.contents.replicas.insert(replica, state);
+        self.contents.insert(replica, state);
         Ok(Some(found))
     }
 
@@ -178,7 +178,7 @@ impl ShardStore {
 
     /// Removes a replica from memory. Its slots count as used until it is deleted.
     fn leave(&mut self, replica: ReplicaId) {
-        self.contents.store.homes.set(replica, None);
+        self.contents.store.homes().remove(replica);
         if let Some(state) = self.contents.replicas.remove(&replica) {
             self.accounts.leaving.insert(replica, state.chunks.stored);
         }

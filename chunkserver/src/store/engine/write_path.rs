@@ -73,10 +73,8 @@ impl ShardStore {
             chunks.get(chunk).is_none_or(|mapped| mapped.changed < sequence)
         });
         self.accounts.reserved.note_stored(active, &self.journal, replica, entry);
-        if let Change::Write { extent, .. } = entry.change
-            && self.contents.is_on_slow_device(replica, extent)
-        {
-            self.contents.overlay.slow_writes += 1;
+        if let Change::Write { extent, .. } = entry.change {
+            self.contents.count_write(replica, extent);
         }
     }
 
@@ -87,7 +85,7 @@ impl ShardStore {
             let mut replicas = destaging.ending.iter().filter_map(|id| contents.replicas.get(id));
             replicas.any(|replica| replica.transfer.is_ending())
         };
-        let full = contents.overlay.active.bytes() >= contents.store.config.overlay_bytes / 2
+        let full = contents.is_half_full()
             || contents.has_slow_backlog()
             || accounts.reserved.has_slots_to_adopt(&contents.overlay.active);
         let filling = || journal.retention.is_filling() && journal.can_free(contents);

@@ -61,6 +61,15 @@ impl Record {
         }
     }
 
+    /// Whether a change of epoch waits for the record. Pacing it could make that change time out and cause the next.
+    pub(crate) fn is_urgent(&self) -> bool {
+        matches!(
+            self,
+            Self::Promise { .. }
+                | Self::Entry { entry: Entry { change: Change::Activate, .. }, .. }
+        )
+    }
+
     /// Size of the payload, wherever it is stored.
     pub(crate) fn payload_bytes(&self) -> u64 {
         match self {

@@ -3,7 +3,10 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     io::{self, IoSlice},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -20,6 +23,7 @@ use crate::store::{
     directory::Store,
     disk::{DiskError, DiskFile, DiskOp},
     executor::Worker,
+    promptness::Promptness,
 };
 
 /// Maximum queued payload that the shard's thread writes itself. Below this, a thread hand-off costs more
@@ -29,12 +33,15 @@ const LIGHT_BYTES: usize = 128 << 10;
 /// Maximum size of a batch's slot payloads, which bounds the delay for later records.
 const SLOT_BYTES_MAX: usize = 8 << 20;
 
+/// Interval at which a delayed batch checks for urgent records.
+const DELAY_STEP: Duration = Duration::from_millis(10);
+
 /// Work for the journal writer.
 #[derive(Debug)]
 pub(crate) enum Job {
     /// Make these records durable.
     Append(Vec<Record>),
-    /// Start the next batch no earlier than this time.
+    /// Start the next batch no earlier than this time, unless an [urgent](Record::is_urgent) record waits.
     Delay(Duration),
     /// Passes below this one are no longer needed.
     Release(u64),
@@ -66,6 +73,9 @@ pub(crate) struct Writer {
     released: u64,
     queue: VecDeque<Record>,
     not_before: Option<Duration>,
+    /// The number of unwritten urgent records, including those that the writer has yet to take.
+    pub(crate) urgent: Arc<AtomicUsize>,
+    promptness: Promptness,
     probe: bool,
     broken: bool,
 }
@@ -90,6 +100,8 @@ impl Writer {
             released,
             queue,
             not_before: None,
+            urgent: Arc::default(),
+            promptness: Promptness::default(),
             probe: false,
             broken: false,
         }
@@ -126,10 +138,10 @@ impl Writer {
     fn fill_slots(&mut self, count: usize) -> bool {
         let of = |record: &Record| record.in_slot().map(|(place, ..)| place.device);
         let devices: BTreeSet<u16> = self.queue.iter().take(count).filter_map(of).collect();
-        let refused: Vec<u16> = devices
-            .into_iter()
-            .filter(|&device| self.fill_slots_of(device, count).is_err())
-            .collect();
+        let devices: Vec<u16> = devices.into_iter().collect();
+        let refuses = |&device: &u16| self.fill_slots_of(device, count).err().map(|_| device);
+        let refused = self.store.execution.concurrently(&devices, refuses);
+        let refused: Vec<u16> = refused.into_iter().flatten().collect();
         for record in self.queue.iter_mut().take(count) {
             if of(record).is_some_and(|device| refused.contains(&device))
                 && let Record::Entry { slot, .. } = record
@@ -160,6 +172,17 @@ impl Writer {
         device.sync()
     }
 
+    /// Sleeps until the given time, or until an urgent record is queued.
+    fn wait(&self, until: Duration) {
+        let rest = || until.saturating_sub(self.store.time.now());
+        for _ in 0..rest().as_nanos().div_ceil(DELAY_STEP.as_nanos()) {
+            if self.urgent.load(Relaxed) > 0 {
+                return;
+            }
+            self.store.time.sleep(rest().min(DELAY_STEP));
+        }
+    }
+
     fn write(&mut self, count: usize) -> Result<Written, DiskError> {
         self.deferred.flush(&*self.store.catalog).map_err(|error| DiskError::Io {
             op: DiskOp::Write,
@@ -173,7 +196,12 @@ impl Writer {
         let pieces: Vec<_> = batch.iter().map(|piece| IoSlice::new(piece)).collect();
         let (file, bytes) =
             (&self.files[self.shape.file(pass)], pieces.iter().map(|piece| piece.len()).sum());
+        let began = self.store.time.now();
         self.store.watched.journal.run_large(bytes, 1, || file.write_pieces_at(offset, &pieces))?;
+        let record =
+            if bytes <= LIGHT_BYTES { Promptness::record } else { Promptness::record_large };
+        record(&self.promptness, began, self.store.time.now());
+        self.urgent.fetch_sub(records.iter().filter(|record| record.is_urgent()).count(), Relaxed);
         let before = Before { offset, shares: format::shares(&records) };
         let offset = offset + bytes as u64;
         self.next = Next { number: number + 1, pass, offset, chain: sum, before };
@@ -191,7 +219,9 @@ impl Worker for Writer {
         }
         let bytes: usize = self.queue.iter().map(|record| record_bytes(record).1).sum();
         let to_slots = self.queue.iter().any(|record| record.in_slot().is_some());
-        !self.probe && !to_slots && bytes <= LIGHT_BYTES
+        let is_prompt =
+            || self.queue.is_empty() || self.promptness.is_prompt(self.store.time.now());
+        !self.probe && !to_slots && bytes <= LIGHT_BYTES && is_prompt()
     }
 
     fn take(&mut self, job: Job) {
@@ -209,7 +239,7 @@ impl Worker for Writer {
             return None;
         }
         if let Some(until) = self.not_before.take() {
-            self.store.time.sleep(until.saturating_sub(self.store.time.now()));
+            self.wait(until);
         }
         let (mut count, mut bytes) = self.group();
         if !self.find_place(bytes) {

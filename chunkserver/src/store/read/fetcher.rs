@@ -134,19 +134,30 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Submits queued reads. With `wait`, blocks for a lone read on flash, which is cheaper than polling
+    /// Submits queued reads. With `wait`, blocks briefly for a lone read on flash, which is cheaper than polling
     /// later. Returns true in that case, and no signal announces the read.
     pub(crate) fn submit(&mut self, wait: bool) -> bool {
         let Ring::Here(ring) = &mut self.ring else { return false };
         let is_quick =
             |fetch: &Fetch| self.store.device(fetch.device).is_some_and(Device::is_quick);
-        let waits = wait && ring.in_flight() == 1 && self.fetches.values().all(is_quick);
+        let waits = wait && ring.is_lone() && self.fetches.values().all(is_quick);
         if waits {
             ring.finish_lone();
         } else {
             ring.submit();
         }
         waits
+    }
+
+    /// Fails the jobs on failed devices, which may never complete them.
+    pub(crate) fn abandon_failed(&mut self, mut out: impl FnMut(Report)) {
+        let store = &self.store;
+        for (_, fetch) in self.fetches.extract_if(.., |_, f| !store.is_in_service(f.device)) {
+            let device = store.device(fetch.device).expect("the read started on this device");
+            device.read_ended(fetch.begun);
+            let error = DeviceError::Failed { device: device.name().to_owned(), source: None };
+            out(Fetch { bad: Some(Found::Failed(error.into())), ..fetch }.report());
+        }
     }
 
     /// Passes the report of each completed job to `out`.

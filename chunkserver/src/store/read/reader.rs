@@ -22,6 +22,7 @@ use crate::store::{
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
+const SHORT_BLOCKS_MAX: usize = 4;
 
 /// A request for blocks of one chunk.
 #[derive(Clone, Debug)]
@@ -36,6 +37,13 @@ pub(crate) struct Job {
     pub(crate) exactly: Option<Sequence>,
     /// Mark corrupt blocks as lost instead of failing the job.
     pub(crate) lossy: bool,
+}
+
+impl Job {
+    /// Short reads are cached, and run on the shard's thread if no other is in flight and the device is prompt.
+    pub(crate) fn is_short(&self) -> bool {
+        self.blocks.len() <= SHORT_BLOCKS_MAX && !self.lossy
+    }
 }
 
 /// Neighbouring blocks.
@@ -118,13 +126,18 @@ impl Reader {
 
     /// Runs a job on the calling thread.
     pub(crate) fn report(&self, job: Job) -> Report {
+        let began = self.store.time.now();
         let (found, row) = self.read(&job).unwrap_or_else(|fault| (Found::Failed(fault), None));
+        let device = row.as_ref().and_then(|row| self.store.device(row.place?.device));
+        if let Some(device) = device.filter(|_| job.is_short()) {
+            device.condition.short_reads.record(began, self.store.time.now());
+        }
         Report { job, found, row }
     }
 
     fn read(&self, job: &Job) -> Result<(Found, Option<Arc<ChunkRow>>), Fault> {
         if job.blocks.is_empty() {
-            self.store.devices().iter().try_for_each(Device::probe)?;
+            self.store.in_service().try_for_each(Device::probe)?;
             return Ok((Found::Blocks(Vec::new()), None));
         }
         let row = resolve(&self.store, job.replica, job.chunk)?;

@@ -2,6 +2,7 @@
 
 mod copying;
 mod crash;
+mod disks;
 mod driver;
 mod extents;
 mod faults;

@@ -1,0 +1,341 @@
+//! Several devices in one tier, and disks that are slow.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Condvar, Mutex},
+    thread,
+    time::Duration,
+};
+
+use tidewater_proto::{
+    entry::{Change, Entry, Payload},
+    geometry::{CHUNK_BYTES, Extent},
+    ids::{Epoch, ReplicaId, Sequence, Token},
+    peer::Past,
+};
+
+use super::{
+    driver::{Driver, Op, World, segment},
+    real::{durable, entry, wait},
+};
+use crate::store::{
+    Backends, Completion, DeviceConfig, Execution, Freeze, HostTime, Record, ShardStore, Store,
+    StoreConfig, Tier,
+    destage::{Job, Put},
+    disk::SimDisk,
+};
+
+const ONE: ReplicaId = ReplicaId(1);
+const DEADLINE: Duration = Duration::from_secs(20);
+
+/// A server whose devices can change between starts.
+struct Server {
+    world: World,
+    devices: Vec<(Tier, u64, SimDisk)>,
+}
+
+impl Server {
+    fn new(tiers: &[Tier], slots: u64) -> Self {
+        let mut server = Self { world: World::new(), devices: Vec::new() };
+        for &tier in tiers {
+            server.add(tier, slots);
+        }
+        server
+    }
+
+    fn add(&mut self, tier: Tier, slots: u64) {
+        let disk = SimDisk::new(&self.world.clock, &format!("d{}", self.devices.len()));
+        self.devices.push((tier, slots, disk));
+    }
+
+    fn open_with(&self, change: impl FnOnce(&mut StoreConfig, &mut Backends)) -> ShardStore {
+        let (mut config, mut backends) = self.world.backends();
+        let template = config.devices.remove(0);
+        backends.devices.clear();
+        for (index, (tier, slots, disk)) in self.devices.iter().enumerate() {
+            let (name, tier, capacity_bytes) = (format!("d{index}"), *tier, slots * CHUNK_BYTES);
+            config.devices.push(DeviceConfig { name, tier, capacity_bytes, ..template.clone() });
+            backends.devices.push(Arc::new(disk.clone()));
+        }
+        change(&mut config, &mut backends);
+        let store = Store::open_on(config, &World::identity(), backends).expect("opens");
+        ShardStore::open(&store, 0).expect("opens").0
+    }
+
+    fn open(&self) -> ShardStore {
+        self.open_with(|_, _| ())
+    }
+
+    /// Opens the store, and stores both chunks of each of `replicas`.
+    fn filled(&self, replicas: u64) -> Driver {
+        let mut driver = Driver::new(self.open());
+        assert!(driver.create(replicas));
+        for replica in 1..=replicas {
+            // This range crosses the border between the chunks.
+            let write = Op::Write { replica, sector: 56, sectors: 16, byte: replica as u8 };
+            for op in [write, Op::Poll, Op::Commit { replica, lag: 0 }, Op::Freeze, Op::Poll] {
+                driver.step(&op);
+            }
+            assert_eq!(driver.store.chunk_devices(ReplicaId(replica), 0).count(), 2);
+        }
+        driver
+    }
+}
+
+fn used(store: &ShardStore) -> Vec<u32> {
+    store.devices().iter().map(|device| device.room().1 - device.room().0).collect()
+}
+
+/// The number of replicas that have chunks on more than one device.
+fn scattered(driver: &Driver) -> usize {
+    let devices = |id: ReplicaId| driver.store.chunk_devices(id, 0).map(|(_, device)| device);
+    driver.known.keys().filter(|&&id| devices(id).collect::<BTreeSet<_>>().len() > 1).count()
+}
+
+fn move_chunk(driver: &mut Driver, replica: ReplicaId, chunk: u32, to: Tier) {
+    assert!(driver.store.move_chunk(replica, chunk, to, 7));
+    driver.poll();
+    assert_eq!(driver.store.take_moved(), [(7, true)]);
+}
+
+/// Reviews every replica and moves its strays, as the shard does. Returns the number of moves.
+fn regroup(driver: &mut Driver) -> usize {
+    let (mut last, mut moves) = (None, 0);
+    while let Some(review) = driver.store.contents.review_after(last) {
+        last = Some(review.replica);
+        for chunk in review.strays {
+            if let Some(device) = driver.store.contents.movable_stray(review.replica, chunk) {
+                let tier = device.tier();
+                move_chunk(driver, review.replica, chunk, tier);
+                moves += 1;
+            }
+        }
+    }
+    moves
+}
+
+fn assert_intact(driver: &mut Driver) {
+    for id in driver.known.keys().copied().collect::<Vec<_>>() {
+        assert!(Some(&driver.read_hot(id)) == driver.known[&id].contents.last(), "{id}");
+    }
+}
+
+#[test]
+fn replicas_keep_to_one_device_per_tier_and_a_failure_costs_only_its_share() {
+    let server = Server::new(&[[Tier::Nvme; 4], [Tier::Hdd; 4]].concat(), 32);
+    let mut driver = server.filled(8);
+    assert_eq!((used(&driver.store), scattered(&driver)), (vec![4, 4, 4, 4, 0, 0, 0, 0], 0));
+    for (replica, chunk) in (1..=8).flat_map(|replica| [(replica, 0), (replica, 1)]) {
+        move_chunk(&mut driver, ReplicaId(replica), chunk, Tier::Hdd);
+    }
+    assert_eq!((used(&driver.store), scattered(&driver)), (vec![0, 0, 0, 0, 4, 4, 4, 4], 0));
+    assert_eq!(regroup(&mut driver), 0);
+    assert_intact(&mut driver);
+
+    driver.store.devices()[5].abandon("test");
+    let mut out = Vec::new();
+    driver.store.poll(&mut out);
+    assert_eq!(out.iter().filter(|done| matches!(done, Completion::Lost { .. })).count(), 2);
+}
+
+#[test]
+fn a_replica_spills_only_from_a_full_device_and_returns_when_it_has_room() {
+    let server = Server::new(&[Tier::Nvme; 2], 16);
+    let mut driver = Driver::new(server.open());
+    assert!(driver.create(1));
+    let store = Arc::clone(&driver.store.contents.store);
+    let home = store.home(ONE, Tier::Nvme).expect("a home");
+    let taken: Vec<_> = (0..15).map(|_| home.allocate().expect("room")).collect();
+    let write = Op::Write { replica: 1, sector: 56, sectors: 16, byte: 1 };
+    for op in [write, Op::Poll, Op::Commit { replica: 1, lag: 0 }, Op::Freeze, Op::Poll] {
+        driver.step(&op);
+    }
+    assert_eq!(used(&driver.store), [16, 1]);
+    assert_eq!(regroup(&mut driver), 0, "the home is full");
+    taken.into_iter().for_each(|slot| home.release(slot));
+    assert_eq!((regroup(&mut driver), used(&driver.store)), (1, vec![2, 0]));
+    assert_intact(&mut driver);
+}
+
+#[test]
+fn an_added_device_takes_its_share() {
+    let mut server = Server::new(&[Tier::Ssd; 2], 32);
+    let mut driver = server.filled(12);
+    server.add(Tier::Ssd, 32);
+    driver.store = server.open();
+    assert_eq!(used(&driver.store), [12, 12, 0]);
+    assert_eq!([regroup(&mut driver), regroup(&mut driver)], [8, 0]);
+    assert_eq!((used(&driver.store), scattered(&driver)), (vec![8, 8, 8], 0));
+    assert_intact(&mut driver);
+}
+
+#[test]
+fn a_scattered_directory_is_regrouped() {
+    // Separate tiers let the test put each replica's chunks on two devices.
+    let mut server = Server::new(&Tier::ALL, 32);
+    let mut driver = server.filled(9);
+    for replica in 1..=9 {
+        move_chunk(&mut driver, ReplicaId(replica), 1, Tier::ALL[1 + replica as usize % 2]);
+    }
+    server.devices.iter_mut().for_each(|(tier, ..)| *tier = Tier::Hdd);
+    driver.store = server.open();
+    assert_eq!(scattered(&driver), 9);
+    assert!((0..4).any(|_| regroup(&mut driver) == 0));
+    assert_eq!((used(&driver.store), scattered(&driver)), (vec![6, 6, 6], 0));
+    assert_intact(&mut driver);
+}
+
+#[test]
+fn a_hard_disk_admits_writes_by_its_time_rather_than_their_size() {
+    let admitted = |tier, stride: u64| {
+        let server = Server::new(&[tier], 1_024);
+        let mut store = server.open_with(|config, _| {
+            config.overlay_bytes = 64 << 20;
+            config.devices[0].limits.iops = Some(100);
+        });
+        let is_full = |&number: &u64| {
+            let (replica, at) =
+                (ReplicaId(number * stride / CHUNK_BYTES), number * stride % CHUNK_BYTES);
+            store.create(replica, segment(replica)).expect("created");
+            store.apply(replica, &entry(number + 1, at, 512));
+            !store.room()
+        };
+        (0..300).find(is_full).map(|number| number + 1)
+    };
+    assert_eq!(admitted(Tier::Hdd, CHUNK_BYTES), Some(200), "two seconds of seeks");
+    assert_eq!([admitted(Tier::Hdd, 512), admitted(Tier::Nvme, CHUNK_BYTES)], [None, None]);
+}
+
+fn record(replica: ReplicaId, entry: Entry<Payload>) -> Record {
+    let (segment, commit) = (segment(replica), Sequence(0));
+    Record::Entry { replica, segment, entry, commit, slot: None, block: 0 }
+}
+
+/// A clock on which a sleeper waits until `parties` threads have begun to sleep.
+#[derive(Debug)]
+struct Meeting {
+    parties: usize,
+    arrived: Mutex<usize>,
+    changed: Condvar,
+}
+
+impl HostTime for Meeting {
+    fn now(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn sleep(&self, _: Duration) {
+        let mut arrived = self.arrived.lock().unwrap();
+        *arrived += 1;
+        let all = arrived.next_multiple_of(self.parties);
+        self.changed.notify_all();
+        let waited = self.changed.wait_timeout_while(arrived, DEADLINE, |now| *now < all);
+        assert!(!waited.unwrap().1.timed_out(), "the devices work one after another");
+    }
+}
+
+#[tokio::test]
+async fn a_round_writes_and_syncs_all_devices_at_once() {
+    let meeting = Arc::new(Meeting { parties: 3, arrived: 0.into(), changed: Condvar::new() });
+    let server = Server::new(&[Tier::Ssd; 3], 16);
+    let mut store = server.open_with(|config, backends| {
+        config.devices.iter_mut().for_each(|device| device.limits.latency_us = 1);
+        (backends.crew, backends.time) = (Execution::Threads, meeting.clone());
+    });
+    // Tests commit after each changed chunk, but images share a commit.
+    let images = (1..=3).map(ReplicaId).map(|replica| {
+        store.create(replica, segment(replica)).expect("created");
+        let Change::Write { data, .. } = entry(1, 0, CHUNK_BYTES).change else { unreachable!() };
+        let (changed, image) = (Sequence(1), Some(data));
+        Put { replica, chunk: 0, changed, image, checks: None, aside: false, tag: replica.0 }
+    });
+    let job = Job::PutChunks(images.collect());
+    store.give_to_destager(job);
+    wait(&mut store, |done| matches!(done, Completion::ChunkPut { .. }).then_some(())).await;
+    assert_eq!((used(&store), *meeting.arrived.lock().unwrap()), (vec![1, 1, 1], 6));
+}
+
+/// A clock that advances by `step` at every reading, and on which sleeping takes real time.
+#[derive(Debug, Default)]
+struct Stepping {
+    step: Duration,
+    readers: Mutex<Vec<thread::ThreadId>>,
+}
+
+impl HostTime for Stepping {
+    fn now(&self) -> Duration {
+        let mut readers = self.readers.lock().unwrap();
+        readers.push(thread::current().id());
+        self.step * readers.len() as u32
+    }
+
+    fn sleep(&self, duration: Duration) {
+        thread::sleep(duration);
+    }
+}
+
+fn with_clock(step: Duration) -> (ShardStore, Arc<Stepping>) {
+    let clock = Arc::new(Stepping { step, ..Stepping::default() });
+    let mut store = Server::new(&[Tier::Nvme], 16).open_with(|_, backends| {
+        (backends.crew, backends.time) = (Execution::Threads, clock.clone());
+    });
+    store.create(ONE, segment(ONE)).expect("created");
+    (store, clock)
+}
+
+impl Stepping {
+    /// Whether only the calling thread has read the clock since the last call.
+    fn take_is_alone(&self) -> bool {
+        let readers = std::mem::take(&mut *self.readers.lock().unwrap());
+        readers.iter().all(|reader| *reader == thread::current().id())
+    }
+}
+
+#[tokio::test]
+async fn the_shards_thread_waits_for_a_slow_disk_only_once() {
+    for (step, expected) in [(0, [true; 3]), (8, [true, false, false])] {
+        let (mut store, clock) = with_clock(Duration::from_millis(step));
+        let mut is_inline = Vec::new();
+        for sequence in 1..=3 {
+            let entry = entry(sequence, 0, 4096);
+            let ticket = store.append(record(ONE, entry.clone()));
+            durable(&mut store, ticket).await;
+            store.apply(ONE, &entry);
+            is_inline.push(clock.take_is_alone());
+        }
+        assert_eq!(is_inline, expected, "journal writes of {step} ms");
+
+        let (at, committed) = (entry(3, 0, 512).position, Sequence(3));
+        store.freeze(vec![Freeze { replica: ONE, at, applied: Past::default(), committed }]);
+        wait(&mut store, |done| matches!(done, Completion::Destaged(_)).then_some(())).await;
+        clock.take_is_alone();
+        is_inline.clear();
+        for _ in 0..3 {
+            let extent = Extent::new(0, 4096, CHUNK_BYTES).expect("valid");
+            assert!(store.reader().read_uncached(ONE, extent, false, 1).is_none());
+            wait(&mut store, |done| matches!(done, Completion::Read { .. }).then_some(())).await;
+            is_inline.push(clock.take_is_alone());
+        }
+        assert_eq!(is_inline, expected, "reads of {step} ms");
+    }
+}
+
+#[tokio::test]
+async fn a_promise_or_an_activation_ends_the_delay_of_the_journal() {
+    let (epoch, token) = (Epoch(1), Token(1));
+    let promise = Record::Promise { replica: ONE, segment: segment(ONE), epoch, token };
+    let activation = record(ONE, Entry { change: Change::Activate, ..entry(2, 0, 512) });
+    for urgent in [promise, activation] {
+        let (mut store, clock) = with_clock(Duration::ZERO);
+        store.delay_journal(4 * DEADLINE);
+        let write = store.append(record(ONE, entry(1, 0, 4096)));
+        store.submit();
+        while clock.take_is_alone() {
+            thread::yield_now();
+        }
+        store.poll(&mut Vec::new());
+        assert!(!store.journal.is_durable(write));
+        let ticket = store.append(urgent);
+        durable(&mut store, ticket).await;
+    }
+}
