@@ -6,7 +6,10 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-use tidewater_proto::{ids::SessionId, rpc::ProcessResources};
+use tidewater_proto::{
+    ids::{Revision, SessionId},
+    rpc::ProcessResources,
+};
 
 use crate::{
     health::{
@@ -31,12 +34,19 @@ pub(crate) struct Fleet {
     detector: Mutex<Detector>,
     registrations: Mutex<Registrations>,
     lost: Mutex<LostReplicas>,
+    /// The revision of a few seconds ago. Primaries have had time to report on the records up to it.
+    aged: Mutex<Revision>,
 }
 
 impl Fleet {
     pub(crate) fn new(dead_after: Millis, now: Millis) -> Self {
         let detector = Mutex::new(Detector::new(dead_after, now));
-        Self { detector, registrations: Mutex::default(), lost: Mutex::default() }
+        Self {
+            detector,
+            registrations: Mutex::default(),
+            lost: Mutex::default(),
+            aged: Mutex::default(),
+        }
     }
 
     pub(crate) fn detector(&self) -> MutexGuard<'_, Detector> {
@@ -49,6 +59,10 @@ impl Fleet {
 
     pub(crate) fn lost(&self) -> MutexGuard<'_, LostReplicas> {
         lock(&self.lost)
+    }
+
+    pub(crate) fn aged(&self) -> MutexGuard<'_, Revision> {
+        lock(&self.aged)
     }
 }
 

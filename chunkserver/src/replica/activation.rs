@@ -10,7 +10,10 @@ use tidewater_proto::{
     peer::{FromPrimary, ToPrimary},
 };
 
-use super::{Effect, Reason, Replica, Role, Time, Timing, serving::Serving};
+use super::{
+    Effect, Reason, Replica, Role, Time, Timing,
+    serving::{Part, Serving},
+};
 
 /// State of a primary that is activating its epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -84,6 +87,21 @@ impl<P: Clone> Replica<P> {
         });
         self.ask_members(out);
         self.activation_progress(now, out);
+    }
+
+    /// The epoch that this primary has yet to activate, and a positive count that grows as the log tail is transferred.
+    pub(crate) fn activation_steps(&self) -> Option<(Epoch, u64)> {
+        match &self.role {
+            Role::Activating(a) => {
+                Some((a.epoch, 1 + a.fetching.map_or(self.commit, |f| f.same).0))
+            }
+            Role::Serving(s) if !s.is_active(self.commit) => {
+                let members = s.peers.values().filter(|peer| peer.part == Part::Member);
+                let stored = members.map(|peer| peer.durable.0).fold(0, u64::saturating_add);
+                Some((s.epoch, stored.saturating_add(self.log.last().sequence.next().0)))
+            }
+            Role::Serving(_) | Role::Idle | Role::Following(_) => None,
+        }
     }
 
     fn ask_members(&self, out: &mut Vec<Effect<P>>) {

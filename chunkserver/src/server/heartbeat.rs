@@ -42,6 +42,7 @@ impl HeartbeatStats {
         rpc::HeartbeatRequest {
             health: Some(rpc::ProcessHealth {
                 unreadable,
+                activations: self.counters.iter().flat_map(|c| c.activations.get()).collect(),
                 late_scrub: self.late_scrub(),
                 low_file_systems: self.store.in_service().filter_map(low_file_system).collect(),
                 sick_disks: self.store.watched.sick(),

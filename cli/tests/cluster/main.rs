@@ -56,6 +56,7 @@ mod operations;
 mod outage;
 mod overload;
 mod package;
+mod placement;
 mod predict;
 mod profile;
 mod quota;

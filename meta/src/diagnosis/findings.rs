@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidewater_proto::{
     geometry::{CHUNK_BYTES, SNAPSHOT_AREA},
     health::{Code, Findings},
-    ids::{SegmentId, ServerId, VolumeId},
+    ids::{Revision, SegmentId, ServerId, VolumeId},
     record::SegmentRecord,
     rpc,
     units::counted,
@@ -53,6 +53,8 @@ fn name_of(state: &State, volume: VolumeId) -> Option<&str> {
 /// Checks segments in batches, between which the state may change.
 pub(crate) struct SegmentCheck {
     pub(crate) down: BTreeSet<ServerId>,
+    /// Records after this revision have only just changed.
+    aged: Revision,
     spares: Vec<Candidate>,
     /// The largest replica that a spare can take, by the servers of a replica set and whether to leave room for writes.
     room: BTreeMap<(Vec<ServerId>, bool), Option<u64>>,
@@ -64,11 +66,12 @@ impl SegmentCheck {
     /// `spares` are the servers that are up and not cordoned.
     pub(crate) fn new(
         down: BTreeSet<ServerId>,
+        aged: Revision,
         mut spares: Vec<Candidate>,
         prefers_redundancy: bool,
     ) -> Self {
         spares.retain(|spare| !spare.low);
-        Self { down, spares, room: BTreeMap::new(), prefers_redundancy, without_spare: 0 }
+        Self { down, aged, spares, room: BTreeMap::new(), prefers_redundancy, without_spare: 0 }
     }
 
     pub(crate) fn check(
@@ -79,7 +82,8 @@ impl SegmentCheck {
         sizes: Sizes<'_>,
     ) {
         for record in batch.iter().filter_map(|&segment| state.segment(segment)) {
-            findings.check_segment(record, name_of(state, record.segment.volume), &self.down);
+            let name = name_of(state, record.segment.volume);
+            findings.check_changed_segment(record, name, &self.down, record.revision > self.aged);
             if record.members.len() + record.learners.len() < record.replicas.into() {
                 self.without_spare +=
                     usize::from(!self.has_spare(state, record, size::at_least(sizes, record)));
@@ -100,7 +104,7 @@ impl SegmentCheck {
                     !holders.contains(&spare.server)
                         && pick_one(std::slice::from_ref(spare), &taken, needs).is_some()
                 });
-                let kept = |spare| if leaves_room { write_room::bytes(state, spare) } else { 0 };
+                let kept = |spare| if leaves_room { write_room::bytes(spare) } else { 0 };
                 free.filter_map(|spare| spare.free_bytes.checked_sub(kept(spare))).max()
             });
         // A former member that is up rejoins with the data that it already has.
@@ -229,8 +233,10 @@ mod tests {
     ) -> Vec<rpc::FindingGroup> {
         let mut spares = fleet::if_all_were_up(state, &Detector::new(1_000, 0));
         spares.retain(|spare| !down.contains(&spare.server));
-        let (mut findings, mut check) =
-            (Findings::default(), SegmentCheck::new(down.clone(), spares, false));
+        let (mut findings, mut check) = (
+            Findings::default(),
+            SegmentCheck::new(down.clone(), Revision(u64::MAX), spares, false),
+        );
         check.check(&mut findings, state, ids, &|_| None);
         check.finish(&mut findings);
         findings.into_groups()

@@ -16,6 +16,7 @@ use crate::{
     health::{
         clients::ClientReports,
         headroom::Headroom,
+        instability::{Gap, Instability},
         latencies::{Latencies, Sample},
         load_map::LoadMap,
         restarts::Restarts,
@@ -85,6 +86,7 @@ pub(crate) struct Detector {
     term: u64,
     seen: BTreeMap<ServerId, Seen>,
     restarts: Restarts,
+    instability: Instability,
     pub(crate) clients: ClientReports,
     /// The highest server id before the first join of this term. A server with a higher id is new, and counts as dead
     /// until its first heartbeat.
@@ -109,6 +111,7 @@ impl Detector {
             term: 0,
             seen: BTreeMap::new(),
             restarts: Restarts::default(),
+            instability: Instability::default(),
             clients: ClientReports::default(),
             joined_after: None,
             older_levels: BTreeMap::new(),
@@ -137,6 +140,7 @@ impl Detector {
             self.last_tick = now;
             self.seen.clear();
             self.restarts = Restarts::default();
+            self.instability = Instability::default();
             self.clients = ClientReports::default();
             self.joined_after = None;
             self.older_levels.clear();
@@ -169,6 +173,16 @@ impl Detector {
         &self.restarts
     }
 
+    /// The servers that keep crashing or falling silent, as of the last tick.
+    pub(crate) fn unstable(&self) -> BTreeSet<ServerId> {
+        self.instability.servers(self.last_tick)
+    }
+
+    /// A subject and a message for each of them.
+    pub(crate) fn unstable_findings(&self) -> Vec<(String, String)> {
+        self.instability.findings(self.last_tick)
+    }
+
     pub(crate) fn heard(&mut self, server: ServerId, now: Millis, beat: Heartbeat) {
         // Processing a heartbeat shows that this process is not stalled, even if the leader loop is busy.
         self.tick(now);
@@ -180,6 +194,14 @@ impl Detector {
         }
         self.restarts.heard(server, now, beat.leaving);
         let is_new_run = self.beat(server).is_some_and(|last| last.run != beat.run);
+        let gap = match self.beat(server) {
+            None => Gap::Start,
+            Some(last) if last.leaving => Gap::Start,
+            Some(_) if is_new_run => Gap::Crash,
+            Some(_) if self.judge(server, now).is_dead() => Gap::Silence,
+            Some(_) => Gap::None,
+        };
+        self.instability.heard(server, now, gap);
         self.clients.heard(server, &beat, is_new_run, now);
         self.seen.insert(server, Seen { at: now, beat });
     }
@@ -223,6 +245,7 @@ impl Detector {
     pub(crate) fn forget(&mut self, server: ServerId) {
         self.seen.remove(&server);
         self.restarts.forget(server);
+        self.instability.forget(server);
         self.latencies.forget(server);
         self.older_levels.remove(&server);
     }

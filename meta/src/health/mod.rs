@@ -7,6 +7,7 @@ pub(crate) mod credentials;
 pub(crate) mod detector;
 pub(crate) mod headroom;
 pub(crate) mod holders;
+mod instability;
 pub(crate) mod latencies;
 pub(crate) mod lineage;
 pub(crate) mod load_map;

@@ -16,7 +16,7 @@ use crate::{
     schedule::{
         erasure, fleet,
         migration::request::{self, Destination, Request},
-        rebalance::{self, Goal},
+        rebalance::{self, Goal, shedding, spread},
     },
     state::{
         State,
@@ -30,10 +30,16 @@ use crate::{
 const TICK: Duration = Duration::from_secs(2);
 /// A round scans every segment, so an unchanged state is scanned only this often.
 const RESCAN_INTERVAL: Millis = 30_000;
-/// How long the cluster must need no repair before replica counts are evened out.
+/// How long repair must have been idle before servers are evened out.
 const CALM: Millis = 60_000;
 /// The pause after a rebalancing migration was rolled back.
 const BACKOFF: Millis = 10 * 60_000;
+/// The same pause for a nearly full server, and after a fragment has failed to move.
+const SHORT_BACKOFF: Millis = 60_000;
+/// The time between searches for the same nearly full servers, while none of their replicas can move.
+const SHED_INTERVAL: Millis = 6_000;
+/// Rebalancing migrations that may run at a time while servers are nearly full.
+const SHEDDING_MAX: usize = 4;
 /// Telemetry frames until the used space shows a migration. The first may hold older reports.
 const FRAMES_TO_SETTLE: u64 = 2;
 
@@ -47,14 +53,25 @@ struct Rebalancer {
     was_filling: bool,
     /// Whether a filling server had replicas that can move at the last scan.
     wants_space: bool,
-    /// The last time that a segment needed repair or the set of servers changed.
-    disturbed: Millis,
-    servers_hash: u64,
-    resumes: Millis,
-    /// The migration that this task started last.
-    started: Option<u64>,
+    /// The hash of the servers' rows, and when it last changed.
+    servers: (u64, Millis),
+    /// The number of degraded segments, and when it last changed. Those that repair cannot help delay nothing.
+    degraded: (usize, Millis),
+    /// When a migration of this task was last rolled back.
+    failed: Option<Millis>,
+    /// The unfinished migrations that this task started.
+    started: Vec<u64>,
+    /// The nearly full servers for which the last search found no move, and its time.
+    unrelieved: (Vec<ServerId>, Millis),
+    /// The first fragment move of the last batch, and the earliest time of the next batch.
+    fragments: (Option<Command>, Millis),
     /// Since when evening out has been waiting for forecast troughs.
     deferred_since: Option<Millis>,
+}
+
+enum Work {
+    Migration(Request),
+    Fragments(Vec<Command>),
 }
 
 pub(crate) async fn run(
@@ -70,13 +87,29 @@ pub(crate) async fn run(
         tokio::time::sleep(TICK).await;
         if consensus.led_term().is_none() {
             rebalancer = Rebalancer::default();
-        } else if let Some(request) =
-            rebalancer.scan(consensus, config, fleet, telemetry, predictor, warnings)
-        {
-            match start(consensus, fleet, telemetry, &request).await {
-                Ok(Applied::Id(id)) => rebalancer.started = Some(id),
-                outcome => tracing::debug!(?outcome, "rebalancing did not start"),
+            continue;
+        }
+        rebalancer.observe(consensus, fleet);
+        let work = rebalancer.scan(consensus, config, fleet, telemetry, predictor, warnings);
+        let urgent = rebalancer.shed(consensus, fleet, telemetry);
+        if urgent.is_some() {
+            // The scan's work is dropped, so the next tick must scan again.
+            rebalancer.scanned = None;
+        }
+        match urgent.map(Work::Migration).or(work) {
+            Some(Work::Migration(request)) => {
+                match start(consensus, fleet, telemetry, &request).await {
+                    Ok(Applied::Id(id)) => rebalancer.started.push(id),
+                    outcome => tracing::debug!(?outcome, "rebalancing did not start"),
+                }
             }
+            Some(Work::Fragments(commands)) => {
+                rebalancer.fragments.0 = commands.first().cloned();
+                for rejected in consensus.propose_batch(commands).await {
+                    tracing::debug!(%rejected, "a fragment did not move");
+                }
+            }
+            None => {}
         }
     }
 }
@@ -105,7 +138,57 @@ async fn start(
 }
 
 impl Rebalancer {
-    /// Refreshes the placement warnings and returns the migration to start, if any.
+    /// Notes changes of the servers, the progress of repair, and the end of this task's migrations.
+    fn observe(&mut self, consensus: &Consensus, fleet: &Fleet) {
+        let (view, now) = (consensus.view(), consensus.now());
+        let state = &view.state;
+        let unsettled = state.index.unsettled.iter().filter_map(|&id| state.segment(id));
+        let degraded = unsettled.filter(|r| r.members.len() < r.replicas.into()).count();
+        if degraded != self.degraded.0 {
+            self.degraded = (degraded, now);
+        }
+        if state.servers.hash() != self.servers.0 {
+            self.servers = (state.servers.hash(), now);
+        }
+        self.started.retain(|id| {
+            let Some(ended) = state.migrations.history.get(id) else { return true };
+            self.space_generation = fleet.detector().space_map().generation + FRAMES_TO_SETTLE;
+            self.failed = (ended.phase != Phase::Done).then_some(now).or(self.failed);
+            false
+        });
+    }
+
+    fn is_paused(&self, state: &State, now: Millis, backoff: Millis) -> bool {
+        self.failed.is_some_and(|at| now < at + backoff) || state.check_upgraded().is_err()
+    }
+
+    /// The migration off a nearly full server, if any. It waits for neither repair nor other migrations.
+    fn shed(
+        &mut self,
+        consensus: &Consensus,
+        fleet: &Fleet,
+        telemetry: &Telemetry,
+    ) -> Option<Request> {
+        let (view, now) = (consensus.view(), consensus.now());
+        let state = &view.state;
+        let full = shedding::nearly_full(state, &fleet.detector(), now);
+        let (known, searched) = &self.unrelieved;
+        let is_known = now < searched + SHED_INTERVAL && full.iter().all(|id| known.contains(id));
+        if full.is_empty()
+            || is_known
+            || self.is_paused(state, now, SHORT_BACKOFF)
+            || !may_start(state, Goal::Shed)
+        {
+            return None;
+        }
+        let detector = fleet.detector().clone();
+        let sizes = |segment| telemetry.stored_bytes(segment);
+        let request = rebalance::plan(state, &detector, now, Goal::Shed, &sizes);
+        self.unrelieved = (if request.is_some() { Vec::new() } else { full }, now);
+        request
+    }
+
+    /// Refreshes the placement warnings and returns the other work to start, if any.
     fn scan(
         &mut self,
         consensus: &Consensus,
@@ -114,27 +197,17 @@ impl Rebalancer {
         telemetry: &Telemetry,
         predictor: &Predictor,
         warnings: &Warnings,
-    ) -> Option<Request> {
+    ) -> Option<Work> {
         let (view, now) = (consensus.view(), consensus.now());
         let state = &view.state;
-        let mut unsettled = state.index.unsettled.iter().filter_map(|&id| state.segment(id));
-        let is_degraded = unsettled.any(|record| record.members.len() < record.replicas.into());
-        if is_degraded || self.servers_hash != state.servers.hash() {
-            (self.disturbed, self.servers_hash) = (now, state.servers.hash());
-        }
         let space = Arc::clone(fleet.detector().space_map());
-        if let Some(ended) = self.started.and_then(|id| state.migrations.history.get(&id)) {
-            self.started = None;
-            self.space_generation = space.generation + FRAMES_TO_SETTLE;
-            self.resumes = if ended.phase == Phase::Done { now } else { now + BACKOFF };
-        }
-        let delay = config.repair_delay_ms;
-        let goals = [(Goal::SeparateHosts, delay), (Goal::FreeSpace, delay), (Goal::EvenOut, CALM)];
+        let steady = self.servers.1 + config.repair_delay_ms;
+        let calm = self.servers.1.max(self.degraded.1) + CALM;
+        let goals = [(Goal::Spread, steady), (Goal::FreeSpace, steady), (Goal::EvenOut, calm)];
         // The generation starts again with a new interval.
         self.space_generation = self.space_generation.min(space.generation + FRAMES_TO_SETTLE);
         let is_filling = !space.filling.is_empty();
-        let disturbed = self.disturbed;
-        let due_at = |time: Millis| goals.iter().filter(move |(_, calm)| time >= disturbed + calm);
+        let due_at = |time: Millis| goals.iter().filter(move |(_, from)| time >= *from);
         let is_current = self.scanned.is_some_and(|(revision, at)| {
             revision == view.revision()
                 && now < at + RESCAN_INTERVAL
@@ -155,10 +228,11 @@ impl Rebalancer {
         drains.extend(erasure::status::blocked_drains(state, &candidates));
         warnings.set("DRAIN_BLOCKED", drains);
         warnings.set("REPLICAS_SHARE_HOST", rebalance::shared_hosts(state));
+        warnings.set("FAILURE_DOMAIN_SHARED", spread::findings(state));
         let blocked = rebalance::filling::blocked(state, &detector, now, &stored_bytes);
         self.wants_space = blocked.len() < space.filling.len();
         warnings.set("NODE_FILLING", blocked);
-        if now < self.resumes || state.check_upgraded().is_err() {
+        if self.is_paused(state, now, BACKOFF) {
             return None;
         }
         let is_settled = space.generation >= self.space_generation;
@@ -175,10 +249,19 @@ impl Rebalancer {
                 }
             }
             if request.is_some() {
-                return request;
+                return request.map(Work::Migration);
             }
         }
-        None
+        if now < steady.max(self.fragments.1) {
+            return None;
+        }
+        let commands = spread::move_fragments(state, &candidates);
+        // The same move comes up again only if its replacement was given up.
+        if Some(commands.first()?) == self.fragments.0.as_ref() {
+            self.fragments = (None, now + SHORT_BACKOFF);
+            return None;
+        }
+        Some(Work::Fragments(commands))
     }
 
     /// Whether evening out waits. The troughs of its servers may never coincide, so the wait is bounded.
@@ -198,14 +281,14 @@ fn involves(state: &State, request: &Request, matches: impl Fn(ServerId) -> bool
     })
 }
 
-/// Rebalancing migrations run one at a time. Only a filling server cannot wait for other migrations to end.
+/// Rebalancing migrations run one at a time, unless servers are nearly full. Evening out also waits for all others.
 fn may_start(state: &State, goal: Goal) -> bool {
-    let mut running = state.migrations.running.iter();
+    let running = &state.migrations.running;
+    let own = running.iter().filter(|(_, row)| row.spec.reason == Reason::Rebalance).count();
     match goal {
-        Goal::FreeSpace => running.all(|(_, row)| row.spec.reason != Reason::Rebalance),
-        Goal::SeparateHosts | Goal::EvenOut => {
-            state.index.unsettled.is_empty() && running.next().is_none()
-        }
+        Goal::Shed => own < SHEDDING_MAX,
+        Goal::Spread | Goal::FreeSpace => own == 0,
+        Goal::EvenOut => running.len() == 0,
     }
 }
 
@@ -231,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_filling_server_is_relieved_during_another_migration() {
+    fn urgent_goals_do_not_wait_for_another_migration() {
         for (reason, expected) in [(Reason::Predicted, true), (Reason::Rebalance, false)] {
             let Model { mut log, detector, now, .. } = Model::new(4, 1);
             let request = Request {
@@ -249,8 +332,9 @@ mod tests {
             };
             let start = request::plan(&log.state, &detector, now, &request, &|_| None).unwrap();
             log.run(Command::Migration(Op::Start(start))).unwrap();
-            let found = [Goal::FreeSpace, Goal::EvenOut].map(|goal| may_start(&log.state, goal));
-            assert_eq!(found, [expected, false]);
+            let found = [Goal::Shed, Goal::Spread, Goal::FreeSpace, Goal::EvenOut]
+                .map(|goal| may_start(&log.state, goal));
+            assert_eq!(found, [true, expected, expected, false]);
             let is_urgent = |id| crate::schedule::migration::is_urgent_on(&log.state, ServerId(id));
             assert_eq!(((1..=4).any(is_urgent), is_urgent(5)), (expected, false));
         }

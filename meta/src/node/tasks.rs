@@ -75,7 +75,7 @@ pub(super) fn spawn_all(
         ),
         (until_closing!(failover::run(consensus, warnings, failover)), "failover"),
         (until_closing!(revocations::run(consensus)), "revocation lists"),
-        (until_closing!(health::run(consensus, warnings, probed)), "health"),
+        (until_closing!(health::run(consensus, fleet, warnings, probed)), "health"),
         (until_closing!(watchdog::run(consensus; probed_store)), "disk watchdog"),
         // These have work to finish at shutdown, so they watch for it themselves.
         (tokio::spawn(membership), "membership"),

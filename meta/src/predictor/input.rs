@@ -143,7 +143,7 @@ fn servers(state: &State, sources: &Sources<'_>, gauges: &BTreeMap<ServerId, Gau
             proven: gauge.proven(),
             free_bytes: if candidate.is_some_and(|c| c.low) { 0 } else { free },
             // A server that does not report its load would look idle.
-            accepting: candidate.is_some_and(|c| !c.slow)
+            accepting: candidate.is_some_and(|c| !c.slow && !c.unstable)
                 && gauge.estimate.utilisation.is_some()
                 && detector.judge(id, now) == Liveness::Alive,
             migrations: involved.count() as u32,

@@ -23,7 +23,6 @@ use crate::{
     state::{
         State,
         apply::sets::floor,
-        migration::Home,
         rows::{Device, ServerRow, VolumeRow},
     },
 };
@@ -61,28 +60,32 @@ fn among(state: &State, detector: &Detector, is_up: impl Fn(ServerId) -> bool) -
     select(state, detector, |row| !row.cordoned && is_up(row.id))
 }
 
-fn select(state: &State, detector: &Detector, keep: impl Fn(&ServerRow) -> bool) -> Vec<Candidate> {
+pub(super) fn select(
+    state: &State,
+    detector: &Detector,
+    keep: impl Fn(&ServerRow) -> bool,
+) -> Vec<Candidate> {
     let fit = state.servers.iter().map(|(_, row)| row).filter(|row| keep(row));
-    let reserved = state.reserved_bytes();
+    let (reserved, unstable) = (state.reserved_bytes(), detector.unstable());
     fit.map(|row| {
         let sum = |of: fn(&Device) -> u64| {
             let working = devices(row, detector).iter().filter(|device| !device.failed);
             working.map(of).fold(0, u64::saturating_add)
         };
-        let (capacity, used) = (sum(|d| d.capacity_bytes), sum(|d| d.used_bytes));
         let load = detector.beat(row.id).map_or(0.0, |beat| beat.load);
         Candidate {
             server: row.id,
             topology: row.topology.clone(),
             free_bytes: sum(|d| d.capacity_bytes.saturating_sub(d.used_bytes))
                 .saturating_sub(reserved.get(&row.id).copied().unwrap_or_default()),
-            used_percent: (used as f64 / capacity.max(1) as f64 * 100.0) as u32,
+            capacity_bytes: sum(|d| d.capacity_bytes),
             copies: state.index.load(row.id),
             load_percent: (load.clamp(0.0, 1.0) * 100.0) as u32,
             heat: Heat::Cool,
             primary_heat: Heat::Cool,
             filling: detector.space_map().filling.contains(&row.id),
             slow: row.slow,
+            unstable: unstable.contains(&row.id),
             low: detector.beat(row.id).is_some_and(|beat| beat.low),
         }
     })
@@ -199,11 +202,7 @@ pub(crate) fn place_for(
 ) -> Result<Vec<ServerId>, Unplaced> {
     let segment = SegmentId { volume: volume.id, index };
     let at_home = state.migrations.home(volume.id).and_then(|home| {
-        let is_home = |server| match home {
-            Home::Servers(servers) => servers.contains(&server),
-            Home::Tier(tier) => state.servers.get(&server).and_then(ServerRow::tier) == Some(*tier),
-            Home::Anywhere => false,
-        };
+        let is_home = |server| state.servers.get(&server).is_some_and(|row| home.includes(row));
         let mut usable = candidates(state, detector, now);
         usable.retain(|candidate| is_home(candidate.server) && !candidate.low && !candidate.slow);
         steer(state, detector.headroom(), segment, &mut usable, by_load);
@@ -256,13 +255,15 @@ mod tests {
             let failed = Device { failed: true, ..works.clone() };
             Heartbeat { devices: vec![works, failed], load, ..Heartbeat::default() }
         };
-        for (load, used_bytes, expected) in
-            [(0.5, 300, (50, 30, 700)), (7.0, 1_000, (100, 100, 0)), (f64::NAN, 0, (0, 0, 1_000))]
-        {
+        for (load, used_bytes, expected) in [
+            (0.5, 300, (50, 300, 700)),
+            (7.0, 1_000, (100, 1_000, 0)),
+            (f64::NAN, 0, (0, 0, 1_000)),
+        ] {
             detector.heard(ServerId(1), 10, of(load, used_bytes));
             let candidates = candidates(&world.state, &detector, 20);
             let c = &candidates[0];
-            assert_eq!((c.load_percent, c.used_percent, c.free_bytes), expected);
+            assert_eq!((c.load_percent, c.used_bytes(), c.free_bytes), expected);
             assert_eq!(candidates.len(), 1, "server 2 has sent no heartbeat");
         }
     }

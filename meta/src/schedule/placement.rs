@@ -1,32 +1,40 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Chooses which chunkservers hold a segment. Pure and deterministic.
 //!
-//! Replicas never share a host, unless the cluster has only one. Servers that are low on space or slow are
-//! used only as a last resort. Other servers are ranked by how few replicas share their region, zone and
-//! rack, then by load, forecast load and disk usage in 25% buckets, then by replica count.
+//! Replicas never share a host, unless the cluster has only one. Servers that are low on space, slow or unstable
+//! are used only as a last resort. Other servers are ranked by how few replicas share their region, zone and
+//! rack, then by load and forecast load in 25% buckets, then by [`Candidate::commitment`] per byte of capacity.
 
 use std::cmp::Reverse;
 
 use tidewater_proto::{ids::ServerId, units::counted};
 
 use crate::{
-    health::headroom::Heat,
-    state::{State, domains::has_several_hosts, index::ReplicaCount, rows::Topology},
+    health::{headroom::Heat, space::reserve_bytes},
+    state::{
+        State,
+        domains::{has_several_hosts, shared_domains},
+        index::ReplicaCount,
+        rows::Topology,
+    },
 };
 
 /// Minimum free space needed to start a replica.
 const COPY_BYTES_MIN: u64 = 64 << 20;
-/// Bucket width for load and disk usage, so that small fluctuations do not outweigh the replica count.
+/// Bucket width for load, so that small fluctuations do not outweigh the replica count.
 const QUARTER_PERCENT: u32 = 25;
+/// From this [`Candidate::fill`] on, a server sheds replicas and new ones avoid it.
+pub(crate) const NEARLY_FULL: f64 = 0.85;
 
 /// A server that is eligible for a new replica, with the inputs to its ranking.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent conditions of a server")]
 pub(crate) struct Candidate {
     pub(crate) server: ServerId,
     pub(crate) topology: Topology,
     pub(crate) free_bytes: u64,
-    /// Disk space in use.
-    pub(crate) used_percent: u32,
+    /// The capacity of the working devices.
+    pub(crate) capacity_bytes: u64,
     pub(crate) copies: ReplicaCount,
     /// Serving capacity in use.
     pub(crate) load_percent: u32,
@@ -38,6 +46,8 @@ pub(crate) struct Candidate {
     pub(crate) filling: bool,
     /// Far slower than its peers.
     pub(crate) slow: bool,
+    /// Keeps crashing or falling silent.
+    pub(crate) unstable: bool,
     /// So low on space that it refuses new data.
     pub(crate) low: bool,
 }
@@ -45,6 +55,35 @@ pub(crate) struct Candidate {
 impl Candidate {
     fn load_quarter(&self) -> u32 {
         self.load_percent / QUARTER_PERCENT
+    }
+
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.capacity_bytes.saturating_sub(self.free_bytes)
+    }
+
+    /// The used fraction of the space that new data may take, with `bytes` more.
+    pub(crate) fn fill(&self, bytes: u64) -> f64 {
+        let reserve = reserve_bytes(self.capacity_bytes, self.copies.copies);
+        let usable = self.capacity_bytes.saturating_sub(reserve).max(1);
+        (self.used_bytes() as f64 + bytes as f64) / usable as f64
+    }
+
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.low || self.fill(0) >= NEARLY_FULL
+    }
+
+    /// The server's present and future data in segments, with `bytes` more. Each replica counts as one segment,
+    /// because a thin one may grow to that. Stored data counts too, except for the first quarter of the capacity,
+    /// so that volumes stay evenly striped while space is plentiful.
+    pub(crate) fn commitment(&self, bytes: f64, segment_bytes: u64) -> f64 {
+        let stored = self.used_bytes() as f64 + bytes - self.capacity_bytes as f64 / 4.0;
+        f64::from(self.copies.copies) + stored.max(0.0) / segment_bytes.max(1) as f64
+    }
+
+    /// Accounts for planned replicas of `bytes` in total.
+    pub(crate) fn take(&mut self, replicas: u32, bytes: u64) {
+        self.copies.copies += replicas;
+        self.free_bytes = self.free_bytes.saturating_sub(bytes);
     }
 }
 
@@ -61,46 +100,46 @@ pub(crate) struct NoPlacement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
     low: bool,
-    slow: bool,
-    /// Number of replicas in the same region, zone or rack. Wider failure domains weigh more.
-    shared: u32,
+    /// Whether the server is slow, and whether it is unstable.
+    faults: [bool; 2],
+    /// Number of replicas in the same region, zone and rack.
+    shared: [usize; 3],
     filling: bool,
-    /// The greatest of load, forecast load and disk usage, in 25% buckets.
+    /// The greater of load and forecast load, in 25% buckets. Space counts once it is in the last bucket.
     pressure: u32,
     heat: Heat,
-    /// Replicas already being rebuilt on the server.
+    /// Replicas already being rebuilt on the server. This and the next are scaled to the largest capacity.
     learners: u32,
-    copies: u32,
+    commitment: u32,
     load_percent: u32,
     free_bytes: Reverse<u64>,
     /// Breaks ties, so that the answer is unique.
     server: ServerId,
 }
 
-fn score(candidate: &Candidate, taken: &[&Topology]) -> Score {
-    let shared = |weight: u32, label: fn(&Topology) -> Domain<'_>| {
-        let own = label(&candidate.topology);
-        taken.iter().filter(|other| label(other) == own).count() as u32 * weight
-    };
+fn score(candidate: &Candidate, taken: &[&Topology], needs: Needs, largest: u64) -> Score {
+    let capacity = candidate.capacity_bytes.max(1) as f64;
+    // Rounding keeps small differences in capacity and use from outweighing the load.
+    let scaled = |count: f64| (count * largest as f64 / capacity).round() as u32;
+    let is_crowded = candidate.used_bytes() as f64 >= 0.75 * capacity;
     Score {
         low: candidate.low,
-        slow: candidate.slow,
-        shared: shared(4, |t| (&t.region, "", ""))
-            + shared(2, |t| (&t.region, &t.zone, ""))
-            + shared(1, |t| (&t.region, &t.zone, &t.rack)),
-        filling: candidate.filling,
-        pressure: (candidate.load_quarter().max(candidate.heat as u32))
-            .max(candidate.used_percent / QUARTER_PERCENT),
+        faults: [candidate.slow, candidate.unstable],
+        shared: shared_domains(&candidate.topology, taken),
+        filling: candidate.filling || candidate.is_nearly_full(),
+        pressure: (candidate.load_quarter().max(candidate.heat as u32)).max(if is_crowded {
+            3
+        } else {
+            0
+        }),
         heat: candidate.heat,
-        learners: candidate.copies.learners,
-        copies: candidate.copies.copies,
+        learners: scaled(candidate.copies.learners.into()),
+        commitment: scaled(candidate.commitment(0.0, needs.segment_bytes)),
         load_percent: candidate.load_percent,
         free_bytes: Reverse(candidate.free_bytes),
         server: candidate.server,
     }
 }
-
-type Domain<'a> = (&'a str, &'a str, &'a str);
 
 /// Requirements that a server must meet to receive a replica.
 #[derive(Clone, Copy, Debug)]
@@ -109,13 +148,19 @@ pub(crate) struct Needs {
     pub(crate) bytes: u64,
     /// Whether replicas must be on distinct hosts. False in a single-host cluster.
     pub(crate) own_host: bool,
+    /// The size to which a thin replica may grow.
+    pub(crate) segment_bytes: u64,
 }
 
 impl Needs {
     /// The requirements in this cluster.
     pub(crate) fn of(state: &State) -> Self {
         let segment_bytes = state.cluster().map_or(0, |cluster| cluster.segment_bytes);
-        Self { bytes: segment_bytes.min(COPY_BYTES_MIN), own_host: has_several_hosts(state) }
+        Self {
+            bytes: segment_bytes.min(COPY_BYTES_MIN),
+            own_host: has_several_hosts(state),
+            segment_bytes,
+        }
     }
 
     /// The requirements for a replica that already holds `bytes`.
@@ -130,12 +175,28 @@ pub(crate) fn pick_one(
     taken: &[&Topology],
     needs: Needs,
 ) -> Option<ServerId> {
+    pick_where(candidates, taken, needs, &|_| true)
+}
+
+/// Like [`pick_one`], among the candidates that are `allowed`.
+pub(crate) fn pick_where(
+    candidates: &[Candidate],
+    taken: &[&Topology],
+    needs: Needs,
+    allowed: &dyn Fn(&Candidate) -> bool,
+) -> Option<ServerId> {
+    let largest = candidates.iter().map(|c| c.capacity_bytes).max()?;
     let free = |c: &&Candidate| {
         let on_another = |t: &&Topology| t.host.is_empty() || t.host != c.topology.host;
         let apart = !needs.own_host || taken.iter().all(on_another);
-        c.free_bytes >= needs.bytes && apart
+        c.free_bytes >= needs.bytes && apart && allowed(c)
     };
-    candidates.iter().filter(free).map(|c| score(c, taken)).min().map(|best| best.server)
+    candidates
+        .iter()
+        .filter(free)
+        .map(|c| score(c, taken, needs, largest))
+        .min()
+        .map(|best| best.server)
 }
 
 /// Picks `wanted` servers. The first is the primary, chosen by lowest present or forecast load and then by fewest
@@ -155,8 +216,9 @@ pub(crate) fn pick(
             None => return Err(NoPlacement { wanted, found: picked.len(), need_bytes }),
         }
     }
-    picked
-        .sort_by_key(|c| (c.slow, c.load_quarter().max(c.primary_heat as u32), c.copies.primaries));
+    picked.sort_by_key(|c| {
+        (c.slow || c.unstable, c.load_quarter().max(c.primary_heat as u32), c.copies.primaries)
+    });
     Ok(picked.into_iter().map(|c| c.server).collect())
 }
 
@@ -176,7 +238,7 @@ pub(crate) fn pick_enough(
 mod tests {
     use super::*;
 
-    const NEEDS: Needs = Needs { bytes: 10, own_host: true };
+    const NEEDS: Needs = Needs { bytes: 10, own_host: true, segment_bytes: 10 };
 
     fn candidate(id: u64, place: [&str; 4], free_bytes: u64, copies: u32) -> Candidate {
         let [region, zone, rack, host] = place.map(str::to_owned);
@@ -184,13 +246,14 @@ mod tests {
             server: ServerId(id),
             topology: Topology { region, zone, rack, host },
             free_bytes,
-            used_percent: 0,
+            capacity_bytes: 100,
             copies: ReplicaCount { copies, primaries: copies, learners: 0 },
             load_percent: 0,
             heat: Heat::Cool,
             primary_heat: Heat::Cool,
             filling: false,
             slow: false,
+            unstable: false,
             low: false,
         }
     }
@@ -264,7 +327,7 @@ mod tests {
     #[test]
     fn a_server_that_fills_up_is_passed_over() {
         let mut all = four();
-        all[0].used_percent = 80;
+        all[0].free_bytes = 20;
         assert_eq!(pick(&all, 3, NEEDS).map(|p| ids(&p)), Ok(vec![2, 3, 4]));
     }
 
@@ -281,6 +344,30 @@ mod tests {
         let enough = |left: usize| pick_enough(&four()[..left], (2, 3), NEEDS).map(|p| p.len());
         assert_eq!([enough(4), enough(3), enough(2)], [Ok(3), Ok(3), Ok(2)]);
         assert_eq!(enough(1), Err(NoPlacement { wanted: 3, found: 1, need_bytes: 10 }));
+    }
+
+    #[test]
+    fn thin_segments_are_shared_out_by_capacity() {
+        let mut all = four();
+        for (candidate, capacity) in all.iter_mut().zip([1_000, 8_000, 8_000, 4_000]) {
+            (candidate.capacity_bytes, candidate.free_bytes) = (capacity, capacity);
+            candidate.copies = ReplicaCount::default();
+        }
+        for _ in 0..210 {
+            let server = pick_one(&all, &[], NEEDS).expect("there is room");
+            all[server.0 as usize - 1].take(1, 0);
+        }
+        assert_eq!(all.map(|c| c.copies.copies), [10, 80, 80, 40]);
+    }
+
+    #[test]
+    fn stored_data_outweighs_the_replica_count_once_space_matters() {
+        let picked = |free_bytes| {
+            let mut all = four();
+            all[0].free_bytes = free_bytes;
+            pick_one(&all, &[], NEEDS).map(|server| server.0)
+        };
+        assert_eq!([picked(75), picked(50)], [Some(1), Some(2)]);
     }
 
     #[test]

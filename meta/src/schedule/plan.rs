@@ -38,6 +38,12 @@ pub(crate) fn plan(
         !is_down(id) && detector.beat(id).is_some_and(|beat| !beat.health.sick_disks.is_empty())
     };
     let sick = servers.keys().copied().filter(is_sick).collect();
+    let unstable = &detector.unstable();
+    let mut activations = Vec::new();
+    for &id in servers.keys() {
+        let reported = detector.beat(id).into_iter().flat_map(|beat| &beat.health.activations);
+        activations.extend(reported.map(|&progress| (id, progress)));
+    }
     for transfer in planner.transfers.drain(..) {
         detector.headroom_mut().record(transfer);
     }
@@ -58,6 +64,8 @@ pub(crate) fn plan(
         edges,
         low: &low,
         sick: &sick,
+        unstable,
+        activations: &activations,
         headroom,
         sizes,
     };

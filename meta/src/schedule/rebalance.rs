@@ -1,11 +1,18 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Finds poorly placed replicas and plans the migrations that fix them.
 //!
-//! Replicas that share a host are separated first. Then servers that will soon be full are relieved. Last, replica
-//! counts are evened out, in proportion to capacity, among the servers of each tier. Only the first goal may exceed a
-//! server's forecast headroom.
+//! | goal | moves replicas | may exceed a server's forecast headroom |
+//! | --- | --- | --- |
+//! | `Shed` | off servers that are nearly full | yes |
+//! | `Spread` | apart from others on their host, rack, zone or region | yes |
+//! | `FreeSpace` | off servers that are forecast to be full | no |
+//! | `EvenOut` | until bytes and replicas are in proportion to capacity within each tier | no |
+//!
+//! Only settled segments move. No move but that off a shared host makes replicas share more failure domains.
 
 pub(crate) mod filling;
+pub(crate) mod shedding;
+pub(crate) mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +22,15 @@ use tidewater_proto::{
     units::counted,
 };
 
+use self::spread::Domains;
 use super::{
     migration::request::{Destination, Request, usable_bytes},
-    placement::{Candidate, Needs, pick_one},
+    placement::{Candidate, NEARLY_FULL, Needs, pick_one},
+    repair::write_room,
 };
 use crate::{
     health::{
+        clients::Links,
         detector::{Detector, Millis},
         headroom::{Headroom, Part, Transfer},
         space::{CLUSTER_HORIZON, Scope, SpaceMap, Usage},
@@ -28,7 +38,9 @@ use crate::{
     schedule::fleet,
     state::{
         State,
-        migration::{Reason, Spec, placement_of},
+        domains::shared_domains,
+        index::is_settled,
+        migration::{Reason, Spec, member_on, placement_of},
         rows::{ServerRow, Topology},
         size::{self, Sizes},
     },
@@ -42,27 +54,24 @@ const IMBALANCE: f64 = 1.2;
 const CHOICES: usize = 16;
 /// Above this fraction of its space, a server receives replicas for their count only from fuller servers.
 const ROOMY: f64 = 0.5;
+/// The number of replicas per server for which a receiver is sought.
+const REPLICAS_MAX: usize = 512;
 
 /// Which problems a round may fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Goal {
-    SeparateHosts,
+    Shed,
+    Spread,
     FreeSpace,
     EvenOut,
 }
 
 struct Server<'a> {
     row: &'a ServerRow,
-    replicas: f64,
-    capacity: f64,
+    candidate: Candidate,
+    /// The space that moves may take.
     free_bytes: u64,
     usage: Usage,
-}
-
-impl Server<'_> {
-    fn load(&self, change: f64) -> f64 {
-        (self.replicas + change) / self.capacity
-    }
 }
 
 /// The locations of the members other than the one on `server`.
@@ -73,14 +82,6 @@ fn peers<'a>(state: &'a State, record: &SegmentRecord, server: ServerId) -> Vec<
 
 fn shares_host(at: &Topology, peers: &[&Topology]) -> bool {
     !at.host.is_empty() && peers.iter().any(|peer| peer.host == at.host)
-}
-
-/// How many peers share the region, the zone and the rack of `at`.
-fn shared_domains(at: &Topology, peers: &[&Topology]) -> [usize; 3] {
-    fn path(topology: &Topology) -> [&str; 3] {
-        [&topology.region, &topology.zone, &topology.rack]
-    }
-    [1, 2, 3].map(|n| peers.iter().filter(|peer| path(peer)[..n] == path(at)[..n]).count())
 }
 
 /// The load that moves if `to` replaces the member on `from`.
@@ -100,6 +101,11 @@ fn request(volume: VolumeId, targets: BTreeMap<u32, Vec<ServerId>>) -> Request {
     }
 }
 
+/// The segment's servers, with `to` in the place of `from`.
+fn replaced(record: &SegmentRecord, from: ServerId, to: ServerId) -> Vec<ServerId> {
+    placement_of(record).into_iter().map(|id| if id == from { to } else { id }).collect()
+}
+
 /// The next rebalancing migration, if one would help.
 pub(crate) fn plan(
     state: &State,
@@ -109,33 +115,46 @@ pub(crate) fn plan(
     stored_bytes: Sizes<'_>,
 ) -> Option<Request> {
     let mut round = Round::new(state, detector, now, goal, stored_bytes)?;
-    let mut search = |cold_only: bool| {
-        let mut volumes = state.volumes.iter().filter(|&(&id, volume)| {
-            volume.trashed.is_none()
-                && !detector.clients.links().pins(id)
-                && (goal == Goal::SeparateHosts || !state.migrations.pins(id))
-        });
-        volumes.find_map(|(&volume, _)| round.volume(volume, cold_only))
+    let search = |round: &mut Round<'_>, cold_only: bool| {
+        let mut volumes = state.volumes.iter().map(|(&id, _)| id);
+        volumes.find_map(|volume| round.volume(volume, cold_only))
     };
     let has_load = !detector.load_map().volumes.is_empty();
     match goal {
+        Goal::Shed => shedding::plan(&mut round, detector, now),
+        Goal::Spread => search(&mut round, false),
         Goal::FreeSpace => filling::plan(&mut round),
-        Goal::EvenOut if has_load => search(true).or_else(|| search(false)),
-        Goal::EvenOut | Goal::SeparateHosts => search(false),
+        Goal::EvenOut => shedding::plan(&mut round, detector, now)
+            .or_else(|| has_load.then(|| search(&mut round, true)).flatten())
+            .or_else(|| search(&mut round, false)),
     }
+}
+
+/// The size of the replicas that repair is building, by server.
+fn rebuilding_bytes(state: &State, sizes: Sizes<'_>) -> BTreeMap<ServerId, u64> {
+    let mut bytes = BTreeMap::new();
+    let unsettled =
+        state.index.unsettled.iter().filter(|id| !state.migrations.intents.contains(id));
+    for record in unsettled.filter_map(|&id| state.segment(id)) {
+        for learner in record.learners.iter().filter(|learner| learner.fresh) {
+            *bytes.entry(learner.server).or_default() += size::at_least(sizes, record);
+        }
+    }
+    bytes
 }
 
 /// The servers as they will be after the moves planned so far.
 struct Round<'a> {
     state: &'a State,
     goal: Goal,
-    /// The cluster has several hosts, so replicas must not share one.
-    own_host: bool,
+    needs: Needs,
+    domains: Domains,
+    links: &'a Links,
     stored_bytes: Sizes<'a>,
     space: &'a SpaceMap,
     headroom: Headroom,
     servers: BTreeMap<ServerId, Server<'a>>,
-    /// The servers with free space, fewest replicas per byte of capacity first.
+    /// The servers with free space, lowest [load](Self::load) first.
     by_load: Vec<ServerId>,
 }
 
@@ -148,26 +167,32 @@ impl<'a> Round<'a> {
         stored_bytes: Sizes<'a>,
     ) -> Option<Self> {
         let (space, reserved) = (detector.space_map(), state.reserved_bytes());
+        let rebuilding = rebuilding_bytes(state, stored_bytes);
         let mut servers = BTreeMap::new();
-        for candidate in fleet::candidates(state, detector, now).into_iter().filter(|c| !c.slow) {
+        let candidates = fleet::candidates(state, detector, now);
+        for mut candidate in candidates.into_iter().filter(|c| !c.slow) {
             let row = state.servers.get(&candidate.server)?;
-            let working = row.devices.iter().filter(|device| !device.failed);
-            let capacity = working.map(|device| device.capacity_bytes as f64).sum::<f64>().max(1.0);
-            let reserved = reserved.get(&row.id).copied().unwrap_or_default();
-            let usable = if candidate.low { 0 } else { usable_bytes(row, detector) };
+            let [migrating, rebuilding] =
+                [&reserved, &rebuilding].map(|all| all.get(&row.id).copied().unwrap_or_default());
+            candidate.take(0, rebuilding);
+            let is_closed = candidate.low || candidate.unstable;
+            let usable = if is_closed { 0 } else { usable_bytes(row, detector) };
             let server = Server {
                 row,
-                replicas: candidate.copies.copies.into(),
-                capacity,
-                free_bytes: usable.saturating_sub(reserved),
-                usage: space.usage(Scope::Server(row.id)).with(reserved, 0.0),
+                candidate,
+                free_bytes: usable
+                    .saturating_sub(migrating + rebuilding)
+                    .saturating_sub(detector.reserved(row.id)),
+                usage: space.usage(Scope::Server(row.id)).with(migrating, 0.0),
             };
             servers.insert(row.id, server);
         }
         let mut round = Self {
             state,
             goal,
-            own_host: Needs::of(state).own_host,
+            needs: Needs::of(state),
+            domains: Domains::of(state),
+            links: detector.clients.links(),
             stored_bytes,
             space,
             headroom: detector.headroom().clone(),
@@ -178,19 +203,67 @@ impl<'a> Round<'a> {
         Some(round)
     }
 
+    /// The server's commitment per byte of capacity, after it gains (1) or loses (-1) a replica of `bytes`.
+    fn load(&self, server: &Server<'_>, change: f64, bytes: u64) -> f64 {
+        let Server { candidate, .. } = server;
+        let commitment = candidate.commitment(change * bytes as f64, self.needs.segment_bytes);
+        (commitment + change) / candidate.capacity_bytes.max(1) as f64
+    }
+
     fn sort(&mut self) {
-        let servers = &self.servers;
-        let roomy = servers.values().filter(|server| server.free_bytes > 0);
-        self.by_load = roomy.map(|server| server.row.id).collect();
-        self.by_load.sort_by(|a, b| servers[a].load(1.0).total_cmp(&servers[b].load(1.0)));
+        let roomy = self.servers.values().filter(|server| server.free_bytes > 0);
+        let mut by_load: Vec<_> = roomy.map(|server| server.row.id).collect();
+        let load = |id: &ServerId| self.load(&self.servers[id], 1.0, 0);
+        by_load.sort_by(|a, b| load(a).total_cmp(&load(b)));
+        self.by_load = by_load;
     }
 
     fn size(&self, segment: SegmentId) -> u64 {
         size::at_most(self.state, self.stored_bytes, segment)
     }
 
+    /// Whether replicas of `volume` may move. Safety and space move even those of a pinned volume.
+    fn may_move(&self, volume: VolumeId) -> bool {
+        let migrations = &self.state.migrations;
+        self.state.volumes.get(&volume).is_some_and(|row| row.trashed.is_none())
+            && !self.links.pins(volume)
+            && !migrations.running.contains(&volume)
+            && (matches!(self.goal, Goal::Shed | Goal::Spread) || !migrations.pins(volume))
+    }
+
+    /// Whether the pin of the segment's volume, if any, allows a replica on `to`.
+    fn is_home(&self, record: &SegmentRecord, to: &Server<'_>) -> bool {
+        let home = self.state.migrations.home(record.segment.volume);
+        home.is_none_or(|home| home.includes(to.row))
+    }
+
+    /// The segments whose replica may leave `server` with some `benefit`, the greatest first.
+    fn movable(
+        &self,
+        server: ServerId,
+        benefit: &dyn Fn(&SegmentRecord) -> f64,
+    ) -> Vec<&'a SegmentRecord> {
+        let state = self.state;
+        let may_move = |record: &&SegmentRecord| {
+            let is_usable = |id: ServerId| id == server || self.servers.contains_key(&id);
+            is_settled(record)
+                && member_on(record, server).is_some()
+                && record.members.iter().all(|member| is_usable(member.server))
+                && self.may_move(record.segment.volume)
+        };
+        let records =
+            state.index.on_server(server).filter_map(|id| state.segment(id).map(AsRef::as_ref));
+        let mut ranked: Vec<_> = records.filter(may_move).map(|r| (benefit(r), r)).collect();
+        ranked.retain(|&(benefit, _)| benefit > 0.0);
+        ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
+        ranked.into_iter().take(REPLICAS_MAX).map(|(_, record)| record).collect()
+    }
+
     fn volume(&mut self, volume: VolumeId, cold_only: bool) -> Option<Request> {
-        let records = self.state.segments_of(volume, 0);
+        if !self.may_move(volume) {
+            return None;
+        }
+        let records = self.state.segments_of(volume, 0).filter(|record| is_settled(record));
         let targets = records
             .filter_map(|record| Some((record.segment.index, self.segment(record, cold_only)?)));
         let targets: BTreeMap<_, _> = targets.take(BATCH).collect();
@@ -199,30 +272,29 @@ impl<'a> Round<'a> {
 
     /// Replaces one replica of the segment and returns the new set.
     fn segment(&mut self, record: &SegmentRecord, cold_only: bool) -> Option<Vec<ServerId>> {
-        let mut target = placement_of(record);
-        let members = target.iter().map(|id| self.servers.get(id));
+        let members = placement_of(record).into_iter().map(|id| self.servers.get(&id));
         let mut members = members.collect::<Option<Vec<_>>>()?;
         members.retain(|from| {
             let Transfer { segment, part, .. } = transfer(record, from.row.id, from.row.id);
             !cold_only || self.headroom.is_negligible(segment, part, from.row.id)
         });
-        members.sort_by(|a, b| b.load(0.0).total_cmp(&a.load(0.0)));
+        members.sort_by(|a, b| self.load(b, 0.0, 0).total_cmp(&self.load(a, 0.0, 0)));
         let (from, to) =
             members.iter().find_map(|from| Some((from.row.id, self.destination(record, from)?)))?;
-        *target.iter_mut().find(|server| **server == from)? = to;
         self.assign(record, from, to);
-        Some(target)
+        Some(replaced(record, from, to))
     }
 
     /// Accounts for the move of a replica.
     fn assign(&mut self, record: &SegmentRecord, from: ServerId, to: ServerId) {
         let (bytes, growth) = (self.size(record.segment), self.space.growth_of(record.segment));
         if let Some(source) = self.servers.get_mut(&from) {
-            source.replicas -= 1.0;
+            source.candidate.copies.copies -= 1;
+            source.candidate.free_bytes = source.candidate.free_bytes.saturating_add(bytes);
             source.usage = source.usage.without(bytes, growth);
         }
         if let Some(receiver) = self.servers.get_mut(&to) {
-            receiver.replicas += 1.0;
+            receiver.candidate.take(1, bytes);
             receiver.free_bytes = receiver.free_bytes.saturating_sub(bytes);
             receiver.usage = receiver.usage.with(bytes, growth);
         }
@@ -231,7 +303,7 @@ impl<'a> Round<'a> {
     }
 
     fn collides(&self, at: &Server<'_>, peers: &[&Topology]) -> bool {
-        self.own_host && shares_host(&at.row.topology, peers)
+        self.needs.own_host && shares_host(&at.row.topology, peers)
     }
 
     /// Whether `to` has space for a replica of the segment, holds none, and shares no host with `peers`.
@@ -246,9 +318,11 @@ impl<'a> Round<'a> {
         let after = to.usage.with(self.size(segment), self.space.growth_of(segment));
         let tier = to.row.tier().map(|tier| self.space.usage(Scope::Tier(tier)));
         let is_unreported = after.capacity_bytes == 0;
-        is_unreported
-            || after.hours_left() >= tier.unwrap_or_default().hours_left().min(CLUSTER_HORIZON)
-                && after.used_fraction() <= from.usage.used_fraction().max(ROOMY)
+        let fill = to.candidate.fill(self.size(segment));
+        fill <= from.candidate.fill(0).clamp(ROOMY, NEARLY_FULL)
+            && (is_unreported
+                || after.hours_left() >= tier.unwrap_or_default().hours_left().min(CLUSTER_HORIZON)
+                    && after.used_fraction() <= from.usage.used_fraction().max(ROOMY))
     }
 
     fn destination(&self, record: &SegmentRecord, from: &Server<'_>) -> Option<ServerId> {
@@ -261,20 +335,29 @@ impl<'a> Round<'a> {
         };
         let servers = self.by_load.iter().map(|id| &self.servers[id]);
         let found = if self.goal == Goal::EvenOut {
+            let (load, bytes) = (self.load(from, 0.0, 0), || self.size(record.segment));
             // Stopping before the loads cross over keeps a replica from moving back.
+            let stays_below =
+                |to: &Server<'_>, bytes| self.load(to, 1.0, bytes) <= self.load(from, -1.0, bytes);
             servers
-                .take_while(|to| to.load(1.0) <= from.load(-1.0))
+                .take_while(|to| stays_below(to, 0))
                 .filter(|to| to.row.tier() == from.row.tier())
                 .take(CHOICES)
-                .filter(|to| from.load(0.0) > IMBALANCE * to.load(0.0))
+                .filter(|to| load > IMBALANCE * self.load(to, 0.0, 0) && stays_below(to, bytes()))
                 .filter(is_free)
                 .find(|to| domains(to) <= domains(from) && is_suitable(to))
-        } else if self.collides(from, &peers) {
+        } else {
+            let collides = self.collides(from, &peers);
+            if !collides && !self.domains.is_crowded(&from.row.topology, &peers) {
+                return None;
+            }
+            let is_better = |to: &&Server<'_>| {
+                collides || domains(to) < domains(from) && self.is_home(record, to)
+            };
             servers
+                .filter(is_better)
                 .filter(is_free)
                 .min_by_key(|to| (to.row.tier() != from.row.tier(), domains(to), !is_suitable(to)))
-        } else {
-            None
         };
         found.map(|server| server.row.id)
     }
@@ -314,13 +397,14 @@ pub(crate) fn blocked_drains(
 ) -> Vec<(String, String)> {
     let needs = Needs::of(state);
     let is_blocked = |record: &SegmentRecord| {
-        let needs = needs.with_room_for(size::at_least(sizes, record));
+        let bytes = size::at_least(sizes, record);
         let replicas = record.members.iter().chain(&record.learners);
         let rows = replicas.filter_map(|replica| state.servers.get(&replica.server));
         let staying: Vec<_> = rows.filter(|row| !row.draining).collect();
         let taken: Vec<_> = staying.iter().map(|row| &row.topology).collect();
         let fits = |spare: &Candidate| {
             !(spare.slow || spare.low || staying.iter().any(|row| row.id == spare.server))
+                && spare.free_bytes >= bytes + write_room::of_job(spare)
                 && pick_one(std::slice::from_ref(spare), &taken, needs).is_some()
         };
         staying.len() < record.replicas.into() && !candidates.iter().any(fits)
@@ -395,7 +479,7 @@ mod tests {
         let mut model = Model::new(5, 3);
         (1..=3).for_each(|id| server(&mut model, id).topology.host = "first".to_owned());
         assert!(shared_hosts(&model.log.state)[0].1.starts_with("found 3 segments"));
-        assert_eq!(settle(&mut model, Goal::SeparateHosts)[3..], [3, 3]);
+        assert_eq!(settle(&mut model, Goal::Spread)[3..], [3, 3]);
         assert_eq!(shared_hosts(&model.log.state), []);
     }
 }

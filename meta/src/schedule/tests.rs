@@ -1,5 +1,6 @@
 //! Tests of the commands planned for each segment condition.
 
+mod capacity;
 mod convergence;
 mod links;
 mod load;
@@ -7,7 +8,9 @@ mod marked;
 mod restarts;
 mod scale;
 mod sizes;
+mod spread;
 mod trash;
+mod unstable;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -72,13 +75,14 @@ fn spares(servers: &BTreeMap<ServerId, Liveness>) -> Vec<Candidate> {
             server,
             topology: Topology { host: format!("host-{}", server.0), ..Topology::default() },
             free_bytes: 1 << 40,
-            used_percent: 0,
+            capacity_bytes: 1 << 40,
             copies: ReplicaCount::default(),
             load_percent: 0,
             heat: Heat::Cool,
             primary_heat: Heat::Cool,
             filling: false,
             slow: false,
+            unstable: false,
             low: false,
         })
         .collect()
@@ -101,6 +105,8 @@ fn world<'a>(
         edges: &[],
         low: &NONE,
         sick: &NONE,
+        unstable: &NONE,
+        activations: &[],
         headroom: &NO_FORECAST,
         sizes: &|_| None,
     }
@@ -225,6 +231,32 @@ fn waiting_starts_again_with_each_epoch() {
     };
     assert_eq!([at(1, 0), at(1, 4_999), at(1, 5_000)], [0, 0, 1]);
     assert_eq!([at(2, 5_000), at(2, 9_999), at(2, 10_000)], [0, 0, 1]);
+}
+
+#[test]
+fn an_activation_is_restarted_only_when_it_stalls() {
+    let mut log = Log::new(6);
+    log.state.put_segment(SegmentRecord { active: None, ..record(&[1, 2, 3]) });
+    // The second at which the primary is replaced, if `server` reports `steps` of `epoch` in each second.
+    let replaced_at = |server, epoch, steps: fn(u64) -> u64, dead: &[(u64, Millis)]| {
+        let (mut planner, servers) = (Planner::default(), servers(dead));
+        (0..60).find(|&second| {
+            let steps = 1 + steps(second);
+            let progress =
+                tidewater_proto::rpc::ActivationProgress { volume: 1, index: 0, epoch, steps };
+            let world = world(&log.state, &servers, &[], NOW + second * 1_000);
+            !planner
+                .plan(&World { activations: &[(ServerId(server), progress)], ..world })
+                .is_empty()
+        })
+    };
+    assert_eq!(replaced_at(1, 1, |second| second, &[]), None);
+    assert_eq!(replaced_at(1, 1, |second| second.min(20), &[]), Some(25));
+    assert_eq!(replaced_at(1, 1, |_| 7, &[]), Some(5), "no progress");
+    assert_eq!(replaced_at(1, 1, |second| second % 4, &[]), Some(8), "it keeps starting again");
+    assert_eq!(replaced_at(2, 1, |second| second, &[]), Some(5), "another server");
+    assert_eq!(replaced_at(1, 0, |second| second, &[]), Some(5), "another epoch");
+    assert_eq!(replaced_at(1, 1, |second| second, &[(1, 1_000)]), Some(0), "it is dead");
 }
 
 #[test]

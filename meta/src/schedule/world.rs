@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidewater_proto::{ids::ServerId, record::SegmentRecord};
+use tidewater_proto::{ids::ServerId, record::SegmentRecord, rpc};
 
 use super::placement::Candidate;
 use crate::{
@@ -50,6 +50,10 @@ pub(crate) struct World<'a> {
     pub(crate) low: &'a BTreeSet<ServerId>,
     /// Servers that report a disk that hangs or keeps failing.
     pub(crate) sick: &'a BTreeSet<ServerId>,
+    /// Servers that keep crashing or falling silent.
+    pub(crate) unstable: &'a BTreeSet<ServerId>,
+    /// The unfinished activations that live primaries report, each with its server.
+    pub(crate) activations: &'a [(ServerId, rpc::ActivationProgress)],
     pub(crate) headroom: &'a Headroom,
     pub(crate) sizes: Sizes<'a>,
 }

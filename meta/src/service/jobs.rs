@@ -207,7 +207,7 @@ async fn begin_import(
     let admission = jobs.admit().await?;
     let earlier = consensus.view().state.volume_named(&temporary_name).map(|row| row.id);
     let demand = admission.check(earlier.map(JobId::Restore).as_ref(), |sources, others| {
-        let demand = sources.spread(others, None, data_bytes, wanted.replicas);
+        let demand = sources.import_demand(data_bytes, wanted.replicas, others);
         sources.admit("new volume", &demand, others).map(|()| demand)
     })?;
     let (name, plan) = (wanted.name.clone(), plan(data_bytes, demand));

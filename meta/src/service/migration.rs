@@ -25,7 +25,6 @@ use crate::{
         migration::{Home, Intent, MigrationRow, Op, Phase, Reason, Spec},
         outcome::{Applied, Rejected},
         rows::Tier,
-        size,
     },
     telemetry::Telemetry,
 };
@@ -171,9 +170,7 @@ async fn set_replicas(
     if let Some(row) = row.filter(|row| row.replicas < replicas) {
         crate::telemetry::refresh_sizes(consensus, telemetry, row.id).await;
         admission.check(None, |sources, others| {
-            let records = sources.state.segments_of(row.id, 0);
-            let bytes = records.map(|record| size::at_least(sources.sizes, record)).sum();
-            let demand = sources.spread(others, None, bytes, replicas - row.replicas);
+            let demand = sources.replicas_demand(&row, replicas, others);
             sources.admit("change of replicas", &demand, others)
         })?;
     }

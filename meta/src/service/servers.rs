@@ -256,9 +256,10 @@ async fn admit_drain(jobs: &Jobs, server: ServerId) -> Reply<Admission<'_>> {
     admission.check(Some(&JobId::Drain(server)), |sources, others| {
         let row = sources.state.servers.get(&server).ok_or(Rejected::UnknownServer { server })?;
         // Repair moves the replicas of a server that is down in any case.
-        let is_down = sources.detector.judge(server, sources.now).is_dead();
-        let bytes = if is_down { 0 } else { sources.used_bytes(row) };
-        sources.admit("drain", &sources.spread(others, Some(server), bytes, 1), others)
+        if sources.detector.judge(server, sources.now).is_dead() {
+            return Ok(());
+        }
+        sources.admit("drain", &sources.drain_demand(row, others), others)
     })?;
     Ok(admission)
 }

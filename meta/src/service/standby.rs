@@ -164,8 +164,7 @@ async fn begin_standby_update(
     let admission = jobs.admit().await?;
     let demand = admission.check(Some(&JobId::Standby(id)), |sources, others| {
         let volume = sources.state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
-        let demand =
-            sources.spread(others, None, data_bytes.min(volume.size_bytes), volume.replicas);
+        let demand = sources.update_demand(volume, data_bytes.min(volume.size_bytes), others);
         sources.admit("standby's update", &demand, others).map(|()| demand)
     })?;
     let op = Op::BeginUpdate { session, plan: plan(data_bytes, demand) };

@@ -20,6 +20,21 @@ pub(crate) fn zone(topology: &Topology) -> (&str, &str) {
     (&topology.region, &topology.zone)
 }
 
+/// The region, zone and rack. A prefix identifies a failure domain.
+pub(crate) fn path(topology: &Topology) -> [&str; 3] {
+    [&topology.region, &topology.zone, &topology.rack]
+}
+
+/// How many peers share the region, the zone and the rack of `at`. Less is better, and wider domains compare first.
+pub(crate) fn shared_domains(at: &Topology, peers: &[&Topology]) -> [usize; 3] {
+    let mut shared = [0; 3];
+    for peer in peers {
+        let common = path(peer).into_iter().zip(path(at)).take_while(|(a, b)| a == b).count();
+        shared[..common].iter_mut().for_each(|count| *count += 1);
+    }
+    shared
+}
+
 /// The most fragments of one base that a zone may hold.
 pub(crate) fn zone_limit(state: &State, scheme: Scheme, replicas: u8) -> usize {
     let mut zones =

@@ -377,6 +377,17 @@ impl Tables {
     }
 }
 
+impl Home {
+    /// Whether a replica of the pinned volume belongs on this server.
+    pub(crate) fn includes(&self, row: &super::rows::ServerRow) -> bool {
+        match self {
+            Self::Servers(servers) => servers.contains(&row.id),
+            Self::Tier(tier) => row.tier() == Some(*tier),
+            Self::Anywhere => false,
+        }
+    }
+}
+
 impl State {
     /// The segments that the running migration of `volume` moves, including released ones.
     pub(crate) fn moves_of(

@@ -31,6 +31,10 @@ pub(crate) fn length(state: &State, segment: SegmentId) -> u64 {
 
 /// The size to assume for a repair, which must never be refused because of an overestimate.
 pub(crate) fn at_least(sizes: Sizes<'_>, record: &SegmentRecord) -> u64 {
-    let coded: u64 = record.coding.bases.iter().map(|base| u64::from(base.chunks.len())).sum();
-    sizes(record.segment).unwrap_or_default().saturating_sub(coded * CHUNK_BYTES)
+    sizes(record.segment).unwrap_or_default().saturating_sub(coded(record))
+}
+
+/// The part of a segment's size that is stored in fragments, and not in its replicas.
+pub(crate) fn coded(record: &SegmentRecord) -> u64 {
+    record.coding.bases.iter().map(|base| u64::from(base.chunks.len()) * CHUNK_BYTES).sum()
 }

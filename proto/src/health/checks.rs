@@ -42,6 +42,18 @@ impl Findings {
         name: Option<&str>,
         down: &BTreeSet<ServerId>,
     ) {
+        self.check_changed_segment(record, name, down, false);
+    }
+
+    /// Like [`check_segment`](Self::check_segment). If the record `is_recent`, a primary that is up and is making the
+    /// first attempt to activate is no finding, because every placement, handover and promotion passes through that.
+    pub fn check_changed_segment(
+        &mut self,
+        record: &SegmentRecord,
+        name: Option<&str>,
+        down: &BTreeSet<ServerId>,
+        is_recent: bool,
+    ) {
         let (volume, index) = (record.segment.volume, record.segment.index);
         let mut add = |code, message: &dyn Fn() -> String| {
             self.add(code, &[volume], || match name {
@@ -53,7 +65,10 @@ impl Findings {
                 ),
             });
         };
-        if !record.is_served() {
+        let is_activating = is_recent
+            && record.epoch.0 <= record.active.map_or(0, |(epoch, _)| epoch.0).saturating_add(1)
+            && !down.contains(&record.primary_member().server);
+        if !record.is_served() && !is_activating {
             let epoch = record.epoch.0;
             add("SEGMENT_INACTIVE", &|| {
                 format!("no primary has activated epoch {epoch}; I/O is blocked")
@@ -100,6 +115,15 @@ mod tests {
     }
 
     fn of_segment(members: u64, active_epoch: Option<u64>, down: &[u64]) -> Vec<String> {
+        of_changed_segment(members, active_epoch, down, false)
+    }
+
+    fn of_changed_segment(
+        members: u64,
+        active_epoch: Option<u64>,
+        down: &[u64],
+        is_recent: bool,
+    ) -> Vec<String> {
         let member = |id| rpc::Member { replica: id, server: id, fresh: false };
         let segment = rpc::Segment {
             volume: 1,
@@ -113,7 +137,8 @@ mod tests {
             ..rpc::Segment::default()
         };
         let (record, mut findings) = ((&segment).try_into().expect("valid"), Findings::default());
-        findings.check_segment(&record, Some("v"), &down.iter().copied().map(ServerId).collect());
+        let down = down.iter().copied().map(ServerId).collect();
+        findings.check_changed_segment(&record, Some("v"), &down, is_recent);
         codes(findings)
     }
 
@@ -127,6 +152,15 @@ mod tests {
         assert_eq!(of_segment(3, Some(5), &[3]), [""; 0], "one failure is tolerated");
         assert_eq!(of_segment(2, Some(5), &[2]), both, "two failures in turn");
         assert_eq!(of_segment(3, Some(5), &[1, 2, 3]), ["SEGMENT_INACTIVE"], "all at once");
+    }
+
+    #[test]
+    fn only_the_first_attempt_of_a_live_primary_has_a_grace_period() {
+        let of = |active_epoch, down| of_changed_segment(3, Some(active_epoch), down, true);
+        assert_eq!(of(4, &[]), [""; 0]);
+        assert_eq!(of(3, &[]), ["SEGMENT_INACTIVE"], "an earlier attempt failed");
+        assert_eq!(of(4, &[1]), ["SEGMENT_INACTIVE"], "the primary is down");
+        assert_eq!(of(4, &[2, 3]), ["SEGMENT_INACTIVE"], "too few members are up");
     }
 
     #[test]

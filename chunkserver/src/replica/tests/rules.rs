@@ -577,6 +577,34 @@ fn rule_7_activation_takes_the_longest_tail() {
     assert_eq!(numbers, [1, 2]);
 }
 
+#[test]
+fn activation_counts_each_entry_that_it_fetches_or_a_member_stores() {
+    const TAIL: u64 = 4;
+    for holder in [B, C] {
+        let mut world = World::serving(&[A, B, C]);
+        (1..=TAIL).for_each(|number| world.write(A, number, 1));
+        world.settle_between(&[A, holder]);
+        world.crash(A);
+        world.links.clear();
+        world.now = world.now.after(timing().lease);
+        world.change_primary(B, true);
+        world.configure_all();
+        let mut counts = Vec::new();
+        while let Some((epoch, steps)) = world.replica(B).activation_steps() {
+            assert_eq!(epoch, Epoch(2));
+            counts.push(steps);
+            let has_moved = world.persist_one(B)
+                || world.persist_one(C)
+                || world.deliver((C, B), 0)
+                || world.deliver((B, C), 0);
+            assert!(has_moved, "{counts:?}");
+        }
+        counts.dedup();
+        assert!(counts.is_sorted() && counts.len() as u64 > TAIL, "{counts:?}");
+        assert_eq!(world.serves(B), Some(Epoch(2)));
+    }
+}
+
 /// Returns the replica whose tail B fetches in epoch 9, given the last positions of A and C.
 fn fetched_from(ends: [(u64, u64); 2]) -> Option<ReplicaId> {
     let mut world = World::serving(&[A, B, C]);

@@ -1,5 +1,6 @@
 //! Latency samples for heartbeats, telemetry for the meta nodes, and usage counters for metrics.
 
+pub(super) mod activations;
 pub(super) mod latency;
 pub(super) mod telemetry;
 pub(super) mod usage;

@@ -32,13 +32,20 @@ use crate::{
 };
 
 const TICK: Duration = Duration::from_secs(2);
+/// A new epoch is reported as inactive after one to two of these periods.
+const ACTIVATION_GRACE: Duration = Duration::from_millis(1_500);
 /// Segments or findings handled per hold of the state's lock, so that a review does not delay Raft.
 pub(crate) const BATCH: usize = 2_048;
 /// The same for volumes, each of which may have hundreds of snapshots.
 pub(crate) const VOLUME_BATCH: usize = 64;
 
 /// Runs on every meta node until it stops.
-pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, probed: &Probed) {
+pub(crate) async fn run(
+    consensus: &Consensus,
+    fleet: &Fleet,
+    warnings: &Warnings,
+    probed: &Probed,
+) {
     let probe = async {
         loop {
             sleep(TICK).await;
@@ -49,7 +56,14 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, probed: &Pro
             }
         }
     };
-    tokio::join!(probe, report_incomplete_snapshots(consensus, warnings));
+    let age = async {
+        loop {
+            let revision = consensus.view().revision();
+            sleep(ACTIVATION_GRACE).await;
+            *fleet.aged() = revision;
+        }
+    };
+    tokio::join!(probe, age, report_incomplete_snapshots(consensus, warnings));
 }
 
 async fn report_incomplete_snapshots(consensus: &Consensus, warnings: &Warnings) {
@@ -166,6 +180,7 @@ impl Reviewer {
             detector.clients.stuck(&view.state, self.consensus.now()).into(),
         );
         raised.insert("NODE_UNREACHABLE", detector.clients.unreachable(&view.state).into());
+        raised.insert("NODE_UNSTABLE", detector.unstable_findings().into());
         let late =
             reports(self.consensus.now(), &view.state, &detector).filter_map(|(server, health)| {
                 Some((server.to_string(), findings::late_scrub(health.late_scrub.as_ref()?)))
@@ -242,7 +257,7 @@ impl Reviewer {
                 }
                 None => findings::suspects(state, &down),
             };
-            (SegmentCheck::new(down, spares, self.prefers_redundancy), segments)
+            (SegmentCheck::new(down, *self.fleet.aged(), spares, self.prefers_redundancy), segments)
         };
         // The list consists of a few sorted runs, which a stable sort merges in linear time.
         segments.sort();

@@ -11,7 +11,7 @@ use tidewater_proto::{
 };
 
 use crate::{
-    schedule::placement::{Candidate, Needs, pick_one},
+    schedule::placement::{Candidate, Needs, pick_where},
     state::{
         State,
         domains::{zone, zone_limit},
@@ -28,7 +28,7 @@ pub(crate) struct Pool<'a> {
     state: &'a State,
     /// `copies.learners` counts the fragments being written, and `copies.copies` includes all fragments.
     servers: Vec<Candidate>,
-    own_host: bool,
+    needs: Needs,
 }
 
 impl<'a> Pool<'a> {
@@ -39,7 +39,7 @@ impl<'a> Pool<'a> {
             candidate.copies.copies += fragments.all;
             candidate.copies.learners = fragments.writing;
         }
-        Self { state, servers, own_host: Needs::of(state).own_host }
+        Self { state, servers, needs: Needs::of(state) }
     }
 
     /// Like [`new`](Self::new), as if no fragment were being written. It shows whether waiting can help.
@@ -61,14 +61,13 @@ impl<'a> Pool<'a> {
         let bytes = u64::from(stripes) * CHUNK_BYTES;
         let rows = taken.iter().filter_map(|server| self.state.servers.get(server));
         let others: Vec<_> = rows.map(|row| &row.topology).collect();
-        let fits = |c: &&Candidate| {
+        let fits = |c: &Candidate| {
             let in_zone = others.iter().filter(|other| zone(other) == zone(&c.topology)).count();
             // The fragments being written have yet to show in the free space.
             let has_room = c.free_bytes >= bytes * u64::from(c.copies.learners + 1);
             has_room && c.copies.learners < busy && in_zone < zone_max && !taken.contains(&c.server)
         };
-        let fitting: Vec<_> = self.servers.iter().filter(fits).cloned().collect();
-        pick_one(&fitting, &others, Needs { bytes, own_host: self.own_host })
+        pick_where(&self.servers, &others, Needs { bytes, ..self.needs }, &fits)
     }
 
     /// Counts a new fragment on each of `servers`.

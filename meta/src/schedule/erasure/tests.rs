@@ -58,6 +58,8 @@ fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis
         edges: &[],
         low,
         sick: low,
+        unstable: low,
+        activations: &[],
         headroom: detector.headroom(),
         sizes: &|_| None,
     };

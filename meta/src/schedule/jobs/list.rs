@@ -241,7 +241,7 @@ impl Sources<'_> {
         blocked.extend(status::blocked_drains(state, &candidates));
         let subject = server.to_string();
         let obstacle = blocked.into_iter().find(|(of, _)| *of == subject).map(|(_, why)| why);
-        let reserved = self.spread(others, Some(server), self.used_bytes(row), 1).growth;
+        let reserved = self.drain_demand(row, others).growth;
         Some(Job {
             obstacle,
             reserved,

@@ -1,6 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Describes every long operation in one form, whichever part of the state it comes from.
 
+mod destinations;
 mod list;
 pub(crate) mod progress;
 pub(crate) mod space;

@@ -36,8 +36,8 @@ pub(crate) type Growth = BTreeMap<ServerId, u64>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Demand {
     pub(crate) growth: Growth,
-    /// Bytes that could go to any server, and fit on none.
-    excess: u64,
+    /// Bytes that fit on none of the servers that could take them.
+    pub(super) excess: u64,
 }
 
 impl From<Growth> for Demand {
@@ -96,7 +96,7 @@ impl Sources<'_> {
         };
         if demand.excess > 0 {
             return Err(Rejected::conflict(format!(
-                "not enough space: the {kind} needs {} MiB more than the servers have available; {}",
+                "not enough space: the {kind} needs {} MiB more than its possible destinations have available; {}",
                 mib(demand.excess),
                 advice(others.values().sum())
             )));
@@ -123,14 +123,7 @@ impl Sources<'_> {
         let policy = state.erasure.policies.get(&volume.id);
         let scheme = policy.map_or_else(|| default_scheme(replicas), |policy| policy.scheme);
         check_scheme(state, scheme, replicas)?;
-        let mut servers = fleet::if_all_were_up(state, self.detector);
-        // The free bytes of a candidate already exclude the reservations of migrations.
-        let migrating = state.reserved_bytes();
-        for candidate in &mut servers {
-            let of = |all: &Growth| all.get(&candidate.server).copied().unwrap_or_default();
-            let reserved = of(others).saturating_sub(of(&migrating));
-            candidate.free_bytes = candidate.free_bytes.saturating_sub(reserved);
-        }
+        let servers = self.candidates(others);
         let chunks = largest_base(state, self.sizes, volume);
         let placed = Pool::idle(state, &servers).place(scheme, replicas, chunks);
         if placed.is_some() || state.index.placed(volume.id) == 0 {
@@ -144,29 +137,6 @@ impl Sources<'_> {
         )))
     }
 
-    /// Spreads `replicas` replicas of `bytes` over the uncordoned servers other than `without`, in proportion to
-    /// their room. Servers that are down count, so that a restart does not cause a refusal.
-    pub(crate) fn spread(
-        &self,
-        others: &Growth,
-        without: Option<ServerId>,
-        bytes: u64,
-        replicas: u8,
-    ) -> Demand {
-        let rows = self.state.servers.values();
-        let rows = rows.filter(|row| !row.cordoned && Some(row.id) != without);
-        // No server holds two replicas of the same data.
-        let mut growth: Growth =
-            rows.map(|row| (row.id, self.available(row, others).min(bytes))).collect();
-        let replicas = usize::from(replicas).min(growth.len()).max(1);
-        let needed = bytes.saturating_mul(replicas as u64);
-        let room = growth.values().copied().fold(0, u64::saturating_add);
-        for share in growth.values_mut() {
-            *share = scale(*share, needed.min(room), room);
-        }
-        Demand { growth, excess: needed.saturating_sub(room) }
-    }
-
     /// The demand of a job that adds chunks to segments of `volume`.
     pub(crate) fn write_demand(
         &self,
@@ -174,7 +144,7 @@ impl Sources<'_> {
         segments: &[rpc::SegmentGrowth],
         others: &Growth,
     ) -> Demand {
-        let (mut placed, mut unplaced) = (Growth::new(), 0_u64);
+        let (mut placed, mut unplaced) = (Growth::new(), Vec::new());
         for &rpc::SegmentGrowth { index, chunks } in segments {
             let chunks = u64::from(chunks);
             if let Some(record) = self.state.segment(SegmentId { volume: volume.id, index }) {
@@ -182,14 +152,10 @@ impl Sources<'_> {
                 let bytes = (chunks + chunks.min(self.coded_chunks(record))) * CHUNK_BYTES;
                 add(&mut placed, record.members.iter().map(|member| (member.server, bytes)));
             } else {
-                unplaced = unplaced.saturating_add(chunks * CHUNK_BYTES);
+                unplaced.push(chunks * CHUNK_BYTES);
             }
         }
-        let mut taken = others.clone();
-        add(&mut taken, placed.clone());
-        let mut demand = self.spread(&taken, None, unplaced, volume.replicas);
-        add(&mut demand.growth, placed);
-        demand
+        self.with_new_segments(volume, placed, &unplaced, others)
     }
 
     /// The number of chunks that refer to a base of the segment.

@@ -1,15 +1,16 @@
 use proptest::prelude::*;
-use tidewater_proto::rpc;
+use tidewater_proto::{record::SegmentRecord, rpc};
 
 use super::{progress::Tracker, space::reserved, *};
 use crate::{
     health::detector::Heartbeat,
+    schedule::fleet,
     state::{
         command::{Command, UpdateServer},
         erasure::Op,
         job::{self, Plan},
     },
-    testing::{MIB, World, register, volume},
+    testing::{MIB, World, record, register, segment, volume},
 };
 
 /// Runs `look` on a cluster in which each server has the given MiB available to jobs.
@@ -72,11 +73,62 @@ fn drain_reserves_the_data_of_its_server_on_the_others() {
     let mut world = World::coded(7);
     let drain = UpdateServer { draining: Some(true), ..UpdateServer::of(ServerId(1)) };
     world.run(Command::UpdateServer(drain)).unwrap();
-    let listed = with_room(&world, &[840, 10, 10, 10, 10, 20, 60], jobs);
+    let listed = with_room(&world, &[840, 10, 10, 10, 10, 200, 60], jobs);
     let [job] = &listed[..] else { panic!("{listed:?}") };
     assert_eq!((job.id.to_string(), job.remaining), ("drain-s1".to_owned(), 2));
-    let shares: Vec<_> = job.reserved.values().map(|bytes| bytes / MIB).collect();
-    assert_eq!(shares, [5, 5, 5, 5, 10, 30]);
+    // Only server 7 holds no fragment of the base.
+    assert_eq!(job.reserved, [(ServerId(6), 58 * MIB), (ServerId(7), 2 * MIB)].into());
+}
+
+/// One segment on servers 1 to 3, of four.
+fn placed() -> World {
+    let mut world = World::new(4);
+    world.run(Command::CreateVolume(volume("v", 3))).unwrap();
+    world.state.put_segment(record(&[1, 2, 3]));
+    world
+}
+
+#[test]
+fn room_on_servers_that_hold_the_data_already_admits_no_drain() {
+    let world = placed();
+    let admit = |spare| {
+        with_room(&world, &[800, 800, 800, spare], |sources| {
+            let (row, none) = (sources.state.servers.get(&ServerId(1)).unwrap(), Growth::new());
+            sources.admit("drain", &sources.drain_demand(row, &none), &none).is_ok()
+        })
+    };
+    assert_eq!([admit(99), admit(100)], [false, true]);
+}
+
+#[test]
+fn added_replicas_and_updates_need_room_where_they_go() {
+    let world = placed();
+    let admit = |room: [u64; 4]| {
+        with_room(&world, &room, |sources| {
+            let sources = Sources { sizes: &|_| Some(50 * MIB), ..*sources };
+            let (volume, none) = (sources.state.volume_named("v").unwrap(), Growth::new());
+            [sources.replicas_demand(volume, 4, &none), sources.update_demand(volume, MIB, &none)]
+                .map(|demand| sources.admit("job", &demand, &none).is_ok())
+        })
+    };
+    assert_eq!(admit([800, 800, 800, 60]), [false, true], "repair leaves room for writes");
+    assert_eq!(admit([0, 800, 800, 800]), [true, false]);
+}
+
+#[test]
+fn a_restore_must_fit_in_the_smallest_zone() {
+    let mut world = World::new(5);
+    for (id, zone) in (1..).zip(["a", "a", "b", "b", "c"]) {
+        zone.clone_into(&mut world.state.servers.get_mut(&ServerId(id)).unwrap().topology.zone);
+    }
+    let admit = |mib| {
+        with_room(&world, &[800, 800, 800, 800, 20], |sources| {
+            let demand = sources.import_demand(mib * MIB, 3, &Growth::new());
+            sources.admit("restore", &demand, &Growth::new()).map_err(|why| why.to_string())
+        })
+    };
+    assert_eq!(admit(20), Ok(()));
+    assert!(admit(21).is_err_and(|why| why.contains("on s5")));
 }
 
 #[test]
@@ -114,22 +166,28 @@ fn import_of_unknown_size_is_never_stuck() {
 
 proptest! {
     #[test]
-    fn spread_fits_exactly_if_the_replicas_do(
-        room in proptest::collection::vec(0..50_u64, 5), mib in 0..60_u64, replicas in 1..=5_u8,
+    fn an_import_is_predicted_as_it_will_be_placed(
+        room in proptest::collection::vec(0..900_u64, 5), mib in 0..60_u32, replicas in 1..=5_u8,
     ) {
-        let is_admitted = with_room(&World::new(5), &room, |sources| {
-            let demand = sources.spread(&Growth::new(), None, mib * MIB, replicas);
-            sources.admit("restore", &demand, &Growth::new()).is_ok()
+        let mut world = World::new(5);
+        let demand = with_room(&world, &room, |sources| {
+            sources.import_demand(u64::from(mib) * MIB, replicas, &Growth::new())
         });
-        // Places each MiB on the servers with the most room.
-        let mut left = room.clone();
-        let fits = (0..mib).all(|_| {
-            left.sort_unstable();
-            left.iter_mut().rev().take(replicas.into()).all(|free| {
-                free.checked_sub(1).map(|less| *free = less).is_some()
-            })
-        });
-        prop_assert_eq!(is_admitted, fits);
+        let (mut left, mut written) = (room.clone(), Growth::new());
+        for segment in (0..mib).map(segment) {
+            let placed = with_room(&world, &left, |sources| {
+                fleet::place(sources.state, sources.detector, 0, segment, replicas, true, false)
+            });
+            let ids: Vec<_> = placed.unwrap().iter().map(|server| server.0).collect();
+            world.state.put_segment(SegmentRecord { segment, ..record(&ids) });
+            for id in ids {
+                let left = &mut left[id as usize - 1];
+                prop_assume!(*left > 0);
+                *left -= 1;
+                *written.entry(ServerId(id)).or_default() += MIB;
+            }
+        }
+        prop_assert_eq!(demand.growth, written);
     }
 
     #[test]

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// A job leaves this fraction of a server's capacity free. Servers refuse new data before they are full.
-const HEADROOM_DIVISOR: u64 = 10;
+pub(crate) const HEADROOM_DIVISOR: u64 = 10;
 
 /// Where a volume should move.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -228,8 +228,7 @@ impl Pool {
                 if candidate.low {
                     return Err(Rejected::conflict(format!("not enough space on {server}")));
                 }
-                candidate.free_bytes = candidate.free_bytes.saturating_sub(bytes);
-                candidate.copies.copies += 1;
+                candidate.take(1, bytes);
             }
         }
         Ok(())

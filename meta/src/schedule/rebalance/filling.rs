@@ -3,35 +3,27 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::{
-    ids::{SegmentId, ServerId},
-    record::SegmentRecord,
-};
+use tidewater_proto::{ids::ServerId, record::SegmentRecord};
 
-use super::{BATCH, Goal, Round, Server, Sizes, peers, request, shared_domains, transfer};
+use super::{
+    BATCH, Goal, Round, Server, Sizes, peers, replaced, request, shared_domains, transfer,
+};
 use crate::{
     health::{
         detector::{Detector, Millis},
         space::{CLUSTER_HORIZON, SERVER_HORIZON, Scope, Usage},
     },
     schedule::migration::request::Request,
-    state::{
-        State,
-        index::is_settled,
-        migration::{member_on, placement_of},
-        rows::ServerRow,
-    },
+    state::{State, rows::ServerRow},
 };
 
 /// The actor in the events of these migrations.
-const ACTOR: &str = "time-to-full";
+pub(super) const ACTOR: &str = "time-to-full";
 /// After a move, the receiver must last this many times longer than the source did. Every move thus postpones the
 /// first full server, which rules out cycles.
 const GAIN: f64 = 1.5;
 /// A migration aims this far beyond the horizon, so that the next one is not due at once.
 const MARGIN: f64 = 1.5;
-/// The number of replicas per server for which a receiver is sought.
-const REPLICAS_MAX: usize = 512;
 
 /// The next migration, for the server that has the least time left.
 pub(super) fn plan(round: &mut Round<'_>) -> Option<Request> {
@@ -75,24 +67,10 @@ pub(crate) fn blocked(
 
 /// The segments whose replica may leave `server`, ordered by the space that they will take when it is full.
 fn movable<'a>(round: &Round<'a>, server: ServerId, usage: Usage) -> Vec<&'a SegmentRecord> {
-    let (state, hours) = (round.state, usage.hours_left());
-    let may_move = |record: &&SegmentRecord| {
-        let volume = record.segment.volume;
-        let is_usable = |id: ServerId| id == server || round.servers.contains_key(&id);
-        is_settled(record)
-            && record.coding.is_empty()
-            && member_on(record, server).is_some()
-            && record.members.iter().all(|member| is_usable(member.server))
-            && !state.migrations.pins(volume)
-            && state.volumes.get(&volume).is_some_and(|row| row.trashed.is_none())
-    };
-    let benefit = |id: SegmentId| round.size(id) as f64 + hours * round.space.growth_of(id);
-    let records =
-        state.index.on_server(server).filter_map(|id| state.segment(id).map(AsRef::as_ref));
-    let mut ranked: Vec<_> = records.filter(may_move).map(|r| (benefit(r.segment), r)).collect();
-    ranked.retain(|&(benefit, _)| benefit > 0.0);
-    ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
-    ranked.into_iter().take(REPLICAS_MAX).map(|(_, record)| record).collect()
+    round.movable(server, &|record| {
+        let growth = usage.hours_left() * round.space.growth_of(record.segment);
+        if record.coding.is_empty() { round.size(record.segment) as f64 + growth } else { 0.0 }
+    })
 }
 
 /// The server of the same tier that would last longest with the replica that `from` holds.
@@ -130,8 +108,7 @@ fn relieve(round: &mut Round<'_>, from: &ServerRow) -> Option<Request> {
         }
         let Some(to) = receiver(round, record, from, usage) else { continue };
         round.assign(record, from.id, to);
-        let replace = |server| if server == from.id { to } else { server };
-        targets.insert(segment.index, placement_of(record).into_iter().map(replace).collect());
+        targets.insert(segment.index, replaced(record, from.id, to));
         volume = Some(segment.volume);
         usage = usage.without(round.size(segment), round.space.growth_of(segment));
         if targets.len() == BATCH || usage.hours_left() >= enough {

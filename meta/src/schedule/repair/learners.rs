@@ -79,7 +79,7 @@ impl<'a> LearnerPlanner<'a> {
     }
 
     /// Adds learners for the missing members. Prefers healthy former members, then spares, then former members
-    /// that are flapping, slow or draining.
+    /// that are flapping, slow or draining. One that is [held out](SparePool::holds_out) is not even awaited.
     pub(super) fn add_learners(&mut self, record: &SegmentRecord) -> Vec<Command> {
         let copies = record.members.iter().chain(&record.learners);
         let have = copies.filter(|m| self.world.may_stay(m.server)).count();
@@ -92,6 +92,7 @@ impl<'a> LearnerPlanner<'a> {
             .former
             .iter()
             .copied()
+            .filter(|m| !self.spares.holds_out(record, m))
             .partition(|m| !self.world.is_dead(m.server) && self.world.may_stay(m.server));
         let (unsteady, mut back): (Vec<_>, Vec<_>) =
             here.into_iter().partition(|m| self.is_flapping(m));

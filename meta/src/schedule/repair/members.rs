@@ -99,7 +99,9 @@ impl<'a> MemberPlanner<'a> {
     pub(super) fn replace_primary(&self, record: &SegmentRecord, reason: &str) -> Option<Command> {
         let rank = |m: &&Member| {
             let late = self.world.liveness(m.server) != Liveness::Alive;
-            (late, !self.world.may_stay(m.server), self.rank(record, m.server), m.server)
+            let is_unfit =
+                !self.world.may_stay(m.server) || self.world.unstable.contains(&m.server);
+            (late, is_unfit, self.rank(record, m.server), m.server)
         };
         let live = |m: &&Member| m.replica != record.primary && !self.world.is_dead(m.server);
         let to = record.members.iter().filter(live).min_by_key(rank)?.replica;

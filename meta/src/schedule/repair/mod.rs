@@ -4,7 +4,7 @@
 //! | condition | command |
 //! | --- | --- |
 //! | dead primary, and a live member | `Replace`, or `Handover` if the set cannot shrink |
-//! | live primary that fails to activate | `Handover` |
+//! | live primary whose activation has stalled | `Handover` |
 //! | primary on a slow server | `Replace`, or `Handover` if too few members would remain |
 //! | learner on a dead, slow or draining server, unless it is passive or the last resort | `Remove` |
 //! | member that is shutting down, or is dead and was not removed by its primary | `Remove` |
@@ -12,6 +12,7 @@
 //! | member on a draining server whose replacement has joined | `Remove`, or `Replace` for the primary |
 //! | too few members, and a former member is back | `AddLearner`, with backoff if it flaps |
 //! | member missing for the repair delay, or on a slow or draining server | `AddLearner` on a spare |
+//! | former member on an unstable server, and a stable spare | `AddLearner` on the spare |
 //! | former member on a slow server, and no spare | `AddLearner` as a passive (`Slow`) learner |
 //! | learner low on space for the repair delay, and a spare exists | `Remove` |
 //! | full set with extra former members or learners | `Retire` |

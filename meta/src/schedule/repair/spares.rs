@@ -80,6 +80,15 @@ impl<'a> SparePool<'a> {
         self.spares_of(record, When::Now).pick().is_some()
     }
 
+    /// Whether a former member stays out because its server is unstable and a stable spare can replace it. A set that
+    /// accepts no writes takes the member back, which is quicker.
+    pub(super) fn holds_out(&self, record: &SegmentRecord, former: &Member) -> bool {
+        let is_unstable = |server| self.world.unstable.contains(&server);
+        is_unstable(former.server)
+            && self.world.live_members(record) >= record.floor.into()
+            && self.spares_of(record, When::Eventually).pick().is_some_and(|to| !is_unstable(to))
+    }
+
     /// Temporarily excludes a server that ran out of space for the segment.
     pub(super) fn had_no_space(&mut self, segment: SegmentId, server: ServerId) {
         self.backoff.had_no_space(segment, server, self.world.now);
@@ -118,7 +127,7 @@ impl<'a> SparePool<'a> {
     fn spares_of(&self, record: &SegmentRecord, when: When) -> FreeServers<'_> {
         let busy = if when == When::Now { LEARNERS_PER_SERVER_MAX } else { u32::MAX };
         let bytes = size::at_least(self.world.sizes, record);
-        let (state, live) = (self.world.state, self.world.live_members(record));
+        let live = self.world.live_members(record);
         let leaves_room = write_room::applies(record, live, self.world.timeouts.prefers_redundancy);
         let mut free: Vec<Candidate> = Vec::new();
         for &candidate in &self.spares {
@@ -133,12 +142,14 @@ impl<'a> SparePool<'a> {
                 let incoming =
                     self.incoming_bytes.get(&candidate.server).filter(|_| when == When::Now);
                 let free_bytes = candidate.free_bytes.saturating_sub(*incoming.unwrap_or(&0));
-                if leaves_room && free_bytes < bytes + write_room::bytes(state, candidate) {
+                if leaves_room && free_bytes < bytes + write_room::bytes(candidate)
+                    || live >= record.replicas.into()
+                        && free_bytes < bytes + write_room::of_job(candidate)
+                {
                     continue;
                 }
                 // A server that the replica would leave low on space is the last resort.
-                let low =
-                    bytes > 0 && free_bytes < bytes + write_room::reserve_of(state, candidate);
+                let low = bytes > 0 && free_bytes < bytes + write_room::reserve_of(candidate);
                 free.push(Candidate { free_bytes, copies, heat, low, ..candidate.clone() });
             }
         }

@@ -3,32 +3,34 @@
 
 use tidewater_proto::record::SegmentRecord;
 
-use crate::{health::space::reserve_bytes, schedule::placement::Candidate, state::State};
+use crate::{
+    health::space::reserve_bytes,
+    schedule::{migration::request::HEADROOM_DIVISOR, placement::Candidate},
+};
 
 /// Repair leaves 1/N of a server's capacity for new data, in addition to the server's reserve.
 const WRITE_SHARE: u64 = 16;
 
 /// Whether a new replica of a segment with `live` members must leave room for writes.
 ///
-/// A drain, which the operator has asked for, need not. Nor need a set below its floor, which accepts no writes at
-/// all until it is repaired.
+/// A drain leaves only [`of_job`]. A set below its floor leaves nothing, because it accepts no writes at all until it
+/// is repaired.
 pub(crate) fn applies(record: &SegmentRecord, live: usize, prefers_redundancy: bool) -> bool {
     let is_degraded = (record.floor.into()..record.replicas.into()).contains(&live);
     is_degraded && !(prefers_redundancy && live == 1)
 }
 
 /// The free bytes that such a replica must leave on `spare`.
-pub(crate) fn bytes(state: &State, spare: &Candidate) -> u64 {
-    reserve_of(state, spare) + capacity_of(state, spare) / WRITE_SHARE
+pub(crate) fn bytes(spare: &Candidate) -> u64 {
+    reserve_of(spare) + spare.capacity_bytes / WRITE_SHARE
+}
+
+/// The free bytes that a drain, like every job, must leave on `spare`.
+pub(crate) fn of_job(spare: &Candidate) -> u64 {
+    reserve_of(spare).max(spare.capacity_bytes / HEADROOM_DIVISOR)
 }
 
 /// The free bytes at which `spare` refuses new data.
-pub(super) fn reserve_of(state: &State, spare: &Candidate) -> u64 {
-    reserve_bytes(capacity_of(state, spare), spare.copies.copies)
-}
-
-fn capacity_of(state: &State, spare: &Candidate) -> u64 {
-    let devices = state.servers.get(&spare.server).into_iter().flat_map(|row| &row.devices);
-    let working = devices.filter(|device| !device.failed).map(|device| device.capacity_bytes);
-    working.fold(0, u64::saturating_add)
+pub(super) fn reserve_of(spare: &Candidate) -> u64 {
+    reserve_bytes(spare.capacity_bytes, spare.copies.copies)
 }

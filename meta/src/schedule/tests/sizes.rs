@@ -27,7 +27,8 @@ fn chosen(log: &mut Log, segments: u32, bytes: Option<u64>, free: [u64; 3]) -> V
 fn repair_chooses_a_spare_with_room_for_the_snapshots() {
     let chosen = |segments, bytes, free| chosen(&mut Log::new(6), segments, bytes, free);
     // Of each server's 1 TiB, 128 GiB are for its reserve and for writes.
-    assert_eq!(chosen(1, None, [130, 150, 500]), [4]);
+    assert_eq!(chosen(1, None, [130, 2, 2]), [4]);
+    assert_eq!(chosen(1, None, [130, 150, 500]), [6], "the emptiest is preferred");
     assert_eq!(chosen(1, Some(40 * GIB), [130, 150, 500]), [6]);
     assert_eq!(chosen(1, Some(40 * GIB), [2, 168, 2]), [5]);
     assert_eq!(chosen(1, Some(40 * GIB), [2, 167, 2]), [0_u64; 0]);
@@ -90,9 +91,16 @@ fn a_drain_is_blocked_by_a_replica_that_fits_nowhere() {
     log.state.put_segment(record(&[1, 2, 3]));
     let drain = UpdateServer { draining: Some(true), ..UpdateServer::of(ServerId(3)) };
     log.run(Command::UpdateServer(drain)).expect("accepted");
-    let spare = Candidate { free_bytes: 10 * GIB, ..spares(&servers(&[]))[3].clone() };
+    // A drain leaves a tenth of the spare's 1 TiB.
+    let spare = Candidate { free_bytes: 113 * GIB, ..spares(&servers(&[]))[3].clone() };
     let blocked = |gib: u64| {
         rebalance::blocked_drains(&log.state, std::slice::from_ref(&spare), &|_| Some(gib * GIB))
     };
     assert_eq!([blocked(10).len(), blocked(11).len()], [0, 1]);
+    let added = |gib: u64| {
+        let (servers, sizes) = (servers(&[]), |_| Some(gib * GIB));
+        let world = world(&log.state, &servers, std::slice::from_ref(&spare), NOW);
+        learners(&Planner::default().plan(&World { sizes: &sizes, ..world })).len()
+    };
+    assert_eq!([added(10), added(11)], [1, 0]);
 }

@@ -187,6 +187,8 @@ impl Audited {
         let headroom = &crate::health::headroom::Headroom::default();
         let (restarts, sizes) = (&crate::health::restarts::Restarts::default(), &|_| None);
         let seen = Seen {
+            unstable: &BTreeSet::new(),
+            activations: &[],
             state,
             servers: &servers,
             restarts,

@@ -1,0 +1,220 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Predicts the servers that will receive a job's data, by running placement ahead of the job. Servers that are down
+//! count, so that a restart does not cause a refusal.
+
+use tidewater_proto::{
+    geometry::CHUNK_BYTES,
+    ids::{SegmentId, ServerId},
+};
+
+use super::{
+    Sources,
+    space::{Demand, Growth, add},
+};
+use crate::{
+    schedule::{
+        fleet,
+        placement::{Candidate, Needs, pick_where},
+        repair::write_room,
+    },
+    state::{
+        State,
+        rows::{ServerRow, VolumeRow},
+        size,
+    },
+};
+
+/// A job with more segments than this is predicted in as many groups of segments.
+const GROUPS_MAX: usize = 2_048;
+
+/// The bytes that a server must keep free when it takes a replica, or `None` for a new segment, whose size placement
+/// does not know.
+type Kept = Option<fn(&Candidate) -> u64>;
+
+/// A segment or a base that needs more servers.
+struct Piece {
+    bytes: u64,
+    /// The servers that keep a replica or a fragment of it.
+    holders: Vec<ServerId>,
+    wanted: usize,
+}
+
+/// The uncordoned servers, as the job would leave them so far.
+struct Trial<'a> {
+    state: &'a State,
+    servers: Vec<Candidate>,
+    demand: Demand,
+}
+
+impl Trial<'_> {
+    /// Adds to the demand on `server`.
+    fn fill(&mut self, server: ServerId, replicas: u32, bytes: u64) {
+        add(&mut self.demand.growth, [(server, bytes)]);
+        if let Some(candidate) = self.servers.iter_mut().find(|c| c.server == server) {
+            candidate.take(replicas, bytes);
+        }
+    }
+
+    fn place(mut self, pieces: &[Piece], kept: Kept) -> Demand {
+        let (state, needs) = (self.state, Needs::of(self.state));
+        for group in pieces.chunks(pieces.len().div_ceil(GROUPS_MAX).max(1)) {
+            let bytes = group.iter().map(|piece| piece.bytes).fold(0, u64::saturating_add);
+            let mut holders = group[0].holders.clone();
+            for _ in 0..group[0].wanted {
+                let rows = holders.iter().filter_map(|id| state.servers.get(id));
+                let taken: Vec<_> = rows.map(|row| &row.topology).collect();
+                let is_new = |c: &Candidate| !holders.contains(&c.server);
+                let has_room = |c: &Candidate| {
+                    kept.is_none_or(|kept| c.free_bytes >= bytes.saturating_add(kept(c)))
+                };
+                let fitting =
+                    pick_where(&self.servers, &taken, needs, &|c| is_new(c) && has_room(c));
+                let any =
+                    || pick_where(&self.servers, &taken, Needs { bytes: 0, ..needs }, &is_new);
+                let Some(server) = fitting.or_else(any) else {
+                    // Too few hosts are no lack of space: the job waits for one, and `health` reports that.
+                    if self.servers.is_empty() {
+                        self.demand.excess = self.demand.excess.saturating_add(bytes);
+                    }
+                    continue;
+                };
+                if fitting.is_none() && kept.is_some() {
+                    self.demand.excess = self.demand.excess.saturating_add(bytes);
+                } else {
+                    self.fill(server, group.len() as u32, bytes);
+                }
+                holders.push(server);
+            }
+        }
+        self.demand
+    }
+
+    fn place_new(self, sizes: &[u64], replicas: u8) -> Demand {
+        let piece = |&bytes| Piece { bytes, holders: Vec::new(), wanted: replicas.into() };
+        self.place(&sizes.iter().map(piece).collect::<Vec<_>>(), None)
+    }
+}
+
+impl Sources<'_> {
+    fn trial(&self, others: &Growth) -> Trial<'_> {
+        let mut servers = fleet::if_all_were_up(self.state, self.detector);
+        // The free bytes of a candidate already exclude the reservations of migrations.
+        let migrating = self.state.reserved_bytes();
+        for candidate in &mut servers {
+            let of = |all: &Growth| all.get(&candidate.server).copied().unwrap_or_default();
+            candidate.take(0, of(others).saturating_sub(of(&migrating)));
+            // The present load says little about the hours that a job may take.
+            candidate.load_percent = 0;
+        }
+        Trial { state: self.state, servers, demand: Demand::default() }
+    }
+
+    /// The uncordoned servers, less the space that `others` have reserved.
+    pub(super) fn candidates(&self, others: &Growth) -> Vec<Candidate> {
+        self.trial(others).servers
+    }
+
+    /// The sizes of the fewest segments that hold `bytes`. A huge amount is cut into longer pieces.
+    fn dense_segments(&self, bytes: u64) -> Vec<u64> {
+        let length = Needs::of(self.state).segment_bytes.max(bytes.div_ceil(1 << 16)).max(1);
+        (0..bytes.div_ceil(length)).map(|index| length.min(bytes - index * length)).collect()
+    }
+
+    /// The demand of a new volume with `bytes` of data.
+    pub(crate) fn import_demand(&self, bytes: u64, replicas: u8, others: &Growth) -> Demand {
+        self.trial(others).place_new(&self.dense_segments(bytes), replicas)
+    }
+
+    /// The demand of writing `placed` to the servers of existing segments, and new segments of these `sizes`.
+    pub(super) fn with_new_segments(
+        &self,
+        volume: &VolumeRow,
+        placed: Growth,
+        sizes: &[u64],
+        others: &Growth,
+    ) -> Demand {
+        let (state, mut trial) = (self.state, self.trial(others));
+        placed.into_iter().for_each(|(server, bytes)| trial.fill(server, 0, bytes));
+        if let Some(home) = state.migrations.home(volume.id) {
+            let is_home =
+                |c: &Candidate| state.servers.get(&c.server).is_some_and(|row| home.includes(row));
+            if trial.servers.iter().filter(|c| is_home(c)).count() >= volume.replicas.into() {
+                trial.servers.retain(is_home);
+            }
+        }
+        trial.place_new(sizes, volume.replicas)
+    }
+
+    /// The demand of writing `bytes` to unknown parts of `volume`. They are assumed to fall evenly on its placed
+    /// segments, as far as these can hold them.
+    pub(crate) fn update_demand(&self, volume: &VolumeRow, bytes: u64, others: &Growth) -> Demand {
+        let (state, mut placed) = (self.state, Growth::new());
+        let length = |segment: SegmentId| size::length(state, segment);
+        let total: u64 = state.segments_of(volume.id, 0).map(|r| length(r.segment)).sum();
+        for record in state.segments_of(volume.id, 0) {
+            let share = super::space::scale(length(record.segment), bytes.min(total), total);
+            add(&mut placed, record.members.iter().map(|member| (member.server, share)));
+        }
+        let sizes = self.dense_segments(bytes.saturating_sub(total));
+        self.with_new_segments(volume, placed, &sizes, others)
+    }
+
+    /// The demand of raising the replicas of `volume` to `replicas`, which is left to repair.
+    pub(crate) fn replicas_demand(
+        &self,
+        volume: &VolumeRow,
+        replicas: u8,
+        others: &Growth,
+    ) -> Demand {
+        let pieces = self.state.segments_of(volume.id, 0).map(|record| Piece {
+            bytes: size::at_least(self.sizes, record),
+            holders: record.members.iter().map(|member| member.server).collect(),
+            wanted: replicas.saturating_sub(volume.replicas).into(),
+        });
+        let pieces: Vec<_> = pieces.filter(|piece| piece.bytes > 0).collect();
+        self.trial(others).place(&pieces, Some(write_room::bytes))
+    }
+
+    /// The demand of moving the replicas and fragments off `row`.
+    pub(crate) fn drain_demand(&self, row: &ServerRow, others: &Growth) -> Demand {
+        let (state, own) = (self.state, row.id);
+        let mut trial = self.trial(others);
+        trial.servers.retain(|candidate| candidate.server != own);
+        let copies = state.index.load(own).copies;
+        let records = || state.index.on_server(own).filter_map(|id| state.segment(id));
+        let bases = || state.coded_on(own).flat_map(|record| &record.coding.bases);
+        let fragments = || {
+            bases().filter_map(|base| {
+                let fragment = base.fragments.iter().find(|fragment| fragment.server == own)?;
+                Some((base, fragment, u64::from(base.stripes()) * CHUNK_BYTES))
+            })
+        };
+        // Sizes may be unreported or stale, so the replicas share the used space that they do not explain.
+        let sizes = records().map(|record| size::at_least(self.sizes, record));
+        let explained: u64 = sizes.chain(fragments().map(|(_, _, bytes)| bytes)).sum();
+        let extra = self.used_bytes(row).saturating_sub(explained) / u64::from(copies.max(1));
+        let stays =
+            |id: &ServerId| *id != own && state.servers.get(id).is_some_and(|r| !r.draining);
+        let mut pieces = Vec::new();
+        for record in records() {
+            let bytes = size::at_least(self.sizes, record) + extra;
+            let holders: Vec<_> = record.members.iter().map(|m| m.server).filter(stays).collect();
+            if record.copy_on(own).is_none() || holders.len() >= record.replicas.into() {
+                continue;
+            }
+            match record.learners.iter().map(|learner| learner.server).find(stays) {
+                Some(replacement) => trial.fill(replacement, 0, bytes),
+                None => pieces.push(Piece { bytes, holders, wanted: 1 }),
+            }
+        }
+        for (base, fragment, bytes) in fragments() {
+            let holders = base.locations().map(|at| at.server).filter(|&id| id != own).collect();
+            match fragment.replacement {
+                Some(replacement) => trial.fill(replacement.server, 0, bytes),
+                None => pieces.push(Piece { bytes, holders, wanted: 1 }),
+            }
+        }
+        pieces.retain(|piece| piece.bytes > 0);
+        trial.place(&pieces, Some(write_room::of_job))
+    }
+}
