@@ -2,7 +2,7 @@
 //! makes it durable on all members.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use tidewater_proto::{
     entry::{Change, Entry},
@@ -21,6 +21,8 @@ pub(super) struct Activation {
     pub(super) epoch: Epoch,
     /// The other members, with the time of each one's last message.
     others: BTreeMap<ReplicaId, Time>,
+    /// The last progress of each saturated link to a member.
+    link_progress: BTreeMap<ReplicaId, Time>,
     answers: BTreeMap<ReplicaId, Answer>,
     fetching: Option<Fetching>,
     asked_at: Time,
@@ -54,9 +56,20 @@ impl Activation {
         }
     }
 
+    pub(super) fn saturated(&mut self, peer: ReplicaId, progress_at: Time) {
+        self.link_progress.insert(peer, progress_at);
+    }
+
+    /// How long a member has been silent, apart from its wait for a saturated link.
+    fn silence(&self, member: ReplicaId, timing: &Timing, now: Time) -> Duration {
+        let progress_at = self.link_progress.get(&member).copied().unwrap_or_default();
+        timing.unanswered(self.others[&member], progress_at, now)
+    }
+
     pub(super) fn refused(&mut self, peer: ReplicaId) {
         if let Some(heard) = self.others.get_mut(&peer) {
             *heard = Time::default();
+            self.link_progress.remove(&peer);
         }
     }
 }
@@ -80,6 +93,7 @@ impl<P: Clone> Replica<P> {
         self.role = Role::Activating(Activation {
             epoch,
             others: others.map(|&m| (m, now)).collect(),
+            link_progress: BTreeMap::new(),
             answers: BTreeMap::new(),
             fetching: None,
             asked_at: now,
@@ -118,9 +132,9 @@ impl<P: Clone> Replica<P> {
 
     pub(super) fn activation_tick(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         self.activation_progress(now, out);
-        let (repeat, silence) = (self.timing.repeat, self.timing.silence);
+        let timing = self.timing;
         let Role::Activating(activation) = &mut self.role else { return };
-        if now.since(activation.asked_at) < repeat {
+        if now.since(activation.asked_at) < timing.repeat {
             return;
         }
         activation.asked_at = now;
@@ -131,13 +145,17 @@ impl<P: Clone> Replica<P> {
         }
         // Only members that owe a reply can time out. The others are no longer being queried.
         let fetched = activation.fetching.map(|fetching| fetching.from);
-        let owes = |replica| !activation.answers.contains_key(replica) || fetched == Some(*replica);
-        let silent = activation
-            .others
-            .iter()
-            .find(|(replica, heard)| owes(replica) && now.since(**heard) >= silence)
-            .map(|(&replica, _)| replica);
-        self.ask_members(out);
+        let owes = |replica| !activation.answers.contains_key(&replica) || fetched == Some(replica);
+        let silent = activation.others().find(|&member| {
+            owes(member) && activation.silence(member, &timing, now) >= timing.silence
+        });
+        // While the link makes progress, the next entry of the tail is on its way.
+        let is_arriving = |from| activation.silence(from, &timing, now) < timing.silence / 2;
+        if !fetched
+            .is_some_and(|from| activation.link_progress.contains_key(&from) && is_arriving(from))
+        {
+            self.ask_members(out);
+        }
         if let Some(replica) = silent {
             self.propose_removal_activating(now, replica, Reason::Silent, out);
         }

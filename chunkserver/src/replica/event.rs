@@ -74,6 +74,13 @@ pub enum Event<P> {
     Tick,
     /// The driver's event loop stalled, so peer messages may be waiting unread.
     StoodStill,
+    /// The link to a peer is saturated, so requests and replies may be queued behind data.
+    Saturated {
+        /// The replica at the other end.
+        peer: ReplicaId,
+        /// When the link last made progress while the peer's shard was running.
+        progress_at: Time,
+    },
     /// All entries up to this position have been written to the chunks.
     Destaged(Position),
     /// Answer to [`Effect::AwaitTurn`].

@@ -286,7 +286,7 @@ impl<P: Clone> Replica<P> {
     /// Highest sequence that can commit without leaving a nearly caught-up learner behind. Ignores learners
     /// that have no space or have made no progress for the silence timeout.
     pub(super) fn commit_limit(&mut self, now: Time) -> Sequence {
-        let (mut limit, timeout) = (Sequence(u64::MAX), self.timing.silence);
+        let (mut limit, timing) = (Sequence(u64::MAX), self.timing);
         let Role::Serving(s) = &mut self.role else { return limit };
         let waited_for = |p: &&mut Peer| p.part.streams() && p.flow.near && !p.room.is_low();
         for peer in s.peers.values_mut().filter(waited_for) {
@@ -303,7 +303,7 @@ impl<P: Clone> Replica<P> {
             }
             let awaited = flow.awaited.filter(|(at, _)| *at == from);
             let (_, since) = *flow.awaited.insert(awaited.unwrap_or((from, now)));
-            if now.since(since) < timeout {
+            if timing.unanswered(since, peer.link_progress_at, now) < timing.silence {
                 limit = limit.min(reach);
             } else {
                 (flow.near, flow.awaited) = (false, None);

@@ -50,6 +50,7 @@ impl<P: Clone> Replica<P> {
             FromPrimary::Commit { last, commit, copy } => {
                 following.refused = false;
                 self.take_commit(copy, last, commit, out);
+                self.send_keepalive(out);
             }
             FromPrimary::Query => {
                 following.queried = true;
@@ -263,22 +264,22 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Sends an empty acknowledgement while an activation query must wait, so that the primary does not time
-    /// this member out.
+    /// Answers a probe whose real answer must wait for the disk or for a lease, so that the primary does not time
+    /// this replica out.
     fn send_keepalive(&self, out: &mut Vec<Effect<P>>) {
         let Role::Following(following) = &self.role else { return };
-        if following.queried && self.promised_durable == self.promised {
-            let (received, durable) = (Sequence(0), Sequence(0));
-            let (room, filling) = (self.room, self.copying);
-            let message = ToPrimary::Appended { received, durable, room, filling };
-            self.send(following.primary, message, out);
+        if following.queried || self.promised_durable < self.promised {
+            self.send(following.primary, ToPrimary::KEEPALIVE, out);
         }
     }
 
-    /// Sends the entries from `first` on to a new primary that lacks them.
-    fn send_tail(&self, to: ReplicaId, first: Sequence, out: &mut Vec<Effect<P>>) {
+    /// Sends the entries from `first` on to a new primary that lacks them. A repeated request gets only one entry,
+    /// because the others are still on their way unless the connection broke.
+    fn send_tail(&mut self, to: ReplicaId, first: Sequence, out: &mut Vec<Effect<P>>) {
+        let Role::Following(following) = &mut self.role else { return };
+        let count = if std::mem::replace(&mut following.sent_tail, true) { 1 } else { usize::MAX };
         let last = self.log.last();
-        for entry in self.log.above(Sequence(first.0.saturating_sub(1))) {
+        for entry in self.log.above(Sequence(first.0.saturating_sub(1))).take(count) {
             self.send(to, ToPrimary::Tail { entry: entry.clone(), last }, out);
         }
     }

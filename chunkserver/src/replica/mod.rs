@@ -128,6 +128,8 @@ struct Following {
     queried: bool,
     /// Number of a lease request that cannot be granted yet.
     asked: Option<u64>,
+    /// The log's tail has been sent on the present connection.
+    sent_tail: bool,
 }
 
 /// A sequenced write whose client is waiting for the reply.
@@ -312,6 +314,7 @@ impl<P: Clone> Replica<P> {
             Event::Refused(peer) => self.refused(now, peer),
             Event::Tick => self.tick(now, out),
             Event::StoodStill => self.stood_still(now),
+            Event::Saturated { peer, progress_at } => self.saturated(peer, progress_at),
             Event::Destaged(base) => self.destaged(base),
             Event::Turn { learner } => self.turn(now, learner, out),
             Event::CopyPlan { learner, chunks } => self.copy_planned(learner, chunks, out),
@@ -659,6 +662,16 @@ impl<P: Clone> Replica<P> {
             Role::Idle | Role::Following(_) => {}
             Role::Activating(activation) => activation.extend_timeouts(now, timing),
             Role::Serving(serving) => serving.extend_timeouts(now, timing),
+        }
+    }
+
+    fn saturated(&mut self, peer: ReplicaId, progress_at: Time) {
+        match &mut self.role {
+            Role::Idle | Role::Following(_) => {}
+            Role::Activating(activation) => activation.saturated(peer, progress_at),
+            Role::Serving(serving) => {
+                serving.peers.entry(peer).and_modify(|peer| peer.link_progress_at = progress_at);
+            }
         }
     }
 

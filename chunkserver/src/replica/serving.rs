@@ -42,10 +42,19 @@ pub(super) struct Peer {
     /// Time of the oldest unanswered request. Timeouts start here, because an idle peer has no reason to
     /// send.
     pub(super) asked: Option<Time>,
+    /// The last progress of a saturated link to the peer.
+    pub(super) link_progress_at: Time,
     pub(super) refused_since: Option<Time>,
     /// End of the log when this learner stalled during promotion. It must reach this sequence before another
     /// attempt.
     stuck_at: Option<Sequence>,
+}
+
+impl Peer {
+    /// Whether a request has been unanswered for `limit`, apart from its wait for a saturated link.
+    fn is_late(&self, limit: Duration, timing: &Timing, now: Time) -> bool {
+        self.asked.is_some_and(|at| timing.unanswered(at, self.link_progress_at, now) >= limit)
+    }
 }
 
 /// Retransmission state for a member that reported missing entries.
@@ -176,6 +185,7 @@ impl<P> Serving<P> {
             aside: false,
             refused: None,
             asked: None,
+            link_progress_at: Time::default(),
             refused_since: None,
             stuck_at: None,
         };
@@ -561,8 +571,9 @@ impl<P: Clone> Replica<P> {
         let Role::Serving(s) = &self.role else { return };
         let above_floor = s.members() > floor;
         let lasts = |since: Option<Time>, limit| since.is_some_and(|at| now.since(at) >= limit);
-        let silent =
-            |p: &Peer, silence, refused| lasts(p.asked, silence) || lasts(p.refused_since, refused);
+        let silent = |p: &Peer, silence, refused| {
+            p.is_late(silence, &timing, now) || lasts(p.refused_since, refused)
+        };
         // Use half the timeout, because the peers' timers started at different moments.
         let in_doubt = |p: &Peer| silent(p, timing.silence / 2, Duration::ZERO);
         let members = || s.peers.values().filter(|p| matches!(p.part, Part::Member));
@@ -612,13 +623,12 @@ impl<P: Clone> Replica<P> {
     /// all committed entries, then propose it. It therefore has every committed entry whenever the promotion
     /// takes effect.
     fn propose_promotion(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let (commit, last, timeout) =
-            (self.commit, self.log.last().sequence, self.timing.repeat * 2);
+        let (commit, last, timing) = (self.commit, self.log.last().sequence, self.timing);
         let Role::Serving(s) = &mut self.role else { return };
         if !s.is_active(commit) {
             return;
         }
-        let answers = |p: &Peer| p.asked.is_none_or(|at| now.since(at) < timeout);
+        let answers = |p: &Peer| !p.is_late(timing.repeat * 2, &timing, now);
         // A learner without space qualifies only if its outstanding entries allocate no chunks.
         let takes_all = |p: &Peer| {
             !p.room.is_low() || p.durable >= commit && s.new_chunks.behind(p.durable) == 0
@@ -629,7 +639,8 @@ impl<P: Clone> Replica<P> {
         if let Some(peer) = s.adding.and_then(|adding| s.peers.get_mut(&adding)) {
             if peer.durable > s.progress.0 || peer.durable == last {
                 s.progress = (peer.durable, now);
-            } else if now.since(s.progress.1) >= self.timing.silence {
+            } else if timing.unanswered(s.progress.1, peer.link_progress_at, now) >= timing.silence
+            {
                 peer.stuck_at = Some(last);
             }
         }
@@ -686,6 +697,7 @@ impl<P: Clone> Replica<P> {
             Role::Following(following) => {
                 following.refused = false;
                 let leads = following.primary == peer;
+                following.sent_tail &= !leads;
                 // Replies lost with the old connection are not resent, so report the current state.
                 if self.copied_from == Some(peer) {
                     self.ask_again(self.copy, None, out);

@@ -72,6 +72,12 @@ impl Timing {
         self.silence * 100
     }
 
+    /// How long a request from `asked` has gone unanswered, without the time until a saturated link's last progress.
+    /// That allowance is bounded, because a running shard does not prove that its replica will ever answer.
+    pub(super) fn unanswered(&self, asked: Time, progress_at: Time, now: Time) -> Duration {
+        now.since(progress_at.clamp(asked, asked.after(self.silence * 20)))
+    }
+
     /// How long a request may wait for its epoch to become active. Shorter than a client's attempt timeout.
     pub(super) fn early_hold(&self) -> Duration {
         self.repeat * 4

@@ -121,8 +121,18 @@ impl Shard {
 
     fn tick_replica(&mut self, id: ReplicaId) {
         // Skip retired replicas: their peers may already be deleted, which is not a failure.
-        if !self.replicas.retired.contains_key(&id) {
-            self.step(id, Event::Tick);
+        if self.replicas.retired.contains_key(&id) {
+            return;
         }
+        if self.peers.is_saturated(&self.local)
+            && self.replicas.get(id).is_some_and(Replica::leads)
+            && let Some(record) = self.replicas.record_of(id)
+        {
+            for (peer, progress_at) in self.peers.saturated(record) {
+                self.events.step(id, Event::Saturated { peer, progress_at });
+            }
+            self.drain();
+        }
+        self.step(id, Event::Tick);
     }
 }

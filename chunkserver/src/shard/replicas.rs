@@ -427,6 +427,10 @@ impl Shard {
             self.store.destaging.tidy(&self.store.contents);
         }
         self.pace.publish(self.store.contents.devices(), &self.local);
+        if self.peers.sample_links(&self.local) {
+            self.stats.watches.note_saturation();
+        }
+        self.transfers.resume_turns();
         self.tick_awake();
         self.patrol();
         self.peers.send_keepalives(self.local.now());

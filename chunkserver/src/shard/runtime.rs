@@ -17,7 +17,7 @@ use tidewater_proto::{
     header,
     ids::ServerId,
     link::{self, FrameReader, FrameSender, LinkError},
-    peer::{Refusal, Reply},
+    peer::{HELD_NOTICE, Refusal, Reply},
     rpc,
     socket::{Bound, Listener, Socket},
     transport,
@@ -45,6 +45,8 @@ use crate::{
 pub const TICK: Duration = Duration::from_millis(25);
 /// Timeout for a new connection's hello frame.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between the notices to a client whose connection is not being read, well below its timeout.
+const HELD_NOTICE_TICKS: u32 = 8;
 /// Client connections per shard. Every open clone of an image connects to the primaries of the image's segments.
 const CLIENTS_MAX: usize = 8_192;
 /// Connections per shard, including those of peers and those in a handshake.
@@ -298,6 +300,15 @@ async fn clients(
             sender.send(&Frame::Reply { id: *id, reply: Reply::Refused(Refusal::Invalid) });
             return Ok(());
         }
+        let mut ticks = 0_u32;
+        while shard.borrow().holds_back(&frame) {
+            tokio::time::sleep(TICK).await;
+            ticks += 1;
+            if ticks.is_multiple_of(HELD_NOTICE_TICKS) {
+                sender
+                    .send(&Frame::Reply { id: HELD_NOTICE, reply: Reply::Refused(Refusal::Busy) });
+            }
+        }
         if !shard.borrow_mut().client_frame(client, frame) {
             return Ok(());
         }
@@ -313,7 +324,12 @@ async fn peers(
 ) -> Result<(), LinkError> {
     let peer = PeerShard { server: ServerId(who.server), shard: who.shard as usize };
     let connection = shard.borrow_mut().peer_connected(peer, lane);
-    while let Some(frame) = reader.next().await? {
+    let progress = |is_first| {
+        if lane == Lane::Prompt {
+            shard.borrow_mut().peer_progress(peer, is_first);
+        }
+    };
+    while let Some(frame) = reader.next_with_progress(progress).await? {
         if !shard.borrow_mut().peer_frame(peer, connection, frame) {
             return Ok(());
         }

@@ -18,6 +18,8 @@ pub(super) struct Congestion {
     until: u64,
     /// Connections closed for their silence since the last reply.
     silences: usize,
+    /// Before this tick, the shard is known to leave requests in the connection on purpose.
+    held_until: u64,
 }
 
 impl Congestion {
@@ -29,13 +31,18 @@ impl Congestion {
         }
     }
 
+    /// Records the shard's notice that it reads requests only as fast as it can replicate them.
+    pub(super) fn held(&mut self, now: u64) {
+        (self.silences, self.held_until) = (0, now + 4 * TRY_TICKS);
+    }
+
     pub(super) fn fell_silent(&mut self) {
         self.silences = self.silences.saturating_add(1);
     }
 
     /// Whether the reply to a request that has waited this long is probably still on its way.
     pub(super) fn expects_reply(&self, waited: u64, now: u64) -> bool {
-        waited <= 2 * TRY_TICKS + self.allowance(now)
+        now < self.held_until || waited <= 2 * TRY_TICKS + self.allowance(now)
     }
 
     /// How long a connection may stay silent after a timeout. The cap bounds the wait on a connection that is dead.
@@ -55,6 +62,14 @@ impl Congestion {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn requests_are_not_resent_while_the_shard_holds_them() {
+        let mut shard = Congestion::default();
+        shard.held(100);
+        assert!(shard.expects_reply(1_000, 139) && !shard.expects_reply(1_000, 140));
+        assert_eq!(shard.silence_max(100), TRY_TICKS, "a dead connection is closed as early");
+    }
 
     #[test]
     fn only_recent_late_replies_extend_the_wait() {

@@ -9,7 +9,9 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::{frame::Frame, header::VERSION, ids::ServerId, link::LinkError, rpc};
+use tidewater_proto::{
+    frame::Frame, header::VERSION, ids::ServerId, link::LinkError, peer::HELD_NOTICE, rpc,
+};
 use tokio::{
     sync::Notify,
     task::{AbortHandle, spawn_local},
@@ -246,6 +248,9 @@ impl<D: Dial> Links<D> {
         while let Some(frame) = reader.next().await? {
             received.set(received.get() + 1);
             match frame {
+                Frame::Reply { id: HELD_NOTICE, .. } => {
+                    congestion.borrow_mut().held(self.attempts.now());
+                }
                 Frame::Reply { id, reply } => {
                     let waited = self.attempts.answer(id, reply);
                     congestion.borrow_mut().replied(waited, self.attempts.now());

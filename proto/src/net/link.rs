@@ -23,6 +23,8 @@ use crate::{
     aligned::AlignedBuf,
     frame::{self, Frame, FrameError},
     header::{HEADER_BYTES, Header},
+    ids::VolumeId,
+    net::backlog::Backlog,
     socket::{Socket, WriteHalf},
     transport::{self, Input, Output},
 };
@@ -39,6 +41,10 @@ const SLICES: usize = 128;
 const FEW_SLICES: usize = 8;
 /// Allocation size for encoded headers and bodies. Many frames share one allocation.
 const HEAD_BYTES: usize = 64 << 10;
+
+/// A connection makes progress each time it delivers this much. One that needs a whole timeout for that is faulty
+/// rather than saturated.
+pub const PROGRESS_BYTES: usize = 64 << 10;
 
 /// Why a link ended.
 #[derive(Debug, thiserror::Error)]
@@ -94,6 +100,19 @@ impl FrameReader {
     ///
     /// Fails on a socket error, or on a truncated or invalid frame.
     pub async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
+        self.next_with_progress(|_| {}).await
+    }
+
+    /// Like [`next`](Self::next), and calls `progress` whenever [`PROGRESS_BYTES`] more of an incomplete payload have
+    /// arrived. Its argument is whether this is the first call for the frame.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a socket error, or on a truncated or invalid frame.
+    pub async fn next_with_progress(
+        &mut self,
+        progress: impl FnMut(bool),
+    ) -> Result<Option<Frame>, LinkError> {
         if !self.fill(HEADER_BYTES).await? {
             return Ok(None);
         }
@@ -107,7 +126,7 @@ impl FrameReader {
         }
         let body = Bytes::copy_from_slice(&self.buffer[..body_len]);
         self.buffer.advance(body_len);
-        let payload = self.payload(header.payload_len.get() as usize).await?;
+        let payload = self.payload(header.payload_len.get() as usize, progress).await?;
         Ok(Some(frame::decode(&header, body, payload)?))
     }
 
@@ -126,7 +145,11 @@ impl FrameReader {
     }
 
     /// Reads the payload into a buffer of its own, aligned for the journal.
-    async fn payload(&mut self, len: usize) -> Result<Bytes, LinkError> {
+    async fn payload(
+        &mut self,
+        len: usize,
+        mut progress: impl FnMut(bool),
+    ) -> Result<Bytes, LinkError> {
         if len == 0 {
             return Ok(Bytes::new());
         }
@@ -135,7 +158,11 @@ impl FrameReader {
         let mut filled = self.buffer.len().min(len);
         payload[..filled].copy_from_slice(&self.buffer[..filled]);
         self.buffer.advance(filled);
+        let mut reported = 0;
         while filled < len {
+            if filled - reported >= PROGRESS_BYTES {
+                progress(std::mem::replace(&mut reported, filled) == 0);
+            }
             match self.socket.read(&mut payload[filled..]).await? {
                 0 => return Err(closed().into()),
                 n => filled += n,
@@ -160,7 +187,11 @@ struct QueueState {
     /// Encoded headers and bodies not yet moved to `slices`.
     head: BytesMut,
     slices: VecDeque<Bytes>,
+    /// The size of `head` and `slices`.
     bytes: usize,
+    /// The head and the payload of each frame that waits for room in `slices`.
+    backlog: Backlog<(Bytes, Option<Bytes>)>,
+    sent_bytes: u64,
     closed: bool,
 }
 
@@ -169,6 +200,16 @@ impl QueueState {
         if !self.head.is_empty() {
             let head = self.head.split().freeze();
             self.slices.push_back(head);
+        }
+    }
+
+    /// Moves the frames that are to be written next to `slices`.
+    fn refill(&mut self) {
+        self.cut();
+        while let Some((bytes, (head, payload))) = self.backlog.pop(self.bytes) {
+            self.bytes += bytes;
+            self.slices.push_back(head);
+            self.slices.extend(payload);
         }
     }
 }
@@ -181,6 +222,8 @@ pub struct FrameSender {
 
 impl FrameSender {
     /// Queues a frame. If the link is closed, the frame is dropped; the reader reports the failure.
+    ///
+    /// Between servers, a frame may overtake waiting data of another volume or kind.
     pub fn send(&self, frame: &Frame) {
         let mut state = self.queue.state.borrow_mut();
         if state.closed {
@@ -188,6 +231,14 @@ impl FrameSender {
         }
         if state.head.capacity() == 0 {
             state.head.reserve(HEAD_BYTES);
+        }
+        if let Some(flow) = state.backlog.flow_for(frame, state.bytes) {
+            state.cut();
+            let payload = frame::encode(frame, &mut state.head);
+            let head = state.head.split().freeze();
+            let bytes = head.len() + payload.as_ref().map_or(0, Bytes::len);
+            // The writer is busy or already notified, because earlier frames are queued.
+            return state.backlog.push(flow, bytes, (head, payload));
         }
         let before = state.head.len();
         let payload = frame::encode(frame, &mut state.head);
@@ -202,7 +253,18 @@ impl FrameSender {
 
     /// Returns the number of queued bytes not yet written. Callers use it for backpressure.
     pub fn queued_bytes(&self) -> usize {
-        self.queue.state.borrow().bytes
+        let state = self.queue.state.borrow();
+        state.bytes + state.backlog.bytes()
+    }
+
+    /// Returns the number of bytes written so far.
+    pub fn sent_bytes(&self) -> u64 {
+        self.queue.state.borrow().sent_bytes
+    }
+
+    /// Estimates the bytes that the link must carry before `volume` has no more waiting entries.
+    pub fn bytes_ahead_of(&self, volume: VolumeId) -> usize {
+        self.queue.state.borrow().backlog.bytes_ahead(volume)
     }
 
     /// Closes the link after the queued frames are written.
@@ -232,15 +294,14 @@ impl Writer {
     pub async fn run(mut self) -> Result<(), LinkError> {
         let result = self.write_all().await;
         let mut state = self.queue.state.borrow_mut();
-        state.closed = true;
-        *state = QueueState { closed: true, ..QueueState::default() };
+        *state = QueueState { closed: true, sent_bytes: state.sent_bytes, ..QueueState::default() };
         drop(state);
         result
     }
 
     async fn write_all(&mut self) -> Result<(), LinkError> {
         loop {
-            self.queue.state.borrow_mut().cut();
+            self.queue.state.borrow_mut().refill();
             if self.queue.state.borrow().slices.is_empty() {
                 if self.queue.state.borrow().closed {
                     self.socket.shutdown().await?;
@@ -261,6 +322,7 @@ impl Writer {
     fn advance(&self, mut written: usize) {
         let mut state = self.queue.state.borrow_mut();
         state.bytes -= written;
+        state.sent_bytes += written as u64;
         while let Some(first) = state.slices.front_mut() {
             if written < first.len() {
                 first.advance(written);

@@ -1,5 +1,7 @@
 //! Network transport: data-plane sockets and links, TLS, and the metadata cluster client.
 
+#[doc(hidden)]
+pub mod backlog;
 pub mod link;
 pub mod meta_client;
 pub mod socket;

@@ -28,6 +28,9 @@ const KEEPALIVES_MAX: u32 = 3;
 /// Limit on how long sent data may stay unacknowledged. Without it, retransmission backoff would keep a dead
 /// connection open for minutes after the peer recovers from a power failure.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Unsent bytes that the kernel holds for a connection between servers. No later frame can pass them, and the default
+/// of 4 MiB takes a slow link seconds.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
 /// Requested send buffer size for Unix sockets. The kernel may cap it.
 const UNIX_SEND_BUFFER_BYTES: usize = 4 << 20;
 
@@ -83,6 +86,16 @@ impl Socket {
         match connect_unix(address) {
             Ok(stream) => Ok(Self::Near(stream)),
             Err(_) => TcpStream::connect(address).await.map(Self::Tcp),
+        }
+    }
+
+    /// Keeps the send queue of a TCP connection out of the kernel. Failure affects only latency under load.
+    pub(crate) fn limit_unsent(&self) {
+        if let Self::Tcp(stream) = self
+            && let Err(error) =
+                socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)
+        {
+            tracing::debug!(%error, "cannot limit unsent data; using the system default");
         }
     }
 

@@ -36,7 +36,9 @@ pub async fn connect(
     address: SocketAddr,
     credentials: Option<&Credentials>,
 ) -> io::Result<(Input, Output)> {
-    let (input, output) = plaintext(Socket::connect(address).await?)?;
+    let socket = Socket::connect(address).await?;
+    socket.limit_unsent();
+    let (input, output) = plaintext(socket)?;
     match credentials.filter(|tls| tls.mode() != Mode::Allow) {
         Some(tls) => Ok(split(tls.connect(tokio::io::join(input, output)).await?)),
         None => Ok((input, output)),

@@ -218,6 +218,15 @@ impl Room {
 /// The bit of a client's request number that lets a write use the metadata reserve. Older servers just echo it.
 pub const USES_RESERVE: u64 = 1 << 31;
 
+/// The id of a reply that answers no request. The server sends it while a saturated link keeps it from reading the
+/// client's connection. Older clients take it as a sign of life.
+pub const HELD_NOTICE: u64 = u64::MAX;
+
+impl<P> ToPrimary<P> {
+    /// A sign of life that promises nothing. Lease requests are numbered from 1, so every version ignores the grant.
+    pub const KEEPALIVE: Self = Self::LeaseGrant { number: 0 };
+}
+
 impl<P> PeerMessage<P> {
     /// Returns whether the primary sends this message as part of a transfer to a learner.
     pub fn fills_a_copy(&self) -> bool {

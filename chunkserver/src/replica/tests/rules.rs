@@ -65,6 +65,11 @@ fn rule_2_checks_come_when_the_sequence_is_given_not_on_arrival() {
     assert_eq!(world.answer(3), Some(&Answer::Refused(Refused::Fenced)));
 }
 
+/// Whether a link carries any message but keepalives.
+fn has_answered(world: &World, link: (ReplicaId, ReplicaId)) -> bool {
+    world.links.get(&link).into_iter().flatten().any(|e| e.message != ToPrimary::KEEPALIVE.into())
+}
+
 #[test]
 fn rule_3_a_newer_epoch_is_durable_before_anything_in_it_is_answered() {
     let mut world = World::serving(&[A, B, C]);
@@ -76,9 +81,9 @@ fn rule_3_a_newer_epoch_is_durable_before_anything_in_it_is_answered() {
     // A has stepped down and given its leases back; C hears of the epoch from B.
     while world.deliver((A, C), 0) {}
     world.deliver((B, C), 0);
-    assert!(!world.links.contains_key(&(C, B)), "C answers before its promise is durable");
+    assert!(!has_answered(&world, (C, B)), "C answers before its promise is durable");
     while world.persist_one(C) {}
-    assert!(world.links.get(&(C, B)).is_some_and(|q| !q.is_empty()));
+    assert!(has_answered(&world, (C, B)));
 }
 
 #[test]
@@ -92,9 +97,9 @@ fn rule_3_a_newer_epoch_of_the_same_primary_is_durable_before_anything_in_it_is_
     // A remains primary without a new activation.
     world.configure(A);
     while world.deliver((A, B), 0) {}
-    assert!(!world.links.contains_key(&(B, A)), "B answers before its promise is durable");
+    assert!(!has_answered(&world, (B, A)), "B answers before its promise is durable");
     while world.persist_one(B) {}
-    assert!(world.links.get(&(B, A)).is_some_and(|q| !q.is_empty()));
+    assert!(has_answered(&world, (B, A)));
 }
 
 #[test]
@@ -544,6 +549,87 @@ fn rule_7_a_replica_that_stalled_gives_the_others_their_full_time() {
         assert_eq!(proposed_after_a_standstill(world.clone(), primary, false), 1);
         assert_eq!(proposed_after_a_standstill(world, primary, true), 0);
     }
+}
+
+/// A serving primary with an open write, and an activating one.
+fn waiting_primaries() -> [(World, ReplicaId); 2] {
+    let mut serving = World::serving(&[A, B, C]);
+    let mut activating = serving.clone();
+    serving.commit(|r| r.epoch = r.epoch.next());
+    serving.configure(A);
+    serving.write(A, 1, 1);
+    activating.change_primary(B, false);
+    activating.configure(A);
+    activating.configure(B);
+    [(serving, A), (activating, B)]
+}
+
+#[test]
+fn rule_7_a_member_whose_promise_waits_for_its_disk_is_not_silent_and_counts_for_nothing() {
+    for (mut world, primary) in waiting_primaries() {
+        for _ in 0..60 {
+            world.advance(ms(50));
+            world.settle_between(&[A, B]);
+            while world.deliver((primary, C), 0) || world.deliver((C, primary), 0) {}
+        }
+        assert!(world.proposals.is_empty(), "{:?}", world.proposals);
+        assert!(!done(&world, 1) && !world.replica(primary).answers_reads(world.now));
+        world.run_for(timing().lease);
+        assert!(world.replica(primary).answers_reads(world.now));
+    }
+}
+
+#[test]
+fn rule_7_silence_counts_from_the_last_progress_of_a_saturated_link() {
+    let silence = timing().silence;
+    for (progress_for, removed_after) in [(silence * 5, silence * 6), (silence * 99, silence * 21)]
+    {
+        for (mut world, primary) in waiting_primaries() {
+            let began = world.now;
+            while world.proposals.is_empty() && world.now.since(began) < silence * 99 {
+                let progress_at = world.now.min(began.after(progress_for));
+                world.step(primary, Event::Saturated { peer: C, progress_at });
+                world.advance(ms(50));
+                world.settle_between(&[A, B]);
+            }
+            assert_eq!(world.now.since(began), removed_after, "{primary}");
+            assert!(world.proposals.contains(&(Epoch(2), SetChange::Remove { replica: C })));
+        }
+    }
+}
+
+#[test]
+fn rule_7_a_tail_is_sent_once_per_connection() {
+    let mut world = World::serving(&[A, B, C]);
+    for number in 1..=8 {
+        world.write(A, number, 1);
+    }
+    world.settle_between(&[A, C]);
+    world.crash(A);
+    world.links.clear();
+    world.change_primary(B, true);
+    world.lapse(timing().lease);
+    world.configure_all();
+    let tails = |world: &World| {
+        let queued = world.links.get(&(C, B)).into_iter().flatten();
+        queued.filter(|e| matches!(e.message, PeerMessage::Answer(ToPrimary::Tail { .. }))).count()
+    };
+    let repeat_fetch = |world: &mut World| {
+        world.advance(timing().repeat);
+        while world.deliver((B, C), 0) {}
+        tails(world)
+    };
+    world.settle_until(|world| tails(world) > 0);
+    assert_eq!(tails(&world), 8);
+    assert_eq!(repeat_fetch(&mut world), 9, "only the first entry is repeated");
+    world.step(B, Event::Saturated { peer: C, progress_at: world.now });
+    assert_eq!(repeat_fetch(&mut world), 9, "nothing is repeated while the link makes progress");
+    world.links.remove(&(C, B));
+    world.step(C, Event::Connected(B));
+    world.now = world.now.after(timing().silence / 2);
+    assert_eq!(repeat_fetch(&mut world), 8);
+    world.run_for(timing().repeat);
+    assert_eq!(world.replica(B).entries().filter_map(|e| e.op).count(), 8);
 }
 
 #[test]

@@ -43,6 +43,8 @@ pub(in crate::shard) struct Transfers {
     pub(in crate::shard) unplaced: VecDeque<(ReplicaId, CopyId, ChunkImage)>,
     /// Local primaries, each with a learner that waits for a turn, oldest first. A turn sends about one chunk.
     turns: BTreeMap<Work, VecDeque<(ReplicaId, ReplicaId)>>,
+    /// Turns whose link is full. They stand aside until the next tick, so that learners on other links can pass.
+    delayed: Vec<(Work, (ReplicaId, ReplicaId))>,
 }
 
 /// Whether filling `learner` restores redundancy that the segment of the `local` replica has lost.
@@ -62,6 +64,13 @@ impl Transfers {
     ) {
         let work = if is_repair(replicas, primary, learner) { Work::Repair } else { Work::Copy };
         self.turns.entry(work).or_default().push_back((primary, learner));
+    }
+
+    /// Returns the delayed turns to the front of their queues.
+    pub(in crate::shard) fn resume_turns(&mut self) {
+        for (work, turn) in self.delayed.drain(..).rev() {
+            self.turns.entry(work).or_default().push_front(turn);
+        }
     }
 
     /// Marks the chunks that `entry` changes as complete unless the transfer sends an image of them, so that
@@ -201,7 +210,7 @@ impl Shard {
         }
     }
 
-    /// Lets waiting learners be sent more data, as far as the budget allows.
+    /// Lets waiting learners be sent more data, as far as the budget and their links allow.
     pub(in crate::shard) fn give_turns(&mut self) {
         for work in [Work::Repair, Work::Copy] {
             while let Some((primary, learner)) = self.next_turn(work) {
@@ -211,14 +220,39 @@ impl Shard {
     }
 
     fn next_turn(&mut self, work: Work) -> Option<(ReplicaId, ReplicaId)> {
-        self.transfers.turns.get_mut(&work)?.pop_front_if(|&mut (id, learner)| {
+        let Transfers { turns, delayed, .. } = &mut self.transfers;
+        let turns = turns.get_mut(&work)?;
+        loop {
+            let &(id, learner) = turns.front()?;
             let primary = self.replicas.get(id);
             let chunk = primary.and_then(|primary| primary.turn_chunk(learner));
             let entries = primary.and_then(|primary| primary.turn_bytes(learner)).unwrap_or(0);
             let bytes = if chunk.is_some() { CHUNK_BYTES } else { entries + TURN_OVERHEAD_BYTES };
-            let mut budget = self.store.contents.device_for(id, chunk.unwrap_or(0)).budget();
-            self.pace.allowance.admit(&mut budget, self.local.now(), work, bytes.min(CHUNK_BYTES))
-        })
+            let mut admit = || {
+                let mut budget = self.store.contents.device_for(id, chunk.unwrap_or(0)).budget();
+                self.pace.allowance.admit(
+                    &mut budget,
+                    self.local.now(),
+                    work,
+                    bytes.min(CHUNK_BYTES),
+                )
+            };
+            let held = |outlet: &_| self.streams.sender.held_bytes(outlet);
+            let verdict = match self.replicas.record_of(id) {
+                Some(record) => self.peers.admit_transfer(
+                    &self.local,
+                    (record, learner),
+                    (chunk.is_some(), bytes),
+                    held,
+                    admit,
+                ),
+                None => Some(admit()),
+            };
+            match verdict {
+                Some(is_admitted) => return turns.pop_front_if(|_| is_admitted),
+                None => delayed.extend(turns.pop_front().map(|turn| (work, turn))),
+            }
+        }
     }
 
     /// Reads a chunk for a learner. A hole is answered immediately.

@@ -5,3 +5,4 @@ pub(super) mod clients;
 pub(super) mod links;
 pub(super) mod outlet;
 pub(super) mod peers;
+mod saturation;

@@ -6,16 +6,29 @@ use std::{cell::RefCell, collections::VecDeque, rc::Rc};
 use bytes::BytesMut;
 use tidewater_proto::{
     frame::{self, Frame},
+    ids::VolumeId,
     link::FrameSender,
+    net::backlog::Backlog,
 };
 
-/// The sending end of a connection. Frames arrive complete and in order, or not at all.
+/// The sending end of a connection. Frames arrive complete or not at all. They stay in order, except that a frame
+/// between servers may overtake waiting data of another volume or kind.
 pub trait Outlet {
     /// Queues a frame. It is dropped if the connection has ended.
     fn send(&self, frame: &Frame);
 
     /// Bytes queued but not yet sent.
     fn queued_bytes(&self) -> usize;
+
+    /// Bytes sent so far. A connection that does not count them never appears to make progress.
+    fn sent_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Estimates the bytes that the connection must carry before `volume` has no more waiting entries.
+    fn bytes_ahead_of(&self, _volume: VolumeId) -> usize {
+        0
+    }
 
     /// Closes the connection after sending the queued frames.
     fn close(&self);
@@ -30,6 +43,14 @@ impl Outlet for FrameSender {
         FrameSender::queued_bytes(self)
     }
 
+    fn sent_bytes(&self) -> u64 {
+        FrameSender::sent_bytes(self)
+    }
+
+    fn bytes_ahead_of(&self, volume: VolumeId) -> usize {
+        FrameSender::bytes_ahead_of(self, volume)
+    }
+
     fn close(&self) {
         FrameSender::close(self);
     }
@@ -41,19 +62,33 @@ pub struct SimOutlet(Rc<RefCell<SimQueue>>);
 
 #[derive(Debug, Default)]
 struct SimQueue {
-    /// Each frame with its encoded size.
+    /// Each frame with the unsent part of its encoded size.
     frames: VecDeque<(Frame, usize)>,
     bytes: usize,
+    backlog: Backlog<Frame>,
+    sent_bytes: u64,
     closed: bool,
 }
 
 impl SimOutlet {
-    /// Removes and returns the oldest queued frame.
+    /// Removes and returns the next frame.
     pub fn take(&self) -> Option<Frame> {
-        let mut queue = self.0.borrow_mut();
-        let (frame, bytes) = queue.frames.pop_front()?;
-        queue.bytes -= bytes;
-        Some(frame)
+        self.transmit(usize::MAX).1
+    }
+
+    /// Sends at most `bytes_max` of the next frame. Returns the bytes sent, and the frame if that completed it.
+    pub fn transmit(&self, bytes_max: usize) -> (usize, Option<Frame>) {
+        let queue = &mut *self.0.borrow_mut();
+        while let Some((bytes, frame)) = queue.backlog.pop(queue.bytes) {
+            queue.bytes += bytes;
+            queue.frames.push_back((frame, bytes));
+        }
+        let Some((_, unsent)) = queue.frames.front_mut() else { return (0, None) };
+        let sent = bytes_max.min(*unsent);
+        *unsent -= sent;
+        queue.bytes -= sent;
+        queue.sent_bytes += sent as u64;
+        (sent, queue.frames.pop_front_if(|(_, unsent)| *unsent == 0).map(|(frame, _)| frame))
     }
 
     /// Whether the connection has ended.
@@ -71,12 +106,24 @@ impl Outlet for SimOutlet {
         let mut head = BytesMut::new();
         let payload = frame::encode(frame, &mut head);
         let bytes = head.len() + payload.map_or(0, |payload| payload.len());
+        if let Some(flow) = queue.backlog.flow_for(frame, queue.bytes) {
+            return queue.backlog.push(flow, bytes, frame.clone());
+        }
         queue.bytes += bytes;
         queue.frames.push_back((frame.clone(), bytes));
     }
 
     fn queued_bytes(&self) -> usize {
-        self.0.borrow().bytes
+        let queue = self.0.borrow();
+        queue.bytes + queue.backlog.bytes()
+    }
+
+    fn sent_bytes(&self) -> u64 {
+        self.0.borrow().sent_bytes
+    }
+
+    fn bytes_ahead_of(&self, volume: VolumeId) -> usize {
+        self.0.borrow().backlog.bytes_ahead(volume)
     }
 
     fn close(&self) {
@@ -89,11 +136,12 @@ mod tests {
     use std::time::Duration;
 
     use tidewater_proto::{
-        entry::Payload,
-        geometry::Extent,
+        entry::{Change, Entry, Payload},
+        geometry::{CHUNK_BYTES, Extent},
         header::HEADER_BYTES,
+        ids::{CopyId, Epoch, Position, ReplicaId, SegmentId, Sequence, Token},
         link,
-        peer::{Refusal, Reply},
+        peer::{FromPrimary, PeerMessage, Refusal, Reply, ToPrimary, Wire},
         socket::Socket,
     };
     use tokio::{
@@ -110,6 +158,23 @@ mod tests {
         (1..).zip(replies).map(|(id, reply)| Frame::Reply { id, reply }).collect()
     }
 
+    fn peer_frame(volume: u64, message: impl Into<PeerMessage<Payload>>) -> Frame {
+        let segment = SegmentId { volume: VolumeId(volume), index: 0 };
+        let (from, to, message) = (ReplicaId(1), ReplicaId(2), message.into());
+        Frame::Peer(Wire { segment, from, to, epoch: Epoch(1), message })
+    }
+
+    fn append(volume: u64, sequence: u64, len: u64) -> Frame {
+        let at = |sequence| Position { epoch: Epoch(1), sequence: Sequence(sequence) };
+        let extent = Extent::new(0, len, CHUNK_BYTES).expect("valid");
+        let change =
+            Change::Write { extent, data: Payload::new(extent, vec![7; len as usize].into()) };
+        let entry =
+            Entry { position: at(sequence), token: Token(1), op: None, lowest_open: 0, change };
+        let (previous, commit, copy) = (at(sequence - 1), Sequence(0), CopyId::NONE);
+        peer_frame(volume, FromPrimary::Append { previous, entry, commit, copy })
+    }
+
     /// Checks the [`Outlet`] contract. `next` returns the next received frame, or `None` after the connection
     /// closes.
     async fn contract(outlet: &dyn Outlet, mut next: impl AsyncFnMut() -> Option<Frame>) {
@@ -122,6 +187,23 @@ mod tests {
             assert_eq!(next().await, Some(frame), "whole and in order");
         }
         assert_eq!(outlet.queued_bytes(), 0, "all is on its way");
+        assert_eq!(outlet.sent_bytes(), (3 * HEADER_BYTES + 16 + 8192) as u64);
+        let (commit, copy) = (Sequence(0), CopyId::NONE);
+        let queued = [
+            append(1, 1, CHUNK_BYTES),
+            append(1, 2, CHUNK_BYTES),
+            append(1, 3, CHUNK_BYTES),
+            peer_frame(1, FromPrimary::Commit { last: Position::default(), commit, copy }),
+            append(2, 1, 4096),
+            peer_frame(1, ToPrimary::Stale),
+        ];
+        for frame in &queued {
+            outlet.send(frame);
+        }
+        assert!(outlet.bytes_ahead_of(VolumeId(1)) > 4 << 20, "two chunks, at half of the link");
+        for index in [0, 5, 1, 4, 2, 3] {
+            assert!(next().await.as_ref() == Some(&queued[index]), "frame {index} is next");
+        }
         let last = frames().remove(0);
         outlet.send(&last);
         outlet.close();

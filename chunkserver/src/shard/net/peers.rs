@@ -12,14 +12,18 @@ use tidewater_proto::{
     entry::{Entry, Payload},
     frame::Frame,
     geometry::{CHUNK_BYTES, Extent, is_stored_chunk},
-    ids::{ReplicaId, SegmentId, ServerId},
+    ids::{Epoch, ReplicaId, SegmentId, ServerId, VolumeId},
     peer::{FromPrimary, PeerMessage, Room, ToPrimary, Wire},
     record::{SegmentRecord, ServerAddress},
 };
 
+use super::saturation::Saturation;
 use crate::{
     replica::{Event, Time},
-    shard::{Outlet, Replicas, Shard, capacity::unallocated, stream::Received},
+    shard::{
+        Local, Outlet, Replicas, Shard, admission::payload_bytes, capacity::unallocated,
+        stream::Received,
+    },
 };
 
 /// A link is closed when its send queue exceeds this size, because the peer is not reading.
@@ -30,6 +34,10 @@ const FRAGMENT_QUEUE_BYTES_MAX: usize = 64 << 20;
 const LEASES_PER_FRAME: usize = 4_096;
 /// Interval between keepalive frames on each link.
 const KEEPALIVE: Duration = Duration::from_millis(250);
+
+/// The receiver of the keepalive with which a shard reports a saturated connection. No replica has this id, so older
+/// versions ignore the message.
+const NOBODY: ReplicaId = ReplicaId(0);
 
 /// A shard of another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,6 +68,10 @@ pub(in crate::shard) struct Peers {
     incoming: BTreeMap<(PeerShard, Lane), u64>,
     connections: u64,
     keepalive_due: Time,
+    /// As of the last tick: whether any link limits writes, and the last progress of any saturated link. They spare
+    /// the requests and ticks of an unsaturated shard the search for their links.
+    is_limiting: bool,
+    progress_at: Option<Time>,
     pub(in crate::shard) hearing: Arc<Hearing>,
 }
 
@@ -129,6 +141,68 @@ impl Peers {
         }
     }
 
+    /// Samples the send queues, and notifies the peers whose connections are saturated. Returns whether a saturated
+    /// link has made progress since the last tick.
+    pub(in crate::shard) fn sample_links(&mut self, local: &Local) -> bool {
+        let (now, before) = (local.now(), self.progress_at);
+        self.is_limiting = false;
+        for Link { sender, bulk, saturation, leases, .. } in self.links.values_mut() {
+            let mut has_moved = false;
+            for (lane, outlet) in [(Lane::Prompt, sender), (Lane::Bulk, bulk)] {
+                has_moved |= outlet.as_ref().is_some_and(|o| saturation.sample(now, lane, &**o));
+            }
+            if has_moved {
+                let segment = SegmentId { volume: VolumeId(0), index: 0 };
+                let message = ToPrimary::KEEPALIVE.into();
+                leases.push(Wire { segment, from: NOBODY, to: NOBODY, epoch: Epoch(0), message });
+            }
+            self.is_limiting |= saturation.is_limiting(now, local.timing.silence);
+            self.progress_at = self.progress_at.max(saturation.progress_at());
+        }
+        self.progress_at > before
+    }
+
+    /// Whether any link has been saturated within the silence timeout.
+    pub(in crate::shard) fn is_saturated(&self, local: &Local) -> bool {
+        self.progress_at.is_some_and(|at| local.now().since(at) < local.timing.silence)
+    }
+
+    /// The segment's replicas whose links have been saturated, each with the link's last progress.
+    pub(in crate::shard) fn saturated(
+        &self,
+        record: &SegmentRecord,
+    ) -> impl Iterator<Item = (ReplicaId, Time)> {
+        record.members.iter().chain(&record.learners).filter_map(|member| {
+            let link = self.links.get(&self.shard_of(record, member.replica)?)?;
+            Some((member.replica, link.saturation.progress_at()?))
+        })
+    }
+
+    /// Allows `learner` another `bytes` if its link has room for them and `admit` agrees. Returns `None` if the link
+    /// is full. `held` returns the bytes that are bound for a connection but not yet in its queue.
+    pub(in crate::shard) fn admit_transfer(
+        &mut self,
+        local: &Local,
+        (record, learner): (&SegmentRecord, ReplicaId),
+        (is_image, bytes): (bool, u64),
+        held: impl FnOnce(&Rc<dyn Outlet>) -> u64,
+        admit: impl FnOnce() -> bool,
+    ) -> Option<bool> {
+        let link = self.shard_of(record, learner).and_then(|peer| self.links.get_mut(&peer));
+        let Some(link) = link else { return Some(admit()) };
+        // A learner that catches up from the log uses the prompt lane, even after a transfer.
+        let lanes = [(Lane::Prompt, &link.sender), (Lane::Bulk, &link.bulk)];
+        let (lane, outlet) = lanes[usize::from(is_image && link.by_bulk.contains(&learner))];
+        let pending =
+            || outlet.as_ref().map_or(0, |outlet| outlet.queued_bytes() as u64 + held(outlet));
+        if link.saturation.delays_transfer(lane, (local.now(), local.timing.silence), pending) {
+            return None;
+        }
+        let is_admitted = admit();
+        link.saturation.grant(lane, if is_admitted { bytes } else { 0 });
+        Some(is_admitted)
+    }
+
     /// Sends a frame to the shard of a replica, unless the link is down or congested.
     pub(in crate::shard) fn send_to(&self, record: &SegmentRecord, to: ReplicaId, frame: &Frame) {
         if let Some(peer) = self.shard_of(record, to) {
@@ -187,6 +261,7 @@ struct Link {
     leases: Vec<Wire>,
     /// The peer has refused a connection since the link was last up.
     refused: bool,
+    saturation: Saturation,
 }
 
 /// Time of the last data-plane frame from each server. Written by the shard threads and read by the
@@ -207,6 +282,38 @@ impl Hearing {
 }
 
 impl Shard {
+    /// Whether the driver must keep a client's frame, and read no further ones, because a member's link is saturated
+    /// and the volume has its share of the queue. The driver asks again after a [`TICK`](crate::shard::TICK).
+    #[inline]
+    pub fn holds_back(&self, frame: &Frame) -> bool {
+        self.peers.is_limiting
+            && matches!(frame, Frame::Request { request, .. }
+                if payload_bytes(request) > 0 && self.has_full_link(request.segment))
+    }
+
+    fn has_full_link(&self, segment: SegmentId) -> bool {
+        let Some(record) = self.replicas.records.get(&segment) else { return false };
+        let peers = record.members.iter().filter_map(|m| self.peers.shard_of(record, m.replica));
+        peers.filter_map(|peer| self.peers.links.get(&peer)).any(
+            |Link { sender, saturation, .. }| {
+                saturation.is_limiting(self.local.now(), self.local.timing.silence)
+                    && sender
+                        .as_ref()
+                        .is_some_and(|sender| saturation.is_full_for(segment.volume, &**sender))
+            },
+        )
+    }
+
+    /// Records that [`PROGRESS_BYTES`](tidewater_proto::link::PROGRESS_BYTES) more of an incomplete frame have arrived
+    /// on a peer's prompt lane. `is_first` marks the first call for the frame.
+    pub fn peer_progress(&mut self, peer: PeerShard, is_first: bool) {
+        let now = self.local.now();
+        self.peers.hearing.heard(peer.server, now);
+        if let Some(link) = self.peers.links.get_mut(&peer) {
+            link.saturation.arriving(now, is_first);
+        }
+    }
+
     /// Sends a message to another replica. Drops it if the link is down; the protocol retransmits.
     pub(in crate::shard) fn send_peer(&mut self, envelope: Wire) {
         let Some(record) = self.replicas.records.get(&envelope.segment) else { return };
@@ -289,6 +396,7 @@ impl Shard {
         if let Some(link) = self.peers.links.get_mut(&peer) {
             if lane == Lane::Bulk {
                 link.bulk = Some(sender);
+                link.saturation.reset(lane);
                 return;
             }
             *link = Link { sender: Some(sender), ..Link::default() };
@@ -302,6 +410,7 @@ impl Shard {
     pub fn bulk_down(&mut self, peer: PeerShard) {
         if let Some(link) = self.peers.links.get_mut(&peer) {
             link.bulk = None;
+            link.saturation.reset(Lane::Bulk);
             for learner in std::mem::take(&mut link.by_bulk) {
                 self.streams.sender.abandon(learner);
             }
@@ -348,7 +457,15 @@ impl Shard {
         if !newest.contains(&Some(&connection)) {
             return false;
         }
-        self.peers.hearing.heard(peer.server, self.local.now());
+        let now = self.local.now();
+        self.peers.hearing.heard(peer.server, now);
+        if let Some(link) = self.peers.links.get_mut(&peer) {
+            link.saturation.heard(now);
+            if matches!(&frame, Frame::Leases(wires) if wires.iter().any(|wire| wire.to == NOBODY))
+            {
+                link.saturation.reported(now);
+            }
+        }
         let goes_on = self.take_frame(peer, frame);
         self.drain();
         // The frame may have committed entries, which frees journal space.

@@ -81,6 +81,8 @@ struct Recorded {
     reads: Vec<Sample>,
     reading: BTreeMap<usize, (Time, Duration)>,
     backpressure: Backpressure,
+    /// A link was saturated since the last heartbeat.
+    is_saturated: bool,
 }
 
 impl Recorded {
@@ -144,7 +146,10 @@ impl Latencies {
         for (server, took) in hangs {
             noted.add(server, took);
         }
-        let samples = std::mem::take(&mut noted.samples);
+        let mut samples = std::mem::take(&mut noted.samples);
+        if std::mem::take(&mut noted.is_saturated) {
+            samples.retain(|server, _| *server == own);
+        }
         let mut reads = std::mem::take(&mut noted.reads);
         let waiting = noted.reading.values().map(|&(since, may)| took(since, may));
         reads.extend(waiting.filter(|took| took.excess >= HANGS_AFTER));
@@ -213,6 +218,14 @@ impl Stopwatches {
     /// Records that the store had no room for the entry in `wire`. Primaries time only the entries for members.
     pub(in crate::shard) fn note_refusal(&self, replicas: &Replicas, wire: &Wire) {
         self.latencies.lock().backpressure.refused |= is_for_member(replicas, wire);
+    }
+
+    /// Records that a link is saturated. All of a server's connections share its network interface, so no latency
+    /// between it and any peer says anything about a disk. Meta excuses the peers' samples as it does after a refusal.
+    pub(in crate::shard) fn note_saturation(&mut self) {
+        self.sent.clear();
+        let mut noted = self.latencies.lock();
+        (noted.is_saturated, noted.backpressure.refused) = (true, true);
     }
 
     /// Abandons the pending sample for a disconnected server, because the entry may be lost.
@@ -361,6 +374,25 @@ mod tests {
             [reported(1, 3, 5), reported(2, 5, SAMPLES_MAX as u32)]
         );
         assert_eq!(latencies.take(ServerId(9), now), []);
+    }
+
+    #[test]
+    fn a_saturated_server_reports_only_its_own_latency_and_asks_to_be_excused() {
+        let (latencies, own) = (Arc::new(Latencies::default()), ServerId(1));
+        let mut watches = Stopwatches::new(Arc::clone(&latencies));
+        for is_saturated in [true, false] {
+            latencies.noted(own, sample(300));
+            latencies.noted(ServerId(2), sample(300));
+            if is_saturated {
+                watches.note_saturation();
+            }
+            let reported = latencies.take(own, Time::default());
+            assert_eq!(
+                (reported[0].server, reported.len()),
+                (own, if is_saturated { 1 } else { 2 })
+            );
+            assert_eq!(latencies.take_backpressure().refused, is_saturated);
+        }
     }
 
     #[test]

@@ -123,6 +123,13 @@ impl Sender {
         self.queues.is_empty()
     }
 
+    /// The size of the images that are yet to be queued on `outlet`, before compression.
+    pub(in crate::shard) fn held_bytes(&self, outlet: &Rc<dyn Outlet>) -> u64 {
+        let is_held =
+            |image: &&Image| image.stage != Stage::Packed && Rc::ptr_eq(&image.outlet, outlet);
+        self.images.values().filter(is_held).count() as u64 * CHUNK_BYTES
+    }
+
     /// Sums the traffic that filled `replicas`.
     pub(in crate::shard) fn report(&mut self, replicas: &[u64]) -> rpc::StreamTotals {
         let mut sum = rpc::StreamTotals::default();
