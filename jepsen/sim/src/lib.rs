@@ -11,6 +11,7 @@
 //! | `random`, `queue`, `clock` | seeded random numbers, virtual time, drifting lease clocks |
 //! | `disk` | disks with fault injection |
 //! | `net` | connections, partitions, and lost, duplicated or delayed frames |
+//! | `bandwidth` | links of finite bandwidth |
 //! | `server`, `meta`, `client` | drivers for the production code of each role |
 //! | `application` | the client workload |
 //! | `nemesis` | random faults |
@@ -22,6 +23,7 @@
 //! | `clone` | inherited chunks, and faults aimed at their replacement |
 //! | `erasure` | encoding and thawing, faults aimed at bases, and the INV-CODED checker |
 //! | `sharing` | volumes that compete for one device, and the INV-FAIR checker |
+//! | `saturation` | volumes that saturate the links of unequal servers, and the INV-LOAD checker |
 //! | `background` | saturated background budgets, and the INV-BACKGROUND checker |
 //! | `sick_disks` | devices that fail or hang for a while |
 //! | `check` | invariant checks |
@@ -39,6 +41,7 @@
 
 mod application;
 mod background;
+mod bandwidth;
 mod check;
 mod client;
 mod clock;
@@ -57,6 +60,7 @@ mod net;
 mod planner;
 mod queue;
 mod random;
+mod saturation;
 mod server;
 mod settings;
 mod sharing;
@@ -79,6 +83,7 @@ pub use erasure::CodingCoverage;
 pub use migration::Coverage;
 pub use mutant::Mutant;
 pub use planner::Decisions;
+pub use saturation::saturate_links;
 pub use settings::Settings;
 pub use sharing::compete;
 pub use trace::Trace;

@@ -52,6 +52,9 @@ struct Args {
     /// Also break links for one client or for large frames, and check that stuck requests are reported.
     #[arg(long)]
     links: bool,
+    /// Also limit each server's link to between 20 and 100 Mbit/s.
+    #[arg(long)]
+    narrow_links: bool,
     /// Write every event to this file (single seed only).
     #[arg(long, conflicts_with = "seeds")]
     trace: Option<PathBuf>,
@@ -81,6 +84,9 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
     if args.links {
         world.break_links();
     }
+    if args.narrow_links {
+        world.narrow_links();
+    }
     if args.clone {
         world.start_as_clone();
     }
@@ -105,8 +111,9 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
         let clone = if args.clone { " --clone" } else { "" };
         let full = if args.full_disks { " --full-disks" } else { "" };
         let links = if args.links { " --links" } else { "" };
+        let narrow = if args.narrow_links { " --narrow-links" } else { "" };
         format!(
-            "\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{sick}{full}{links}",
+            "\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{sick}{full}{links}{narrow}",
             plan.command()
         )
     };

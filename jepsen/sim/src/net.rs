@@ -16,6 +16,7 @@ use tidewater_proto::{
 };
 
 use crate::{
+    bandwidth::Uplink,
     mutant::Mutant,
     queue::{MS, Micros},
     random::Random,
@@ -105,6 +106,9 @@ pub(crate) struct Net {
     pub(crate) frame_faults: FrameFaults,
     /// Maximum extra delay for traffic from each site.
     pub(crate) slow: BTreeMap<Site, Micros>,
+    /// The servers whose bandwidth is finite, and how often one had to wait.
+    pub(crate) uplinks: BTreeMap<ServerId, Uplink>,
+    pub(crate) bursts: u64,
 }
 
 impl Net {
@@ -372,16 +376,17 @@ impl World {
 
     /// Sends the frames that a server has queued on its connections.
     pub(crate) fn carry(&mut self, server: ServerId) {
-        let mut out = Vec::new();
+        let mut outlets = Vec::new();
         let of = |site| self.net.links.range((site, ServerId(0))..=(site, ServerId(u64::MAX)));
         let mut closed = Vec::new();
         for (&key, link) in [Site::Server(server), Site::Bulk(server)].into_iter().flat_map(of) {
             let Some(Ends::Peer { outlet, .. }) = &link.ends else { continue };
-            out.extend(std::iter::from_fn(|| outlet.take()).map(|frame| (key, true, frame)));
+            outlets.push((key, outlet.clone()));
             if outlet.is_closed() {
                 closed.push(key);
             }
         }
+        let mut out = self.transmit(server, &outlets);
         for client in 0..self.clients.len() as u32 {
             let key = (Site::Client(client), server);
             let Some(link) = self.net.links.get(&key) else { continue };

@@ -59,6 +59,7 @@ pub(crate) enum Event {
     HeartbeatReply { server: ServerId, life: u64, level: u32, orders: Vec<rpc::VerifyOrder> },
     Record { server: ServerId, life: u64, record: Arc<SegmentRecord>, watched: bool },
     Frame { key: LinkKey, generation: u64, forward: bool, frame: Frame },
+    Burst(ServerId),
     Connect { from: ServerId, life: u64, to: ServerId },
     ConnectBulk { from: ServerId, life: u64, to: ServerId },
     NotConnected { from: ServerId, life: u64, to: ServerId, refused: bool },
@@ -301,6 +302,7 @@ impl World {
             Event::Frame { key, generation, forward, frame } => {
                 self.arrive(key, generation, forward, frame);
             }
+            Event::Burst(id) => self.next_burst(id),
             Event::Connect { from, life, to } => self.connect(from, life, to),
             Event::ConnectBulk { from, life, to } => self.connect_bulk(from, life, to),
             Event::NotConnected { from, life, to, refused } => {

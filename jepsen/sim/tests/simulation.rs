@@ -112,6 +112,33 @@ fn broken_links_lose_nothing_and_stuck_requests_are_reported() {
     assert!(verified > 0, "no request waited for 10 s");
 }
 
+#[test]
+fn narrow_links_lose_nothing() {
+    for seed in 1..=2 {
+        let plan = Plan { seed, simulated: minutes(3), mutant: None };
+        let mut world = World::new(seed, None, false);
+        world.narrow_links();
+        let outcome = run_world(&mut world, plan.simulated);
+        let tally =
+            outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} --narrow-links", plan.command()));
+        assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+        assert!(world.bursts() > 1_000, "seed {seed}: the links were seldom full");
+    }
+}
+
+/// Six consecutive seeds cover each choice of links, with the primaries spread and on one server.
+#[test]
+fn saturated_links_remove_only_the_dead() {
+    let first = tidewater_proto::testing::seed() % (1 << 48);
+    let fails = |&seed: &u64| {
+        let outcome = tidewater_sim::saturate_links(seed);
+        println!("seed {seed}: {}", outcome.clone().unwrap_or_else(|failure| failure.to_string()));
+        outcome.is_err()
+    };
+    let failed: Vec<_> = (first..first + 6).filter(fails).collect();
+    assert!(failed.is_empty(), "seeds {failed:?} failed");
+}
+
 /// A chunk is inherited only once, so the runs are many and short. Every fourth also encodes the volume.
 #[test]
 fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {

@@ -1,0 +1,288 @@
+//! Production shards and the production leader logic, on servers of unequal size behind links of finite bandwidth.
+
+use std::{collections::BTreeMap, rc::Rc, sync::Arc};
+
+use tidewater_chunkserver::{
+    Clock as _,
+    replica::Timing,
+    server::{HEARS, HEARTBEAT},
+    shard::{
+        Hearing, Lane, Latencies, PeerShard, REPORTS_MAX, RebuildRate, Shard, ShardCommand,
+        ShardParts, ShardReport, SimOutlet, TICK,
+    },
+    store::{
+        Backends, DeviceConfig, Execution, Identity, LimitsConfig, ShardStore, Store, StoreConfig,
+        catalog::SimCatalog,
+        device::Tier,
+        disk::{Disk, SimClock, SimDisk},
+        journal::Shape,
+    },
+};
+use tidewater_meta::sim::{Command, Done, Registration, SimMeta, Waits};
+use tidewater_proto::{
+    geometry::CHUNK_BYTES,
+    ids::{RunId, SegmentId, ServerId},
+    record::SegmentRecord,
+};
+use tokio::sync::mpsc;
+
+use crate::{
+    CLUSTER, NOWHERE,
+    bandwidth::{PACKET_BYTES, Receipt},
+    clock::DriftingClock,
+    queue::{MS, Micros, TrueTime},
+    random::Random,
+};
+
+pub(super) const SEGMENT_BYTES: u64 = 16 * CHUNK_BYTES;
+/// Time advances in steps of this length, which is also the links' latency.
+pub(super) const STEP: Micros = MS;
+const RUN: RunId = RunId(1);
+const WAITS: Waits = Waits {
+    server_dead_after_ms: 1_000,
+    repair_delay_ms: 3_000,
+    activation_ms: 5_000,
+    slow_after_ms: 1_500,
+    slow_hold_ms: 3_000,
+};
+
+pub(super) struct Server {
+    pub(super) shard: Shard,
+    reports: mpsc::Receiver<ShardReport>,
+    hearing: Arc<Hearing>,
+    latencies: Arc<Latencies>,
+    /// Bytes per step, in each direction.
+    pub(super) rate: usize,
+    /// The bytes that the server may still send and receive in this step.
+    egress: usize,
+    pub(super) ingress: usize,
+}
+
+struct Connection {
+    from: ServerId,
+    to: ServerId,
+    lane: Lane,
+    number: u64,
+    outlet: SimOutlet,
+    receipt: Receipt,
+}
+
+pub(super) struct Cluster {
+    time: TrueTime,
+    clock: DriftingClock,
+    pub(super) meta: SimMeta,
+    /// The servers that have power.
+    pub(super) servers: BTreeMap<ServerId, Server>,
+    connections: Vec<Connection>,
+    /// The records that the servers have received.
+    pub(super) records: BTreeMap<SegmentId, Arc<SegmentRecord>>,
+}
+
+fn open_store(server: ServerId, disks: u64, disk_bytes: u64) -> ShardStore {
+    let clock = SimClock::new(server.0);
+    let mut config = StoreConfig::new("simulated", 1);
+    config.devices.extend((0..disks).map(|index| DeviceConfig {
+        name: format!("d{index}"),
+        path: "simulated".into(),
+        tier: Tier::Nvme,
+        capacity_bytes: disk_bytes,
+        limits: LimitsConfig::default(),
+    }));
+    let disk = |name: &str| Arc::new(SimDisk::new(&clock, name)) as Arc<dyn Disk>;
+    let backends = Backends {
+        journal: disk("journal"),
+        devices: config.devices.iter().map(|device| disk(&device.name)).collect(),
+        catalog: Arc::new(SimCatalog::new(&clock)),
+        crew: Execution::Inline,
+        time: clock.clone(),
+        new_store: [server.0 as u8; 16],
+        shape: Shape { files: 4, file_bytes: 16 << 20 },
+    };
+    let identity = Identity { cluster: CLUSTER.to_owned(), server };
+    let store = Store::open_on(config, &identity, backends).expect("a new store opens");
+    ShardStore::open(&store, 0).expect("a new shard opens").0
+}
+
+impl Cluster {
+    /// Starts a server for each of the `rates`, in bytes per second, with one to three disks of a random size.
+    pub(super) fn new(rates: &[u64], random: &mut Random) -> Self {
+        let time = TrueTime::default();
+        let clock = DriftingClock::new(Rc::clone(&time), 0, 0);
+        let meta = SimMeta::new(CLUSTER, SEGMENT_BYTES, WAITS, 0);
+        let (servers, connections, records) = Default::default();
+        let mut cluster = Self { time, clock, meta, servers, connections, records };
+        for (id, rate) in (1..).map(ServerId).zip(rates) {
+            let (disks, disk_bytes) = (random.within(1..4), random.within(1..5) << 30);
+            cluster.add_server(id, (rate * STEP / 1_000_000) as usize, disks, disk_bytes);
+        }
+        for server in cluster.servers.values_mut() {
+            server.shard.command(ShardCommand::Servers(cluster.meta.addresses()));
+            server.shard.command(ShardCommand::FeatureLevel(1));
+        }
+        cluster
+    }
+
+    fn add_server(&mut self, id: ServerId, rate: usize, disks: u64, disk_bytes: u64) {
+        let (store, capacity_bytes) = (format!("store-{}", id.0), disks * disk_bytes);
+        let registration =
+            Registration { server: None, store, run: RUN, address: NOWHERE, capacity_bytes };
+        self.meta.apply(0, &Command::register(&registration)).expect("a new server registers");
+        self.meta.registered(id, RUN, 0);
+        let (to_server, reports) = mpsc::channel(REPORTS_MAX);
+        let (hearing, latencies) = (Arc::default(), Arc::default());
+        let parts = ShardParts {
+            index: 0,
+            server: id,
+            run: RUN,
+            cluster: CLUSTER.to_owned(),
+            segment_bytes: SEGMENT_BYTES,
+            timing: Timing::default(),
+            rebuild: RebuildRate::default(),
+            scrub: 0,
+            store: open_store(id, disks, disk_bytes),
+            reports: to_server,
+            hearing: Arc::clone(&hearing),
+            latencies: Arc::clone(&latencies),
+            counters: Arc::default(),
+        };
+        let shard = Shard::new(parts, Box::new(self.clock.clone()), Vec::new());
+        self.servers
+            .insert(id, Server { shard, reports, hearing, latencies, rate, egress: 0, ingress: 0 });
+    }
+
+    pub(super) fn now(&self) -> Micros {
+        self.time.get()
+    }
+
+    /// Creates a volume with three replicas of one segment.
+    pub(super) fn add_volume(&mut self) -> Result<SegmentId, String> {
+        let (name, now) = (format!("v{}", self.records.len()), self.now() / MS);
+        let created = self.meta.apply(now, &Command::create_volume(&name, SEGMENT_BYTES, 3));
+        let Ok(Done::Volume(volume)) = created else { return Err(format!("{name}: {created:?}")) };
+        let segment = SegmentId { volume, index: 0 };
+        let place = self.meta.place(segment, now).ok_or("no servers for a new segment")?;
+        self.meta.apply(now, &place).map_err(|error| error.to_string())?;
+        self.publish(segment)?;
+        Ok(segment)
+    }
+
+    /// Commits a command, unless it is stale, and delivers the records that it changes.
+    pub(super) fn commit(&mut self, command: &Command) -> Result<(), String> {
+        drop(self.meta.apply(self.now() / MS, command));
+        let segments: Vec<_> = self.records.keys().copied().collect();
+        segments.into_iter().try_for_each(|segment| self.publish(segment))
+    }
+
+    /// INV-LOAD: no replica leaves its set while its server has power.
+    fn publish(&mut self, segment: SegmentId) -> Result<(), String> {
+        let record = Arc::clone(self.meta.record(segment).expect("no volume is deleted"));
+        if let Some(old) = self.records.insert(segment, Arc::clone(&record)) {
+            if old.revision == record.revision {
+                return Ok(());
+            }
+            let members = old.members.iter().filter(|old| record.member(old.replica).is_none());
+            let kept = || record.members.iter().chain(&record.learners);
+            let learners =
+                old.learners.iter().filter(|old| kept().all(|m| m.replica != old.replica));
+            if let Some(gone) =
+                members.chain(learners).find(|m| self.servers.contains_key(&m.server))
+            {
+                return Err(format!(
+                    "INV-LOAD: {segment} lost its sound replica on {}",
+                    gone.server
+                ));
+            }
+        }
+        for (&id, server) in &mut self.servers {
+            if record.copies().any(|replica| replica.server == id) {
+                server.shard.command(ShardCommand::Record(record.as_ref().clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the shards and the leader work, and renews the links' allowances.
+    pub(super) fn step(&mut self) -> Result<(), String> {
+        self.time.set(self.now() + STEP);
+        let (now, ms) = (self.now(), self.now() / MS);
+        let (mut commands, mut wanted) = (Vec::new(), Vec::new());
+        for (&id, server) in &mut self.servers {
+            (server.egress, server.ingress) = (server.rate, server.rate);
+            if (now + id.0 * STEP).is_multiple_of(TICK.as_micros() as Micros) {
+                server.shard.tick();
+            }
+            server.shard.end_turn();
+            server.shard.poll_store();
+            wanted.extend(server.shard.wanted_links().into_iter().map(|peer| (id, peer.server)));
+            if now.is_multiple_of(HEARTBEAT.as_micros() as Micros) {
+                let hears = server.hearing.since(self.clock.now(), HEARS).into_iter().collect();
+                let latencies = server.latencies.take(id, self.clock.now()).into_iter();
+                let latencies =
+                    latencies.map(|l| (l.server, l.median.as_micros() as u64)).collect();
+                self.meta.heartbeat(id, (RUN, false), hears, latencies, ms);
+            }
+            while let Ok(report) = server.reports.try_recv() {
+                commands.extend(match report {
+                    ShardReport::Propose { segment, epoch, change, .. } => {
+                        self.meta.change_set(segment, epoch, change, id, ms)
+                    }
+                    ShardReport::Active { segment, epoch, token } => {
+                        self.meta.report_active(id, segment, epoch, token)
+                    }
+                    ShardReport::Failed => return Err(format!("the store of {id} failed")),
+                    _ => None,
+                });
+            }
+        }
+        if now.is_multiple_of(100 * MS) {
+            commands.extend(self.meta.plan(ms));
+        }
+        for (from, to) in wanted {
+            self.connect(from, to);
+        }
+        commands.iter().try_for_each(|command| self.commit(command))
+    }
+
+    fn connect(&mut self, from: ServerId, to: ServerId) {
+        for lane in [Lane::Prompt, Lane::Bulk] {
+            let Some(far) = self.servers.get_mut(&to) else { return };
+            let number = far.shard.peer_connected(PeerShard { server: from, shard: 0 }, lane);
+            let (outlet, receipt) = (SimOutlet::default(), Receipt::default());
+            let near = self.servers.get_mut(&from).expect("it asked for the link");
+            near.shard.link_up(PeerShard { server: to, shard: 0 }, lane, Rc::new(outlet.clone()));
+            self.connections.push(Connection { from, to, lane, number, outlet, receipt });
+        }
+    }
+
+    /// Stops a server without closing its connections.
+    pub(super) fn cut_power(&mut self, id: ServerId) {
+        self.servers.remove(&id);
+        self.connections.retain(|connection| connection.from != id && connection.to != id);
+    }
+
+    pub(super) fn connections(&self) -> usize {
+        self.connections.len()
+    }
+
+    /// Carries one packet of a connection between servers, if both ends have bandwidth left. Returns whether it did.
+    pub(super) fn carry(&mut self, index: usize) -> bool {
+        let Connection { from, to, lane, number, outlet, receipt } = &mut self.connections[index];
+        let allowed = PACKET_BYTES.min(self.servers[&*from].egress).min(self.servers[&*to].ingress);
+        let (sent, frame) = outlet.transmit(allowed);
+        if sent == 0 {
+            return false;
+        }
+        self.servers.get_mut(from).expect("connected").egress -= sent;
+        let far = self.servers.get_mut(to).expect("connected");
+        far.ingress -= sent;
+        let peer = PeerShard { server: *from, shard: 0 };
+        if let Some(is_first) = receipt.add(sent, frame.is_some()).filter(|_| *lane == Lane::Prompt)
+        {
+            far.shard.peer_progress(peer, is_first);
+        }
+        if let Some(frame) = frame {
+            assert!(far.shard.peer_frame(peer, *number, frame), "{to} closed a sound connection");
+        }
+        true
+    }
+}
