@@ -21,8 +21,8 @@ use crate::{
     memory, meta_load,
     nemesis::{
         ADDED_LATENCY, Bite, CLOCK_PROBE_FILTER, Clocks, Disks, FaultLayers, Injector, Nemesis,
-        Network, Reach, Users, bites, drive_planner, encode_and_thaw, migrate, move_tiers, plan,
-        unfelt,
+        Network, Reach, Users, bites, create_heavy_volume, drive_planner, encode_and_thaw, migrate,
+        move_tiers, plan, unfelt, write_heavily,
     },
     net::{Net, Place, Proxies, can_cut},
     primary_history,
@@ -252,6 +252,15 @@ fn start(
     let devices = [("d0", Tier::Nvme), ("d1", Tier::Ssd)].map(device);
     let slow =
         devices.clone().map(|device| DeviceSpec { added_latency: Some(ADDED_LATENCY), ..device });
+    // One to four disks in the upper tier.
+    let unequal = |server: usize| {
+        let added = (0..server).map(|number| device((&format!("d{}", number + 2), Tier::Nvme)));
+        (server, devices.iter().cloned().chain(added).collect())
+    };
+    let devices_of = match spec.nemesis {
+        Nemesis::Saturation => (0..CHUNKSERVERS).map(unequal).collect(),
+        nemesis => nemesis.migrates().then(|| (SLOW_SERVER, slow.to_vec())).into_iter().collect(),
+    };
     let rest = ClusterSpec::default();
     let cluster = Cluster::start(ClusterSpec {
         metas: METAS,
@@ -265,12 +274,7 @@ fn start(
         journal_bytes: JOURNAL_BYTES,
         scrub_bytes_per_second: Some(SCRUB_BYTES_PER_SECOND),
         devices: devices.into(),
-        devices_of: spec
-            .nemesis
-            .migrates()
-            .then(|| (SLOW_SERVER, slow.to_vec()))
-            .into_iter()
-            .collect(),
+        devices_of,
         parent: Some(spec.folder.clone()),
         hosts: hosts.unwrap_or_default(),
         relay: proxies.map(Proxies::relay),
@@ -281,6 +285,9 @@ fn start(
     })?;
     let size = spec.workload.volume_bytes();
     cluster.create_volume(VOLUME, size, COPIES, spec.workload.durability())?;
+    if spec.nemesis == Nemesis::Saturation {
+        create_heavy_volume(&cluster)?;
+    }
     Ok(cluster)
 }
 
@@ -357,6 +364,8 @@ fn work(
             scope.spawn(|| drive_planner(recorder, &endpoints, slow_server, &planners_turn, &stop));
         let coder = || encode_and_thaw(recorder, &endpoints, &stop);
         let coder = spec.nemesis.codes().then(|| scope.spawn(coder));
+        let heavy = || write_heavily(recorder, &endpoints, &stop);
+        let heavy = (spec.nemesis == Nemesis::Saturation).then(|| scope.spawn(heavy));
         let managers = || manage(&context, spec.nemesis, &settled);
         let managers = (spec.workload == Workload::Management).then(|| scope.spawn(managers));
         let now = || Duration::from_nanos(recorder.now());
@@ -389,7 +398,9 @@ fn work(
         let planned = planner.join().map_err(|_| anyhow::anyhow!("the planner's driver panicked"));
         let whole = injector.await_healthy(if lies { LOST_LIMIT } else { RECOVERY_TIMEOUT });
         settled.store(true, Ordering::Relaxed);
-        for observer in observers.into_iter().chain(operator).chain(coder).chain(managers) {
+        for observer in
+            observers.into_iter().chain(operator).chain(coder).chain(managers).chain(heavy)
+        {
             let seen = observer.join().map_err(|_| anyhow::anyhow!("an observer panicked"))?;
             trouble.extend(seen.err().map(|error| format!("observer failed: {error:#}")));
         }

@@ -16,6 +16,7 @@
 //! | [`bounded`] | INV-BOUND: no process exceeds the memory limit |
 //! | [`modelled`] | management commands do what a model predicts, and leave nothing behind |
 //! | [`reported`] | health names the volume and the server of a request that has waited for 10 s |
+//! | `steady` | INV-LOAD: load alone changes no replica set |
 //! | [`progress`] | nothing is stuck: operations end, and the cluster heals |
 //!
 //! An inconclusive check never counts as valid. A malformed history, an abandoned search or a run without
@@ -37,6 +38,7 @@ mod reported;
 mod search;
 mod shrink;
 mod single_primary;
+mod steady;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -164,6 +166,8 @@ pub enum Claim {
     ModelDiffers,
     /// A request waited for 10 s, and health did not report it.
     Unreported,
+    /// Load alone removed a replica or a primary.
+    Evicted,
 }
 
 impl fmt::Display for Claim {
@@ -183,6 +187,7 @@ impl fmt::Display for Claim {
             Self::CopiesDiffer => "the replicas of a segment hold different data",
             Self::ModelDiffers => "the cluster differs from the model of its management",
             Self::Unreported => "health did not report a stuck request",
+            Self::Evicted => "INV-LOAD: load alone changed a replica set",
             Self::TooLarge => "a process exceeded the memory limit",
         })
     }
@@ -260,7 +265,7 @@ impl fmt::Display for Rank {
     }
 }
 
-/// The names under which [`judge`] gives verdicts. That of [`reported`] is part of `progress`.
+/// The names under which [`judge`] gives verdicts. Those of [`reported`] and `steady` are part of `progress`.
 pub const CHECKERS: [&str; 14] = [
     "linearizable",
     "durable",
@@ -291,12 +296,14 @@ pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, Verdict)
     } else {
         vec![("linearizable", linear(events)), ("durable", durable(events))]
     };
-    let liveness = match (progress(events, longest), reported(events)) {
-        (Verdict::Invalid(late), Verdict::Invalid(unreported)) => {
-            Verdict::Invalid([late, unreported].concat())
+    let merge = |first, second| match (first, second) {
+        (Verdict::Invalid(first), Verdict::Invalid(second)) => {
+            Verdict::Invalid([first, second].concat())
         }
         (verdict, Verdict::Valid) | (_, verdict) => verdict,
     };
+    let liveness =
+        merge(merge(progress(events, longest), reported(events)), steady::steady(events));
     verdicts.push(("progress", liveness));
     if has(Op::State) {
         verdicts.push(("agreed", agreed(events)));

@@ -93,6 +93,7 @@ fn line(
         Op::Coded => "coded",
         Op::Manage => "manage",
         Op::Health => "health",
+        Op::Evict => "evict",
     };
     write!(
         out,

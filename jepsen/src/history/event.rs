@@ -78,6 +78,8 @@ pub enum Op {
     Manage,
     /// When the leader was asked for its health, and the stuck requests that it reported for the volume.
     Health,
+    /// The cluster took a sound server for silent, dead or slow.
+    Evict,
 }
 
 /// An operation's argument or result.

@@ -216,6 +216,7 @@ fn action(call: &Call<'_>, at: usize) -> Result<Option<(Action, bool)>, Malforme
             | Op::Coded
             | Op::Manage
             | Op::Health
+            | Op::Evict
             | Op::Memory,
             _,
         ) => Err(bad),

@@ -34,7 +34,7 @@ const OUTPUT_FILE: &str = "said.txt";
 const RESULTS_FILE: &str = "results.txt";
 
 /// Each run with its part of the time, per mille.
-const RUNS: [(Workload, Nemesis, u32); 23] = [
+const RUNS: [(Workload, Nemesis, u32); 24] = [
     (Workload::Registers, Nemesis::Everything, 50),
     (Workload::Shared, Nemesis::Everything, 35),
     (Workload::Sectors, Nemesis::Everything, 50),
@@ -51,13 +51,14 @@ const RUNS: [(Workload, Nemesis, u32); 23] = [
     (Workload::Flush, Nemesis::PowerCutAll, 20),
     (Workload::Registers, Nemesis::WrongWrites, 25),
     (Workload::Registers, Nemesis::WrongRows, 25),
-    (Workload::Reshape, Nemesis::Rot, 95),
-    (Workload::Registers, Nemesis::Members, 75),
+    (Workload::Reshape, Nemesis::Rot, 85),
+    (Workload::Registers, Nemesis::Members, 65),
     (Workload::Shared, Nemesis::CutChunkserver, 20),
     (Workload::Management, Nemesis::Everything, 40),
     (Workload::Management, Nemesis::Kills, 25),
     (Workload::Gateways, Nemesis::Links, 25),
     (Workload::Reshape, Nemesis::SickDisks, 30),
+    (Workload::Registers, Nemesis::Saturation, 20),
 ];
 
 /// The standard runs.

@@ -114,6 +114,7 @@ pub fn bites(events: &[Event]) -> Vec<Bite> {
             | Op::Coded
             | Op::Manage
             | Op::Health
+            | Op::Evict
             | Op::Memory => continue,
         };
         let until = event.time;

@@ -18,6 +18,7 @@ mod plan;
 mod planner;
 mod processes;
 mod profiles;
+mod saturation;
 mod tier_moves;
 mod victims;
 
@@ -32,4 +33,5 @@ pub(crate) use migrations::migrate;
 pub use plan::{Fault, plan};
 pub(crate) use planner::{ADDED_LATENCY, drive_planner};
 pub use profiles::{Nemesis, Network, Reach};
+pub(crate) use saturation::{create_heavy_volume, write_heavily};
 pub(crate) use tier_moves::move_tiers;

@@ -96,6 +96,8 @@ pub enum Nemesis {
     Links,
     /// Failing and hung reads of one device, write errors on all chunkservers at once, and a full host disk
     SickDisks,
+    /// Heavy writes over narrow links, on servers of unequal size; no replica may leave its set
+    Saturation,
 }
 
 type Menu = &'static [(Harm, On)];
@@ -457,6 +459,7 @@ impl Nemesis {
                 (Disk(DiskHarm::WriteError), On::Chunkservers),
                 (Disk(DiskHarm::HostFull), Chunkserver),
             ],
+            Self::Saturation => &[(Slow(40_000), On::Chunkservers)],
             Self::Members => MEMBERS,
             Self::Rolling => &[(Harm::Restart, On::Next)],
             Self::Disks => DISKS,

@@ -95,6 +95,7 @@ impl Figures {
                 | Op::Coded
                 | Op::Manage
                 | Op::Health
+                | Op::Evict
                 | Op::Memory => continue,
             };
             *figures.by_op.entry(name).or_default() += 1;

@@ -1,0 +1,62 @@
+//! Heavy writes on a second volume, and a record of the replicas that the cluster gave up meanwhile.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
+use tidewater_client::{Open, blocking, rpc};
+use tidewater_launcher::Cluster;
+
+use crate::{history::Op, recorder::Recorder};
+
+const VOLUME: &str = "heavy";
+const WRITERS: u64 = 16;
+const WRITE_BYTES: u64 = 1 << 20;
+/// Together the writers offer 16 MiB/s. That is more than the limited links carry, and spares the disks in between.
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Creates the volume for [`write_heavily`].
+pub(crate) fn create_heavy_volume(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.create_volume(VOLUME, WRITERS * WRITE_BYTES, 3, rpc::Durability::Sync)?;
+    Ok(())
+}
+
+/// Writes until `stop` is set, then records every server that was taken for silent, dead or slow.
+pub(crate) fn write_heavily(
+    recorder: &Recorder,
+    endpoints: &[String],
+    stop: &AtomicBool,
+) -> anyhow::Result<()> {
+    let control = tidewater_client::Cluster::builder().endpoints(endpoints).build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let disk = blocking::Cluster::connect(endpoints)?.open(VOLUME, Open::exclusive())?;
+    let write = |writer: u64| {
+        let mut random = StdRng::seed_from_u64(writer);
+        while !stop.load(Ordering::Relaxed) {
+            let (began, mut data) = (Instant::now(), vec![0; WRITE_BYTES as usize]);
+            random.fill_bytes(&mut data);
+            disk.write_at(writer * WRITE_BYTES, data)?;
+            thread::sleep(WRITE_INTERVAL.saturating_sub(began.elapsed()));
+        }
+        anyhow::Ok(())
+    };
+    let written = thread::scope(|scope| {
+        let writers: Vec<_> =
+            (0..WRITERS).map(|writer| scope.spawn(move || write(writer))).collect();
+        writers.into_iter().try_for_each(|writer| writer.join().expect("a writer does not panic"))
+    });
+    let mut request = rpc::ListEventsRequest::default();
+    loop {
+        let events = runtime.block_on(control.list_events(request))?.events;
+        let Some(last) = events.last() else { return written };
+        request.after_revision = last.revision;
+        for rpc::Event { kind, reason, subject, detail, .. } in events {
+            if reason == "silent" || matches!(kind.as_str(), "primary-replaced" | "server-slow") {
+                recorder.nemesis(Op::Evict, format!("{kind} {subject} ({reason}): {detail}"));
+            }
+        }
+    }
+}
