@@ -18,7 +18,7 @@ use tidewater_proto::{
 
 use super::{
     Effect, Replica, Role, Time,
-    serving::{Part, Peer},
+    serving::{CAUGHT_UP_ENTRIES, Part, Peer},
 };
 
 /// Maximum unacknowledged bytes to a learner, or to a member during retransmission.
@@ -33,6 +33,9 @@ const ENTRY_BYTES: u64 = 256;
 const HELD_BYTES_MAX: u64 = 16 << 20;
 /// A learner is nearly caught up when its committed backlog is at most this size.
 const NEAR_BYTES: u64 = HELD_BYTES_MAX / 2;
+/// How far commits may run ahead of a learner on a saturated link. That learner is no faster than the members, so it
+/// stays at the limit, and would never be sent an image unless its send window covered the limit.
+const SATURATED_LAG_BYTES: u64 = FLIGHT_BYTES_MAX / 2;
 
 /// Payload size of an entry, as an estimate of its journal size.
 pub(crate) fn entry_bytes<P>(entry: &Entry<P>) -> u64 {
@@ -291,13 +294,20 @@ impl<P: Clone> Replica<P> {
         let waited_for = |p: &&mut Peer| p.part.streams() && p.flow.near && !p.room.is_low();
         for peer in s.peers.values_mut().filter(waited_for) {
             let (from, mut bytes) = (peer.acknowledged(), 0);
+            let progress_at = peer.link_progress_at;
+            let is_saturated =
+                progress_at > Time::default() && now.since(progress_at) < timing.silence;
+            let bytes_max = if is_saturated { SATURATED_LAG_BYTES } else { HELD_BYTES_MAX };
+            // Small entries count for more, to keep the learner close enough for its promotion.
+            let is_promoted_next = is_saturated && matches!(peer.part, Part::Follows);
+            let weight_min = if is_promoted_next { 2 * bytes_max / CAUGHT_UP_ENTRIES } else { 0 };
             let reached = self.log.above(from).take_while(|entry| {
-                bytes += weight(entry);
-                bytes <= HELD_BYTES_MAX
+                bytes += weight(entry).max(weight_min);
+                bytes <= bytes_max
             });
             let reach = reached.last().map_or(from, |entry| entry.position.sequence);
             let flow = &mut peer.flow;
-            if bytes <= HELD_BYTES_MAX {
+            if bytes <= bytes_max {
                 flow.awaited = None;
                 continue;
             }

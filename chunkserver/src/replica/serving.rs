@@ -20,7 +20,7 @@ use super::{
 };
 
 /// A learner this close to the end of the log is proposed as a member.
-const CAUGHT_UP_ENTRIES: u64 = 256;
+pub(super) const CAUGHT_UP_ENTRIES: u64 = 256;
 
 /// The primary's replication state for another replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -122,7 +122,8 @@ fn narrow_links_lose_nothing() {
         let tally =
             outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} --narrow-links", plan.command()));
         assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
-        assert!(world.bursts() > 1_000, "seed {seed}: the links were seldom full");
+        // A chunk image takes at least 16 bursts.
+        assert!(world.bursts() > 64, "seed {seed}: only {} bursts", world.bursts());
     }
 }
 

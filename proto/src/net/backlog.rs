@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     frame::Frame,
-    ids::VolumeId,
+    ids::{ReplicaId, VolumeId},
     peer::{FromPrimary, PeerMessage, ToPrimary},
     rpc::stream_body::Kind,
 };
@@ -23,7 +23,9 @@ const CREDIT_BYTES: u64 = 256 << 10;
 pub enum Flow {
     /// A volume's log entries, and the probes that must not overtake them.
     Volume(VolumeId),
-    /// Transfers, fragments, repairs and verification.
+    /// The images and entries of a transfer to this learner.
+    Transfer(ReplicaId),
+    /// Fragments, repairs and verification.
     Background,
 }
 
@@ -32,7 +34,7 @@ impl Flow {
     fn of(frame: &Frame) -> Option<Self> {
         match frame {
             Frame::Peer(wire) => match wire.message {
-                _ if wire.message.fills_a_copy() => Some(Self::Background),
+                _ if wire.message.fills_a_copy() => Some(Self::Transfer(wire.to)),
                 PeerMessage::Primary(FromPrimary::Append { .. } | FromPrimary::Commit { .. })
                 | PeerMessage::Answer(ToPrimary::Tail { .. }) => {
                     Some(Self::Volume(wire.segment.volume))
@@ -41,7 +43,9 @@ impl Flow {
             },
             Frame::Stream(body) => match body.kind() {
                 Kind::Want | Kind::Staged | Kind::Refused => None,
-                Kind::Offer | Kind::Data | Kind::Deliver | Kind::Sent => Some(Self::Background),
+                Kind::Offer | Kind::Data | Kind::Deliver | Kind::Sent => {
+                    Some(Self::Transfer(ReplicaId(body.replica)))
+                }
             },
             Frame::Mend(_) | Frame::Verify(_) | Frame::Heat(_) | Frame::Fragment(..) => {
                 Some(Self::Background)

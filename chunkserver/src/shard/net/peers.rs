@@ -199,7 +199,9 @@ impl Peers {
             return None;
         }
         let is_admitted = admit();
-        link.saturation.grant(lane, if is_admitted { bytes } else { 0 });
+        if is_admitted {
+            link.saturation.grant(lane, bytes);
+        }
         Some(is_admitted)
     }
 

@@ -30,6 +30,8 @@ struct Gauge {
     moved_at: Option<Time>,
     /// Bytes that learners were allowed since the last tick. They may still be on their way from the disk.
     granted: u64,
+    /// The total sent when a learner last had a turn.
+    sent_at_grant: u64,
 }
 
 impl Gauge {
@@ -123,10 +125,13 @@ impl Saturation {
         // The queue empties between two images, so the limit outlasts it.
         let has_moved = gauge.moved_at.is_some_and(|at| now.since(at) < timeout);
         (has_moved || gauge.moved_at.is_some() && gauge.standing.is_some())
+            // The entries of running transfers can fill the queue, so turns are guaranteed half of the lane.
+            && gauge.sent[0] - gauge.sent_at_grant < 2 * CHUNK_BYTES
             && pending() + gauge.granted >= gauge.queue_bytes_max().max(TRANSFER_BYTES_MIN)
     }
 
     pub(super) fn grant(&mut self, lane: Lane, bytes: u64) {
-        self.lanes[lane as usize].granted += bytes;
+        let gauge = &mut self.lanes[lane as usize];
+        (gauge.granted, gauge.sent_at_grant) = (gauge.granted + bytes, gauge.sent[0]);
     }
 }
