@@ -12,9 +12,10 @@ use crate::{
 
 /// A queue may hold what its connection has delivered in this many ticks. Held work resumes once per tick.
 const QUEUE_TICKS: usize = 4;
-/// The queue that clients and learners may build on the slowest link. A transfer needs more, because an image is
-/// offered before it is sent.
-const WRITE_BYTES_MIN: u64 = 256 << 10;
+/// The queue that clients may build on the slowest link. A volume of small writes must have about a chunk waiting to
+/// get the same share as one that writes whole chunks.
+const WRITE_BYTES_MIN: u64 = 4 * CHUNK_BYTES;
+/// The same for learners, whose images are offered before they are sent.
 const TRANSFER_BYTES_MIN: u64 = 3 * CHUNK_BYTES;
 
 /// The send queue of one connection, sampled on each tick.
