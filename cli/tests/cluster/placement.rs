@@ -68,7 +68,9 @@ fn full_servers_shed_replicas_to_empty_ones() {
     let spec = ClusterSpec { chunkservers: 6, devices, ..four_servers(8 * MIB) };
     let scene = Scene::start(spec, DATA_MIB * MIB);
     let cordon = |verb| {
-        (3..6).for_each(|at| drop(ok(&scene.cluster, &format!("node {verb} {}", id(&scene, at)))))
+        for at in 3..6 {
+            ok(&scene.cluster, &format!("node {verb} {}", id(&scene, at)));
+        }
     };
     // Thin segments commit the first three servers to more than they can hold.
     cordon("cordon");

@@ -134,7 +134,9 @@ impl Sources<'_> {
         others: &Growth,
     ) -> Demand {
         let (state, mut trial) = (self.state, self.trial(others));
-        placed.into_iter().for_each(|(server, bytes)| trial.fill(server, 0, bytes));
+        for (server, bytes) in placed {
+            trial.fill(server, 0, bytes);
+        }
         if let Some(home) = state.migrations.home(volume.id) {
             let is_home =
                 |c: &Candidate| state.servers.get(&c.server).is_some_and(|row| home.includes(row));
