@@ -94,7 +94,7 @@ mod tests {
             time.set((ReplicaId(1), *chunk), (chunk % devices) as u16, SEEK);
             time.fill() >= 1.0
         };
-        (0..).find(is_full).expect("the limit is finite") + 1
+        (0..u32::MAX).find(is_full).expect("the limit is finite") + 1
     }
 
     #[test]

@@ -152,7 +152,9 @@ fn a_replica_spills_only_from_a_full_device_and_returns_when_it_has_room() {
     }
     assert_eq!(used(&driver.store), [16, 1]);
     assert_eq!(regroup(&mut driver), 0, "the home is full");
-    taken.into_iter().for_each(|slot| home.release(slot));
+    for slot in taken {
+        home.release(slot);
+    }
     assert_eq!((regroup(&mut driver), used(&driver.store)), (1, vec![2, 0]));
     assert_intact(&mut driver);
 }

@@ -36,8 +36,8 @@ fn unstable_seconds(fault: Fault, failing: u64, times: &[u64]) -> Vec<u64> {
 fn a_server_is_unstable_from_its_third_failure_until_it_has_outlasted_them() {
     for fault in [Fault::Crash, Fault::Silence] {
         let seconds = |times| unstable_seconds(fault, 1, times);
-        assert_eq!(seconds(&[10, 20, 30]), Vec::from_iter(30..60), "{fault:?}");
-        assert_eq!(seconds(&[10, 70, 130, 190]), Vec::from_iter(130..370), "{fault:?}");
+        assert_eq!(seconds(&[10, 20, 30]), (30..60).collect::<Vec<_>>(), "{fault:?}");
+        assert_eq!(seconds(&[10, 70, 130, 190]), (130..370).collect::<Vec<_>>(), "{fault:?}");
         assert_eq!(seconds(&[10, 20, 700]), [0; 0], "{fault:?}");
         assert_eq!(unstable_seconds(fault, 3, &[10, 20, 30]), [0; 0], "most servers failed");
     }
