@@ -31,7 +31,7 @@ linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scri
 
 help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; 3 minutes once built"
-	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; about 5 minutes once built"
+	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; 3 to 5 minutes once built"
 	echo "make test-only TEST=NAME  the tests whose names contain NAME, on the same build; one crate: CRATE=meta"
 	echo "make test-system  the other cluster tests and the long searches; 20 to 30 minutes, best as root"
 	echo "make lint    formatting, clippy, unused dependencies, licences and advisories"
@@ -65,7 +65,7 @@ build binary: deps-build
 
 # The tests turn on this feature. With the same features and profile, they reuse all that the demo has compiled.
 demo:
-	scripts/announce.sh "On two 2 GHz cores, the first build takes about 12 minutes, and the demo 3." build
+	scripts/announce.sh "On two cores, the first build takes 6 to 12 minutes, and the demo 3." build
 	scripts/deps.sh build
 	$(rocksdb)
 	cargo build --workspace --locked --features tokio/test-util --bin tidewater
@@ -94,7 +94,7 @@ test-kubernetes bench-kubernetes: %-kubernetes: csi-binaries
 # .config/nextest.toml lists the quick gate. Nextest cannot run doctests, so `cargo test` selects them by the file
 # name in theirs; `--doc` would also run rustdoc on every crate that has none.
 test:
-	scripts/announce.sh "On two 2 GHz cores, the first build takes about 20 minutes, or 10 after make demo, and the tests 5." $(test_tools)
+	scripts/announce.sh "On two cores, the first build takes 13 to 25 minutes, or half that after make demo, and the tests 3 to 5." $(test_tools)
 	scripts/deps.sh $(test_tools)
 	$(rocksdb)
 	cargo test --workspace --locked --no-run

@@ -102,7 +102,7 @@ fn a_configuration_that_does_not_fit_the_data_directory_is_refused_and_what_to_c
     assert_mentions(&output, "`shard-listen`");
 
     let good = fs::read_to_string(&path).expect("readable");
-    let other = good.replacen("size = \"128MiB\"", "size = \"64MiB\"", 1);
+    let other = good.replacen("size = \"24MiB\"", "size = \"64MiB\"", 1);
     assert_ne!(good, other, "the journal's size is in the file");
     fs::write(&path, other).expect("writable");
     let output = refused(2, &["chunkserver", "run", "--config", &path]);
