@@ -12,5 +12,7 @@ pub const DATA_SERVICES: u32 = 1;
 pub const SEGMENT_PLANNING: u32 = 2;
 /// The commands, frames and formats that release 0.2.0 adds.
 pub const RELEASE_0_2: u32 = 3;
+/// The commands, frames and formats that release 0.3.0 adds.
+pub const RELEASE_0_3: u32 = 4;
 /// The highest level that this build supports.
-pub const SUPPORTED: u32 = RELEASE_0_2;
+pub const SUPPORTED: u32 = RELEASE_0_3;

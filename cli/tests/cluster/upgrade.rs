@@ -118,7 +118,7 @@ fn released_data_opens_and_new_features_wait_for_finalize() {
     assert_eq!(status["level"], 0, "{status}");
     golden::pin("maintenance", "cluster upgrade status", &status);
     let finalized = run(&cluster, "cluster upgrade finalize").expect_code(0).json();
-    assert_eq!(finalized["level"], 3);
+    assert_eq!(finalized["level"], 4);
     golden::pin("maintenance", "cluster upgrade finalize", &finalized);
     golden::pin("migration", "volume migrate", &run(&cluster, migrate).expect_code(0).json());
     golden::pin("migration", "migration list", &run(&cluster, "migration list").json());
