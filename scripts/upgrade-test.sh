@@ -103,6 +103,47 @@ if $has_level_2; then "$new" volume unpin v >/dev/null; else refused "$new" volu
 for servers in s3,s4,s5 s1,s2,s3; do migrate "$new" $servers; done
 "$new" volume unpin v >/dev/null
 
+# clone_io BINARY EXPORT FILE [COMMAND...]: runs qemu-io commands through a gateway and on a reference file, and compares the two.
+clone_io() {
+  local address=127.0.0.1:$((base_port + 52)) target
+  "$1" gateway run --export "$2" --listen "$address" --metrics-listen 127.0.0.1:0 >>"$work/gateway-2.log" 2>&1 &
+  pid_of[gateway-2]=$!
+  retry nbdinfo "nbd://$address/$2"
+  if [ $# -gt 3 ]; then
+    for target in "nbd://$address/$2" "$work/$3"; do printf '%s\n' "${@:4}" | qemu-io -f raw "$target" >/dev/null; done
+  fi
+  qemu-img compare -q -f raw -F raw "nbd://$address/$2" "$work/$3"
+  halt TERM gateway-2
+}
+# The release must cope with chunks of which a clone, or its parent, has only some blocks.
+if $has_level_1; then
+  truncate -s 8M "$work/clone.raw"
+  "$new" volume create base --size 8MiB >/dev/null
+  clone_io "$new" base clone.raw 'write -P 1 0 7M'
+  for layer in 'base middle 3' 'middle clone 4'; do
+    read -r parent name byte <<<"$layer"
+    "$new" snapshot create "$parent@s" >/dev/null
+    "$new" snapshot clone "$parent@s" "$name" >/dev/null
+    clone_io "$new" "$name" clone.raw "write -P $byte "{1,2,3,7}"$((byte * 100))k 4k" "write -z 3${byte}20k 4k"
+  done
+  "$new" snapshot create clone@s >/dev/null
+  cp "$work/clone.raw" "$work/snapshot.raw"
+  "$old" backup create clone@s --repo "$work/clones" >/dev/null
+  clone_io "$new" clone clone.raw 'write -P 7 1200k 4k' 'write -z 2200k 4k'
+  clone_io "$old" clone clone.raw 'write -P 8 3500k 512' 'write -P 9 5000k 4k'
+  clone_io "$old" clone@s snapshot.raw
+  "$new" snapshot create clone@t >/dev/null
+  "$old" backup create clone@t --repo "$work/clones" >/dev/null
+  "$new" backup restore clone restored --repo "$work/clones" >/dev/null
+  clone_io "$new" restored clone.raw
+  "$old" snapshot rollback clone@s --confirm clone >/dev/null
+  for name in s t; do "$new" snapshot delete clone@$name --confirm clone >/dev/null; done
+  clone_io "$new" clone snapshot.raw 'write -P 10 4200k 4k'
+  "$old" volume flatten clone >/dev/null
+  clone_io "$new" clone snapshot.raw
+  echo "the release reads, writes, backs up, rolls back and flattens a partly inherited clone"
+fi
+
 vault=(--repo "$work/vault" --key-file "$work/backup.key")
 head -c 32 /dev/urandom >"$work/backup.key"
 if $has_encryption; then

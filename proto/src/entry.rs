@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::{
     checksum::{self, BadSum},
+    erasure::ChunkSet,
     geometry::{BLOCK_BYTES, Extent},
     ids::{BaseId, OpId, Position, Token},
 };
@@ -35,13 +36,19 @@ pub enum Change<P> {
         /// The base that stores the chunks.
         base: BaseId,
     },
+    /// Replaces a clone's map of inherited blocks. Every later write or zeroing removes its blocks from that map.
+    /// Requires feature level 4.
+    Inherit {
+        /// The chunks that are inherited, each of them entirely.
+        chunks: Box<ChunkSet>,
+    },
 }
 
 impl<P> Change<P> {
     /// Returns the modified range, if any.
     pub fn extent(&self) -> Option<Extent> {
         match self {
-            Self::Activate => None,
+            Self::Activate | Self::Inherit { .. } => None,
             Self::Write { extent, .. } | Self::Zero { extent, .. } | Self::Code { extent, .. } => {
                 Some(*extent)
             }

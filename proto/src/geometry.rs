@@ -76,6 +76,16 @@ impl Extent {
         }
     }
 
+    /// The extent of whole blocks, numbered within the replica.
+    ///
+    /// # Panics
+    ///
+    /// Unless [`stored`](Self::stored) accepts the range.
+    pub fn of_blocks(blocks: Range<u32>) -> Self {
+        Self::stored(u64::from(blocks.start) * BLOCK_BYTES, blocks.len() as u64 * BLOCK_BYTES)
+            .expect("the blocks are within a replica")
+    }
+
     /// The offset as frames and journal records encode it: bits 32 and up replace the low bits, which
     /// alignment leaves unused.
     pub fn packed_offset(self) -> u32 {
@@ -117,6 +127,16 @@ impl Extent {
     /// Returns the segment-relative indices of the chunks that the extent overlaps.
     pub fn chunks(self) -> Range<u32> {
         (self.offset() / CHUNK_BYTES) as u32..self.end().div_ceil(CHUNK_BYTES) as u32
+    }
+
+    /// Returns the blocks that the extent overlaps but does not cover.
+    pub fn edge_blocks(self) -> impl Iterator<Item = u32> {
+        let Range { start, end } = self.blocks();
+        let is_cut = move |block: &u32| {
+            let base = u64::from(*block) * BLOCK_BYTES;
+            self.offset() > base || self.end() < base + BLOCK_BYTES
+        };
+        std::iter::once(start).chain((end - 1 > start).then_some(end - 1)).filter(is_cut)
     }
 
     /// Returns the chunks that the extent covers entirely.

@@ -33,6 +33,8 @@ pub mod grants;
 #[doc(hidden)]
 pub mod health;
 pub mod ids;
+#[doc(hidden)]
+pub mod inherited;
 pub mod limits;
 pub mod lineage;
 pub mod net;

@@ -1,6 +1,6 @@
 //! The part of a segment record that describes snapshots and clones. See docs/internals/snapshots.md.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Buf as _, BufMut as _};
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,16 @@ use crate::{geometry::BLOCK_BYTES, ids::VolumeId, rpc};
 pub const LIVE: u64 = 0;
 /// Stands for a snapshot taken before the segment was placed. Real ids are Raft indices, which are higher.
 pub const UNPLACED: u64 = 1;
+/// Like [`USAGE`], but the counts are of blocks. Requires feature level 4.
+#[doc(hidden)]
+pub const BLOCK_USAGE: u64 = u64::MAX - 3;
+/// As the base of a map, marks the blocks that are inherited. A map of the live volume also grants the
+/// [`INHERITED_LEASE`]. Requires feature level 4.
+#[doc(hidden)]
+pub const INHERITED: u64 = u64::MAX - 2;
+/// How long, after a request for a map against [`INHERITED`], no attachment with a newer token becomes ready.
+#[doc(hidden)]
+pub const INHERITED_LEASE: Duration = Duration::from_millis(250);
 /// Stands for a clone's parent as the base of a map, which then marks the chunks that are no longer inherited.
 /// Older servers refuse it as invalid.
 pub const PARENT: u64 = u64::MAX - 1;
@@ -104,6 +114,15 @@ pub enum Origin {
     },
     /// The volume was a clone. All inherited data has been copied, so they read as zeroes.
     Flattened,
+}
+
+/// The id under which `segment` knows `snapshot`, or the live volume for `None`.
+#[doc(hidden)]
+pub fn id_at(snapshot: Option<&rpc::Snapshot>, segment: u32) -> u64 {
+    let Some(snapshot) = snapshot else { return LIVE };
+    let (ranges, _) = snapshot.segment_ranges.as_chunks::<2>();
+    let at = ranges.partition_point(|[_, last]| *last < segment);
+    if ranges.get(at).is_some_and(|[first, _]| *first <= segment) { snapshot.id } else { UNPLACED }
 }
 
 impl Origin {

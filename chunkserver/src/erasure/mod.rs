@@ -36,7 +36,7 @@ pub(crate) struct View<'a> {
     pub(crate) coded: &'a CodedMap,
     /// The bases that uncommitted `Code` entries name.
     pub(crate) uncommitted: &'a [BaseId],
-    /// The chunks that have data in slots, outside the snapshot area.
+    /// The chunks that have data in slots and inherit nothing, outside the snapshot area.
     pub(crate) replicated: ChunkSet,
     /// The replicated chunks that the policy allows to be coded.
     pub(crate) cold: ChunkSet,

@@ -16,7 +16,7 @@ use tidewater_proto::{
     peer::{Refusal, Reply, Room},
 };
 
-use super::{Effect, Replica, Role, Time, requests::PendingWrite};
+use super::{Effect, Mark, Replica, Role, Time, requests::PendingWrite};
 
 /// Maximum writes waiting for an allocation allowance.
 const CROWDED_MAX: usize = 256;
@@ -144,7 +144,7 @@ impl<P: Clone> Replica<P> {
         write: PendingWrite<P>,
         out: &mut Vec<Effect<P>>,
     ) -> Option<PendingWrite<P>> {
-        let refusal = match self.room_for(&write.fresh, write.id.uses_reserve()) {
+        let refusal = match self.room_for(&write.fresh, write.id.has(Mark::UsesReserve)) {
             Verdict::Go => return Some(write),
             Verdict::Refuse => Refusal::NoSpace,
             Verdict::Wait => {
@@ -187,7 +187,7 @@ impl<P: Clone> Replica<P> {
         loop {
             let Role::Serving(s) = &self.role else { return };
             let Some(first) = s.new_chunks.crowded.front() else { return };
-            if self.room_for(&first.fresh, first.id.uses_reserve()) == Verdict::Wait {
+            if self.room_for(&first.fresh, first.id.has(Mark::UsesReserve)) == Verdict::Wait {
                 return;
             }
             let Role::Serving(s) = &mut self.role else { return };

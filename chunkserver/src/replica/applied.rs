@@ -1,5 +1,5 @@
-//! Deduplication table for committed client operations (rule 9), the first position of each epoch, and the coded map.
-//! Derived only from the committed log, so all replicas agree on it.
+//! Deduplication table for committed client operations (rule 9), the first position of each epoch, and the maps of coded
+//! chunks and inherited blocks. Derived only from the committed log, so all replicas agree on it.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -8,6 +8,7 @@ use tidewater_proto::{
     coded::CodedMap,
     entry::Entry,
     ids::{OpId, Position, Sequence, SessionId, Token},
+    inherited::InheritedMap,
     peer::{AppliedSession, Past},
 };
 
@@ -48,6 +49,7 @@ pub(crate) struct Applied {
     /// The first entry of each epoch.
     epochs: VecDeque<Position>,
     pub(super) coded: CodedMap,
+    pub(super) inherited: InheritedMap,
 }
 
 impl Applied {
@@ -64,7 +66,7 @@ impl Applied {
             // Older formats stored no epochs. Entries of the last epoch are contiguous up to `last`.
             epochs.push_back(Position { epoch: last.epoch, sequence: Sequence(0) });
         }
-        Self { sessions, ops, epochs, coded: saved.coded }
+        Self { sessions, ops, epochs, coded: saved.coded, inherited: saved.inherited }
     }
 
     /// Exports the table for the catalog or a learner.
@@ -76,7 +78,8 @@ impl Applied {
             applied: s.applied.iter().map(|(&n, &at)| (n, at)).collect(),
         };
         let sessions = self.sessions.iter().map(session).collect();
-        Past { sessions, epochs: self.epochs.iter().copied().collect(), coded: self.coded.clone() }
+        let (coded, inherited) = (self.coded.clone(), self.inherited.clone());
+        Past { sessions, epochs: self.epochs.iter().copied().collect(), coded, inherited }
     }
 
     /// Whether the entry applied at `at.sequence` has `at.epoch`. The sequence must already be applied.
@@ -106,6 +109,7 @@ impl Applied {
             }
         }
         self.coded.apply(&entry.change);
+        self.inherited.apply(&entry.change);
         let Some(op) = entry.op else { return };
         let session = self.sessions.entry(op.session).or_default();
         let before = session.applied.len();
@@ -182,7 +186,7 @@ mod tests {
         );
         assert_eq!(applied.seen(op(1, 4_097)), Seen::New);
         assert!(matches!(applied.seen(op(64, 1)), Seen::At(_)));
-        const { assert!(OPS_IN_ALL_MAX * 30 + SESSIONS_MAX * 64 < 4 << 20) }
+        const { assert!(OPS_IN_ALL_MAX * 30 + SESSIONS_MAX * 64 + 1_028 * 34 < 4 << 20) }
     }
 
     #[test]

@@ -96,9 +96,11 @@ impl OutgoingTransfer {
                 lowest_open: 0,
                 change: Change::Activate,
             },
-            Change::Write { .. } | Change::Zero { .. } | Change::Code { .. } | Change::Activate => {
-                entry.clone()
-            }
+            Change::Write { .. }
+            | Change::Zero { .. }
+            | Change::Code { .. }
+            | Change::Inherit { .. }
+            | Change::Activate => entry.clone(),
         }
     }
 

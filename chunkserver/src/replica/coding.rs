@@ -199,6 +199,8 @@ impl<P: Clone> Replica<P> {
         }
         // A compare-and-write that has been accepted is sequenced without another look at the map.
         let is_held = |chunk: u32| s.holds.iter().any(|hold| hold.extent.chunks().contains(&chunk));
+        // A thaw writes every block, and so would replace the inherited ones with zeroes.
+        let chunks = chunks.filter(|&chunk| s.inheritance.tail.blocks(chunk).is_empty());
         let mut runs: Vec<Range<u32>> = Vec::new();
         for chunk in chunks.filter(|&chunk| !changed.contains(chunk) && !is_held(chunk)) {
             match runs.last_mut() {

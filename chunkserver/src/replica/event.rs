@@ -2,6 +2,7 @@
 
 use tidewater_proto::{
     entry::Entry,
+    erasure::ChunkSet,
     geometry::Extent,
     ids::{CopyId, Epoch, Position, ReplicaId, Sequence, Token},
     peer::{Envelope, Past, Reply, Request, Room},
@@ -14,16 +15,27 @@ use super::{CodingEffect, CodingEvent, Time};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-impl RequestId {
-    const USES_RESERVE: u64 = 1 << 61;
+/// A property of a request. It is stored in the request's id, and so passes through every queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mark {
+    /// The write may use the metadata reserve.
+    UsesReserve = 61,
+    /// The client has announced `block_maps`.
+    BlockMaps = 60,
+    /// The write copies up inherited blocks. It is answered with `Differs` unless all of them are still inherited.
+    CopiesUp = 59,
+    /// The reply to the read grants a lease on the inherited blocks.
+    GrantsLease = 58,
+}
 
-    /// The id of a client's request. It carries the right to use the metadata reserve through every queue.
-    pub(crate) fn of_client(number: u64, uses_reserve: bool) -> Self {
-        Self(if uses_reserve { number | Self::USES_RESERVE } else { number })
+impl RequestId {
+    /// The id with `mark` added, if that `applies`.
+    pub(crate) fn marked(self, mark: Mark, applies: bool) -> Self {
+        Self(self.0 | u64::from(applies) << mark as u32)
     }
 
-    pub(super) fn uses_reserve(self) -> bool {
-        self.0 & Self::USES_RESERVE != 0
+    pub(crate) fn has(self, mark: Mark) -> bool {
+        self.0 >> mark as u32 & 1 == 1
     }
 }
 
@@ -32,7 +44,7 @@ impl RequestId {
 pub struct FreezePoint {
     /// The commit point.
     pub at: Position,
-    /// Deduplication table and coded map as of `at`.
+    /// The state that the log determines, as of `at`.
     pub applied: Past,
     /// Highest sequence up to which all entries are both committed and durable in the local journal.
     pub committed: Sequence,
@@ -128,6 +140,8 @@ pub enum Event<P> {
     CopyEnded(Position),
     /// A step in coding or thawing chunks.
     Coding(CodingEvent<P>),
+    /// Makes an active primary replace the inherited map with these chunks.
+    Inherit(Box<ChunkSet>),
 }
 
 /// A record that the driver must make durable, in request order.
@@ -246,7 +260,7 @@ pub enum Effect<P> {
     EndCopy {
         /// Last entry that the transfer covers.
         at: Position,
-        /// Deduplication table and coded map as of `at`.
+        /// The state that the log determines, as of `at`.
         applied: Past,
     },
 }

@@ -41,7 +41,7 @@ const SATURATED_LAG_BYTES: u64 = FLIGHT_BYTES_MAX / 2;
 pub(crate) fn entry_bytes<P>(entry: &Entry<P>) -> u64 {
     match &entry.change {
         Change::Write { extent, .. } => extent.len(),
-        Change::Activate | Change::Zero { .. } | Change::Code { .. } => 0,
+        Change::Activate | Change::Zero { .. } | Change::Code { .. } | Change::Inherit { .. } => 0,
     }
 }
 

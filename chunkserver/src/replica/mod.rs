@@ -22,6 +22,7 @@ mod early;
 mod event;
 mod flow;
 mod following;
+mod inheritance;
 mod lease;
 mod log;
 mod quiescence;
@@ -42,9 +43,9 @@ use tidewater_proto::{
     },
     peer::{Envelope, FromPrimary, Past, PeerMessage, Refusal, Reply, Room, ToPrimary},
     record::{CopyReport, Durability, SegmentRecord},
+    snapshot::Origin,
 };
 
-pub(crate) use self::flow::entry_bytes;
 use self::{
     activation::Activation, applied::Applied, early::EarlyRequest, lease::Granter, log::Log,
     serving::Serving,
@@ -54,6 +55,7 @@ pub use self::{
     event::{Effect, Event, FreezePoint, Persist, Reason, RequestId},
     time::{Time, Timing},
 };
+pub(crate) use self::{event::Mark, flow::entry_bytes};
 
 /// A replica's state as recovered from disk.
 #[derive(Clone, Debug)]
@@ -214,6 +216,8 @@ struct RecordView {
     active: Option<(Epoch, Token)>,
     /// The newest snapshot that includes the segment.
     snapshot: Option<u64>,
+    /// The segment belongs or belonged to a clone.
+    has_origin: bool,
     /// The bases that `Code` entries may name, each with the epoch in which it was built.
     ready_bases: Vec<(BaseId, Epoch)>,
     route: tidewater_proto::record::Route,
@@ -236,6 +240,7 @@ impl From<&SegmentRecord> for RecordView {
             durability: r.durability,
             active: r.active,
             snapshot: r.snapshots.live.last().copied(),
+            has_origin: r.snapshots.origin != Origin::Empty,
             ready_bases: ready.map(|base| (base.id, base.epoch)).collect(),
             route: r.into(),
         }
@@ -327,6 +332,7 @@ impl<P: Clone> Replica<P> {
             Event::ChunkTaken { copy, chunk } => self.chunk_taken(copy, chunk, out),
             Event::CopyEnded(at) => self.copy_ended(at, out),
             Event::Coding(event) => self.coding_event(now, event, out),
+            Event::Inherit(chunks) => self.inherit(now, chunks, out),
         }
         self.release_early(now, out);
     }
@@ -433,6 +439,11 @@ impl<P: Clone> Replica<P> {
     /// Entries not known to be committed, oldest first.
     pub fn uncommitted(&self) -> impl Iterator<Item = &Entry<P>> {
         self.log.above(self.commit)
+    }
+
+    /// The position of a write that has been sequenced but not yet answered.
+    pub(crate) fn position_of(&self, id: RequestId) -> Option<Position> {
+        self.waiters.iter().rfind(|waiter| waiter.id == id).map(|waiter| waiter.at)
     }
 
     /// The other members and learners that this primary communicates with. Empty for a non-primary.

@@ -10,8 +10,8 @@ use tidewater_proto::{
 };
 
 use super::{
-    CodingEffect, Effect, Replica, RequestId, Role, Time, Waiter, applied::Seen, coding::Frozen,
-    serving::Serving,
+    CodingEffect, Effect, Mark, Replica, RequestId, Role, Time, Waiter, applied::Seen,
+    coding::Frozen, serving::Serving,
 };
 
 /// Maximum writes waiting to commit.
@@ -95,6 +95,11 @@ impl<P: Clone> Replica<P> {
         if let Err(refusal) = self.admit(epoch, token) {
             out.push(Effect::Reply(id, Reply::Refused(refusal)));
             return;
+        }
+        if id.has(Mark::GrantsLease)
+            && let Role::Serving(serving) = &mut self.role
+        {
+            serving.inheritance.grant_lease(now);
         }
         match action {
             Action::Read { extent } => self.read(now, id, ReadKind::Data(extent), extent, out),
@@ -251,6 +256,10 @@ impl<P: Clone> Replica<P> {
         if self.is_duplicate(write.op, write.id, out) {
             return;
         }
+        let is_inherited = |extent| self.inherited_tail().covers(extent);
+        if write.id.has(Mark::CopiesUp) && !write.change.extent().is_some_and(is_inherited) {
+            return out.push(Effect::Reply(write.id, Reply::Differs));
+        }
         let Some(write) = self.check_coded(write, out) else { return };
         let waiting = self.waiters.len();
         let Role::Serving(serving) = &mut self.role else { return };
@@ -333,6 +342,7 @@ impl<P: Clone> Replica<P> {
         let sequence = self.log.last().sequence.next();
         let Role::Serving(serving) = &mut self.role else { return };
         serving.coding.sequenced(&change);
+        serving.inheritance.tail.apply(&change);
         let position = Position { epoch: serving.epoch, sequence };
         let entry = Entry { position, token: serving.token, op, lowest_open, change };
         self.append(entry, out);

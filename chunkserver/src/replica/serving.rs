@@ -15,6 +15,7 @@ use super::{
     catchup::OutgoingTransfer,
     coding::Coding,
     flow::Flow,
+    inheritance::Inheritance,
     lease::Holder,
     requests::{ParkedRead, PendingCompare, PendingWrite},
 };
@@ -120,6 +121,7 @@ pub(super) struct Serving<P> {
     pub(super) held: Vec<PendingWrite<P>>,
     pub(super) new_chunks: NewChunks<P>,
     pub(super) coding: Coding<P>,
+    pub(super) inheritance: Inheritance,
     /// With `flush` durability, the highest sequence acknowledged to clients. It may be uncommitted.
     advertised: Sequence,
     /// Id of the most recently started transfer.
@@ -153,6 +155,7 @@ impl<P> Serving<P> {
             held: Vec::new(),
             new_chunks: NewChunks::default(),
             coding: Coding::default(),
+            inheritance: Inheritance::default(),
             advertised: Sequence(0),
             copies: CopyId::NONE,
         }
@@ -526,7 +529,10 @@ impl<P: Clone> Replica<P> {
         let Role::Serving(s) = &mut self.role else { return };
         let ready = s.is_active(commit) && commit >= s.token_from && durable >= s.token;
         let lately = s.reported_at.is_some_and(|at| now.since(at) < repeat);
-        if !ready || lately || shown == Some((s.epoch, s.token)) {
+        // The report of a new token lets its holder write, which would make a leased read stale.
+        let is_new = shown.is_some_and(|(_, token)| token < s.token);
+        let is_leased = is_new && now < s.inheritance.leased_until;
+        if !ready || is_leased || lately || shown == Some((s.epoch, s.token)) {
             return;
         }
         s.reported_at = Some(now);

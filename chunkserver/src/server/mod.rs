@@ -346,7 +346,7 @@ fn start_access(
     config: &ChunkserverConfig,
     shutdown: &CancellationToken,
 ) -> Result<Access, MetaError> {
-    let access = Access::new(tls::current()?);
+    let access = Access::new(tls::current()?, &config.meta);
     if let Some(credentials) = &access.credentials {
         credentials.cache_in(&config.store.dir);
         let meta = MetaClient::subscribed(&config.meta, tls::Subscriber::Chunkserver)?;

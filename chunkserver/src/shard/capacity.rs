@@ -147,7 +147,9 @@ pub(super) fn unallocated(
 ) -> impl Iterator<Item = u32> {
     let chunks = match change {
         Change::Write { extent, .. } => extent.chunks(),
-        Change::Activate | Change::Zero { .. } | Change::Code { .. } => 0..0,
+        Change::Activate | Change::Zero { .. } | Change::Code { .. } | Change::Inherit { .. } => {
+            0..0
+        }
     };
     chunks.filter(move |&chunk| !contents.holds(id, chunk))
 }

@@ -12,7 +12,7 @@ use tidewater_proto::{
     entry::Payload,
     geometry::Extent,
     ids::{CopyId, ReplicaId, SegmentId},
-    peer::{Reply, Request},
+    peer::{Action, Reply, Request},
     rpc,
 };
 
@@ -58,7 +58,8 @@ pub(super) enum ShardEvent {
     Report(ShardReport),
     /// Starts a destage round, unless one is running.
     Destage,
-    /// A read of a snapshot is being served from this stored data.
+    /// A read of a snapshot is being served from this stored data. Clones read their parent this way, so they all share
+    /// its heat and its history.
     SnapshotRead(SegmentId, Extent),
     /// Reports a verification, with the traffic that filled the verified replicas.
     Verified(rpc::VerifyResult),
@@ -71,6 +72,8 @@ pub(super) enum ShardEvent {
     Serve(RequestId, Request<Payload>),
     Sharing(sharing::Started),
     RefuseUnsequenced(ReplicaId),
+    /// Follows the [`Write`](Self::Write) of a keeper that need not wait for its commit.
+    CheckSequenced(ReplicaId, RequestId),
     Snapshots(snapshots::Pass),
     Erasure(erasure::Task),
     /// Repeats a read after block repair.
@@ -179,7 +182,7 @@ impl Shard {
                 self.step_replica(replica, Event::Request { id, request, fresh });
             }
             ShardEvent::SnapshotRead(segment, extent) => {
-                self.with_tiering(|tiering, cx| tiering.snapshot_read(cx, segment, extent));
+                self.with_tiering(|t, cx| t.requested(cx, segment, &Action::Read { extent }));
             }
             ShardEvent::AnnounceRoom => self.announce_room(),
             ShardEvent::Write(id, request) => self.admit_write(id, request),
@@ -191,6 +194,9 @@ impl Shard {
                     owned.replica.refuse_unsequenced(&mut effects);
                 }
                 self.perform(replica, effects);
+            }
+            ShardEvent::CheckSequenced(replica, id) => {
+                self.with_snapshots(|snapshots, cx| snapshots.check_sequenced(cx, replica, id));
             }
             ShardEvent::Snapshots(pass) => self.with_snapshots(|s, cx| s.resume(cx, pass)),
             ShardEvent::Erasure(task) => self.with_erasure(|erasure, cx| erasure.run(cx, task)),

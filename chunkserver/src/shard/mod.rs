@@ -21,6 +21,7 @@
 //! | `fragments` | storing, reading and rebuilding the fragments of erasure-coded data |
 //! | `erasure` | reads, thaws and coding of erasure-coded chunks at their primaries |
 //! | `net` | client and peer connections |
+//! | `compat` | reads of partly inherited chunks for clients of earlier releases |
 //! | `tiering` | chunk heat and moves between devices |
 //! | `stream` | compression and deduplication of transferred chunks |
 //! | `coder` | the worker that computes for `fragments` and `stream` |
@@ -35,6 +36,7 @@ mod background;
 mod capacity;
 mod channels;
 mod coder;
+mod compat;
 mod destage_requests;
 mod effects;
 mod erasure;
@@ -511,7 +513,7 @@ impl Shard {
     pub fn tick(&mut self) {
         self.detect_stall();
         self.tick_replicas();
-        self.snapshots.tick();
+        self.snapshots.tick(self.local.now());
         self.with_sharing(Sharing::tick);
         self.with_erasure(Erasure::tick);
         self.drain();

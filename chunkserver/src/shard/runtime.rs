@@ -29,8 +29,9 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    Client, CodingBudget, Lane, PeerShard, Shard, ShardCommand, ShardCounters, ShardParts,
+    Client, CodingBudget, Lane, Outlet, PeerShard, Shard, ShardCommand, ShardCounters, ShardParts,
     ShardReport, StreamHub,
+    compat::ReleasedClient,
     net::{
         access::{Access, Permit},
         links,
@@ -261,10 +262,18 @@ async fn serve(
             match hello.who.zip(permit.ok()) {
                 _ if refused.is_some() => Ok(()),
                 Some((rpc::hello::Who::Client(who), permit)) => {
-                    let outlet = Rc::new(sender.clone());
+                    let released = (!who.block_maps).then(|| {
+                        let (meta, sender) = (Arc::clone(&access.meta), sender.clone());
+                        Rc::new(ReleasedClient::new(&shard.borrow(), meta, who.clone(), sender))
+                    });
+                    let outlet: Rc<dyn Outlet> = match &released {
+                        Some(released) => Rc::<ReleasedClient>::clone(released),
+                        None => Rc::new(sender.clone()),
+                    };
                     let client = shard.borrow_mut().client_connected(&who, outlet);
                     served.update(|clients| clients + 1);
-                    let ended = clients(shard, &mut reader, &sender, &client, permit).await;
+                    let ended =
+                        clients(shard, &mut reader, &sender, (&client, released), permit).await;
                     served.update(|clients| clients - 1);
                     shard.borrow_mut().client_gone(&client);
                     ended
@@ -290,7 +299,7 @@ async fn clients(
     shard: &Rc<RefCell<Shard>>,
     reader: &mut FrameReader,
     sender: &FrameSender,
-    client: &Client,
+    (client, released): (&Client, Option<Rc<ReleasedClient>>),
     mut permit: Permit,
 ) -> Result<(), LinkError> {
     while let Some(frame) = reader.next().await? {
@@ -308,6 +317,9 @@ async fn clients(
                 sender
                     .send(&Frame::Reply { id: HELD_NOTICE, reply: Reply::Refused(Refusal::Busy) });
             }
+        }
+        if let Some(released) = &released {
+            released.observe(&shard.borrow(), &frame);
         }
         if !shard.borrow_mut().client_frame(client, frame) {
             return Ok(());

@@ -1,12 +1,17 @@
 //! Drives the [`Keeper`] of each segment that has snapshots or belongs to a clone, and queues the client requests
 //! that wait for it. Other segments bypass this module.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use tidewater_proto::{
-    entry::Payload,
-    feature_level::SEGMENT_PLANNING,
+    entry::{Change, Payload},
+    feature_level::{RELEASE_0_3, SEGMENT_PLANNING},
+    geometry::{CHUNK_BLOCKS, CHUNK_BYTES},
     ids::{Epoch, OpId, ReplicaId, SegmentId},
+    inherited::InheritedMap,
     peer::{Action, Refusal, Reply, Request},
     rpc,
 };
@@ -15,16 +20,20 @@ use super::{
     Events, Local, Replicas, Reports, ShardEvent, ShardReport, admission::payload_bytes, context,
 };
 use crate::{
-    replica::{self, RequestId, Time},
+    replica::{self, Event, Mark, RequestId, Time},
     snapshot::{self, Keeper, Probe, Step, Stored, TABLE_CHUNK, Verdict},
-    store::{Backpressure, Contents, Destaging, Journal},
+    store::{Backpressure, Contents, Destaging, Journal, Tier},
 };
 
 /// Limits on the number and total size of a shard's waiting requests (INV-BOUND).
 const WAITING_MAX: usize = 8_192;
 const WAITING_BYTES_MAX: usize = 64 << 20;
-/// Chunks that a shard's keepers hold in memory at a time.
-const LARGE_STEPS_MAX: usize = 32;
+/// Blocks that the steps of a shard's keepers hold in memory at a time.
+const HELD_BLOCKS_MAX: usize = 32 * CHUNK_BLOCKS;
+/// Records of block indexes that a shard keeps in memory, apart from those used within [`EVICTION_INTERVAL`]. Each
+/// takes about 32 bytes.
+const CACHED_RECORDS_MAX: usize = 2 << 20;
+const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 /// Segments of a shard that prepare a cut at a time. Client writes share the journal with their headers.
 const PREPARING_MAX: usize = 32;
 /// Set in the ids of requests that the shard makes to its own replicas.
@@ -38,6 +47,8 @@ struct Kept {
     keeper: Keeper,
     /// In arrival order, so that a retry never overtakes its original.
     waiting: VecDeque<Queued>,
+    /// When a client last asked about a snapshot, which needs the block index in memory.
+    viewed: Time,
 }
 
 #[allow(clippy::large_enum_variant)] // boxing would add an allocation to every snapshot read
@@ -56,14 +67,15 @@ pub(super) struct Snapshots {
     /// Internal requests in progress, with the term in which they started.
     running: BTreeMap<RequestId, (SegmentId, Epoch, Purpose)>,
     last_request: u64,
-    large_steps: usize,
+    held_blocks: usize,
+    evicted: Time,
     /// Replies to internal requests. They are handled later, because a reply arrives in the middle of a step.
     replies: VecDeque<(RequestId, Reply)>,
     /// Segments to settle at the end of this turn.
     due: BTreeSet<SegmentId>,
     /// Segments to settle on the next tick.
     awake: BTreeSet<SegmentId>,
-    /// Segments to settle when a large step ends, oldest first.
+    /// Segments to settle when a step frees some of the budget, oldest first.
     starved: VecDeque<SegmentId>,
     preparing: BTreeSet<SegmentId>,
     /// Segments to settle when another has prepared its cut.
@@ -80,7 +92,10 @@ struct Replica<'a>(&'a Contents, &'a replica::Replica<Payload>);
 
 impl Stored for Replica<'_> {
     fn holds(&self, chunk: u32) -> bool {
-        self.0.holds(self.1.id(), chunk) || self.1.coded().base_of(chunk).is_some()
+        let writes = |change: &Change<Payload>| matches!(change, Change::Write { extent, .. } if extent.chunks().contains(&chunk));
+        self.0.holds(self.1.id(), chunk)
+            || self.1.coded().base_of(chunk).is_some()
+            || self.1.uncommitted().any(|entry| writes(&entry.change))
     }
 
     fn chunks(&self) -> Vec<u32> {
@@ -90,6 +105,18 @@ impl Stored for Replica<'_> {
 
     fn is_current(&self) -> bool {
         self.1.uncommitted().next().is_none()
+    }
+
+    fn inherited(&self) -> &InheritedMap {
+        self.1.inherited_tail()
+    }
+
+    fn committed_inherited(&self) -> &InheritedMap {
+        self.1.inherited()
+    }
+
+    fn is_on_hard_disk(&self, chunk: u32) -> bool {
+        self.0.device_for(self.1.id(), chunk).tier == Tier::Hdd
     }
 }
 
@@ -150,14 +177,46 @@ impl Snapshots {
         self.replies.push_back((id, reply));
     }
 
-    pub(super) fn tick(&mut self) {
+    /// Ends a step early if its write has been sequenced. The reply that follows the commit is then ignored.
+    pub(super) fn check_sequenced(&mut self, cx: &Context<'_>, replica: ReplicaId, id: RequestId) {
+        if let Some(at) = cx.replicas.get(replica).and_then(|replica| replica.position_of(id)) {
+            self.replied(id, Reply::Done(at));
+            cx.local.wake();
+        }
+    }
+
+    pub(super) fn tick(&mut self, now: Time) {
         self.due.append(&mut self.awake);
         self.starved.clear();
+        if now.since(self.evicted) >= EVICTION_INTERVAL {
+            self.evict_records();
+            self.evicted = now;
+        }
+    }
+
+    /// Shrinks the cached block indexes to their limit, starting with those whose snapshots were read least recently.
+    fn evict_records(&mut self) {
+        let mut cached: usize = self.kept.values().map(|kept| kept.keeper.cached_records()).sum();
+        if cached <= CACHED_RECORDS_MAX {
+            return;
+        }
+        let mut unread: Vec<_> =
+            self.kept.values_mut().filter(|k| k.viewed < self.evicted).collect();
+        unread.sort_by_key(|kept| kept.viewed);
+        for kept in unread {
+            if cached > CACHED_RECORDS_MAX {
+                cached -= kept.keeper.cached_records();
+                kept.keeper.evict_records();
+                cached += kept.keeper.cached_records();
+            }
+        }
     }
 
     fn start_request(&mut self, segment: SegmentId, term: Epoch, purpose: Purpose) -> RequestId {
         self.last_request += 1;
-        let id = RequestId(INTERNAL | self.last_request);
+        let id = RequestId(INTERNAL | self.last_request)
+            .marked(Mark::CopiesUp, matches!(purpose, Purpose::Keeper(Step::Fill { .. })))
+            .marked(Mark::GrantsLease, matches!(purpose, Purpose::Client(Probe::Lease, _)));
         self.running.insert(id, (segment, term, purpose));
         id
     }
@@ -210,7 +269,7 @@ impl Snapshots {
 
     /// Serves a request as soon as the segment's keeper allows it.
     pub(super) fn gate(&mut self, cx: &mut Context<'_>, id: RequestId, request: Request<Payload>) {
-        self.settle(cx, request.segment, None, Some((id, request)));
+        self.settle(cx, request.segment, Some((id, request)));
     }
 
     /// Handles one reply to an internal request, or settles one segment. If neither is due, sends the reports and
@@ -219,7 +278,7 @@ impl Snapshots {
         if let Some((id, reply)) = self.replies.pop_front() {
             self.internal_reply(cx, id, reply);
         } else if let Some(segment) = self.next_due() {
-            self.settle(cx, segment, None, None);
+            self.settle(cx, segment, None);
         } else {
             while cx.reports.has_room_to_spare()
                 && let Some(segment) = self.reporting.pop_front()
@@ -233,47 +292,58 @@ impl Snapshots {
     }
 
     fn next_due(&mut self) -> Option<SegmentId> {
-        let (has_budget, may_prepare) = (self.large_steps < LARGE_STEPS_MAX, self.may_prepare());
+        let (has_budget, may_prepare) = (self.held_blocks < HELD_BLOCKS_MAX, self.may_prepare());
         let next = self.due.pop_first().or_else(|| self.starved.pop_front_if(|_| has_budget));
         next.or_else(|| may_prepare.then(|| self.unprepared.pop_first()).flatten())
     }
 
+    /// Gives a reply to its keeper. The segment is settled only after all replies, so that the blocks that have been
+    /// read in one turn share their entries.
     fn internal_reply(&mut self, cx: &mut Context<'_>, id: RequestId, reply: Reply) {
         let Some((segment, term, purpose)) = self.running.remove(&id) else { return };
-        let replica = cx.term_of(segment).filter(|(_, current)| *current == term);
-        let kept = replica.zip(self.kept.get(&segment).filter(|kept| kept.term == term));
-        match (purpose, kept) {
-            (Purpose::Keeper(step), kept) => {
-                let done = kept.map(|_| (step, reply));
-                self.large_steps -= usize::from(step.is_large());
-                self.settle(cx, segment, done, None);
-            }
-            (Purpose::Substitute(step, id), kept) => {
-                let done = kept.map(|_| (step, reply.clone()));
-                cx.events.reply(id, reply);
-                self.settle(cx, segment, done, None);
-            }
-            (Purpose::Client(probe, (id, request)), Some(((replica, _), kept))) => {
-                let stored = Replica(cx.contents, &cx.replicas[replica]);
-                match kept.keeper.probed(&request.action, probe, reply, &stored) {
-                    Some(reply) => cx.events.reply(id, reply),
-                    None => self.gate(cx, id, request),
-                }
-            }
-            (Purpose::Client(_, (id, _)), None) => {
+        match &purpose {
+            Purpose::Keeper(step) => self.held_blocks -= step.blocks(),
+            Purpose::Substitute(_, id) => cx.events.reply(*id, reply.clone()),
+            Purpose::Client(..) => {}
+        }
+        let is_current = self.kept.get(&segment).is_some_and(|kept| kept.term == term);
+        let replica = cx.term_of(segment).filter(|(_, current)| is_current && *current == term);
+        let Some(((replica, _), mut kept)) =
+            replica.and_then(|r| Some((r, self.kept.remove(&segment)?)))
+        else {
+            if let Purpose::Client(_, (id, _)) = purpose {
                 cx.events.reply(id, Reply::Refused(Refusal::Busy));
             }
+            self.due.insert(segment);
+            return;
+        };
+        let now = cx.local.now();
+        match purpose {
+            Purpose::Keeper(step) | Purpose::Substitute(step, _) => {
+                if let Some(record) = cx.replicas.records.get(&segment) {
+                    kept.keeper.configure(now, record);
+                }
+                self.with_keeper(cx, replica, &mut kept, |keeper, cx| {
+                    keeper.done(now, step, reply, cx);
+                });
+                self.due.insert(segment);
+            }
+            Purpose::Client(probe, (id, request)) => {
+                let verdict = self.with_keeper(cx, replica, &mut kept, |keeper, context| {
+                    context.has_block_maps = id.has(Mark::BlockMaps);
+                    keeper.probed(&request.action, probe, reply, context)
+                });
+                if verdict == Verdict::Wait {
+                    self.due.insert(segment);
+                }
+                self.execute(cx, replica, &mut kept, (id, request), verdict);
+            }
         }
+        self.kept.insert(segment, kept);
     }
 
-    /// Gives the segment's keeper a reply or a new request, and then starts a pass over its requests.
-    fn settle(
-        &mut self,
-        cx: &mut Context<'_>,
-        segment: SegmentId,
-        done: Option<(Step, Reply)>,
-        new: Option<Queued>,
-    ) {
+    /// Lets the segment's keeper advance, and then starts a pass over its requests and a new one.
+    fn settle(&mut self, cx: &mut Context<'_>, segment: SegmentId, new: Option<Queued>) {
         let (now, serving) = (cx.local.now(), cx.term_of(segment));
         let mut kept = self.kept.remove(&segment);
         self.preparing.remove(&segment);
@@ -286,17 +356,17 @@ impl Snapshots {
         let Some((replica, term)) = serving else {
             return new.into_iter().for_each(|(id, request)| cx.refuse(id, &request));
         };
-        let fresh = || Kept { term, keeper: Keeper::new(segment), waiting: VecDeque::new() };
+        let fresh = || Kept {
+            term,
+            keeper: Keeper::new(segment),
+            waiting: VecDeque::new(),
+            viewed: Time::default(),
+        };
         let mut kept = kept.unwrap_or_else(|| Box::new(fresh()));
         if let Some(record) = cx.replicas.records.get(&segment) {
             kept.keeper.configure(now, record);
         }
-        self.with_keeper(cx, replica, &mut kept, |keeper, context| {
-            if let Some((step, reply)) = done {
-                keeper.done(now, step, reply, context);
-            }
-            keeper.advance(now, context);
-        });
+        self.with_keeper(cx, replica, &mut kept, |keeper, context| keeper.advance(now, context));
         let earlier = self.take_waiting(&mut kept);
         cx.events.push(ShardEvent::Snapshots(Pass { replica, now, kept, earlier, new }));
     }
@@ -320,7 +390,7 @@ impl Snapshots {
         }
         let is_idle = kept.waiting.is_empty() && kept.keeper.is_idle();
         if !is_idle {
-            let is_starved = self.large_steps >= LARGE_STEPS_MAX;
+            let is_starved = self.held_blocks >= HELD_BLOCKS_MAX;
             if is_starved && !self.starved.contains(&segment) {
                 self.starved.push_back(segment);
             }
@@ -350,9 +420,32 @@ impl Snapshots {
         if let Some(refusal) = cx.refusal_of(&request) {
             return cx.events.reply(id, Reply::Refused(refusal));
         }
-        let action = &request.action;
-        let is_read = matches!(action, Action::Read { .. } | Action::Extents { .. });
-        match self.with_keeper(cx, replica, kept, |keeper, cx| keeper.judge(action, cx)) {
+        if let Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } = request.action {
+            kept.viewed = self.evicted;
+        }
+        let verdict = self.with_keeper(cx, replica, kept, |keeper, context| {
+            context.has_block_maps = id.has(Mark::BlockMaps);
+            keeper.judge(&request.action, context)
+        });
+        // Backups and copy-ups read whole chunks once, and must not displace anything from a fast tier.
+        if let Verdict::Probe(Probe::Snapshot(_), Action::Read { extent }) = &verdict
+            && matches!(request.action, Action::ReadSnapshot { extent, .. } if extent.len() < CHUNK_BYTES)
+        {
+            cx.events.push(ShardEvent::SnapshotRead(request.segment, *extent));
+        }
+        self.execute(cx, replica, kept, (id, request), verdict);
+    }
+
+    fn execute(
+        &mut self,
+        cx: &mut Context<'_>,
+        replica: ReplicaId,
+        kept: &mut Kept,
+        (id, request): Queued,
+        verdict: Verdict,
+    ) {
+        let is_read = matches!(request.action, Action::Read { .. } | Action::Extents { .. });
+        match verdict {
             Verdict::Pass if is_read || cx.backpressure().room() => {
                 cx.events.pass(replica, id, request);
             }
@@ -367,11 +460,6 @@ impl Snapshots {
             }
             Verdict::Answer(reply) => cx.events.reply(id, reply),
             Verdict::Probe(probe, action) => {
-                if let (Action::ReadSnapshot { .. }, Action::Read { extent }) =
-                    (&request.action, &action)
-                {
-                    cx.events.push(ShardEvent::SnapshotRead(request.segment, *extent));
-                }
                 self.submit(cx, replica, kept.term, Purpose::Client(probe, (id, request)), action);
             }
             Verdict::Substitute(step, action) => {
@@ -395,17 +483,25 @@ impl Snapshots {
     ) -> T {
         let stored = Replica(cx.contents, &cx.replicas[replica]);
         let segment = stored.1.segment();
-        let budget = LARGE_STEPS_MAX.saturating_sub(self.large_steps);
+        let budget = HELD_BLOCKS_MAX.saturating_sub(self.held_blocks);
         let mut context = snapshot::Context {
             has_room: cx.backpressure().room(),
             may_prepare: self.may_prepare(),
             may_replace: cx.local.feature_level >= SEGMENT_PLANNING,
+            // A restarted shard is at level 0 until its first heartbeat.
+            may_use_blocks: cx.local.feature_level >= RELEASE_0_3
+                || stored.inherited().is_installed(),
             ..snapshot::Context::new(&stored, budget)
         };
         let result = call(&mut kept.keeper, &mut context);
-        let snapshot::Context { requests, report, .. } = context;
+        let snapshot::Context { requests, report, inherit, .. } = context;
+        if let Some(chunks) = inherit {
+            cx.events.step(replica, Event::Inherit(Box::new(chunks)));
+            self.due.insert(segment);
+            cx.local.wake();
+        }
         for (step, action) in requests {
-            self.large_steps += usize::from(step.is_large());
+            self.held_blocks += step.blocks();
             self.submit(cx, replica, kept.term, Purpose::Keeper(step), action);
         }
         if let Some(report) = report {
@@ -428,11 +524,15 @@ impl Snapshots {
     ) {
         let owned = &cx.replicas[replica];
         let (segment, (epoch, token)) = (owned.segment(), owned.credentials().unwrap_or_default());
+        let ends_early = matches!(purpose, Purpose::Keeper(step) if step.ends_when_sequenced());
         let id = self.start_request(segment, term, purpose);
         let is_write = matches!(action, Action::Write { .. } | Action::Zero { .. });
         let request = Request { segment, epoch, token, op: OpId::INTERNAL, lowest_open: 0, action };
         if is_write {
             cx.events.push(ShardEvent::Write(id, request));
+            if ends_early {
+                cx.events.push(ShardEvent::CheckSequenced(replica, id));
+            }
         } else {
             cx.events.pass(replica, id, request);
         }

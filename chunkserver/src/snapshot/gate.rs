@@ -1,19 +1,19 @@
-//! Decides when a client request may reach the replica, and copies the chunks that it would take from a snapshot.
+//! Decides when a client request may reach the replica, and first preserves what it would take from a snapshot.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-
-use std::collections::BTreeSet;
 
 use tidewater_proto::{
     entry::Payload,
-    geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent},
+    geometry::Extent,
+    inherited::BlockSet,
     peer::{Action, Refusal, Reply},
-    snapshot::{LIVE, PARENT, UNPLACED, USAGE},
 };
 
 use super::{
-    Context, Keeper, Step, Stored, chunks_extent,
+    Context, Keeper, Probe, Step, Stored,
+    blocks::{Need, Overwrite},
+    chunks_extent, is_zero,
     keeper::Loading,
-    table::{Source, TABLE_CHUNK},
+    table::Source,
 };
 use crate::replica::Time;
 
@@ -35,14 +35,6 @@ pub(crate) enum Verdict {
     Substitute(Step, Action<Payload>),
 }
 
-/// The assumption under which a read was started. The table may change while the read runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Probe(Source);
-
-pub(super) fn is_zero(payload: &Payload) -> bool {
-    payload.data.chunks(4096).all(|block| block.iter().fold(0, |any, byte| any | byte) == 0)
-}
-
 pub(super) fn refuse(refusal: Refusal) -> Verdict {
     Verdict::Answer(Reply::Refused(refusal))
 }
@@ -60,43 +52,36 @@ impl Keeper {
     /// Judges a request and starts the copies that it must wait for.
     pub(crate) fn judge(&mut self, action: &Action<Payload>, context: &mut Context<'_>) -> Verdict {
         match (action, self.loading) {
-            (
-                Action::Read { extent }
-                | Action::Extents { extent }
-                | Action::MapSnapshot { extent, .. },
-                _,
-            ) if self.is_clearing(*extent) => Verdict::Wait,
+            (Action::Read { extent } | Action::Extents { extent }, _)
+                if self.is_clearing(*extent) =>
+            {
+                Verdict::Wait
+            }
             (Action::Flush { .. } | Action::Extents { .. }, _) => Verdict::Pass,
             (Action::Read { .. }, _) if self.passes_reads() => Verdict::Pass,
             (_, Loading::Corrupt { .. }) => refuse(Refusal::Corrupt),
             (_, Loading::Wanted | Loading::Running) => Verdict::Wait,
-            (Action::Read { extent }, _) => self.judge_inherited_read(*extent),
-            (Action::Write { .. } | Action::Compare { .. } | Action::Zero { .. }, _)
-                if !self.is_synced() || self.holds_writes() =>
-            {
-                Verdict::Wait
+            (Action::Read { extent }, _) => self.judge_clone_read(*extent, context.stored),
+            (
+                &(Action::Write { extent, .. }
+                | Action::Compare { extent, .. }
+                | Action::Zero { extent, .. }),
+                _,
+            ) => {
+                if !self.is_synced() || self.holds_writes() {
+                    Verdict::Wait
+                } else if self.inherits_any(extent, context.stored) {
+                    self.judge_inherited_change(action, extent, context)
+                } else {
+                    self.preserve_shared(extent, matches!(action, Action::Zero { .. }), context)
+                }
             }
-            (Action::Write { extent, data }, _) if self.inherits_any(*extent) => {
-                self.judge_replacement(*extent, Some(data), context)
-            }
-            (Action::Zero { extent, .. }, _) if self.inherits_any(*extent) => {
-                self.judge_replacement(*extent, None, context)
-            }
-            (Action::Compare { extent, .. }, _) if self.inherits_any(*extent) => {
-                Verdict::Answer(Reply::Inherited)
-            }
-            (Action::Write { extent, .. } | Action::Compare { extent, .. }, _) => {
-                self.preserve_shared(*extent, false, context)
-            }
-            (Action::Zero { extent, .. }, _) => self.preserve_shared(*extent, true, context),
             (Action::CopyUp { extent, data }, _) => self.judge_copy_up(*extent, data, context),
-            (Action::ReadSnapshot { snapshot: USAGE, extent }, _) => self.judge_usage(*extent),
-            (Action::ReadSnapshot { snapshot, extent }, _) => {
-                self.judge_snapshot_read(*snapshot, *extent)
+            (&Action::ReadSnapshot { snapshot, extent }, _) => {
+                self.judge_snapshot_read(snapshot, extent, context.stored)
             }
-            // The replica's answer is discarded. Asking for it waits for a lease and for earlier writes.
-            (Action::MapSnapshot { extent, .. }, _) => {
-                Verdict::Probe(Probe(Source::Hole), Action::Extents { extent: *extent })
+            (&Action::MapSnapshot { snapshot, since, extent }, _) => {
+                self.judge_map(snapshot, since, extent, context)
             }
         }
     }
@@ -104,122 +89,10 @@ impl Keeper {
     /// Must follow each pass over the waiting requests, so that a refusal does not outlive them.
     pub(crate) fn end_pass(&mut self) {
         self.refused.clear();
+        self.blocks.end_pass();
     }
 
-    /// Turns the reply to a probe into the client's, or returns `None` if `action` must be judged again.
-    pub(crate) fn probed(
-        &self,
-        action: &Action<Payload>,
-        Probe(assumed): Probe,
-        reply: Reply,
-        stored: &dyn Stored,
-    ) -> Option<Reply> {
-        match (action, reply) {
-            (_, Reply::Refused(refusal)) => Some(Reply::Refused(refusal)),
-            (Action::Read { extent }, _) => {
-                self.table.inherits(extent.chunks().start).then_some(Reply::Inherited)
-            }
-            (Action::MapSnapshot { extent, .. }, _) if self.is_clearing(*extent) => None,
-            (Action::ReadSnapshot { snapshot: USAGE, extent }, _) => {
-                let mut usage = self.table.usage();
-                let live = stored.chunks().into_iter().filter(|&chunk| chunk < TABLE_CHUNK);
-                usage.live = live.collect::<BTreeSet<_>>().len() as u32;
-                Some(Reply::Data(Payload::new(*extent, usage.encode().into())))
-            }
-            // A read may see a write that started after it. Such a write first changes the table.
-            (Action::ReadSnapshot { snapshot, extent }, reply) => {
-                let source = self.table.source(*snapshot, extent.chunks().start);
-                (self.has(*snapshot) && source == assumed).then_some(reply)
-            }
-            (Action::MapSnapshot { snapshot, since, extent }, _) => {
-                Some(self.map(*snapshot, *since, *extent, stored))
-            }
-            (_, reply) => Some(reply),
-        }
-    }
-
-    fn has(&self, snapshot: u64) -> bool {
-        self.table.snapshots().contains_key(&snapshot)
-    }
-
-    fn inherits_any(&self, extent: Extent) -> bool {
-        extent.chunks().any(|chunk| self.table.inherits(chunk))
-    }
-
-    fn judge_usage(&self, extent: Extent) -> Verdict {
-        if (extent.offset(), extent.len()) != (0, BLOCK_BYTES) {
-            refuse(Refusal::Invalid)
-        } else if !self.is_synced() || !self.clearing.chunks.is_empty() {
-            Verdict::Wait
-        } else {
-            let extent = chunks_extent(0, TABLE_CHUNK);
-            Verdict::Probe(Probe(Source::Hole), Action::Extents { extent })
-        }
-    }
-
-    fn judge_inherited_read(&self, extent: Extent) -> Verdict {
-        if !self.inherits_any(extent) {
-            Verdict::Pass
-        } else if extent.chunks().len() > 1 {
-            refuse(Refusal::Invalid)
-        } else {
-            // Only a primary with a lease knows that no successor has copied the chunk up.
-            Verdict::Probe(Probe(Source::Inherited), Action::Extents { extent })
-        }
-    }
-
-    fn judge_snapshot_read(&self, snapshot: u64, extent: Extent) -> Verdict {
-        if !self.has(snapshot) || extent.chunks().len() > 1 {
-            return refuse(Refusal::Invalid);
-        }
-        match self.table.source(snapshot, extent.chunks().start) {
-            Source::Inherited => Verdict::Answer(Reply::Inherited),
-            Source::Hole => {
-                let zeroes = vec![0; extent.len() as usize];
-                Verdict::Answer(Reply::Data(Payload::new(extent, zeroes.into())))
-            }
-            source @ Source::Chunk(chunk) => {
-                let offset = u64::from(chunk) * CHUNK_BYTES + extent.offset() % CHUNK_BYTES;
-                let extent = Extent::stored(offset, extent.len()).expect("within one chunk");
-                Verdict::Probe(Probe(source), Action::Read { extent })
-            }
-        }
-    }
-
-    fn map(&self, snapshot: u64, since: Option<u64>, extent: Extent, stored: &dyn Stored) -> Reply {
-        let is_known = |id: u64| id == LIVE || id == UNPLACED || self.has(id);
-        if !is_known(snapshot) || !since.is_none_or(|id| id == PARENT || is_known(id)) {
-            return Reply::Refused(Refusal::Invalid);
-        }
-        let source = |id: u64, chunk: u32| match self.table.source(id, chunk) {
-            _ if id == UNPLACED && self.table.origin().is_clone() => Source::Inherited,
-            _ if id == UNPLACED => Source::Hole,
-            // A version always has data, but with durability `flush` it is recorded before it reaches the store.
-            Source::Chunk(at) if at == chunk && !stored.holds(at) => Source::Hole,
-            source => source,
-        };
-        let mut runs: Vec<(u32, bool)> = Vec::new();
-        for chunk in extent.chunks() {
-            let start = (u64::from(chunk) * CHUNK_BYTES).max(extent.offset());
-            let bytes = ((u64::from(chunk + 1) * CHUNK_BYTES).min(extent.end()) - start) as u32;
-            let marked = match since {
-                // A failover can still undo the copy-up of a busy chunk.
-                Some(PARENT) => {
-                    let is_settled = !self.table.origin().is_clone() || !self.is_busy(chunk);
-                    is_settled && source(snapshot, chunk) != Source::Inherited
-                }
-                Some(since) => source(since, chunk) != source(snapshot, chunk),
-                None => matches!(source(snapshot, chunk), Source::Chunk(_)),
-            };
-            match runs.last_mut() {
-                Some((run, kind)) if *kind == marked => *run += bytes,
-                _ => runs.push((bytes, marked)),
-            }
-        }
-        Reply::Extents(runs)
-    }
-
-    /// Passes a change once no snapshot needs the stored contents of its chunks.
+    /// Passes a change once no snapshot needs the present contents of its blocks.
     pub(super) fn preserve_shared(
         &mut self,
         extent: Extent,
@@ -229,59 +102,109 @@ impl Keeper {
         if let Some((_, refusal)) = self.refused.range(extent.chunks()).next() {
             return refuse(refusal.clone());
         }
+        if !self.preserve_inherited(extent, context.stored) {
+            return refuse(Refusal::NoSpace);
+        }
         let mut verdict = Verdict::Pass;
         for chunk in extent.chunks() {
-            if self.is_busy(chunk) {
+            let blocks = BlockSet::within(chunk, extent.blocks());
+            if self.is_busy(chunk) || self.blocks.is_pending(chunk, blocks) {
                 verdict = Verdict::Wait;
-            } else if self.table.is_shared(chunk) {
-                // No write to a shared chunk has been sequenced since the marker, so the store is current.
-                match (context.stored.holds(chunk), zeroes) {
-                    (true, _) => self.start_copy(chunk, context),
-                    (false, false) => self.record_version(chunk, None),
-                    (false, true) => continue,
-                }
-                verdict = Verdict::Wait;
+                continue;
             }
+            if !self.table.is_shared(chunk) {
+                continue;
+            }
+            let inherited = self.inherited(chunk, context.stored.inherited());
+            if inherited.is_empty() && !context.stored.holds(chunk) {
+                if !zeroes {
+                    self.record_version(chunk, None);
+                    verdict = Verdict::Wait;
+                }
+                continue;
+            }
+            let follows_copy = chunk.checked_sub(1).is_some_and(|before| self.is_copied(before));
+            let may_start = self.may_start(context);
+            let change = Overwrite { chunk, blocks, inherited, follows_copy, may_start };
+            match self.blocks.require(change, &self.table, context) {
+                Need::Nothing => continue,
+                Need::Wait => {}
+                // A version cannot record which of its blocks are inherited, so the client copies them up.
+                Need::Version if !inherited.is_empty() => return Verdict::Answer(Reply::Inherited),
+                Need::Version => self.start_copy(chunk, context),
+                Need::Refusal(refusal) => return refuse(refusal),
+            }
+            verdict = Verdict::Wait;
         }
         verdict
     }
 
-    fn is_busy(&self, chunk: u32) -> bool {
+    /// Records that the existing snapshots continue to inherit those chunks of `extent` that are entirely inherited.
+    /// Returns false if the table is full.
+    fn preserve_inherited(&mut self, extent: Extent, stored: &dyn Stored) -> bool {
+        let is_due = |&chunk: &u32| {
+            self.inherited(chunk, stored.inherited()) == BlockSet::ALL
+                && self.table.is_shared(chunk)
+        };
+        let due: Vec<u32> = extent.chunks().filter(is_due).collect();
+        let free: Vec<u32> = self.free_chunks().take(due.len()).collect();
+        if free.len() < due.len() {
+            return false;
+        }
+        for (chunk, to) in due.into_iter().zip(free) {
+            self.table.preserve(chunk, Some(to), true);
+            self.unsaved.insert(chunk);
+        }
+        true
+    }
+
+    /// Whether the newest snapshot has a version of the chunk with data, or is about to get one.
+    fn is_copied(&self, chunk: u32) -> bool {
+        let source = self.table.newest().map(|newest| self.table.source(newest, chunk));
+        self.copying.contains_key(&chunk)
+            || matches!(source, Some(Source::Chunk(at)) if at != chunk)
+    }
+
+    pub(super) fn is_busy(&self, chunk: u32) -> bool {
         self.copying.contains_key(&chunk)
             || self.is_saving(chunk)
             || self.clearing.chunks.contains(&chunk)
     }
 
     /// The chunks of the snapshot area that a new version may use.
-    pub(super) fn free_chunks(&self) -> impl Iterator<Item = u32> {
+    fn free_chunks(&self) -> impl Iterator<Item = u32> {
         let is_free = |to: &u32| {
             !self.sweeping.contains(to) && !self.copying.values().any(|taken| *taken == Some(*to))
         };
         self.table.unused_chunks().filter(is_free)
     }
 
-    fn may_copy(&self, context: &Context<'_>) -> bool {
-        context.budget > 0 && self.copying.len() < COPIES_MAX && self.paused.is_none()
+    pub(super) fn may_start(&self, context: &Context<'_>) -> bool {
+        context.budget > 0 && self.paused.is_none()
+    }
+
+    pub(super) fn may_copy(&self, context: &Context<'_>) -> bool {
+        self.may_start(context) && self.copying.len() < COPIES_MAX
     }
 
     fn start_copy(&mut self, chunk: u32, context: &mut Context<'_>) {
-        if self.may_copy(context) {
+        if let Some(upto) = self.table.newest().filter(|_| self.may_copy(context)) {
             self.copying.insert(chunk, None);
-            context.submit(Step::Read { chunk }, Action::Read { extent: chunks_extent(chunk, 1) });
+            let read = Action::Read { extent: chunks_extent(chunk, 1) };
+            context.submit(Step::Read { chunk, upto }, read);
         }
     }
 
     pub(super) fn chunk_read(
         &mut self,
         now: Time,
-        chunk: u32,
+        (chunk, upto): (u32, u64),
         reply: Reply,
         context: &mut Context<'_>,
     ) {
         let Reply::Data(data) = reply else { return self.copy_failed(now, chunk, reply) };
         if is_zero(&data) {
-            self.copying.remove(&chunk);
-            return self.record_version(chunk, None);
+            return self.end_copy((chunk, upto), None);
         }
         let Some(to) = self.free_chunks().next() else {
             return self.copy_failed(now, chunk, Reply::Refused(Refusal::NoSpace));
@@ -289,74 +212,49 @@ impl Keeper {
         self.garbage.remove(&to);
         self.copying.insert(chunk, Some(to));
         let extent = chunks_extent(to, 1);
-        context.submit(Step::Preserve { chunk, to }, Action::Write { extent, data });
+        context.submit(Step::Preserve { chunk, upto, to }, Action::Write { extent, data });
     }
 
-    pub(super) fn chunk_preserved(&mut self, now: Time, chunk: u32, to: u32, reply: Reply) {
+    pub(super) fn chunk_preserved(&mut self, now: Time, copy: (u32, u64), to: u32, reply: Reply) {
         if matches!(reply, Reply::Done(_)) {
-            self.copying.remove(&chunk);
-            self.record_version(chunk, Some(to));
+            self.end_copy(copy, Some(to));
         } else {
             // The target may have been garbage before it was reserved.
             self.garbage.insert(to);
-            self.copy_failed(now, chunk, reply);
+            self.copy_failed(now, copy.0, reply);
+        }
+    }
+
+    /// A cut voids the copy. A write to preserved blocks may have been sequenced after the chunk was read, and the new
+    /// snapshot would lack it.
+    fn end_copy(&mut self, (chunk, upto): (u32, u64), to: Option<u32>) {
+        self.copying.remove(&chunk);
+        if self.table.newest() > Some(upto) {
+            self.garbage.extend(to);
+        } else {
+            self.record_version(chunk, to);
         }
     }
 
     fn record_version(&mut self, chunk: u32, to: Option<u32>) {
-        if self.table.preserve(chunk, to) {
+        if self.table.preserve(chunk, to, false) {
             self.unsaved.insert(chunk);
         } else {
             self.garbage.extend(to);
         }
     }
 
-    fn copy_failed(&mut self, now: Time, chunk: u32, reply: Reply) {
+    pub(super) fn copy_failed(&mut self, now: Time, chunk: u32, reply: Reply) {
         self.copying.remove(&chunk);
+        self.fail(now, chunk, reply);
+    }
+
+    /// Passes a permanent refusal on to the requests that wait for `chunk`, and pauses after any other.
+    pub(super) fn fail(&mut self, now: Time, chunk: u32, reply: Reply) {
         if let Reply::Refused(refusal @ (Refusal::NoSpace | Refusal::Corrupt)) = reply {
             self.refused.insert(chunk, refusal);
         } else {
             self.pause(now);
         }
-    }
-
-    /// A copy-up leaves the chunk's contents as they were, so no snapshot needs a version.
-    fn judge_copy_up(
-        &mut self,
-        extent: Extent,
-        data: &Payload,
-        context: &mut Context<'_>,
-    ) -> Verdict {
-        let chunk = extent.chunks().start;
-        if extent != chunks_extent(chunk, 1) && (extent.chunks().len() > 1 || !is_zero(data)) {
-            return refuse(Refusal::Invalid);
-        }
-        if !self.is_synced() || self.is_busy(chunk) {
-            return Verdict::Wait;
-        }
-        if !self.table.inherits(chunk) {
-            return Verdict::Answer(Reply::Done(self.saved));
-        }
-        if let Some(refusal) = self.refused.get(&chunk).or(self.refused.get(&TABLE_CHUNK)) {
-            return refuse(refusal.clone());
-        }
-        if !self.is_stored {
-            self.save_header();
-        } else if is_zero(data) {
-            // An inherited chunk is never stored, so it is already a hole.
-            self.take_ownership(chunk);
-        } else if self.may_copy(context) {
-            self.copying.insert(chunk, None);
-            context.submit(Step::CopyUp { chunk }, Action::Write { extent, data: data.clone() });
-        }
-        Verdict::Wait
-    }
-
-    pub(super) fn chunk_copied_up(&mut self, now: Time, chunk: u32, reply: Reply) {
-        if !matches!(reply, Reply::Done(_)) {
-            return self.copy_failed(now, chunk, reply);
-        }
-        self.copying.remove(&chunk);
-        self.take_ownership(chunk);
     }
 }

@@ -18,7 +18,10 @@ use tidewater_proto::{
 };
 
 use super::{
-    Context, Step, chunks_extent,
+    Context, Step,
+    blocks::{Area, Blocks},
+    chunks_extent,
+    index::INDEX_CHUNKS,
     replace::Clearing,
     table::{SNAPSHOTS_MAX, TABLE_CHUNK, Table},
 };
@@ -34,6 +37,8 @@ const SLOW_REPEAT: Duration = Duration::from_secs(1);
 const SWEEP_MAX: u32 = 256;
 /// Stands in [`Keeper::unsaved`] for the id of a cut being prepared, on which no write depends.
 const PREPARATION: u32 = u32::MAX;
+/// Stands there for the size of the block index, on which only its next records depend.
+const INDEX: u32 = u32::MAX - 1;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Loading {
@@ -76,6 +81,7 @@ pub(super) fn table_write(block: usize, data: Vec<u8>) -> Action<Payload> {
 /// The snapshot state of a segment at its serving primary. A new term starts with a new keeper, because the
 /// log may have lost or gained entries.
 #[derive(Debug, Default)]
+#[allow(clippy::struct_excessive_bools)] // independent conditions
 pub(crate) struct Keeper {
     segment: SegmentId,
     revision: Revision,
@@ -99,7 +105,12 @@ pub(crate) struct Keeper {
     pub(super) saved: Position,
     /// Chunks being copied or overwritten, each with the chunk of the snapshot area reserved for it, if any.
     pub(super) copying: BTreeMap<u32, Option<u32>>,
+    /// Chunks that are being copied up into the inherited map, each with the number of unanswered steps.
+    pub(super) filling: BTreeMap<u32, usize>,
     pub(super) clearing: Clearing,
+    pub(super) blocks: Blocks,
+    /// A request waits for the inherited map.
+    pub(super) wants_map: bool,
     /// Chunks whose copy has just failed permanently. The writes that wait for them get the refusal.
     pub(super) refused: BTreeMap<u32, Refusal>,
     /// A snapshot was dropped or the table was loaded, so some versions may be unreferenced.
@@ -151,7 +162,10 @@ impl Keeper {
         if self.needs_pruning && self.is_synced() {
             self.prune(context);
         }
+        self.advance_map(context);
         if self.paused.is_none() {
+            let is_saved = self.is_synced() && !self.is_saving(INDEX);
+            self.with_blocks(|blocks, area| blocks.advance(now, is_saved, area, context));
             self.start_save(context);
             self.start_sweep(context);
         }
@@ -178,17 +192,50 @@ impl Keeper {
                     self.pause(now);
                 }
             }
-            Step::Read { chunk } => self.chunk_read(now, chunk, reply, context),
-            Step::Preserve { chunk, to } => self.chunk_preserved(now, chunk, to, reply),
+            Step::Read { chunk, upto } => self.chunk_read(now, (chunk, upto), reply, context),
+            Step::Preserve { chunk, upto, to } => {
+                self.chunk_preserved(now, (chunk, upto), to, reply);
+            }
+            Step::Blocks(step, count) => {
+                if !self.with_blocks(|b, area| b.done(now, (step, count), reply, area, context)) {
+                    self.pause(now);
+                }
+            }
+            Step::Fill { chunk, .. } => self.filled(now, chunk, reply),
             Step::CopyUp { chunk } => self.chunk_copied_up(now, chunk, reply),
         }
+    }
+
+    /// Lends the snapshot area to the preserved blocks, and saves what they change in the header.
+    fn with_blocks<T>(&mut self, call: impl FnOnce(&mut Blocks, &mut Area<'_>) -> T) -> T {
+        let Self { blocks, table, garbage, sweeping, .. } = self;
+        let before = table.index();
+        let result = call(blocks, &mut Area { table, garbage, sweeping });
+        if table.index() != before {
+            if table.index().is_damaged() {
+                tracing::error!(segment = %self.segment, "the block index of the snapshots is corrupt");
+            }
+            self.unsaved.insert(INDEX);
+        }
+        result
+    }
+
+    /// Number of records of the block index in memory.
+    pub(crate) fn cached_records(&self) -> usize {
+        self.blocks.cached()
+    }
+
+    /// Drops the records of the block index, if possible. The next read of a snapshot loads them again.
+    pub(crate) fn evict_records(&mut self) {
+        self.blocks.evict();
     }
 
     /// Whether [`advance`](Self::advance) has nothing to do until the next request or record.
     pub(crate) fn is_idle(&self) -> bool {
         let has_timer = self.hold.is_some() || self.paused.is_some();
         let is_preparing = self.set.cut.is_some_and(Cut::is_preparing);
-        self.is_settled() && !has_timer && !is_preparing && !self.differs()
+        let is_working = !self.blocks.is_idle() || !self.filling.is_empty();
+        self.is_settled() && !is_working && !has_timer && !is_preparing && !self.differs()
     }
 
     /// Whether a cut waits for [`Context::may_prepare`].
@@ -224,6 +271,7 @@ impl Keeper {
     fn is_settled(&self) -> bool {
         self.is_synced()
             && !self.needs_pruning
+            && self.blocks.is_pruned()
             && !self.table.is_dirty()
             && self.save.is_none()
             && self.copying.is_empty()
@@ -294,6 +342,10 @@ impl Keeper {
             changed |= self.table.remove_snapshot(id);
         }
         self.needs_pruning |= changed;
+        // A predecessor may have removed the snapshot from the header, and nothing else.
+        if self.needs_pruning && !self.set.deleted.is_empty() {
+            self.blocks.schedule_pruning();
+        }
         self.table.set_tentative(self.set.cut.filter(|cut| cut.is_preparing()).map(|cut| cut.id));
         if let Some(cut) = self.set.cut.filter(|cut| self.set.live.contains(&cut.id))
             && self.can_list(cut)
@@ -353,8 +405,10 @@ impl Keeper {
         self.table.prune();
         let reserved = self.copying.values().flatten().copied();
         let used: BTreeSet<u32> = self.table.version_chunks().chain(reserved).collect();
-        let stored = context.stored.chunks().into_iter().filter(|&chunk| chunk > TABLE_CHUNK);
-        self.garbage.extend(stored.filter(|chunk| !used.contains(chunk)));
+        let stored = context.stored.chunks().into_iter();
+        let versions = TABLE_CHUNK + 1..INDEX_CHUNKS.start;
+        self.garbage
+            .extend(stored.filter(|chunk| versions.contains(chunk) && !used.contains(chunk)));
     }
 
     fn start_save(&mut self, context: &mut Context<'_>) {

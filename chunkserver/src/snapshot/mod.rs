@@ -1,44 +1,68 @@
 //! Snapshots and clones of one segment, as a pure state machine at its primary. See
 //! docs/internals/snapshots.md.
 //!
-//! Before a chunk changes, the primary copies it to the replica's snapshot area and records the copy in the
-//! version table, which lives in the same area. Both are ordinary writes in the segment's log, so replication,
-//! recovery, catch-up, scrub and tier moves need no knowledge of snapshots.
+//! Before data changes, the primary copies it to the replica's snapshot area: a whole chunk as a *version*, which the
+//! version table lists, and single blocks into *packs*, which the block index lists. Table and index live in the same
+//! area. All of these are ordinary writes in the segment's log, so replication, recovery, catch-up, scrub and tier
+//! moves need no knowledge of snapshots.
 //!
 //! | module | responsibility |
 //! | --- | --- |
 //! | `table` | the version table and its encoding |
+//! | `index` | the block index and its encoding |
+//! | `packs` | the free space of the packs |
+//! | `blocks` | preserves and frees single blocks |
 //! | `keeper` | loads and saves the table, follows the segment record, frees deleted versions |
 //! | `gate` | decides when a client request may proceed, and preserves the chunks that it would change |
-//! | `replace` | overwrites and clears whole chunks that a clone inherits, without copying them up |
+//! | `view` | answers reads, maps and the usage |
+//! | `inherit` | changes and copies up the blocks that a clone inherits |
+//! | `replace` | does the same for whole chunks, in a clone's segment that has no inherited map |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod blocks;
 mod gate;
+mod index;
+mod inherit;
 mod keeper;
+mod packs;
 mod replace;
 mod table;
 #[cfg(test)]
 mod tests;
+mod view;
 
 use tidewater_proto::{
     entry::Payload,
-    geometry::{CHUNK_BYTES, Extent},
+    erasure::ChunkSet,
+    geometry::{CHUNK_BLOCKS, Extent},
+    inherited::InheritedMap,
     peer::Action,
     rpc,
 };
 
-pub(crate) use gate::{Probe, Verdict};
+use blocks::BlockStep;
+pub(crate) use gate::Verdict;
+pub(crate) use index::{INDEX_CHUNKS, Index, PACK_CHUNKS};
 pub(crate) use keeper::Keeper;
 pub(crate) use table::{TABLE_CHUNK, Table};
+pub(crate) use view::Probe;
 
-/// The committed state of the primary's replica.
+/// Blocks per chunk.
+const BLOCKS: u32 = CHUNK_BLOCKS as u32;
+
+/// The state of the primary's replica.
 pub(crate) trait Stored {
-    /// Whether the chunk has data.
+    /// Whether the chunk has data, or an uncommitted entry writes to it.
     fn holds(&self, chunk: u32) -> bool;
-    /// All chunks that have data.
+    /// All chunks that have committed data.
     fn chunks(&self) -> Vec<u32>;
     /// Whether every entry of the log is committed.
     fn is_current(&self) -> bool;
+    /// The inherited map as of the last entry of the log.
+    fn inherited(&self) -> &InheritedMap;
+    /// The inherited map as of the commit point.
+    fn committed_inherited(&self) -> &InheritedMap;
+    fn is_on_hard_disk(&self, chunk: u32) -> bool;
 }
 
 /// The purpose of a request that the keeper makes to its own replica.
@@ -52,10 +76,14 @@ pub(crate) enum Step {
     Flush,
     /// Frees unreferenced chunks of the snapshot area.
     Sweep,
-    /// Reads a chunk that must be preserved.
-    Read { chunk: u32 },
+    /// Reads a chunk that must be preserved for the snapshots up to `upto`.
+    Read { chunk: u32, upto: u64 },
     /// Writes a chunk's old contents to the chunk `to` of the snapshot area.
-    Preserve { chunk: u32, to: u32 },
+    Preserve { chunk: u32, upto: u64, to: u32 },
+    /// Reads or writes this many blocks, to preserve or free single ones.
+    Blocks(BlockStep, u32),
+    /// Copies up consecutive blocks of a chunk, unless one of them is no longer inherited when it is sequenced.
+    Fill { chunk: u32, blocks: u32 },
     /// Writes a clone's inherited contents to the chunk itself.
     CopyUp { chunk: u32 },
     /// Writes a client's data over an inherited chunk.
@@ -67,16 +95,29 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// Whether the step holds a chunk in memory, and so counts against the shard's budget.
-    pub(crate) fn is_large(self) -> bool {
-        matches!(self, Self::Load | Self::Read { .. } | Self::Preserve { .. } | Self::CopyUp { .. })
+    /// The blocks that the step holds in memory, which count against the shard's budget.
+    pub(crate) fn blocks(self) -> usize {
+        match self {
+            Self::Load | Self::Read { .. } | Self::Preserve { .. } | Self::CopyUp { .. } => {
+                CHUNK_BLOCKS
+            }
+            Self::Blocks(_, blocks) | Self::Fill { blocks, .. } => blocks as usize,
+            _ => 0,
+        }
+    }
+
+    /// Whether a write is done as soon as it has its place in the log. What depends on it follows it there, and a
+    /// failover keeps a prefix of the log.
+    pub(crate) fn ends_when_sequenced(self) -> bool {
+        matches!(self, Self::Blocks(..) | Self::Fill { .. })
     }
 }
 
 /// The keeper's view of its shard during one call, and the effects that the call requests.
+#[allow(clippy::struct_excessive_bools)] // independent conditions
 pub(crate) struct Context<'a> {
     pub(crate) stored: &'a dyn Stored,
-    /// Number of [large](Step::is_large) steps that may still start.
+    /// The [blocks](Step::blocks) that further steps may hold. The last step to start may exceed it.
     pub(crate) budget: usize,
     /// The store can take a client's write now.
     pub(crate) has_room: bool,
@@ -84,6 +125,12 @@ pub(crate) struct Context<'a> {
     pub(crate) may_prepare: bool,
     /// The feature level allows the table formats that replacing an inherited chunk needs.
     pub(crate) may_replace: bool,
+    /// The feature level allows the block index and the inherited map.
+    pub(crate) may_use_blocks: bool,
+    /// The client whose request is being judged has announced `block_maps`.
+    pub(crate) has_block_maps: bool,
+    /// Chunks with which the replica must replace its inherited map, before the next call.
+    pub(crate) inherit: Option<ChunkSet>,
     /// Requests to submit to the replica. Each reply goes to [`Keeper::done`].
     pub(crate) requests: Vec<(Step, Action<Payload>)>,
     pub(crate) report: Option<rpc::SnapshotReport>,
@@ -97,19 +144,25 @@ impl<'a> Context<'a> {
             has_room: true,
             may_prepare: true,
             may_replace: true,
+            may_use_blocks: true,
+            has_block_maps: true,
+            inherit: None,
             requests: Vec::new(),
             report: None,
         }
     }
 
     fn submit(&mut self, step: Step, action: Action<Payload>) {
-        self.budget = self.budget.saturating_sub(step.is_large().into());
+        self.budget = self.budget.saturating_sub(step.blocks());
         self.requests.push((step, action));
     }
 }
 
 /// The extent of `count` chunks.
 fn chunks_extent(first: u32, count: u32) -> Extent {
-    Extent::stored(u64::from(first) * CHUNK_BYTES, u64::from(count) * CHUNK_BYTES)
-        .expect("the chunks are within a replica")
+    Extent::of_blocks(first * BLOCKS..(first + count) * BLOCKS)
+}
+
+fn is_zero(payload: &Payload) -> bool {
+    payload.data.chunks(4096).all(|block| block.iter().fold(0, |any, byte| any | byte) == 0)
 }

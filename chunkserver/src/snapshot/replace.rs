@@ -1,6 +1,7 @@
-//! Overwrites and clears whole chunks that a clone inherits, without copying them up.
+//! Copies up, overwrites and clears whole chunks that a clone inherits, in a segment that has no inherited map. Such
+//! a segment is below feature level 4, or only clients of earlier releases have written to it.
 //!
-//! Each such request takes effect in a single log entry, which carries the client's operation id. Any prefix of the
+//! An overwrite or a clear takes effect in a single log entry, which carries the client's operation id. Any prefix of the
 //! log therefore has the old contents and accepts a retry, or has the new contents and deduplicates it.
 //!
 //! | request | deciding entry | completed by |
@@ -14,12 +15,13 @@ use std::ops::Range;
 use tidewater_proto::{
     entry::Payload,
     geometry::Extent,
-    peer::{Action, Refusal, Reply},
+    peer::{Action, Reply},
 };
 
 use super::{
     Context, Keeper, Step, Verdict, chunks_extent,
-    gate::{is_zero, refuse},
+    gate::refuse,
+    is_zero,
     keeper::{Save, table_write},
     table::TABLE_CHUNK,
 };
@@ -42,7 +44,7 @@ impl Keeper {
         cleared.start < asked.end && asked.start < cleared.end
     }
 
-    /// Judges a write of `data`, or a zeroing, of an extent with inherited chunks.
+    /// Judges a write of `data`, or a zeroing, of whole chunks, some of them inherited.
     pub(super) fn judge_replacement(
         &mut self,
         extent: Extent,
@@ -50,14 +52,11 @@ impl Keeper {
         context: &mut Context<'_>,
     ) -> Verdict {
         let chunks = extent.chunks();
-        if !context.may_replace || extent != chunks_extent(chunks.start, chunks.len() as u32) {
+        if !context.may_replace {
             return Verdict::Answer(Reply::Inherited);
         }
         if let Some(refusal) = self.refused.get(&TABLE_CHUNK) {
             return refuse(refusal.clone());
-        }
-        if !self.preserve_inherited(chunks.clone()) {
-            return refuse(Refusal::NoSpace);
         }
         match self.preserve_shared(extent, true, context) {
             Verdict::Pass if context.has_room => {}
@@ -79,19 +78,26 @@ impl Keeper {
         }
     }
 
-    /// Records that the existing snapshots continue to inherit `chunks`. Returns false if the table is full.
-    fn preserve_inherited(&mut self, chunks: Range<u32>) -> bool {
-        let is_due = |&chunk: &u32| self.table.inherits(chunk) && self.table.is_shared(chunk);
-        let due: Vec<u32> = chunks.filter(is_due).collect();
-        let free: Vec<u32> = self.free_chunks().take(due.len()).collect();
-        if free.len() < due.len() {
-            return false;
+    /// Starts to copy up an inherited chunk. `data` is all of it, or any zeroes if it is a hole.
+    pub(super) fn copy_up_chunk(&mut self, chunk: u32, data: &Payload, context: &mut Context<'_>) {
+        if !self.is_stored {
+            self.save_header();
+        } else if is_zero(data) {
+            // An inherited chunk is never stored, so it is already a hole.
+            self.take_ownership(chunk);
+        } else if self.may_copy(context) {
+            self.copying.insert(chunk, None);
+            let write = Action::Write { extent: chunks_extent(chunk, 1), data: data.clone() };
+            context.submit(Step::CopyUp { chunk }, write);
         }
-        for (chunk, to) in due.into_iter().zip(free) {
-            self.table.preserve(chunk, Some(to));
-            self.unsaved.insert(chunk);
+    }
+
+    pub(super) fn chunk_copied_up(&mut self, now: Time, chunk: u32, reply: Reply) {
+        if !matches!(reply, Reply::Done(_)) {
+            return self.copy_failed(now, chunk, reply);
         }
-        true
+        self.copying.remove(&chunk);
+        self.take_ownership(chunk);
     }
 
     /// Starts a round of table writes whose header is the client's. The table changes only once the replica has
@@ -117,6 +123,9 @@ impl Keeper {
 
     /// Completes the overwrites and the clear that a predecessor has committed.
     pub(super) fn resume_replacements(&mut self, context: &Context<'_>) {
+        if context.stored.inherited().is_installed() {
+            return;
+        }
         self.clearing.chunks = self.table.zeroing();
         for chunk in context.stored.chunks() {
             if chunk < TABLE_CHUNK && self.table.inherits(chunk) {
@@ -159,7 +168,7 @@ impl Keeper {
     }
 
     /// Sets the bit of a chunk. No change to the chunk passes until the bit is committed.
-    pub(super) fn take_ownership(&mut self, chunk: u32) {
+    fn take_ownership(&mut self, chunk: u32) {
         self.table.set_own(chunk);
         self.unsaved.insert(chunk);
     }

@@ -16,6 +16,11 @@ use tidewater_proto::{
     snapshot::{LIVE, Origin, Usage},
 };
 
+use super::{
+    BLOCKS,
+    index::{INDEX_BLOCKS_MAX, INDEX_CHUNKS},
+};
+
 /// The chunk that holds the table.
 pub(crate) const TABLE_CHUNK: u32 = SNAPSHOT_AREA.start;
 /// Snapshots that fit in the header. The metadata cluster allows fewer, which leaves room for those that a
@@ -24,6 +29,8 @@ pub(super) const SNAPSHOTS_MAX: usize = 320;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 const MAGIC: &[u8; 8] = b"TWSNAP01";
+/// The magic of a table that has a block index.
+const MAGIC_INDEXED: &[u8; 8] = b"TWSNAP02";
 const CHUNKS: usize = TABLE_CHUNK as usize;
 const HOLES_PER_BLOCK: usize = BLOCK / 8;
 const FIRST_VERSION_BLOCK: usize = 1 + CHUNKS / HOLES_PER_BLOCK;
@@ -34,9 +41,31 @@ const VERSIONS_MAX: usize = (CHUNK_BLOCKS - FIRST_VERSION_BLOCK) * VERSIONS_PER_
 const INHERITED: u32 = 1 << 31;
 /// Offset of the range being zeroed, in the header.
 const ZEROING_AT: usize = BLOCK - 8;
+/// Offset of the [`IndexHeader`].
+const INDEX_AT: usize = ZEROING_AT - 12;
 
-const _: () = assert!(VERSIONS_MAX < (SNAPSHOT_AREA.end - TABLE_CHUNK) as usize);
-const _: () = assert!(32 + CHUNKS / 8 + 12 * SNAPSHOTS_MAX <= ZEROING_AT);
+const _: () = assert!(VERSIONS_MAX < (INDEX_CHUNKS.start - TABLE_CHUNK) as usize);
+const _: () = assert!(32 + CHUNKS / 8 + 12 * SNAPSHOTS_MAX <= INDEX_AT);
+
+/// What the table's header records about the block index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct IndexHeader {
+    /// The size of the index. Each of these blocks has been written.
+    pub(crate) blocks: u32,
+    /// If not 0, the index was found unreadable while this snapshot was the newest, and has not grown since.
+    pub(super) damaged_upto: u64,
+}
+
+impl IndexHeader {
+    pub(super) fn is_damaged(self) -> bool {
+        self.damaged_upto != 0
+    }
+
+    /// Whether the index may have records for `snapshot`.
+    pub(super) fn may_cover(self, snapshot: u64) -> bool {
+        self.blocks > 0 && (!self.is_damaged() || snapshot <= self.damaged_upto)
+    }
+}
 
 /// The preserved contents of `chunk`, as seen by snapshots with ids in `(after, upto]`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,7 +96,8 @@ pub(crate) struct Table {
     /// A listed snapshot whose cut is being prepared. It follows the live volume until writes are held. Not stored.
     tentative: Option<u64>,
     origin: Origin,
-    /// For a clone, the chunks that it no longer inherits.
+    block_index: IndexHeader,
+    /// For a clone, the chunks that it no longer inherits. Unused once the replica has an inherited map.
     own: BTreeSet<u32>,
     /// Chunks that a client has cleared, but whose data may still be stored.
     zeroing: Range<u32>,
@@ -86,7 +116,7 @@ fn chunk_of(position: usize) -> u32 {
 }
 
 impl Table {
-    pub(super) fn snapshots(&self) -> &BTreeMap<u64, u32> {
+    pub(crate) fn snapshots(&self) -> &BTreeMap<u64, u32> {
         &self.snapshots
     }
 
@@ -94,9 +124,19 @@ impl Table {
         self.origin
     }
 
+    pub(crate) fn index(&self) -> IndexHeader {
+        self.block_index
+    }
+
+    pub(super) fn set_index(&mut self, header: IndexHeader) {
+        if std::mem::replace(&mut self.block_index, header) != header {
+            self.touch_header();
+        }
+    }
+
     /// Whether the table records nothing worth keeping.
     pub(super) fn is_void(&self) -> bool {
-        self.snapshots.is_empty() && self.origin == Origin::Empty
+        self.snapshots.is_empty() && self.origin == Origin::Empty && self.block_index.blocks == 0
     }
 
     pub(super) fn inherits(&self, chunk: u32) -> bool {
@@ -104,13 +144,13 @@ impl Table {
     }
 
     /// Snapshots with higher ids see the live chunk.
-    fn preserved_upto(&self, chunk: u32) -> u64 {
+    pub(super) fn preserved_upto(&self, chunk: u32) -> u64 {
         let newest = self.index.range((chunk, 0)..=(chunk, u64::MAX)).next_back();
         let hole = self.holes.get(&chunk).copied().unwrap_or(0);
         newest.map_or(hole, |(&(_, upto), _)| upto.max(hole))
     }
 
-    fn newest(&self) -> Option<u64> {
+    pub(super) fn newest(&self) -> Option<u64> {
         self.snapshots.keys().copied().rfind(|&id| Some(id) != self.tentative)
     }
 
@@ -119,11 +159,9 @@ impl Table {
         self.newest().is_some_and(|id| id > self.preserved_upto(chunk))
     }
 
-    /// Resolves a chunk for a snapshot in the table, or for [`LIVE`].
+    /// Resolves a chunk for a snapshot in the table, or for [`LIVE`]. The blocks that the live chunk inherits, and those
+    /// that the index covers, take precedence.
     pub(super) fn source(&self, snapshot: u64, chunk: u32) -> Source {
-        if self.inherits(chunk) {
-            return Source::Inherited;
-        }
         if snapshot == LIVE || snapshot > self.preserved_upto(chunk) {
             return Source::Chunk(chunk);
         }
@@ -146,7 +184,7 @@ impl Table {
         versions.filter(|(_, version)| !version.is_inherited)
     }
 
-    /// Counts the chunks that the snapshots hold.
+    /// Counts the blocks of the versions that the snapshots hold.
     pub(super) fn usage(&self) -> Usage {
         let mut usage = Usage::default();
         let ids = self.snapshots.keys().filter(|&&id| Some(id) != self.tentative);
@@ -154,8 +192,8 @@ impl Table {
         for (_, version) in self.stored_versions() {
             let mut seen_by = usage.exclusive.range_mut(version.after + 1..=version.upto);
             if let Some((_, exclusive)) = seen_by.next() {
-                usage.held += 1;
-                *exclusive += u32::from(seen_by.next().is_none());
+                usage.held += BLOCKS;
+                *exclusive += BLOCKS * u32::from(seen_by.next().is_none());
             }
         }
         usage
@@ -210,7 +248,8 @@ impl Table {
     /// The header as it will be after [`clear`](Self::clear).
     pub(super) fn cleared_header(&self, chunks: Range<u32>) -> Vec<u8> {
         let (snapshots, own) = (self.snapshots.clone(), self.own.clone());
-        let mut header = Self { snapshots, origin: self.origin, own, ..Self::default() };
+        let (origin, block_index) = (self.origin, self.block_index);
+        let mut header = Self { snapshots, origin, block_index, own, ..Self::default() };
         header.clear(chunks);
         header.encode_block(0)
     }
@@ -225,14 +264,13 @@ impl Table {
     }
 
     /// Records that the snapshots sharing `chunk` now find its contents in the chunk `to`, or that it was a
-    /// hole. If the chunk is inherited, `to` only selects the version's record. Returns false if no snapshot
+    /// hole. If the chunk `is_inherited`, `to` only selects the version's record. Returns false if no snapshot
     /// shares the chunk any longer.
-    pub(super) fn preserve(&mut self, chunk: u32, to: Option<u32>) -> bool {
+    pub(super) fn preserve(&mut self, chunk: u32, to: Option<u32>, is_inherited: bool) -> bool {
         let after = self.preserved_upto(chunk);
         let Some(upto) = self.newest().filter(|&id| id > after) else { return false };
         if let Some(to) = to {
             let at = (to - chunk_of(0)) as usize;
-            let is_inherited = self.inherits(chunk);
             self.insert_version(at, Version { chunk, after, upto, is_inherited });
             self.dirty.insert(FIRST_VERSION_BLOCK + at / VERSIONS_PER_BLOCK);
         } else {
@@ -303,7 +341,7 @@ impl Table {
             Origin::Clone { volume, snapshot } => (1, volume.0, snapshot),
             Origin::Flattened => (2, 0, 0),
         };
-        out.extend(MAGIC);
+        out.extend(if self.block_index.blocks > 0 { MAGIC_INDEXED } else { MAGIC });
         out.put_u32_le(self.snapshots.len() as u32);
         out.put_u32_le(kind);
         out.put_u64_le(volume);
@@ -317,14 +355,21 @@ impl Table {
             out.put_u64_le(id);
             out.put_u32_le(segments);
         }
-        out.resize(ZEROING_AT, 0);
+        out.resize(INDEX_AT, 0);
+        out.put_u32_le(self.block_index.blocks);
+        out.put_u64_le(self.block_index.damaged_upto);
         out.put_u32_le(self.zeroing.start);
         out.put_u32_le(self.zeroing.end);
     }
 
     /// Decodes the table's chunk. Returns `None` if it is malformed.
     pub(crate) fn decode(chunk: &[u8]) -> Option<Self> {
-        let mut header = chunk.strip_prefix(MAGIC).filter(|_| chunk.len() as u64 == CHUNK_BYTES)?;
+        let mut index = chunk.get(INDEX_AT..).filter(|_| chunk.len() as u64 == CHUNK_BYTES)?;
+        let block_index =
+            IndexHeader { blocks: index.get_u32_le(), damaged_upto: index.get_u64_le() };
+        let magic = if block_index.blocks > 0 { MAGIC_INDEXED } else { MAGIC };
+        let mut header =
+            chunk.strip_prefix(magic).filter(|_| block_index.blocks <= INDEX_BLOCKS_MAX)?;
         let (count, kind) = (header.get_u32_le() as usize, header.get_u32_le());
         let (volume, snapshot) = (VolumeId(header.get_u64_le()), header.get_u64_le());
         let origins = [Origin::Empty, Origin::Clone { volume, snapshot }, Origin::Flattened];
@@ -341,6 +386,7 @@ impl Table {
         let mut table = Self {
             snapshots: (0..count).map(|_| (header.get_u64_le(), header.get_u32_le())).collect(),
             origin,
+            block_index,
             own: (0..TABLE_CHUNK).filter(is_own).collect(),
             zeroing,
             holes: holes.filter(|(_, upto)| *upto != 0).collect(),

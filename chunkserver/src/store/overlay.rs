@@ -209,13 +209,13 @@ impl Generation {
             let over = chunks.entry(chunk).or_default();
             over.changed = changed;
             match &entry.change {
-                Change::Activate => {}
+                Change::Activate | Change::Inherit { .. } => {}
                 Change::Write { data, .. } => over.write(chunk, extent, data),
                 Change::Zero { .. } | Change::Code { .. } => over.zero(chunk, extent),
             }
         }
         self.bytes += match &entry.change {
-            Change::Activate => 0,
+            Change::Activate | Change::Inherit { .. } => 0,
             Change::Write { data, .. } => {
                 let blocks = extent.blocks().len();
                 self.large += if blocks >= EXTENT_BLOCKS_MIN { blocks as u64 } else { 0 };

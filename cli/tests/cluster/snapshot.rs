@@ -1,5 +1,6 @@
 //! Snapshots and clones on real processes, through the CLI, the library and a gateway.
 
+mod blocks;
 mod cost;
 mod database;
 mod faults;

@@ -1,12 +1,19 @@
-//! Rolls a volume back by writing the chunks in which it differs from a snapshot. See docs/internals/jobs.md.
+//! Rolls a volume back by writing the blocks in which it differs from a snapshot. See docs/internals/jobs.md.
+
+use std::{collections::BTreeMap, ops::Range};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tidewater_proto::{geometry::CHUNK_BYTES, meta_client::MetaError, rpc};
+use tidewater_proto::{
+    geometry::{BLOCK_BYTES, CHUNK_BYTES},
+    inherited::BlockSet,
+    meta_client::MetaError,
+    rpc,
+};
 
 use super::{
     Cluster,
     jobs::{Reporter, call, or_cancelled, refused_finish, session_of},
-    snapshot::{CREATE_TIMEOUTS_MAX, PARALLEL, SnapshotError, closing, marked_chunks},
+    snapshot::{CREATE_TIMEOUTS_MAX, PARALLEL, SnapshotError, closing, marked_blocks},
 };
 use crate::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Volume};
 
@@ -23,17 +30,43 @@ enum Start {
     Resumed { is_recorded: bool },
 }
 
-/// The chunks to restore, and the space that doing so takes.
+/// The blocks of a volume, by chunk.
+type Blocks = BTreeMap<u64, BlockSet>;
+
+/// The blocks to restore, and the space that doing so takes.
 #[derive(Default)]
 struct Plan {
-    chunks: Vec<u64>,
+    blocks: Blocks,
     growth: Vec<rpc::SegmentGrowth>,
 }
 
-/// Reads a chunk of the snapshot, which ends earlier than the volume if that has grown since.
-async fn read_chunk(snapshot: &Volume, size_bytes: u64, chunk: u64) -> Result<Vec<u8>, BlockError> {
-    let start = chunk * CHUNK_BYTES;
-    let end = (start + CHUNK_BYTES).min(size_bytes);
+/// The new chunks that writing the `changed` blocks takes. `unshared` blocks are overwritten in place, and the others
+/// are first preserved, unless their chunk is not `stored`.
+fn growth(changed: &Blocks, stored: &Blocks, unshared: &Blocks) -> u32 {
+    let (mut chunks, mut blocks) = (0, 0);
+    for (chunk, &changed) in changed {
+        let shared = changed - unshared.get(chunk).copied().unwrap_or_default();
+        // A write that continues the previous chunk's may preserve its entire chunk.
+        if !stored.contains_key(chunk) || shared.contains(0) {
+            chunks += 1;
+        } else {
+            blocks += shared.len();
+        }
+    }
+    // Single blocks also need their index, which takes less than 1 % of their size.
+    chunks + blocks.div_ceil(BlockSet::ALL.len()) + blocks.div_ceil(128 * BlockSet::ALL.len())
+}
+
+/// Each run of consecutive blocks, with its chunk.
+fn runs(blocks: &Blocks) -> Box<dyn Iterator<Item = (u64, Range<u32>)> + Send + '_> {
+    Box::new(blocks.iter().flat_map(|(&chunk, blocks)| blocks.runs().map(move |run| (chunk, run))))
+}
+
+/// Reads a range of the snapshot, which ends earlier than the volume if that has grown since.
+async fn read_range(
+    snapshot: &Volume,
+    Range { start, end }: Range<u64>,
+) -> Result<Vec<u8>, BlockError> {
     let mut data = vec![0; (end - start) as usize];
     let within = snapshot.info().size_bytes.clamp(start, end) - start;
     if within > 0 {
@@ -42,28 +75,28 @@ async fn read_chunk(snapshot: &Volume, size_bytes: u64, chunk: u64) -> Result<Ve
     Ok(data)
 }
 
-/// Reads the chunks from `snapshot`, and writes them to `volume` if there is one.
+/// Reads the blocks from `snapshot`, and writes them to `volume` if there is one.
 async fn copy(
-    chunks: &[u64],
+    blocks: &Blocks,
     (snapshot, size_bytes): (&Volume, u64),
     volume: Option<&Volume>,
     mut progress: impl FnMut(u64),
 ) -> Result<(), SnapshotError> {
-    let restore = |index: usize| async move {
-        let start = chunks[index] * CHUNK_BYTES;
-        let data = read_chunk(snapshot, size_bytes, chunks[index]).await?;
+    let restore = |(chunk, run): (u64, Range<u32>)| async move {
+        let offset = |block| (chunk * CHUNK_BYTES + u64::from(block) * BLOCK_BYTES).min(size_bytes);
+        let range = offset(run.start)..offset(run.end);
+        let data = read_range(snapshot, range.clone()).await?;
         match volume {
-            None => Ok(()),
-            Some(volume) if data.iter().all(|&byte| byte == 0) => {
-                volume.discard(start..start + data.len() as u64).await
-            }
-            Some(volume) => volume.write_at(start, data).await,
+            None => {}
+            Some(volume) if data.iter().all(|&byte| byte == 0) => volume.discard(range).await?,
+            Some(volume) => volume.write_at(range.start, data).await?,
         }
+        Ok::<_, BlockError>(run.len() as u64 * BLOCK_BYTES)
     };
-    let mut copies = stream::iter(0..chunks.len()).map(restore).buffer_unordered(PARALLEL);
+    let mut copies = stream::iter(runs(blocks)).map(restore).buffer_unordered(PARALLEL);
     let mut done = 0;
-    while copies.try_next().await?.is_some() {
-        done += CHUNK_BYTES;
+    while let Some(bytes) = copies.try_next().await? {
+        done += bytes;
         progress(done);
     }
     if let Some(volume) = volume {
@@ -195,8 +228,8 @@ impl Cluster {
         source: &Volume,
         target: &rpc::Snapshot,
     ) -> Result<(), SnapshotError> {
-        let chunks = self.plan(source, target, Start::WithUndo).await?.chunks;
-        copy(&chunks, (source, source.info().size_bytes), None, |_| {}).await
+        let blocks = self.plan(source, target, Start::WithUndo).await?.blocks;
+        copy(&blocks, (source, source.info().size_bytes), None, |_| {}).await
     }
 
     async fn overwrite(
@@ -208,8 +241,8 @@ impl Cluster {
         progress: &mut impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
         let session = session_of(volume).await?;
-        let Plan { chunks, growth } = self.plan(volume, target, start).await?;
-        let total_bytes = chunks.len() as u64 * CHUNK_BYTES;
+        let Plan { blocks, growth } = self.plan(volume, target, start).await?;
+        let total_bytes = blocks.values().map(|set| u64::from(set.len()) * BLOCK_BYTES).sum();
         let source = (source, volume.info().size_bytes);
         let is_recorded =
             !matches!(start, Start::Unrecorded | Start::Resumed { is_recorded: false });
@@ -220,7 +253,7 @@ impl Cluster {
             call!(self, begin_job, request).await?;
         }
         if start == Start::Verified {
-            job.run(copy(&chunks, source, None, |done| job.set(done))).await?;
+            job.run(copy(&blocks, source, None, |done| job.set(done))).await?;
             job.set(0);
         }
         if matches!(start, Start::WithUndo | Start::Verified) {
@@ -230,7 +263,7 @@ impl Cluster {
             job.set(done);
             progress(done, total_bytes);
         };
-        job.run(copy(&chunks, source, Some(volume), report)).await?;
+        job.run(copy(&blocks, source, Some(volume), report)).await?;
         let request = rpc::AttachmentRequest { session };
         call!(self, snapshots_client::SnapshotsClient, finish_rollback, request)
             .await
@@ -271,21 +304,22 @@ impl Cluster {
         };
         let newest = newest.as_ref();
         let of_segment = |rpc::Segment { index, .. }| async move {
-            let changed = marked_chunks(volume, index, None, Some(target)).await?;
-            let mut new = changed.len();
-            // A chunk is overwritten in place if it holds data that no snapshot shares.
-            if newest.is_some() && new > 0 {
-                let unshared = marked_chunks(volume, index, None, newest).await?;
-                let stored = marked_chunks(volume, index, None, None).await?;
-                new -= unshared.intersection(&stored).filter(|c| changed.contains(c)).count();
+            let changed = marked_blocks(volume, index, None, Some(target)).await?;
+            let (mut stored, mut unshared) = Default::default();
+            if !changed.is_empty() {
+                stored = marked_blocks(volume, index, None, None).await?;
+                if newest.is_some() {
+                    unshared = marked_blocks(volume, index, None, newest).await?;
+                }
             }
-            Ok::<_, BlockError>((changed, rpc::SegmentGrowth { index, chunks: new as u32 }))
+            let chunks = growth(&changed, &stored, &unshared);
+            Ok::<_, BlockError>((changed, rpc::SegmentGrowth { index, chunks }))
         };
         let segments = self.placed_segments(volume).await?;
         let mut planned = stream::iter(segments).map(of_segment).buffered(PARALLEL);
         let mut plan = Plan::default();
-        while let Some((chunks, growth)) = planned.try_next().await? {
-            plan.chunks.extend(chunks);
+        while let Some((blocks, growth)) = planned.try_next().await? {
+            plan.blocks.extend(blocks);
             plan.growth.extend(Some(growth).filter(|growth| growth.chunks > 0));
         }
         Ok(plan)

@@ -1,10 +1,15 @@
 //! Snapshots and clones. Comparisons run in the client, over the data plane.
 
-use std::{collections::BTreeSet, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_proto::{
-    geometry::CHUNK_BYTES,
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES},
+    inherited::BlockSet,
     meta_client::{CallTimeouts, MetaCode, MetaError},
     rpc,
     snapshot::Usage,
@@ -61,7 +66,7 @@ pub enum SnapshotError {
     Unfinished(Box<SnapshotError>),
 }
 
-/// The space that a volume's snapshots hold on each replica, counted in chunks.
+/// The space that a volume's snapshots hold on each replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotUsage {
@@ -69,7 +74,7 @@ pub struct SnapshotUsage {
     pub live_bytes: u64,
     /// Bytes that deleting all snapshots would free.
     pub held_bytes: u64,
-    /// Each readable snapshot, oldest first, with the bytes that deleting only that one would free.
+    /// Each readable snapshot, oldest first, with the bytes of data that no other snapshot needs.
     pub snapshots: Vec<(rpc::Snapshot, u64)>,
     /// Live and held bytes, summed over the members of each segment.
     pub stored_bytes: u64,
@@ -99,13 +104,23 @@ pub(super) async fn closing<T>(
     Ok(value)
 }
 
-/// The marked chunks of a segment, numbered within the volume. See `LocalVolume::map_segment`.
+/// The chunks that have [`marked_blocks`].
 pub(super) async fn marked_chunks(
     volume: &Volume,
     segment: u32,
     of: Option<&rpc::Snapshot>,
     since: Option<&rpc::Snapshot>,
 ) -> Result<BTreeSet<u64>, BlockError> {
+    Ok(marked_blocks(volume, segment, of, since).await?.into_keys().collect())
+}
+
+/// The marked blocks of a segment, by chunk of the volume. See `LocalVolume::map_segment`.
+pub(super) async fn marked_blocks(
+    volume: &Volume,
+    segment: u32,
+    of: Option<&rpc::Snapshot>,
+    since: Option<&rpc::Snapshot>,
+) -> Result<BTreeMap<u64, BlockSet>, BlockError> {
     let (of, since) = (of.cloned(), since.cloned());
     volume
         .in_session(move |local| async move {
@@ -114,7 +129,7 @@ pub(super) async fn marked_chunks(
         .await
 }
 
-/// Measures one segment, in one request if its primary agrees on the list of `snapshots`.
+/// Measures one segment in blocks. That takes one request if its primary agrees on the list of `snapshots`.
 async fn segment_usage(
     volume: &Volume,
     segment: u32,
@@ -137,12 +152,12 @@ async fn segment_usage(
         let is_new = |chunk: &u64| {
             changed_before.as_ref().is_none_or(|set: &BTreeSet<u64>| set.contains(chunk))
         };
-        usage.held += ending.len() as u32;
+        usage.held += (ending.len() * CHUNK_BLOCKS) as u32;
         let exclusive = ending.iter().filter(|chunk| is_new(chunk)).count();
-        usage.exclusive.insert(snapshot.id, exclusive as u32);
+        usage.exclusive.insert(snapshot.id, (exclusive * CHUNK_BLOCKS) as u32);
         changed_before = Some(changed);
     }
-    usage.live = marked_chunks(volume, segment, None, None).await?.len() as u32;
+    usage.live = (marked_chunks(volume, segment, None, None).await?.len() * CHUNK_BLOCKS) as u32;
     Ok(usage)
 }
 
@@ -238,7 +253,7 @@ impl Cluster {
             let mut usage = SnapshotUsage { snapshots, ..SnapshotUsage::default() };
             let segments = self.placed_segments(opened).await?;
             let mut measured = stream::iter(segments).map(measure).buffer_unordered(PARALLEL);
-            let bytes = |chunks: u32| u64::from(chunks) * CHUNK_BYTES;
+            let bytes = |blocks: u32| u64::from(blocks) * BLOCK_BYTES;
             while let Some((members, segment)) = measured.try_next().await? {
                 usage.live_bytes += bytes(segment.live);
                 usage.held_bytes += bytes(segment.held);

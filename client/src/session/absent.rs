@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 /// Maximum number of cached ranges. Expired ranges are evicted first, then the lowest.
 const RANGES_MAX: usize = 1_024;
 /// Percentage of a lease that the client relies on. The remainder allows for clock drift.
-const HOLDER_PERCENT: u64 = 95;
+pub(super) const HOLDER_PERCENT: u64 = 95;
 
 /// Microseconds on a monotonic clock that includes system suspend.
 pub(crate) type BootTime = u64;

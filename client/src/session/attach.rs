@@ -437,6 +437,7 @@ fn hello(attachment: &rpc::Attachment, record: &rpc::Volume, options: &Open) -> 
         instance: options.instance.clone(),
         host: options.host.clone(),
         topology: Some(options.topology.clone()),
+        block_maps: true,
     }
 }
 

@@ -1,27 +1,34 @@
 //! What a session reads beyond its volume's live segments: an attached snapshot, or the parent of a clone.
 
-use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
 use tidewater_proto::{
     entry::Payload,
-    geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES},
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, SECTOR_BYTES},
+    inherited::{BlockSet, copy_blocks},
     meta_client::{MetaClient, MetaCode},
     peer::{Action as Ask, Reply},
     rpc,
-    snapshot::{LIVE, PARENT, UNPLACED, USAGE, Usage},
+    snapshot::{BLOCK_USAGE, INHERITED, LIVE, PARENT, UNPLACED, USAGE, Usage, id_at},
 };
 use tokio::time::{Instant, sleep};
 
 use super::{
     LocalVolume, OpenError, ancestor::Ancestor, dial::Dial, environment::Environment,
-    part::PartDone,
+    inherited_cache::InheritedCache, part::PartDone,
 };
 use crate::{
     device::{Io, IoDone, LocalBlockDevice as _, Run, push_run},
     error::{BlockError, Kind},
-    open::Open,
+    open::{Mode, Open},
     retry::Class,
     split::{Cut, Part},
 };
@@ -43,14 +50,8 @@ pub(super) struct Parent<D: Dial> {
     is_needed: Cell<bool>,
     /// When a slow read last checked for a flatten.
     checked: Cell<Instant>,
-}
-
-/// The id under which `segment` knows `snapshot`, or the live volume for `None`.
-fn id_at(snapshot: Option<&rpc::Snapshot>, segment: u32) -> u64 {
-    let Some(snapshot) = snapshot else { return LIVE };
-    let (ranges, _) = snapshot.segment_ranges.as_chunks::<2>();
-    let at = ranges.partition_point(|[_, last]| *last < segment);
-    if ranges.get(at).is_some_and(|[first, _]| *first <= segment) { snapshot.id } else { UNPLACED }
+    /// `None` if other sessions may write to the clone.
+    cache: Option<RefCell<InheritedCache>>,
 }
 
 /// Whether a server refused a request as invalid, as it does with the requests that it predates.
@@ -62,14 +63,19 @@ fn has_data(runs: &[Run]) -> bool {
     runs.iter().any(|run| run.data)
 }
 
-/// The chunks that the marked runs touch, given the offset of the first run.
-fn marked_chunks(mut offset: u64, runs: &[Run]) -> BTreeSet<u64> {
-    let mut chunks = BTreeSet::new();
-    for run in runs {
-        if run.data {
-            chunks.extend(offset / CHUNK_BYTES..(offset + run.len).div_ceil(CHUNK_BYTES));
+/// The blocks that the marked runs touch, by chunk of the volume, given the offset of the first run.
+fn marked_blocks(mut offset: u64, runs: &[Run]) -> BTreeMap<u64, BlockSet> {
+    let mut chunks: BTreeMap<u64, BlockSet> = BTreeMap::new();
+    for &Run { len, data } in runs {
+        let (start, end) = (offset, offset + len);
+        for chunk in (start / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES)).filter(|_| data) {
+            let within = |at: u64| at.saturating_sub(chunk * CHUNK_BYTES).min(CHUNK_BYTES);
+            let blocks =
+                (within(start) / BLOCK_BYTES) as u32..within(end).div_ceil(BLOCK_BYTES) as u32;
+            let marked = chunks.entry(chunk).or_default();
+            *marked = *marked | BlockSet::within(0, blocks);
         }
-        offset += run.len;
+        offset = end;
     }
     chunks
 }
@@ -105,7 +111,10 @@ impl LocalVolume {
             match self.open_parent(meta, name, options, &link).await {
                 Ok(volume) => {
                     let checked = Cell::new(Instant::now());
-                    let parent = Parent { volume, is_needed: Cell::new(true), checked };
+                    let is_alone =
+                        self.session.snapshot.is_some() || options.mode == Mode::Exclusive;
+                    let cache = is_alone.then(RefCell::default);
+                    let parent = Parent { volume, is_needed: Cell::new(true), checked, cache };
                     Ok(Self { parent: Some(Rc::new(parent)), ..self })
                 }
                 // The clone was flattened after it was attached.
@@ -195,7 +204,13 @@ impl<D: Dial> LocalVolume<D> {
     /// Runs `io` on the parent. Returns `None` if the volume has none, or has been flattened.
     async fn on_parent(&self, io: Io) -> Result<Option<IoDone>, BlockError> {
         let Some(parent) = self.needed_parent() else { return Ok(None) };
-        let submitted: LocalBoxFuture<'_, _> = Box::pin(parent.volume.submit(io));
+        let mut owner = &parent.volume;
+        while let Io::Read { offset, len } = io
+            && let Some(next) = owner.parent_with(offset, len.into())
+        {
+            owner = next;
+        }
+        let submitted: LocalBoxFuture<'_, _> = Box::pin(owner.submit(io));
         tokio::select! {
             biased;
             result = submitted => match result {
@@ -209,6 +224,72 @@ impl<D: Dial> LocalVolume<D> {
             self.detach_ancestors().await;
         }
         Ok(None)
+    }
+
+    /// The parent of a snapshot, if the snapshot is known to inherit all of a range within one chunk from it.
+    fn parent_with(&self, offset: u64, len: u64) -> Option<&Self> {
+        let parent = self.needed_parent().filter(|_| self.inherited_len(offset, len) == len)?;
+        let Part { segment, extent, .. } = self.part_at(offset, len);
+        let is_inherited = id_at(self.session.snapshot.as_ref(), segment) == UNPLACED
+            || self.cache().is_some_and(|cache| cache.borrow().covers(segment, extent));
+        is_inherited.then_some(&parent.volume)
+    }
+
+    /// What the session knows to be inherited, unless a write that it has not seen may take effect.
+    fn cache(&self) -> Option<&RefCell<InheritedCache>> {
+        let lock = &self.session.lock;
+        self.needed_parent()?
+            .cache
+            .as_ref()
+            .filter(|_| !lock.is_incoming() && !lock.needs_fence.get())
+    }
+
+    /// Whether a read may go straight to the parent. A snapshot never changes, but the live volume needs a lease.
+    async fn may_skip_primary(&self, part: Part) -> Result<bool, BlockError> {
+        let covers =
+            |cache: &&RefCell<InheritedCache>| cache.borrow().covers(part.segment, part.extent);
+        let Some(cache) = self.cache().filter(covers) else { return Ok(false) };
+        if self.session.snapshot.is_some() {
+            return Ok(true);
+        }
+        if cache.borrow().needs_renewal(self.session.map.now()) {
+            Box::pin(self.ask_inherited(cache, part)).await?;
+        }
+        Ok(self.cache().as_ref().is_some_and(covers)
+            && cache.borrow().is_leased(self.session.map.now()))
+    }
+
+    /// Asks for a lease and the inherited blocks of `part`. Returns `None` if another read is doing so, or if the
+    /// cluster is below feature level 4.
+    async fn ask_inherited(
+        &self,
+        cache: &RefCell<InheritedCache>,
+        part: Part,
+    ) -> Result<Option<Vec<Run>>, BlockError> {
+        let asked = self.session.map.now();
+        if !cache.borrow_mut().begin_asking(asked) {
+            return Ok(None);
+        }
+        let snapshot = id_at(self.session.snapshot.as_ref(), part.segment);
+        let ask = Ask::MapSnapshot { snapshot, since: Some(INHERITED), extent: part.extent };
+        let runs = self.runs(part, ask).await;
+        if is_unsupported(&runs) {
+            return Ok(None);
+        }
+        runs.inspect(|_| cache.borrow_mut().renew(asked)).map(Some)
+    }
+
+    /// Fetches the map of a segment that has turned out to inherit data.
+    async fn learn_inherited(&self, segment: u32) -> Result<(), BlockError> {
+        let Some(cache) = self.cache().filter(|cache| !cache.borrow().is_known(segment)) else {
+            return Ok(());
+        };
+        let bytes = self.session.segment_bytes;
+        let whole = self.part_at(u64::from(segment) * bytes, bytes);
+        if let Some(runs) = Box::pin(self.ask_inherited(cache, whole)).await? {
+            cache.borrow_mut().learn(segment, &runs);
+        }
+        Ok(())
     }
 
     /// Resolves once the clone is known to be flattened. Concurrent callers share their checks.
@@ -258,6 +339,12 @@ impl<D: Dial> LocalVolume<D> {
     /// Reads one part of a snapshot or a clone.
     pub(super) async fn read_layered(&self, part: Part) -> Result<Bytes, BlockError> {
         let (Part { segment, extent, .. }, since) = (part, Instant::now());
+        let offset = self.offset_of(part);
+        if self.may_skip_primary(part).await?
+            && let Some(data) = self.read_parent(offset, extent.len()).await?
+        {
+            return Ok(data);
+        }
         loop {
             // A flatten that ends after the request may have placed the segment.
             let had_parent = self.needed_parent().is_some();
@@ -273,15 +360,26 @@ impl<D: Dial> LocalVolume<D> {
                     }
                 }
             };
-            let is_absent = match done {
+            let (is_absent, own) = match done {
                 PartDone::Reply(Reply::Data(payload)) => return Ok(payload.data),
-                PartDone::Reply(Reply::Inherited) => false,
+                PartDone::Reply(Reply::Inherited) => (false, None),
+                PartDone::Reply(Reply::PartlyInherited(partial)) => (false, Some(partial)),
                 PartDone::Reply(_) => return Err(self.unexpected_reply(part)),
-                PartDone::Hole if had_parent => true,
+                PartDone::Hole if had_parent => (true, None),
                 PartDone::Hole => return Ok(BytesMut::zeroed(extent.len() as usize).freeze()),
             };
-            match self.read_parent(self.offset_of(part), extent.len()).await? {
-                Some(data) => return Ok(data),
+            if !is_absent {
+                self.learn_inherited(segment).await?;
+            }
+            match self.read_parent(offset, extent.len()).await? {
+                Some(data) => {
+                    let Some((inherited, own)) = own.map(|partial| *partial) else {
+                        return Ok(data);
+                    };
+                    let mut merged = BytesMut::from(data);
+                    copy_blocks(extent, BlockSet::ALL - inherited, &own.data, &mut merged);
+                    return Ok(merged.freeze());
+                }
                 // The flatten may have placed the segment since, so ask again.
                 None if is_absent => {}
                 None => self.await_flatten(part, since).await?,
@@ -289,7 +387,7 @@ impl<D: Dial> LocalVolume<D> {
         }
     }
 
-    /// Sends a write, zero or compare. A clone copies up the chunk if its primary asks for that.
+    /// Sends a write, zero or compare. A clone first copies up the blocks or the chunk that its primary asks for.
     ///
     /// An `async fn` would keep another copy of the arguments in every request's future.
     pub(super) fn run_change(
@@ -306,12 +404,14 @@ impl<D: Dial> LocalVolume<D> {
     async fn change_clone(&self, part: Part, ask: Ask<Payload>) -> Result<PartDone, BlockError> {
         let since = Instant::now();
         loop {
-            let done = self.send_change(part, ask.clone()).await?;
-            if !matches!(done, PartDone::Reply(Reply::Inherited)) {
-                return Ok(done);
-            }
-            let chunk = self.offset_of(part) / CHUNK_BYTES;
-            if !self.copy_up_hole(chunk).await? && !self.copy_up(chunk).await? {
+            let has_parent = match self.send_change(part, ask.clone()).await? {
+                PartDone::Reply(Reply::Inherited) => Box::pin(self.copy_up_chunk(part)).await?,
+                PartDone::Reply(Reply::InheritedEdges) => {
+                    Box::pin(self.copy_up_edges(part)).await?
+                }
+                done => return Ok(done),
+            };
+            if !has_parent {
                 self.await_flatten(part, since).await?;
             }
         }
@@ -320,6 +420,9 @@ impl<D: Dial> LocalVolume<D> {
     /// Sends one change to a clone. Zeroing places a missing segment only if the parent has data in the range.
     async fn send_change(&self, part: Part, ask: Ask<Payload>) -> Result<PartDone, BlockError> {
         let Part { segment, extent, .. } = part;
+        if let Some(cache) = self.parent.as_ref().and_then(|parent| parent.cache.as_ref()) {
+            cache.borrow_mut().forget(segment, extent);
+        }
         let may_skip = matches!(ask, Ask::Zero { .. }) && self.session.map.route(segment).is_none();
         // If the parent turns out to be gone, the flatten has placed every segment that has data.
         if may_skip && !has_data(&self.parent_extents(part).await?.unwrap_or_default()) {
@@ -362,22 +465,35 @@ impl<D: Dial> LocalVolume<D> {
         self.all(chunks.map(|chunk| self.change(chunk, zero(chunk), fua))).await.map(drop)
     }
 
-    /// Copies up a chunk that is a hole in the parent, without transferring it. Returns false if the chunk needs
-    /// [`copy_up`](Self::copy_up).
-    async fn copy_up_hole(&self, chunk: u64) -> Result<bool, BlockError> {
-        let offset = chunk * CHUNK_BYTES;
+    /// Copies up the chunk of `part`. A hole in the parent is not transferred. Returns false if there is no parent.
+    async fn copy_up_chunk(&self, part: Part) -> Result<bool, BlockError> {
+        let offset = self.offset_of(part) / CHUNK_BYTES * CHUNK_BYTES;
         let inherited = self.parent_extents(self.part_at(offset, CHUNK_BYTES)).await?;
-        if inherited.is_none_or(|runs| has_data(&runs)) {
-            return Ok(false);
+        if inherited.is_some_and(|runs| !has_data(&runs)) {
+            let sent =
+                self.send_copy(offset, BytesMut::zeroed(SECTOR_BYTES as usize).freeze()).await;
+            if !is_unsupported(&sent) {
+                return sent.map(|()| true);
+            }
         }
-        let sent = self.send_copy(offset, BytesMut::zeroed(SECTOR_BYTES as usize).freeze()).await;
-        if is_unsupported(&sent) { Ok(false) } else { sent.map(|()| true) }
+        self.copy_up(offset, CHUNK_BYTES).await
     }
 
-    /// Copies a chunk from the parent unless the clone already has it. Returns false if there is no parent.
-    async fn copy_up(&self, chunk: u64) -> Result<bool, BlockError> {
-        let offset = chunk * CHUNK_BYTES;
-        let Some(data) = self.read_parent(offset, CHUNK_BYTES).await? else { return Ok(false) };
+    /// Copies up the blocks that `part` covers only in part, or else the block that it compares.
+    async fn copy_up_edges(&self, part: Part) -> Result<bool, BlockError> {
+        let mut blocks: Vec<u32> = part.extent.edge_blocks().collect();
+        if blocks.is_empty() {
+            blocks.push(part.extent.blocks().start);
+        }
+        let start = self.offset_of(part) - part.extent.offset();
+        let copy = |block: u32| self.copy_up(start + u64::from(block) * BLOCK_BYTES, BLOCK_BYTES);
+        let copied = futures::future::try_join_all(blocks.into_iter().map(copy)).await?;
+        Ok(!copied.contains(&false))
+    }
+
+    /// Copies those blocks of a range from the parent that the clone lacks. Returns false if there is no parent.
+    async fn copy_up(&self, offset: u64, len: u64) -> Result<bool, BlockError> {
+        let Some(data) = self.read_parent(offset, len).await? else { return Ok(false) };
         self.send_copy(offset, data).await.map(|()| true)
     }
 
@@ -394,8 +510,9 @@ impl<D: Dial> LocalVolume<D> {
     /// Copies up every chunk of one segment that inherits data.
     pub(crate) async fn copy_up_segment(&self, segment: u32) -> Result<(), BlockError> {
         let Some(part) = self.whole_segment(segment) else { return Ok(()) };
-        let chunks = marked_chunks(self.offset_of(part), &self.inherited_extents(part).await?);
-        let copies = stream::iter(chunks).map(|chunk| self.copy_up(chunk));
+        let chunks = marked_blocks(self.offset_of(part), &self.inherited_extents(part).await?);
+        let copy = |chunk: u64| self.copy_up(chunk * CHUNK_BYTES, CHUNK_BYTES);
+        let copies = stream::iter(chunks.into_keys()).map(copy);
         copies.buffer_unordered(COPIES_MAX).try_for_each(|_| async { Ok(()) }).await
     }
 
@@ -459,19 +576,19 @@ impl<D: Dial> LocalVolume<D> {
         self.runs(part, ask).await
     }
 
-    /// The chunks of one segment that differ between two snapshots, or without `since` those that `of` stores.
-    /// `None` for `of` stands for the live volume. The chunks end at the session's size.
+    /// The blocks of one segment that may differ between two snapshots, or without `since` those of the chunks that
+    /// `of` stores, by chunk. `None` for `of` stands for the live volume. The blocks end at the session's size.
     pub(crate) async fn map_segment(
         &self,
         segment: u32,
         of: Option<&rpc::Snapshot>,
         since: Option<&rpc::Snapshot>,
-    ) -> Result<BTreeSet<u64>, BlockError> {
-        let Some(part) = self.whole_segment(segment) else { return Ok(BTreeSet::new()) };
-        Ok(marked_chunks(self.offset_of(part), &self.map_part(part, of, since).await?))
+    ) -> Result<BTreeMap<u64, BlockSet>, BlockError> {
+        let Some(part) = self.whole_segment(segment) else { return Ok(BTreeMap::new()) };
+        Ok(marked_blocks(self.offset_of(part), &self.map_part(part, of, since).await?))
     }
 
-    /// Asks a segment's primary for its usage. Returns `None` if the server is too old to report it, or if its
+    /// Asks a segment's primary for its usage, in blocks. Returns `None` if the server is too old to report it, or if its
     /// snapshots are not exactly those among `snapshots` that include the segment.
     pub(crate) async fn segment_usage(
         &self,
@@ -479,13 +596,22 @@ impl<D: Dial> LocalVolume<D> {
         snapshots: &[rpc::Snapshot],
     ) -> Result<Option<Usage>, BlockError> {
         let part = self.part_at(u64::from(segment) * self.session.segment_bytes, BLOCK_BYTES);
-        let ask = Ask::ReadSnapshot { snapshot: USAGE, extent: part.extent };
-        let done = self.session.run_part(segment, Some(part.extent), ask).await;
+        let ask = |snapshot| {
+            let ask = Ask::ReadSnapshot { snapshot, extent: part.extent };
+            self.session.run_part(segment, Some(part.extent), ask)
+        };
+        let (mut done, mut unit) = (ask(BLOCK_USAGE).await, 1);
+        if is_unsupported(&done) {
+            (done, unit) = (ask(USAGE).await, CHUNK_BLOCKS as u32);
+        }
         if is_unsupported(&done) {
             return Ok(None);
         }
         let PartDone::Reply(Reply::Data(block)) = done? else { return Ok(None) };
-        let usage = Usage::decode(&block.data).ok_or_else(|| self.unexpected_reply(part))?;
+        let mut usage = Usage::decode(&block.data).ok_or_else(|| self.unexpected_reply(part))?;
+        for count in usage.exclusive.values_mut().chain([&mut usage.live, &mut usage.held]) {
+            *count = count.saturating_mul(unit);
+        }
         let ids = snapshots.iter().map(|snapshot| id_at(Some(snapshot), segment));
         let is_same = ids.filter(|&id| id != UNPLACED).eq(usage.exclusive.keys().copied());
         Ok(is_same.then_some(usage))

@@ -94,6 +94,11 @@ impl Map {
         }
     }
 
+    /// The time on the lease clock.
+    pub(super) fn now(&self) -> BootTime {
+        (self.boot_time)()
+    }
+
     /// The volume's size, as far as known.
     pub(crate) fn size_bytes(&self) -> &Arc<AtomicU64> {
         &self.size_bytes
@@ -255,7 +260,7 @@ impl Map {
     fn is_absent(&self, segment: u32) -> bool {
         self.route(segment).is_none()
             && !self.asked.borrow().contains(&segment)
-            && self.absent.borrow().contains(segment, (self.boot_time)())
+            && self.absent.borrow().contains(segment, self.now())
     }
 
     async fn look_up(&self, segment: u32, fresh: bool) -> Event {
@@ -288,7 +293,7 @@ impl Map {
 
     /// Looks up a segment linearizably on the leader, caching any absence lease.
     async fn find(&self, segment: u32) -> Event {
-        let asked = (self.boot_time)();
+        let asked = self.now();
         let found = match self.control.find_segment(self.request(segment)).await {
             Ok(found) => found,
             Err(error) => return map_failure(&error),

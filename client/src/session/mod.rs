@@ -14,6 +14,7 @@ mod environment;
 mod handover;
 mod heartbeat;
 mod inherit;
+mod inherited_cache;
 mod links;
 mod map;
 mod part;

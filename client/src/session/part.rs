@@ -279,15 +279,18 @@ async fn judge_on(
 
 /// Accepts read data only if its length and checksums match (INV-SUM).
 fn judge(reply: &Reply, read: Option<Extent>) -> Event {
-    match (reply, read) {
-        (Reply::Data(payload), Some(extent)) => {
+    let payload = match reply {
+        Reply::Data(payload) => Some(payload),
+        Reply::PartlyInherited(partial) => Some(&partial.1),
+        Reply::Inherited => return Event::Answered,
+        _ => None,
+    };
+    match (payload, read) {
+        (Some(payload), Some(extent)) => {
             let whole = payload.data.len() as u64 == extent.len();
             if whole && payload.verify(extent).is_ok() { Event::Answered } else { Event::Damaged }
         }
-        (Reply::Inherited, _)
-        | (Reply::Done(_) | Reply::Differs | Reply::Extents(_) | Reply::Refused(_), None) => {
-            Event::Answered
-        }
-        (Reply::Data(_), None) | (_, Some(_)) => Event::Damaged,
+        (None, None) => Event::Answered,
+        (Some(_), None) | (None, Some(_)) => Event::Damaged,
     }
 }

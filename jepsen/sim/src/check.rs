@@ -62,7 +62,7 @@ impl World {
         }
     }
 
-    fn copies(&self) -> impl Iterator<Item = (ServerId, &Replica<Payload>)> {
+    pub(crate) fn copies(&self) -> impl Iterator<Item = (ServerId, &Replica<Payload>)> {
         self.servers.iter().flat_map(|(&id, server)| {
             server
                 .shard_ref()
@@ -106,10 +106,11 @@ impl World {
             let members = self.copies().filter(|(_, copy)| {
                 record.members.iter().any(|member| member.replica == copy.id())
             });
-            let maps: BTreeSet<_> = members.map(|(_, copy)| copy.coded().clone()).collect();
+            let maps: BTreeSet<_> =
+                members.map(|(_, copy)| (copy.coded().clone(), copy.inherited().clone())).collect();
             if maps.len() > 1 {
                 self.fail(format!(
-                    "INV-LOG: the coded maps of {} differ: {maps:?}",
+                    "INV-LOG: the coded or inherited maps of {} differ: {maps:?}",
                     record.segment
                 ));
             }
@@ -147,9 +148,11 @@ impl World {
         let shard = self.servers.get_mut(&server).and_then(|s| s.shard());
         let shard = shard.ok_or("the server is down")?;
         let mut chunks = Vec::new();
-        // Versions take the lowest free chunks of the snapshot area.
+        // Versions and packs take the lowest free chunks of their ranges, and the index has a fixed place.
+        let blocks = [53_248, 53_280, 53_281].into_iter().filter(|_| self.snapshots.enabled);
         let area = SNAPSHOT_AREA
             .take(if self.snapshots.enabled { 16 } else { self.cloned.enabled.into() })
+            .chain(blocks)
             .map(u64::from);
         for chunk in (0..SEGMENT_BYTES / CHUNK_BYTES).chain(area) {
             let extent = Extent::stored(chunk * CHUNK_BYTES, CHUNK_BYTES);

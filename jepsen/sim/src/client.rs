@@ -141,6 +141,9 @@ fn judge(reply: &Reply, read: Option<Extent>, verifies: bool) -> RetryEvent {
             let sound = whole && (!verifies || payload.verify(extent).is_ok());
             if sound { RetryEvent::Answered } else { RetryEvent::Damaged }
         }
+        (Reply::PartlyInherited(partial), _) => {
+            judge(&Reply::Data(partial.1.clone()), read, verifies)
+        }
         (Reply::Inherited, _) => RetryEvent::Answered,
         (Reply::Data(_), None) | (_, Some(_)) => RetryEvent::Damaged,
         (_, None) => RetryEvent::Answered,
@@ -326,10 +329,12 @@ impl World {
 
     /// Completes a connection attempt and, on success, sends the waiting requests.
     pub(crate) fn client_connects(&mut self, client: u32, id: SessionId, server: ServerId) {
+        let block_maps = client >= self.cloned.released_clients;
         let Some(session) = self.session(client).filter(|session| session.id == id) else { return };
         let hello = rpc::HelloClient {
             session: session.id.0,
             volume: VOLUME_ID.0,
+            block_maps,
             ..rpc::HelloClient::default()
         };
         match self.client_connect(client, server, &hello) {

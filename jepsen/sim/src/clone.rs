@@ -1,4 +1,4 @@
-//! Runs the volume as a clone, whose clients overwrite and discard inherited chunks while primaries are killed.
+//! Runs the volume as a clone, whose clients overwrite and discard inherited data while primaries are killed.
 //!
 //! The parent is not stored on the servers. Its contents are a fixed value in every register, which the history
 //! records as the initial state, so the usual checkers notice an inherited value that is lost or returns.
@@ -11,6 +11,7 @@ use tidewater_proto::{
     entry::Payload,
     geometry::{CHUNK_BYTES, Extent},
     ids::{ServerId, VolumeId},
+    inherited::copy_blocks,
     peer::{Action as Ask, Reply},
     snapshot::Origin,
 };
@@ -38,6 +39,8 @@ pub(crate) struct Ended {
 #[derive(Default)]
 pub(crate) struct Cloned {
     pub(crate) enabled: bool,
+    /// The clients with lower numbers predate feature level 4, and copy up entire chunks.
+    pub(crate) released_clients: u32,
     /// The value that each test register has in the parent snapshot, which the clone reads until it is overwritten.
     parent: Vec<RegisterValue>,
     /// The changes that wait for a copy-up, by client, process and position in their operation.
@@ -57,7 +60,8 @@ impl World {
         let registers = 0..self.settings.layout.registers();
         let parent: Vec<_> = registers.map(|_| self.history.value()).collect();
         self.history.begin(self.queue.now(), &parent, &[]);
-        self.cloned = Cloned { enabled: true, parent, ..Cloned::default() };
+        let released_clients = self.random.pick(&[0, 1, u32::MAX]).unwrap_or_default();
+        self.cloned = Cloned { enabled: true, released_clients, parent, ..Cloned::default() };
     }
 
     /// Number of requests that overwrote or discarded whole chunks, at least one of them still untouched.
@@ -65,9 +69,15 @@ impl World {
         self.cloned.replacements
     }
 
+    /// Number of chunks of which the replicas inherit only some blocks.
+    pub fn partly_inherited_chunks(&self) -> usize {
+        self.copies().map(|(_, replica)| replica.inherited().partial_chunks()).sum()
+    }
+
     /// Widens most changes to half or all of their window, which in most windows is all that the chunks hold.
     pub(crate) fn widen(&mut self, mut operation: Operation) -> Operation {
-        if operation.op == Op::Write && self.random.chance(800) {
+        let chance = if self.cloned.released_clients == u32::MAX { 800 } else { 100 };
+        if operation.op == Op::Write && self.random.chance(chance) {
             let window = self.settings.layout.window();
             let span = if self.random.chance(400) { window } else { window / 2 };
             (operation.register, operation.span) = (operation.register / span * span, span);
@@ -136,7 +146,33 @@ impl World {
             let extent = chunk_extent(chunk);
             Ask::CopyUp { extent, data: world.parent_data(part.segment, extent) }
         };
+        let copy_up_block = |world: &Self, block: u32| {
+            let extent = Extent::of_blocks(block..block + 1);
+            Ask::CopyUp { extent, data: world.parent_data(part.segment, extent) }
+        };
         let next = match (ask, done) {
+            (_, PartDone::Reply(Reply::PartlyInherited(partial))) => {
+                let (inherited, own) = *partial;
+                let (parent, mut data) =
+                    (self.parent_data(part.segment, part.extent), own.data.to_vec());
+                copy_blocks(part.extent, inherited, &parent.data, &mut data);
+                return Some(PartDone::Reply(Reply::Data(Payload::new(part.extent, data.into()))));
+            }
+            (change, PartDone::Reply(Reply::InheritedEdges)) => {
+                self.cloned.deferred.insert(key, change);
+                copy_up_block(
+                    self,
+                    part.extent.edge_blocks().next().unwrap_or(part.extent.blocks().start),
+                )
+            }
+            (Ask::CopyUp { extent, .. }, PartDone::Reply(Reply::Done(_)))
+                if extent.len() < CHUNK_BYTES =>
+            {
+                match part.extent.edge_blocks().find(|&block| block > extent.blocks().start) {
+                    Some(block) => copy_up_block(self, block),
+                    None => self.cloned.deferred.remove(&key)?,
+                }
+            }
             (Ask::Read { .. }, PartDone::Hole)
             | (Ask::Read { .. } | Ask::ReadSnapshot { .. }, PartDone::Reply(Reply::Inherited)) => {
                 let data = self.parent_data(part.segment, part.extent);

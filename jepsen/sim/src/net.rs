@@ -209,7 +209,10 @@ fn damage(mut frame: Frame, place: u64) -> Frame {
             PeerMessage::Primary(FromPrimary::Append { entry, .. })
             | PeerMessage::Answer(ToPrimary::Tail { entry, .. }) => match &mut entry.change {
                 Change::Write { data, .. } => Some(data),
-                Change::Activate | Change::Zero { .. } | Change::Code { .. } => None,
+                Change::Activate
+                | Change::Zero { .. }
+                | Change::Code { .. }
+                | Change::Inherit { .. } => None,
             },
             PeerMessage::Primary(FromPrimary::CopyChunk { image, .. }) => image.as_mut(),
             _ => None,

@@ -140,22 +140,31 @@ fn saturated_links_remove_only_the_dead() {
     assert!(failed.is_empty(), "seeds {failed:?} failed");
 }
 
-/// A chunk is inherited only once, so the runs are many and short. Every fourth also encodes the volume.
+/// A block is inherited only once, so the runs are many and short. Every fourth also encodes the volume, and every
+/// fifth takes snapshots.
 #[test]
 fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {
-    let mut replacements = 0;
-    for seed in 1..=24 {
+    let (mut replacements, mut partial, mut snapshots) = (0, 0, 0);
+    for seed in 1..=48 {
         let plan = Plan { seed, simulated: Duration::from_secs(15), mutant: None };
         let codes = seed % 4 == 0;
         let mut world = if codes { World::with_coding } else { World::new }(seed, None, false);
+        let mut flags = if codes { "--clone --erasure" } else { "--clone" }.to_owned();
+        if seed % 5 == 0 {
+            world.take_snapshots();
+            flags += " --snapshots";
+        }
         world.start_as_clone();
-        let flags = if codes { "--clone --erasure" } else { "--clone" };
         let outcome = run_world(&mut world, plan.simulated);
         let tally = outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} {flags}", plan.command()));
         assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
         replacements += world.clone_replacements();
+        partial += world.partly_inherited_chunks();
+        snapshots += world.snapshots_verified();
     }
     assert!(replacements >= 24, "only {replacements} requests replaced inherited chunks");
+    assert!(partial >= 48, "only {partial} chunks stayed partly inherited");
+    assert!(snapshots >= 3, "only {snapshots} snapshots of clones were verified");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use tidewater_proto::{
     erasure::FragmentDescription,
-    feature_level::{DATA_SERVICES, SUPPORTED},
+    feature_level::{DATA_SERVICES, RELEASE_0_3, SUPPORTED},
     ids::{RunId, ServerId},
     record::{CopyReport, ServerAddress},
     rpc,
@@ -47,6 +47,14 @@ pub(super) async fn register_server(
     if !request.cluster.is_empty() && request.cluster != cluster.uuid {
         let (claimed, actual) = (request.cluster, cluster.uuid);
         return Err(Failure::OtherCluster { claimed, actual });
+    }
+    // Such a server would drop the inherited map of a replica that it receives, and then serve zeroes.
+    let (level, supported) = (consensus.view().state.feature_level(), request.supported_level);
+    if level >= RELEASE_0_3 && supported < RELEASE_0_3 {
+        return Err(Rejected::conflict(format!(
+            "the chunkserver supports feature level {supported}, but the cluster is at level {level}; upgrade it"
+        ))
+        .into());
     }
     let address = ServerAddress::try_from(&rpc::ServerAddress {
         server: request.server,

@@ -26,6 +26,7 @@ pub(crate) fn registration(id: u64, run: u64) -> rpc::RegisterServerRequest {
             ..Default::default()
         }],
         store: format!("store-{id}"),
+        supported_level: tidewater_proto::feature_level::SUPPORTED,
         ..Default::default()
     }
 }

@@ -102,6 +102,7 @@ kinds! {
     READ = 10, WRITE = 11, ZERO = 12, COMPARE = 13, FLUSH = 14, EXTENTS = 15,
     READ_SNAPSHOT = 16, MAP_SNAPSHOT = 17, COPY_UP = 18,
     DONE = 20, DATA = 21, DIFFERS = 22, RUNS = 23, REFUSED = 24, INHERITED = 25,
+    INHERITED_EDGES = 26, PARTLY_INHERITED = 27,
     APPEND = 30, APPENDED = 31, MISMATCH = 32, COMMIT = 33, QUERY = 34, ANSWER = 35, FETCH = 36,
     TAIL = 37, STALE = 38, LOST = 39, LEASE_ASK = 40, LEASE_GRANT = 41, LEASE_RETURN = 42,
     COPY_ASK = 43, COPY_CHUNK = 44, COPY_TAKEN = 45, COPY_END = 46, COPY_BEGIN = 47,
@@ -118,6 +119,7 @@ const CHANGE_ACTIVATE: u32 = 0;
 const CHANGE_WRITE: u32 = 1;
 const CHANGE_ZERO: u32 = 2;
 const CHANGE_CODE: u32 = 3;
+const CHANGE_INHERIT: u32 = 4;
 const FLAG: u16 = 1;
 /// Bit set on a chunk index in `CopyBegin` if the transfer will send that chunk's image.
 const CHUNK_FOLLOWS: u32 = 1 << 31;

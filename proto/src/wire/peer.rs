@@ -5,6 +5,7 @@ use crate::{
     entry::{Entry, Payload},
     geometry::Extent,
     ids::{CopyId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, SessionId, Token},
+    inherited::{BlockSet, InheritedMap},
     record::Route,
 };
 
@@ -312,6 +313,8 @@ pub struct Past {
     pub epochs: Vec<Position>,
     /// The erasure-coded chunks.
     pub coded: CodedMap,
+    /// The blocks that a clone inherits.
+    pub inherited: InheritedMap,
 }
 
 /// The applied operations of one session, as of some sequence.
@@ -412,11 +415,12 @@ pub enum Action<P> {
         /// Range to query.
         extent: Extent,
     },
-    /// Gives a clone its own copy of a chunk, unless it already has one.
+    /// Gives a clone its own copy of those blocks of a chunk that it still inherits.
     CopyUp {
-        /// The entire chunk or, if the parent has a hole there, any part of it.
+        /// The entire chunk or, if the parent has a hole there, any part of it. From a client that has announced
+        /// `block_maps`, whole blocks stand only for themselves.
         extent: Extent,
-        /// The chunk's contents in the parent snapshot.
+        /// The contents in the parent snapshot.
         data: P,
     },
 }
@@ -436,6 +440,12 @@ pub enum Reply {
     /// The clone inherits this chunk, and nothing was written. The client reads the parent snapshot or, to
     /// write, sends [`Action::CopyUp`] first.
     Inherited,
+    /// The clone inherits a block that the request would compare, or change only in part, and nothing was written.
+    /// The client copies up those blocks first. Only for clients that have announced `block_maps`.
+    InheritedEdges,
+    /// The data of a read, without the given blocks of its chunk. Those are inherited, and their bytes here are
+    /// meaningless. Only for clients that have announced `block_maps`.
+    PartlyInherited(Box<(BlockSet, Payload)>),
     /// The server rejected the request or failed to complete it.
     Refused(Refusal),
 }

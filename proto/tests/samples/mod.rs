@@ -199,7 +199,16 @@ pub(crate) fn one_of_each(x: Extent) -> Vec<Frame> {
         request(Action::MapSnapshot { snapshot: 0, since: Some(7), extent: x }),
         request(Action::CopyUp { extent: x, data: payload(x) }),
         reply(Reply::Inherited),
+        reply(Reply::InheritedEdges),
+        reply(Reply::PartlyInherited(Box::new(([1, 255].into_iter().collect(), payload(x))))),
     ]);
+    let inherit = Change::Inherit { chunks: Box::new([0, 1, 1_023].into_iter().collect()) };
+    let mut applied = Past::default();
+    for change in [&inherit, &Change::Zero { extent: x, discard: true }] {
+        applied.inherited.apply(change);
+    }
+    frames.push(peer(ToPrimary::Tail { entry: entry(inherit), last: position(9) }));
+    frames.push(peer(FromPrimary::CopyEnd { copy, at: position(3), applied }));
     frames
 }
 

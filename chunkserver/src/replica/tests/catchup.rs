@@ -92,7 +92,10 @@ fn sent(world: &World, to: ReplicaId) -> Vec<(u32, bool)> {
     link.filter_map(|envelope| match &envelope.message {
         PeerMessage::Primary(FromPrimary::Append { entry, .. }) => Some(match &entry.change {
             Change::Write { extent, .. } => (extent.chunks().start, true),
-            Change::Activate | Change::Zero { .. } | Change::Code { .. } => (u32::MAX, false),
+            Change::Activate
+            | Change::Zero { .. }
+            | Change::Code { .. }
+            | Change::Inherit { .. } => (u32::MAX, false),
         }),
         _ => None,
     })

@@ -466,3 +466,18 @@ fn random_coding_thawing_and_handovers_lose_no_write() {
     }
     assert!(thawed > 0 && left_coded > 0, "{thawed} thaws, {left_coded} coded chunks");
 }
+
+#[test]
+fn a_chunk_with_inherited_blocks_is_never_coded() {
+    let mut world = World::serving(&[A, B, C]);
+    world.step(A, Event::Inherit(Box::new((0..CHUNKS).collect())));
+    for (number, extent) in (1..).zip([chunk(0), halves(2, 1), chunk(2), chunk(3)]) {
+        write(&mut world, number, extent, 10);
+        world.settle();
+    }
+    world.step(A, Event::Coding(CodingEvent::Cut(BASE)));
+    list(&mut world, BASE, BaseState::Ready);
+    code(&mut world, A);
+    world.settle();
+    assert_eq!(coded(&world, A), [0, 2, 3]);
+}

@@ -6,6 +6,7 @@ mod coding;
 mod document;
 mod early;
 mod histories;
+mod inheritance;
 mod model;
 mod retries;
 mod rules;

@@ -125,7 +125,7 @@ impl Shelf {
         let at = entry.position.sequence;
         self.applied = self.applied.max(at);
         let (extent, value) = match &entry.change {
-            Change::Activate => return,
+            Change::Activate | Change::Inherit { .. } => return,
             Change::Write { extent, data } => (*extent, *data),
             Change::Zero { extent, .. } | Change::Code { extent, .. } => (*extent, 0),
         };

@@ -488,7 +488,11 @@ impl World {
                 Refusal::Failed => Refused::Failed,
                 Refusal::BadSum | Refusal::Invalid | Refusal::Corrupt => Refused::Other,
             }),
-            Reply::Data(_) | Reply::Extents(_) | Reply::Inherited => Answer::Other,
+            Reply::Data(_)
+            | Reply::Extents(_)
+            | Reply::Inherited
+            | Reply::InheritedEdges
+            | Reply::PartlyInherited(_) => Answer::Other,
         };
         self.replies.push((request, answer));
     }

@@ -202,6 +202,7 @@ impl Erasure {
         }
         let mut table = cx.contents.chunk_table(id);
         table.retain(|(chunk, _)| u64::from(*chunk) < cx.local.segment_bytes / CHUNK_BYTES);
+        table.retain(|(chunk, _)| replica.inherited().blocks(*chunk).is_empty());
         let mut cold = ChunkSet::default();
         if let Some(cold_after) = cold_after
             && let Some(upto) = ages.cold_upto(now, cold_after)
@@ -217,7 +218,10 @@ impl Erasure {
         }
         let named = |change: &Change<Payload>| match change {
             Change::Code { base, .. } => Some(*base),
-            Change::Activate | Change::Write { .. } | Change::Zero { .. } => None,
+            Change::Activate
+            | Change::Write { .. }
+            | Change::Zero { .. }
+            | Change::Inherit { .. } => None,
         };
         let uncommitted: Vec<_> = replica.uncommitted().filter_map(|e| named(&e.change)).collect();
         let view = View {

@@ -17,7 +17,7 @@ use tidewater_proto::{
 };
 
 use crate::{
-    replica::{RequestId, Time},
+    replica::{Mark, RequestId, Time},
     shard::{
         Outlet, Shard, User,
         admission::payload_bytes,
@@ -94,6 +94,7 @@ pub struct Client {
     origin: Rc<Origin>,
     user: User,
     usage: Arc<Usage>,
+    has_block_maps: bool,
 }
 
 impl Shard {
@@ -110,7 +111,7 @@ impl Shard {
         self.open.sessions.entry(session).or_default().open += 1;
         let (program, instance) = (who.program.clone(), who.instance.clone());
         let origin = Rc::new(Origin { session: session.1, program, instance });
-        Client { session, connection, outlet, origin, user, usage }
+        Client { session, connection, outlet, origin, user, usage, has_block_maps: who.block_maps }
     }
 
     /// Drops the open requests of a closed connection, so that they no longer count towards the limit.
@@ -157,7 +158,9 @@ impl Shard {
             | Action::CopyUp { .. } => Kind::Write,
         };
         self.open.last += 1;
-        let ours = RequestId::of_client(self.open.last, id & USES_RESERVE != 0);
+        let ours = RequestId(self.open.last)
+            .marked(Mark::UsesReserve, id & USES_RESERVE != 0)
+            .marked(Mark::BlockMaps, client.has_block_maps);
         let (bytes, came) = (moved_bytes(&request), self.local.now());
         let (outlet, usage) = (Rc::clone(outlet), Arc::clone(&client.usage));
         let (origin, segment) = (Rc::clone(&client.origin), request.segment);

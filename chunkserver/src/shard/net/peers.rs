@@ -583,7 +583,10 @@ fn checksums_match(message: &PeerMessage<Payload>) -> bool {
         PeerMessage::Primary(FromPrimary::Append { entry, .. })
         | PeerMessage::Answer(ToPrimary::Tail { entry, .. }) => match &entry.change {
             Change::Write { extent, data } => data.verify(*extent).is_ok(),
-            Change::Activate | Change::Zero { .. } | Change::Code { .. } => true,
+            Change::Activate
+            | Change::Zero { .. }
+            | Change::Code { .. }
+            | Change::Inherit { .. } => true,
         },
         PeerMessage::Primary(FromPrimary::CopyChunk { image: Some(image), .. }) => {
             let chunk = Extent::new(0, CHUNK_BYTES, CHUNK_BYTES).expect("a chunk is an extent");

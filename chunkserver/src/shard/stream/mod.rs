@@ -1,4 +1,4 @@
-//! Sends chunk images compressed, deduplicated and without their zero blocks.
+//! Sends chunk images compressed, deduplicated, and without the blocks that are zeroes or that the receiver has.
 //!
 //! This layer sits between the replicas and their connections. The sender holds back a chunk message, and every
 //! later message of its transfer, until the receiver has staged the image in memory, either from its own store or

@@ -44,6 +44,8 @@ struct Staged {
     hash: Hash,
     /// Has `hash`. Absent while the image is being read, received or checked.
     image: Option<Payload>,
+    /// A local image with another hash. The sender may omit the blocks that it has.
+    base: Option<Payload>,
     deadline: Time,
 }
 
@@ -98,8 +100,12 @@ pub(in crate::shard) enum Received {
 }
 
 impl Context<'_> {
-    fn answer(&self, (peer, id): Key, kind: Kind) {
-        let body = rpc::StreamBody { kind: kind.into(), id, ..Default::default() };
+    fn answer(&self, key: Key, kind: Kind) {
+        self.answer_with(key, kind, Bytes::new());
+    }
+
+    fn answer_with(&self, (peer, id): Key, kind: Kind, sums: Bytes) {
+        let body = rpc::StreamBody { kind: kind.into(), id, sums, ..Default::default() };
         self.peers.send_prompt(peer, &Frame::Stream(Box::new(body)));
     }
 }
@@ -113,8 +119,8 @@ impl Streams {
         body: rpc::StreamBody,
     ) -> Received {
         cx.local.wake();
-        if let kind @ (Kind::Want | Kind::Staged | Kind::Refused) = body.kind() {
-            self.sender.answered(&mut self.workers, body.id, kind);
+        if let Kind::Want | Kind::Staged | Kind::Refused = body.kind() {
+            self.sender.answered(&mut self.workers, body);
             return Received::Handled;
         }
         let Ok(hash) = Hash::try_from(&body.hash[..]) else { return Received::Invalid };
@@ -129,11 +135,13 @@ impl Streams {
             return wire.map_or(Received::Invalid, Received::Message);
         }
         let deadline = cx.local.now().after(STAGED_TIMEOUT);
-        let staged = Staged { replica, copy: body.copy, hash, image: None, deadline };
+        let staged = Staged { replica, copy: body.copy, hash, image: None, base: None, deadline };
         if self.workers.is_full() || !self.receiver.reserve(key, staged) {
             cx.answer(key, Kind::Refused);
         } else if let Some(packed) = body.packed {
-            self.workers.give(move || check(key, hash, codec::unpack(&packed), Kind::Refused));
+            let base = self.receiver.0.get_mut(&key).and_then(|staged| staged.base.take());
+            let unpack = move || codec::unpack(&packed, base.as_ref());
+            self.workers.give(move || check(key, hash, unpack(), Kind::Refused));
         } else if let Some(location) = self.locate(cx, &hash, &body) {
             let workers = &self.workers;
             let loan = Loan { shard: workers.shard, key };
@@ -144,16 +152,14 @@ impl Streams {
         Received::Handled
     }
 
-    /// Finds a local chunk that probably equals an offered image. The learner's own chunk comes first: an
-    /// interrupted transfer may have stored it, and the index does not survive a restart.
+    /// Finds a local chunk that probably equals an offered image, or else the learner's older version of it. An
+    /// interrupted transfer may have stored the image itself, and the index does not survive a restart.
     fn locate(&self, cx: &Context<'_>, hash: &Hash, body: &rpc::StreamBody) -> Option<Location> {
         let (workers, replica, chunk) = (&self.workers, ReplicaId(body.replica), body.chunk);
-        if cx.contents.last_change(replica, chunk) == Some(Sequence(body.changed))
-            && cx.contents.holds(replica, chunk)
-        {
-            return Some(Location { shard: workers.shard, chunk, replica });
-        }
-        workers.hub.find(hash)
+        let own = Location { shard: workers.shard, chunk, replica };
+        let own = cx.contents.holds(replica, chunk).then_some(own);
+        let is_current = cx.contents.last_change(replica, chunk) == Some(Sequence(body.changed));
+        own.filter(|_| is_current).or_else(|| workers.hub.find(hash)).or(own)
     }
 
     pub(super) fn read_for_loan(&mut self, cx: &mut Context<'_>, loan: Loan, at: Location) {
@@ -175,9 +181,11 @@ impl Streams {
     }
 
     pub(super) fn check_local(&mut self, cx: &Context<'_>, key: Key, image: Option<Payload>) {
-        let Some(&Staged { hash, .. }) = self.receiver.0.get(&key) else {
+        let Some(staged) = self.receiver.0.get_mut(&key) else {
             return cx.answer(key, Kind::Refused);
         };
+        staged.base.clone_from(&image);
+        let hash = staged.hash;
         match image {
             Some(image) => self.workers.give(move || check(key, hash, Some(image), Kind::Want)),
             None => cx.answer(key, Kind::Want),
@@ -191,14 +199,16 @@ impl Streams {
         image: Option<Payload>,
         failure: Kind,
     ) {
-        let answer = match (self.receiver.0.get_mut(&key), image) {
+        match (self.receiver.0.get_mut(&key), image) {
             (Some(staged), Some(image)) => {
-                staged.image = Some(image);
-                Kind::Staged
+                (staged.image, staged.base) = (Some(image), None);
+                cx.answer(key, Kind::Staged);
             }
-            (Some(_), None) => failure,
-            (None, _) => Kind::Refused,
-        };
-        cx.answer(key, answer);
+            (Some(staged), None) => {
+                let sums = staged.base.as_ref().map(|base| base.sums.clone());
+                cx.answer_with(key, failure, sums.unwrap_or_default());
+            }
+            (None, _) => cx.answer(key, Kind::Refused),
+        }
     }
 }

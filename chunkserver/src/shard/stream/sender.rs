@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use tidewater_proto::{
     entry::{Change, Payload},
     feature_level::BASE,
@@ -57,6 +57,8 @@ struct Image {
     stage: Stage,
     /// Length of the packed blocks.
     packed_bytes: u64,
+    /// Length of the data that the receiver takes from its own version of the chunk.
+    reused_bytes: u64,
     deadline: Time,
 }
 
@@ -65,10 +67,13 @@ impl Image {
         rpc::StreamBody { kind: kind.into(), ..self.body.clone() }
     }
 
-    fn pack(&mut self, workers: &mut Workers, compressible: bool) {
+    fn pack(&mut self, workers: &mut Workers, base: Option<Bytes>, compressible: bool) {
         self.stage = Stage::Working;
         let (id, image) = (self.body.id, self.payload.clone());
-        workers.give(move || Report::Packed { id, packed: codec::pack(&image, compressible) });
+        workers.give(move || Report::Packed {
+            id,
+            packed: codec::pack(&image, base.as_deref(), compressible),
+        });
     }
 }
 
@@ -201,6 +206,7 @@ impl Sender {
             survey: None,
             stage: Stage::Working,
             packed_bytes: 0,
+            reused_bytes: 0,
             deadline: Time::default(),
         };
         self.images.insert(id, image);
@@ -212,7 +218,7 @@ impl Sender {
         image.survey = Some(survey);
         image.body.hash = survey.hash.to_vec().into();
         if survey.zero_bytes == CHUNK_BYTES {
-            return image.pack(workers, false);
+            return image.pack(workers, None, false);
         }
         workers.remember(&survey.hash, image.source, image.body.chunk);
         (image.stage, image.deadline) = (Stage::Offered, now.after(REPLY_TIMEOUT));
@@ -227,12 +233,17 @@ impl Sender {
         self.totals.send_body(image, body);
     }
 
-    pub(super) fn answered(&mut self, workers: &mut Workers, id: u64, answer: Kind) {
-        let Some(image) = self.images.get_mut(&id) else { return };
+    pub(super) fn answered(&mut self, workers: &mut Workers, answer: rpc::StreamBody) {
+        let Some(image) = self.images.get_mut(&answer.id) else { return };
         let Some(Survey { compressible, zero_bytes, .. }) = image.survey else { return };
-        image.stage = match (image.stage, answer) {
+        let differing_bytes = codec::differing_bytes(&image.payload, &answer.sums);
+        image.stage = match (image.stage, answer.kind()) {
+            (Stage::Offered, Kind::Want) if differing_bytes < CHUNK_BYTES - zero_bytes => {
+                image.reused_bytes = CHUNK_BYTES - zero_bytes - differing_bytes;
+                return image.pack(workers, Some(answer.sums), compressible);
+            }
             (Stage::Offered, Kind::Want) if compressible || zero_bytes > 0 => {
-                return image.pack(workers, compressible);
+                return image.pack(workers, None, compressible);
             }
             (Stage::Offered, Kind::Staged) => Stage::Found,
             (Stage::Packed, Kind::Staged) => Stage::Unpacked,
@@ -294,7 +305,8 @@ fn deliver(totals: &mut Totals, image: &Image, mut wire: Wire) {
     if image.stage == Stage::Found {
         saved.deduplicated_bytes += data_bytes;
     } else {
-        saved.compressed_bytes += data_bytes - image.packed_bytes;
+        saved.deduplicated_bytes += image.reused_bytes;
+        saved.compressed_bytes += data_bytes - image.reused_bytes - image.packed_bytes;
     }
 }
 

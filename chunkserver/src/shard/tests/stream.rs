@@ -122,12 +122,31 @@ fn a_stream_resumes_after_the_learner_restarts() {
 }
 
 #[test]
-fn a_stream_does_not_use_an_indexed_chunk_that_has_changed() {
+fn a_stream_uses_only_the_unchanged_blocks_of_an_indexed_chunk() {
     let mut net = learning(1, (0..24).chain([0]).map(noise));
     run_until_stored(&mut net, 1);
     assert!(matches!(net.write(extent(4096, 512), 9), Reply::Done(_)));
     assert!(!net.shard(2).store.holds(ReplicaId(2), 24), "the duplicate has been sent");
-    assert_eq!(finish(&mut net, 25).deduplicated_bytes, 0);
+    assert_eq!(finish(&mut net, 25).deduplicated_bytes, MIB - 4096);
+}
+
+#[test]
+fn a_returning_replica_receives_only_the_blocks_that_differ() {
+    let mut net = learning(1, (0..8).map(noise));
+    finish(&mut net, 8);
+    net.destage(2);
+    net.stop(ServerId(2));
+    net.commit(|record| record.learners.clear());
+    for number in 0..8 {
+        assert!(matches!(net.write(extent(number * MIB + 8192, 512), 9), Reply::Done(_)));
+    }
+    net.destage(1);
+    net.proposals.clear();
+    net.start(ServerId(2));
+    net.commit(|record| record.learners.push(member(2)));
+    let totals = finish(&mut net, 8);
+    assert_eq!(totals.deduplicated_bytes, 8 * (MIB - 4096), "{totals:?}");
+    assert!(totals.sent_bytes < 8 * (4096 + OVERHEAD), "{totals:?}");
 }
 
 #[test]

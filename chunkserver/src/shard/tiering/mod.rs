@@ -16,7 +16,6 @@ use tidewater_proto::{
     erasure::ChunkSet,
     feature_level::{BASE, RELEASE_0_2},
     frame::Frame,
-    geometry::{CHUNK_BYTES, Extent},
     ids::{ReplicaId, SegmentId, VolumeId},
     peer::Action,
     rpc,
@@ -149,16 +148,6 @@ impl Tiering {
         self.unshared.insert(segment);
         if self.policy.has_queued() {
             cx.local.wake();
-        }
-    }
-
-    /// Records the read of stored data that serves a read of a snapshot.
-    ///
-    /// Clones read their parent's data this way, so they all share its heat and its history. Backups and copy-ups read
-    /// whole chunks once, and must not displace anything.
-    pub(super) fn snapshot_read(&mut self, cx: &Context<'_>, segment: SegmentId, extent: Extent) {
-        if extent.len() < CHUNK_BYTES {
-            self.requested(cx, segment, &Action::Read { extent });
         }
     }
 

@@ -9,8 +9,9 @@ use std::{
 use bytes::Bytes;
 use tidewater_proto::{
     coded::CodedMap,
-    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, Extent, SEGMENT_BYTES},
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, Extent, SEGMENT_BYTES, SNAPSHOT_AREA},
     ids::{ReplicaId, Sequence},
+    inherited::InheritedMap,
     rpc::{self, verify_body::Kind},
 };
 
@@ -45,8 +46,10 @@ pub(super) struct Comparison {
     suspect: BTreeSet<Question>,
     /// The answers so far for each chunk in progress.
     hashes: BTreeMap<u32, BTreeMap<ReplicaId, Bytes>>,
-    /// The coded maps that came with the lists of chunks.
-    coded: BTreeMap<ReplicaId, CodedMap>,
+    /// The maps that came with the lists of chunks.
+    maps: BTreeMap<ReplicaId, (CodedMap, InheritedMap)>,
+    /// An entry after `since` has replaced the inherited map on every replica.
+    pub(super) has_new_map: bool,
     digest: blake3::Hasher,
     bytes: u64,
     mismatch: Option<(ReplicaId, String)>,
@@ -110,13 +113,16 @@ impl Comparison {
         }
         match (reply.kind(), chunk) {
             (Kind::Found, None) => {
-                let Some(coded) = CodedMap::decode(&reply.coded) else {
-                    return self.fail(from, "the map of coded chunks is malformed".to_owned());
+                let maps =
+                    CodedMap::decode(&reply.coded).zip(InheritedMap::decode(&reply.inherited));
+                let Some(maps) = maps else {
+                    return self
+                        .fail(from, "the map of coded or inherited data is malformed".into());
                 };
                 self.remaining.extend(reply.chunks);
-                self.coded.insert(from, coded);
-                if self.coded.len() > self.order.replicas.len() {
-                    self.compare_coded();
+                self.maps.insert(from, maps);
+                if self.maps.len() > self.order.replicas.len() {
+                    self.compare_maps();
                 }
             }
             (Kind::Found, Some(chunk)) => {
@@ -133,11 +139,26 @@ impl Comparison {
         }
     }
 
-    /// Compares the references to erasure-coded bases, which the hashes would show as zeroes on both sides.
-    fn compare_coded(&mut self) {
-        let mut maps = std::mem::take(&mut self.coded);
-        let own = maps.remove(&self.primary).unwrap_or_default();
-        for (replica, theirs) in maps {
+    fn is_written(&self, block: usize) -> bool {
+        self.written.get(block / 64).is_some_and(|bits| bits & (1 << (block % 64)) != 0)
+    }
+
+    /// Compares the references to erasure-coded bases and to a clone's parent, which the hashes would show as zeroes
+    /// on both sides.
+    fn compare_maps(&mut self) {
+        let mut maps = std::mem::take(&mut self.maps);
+        let (own, own_inherited) = maps.remove(&self.primary).unwrap_or_default();
+        for (replica, (theirs, inherited)) in maps {
+            let inherits_otherwise = |&chunk: &u32| {
+                let (ours, theirs) = (own_inherited.blocks(chunk), inherited.blocks(chunk));
+                let mut blocks = ((ours | theirs) - (ours & theirs)).runs().flatten();
+                blocks.any(|block| !self.is_written(chunk as usize * CHUNK_BLOCKS + block as usize))
+            };
+            if !self.has_new_map
+                && let Some(chunk) = (0..SNAPSHOT_AREA.start).find(inherits_otherwise)
+            {
+                return self.fail(replica, format!("the inherited blocks of chunk {chunk} differ"));
+            }
             // An entry that changes a reference covers the entire chunk.
             let is_excluded = |chunk: u32| self.written[chunk as usize * CHUNK_BLOCKS / 64] != 0;
             let differs =
@@ -157,9 +178,7 @@ impl Comparison {
             let differs = |within: &usize| {
                 let block = chunk as usize * CHUNK_BLOCKS + within;
                 let hash = within * blake3::OUT_LEN..(within + 1) * blake3::OUT_LEN;
-                let bits = self.written.get(block / 64).copied().unwrap_or(0);
-                let is_excluded = bits & (1 << (block % 64)) != 0;
-                !is_excluded && own.get(hash.clone()) != theirs.get(hash)
+                !self.is_written(block) && own.get(hash.clone()) != theirs.get(hash)
             };
             if let Some(block) = (0..CHUNK_BLOCKS).find(differs) {
                 return self.fail(replica, format!("block {block} of chunk {chunk} differs"));

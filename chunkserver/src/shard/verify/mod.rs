@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use tidewater_proto::{
-    entry::{Entry, Payload},
+    entry::{Change, Entry, Payload},
     frame::Frame,
     geometry::is_stored_chunk,
     ids::{Epoch, ReplicaId, SegmentId, Sequence, VolumeId},
@@ -108,9 +108,9 @@ impl Verifier {
 
     /// Must see every entry that a local replica applies.
     pub(super) fn applied(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
-        if let Some(comparison) = self.comparisons.get_mut(&replica)
-            && let Some(extent) = entry.change.extent()
-        {
+        let Some(comparison) = self.comparisons.get_mut(&replica) else { return };
+        comparison.has_new_map |= matches!(entry.change, Change::Inherit { .. });
+        if let Some(extent) = entry.change.extent() {
             comparison.exclude(extent);
         }
     }
@@ -201,7 +201,9 @@ impl Verifier {
         let Some(chunk) = request.chunk else {
             let chunks = cx.contents.chunk_table(id).into_iter().map(|(chunk, _)| chunk).collect();
             let coded = cx.replicas[id].coded().encode().into();
-            return self.answer(cx, Kind::Found, rpc::VerifyBody { chunks, coded, ..request });
+            let inherited = cx.replicas[id].inherited().encode().into();
+            let found = rpc::VerifyBody { chunks, coded, inherited, ..request };
+            return self.answer(cx, Kind::Found, found);
         };
         if self.reading.insert((id, chunk)) {
             self.waiting.push_back(request);

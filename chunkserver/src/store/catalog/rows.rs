@@ -1,4 +1,4 @@
-//! Keys and rows of the catalog, format version 7.
+//! Keys and rows of the catalog, format version 8.
 //!
 //! Numbers in keys are big-endian, so that rows sort by them; numbers in rows are little-endian.
 //!
@@ -21,6 +21,7 @@
 //! epoch, u64 sequence; then for each epoch, 64 at most, u64 epoch, u64 sequence of its first entry. Rows of version 2 continue
 //! with u64 first batch of the journal that applies to the replica, u32 ranges of chunks whose rows are lost, and for each u32
 //! first, u32 last. Rows of version 3 continue those of version 2 with the [coded map](CodedMap::encode), which is not empty.
+//! Rows of version 4 have a u32 length and the [inherited map](InheritedMap::encode) before the coded map, which may be empty.
 //!
 //! A chunk row: u8 version, u8 has slot, u16 device, u32 slot, u32 references to the slot, 4 bytes 0,
 //! u64 last change, u64 owner, 32 bytes content hash (zeroes: none), 32 bytes bitmap of the blocks
@@ -34,13 +35,16 @@ use tidewater_proto::{
     coded::CodedMap,
     geometry::CHUNK_BLOCKS,
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, ServerId, SessionId, Token, VolumeId},
+    inherited::InheritedMap,
     peer::{AppliedSession, Past},
 };
 
 use crate::store::fields::Fields;
 
 /// Version of the whole data directory's format.
-pub const FORMAT_VERSION: u32 = 7;
+pub const FORMAT_VERSION: u32 = 8;
+/// Version of a directory while the cluster is at feature level 2 or 3.
+pub(crate) const FORMAT_VERSION_EXTENTS: u32 = 7;
 /// Version of a directory while the cluster is at feature level 1.
 pub(crate) const FORMAT_VERSION_INDEXED: u32 = 6;
 /// Version of a directory while the cluster is at feature level 0.
@@ -54,6 +58,8 @@ const ROW_VERSION_AWAY: u8 = 2;
 const ROW_VERSION_DAMAGED: u8 = 2;
 /// Version of a replica row that has coded chunks.
 const ROW_VERSION_CODED: u8 = 3;
+/// Version of a replica row that has an inherited map.
+const ROW_VERSION_INHERITED: u8 = 4;
 /// Bytes of a chunk's row before the checksums.
 const CHUNK_HEAD_BYTES: usize = 64 + CHUNK_BLOCKS / 8;
 
@@ -365,12 +371,15 @@ impl ReplicaRow {
             (Some(have), None) => (1, have.0),
             (None, None) => (0, 0),
         };
-        let Past { sessions, epochs, coded } = &self.applied;
-        let is_plain = self.lacks.is_empty() && self.since == 0 && coded.is_empty();
-        let version = match (is_plain, coded.is_empty()) {
-            (true, _) => ROW_VERSION,
-            (false, true) => ROW_VERSION_DAMAGED,
-            (false, false) => ROW_VERSION_CODED,
+        let Past { sessions, epochs, coded, inherited } = &self.applied;
+        let version = if inherited.is_installed() {
+            ROW_VERSION_INHERITED
+        } else if !coded.is_empty() {
+            ROW_VERSION_CODED
+        } else if !self.lacks.is_empty() || self.since != 0 {
+            ROW_VERSION_DAMAGED
+        } else {
+            ROW_VERSION
         };
         let mut out = vec![version, copying, u8::from(self.lost), epochs.len() as u8];
         out.put_u32_le(self.segment.index);
@@ -397,13 +406,18 @@ impl ReplicaRow {
             out.put_u64_le(first.epoch.0);
             out.put_u64_le(first.sequence.0);
         }
-        if !is_plain {
+        if version != ROW_VERSION {
             out.put_u64_le(self.since);
             out.put_u32_le(self.lacks.len() as u32);
             for (first, last) in &self.lacks {
                 out.put_u32_le(*first);
                 out.put_u32_le(*last);
             }
+        }
+        if inherited.is_installed() {
+            let encoded = inherited.encode();
+            out.put_u32_le(encoded.len() as u32);
+            out.extend(encoded);
         }
         out.extend(coded.encode());
         out
@@ -416,8 +430,7 @@ impl ReplicaRow {
 }
 
 fn decode_replica(fields: &mut Fields<'_>) -> Option<ReplicaRow> {
-    let [version @ (ROW_VERSION | ROW_VERSION_DAMAGED | ROW_VERSION_CODED), copying, lost, epochs] =
-        fields.array()?
+    let [version @ ROW_VERSION..=ROW_VERSION_INHERITED, copying, lost, epochs] = fields.array()?
     else {
         return None;
     };
@@ -434,9 +447,14 @@ fn decode_replica(fields: &mut Fields<'_>) -> Option<ReplicaRow> {
     let is_plain = version == ROW_VERSION;
     let (since, ranges) = if is_plain { (0, 0) } else { (fields.u64()?, fields.u32()?) };
     let lacks = (0..ranges).map(|_| Some((fields.u32()?, fields.u32()?))).collect::<Option<_>>()?;
+    let inherited_bytes = if version == ROW_VERSION_INHERITED { fields.u32()? } else { 0 };
+    let inherited = InheritedMap::decode(fields.bytes(inherited_bytes as usize)?)?;
     let coded = CodedMap::decode(fields.0)?;
-    let fits_version = coded.is_empty() != (version == ROW_VERSION_CODED);
-    let applied = Past { sessions, epochs, coded };
+    let fits_version = match version {
+        ROW_VERSION_INHERITED => inherited.is_installed(),
+        _ => coded.is_empty() != (version == ROW_VERSION_CODED),
+    };
+    let applied = Past { sessions, epochs, coded, inherited };
     let row =
         ReplicaRow { segment, promised, base, commit, copying, lost, left, lacks, since, applied };
     fits_version.then_some(row)

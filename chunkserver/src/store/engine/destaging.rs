@@ -17,7 +17,7 @@ use std::{
 use tidewater_proto::{
     entry::Payload,
     erasure::FragmentDescription,
-    feature_level::SEGMENT_PLANNING,
+    feature_level::{RELEASE_0_3, SEGMENT_PLANNING},
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, Token},
 };
@@ -33,8 +33,9 @@ use crate::store::{
     catalog::{
         Deferred,
         rows::{
-            ChunkRow, FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_INDEXED, ReplicaRow,
-            ScrubRow, heat_key, replica_key, scrub_key, write_ages_key,
+            ChunkRow, FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_EXTENTS,
+            FORMAT_VERSION_INDEXED, ReplicaRow, ScrubRow, heat_key, replica_key, scrub_key,
+            write_ages_key,
         },
     },
     destage::{BlockRepair, Census, Destager, Fragmented, Freeze, Job, Mixed, Put, Round},
@@ -288,7 +289,8 @@ impl Destaging {
     pub(super) fn set_feature_level(&mut self, level: u32) {
         let version = match level {
             0 => FORMAT_VERSION_BASE,
-            SEGMENT_PLANNING.. => FORMAT_VERSION,
+            RELEASE_0_3.. => FORMAT_VERSION,
+            SEGMENT_PLANNING..RELEASE_0_3 => FORMAT_VERSION_EXTENTS,
             _ => FORMAT_VERSION_INDEXED,
         };
         if self.version < version {

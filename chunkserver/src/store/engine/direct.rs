@@ -14,7 +14,7 @@ use super::{
 };
 use crate::store::{
     Device, Record, Store,
-    catalog::rows::{FORMAT_VERSION, Place},
+    catalog::rows::{FORMAT_VERSION_EXTENTS, Place},
     destage::spare_chunks,
     extent_slots::{ChunkId, EXTENT_BLOCKS_MIN, Hold},
     placement::{DIRECT_UNITS, sole_unit},
@@ -112,7 +112,7 @@ impl DirectWrites<'_> {
         blocks: Range<usize>,
         is_stream: bool,
     ) -> Option<Hold> {
-        if self.contents.store.version() < FORMAT_VERSION
+        if self.contents.store.version() < FORMAT_VERSION_EXTENTS
             || !device.is_quick()
             || device.is_draining()
         {

@@ -46,7 +46,9 @@ fn end_at_loss(found: &mut Recovered) -> Sequence {
 fn has_bytes(entry: &Entry<Payload>) -> bool {
     match &entry.change {
         Change::Write { extent, data } => data.verify(*extent).is_ok(),
-        Change::Activate | Change::Zero { .. } | Change::Code { .. } => true,
+        Change::Activate | Change::Zero { .. } | Change::Code { .. } | Change::Inherit { .. } => {
+            true
+        }
     }
 }
 

@@ -39,6 +39,7 @@ use tidewater_proto::{
     aligned::AlignedBuf,
     checksum,
     entry::{Change, Entry, Payload},
+    erasure::ChunkSet,
     geometry::Extent,
     ids::{
         BaseId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, SessionId, Token, VolumeId,
@@ -182,6 +183,9 @@ pub(crate) fn entry_bytes(entry: &Entry<Payload>, in_slot: bool) -> (usize, usiz
             (RECORD_BYTES + ENTRY_BYTES + p.sums.len(), p.data.len().next_multiple_of(BLOCK))
         }
         None if matches!(entry.change, Change::Code { .. }) => (RECORD_BYTES + ENTRY_BYTES + 8, 0),
+        None if matches!(entry.change, Change::Inherit { .. }) => {
+            (RECORD_BYTES + ENTRY_BYTES + ChunkSet::BYTES, 0)
+        }
         None => (RECORD_BYTES + ENTRY_BYTES, 0),
     }
 }
@@ -194,7 +198,9 @@ pub fn batch_bytes(header: usize, payload: usize) -> usize {
 fn payload(entry: &Entry<Payload>) -> Option<&Payload> {
     match &entry.change {
         Change::Write { data, .. } => Some(data),
-        Change::Activate | Change::Zero { .. } | Change::Code { .. } => None,
+        Change::Activate | Change::Zero { .. } | Change::Code { .. } | Change::Inherit { .. } => {
+            None
+        }
     }
 }
 
@@ -318,6 +324,7 @@ fn put_entry(
         Change::Zero { discard: false, .. } => 2,
         Change::Zero { discard: true, .. } => 3,
         Change::Code { .. } => 4,
+        Change::Inherit { .. } => 5,
     };
     let kind = [1, change, u8::from(entry.op.is_some()), u8::from(slot.is_some())];
     let (bytes, sums) = payload(entry).map_or((0, &[][..]), |p| (p.data.len(), &p.sums[..]));
@@ -341,6 +348,9 @@ fn put_entry(
     out.extend(sums);
     if let Change::Code { base, .. } = entry.change {
         out.put_u64_le(base.0);
+    }
+    if let Change::Inherit { chunks } = &entry.change {
+        out.extend(chunks.to_bytes().into_iter().chain(std::iter::repeat(0)).take(ChunkSet::BYTES));
     }
 }
 
@@ -387,7 +397,10 @@ pub fn decode_records(file: &Bytes, header: &Header) -> Option<Contents> {
         let is_whole = match &record {
             Record::Entry { entry, slot: None, .. } => match &entry.change {
                 Change::Write { extent, data } => data.verify(*extent).is_ok(),
-                Change::Activate | Change::Zero { .. } | Change::Code { .. } => true,
+                Change::Activate
+                | Change::Zero { .. }
+                | Change::Code { .. }
+                | Change::Inherit { .. } => true,
             },
             Record::Entry { .. } | Record::Promise { .. } => true,
         };
@@ -461,6 +474,9 @@ fn decode_entry(
         4 => Change::Code {
             extent: extent().filter(|x| x.is_codable())?,
             base: BaseId(fields.u64()?),
+        },
+        5 => Change::Inherit {
+            chunks: Box::new(ChunkSet::from_bytes(fields.bytes(ChunkSet::BYTES)?)?),
         },
         _ => return None,
     };

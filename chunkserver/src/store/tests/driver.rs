@@ -460,7 +460,9 @@ pub(super) fn change(content: &mut [u8], entry: &Entry<Payload>) {
     let range = &mut content[extent.offset() as usize..extent.end() as usize];
     match &entry.change {
         Change::Write { data, .. } => range.copy_from_slice(&data.data),
-        Change::Zero { .. } | Change::Code { .. } | Change::Activate => range.fill(0),
+        Change::Zero { .. } | Change::Code { .. } | Change::Activate | Change::Inherit { .. } => {
+            range.fill(0)
+        }
     }
 }
 

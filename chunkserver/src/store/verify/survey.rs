@@ -260,13 +260,13 @@ fn read(disk: &dyn Disk, name: &str) -> Result<(Bytes, Option<Unreadable>), Disk
 }
 
 /// Drops a record's payload to save memory, keeping the checksums of a payload stored in a slot. Blocks
-/// of a version table are kept.
+/// of a version table or a block index are kept.
 fn without_payload(mut record: Record) -> Record {
     if let Record::Entry { entry, slot, .. } = &mut record
         && let Change::Write { extent, data } = &mut entry.change
     {
-        let is_table = extent.chunks().start == crate::snapshot::TABLE_CHUNK;
-        data.data = if is_table { Bytes::copy_from_slice(&data.data) } else { Bytes::new() };
+        let is_list = super::versions::is_list(extent.chunks().start);
+        data.data = if is_list { Bytes::copy_from_slice(&data.data) } else { Bytes::new() };
         if slot.is_none() {
             data.sums = Bytes::new();
         }

@@ -1,4 +1,4 @@
-//! Compares each replica's version table with the chunks in its snapshot area.
+//! Compares each replica's version table and block index with the chunks in its snapshot area.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use super::{
     survey::Survey,
 };
 use crate::{
-    snapshot::{TABLE_CHUNK, Table},
+    snapshot::{INDEX_CHUNKS, Index, PACK_CHUNKS, TABLE_CHUNK, Table},
     store::catalog::rows::{self, ChunkRow},
 };
 
@@ -26,8 +26,13 @@ const BLOCK: usize = BLOCK_BYTES as usize;
 #[derive(Default)]
 struct Area {
     chunks: BTreeSet<u32>,
-    /// The blocks of the table that are not holes. `None` marks a corrupt one.
-    table: BTreeMap<usize, Option<Vec<u8>>>,
+    /// The blocks of the table and the index that are not holes, by chunk and block. `None` marks a corrupt one.
+    lists: BTreeMap<(u32, usize), Option<Vec<u8>>>,
+}
+
+/// Whether a chunk belongs to the version table or the block index.
+pub(super) fn is_list(chunk: u32) -> bool {
+    chunk == TABLE_CHUNK || INDEX_CHUNKS.contains(&chunk)
 }
 
 pub(super) fn verify(view: &StoreView, survey: &Survey, slots: &SlotTable, report: &mut Report) {
@@ -40,7 +45,10 @@ pub(super) fn verify(view: &StoreView, survey: &Survey, slots: &SlotTable, repor
             area.apply(entry);
         }
         let Some(referenced) = area.referenced() else { continue };
-        for &chunk in area.chunks.difference(&referenced) {
+        // A failover may leave a pack without records, which is freed when the index is next loaded.
+        let has_index = referenced.contains(&INDEX_CHUNKS.start);
+        let is_leak = |chunk: &&u32| !has_index || !PACK_CHUNKS.contains(chunk);
+        for &chunk in area.chunks.difference(&referenced).filter(is_leak) {
             report.findings.add(Finding::VersionLeaked { chunk: ChunkName { replica, chunk } });
         }
         for &chunk in referenced.difference(&area.chunks) {
@@ -51,27 +59,26 @@ pub(super) fn verify(view: &StoreView, survey: &Survey, slots: &SlotTable, repor
 
 impl Area {
     fn destaged(view: &StoreView, slots: &SlotTable, replica: ReplicaId) -> Option<Self> {
-        let (mut area, mut table) = (Self::default(), None);
+        let (mut area, mut lists) = (Self::default(), Vec::new());
         let scanned = view.catalog.scan(&rows::chunks_prefix(replica), &mut |key, row| {
             let (_, chunk, _) = rows::parse_chunk_key(key)?;
-            if chunk == TABLE_CHUNK {
-                table = Some(ChunkRow::decode(row)?);
-            } else if chunk > TABLE_CHUNK && ChunkRow::decode(row)?.place.is_some() {
-                area.chunks.insert(chunk);
+            if chunk >= TABLE_CHUNK {
+                let row = ChunkRow::decode(row)?;
+                area.chunks.extend(row.place.map(|_| chunk).filter(|&chunk| chunk > TABLE_CHUNK));
+                lists.extend(row.place.filter(|_| is_list(chunk)).map(|place| (chunk, row, place)));
             }
             Ok(())
         });
         scanned.ok()?;
-        let Some((row, place)) = table.and_then(|row| row.place.map(|place| (row, place))) else {
-            return Some(area);
-        };
-        let file = &slots.devices.get(&place.device)?.file;
         let mut bytes = AlignedBuf::zeroed(BLOCK);
-        for block in 0..CHUNK_BLOCKS {
-            let Some(spot) = row.spot(block as u16) else { continue };
-            let read = file.read(spot.slot, u64::from(spot.block) * BLOCK_BYTES, &mut bytes);
-            let is_intact = read.is_ok() && Some(checksum::sum(&bytes)) == row.sums[block];
-            area.table.insert(block, is_intact.then(|| bytes.to_vec()));
+        for (chunk, row, place) in lists {
+            let file = &slots.devices.get(&place.device)?.file;
+            for block in 0..CHUNK_BLOCKS {
+                let Some(spot) = row.spot(block as u16) else { continue };
+                let read = file.read(spot.slot, u64::from(spot.block) * BLOCK_BYTES, &mut bytes);
+                let is_intact = read.is_ok() && Some(checksum::sum(&bytes)) == row.sums[block];
+                area.lists.insert((chunk, block), is_intact.then(|| bytes.to_vec()));
+            }
         }
         Some(area)
     }
@@ -79,30 +86,47 @@ impl Area {
     fn apply(&mut self, entry: &Entry<Payload>) {
         let Some(extent) = entry.change.extent() else { return };
         for chunk in extent.chunks().filter(|&chunk| chunk >= TABLE_CHUNK) {
-            match (&entry.change, chunk) {
-                (Change::Write { data, .. }, TABLE_CHUNK) => {
-                    let block = (extent.offset() % CHUNK_BYTES) as usize / BLOCK;
-                    self.table
-                        .insert(block, (data.data.len() == BLOCK).then(|| data.data.to_vec()));
-                }
-                (Change::Write { .. }, _) => drop(self.chunks.insert(chunk)),
-                (_, TABLE_CHUNK) => self.table.clear(),
-                _ => drop(self.chunks.remove(&chunk)),
+            let Change::Write { data, .. } = &entry.change else {
+                self.chunks.remove(&chunk);
+                self.lists.retain(|(of, _), _| *of != chunk);
+                continue;
+            };
+            self.chunks.extend(Some(chunk).filter(|&chunk| chunk > TABLE_CHUNK));
+            for piece in extent.pieces().filter(|_| is_list(chunk)) {
+                let bytes = data.data.get(piece.data).filter(|bytes| bytes.len() == BLOCK);
+                let block = piece.block as usize % CHUNK_BLOCKS;
+                self.lists.insert((chunk, block), bytes.map(<[u8]>::to_vec));
             }
         }
     }
 
-    /// The chunks that some snapshot sees, or `None` if the table is corrupt.
-    fn referenced(&self) -> Option<BTreeSet<u32>> {
-        if self.table.is_empty() {
-            return Some(BTreeSet::new());
-        }
+    /// The contents of a chunk of the table or the index, or `None` if a block is corrupt.
+    fn list(&self, chunk: u32) -> Option<Vec<u8>> {
         let mut bytes = vec![0; CHUNK_BYTES as usize];
-        for (block, data) in &self.table {
+        for ((_, block), data) in self.lists.range((chunk, 0)..(chunk + 1, 0)) {
             bytes[block * BLOCK..][..BLOCK].copy_from_slice(data.as_ref()?);
         }
-        let mut table = Table::decode(&bytes)?;
+        Some(bytes)
+    }
+
+    /// The chunks that some snapshot needs, or `None` if the table or the index is corrupt.
+    fn referenced(&self) -> Option<BTreeSet<u32>> {
+        if !self.lists.contains_key(&(TABLE_CHUNK, 0)) {
+            return Some(BTreeSet::new());
+        }
+        let mut table = Table::decode(&self.list(TABLE_CHUNK)?)?;
         table.prune();
-        Some(table.version_chunks().collect())
+        let mut chunks: BTreeSet<u32> = table.version_chunks().collect();
+        let (mut index, blocks) = (Index::default(), table.index().blocks);
+        for (chunk, first) in INDEX_CHUNKS.zip((0..blocks).step_by(CHUNK_BLOCKS)) {
+            chunks.insert(chunk);
+            if self.chunks.contains(&chunk) {
+                let len = CHUNK_BLOCKS.min((blocks - first) as usize) * BLOCK;
+                index.decode(first, &self.list(chunk)?[..len])?;
+            }
+        }
+        index.prune(&table.snapshots().keys().copied().collect::<Vec<_>>());
+        chunks.extend(index.packed().map(|(_, block)| block / CHUNK_BLOCKS as u32));
+        Some(chunks)
     }
 }

@@ -13,7 +13,7 @@ fn answered(cluster: &Cluster, kind: &str) -> u64 {
 }
 
 /// The reads and writes that `work` needs.
-fn requests(cluster: &Cluster, work: impl FnOnce()) -> [u64; 2] {
+pub(super) fn requests(cluster: &Cluster, work: impl FnOnce()) -> [u64; 2] {
     let kinds = ["read", "write"];
     let before = kinds.map(|kind| answered(cluster, kind));
     work();

@@ -10,7 +10,7 @@ use std::{
 
 use blake3::Hash;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tidewater_client::{BlockDevice, BlockDeviceExt as _};
+use tidewater_client::{BlockDevice, BlockDeviceExt as _, BlockError, Kind};
 
 use crate::{
     Backup, CONCURRENCY, Error, ErrorKind, Repository, Watcher, blocking,
@@ -146,6 +146,30 @@ impl Known {
     }
 }
 
+/// Writes the blocks of `data` that the device does not have, so that its snapshots preserve no others.
+async fn write_difference(
+    device: &impl BlockDevice,
+    offset: u64,
+    data: Vec<u8>,
+) -> Result<(), BlockError> {
+    const BLOCK: usize = 4096;
+    let old = match device.read_at(offset, data.len() as u32).await {
+        Err(error) if error.kind == Kind::Corrupt => return device.write_at(offset, data).await,
+        old => old?,
+    };
+    let differs: Vec<bool> =
+        old.chunks(BLOCK).zip(data.chunks(BLOCK)).map(|(a, b)| a != b).collect();
+    let (mut writes, mut start) = (Vec::new(), 0);
+    for run in differs.chunk_by(|a, b| a == b) {
+        let end = data.len().min(start + run.len() * BLOCK);
+        if run[0] {
+            writes.push(device.write_at(offset + start as u64, data[start..end].to_vec()));
+        }
+        start = end;
+    }
+    stream::iter(writes).buffer_unordered(CONCURRENCY).try_collect().await
+}
+
 /// The chunks in which a device differs from a backup.
 #[derive(Debug)]
 pub struct Delta<'a> {
@@ -153,6 +177,8 @@ pub struct Delta<'a> {
     backup: &'a Backup,
     /// Positions only: the hashes would take 32 MiB per TiB.
     chunks: Plan,
+    /// Those of `chunks` that have data on the device, which is compared block by block.
+    present: Plan,
     data_bytes: u64,
 }
 
@@ -170,7 +196,8 @@ impl<'a> Delta<'a> {
             let message = format!("the volume is smaller than backup {backup}");
             return Err(Error::new(ErrorKind::Conflict, message));
         }
-        let mut delta = Self { repository, backup, chunks: Plan::default(), data_bytes: 0 };
+        let (chunks, present) = Default::default();
+        let mut delta = Self { repository, backup, chunks, present, data_bytes: 0 };
         for number in 0..count {
             let hash = delta.index_hash(number);
             if known.unchanged(number).is_some_and(|base| base.0.get(&number).copied() == hash) {
@@ -184,6 +211,9 @@ impl<'a> Delta<'a> {
             let all: BTreeSet<u64> = wanted.keys().chain(present.keys()).copied().collect();
             for position in all.into_iter().filter(|p| wanted.get(p) != present.get(p)) {
                 delta.chunks.0.entry(number).or_default().insert(position as u16);
+                if present.contains_key(&position) {
+                    delta.present.0.entry(number).or_default().insert(position as u16);
+                }
                 if wanted.contains_key(&position) {
                     delta.data_bytes += format::chunk_range(size_bytes, number, position).1;
                 }
@@ -221,6 +251,9 @@ impl<'a> Delta<'a> {
                     return Err(misfit(hash));
                 }
                 data.resize(len as usize, 0);
+                if self.present.0.get(&number).is_some_and(|all| all.contains(&(position as u16))) {
+                    return Ok(write_difference(device, offset, data).await?);
+                }
                 Ok(device.write_at(offset, data).await?)
             };
             let positions = positions.iter().copied().map(u64::from);

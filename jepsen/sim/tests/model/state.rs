@@ -347,7 +347,10 @@ impl State {
             Effect::Apply(entry) => {
                 let value = match entry.change {
                     Change::Write { data, .. } => Some(data),
-                    Change::Activate | Change::Zero { .. } | Change::Code { .. } => None,
+                    Change::Activate
+                    | Change::Zero { .. }
+                    | Change::Code { .. }
+                    | Change::Inherit { .. } => None,
                 };
                 self.node_mut(id).applied.push((entry.position, entry.token, value));
             }

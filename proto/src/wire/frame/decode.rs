@@ -3,18 +3,20 @@
 use bytes::Bytes;
 
 use super::{
-    CHANGE_ACTIVATE, CHANGE_CODE, CHANGE_WRITE, CHANGE_ZERO, CHUNK_FOLLOWS, FLAG, Frame,
-    FrameError, LEASE_BYTES, kind,
+    CHANGE_ACTIVATE, CHANGE_CODE, CHANGE_INHERIT, CHANGE_WRITE, CHANGE_ZERO, CHUNK_FOLLOWS, FLAG,
+    Frame, FrameError, LEASE_BYTES, kind,
 };
 use crate::{
     coded::CodedMap,
     entry::{Change, Entry, Payload},
+    erasure::ChunkSet,
     geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent, SEGMENT_BYTES},
     header::Header,
     ids::{
         BaseId, CopyId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, ServerId, SessionId,
         Token, VolumeId,
     },
+    inherited::{BlockSet, InheritedMap},
     peer::{
         Action, AppliedSession, FromPrimary, Past, Refusal, RepairBody, RepairMessage, Reply,
         Request, Room, ToPrimary, Wire,
@@ -38,7 +40,7 @@ pub fn decode(header: &Header, body: Bytes, payload: Bytes) -> Result<Frame, Fra
         kind::HELLO => Ok(Frame::Hello(decoder.message()?)),
         kind::WELCOME => Ok(Frame::Welcome(decoder.message()?)),
         kind::READ..=kind::COPY_UP => decoder.request(),
-        kind::DONE..=kind::INHERITED => decoder.reply(),
+        kind::DONE..=kind::PARTLY_INHERITED => decoder.reply(),
         kind::APPEND..=kind::COPY_ENDED => decoder.peer(),
         kind::LEASES => decoder.leases(),
         kind::STREAM => Ok(Frame::Stream(Box::new(decoder.message()?))),
@@ -180,6 +182,12 @@ impl Decoder<'_> {
             kind::DATA => Reply::Data(Payload { data: self.payload, sums: self.body }),
             kind::DIFFERS => Reply::Differs,
             kind::INHERITED => Reply::Inherited,
+            kind::INHERITED_EDGES => Reply::InheritedEdges,
+            kind::PARTLY_INHERITED => {
+                let inherited = self.body.first_chunk().ok_or_else(|| self.malformed())?;
+                let own = Payload { data: self.payload, sums: self.body.slice(BlockSet::BYTES..) };
+                Reply::PartlyInherited(Box::new((BlockSet::from_bytes(inherited), own)))
+            }
             kind::RUNS => Reply::Extents(self.runs()?),
             _ => Reply::Refused(self.refusal()?),
         };
@@ -233,6 +241,10 @@ impl Decoder<'_> {
                 }
                 _ => return Err(self.malformed()),
             },
+            CHANGE_INHERIT => {
+                let chunks = ChunkSet::from_bytes(&self.body).ok_or_else(|| self.malformed())?;
+                Change::Inherit { chunks: Box::new(chunks) }
+            }
             _ => return Err(self.malformed()),
         };
         Ok(Entry {
@@ -402,7 +414,9 @@ impl Decoder<'_> {
         };
         let epochs = positions(&body.epochs, &body.sequences).collect();
         let coded = CodedMap::decode(&body.coded).ok_or_else(|| self.malformed())?;
-        Ok(Past { sessions: body.sessions.into_iter().map(session).collect(), epochs, coded })
+        let inherited = InheritedMap::decode(&body.inherited).ok_or_else(|| self.malformed())?;
+        let sessions = body.sessions.into_iter().map(session).collect();
+        Ok(Past { sessions, epochs, coded, inherited })
     }
 
     fn leases(self) -> Result<Frame, FrameError> {

@@ -6,8 +6,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 
 use super::{
-    CHANGE_ACTIVATE, CHANGE_CODE, CHANGE_WRITE, CHANGE_ZERO, CHUNK_FOLLOWS, FLAG, Frame,
-    LEASE_BYTES, kind,
+    CHANGE_ACTIVATE, CHANGE_CODE, CHANGE_INHERIT, CHANGE_WRITE, CHANGE_ZERO, CHUNK_FOLLOWS, FLAG,
+    Frame, LEASE_BYTES, kind,
 };
 use crate::{
     entry::{Change, Entry, Payload},
@@ -152,6 +152,13 @@ impl Encoder {
             }
             Reply::Differs => kind::DIFFERS,
             Reply::Inherited => kind::INHERITED,
+            Reply::InheritedEdges => kind::INHERITED_EDGES,
+            Reply::PartlyInherited(partial) => {
+                let (inherited, own) = &**partial;
+                self.body = [&inherited.to_bytes()[..], &own.sums[..]].concat().into();
+                self.payload = Some(own.data.clone());
+                kind::PARTLY_INHERITED
+            }
             Reply::Extents(runs) => {
                 let mut body = BytesMut::with_capacity(runs.len() * 5);
                 for &(bytes, data) in runs {
@@ -221,6 +228,10 @@ impl Encoder {
                 self.extent(*extent);
                 self.body = Bytes::copy_from_slice(&base.0.to_le_bytes());
                 CHANGE_CODE
+            }
+            Change::Inherit { chunks } => {
+                self.body = chunks.to_bytes().into();
+                CHANGE_INHERIT
             }
         }
         .into();
@@ -424,5 +435,6 @@ fn applied_body(applied: &Past) -> rpc::AppliedBody {
         epochs: applied.epochs.iter().map(|first| first.epoch.0).collect(),
         sequences: applied.epochs.iter().map(|first| first.sequence.0).collect(),
         coded: applied.coded.encode().into(),
+        inherited: applied.inherited.encode().into(),
     }
 }

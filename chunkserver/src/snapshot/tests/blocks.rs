@@ -1,0 +1,267 @@
+//! What preserving and inheriting single blocks costs, and how it meets a full disk and a damaged index.
+
+use tidewater_proto::{
+    entry::Change,
+    geometry::Extent,
+    peer::{Action, Refusal, Reply},
+    snapshot::{LIVE, Origin},
+};
+
+use super::model::{CHUNKS, Model, Space, write};
+use crate::snapshot::{BLOCKS, INDEX_CHUNKS, PACK_CHUNKS, Stored as _, TABLE_CHUNK, chunks_extent};
+
+fn block(number: u32) -> Extent {
+    Extent::of_blocks(number..number + 1)
+}
+
+/// A plain volume in which every chunk has data, and its first snapshot.
+fn with_snapshot() -> (Model, u64) {
+    let mut model = Model::without_faults(0);
+    (0..CHUNKS).for_each(|chunk| model.run(write(chunks_extent(chunk, 1), 1)));
+    let snapshot = model.take_snapshot();
+    (model, snapshot)
+}
+
+/// Writes every `step`-th block, which is never sequential.
+fn scatter(model: &mut Model, first: u32, step: usize, byte: u8) {
+    (first..CHUNKS * BLOCKS).step_by(step).for_each(|number| model.ask(write(block(number), byte)));
+    model.drain();
+}
+
+fn versions(model: &Model) -> usize {
+    model.replica.chunks.range(TABLE_CHUNK + 1..INDEX_CHUNKS.start).count()
+}
+
+#[test]
+fn concurrent_writes_share_two_entries_and_wait_for_no_commit() {
+    let (mut model, snapshot) = with_snapshot();
+    model.run(write(block(700), 2));
+    for number in [3, 300, 600] {
+        model.ask(write(block(number), 2));
+    }
+    model.settle();
+    (0..6).for_each(|_| model.sequence());
+    for _ in 0..3 {
+        model.settle();
+        model.sequence();
+    }
+    let place = |(_, change): &(_, Change<_>)| {
+        change.extent().map(|x| (x.chunks().start, x.blocks().len()))
+    };
+    let entries: Vec<_> = model.replica.log.iter().filter_map(place).collect();
+    assert_eq!(entries, [(PACK_CHUNKS.start, 3), (INDEX_CHUNKS.start, 1), (0, 1), (1, 1), (2, 1)]);
+    model.drain();
+    assert_eq!(model.usage().exclusive[&snapshot], 4);
+    let changed = model.map(LIVE, Some(snapshot), true).into_iter().step_by(8);
+    assert!((0..).zip(changed).filter(|(_, is)| *is).map(|(at, _)| at).eq([3, 300, 600, 700]));
+    model.finish();
+}
+
+#[test]
+fn a_sequential_writer_gets_the_remainder_of_its_chunk_and_then_versions() {
+    let (mut model, snapshot) = with_snapshot();
+    (100..132).for_each(|number| model.run(write(block(number), 2)));
+    assert_eq!(model.usage().exclusive[&snapshot], 32);
+    model.run(write(block(132), 2));
+    assert_eq!((model.usage().exclusive[&snapshot], versions(&model)), (156, 0));
+    (1..CHUNKS).for_each(|chunk| model.run(write(block(chunk * BLOCKS), 2)));
+    assert_eq!(versions(&model), 2);
+    model.finish();
+}
+
+#[test]
+fn a_hard_disk_preserves_larger_units() {
+    let (mut model, snapshot) = with_snapshot();
+    model.replica.is_hard_disk = true;
+    model.run(write(block(21), 2));
+    model.run(write(block(31), 2));
+    assert_eq!(model.usage().exclusive[&snapshot], 16);
+    model.finish();
+}
+
+#[test]
+fn a_full_disk_allows_deletion_and_writes_to_preserved_blocks() {
+    let (mut model, _) = with_snapshot();
+    // Two snapshots share each pack: the second has the blocks that the first sees too.
+    scatter(&mut model, 0, 3, 2);
+    let second = model.take_snapshot();
+    for round in 0..8 {
+        scatter(&mut model, 3 * round, 24, 3);
+        scatter(&mut model, 3 * round + 1, 24, 3);
+        scatter(&mut model, 3 * round + 2, 72, 3);
+    }
+    let packs = model.packs();
+    model.space = Space::Full;
+    model.fail_over();
+    scatter(&mut model, 0, 3, 4);
+    assert_eq!(model.refusals, [], "a new primary knows which blocks are preserved");
+    scatter(&mut model, 2, 3, 4);
+    assert!(model.refusals.contains(&Refusal::NoSpace));
+
+    model.refusals.clear();
+    model.delete(second);
+    model.drain();
+    assert!(model.packs() < packs, "{packs} packs remain");
+    model.check_contents();
+    assert_eq!(model.refusals, []);
+    model.finish();
+}
+
+#[test]
+fn a_deletion_empties_sparse_packs_whenever_the_primary_fails() {
+    for failure in 0..40 {
+        let (mut model, first) = with_snapshot();
+        scatter(&mut model, 0, 2, 2);
+        scatter(&mut model, 1, 8, 2);
+        let second = model.take_snapshot();
+        // One block in eight of these packs also serves the first snapshot.
+        for round in 0..4 {
+            scatter(&mut model, 2 * round, 8, 3);
+            scatter(&mut model, 8 * round + 3, 32, 3);
+        }
+        assert_eq!(model.packs(), 4);
+        model.space = Space::Full;
+        model.delete(second);
+        for _ in 0..failure {
+            model.settle();
+            model.sequence();
+            if failure % 2 == 0 {
+                model.commit();
+            }
+        }
+        model.fail_over();
+        model.drain();
+        assert_eq!((model.packs(), model.usage().exclusive[&first]), (3, 576), "step {failure}");
+        model.finish();
+    }
+}
+
+#[test]
+fn an_index_of_several_chunks_is_evicted_loaded_and_shortened() {
+    let mut model = Model::without_faults(0);
+    let mut taken = Vec::new();
+    for round in 0..60 {
+        (0..CHUNKS).for_each(|chunk| model.ask(write(block(chunk * BLOCKS), round + 1)));
+        model.drain();
+        taken.push(model.take_snapshot());
+        // The blocks are holes, so they take records but no packs.
+        for chunk in 0..CHUNKS {
+            let extent = Extent::of_blocks(chunk * BLOCKS + 1..(chunk + 1) * BLOCKS);
+            model.run(Action::Zero { extent, discard: true });
+        }
+        model.keeper.evict_records();
+        assert!(model.keeper.cached_records() < 170);
+    }
+    assert!(model.replica.holds(INDEX_CHUNKS.start + 1));
+    model.check_contents();
+    assert!(model.keeper.cached_records() > 45_000);
+    taken.drain(10..50).for_each(|snapshot| model.delete(snapshot));
+    model.drain();
+    assert!(!model.replica.holds(INDEX_CHUNKS.start + 1));
+    model.finish();
+}
+
+#[test]
+fn a_damaged_index_fails_only_reads_of_the_snapshots_that_it_may_cover() {
+    // A block that was never written, an invalid record, and a block in the wrong place.
+    let damages: [fn(&mut Vec<u8>); 3] = [
+        |index| index[4096..8192].fill(0),
+        |index| index[19] = 1,
+        |index| index.copy_within(..4096, 4096),
+    ];
+    for damage in damages {
+        let (mut model, old) = with_snapshot();
+        scatter(&mut model, 0, 3, 2);
+        damage(model.replica.chunks.get_mut(&INDEX_CHUNKS.start).unwrap());
+        model.fail_over();
+        model.run(write(block(1), 3));
+        let new = model.take_snapshot();
+        model.run(write(block(2), 4));
+        model.fail_over();
+        model.run(Action::ReadSnapshot { snapshot: new, extent: chunks_extent(0, 1) });
+        assert_eq!((model.verified, &model.refusals[..], versions(&model)), (1, &[][..], 2));
+
+        model.run(Action::ReadSnapshot { snapshot: old, extent: block(600) });
+        assert_eq!((model.verified, &model.refusals[..]), (1, &[Refusal::Corrupt][..]));
+        let diff = Action::MapSnapshot { snapshot: new, since: Some(old), extent: block(0) };
+        model.now.0 += 2_000_000;
+        model.run(Action::ReadSnapshot { snapshot: old, extent: block(0) });
+        assert_eq!(model.query(&diff, true), Reply::Refused(Refusal::Corrupt));
+
+        model.delete(old);
+        model.drain();
+        assert_eq!(model.replica.chunks.range(INDEX_CHUNKS.start..).count(), 0);
+        model.run(write(block(600), 5));
+        assert_eq!(model.packs(), 1, "single blocks are preserved again");
+        model.finish();
+    }
+}
+
+#[test]
+fn a_repaired_index_is_used_again() {
+    let (mut model, snapshot) = with_snapshot();
+    scatter(&mut model, 0, 3, 2);
+    let intact = model.replica.chunks.remove(&INDEX_CHUNKS.start).unwrap();
+    model.fail_over();
+    model.run(write(block(1), 3));
+    model.replica.chunks.insert(INDEX_CHUNKS.start, intact);
+    model.now.0 += 2_000_000;
+    model.check_contents();
+    model.run(write(block(601), 3));
+    assert_eq!((model.usage().exclusive[&snapshot], &model.refusals[..]), (513, &[][..]));
+    model.finish();
+}
+
+#[test]
+fn a_lost_pack_is_an_error() {
+    let (mut model, snapshot) = with_snapshot();
+    model.run(write(block(5), 2));
+    model.replica.chunks.remove(&PACK_CHUNKS.start);
+    model.run(Action::ReadSnapshot { snapshot, extent: chunks_extent(0, 1) });
+    assert_eq!(model.refusals, [Refusal::Corrupt]);
+}
+
+#[test]
+fn a_restarted_shard_follows_the_header_and_not_its_feature_level() {
+    let (mut model, _) = with_snapshot();
+    model.may_use_blocks = false;
+    model.run(write(block(5), 2));
+    assert_eq!((versions(&model), model.packs()), (1, 0));
+    model.may_use_blocks = true;
+    model.run(write(block(300), 2));
+    model.may_use_blocks = false;
+    model.fail_over();
+    model.run(write(block(600), 2));
+    assert_eq!((versions(&model), model.packs()), (1, 1));
+    model.finish();
+}
+
+#[test]
+fn an_aligned_write_to_a_clone_is_one_entry_and_an_unaligned_one_copies_its_edges() {
+    let mut model = Model::without_faults(2);
+    model.run(write(block(0), 1));
+    model.ask(write(Extent::of_blocks(300..303), 2));
+    model.settle();
+    assert_eq!((model.replica.log.len(), model.unsequenced.len()), (1, 0));
+    model.run(write(Extent::stored(10 * 4096 - 512, 4096 + 1024).unwrap(), 3));
+    let inherited = model.replica.inherited().blocks(0);
+    assert_eq!(inherited.runs().collect::<Vec<_>>(), [1..9, 12..256]);
+    model.check_contents();
+
+    model.record.snapshots.origin = Origin::Flattened;
+    model.record.revision.0 += 1;
+    model.drain();
+    assert!(model.replica.inherited().is_empty(), "the chunks could never be erasure-coded");
+}
+
+#[test]
+fn a_released_client_leaves_no_chunk_partly_inherited() {
+    let mut model = Model::without_faults(2);
+    model.run(write(block(0), 1));
+    for number in [1, 300] {
+        model.ask_as(write(block(number), 2), false);
+    }
+    model.drain();
+    assert_eq!(model.replica.inherited().partial_chunks(), 0);
+    model.finish();
+}

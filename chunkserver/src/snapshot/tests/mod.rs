@@ -1,0 +1,217 @@
+//! Tests of the keeper, mostly on the model replica of `model`.
+
+mod blocks;
+mod model;
+
+use rand::Rng as _;
+use tidewater_proto::{geometry::BLOCK_BYTES, ids::VolumeId, peer::Reply, snapshot::Origin};
+
+use self::model::{Model, Owner, write};
+use super::{
+    index::{Place, Record},
+    table::IndexHeader,
+    *,
+};
+
+const BLOCK: usize = BLOCK_BYTES as usize;
+
+/// A quarter of the runs stay below feature level 4, and a quarter reach it midway.
+#[test]
+fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing() {
+    let first = tidewater_proto::testing::seed() % (1 << 48) * 64;
+    let (mut verified, mut packs) = (0, 0);
+    for seed in first..first + 64 {
+        println!("seed {seed}");
+        let mut model = Model::new(seed);
+        model.replica.is_hard_disk = seed % 7 == 0;
+        for step in 0..2_000 {
+            model.may_use_blocks = [false, step > 700, true, true][seed as usize / 8 % 4];
+            model.step(true);
+        }
+        (verified, packs) = (verified + model.verified, packs + model.packs());
+        model.finish();
+    }
+    assert!(verified > 2_000 && packs > 32, "only {verified} reads and {packs} packs");
+}
+
+/// A block is inherited only once, so this test needs many short runs. Half of them get the inherited map midway.
+#[test]
+fn replacing_inherited_chunks_is_atomic_in_every_log_prefix() {
+    let (mut replaced, mut partial) = (0, 0);
+    for seed in (0..1_024).filter(|seed| seed & 2 == 2) {
+        println!("seed {seed}");
+        let mut model = Model::new(seed);
+        // Half of the runs begin with snapshots that inherit every chunk.
+        (0..seed / 8 % 2 * 100).for_each(|_| model.step(false));
+        for step in 0..250 {
+            model.may_use_blocks = seed & 16 == 16 && step >= seed / 32 * 2;
+            model.step(true);
+            let keeper = &model.keeper;
+            let is_copying = !keeper.copying.is_empty() || !keeper.filling.is_empty();
+            if (!keeper.clearing.chunks.is_empty() || is_copying)
+                && model.random.random_ratio(1, 12)
+            {
+                model.fail_over();
+            }
+        }
+        partial += model.replica.inherited().partial_chunks();
+        model.finish();
+        replaced += model.replaced;
+    }
+    assert!(replaced > 100, "only {replaced} requests replaced inherited chunks");
+    assert!(partial > 50, "only {partial} chunks stayed partly inherited");
+}
+
+#[test]
+fn clearing_a_segment_takes_at_most_three_entries() {
+    for (may_use_blocks, is_written, expected) in
+        [(false, false, 1), (false, true, 3), (true, true, 1)]
+    {
+        let mut model = Model::without_faults(2);
+        model.may_use_blocks = may_use_blocks;
+        if is_written {
+            model.ask(write(chunks_extent(1, 1), 1));
+        }
+        model.quiesce();
+        model.ask(Action::Zero { extent: chunks_extent(0, TABLE_CHUNK), discard: true });
+        let mut entries = 0;
+        for _ in 0..20 {
+            model.settle();
+            model.sequence();
+            entries += model.replica.log.len();
+            model.commit();
+        }
+        assert_eq!((entries, model.replica.chunks()), (expected, vec![TABLE_CHUNK]));
+        assert!(model.keeper.is_idle());
+        assert!(!model.keeper.inherits_any(chunks_extent(0, TABLE_CHUNK), &model.replica));
+    }
+}
+
+#[test]
+fn below_level_2_inherited_chunks_are_copied_up() {
+    let mut model = Model::new(2);
+    model.quiesce();
+    let zero = Action::Zero { extent: chunks_extent(0, 1), discard: true };
+    let mut context =
+        Context { may_replace: false, may_use_blocks: false, ..Context::new(&model.replica, 1) };
+    assert_eq!(model.keeper.judge(&zero, &mut context), Verdict::Answer(Reply::Inherited));
+}
+
+#[test]
+fn a_prepared_cut_delays_no_write_and_needs_no_marker() {
+    let mut model = Model::without_faults(4);
+    model.begin_cut();
+    model.ask(write(Extent::of_blocks(0..1), 7));
+    model.settle();
+    assert!(model.waiting.is_empty(), "the write waits for the table");
+    model.sequence();
+    model.commit();
+    model.commit();
+    // The first pass reports the preparation, and the second the hold.
+    model.settle();
+    model.settle();
+    assert!(model.unsequenced.is_empty(), "the hold needs a write");
+    assert_eq!(model.snapshots.values().map(|contents| contents[0]).collect::<Vec<_>>(), [7]);
+}
+
+#[test]
+fn a_snapshot_that_the_record_does_not_mention_is_kept_and_reported() {
+    let mut model = Model::new(0);
+    while model.snapshots.len() < 2 {
+        model.step(true);
+    }
+    model.quiesce();
+    let known = std::mem::take(&mut model.record.snapshots).live;
+    model.record.revision.0 += 1;
+    model.fail_over();
+    let report = (0..100).find_map(|_| {
+        model.sequence();
+        model.commit();
+        model.keeper.configure(model.now, &model.record);
+        let mut context = Context::new(&model.replica, 1);
+        model.keeper.advance(model.now, &mut context);
+        let requests = context.requests.into_iter();
+        model.unsequenced.extend(requests.map(|(step, io)| (Owner::Keeper(step), io)));
+        context.report
+    });
+    assert_eq!(report.unwrap().snapshots.iter().map(|cut| cut.id).collect::<Vec<_>>(), known);
+}
+
+#[test]
+fn a_version_whose_copy_is_uncommitted_is_mapped_as_data() {
+    let mut model = Model::new(1);
+    model.settle();
+    model.keeper.table.add_snapshot(7, 1);
+    assert!(model.keeper.table.preserve(0, Some(TABLE_CHUNK + 1), false));
+    let map = Action::MapSnapshot { snapshot: 7, since: None, extent: chunks_extent(0, 2) };
+    assert_eq!(model.query(&map, true), Reply::Extents(vec![(1 << 20, true), (1 << 20, false)]));
+}
+
+#[test]
+fn the_index_encoding_is_stable_and_rejects_garbage() {
+    let mut index = Index::default();
+    index.push(Record::new(258, 3, 7).at(Place::Stored(PACK_CHUNKS.start * BLOCKS + 5)));
+    index.push(Record::new(1, 0, 7).at(Place::Inherited));
+    let mut bytes = index.encode(0..2);
+    let set = |(at, byte): &(usize, u8)| *byte != 0 && at % BLOCK >= 8;
+    let set: Vec<_> = bytes.iter().copied().enumerate().filter(set).collect();
+    let first = [(16, 2), (17, 1), (20, 5), (21, 32), (22, 208), (24, 3), (32, 7)];
+    assert_eq!(set, [&first[..], &[(40, 1), (44, 1), (56, 7), (BLOCK + 8, 1)]].concat());
+    let decode = |bytes: &[u8]| {
+        let mut index = Index::default();
+        index.decode(0, bytes).map(|()| index)
+    };
+    assert_eq!(decode(&bytes), Some(index));
+    for (at, byte) in [(0, 0), (8, 1), (18, 4), (22, 0), (24, 7), (64, 1), (BLOCK + 8, 0)] {
+        let before = std::mem::replace(&mut bytes[at], byte);
+        assert_eq!(decode(&bytes), None, "byte {at}");
+        bytes[at] = before;
+    }
+
+    let mut table = Table::default();
+    table.set_index(IndexHeader { blocks: 8, damaged_upto: 7 });
+    table.take_dirty();
+    let bytes: Vec<u8> = (0..256).flat_map(|block| table.encode_block(block)).collect();
+    assert_eq!((&bytes[..8], bytes[BLOCK - 20], bytes[BLOCK - 16]), (&b"TWSNAP02"[..], 8, 7));
+    assert_eq!(Table::decode(&bytes), Some(table));
+}
+
+#[test]
+fn the_table_encoding_is_stable_and_rejects_garbage() {
+    let mut table = Table::default();
+    table.assume_origin(Origin::Clone { volume: VolumeId(3), snapshot: 4 });
+    table.set_own(9);
+    table.add_snapshot(7, 2);
+    assert!(table.preserve(1, None, false) && table.preserve(9, Some(TABLE_CHUNK + 2), false));
+    assert_eq!(Vec::from_iter(table.take_dirty()), [0, 1, 3]);
+    let mut bytes: Vec<u8> = (0..256).flat_map(|block| table.encode_block(block)).collect();
+    let set: Vec<_> = bytes.iter().copied().enumerate().skip(8).filter(|(_, b)| *b != 0).collect();
+    let header = [(8, 1), (12, 1), (16, 3), (24, 4), (33, 2), (160, 7), (168, 2)];
+    let rest = [(BLOCK + 8, 7), (3 * BLOCK + 20, 9), (3 * BLOCK + 32, 7)];
+    assert_eq!(set, [&header[..], &rest[..]].concat());
+    assert_eq!(Table::decode(&bytes), Some(table));
+    for (at, byte) in [(0, 0), (9, 2), (12, 3), (3 * BLOCK + 22, 1), (3 * BLOCK + 24, 7)] {
+        let before = std::mem::replace(&mut bytes[at], byte);
+        assert_eq!(Table::decode(&bytes), None, "byte {at}");
+        bytes[at] = before;
+    }
+}
+
+#[test]
+fn inherited_versions_and_the_zeroing_range_are_encoded() {
+    let mut table = Table::default();
+    table.assume_origin(Origin::Clone { volume: VolumeId(3), snapshot: 4 });
+    table.set_own(1);
+    table.add_snapshot(7, 1);
+    assert!(table.preserve(2, Some(TABLE_CHUNK + 1), true));
+    let header = table.cleared_header(1..3);
+    table.clear(1..3);
+    table.take_dirty();
+    let mut bytes: Vec<u8> = (0..256).flat_map(|block| table.encode_block(block)).collect();
+    assert_eq!(bytes[..BLOCK], header);
+    assert_eq!(bytes[BLOCK - 8..BLOCK], [1, 0, 0, 0, 3, 0, 0, 0]);
+    assert_eq!(bytes[3 * BLOCK..][..4], [2, 0, 0, 128]);
+    assert_eq!(Table::decode(&bytes), Some(table));
+    bytes[BLOCK - 2] = 1;
+    assert_eq!(Table::decode(&bytes), None);
+}

@@ -1,0 +1,385 @@
+//! Answers the requests that only look at a segment: reads of snapshots and of clones, maps and the usage.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::{collections::BTreeSet, ops::Range};
+
+use bytes::Bytes;
+use tidewater_proto::{
+    entry::Payload,
+    geometry::{BLOCK_BYTES, Extent},
+    inherited::BlockSet,
+    peer::{Action, Refusal, Reply},
+    snapshot::{BLOCK_USAGE, INHERITED, LIVE, PARENT, UNPLACED, USAGE},
+};
+
+use super::{
+    BLOCKS, Context, Keeper, Stored, Verdict, chunks_extent,
+    gate::refuse,
+    index::{INDEX_CHUNKS, PACK_CHUNKS, Place},
+    table::{Source, TABLE_CHUNK},
+};
+
+const BLOCK: usize = BLOCK_BYTES as usize;
+
+/// The assumption under which a request to the replica was made. The segment may change while that request runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Probe {
+    /// The replica's answer is discarded. Asking for it waits for a lease and for earlier writes.
+    Barrier,
+    /// Like `Barrier`, and the replica grants a lease on the inherited blocks.
+    Lease,
+    /// These blocks of a read of the live volume are inherited.
+    Inherited(BlockSet),
+    Snapshot(Box<Gather>),
+}
+
+/// A read of a snapshot, which takes one read of the replica for each place that its blocks come from.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Gather {
+    /// The blocks that `data` has, numbered from the first of the request.
+    found: BlockSet,
+    data: Vec<u8>,
+    /// The blocks that are being read, numbered likewise, and the block of the replica at which that read starts.
+    reading: (Range<u32>, u32),
+    generation: u64,
+    /// A read that spanned unwanted blocks has found corruption, which may be in those.
+    is_exact: bool,
+}
+
+fn barrier(probe: Probe, extent: Extent) -> Verdict {
+    Verdict::Probe(probe, Action::Extents { extent })
+}
+
+fn is_in_pack(block: u32) -> bool {
+    PACK_CHUNKS.contains(&(block / BLOCKS))
+}
+
+/// The reply to a read of `extent`, of which the given blocks are inherited.
+fn read_reply(extent: Extent, inherited: BlockSet, own: impl FnOnce() -> Payload) -> Verdict {
+    Verdict::Answer(if inherited.is_empty() {
+        Reply::Data(own())
+    } else if inherited.len() as usize == extent.blocks().len() {
+        Reply::Inherited
+    } else {
+        Reply::PartlyInherited(Box::new((inherited, own())))
+    })
+}
+
+impl Keeper {
+    /// Turns the reply to a probe into the client's, or starts the next probe. [`Verdict::Wait`] means that `action`
+    /// must be judged again.
+    pub(crate) fn probed(
+        &mut self,
+        action: &Action<Payload>,
+        probe: Probe,
+        reply: Reply,
+        context: &Context<'_>,
+    ) -> Verdict {
+        let stored = context.stored;
+        match (action, probe, reply) {
+            (&Action::ReadSnapshot { snapshot, extent }, Probe::Snapshot(gather), reply) => {
+                self.gathered((snapshot, extent), *gather, reply, stored)
+            }
+            (_, _, Reply::Refused(refusal)) => refuse(refusal),
+            (&Action::Read { extent }, Probe::Inherited(assumed), reply) => match reply {
+                _ if self.inherited_part(extent, stored) != assumed => Verdict::Wait,
+                Reply::Data(own) => read_reply(extent, assumed, || own),
+                _ => Verdict::Answer(Reply::Inherited),
+            },
+            (&Action::ReadSnapshot { snapshot, extent }, ..) => {
+                self.usage(snapshot, extent, stored)
+            }
+            (&Action::MapSnapshot { snapshot, since, extent }, ..) => {
+                let verdict = self.check_map(snapshot, since, extent, context);
+                verdict
+                    .unwrap_or_else(|| Verdict::Answer(self.map(snapshot, since, extent, context)))
+            }
+            // All that remains is a copy-up, whose entries are now committed.
+            _ => Verdict::Answer(Reply::Done(self.saved)),
+        }
+    }
+
+    fn has(&self, snapshot: u64) -> bool {
+        self.table.snapshots().contains_key(&snapshot)
+    }
+
+    /// The verdict on a request for `snapshot`, unless its blocks can be resolved now.
+    fn check_snapshot(&mut self, snapshot: u64) -> Option<Verdict> {
+        if !self.has(snapshot) {
+            return Some(refuse(Refusal::Invalid));
+        }
+        match self.blocks.can_resolve(snapshot, &self.table) {
+            Ok(is_ready) => (!is_ready).then_some(Verdict::Wait),
+            Err(refusal) => Some(refuse(refusal)),
+        }
+    }
+
+    /// Resolves consecutive blocks of one chunk, numbered within the segment. `inherited` is that of the live chunk.
+    fn places(&self, snapshot: u64, blocks: Range<u32>, inherited: BlockSet) -> Vec<Place> {
+        let (chunk, first) = (blocks.start / BLOCKS, blocks.start);
+        let source = match snapshot {
+            UNPLACED if self.table.origin().is_clone() => Source::Inherited,
+            UNPLACED => Source::Hole,
+            _ => self.table.source(snapshot, chunk),
+        };
+        let place = |block: u32| match source {
+            _ if inherited.contains(block % BLOCKS) => Place::Inherited,
+            Source::Chunk(at) => Place::Stored(at * BLOCKS + block % BLOCKS),
+            Source::Hole => Place::Hole,
+            Source::Inherited => Place::Inherited,
+        };
+        let mut places: Vec<Place> = blocks.clone().map(place).collect();
+        let index = self.blocks.complete().filter(|_| snapshot > UNPLACED);
+        for record in index.into_iter().flat_map(|index| index.of_chunk(chunk).rev()) {
+            if record.covers(snapshot) && blocks.contains(&record.block) {
+                places[(record.block - first) as usize] = record.place();
+            }
+        }
+        places
+    }
+
+    fn inherited_part(&self, extent: Extent, stored: &dyn Stored) -> BlockSet {
+        let chunk = extent.chunks().start;
+        self.inherited(chunk, stored.inherited()) & BlockSet::within(chunk, extent.blocks())
+    }
+
+    pub(super) fn judge_clone_read(&self, extent: Extent, stored: &dyn Stored) -> Verdict {
+        if !self.inherits_any(extent, stored) {
+            return Verdict::Pass;
+        }
+        if extent.chunks().len() > 1 {
+            return refuse(Refusal::Invalid);
+        }
+        // Only a primary with a lease knows that no successor has written the blocks.
+        let inherited = self.inherited_part(extent, stored);
+        if inherited.len() as usize == extent.blocks().len() {
+            barrier(Probe::Inherited(inherited), extent)
+        } else {
+            Verdict::Probe(Probe::Inherited(inherited), Action::Read { extent })
+        }
+    }
+
+    pub(super) fn judge_snapshot_read(
+        &mut self,
+        snapshot: u64,
+        extent: Extent,
+        stored: &dyn Stored,
+    ) -> Verdict {
+        if let USAGE | BLOCK_USAGE = snapshot {
+            return match self.usage(snapshot, extent, stored) {
+                Verdict::Answer(Reply::Data(_)) => {
+                    barrier(Probe::Barrier, chunks_extent(0, TABLE_CHUNK))
+                }
+                verdict => verdict,
+            };
+        }
+        if extent.chunks().len() > 1 {
+            return refuse(Refusal::Invalid);
+        }
+        self.check_snapshot(snapshot).unwrap_or_else(|| {
+            let places =
+                self.places(snapshot, extent.blocks(), self.inherited_part(extent, stored));
+            self.gather(extent, &places, Gather::default())
+        })
+    }
+
+    /// Reads the next blocks that are missing, or answers if there are none.
+    fn gather(&self, extent: Extent, places: &[Place], mut gather: Gather) -> Verdict {
+        let count = places.len() as u32;
+        let missing = |i: u32| match places[i as usize] {
+            Place::Stored(block) if !gather.found.contains(i) => Some(block),
+            Place::Stored(_) | Place::Hole | Place::Inherited => None,
+        };
+        if let Some((first, at)) = (0..count).find_map(|i| Some((i, missing(i)?))) {
+            let follows = |i: &u32| missing(*i) == Some(at + i - first);
+            let last = if gather.is_exact || is_in_pack(at) {
+                let is_in_chunk = |i: &u32| (at + i - first) / BLOCKS == at / BLOCKS;
+                (first..count).take_while(|i| follows(i) && is_in_chunk(i)).last()
+            } else {
+                (first..count).rfind(follows)
+            };
+            let end = last.unwrap_or(first) + 1;
+            (gather.reading, gather.generation) = ((first..end, at), self.blocks.generation());
+            let read = Action::Read { extent: Extent::of_blocks(at..at + end - first) };
+            return Verdict::Probe(Probe::Snapshot(Box::new(gather)), read);
+        }
+        let is_inherited =
+            |i: &u32| places[*i as usize] == Place::Inherited && !gather.found.contains(*i);
+        let first = extent.blocks().start % BLOCKS;
+        let inherited = (0..count).filter(is_inherited).map(|i| first + i).collect();
+        read_reply(extent, inherited, || {
+            gather.data.resize(places.len() * BLOCK, 0);
+            let start = (extent.offset() % BLOCK_BYTES) as usize;
+            Payload::new(
+                extent,
+                Bytes::from(gather.data).slice(start..start + extent.len() as usize),
+            )
+        })
+    }
+
+    /// Keeps the blocks of a read that the snapshot still finds there. A read may see a write that started after it,
+    /// but such a write first changes where the snapshot finds its blocks.
+    fn gathered(
+        &mut self,
+        (snapshot, extent): (u64, Extent),
+        mut gather: Gather,
+        reply: Reply,
+        stored: &dyn Stored,
+    ) -> Verdict {
+        if let Some(verdict) = self.check_snapshot(snapshot) {
+            return verdict;
+        }
+        let places = self.places(snapshot, extent.blocks(), self.inherited_part(extent, stored));
+        let (read, at) = gather.reading.clone();
+        let is_current = !is_in_pack(at) || gather.generation == self.blocks.generation();
+        let is_valid = |i: &u32| places[*i as usize] == Place::Stored(at + i - read.start);
+        let valid: BlockSet = read.clone().filter(|i| is_current && is_valid(i)).collect();
+        let data = match reply {
+            Reply::Data(data) => data,
+            Reply::Refused(Refusal::Corrupt) if valid.len() < read.len() as u32 => {
+                return self.gather(extent, &places, Gather { is_exact: true, ..gather });
+            }
+            reply => return Verdict::Answer(reply),
+        };
+        let block = |i: u32| &data.data[(i - read.start) as usize * BLOCK..][..BLOCK];
+        // Zeroes are never packed, so these come from a pack that the replica has lost.
+        if is_in_pack(at) && valid.runs().flatten().any(|i| block(i) == [0; BLOCK]) {
+            return refuse(Refusal::Corrupt);
+        }
+        if u64::from(valid.len()) * BLOCK_BYTES == extent.len() && extent.edge_blocks().count() == 0
+        {
+            return Verdict::Answer(Reply::Data(data));
+        }
+        gather.data.resize(places.len() * BLOCK, 0);
+        for i in valid.runs().flatten() {
+            gather.data[i as usize * BLOCK..][..BLOCK].copy_from_slice(block(i));
+        }
+        gather.found = gather.found | valid;
+        self.gather(extent, &places, gather)
+    }
+
+    /// The usage in blocks, or for [`USAGE`] rounded up to chunks.
+    fn usage(&mut self, kind: u64, extent: Extent, stored: &dyn Stored) -> Verdict {
+        if (extent.offset(), extent.len()) != (0, BLOCK_BYTES) {
+            return refuse(Refusal::Invalid);
+        }
+        let oldest = self.table.snapshots().keys().next().copied().unwrap_or(UNPLACED);
+        // A damaged index leaves only the exclusive blocks unknown.
+        let is_loading = self.blocks.can_resolve(oldest, &self.table) == Ok(false);
+        if is_loading || !self.is_synced() || !self.clearing.chunks.is_empty() {
+            return Verdict::Wait;
+        }
+        let (mut usage, chunks) = (self.table.usage(), BTreeSet::from_iter(stored.chunks()));
+        usage.live = chunks.range(..TABLE_CHUNK).count() as u32 * BLOCKS;
+        usage.held += chunks.range(INDEX_CHUNKS.start..).count() as u32 * BLOCKS;
+        if let Some(index) = self.blocks.complete() {
+            let ids: Vec<u64> = usage.exclusive.keys().copied().collect();
+            index.for_each_seen(&ids, |position, seen_by| {
+                if let ([id], Some(_)) = (seen_by, index.get(position).packed()) {
+                    usage.exclusive.entry(*id).and_modify(|blocks| *blocks += 1);
+                }
+            });
+        }
+        if kind == USAGE {
+            for count in usage.exclusive.values_mut().chain([&mut usage.live, &mut usage.held]) {
+                *count = count.div_ceil(BLOCKS);
+            }
+        }
+        Verdict::Answer(Reply::Data(Payload::new(extent, usage.encode().into())))
+    }
+
+    pub(super) fn judge_map(
+        &mut self,
+        snapshot: u64,
+        since: Option<u64>,
+        extent: Extent,
+        context: &Context<'_>,
+    ) -> Verdict {
+        let leases = (snapshot, since) == (LIVE, Some(INHERITED));
+        self.check_map(snapshot, since, extent, context)
+            .unwrap_or_else(|| barrier(if leases { Probe::Lease } else { Probe::Barrier }, extent))
+    }
+
+    /// The verdict on a map, unless it can be computed now.
+    fn check_map(
+        &mut self,
+        snapshot: u64,
+        since: Option<u64>,
+        extent: Extent,
+        context: &Context<'_>,
+    ) -> Option<Verdict> {
+        // An older primary would not wait for the lease of its predecessor.
+        if since == Some(INHERITED) && !context.may_use_blocks {
+            return Some(refuse(Refusal::Invalid));
+        }
+        if self.is_clearing(extent) {
+            return Some(Verdict::Wait);
+        }
+        let since = since.filter(|&id| id != PARENT && id != INHERITED);
+        let mut ids = since.into_iter().chain([snapshot]).filter(|&id| id > UNPLACED);
+        ids.find_map(|id| self.check_snapshot(id))
+    }
+
+    fn map(&self, snapshot: u64, since: Option<u64>, extent: Extent, cx: &Context<'_>) -> Reply {
+        let mut runs: Vec<(u32, bool)> = Vec::new();
+        let mut push = |end: u32, marked: bool, at: &mut u64| {
+            let end = (u64::from(end) * BLOCK_BYTES).clamp(*at, extent.end());
+            let bytes = (end - std::mem::replace(at, end)) as u32;
+            match runs.last_mut() {
+                Some((run, kind)) if *kind == marked => *run += bytes,
+                _ if bytes > 0 => runs.push((bytes, marked)),
+                _ => {}
+            }
+        };
+        let mut at = extent.offset();
+        for chunk in extent.chunks() {
+            for run in self.marked(snapshot, since, chunk, cx).runs() {
+                push(chunk * BLOCKS + run.start, false, &mut at);
+                push(chunk * BLOCKS + run.end, true, &mut at);
+            }
+        }
+        push(extent.blocks().end, false, &mut at);
+        Reply::Extents(runs)
+    }
+
+    /// The blocks of one chunk that a map marks.
+    fn marked(&self, snapshot: u64, since: Option<u64>, chunk: u32, cx: &Context<'_>) -> BlockSet {
+        // A flatten must not skip a block whose copy-up a failover can still undo.
+        let map = if since == Some(PARENT) {
+            cx.stored.committed_inherited()
+        } else {
+            cx.stored.inherited()
+        };
+        let inherited = self.inherited(chunk, map);
+        let has_records =
+            self.blocks.complete().is_some_and(|i| i.of_chunk(chunk).next().is_some());
+        // One block stands for all those of a uniform chunk.
+        let count = if has_records || inherited.is_partial() { BLOCKS } else { 1 };
+        let is_hole = !cx.stored.holds(chunk);
+        let places = |id: u64| {
+            let places = self.places(id, chunk * BLOCKS..chunk * BLOCKS + count, inherited);
+            places.into_iter().map(move |place| match place {
+                Place::Stored(block) if is_hole && block / BLOCKS == chunk => Place::Hole,
+                place => place,
+            })
+        };
+        let all_if = |is_marked: bool| if is_marked { BlockSet::ALL } else { BlockSet::NONE };
+        let select = |marks: &mut dyn Iterator<Item = bool>| {
+            let blocks: BlockSet = (0..).zip(marks).filter(|m| m.1).map(|m| m.0).collect();
+            if count == BLOCKS && cx.has_block_maps { blocks } else { all_if(!blocks.is_empty()) }
+        };
+        // The version table learns of a chunk's new contents only after they are written.
+        let is_changing =
+            self.table.origin().is_clone() && !map.is_installed() && self.is_busy(chunk);
+        match since {
+            None => all_if(places(snapshot).any(|place| matches!(place, Place::Stored(_)))),
+            Some(PARENT | INHERITED) if is_changing => BlockSet::NONE,
+            Some(PARENT) => all_if(places(snapshot).all(|place| place != Place::Inherited)),
+            Some(INHERITED) if cx.has_block_maps => {
+                select(&mut places(snapshot).map(|place| place == Place::Inherited))
+            }
+            Some(INHERITED) => BlockSet::NONE,
+            Some(since) => select(&mut places(since).zip(places(snapshot)).map(|(a, b)| a != b)),
+        }
+    }
+}
