@@ -151,6 +151,7 @@ bench-binaries: deps-build
 bench: bench-binaries
 	scripts/deps.sh build test $(if $(findstring --only,$(ARGS)),$(findstring ceph,$(ARGS)),ceph)
 	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench" scale)
+	$(if $(ARGS),,"$(CARGO_TARGET_DIR)/release/tidewater-bench" states)
 	$(if $(ARGS),,if [ "$$(id -u)" = 0 ]; then "$(CARGO_TARGET_DIR)/release/tidewater-bench" mount; fi)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $(ARGS)
 

@@ -18,10 +18,16 @@ mod scale;
 mod sick;
 mod snapshots;
 mod standby;
+mod states;
 mod streams;
 mod telemetry;
 mod tiering;
 mod tls;
+
+use std::process::Command;
+
+use anyhow::ensure;
+use tidewater_launcher::{Cluster, binary};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Feature {
@@ -57,10 +63,12 @@ pub(crate) enum Feature {
     Scale(scale::Args),
     /// Sick disks: the longest request, and false alarms under load
     Sick(sick::Args),
-    /// Snapshots: write holds, clone discards, reads and writes
+    /// Snapshots: write holds, clone discards, reads and backups
     Snapshots(snapshots::Args),
     /// Standbys: the lag on a one-minute schedule, and the time of a promotion
     Standby(standby::Args),
+    /// Random I/O and pgbench just after a snapshot, and on clones
+    States(states::Args),
     /// The bytes that a migration sends
     Streams(streams::Args),
     /// The cost of telemetry in IOPS
@@ -92,10 +100,20 @@ impl Feature {
             Self::Sick(args) => sick::run(args),
             Self::Snapshots(args) => snapshots::run(args),
             Self::Standby(args) => standby::run(args),
+            Self::States(args) => states::run(args),
             Self::Streams(args) => streams::run(args),
             Self::Telemetry(args) => telemetry::run(args),
             Self::Tiering(args) => tiering::run(args),
             Self::Tls(args) => tls::run(args),
         }
     }
+}
+
+/// Runs a `tidewater` command against the cluster, and returns its output.
+fn tidewater(cluster: &Cluster, args: &[&str]) -> anyhow::Result<serde_json::Value> {
+    let mut command = Command::new(binary()?);
+    command.args(args).args(["-o", "json", "--timeout", "1m", "--endpoint"]);
+    let ran = command.arg(cluster.endpoints().join(",")).output()?;
+    ensure!(ran.status.success(), "{args:?}: {}", String::from_utf8_lossy(&ran.stderr));
+    Ok(serde_json::from_slice(&ran.stdout)?)
 }

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tidewater_launcher::{Cluster, ClusterSpec, ExportSpec, binary, isolate_mounts, wait_until};
+use tidewater_launcher::{Cluster, ClusterSpec, ExportSpec, isolate_mounts, wait_until};
 use tidewater_proto::rpc::Durability;
 
 use crate::{
@@ -113,11 +113,7 @@ struct Pauses {
 impl Mounted<'_> {
     /// Runs a `tidewater volume` command, and returns its output.
     fn volume(&self, args: &[&str]) -> anyhow::Result<Value> {
-        let mut command = Command::new(binary()?);
-        command.arg("volume").args(args).args(["-o", "json", "--timeout", "1m", "--endpoint"]);
-        let ran = command.arg(self.cluster.endpoints().join(",")).output()?;
-        ensure!(ran.status.success(), "volume {args:?}: {}", String::from_utf8_lossy(&ran.stderr));
-        Ok(serde_json::from_slice(&ran.stdout)?)
+        super::tidewater(self.cluster, &[&["volume"], args].concat())
     }
 
     /// Waits for a server other than `old`, and returns its process id.

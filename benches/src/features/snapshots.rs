@@ -1,5 +1,5 @@
-//! Measures snapshots: how long a cut holds writes, discarding a clone, reads with many snapshots, and writes just
-//! after one. Also measures backups.
+//! Measures snapshots: how long a cut holds writes, discarding a clone, and reads with many snapshots. Also
+//! measures backups.
 
 mod backups;
 
@@ -34,7 +34,7 @@ const DISCARDS: usize = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Case {
-    /// Reads and writes of a volume with snapshots
+    /// Reads of a volume with many snapshots
     Io,
     /// How long a snapshot of many segments holds writes
     Hold,
@@ -71,7 +71,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     println!("{}", table::header(&RESULTS));
     if runs(Case::Io) {
         let cluster = start(SEGMENT_BYTES)?;
-        cluster.block_on(reads_and_writes(&cluster, bytes, args.snapshots, window))?;
+        cluster.block_on(reads(&cluster, bytes, args.snapshots, window))?;
     }
     if runs(Case::Hold) {
         let cluster = start(SEGMENT_BYTES)?;
@@ -121,13 +121,13 @@ async fn fill_until(volume: &Volume, end: u64, step: u64, len: u64) -> anyhow::R
     Ok(writes.buffer_unordered(DEPTH).try_collect().await?)
 }
 
-/// Random 4 KiB operations per second.
-async fn iops(volume: &Volume, writes: bool, window: Duration) -> anyhow::Result<f64> {
-    let mix = Mix::blocks(DEPTH, if writes { 0.0 } else { 1.0 });
+/// Random 4 KiB reads per second.
+async fn iops(volume: &Volume, window: Duration) -> anyhow::Result<f64> {
+    let mix = Mix::blocks(DEPTH, 1.0);
     generator::iops(volume, mix, volume.info().size_bytes, window).await
 }
 
-async fn reads_and_writes(
+async fn reads(
     cluster: &Cluster,
     bytes: u64,
     snapshots: u64,
@@ -149,7 +149,7 @@ async fn reads_and_writes(
     let mut sums = [0.0; 2];
     for pass in 0..3 {
         for (sum, volume) in sums.iter_mut().zip([&plain, &layered]) {
-            let rate = iops(volume, false, window).await?;
+            let rate = iops(volume, window).await?;
             *sum += if pass == 0 { 0.0 } else { rate / 2.0 };
         }
     }
@@ -159,23 +159,6 @@ async fn reads_and_writes(
         format!("{none:.0} and {many:.0} ({share:.0} %)"),
         "at least 90 %"
     ];
-
-    let before = iops(&plain, true, window).await?;
-    snapshot(cluster, "plain", "s".to_owned()).await?;
-    let after = iops(&plain, true, window).await?;
-    fill(&plain, MIB, BLOCK).await?;
-    let settled = iops(&plain, true, window).await?;
-    print_row![
-        format!("write IOPS before a snapshot of {} MiB", bytes / MIB),
-        format!("{before:.0}"),
-        ""
-    ];
-    print_row![
-        format!("write IOPS in the first {window:?} after it"),
-        format!("{after:.0}"),
-        "Ceph's in the same run"
-    ];
-    print_row!["write IOPS once every chunk is copied", format!("{settled:.0}"), ""];
     Ok(())
 }
 

@@ -182,8 +182,8 @@ fn snapshots_are_read_compared_rolled_back_and_freed() {
     assert_eq!(ok(c, "snapshot diff v@b")["items"], json!([range(0, 2)]));
     let used = ok(c, "volume du v");
     let sizes = ["dataBytes", "snapshotBytes", "storedBytes"].map(|field| mibs(&used[field]));
-    assert_eq!(sizes, [3, 3, 18], "{used:#}");
-    assert_eq!([0, 1].map(|i| mibs(&used["snapshots"][i]["exclusiveBytes"])), [1, 1]);
+    assert_eq!(sizes, [3, 4, 21], "{used:#}");
+    assert_eq!([0, 1].map(|i| &used["snapshots"][i]["exclusiveBytes"]), [2 * BLOCK, 0]);
     assert_eq!(pinned(c, "snapshot list", "")["items"][1]["name"], "b");
     refused(c, "snapshot create v@a", 4, "exists");
     refused(c, "snapshot show v@c", 3, "no snapshot");
@@ -277,7 +277,7 @@ fn copy_on_write_without_space_fails_the_writer_until_the_snapshot_is_deleted() 
     v.scribble(&cluster);
     ok(&cluster, "snapshot create v@s");
     let kept = v.data.clone();
-    let failure = |chunk| v.try_write(&cluster, chunk * MIB, BLOCK).err().map(|e| (chunk, e));
+    let failure = |chunk| v.try_write(&cluster, chunk * MIB, MIB).err().map(|e| (chunk, e));
     let (chunk, error) = (0..32).find_map(failure).expect("two copies do not fit");
     assert_eq!(error.kind, Kind::NoSpace, "{error}");
     v.write(&cluster, BLOCK, BLOCK);
@@ -286,7 +286,7 @@ fn copy_on_write_without_space_fails_the_writer_until_the_snapshot_is_deleted() 
 
     ok(&cluster, "snapshot delete v@s --confirm v");
     await_freed(&mut cluster, "v");
-    v.write(&cluster, chunk * MIB, BLOCK);
+    v.write(&cluster, chunk * MIB, MIB);
     let mut w = Writer::create(&cluster, "w", 20 * MIB, Durability::Sync);
     for chunk in 0..20 {
         let write =
@@ -386,7 +386,7 @@ fn snapshots_move_between_tiers_with_their_volume() {
     v.scribble(&cluster);
     for tier in ["hdd", "nvme"] {
         ok(&cluster, &format!("tier policy set --volume v --pin {tier}"));
-        // Each replica has two live chunks, two versions and the version table.
+        // Each replica has two live chunks, the version table, the block index and a pack.
         await_output(&mut cluster, "tier status", |status| {
             status["volumes"][0]["tierBytes"][tier] == 3 * 5 * MIB
         });

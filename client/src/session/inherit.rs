@@ -3,13 +3,18 @@
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    pin::pin,
     rc::Rc,
     sync::Arc,
     time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, TryStreamExt as _, future::LocalBoxFuture, stream};
+use futures::{
+    FutureExt as _, StreamExt as _, TryStreamExt as _,
+    future::{LocalBoxFuture, maybe_done},
+    stream,
+};
 use tidewater_proto::{
     entry::Payload,
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, SECTOR_BYTES},
@@ -50,8 +55,10 @@ pub(super) struct Parent<D: Dial> {
     is_needed: Cell<bool>,
     /// When a slow read last checked for a flatten.
     checked: Cell<Instant>,
-    /// `None` if other sessions may write to the clone.
-    cache: Option<RefCell<InheritedCache>>,
+    /// Only a hint, unless the session `is_alone`.
+    cache: RefCell<InheritedCache>,
+    /// No other session can write to what this one reads, without fencing it first.
+    is_alone: bool,
 }
 
 /// Whether a server refused a request as invalid, as it does with the requests that it predates.
@@ -113,8 +120,8 @@ impl LocalVolume {
                     let checked = Cell::new(Instant::now());
                     let is_alone =
                         self.session.snapshot.is_some() || options.mode == Mode::Exclusive;
-                    let cache = is_alone.then(RefCell::default);
-                    let parent = Parent { volume, is_needed: Cell::new(true), checked, cache };
+                    let (is_needed, cache) = (Cell::new(true), RefCell::default());
+                    let parent = Parent { volume, is_needed, checked, cache, is_alone };
                     Ok(Self { parent: Some(Rc::new(parent)), ..self })
                 }
                 // The clone was flattened after it was attached.
@@ -229,34 +236,45 @@ impl<D: Dial> LocalVolume<D> {
     /// The parent of a snapshot, if the snapshot is known to inherit all of a range within one chunk from it.
     fn parent_with(&self, offset: u64, len: u64) -> Option<&Self> {
         let parent = self.needed_parent().filter(|_| self.inherited_len(offset, len) == len)?;
-        let Part { segment, extent, .. } = self.part_at(offset, len);
-        let is_inherited = id_at(self.session.snapshot.as_ref(), segment) == UNPLACED
-            || self.cache().is_some_and(|cache| cache.borrow().covers(segment, extent));
+        let part = self.part_at(offset, len);
+        let is_inherited = id_at(self.session.snapshot.as_ref(), part.segment) == UNPLACED
+            || self.expects_inherited(part);
         is_inherited.then_some(&parent.volume)
     }
 
-    /// What the session knows to be inherited, unless a write that it has not seen may take effect.
+    /// What the session has learned to be inherited. It learns nothing while the source of a handover still writes.
     fn cache(&self) -> Option<&RefCell<InheritedCache>> {
-        let lock = &self.session.lock;
-        self.needed_parent()?
-            .cache
-            .as_ref()
-            .filter(|_| !lock.is_incoming() && !lock.needs_fence.get())
+        self.needed_parent()
+            .filter(|_| !self.session.lock.is_incoming())
+            .map(|parent| &parent.cache)
+    }
+
+    fn expects_inherited(&self, Part { segment, extent, .. }: Part) -> bool {
+        self.cache().is_some_and(|cache| cache.borrow().covers(segment, extent))
+    }
+
+    fn forget_inherited(&self, Part { segment, extent, .. }: Part) {
+        if let Some(parent) = &self.parent {
+            parent.cache.borrow_mut().forget(segment, extent);
+        }
     }
 
     /// Whether a read may go straight to the parent. A snapshot never changes, but the live volume needs a lease.
     async fn may_skip_primary(&self, part: Part) -> Result<bool, BlockError> {
-        let covers =
-            |cache: &&RefCell<InheritedCache>| cache.borrow().covers(part.segment, part.extent);
-        let Some(cache) = self.cache().filter(covers) else { return Ok(false) };
+        // A write with an unknown outcome may still take effect.
+        let is_sure = |parent: &&Parent<D>| {
+            parent.is_alone && !self.session.lock.needs_fence.get() && self.expects_inherited(part)
+        };
+        let Some(Parent { cache, .. }) = self.needed_parent().filter(is_sure) else {
+            return Ok(false);
+        };
         if self.session.snapshot.is_some() {
             return Ok(true);
         }
         if cache.borrow().needs_renewal(self.session.map.now()) {
             Box::pin(self.ask_inherited(cache, part)).await?;
         }
-        Ok(self.cache().as_ref().is_some_and(covers)
-            && cache.borrow().is_leased(self.session.map.now()))
+        Ok(self.expects_inherited(part) && cache.borrow().is_leased(self.session.map.now()))
     }
 
     /// Asks for a lease and the inherited blocks of `part`. Returns `None` if another read is doing so, or if the
@@ -348,6 +366,12 @@ impl<D: Dial> LocalVolume<D> {
         loop {
             // A flatten that ends after the request may have placed the segment.
             let had_parent = self.needed_parent().is_some();
+            let mut from_parent = pin!(maybe_done(self.read_parent(offset, extent.len())));
+            let is_expected = self.expects_inherited(part);
+            if is_expected {
+                // One poll sends the request, so that it runs in parallel with the one to the clone's primary.
+                from_parent.as_mut().now_or_never();
+            }
             let done = match id_at(self.session.snapshot.as_ref(), segment) {
                 UNPLACED => PartDone::Hole,
                 LIVE => self.session.run_part(segment, Some(extent), Ask::Read { extent }).await?,
@@ -361,7 +385,12 @@ impl<D: Dial> LocalVolume<D> {
                 }
             };
             let (is_absent, own) = match done {
-                PartDone::Reply(Reply::Data(payload)) => return Ok(payload.data),
+                PartDone::Reply(Reply::Data(payload)) => {
+                    if is_expected {
+                        self.forget_inherited(part);
+                    }
+                    return Ok(payload.data);
+                }
                 PartDone::Reply(Reply::Inherited) => (false, None),
                 PartDone::Reply(Reply::PartlyInherited(partial)) => (false, Some(partial)),
                 PartDone::Reply(_) => return Err(self.unexpected_reply(part)),
@@ -371,7 +400,8 @@ impl<D: Dial> LocalVolume<D> {
             if !is_absent {
                 self.learn_inherited(segment).await?;
             }
-            match self.read_parent(offset, extent.len()).await? {
+            from_parent.as_mut().await;
+            match from_parent.take_output().expect("the read has ended")? {
                 Some(data) => {
                     let Some((inherited, own)) = own.map(|partial| *partial) else {
                         return Ok(data);
@@ -420,9 +450,7 @@ impl<D: Dial> LocalVolume<D> {
     /// Sends one change to a clone. Zeroing places a missing segment only if the parent has data in the range.
     async fn send_change(&self, part: Part, ask: Ask<Payload>) -> Result<PartDone, BlockError> {
         let Part { segment, extent, .. } = part;
-        if let Some(cache) = self.parent.as_ref().and_then(|parent| parent.cache.as_ref()) {
-            cache.borrow_mut().forget(segment, extent);
-        }
+        self.forget_inherited(part);
         let may_skip = matches!(ask, Ask::Zero { .. }) && self.session.map.route(segment).is_none();
         // If the parent turns out to be gone, the flatten has placed every segment that has data.
         if may_skip && !has_data(&self.parent_extents(part).await?.unwrap_or_default()) {

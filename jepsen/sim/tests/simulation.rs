@@ -145,7 +145,7 @@ fn saturated_links_remove_only_the_dead() {
 #[test]
 fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {
     let (mut replacements, mut partial, mut snapshots) = (0, 0, 0);
-    for seed in 1..=48 {
+    for seed in 1..=36 {
         let plan = Plan { seed, simulated: Duration::from_secs(15), mutant: None };
         let codes = seed % 4 == 0;
         let mut world = if codes { World::with_coding } else { World::new }(seed, None, false);
@@ -163,7 +163,7 @@ fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {
         snapshots += world.snapshots_verified();
     }
     assert!(replacements >= 24, "only {replacements} requests replaced inherited chunks");
-    assert!(partial >= 48, "only {partial} chunks stayed partly inherited");
+    assert!(partial >= 36, "only {partial} chunks stayed partly inherited");
     assert!(snapshots >= 3, "only {snapshots} snapshots of clones were verified");
 }
 

@@ -614,6 +614,9 @@ async fn a_cluster_restored_from_a_backup_goes_beyond_all_that_its_servers_know(
             cluster: uuid.clone(),
             ..registration(server, run)
         };
+        let older = rpc::RegisterServerRequest { supported_level: 3, ..again.clone() };
+        let refused = client.register_server(older).await.expect_err("below level 4");
+        assert!(refused.message().contains("upgrade it"), "{refused}");
         let reply = client.register_server(again).await.expect("register").into_inner();
         assert!(reply.report_copies);
         let restoring = cluster.status(1).await.restore.expect("restoring");

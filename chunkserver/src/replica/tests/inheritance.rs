@@ -28,7 +28,7 @@ fn marked(id: u64, mark: Mark) -> u64 {
 
 /// Raises the token, and returns whether `primary` has reported it after each half of a lease.
 fn token_reports(world: &mut World, primary: ReplicaId) -> [bool; 3] {
-    world.commit(|r| r.token = Token(r.token.0 + 1));
+    world.commit(|r| (r.active, r.token) = (Some((r.epoch, r.token)), Token(r.token.0 + 1)));
     world.configure_all();
     [0, 1, 2].map(|halves| {
         world.run_for(INHERITED_LEASE / 2 * halves);
@@ -47,6 +47,7 @@ fn the_inherited_map_survives_destaging_a_restart_and_a_failover() {
     world.crash(B);
     world.restart(B);
     world.change_primary(B, false);
+    world.configure_all();
     world.run_for(timing().lease * 3);
     assert!(world.serves(B).is_some());
     let map = world.replica(B).inherited_tail();

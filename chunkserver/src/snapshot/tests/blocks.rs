@@ -81,15 +81,10 @@ fn a_hard_disk_preserves_larger_units() {
 
 #[test]
 fn a_full_disk_allows_deletion_and_writes_to_preserved_blocks() {
-    let (mut model, _) = with_snapshot();
-    // Two snapshots share each pack: the second has the blocks that the first sees too.
+    let (mut model, first) = with_snapshot();
     scatter(&mut model, 0, 3, 2);
-    let second = model.take_snapshot();
-    for round in 0..8 {
-        scatter(&mut model, 3 * round, 24, 3);
-        scatter(&mut model, 3 * round + 1, 24, 3);
-        scatter(&mut model, 3 * round + 2, 72, 3);
-    }
+    model.take_snapshot();
+    scatter(&mut model, 0, 3, 3);
     let packs = model.packs();
     model.space = Space::Full;
     model.fail_over();
@@ -99,7 +94,7 @@ fn a_full_disk_allows_deletion_and_writes_to_preserved_blocks() {
     assert!(model.refusals.contains(&Refusal::NoSpace));
 
     model.refusals.clear();
-    model.delete(second);
+    model.delete(first);
     model.drain();
     assert!(model.packs() < packs, "{packs} packs remain");
     model.check_contents();

@@ -96,6 +96,22 @@ fn a_clone_copies_only_the_edges_of_a_write_and_reads_any_ancestor_directly() {
 }
 
 #[test]
+fn a_reader_sees_each_write_to_a_block_that_it_knew_as_inherited() {
+    let (cluster, v) = filled(3);
+    let c = &cluster;
+    let mut writer = v.into_clone(c, "v", "c");
+    writer.write(c, 0, BLOCK);
+    let reader = open(c, "c", Open::read_only());
+    for at in (1..=5).map(|block| block * BLOCK) {
+        for _ in 0..3 {
+            let found = c.block_on(reader.read_at(at as u64, 2 * BLOCK as u32)).unwrap();
+            assert!(found == writer.data[at..][..2 * BLOCK], "the blocks at {at} are stale");
+            writer.write(c, at, BLOCK);
+        }
+    }
+}
+
+#[test]
 fn a_holder_that_was_taken_over_reads_no_stale_inherited_block() {
     let (cluster, v) = filled(3);
     let c = &cluster;
@@ -184,15 +200,15 @@ fn a_released_client_reads_partly_inherited_chunks() {
 
 #[test]
 fn a_partly_inherited_clone_is_backed_up_coded_migrated_rolled_back_and_flattened() {
-    let (mut cluster, v) = filled(4);
-    let c = &cluster;
+    let (cluster, v) = filled(4);
+    let (c, mut site) = (&cluster, Cluster::start(spec(1)).unwrap());
     let repo = format!("--repo {}/repo", c.directory().display());
     let mut clone = v.into_clone(c, "v", "c");
     clone.scatter(c, 5);
     clone.write(c, 4 * MIB, 4 * MIB);
     ok(c, "snapshot create c@a");
     ok(c, &format!("backup create c@a {repo}"));
-    ok(c, &format!("standby create c --name standby {repo}"));
+    ok(&site, &format!("standby create c --replicas 1 {repo}"));
     let a = clone.data.clone();
     // These change only from inherited to zero, and from inherited to written.
     clone.discard(c, MIB + 9 * BLOCK, BLOCK);
@@ -201,14 +217,13 @@ fn a_partly_inherited_clone_is_backed_up_coded_migrated_rolled_back_and_flattene
     let range = json!([{ "offset": MIB, "bytes": 2 * MIB }]);
     assert_eq!(ok(c, "snapshot diff c@a --to b")["items"], range);
     ok(c, &format!("backup create c@b {repo}"));
-    ok(c, "snapshot create standby@before");
-    ok(c, &format!("standby update standby {repo}"));
-    assert_contents(c, "standby", &clone.data);
-    await_output(&mut cluster, "volume du standby", |used| {
+    ok(&site, "snapshot create c@before");
+    ok(&site, &format!("standby update c {repo}"));
+    assert_contents(&site, "c", &clone.data);
+    await_output(&mut site, "volume du c", |used| {
         used["snapshots"][0]["exclusiveBytes"] == 2 * BLOCK
     });
 
-    let c = &cluster;
     ok(c, "volume encode c --erasure 2+1 --wait");
     clone.scatter(c, 6);
     let ids: Vec<_> =

@@ -60,10 +60,10 @@ fn whole_chunks_of_a_clone_are_replaced_without_copying() {
     clone.discard(c, SEGMENT + 4 * MIB + BLOCK, 2 * MIB);
     clone.discard(c, 3 * SEGMENT, MIB);
 
-    // The snapshots hold the three written chunks, and the two that were copied up and partly discarded.
+    // The snapshots hold the two overwritten chunks, and one block with its index. No discard has allocated a chunk.
     let used = ok(c, "volume du c");
-    assert_eq!(["dataBytes", "snapshotBytes"].map(|field| mibs(&used[field])), [3, 5], "{used:#}");
-    assert_eq!([0, 1].map(|i| mibs(&used["snapshots"][i]["exclusiveBytes"])), [0, 4]);
+    assert_eq!(["dataBytes", "snapshotBytes"].map(|field| mibs(&used[field])), [1, 4], "{used:#}");
+    assert_eq!([0, 1].map(|i| mibs(&used["snapshots"][i]["exclusiveBytes"])), [0, 2]);
     let live = clone.close(c);
     let servers = [0, 1, 2].map(Daemon::Chunkserver);
     cluster.kill_together(&servers).unwrap();
@@ -81,7 +81,7 @@ fn whole_chunks_of_a_clone_are_replaced_without_copying() {
         ok(c, &format!("snapshot delete c@{snapshot} --confirm c"));
     }
     let [_, copied] = requests(c, || drop(ok(c, "volume flatten c")));
-    assert_eq!(copied, 1, "only one chunk is still inherited");
+    assert_eq!(copied, 3, "one chunk is still inherited, and parts of two");
     assert_contents(c, "c", &live);
     await_freed(&mut cluster, "c");
     verify_store(&mut cluster, servers[0]);
@@ -93,7 +93,7 @@ fn du_makes_one_request_per_segment() {
     let c = &cluster;
     let mut v = Writer::create(c, "v", SIZE, Durability::Sync);
     for name in ["a", "b", "c", "d"] {
-        v.scribble(c);
+        v.write(c, 0, SIZE);
         ok(c, &format!("snapshot create v@{name}"));
     }
     let mut used = Value::Null;

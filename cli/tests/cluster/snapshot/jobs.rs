@@ -28,12 +28,12 @@ fn filled(cluster: &Cluster, name: &str, size: usize, replicas: u32) -> Writer {
     writer
 }
 
-/// Creates the volume "v" and its snapshot "s", which differ in every chunk. Returns the contents of "s" and "v".
+/// Creates the volume "v" and its snapshot "s", which differ in every block. Returns the contents of "s" and "v".
 fn diverged(cluster: &Cluster) -> (Vec<u8>, Vec<u8>) {
     let mut v = filled(cluster, "v", LARGE, 1);
     ok(cluster, "snapshot create v@s");
     let old = v.data.clone();
-    v.scribble(cluster);
+    (0..LARGE).step_by(MIB).for_each(|at| v.write(cluster, at, MIB));
     v.discard(cluster, MIB, MIB);
     (old, v.close(cluster))
 }
@@ -149,7 +149,7 @@ fn rollback_to_a_corrupt_snapshot_leaves_the_volume_unchanged() {
     v.write(&cluster, 40 * MIB, BLOCK);
     v.scribble(&cluster);
     let new = v.close(&cluster);
-    // Later writes push the preserved chunk out of the journal.
+    // Later writes push the preserved block out of the journal.
     let mut filler = filled(&cluster, "filler", 8 * MIB, 1);
     (0..12).for_each(|_| filler.write(&cluster, 0, 8 * MIB));
     filler.close(&cluster);

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use tidewater_cli::harness::{Cluster, ClusterSpec};
+use tidewater_client::{BlockDeviceExt as _, Open};
 
 use super::{
     KIB, MIB, assert_holds, column,
@@ -10,7 +11,7 @@ use super::{
 };
 use crate::{
     migration::run,
-    scene::four_servers,
+    scene::{HEAL_LIMIT, four_servers},
     telemetry::{await_output, ok},
 };
 
@@ -58,4 +59,37 @@ fn level_3_cluster_keeps_its_data_settings_and_encrypted_backups() {
     check(&mut cluster, "after");
     ok(&cluster, "standby promote standby");
     assert_holds(&cluster, "standby", &stored("v@first"));
+}
+
+#[test]
+fn snapshots_and_clones_of_level_3_get_single_blocks_after_finalizing() {
+    let mut cluster = unpack("3f1e868b", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
+    cluster.start_all().unwrap();
+    await_output(&cluster, "cluster upgrade status", |status| status["state"] == "ready");
+    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 4);
+    // After a restart, the first heartbeat reply has the new level.
+    cluster.kill_all().unwrap();
+    cluster.start_all().unwrap();
+    cluster.await_full_redundancy(1, HEAL_LIMIT).unwrap();
+    ok(&cluster, "snapshot create clone@before");
+    let write = |name: &str, byte: u8, at: usize| {
+        cluster.block_on(async {
+            let volume = cluster.control().volume(name).open(Open::exclusive()).await.unwrap();
+            volume.write_at(at as u64, vec![byte; 4 * KIB]).await.unwrap();
+            volume.close().await.unwrap();
+        });
+        (byte, at..at + 4 * KIB)
+    };
+    // The first chunk of `v` has a version from level 3. The clone has replaced chunk 0, and still inherits chunk 3.
+    let v = written(stored("v"), &[write("v", 41, 16 * KIB), write("v", 42, 3 * MIB + 8 * KIB)]);
+    let clone = written(stored("clone"), &[write("clone", 43, 0), write("clone", 44, 3 * MIB)]);
+    assert_eq!(ok(&cluster, "volume du clone")["snapshots"][0]["exclusiveBytes"], 4 * KIB);
+
+    cluster.destage().unwrap();
+    cluster.kill_all().unwrap();
+    cluster.start_all().unwrap();
+    let (first, before) = (stored("v@first"), stored("clone"));
+    for (name, data) in [("v", v), ("v@first", first), ("clone", clone), ("clone@before", before)] {
+        assert_holds(&cluster, name, &data);
+    }
 }
