@@ -631,7 +631,9 @@ impl Model {
     ) -> Vec<bool> {
         let map = Action::MapSnapshot { snapshot, since, extent: chunks_extent(0, CHUNKS) };
         let Reply::Extents(runs) = self.query(&map, has_block_maps) else { panic!("{map:?}") };
-        assert!(has_block_maps || runs.iter().all(|(bytes, _)| *bytes as usize % CHUNK == 0));
+        assert!(
+            has_block_maps || runs.iter().all(|(bytes, _)| (*bytes as usize).is_multiple_of(CHUNK))
+        );
         runs.into_iter().flat_map(|(bytes, marked)| vec![marked; bytes as usize / SECTOR]).collect()
     }
 

@@ -461,7 +461,7 @@ pub(super) fn change(content: &mut [u8], entry: &Entry<Payload>) {
     match &entry.change {
         Change::Write { data, .. } => range.copy_from_slice(&data.data),
         Change::Zero { .. } | Change::Code { .. } | Change::Activate | Change::Inherit { .. } => {
-            range.fill(0)
+            range.fill(0);
         }
     }
 }
