@@ -1,9 +1,12 @@
 //! `tidewater attach`: list and detach the clients of volumes, and announce handovers.
 
+use std::time::{Duration, Instant};
+
 use clap::Subcommand;
 use serde::Serialize;
-use tidewater_client::Handover;
+use tidewater_client::{Cluster, Handover};
 use tidewater_proto::{meta_client::MetaCode, rpc};
+use tokio::time::sleep;
 
 use super::{node::TopologyView, volume};
 use crate::{
@@ -14,6 +17,8 @@ use crate::{
 };
 
 const INCOMING: &str = "incoming";
+const RELEASE_TIME: Duration = Duration::from_secs(3);
+const RELEASE_POLL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -61,6 +66,44 @@ async fn withdraw(context: &Context, volumes: &[String], to: &Handover) -> Resul
     Ok(futures::future::join_all(calls).await.into_iter().collect::<Result<(), _>>()?)
 }
 
+async fn warn_unless_announced(context: &Context, args: &HandoverArgs) {
+    let host = args.to.clone().unwrap_or_else(crate::server::host_name);
+    let is_open = |holder: &rpc::Attachment| {
+        holder.handover_to.eq_ignore_ascii_case(&host)
+            && matches!(
+                holder.handover(),
+                rpc::HandoverStage::Announced | rpc::HandoverStage::Outgoing
+            )
+    };
+    for name in &args.volumes {
+        // The withdrawal reports any error.
+        if volume::get(context, name)
+            .await
+            .is_ok_and(|found| !found.attachments.iter().any(is_open))
+        {
+            eprintln!("warning: volume {name:?} has no open handover to host {host:?} to withdraw");
+        }
+    }
+}
+
+/// Waits briefly while a volume has an attachment that `is_in_the_way`. A gateway releases an on-demand volume about a
+/// second after its last client has left. The caller's next request reports a holder that stays.
+pub(super) async fn await_release(
+    cluster: &Cluster,
+    name: &str,
+    is_in_the_way: impl Fn(&rpc::Attachment) -> bool,
+) {
+    let deadline = Instant::now() + RELEASE_TIME;
+    let may_leave = |holder: &rpc::Attachment| is_in_the_way(holder) && !holder.expiring;
+    while Instant::now() < deadline {
+        let found = cluster.get_volume(rpc::GetVolumeRequest { name: name.to_owned() }).await;
+        if !found.is_ok_and(|volume| volume.attachments.iter().any(may_leave)) {
+            return;
+        }
+        sleep(RELEASE_POLL).await;
+    }
+}
+
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::List { volume: name } => {
@@ -76,15 +119,22 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Announce { handover, expires_in } => {
             let to = handover.destination().expires_in(expires_in.0);
             for (done, volume) in handover.volumes.iter().enumerate() {
-                if let Err(error) = context.cluster.announce_handover(volume, &to).await {
-                    // An announcement that cannot be withdrawn expires.
-                    drop(withdraw(context, &handover.volumes[..done], &to).await);
-                    return Err(error.into());
+                match context.cluster.announce_handover(volume, &to).await {
+                    Ok(true) => {}
+                    Ok(false) => eprintln!(
+                        "warning: nothing was announced for volume {volume:?}, which has no exclusive holder"
+                    ),
+                    Err(error) => {
+                        // An announcement that cannot be withdrawn expires.
+                        drop(withdraw(context, &handover.volumes[..done], &to).await);
+                        return Err(error.into());
+                    }
                 }
             }
             context.output.done()
         }
         Verb::Withdraw(handover) => {
+            warn_unless_announced(context, &handover).await;
             withdraw(context, &handover.volumes, &handover.destination()).await?;
             context.output.done()
         }

@@ -1,11 +1,6 @@
 //! An NBD gateway and its metrics.
 
-use std::{
-    collections::BTreeSet,
-    future::pending,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{collections::BTreeSet, future::pending, path::PathBuf, time::Duration};
 
 use listenfd::ListenFd;
 use tidewater_base::{
@@ -23,7 +18,7 @@ use tidewater_client::{
 };
 use tidewater_proto::checksum;
 use tokio::{
-    signal::unix::{SignalKind, signal},
+    signal::unix::{Signal, SignalKind, signal},
     sync::mpsc,
 };
 
@@ -166,6 +161,7 @@ async fn serve(
     reload: Reload,
 ) -> Result<(), Failure> {
     let (stop, metrics_listen) = (stop_signal()?, file.metrics_listen);
+    let hangups = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
     let (mode, group) = unix_permissions(&file)?;
     let on_resize = match file.reconnect_on_resize {
         None | Some(ReconnectName::Auto) => ReconnectOnResize::Auto,
@@ -218,7 +214,7 @@ async fn serve(
     let failed = tokio::spawn(async {
         tokio::select! {
             error = exported => error,
-            error = reload_on_sighup(reload, lists) => error,
+            error = reload_on_sighup(hangups, reload, lists) => error,
         }
     });
     tokio::select! {
@@ -227,15 +223,14 @@ async fn serve(
     }
 }
 
-/// Reloads the exports from the configuration file on SIGHUP. Without a file, SIGHUP terminates the process.
-async fn reload_on_sighup(reload: Reload, lists: mpsc::Sender<Vec<ExportConfig>>) -> Failure {
-    let Some(path) = &reload.path else { return pending().await };
-    let mut hangups = match signal(SignalKind::hangup()) {
-        Ok(hangups) => hangups,
-        Err(error) => return anyhow::Error::from(error).into(),
-    };
+/// Reloads the exports on SIGHUP: those of the command line, and those of the configuration file, if there is one.
+async fn reload_on_sighup(
+    mut hangups: Signal,
+    reload: Reload,
+    lists: mpsc::Sender<Vec<ExportConfig>>,
+) -> Failure {
     while hangups.recv().await.is_some() {
-        match reload.exports(path) {
+        match reload.exports() {
             Ok(exports) => {
                 tracing::info!(exports = exports.len(), "reloaded the configuration");
                 if lists.send(exports).await.is_err() {
@@ -249,10 +244,10 @@ async fn reload_on_sighup(reload: Reload, lists: mpsc::Sender<Vec<ExportConfig>>
 }
 
 impl Reload {
-    fn exports(&self, path: &Path) -> Result<Vec<ExportConfig>, Failure> {
+    fn exports(&self) -> Result<Vec<ExportConfig>, Failure> {
         // Flags that say `any` apply only at start-up; they must not fence clients that attached later.
         let own = |take_over: TakeOverName| take_over.min(TakeOverName::Own);
-        let listed = tidewater_base::config::read::<GatewayFile>(path)?.export.into_iter();
+        let listed = file_or_default::<GatewayFile>(self.path.as_deref())?.export.into_iter();
         let listed = listed
             .map(|e| ExportFile { take_over: policy(e.take_over, self.take_over.map(own)), ..e });
         let flagged =

@@ -6,7 +6,7 @@ mod capacity;
 mod chunkserver;
 mod export_arg;
 mod gateway;
-mod log;
+pub(crate) mod log;
 mod memory;
 mod meta;
 mod resources;

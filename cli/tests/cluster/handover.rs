@@ -10,7 +10,7 @@ use std::{
 
 use futures::future::join_all;
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, Daemon, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, wait_until},
     nbd_client::NbdClient,
 };
 use tidewater_client::{BlockDeviceExt as _, Handover, Kind, Open};
@@ -177,6 +177,73 @@ fn a_guest_migrates_back_and_forth_and_never_runs_twice() {
         assert!(first.stop().success() && second.stop().success());
     }
     site.shell.run("[ $(tidewater event list | grep handover-changed | grep -c completed) = 4 ]");
+}
+
+#[test]
+fn the_last_write_of_the_source_survives_a_destination_that_erases_the_volume() {
+    let Some(site) = Site::start(1) else { return };
+    let _gateways = [A, B].map(|host| site.gateway(host, "--export-all"));
+    let mut source = site.boot(A).expect("the volume is free");
+    let mut mirror = site.migrate_to(B);
+    for segment in 0..SEGMENTS {
+        source.run(&format!("write -P 1 {segment}M 4k"));
+    }
+    // QEMU's mirror zeroes its target with many requests at once.
+    for segment in 0..SEGMENTS {
+        mirror.ask(&format!("aio_write -q -z -u {segment}M 1M"));
+    }
+    mirror.ask("aio_flush");
+    mirror.run("read -P 0 7M 4k");
+    drop((source, mirror));
+    // The gateway has not released the volume yet.
+    site.shell.run("tidewater snapshot rollback $(tidewater snapshot list v -o name | grep @before-handover-) --confirm v");
+    let mut guest = site.boot(A).expect("the volume is free");
+    for segment in 0..SEGMENTS {
+        guest.run(&format!("read -P 1 {segment}M 4k"));
+    }
+    drop(guest);
+    site.shell.run("tidewater volume delete v --yes");
+}
+
+#[test]
+fn the_snapshot_of_a_handover_gives_way_before_it_fills_a_server() {
+    let devices = vec![DeviceSpec { capacity_bytes: 128 << 20, ..DeviceSpec::default() }];
+    let spec = ClusterSpec { metas: 1, chunkservers: 1, devices, ..ClusterSpec::for_tests() };
+    let cluster = Cluster::start(spec).expect("starts");
+    cluster.create_volume("v", 72 << 20, 1, Durability::Sync).expect("created");
+    let mut shell = Shell::new(cluster.directory());
+    shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
+    shell.run("tidewater attach announce v 2>&1 | grep 'nothing was announced'");
+    shell.run("tidewater attach withdraw v 2>&1 | grep 'no open handover'");
+    let control = cluster.control();
+    let open = || control.volume("v").open(Open::exclusive().accepting_handover());
+    let fill = async |volume: &tidewater_client::Volume, byte: u8| {
+        for chunk in 0..72 {
+            volume.write_at(chunk << 20, vec![byte; 1 << 20]).await.expect("written");
+        }
+    };
+    let destination = cluster.block_on(Box::pin(async {
+        let source = open().await.expect("opened");
+        fill(&source, 1).await;
+        control.announce_handover("v", &Handover::to_this_host()).await.expect("announced");
+        let destination = open().await.expect("admitted");
+        destination.write_at(0, vec![2; 4096]).await.expect("written");
+        destination
+    }));
+    shell.await_code("tidewater event list | grep before-handover | grep low-space", 0);
+    cluster.block_on(fill(&destination, 2));
+}
+
+#[test]
+fn sighup_makes_a_gateway_without_a_file_attach_its_fenced_export_again() {
+    let Some(site) = Site::start(1) else { return };
+    let gateway = site.gateway(A, "--export v");
+    site.await_holders(&[(A, Stage::None)]);
+    site.shell.run("tidewater attach detach $(tidewater attach list v -o name) --yes");
+    site.shell.await_code("grep -q 'export closed' log", 0);
+    site.signal(&gateway, "HUP");
+    site.await_holders(&[(A, Stage::None)]);
+    assert!(gateway.stop().success());
 }
 
 #[test]

@@ -33,6 +33,8 @@ pub(super) struct Lock {
     stage: watch::Sender<Stage>,
     /// Whether `stage` is `Incoming`, which every request checks.
     is_incoming: Cell<bool>,
+    /// Set from the start of a claim until its reply, before which the leader may still be taking its snapshot.
+    awaits_reply: Cell<bool>,
     /// Lets concurrent writes share one claim.
     claiming: Mutex<()>,
     /// Makes the session ask the leader for the stage.
@@ -46,6 +48,7 @@ impl Lock {
         Self {
             stage: watch::Sender::new(stage),
             is_incoming: Cell::new(stage == Stage::Incoming),
+            awaits_reply: Cell::new(false),
             claiming: Mutex::new(()),
             changed: Rc::default(),
             needs_fence: Cell::new(false),
@@ -58,6 +61,11 @@ impl Lock {
 
     pub(super) fn is_incoming(&self) -> bool {
         self.is_incoming.get()
+    }
+
+    /// Whether a write must wait for [`Session::claim_lock`].
+    pub(super) fn needs_claim(&self) -> bool {
+        self.is_incoming() || self.awaits_reply.get()
     }
 
     /// Whether a destination is waiting for this session's lock.
@@ -91,11 +99,14 @@ impl<D: Dial> Session<D> {
             |channel| async move { AttachmentsClient::new(channel).claim_lock(request).await };
         let claimed = async {
             let _turn = self.lock.claiming.lock().await;
-            while self.lock.is_incoming() {
+            while self.lock.needs_claim() {
                 if self.is_fenced() {
                     return Err(Kind::Fenced);
                 }
-                self.take_reply(async { self.meta()?.call_service(CALL, call).await }.await).await;
+                self.lock.awaits_reply.set(true);
+                let reply = async { self.meta()?.call_service(CALL, call).await }.await;
+                self.lock.awaits_reply.set(!reply.as_ref().is_ok_and(|own| own.ready));
+                self.take_reply(reply).await;
             }
             Ok(())
         };

@@ -17,6 +17,8 @@ pub(crate) struct SessionView {
     /// The volume's sizes and tenure when it was attached.
     pub(crate) sizes: Arc<[u64]>,
     pub(crate) tenure: u64,
+    /// The attached snapshot's id, or zero for the live volume.
+    pub(crate) snapshot: u64,
     info: DeviceInfo,
     /// Latest known volume size, which grows when the volume is resized.
     size_bytes: Arc<AtomicU64>,
@@ -37,6 +39,7 @@ impl SessionView {
             cluster: session.target.as_ref().map(|(id, _)| id.clone()).unwrap_or_default(),
             sizes: Arc::clone(&session.attached.sizes),
             tenure: session.attached.tenure,
+            snapshot: session.snapshot.as_ref().map_or(0, |snapshot| snapshot.id),
             info: session.info(),
             size_bytes: match &session.snapshot {
                 Some(snapshot) => Arc::new(AtomicU64::new(snapshot.size_bytes)),

@@ -4,6 +4,7 @@
 pub(crate) mod absence;
 pub(crate) mod erasure;
 pub(crate) mod failover;
+pub(crate) mod handover;
 pub(crate) mod health;
 pub(crate) mod holders;
 pub(crate) mod jobs;

@@ -10,8 +10,8 @@ use crate::{
     config::MetaConfig,
     consensus::Consensus,
     leader::{
-        erasure, failover, health, holders, jobs, join_tokens, placement, planning, schedules,
-        snapshot, space, tiering,
+        erasure, failover, handover, health, holders, jobs, join_tokens, placement, planning,
+        schedules, snapshot, space, tiering,
     },
     predictor::{self, Loops},
     raft::store::Store,
@@ -64,6 +64,7 @@ pub(super) fn spawn_all(
         ),
         (until_closing!(snapshot::abort_orphans(consensus, snapshotter)), "volume snapshots"),
         (until_closing!(schedules::run(consensus, warnings, snapshotter)), "snapshot schedules"),
+        (until_closing!(handover::run(consensus, fleet)), "handover snapshots"),
         (until_closing!(jobs::run(consensus, warnings, jobs)), "jobs"),
         (until_closing!(join_tokens::run(consensus)), "join tokens"),
         (until_closing!(holders::run(consensus, clients, warnings)), "attachment expiry"),

@@ -1,12 +1,13 @@
 //! Handlers that move a volume's exclusive lock. Each may be repeated on a new leader.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tidewater_proto::{ids::SessionId, rpc};
 
-use super::wire;
+use super::{run_to_completion, wire};
 use crate::{
     consensus::{Consensus, Failure, Reply},
+    leader::{handover, snapshot::Snapshotter},
     state::{
         State,
         command::Command,
@@ -86,7 +87,8 @@ pub(super) async fn watch_handover(
 }
 
 pub(super) async fn claim_lock(
-    consensus: &Consensus,
+    consensus: &Arc<Consensus>,
+    snapshotter: &Arc<Snapshotter>,
     request: rpc::AttachmentRequest,
 ) -> Reply<rpc::Attachment> {
     let session = SessionId(request.session);
@@ -95,7 +97,13 @@ pub(super) async fn claim_lock(
     if !has_moved(await_attachment(consensus, session, YIELD_TIME, has_moved).await?) {
         consensus.propose(Command::Handover(Op::Claim { session, force: true })).await?;
     }
-    await_attachment(consensus, session, WAIT, |now| now.ready).await
+    let attachment = await_attachment(consensus, session, WAIT, |now| now.ready).await?;
+    if attachment.ready {
+        let (consensus, snapshotter) = (Arc::clone(consensus), Arc::clone(snapshotter));
+        let preserve = async move { handover::preserve(&consensus, &snapshotter, session).await };
+        run_to_completion(preserve).await?;
+    }
+    Ok(attachment)
 }
 
 pub(super) async fn yield_lock(

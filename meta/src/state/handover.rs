@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
-    feature_level::RELEASE_0_2,
+    feature_level::{RELEASE_0_2, RELEASE_0_3},
     ids::{SessionId, VolumeId},
 };
 
@@ -11,7 +11,23 @@ use super::{
     State,
     command::Attach,
     rows::{AttachMode, AttachState, AttachmentRow, VolumeRow},
+    snapshot::SnapshotRow,
 };
+
+/// The name of the snapshot that precedes the first write of the destination `session`.
+pub(crate) fn snapshot_name(session: SessionId) -> String {
+    format!("{SNAPSHOT_PREFIX}{}", session.0)
+}
+
+const SNAPSHOT_PREFIX: &str = "before-handover-";
+
+impl SnapshotRow {
+    /// A name alone could be that of an operator's snapshot, whose request id is random.
+    pub(crate) fn precedes_handover(&self) -> bool {
+        self.name.starts_with(SNAPSHOT_PREFIX)
+            && self.name == snapshot_name(SessionId(self.request))
+    }
+}
 
 /// A handover in progress. It exists only while the volume has an exclusive holder, the *source*.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +75,11 @@ pub(crate) enum Op {
     Yield {
         session: SessionId,
     },
+    /// The destination is about to write without a snapshot, so an unfinished one must not complete.
+    SkipSnapshot {
+        session: SessionId,
+        cause: String,
+    },
 }
 
 impl Op {
@@ -69,6 +90,7 @@ impl Op {
             | Self::Expire { .. }
             | Self::Claim { .. }
             | Self::Yield { .. } => RELEASE_0_2,
+            Self::SkipSnapshot { .. } => RELEASE_0_3,
         }
     }
 }

@@ -8,10 +8,10 @@ use std::ops::RangeInclusive;
 
 use tidewater_proto::ids::{SessionId, VolumeId};
 
-use super::{Step, attachments, events::Note, volumes};
+use super::{Step, attachments, events::Note, snapshot, volumes};
 use crate::state::{
     command::Attach,
-    handover::{Handover, Op, Stage},
+    handover::{Handover, Op, Stage, snapshot_name},
     outcome::{Applied, Outcome, Rejected},
     rows::{AttachState, EventKind},
 };
@@ -40,7 +40,22 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
             settle(step, row.volume, row.state == AttachState::Ready);
             Ok(Applied::Done)
         }
+        Op::SkipSnapshot { session, cause } => skip_snapshot(step, *session, cause),
     }
+}
+
+fn skip_snapshot(step: &mut Step<'_>, session: SessionId, cause: &str) -> Outcome {
+    let id = attachments::volume_of(step.state, session)?;
+    let tables = &step.state.snapshots;
+    match tables.named(id, &snapshot_name(session)).map(|(key, _)| tables.cuts.contains(&key.id)) {
+        Some(false) => return Ok(Applied::Unchanged),
+        Some(true) => snapshot::abort_cut_of(step, id),
+        None => {}
+    }
+    let (subject, detail) = (step.state.volume_name(id).to_owned(), cause.to_owned());
+    let note = Note { actor: "client", reason: "no snapshot", subject, detail };
+    step.event(EventKind::HandoverChanged, note);
+    Ok(Applied::Done)
 }
 
 fn announce(step: &mut Step<'_>, name: &str, host: &str, lifetime_ms: u64) -> Outcome {
