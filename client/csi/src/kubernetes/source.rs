@@ -21,6 +21,8 @@ use crate::{
 
 const CLAIM: (&str, &str) = ("", "PersistentVolumeClaim");
 const SNAPSHOT: (&str, &str) = ("snapshot.storage.k8s.io", "VolumeSnapshot");
+/// An annotation of a snapshot's content. Only an admin can set it, because contents have no namespace.
+const ALLOWS_MODE_CHANGE: &str = "snapshot.storage.kubernetes.io/allow-volume-mode-change";
 
 #[derive(Default)]
 pub(super) struct Source {
@@ -117,7 +119,9 @@ fn snapshot_source(snapshot: &DynamicObject, content: &DynamicObject) -> Found {
     let kind = Type::Snapshot(SnapshotSource { snapshot_id: id.to_owned() });
     let source =
         Source { content: Some(VolumeContentSource { r#type: Some(kind) }), file_system: None };
-    Ok((source, text(content, "/spec/sourceVolumeMode").map(str::to_owned)))
+    let allows_change = content.annotations().get(ALLOWS_MODE_CHANGE).is_some_and(|v| v == "true");
+    let mode = text(content, "/spec/sourceVolumeMode").filter(|_| !allows_change);
+    Ok((source, mode.map(str::to_owned)))
 }
 
 fn text<'a>(object: &'a DynamicObject, pointer: &str) -> Option<&'a str> {
@@ -141,6 +145,21 @@ mod tests {
         let (source, _) = volume_source(&claim("owner"), &volume).unwrap();
         assert_eq!(source.file_system.as_deref(), Some("xfs"));
         assert!(volume_source(&claim("other"), &volume).is_err());
+    }
+
+    #[test]
+    fn only_the_annotation_of_the_content_lifts_the_volume_mode() {
+        let mode = |allowed: &str| {
+            let snapshot = json!({ "metadata": { "uid": "u" }, "status": { "readyToUse": true } });
+            let content = json!({
+                "metadata": { "annotations": { ALLOWS_MODE_CHANGE: allowed } },
+                "spec": { "driver": DRIVER, "volumeSnapshotRef": { "uid": "u" }, "sourceVolumeMode": "Block" },
+                "status": { "snapshotHandle": "csi/a@csi-s" },
+            });
+            let [snapshot, content] = [snapshot, content].map(|value| from_value(value).unwrap());
+            snapshot_source(&snapshot, &content).unwrap().1
+        };
+        assert_eq!([mode("true"), mode("false")], [None, Some("Block".to_owned())]);
     }
 
     #[test]
