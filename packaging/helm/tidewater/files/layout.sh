@@ -7,6 +7,8 @@ apps=apis/apps/v1/namespaces/$POD_NAMESPACE
 of_component=labelSelector=app.kubernetes.io/name=tidewater,app.kubernetes.io/component
 # Holds the layout and the cluster's id. It does not belong to the release, so applying other values cannot change it.
 record=$core/configmaps/tidewater-cluster
+# Holds the id of the existing cluster that the driver uses.
+existing=$core/configmaps/tidewater-existing-cluster
 refused=4
 
 # Prints nothing before the first installation.
@@ -37,12 +39,36 @@ installed_layout() {
     }' reply.json
 }
 
+# cluster_at ENDPOINTS: prints the cluster's id, or nothing if no meta node answers.
+cluster_at() {
+  tidewater --endpoint "$1" -o json cluster info 2>/dev/null | jq -r '.cluster // empty'
+}
+
+# Prints a line if the driver, whose DaemonSet is in reply.json, would use another existing cluster than before.
+cluster_change() {
+  endpoints=$(jq -r '[.. | select(.name? == "TIDEWATER_ENDPOINT").value][0]' reply.json)
+  if request "$existing"; then
+    old=$(jq -r .data.id reply.json)
+  else
+    old=$(cluster_at "$endpoints")
+  fi
+  if [ -n "$old" ] && [ -n "$wanted" ]; then
+    [ "$old" = "$wanted" ] || echo "existingCluster.endpoints leads to the cluster $wanted instead of $old"
+  elif [ "$endpoints" != "$TIDEWATER_ENDPOINT" ]; then
+    echo "existingCluster.endpoints changes from $endpoints to $TIDEWATER_ENDPOINT, and the clusters cannot be compared"
+  fi
+}
+
 # Prints a line for each change that would separate a server or the driver from its data. Additions are harmless.
 layout_changes() {
   if request "$apps/daemonsets/tidewater-chunkserver"; then
     [ "$LAYOUT" != null ] || echo "existingCluster.endpoints is set, which removes the chart's servers"
   elif request "$apps/daemonsets/tidewater-node"; then
-    [ "$LAYOUT" = null ] || echo "existingCluster.endpoints is not set, which points the driver at another cluster"
+    if [ "$LAYOUT" = null ]; then
+      cluster_change
+    else
+      echo "existingCluster.endpoints is not set, which points the driver at another cluster"
+    fi
   fi
   [ "$LAYOUT" != null ] || return 0
   installed_layout >installed.json
@@ -63,8 +89,7 @@ layout_changes() {
 }
 
 # The confirmation is a hash of the changes, so one that stays in the values allows no other change.
-check_layout() {
-  layout_changes >changes
+confirm_changes() {
   [ -s changes ] || return 0
   confirmation=$(printf 'change-%.8s' "$(sha256sum <changes)")
   [ "${CONFIRM_CHANGE:-}" != "$confirmation" ] || return 0
@@ -72,4 +97,16 @@ check_layout() {
   cat changes
   echo "hint: use the installed values; if the change is intended, set cluster.confirmChange=$confirmation"
   exit $refused
+}
+
+check_layout() {
+  wanted=
+  [ "$LAYOUT" != null ] || wanted=$(cluster_at "$TIDEWATER_ENDPOINT")
+  layout_changes >changes
+  confirm_changes
+  [ -n "$wanted" ] || return 0
+  jq -n --arg id "$wanted" '{apiVersion: "v1", kind: "ConfigMap", data: {$id},
+    metadata: {name: "tidewater-existing-cluster", labels: {"app.kubernetes.io/name": "tidewater"}}}' >record.json
+  request "$existing?fieldManager=tidewater&force=true" --request PATCH \
+    --header 'Content-Type: application/apply-patch+yaml' --data-binary @record.json
 }

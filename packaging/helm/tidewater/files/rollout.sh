@@ -111,6 +111,8 @@ step() {
       "a backup; to start a new cluster instead, delete the ConfigMap tidewater-cluster"
   elif [ -z "$recorded" ]; then
     write_record "$cluster"
+  elif [ "$cluster" != "$recorded" ]; then
+    retry "the meta nodes belong to the cluster $cluster instead of $recorded; delete the ConfigMap tidewater-cluster to accept it"
   fi
   roll meta
   roll chunkserver

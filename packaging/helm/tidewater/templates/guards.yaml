@@ -35,6 +35,10 @@ metadata:
   {{- include "tidewater.hook" (list $events -2) | nindent 2 }}
 rules:
   {{- include "tidewater.layoutRules" . | nindent 2 }}
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [tidewater-existing-cluster]
+    verbs: [get, create, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -65,9 +69,18 @@ spec:
           {{- include "tidewater.jobContainer" . | nindent 10 }}
           env:
             {{- include "tidewater.layoutEnvironment" . | nindent 12 }}
+            {{- if .Values.existingCluster.endpoints }}
+            {{- include "tidewater.environment" . | nindent 12 }}
+            {{- end }}
           volumeMounts:
             - {name: work, mountPath: /tmp}
+            {{- if .Values.existingCluster.endpoints }}
+            {{- include "tidewater.tlsMount" . | nindent 12 }}
+            {{- end }}
       volumes:
+        {{- if .Values.existingCluster.endpoints }}
+        {{- include "tidewater.tlsVolume" (list . "controller") | nindent 8 }}
+        {{- end }}
         - name: work
           emptyDir: {medium: Memory}
 {{- if .Values.uninstallGuard.enabled }}
