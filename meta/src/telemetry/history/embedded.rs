@@ -97,6 +97,8 @@ pub(super) struct Embedded {
     last_id: u64,
     bytes_max: u64,
     retention_ms: u64,
+    /// While this is false, nothing expires by its age.
+    pub(super) trusts_clock: bool,
 }
 
 impl Embedded {
@@ -128,7 +130,7 @@ impl Embedded {
             db.get(LAST_ID)?.and_then(|id| id.try_into().ok()).map_or(0, u64::from_be_bytes);
         let retention_ms = u64::try_from(config.retention.as_millis()).unwrap_or(u64::MAX);
         let (series_max, bytes_max) = (SERIES_MAX, config.bytes_max);
-        Ok(Self { db, series, series_max, last_id, bytes_max, retention_ms })
+        Ok(Self { db, series, series_max, last_id, bytes_max, retention_ms, trusts_clock: true })
     }
 
     /// Stores the samples of one frame. Returns the number that the series limit excluded. After an error, the
@@ -189,7 +191,8 @@ impl Embedded {
         let mut ended: Vec<_> = self.series.values().map(age).filter(|&age| age > HOUR).collect();
         let room = self.series_max.saturating_sub(wanted.max(self.series.len() - ended.len()));
         ended.sort_unstable();
-        let limit = ended.get(room).map_or(self.retention_ms, |&age| age.min(self.retention_ms));
+        let retention_ms = if self.trusts_clock { self.retention_ms } else { u64::MAX };
+        let limit = ended.get(room).map_or(retention_ms, |&age| age.min(retention_ms));
         self.series.retain(|_, known| {
             let stays = age(known) < limit;
             if !stays {
@@ -223,7 +226,7 @@ impl Embedded {
 
     /// Applies the retention times, and then the size limit.
     fn expire(&self, now: u64) -> Result<(), rocksdb::Error> {
-        for tier in &TIERS {
+        for tier in TIERS.iter().filter(|_| self.trusts_clock) {
             let end =
                 floor(now.saturating_sub(tier.retention.min(self.retention_ms)), tier.partition);
             if self.partition_from(tier, 0)?.is_some_and(|oldest| oldest < end) {

@@ -1,6 +1,6 @@
 //! Opens the embedded store on demand, and replaces it if it is damaged.
 
-use std::{fs, path::PathBuf};
+use std::{fs, ops::Range, path::PathBuf};
 
 use rocksdb::ErrorKind;
 
@@ -8,6 +8,9 @@ use super::{Error, HistoryConfig, Query, Series, embedded::Embedded, samples::Sa
 
 /// The store shares a file system with the Raft log, and leaves this much of it free.
 const FREE_BYTES_MIN: u64 = 256 << 20;
+/// A longer gap between frames may be the jump of a wrong clock. Samples expire only once frames have arrived without
+/// such a gap for this long.
+const STEADY_MS: u64 = 3_600_000;
 
 /// The embedded store of one meta node. Its calls block.
 pub(super) struct Local {
@@ -15,11 +18,13 @@ pub(super) struct Local {
     config: HistoryConfig,
     store: Option<Embedded>,
     is_closed: bool,
+    /// The times of the first and the latest frame since the start or the last gap.
+    steady: Range<u64>,
 }
 
 impl Local {
     pub(super) fn new(dir: PathBuf, config: HistoryConfig) -> Self {
-        Self { dir, config, store: None, is_closed: false }
+        Self { dir, config, store: None, is_closed: false, steady: 0..0 }
     }
 
     /// Returns the number of samples that the series limit excluded.
@@ -29,7 +34,13 @@ impl Local {
         {
             return Err(Error::Unavailable("less than 256 MiB of its file system is free".into()));
         }
-        self.with_store(|store| Ok(store.append(time_ms, samples)?))
+        let has_jumped = time_ms.abs_diff(self.steady.end) > STEADY_MS;
+        self.steady = if has_jumped { time_ms } else { self.steady.start }..time_ms;
+        let trusts_clock = time_ms.saturating_sub(self.steady.start) >= STEADY_MS;
+        self.with_store(|store| {
+            store.trusts_clock = trusts_clock;
+            Ok(store.append(time_ms, samples)?)
+        })
     }
 
     pub(super) fn query(&mut self, query: &Query) -> Result<Vec<Series>, Error> {
@@ -67,5 +78,31 @@ impl Local {
             }
         }
         done
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn samples_expire_only_when_the_clock_stays_ahead() {
+        const START: u64 = 500_000 * STEADY_MS;
+        const FAR: u64 = 2 * START;
+        let directory = tempfile::tempdir().unwrap();
+        let mut local = Local::new(directory.path().join("history"), HistoryConfig::default());
+        let mut keeps_first = |time_ms| {
+            let sample = Sample { metric: "m".to_owned(), labels: Arc::default(), value: 1.0 };
+            local.append(time_ms, vec![sample]).unwrap();
+            let (metric, labels) = ("m".to_owned(), Vec::new());
+            let query = Query { metric, labels, from_ms: START, to_ms: START + 1, step_ms: 1 };
+            !local.query(&query).unwrap().is_empty()
+        };
+        for time_ms in [START, START + STEADY_MS, FAR, START + 2 * STEADY_MS, FAR, FAR + 1] {
+            assert!(keeps_first(time_ms), "{time_ms}");
+        }
+        assert!(!keeps_first(FAR + STEADY_MS));
     }
 }
