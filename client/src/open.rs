@@ -312,7 +312,9 @@ impl Open {
     }
 
     /// Sets a token that cancels the attach and releases any attachment already created. Later, it lifts the limits.
-    pub(crate) fn given_up_at(self, given_up: CancellationToken) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn given_up_at(self, given_up: CancellationToken) -> Self {
         Self { given_up, ..self }
     }
 

@@ -106,7 +106,8 @@ pub(crate) mod defaults {
         30_000
     }
     pub(super) fn attach_timeout_ms() -> u64 {
-        20_000
+        // Shorter than a client's attempt, so that the client learns what the leader is waiting for.
+        10_000
     }
     pub(super) fn trash_keep_ms() -> u64 {
         24 * 60 * 60 * 1_000

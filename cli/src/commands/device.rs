@@ -59,7 +59,7 @@ struct DeviceView {
     driver: Driver,
     read_only: bool,
     state: State,
-    /// Why the device is lost.
+    /// Why the device is lost or stalled.
     reason: Option<String>,
     server_pid: Option<u32>,
     keeper_pid: Option<u32>,
@@ -74,7 +74,7 @@ impl From<Mount> for DeviceView {
             driver: mount.driver,
             read_only: mount.read_only,
             state: mount.state,
-            reason: mount.reason,
+            reason: mount.reason.or(mount.stall),
             server_pid: mount.server_pid,
             keeper_pid: mount.keeper_pid,
         }
@@ -166,7 +166,7 @@ async fn restart(context: &Context, mount: &Mount) -> Result<Mount, Failure> {
         let why = "an earlier release serves it with --foreground, and its service would end";
         return Err(Failure::new(Code::Conflict, why).hint("restart that service instead"));
     }
-    if mount.state == State::Serving {
+    if matches!(mount.state, State::Serving | State::Stalled) {
         // Each mount may belong to another cluster.
         let load = |directory| tls::Credentials::load(directory, tls::Mode::Require);
         tls::install(mount.tls_directory().map(load).transpose()?);

@@ -1,10 +1,12 @@
 //! `tidewater segment`: placed segments, their replicas and their primaries.
 
+use std::collections::BTreeSet;
+
 use clap::Subcommand;
 use serde::Serialize;
-use tidewater_proto::rpc;
+use tidewater_proto::{record::SegmentRecord, rpc};
 
-use super::{ServerArg, volume};
+use super::{ServerArg, node, volume};
 use crate::{
     commands::{ConfirmArgs, Context},
     failure::Failure,
@@ -101,7 +103,16 @@ pub(crate) fn actor() -> String {
 /// Prints the placed segments of a volume.
 pub(crate) async fn list(context: &Context, volume: u64) -> Result<(), Failure> {
     let segments = all(context, volume).await?;
-    context.output.list(&segments.iter().map(SegmentView::from).collect::<Vec<_>>())
+    // A record stays active while no server is left to take over. A program's certificate cannot list the servers.
+    let servers = node::list(context).await.unwrap_or_default();
+    let down: BTreeSet<_> =
+        servers.iter().filter(|server| !server.alive).map(node::id_of).collect();
+    let view = |segment: &rpc::Segment| {
+        let (view, record) = (SegmentView::from(segment), SegmentRecord::try_from(segment).ok());
+        let awaited = record.and_then(|record| record.awaited(|server| down.contains(&server.0)));
+        SegmentView { active: view.active && awaited.is_none(), ..view }
+    };
+    context.output.list(&segments.iter().map(view).collect::<Vec<_>>())
 }
 
 /// Every placed segment of a volume, page by page.

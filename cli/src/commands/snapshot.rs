@@ -173,6 +173,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             let since = time(found.created_ms);
             let question = format!("Discard all changes to volume {volume} since {since}?");
             confirmation.confirm(&question, &volume)?;
+            super::attach::await_release(&context.cluster, &volume, |a| a.snapshot == 0).await;
             roll_back(context, &volume, &name, no_undo).await?;
             output.done()
         }

@@ -425,6 +425,7 @@ async fn delete(context: &Context, name: String, keep: Span) -> Result<(), Failu
         ByteSize(volume.size_bytes),
         counted(volume.segments, "placed segment")
     ))?;
+    super::attach::await_release(&context.cluster, &name, |_| true).await;
     let request = rpc::DeleteVolumeRequest { name, keep_seconds: keep.0.as_secs() };
     show(context, &context.cluster.delete_volume(request).await?)
 }

@@ -1,6 +1,11 @@
 //! Parses the location of a repository, and the environment that configures S3.
 
-use std::{collections::BTreeMap, fmt, io::Read as _, path::Path};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    io::Read as _,
+    path::{Path, PathBuf},
+};
 
 use crate::{
     Error, ErrorKind, Secret,
@@ -51,6 +56,24 @@ impl Location {
     #[must_use]
     pub fn with_secret(self, secret: Option<Secret>) -> Self {
         Self { secret, ..self }
+    }
+
+    /// The location in a form that is the same for every process: an absolute path, or a bucket with its server. It
+    /// contains no credentials.
+    pub fn address(&self) -> Result<String, Error> {
+        let address = if self.repo.starts_with("s3://") {
+            let server = self.endpoint()?.map_or_else(String::new, |url| {
+                let origin = url.origin().ascii_serialization();
+                format!(" at {origin}{}", url.path().trim_end_matches('/'))
+            });
+            format!("{}{server}", self.repo.trim_end_matches('/'))
+        } else {
+            let path = std::path::absolute(self.repo.strip_prefix("file://").unwrap_or(&self.repo));
+            let path =
+                path.map_err(|_| invalid(format!("unsupported repository {:?}", self.repo)))?;
+            path.components().collect::<PathBuf>().display().to_string()
+        };
+        Ok(address.replace(char::is_control, "?"))
     }
 
     pub(crate) fn connect(&self, create: bool) -> Result<Store, Error> {

@@ -10,6 +10,7 @@ use crate::{
     Backup, CONCURRENCY, Catalog, Error, Lock, Repository, Watcher,
     history::HISTORIES,
     keys::{self, KEYS},
+    lock::being_restored,
     repository::{
         MANIFESTS, MARKER, OBJECTS, hash_at, manifest_path, pending_path, released_path,
         revoked_path,
@@ -36,6 +37,9 @@ pub struct Pruned {
     pub retained_backups: Vec<String>,
     /// The number of unreferenced objects that the server refused to delete.
     pub retained_objects: usize,
+    /// The selected backups that were kept because they are being restored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub spared_backups: Vec<String>,
 }
 
 /// Removes the backups in `removed` and all garbage. `catalog` must have been read under the lock. Without a lock, only
@@ -52,6 +56,12 @@ pub async fn prune(
     let mut live = HashSet::new();
     add_references(repository, kept, &mut live, watch).await?;
     let mut pruned = Pruned { dry_run: lock.is_none(), ..Pruned::default() };
+    // This comes as late as possible, because a restore may have begun while the references were read.
+    let mut spared = being_restored(repository, lock).await?;
+    spared.retain(|id| removed.remove(id));
+    let backups = catalog.backups.iter().filter(|backup| spared.contains(&backup.id));
+    add_references(repository, backups, &mut live, &|_| watch(0.5)).await?;
+    pruned.spared_backups = spared.into_iter().collect();
     check_readable(&mut catalog, &removed)?;
     if let Some(lock) = lock {
         let retained = remove_manifests(lock, &catalog, &removed).await?;

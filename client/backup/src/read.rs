@@ -1,4 +1,4 @@
-//! Restores and verifies backups. Neither takes a lock, so both work on a read-only repository.
+//! Restores and verifies backups. Neither needs a lock, so both work on a read-only repository.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -7,4 +7,11 @@ super::service_calls! {
     record_backup(RecordBackupRequest) -> Empty;
     /// Sets or clears the interval at which a volume's backups are expected. Needs feature level 2.
     expect_backups(ExpectBackupsRequest) -> Empty;
+    /// Records that a schedule covers a prefix, or the problems that a follower has found. Does nothing below feature
+    /// level 4.
+    report_schedule(ScheduleReport) -> Empty;
+    /// Lists the followers' problems that still apply.
+    list_standby_problems(Empty) -> ListStandbyProblemsReply;
+    /// Removes the schedules and the backups that are recorded for a repository's location. Needs feature level 4.
+    forget_repository(ForgetRepositoryRequest) -> Empty;
 }

@@ -72,6 +72,27 @@ impl Cluster {
         result
     }
 
+    /// Checks that the cluster has room for another `data_bytes` of an [import](Self::import_volume) whose size was
+    /// unknown at its start. Meta nodes before release 0.3.0 accept any amount.
+    ///
+    /// # Errors
+    ///
+    /// Fails with a [`Conflict`](MetaCode::Conflict) if the data would take space that jobs must leave to other volumes.
+    pub async fn check_import_space(
+        &self,
+        volume: &Volume,
+        data_bytes: u64,
+    ) -> Result<(), SnapshotError> {
+        let request = rpc::ImportSpaceRequest { session: session_of(volume).await?, data_bytes };
+        match call!(self, check_import_space, request).await {
+            // A cluster below feature level 2 has no record of the job.
+            Err(error) if !matches!(error.code, MetaCode::Unsupported | MetaCode::NotFound) => {
+                Err(error.into())
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
     /// Returns the temporary volume, and whether the cluster has recorded the job.
     async fn begin_import(
         &self,

@@ -55,7 +55,8 @@ pub(super) async fn open(
     let (session, link, home) = attached.await.ok_or(OpenError::Thread)??;
     let is_exclusive = config.mode == Mode::Exclusive && !session.info().read_only;
     let tenure = if is_exclusive { session.tenure } else { 0 };
-    let contents = Contents { cluster: session.cluster.clone(), volume: session.id.0, tenure };
+    let (cluster, snapshot) = (session.cluster.clone(), session.snapshot);
+    let contents = Contents { cluster, volume: session.id.0, tenure, snapshot };
     let hosted = Hosted { home: home.clone(), session, contents, stats, _assignment: assignment };
     Ok(export_of(config, hosted.id(), hosted).served_at(home, link))
 }

@@ -18,6 +18,9 @@ pub(super) struct Contents {
     pub(super) volume: u64,
     /// Zero if the attachment is not exclusive, or the cluster is below feature level 3.
     pub(super) tenure: u64,
+    /// The attached snapshot's id, or zero for the live volume.
+    #[serde(default)]
+    pub(super) snapshot: u64,
 }
 
 /// One connection.
@@ -64,6 +67,7 @@ impl Roster {
         let old = &self.contents;
         if (&old.cluster, old.volume) != (&contents.cluster, contents.volume)
             || old.tenure != 0 && old.tenure != contents.tenure
+            || old.snapshot != 0 && old.snapshot != contents.snapshot
         {
             self.invalidate();
         }
@@ -175,7 +179,7 @@ mod tests {
     }
 
     fn contents(tenure: u64) -> Contents {
-        Contents { cluster: "c".to_owned(), volume: 1, tenure }
+        Contents { cluster: "c".to_owned(), volume: 1, tenure, snapshot: 0 }
     }
 
     proptest! {

@@ -232,7 +232,7 @@ impl<D: Dial> LocalVolume<D> {
             }
             let started = Instant::now();
             let _listed = self.session.waits.operation(started);
-            if self.session.lock.is_incoming()
+            if self.session.lock.needs_claim()
                 && !matches!(io, Io::Read { .. } | Io::Extents { .. } | Io::Flush)
                 && let Err(kind) = Box::pin(self.session.claim_lock()).await
             {

@@ -2,67 +2,99 @@
 //! Finds the volumes whose expected backup is overdue.
 
 use jiff::Timestamp;
-use tidewater_proto::{ids::VolumeId, rpc};
+use tidewater_proto::{ids::VolumeId, rpc, template::former_name};
 
-use crate::state::{State, backup::BackupRow};
+use crate::state::{
+    State,
+    backup::{Expectation, LastBackup},
+    job::Task,
+};
 
-/// The start of the period without a backup. A backup is as old as its snapshot, however recently it was copied.
-fn unprotected_since(row: &BackupRow) -> Option<u64> {
-    let last = row.last.as_ref().map(|last| last.snapshot_ms);
-    last.or(row.expected.map(|expected| expected.since_ms))
-}
-
-/// The next backup has half an interval to finish. A time far in the future comes from a wrong clock, and must not
-/// silence the warning until then.
-fn is_overdue(row: &BackupRow, now_ms: u64) -> bool {
-    row.expected.zip(unprotected_since(row)).is_some_and(|(expected, since_ms)| {
-        now_ms.abs_diff(since_ms) > expected.every_ms.saturating_add(expected.every_ms / 2)
-    })
-}
-
-/// The rows of the volumes outside the trash, with their names.
-fn rows(state: &State) -> impl Iterator<Item = (&String, &BackupRow)> {
-    state.policies.backups.rows.iter().filter_map(|(id, row)| {
-        Some((&state.volumes.get(id).filter(|volume| volume.trashed.is_none())?.name, row))
-    })
-}
-
-/// A subject and a message for each volume that is overdue.
-pub(crate) fn overdue(state: &State, now_ms: u64) -> Vec<(String, String)> {
-    let late = rows(state).filter(|(_, row)| is_overdue(row, now_ms));
-    let describe = |(name, row): (&String, &BackupRow)| {
-        let since = Timestamp::from_second((unprotected_since(row)? / 1_000).cast_signed()).ok()?;
-        let problem = if row.last.is_some() {
-            format!("the last backup has the data of {since}")
-        } else {
-            format!("no backup has succeeded since one was first expected at {since}")
-        };
-        let advice = "check the backup job, or run `tidewater backup expect --clear`";
-        Some((name.clone(), format!("{problem}; {advice}")))
-    };
-    late.filter_map(describe).collect()
-}
-
-pub(crate) fn status(row: &BackupRow, now_ms: u64) -> rpc::BackupStatus {
-    rpc::BackupStatus {
-        last: row.last.as_ref().map(|last| rpc::LastBackup {
-            id: last.id.clone(),
-            snapshot_ms: last.snapshot_ms,
-            finished_ms: last.finished_ms,
-        }),
-        every_ms: row.expected.map_or(0, |expected| expected.every_ms),
-        overdue: is_overdue(row, now_ms),
+/// Describes the gap if the next backup is late. It has half an interval to finish. A backup is as old as its snapshot,
+/// however recently it was copied.
+fn gap(last: Option<&LastBackup>, expected: Expectation, now_ms: u64) -> Option<String> {
+    let Expectation { every_ms, since_ms } = expected;
+    let since_ms = last.map_or(since_ms, |last| last.snapshot_ms);
+    // A time far in the future comes from a wrong clock, and must not silence the warning until then.
+    if now_ms.abs_diff(since_ms) <= every_ms.saturating_add(every_ms / 2) {
+        return None;
     }
+    let since = Timestamp::from_second((since_ms / 1_000).cast_signed()).unwrap_or_default();
+    Some(if last.is_some() {
+        format!("the last backup has the data of {since}")
+    } else {
+        format!("no backup has succeeded since one was first expected at {since}")
+    })
 }
 
-/// The name and status of each volume that has a recorded or an expected backup.
+/// Whether schedules back the volume up: it is not a standby, a retired template or an unfinished import.
+fn is_eligible(state: &State, id: VolumeId, name: &str) -> bool {
+    let task = state.jobs.rows.get(&id).map(|row| &row.task);
+    state.standby(id).is_none()
+        && former_name(name, id).is_none()
+        && !matches!(task, Some(Task::Import { .. }))
+}
+
+/// The message for a volume whose backup is overdue in any repository. The cluster knows the schedules' prefixes, so
+/// this includes a volume that its schedule has never seen.
+fn lateness(state: &State, id: VolumeId, now_ms: u64) -> Option<String> {
+    let (volume, row) = (state.volumes.get(&id)?, state.policies.backups.rows.get(&id));
+    let own = row.and_then(|row| row.expected);
+    let promoted_ms = state.policies.standbys.rows.get(&id).map_or(0, |row| row.changed_ms);
+    let began_ms = volume.created_ms.max(promoted_ms).max(own.map_or(0, |own| own.since_ms));
+    let mut schedules = state
+        .schedules_of(&volume.name, false)
+        .filter(|_| !row.is_some_and(|row| row.is_exempt) && is_eligible(state, id, &volume.name));
+    let scheduled = schedules.find_map(|(coverage, expected)| {
+        let location = &coverage.location;
+        let last = row.and_then(|row| row.repositories.get(location)).map(|stored| &stored.last);
+        let since_ms = expected.since_ms.max(began_ms);
+        let gap = gap(last, Expectation { since_ms, ..expected }, now_ms)?;
+        Some(format!(
+            "in repository {location}, {gap}; check its schedule, or run `tidewater backup forget` if it is no \
+             longer used"
+        ))
+    });
+    scheduled.or_else(|| {
+        let gap = gap(row?.last.as_ref(), own?, now_ms)?;
+        Some(format!("{gap}; check the backup job, or run `tidewater backup expect --clear`"))
+    })
+}
+
+/// A subject and a message for each volume outside the trash that is overdue.
+pub(crate) fn overdue(state: &State, now_ms: u64) -> Vec<(String, String)> {
+    let names = state.index.names.iter();
+    names.filter_map(|(name, &id)| Some((name.clone(), lateness(state, id, now_ms)?))).collect()
+}
+
+/// The name and status of each volume outside the trash that has a recorded or an expected backup.
 pub(crate) fn statuses(state: &State, now_ms: u64) -> Vec<(String, rpc::BackupStatus)> {
-    rows(state).map(|(name, row)| (name.clone(), status(row, now_ms))).collect()
+    let names = state.index.names.iter();
+    names.filter_map(|(name, &id)| of(state, id, now_ms).map(|own| (name.clone(), own))).collect()
 }
 
 /// The status of a volume that has a recorded or an expected backup.
 pub(crate) fn of(state: &State, volume: VolumeId, now_ms: u64) -> Option<rpc::BackupStatus> {
-    state.policies.backups.rows.get(&volume).map(|row| status(row, now_ms))
+    let overdue = lateness(state, volume, now_ms).is_some();
+    let Some(row) = state.policies.backups.rows.get(&volume) else {
+        return overdue.then(|| rpc::BackupStatus { overdue, ..rpc::BackupStatus::default() });
+    };
+    let describe = |last: &LastBackup| rpc::LastBackup {
+        id: last.id.clone(),
+        snapshot_ms: last.snapshot_ms,
+        finished_ms: last.finished_ms,
+    };
+    let repositories = row.repositories.iter().map(|(location, stored)| rpc::RepositoryBackup {
+        location: location.clone(),
+        repository: stored.repository.clone(),
+        last: Some(describe(&stored.last)),
+    });
+    Some(rpc::BackupStatus {
+        last: row.last.as_ref().map(describe),
+        every_ms: row.expected.map_or(0, |expected| expected.every_ms),
+        overdue,
+        repositories: repositories.collect(),
+    })
 }
 
 #[cfg(test)]
@@ -71,7 +103,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        state::{backup::Op, command::Command, outcome::Outcome},
+        state::{
+            backup::{Coverage, Grantee, Op, Report, Stored},
+            command::Command,
+            outcome::Outcome,
+        },
         testing::{World, volume},
     };
 
@@ -111,6 +147,49 @@ mod tests {
         assert!(expect(&mut world, Some(999)).is_err());
         expect(&mut world, None).unwrap();
         assert!(statuses(&world.state, 1_601).is_empty());
+    }
+
+    fn schedule(world: &mut World, location: &str, grant: Option<&str>) {
+        let program = grant.map(|grant| Grantee { name: "p".into(), volumes: vec![grant.into()] });
+        let coverage =
+            Coverage { location: location.into(), prefix: "v".into(), follows: false, program };
+        let (every_ms, problems) = (Some(1_000), Vec::new());
+        let report =
+            Report { coverage, every_ms, replaces_interval: true, problems, is_partial: false };
+        world.run(Command::Backup(Op::Report(Box::new(report)))).unwrap();
+    }
+
+    #[test]
+    fn backups_in_one_repository_do_not_hide_their_absence_from_another() {
+        let mut world = expecting_at(100);
+        schedule(&mut world, "near", None);
+        schedule(&mut world, "far", None);
+        world.revision = 5_000;
+        let last =
+            LastBackup { id: "b".into(), snapshot_id: 1, snapshot_ms: 5_000, finished_ms: 0 };
+        let (location, stored) = ("near".into(), Stored { repository: "r".into(), last });
+        world.run(Command::Backup(Op::RecordIn { volume: ID, location, stored })).unwrap();
+        assert!(overdue(&world.state, 5_100)[0].1.starts_with("in repository far, no backup"));
+
+        let forget = |program| Command::Backup(Op::Forget { location: "far".into(), program });
+        let stranger = Grantee { name: "p".into(), volumes: vec!["*".into()] };
+        assert!(world.run(forget(Some(stranger))).is_err(), "the schedule is an admin's");
+        world.run(forget(None)).unwrap();
+        assert!(late(&world, 5_100).is_empty());
+    }
+
+    #[test]
+    fn stopped_schedule_covers_its_later_volumes_until_they_are_cleared() {
+        let mut world = World::new(0);
+        schedule(&mut world, "far", Some("v"));
+        world.revision = 5_000;
+        for name in ["v", "v-not-granted", "other"] {
+            world.run(Command::CreateVolume(volume(name, 1))).unwrap();
+        }
+        assert!(late(&world, 6_000).is_empty());
+        assert_eq!(late(&world, 7_000), ["v"]);
+        expect(&mut world, None).unwrap();
+        assert!(late(&world, 7_000).is_empty());
     }
 
     #[test]

@@ -37,6 +37,8 @@ struct Heard {
 pub(crate) struct Processes {
     reports: BTreeMap<(Service, u32), Heard>,
     pruned: Millis,
+    /// The services that fell silent when a certificate expired, each with that certificate's subject.
+    expired: BTreeMap<Service, String>,
 }
 
 impl Processes {
@@ -55,6 +57,7 @@ impl Processes {
             *text = text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, "?");
         }
         let key = (Service { host, caller, is_gateway }, pid);
+        self.expired.remove(&key.0);
         let first = self.reports.get(&key).map(|heard| heard.first);
         if first.is_some() || self.reports.len() < PROCESSES_MAX {
             self.reports.insert(key, Heard { first: first.unwrap_or(now), last: now, tls });
@@ -84,6 +87,35 @@ impl Processes {
             })
         });
         reporters.collect()
+    }
+
+    /// A subject and a message for each process that can no longer report, because its certificate has expired. It is
+    /// listed until it reports again, or its host no longer `holds` a volume. Call this about once a second.
+    pub(crate) fn locked_out(
+        &mut self,
+        (now, unix_ms): (Millis, u64),
+        holds: impl Fn(&str) -> bool,
+    ) -> Vec<(String, String)> {
+        for ((service, _), heard) in &self.reports {
+            let silence = now.saturating_sub(heard.last);
+            let last_ms = unix_ms.saturating_sub(silence);
+            let cause = heard.tls.expiring.iter().find(|due| {
+                let expiry_ms = due.at_seconds.unsigned_abs().saturating_mul(1_000);
+                expiry_ms <= unix_ms && expiry_ms.abs_diff(last_ms) <= SILENT_MS
+            });
+            if let Some(cause) = cause.filter(|_| (SILENT_MS..2 * SILENT_MS).contains(&silence)) {
+                self.expired.insert(service.clone(), cause.subject.clone());
+            }
+        }
+        self.expired.retain(|service, _| holds(&service.host));
+        let finding = |(Service { host, caller, .. }, subject): (&Service, &String)| {
+            let message = format!(
+                "the certificate of {subject} has expired, so its I/O waits; issue the certificate again, and do not \
+                 detach its volumes"
+            );
+            (format!("{caller} on {host}"), message)
+        };
+        self.expired.iter().map(finding).collect()
     }
 
     /// The hosts from which a process has reported.

@@ -1,11 +1,14 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Describes standbys, and finds those that have fallen behind.
+//! Describes standbys, and finds those that have fallen behind, are blocked or are missing.
+
+use std::collections::BTreeMap;
 
 use jiff::SignedDuration;
 use tidewater_proto::{ids::VolumeId, rpc};
 
 use crate::state::{
     State,
+    backup::{RecordedProblem, ScheduleRow},
     standby::{Backup, Phase, Source, StandbyRow},
 };
 
@@ -22,9 +25,43 @@ fn lag_ms(row: &StandbyRow, now_ms: u64) -> u64 {
     if row.phase == Phase::Promoted { 0 } else { now_ms.abs_diff(data_ms(row)) }
 }
 
-fn is_overdue(row: &StandbyRow, now_ms: u64) -> bool {
+/// A schedule also covers the standbys that it has not seen yet.
+fn is_overdue(state: &State, id: VolumeId, row: &StandbyRow, now_ms: u64) -> bool {
+    let scheduled = state.schedules_of(state.volume_name(id), true).map(|(_, own)| own.every_ms);
+    let every_ms = row.every_ms.or_else(|| scheduled.min());
     row.phase == Phase::Unverified
-        || row.every_ms.is_some_and(|ms| lag_ms(row, now_ms) > ms.saturating_mul(INTERVALS_MAX))
+        || every_ms.is_some_and(|ms| lag_ms(row, now_ms) > ms.saturating_mul(INTERVALS_MAX))
+}
+
+/// The followers' problems, except those whose volume has since been created, renamed, promoted or demoted.
+pub(crate) fn problems(state: &State) -> impl Iterator<Item = (&ScheduleRow, &RecordedProblem)> {
+    let rows = state.policies.backups.schedules.values();
+    rows.flat_map(|row| row.problems.iter().map(move |known| (row, known)))
+        .filter(move |(_, known)| known.binding == state.binding(&known.problem.volume))
+}
+
+/// Pairs of subject and message by code, for the problems that have lasted for an interval of their schedule.
+pub(crate) fn lasting_problems(
+    state: &State,
+    now_ms: u64,
+) -> BTreeMap<&'static str, BTreeMap<String, String>> {
+    let mut found = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for (row, RecordedProblem { problem, since_ms, .. }) in problems(state) {
+        if row.expected.is_some_and(|expected| now_ms.abs_diff(*since_ms) < expected.every_ms) {
+            continue;
+        }
+        let code = match rpc::StandbyProblemKind::try_from(problem.kind) {
+            Ok(rpc::StandbyProblemKind::Missing) => "STANDBY_MISSING",
+            Ok(rpc::StandbyProblemKind::BothWritable) => "BOTH_SITES_WRITABLE",
+            _ => "STANDBY_BLOCKED",
+        };
+        let subject = match problem.volume.as_str() {
+            "" => format!("{}*", row.coverage.prefix),
+            volume => volume.to_owned(),
+        };
+        found.entry(code).or_default().insert(subject, problem.message.clone());
+    }
+    found
 }
 
 /// The standbys outside the trash.
@@ -49,7 +86,7 @@ pub(crate) fn behind(state: &State, now_ms: u64) -> Vec<(String, String)> {
         };
         (state.volume_name(id).to_owned(), message)
     };
-    rows(state).filter(|(_, row)| is_overdue(row, now_ms)).map(finding).collect()
+    rows(state).filter(|&(id, row)| is_overdue(state, id, row, now_ms)).map(finding).collect()
 }
 
 pub(crate) fn statuses(state: &State, now_ms: u64) -> Vec<rpc::Standby> {
@@ -91,7 +128,7 @@ pub(crate) fn describe(state: &State, id: VolumeId, now_ms: u64) -> Option<rpc::
         changed_ms: row.changed_ms,
         lag_ms: lag_ms(row, now_ms),
         every_ms: row.every_ms.unwrap_or(0),
-        overdue: is_overdue(row, now_ms),
+        overdue: is_overdue(state, id, row, now_ms),
         parent: parent.map(|key| state.snapshot_label(key)).unwrap_or_default(),
     })
 }

@@ -23,10 +23,17 @@ pub(crate) async fn run(consensus: &Consensus, clients: &Clients, warnings: &War
         warnings.set("WRITES_LOST", lost_writes(consensus, clients));
         warnings.set("MOUNT_LOST", failed_mounts(consensus, clients, MountProblem::Lost));
         warnings.set("MOUNT_NOT_GROWN", failed_mounts(consensus, clients, MountProblem::NotGrown));
+        warnings.set("CERT_EXPIRED", locked_out(consensus, clients));
         let attempt =
             |command| consensus.attempt(command, "cannot release what a dead command holds");
         futures::future::join_all(commands.into_iter().map(attempt)).await;
     }
+}
+
+fn locked_out(consensus: &Consensus, clients: &Clients) -> Vec<(String, String)> {
+    let view = consensus.view();
+    let holds = |host: &str| view.state.attachments.values().any(|row| row.holder.host == host);
+    clients.processes().locked_out((consensus.now(), consensus.wall_ms()), holds)
 }
 
 fn lost_writes(consensus: &Consensus, clients: &Clients) -> Vec<(String, String)> {

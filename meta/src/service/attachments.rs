@@ -33,6 +33,7 @@ use crate::{
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a resumption waits for fencing.
 const RESUME_WAIT: Duration = Duration::from_secs(1);
+const AWAITED: &str = "the volume's chunkservers to acknowledge the fencing token (`tidewater health` shows which are down)";
 const PROCESS_BYTES_MAX: usize = 255;
 
 /// Attaches a volume and waits until writes with older tokens are fenced. After a timeout the attachment
@@ -119,7 +120,7 @@ pub(super) async fn attach(
     };
     let keep_alive = holders::keep_alive(consensus, clients, session);
     tokio::select! {
-        waited = consensus.wait_until(limit, "primaries to acknowledge the fencing token", ready) => match waited {
+        waited = consensus.wait_until(limit, AWAITED, ready) => match waited {
             // The previous process is dead, and a primary refuses the new token until it has fenced the old one.
             // So a segment that is down need not stall the others.
             Err(Failure::Waiting { .. }) if request.resume => {}

@@ -1,20 +1,42 @@
 //! The `Backups` gRPC service.
 
 use tidewater_proto::{
+    feature_level::RELEASE_0_3,
     ids::VolumeId,
     rpc::{self, backups_server},
 };
 
-use super::unary_service;
+use super::{access, unary_service};
 use crate::{
     consensus::{Consensus, Reply},
-    state::{backup::Op, command::Command},
+    health::standbys,
+    state::{
+        apply::backup::{PROBLEMS_MAX, reported},
+        backup::{Coverage, Grantee, LastBackup, Op, Problem, Report, Stored},
+        command::Command,
+    },
 };
+
+const TEXT_BYTES_MAX: usize = 768;
 
 unary_service! {
     backups_server::Backups, backups_server::BackupsServer<Service>;
     record_backup(consensus; RecordBackupRequest) -> Empty;
     expect_backups(consensus; ExpectBackupsRequest) -> Empty;
+    report_schedule(consensus; ScheduleReport) -> Empty;
+    list_standby_problems(consensus; Empty) -> ListStandbyProblemsReply;
+    forget_repository(consensus; ForgetRepositoryRequest) -> Empty;
+}
+
+fn grantee() -> Option<Grantee> {
+    let program = access::program()?;
+    Some(Grantee { name: program.name.clone(), volumes: program.volumes.clone() })
+}
+
+/// Whether the cluster records repositories and schedules.
+async fn has_schedules(consensus: &Consensus) -> Reply<bool> {
+    consensus.linearized().await?;
+    Ok(consensus.view().state.check_level(RELEASE_0_3).is_ok())
 }
 
 async fn run(consensus: &Consensus, op: Op) -> Reply<rpc::Empty> {
@@ -25,8 +47,14 @@ async fn record_backup(
     consensus: &Consensus,
     request: rpc::RecordBackupRequest,
 ) -> Reply<rpc::Empty> {
-    let rpc::RecordBackupRequest { volume, backup, snapshot_id, snapshot_ms } = request;
-    run(consensus, Op::Record { volume: VolumeId(volume), backup, snapshot_id, snapshot_ms }).await
+    let rpc::RecordBackupRequest { volume, backup, snapshot_id, snapshot_ms, location, repository } =
+        request;
+    let volume = VolumeId(volume);
+    if location.is_empty() || !has_schedules(consensus).await? {
+        return run(consensus, Op::Record { volume, backup, snapshot_id, snapshot_ms }).await;
+    }
+    let last = LastBackup { id: backup, snapshot_id, snapshot_ms, finished_ms: 0 };
+    run(consensus, Op::RecordIn { volume, location, stored: Stored { repository, last } }).await
 }
 
 async fn expect_backups(
@@ -34,4 +62,59 @@ async fn expect_backups(
     rpc::ExpectBackupsRequest { volume, every_ms }: rpc::ExpectBackupsRequest,
 ) -> Reply<rpc::Empty> {
     run(consensus, Op::Expect { volume, every_ms: (every_ms != 0).then_some(every_ms) }).await
+}
+
+async fn report_schedule(consensus: &Consensus, request: rpc::ScheduleReport) -> Reply<rpc::Empty> {
+    if !has_schedules(consensus).await? {
+        return Ok(rpc::Empty {});
+    }
+    let rpc::ScheduleReport { location, prefix, follows, every_ms, problems, .. } = request;
+    let coverage = Coverage { location, prefix, follows, program: grantee() };
+    let line = |text: &str| {
+        text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, " ")
+    };
+    let own = problems.iter().filter(|one| one.volume.is_empty() || coverage.includes(&one.volume));
+    let own = own.take(PROBLEMS_MAX).map(|one| Problem {
+        volume: line(&one.volume),
+        kind: one.kind().into(),
+        message: line(&one.message),
+    });
+    let problems = own.collect();
+    let report = Report {
+        coverage,
+        every_ms: (every_ms != 0).then_some(every_ms),
+        replaces_interval: request.replaces_interval,
+        problems,
+        is_partial: request.is_partial,
+    };
+    // A schedule repeats its report with every search, which must not fill the log.
+    let is_known = {
+        let state = &consensus.view().state;
+        let row = reported(state, &report, consensus.wall_ms())?;
+        row.as_ref() == state.policies.backups.schedules.get(&report.coverage.key())
+    };
+    if is_known { Ok(rpc::Empty {}) } else { run(consensus, Op::Report(Box::new(report))).await }
+}
+
+async fn list_standby_problems(
+    consensus: &Consensus,
+    _: rpc::Empty,
+) -> Reply<rpc::ListStandbyProblemsReply> {
+    consensus.linearized().await?;
+    let (view, program) = (consensus.view(), access::program());
+    let all = standbys::problems(&view.state).map(|(_, known)| known.problem.clone());
+    let visible = all.filter(|one| program.as_ref().is_none_or(|own| own.may_use(&one.volume)));
+    let problems = visible.map(|Problem { volume, kind, message }| rpc::StandbyProblem {
+        volume,
+        kind,
+        message,
+    });
+    Ok(rpc::ListStandbyProblemsReply { problems: problems.collect() })
+}
+
+async fn forget_repository(
+    consensus: &Consensus,
+    rpc::ForgetRepositoryRequest { location }: rpc::ForgetRepositoryRequest,
+) -> Reply<rpc::Empty> {
+    run(consensus, Op::Forget { location, program: grantee() }).await
 }

@@ -43,7 +43,7 @@ unary_service! {
     announce_handover(consensus; HandoverRequest) -> AnnounceHandoverReply;
     withdraw_handover(consensus; HandoverRequest) -> Empty;
     watch_handover(consensus; WatchHandoverRequest) -> Attachment;
-    claim_lock(consensus; AttachmentRequest) -> Attachment;
+    claim_lock(consensus, snapshotter; AttachmentRequest) -> Attachment;
     yield_lock(consensus; AttachmentRequest) -> Empty;
     open_ancestor(consensus; AncestorRequest) -> AttachReply;
     get_ancestor(consensus; AncestorRequest) -> Attachment;

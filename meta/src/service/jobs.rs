@@ -36,6 +36,7 @@ unary_service! {
     lock_rollback(consensus, snapshotter; AttachmentRequest) -> Empty;
     begin_import(consensus, jobs; BeginImportRequest) -> Volume;
     finish_import(consensus; AttachmentRequest) -> Volume;
+    check_import_space(consensus, jobs; ImportSpaceRequest) -> Empty;
     report_job(consensus; JobProgress) -> Empty;
 }
 
@@ -213,6 +214,21 @@ async fn begin_import(
     let (name, plan) = (wanted.name.clone(), plan(data_bytes, demand));
     let volume = CreateVolume { name: temporary_name, ..wanted };
     volumes::change(consensus, Command::Job(Op::BeginImport { volume, name, plan })).await
+}
+
+async fn check_import_space(
+    consensus: &Consensus,
+    jobs: &Jobs,
+    rpc::ImportSpaceRequest { session, data_bytes }: rpc::ImportSpaceRequest,
+) -> Reply<rpc::Empty> {
+    let admission = jobs.admit().await?;
+    let (id, _) = of_session(&consensus.view().state, SessionId(session))?;
+    admission.check(Some(&JobId::Restore(id)), |sources, others| {
+        let volume = sources.state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
+        let demand = sources.import_demand(data_bytes, volume.replicas, others);
+        sources.admit("next part of the image", &demand, others)
+    })?;
+    Ok(rpc::Empty {})
 }
 
 async fn finish_import(

@@ -1,14 +1,21 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! The last backup of each volume, and the interval at which backups are expected. Table tags 110 to 114 are reserved
-//! for them.
+//! The last backups of each volume, and the schedules and intervals that make them expected. Table tags 110 to 114 are
+//! reserved for them.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{feature_level, ids::VolumeId};
+use tidewater_proto::{
+    feature_level,
+    ids::VolumeId,
+    tls::{Identity, Role},
+};
 
-use super::table::tables;
+use super::{State, rows::is_default, standby::Phase, table::tables};
 
 tables! {
     rows: VolumeId => BackupRow = 110,
+    schedules: String => ScheduleRow = 111,
 }
 
 /// At least one field is set. All times are Unix milliseconds by a leader's clock.
@@ -16,6 +23,93 @@ tables! {
 pub(crate) struct BackupRow {
     pub(crate) last: Option<LastBackup>,
     pub(crate) expected: Option<Expectation>,
+    /// By location. Empty unless backups are expected.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) repositories: BTreeMap<String, Stored>,
+    /// An operator has cleared the expectation although a schedule covers the volume.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_exempt: bool,
+}
+
+/// A volume's last backup in the repository with the id `repository`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stored {
+    pub(crate) repository: String,
+    pub(crate) last: LastBackup,
+}
+
+/// A program and the volumes that its certificate grants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Grantee {
+    pub(crate) name: String,
+    pub(crate) volumes: Vec<String>,
+}
+
+impl Grantee {
+    pub(crate) fn may_use(&self, volume: &str) -> bool {
+        Identity::new("", Role::Program, self.volumes.clone()).may_use(volume)
+    }
+}
+
+/// The volumes that a schedule copies to or from a repository.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Coverage {
+    pub(crate) location: String,
+    pub(crate) prefix: String,
+    /// The volumes are standbys that follow the repository.
+    pub(crate) follows: bool,
+    /// `None` for an admin.
+    pub(crate) program: Option<Grantee>,
+}
+
+impl Coverage {
+    pub(crate) fn owner(&self) -> &str {
+        self.program.as_ref().map_or("", |program| &program.name)
+    }
+
+    pub(crate) fn key(&self) -> String {
+        format!("{}\n{}\n{}\n{}", self.owner(), self.location, self.follows, self.prefix)
+    }
+
+    pub(crate) fn includes(&self, volume: &str) -> bool {
+        volume.starts_with(&self.prefix)
+            && self.program.as_ref().is_none_or(|program| program.may_use(volume))
+    }
+}
+
+/// Has an interval, problems or both.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ScheduleRow {
+    pub(crate) coverage: Coverage,
+    /// `None` if only single updates have reported.
+    pub(crate) expected: Option<Expectation>,
+    pub(crate) problems: Vec<RecordedProblem>,
+}
+
+/// See `StandbyProblem` in backups.proto.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Problem {
+    pub(crate) volume: String,
+    pub(crate) kind: i32,
+    pub(crate) message: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RecordedProblem {
+    pub(crate) problem: Problem,
+    pub(crate) since_ms: u64,
+    /// The problem applies for as long as [`State::binding`] returns this.
+    pub(crate) binding: String,
+}
+
+/// See `ScheduleReport` in backups.proto.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) coverage: Coverage,
+    pub(crate) every_ms: Option<u64>,
+    pub(crate) replaces_interval: bool,
+    pub(crate) problems: Vec<Problem>,
+    pub(crate) is_partial: bool,
 }
 
 /// The complete backup with the newest snapshot.
@@ -37,14 +131,62 @@ pub(crate) struct Expectation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Op {
-    Record { volume: VolumeId, backup: String, snapshot_id: u64, snapshot_ms: u64 },
-    Expect { volume: String, every_ms: Option<u64> },
+    Record {
+        volume: VolumeId,
+        backup: String,
+        snapshot_id: u64,
+        snapshot_ms: u64,
+    },
+    Expect {
+        volume: String,
+        every_ms: Option<u64>,
+    },
+    /// Like `Record`, and also for the repository at `location`. The time of finishing is ignored.
+    RecordIn {
+        volume: VolumeId,
+        location: String,
+        stored: Stored,
+    },
+    Report(Box<Report>),
+    /// A program forgets only its own schedules, and the backups of its granted volumes.
+    Forget {
+        location: String,
+        program: Option<Grantee>,
+    },
 }
 
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
             Self::Record { .. } | Self::Expect { .. } => feature_level::SEGMENT_PLANNING,
+            Self::RecordIn { .. } | Self::Report(_) | Self::Forget { .. } => {
+                feature_level::RELEASE_0_3
+            }
         }
+    }
+}
+
+impl State {
+    /// The schedules that back up, or with `follows` update, the volume called `name`, each with its interval.
+    pub(crate) fn schedules_of<'a>(
+        &'a self,
+        name: &'a str,
+        follows: bool,
+    ) -> impl Iterator<Item = (&'a Coverage, Expectation)> {
+        let rows = self.policies.backups.schedules.values();
+        rows.filter(move |row| row.coverage.follows == follows && row.coverage.includes(name))
+            .filter_map(|row| Some((&row.coverage, row.expected?)))
+    }
+
+    /// Describes what `name` stands for: a volume, its source, and whether it has been promoted.
+    pub(crate) fn binding(&self, name: &str) -> String {
+        let Some(&id) = self.index.names.get(name) else { return String::new() };
+        self.policies.standbys.rows.get(&id).map_or_else(
+            || id.to_string(),
+            |row| {
+                let (source, is_promoted) = (&row.source, row.phase == Phase::Promoted);
+                format!("{id} {} {} {is_promoted}", source.cluster, source.volume_id)
+            },
+        )
     }
 }

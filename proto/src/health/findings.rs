@@ -31,6 +31,8 @@ pub struct Findings {
     /// The ancestors of `only`.
     ancestors: Vec<VolumeId>,
     groups: BTreeMap<String, rpc::FindingGroup>,
+    /// The position of each volume's summary in the group of a code.
+    summaries: BTreeMap<(&'static str, VolumeId), usize>,
     /// The first of each volume's most severe findings. The code is absent if this release does not know it.
     volumes: BTreeMap<VolumeId, (Severity, Option<&'static str>)>,
     /// The same among the [`INHERITED`] codes.
@@ -80,9 +82,24 @@ impl Findings {
             }),
         };
         group.total += 1;
-        if group.findings.len() < LISTED_MAX {
+        let known = Code::named(code).filter(|code| code.names_volume);
+        let key = known.zip(volumes.first()).map(|(code, &volume)| (code.name, volume));
+        let position = key.and_then(|key| self.summaries.get(&key).copied());
+        if let Some(position) = position {
+            group.summaries[position].count += 1;
+        }
+        let starts_summary = position.is_none() && group.summaries.len() < LISTED_MAX;
+        let is_listed = group.findings.len() < LISTED_MAX;
+        if starts_summary || is_listed {
             let (subject, message) = describe();
-            group.findings.push(rpc::Finding { subject, message });
+            let finding = rpc::Finding { subject, message };
+            if starts_summary {
+                self.summaries.extend(key.map(|key| (key, group.summaries.len())));
+                group
+                    .summaries
+                    .push(rpc::FindingSummary { first: Some(finding.clone()), count: 1 });
+            }
+            group.findings.extend(is_listed.then_some(finding));
         }
         for &volume in volumes {
             let inherited = is_inherited.then(|| self.inherited.entry(volume).or_default());
@@ -149,6 +166,22 @@ mod tests {
         assert_eq!(findings.code_of(VolumeId(7)), Some("SEGMENT_INACTIVE"));
         let expected = ["SEGMENT_INACTIVE 1/1", "FROM_A_LATER_RELEASE 1/1", "JOB_STUCK 100/1000"];
         assert_eq!(totals(findings), expected);
+    }
+
+    #[test]
+    fn every_volume_has_one_summary_however_many_segments_another_has() {
+        let mut findings = Findings::default();
+        for (volume, segments) in [(1, 523), (2, 1)] {
+            for index in 0..segments {
+                let describe = || (format!("v{volume}#{index}"), String::new());
+                findings.add("SEGMENT_DEGRADED", &[VolumeId(volume)], describe);
+            }
+        }
+        let group = findings.into_groups().remove(0);
+        let show = |s: &rpc::FindingSummary| (s.first.clone().expect("set").subject, s.count);
+        let summaries: Vec<_> = group.summaries.iter().map(show).collect();
+        assert_eq!(summaries, [("v1#0".to_owned(), 523), ("v2#0".to_owned(), 1)]);
+        assert_eq!((group.total, group.findings.len()), (524, LISTED_MAX));
     }
 
     #[test]

@@ -418,13 +418,14 @@ impl MetaClient {
             unanswered: false,
             tries: 0,
             rejections: 0,
+            awaited: None,
         };
         loop {
             let (channel, limit) = retries.begin_attempt()?;
             let status = match timeout(limit, call(channel)).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("timed out waiting for the metadata cluster"),
+                Ok(Err(status)) => retries.answered(status),
+                Err(_) => retries.timed_out(limit),
             };
             retries.back_off(status).await?;
         }
@@ -444,9 +445,26 @@ struct Retries<'a> {
     tries: usize,
     /// Consecutive failures of the TLS handshake.
     rejections: usize,
+    /// What the leader was waiting for when it last gave up on an attempt.
+    awaited: Option<String>,
 }
 
 impl Retries<'_> {
+    fn answered(&mut self, status: Status) -> Status {
+        if status.code() == Code::DeadlineExceeded {
+            self.awaited = Some(status.message().to_owned());
+        }
+        status
+    }
+
+    /// An attempt that the call's deadline has cut short is no evidence against the meta nodes.
+    fn timed_out(&mut self, limit: Duration) -> Status {
+        let awaited = self.awaited.take().filter(|_| limit < self.timeouts.per_try);
+        Status::deadline_exceeded(
+            awaited.as_deref().unwrap_or("timed out waiting for the metadata cluster"),
+        )
+    }
+
     fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }

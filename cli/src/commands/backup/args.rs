@@ -49,9 +49,22 @@ pub(super) fn read_secret(option: &str, kind: SecretKind, path: &Path) -> Result
 }
 
 impl Location {
+    fn resolve(&self) -> tidewater_backup::Location {
+        tidewater_backup::Location::new(&self.repo, self.s3_endpoint.as_deref())
+    }
+
+    /// The name under which the cluster records the repository.
+    pub(crate) fn address(&self) -> Result<String, Error> {
+        self.resolve().address()
+    }
+
     pub(crate) async fn open(&self, create: bool) -> Result<Repository, Error> {
-        let location = tidewater_backup::Location::new(&self.repo, self.s3_endpoint.as_deref());
-        let location = location.with_secret(self.secret()?);
+        let secret = self.secret()?;
+        // A script's failed lookup of a key file must not create an unencrypted repository.
+        let empty = [KEY_FILE, PASSPHRASE_FILE].into_iter().find(|variable| {
+            secret.is_none() && std::env::var_os(variable).is_some_and(|path| path.is_empty())
+        });
+        let location = self.resolve().with_secret(secret);
         // A thread, because a dead mount blocks this task. Dropping the sender ends it.
         let (_opening, opened) = mpsc::channel::<()>();
         let notice = format!("waiting for repository {}\n", escaped(&self.repo));
@@ -61,11 +74,19 @@ impl Location {
                 rustix::io::write(std::io::stderr(), notice.as_bytes()).ok();
             }
         });
-        Repository::open(&location, create).await
+        match (Repository::open(&location, create && empty.is_none()).await, empty) {
+            (Err(error), Some(variable)) if error.kind == ErrorKind::NotFound => {
+                let message = format!(
+                    "{error}, and {variable} is set, but empty; name a file, or unset the variable for an \
+                     unencrypted repository"
+                );
+                Err(Error::new(ErrorKind::Invalid, message))
+            }
+            (opened, _) => opened,
+        }
     }
 
-    /// Takes the secret from a flag, or else from a variable. An empty flag or passphrase is an error, so that a
-    /// script's failed lookup cannot create an unencrypted repository.
+    /// Takes the secret from a flag, or else from a variable. An empty flag or passphrase is an error.
     fn secret(&self) -> Result<Option<Secret>, Error> {
         if let Some(secret) = self.piped.get() {
             return Ok(Some(secret.clone()));

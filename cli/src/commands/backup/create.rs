@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use tidewater_backup::{self as backup, Access, Backup, Base, History, Lock, Source, Watcher};
-use tidewater_client::{Cluster, rpc};
+use tidewater_client::{Cluster, MetaCode, rpc};
 
-use super::{Location, view::BackupView, watcher};
+use super::{Destination, Location, view::BackupView, watcher};
 use crate::{
     commands::{
         Context,
@@ -32,13 +32,24 @@ pub(crate) struct Args {
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let cluster = &context.cluster;
     let sources = Sources::resolve(cluster, &args.source).await?;
-    let repository = args.location.open(true).await?;
+    let (mut destination, mut records) = (Destination::new(&args.location)?, Vec::new());
+    for volume in &sources.volumes {
+        let request =
+            rpc::ListProtectionRequest { prefix: volume.name.clone(), after: String::new() };
+        match cluster.list_protection(request).await {
+            Err(error) if error.code == MetaCode::Unsupported => {}
+            page => records.extend(page?.volumes.into_iter().find(|row| row.id == volume.id)),
+        }
+    }
+    destination.learn(&records);
+    let repository = destination.open(&args.location).await?;
+    let id = destination.identify(&repository).await?;
     let watch = watcher("backing up");
     let work = async |lock: &Lock<'_>| copy_all(cluster, lock, &sources, args.full, &watch).await;
     let backups = Lock::hold(&repository, Access::Backup, false, work).await?;
     drop(watch);
     for backup in &backups {
-        super::tracking::record(cluster, backup).await;
+        super::tracking::record(cluster, backup, &destination.address, &id).await;
     }
     match backups.into_iter().map(BackupView::from).collect::<Vec<_>>().as_slice() {
         [single] => context.output.one(single),

@@ -2,6 +2,7 @@
 
 mod args;
 pub(super) mod create;
+mod destination;
 mod key;
 mod restore;
 pub(super) mod tracking;
@@ -11,7 +12,7 @@ use tidewater_backup::{self as backup, Access, Error, ErrorKind, Lock, Retention
 
 use tidewater_proto::units::counted;
 
-pub(crate) use self::args::Location;
+pub(crate) use self::{args::Location, destination::Destination};
 use self::{args::RetentionArgs, view::BackupView};
 use crate::{
     commands::Context,
@@ -27,6 +28,11 @@ pub(crate) enum Verb {
     Create(create::Args),
     /// Make `health` warn when a volume has no recent backup
     Expect(tracking::ExpectArgs),
+    /// Stop expecting scheduled backups and updates at a location, and accept another repository there
+    Forget {
+        #[command(flatten)]
+        location: Location,
+    },
     /// List the complete backups, oldest first
     List {
         /// Only backups of the volumes that have had this name
@@ -58,7 +64,7 @@ pub(crate) struct PruneArgs {
     /// Report what would be removed, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Remove the locks of other processes. A running backup or prune then fails
+    /// Remove the locks of other processes. A running backup, prune or restore may then fail
     #[arg(long, conflicts_with = "dry_run")]
     break_locks: bool,
     #[command(flatten)]
@@ -69,6 +75,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Create(args) => create::run(context, args).await,
         Verb::Expect(args) => tracking::expect(context, args).await,
+        Verb::Forget { location } => tracking::forget(context, &location).await,
         Verb::List { volume, location } => list(context, volume, &location).await,
         Verb::Restore(args) => restore::run(context, args).await,
         Verb::Verify { backup, location } => verify(context, backup, &location).await,
@@ -164,6 +171,9 @@ async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
             counted(backups, "backup"),
             counted(objects, "object")
         );
+    }
+    for id in &pruned.spared_backups {
+        eprintln!("note: backup {id} is kept, because it is being restored");
     }
     context.output.one(&pruned)
 }

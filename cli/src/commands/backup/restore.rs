@@ -65,7 +65,10 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     for backup in &backups {
         new_volume::check_free(&context.cluster, &args.request(&backup.manifest).name).await?;
     }
-    let views = restore_all(&context.cluster, &repository, &backups, &args).await?;
+    let warn =
+        |error| eprintln!("warning: a prune could remove the backup during this restore: {error}");
+    let restore = Box::pin(restore_all(&context.cluster, &repository, &backups, &args));
+    let views = backup::protect(&repository, &backups, warn, restore).await?;
     if args.group { context.output.list(&views) } else { context.output.one(&views[0]) }
 }
 

@@ -1,11 +1,12 @@
-//! The cluster's record of each volume's backups: `backup expect`, and the report of a finished backup.
+//! The cluster's record of each volume's backups: `backup expect` and `forget`, and the report of a finished backup.
 
 use std::{fmt, time::Duration};
 
 use serde::Serialize;
 use tidewater_backup::Backup;
-use tidewater_client::{Cluster, MetaCode, rpc};
+use tidewater_client::{Cluster, MetaCode, MetaError, rpc};
 
+use super::Location;
 use crate::{commands::Context, failure::Failure, output::time, units::Span};
 
 #[derive(Debug, clap::Args)]
@@ -32,14 +33,59 @@ pub(super) async fn expect(context: &Context, args: ExpectArgs) -> Result<(), Fa
     context.output.done()
 }
 
+pub(super) async fn forget(context: &Context, location: &Location) -> Result<(), Failure> {
+    let request = rpc::ForgetRepositoryRequest { location: location.address()? };
+    context.cluster.forget_repository(request).await.map_err(|error| match error.code {
+        MetaCode::NotFound => Failure::from(error)
+            .hint("give the schedule's --repo and S3 endpoint, as `tidewater health` shows them"),
+        _ => error.into(),
+    })?;
+    context.output.done()
+}
+
+/// The volumes under `prefix` that the caller may use, and the time by the leader's clock.
+pub(in crate::commands) async fn protection(
+    cluster: &Cluster,
+    prefix: &str,
+) -> Result<(Vec<rpc::VolumeProtection>, u64), MetaError> {
+    let (mut volumes, mut after) = (Vec::new(), String::new());
+    loop {
+        let request = rpc::ListProtectionRequest { prefix: prefix.to_owned(), after };
+        let page = cluster.list_protection(request).await?;
+        volumes.extend(page.volumes);
+        if page.next.is_empty() {
+            return Ok((volumes, page.now_ms));
+        }
+        after = page.next;
+    }
+}
+
+/// Reports to the cluster, unless its leader predates such reports.
+pub(in crate::commands) async fn report(
+    cluster: &Cluster,
+    report: rpc::ScheduleReport,
+) -> Result<(), Failure> {
+    match cluster.report_schedule(report).await {
+        Err(error) if error.code != MetaCode::Unsupported => Err(error.into()),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
 /// Reports a complete backup to the cluster. The backup is usable regardless, so a failure is only a warning.
-pub(in crate::commands) async fn record(cluster: &Cluster, backup: &Backup) {
+pub(in crate::commands) async fn record(
+    cluster: &Cluster,
+    backup: &Backup,
+    location: &str,
+    repository: &str,
+) {
     let source = &backup.manifest.source;
     let request = rpc::RecordBackupRequest {
         volume: source.volume_id,
         backup: backup.id.clone(),
         snapshot_id: source.snapshot_id,
         snapshot_ms: source.snapshot_ms,
+        location: location.to_owned(),
+        repository: repository.to_owned(),
     };
     if let Err(error) = cluster.record_backup(request).await
         && error.code != MetaCode::Unsupported

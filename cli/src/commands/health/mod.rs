@@ -14,7 +14,7 @@ use crate::{
     output::{Format, item, line},
 };
 
-/// Findings per code in a table. The other formats have all that the leader lists.
+/// Rows per code in a table. The other formats have all that the leader lists.
 const TABLE_ROWS_MAX: usize = 20;
 
 /// A problem, or a count of the problems of one code that are not listed.
@@ -61,6 +61,17 @@ pub(crate) async fn check(
     }
 }
 
+/// The subject and message that stand for `count` findings of one code and volume.
+fn summarise(rpc::Finding { subject, message }: &rpc::Finding, count: u64) -> (String, String) {
+    match subject.rsplit_once('#').filter(|(_, index)| index.parse::<u32>().is_ok()) {
+        _ if count == 1 => (subject.clone(), message.clone()),
+        Some((volume, index)) => {
+            (volume.to_owned(), format!("{count} times, first in segment {index}: {message}"))
+        }
+        None => (subject.clone(), format!("{count} times, first: {message}")),
+    }
+}
+
 fn rows(groups: &[rpc::FindingGroup], format: Format) -> Vec<Finding> {
     let limit = if format == Format::Table { TABLE_ROWS_MAX } else { usize::MAX };
     let mut rows = Vec::new();
@@ -73,9 +84,22 @@ fn rows(groups: &[rpc::FindingGroup], format: Format) -> Vec<Finding> {
             message,
             omitted,
         };
-        let listed = &group.findings[..group.findings.len().min(limit)];
-        rows.extend(listed.iter().map(|one| row(one.subject.clone(), one.message.clone(), None)));
-        if let omitted @ 1.. = total.saturating_sub(listed.len() as u64) {
+        // A leader of an earlier release sends no summaries.
+        let mut listed: Vec<_> = if format == Format::Table && !group.summaries.is_empty() {
+            group
+                .summaries
+                .iter()
+                .filter_map(|all| Some((all.first.as_ref()?, all.count)))
+                .collect()
+        } else {
+            group.findings.iter().map(|one| (one, 1)).collect()
+        };
+        listed.truncate(limit);
+        for &(first, count) in &listed {
+            let (subject, message) = summarise(first, count);
+            rows.push(row(subject, message, None));
+        }
+        if let omitted @ 1.. = total.saturating_sub(listed.iter().map(|(_, count)| count).sum()) {
             let message = format!("{omitted} more are not listed; {total} in total");
             rows.push(row("...".to_owned(), message, Some(omitted)));
         }

@@ -5,8 +5,8 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt as _, stream};
-use tidewater_backup::{Access, Lock, Watcher};
+use futures::{StreamExt as _, future::join_all, stream};
+use tidewater_backup::{Access, Lock, Repository, Watcher};
 use tidewater_client::{Cluster, MetaCode, rpc};
 
 use super::{
@@ -30,8 +30,11 @@ const GRACE: Duration = Duration::from_secs(3);
 struct Member {
     volume: rpc::Volume,
     snapshots: Vec<rpc::Snapshot>,
-    /// The time of the last backup's snapshot, or 0, and the present time, both by the leader's clock.
-    backed_up_ms: u64,
+    /// The snapshots that a schedule of release 0.2.0 has left. They serve as the base of one more backup.
+    inherited: Vec<rpc::Snapshot>,
+    /// The last backup that the cluster has recorded at this location.
+    last: Option<rpc::LastBackup>,
+    /// By the leader's clock.
     now_ms: u64,
 }
 
@@ -49,20 +52,26 @@ impl Member {
     }
 
     /// The time until the next backup is due, if an earlier run or another process has taken a recent snapshot.
-    fn postponement(&self, every: Duration) -> Option<Duration> {
+    async fn postponement(&self, repository: &Repository, every: Duration) -> Option<Duration> {
         let newest = self.snapshots.last()?;
         let age = Duration::from_millis(self.now_ms.checked_sub(newest.created_ms)?);
-        if self.backed_up_ms < newest.created_ms {
+        let Some(last) = self.last.as_ref().filter(|last| last.snapshot_ms >= newest.created_ms)
+        else {
             return GRACE.checked_sub(age);
-        }
+        };
         // A snapshot is taken a little after its task has started, which must not stretch the interval.
-        every.checked_sub(age).filter(|&remaining| remaining > every / 10)
+        let remaining = every.checked_sub(age).filter(|&remaining| remaining > every / 10)?;
+        // A copy of the repository has the same id, and on another host perhaps the same path.
+        repository.has_backup(&last.id).await.ok()?.then_some(remaining)
     }
 
-    /// The snapshots that have neither clones nor readers.
-    fn unused(&self) -> impl DoubleEndedIterator<Item = &rpc::Snapshot> {
-        let is_read = |id| self.volume.attachments.iter().any(|reader| reader.snapshot == id);
-        self.snapshots.iter().filter(move |own| own.clones.is_empty() && !is_read(own.id))
+    /// Those of `snapshots` that have neither clones nor readers.
+    fn unused<'a>(
+        &'a self,
+        snapshots: &'a [rpc::Snapshot],
+    ) -> impl DoubleEndedIterator<Item = &'a rpc::Snapshot> {
+        let is_read = move |id| self.volume.attachments.iter().any(|reader| reader.snapshot == id);
+        snapshots.iter().filter(move |own| own.clones.is_empty() && !is_read(own.id))
     }
 }
 
@@ -93,6 +102,16 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
     worker::serve(schedule.pace, "back up", search, run).await;
 }
 
+/// Lists the volumes under the prefixes, and learns from them which repository the location must have.
+pub(super) async fn covered(schedule: &Schedule) -> Result<Vec<rpc::VolumeProtection>, Failure> {
+    let mut volumes = Vec::new();
+    for prefix in schedule.backup_prefixes() {
+        volumes.extend(tracking::protection(&schedule.cluster, prefix).await?.0);
+    }
+    schedule.destination.borrow_mut().learn(&volumes);
+    Ok(volumes)
+}
+
 /// Returns the volumes to back up, whose interval it states, and the standbys. Only the first search replaces another
 /// interval, or two schedules would do so in turn forever.
 async fn select(
@@ -100,28 +119,21 @@ async fn select(
     is_first: bool,
 ) -> Result<(Vec<String>, BTreeSet<String>), Failure> {
     let Schedule { cluster, pace, .. } = schedule;
-    let (mut intervals, mut standbys) = (BTreeMap::new(), BTreeSet::new());
+    let volumes = covered(schedule).await?;
     for prefix in schedule.backup_prefixes() {
-        let mut request =
-            rpc::ListProtectionRequest { prefix: prefix.clone(), after: String::new() };
-        let mut is_unmatched = true;
-        loop {
-            let page = cluster.list_protection(request.clone()).await?;
-            is_unmatched &= page.volumes.is_empty();
-            for volume in page.volumes {
-                if volume.standby.is_some() {
-                    standbys.insert(volume.name);
-                    continue;
-                }
-                intervals.insert(volume.name, volume.backup.map_or(0, |backup| backup.every_ms));
-            }
-            if page.next.is_empty() {
-                break;
-            }
-            request.after = page.next;
-        }
-        if is_first && is_unmatched {
+        if is_first && !volumes.iter().any(|volume| volume.name.starts_with(prefix)) {
             tracing::warn!(prefix, "no volume has this prefix yet, or the certificate grants none");
+        }
+        if let Err(failure) = tracking::report(cluster, schedule.report(prefix, is_first)).await {
+            warn(&format!("record the schedule of {prefix:?}"), &failure);
+        }
+    }
+    let (mut intervals, mut standbys) = (BTreeMap::new(), BTreeSet::new());
+    for volume in volumes {
+        if volume.standby.is_some() {
+            standbys.insert(volume.name);
+        } else {
+            intervals.insert(volume.name, volume.backup.map_or(0, |backup| backup.every_ms));
         }
     }
     let every_ms = pace.every.as_millis() as u64;
@@ -141,17 +153,19 @@ async fn select(
     Ok((intervals.into_keys().collect(), standbys))
 }
 
-/// The start of the names of the schedule's snapshots.
-fn stem(schedule: &Schedule) -> String {
-    let tag = blake3::hash(schedule.args.location.repo.trim_end_matches('/').as_bytes()).to_hex();
-    format!("backup-{}-", &tag[..8])
+/// The start of the names of the schedule's snapshots, and that of release 0.2.0, which ignores the S3 server.
+fn stems(schedule: &Schedule) -> [String; 2] {
+    let address = &schedule.destination.borrow().address;
+    [address, schedule.args.location.repo.trim_end_matches('/')]
+        .map(|text| format!("backup-{}-", &blake3::hash(text.as_bytes()).to_hex()[..8]))
 }
 
 /// Deletes the base of a demoted volume, which would otherwise grow with every update.
 async fn release(schedule: &Schedule, name: &str) -> Result<(), Failure> {
-    let (request, stem) = (rpc::ListSnapshotsRequest { volume: name.to_owned() }, stem(schedule));
-    let snapshots = schedule.cluster.list_snapshots(request).await?.snapshots;
-    delete(&schedule.cluster, snapshots.iter().filter(|own| own.name.starts_with(&stem))).await;
+    let (request, stems) = (rpc::ListSnapshotsRequest { volume: name.to_owned() }, stems(schedule));
+    let mut snapshots = schedule.cluster.list_snapshots(request).await?.snapshots;
+    snapshots.retain(|own| stems.iter().any(|stem| own.name.starts_with(stem)));
+    delete(&schedule.cluster, snapshots.iter()).await;
     Ok(())
 }
 
@@ -163,21 +177,20 @@ async fn back_up(
 ) -> Result<Duration, Failure> {
     let Schedule { cluster, pace, .. } = schedule;
     let _turn = pruner.admit_backup().await;
-    let repository = or_interrupted(schedule.repository(true)).await?;
-    let stem = stem(schedule);
-    let members = or_interrupted(members(cluster, names, &stem)).await?;
+    let (repository, id) = or_interrupted(Box::pin(schedule.own_repository())).await?;
+    let ([stem, _], address) = (stems(schedule), schedule.destination.borrow().address.clone());
+    let members = or_interrupted(members(schedule, names)).await?;
     if members.is_empty() || members.iter().any(Member::is_busy) {
         return Ok(GRACE);
     }
     // A group is due when any member is, and `None` is the least.
-    if let Some(delay) =
-        members.iter().map(|member| member.postponement(pace.every)).min().flatten()
-    {
+    let delays = members.iter().map(|member| member.postponement(&repository, pace.every));
+    if let Some(delay) = join_all(delays).await.into_iter().min().flatten() {
         return Ok(delay);
     }
     // Killed runs leave snapshots behind. The oldest is a base, and the newest may be a better one.
     for member in &members {
-        let mut between = member.unused();
+        let mut between = member.unused(&member.snapshots);
         between.next_back();
         delete(cluster, between.skip(1)).await;
     }
@@ -203,7 +216,7 @@ async fn back_up(
             delete(cluster, sources.snapshots.iter()).await;
         }
         for backup in &backups? {
-            tracking::record(cluster, backup).await;
+            tracking::record(cluster, backup, &address, &id).await;
             let manifest = &backup.manifest;
             tracing::info!(
                 volume = manifest.source.volume,
@@ -213,22 +226,31 @@ async fn back_up(
                 "created a backup"
             );
         }
-        delete(cluster, members.iter().flat_map(Member::unused)).await;
+        for member in &members {
+            delete(
+                cluster,
+                member.unused(&member.snapshots).chain(member.unused(&member.inherited)),
+            )
+            .await;
+        }
         Ok(pace.every)
     };
     Box::pin(Lock::hold(&repository, Access::Backup, false, work)).await
 }
 
 /// Omits the volumes that have been deleted or demoted since the search.
-async fn members(cluster: &Cluster, names: &[String], stem: &str) -> Result<Vec<Member>, Failure> {
-    let mut members = Vec::new();
+async fn members(schedule: &Schedule, names: &[String]) -> Result<Vec<Member>, Failure> {
+    let (cluster, [stem, former_stem], mut members) =
+        (&schedule.cluster, stems(schedule), Vec::new());
     for name in names {
         let request = rpc::ListSnapshotsRequest { volume: name.clone() };
-        let mut snapshots = match cluster.list_snapshots(request).await {
+        let listed = match cluster.list_snapshots(request).await {
             Err(error) if error.code == MetaCode::NotFound => continue,
             listed => listed?.snapshots,
         };
-        snapshots.retain(|snapshot| snapshot.name.starts_with(stem));
+        let (snapshots, mut inherited): (Vec<_>, Vec<_>) =
+            listed.into_iter().partition(|snapshot| snapshot.name.starts_with(&stem));
+        inherited.retain(|snapshot| snapshot.name.starts_with(&former_stem));
         let volume = cluster.get_volume(rpc::GetVolumeRequest { name: name.clone() }).await?;
         let request = rpc::ListProtectionRequest { prefix: name.clone(), after: String::new() };
         let rpc::ListProtectionReply { volumes, now_ms, .. } =
@@ -236,9 +258,10 @@ async fn members(cluster: &Cluster, names: &[String], stem: &str) -> Result<Vec<
         if let Some(row) =
             volumes.into_iter().find(|row| row.id == volume.id && row.standby.is_none())
         {
-            let backed_up_ms =
-                row.backup.and_then(|backup| backup.last).map_or(0, |last| last.snapshot_ms);
-            members.push(Member { volume, snapshots, backed_up_ms, now_ms });
+            // Below feature level 4, the cluster has one record for all locations.
+            let own = schedule.destination.borrow().record(&row).and_then(|own| own.last.clone());
+            let last = own.or_else(|| row.backup?.last);
+            members.push(Member { volume, snapshots, inherited, last, now_ms });
         }
     }
     Ok(members)

@@ -28,9 +28,9 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     crate::server::set_up_process();
     interrupt::defer();
     std::thread::spawn(limit_stop);
-    let schedule = &Schedule::new(context.cluster.clone(), args);
+    let schedule = &Schedule::new(context.cluster.clone(), args)?;
     // Other errors may pass: the server may be down, or the first site may have no backups yet.
-    if let Err(failure) = or_interrupted(schedule.repository(false)).await
+    if let Err(failure) = or_interrupted(Box::pin(check(schedule))).await
         && matches!(failure.code, Code::Usage | Code::Conflict)
     {
         return Err(failure);
@@ -42,6 +42,16 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         Box::pin(pruner.serve(schedule)),
         Box::pin(standbys::serve(schedule)),
     );
+    Ok(())
+}
+
+/// Checks the key, and that the repository is the one that has received the earlier backups.
+async fn check(schedule: &Schedule) -> Result<(), Failure> {
+    schedule.repository().await?;
+    backups::covered(schedule).await?;
+    if schedule.destination.borrow().is_known() {
+        schedule.own_repository().await?;
+    }
     Ok(())
 }
 

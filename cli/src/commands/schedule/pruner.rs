@@ -61,7 +61,7 @@ impl Pruner {
 
     async fn prune(&self, schedule: &Schedule, retention: &Retention) -> Result<(), Failure> {
         let cluster = schedule.cluster.status(rpc::StatusRequest::default()).await?.cluster;
-        let repository = &*schedule.repository(false).await?;
+        let repository = &*schedule.own_repository().await?.0;
         // New backups queue behind this request, so it must not wait for a slow one.
         let _turn = timeout(schedule.pace.period(), self.turns.write())
             .await
@@ -88,7 +88,14 @@ impl Pruner {
         let pruned = Box::pin(Lock::hold(repository, Access::Prune, false, work)).await?;
         self.has_work.set(false);
         let (removed, refused) = (pruned.removed_backups.len(), pruned.retained_backups.len());
-        tracing::info!(removed, refused, freed_bytes = pruned.freed_bytes, "pruned backups");
+        let spared = pruned.spared_backups.len();
+        tracing::info!(
+            removed,
+            refused,
+            spared,
+            freed_bytes = pruned.freed_bytes,
+            "pruned backups"
+        );
         Ok(())
     }
 }

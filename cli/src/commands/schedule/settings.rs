@@ -1,16 +1,21 @@
 //! The arguments of `backup schedule`, and the state that its parts share.
 
 use std::{
+    cell::RefCell,
     rc::Rc,
     time::{Duration, Instant},
 };
 
 use tidewater_backup::Repository;
-use tidewater_client::Cluster;
+use tidewater_client::{Cluster, rpc};
 use tokio::sync::Mutex;
 
 use super::queue::Pace;
-use crate::{commands::backup::Location, failure::Failure, units::Span};
+use crate::{
+    commands::backup::{Destination, Location},
+    failure::Failure,
+    units::Span,
+};
 
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("volumes").required(true).multiple(true)))]
@@ -63,13 +68,28 @@ pub(super) struct Schedule {
     pub(super) cluster: Cluster,
     pub(super) args: Args,
     pub(super) pace: Pace,
+    /// The repository as the cluster knew it at the last search.
+    pub(super) destination: RefCell<Destination>,
     opened: Mutex<Option<(Instant, Rc<Repository>)>>,
 }
 
 impl Schedule {
-    pub(super) fn new(cluster: Cluster, args: Args) -> Self {
+    pub(super) fn new(cluster: Cluster, args: Args) -> Result<Self, Failure> {
         let pace = Pace { every: args.every, parallel: args.parallel.into() };
-        Self { cluster, args, pace, opened: Mutex::default() }
+        let destination = RefCell::new(Destination::new(&args.location)?);
+        Ok(Self { cluster, args, pace, destination, opened: Mutex::default() })
+    }
+
+    /// States that the schedule backs up `prefix`. Only the first search replaces another interval, or two schedules
+    /// would do so in turn forever.
+    pub(super) fn report(&self, prefix: &str, is_first: bool) -> rpc::ScheduleReport {
+        rpc::ScheduleReport {
+            location: self.destination.borrow().address.clone(),
+            prefix: prefix.to_owned(),
+            every_ms: self.pace.every.as_millis() as u64,
+            replaces_interval: is_first,
+            ..rpc::ScheduleReport::default()
+        }
     }
 
     /// The prefixes of the volumes that are backed up, alone or in groups.
@@ -77,15 +97,37 @@ impl Schedule {
         self.args.prefixes.iter().chain(&self.args.groups)
     }
 
+    /// Opens the repository for reading.
+    pub(super) async fn repository(&self) -> Result<Rc<Repository>, Failure> {
+        self.cached(async { Ok(self.args.location.open(false).await?) }).await
+    }
+
+    /// Opens the repository for writing, and returns it with its id. Fails if it has vanished or been replaced.
+    pub(super) async fn own_repository(&self) -> Result<(Rc<Repository>, String), Failure> {
+        let destination = self.destination.borrow().clone();
+        let repository = self.cached(destination.open(&self.args.location)).await?;
+        match destination.identify(&repository).await {
+            Ok(id) => Ok((repository, id)),
+            Err(failure) => {
+                // The next repository at this location may have another key.
+                self.opened.lock().await.take();
+                Err(failure)
+            }
+        }
+    }
+
     /// Opens the repository once per period, which notices changed keys without deriving one for each volume.
-    pub(super) async fn repository(&self, create: bool) -> Result<Rc<Repository>, Failure> {
+    async fn cached(
+        &self,
+        open: impl Future<Output = Result<Repository, Failure>>,
+    ) -> Result<Rc<Repository>, Failure> {
         let mut opened = self.opened.lock().await;
         if let Some((at, repository)) = &*opened
             && at.elapsed() < self.pace.period()
         {
             return Ok(Rc::clone(repository));
         }
-        let repository = Rc::new(Box::pin(self.args.location.open(create)).await?);
+        let repository = Rc::new(Box::pin(open).await?);
         *opened = Some((Instant::now(), Rc::clone(&repository)));
         Ok(repository)
     }

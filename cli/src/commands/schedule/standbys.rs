@@ -1,17 +1,21 @@
 //! The scheduled updates of standbys.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures::{StreamExt as _, stream};
 use tidewater_backup::{Catalog, Watcher};
-use tidewater_client::rpc;
+use tidewater_client::rpc::{self, StandbyProblemKind as Kind};
 
 use super::{
     settings::Schedule,
     worker::{self, warn, watched},
 };
 use crate::{
-    commands::standby::{self, Scope, Update},
+    commands::standby::{self, Plan, Scope, Update},
     failure::Failure,
 };
 
@@ -24,32 +28,53 @@ pub(super) async fn serve(schedule: &Schedule) {
         Scope { prefixes: args.standbys.clone(), replicas: args.replicas, ..Scope::default() };
     let (mut catalog, mut logged, mut is_first) = (Catalog::default(), BTreeSet::new(), true);
     let mut previous = BTreeSet::new();
+    // Why the last attempt to create each missing standby has failed.
+    let refusals = RefCell::new(BTreeMap::<String, String>::new());
     let search = async || {
         // This comes first, so that an unreachable repository shows as lag.
         expect(schedule, is_first).await?;
-        is_first = false;
-        let repository = schedule.repository(false).await?;
-        let plan = Box::pin(standby::plan(cluster, &repository, &mut catalog, &scope)).await?;
-        let mut current = BTreeSet::from_iter(plan.warnings);
+        let is_first = std::mem::take(&mut is_first);
+        let planned = async {
+            let repository = schedule.repository().await?;
+            Box::pin(standby::plan(cluster, &repository, &mut catalog, &scope)).await
+        };
+        let plan = match planned.await {
+            Ok(plan) => plan,
+            Err(failure) => {
+                let message = format!("the schedule cannot find the newest backups: {failure}");
+                report(schedule, &[standby::problem("", Kind::Missing, message)], is_first, true)
+                    .await;
+                return Err(failure);
+            }
+        };
+        let mut problems = plan.problems.clone();
         for prefix in &args.standbys {
             if !catalog.backups.iter().any(|b| b.manifest.source.volume.starts_with(prefix)) {
-                current
-                    .insert(format!("the repository has no backups under the prefix {prefix:?}"));
+                let message = format!("the repository has no backups under the prefix {prefix:?}");
+                problems.push(standby::problem(prefix, Kind::Missing, message));
             }
         }
         // An update that runs during a search can cause a passing warning.
+        let current: BTreeSet<_> = problems.iter().map(|problem| problem.message.clone()).collect();
         let warnings = &current & &previous;
         previous = current;
         for warning in warnings.difference(&logged) {
             tracing::warn!("{warning}");
         }
         logged = warnings;
+        problems.extend(missing(&plan, &mut refusals.borrow_mut()));
+        report(schedule, &problems, is_first, false).await;
         let keyed = |update: Update| (format!("standby {:?}", update.names().join(", ")), update);
         Ok(plan.updates.into_iter().map(keyed).collect())
     };
-    let run = async |update: Update| {
+    let run = async |mut update: Update| {
+        let mut result = Ok(Duration::ZERO);
+        for (name, failure) in update.create_standbys(cluster).await {
+            refusals.borrow_mut().insert(name, failure.message.clone());
+            result = Err(failure);
+        }
         let apply = async |watch: Watcher<'_>| {
-            let repository = schedule.repository(false).await?;
+            let repository = schedule.repository().await?;
             Box::pin(standby::apply(cluster, &repository, update, watch)).await
         };
         for updated in watched(apply).await? {
@@ -61,9 +86,34 @@ pub(super) async fn serve(schedule: &Schedule) {
                 "updated a standby"
             );
         }
-        Ok(Duration::ZERO)
+        result
     };
     worker::serve(*pace, "update", search, run).await;
+}
+
+/// The standbys that the plan has yet to create. Forgets the refusals of all others.
+fn missing(plan: &Plan, refusals: &mut BTreeMap<String, String>) -> Vec<rpc::StandbyProblem> {
+    let names: BTreeSet<_> = plan.updates.iter().flat_map(Update::new_names).collect();
+    refusals.retain(|name, _| names.contains(name.as_str()));
+    let problem = |name: &str| {
+        let waiting = || format!("the schedule has not created standby {name:?} yet");
+        standby::problem(name, Kind::Missing, refusals.get(name).cloned().unwrap_or_else(waiting))
+    };
+    names.into_iter().map(problem).collect()
+}
+
+async fn report(
+    schedule: &Schedule,
+    problems: &[rpc::StandbyProblem],
+    is_first: bool,
+    is_partial: bool,
+) {
+    for prefix in &schedule.args.standbys {
+        let report = rpc::ScheduleReport { is_partial, ..schedule.report(prefix, is_first) };
+        if let Err(failure) = standby::report(&schedule.cluster, report, problems).await {
+            warn(&format!("record the state of the standbys under {prefix:?}"), &failure);
+        }
+    }
 }
 
 /// States the interval. Only the first search replaces another one, or two schedules would do so in turn forever.

@@ -24,6 +24,8 @@ pub(super) struct Member {
     pub(super) backup: Backup,
     /// What the cluster records once the backup is applied.
     pub(super) position: Position,
+    /// The standby does not exist yet.
+    pub(super) is_new: bool,
     /// Set if the standby must first be created or grown.
     pub(super) volume: Option<rpc::CreateVolumeRequest>,
     /// The standby's contents, if a demotion has just read them.
@@ -33,6 +35,28 @@ pub(super) struct Member {
 impl Update {
     pub(crate) fn names(&self) -> Vec<String> {
         self.members.iter().map(|member| member.name.clone()).collect()
+    }
+
+    /// The standbys that do not exist yet.
+    pub(crate) fn new_names(&self) -> impl Iterator<Item = &str> {
+        self.members.iter().filter(|member| member.is_new).map(|member| member.name.as_str())
+    }
+
+    /// Creates the missing standbys. Returns those that were refused, without which the rest of the group continues.
+    pub(crate) async fn create_standbys(&mut self, cluster: &Cluster) -> Vec<(String, Failure)> {
+        let mut refused = Vec::new();
+        for member in self.members.iter_mut().filter(|member| member.is_new) {
+            let (volume, source) = (member.volume.take(), Some(source_of(&member.backup)));
+            match cluster.prepare_standby(rpc::PrepareStandbyRequest { volume, source }).await {
+                Ok(_) => member.is_new = false,
+                Err(error) => {
+                    let message = format!("cannot create standby {:?}: {error}", member.name);
+                    refused.push((member.name.clone(), Failure { message, ..error.into() }));
+                }
+            }
+        }
+        self.members.retain(|member| !member.is_new);
+        refused
     }
 }
 

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     commands::{
-        Context,
+        Context, attach,
         backup::{Location, watcher},
     },
     failure::{Code, Failure},
@@ -199,6 +199,7 @@ impl<'a> Demotion<'a> {
         // The attachments keep writers out from the comparison until the commit.
         let checked = async {
             for pair in &group {
+                attach::await_release(self.cluster, &pair.volume.name, |a| a.snapshot == 0).await;
                 writers.push(self.cluster.open_for_demotion(&pair.volume.name).await?);
             }
             let mut has_diverged = false;

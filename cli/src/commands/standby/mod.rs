@@ -4,6 +4,7 @@ mod apply;
 mod demote;
 mod plan;
 mod promote;
+mod readiness;
 mod update;
 mod view;
 
@@ -12,7 +13,8 @@ use tidewater_client::rpc::StandbyState;
 use self::view::StandbyView;
 pub(crate) use self::{
     apply::{Update, apply},
-    plan::{Scope, plan},
+    plan::{Plan, Scope, plan, problem},
+    update::report,
 };
 use crate::{commands::Context, failure::Failure};
 

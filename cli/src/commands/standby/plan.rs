@@ -8,12 +8,12 @@ use tidewater_backup::{
 };
 use tidewater_client::{
     Cluster,
-    rpc::{self, StandbyState},
+    rpc::{self, StandbyProblemKind as Kind, StandbyState},
 };
 
 use super::apply::{Member, Update, source_key};
 use crate::{
-    commands::new_volume,
+    commands::{backup::tracking, new_volume},
     failure::{Code, Failure},
 };
 
@@ -48,7 +48,11 @@ impl Scope {
 pub(crate) struct Plan {
     pub(crate) updates: Vec<Update>,
     /// Why volumes in the scope will not reach their newest backup.
-    pub(crate) warnings: Vec<String>,
+    pub(crate) problems: Vec<rpc::StandbyProblem>,
+}
+
+pub(crate) fn problem(volume: &str, kind: Kind, message: String) -> rpc::StandbyProblem {
+    rpc::StandbyProblem { volume: volume.to_owned(), kind: kind.into(), message }
 }
 
 /// An existing or a future standby.
@@ -64,7 +68,9 @@ struct Planner<'a> {
     local: &'a str,
     sources: Sources<'a>,
     followers: BTreeMap<SourceKey<'a>, Follower<'a>>,
-    warnings: Vec<String>,
+    /// The sources of all standbys and promoted volumes.
+    followed: BTreeSet<SourceKey<'a>>,
+    problems: Vec<rpc::StandbyProblem>,
 }
 
 pub(super) async fn cluster_id(cluster: &Cluster) -> Result<String, Failure> {
@@ -89,7 +95,12 @@ pub(crate) async fn plan(
         local: &local,
         sources: Sources::new(catalog, &local),
         followers: BTreeMap::new(),
-        warnings: catalog.damaged.iter().map(|(_, error)| error.to_string()).collect(),
+        followed: standbys.iter().map(source_key).collect(),
+        problems: catalog
+            .damaged
+            .iter()
+            .map(|(_, e)| problem("", Kind::Other, e.to_string()))
+            .collect(),
     };
     for standby in &standbys {
         planner.add_existing(standby);
@@ -99,9 +110,9 @@ pub(crate) async fn plan(
             new_volume::check_free(cluster, &name).await?;
         }
     }
-    let discovered = planner.discover(&standbys);
+    let discovered = planner.discover();
     if !discovered.is_empty() {
-        planner.add_discovered(&discovered, &volumes(cluster).await?);
+        planner.add_discovered(&discovered, &tracking::protection(cluster, "").await?.0);
     }
     Ok(planner.finish())
 }
@@ -110,68 +121,109 @@ impl<'a> Planner<'a> {
     fn add_existing(&mut self, standby: &'a rpc::Standby) {
         let (name, key) = (&standby.volume, source_key(standby));
         let is_in_scope = self.scope.contains(name);
-        let problem = match (standby.state(), self.followers.get(&key)) {
-            (StandbyState::Promoted, _) if self.has_been_succeeded(standby) => Some(
+        let found = match (standby.state(), self.followers.get(&key)) {
+            (StandbyState::Promoted, _) if self.has_been_succeeded(standby) => Some((
+                Kind::BothWritable,
                 "was promoted here, and later in another cluster; `tidewater standby demote` follows it".to_owned(),
-            ),
+            )),
             (StandbyState::Promoted, _) => self.has_active_source(standby).then(|| {
-                "was promoted here, but its former source has since backed up other data; \
-                 if both are still writable, run `tidewater standby demote` at one site".to_owned()
+                let text = "was promoted here, but its former source has since backed up other data; \
+                            if both are still writable, run `tidewater standby demote` at one site";
+                (Kind::BothWritable, text.to_owned())
             }),
-            (StandbyState::Unverified, _) => Some(
-                "is unverified after a metadata restore; `tidewater standby demote` checks it"
-                    .to_owned(),
-            ),
+            (StandbyState::Unverified, _) => Some((
+                Kind::Other,
+                "is unverified after a metadata restore; `tidewater standby demote` checks it".to_owned(),
+            )),
             (_, Some(other)) => {
-                Some(format!("is not updated, because {:?} has the same source", other.name))
+                Some((Kind::Other, format!("is not updated, because {:?} has the same source", other.name)))
             }
             (_, None) => {
                 let follower = Follower { name: name.clone(), standby: Some(standby), is_in_scope };
                 self.followers.insert(key, follower);
-                self.problem_with_source(standby)
+                match self.problem_with_source(standby) {
+                    found @ Some((Kind::Superseded, _)) => found,
+                    found => self.problem_with_name(standby).or(found),
+                }
             }
         };
-        let problem = problem.filter(|_| is_in_scope);
-        self.warnings.extend(problem.map(|problem| format!("standby {name:?} {problem}")));
+        if let Some((kind, text)) = found.filter(|_| is_in_scope) {
+            self.problems.push(problem(name, kind, format!("standby {name:?} {text}")));
+        }
     }
 
     fn has_been_succeeded(&self, promoted: &rpc::Standby) -> bool {
         let successor = self.sources.successor(promoted.volume_id).ok().flatten();
+        let successor = successor
+            .filter(|other| !self.sources.has_outlived((self.local, promoted.volume_id), other));
         let origin = successor.and_then(|backup| backup.manifest.source.origin.as_ref());
         origin.map(|origin| origin.snapshot_ms)
             > promoted.backup.as_ref().map(|held| held.snapshot_ms)
     }
 
-    /// Whether the former source still backs up data that `promoted` never received. A demotion leaves no trace in the
-    /// repository, so the source counts as stopped once two local backups are newer than its last one.
+    /// Whether the former source still backs up data that `promoted` never received.
     fn has_active_source(&self, promoted: &'a rpc::Standby) -> bool {
-        let own = self.sources.backups((self.local, promoted.volume_id));
-        let previous_ms = own.iter().rev().take(2).map(|b| b.manifest.source.snapshot_ms).min();
-        let since_ms = promoted.changed_ms.max(previous_ms.unwrap_or(0));
-        let newest = self.sources.newest(source_key(promoted)).map(Position::at);
-        newest.zip(Position::of(promoted)).is_some_and(|(newest, held)| {
-            newest.snapshot_ms > since_ms && newest.fingerprint != held.fingerprint
+        let newest = self.sources.newest(source_key(promoted));
+        newest.zip(Position::of(promoted)).is_some_and(|(backup, held)| {
+            let newest = Position::at(backup);
+            newest.snapshot_ms > promoted.changed_ms
+                && newest.fingerprint != held.fingerprint
+                && !self.sources.has_outlived((self.local, promoted.volume_id), backup)
         })
     }
 
-    fn problem_with_source(&self, standby: &'a rpc::Standby) -> Option<String> {
+    /// A standby keeps its name when its source is renamed. That is misleading once another volume there has the name.
+    fn problem_with_name(&self, standby: &'a rpc::Standby) -> Option<(Kind, String)> {
+        let (name, own) =
+            (&standby.volume, &self.sources.newest(source_key(standby))?.manifest.source);
+        self.sources.named_in(&own.cluster, name)?;
+        (own.volume != *name).then(|| {
+            let text = format!(
+                "follows the volume that is now called {0:?}, and another volume has taken its name; \
+                 `tidewater volume rename {name} {0}` lets both have a standby",
+                own.volume
+            );
+            (Kind::Superseded, text)
+        })
+    }
+
+    fn problem_with_source(&self, standby: &'a rpc::Standby) -> Option<(Kind, String)> {
         let newest = self.sources.newest(source_key(standby));
         let name = newest.map_or(&standby.source.as_ref()?.volume, |b| &b.manifest.source.volume);
-        let namesake = self.sources.named(name).ok().flatten();
-        let (backup, reason) = match (namesake, newest) {
-            (Some(other), _) if other.source_key() != source_key(standby) => {
-                (other, "is of another volume with its source's name")
+        let neighbour = self.sources.named_in(source_key(standby).0, name);
+        let namesake = self.sources.named(name).ok().flatten().or(neighbour);
+        let replacements = newest.map(|own| self.sources.replacements(own)).unwrap_or_default();
+        let replacement =
+            replacements.into_iter().find(|b| !self.followed.contains(&b.source_key()));
+        let (kind, backup, reason) = match (namesake, replacement, newest) {
+            (Some(other), ..) if other.source_key() != source_key(standby) => {
+                (Kind::Superseded, other, "is of another volume with its source's name")
             }
-            (_, None) => return Some("has no backups in this repository".to_owned()),
-            (_, Some(newest)) if Position::of(standby)?.admits(newest) => return None,
-            (_, Some(newest)) => {
-                (newest, "is older than its own, or of a cluster that was reverted")
+            (_, Some(other), _) => (
+                Kind::Superseded,
+                other,
+                "is newer, and of a cluster that may have replaced its source's",
+            ),
+            (.., None) => {
+                return Some((Kind::Other, "has no backups in this repository".to_owned()));
             }
+            (.., Some(newest)) => match Position::of(standby)? {
+                held if held.admits(newest) => return None,
+                held if Position::at(newest).generation > held.generation => {
+                    (Kind::Superseded, newest, "is of a cluster that was reverted")
+                }
+                _ => (Kind::Other, newest, "is older than its own"),
+            },
         };
-        Some(format!(
-            "ignores backup {0}, which {reason}; `tidewater standby demote {1} --from {0}` follows it",
-            backup.id, standby.volume
-        ))
+        let (id, name, key) = (&backup.id, &standby.volume, backup.source_key());
+        let remedy = if key != source_key(standby) && self.followed.contains(&key) {
+            format!(
+                "that volume has its own standby, and `tidewater volume delete {name}` removes this one"
+            )
+        } else {
+            format!("`tidewater standby demote {name} --from {id} --discard-local` follows it")
+        };
+        Some((kind, format!("ignores backup {id}, which {reason}; {remedy}")))
     }
 
     /// Adds a volume and the rest of its group, and returns the names of the standbys that do not exist yet.
@@ -204,32 +256,45 @@ impl<'a> Planner<'a> {
     }
 
     /// The newest backups of the volumes that match a prefix, and have never had a standby here.
-    fn discover(&mut self, standbys: &[rpc::Standby]) -> Vec<&'a Backup> {
-        let names: BTreeSet<_> = standbys.iter().map(|standby| standby.volume.as_str()).collect();
-        let followed: BTreeSet<_> = standbys.iter().map(source_key).collect();
+    fn discover(&mut self) -> Vec<&'a Backup> {
+        // The standby of a volume with an ambiguous name reports a newer namesake itself.
+        let sources = self.followed.iter().filter_map(|&key| self.sources.newest(key));
+        let names: BTreeSet<_> = sources.map(|own| own.manifest.source.volume.as_str()).collect();
         let mut found = Vec::new();
         for name in self.sources.names().filter(|name| self.scope.has_prefix_of(name)) {
             match self.sources.named(name) {
-                Ok(backup) => found.extend(backup.filter(|b| !followed.contains(&b.source_key()))),
+                Ok(backup) => found.extend(backup.filter(|backup| {
+                    !self.followed.contains(&backup.source_key())
+                        && !self.sources.is_replaced_here(backup)
+                })),
                 Err(_) if names.contains(name) => {}
-                Err(error) => self.warnings.push(format!("{name:?} gets no standby: {error}")),
+                Err(error) => {
+                    let message = format!(
+                        "{name:?} gets no standby: {error}; `tidewater standby create` with a backup's id chooses one"
+                    );
+                    self.problems.push(problem(name, Kind::Missing, message));
+                }
             }
         }
         found
     }
 
-    fn add_discovered(&mut self, backups: &[&'a Backup], volumes: &[rpc::Volume]) {
+    fn add_discovered(&mut self, backups: &[&'a Backup], volumes: &[rpc::VolumeProtection]) {
         let names: BTreeSet<_> = volumes.iter().map(|volume| &volume.name).collect();
         let keys: BTreeSet<_> = volumes.iter().map(|volume| (self.local, volume.id)).collect();
         for backup in backups {
             let name = &backup.manifest.source.volume;
-            if backup.origin_key().is_some_and(|origin| keys.contains(&origin)) {
-                self.warnings.push(format!(
-                    "{name:?} has been promoted in another cluster; `tidewater standby demote` follows it"
-                ));
+            if let Some(origin) = backup.origin_key().filter(|origin| keys.contains(origin)) {
+                if !self.sources.has_outlived(origin, backup) {
+                    let message = format!(
+                        "{name:?} has been promoted in another cluster; `tidewater standby demote` follows it"
+                    );
+                    self.problems.push(problem(name, Kind::BothWritable, message));
+                }
             } else if names.contains(name) {
-                self.warnings
-                    .push(format!("{name:?} gets no standby: another volume here has that name"));
+                let message =
+                    format!("{name:?} gets no standby: another volume here has that name");
+                self.problems.push(problem(name, Kind::Missing, message));
             } else {
                 let follower = Follower { name: name.clone(), standby: None, is_in_scope: true };
                 self.followers.entry(backup.source_key()).or_insert(follower);
@@ -247,13 +312,15 @@ impl<'a> Planner<'a> {
         for (key, Follower { name, .. }) in self.followers.iter().filter(|(_, f)| f.is_in_scope) {
             let has_backup = positions[key].as_ref().is_some_and(|held| held.snapshot_id != 0);
             if let Some(other) = targets.waiting.get(key) {
-                self.warnings.push(format!(
+                let message = format!(
                     "standby {name:?} waits for a newer backup of {:?}, which is in its group; \
                      `tidewater standby update --ungroup` separates them",
                     self.followers[other].name
-                ));
+                );
+                self.problems.push(problem(name, Kind::Other, message));
             } else if !has_backup && !planned.contains(key) {
-                self.warnings.push(format!("{name:?} has no backup in a complete group"));
+                let message = format!("{name:?} has no backup in a complete group");
+                self.problems.push(problem(name, Kind::Missing, message));
             }
         }
         let mut updates = Vec::new();
@@ -265,7 +332,7 @@ impl<'a> Planner<'a> {
                 });
             }
         }
-        Plan { updates, warnings: self.warnings }
+        Plan { updates, problems: self.problems }
     }
 
     fn member(&self, backup: &'a Backup, batch: &BTreeSet<SourceKey<'a>>) -> Member {
@@ -286,6 +353,14 @@ impl<'a> Planner<'a> {
             replicas: self.scope.replicas.unwrap_or(source.replicas),
             durability: durability.into(),
         });
-        Member { name: name.clone(), backup: backup.clone(), position, volume, contents: None }
+        let is_new = standby.is_none();
+        Member {
+            name: name.clone(),
+            backup: backup.clone(),
+            position,
+            is_new,
+            volume,
+            contents: None,
+        }
     }
 }

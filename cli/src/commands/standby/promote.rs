@@ -2,74 +2,219 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidewater_client::rpc::{self, StandbyState};
+use futures::{StreamExt as _, stream};
+use tidewater_backup::Catalog;
+use tidewater_client::{
+    Cluster, MetaCode,
+    rpc::{self, StandbyProblemKind as Kind, StandbyState},
+};
+use tidewater_proto::units::counted;
 
 use super::{
     apply::source_key,
-    view::{StandbyView, is_only_demoted},
+    plan::{Scope, plan, problem},
+    readiness::{self, Group},
+    update::conclude,
+    view::{Prospect, StandbyView},
 };
 use crate::{
-    commands::Context,
+    commands::{Context, backup::Location},
     failure::{Code, Failure},
 };
 
 /// The most names in one request.
 const BATCH_MAX: usize = 1024;
+/// Groups that are promoted at a time.
+const CONCURRENCY: usize = 16;
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("repo", |repo| repo
+    .required(false)
+    .default_value("")
+    .hide_default_value(true)
+    .help("Repository that --dry-run compares the standbys with")))]
 pub(crate) struct Args {
-    /// Standbys to promote
+    /// Standbys to promote: all of them, or none
     #[arg(required_unless_present = "prefix")]
     volume: Vec<String>,
-    /// Promote the standbys whose names start with this; may be repeated
+    /// Promote the standbys whose names start with this, group by group; may be repeated
     #[arg(long)]
     prefix: Vec<String>,
-    /// Also promote standbys that are unverified after a metadata restore, or not updated since their demotion
+    /// Also promote standbys that are unverified, not updated since their demotion, or of a replaced source
     #[arg(long)]
     force: bool,
+    /// Show what a promotion would give now, and what is missing or blocked; change nothing
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    location: Location,
+}
+
+impl Args {
+    fn is_chosen(&self, name: &str) -> bool {
+        self.is_named(name) || self.prefix.iter().any(|prefix| name.starts_with(prefix))
+    }
+
+    fn is_named(&self, name: &str) -> bool {
+        self.volume.iter().any(|named| named == name)
+    }
 }
 
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
-    let (mut names, mut empty) = (BTreeSet::from_iter(args.volume), BTreeSet::new());
-    let is_stale = |standby: &rpc::Standby| !args.force && is_only_demoted(standby);
-    for name in &names {
-        if context.cluster.get_standby(name).await?.as_ref().is_some_and(is_stale) {
-            let message = format!("standby {name:?} has received no backup since its demotion");
-            return Err(Failure::new(Code::Conflict, message)
-                .hint("run `tidewater standby update`, or promote its own data with --force"));
-        }
-    }
+    let cluster = &context.cluster;
+    let standbys = cluster.list_standbys("").await?;
+    let problems = match cluster.list_standby_problems(rpc::Empty {}).await {
+        Err(error) if error.code == MetaCode::Unsupported => Vec::new(),
+        reply => reply?.problems,
+    };
+    let mut failures = Vec::new();
     for prefix in &args.prefix {
-        let standbys = context.cluster.list_standbys(prefix).await?;
-        if standbys.is_empty() {
+        if !standbys.iter().any(|standby| standby.volume.starts_with(prefix)) {
             let message = format!("no standby's name starts with {prefix:?}");
-            return Err(Failure::new(Code::NotFound, message)
-                .hint("`tidewater standby list` shows the standbys"));
-        }
-        // One new volume must not prevent the failover of a site.
-        for standby in standbys {
-            let lacks_backup = standby.state() == StandbyState::Empty || is_stale(&standby);
-            let set = if lacks_backup { &mut empty } else { &mut names };
-            set.insert(standby.volume);
+            let hint = "`tidewater standby list` shows the standbys";
+            failures.push(Failure::new(Code::NotFound, message).hint(hint));
         }
     }
-    let mut promoted = BTreeMap::new();
-    for batch in Vec::from_iter(names).chunks(BATCH_MAX) {
-        let request = rpc::PromoteStandbysRequest { volumes: batch.to_vec(), force: args.force };
-        let standbys = context.cluster.promote_standbys(request).await?.standbys;
-        promoted.extend(standbys.into_iter().map(|standby| (standby.volume.clone(), standby)));
+    if args.dry_run {
+        return Box::pin(rehearse(context, &args, &standbys, problems, failures)).await;
     }
+    let is_chosen = |name: &str| args.is_chosen(name);
+    let groups = readiness::groups(&standbys, is_chosen, &problems, args.force);
+    let missing = readiness::missing(&groups, is_chosen, &problems);
+    let (named, others): (Vec<_>, Vec<_>) = groups
+        .iter()
+        .partition(|group| group.members.iter().any(|member| args.is_named(&member.volume)));
+    named.into_iter().try_for_each(check)?;
+    let mut promoted = Vec::new();
+    for batch in args.volume.chunks(BATCH_MAX) {
+        promoted.extend(promote(cluster, batch.to_vec(), args.force).await?);
+    }
+    let promote_group = async |group: &Group<'_>| {
+        check(group)?;
+        let names: Vec<_> = group.members.iter().map(|member| member.volume.clone()).collect();
+        let listed = names.join(", ");
+        let result = promote(cluster, names, args.force).await;
+        result.map_err(|cause| Failure {
+            message: format!("cannot promote {listed}: {cause}"),
+            ..cause
+        })
+    };
+    let mut results =
+        stream::iter(others).map(|group| Box::pin(promote_group(group))).buffered(CONCURRENCY);
+    while let Some(result) = results.next().await {
+        match result {
+            Ok(members) => promoted.extend(members),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    failures.extend(missing.into_iter().map(|(name, cause)| {
+        Failure::new(
+            Code::Conflict,
+            format!("cannot promote {name}, which has no standby: {cause}"),
+        )
+        .hint("run `tidewater standby update --prefix`, and promote again")
+    }));
+    let promoted: BTreeMap<_, _> =
+        promoted.into_iter().map(|own| (own.volume.clone(), own)).collect();
     warn(&promoted);
-    context.output.list(&promoted.into_values().map(StandbyView::from).collect::<Vec<_>>())?;
-    if empty.is_empty() {
-        return Ok(());
+    if failures.is_empty() || !promoted.is_empty() {
+        context.output.list(&promoted.into_values().map(StandbyView::from).collect::<Vec<_>>())?;
     }
-    let message = format!(
-        "not promoted, for lack of a complete backup: {}",
-        Vec::from_iter(empty).join(", ")
-    );
-    Err(Failure::new(Code::Conflict, message)
-        .hint("run `tidewater standby update`, and promote again"))
+    conclude(failures)
+}
+
+fn check(Group { members, obstacle }: &Group<'_>) -> Result<(), Failure> {
+    let Some(obstacle) = obstacle else { return Ok(()) };
+    let names: Vec<_> = members.iter().map(|member| member.volume.as_str()).collect();
+    Err(Failure::new(Code::Conflict, format!("cannot promote {}: {obstacle}", names.join(", "))))
+}
+
+async fn promote(
+    cluster: &Cluster,
+    volumes: Vec<String>,
+    force: bool,
+) -> Result<Vec<rpc::Standby>, Failure> {
+    Ok(cluster.promote_standbys(rpc::PromoteStandbysRequest { volumes, force }).await?.standbys)
+}
+
+/// What an update would find in the repository now. A standby's newer backup is returned as a problem too.
+async fn compare(cluster: &Cluster, args: &Args) -> Result<Vec<rpc::StandbyProblem>, Failure> {
+    let (volumes, prefixes) = (args.volume.iter().cloned().collect(), args.prefix.clone());
+    let scope = Scope { volumes, prefixes, ..Scope::default() };
+    let repository = args.location.open(false).await?;
+    let plan = plan(cluster, &repository, &mut Catalog::default(), &scope).await?;
+    let pending = plan.updates.iter().flat_map(|update| &update.members).map(|member| {
+        let kind = if member.is_new { Kind::Missing } else { Kind::Other };
+        let message = format!("`tidewater standby update` would apply backup {}", member.backup.id);
+        problem(&member.name, kind, message)
+    });
+    Ok(pending.chain(plan.problems).collect())
+}
+
+/// Lists the outcome that each volume would have. Fails if the promotion would.
+async fn rehearse(
+    context: &Context,
+    args: &Args,
+    standbys: &[rpc::Standby],
+    mut problems: Vec<rpc::StandbyProblem>,
+    mut failures: Vec<Failure>,
+) -> Result<(), Failure> {
+    if !args.location.repo.is_empty() {
+        match Box::pin(compare(&context.cluster, args)).await {
+            Ok(found) => problems.extend(found),
+            Err(failure) => {
+                eprintln!("warning: cannot compare the standbys with the repository: {failure}")
+            }
+        }
+    }
+    let has_standby = |name: &&String| standbys.iter().any(|standby| standby.volume == **name);
+    for name in args.volume.iter().filter(|name| !has_standby(name)) {
+        problems.push(problem(name, Kind::Missing, format!("there is no standby {name:?}")));
+    }
+    let is_chosen = |name: &str| args.is_chosen(name);
+    let groups = readiness::groups(standbys, is_chosen, &problems, args.force);
+    let notes: BTreeMap<_, _> =
+        problems.iter().map(|one| (one.volume.as_str(), &one.message)).collect();
+    if let Some(message) = notes.get("") {
+        eprintln!("warning: {}", crate::output::escaped(message));
+    }
+    let health = context.cluster.list_volume_health(rpc::ListVolumeHealthRequest::default()).await;
+    let health = health.map(|reply| reply.volumes).unwrap_or_default();
+    let unavailable: BTreeSet<_> = health
+        .iter()
+        .filter(|own| own.severity() == rpc::Severity::Error)
+        .map(|own| own.id)
+        .collect();
+    let mut prospects = Vec::new();
+    for Group { members, obstacle } in &groups {
+        for &standby in members {
+            let (outcome, detail) = match obstacle {
+                Some(obstacle) => ("blocked", Some(obstacle.clone())),
+                None if unavailable.contains(&standby.volume_id) => (
+                    "unavailable",
+                    Some("the volume has errors; see `tidewater health`".to_owned()),
+                ),
+                None => {
+                    let is_promoted = standby.state() == StandbyState::Promoted;
+                    let note = notes.get(standby.volume.as_str()).copied().cloned();
+                    (if is_promoted { "promoted" } else { "ready" }, note)
+                }
+            };
+            prospects.push(Prospect::of(standby, outcome, detail));
+        }
+    }
+    let missing = readiness::missing(&groups, is_chosen, &problems);
+    prospects.extend(missing.into_iter().map(|(name, cause)| Prospect::missing(name, cause)));
+    context.output.list(&prospects)?;
+    if let count @ 1.. =
+        prospects.iter().filter(|own| !matches!(own.outcome, "ready" | "promoted")).count()
+    {
+        failures.push(Failure::new(
+            Code::Conflict,
+            format!("a failover would lack {}", counted(count, "volume")),
+        ));
+    }
+    conclude(failures)
 }
 
 fn warn(promoted: &BTreeMap<String, rpc::Standby>) {

@@ -1,19 +1,22 @@
 //! `standby create` and `standby update`.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 use futures::{StreamExt as _, stream};
 use tidewater_backup::{Catalog, Repository};
-use tidewater_client::rpc::StandbyState;
+use tidewater_client::{
+    Cluster,
+    rpc::{self, StandbyProblemKind as Kind, StandbyState},
+};
 
 use super::{
     apply::{Update, apply},
-    plan::{PLACEHOLDER, Plan, Scope, plan},
+    plan::{PLACEHOLDER, Plan, Scope, plan, problem},
 };
 use crate::{
     commands::{
         Context,
-        backup::{Location, watcher},
+        backup::{Location, tracking, watcher},
     },
     failure::{Code, Failure},
     interrupt,
@@ -98,20 +101,62 @@ async fn run(context: &Context, location: &Location, scope: &Scope) -> Result<()
             );
         }
     }
+    // The cluster drops these when it creates the standbys, so a failure or a kill leaves them for `health`.
+    let new = plan.updates.iter().flat_map(Update::new_names).map(|name| {
+        problem(
+            name,
+            Kind::Missing,
+            format!("`tidewater standby update` has not created standby {name:?}"),
+        )
+    });
+    let lasting = plan.problems.iter().filter(|problem| problem.kind() != Kind::Other);
+    let problems: Vec<_> = lasting.cloned().chain(new).collect();
+    for prefix in &scope.prefixes {
+        let (location, prefix) = (location.address()?, prefix.clone());
+        let single = rpc::ScheduleReport { location, prefix, ..rpc::ScheduleReport::default() };
+        failures.extend(report(&context.cluster, single, &problems).await.err());
+    }
     execute(context, &repository, plan, failures).await
 }
 
-/// Applies and prints every update that succeeds. Then reports the plan's warnings and all failures, including the
+/// Records the problems under the report's prefix, for `health` and `standby promote`.
+pub(crate) async fn report(
+    cluster: &Cluster,
+    report: rpc::ScheduleReport,
+    problems: &[rpc::StandbyProblem],
+) -> Result<(), Failure> {
+    /// As many as the cluster records.
+    const PROBLEMS_MAX: usize = 2_048;
+    let mut problems = problems.to_vec();
+    problems
+        .retain(|problem| problem.volume.is_empty() || problem.volume.starts_with(&report.prefix));
+    problems.sort_by_key(|problem| problem.kind() != Kind::Superseded);
+    problems.truncate(PROBLEMS_MAX);
+    tracking::report(cluster, rpc::ScheduleReport { follows: true, problems, ..report }).await
+}
+
+/// Prints all but the first failure, which becomes the command's error.
+pub(super) fn conclude(failures: Vec<Failure>) -> Result<(), Failure> {
+    for failure in failures.iter().skip(1) {
+        eprintln!("warning: {}", escaped(&failure.message));
+    }
+    failures.into_iter().next().map_or(Ok(()), Err)
+}
+
+/// Applies and prints every update that succeeds. Then reports the plan's problems and all failures, including the
 /// caller's, so that exit code 0 means that every standby holds its newest complete backup.
 pub(super) async fn execute(
     context: &Context,
     repository: &Repository,
-    Plan { updates, warnings }: Plan,
+    Plan { updates, problems }: Plan,
     mut failures: Vec<Failure>,
 ) -> Result<(), Failure> {
     let watch = watcher("updating");
     let (count, total_done) = (updates.len() as f64, Cell::new(0.0));
-    let run = async |update: Update| {
+    let refused = RefCell::new(Vec::new());
+    let run = async |mut update: Update| {
+        let uncreated = update.create_standbys(&context.cluster).await;
+        refused.borrow_mut().extend(uncreated.into_iter().map(|(_, failure)| failure));
         let (names, own_done) = (update.names().join(", "), Cell::new(0.0));
         let watch = |done: f64| {
             total_done.set(total_done.get() + done - own_done.replace(done));
@@ -135,13 +180,13 @@ pub(super) async fn execute(
     }
     drop(watch);
     let hint = "`tidewater standby list` shows the backup that each standby holds";
-    failures.extend(warnings.into_iter().map(|text| Failure::new(Code::Conflict, text).hint(hint)));
+    failures.extend(refused.take());
+    failures.extend(
+        problems.into_iter().map(|one| Failure::new(Code::Conflict, one.message).hint(hint)),
+    );
     if failures.is_empty() || !updated.is_empty() {
         updated.sort_by(|a, b| a.volume.cmp(&b.volume));
         context.output.list(&updated)?;
     }
-    for failure in failures.iter().skip(1) {
-        eprintln!("warning: {}", escaped(&failure.message));
-    }
-    failures.into_iter().next().map_or(Ok(()), Err)
+    conclude(failures)
 }

@@ -83,3 +83,60 @@ item! {
     "TAKEN" => self.snapshot_time,
     "FETCHED" => sizes.show(self.fetched_bytes),
 }
+
+/// What a promotion would do with one volume.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Prospect {
+    volume: String,
+    /// `ready`, `promoted`, `blocked`, `unavailable` or `missing`.
+    pub(super) outcome: &'static str,
+    source_cluster: Option<String>,
+    source_volume: Option<String>,
+    backup: Option<String>,
+    snapshot_time: Option<String>,
+    lag_ms: Option<u64>,
+    overdue: bool,
+    group: Option<u64>,
+    detail: Option<String>,
+}
+
+impl Prospect {
+    pub(super) fn of(
+        standby: &rpc::Standby,
+        outcome: &'static str,
+        detail: Option<String>,
+    ) -> Self {
+        let view = StandbyView::from(standby.clone());
+        Self {
+            volume: view.volume,
+            outcome,
+            source_cluster: Some(view.source_cluster),
+            source_volume: Some(view.source_volume),
+            backup: view.backup,
+            snapshot_time: view.snapshot_time,
+            lag_ms: view.lag_ms,
+            overdue: view.overdue,
+            group: view.group,
+            detail,
+        }
+    }
+
+    pub(super) fn missing(volume: &str, cause: &str) -> Self {
+        let (volume, detail) = (volume.to_owned(), Some(cause.to_owned()));
+        Self { volume, outcome: "missing", detail, ..Self::default() }
+    }
+}
+
+item! {
+    "Promotion" for Prospect, |self, _|
+    name: self.volume;
+    "VOLUME" => self.volume,
+    "OUTCOME" => format!("{}{}", self.outcome, if self.overdue { ", behind" } else { "" }),
+    "SOURCE" => or_dash(self.source_volume.as_ref()),
+    "CLUSTER" => or_dash(self.source_cluster.as_ref().map(|id| id.chars().take(8).collect::<String>())),
+    "TAKEN" => or_dash(self.snapshot_time.as_ref()),
+    "AGE" => or_dash(self.lag_ms.map(|ms| format!("{}s", ms / 1000))),
+    "GROUP" => or_dash(self.group),
+    "DETAIL" => or_dash(self.detail.as_ref()),
+}

@@ -8,7 +8,7 @@ use tidewater_proto::rpc;
 
 use super::tier_name;
 use crate::{
-    commands::{Context, ServerArg, segment::actor},
+    commands::{Context, ServerArg, node, segment::actor},
     failure::{Code, Failure},
     output::item,
     units::ByteSize,
@@ -20,7 +20,7 @@ const STALL_LIMIT: Duration = Duration::from_mins(2);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List the devices of the running chunkservers
+    /// List the devices of all chunkservers
     List,
     /// Move all chunks off a device to the server's other devices, and keep it empty
     Drain {
@@ -75,10 +75,14 @@ async fn await_empty(context: &Context, server: u64, name: &str) -> Result<(), F
 }
 
 async fn list(context: &Context) -> Result<Vec<DeviceView>, Failure> {
+    let mut down = node::list(context).await?;
+    down.retain(|server| !server.alive);
+    let is_down = |id: u64| down.iter().any(|server| node::id_of(server) == id);
     let view = |usage: rpc::DeviceUsage| {
         let device = usage.device?;
         let state = match (usage.draining, device.used_bytes) {
             _ if device.failed => "failed",
+            _ if is_down(usage.server) => "down",
             (false, _) if usage.sick => "sick",
             (false, _) => "in-service",
             (true, 0) => "drained",
@@ -88,8 +92,18 @@ async fn list(context: &Context) -> Result<Vec<DeviceView>, Failure> {
         let rpc::Device { name, capacity_bytes, used_bytes, .. } = device;
         Some(DeviceView { server, name, tier, state, capacity_bytes, used_bytes })
     };
-    let status = context.cluster.get_tier_status(rpc::Empty {}).await?;
-    Ok(status.devices.into_iter().filter_map(view).collect())
+    let mut devices = context.cluster.get_tier_status(rpc::Empty {}).await?.devices;
+    // The last report of a server that is down is outdated, or has been dropped.
+    devices.retain(|usage| !is_down(usage.server));
+    for server in &down {
+        devices.extend(server.devices.iter().map(|device| rpc::DeviceUsage {
+            server: node::id_of(server),
+            device: Some(device.clone()),
+            ..rpc::DeviceUsage::default()
+        }));
+    }
+    devices.sort_by_key(|usage| usage.server);
+    Ok(devices.into_iter().filter_map(view).collect())
 }
 
 #[derive(Serialize)]

@@ -1,5 +1,8 @@
 //! Two clusters that share a repository: standbys, the loss of a site, and the return.
 
+mod mishaps;
+mod model;
+
 use std::ops::Range;
 
 use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};

@@ -26,7 +26,8 @@ use crate::markdown::{files, root};
 /// The roles that may make any request to a method. Programs also have the methods in [`scoped`].
 const EXPECTED: &[(&[Role], &str)] = &[
     (&Role::ALL, "Meta/Status"),
-    (&Role::ALL, "Standbys/ListStandbys Standbys/ListProtection"),
+    (&Role::ALL, "Standbys/ListStandbys Standbys/ListProtection Backups/ListStandbyProblems"),
+    (&[Role::Admin, Role::Program], "Backups/ReportSchedule Backups/ForgetRepository"),
     (&Role::ALL, "Revocations/SyncRevocations"),
     (&[Role::Admin, Role::Server], "Revocations/PublishRevocations"),
     (&[Role::Admin, Role::Server, Role::Program], "Telemetry/ReportRoundTrips Security/GetVolumeNames"),
@@ -42,7 +43,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         "Meta/InitCluster Meta/AddMetaNode Meta/RemoveMetaNode Meta/TransferLeader Meta/SetServer Meta/RemoveServer
          Meta/FinishRestore Meta/CreateVolume Meta/ResizeVolume Meta/RenameVolume Meta/DeleteVolume
          Meta/RestoreVolume Meta/PurgeVolume Meta/RemoveProgram Meta/MovePrimary Meta/ForceSegment
-         Jobs/CancelJob Jobs/BeginImport Jobs/FinishImport
+         Jobs/CancelJob Jobs/BeginImport Jobs/FinishImport Jobs/CheckImportSpace
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Outages/CheckOutage Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
          JoinTokens/CreateJoinToken JoinTokens/ListJoinTokens JoinTokens/DeleteJoinToken

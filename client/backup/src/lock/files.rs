@@ -9,6 +9,8 @@ use crate::{
 };
 
 pub(super) const LOCKS: &str = "locks";
+/// The extension of the files that name the backups being restored.
+pub(super) const RESTORE: &str = "restore";
 /// Earlier releases take this file for the lock of a running prune, and so only read the repository.
 pub(super) const GUARD: &str = "locks/.upgraded.prune";
 
@@ -51,6 +53,10 @@ impl LockFiles {
     pub(super) fn locks(&self) -> impl Iterator<Item = &str> {
         let is_lock = |path: &str| matches!(kind(path), "prune" | "backup") && path != GUARD;
         self.paths().filter(move |path| is_lock(path) && self.has(path))
+    }
+
+    pub(super) fn restores(&self) -> impl Iterator<Item = &str> {
+        self.paths().filter(|path| kind(path) == RESTORE && self.has(path))
     }
 
     pub(super) fn intents(&self) -> impl Iterator<Item = &str> {

@@ -6,6 +6,7 @@
 
 mod files;
 pub(crate) mod owner;
+mod restores;
 mod takeover;
 
 use std::{
@@ -16,6 +17,8 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use self::restores::being_restored;
+pub use self::restores::protect;
 use self::{
     files::{GUARD, LOCKS, LockFiles, heartbeat_path, intent_path},
     owner::Owner,
@@ -59,15 +62,8 @@ pub struct Lock<'a> {
 }
 
 impl<'a> Lock<'a> {
-    /// Runs `work` under the lock. `force` takes over the locks of running processes, which then fail.
-    pub async fn hold<T, E: From<Error>>(
-        repository: &'a Repository,
-        access: Access,
-        force: bool,
-        work: impl AsyncFnOnce(&Self) -> Result<T, E>,
-    ) -> Result<T, E> {
-        let extension = if access == Access::Prune { "prune" } else { "backup" };
-        let lock = Self {
+    fn new(repository: &'a Repository, extension: &str) -> Self {
+        Self {
             repository,
             path: format!("{LOCKS}/{:032x}.{extension}", rand::random::<u128>()),
             has_file: Cell::new(false),
@@ -76,7 +72,17 @@ impl<'a> Lock<'a> {
             condemned: OnceCell::new(),
             intent: Cell::new((0, false)),
             leftovers: RefCell::default(),
-        };
+        }
+    }
+
+    /// Runs `work` under the lock. `force` takes over the locks of running processes, which then fail.
+    pub async fn hold<T, E: From<Error>>(
+        repository: &'a Repository,
+        access: Access,
+        force: bool,
+        work: impl AsyncFnOnce(&Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let lock = Self::new(repository, if access == Access::Prune { "prune" } else { "backup" });
         let locked = async {
             lock.acquire(access, force).await?;
             work(&lock).await
@@ -135,6 +141,9 @@ impl<'a> Lock<'a> {
         // This also detects a store whose listings lag behind its writes, which cannot provide exclusion.
         if self.has_file.get() && !files.has(&self.path) {
             return Err(self.lost());
+        }
+        if force && access == Access::Prune {
+            repository.release(&files.restores().map(str::to_owned).collect::<Vec<_>>()).await?;
         }
         if !files.has(GUARD) {
             let host =

@@ -11,11 +11,11 @@ use super::{
 };
 use crate::{Error, ErrorKind, Repository};
 
-const LOCK_BYTES_MAX: u64 = 8192;
+pub(super) const LOCK_BYTES_MAX: u64 = 8192;
 /// A holder that cannot be identified is taken to have died if no heartbeat arrives while it is watched for this long.
 const WATCH_TIME: Duration = HEARTBEAT.saturating_mul(4);
 /// A lock whose latest heartbeat is dated this far in the past or the future is taken over without watching.
-const STALE: Duration = Duration::from_mins(30);
+pub(super) const STALE: Duration = Duration::from_mins(30);
 
 /// A process that wants a lock.
 pub(super) struct Contender<'a> {

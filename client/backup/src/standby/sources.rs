@@ -37,8 +37,11 @@ pub struct Sources<'a> {
     volumes: BTreeMap<SourceKey<'a>, Vec<&'a Backup>>,
     /// The newest backups of other clusters' volumes, by their name.
     names: BTreeMap<&'a str, Vec<&'a Backup>>,
-    /// The same, by the id of the local volume that is their origin.
-    successors: BTreeMap<u64, Vec<&'a Backup>>,
+    /// The newest backups of all volumes, by their origin.
+    successors: BTreeMap<SourceKey<'a>, Vec<&'a Backup>>,
+    /// The newest backups of this cluster's volumes, by their name.
+    local_names: BTreeMap<&'a str, Vec<&'a Backup>>,
+    local: String,
 }
 
 impl<'a> Sources<'a> {
@@ -51,13 +54,16 @@ impl<'a> Sources<'a> {
         let mut names = BTreeMap::<_, Vec<_>>::new();
         let mut successors = BTreeMap::<_, Vec<_>>::new();
         let newest = volumes.values().filter_map(|backups| backups.last().copied());
-        for backup in newest.filter(|backup| backup.manifest.source.cluster != local) {
-            names.entry(backup.manifest.source.volume.as_str()).or_default().push(backup);
-            if let Some(origin) = backup.origin().filter(|origin| origin.cluster == local) {
-                successors.entry(origin.volume_id).or_default().push(backup);
+        let mut local_names = BTreeMap::<_, Vec<_>>::new();
+        for backup in newest {
+            let source = &backup.manifest.source;
+            let by_name = if source.cluster == local { &mut local_names } else { &mut names };
+            by_name.entry(source.volume.as_str()).or_default().push(backup);
+            if let Some(origin) = backup.origin_key() {
+                successors.entry(origin).or_default().push(backup);
             }
         }
-        Self { catalog, volumes, names, successors }
+        Self { catalog, volumes, names, successors, local_names, local: local.to_owned() }
     }
 
     /// A volume's backups, oldest first.
@@ -80,9 +86,62 @@ impl<'a> Sources<'a> {
         self.names.get(name).map_or(Ok(None), |candidates| choose(candidates))
     }
 
+    /// Like [`Self::named`], among the volumes of one cluster.
+    pub fn named_in(&self, cluster: &str, name: &str) -> Option<&'a Backup> {
+        let candidates = self.names.get(name)?.iter().copied();
+        candidates.filter(|b| b.manifest.source.cluster == cluster).max_by_key(|b| b.order())
+    }
+
     /// The newest backup of the volume that was promoted from a standby of the local volume `volume_id`.
     pub fn successor(&self, volume_id: u64) -> Result<Option<&'a Backup>, Error> {
-        self.successors.get(&volume_id).map_or(Ok(None), |candidates| choose(candidates))
+        let successors = self.successors_of((&self.local, volume_id));
+        choose(&successors.filter(|backup| !self.is_local(backup)).collect::<Vec<_>>())
+    }
+
+    fn is_local(&self, backup: &Backup) -> bool {
+        backup.manifest.source.cluster == self.local
+    }
+
+    fn successors_of<'s>(&'s self, key: SourceKey<'s>) -> impl Iterator<Item = &'a Backup> + 's {
+        let successors: &'s BTreeMap<SourceKey<'s>, Vec<&'a Backup>> = &self.successors;
+        successors.get(&key).into_iter().flatten().copied()
+    }
+
+    /// The volumes of other clusters that may have replaced the volume whose newest backup is `newest`: they have its
+    /// name or were promoted from it, and have a later backup. This compares the clusters' clocks.
+    pub fn replacements(&self, newest: &'a Backup) -> Vec<&'a Backup> {
+        let source = &newest.manifest.source;
+        let namesakes = self.names.get(source.volume.as_str()).into_iter().flatten().copied();
+        let mut found: Vec<_> = namesakes.chain(self.successors_of(newest.source_key())).collect();
+        found.retain(|other| {
+            let theirs = &other.manifest.source;
+            theirs.cluster != source.cluster
+                && theirs.snapshot_ms > source.snapshot_ms
+                && !self.is_local(other)
+                && !newest.succeeds(other)
+        });
+        found.sort_by_key(|other| std::cmp::Reverse(other.manifest.source.snapshot_ms));
+        found
+    }
+
+    /// Whether the volume `key` has been backed up twice since `other`, or once if it keeps no more. A demotion leaves
+    /// no trace in the repository, so this is the sign that `other`'s volume is no longer written.
+    pub fn has_outlived(&self, key: SourceKey<'a>, other: &Backup) -> bool {
+        let times = self.backups(key).iter().rev().take(2).map(|b| b.manifest.source.snapshot_ms);
+        times.min() >= Some(other.manifest.source.snapshot_ms)
+    }
+
+    /// Whether a volume of this cluster has taken over from the volume whose newest backup is `newest`, even if the
+    /// local volume no longer exists.
+    pub fn is_replaced_here(&self, newest: &Backup) -> bool {
+        let source = &newest.manifest.source;
+        let mut namesakes = self.local_names.get(source.volume.as_str()).into_iter().flatten();
+        self.successors_of(newest.source_key()).any(|own| {
+            self.is_local(own)
+                && own.succeeds(newest)
+                && own.manifest.source.snapshot_ms >= source.snapshot_ms
+        }) || namesakes
+            .any(|own| !newest.succeeds(own) && self.has_outlived(own.source_key(), newest))
     }
 
     /// Like [`Self::named`], but the volume must exist, and the id of any of its backups also stands for it.

@@ -76,6 +76,25 @@ async fn the_kernel_lock_of_a_prune_on_a_full_disk_excludes_backups() {
     f.create(&disk, Base::Objects).await;
 }
 
+#[tokio::test]
+async fn a_prune_spares_a_backup_only_while_it_is_being_restored() {
+    let mock = Mock::start().await;
+    let encrypted = mock.location().with_secret(Some(super::keys::key(1)));
+    for f in [Fixture::new().await, Fixture::at(&encrypted).await] {
+        let disk = device(&[(0, 1)]).await;
+        let restored = [f.create(&disk, Base::Objects).await];
+        let other = f.create(&device(&[(0, 2)]).await, Base::Objects).await;
+        let meanwhile = async {
+            let pruned = f.prune(&[&restored[0], &other], false).await.unwrap();
+            assert_eq!(pruned.spared_backups, [restored[0].id.as_str()]);
+            assert_eq!(pruned.removed_backups, [other.id.as_str()]);
+            f.assert_restores(&restored[0], &disk).await;
+        };
+        crate::protect(&f.repository, &restored, |error| panic!("{error}"), meanwhile).await;
+        assert_eq!(f.prune(&[&restored[0]], false).await.unwrap().kept_backups, 0);
+    }
+}
+
 /// Removes every lock file, as a takeover does.
 fn take_over(mock: &Mock) {
     let is_lock = |path: &str| matches!(path.rsplit_once('.'), Some((_, "prune" | "backup")));

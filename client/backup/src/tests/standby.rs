@@ -128,6 +128,25 @@ fn a_name_stands_for_the_volume_that_was_promoted_last() {
     assert_eq!(find(vec![backup("c", 1, 1, &[])]), Err(ErrorKind::NotFound));
 }
 
+#[test]
+fn a_source_is_replaced_only_by_a_volume_with_a_later_backup() {
+    let old = backup("a", 1, 20, &[]);
+    let mut promoted = backup("b", 7, 30, &[]);
+    promoted.manifest.source.volume = "renamed".to_owned();
+    promoted.manifest.source.origin =
+        Some(Origin { cluster: "a".to_owned(), volume_id: 1, ..Origin::default() });
+    let judge = |other: &Backup, local| {
+        let catalog = Catalog { backups: vec![old.clone(), other.clone()], ..Catalog::default() };
+        let sources = Sources::new(&catalog, local);
+        (sources.replacements(&old).len(), sources.is_replaced_here(&old))
+    };
+    for other in [promoted, backup("b", 1, 30, &[])] {
+        assert_eq!([judge(&other, "c"), judge(&other, "b")], [(1, false), (0, true)], "{other}");
+    }
+    let earlier = backup("b", 1, 10, &[]);
+    assert_eq!([judge(&earlier, "c"), judge(&earlier, "b")], [(0, false); 2]);
+}
+
 proptest! {
     /// Each step backs up some members of a group, perhaps prunes a backup, and updates the standbys.
     #[test]

@@ -166,8 +166,8 @@ impl Tasks<'_> {
         async move {
             // After a rename, the attachment may belong to a volume that the client did not ask for.
             let renamed = async {
-                let named = timeout(LOOKUP_TIMEOUT, self.volume_id(&volume));
-                is_on_demand && matches!(named.await, Ok(Ok(id)) if id != export.device().id())
+                let named = timeout(LOOKUP_TIMEOUT, self.exported_id(&volume));
+                is_on_demand && matches!(named.await, Ok(Some(id)) if id != export.device().id())
             };
             // The previous client may have migrated.
             let refreshed = OptionFuture::from(is_unused.then(|| refresh(&export)));
@@ -186,7 +186,7 @@ impl Tasks<'_> {
         let checks = attached.into_iter().map(|(volume, export)| {
             timeout(CHECK_TIMEOUT, async move {
                 export.device().check_attachment().await;
-                let named = if is_reload { self.volume_id(&volume).await.ok() } else { None };
+                let named = if is_reload { self.exported_id(&volume).await } else { None };
                 named.is_some_and(|id| id != export.device().id()).then_some(export)
             })
         });
@@ -235,6 +235,17 @@ impl Tasks<'_> {
         let cluster = Cluster::builder().endpoints(self.gateway.config.endpoints.iter()).build()?;
         let volumes = cluster.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes;
         Ok(volumes.into_iter().map(|volume| volume.name).collect())
+    }
+
+    /// The volume that an export of `name` would attach now. The name may be `VOLUME@SNAPSHOT`.
+    async fn exported_id(self, name: &str) -> Option<VolumeId> {
+        let found = match self.get_volume(name).await {
+            Err(error) if error.code == MetaCode::NotFound => {
+                self.get_volume(name.rsplit_once('@')?.0).await
+            }
+            found => found,
+        };
+        found.ok().map(|volume| VolumeId(volume.id))
     }
 
     async fn volume_id(self, volume: &str) -> Result<VolumeId, OpenError> {

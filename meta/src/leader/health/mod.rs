@@ -161,6 +161,9 @@ impl Reviewer {
             "STANDBY_BEHIND",
             standbys::behind(&view.state, self.consensus.wall_ms()).into(),
         );
+        for (code, found) in standbys::lasting_problems(&view.state, self.consensus.wall_ms()) {
+            raised.insert(code, found.into_iter().collect());
+        }
         let (detector, level) = (self.fleet.detector(), view.state.feature_level());
         let outdated = detector.below_level(level).map(|server| {
             let message = format!("does not support feature level {level}; upgrade or remove it");

@@ -122,6 +122,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Backups", "ExpectBackups") => {
             or_program!(ADMIN, |s, r: ExpectBackupsRequest| s.volume(&r.volume))
         }
+        // The handlers limit these to a program's own schedules and granted volumes.
+        ("Backups", "ReportSchedule" | "ForgetRepository") => only(&[Role::Admin, Role::Program]),
+        ("Backups", "ListStandbyProblems") => only(ANY),
 
         ("Console", "GetSummary" | "SearchVolumes" | "GetVolumeDetail") => only(READ),
         ("Console", "SearchPrograms" | "SearchEvents" | "GetOutlook") => only(READ),
@@ -153,7 +156,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Jobs", "LockRollback") => {
             or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
         }
-        ("Jobs", "FinishImport") => only(ADMIN),
+        ("Jobs", "FinishImport" | "CheckImportSpace") => only(ADMIN),
 
         ("JoinTokens", "CreateJoinToken" | "ListJoinTokens" | "DeleteJoinToken") => only(ADMIN),
 

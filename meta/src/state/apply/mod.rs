@@ -4,7 +4,7 @@
 
 pub(crate) mod attachments;
 mod attribution;
-mod backup;
+pub(crate) mod backup;
 pub(crate) mod batch;
 mod cluster;
 pub(crate) mod erasure;

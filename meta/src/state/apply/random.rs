@@ -75,6 +75,7 @@ fn handover_command(volume: String, id: u64, kind: u8) -> Command {
         1 => handover::Op::Expire { volume: VolumeId(id) },
         2 | 3 => handover::Op::Claim { session, force: kind == 3 },
         4 => handover::Op::Yield { session },
+        9 => handover::Op::SkipSnapshot { session, cause: String::new() },
         _ => handover::Op::Announce { volume, host, lifetime_ms: 1_000 },
     })
 }
@@ -87,6 +88,32 @@ fn standby_command(name: String, kind: u8) -> Command {
         0 => Op::Prepare { volume: volume(&name, 3), source, may_create: true },
         1 => Op::Expect { volume: name, every_ms: Some(1_000) },
         _ => Op::Promote { volumes: vec![name], force: kind == 2 },
+    })
+}
+
+fn backup_command(name: String, kind: u8) -> Command {
+    use crate::state::backup::{Coverage, LastBackup, Op, Problem, Report, Stored};
+    let location = "far".to_owned();
+    Command::Backup(match kind {
+        0 => Op::Forget { location, program: None },
+        1 | 2 => Op::Expect { volume: name, every_ms: (kind == 1).then_some(1_000) },
+        3 => {
+            let last = LastBackup { id: name, snapshot_id: 1, snapshot_ms: 1, finished_ms: 0 };
+            let stored = Stored { repository: "r".to_owned(), last };
+            Op::RecordIn { volume: VolumeId(1), location, stored }
+        }
+        _ => Op::Report(Box::new(Report {
+            coverage: Coverage {
+                location,
+                prefix: String::new(),
+                follows: kind > 4,
+                program: None,
+            },
+            every_ms: Some(1_000),
+            replaces_interval: true,
+            problems: vec![Problem { volume: name, kind: 1, message: String::new() }],
+            is_partial: kind == 6,
+        })),
     })
 }
 
@@ -126,8 +153,9 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(segment, base, kind, server)| Step::Code { segment, base, kind, server }),
         1 => (name(), prop::option::of(0..640 * MIB)).prop_map(|(prefix, limit_bytes)| Step::Fixed(Command::Quota(quota::Op::Prefix { prefix, limit_bytes }))),
         1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(standby_command(name, kind))),
+        1 => (name(), 0_u8..7).prop_map(|(name, kind)| Step::Fixed(backup_command(name, kind))),
         3 => attach.prop_map(Step::Fixed),
-        4 => (name(), 1_u64..5, 0_u8..9).prop_map(|(name, id, kind)| Step::Fixed(handover_command(name, id, kind))),
+        4 => (name(), 1_u64..5, 0_u8..10).prop_map(|(name, id, kind)| Step::Fixed(handover_command(name, id, kind))),
         1 => (1_u64..9, 0_u64..9).prop_map(|(s, t)| Step::Fixed(Command::AttachReady { session: SessionId(s), token: Token(t) })),
         6 => (any::<Index>(), 0_u32..3).prop_map(|(server, index)| Step::Place { server, index }),
         6 => any::<Index>().prop_map(|segment| Step::Active { segment }),

@@ -225,6 +225,16 @@ impl Credentials {
         due.into_iter().collect()
     }
 
+    /// Why peers refuse this process's certificate, if it has expired or is known to be revoked.
+    #[doc(hidden)]
+    pub fn defect(&self) -> Option<&'static str> {
+        let (material, now) = (self.material(), now_seconds());
+        if material.chain.iter().any(|link| link.until < now) {
+            return Some("has expired");
+        }
+        material.verifier.revocations.revokes(&material.chain).then_some("has been revoked")
+    }
+
     fn own_expiring(&self) -> BTreeSet<Expiry> {
         let (material, now) = (self.material(), now_seconds());
         let roots = material.verifier.roots.iter().filter_map(|root| Expiry::of(root, None, now));

@@ -13,7 +13,7 @@ const BANNER_CODES_MAX = 3;
 /** Codes whose subject is a volume, one of its segments, or one of its snapshots. */
 const OF_SEGMENT = /^(SEGMENT_|BASE_|DATA_UNREADABLE)/;
 const OF_SNAPSHOT = /^SNAPSHOT_INCOMPLETE/;
-const OF_VOLUME = /^(BACKUP_|ERASURE_|HOLDER_|MOUNT_|ROLLBACK_|SLO_|SNAPSHOT_|TIER_POLICY)/;
+const OF_VOLUME = /^(BACKUP_|BOTH_|ERASURE_|HOLDER_|MOUNT_|ROLLBACK_|SLO_|SNAPSHOT_|TIER_POLICY)/;
 
 /** @type {Record<string, string>} */
 const LABELS = {
