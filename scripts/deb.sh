@@ -35,7 +35,7 @@ Architecture: $architecture
 Maintainer: ${DEBFULLNAME:-Tidewater maintainers} <${DEBEMAIL:-root@localhost}>
 Installed-Size: $(du -sk "$stage" | cut -f 1)
 Depends: adduser, libc6 (>= ${libc#glibc }), libgcc-s1, libstdc++6, procps
-Suggests: e2fsprogs, xfsprogs, fuse3, libnbd-bin, nbd-client, qemu-utils
+Suggests: e2fsprogs, xfsprogs, fuse3, libnbd-bin, nbd-client, qemu-utils, bzip2, xz-utils, zstd
 Section: admin
 Priority: optional
 Description: distributed block store that moves data before the load arrives

@@ -54,6 +54,9 @@ libnbd-bin nbdcopy
 libnbd-bin nbdinfo
 libnbd-bin nbdfuse
 qemu-utils qemu-img
+xz-utils xz
+bzip2 bzip2
+zstd zstd
 openssl openssl
 e2fsprogs mkfs.ext4
 xfsprogs mkfs.xfs

@@ -22,6 +22,9 @@ pub(crate) fn run() -> Option<ExitCode> {
     let done = if role == counter::ROLE {
         counter::run(&plan)
     } else {
+        if role == tidewater_mount::SERVER_ROLE {
+            crate::server::log::start_for_mount();
+        }
         tidewater_mount::run_helper(&role, &plan)?.map_err(anyhow::Error::from)
     };
     let done = done.inspect_err(|error| eprintln!("{error:#}"));

@@ -183,6 +183,7 @@ pub(super) async fn serve(
         let served = if flags.foreground { supervise().await } else { start_server().map(drop) };
         return served.map_err(failed);
     }
+    crate::server::log::start_for_mount();
     let server = Server::start(&context.cluster, &request, options).await.map_err(|error| {
         let is_refused = request.read_only && matches!(error, Error::Open(_));
         match failed(error) {
@@ -197,7 +198,11 @@ pub(super) async fn serve(
     if let Some(caveat) = server.caveat() {
         drop(writeln!(io::stderr(), "warning: I/O will fail if the server dies: {caveat}"));
     }
-    drop(daemonize(flags.foreground));
+    if daemonize(flags.foreground).is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
+        // The command was interrupted, so its caller assumes that nothing is mounted.
+        rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)
+            .ok();
+    }
     match server.run().await {
         // The waiting process reports the result.
         Err(_) if flags.foreground => Ok(()),

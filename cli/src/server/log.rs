@@ -1,9 +1,17 @@
 //! The servers' log. A log that cannot be written loses lines, but never stops or stalls the server.
 
-use std::io::{self, IsTerminal as _, Write};
+use std::{
+    fs::File,
+    io::{self, IsTerminal as _, Write},
+    os::unix::fs::OpenOptionsExt as _,
+};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tidewater_base::process::DEFAULT_LOG_FILTER;
+
+/// In memory, because a mount's server must not wait for a file system that it may serve itself.
+const MOUNT_LOG: &str = "/run/tidewater-mounts.log";
+const MOUNT_LOG_BYTES_MAX: u64 = 1 << 20;
 
 /// Standard error, except that a line is dropped if its reader has stopped reading.
 struct Lossy;
@@ -36,4 +44,28 @@ pub(super) fn start() {
         // The subscriber would report a failed write with `eprintln!`, which panics for the same reason.
         .log_internal_errors(false)
         .init();
+}
+
+/// Standard error, which a server in the background lacks, and the file that the mounts of a host share.
+struct MountLog;
+
+impl Write for MountLog {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        drop(Lossy.write(line));
+        let mut file = File::options().create(true).append(true).mode(0o600).open(MOUNT_LOG)?;
+        if file.metadata()?.len() >= MOUNT_LOG_BYTES_MAX {
+            file.set_len(0)?;
+        }
+        file.write(line)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Logs the warnings of a mount's server, such as those about stuck requests.
+pub(crate) fn start_for_mount() {
+    let log = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
+    log.with_writer(|| MountLog).log_internal_errors(false).init();
 }

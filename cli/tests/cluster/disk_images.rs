@@ -28,7 +28,17 @@ struct Site {
 impl Site {
     /// Creates `disk.raw`, whose size is odd and whose data is in four chunks, and the same as `disk.qcow2`.
     fn start() -> Option<Self> {
-        if !have(&["bash", "qemu-img", "gzip", "mkfs.ext4"]) {
+        if !have(&[
+            "bash",
+            "qemu-img",
+            "gzip",
+            "xz",
+            "bzip2",
+            "zstd",
+            "tar",
+            "qemu-io",
+            "mkfs.ext4",
+        ]) {
             return None;
         }
         let devices = vec![DeviceSpec { capacity_bytes: 128 * MIB, ..DeviceSpec::default() }];
@@ -110,20 +120,20 @@ fn unsuitable_images_are_refused_and_references_are_followed_only_on_request() {
          qemu-img convert -O vmdk -o subformat=monolithicFlat disk.raw split.vmdk
          qemu-img create -f vmdk -b split.vmdk -F vmdk child.vmdk
          head -c 600000 disk.qcow2 >short.qcow2; echo '<html>' >page.qcow2
-         qemu-img create -f vpc -o subformat=fixed fixed.vhd 1M; qemu-img create -f parallels disk.hds 1M
+         qemu-img create -f parallels disk.hds 1M; cp page.qcow2 page.img; xz -Flzma <disk.raw >disk.lzma
          mkfs.ext4 -q ext4.raw 8M; head -c 7M ext4.raw >short.raw",
     );
     let referring = ["child.qcow2", "split.qcow2", "split.vmdk", "child.vmdk"];
     let others = [
         ("short.qcow2", "damaged or incomplete"),
-        ("fixed.vhd", "VHD"),
+        ("page.img", "HTML"),
+        ("disk.lzma", "lzma"),
         ("disk.hds", "Parallels"),
         ("short.raw", "needs 8388608"),
         ("<(cat short.raw)", "needs 8388608"),
         ("<(cat short.raw) --size 1GiB", "needs 8388608"),
         ("page.qcow2", "looks like raw"),
         ("<(cat disk.qcow2)", "looks like qcow2"),
-        ("<(gzip <disk.raw)", "gzip"),
         ("<(true)", "empty"),
         ("disk.qcow2 --size 1MiB", "larger"),
         ("<(cat disk.raw) --size 1MiB", "larger"),
@@ -140,6 +150,69 @@ fn unsuitable_images_are_refused_and_references_are_followed_only_on_request() {
         site.json(&format!("volume import {file} {file} --follow-backing"));
         site.assert_holds_disk(file);
     }
+}
+
+#[test]
+fn downloaded_and_exported_images_are_unpacked_and_converted() {
+    let Some(site) = Site::start() else { return };
+    site.shell.run(
+        "for format in vhdx vdi; do qemu-img convert -O $format disk.raw disk.$format; done
+         qemu-img convert -O vpc disk.raw dynamic; qemu-img convert -O vpc -o subformat=fixed disk.raw fixed.vhd
+         qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw disk.vmdk; qemu-img create -f vmdk other.vmdk 1M
+         gzip -k disk.raw disk.vmdk; bzip2 -k disk.raw; xz -0k disk.qcow2; zstd -q fixed.vhd; echo '<?xml' >vm.ovf
+         tar cPf one.ova --transform 's,^,../escaped/,' vm.ovf disk.vmdk.gz; tar cf two.ova other.vmdk disk.vmdk
+         tar czSf cloud.tar.gz disk.raw",
+    );
+    let files = "disk.vhdx disk.vdi dynamic fixed.vhd disk.raw.gz disk.raw.bz2 disk.qcow2.xz fixed.vhd.zst one.ova \
+                 cloud.tar.gz";
+    for (number, file) in
+        files.split(' ').chain(["two.ova --disk disk.vmdk", "<(zstd <disk.raw)"]).enumerate()
+    {
+        site.json(&format!("volume import {file} v{number} --replicas 1"));
+        site.assert_holds_disk(&format!("v{number}"));
+    }
+    site.shell.run("test ! -e ../escaped");
+}
+
+#[test]
+fn damaged_circular_ambiguous_and_busy_images_are_refused() {
+    let Some(site) = Site::start() else { return };
+    site.shell.run(
+        r"gzip <disk.raw >disk.gz; head -c -100 disk.gz >short.gz; cp disk.gz guest.raw
+         qemu-img convert -O vdi disk.raw disk.vdi; head -c -900000 disk.vdi >short.vdi
+         qemu-img convert -O vpc disk.raw child.vhd; printf '\4' | dd of=child.vhd bs=1 seek=63 conv=notrunc
+         tar cf two.ova disk.vdi disk.qcow2; head -c 100000 two.ova >short.ova; tar cf files.tar log
+         cp disk.qcow2 base.qcow2; qemu-img create -f qcow2 -b base.qcow2 -F qcow2 top.qcow2; truncate -s 600000 base.qcow2
+         qemu-img create -f qcow2 -u -b loop.qcow2 -F qcow2 other.qcow2 1M; mv other.qcow2 loop.qcow2
+         qemu-img create -f qcow2 -b $PWD/disk.raw -F raw child.qcow2; gzip child.qcow2",
+    );
+    let _guest = site.shell.start("qemu-io -f raw -c 'sleep 600000' disk.raw");
+    site.shell.await_code("qemu-img convert -f raw disk.raw copy", 1);
+    site.assert_refused("volume import short.gz v", 1, "damaged or incomplete");
+    for (file, reason) in [
+        ("disk.raw", "in use"),
+        ("guest.raw", "gzip"),
+        ("short.vdi", "damaged or incomplete"),
+        ("child.vhd", "differencing"),
+        ("two.ova", "--disk"),
+        ("short.ova", "incomplete"),
+        ("files.tar", "without a disk"),
+        ("top.qcow2", "base.qcow2 is damaged"),
+        ("loop.qcow2", "circular"),
+        ("child.qcow2.gz", "refers to"),
+    ] {
+        site.assert_refused(&format!("volume import {file} v --follow-backing"), 2, reason);
+    }
+    site.shell.run(NO_VOLUMES);
+}
+
+#[test]
+fn an_endless_pipe_stops_before_it_fills_the_cluster() {
+    let Some(site) = Site::start() else { return };
+    for size in ["", "--size 1GiB"] {
+        site.assert_refused(&format!("volume import <(yes) v {size}"), 4, "not enough space");
+    }
+    site.shell.run(NO_VOLUMES);
 }
 
 #[test]

@@ -8,7 +8,10 @@ use std::{
 use tidewater_cli::harness::{ClusterSpec, Daemon};
 use tidewater_proto::rpc::Durability;
 
-use crate::mounting::{Host, can_hand_over, is_possible, size_of_file_system, text};
+use crate::{
+    mounting::{Host, can_hand_over, is_possible, size_of_file_system, text},
+    on_tls::{reran_on_tls, with_certificates},
+};
 
 #[test]
 fn a_name_alone_does_not_take_a_volume_from_a_live_mount() {
@@ -29,6 +32,57 @@ fn a_name_alone_does_not_take_a_volume_from_a_live_mount() {
     host.ok("volume rename v w");
     host.run("volume device attach w").expect_code(4);
     host.ok("volume device detach v");
+}
+
+#[test]
+fn an_outage_of_the_chunkservers_is_reported_as_such_and_an_interrupted_attach_is_released() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    host.create("w", 64);
+    host.ok("volume mount w ./m --format");
+    host.ok("volume unmount ./m");
+    host.ok("volume mount v ./m --format");
+    let (shell, servers) = (host.shell(), 0..Host::spec().chunkservers);
+    servers
+        .clone()
+        .for_each(|index| host.cluster.pause(Daemon::Chunkserver(index)).expect("paused"));
+    let _writer = shell.start("sh -c 'echo data >m/file; sync m/file'");
+    host.await_device("the stall", |device| device["state"] == "stalled");
+    shell.await_code("grep 'the mount is stalled' /run/tidewater-mounts.log", 0);
+    shell.await_code("tidewater volume map w --no-headers | grep ' no$'", 0);
+    shell.await_code("tidewater device list | grep ' down '", 0);
+
+    let _mount = shell.start("setsid sh -c 'echo $$ >group; exec tidewater volume mount w other'");
+    shell.await_code("tidewater attach list w | grep fencing", 0);
+    shell.run("kill -TERM -- -$(<group)");
+    shell.await_code("tidewater attach list w | grep fencing", 1);
+    servers.for_each(|index| host.cluster.resume(Daemon::Chunkserver(index)).expect("resumed"));
+    host.serving();
+    host.ok("volume unmount ./m");
+}
+
+#[test]
+fn a_mount_whose_certificate_expires_is_reported_until_it_is_renewed() {
+    if !is_possible(&[]) || reran_on_tls() {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    let issue =
+        "tidewater cert issue host --ca /var/lib/tidewater/ca --role program --volume v --out tls";
+    let (shell, issue) = (host.shell(), with_certificates(issue).expect("on TLS"));
+    shell.run(&format!(
+        "{issue}; tidewater volume mount v m --format --tls-dir $PWD/tls; {issue} --valid-for 10s"
+    ));
+    host.await_device("the expiry", |device| device["reason"].to_string().contains("has expired"));
+    host.await_finding("CERT_EXPIRED", true);
+    shell.run(&issue);
+    host.await_finding("CERT_EXPIRED", false);
+    host.serving();
+    host.ok("volume unmount ./m");
 }
 
 #[test]

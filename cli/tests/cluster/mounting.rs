@@ -95,7 +95,7 @@ impl Host {
     }
 
     /// Waits until the only device satisfies `is_wanted`, and returns it.
-    fn await_device(&self, what: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) fn await_device(&self, what: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
         let found = wait_until(what, LIMIT, || match &self.devices()[..] {
             [device] if is_wanted(device) => Ok(device.clone()),
             other => Err(format!("{other:?}")),

@@ -55,6 +55,8 @@ pub enum State {
     Stopped,
     /// All I/O fails.
     Lost,
+    /// A server holds the volume, but I/O waits for the cluster or for a valid certificate.
+    Stalled,
 }
 
 /// A mounted volume or a raw device on this host.
@@ -75,6 +77,8 @@ pub struct Mount {
     pub state: State,
     /// Why the mount is [lost](State::Lost).
     pub reason: Option<String>,
+    /// Why the mount is [stalled](State::Stalled).
+    pub stall: Option<String>,
     /// The server's process id, if it is running in this PID namespace.
     pub server_pid: Option<u32>,
     /// The keeper's process id, likewise.
@@ -121,9 +125,11 @@ impl Mount {
         let is_aborted = is_dead && source.nbd.is_none();
         let reason = entry.lost();
         let reason = reason.or_else(|| is_aborted.then(|| "its server had died".to_owned()));
+        let stall = entry.text(file::STALLED);
         let state = match server {
             _ if reason.is_some() => State::Lost,
             _ if is_dead => State::Stopped,
+            Some(server) if server.is_ready && stall.is_some() => State::Stalled,
             Some(server) if server.is_ready => State::Serving,
             _ => State::Resuming,
         };
@@ -137,6 +143,7 @@ impl Mount {
             read_only: usage.read_only,
             state,
             reason,
+            stall: stall.filter(|_| state == State::Stalled),
             server_pid,
             keeper_pid,
             entry: entry.clone(),
@@ -182,7 +189,7 @@ impl Mount {
         let now = Self::new(&self.entry, &self.record);
         match (&now.reason, now.state) {
             (Some(reason), _) => Err(Error::Lost(reason.clone())),
-            (None, State::Serving) if now.server_pid != self.server_pid => Ok(now),
+            (None, State::Serving | State::Stalled) if now.server_pid != self.server_pid => Ok(now),
             (None, _) => Err(Error::NotResumed(now.volume)),
         }
     }

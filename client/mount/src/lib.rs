@@ -46,6 +46,7 @@ pub use freeze::Frozen;
 pub use helper::run_helper;
 pub use options::{Driver, Options};
 pub use propagation::would_propagate;
+pub use registry::SERVER_ROLE;
 pub use server::{Holder, Request, Server};
 pub use shared::{SharedServer, keep_shared};
 pub use supervisor::{

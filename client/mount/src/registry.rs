@@ -33,6 +33,8 @@ pub(crate) mod file {
     pub(crate) const NOT_GROWN: &str = "not-grown";
     /// Why the mount's I/O fails, or blank.
     pub(crate) const LOST: &str = "lost";
+    /// Why the mount's I/O waits, or blank.
+    pub(crate) const STALLED: &str = "stalled";
     /// Why a write has failed, or blank. The kernel may have reported that to nobody.
     pub(crate) const WRITE_FAILED: &str = "write-failed";
     /// Its modification time is that of the last trim.
@@ -46,6 +48,10 @@ pub(crate) mod file {
     /// Locked by the helper that freezes the file system, and not empty while it may be frozen.
     pub(crate) const FROZEN: &str = "frozen";
 }
+
+/// The first argument of the [helper](crate::run_helper) that replaces a dead server.
+#[doc(hidden)]
+pub const SERVER_ROLE: &str = "__serve";
 
 pub(crate) const CLOSED: &str = "closed";
 
@@ -83,7 +89,7 @@ impl Role {
     /// The first argument of a process with this role. The second is the entry's directory.
     pub(crate) fn argument(self) -> &'static str {
         match self {
-            Self::Server => "__serve",
+            Self::Server => SERVER_ROLE,
             Self::Keeper => "__keep",
         }
     }

@@ -26,6 +26,7 @@ use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     time::{sleep, timeout},
 };
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     control::{self, Mount},
@@ -51,6 +52,8 @@ const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 const TICK: Duration = Duration::from_secs(1);
+/// The age of a request at which its mount is listed as stalled.
+const STALL: Duration = Duration::from_secs(5);
 pub(crate) const TAKEN_OVER: &str = "the volume was taken over or detached";
 
 /// The program instance that owns an attachment, and its location.
@@ -154,6 +157,31 @@ fn stop_signals() -> io::Result<[Signal; 2]> {
     Ok([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?])
 }
 
+/// Waits for SIGTERM or SIGINT, or forever in a process that does not handle them.
+async fn stop_requested(signals: &mut Option<[Signal; 2]>) {
+    let Some([terminate, interrupt]) = signals else { return pending().await };
+    tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+}
+
+/// Attaches a volume. A signal cancels the attach, and releases an attachment that already exists.
+async fn attach(
+    cluster: &Cluster,
+    name: &str,
+    open: Open,
+    signals: &mut Option<[Signal; 2]>,
+) -> Result<Volume> {
+    let cancel = CancellationToken::new();
+    let mut opening = Box::pin(cluster.volume(name).open(open.given_up_at(cancel.clone())));
+    tokio::select! {
+        opened = &mut opening => return Ok(opened?),
+        () = stop_requested(signals) => cancel.cancel(),
+    }
+    if let Ok(volume) = opening.await {
+        drop(volume.close().await);
+    }
+    Err(Error::with_hint("it was interrupted", "run the command again"))
+}
+
 /// Creates the mount point and returns its canonical path.
 fn mount_point(given: &Path) -> Result<PathBuf> {
     let directory = fs::create_dir_all(given).and_then(|()| given.canonicalize());
@@ -249,7 +277,9 @@ impl Server {
         let open = if directory.is_some() { open.excluding_writers() } else { open };
         let open = if is_movable { open.accepting_handover() } else { open };
         let open = if request.take_over { open.take_over() } else { open };
-        let volume = cluster.volume(&request.volume).open(open).await;
+        // A signal must not kill the process while it has an attachment. A later one unmounts the volume at once.
+        let mut signals = shared.is_none().then(stop_signals).transpose()?;
+        let volume = attach(cluster, &request.volume, open, &mut signals).await;
         let volume = volume.inspect_err(|_| entry.remove())?;
         let started = async {
             let size = volume.info().size_bytes;
@@ -276,13 +306,12 @@ impl Server {
             }
             entry.set_record(&record).context(entry.recording())?;
             entry.announce(Role::Server, true).context(entry.recording())?;
-            let signals = shared.is_none().then(stop_signals).transpose()?;
             Task::Mount(record.target.clone()).run(options.helper, exports.take_root()).await?;
             // An attempt to grow the file system may have failed, and has then been undone.
             drop(entry.overwrite(file::WRITE_FAILED, ""));
-            Ok((record, exports, signals))
+            Ok((record, exports))
         };
-        let (record, exports, signals) = match started.await {
+        let (record, exports) = match started.await {
             Ok(started) => started,
             Err(error) => {
                 drop(volume.close().await);
@@ -360,16 +389,15 @@ impl Server {
                 drop(entry.write(file::GROWN, size.to_string()));
             }
         };
-        // No command can freeze the mounts of a shared server.
-        let can_be_frozen = signals.is_some();
+        // No command can freeze the mounts of a shared server, which also reports their stalls itself.
+        let is_alone = signals.is_some();
         let reporter =
             || Reporter::new(&cluster, record.volume_id, &record.target, rpc::MountProblem::Lost);
         let (volume, withdrawal) = (exports.disks[0].volume.as_ref(), reporter());
         let losses = (!record.is_movable).then(reporter);
         let release = async {
-            let Some([terminate, interrupt]) = &mut signals else { return pending().await };
             loop {
-                tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+                stop_requested(&mut signals).await;
                 let task = Task::Release(record.target.clone());
                 if let Err(error) = task.run(exports.helper, Stdio::null()).await {
                     let line = error.explain("release", &record.volume) + "\n";
@@ -383,7 +411,8 @@ impl Server {
             never = grow::follow(&cluster, &exports, 0, grown_to, None, on_attempt) => match never {},
             never = watch_attachment(&entry, volume, losses, exports.pace) => match never {},
             never = follow_endpoints(&cluster, &entry, record.clone()) => match never {},
-            never = thaw_abandoned(&entry, &exports), if can_be_frozen => match never {},
+            never = thaw_abandoned(&entry, &exports), if is_alone => match never {},
+            never = watch_stalls(&entry, &record, &exports.disks[0]), if is_alone => match never {},
         }
         let closed = close(&entry, volume).await;
         if matches!(closed, Err(Error::Lost(_))) {
@@ -510,6 +539,31 @@ async fn watch_attachment(
             reporter.report(lost.as_deref()).await;
         }
         sleep(pace.attachment).await;
+    }
+}
+
+/// Records and logs why I/O waits. An invalid certificate counts even while the mount is idle.
+async fn watch_stalls(entry: &Entry, record: &Record, disk: &Disk) -> Infallible {
+    let (volume, mut known) = (&record.volume, entry.text(file::STALLED));
+    loop {
+        let credentials = tls::current().ok().flatten();
+        let defect = credentials.and_then(|own| {
+            let (defect, directory) = (own.defect()?, own.directory().display());
+            Some(format!("the certificate in {directory} {defect}; issue it again"))
+        });
+        let is_waiting = !disk.is_throttled() && disk.stall() >= STALL;
+        let waiting = || "requests are waiting for the cluster; see `tidewater health`".to_owned();
+        let cause = defect.or_else(|| is_waiting.then(waiting));
+        if cause != known {
+            drop(entry.overwrite(file::STALLED, cause.as_deref().unwrap_or_default()));
+            if let Some(cause) = &cause {
+                tracing::warn!(volume, cause, "the mount is stalled");
+            } else {
+                tracing::warn!(volume, "the mount is no longer stalled");
+            }
+            known = cause;
+        }
+        sleep(TICK).await;
     }
 }
 

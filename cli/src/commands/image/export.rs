@@ -37,7 +37,7 @@ pub(crate) struct Args {
     /// Image file or block device, or - for a raw image on standard output
     file: PathBuf,
     /// Format of the image [default: by the file's extension, or else raw]
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = Format::writable())]
     format: Option<Format>,
     /// Replace an existing file, or the contents of a block device
     #[arg(long)]
@@ -54,7 +54,10 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             "choose raw, qcow2 or vmdk; to compress a raw image, export it to a pipe with -",
         ));
     }
-    let format = args.format.or_else(|| Format::of_extension(path)).unwrap_or(Format::Raw);
+    let format = args
+        .format
+        .or_else(|| Format::of_extension(path).filter(|own| own.can_be_written()))
+        .unwrap_or(Format::Raw);
     let sources = Sources::resolve(&context.cluster, std::slice::from_ref(&args.source)).await?;
     let destination = Destination::open(path, args.overwrite).map_err(unwritable)?;
     if destination.file.is_terminal() {

@@ -1,29 +1,26 @@
 //! `volume import`. The volume gets its name only once it is complete.
 
 use std::{
-    fs::{self, File},
-    io::{self, IsTerminal as _, Read as _, Seek as _, SeekFrom},
-    os::{
-        fd::AsFd as _,
-        unix::fs::{FileTypeExt as _, MetadataExt as _},
-    },
+    cell::Cell,
+    collections::VecDeque,
     path::{Path, PathBuf},
     pin::pin,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, SnapshotError, Volume, rpc};
-use tidewater_proto::geometry::BLOCK_BYTES;
+use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 use tokio::time::{sleep, timeout};
 
 use super::{
     CONCURRENCY, GROWTH_CHUNKS, file_failure,
-    format::{Format, HEAD_BYTES},
+    format::Format,
+    input::{Input, STDIN},
     length,
     qemu::Image,
     raw::{self, Piece},
-    unsuitable,
+    unpack::{Unpacked, unpack},
 };
 use crate::{
     commands::{
@@ -36,18 +33,22 @@ use crate::{
     units::ByteSize,
 };
 
-const STDIN: &str = "/dev/stdin";
+/// The time within which the leader learns of the space that a write has taken.
+const REPORT_LAG: Duration = Duration::from_secs(2);
 const RESIZE_POLL: Duration = Duration::from_millis(2);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Image file or block device, or - for a raw image on standard input
+    /// Image file, which may be compressed or an OVA; a block device; or - for standard input
     file: PathBuf,
     /// Name of the new volume
     name: String,
     /// Format of the image [default: detected]
     #[arg(long, value_enum)]
     format: Option<Format>,
+    /// The disk to import from an OVA or tar archive that has several
+    #[arg(long, value_name = "MEMBER")]
+    disk: Option<String>,
     /// Volume size [default: the image's, rounded up to 4KiB]
     #[arg(long)]
     size: Option<ByteSize>,
@@ -65,63 +66,27 @@ pub(crate) struct Args {
     durability: DurabilityArg,
 }
 
-struct Input {
-    file: File,
-    /// The bytes that have been read from `file`.
-    head: Vec<u8>,
-    is_regular: bool,
-    /// `None` for a pipe.
-    size_bytes: Option<u64>,
-    allocated_bytes: u64,
-}
-
-impl Input {
-    fn open(path: &Path) -> io::Result<Self> {
-        let mut file = if path == Path::new(STDIN) {
-            File::from(io::stdin().as_fd().try_clone_to_owned()?)
-        } else {
-            File::open(path)?
-        };
-        if file.is_terminal() {
-            return Err(io::Error::other("it is a terminal"));
-        }
-        let (metadata, mut size_bytes, mut head) = (file.metadata()?, None, Vec::new());
-        let is_seekable = metadata.is_file() || metadata.file_type().is_block_device();
-        if is_seekable && file.stream_position()? == 0 {
-            size_bytes = Some(file.seek(SeekFrom::End(0))?);
-            file.rewind()?;
-        }
-        (&file).take(HEAD_BYTES).read_to_end(&mut head)?;
-        let is_regular = metadata.is_file() && size_bytes.is_some();
-        let stored_bytes = if is_regular { metadata.blocks() * 512 } else { u64::MAX };
-        let allocated_bytes = stored_bytes.min(size_bytes.unwrap_or(0));
-        Ok(Self { file, head, is_regular, size_bytes, allocated_bytes })
-    }
+/// What copies the data.
+enum Copier {
+    Raw(Input),
+    Qemu(Image),
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let path = if args.file == Path::new("-") { Path::new(STDIN) } else { &args.file };
     let unreadable = |error| file_failure("read", path, &error);
     new_volume::check_free(&context.cluster, &args.name).await?;
-    let input = Input::open(path).map_err(unreadable)?;
-    if input.head.is_empty() {
-        return Err(unsuitable(path, "is empty"));
-    }
-    let detect = || Format::detect(path, &input.head, input.is_regular);
-    let format = args.format.map_or_else(detect, Ok)?;
+    let (input, _guard) = Input::open(path)?;
+    let Unpacked { input, format, was_packed } =
+        unpack(path, input, args.format, args.disk.as_deref())?;
     let implied_bytes = length::implied_bytes(&input.head).filter(|_| args.format.is_none());
-    let absolute;
-    let (image, image_bytes, allocated_bytes) = if format == Format::Raw {
-        input.size_bytes.map_or(Ok(()), |bytes| length::check(path, bytes, implied_bytes))?;
-        (None, input.size_bytes, input.allocated_bytes)
-    } else if input.size_bytes.is_none() {
-        return Err(unsuitable(path, "is a pipe, which can carry only raw images")
-            .hint("save the image to a file first"));
+    let (image_bytes, allocated_bytes, source) = if format == Format::Raw {
+        input.size_bytes().map_or(Ok(()), |bytes| length::check(path, bytes, implied_bytes))?;
+        (input.size_bytes(), input.allocated_bytes(), Copier::Raw(input))
     } else {
-        absolute = fs::canonicalize(path).map_err(unreadable)?;
-        let image = Image { path: &absolute, format };
-        let (size, allocated) = image.inspect(&input.head, args.follow_backing).await?;
-        (Some(image), Some(size), allocated)
+        let image = Image::new(path, input, format, was_packed)?;
+        let (size, allocated) = Box::pin(image.inspect(args.follow_backing)).await?;
+        (Some(size), allocated, Copier::Qemu(image))
     };
     let needed_bytes = image_bytes.unwrap_or(1).next_multiple_of(BLOCK_BYTES);
     let size_bytes = args.size.map_or(needed_bytes, |size| size.0);
@@ -136,25 +101,25 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
             report((done * data_bytes as f64) as u64);
             progress.set(done);
         };
-        if let Some(image) = image {
-            return image.copy_to(volume, &watch).await;
-        }
-        let pieces = raw::read(input.file, input.head, input.is_regular).map_err(unreadable);
-        if image_bytes.is_some() {
-            let pieces = pieces.inspect_ok(|piece| watch(piece.end as f64 / needed_bytes as f64));
+        let pieces = match source {
+            Copier::Qemu(image) => return image.copy_to(volume, &watch).await,
+            Copier::Raw(input) => raw::read(input).map_err(unreadable),
+        };
+        let read_bytes = Cell::new(0);
+        let pieces = pieces.inspect_ok(|piece| {
+            read_bytes.set(piece.end);
+            if image_bytes.is_some() {
+                watch(piece.end as f64 / needed_bytes as f64);
+            } else {
+                progress.set_bytes(piece.end);
+            }
+        });
+        if data_bytes > 0 {
             return write(volume, pieces).await;
         }
-        let mut read_bytes = 0;
-        let pieces = pieces.inspect_ok(|piece| {
-            read_bytes = piece.end;
-            progress.set_bytes(piece.end);
-        });
-        if args.size.is_some() {
-            write(volume, pieces).await?;
-        } else {
-            write_growing(context, volume, pieces).await?;
-        }
-        length::check(path, read_bytes, implied_bytes)
+        let grows = image_bytes.or(args.size.map(|size| size.0)).is_none();
+        Box::pin(write_unreserved(context, volume, pieces, grows)).await?;
+        length::check(path, image_bytes.unwrap_or(read_bytes.get()), implied_bytes)
     };
     let fill = async |volume: &Volume, report: &dyn Fn(u64)| {
         interrupt::or_interrupted(Box::pin(copy(volume, report))).await
@@ -168,16 +133,19 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     volume::warn_of_few_hosts(context, args.replicas).await;
     interrupt::defer();
     let imported = Box::pin(context.cluster.import_volume(request, data_bytes, fill)).await;
-    let mut imported = imported.map_err(|failure| explain(failure, &args.name))?;
+    let mut imported = imported.map_err(|failure| explain(failure, &args.name, data_bytes))?;
     new_volume::check_named(&imported, &args.name)?;
     // The reply precedes the end of the job's own attachment.
     imported.attachments.clear();
     volume::show(context, &imported)
 }
 
-fn explain(mut failure: Failure, name: &str) -> Failure {
+fn explain(mut failure: Failure, name: &str, reserved_bytes: u64) -> Failure {
     failure.message = format!("cannot import volume {name:?}: {}", failure.message);
-    if failure.code == Code::Conflict && failure.message.contains("not enough space") {
+    if reserved_bytes > 0
+        && failure.code == Code::Conflict
+        && failure.message.contains("not enough space")
+    {
         return failure.hint("zeroes take no space; if the image has many, add --no-reserve");
     }
     failure
@@ -192,8 +160,8 @@ async fn write(
     volume: &Volume,
     pieces: impl Stream<Item = Result<Piece, Failure>>,
 ) -> Result<(), Failure> {
-    let size_bytes = volume.info().size_bytes;
     let write = |Piece { offset, end, data }| async move {
+        let size_bytes = volume.info().size_bytes;
         match data {
             _ if end > size_bytes => Err(too_large(size_bytes)),
             Some(data) => volume.write_at(offset, data).await.map_err(Failure::from),
@@ -203,36 +171,74 @@ async fn write(
     pieces.try_for_each_concurrent(CONCURRENCY, write).await
 }
 
-/// Like [`write`], but resizes the volume as the pieces arrive.
-async fn write_growing(
+/// Like [`write`], but checks the free space before each batch of pieces, and resizes a volume that `grows`.
+async fn write_unreserved(
     context: &Context,
     volume: &Volume,
     pieces: impl Stream<Item = Result<Piece, Failure>>,
+    grows: bool,
 ) -> Result<(), Failure> {
     let row = volume::list(context, false).await?.into_iter().find(|row| row.id == volume.id());
-    let name = row.ok_or(SnapshotError::Cancelled)?.name;
-    let (mut pieces, mut size_bytes) = (pin!(pieces.fuse()), 0);
-    while !pieces.is_done() {
-        let mut batch = Vec::new();
-        while batch.len() < GROWTH_CHUNKS
-            && let Some(piece) = pieces.try_next().await?
-        {
-            size_bytes = piece.end;
-            volume::check_size(size_bytes)?;
-            batch.extend(piece.data.is_some().then_some(piece));
-        }
-        let request = rpc::ResizeVolumeRequest { name: name.clone(), size_bytes };
-        context.cluster.resize_volume(request).await?;
-        let grown = async {
-            while volume.info().size_bytes < size_bytes {
-                sleep(RESIZE_POLL).await;
+    let name = &row.ok_or(SnapshotError::Cancelled)?.name;
+    let pieces = pin!(pieces.fuse());
+    let batches =
+        stream::try_unfold((pieces, VecDeque::new()), |(mut pieces, mut recent)| async move {
+            let (mut batch, mut end) = (Vec::new(), None);
+            while batch.len() < GROWTH_CHUNKS
+                && let Some(piece) = pieces.try_next().await?
+            {
+                volume::check_size(piece.end)?;
+                if !grows && piece.end > volume.info().size_bytes {
+                    return Err(too_large(volume.info().size_bytes));
+                }
+                end = Some(piece.end);
+                batch.extend(piece.data.is_some().then_some(piece));
             }
-        };
-        timeout(context.timeout, grown).await.map_err(|_| {
-            Failure::new(Code::TimedOut, "the meta nodes did not announce the volume's new size")
-                .hint("retry with --size or a longer --timeout")
-        })?;
-        write(volume, stream::iter(batch).map(Ok)).await?;
+            let Some(end) = end else { return Ok(None) };
+            await_room(context, volume, batch.len() as u64 * CHUNK_BYTES, &mut recent).await?;
+            if grows {
+                grow(context, volume, name, end).await?;
+            }
+            Ok(Some((stream::iter(batch).map(Ok::<_, Failure>), (pieces, recent))))
+        });
+    write(volume, batches.try_flatten()).await
+}
+
+/// Fails unless the cluster has room for `bytes`. `recent` has the batches that the leader may not have counted yet.
+async fn await_room(
+    context: &Context,
+    volume: &Volume,
+    bytes: u64,
+    recent: &mut VecDeque<(Instant, u64)>,
+) -> Result<(), Failure> {
+    recent.retain(|(at, _)| at.elapsed() < REPORT_LAG);
+    let uncounted: u64 = recent.iter().map(|(_, bytes)| bytes).sum();
+    let mut checked = context.cluster.check_import_space(volume, uncounted + bytes).await;
+    if checked.is_err() && uncounted > 0 {
+        sleep(REPORT_LAG).await;
+        checked = context.cluster.check_import_space(volume, bytes).await;
     }
-    Ok(())
+    recent.push_back((Instant::now(), bytes));
+    Ok(checked?)
+}
+
+async fn grow(
+    context: &Context,
+    volume: &Volume,
+    name: &str,
+    size_bytes: u64,
+) -> Result<(), Failure> {
+    context
+        .cluster
+        .resize_volume(rpc::ResizeVolumeRequest { name: name.to_owned(), size_bytes })
+        .await?;
+    let grown = async {
+        while volume.info().size_bytes < size_bytes {
+            sleep(RESIZE_POLL).await;
+        }
+    };
+    timeout(context.timeout, grown).await.map_err(|_| {
+        Failure::new(Code::TimedOut, "the meta nodes did not announce the volume's new size")
+            .hint("retry with --size or a longer --timeout")
+    })
 }

@@ -6,9 +6,11 @@ mod destination;
 pub(super) mod export;
 mod format;
 pub(super) mod import;
+mod input;
 mod length;
 mod qemu;
 mod raw;
+mod unpack;
 
 use std::{
     fmt::Display,
@@ -22,7 +24,8 @@ use crate::failure::{Code, Failure};
 
 /// Chunks that are queued or transferred at a time.
 const CONCURRENCY: usize = 16;
-/// Chunks of a pipe that are buffered for each resize. A volume cannot shrink, so it must not grow ahead of the data.
+/// Chunks of a pipe that are buffered for each resize and check of the free space.
+/// A volume cannot shrink, so it must not grow ahead of the data.
 const GROWTH_CHUNKS: usize = 64;
 
 fn file_failure(action: &str, path: &Path, error: &io::Error) -> Failure {

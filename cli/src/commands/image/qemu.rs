@@ -1,15 +1,17 @@
 //! Runs qemu-img. Paths must be absolute, so that it cannot take them for options or protocols.
 
 use std::{
-    fs::{File, Permissions},
+    collections::BTreeSet,
+    fs::{self, File, Permissions},
     io,
-    os::unix::fs::{PermissionsExt as _, symlink},
-    path::Path,
+    os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, symlink},
+    path::{Path, PathBuf},
     process::{Output, Stdio},
     rc::Rc,
 };
 
 use anyhow::Context as _;
+use clap::ValueEnum as _;
 use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
 use serde::{Deserialize, de::DeserializeOwned};
 use tempfile::TempDir;
@@ -25,7 +27,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{CONCURRENCY, descriptor_path, format::Format, unsuitable};
+use super::{
+    CONCURRENCY, descriptor_path, file_failure,
+    format::Format,
+    input::{Input, Source},
+    length, unsuitable,
+};
 use crate::failure::{Code, Failure};
 
 const CONNECTIONS_MAX: usize = 4;
@@ -45,7 +52,7 @@ fn spawn(command: &mut Command) -> Result<Child, Failure> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.kill_on_drop(true).spawn().map_err(|error| {
         Failure::new(Code::Other, format!("cannot run qemu-img: {error}"))
-            .hint("qcow2 and vmdk need qemu-img, from the package qemu-utils or qemu-img")
+            .hint("formats other than raw need qemu-img, from the package qemu-utils or qemu-img")
     })
 }
 
@@ -64,6 +71,8 @@ fn first_error(output: &Output) -> String {
 struct Info {
     virtual_size: u64,
     backing_filename: Option<String>,
+    full_backing_filename: Option<PathBuf>,
+    backing_filename_format: Option<String>,
     #[serde(default)]
     encrypted: bool,
 }
@@ -75,63 +84,179 @@ struct Measure {
     fully_allocated: u64,
 }
 
-/// A qcow2 or vmdk file to import.
-pub(super) struct Image<'a> {
-    pub(super) path: &'a Path,
-    pub(super) format: Format,
+/// A range of the virtual disk, and its place in the file if it has one.
+#[derive(Deserialize)]
+struct Extent {
+    length: u64,
+    offset: Option<u64>,
 }
 
-impl Image<'_> {
+/// A file that qemu-img must read.
+pub(super) struct Image {
+    /// The name in messages.
+    path: PathBuf,
+    /// The name that qemu-img gets.
+    absolute: PathBuf,
+    format: Format,
+    /// `absolute` may lead through this file's descriptor.
+    input: Input,
+    was_packed: bool,
+}
+
+impl Image {
+    pub(super) fn new(
+        path: &Path,
+        input: Input,
+        format: Format,
+        was_packed: bool,
+    ) -> Result<Self, Failure> {
+        let Source::File { file, .. } = &input.source else {
+            return Err(unsuitable(path, "is a pipe, which can carry only raw or packed images")
+                .hint("save the image to a file first"));
+        };
+        // Only an image that may name other files needs its own directory.
+        let is_alone = was_packed || !matches!(format, Format::Qcow2 | Format::Vmdk);
+        let absolute = if is_alone { descriptor_path(file) } else { fs::canonicalize(path) };
+        let absolute = absolute.map_err(|error| file_failure("read", path, &error))?;
+        Ok(Self { path: path.to_owned(), absolute, format, input, was_packed })
+    }
+
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("qemu-img");
         // QEMU looks for a data file relative to the working directory.
-        command.current_dir(self.path.parent().unwrap_or(self.path));
-        command.args(args).args(["-f", self.format.name()]).arg(self.path);
+        command.current_dir(self.absolute.parent().unwrap_or(&self.absolute));
+        command.args(args).args(["-f", self.format.driver()]);
+        if self.format == Format::Vhd {
+            // QEMU would otherwise cut the disks of some creators down to their CHS geometry.
+            let file = serde_json::json!({ "driver": "file", "filename": self.absolute });
+            let options = serde_json::json!({ "force_size_calc": "current_size", "file": file });
+            command.arg(format!("json:{options}"));
+        } else {
+            command.arg(&self.absolute);
+        }
         command
     }
 
     async fn query<T: DeserializeOwned>(&self, args: &[&str]) -> Result<T, Failure> {
         let output = wait(spawn(&mut self.command(args))?).await?;
         if !output.status.success() {
-            return Err(unsuitable(self.path, format!("cannot be read: {}", first_error(&output))));
+            return Err(unsuitable(
+                &self.path,
+                format!("cannot be read: {}", first_error(&output)),
+            ));
         }
         let text = String::from_utf8_lossy(&output.stdout);
         Ok(serde_json::from_str(&text).context("cannot parse the output of qemu-img")?)
     }
 
-    /// Checks the image, and returns its virtual size and the size of its allocated chunks.
-    pub(super) async fn inspect(&self, head: &[u8], follows: bool) -> Result<(u64, u64), Failure> {
+    /// Describes this image without opening its backing file, as every other command would.
+    async fn describe(&self, follows: bool) -> Result<Info, Failure> {
         let refers_to = |other: &str| {
-            unsuitable(self.path, format!("refers to {other}")).hint(
-                "an image can name any file of this host; if you trust this one, add --follow-backing",
-            )
+            let hint = if self.was_packed {
+                "unpack it and the files that it names, and import it with --follow-backing"
+            } else {
+                "an image can name any file of this host; if you trust this one, add --follow-backing"
+            };
+            unsuitable(&self.path, format!("refers to {other}")).hint(hint)
         };
-        if let Some(other) = self.format.external_data(head).filter(|_| !follows) {
+        let follows = follows && !self.was_packed;
+        if let Some(other) = self.format.external_data(&self.input.head).filter(|_| !follows) {
             return Err(refers_to(other));
         }
-        // Unlike the later commands, `info` does not open the backing file.
+        if self.format.needs_parent(&self.input.head) {
+            return Err(unsuitable(&self.path, "is a differencing VHD")
+                .hint("merge it into its parent first"));
+        }
         let info: Info = self.query(&["info", "--output=json"]).await?;
-        if let Some(name) = info.backing_filename.filter(|_| !follows) {
+        if let Some(name) = info.backing_filename.as_ref().filter(|_| !follows) {
             return Err(refers_to(&format!("the backing file {name:?}")));
         }
         if info.encrypted {
-            return Err(unsuitable(self.path, "is encrypted")
+            return Err(unsuitable(&self.path, "is encrypted")
                 .hint("decrypt it with `qemu-img convert` first"));
         }
-        // A conversion would read the missing part of a truncated image as zeroes.
-        let check = wait(spawn(&mut self.command(&["check"]))?);
+        Ok(info)
+    }
+
+    /// Opens the backing file that `info` names. `seen` has the device and inode of each earlier one.
+    fn backing(
+        &self,
+        info: &Info,
+        seen: &mut BTreeSet<(u64, u64)>,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(name) = &info.backing_filename else { return Ok(None) };
+        let broken = |problem: &str| {
+            unsuitable(&self.path, format!("has the backing file {name:?}, which {problem}"))
+                .hint("correct the reference with `qemu-img rebase -u`")
+        };
+        let path = info.full_backing_filename.as_deref().unwrap_or(Path::new(name));
+        let found =
+            path.metadata().ok().filter(|own| own.is_file() || own.file_type().is_block_device());
+        let found = found.ok_or_else(|| broken("is not a file of this host"))?;
+        if !seen.insert((found.dev(), found.ino())) {
+            return Err(broken("makes its chain circular"));
+        }
+        let (input, _) = Input::open(path)?;
+        let format = match &info.backing_filename_format {
+            Some(name) => {
+                Format::from_str(name, true).map_err(|_| broken("has an unsupported format"))?
+            }
+            None => Format::detect(path, (&input.head, &[]), None)?,
+        };
+        Self::new(path, input, format, false).map(Some)
+    }
+
+    /// A conversion would read the missing part of a truncated image as zeroes.
+    async fn check(&self) -> Result<(), Failure> {
+        let damaged = |cause: &str| {
+            unsuitable(&self.path, format!("is damaged or incomplete: {cause}"))
+                .hint("copy it again, or examine it with `qemu-img check`")
+        };
+        let file_bytes = self.input.size_bytes().unwrap_or_default();
+        if self.format == Format::Raw {
+            return length::check(&self.path, file_bytes, length::implied_bytes(&self.input.head));
+        }
+        let checked = wait(spawn(&mut self.command(&["check"]))?).await?;
+        if !checked.status.code().is_some_and(|code| CHECK_PASSED.contains(&code)) {
+            return Err(damaged(&first_error(&checked)));
+        }
+        // The checks of these formats ignore the file's length.
+        if matches!(self.format, Format::Vdi | Format::Vhd) {
+            let extents: Vec<Extent> = self.query(&["map", "--output=json"]).await?;
+            if extents
+                .iter()
+                .any(|own| own.offset.is_some_and(|at| at.saturating_add(own.length) > file_bytes))
+            {
+                return Err(damaged("its data extends beyond the end of the file"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the image and its backing chain, and returns its virtual size and the size of its allocated chunks.
+    pub(super) async fn inspect(&self, follows: bool) -> Result<(u64, u64), Failure> {
+        let (info, mut seen, mut chain) =
+            (self.describe(follows).await?, BTreeSet::new(), Vec::new());
+        let mut next = self.backing(&info, &mut seen)?;
+        while let Some(image) = next {
+            next = image.backing(&image.describe(follows).await?, &mut seen)?;
+            chain.push(image);
+        }
+        for image in chain.iter().rev() {
+            image.check().await?;
+        }
         let clusters = format!("cluster_size={CHUNK_BYTES}");
         let args = ["measure", "--output=json", "-O", "qcow2", "-o", &clusters];
-        let (checked, measure) = futures::future::join(check, self.query::<Measure>(&args)).await;
-        let checked = checked?;
-        if !checked.status.code().is_some_and(|code| CHECK_PASSED.contains(&code)) {
-            let problem = format!("is damaged or incomplete: {}", first_error(&checked));
-            return Err(unsuitable(self.path, problem)
-                .hint("copy it again, or examine it with `qemu-img check`"));
-        }
-        let measure = measure?;
+        let (checked, measure) =
+            futures::future::join(self.check(), self.query::<Measure>(&args)).await;
+        let measure = checked.and(measure)?;
         let hole_bytes = measure.fully_allocated.saturating_sub(measure.required);
-        Ok((info.virtual_size, info.virtual_size.saturating_sub(hole_bytes)))
+        let mut allocated_bytes = info.virtual_size.saturating_sub(hole_bytes);
+        // QEMU reports no holes in a VHDX or a fixed VHD, and neither is compressed.
+        if matches!(self.format, Format::Vhd | Format::Vhdx) {
+            allocated_bytes = allocated_bytes.min(self.input.allocated_bytes());
+        }
+        Ok((info.virtual_size, allocated_bytes))
     }
 
     /// Writes the image's data to a volume that reads as zeroes.
@@ -161,7 +286,7 @@ pub(super) async fn export(
     descriptor_path(file)
         .and_then(|target| symlink(target, &link))
         .with_context(|| format!("cannot create {}", link.display()))?;
-    let args = ["convert", "-p", "-f", "raw", "-O", format.name(), &bridge.uri];
+    let args = ["convert", "-p", "-f", "raw", "-O", format.driver(), &bridge.uri];
     let child = spawn(Command::new("qemu-img").args(args).arg(link))?;
     bridge.serve(volume, child, watch).await
 }

@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
+    io::{self, Read, Seek as _, SeekFrom, Write as _},
     os::unix::fs::FileExt as _,
     path::Path,
     pin::pin,
@@ -16,7 +16,10 @@ use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, BlockError, Volume
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES, SEGMENT_BYTES};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{CONCURRENCY, GROWTH_CHUNKS, file_failure};
+use super::{
+    CONCURRENCY, GROWTH_CHUNKS, file_failure,
+    input::{Input, Source},
+};
 use crate::failure::Failure;
 
 /// Up to one chunk of an image, padded to whole blocks.
@@ -32,36 +35,55 @@ fn is_zero(data: &[u8]) -> bool {
     data.chunks(ZEROES.len()).all(|block| *block == ZEROES[..block.len()])
 }
 
-/// Reads a raw image: first `head`, the bytes already consumed from `file`, and then the rest of the file.
-/// Set `skips_holes` only if the image starts at offset 0 of the file.
-pub(super) fn read(
-    file: File,
-    head: Vec<u8>,
-    skips_holes: bool,
-) -> impl Stream<Item = io::Result<Piece>> {
+/// Reads a raw image, and skips the holes of a regular file.
+pub(super) fn read(Input { head, source, .. }: Input) -> impl Stream<Item = io::Result<Piece>> {
     // A pipe's writer produces the next batch while the previous one is stored.
-    let (sender, mut receiver) =
-        mpsc::channel(if skips_holes { CONCURRENCY } else { GROWTH_CHUNKS });
+    let is_stream = matches!(source, Source::Stream(_));
+    let (sender, mut receiver) = mpsc::channel(if is_stream { GROWTH_CHUNKS } else { CONCURRENCY });
     thread::spawn(move || {
         let send = |piece| sender.blocking_send(Ok(piece)).is_ok();
-        if let Err(error) = read_pieces(&file, head, skips_holes, send) {
+        let result = match source {
+            Source::File { file, is_regular, .. } => {
+                read_pieces(&file, head, is_regular.then_some(&file), send)
+            }
+            Source::Stream(reader) => read_pieces(reader, head, None, send),
+        };
+        if let Err(error) = result {
             sender.blocking_send(Err(error)).ok();
         }
     });
     stream::poll_fn(move |context| receiver.poll_recv(context))
 }
 
+/// Copies `reader` to the empty file `to`, with holes for zeroes. `unwritable` explains the errors of that file.
+pub(super) fn copy_sparse(
+    mut reader: impl Read,
+    to: &File,
+    unwritable: impl Fn(io::Error) -> io::Error,
+) -> io::Result<()> {
+    let (mut data, mut offset) = (Vec::with_capacity(CHUNK_BYTES as usize), 0);
+    while reader.by_ref().take(CHUNK_BYTES).read_to_end(&mut data)? > 0 {
+        if !is_zero(&data) {
+            to.write_all_at(&data, offset).map_err(&unwritable)?;
+        }
+        offset += data.len() as u64;
+        data.clear();
+    }
+    to.set_len(offset).map_err(unwritable)
+}
+
+/// Reads `head` and then `reader`. `sparse` is the file behind `reader`, if it can have holes.
 fn read_pieces(
-    mut file: &File,
+    mut reader: impl Read,
     mut head: Vec<u8>,
-    skips_holes: bool,
+    sparse: Option<&File>,
     send: impl Fn(Piece) -> bool,
 ) -> io::Result<()> {
     let mut offset = 0;
     loop {
         let mut data = Vec::with_capacity(CHUNK_BYTES as usize);
         data.append(&mut head);
-        file.take(CHUNK_BYTES - data.len() as u64).read_to_end(&mut data)?;
+        reader.by_ref().take(CHUNK_BYTES - data.len() as u64).read_to_end(&mut data)?;
         let is_last = data.len() < CHUNK_BYTES as usize;
         data.resize(data.len().next_multiple_of(BLOCK_BYTES as usize), 0);
         let end = offset + data.len() as u64;
@@ -69,7 +91,7 @@ fn read_pieces(
             return Ok(());
         }
         offset = end;
-        if skips_holes {
+        if let Some(mut file) = sparse {
             match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(end)) {
                 Ok(next) => offset = file.seek(SeekFrom::Start(next - next % CHUNK_BYTES))?,
                 Err(Errno::NXIO) => return Ok(()),

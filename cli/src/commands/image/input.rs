@@ -1,0 +1,149 @@
+//! Opens the file, device or pipe that an import reads, and keeps QEMU from writing to it meanwhile.
+
+use std::{
+    fs::File,
+    io::{self, IsTerminal as _, Read, Seek as _, SeekFrom},
+    os::{
+        fd::{AsFd as _, AsRawFd as _},
+        unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _},
+    },
+    path::Path,
+};
+
+use super::{
+    file_failure,
+    format::{HEAD_BYTES, TAIL_BYTES},
+    unsuitable,
+};
+use crate::failure::Failure;
+
+pub(super) const STDIN: &str = "/dev/stdin";
+/// QEMU locks these bytes of an image to state that it writes to the image, and that no other process may.
+const WRITES: i64 = 101;
+const FORBIDS_WRITES: i64 = 201;
+
+/// The bytes of an image that follow its head.
+pub(super) enum Source {
+    /// A regular file, or a block device. The image starts at its offset 0.
+    File {
+        file: File,
+        is_regular: bool,
+        size_bytes: u64,
+        allocated_bytes: u64,
+    },
+    Stream(Box<dyn Read + Send>),
+}
+
+pub(super) struct Input {
+    pub(super) head: Vec<u8>,
+    /// The last bytes of a regular file.
+    pub(super) tail: Vec<u8>,
+    pub(super) source: Source,
+}
+
+impl Input {
+    /// Fails if the image is in use. Also returns a handle that excludes writers for as long as it is open.
+    pub(super) fn open(path: &Path) -> Result<(Self, File), Failure> {
+        let unreadable = |error| file_failure("read", path, &error);
+        let in_use = |user: &str| {
+            unsuitable(path, format!("is in use by {user}"))
+                .hint("a copy would be inconsistent; stop its user, or import a snapshot of it")
+        };
+        let file = if path == Path::new(STDIN) {
+            io::stdin().as_fd().try_clone_to_owned().map(File::from)
+        } else {
+            // Linux refuses to open a block device exclusively while it is mounted.
+            let is_device = path.metadata().is_ok_and(|found| found.file_type().is_block_device());
+            File::options()
+                .read(true)
+                .custom_flags(if is_device { libc::O_EXCL } else { 0 })
+                .open(path)
+        };
+        let file = file.map_err(|error| match error.kind() {
+            io::ErrorKind::ResourceBusy => in_use("a mount or another device"),
+            _ => unreadable(error),
+        })?;
+        if file.is_terminal() {
+            return Err(unreadable(io::Error::other("it is a terminal")));
+        }
+        let guard = file.try_clone().map_err(unreadable)?;
+        let input = Self::of_file(file).map_err(unreadable)?;
+        if matches!(input.source, Source::File { .. }) && !exclude_writers(&guard) {
+            return Err(in_use("a QEMU process that may write to it"));
+        }
+        Ok((input, guard))
+    }
+
+    pub(super) fn of_file(mut file: File) -> io::Result<Self> {
+        let metadata = file.metadata()?;
+        let is_regular = metadata.is_file();
+        if !(is_regular || metadata.file_type().is_block_device()) || file.stream_position()? != 0 {
+            return Self::of_stream(Box::new(file));
+        }
+        let size_bytes = file.seek(SeekFrom::End(0))?;
+        file.rewind()?;
+        let (mut head, mut tail) = (Vec::new(), Vec::new());
+        (&file).take(HEAD_BYTES).read_to_end(&mut head)?;
+        if let Some(offset) = size_bytes.checked_sub(TAIL_BYTES).filter(|_| is_regular) {
+            tail.resize(TAIL_BYTES as usize, 0);
+            file.read_exact_at(&mut tail, offset)?;
+        }
+        let allocated_bytes =
+            if is_regular { size_bytes.min(metadata.blocks() * 512) } else { size_bytes };
+        Ok(Self {
+            head,
+            tail,
+            source: Source::File { file, is_regular, size_bytes, allocated_bytes },
+        })
+    }
+
+    pub(super) fn of_stream(mut reader: Box<dyn Read + Send>) -> io::Result<Self> {
+        let mut head = Vec::new();
+        reader.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+        Ok(Self { head, tail: Vec::new(), source: Source::Stream(reader) })
+    }
+
+    /// Returns a reader of the entire image.
+    pub(super) fn into_reader(self) -> impl Read + Send {
+        let rest: Box<dyn Read + Send> = match self.source {
+            Source::File { file, .. } => Box::new(file),
+            Source::Stream(reader) => reader,
+        };
+        io::Cursor::new(self.head).chain(rest)
+    }
+
+    /// The image's length, unless it is a stream.
+    pub(super) fn size_bytes(&self) -> Option<u64> {
+        match self.source {
+            Source::File { size_bytes, .. } => Some(size_bytes),
+            Source::Stream(_) => None,
+        }
+    }
+
+    /// The space that the image takes on its disk, or 0 for a stream.
+    pub(super) fn allocated_bytes(&self) -> u64 {
+        match self.source {
+            Source::File { allocated_bytes, .. } => allocated_bytes,
+            Source::Stream(_) => 0,
+        }
+    }
+
+    pub(super) fn is_device(&self) -> bool {
+        matches!(self.source, Source::File { is_regular: false, .. })
+    }
+}
+
+/// Follows QEMU's locking protocol as a reader. Returns false if a writer has the image, and true if the file system
+/// has no locks.
+#[allow(unsafe_code, reason = "rustix has no locks of byte ranges")]
+fn exclude_writers(file: &File) -> bool {
+    let call = |command, kind: libc::c_int, byte| {
+        let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
+        let mut lock = libc::flock { l_type, l_whence, l_start: byte, l_len: 1, l_pid: 0 };
+        // SAFETY: the descriptor is open, and both commands take a pointer to a valid `flock`.
+        let result = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };
+        (result == 0).then_some(libc::c_int::from(lock.l_type))
+    };
+    call(libc::F_OFD_SETLK, libc::F_RDLCK, FORBIDS_WRITES);
+    call(libc::F_OFD_GETLK, libc::F_WRLCK, WRITES).is_none_or(|found| found == libc::F_UNLCK)
+}
