@@ -16,7 +16,7 @@ use crate::{
     schedule::{
         erasure, fleet,
         migration::request::{self, Destination, Request},
-        rebalance::{self, Goal, shedding, spread},
+        rebalance::{self, Goal, fragments, shedding, spread},
     },
     state::{
         State,
@@ -34,7 +34,7 @@ const RESCAN_INTERVAL: Millis = 30_000;
 const CALM: Millis = 60_000;
 /// The pause after a rebalancing migration was rolled back.
 const BACKOFF: Millis = 10 * 60_000;
-/// The same pause for a nearly full server, and after a fragment has failed to move.
+/// The pause after a rollback while a server is nearly full, and after a fragment has failed to move.
 const SHORT_BACKOFF: Millis = 60_000;
 /// The time between searches for the same nearly full servers, while none of their replicas can move.
 const SHED_INTERVAL: Millis = 6_000;
@@ -55,7 +55,7 @@ struct Rebalancer {
     wants_space: bool,
     /// The hash of the servers' rows, and when it last changed.
     servers: (u64, Millis),
-    /// The number of degraded segments, and when it last changed. Those that repair cannot help delay nothing.
+    /// The number of degraded segments, and when it last changed. Segments that stay degraded do not delay rebalancing.
     degraded: (usize, Millis),
     /// When a migration of this task was last rolled back.
     failed: Option<Millis>,
@@ -255,7 +255,7 @@ impl Rebalancer {
         if now < steady.max(self.fragments.1) {
             return None;
         }
-        let commands = spread::move_fragments(state, &candidates);
+        let commands = fragments::plan(state, &candidates);
         // The same move comes up again only if its replacement was given up.
         if Some(commands.first()?) == self.fragments.0.as_ref() {
             self.fragments = (None, now + SHORT_BACKOFF);

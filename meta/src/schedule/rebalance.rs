@@ -8,9 +8,10 @@
 //! | `FreeSpace` | off servers that are forecast to be full | no |
 //! | `EvenOut` | until bytes and replicas are in proportion to capacity within each tier | no |
 //!
-//! Only settled segments move. No move but that off a shared host makes replicas share more failure domains.
+//! Only settled segments move. Only a move off a shared host may make replicas share more failure domains.
 
 pub(crate) mod filling;
+pub(crate) mod fragments;
 pub(crate) mod shedding;
 pub(crate) mod spread;
 

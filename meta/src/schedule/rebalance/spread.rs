@@ -1,24 +1,19 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Finds replicas and fragments that share a region, zone or rack although the cluster has enough of these to part
-//! them. It reports the losses that such data would not survive, and moves the fragments.
+//! them. It reports the losses that such data would not survive.
 
 use tidewater_proto::{
-    erasure::{Base, BaseState},
+    erasure::Base,
     ids::{ServerId, VolumeId},
     units::counted,
 };
 
-use super::{BATCH, shares_host};
+use super::shares_host;
 use crate::{
-    schedule::{
-        erasure::placement::Pool,
-        placement::{Candidate, Needs},
-    },
+    schedule::placement::Needs,
     state::{
         State,
-        command::Command,
         domains::{path, shared_domains},
-        erasure::Change,
         migration::Home,
         rows::{ServerRow, Topology},
     },
@@ -44,7 +39,7 @@ impl Domains {
         }))
     }
 
-    fn is_single(self) -> bool {
+    pub(super) fn is_single(self) -> bool {
         self.0 == [1; 3]
     }
 
@@ -60,7 +55,7 @@ impl Domains {
 }
 
 /// The locations of a set's servers other than `own`.
-fn others<'a>(state: &'a State, set: &[ServerId], own: ServerId) -> Vec<&'a Topology> {
+pub(super) fn others<'a>(state: &'a State, set: &[ServerId], own: ServerId) -> Vec<&'a Topology> {
     let rows = set.iter().filter(|&&id| id != own).filter_map(|id| state.servers.get(id));
     rows.map(|row| &row.topology).collect()
 }
@@ -146,7 +141,7 @@ impl<'a> Survey<'a> {
     }
 }
 
-fn servers_of(base: &Base) -> Vec<ServerId> {
+pub(super) fn servers_of(base: &Base) -> Vec<ServerId> {
     base.fragments.iter().map(|fragment| fragment.server).collect()
 }
 
@@ -171,44 +166,4 @@ pub(crate) fn findings(state: &State) -> Vec<(String, String)> {
         }
     }
     found
-}
-
-/// Commands that each replace one crowded fragment of an intact base. At most [`BATCH`] replacements run at a time.
-pub(crate) fn move_fragments(state: &State, candidates: &[Candidate]) -> Vec<Command> {
-    let (index, domains) = (&state.index.erasure, Domains::of(state));
-    let unsettled = index.unsettled.iter().filter_map(|&id| state.segment(id));
-    let fragments = unsettled.flat_map(|r| &r.coding.bases).flat_map(|base| &base.fragments);
-    let wanted = BATCH.saturating_sub(fragments.filter(|f| f.replacement.is_some()).count());
-    let mut receivers = candidates.to_vec();
-    receivers.retain(|to| !(to.slow || to.unstable || to.is_nearly_full()));
-    let (mut pool, mut commands) = (Pool::new(state, &receivers), Vec::new());
-    let settled =
-        index.coded.iter().filter(|id| !domains.is_single() && !index.unsettled.contains(id));
-    for record in settled.filter_map(|&id| state.segment(id)) {
-        for base in record.coding.bases.iter().filter(|base| base.state == BaseState::Ready) {
-            if commands.len() == wanted {
-                return commands;
-            }
-            let set = servers_of(base);
-            let found = base.fragments.iter().enumerate().find_map(|(column, fragment)| {
-                let from = &state.servers.get(&fragment.server)?.topology;
-                let peers = others(state, &set, fragment.server);
-                // A fragment is copied from its server, and verified by its hash.
-                let can_copy = || candidates.iter().any(|c| c.server == fragment.server);
-                if !domains.is_crowded(from, &peers) || fragment.hash.is_none() || !can_copy() {
-                    return None;
-                }
-                let to = pool.replace(base, column, record.replicas, true)?;
-                let there = shared_domains(&state.servers.get(&to)?.topology, &peers);
-                (there < shared_domains(from, &peers)).then_some((column, fragment.id, to))
-            });
-            if let Some((column, old, to)) = found {
-                pool.take(&[to]);
-                let reason = "it shares a failure domain with too many others".to_owned();
-                let change = Change::Replace { base: base.id, column, old, to, reason };
-                commands.push(change.of(record.segment));
-            }
-        }
-    }
-    commands
 }

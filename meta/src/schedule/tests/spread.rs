@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     health::detector::Detector,
-    schedule::rebalance::{Goal, spread},
+    schedule::rebalance::{Goal, fragments, spread},
     state::{erasure::Change, migration::Home},
 };
 
@@ -105,7 +105,7 @@ fn fragments_leave_a_zone_that_holds_more_than_the_parity() {
     label(&mut log.state, &["/a", "/b", "/c", "/a", "/a", "/a", "/b", "/c"]);
     let plan = |log: &Log| {
         let candidates = fleet::if_all_were_up(&log.state, &Detector::new(1_000, 0));
-        spread::move_fragments(&log.state, &candidates)
+        fragments::plan(&log.state, &candidates)
     };
     for _ in 0..2 {
         assert!(
@@ -120,4 +120,29 @@ fn fragments_leave_a_zone_that_holds_more_than_the_parity() {
         log.change_coding(Change::Swap { base: base.id, old, new }).unwrap();
     }
     assert_eq!((messages(&log.state), plan(&log)), (String::new(), Vec::new()));
+}
+
+#[test]
+fn a_fragment_leaves_a_nearly_full_server_if_another_has_room_and_spreads_it_as_well() {
+    let zones = ["/a", "/b", "/c", "/a", "/b", "/c"];
+    for (used_percent, spare_zone, moves) in [
+        ([90, 0], "/a", true),
+        ([70, 0], "/a", false),
+        ([90, 86], "/a", false),
+        ([90, 0], "/b", false),
+    ] {
+        let mut log = Log::coded(7);
+        label(&mut log.state, &[&zones[..], &[spare_zone]].concat());
+        let mut candidates = fleet::if_all_were_up(&log.state, &Detector::new(1_000, 0));
+        for (index, percent) in [0, 6].into_iter().zip(used_percent) {
+            candidates[index].free_bytes = candidates[index].capacity_bytes / 100 * (100 - percent);
+        }
+        for command in fragments::plan(&log.state, &candidates) {
+            log.run(command).unwrap();
+        }
+        let base = log.base();
+        let moving =
+            base.fragments.iter().filter_map(|f| Some((f.server.0, f.replacement?.server.0)));
+        assert!(moving.eq(moves.then_some((1, 7))), "{used_percent:?} {spare_zone}: {base:?}");
+    }
 }
