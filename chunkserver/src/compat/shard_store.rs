@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tidewater_proto::{
     entry::Payload,
     geometry::Extent,
-    ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, Token},
+    ids::{Position, ReplicaId, SegmentId, Sequence},
     peer::Past,
 };
 
@@ -147,10 +147,6 @@ impl ShardStore {
 
     pub fn is_scattered(&self) -> bool {
         self.destaging.is_scattered()
-    }
-
-    pub fn note_lost(&mut self, replica: ReplicaId, promised: (Epoch, Token), last: Position) {
-        self.destaging.note_lost(replica, promised, last);
     }
 
     pub fn reclaim(&mut self, idle: bool) {

@@ -53,7 +53,7 @@ impl Shard {
             self.store.reads.evict(id, extent);
             let mut piece = Piece::data(self.content(id, extent).ok()?);
             if sealed.column >= sealed.scheme.data {
-                piece.checks = self.store.contents.piece_checks(id, stripe)?;
+                piece.checks = self.store.contents.checks_reader(id, stripe)()?;
             }
             digests.push(piece.digest());
         }

@@ -425,7 +425,7 @@ impl Jobs {
 impl Shard {
     /// Creates a shard with the replicas recovered from its store. `clock` is the lease clock.
     pub fn new(mut parts: ShardParts, clock: Box<dyn Clock>, recovered: Vec<Recovered>) -> Self {
-        parts.store.destaging.enable_holds();
+        parts.store.enable_holds();
         let ShardParts { index, cluster, server, run, timing, segment_bytes, counters, .. } = parts;
         let mut shard = Self {
             replicas: Replicas::new(clock.now()),

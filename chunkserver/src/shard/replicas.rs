@@ -126,7 +126,7 @@ impl Replicas {
     /// Lets the store abandon the replicas on a failed device that are no longer needed.
     fn release_spares(&self, store: &mut ShardStore, now: Time) {
         let waited = now.since(self.failed_at);
-        store.destaging.release_held(&store.contents, &mut store.journal, |id| {
+        store.release_held(|id| {
             // Retired replicas are not needed, and fragments survive being abandoned.
             let Some(held) = self.lost.get(&id).filter(|_| !self.retired.contains_key(&id)) else {
                 return true;
@@ -269,13 +269,10 @@ impl Shard {
         let is_free =
             |id: &ReplicaId| self.replicas.lost.get(id).is_some_and(|l| l.epoch <= record.epoch);
         let Some(id) = copies.iter().map(|m| m.replica).find(is_free) else { return };
-        match self.store.take_up(id, rest) {
-            Ok(Some(found)) => {
-                self.replicas.lost.remove(&id);
-                self.own(Restored { salvaged: rest == Salvage::IsAll, ..restored(found) });
-            }
-            Ok(None) => {}
-            Err(error) => tracing::warn!(replica = %id, %error, "cannot reopen damaged replica"),
+        if let Some(found) = self.store.take_up_deferred(id, rest) {
+            self.replicas.lost.remove(&id);
+            self.own(Restored { salvaged: rest == Salvage::IsAll, ..restored(found) });
+            self.local.wake();
         }
     }
 
@@ -328,7 +325,8 @@ impl Shard {
         if let Some(replica) = self.replicas.get(id) {
             let lost =
                 CopyReport { lost: true, last: replica.freeze_point().at, ..replica.report(None) };
-            self.store.destaging.note_lost(id, (lost.epoch, lost.token), lost.last);
+            self.store.carry_held(id, (lost.epoch, lost.token), replica.entries());
+            self.store.note_lost(id, (lost.epoch, lost.token), lost.last);
             self.replicas.lost.insert(id, lost);
         }
         let Some(segment) = self.disown(id) else { return };
@@ -396,7 +394,7 @@ impl Shard {
             self.stats.users.sweep(self.local.now());
             self.return_space();
             self.return_memory();
-            if self.store.destaging.is_holding() {
+            if self.store.is_holding() {
                 self.replicas.release_spares(&mut self.store, self.local.now());
                 self.local.wake();
             }
@@ -419,6 +417,9 @@ impl Shard {
         self.drain();
         let delay = self.store.journal.take_longest_delay();
         self.stats.watches.note_pacing(delay, self.store.backpressure().round_time());
+        self.stats
+            .watches
+            .note_stalled_device(self.store.contents.store.watched.has_stalled_device());
         // A read-only workload would not otherwise reveal a slow journal.
         if self.ticks.is_multiple_of(TICKS_PER_PROBE) && self.pace.has_clients(self.local.now()) {
             self.with_stats(|stats, cx| stats.watches.probe_journal(cx));

@@ -1,7 +1,10 @@
 //! Finds the disks of a store that hang or keep failing, and tests whether failed devices work again.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -18,10 +21,12 @@ const READ_DEADLINE: Duration = Duration::from_millis(1_500);
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
 /// A rotating disk may have to spin up.
 const HDD_READ_DEADLINE: Duration = Duration::from_secs(5);
-/// The time for which a failed device may block destaging.
+/// The time for which a failed device may keep the journal from being reused.
 const HOLD_DEADLINE: Duration = Duration::from_secs(10);
 /// If the journal or the catalog has stalled for this long, a hung device may share the cause.
 const SHARED_STALL: Duration = Duration::from_secs(1);
+/// A device that has completed nothing for this long may have hung.
+const DEVICE_STALL: Duration = Duration::from_millis(400);
 /// Minimum interval between the tests of a suspect device.
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a device stays sick after a repaired block could not be read back.
@@ -32,12 +37,19 @@ const UNREPAIRABLE_FOR: Duration = Duration::from_secs(10);
 pub(crate) struct Watched {
     pub(super) journal: Operations,
     pub(super) catalog: Arc<Operations>,
-    /// The waits of destagers for permission to abandon a failed device.
+    /// The holds of replicas whose entries keep a journal from being reused.
     pub(super) holds: Operations,
+    has_stalled_device: AtomicBool,
     sick: Mutex<Vec<SickDisk>>,
 }
 
 impl Watched {
+    /// Whether a device has stalled that will be taken out of service if it stays so. The operations that wait for it
+    /// are no evidence of a slow server.
+    pub(crate) fn has_stalled_device(&self) -> bool {
+        self.has_stalled_device.load(Relaxed)
+    }
+
     pub(crate) fn sick(&self) -> Vec<SickDisk> {
         self.sick.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -97,9 +109,11 @@ impl Watchdog {
                 if device.has_failed() { hold.clone() } else { watch.judge(device, elapsed) };
             found.push((device.name(), reason));
         }
-        if self.journal.stalled().max(self.catalog.stalled()) < SHARED_STALL {
+        let may_isolate = self.journal.stalled().max(self.catalog.stalled()) < SHARED_STALL;
+        if may_isolate {
             self.isolate(&mut found[2..]);
         }
+        watched.has_stalled_device.store(may_isolate && self.has_stalled_device(), Relaxed);
         let sick = found.into_iter().filter_map(|(name, reason)| {
             reason.map(|reason| SickDisk { name: name.to_owned(), reason })
         });
@@ -110,6 +124,17 @@ impl Watchdog {
         }
         *known = sick;
         !known.is_empty()
+    }
+
+    fn has_stalled_device(&self) -> bool {
+        let devices = self.store.devices().iter().zip(&self.devices);
+        let devices = devices.filter(|(device, _)| device.is_isolated() && !device.has_failed());
+        let (stalled, sound): (Vec<_>, Vec<_>) = devices.partition(|(_, watch)| {
+            watch.reads.stalled().max(watch.writes.stalled()) >= DEVICE_STALL
+        });
+        stalled
+            .iter()
+            .any(|(device, _)| sound.iter().any(|(other, _)| other.tier() == device.tier()))
     }
 
     /// Takes each sick device out of service whose tier has a sound one. That costs the device's replicas, whereas a sick

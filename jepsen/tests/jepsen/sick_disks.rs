@@ -62,8 +62,9 @@ impl Scene {
             segment_bytes: (CHUNKS / segments * MIB) as u64,
             journal_bytes: 32 << 20,
             devices,
-            // Only a sick disk marks a server, not the comparison with its peers.
-            slow_after: Some(Duration::from_hours(1)),
+            // With one segment, only a sick disk marks a server. With several, so does a journal that waits for the
+            // deadline of a hung device.
+            slow_after: Some(Duration::from_secs(if segments == 1 { 3_600 } else { 3 })),
             slow_hold: Some(Duration::ZERO),
             parent: Some(directory.path().to_path_buf()),
             folders: (0..servers)
@@ -268,6 +269,7 @@ fn costs_only_its_own_replicas(accesses: &[Access], effect: Effect, provoke: fn(
     scene.cluster.destage().expect("destaged");
     scene.check();
     assert_eq!(scene.listed_as_sick(), [""; 0]);
+    assert_eq!(crate::slow::reported(&scene.cluster), [""; 0]);
     scene.heal_and_check();
 }
 
@@ -286,5 +288,12 @@ fn a_disk_whose_writes_hang_costs_only_its_own_replicas() {
     costs_only_its_own_replicas(&[Access::Write, Access::Sync], Effect::Hang, |scene| {
         scene.write(0, 4_096, 2);
         scene.request_destage();
+    });
+}
+
+#[test]
+fn a_disk_that_hangs_under_large_writes_costs_only_its_own_replicas() {
+    costs_only_its_own_replicas(&[Access::Write, Access::Sync], Effect::Hang, |scene| {
+        scene.write(0, MIB, 2);
     });
 }

@@ -186,7 +186,7 @@ impl Scene {
 }
 
 /// The `server-slow` and `server-well` events in the audit log.
-fn reported(cluster: &Cluster) -> Vec<String> {
+pub(crate) fn reported(cluster: &Cluster) -> Vec<String> {
     let request = rpc::ListEventsRequest { after_revision: 0, limit: 10_000 };
     let events = cluster.block_on(cluster.control().list_events(request)).expect("answered").events;
     let kinds = ["server-slow", "server-well"];

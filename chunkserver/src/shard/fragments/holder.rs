@@ -153,9 +153,12 @@ impl Holder {
     }
 
     /// Checks the catalog row of a parity piece whose blocks the scrub has verified.
-    pub(super) fn scrubbed(&mut self, context: &Context<'_>, id: ReplicaId, stripe: u32) {
-        if self.is_parity(id) && context.store.contents.piece_checks(id, stripe).is_none() {
-            self.damage(context, id, stripe);
+    pub(super) fn scrubbed(&self, context: &mut Context<'_>, id: ReplicaId, stripe: u32) {
+        if self.is_parity(id) {
+            let checks = context.store.contents.checks_reader(id, stripe);
+            let check = move || Done::ParityScrubbed { id, stripe, has_checks: checks().is_some() };
+            context.shared.workers.give(true, check);
+            context.turn.notify_one();
         }
     }
 
@@ -378,20 +381,32 @@ impl Holder {
         let (id, stripe, is_put) =
             (request.fragment(), request.body.stripe, matches!(task, Task::Put));
         let first = if is_put { 0 } else { request.body.first_block as usize * 8 };
-        let piece = match result {
+        match result {
             Ok(image) if self.is_parity(id) => {
                 let wanted = first..first + image.sums.len();
-                let checks = context.store.contents.piece_checks(id, stripe);
-                let checks = checks.filter(|all| all.len() >= wanted.end);
-                checks.map(|all| Piece { image, checks: all.slice(wanted) })
+                let checks = context.store.contents.checks_reader(id, stripe);
+                context.shared.workers.give(is_put || request.body.background, move || {
+                    let checks = checks().filter(|all| all.len() >= wanted.end);
+                    let piece = checks.map(|all| Piece { image, checks: all.slice(wanted) });
+                    Done::ParityRead { tag, piece }
+                });
+                context.turn.notify_one();
             }
-            Ok(image) if self.held.contains_key(&id) => Some(Piece::data(image)),
-            Err(error) if error.is_of_these_bytes() => None,
-            Ok(_) | Err(_) => {
-                return self.finish(context, tag, |request| request.reply(Kind::Busy));
-            }
-        };
+            Ok(image) => self.piece_read(context, tag, Some(Piece::data(image))),
+            Err(error) if error.is_of_these_bytes() => self.piece_read(context, tag, None),
+            Err(_) => self.finish(context, tag, |request| request.reply(Kind::Busy)),
+        }
+    }
+
+    /// Continues a request with the blocks that it has read, or with `None` if they are corrupt.
+    pub(super) fn piece_read(&mut self, context: &mut Context<'_>, tag: u64, piece: Option<Piece>) {
+        let Some(Pending { request, task, .. }) = self.pending.get(&tag) else { return };
+        let (id, stripe, is_put) =
+            (request.fragment(), request.body.stripe, matches!(task, Task::Put));
         match piece {
+            _ if !self.held.contains_key(&id) => {
+                self.finish(context, tag, |request| request.reply(Kind::Busy));
+            }
             Some(piece) if is_put => {
                 let digest = move || Done::Digested { tag, digest: piece.digest() };
                 context.shared.workers.give(true, digest);

@@ -219,6 +219,9 @@ impl Parts {
             }
             Done::Decoded { fetch, piece } => self.fetches.decoded(context, fetch, piece),
             Done::Digested { tag, digest } => self.holder.digested(context, tag, &digest),
+            Done::ParityRead { tag, piece } => self.holder.piece_read(context, tag, piece),
+            Done::ParityScrubbed { has_checks: true, .. } => {}
+            Done::ParityScrubbed { id, stripe, .. } => self.holder.damage(context, id, stripe),
         }
     }
 
@@ -344,7 +347,7 @@ impl Service<'_> {
         if is_corrupt {
             self.parts.holder.damage(&self.context, id, extent.chunks().start);
         } else {
-            self.parts.holder.scrubbed(&self.context, id, extent.chunks().start);
+            self.parts.holder.scrubbed(&mut self.context, id, extent.chunks().start);
         }
     }
 }

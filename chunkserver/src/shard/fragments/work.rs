@@ -1,8 +1,9 @@
-//! The threads that encode, decode and hash pieces, and the memory budget that a server's shards share.
+//! The threads that encode, decode and hash pieces and read their checks, and the memory budget that a server's shards
+//! share.
 
 use std::{collections::VecDeque, io, sync::Arc};
 
-use tidewater_proto::erasure::BaseId;
+use tidewater_proto::{erasure::BaseId, ids::ReplicaId};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::{
@@ -67,6 +68,17 @@ pub(super) enum Done {
     Digested {
         tag: u64,
         digest: Hash,
+    },
+    /// Blocks of a parity piece with their checks, or `None` if the catalog lacks those.
+    ParityRead {
+        tag: u64,
+        piece: Option<Piece>,
+    },
+    /// The scrub has looked for the checks of a parity piece.
+    ParityScrubbed {
+        id: ReplicaId,
+        stripe: u32,
+        has_checks: bool,
     },
 }
 

@@ -83,6 +83,8 @@ struct Recorded {
     backpressure: Backpressure,
     /// A link was saturated since the last heartbeat.
     is_saturated: bool,
+    /// Pending reads may be waiting for a device that the watchdog will take out of service.
+    has_stalled_device: bool,
 }
 
 impl Recorded {
@@ -132,7 +134,7 @@ impl Latencies {
     }
 
     /// Returns the backpressure of all shards since the last call.
-    pub(crate) fn take_backpressure(&self) -> Backpressure {
+    pub fn take_backpressure(&self) -> Backpressure {
         std::mem::take(&mut self.lock().backpressure)
     }
 
@@ -152,7 +154,8 @@ impl Latencies {
         }
         let mut reads = std::mem::take(&mut noted.reads);
         let waiting = noted.reading.values().map(|&(since, may)| took(since, may));
-        reads.extend(waiting.filter(|took| took.excess >= HANGS_AFTER));
+        reads
+            .extend(waiting.filter(|took| took.excess >= HANGS_AFTER && !noted.has_stalled_device));
         drop(noted);
         let mut all: Vec<_> =
             samples.into_iter().filter_map(|(s, took)| latency(s, took)).collect();
@@ -213,6 +216,11 @@ impl Stopwatches {
         let report = &mut self.latencies.lock().backpressure;
         report.delay_us = report.delay_us.max(delay.as_micros() as u64);
         report.round_ms = report.round_ms.max(round.as_millis() as u64);
+    }
+
+    /// Records whether one of a tier's devices has stalled. That costs the device's replicas, not the whole server's.
+    pub(in crate::shard) fn note_stalled_device(&self, has_stalled_device: bool) {
+        self.latencies.lock().has_stalled_device = has_stalled_device;
     }
 
     /// Records that the store had no room for the entry in `wire`. Primaries time only the entries for members.
@@ -414,6 +422,16 @@ mod tests {
         latencies.journal_begins(0, ServerId(1), at(3_000), time_for(8 << 20));
         latencies.journal_ends(0, at(3_200));
         assert_eq!(reported(at(3_300)), [75], "only the transfer allowance is subtracted");
+    }
+
+    #[test]
+    fn a_read_that_waits_for_a_stalled_device_counts_only_once_it_completes() {
+        let (latencies, own, now) = (Arc::new(Latencies::default()), ServerId(1), Time(900_000));
+        Stopwatches::new(Arc::clone(&latencies)).note_stalled_device(true);
+        latencies.read_begins(0, Time(0), 0);
+        assert_eq!(latencies.take(own, now), []);
+        latencies.read_ends(0, now);
+        assert_eq!(latencies.take(own, now)[0].median, Duration::from_millis(900));
     }
 
     #[test]

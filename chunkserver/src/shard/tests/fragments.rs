@@ -18,7 +18,10 @@ use tidewater_proto::{
 };
 
 use super::net::{Net, SEGMENT, extent, member};
-use crate::shard::{Lane, PeerShard, ShardCommand, SimOutlet, verify::scrub::Scrub};
+use crate::{
+    shard::{Lane, PeerShard, ShardCommand, SimOutlet, verify::scrub::Scrub},
+    store::catalog::{Catalog as _, rows::checks_key},
+};
 
 const LARGE: u64 = 256 << 20;
 const BASE: BaseId = BaseId(50);
@@ -245,6 +248,18 @@ fn the_scrub_finds_corrupt_parity_and_the_rebuild_decodes_that_piece() {
 }
 
 #[test]
+fn a_worker_finds_that_the_checks_of_a_parity_piece_are_missing() {
+    let mut net = coded();
+    let row = (checks_key(ReplicaId(6), 0), None);
+    net.catalog(server(4)).write(vec![row]).expect("written");
+    let shard = net.shard(6);
+    shard.fragments().scrubbed(ReplicaId(6), whole(0), false);
+    let found = shard.local.counters.fragments.damaged.load(Relaxed);
+    assert_eq!(found, 0, "the shard's thread has read the catalog");
+    await_report(&mut net, |report| *report == damaged(6));
+}
+
+#[test]
 fn a_request_that_precedes_the_link_back_does_not_wait_for_its_timeout() {
     let mut net = written(&[LARGE; 8]);
     place_base(&mut net);
@@ -302,7 +317,7 @@ fn a_half_written_fragment_is_never_sealed_and_stays_until_it_is_retired() {
         assert_eq!(used_slots(&mut net, id), 0);
         let store = &net.shard(id).store;
         assert_eq!(store.contents.fragment_description(ReplicaId(id)), None);
-        assert_eq!(store.contents.piece_checks(ReplicaId(id), 0), None);
+        assert_eq!(store.contents.checks_reader(ReplicaId(id), 0)(), None);
     }
 }
 

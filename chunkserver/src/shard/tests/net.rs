@@ -350,6 +350,10 @@ impl Net {
         catalog.write(vec![(key, Some(row.encode())), (chunk, None)]).expect("written");
     }
 
+    pub(super) fn catalog(&self, id: ServerId) -> &SimCatalog {
+        &self.servers[&id].disks.catalog
+    }
+
     pub(super) fn device(&self, id: ServerId) -> &SimDisk {
         &self.servers[&id].disks.device
     }

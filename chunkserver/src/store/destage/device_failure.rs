@@ -5,13 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidewater_proto::ids::{Epoch, Position, ReplicaId, Token};
 
 use super::{
-    Batch, CatalogError, Destager, DeviceError, Fault, Job, ReplicaRow, Report, parse_chunk_key,
+    Batch, CatalogError, Destager, DeviceError, Fault, ReplicaRow, Report, parse_chunk_key,
     replica_key,
 };
-use crate::store::{
-    catalog::{index::Mapping, rows::INDEX_PREFIX},
-    deadline::Begun,
-};
+use crate::store::catalog::{index::Mapping, rows::INDEX_PREFIX};
 
 /// An abandoned replica and its number of chunks on working devices.
 pub(crate) type Lost = (ReplicaId, u64);
@@ -28,16 +25,10 @@ struct Chunks {
 pub(super) struct Outage {
     /// Failed devices whose replicas have been reported.
     given_up: BTreeSet<u16>,
-    /// The rows that mark the reported replicas as lost, until the shard allows that.
-    held: Option<(Batch, Begun)>,
+    /// The reported replicas whose rows are not yet marked as lost.
+    pub(super) held: BTreeSet<ReplicaId>,
     /// The next job must read from a device that fails every read.
     pub(super) is_unreadable: bool,
-}
-
-impl Outage {
-    pub(super) fn is_waiting(&self) -> bool {
-        self.held.is_some() || self.is_unreadable
-    }
 }
 
 impl Destager {
@@ -57,7 +48,7 @@ impl Destager {
         }
     }
 
-    /// Reports this shard's replicas on failed devices, and waits for permission to abandon them. Their content is
+    /// Reports this shard's replicas on failed devices, and holds them until the shard abandons them. Their content is
     /// unknown after a failed write or sync, and only the journal can restore it.
     pub(super) fn give_up(&mut self) -> Result<Report, Fault> {
         let failed = self.store.failed_devices();
@@ -80,28 +71,34 @@ impl Destager {
             Ok(())
         })?;
         let mut lost = Vec::new();
-        let mut batch = Batch::new();
         for (replica, Chunks { left, .. }) in copies.into_iter().filter(|(_, chunks)| chunks.gone) {
-            // A malformed row was abandoned when the store was opened.
-            let row = self.store.catalog.get(&replica_key(replica))?;
-            let row = row.and_then(|row| ReplicaRow::decode(&row).ok());
-            let Some(row) = row.and_then(ReplicaRow::all_lost) else { continue };
-            if row.segment.shard(self.store.config.shards) == self.shard {
-                batch.push((replica_key(replica), Some(row.encode())));
+            let is_own =
+                |row: ReplicaRow| row.segment.shard(self.store.config.shards) == self.shard;
+            if self.lost_row(replica)?.is_some_and(is_own) && self.outage.held.insert(replica) {
                 lost.push((replica, left));
             }
         }
         self.mixed.forget(&failed);
         self.outage.given_up = failed;
-        self.outage.held = Some((batch, self.store.watched.holds.begin()));
         Ok(Report::Lost(lost))
     }
 
-    pub(super) fn abandon(&mut self) {
-        if let Some((batch, begun)) = self.outage.held.take() {
-            self.store.watched.holds.end(begun);
-            self.jobs.push_front(Job::Write(batch));
+    /// The row that would mark a replica as entirely lost, unless it already is.
+    fn lost_row(&self, replica: ReplicaId) -> Result<Option<ReplicaRow>, Fault> {
+        // A malformed row was abandoned when the store was opened.
+        let row = self.store.catalog.get(&replica_key(replica))?;
+        Ok(row.and_then(|row| ReplicaRow::decode(&row).ok()?.all_lost()))
+    }
+
+    pub(super) fn abandon(&mut self, replicas: &[ReplicaId]) -> Result<Report, Fault> {
+        let mut batch = Batch::new();
+        for &replica in replicas {
+            let row = self.lost_row(replica)?;
+            batch.extend(row.map(|row| (replica_key(replica), Some(row.encode()))));
+            self.outage.held.remove(&replica);
         }
+        self.store.catalog.write(batch)?;
+        Ok(Report::Written)
     }
 
     pub(super) fn note_lost(

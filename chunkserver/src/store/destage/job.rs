@@ -103,8 +103,8 @@ pub(crate) enum Job {
     },
     /// Report the replicas on failed devices as `Lost`.
     GiveUp,
-    /// Durably mark the replicas of the last `Lost` report, and continue. This job runs before all others.
-    Abandon,
+    /// Durably mark these replicas, which were reported as `Lost`.
+    Abandon(Vec<ReplicaId>),
     /// Retry the job that reported `Starved`. This job is not queued.
     Resume,
     /// Save the last known state of a lost replica.
@@ -201,7 +201,7 @@ pub(crate) enum Report {
     },
     /// Passes of the journal below this one may be overwritten.
     Released(u64),
-    /// These replicas had chunks on a device that failed. No job runs until `Abandon`.
+    /// These replicas had chunks on a device that failed. Later jobs skip them.
     Lost(Vec<device_failure::Lost>),
     Written,
     /// The next job found no free slot, or an unreadable device. No job runs until `Resume`.

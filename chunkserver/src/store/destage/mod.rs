@@ -126,13 +126,12 @@ impl Worker for Destager {
                 self.shortage.resume();
                 self.outage.is_unreadable = false;
             }
-            (_, Job::Abandon) => self.abandon(),
             (_, job) => self.jobs.push_back(job),
         }
     }
 
     fn step(&mut self) -> Option<Report> {
-        if self.shortage.is_waiting() || self.outage.is_waiting() {
+        if self.shortage.is_waiting() || self.outage.is_unreadable {
             return None;
         }
         if self.broken {
@@ -229,7 +228,8 @@ impl Destager {
                 self.store.catalog.write(vec![journal_row(self.shard, *from)])?;
                 Ok(Report::Released(*pass))
             }
-            Job::Resume | Job::Abandon => unreachable!("`take` does not queue this job"),
+            Job::Resume => unreachable!("`take` does not queue this job"),
+            Job::Abandon(replicas) => self.abandon(replicas),
             Job::GiveUp => self.give_up(),
             Job::NoteLost { replica, promised, last } => {
                 self.note_lost(*replica, *promised, *last)?;
@@ -279,11 +279,11 @@ impl Destager {
         Ok(Report::CopyBegun { replica, changed, base })
     }
 
-    /// The row of a replica, unless it is deleted or lost.
+    /// The row of a replica, unless it is deleted, lost or held.
     fn replica(&self, replica: ReplicaId) -> Result<Option<ReplicaRow>, Fault> {
         let Some(row) = self.store.catalog.get(&replica_key(replica))? else { return Ok(None) };
         let row = ReplicaRow::decode(&row).map_err(CatalogError::from)?;
-        Ok((!row.lost).then_some(row))
+        Ok((!row.lost && !self.outage.held.contains(&replica)).then_some(row))
     }
 
     /// Persists a round's commit points. They go to the catalog because the journal may be full until the

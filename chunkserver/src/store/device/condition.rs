@@ -20,7 +20,7 @@ pub(crate) struct Condition {
     pub(crate) reads: Operations,
     /// Includes syncs and changes of the file's allocation.
     pub(crate) writes: Arc<Operations>,
-    /// Of short reads, including the catalog lookup before each.
+    /// The latency of short reads, including the catalog lookup before each.
     pub(crate) short_reads: Promptness,
     /// A read has failed since the last test.
     pub(super) is_suspect: AtomicBool,

@@ -2,6 +2,7 @@
 
 mod busy_time;
 mod condition;
+mod direct;
 mod growth;
 pub(super) mod host_time;
 mod io_threads;
@@ -144,12 +145,14 @@ pub struct Device {
     threads: IoThreads,
     /// Whether every system call runs on `threads`, so that the server can continue without the device if it hangs.
     is_isolated: bool,
+    /// The results of the [overdue](Self::has_overdue_writes) direct writes.
+    overdue: Mutex<Vec<Receiver<Result<(), DiskError>>>>,
     scheduler: SharedScheduler,
     limits: Limits,
     bucket: Mutex<Bucket>,
     budget: Mutex<DeviceBudget>,
     pub(super) time: Arc<dyn HostTime>,
-    failed: AtomicBool,
+    failed: Arc<AtomicBool>,
     pub(super) condition: Condition,
     draining: AtomicBool,
     /// Cleared once the file system has refused to punch a hole.
@@ -166,6 +169,12 @@ fn abandoned() -> DiskError {
         op: DiskOp::Sync,
         path: SLOTS_FILE.into(),
         source: io::ErrorKind::TimedOut.into(),
+    }
+}
+
+fn mark_failed(failed: &AtomicBool, device: &str, error: &DiskError) {
+    if !failed.swap(true, Ordering::AcqRel) {
+        tracing::error!(%device, error = error as &dyn std::error::Error, "device is out of service");
     }
 }
 
@@ -218,12 +227,13 @@ impl Device {
             growing: Mutex::default(),
             threads: IoThreads::new(spec.execution),
             is_isolated: spec.has_siblings && spec.execution == Execution::Threads,
+            overdue: Mutex::default(),
             scheduler: SharedScheduler::new(spec.limits.is_unlimited() && spec.tier != Tier::Hdd),
             limits: spec.limits,
             bucket: Mutex::default(),
             budget: Mutex::default(),
             time: Arc::clone(spec.time),
-            failed: AtomicBool::new(false),
+            failed: Arc::default(),
             condition: Condition::default(),
             draining: AtomicBool::new(false),
             punches: AtomicBool::new(true),
@@ -487,6 +497,15 @@ impl Device {
     /// Writes parts given by slot and offset within it.
     pub(crate) fn write(&self, parts: &[(u32, u64, &[Bytes])]) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
+        self.call(self.prepare_write(parts)?).map_err(|e| self.fail(e))
+    }
+
+    /// Waits for the rate limits, and returns the operation that writes `parts` to the slot file.
+    fn prepare_write(
+        &self,
+        parts: &[(u32, u64, &[Bytes])],
+    ) -> Result<impl FnOnce(&dyn DiskFile) -> Result<(), DiskError> + Send + use<>, DeviceError>
+    {
         let mut total = 0;
         for (_, _, pieces) in parts {
             let bytes = pieces.iter().map(Bytes::len).sum();
@@ -500,7 +519,7 @@ impl Device {
         let parts: Vec<(u64, Vec<Bytes>)> = parts.iter().map(own).collect();
         let (in_windows, watched) =
             (self.read_priority.note_write(total), self.condition.writes.clone());
-        let written = self.call(move |file| {
+        Ok(move |file: &dyn DiskFile| {
             let writes = parts
                 .iter()
                 .map(|(at, pieces)| (*at, pieces.iter().map(|p| IoSlice::new(p)).collect()));
@@ -514,8 +533,7 @@ impl Device {
             } else {
                 write(&writes)
             }
-        });
-        written.map_err(|e| self.fail(e))
+        })
     }
 
     /// Makes all that was written durable.
@@ -576,9 +594,7 @@ impl Device {
     }
 
     fn fail(&self, error: DiskError) -> DeviceError {
-        if !self.failed.swap(true, Ordering::AcqRel) {
-            tracing::error!(device = %self.name, error = &error as &dyn std::error::Error, "device is out of service");
-        }
+        mark_failed(&self.failed, &self.name, &error);
         DeviceError::Failed { device: self.name.clone(), source: Some(error) }
     }
 

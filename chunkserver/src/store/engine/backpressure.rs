@@ -123,11 +123,12 @@ impl<'a> Backpressure<'a> {
     }
 
     /// How long a full destage round takes, or zero if that is unknown. The running round's age is only a lower bound, so
-    /// the first round counts once it has fallen behind.
+    /// the first round counts once it has fallen behind. A wait for a stalled device does not count.
     pub(crate) fn round_time(&self) -> Duration {
         let known = self.destaging.full_round;
         let running =
             self.destaging.round_age().filter(|_| known.is_some() || self.is_short_of_room());
+        let running = running.filter(|_| !self.contents.store.watched.has_stalled_device());
         known.max(running).unwrap_or_default()
     }
 }

@@ -354,9 +354,14 @@ impl Contents {
         FragmentDescription::from_bytes(&row).ok()
     }
 
-    /// Reads the checks of a parity piece from the catalog. An unreadable row counts as absent.
-    pub(crate) fn piece_checks(&self, id: ReplicaId, stripe: u32) -> Option<Bytes> {
-        self.store.catalog.get(&checks_key(id, stripe)).ok()?.map(Bytes::from)
+    /// Returns a function that reads the checks of a parity piece, on any thread. An unreadable row counts as absent.
+    pub(crate) fn checks_reader(
+        &self,
+        id: ReplicaId,
+        stripe: u32,
+    ) -> impl FnOnce() -> Option<Bytes> + Send + use<> {
+        let store = Arc::clone(&self.store);
+        move || store.catalog.get(&checks_key(id, stripe)).ok()?.map(Bytes::from)
     }
 
     /// The name of the device that stores a chunk, and the slot's offset in the device's file.

@@ -75,13 +75,7 @@ impl ShardStore {
                 self.remap(&changed);
                 out.push(Completion::Mended { tag, outcome });
             }
-            Report::Lost(lost) => {
-                for (replica, left) in lost {
-                    self.give_up(replica, left, out);
-                    self.destaging.hold.replicas.insert(replica);
-                }
-                self.destaging.release_held(&self.contents, &mut self.journal, |_| false);
-            }
+            Report::Lost(lost) => self.hold(lost, out),
             Report::Deleted { replica } => {
                 self.accounts.leaving.remove(&replica);
                 self.accounts.release_slots_of(&self.journal, replica);
@@ -89,13 +83,7 @@ impl ShardStore {
             }
             Report::Written => {}
             Report::Starved => self.destaging.is_starved = true,
-            Report::Released(pass) => {
-                debug_assert!(
-                    !self.destaging.is_holding(),
-                    "INV-HELD: the journal was released during a hold"
-                );
-                self.journal.reuse(pass);
-            }
+            Report::Released(pass) => self.journal.reuse(pass),
             Report::Failed(fault) => self.fail(Failure::Destage(fault), out),
         }
         self.reader().retry_parked(out);

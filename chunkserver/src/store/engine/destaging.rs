@@ -19,11 +19,11 @@ use tidewater_proto::{
     erasure::FragmentDescription,
     feature_level::{RELEASE_0_3, SEGMENT_PLANNING},
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
-    ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, Token},
+    ids::{Position, ReplicaId, SegmentId, Sequence},
 };
 
 use super::{
-    Contents, Journal, Mapped, Reads, Replica, Report,
+    Contents, Mapped, Reads, Replica, Report,
     pacing::{Backlog, Pacer},
     retention::Retention,
     transfer::PendingImages,
@@ -62,6 +62,8 @@ struct RunningRound {
     pacer: Pacer,
     /// Half of the overlay or of the journal was in use at the start, so the duration is comparable between servers.
     is_full: bool,
+    /// A device failed during the round, so its duration says nothing about the remaining devices.
+    is_interrupted: bool,
 }
 
 /// The destager's queue, and the state of the jobs in it.
@@ -79,11 +81,10 @@ pub(crate) struct Destaging {
     /// Includes every replica whose transfer is ending, so that a poll need not scan all replicas.
     pub(super) ending: Vec<ReplicaId>,
     pub(super) compaction: Compaction,
-    deferred: Arc<Deferred>,
+    pub(super) deferred: Arc<Deferred>,
     /// Format version of the directory, including a queued upgrade.
     version: u32,
     pub(super) failed_devices: usize,
-    pub(super) hold: Hold,
     /// The destager waits for other shards or the file system to provide slots.
     pub(super) is_starved: bool,
     /// Set at the store's first fatal failure, after which nothing becomes durable.
@@ -103,16 +104,6 @@ pub(super) struct Compaction {
     /// Number of chunks updated by `tidy` so far.
     #[cfg(test)]
     pub(super) tidied: usize,
-}
-
-/// Keeps the replicas on a failed device recoverable until their segments can spare them (INV-HELD).
-///
-/// Held replicas are out of service, but their rows are unchanged, the destager waits and the journal is not released.
-/// Reopening the store therefore recovers them as after a crash.
-#[derive(Debug, Default)]
-pub(super) struct Hold {
-    is_enabled: bool,
-    pub(super) replicas: BTreeSet<ReplicaId>,
 }
 
 impl Destaging {
@@ -145,7 +136,6 @@ impl Destaging {
             deferred,
             version: store.marker.version,
             failed_devices: 0,
-            hold: Hold::default(),
             is_starved: false,
             has_failed: false,
         })
@@ -186,7 +176,13 @@ impl Destaging {
         done.extend(ends.iter().map(|end| (end.replica, end.at.sequence)));
         let urgent = Arc::<AtomicBool>::default();
         let pacer = self.pacer_for(frozen.bytes(), overlay.disk_time.expected());
-        self.round = Some(RunningRound { points: done, urgent: urgent.clone(), pacer, is_full });
+        self.round = Some(RunningRound {
+            points: done,
+            urgent: urgent.clone(),
+            pacer,
+            is_full,
+            is_interrupted: false,
+        });
         let round = Round { frozen, points, promises, ends, primaries, mixed_max, urgent };
         self.give(Job::Round(round));
     }
@@ -203,10 +199,10 @@ impl Destaging {
             }
         }
         let (round, frozen) = self.round.take().zip(contents.overlay.frozen.take())?;
-        let is_behind = round.urgent.load(Relaxed);
+        let is_behind = round.urgent.load(Relaxed) && !round.is_interrupted;
         let now = self.store.time.now();
         contents.overlay.disk_time.finish(round.pacer.age(now));
-        if round.is_full {
+        if round.is_full && !round.is_interrupted {
             self.full_round = Some(round.pacer.age(now));
         }
         self.backlog = is_behind.then(|| round.pacer.finish(now, frozen.bytes()));
@@ -226,7 +222,8 @@ impl Destaging {
     }
 
     pub(super) fn round_age(&self) -> Option<Duration> {
-        self.round.as_ref().map(|round| round.pacer.age(self.store.time.now()))
+        let round = self.round.as_ref().filter(|round| !round.is_interrupted)?;
+        Some(round.pacer.age(self.store.time.now()))
     }
 
     /// Whether the writers are too far ahead of the running round for [`pace`](Self::pace) to slow them.
@@ -279,7 +276,8 @@ impl Destaging {
             return;
         }
         let row = ReplicaRow::empty(segment);
-        self.deferred.push(replica_key(replica), row.encode());
+        let rows = vec![(replica_key(replica), Some(row.encode()))];
+        self.deferred.push(move |_| Ok(rows.clone()));
         contents.insert(replica, Replica::new(&row));
         self.give(Job::Write(Vec::new()));
     }
@@ -444,42 +442,10 @@ impl Destaging {
         let failed = self.store.devices().iter().filter(|d| d.has_failed()).count();
         if failed > self.failed_devices && !self.has_failed {
             self.give(Job::GiveUp);
+            if let Some(round) = &mut self.round {
+                round.is_interrupted = true;
+            }
         }
         failed > std::mem::replace(&mut self.failed_devices, failed)
-    }
-
-    /// Saves the promise and log position of a replica lost with a device, before the journal is overwritten.
-    pub(crate) fn note_lost(
-        &mut self,
-        replica: ReplicaId,
-        promised: (Epoch, Token),
-        last: Position,
-    ) {
-        self.give(Job::NoteLost { replica, promised, last });
-    }
-
-    /// Holds each replica of a later `Completion::Lost` until it is [released](Self::release_held).
-    pub(crate) fn enable_holds(&mut self) {
-        self.hold.is_enabled = true;
-    }
-
-    /// Whether a failed device keeps the destager waiting.
-    pub(crate) fn is_holding(&self) -> bool {
-        !self.hold.replicas.is_empty()
-    }
-
-    /// Releases the held replicas that `is_spare` accepts. Once none is left, all are durably marked as lost.
-    pub(crate) fn release_held(
-        &mut self,
-        contents: &Contents,
-        journal: &mut Journal,
-        is_spare: impl Fn(ReplicaId) -> bool,
-    ) {
-        let Hold { is_enabled, replicas } = &mut self.hold;
-        replicas.retain(|&id| *is_enabled && !is_spare(id));
-        if replicas.is_empty() {
-            self.give(Job::Abandon);
-            journal.release(contents, self);
-        }
     }
 }

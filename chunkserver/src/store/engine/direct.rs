@@ -37,7 +37,9 @@ pub(super) fn large_write(entry: &Entry<Payload>) -> Option<(u32, Range<usize>)>
 /// The chunk's preferred device. Slow devices are excluded because they would stall the journal.
 fn fast_device(store: &Store, replica: ReplicaId, current: Option<u16>) -> Option<&Device> {
     let device = store.candidates(replica, current).next();
-    device.filter(|device| device.is_unlimited() && !store.is_slow(device))
+    device.filter(|device| {
+        device.is_unlimited() && !store.is_slow(device) && !device.has_overdue_writes()
+    })
 }
 
 /// Whether the device has ample free space for another of the shard's `reserved` slots.

@@ -22,9 +22,9 @@ pub(super) struct DiskTime {
     devices: BTreeMap<u16, Duration>,
     /// The time of the busiest device. A round writes to all devices at once.
     longest: Duration,
-    /// The same for the frozen generation.
+    /// The time of the busiest device for the frozen generation.
     frozen: Duration,
-    /// Measured time per estimated time.
+    /// The ratio of measured to estimated time, which corrects the estimates.
     scale: f64,
 }
 

@@ -110,9 +110,7 @@ impl Journal {
 
     /// Records the new start of the journal in the catalog. Files are reused only after that is durable.
     pub(super) fn release(&mut self, contents: &Contents, destaging: &mut Destaging) {
-        if !destaging.is_holding()
-            && let Some((pass, from)) = self.retention.release(&contents.replicas)
-        {
+        if let Some((pass, from)) = self.retention.release(&contents.replicas) {
             destaging.give(destage::Job::Release { pass, from });
         }
     }

@@ -20,8 +20,9 @@
 //! **To follow a read**, start in `read_path.rs`. `reads.rs` looks each block up in the overlay and the cache, and
 //! gives the rest to a reader. `pending_read.rs` assembles the result.
 //!
-//! I/O results arrive through [`poll`](ShardStore::poll). Only `open`, `create` and `take_up` block the calling
-//! thread, and very short reads and journal writes while their disk is [prompt](crate::store::promptness).
+//! I/O results arrive through [`poll`](ShardStore::poll). A running shard waits only for very short reads and journal
+//! writes, and only while their disk is [prompt](crate::store::promptness). It calls neither `create` nor `take_up`,
+//! which block.
 
 mod abandoned;
 mod accounts;
@@ -34,6 +35,7 @@ mod destaging;
 mod direct;
 mod disk_time;
 mod fragments;
+mod holds;
 mod journal;
 mod moves;
 mod overlay;

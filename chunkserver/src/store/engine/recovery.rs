@@ -17,6 +17,7 @@ use super::{
     Accounts, Contents, Damaged, Destaging, Journal, Mapped, Moves, Reads, Recovered, Replica,
     ShardStore, Ticket, abandoned,
     chunk_index::CHUNKS,
+    holds::Holds,
     reservations::{Reservations, Target},
     retention::{self, Retention},
 };
@@ -119,7 +120,8 @@ impl ShardStore {
         let leaving = given_up.iter().map(|&id| Ok((id, stored_chunks(store, id)?)));
         let leaving = leaving.collect::<Result<_, CatalogError>>()?;
         note_opened(store, &recovered, news.into_iter().collect())?;
-        let damaged = Damaged { given_up, left, opened_at: journal.next.number };
+        let damaged =
+            Damaged { given_up, left, holds: Holds::default(), opened_at: journal.next.number };
         let deferred = Arc::<Deferred>::default();
         let writer =
             Writer::new(Arc::clone(store), files, tag, journal.next, released, deferred.clone());

@@ -7,10 +7,10 @@ use tidewater_proto::{
     ids::{ReplicaId, Sequence},
 };
 
-use super::{Completion, Mapped, Recovered, Replica, ShardStore, Transfer};
+use super::{Mapped, Recovered, Replica, ShardStore, Transfer, holds::Holds};
 use crate::store::{
     catalog::{
-        Batch, CatalogError,
+        Batch, Catalog, CatalogError,
         rows::{ChunkRow, ReplicaRow, chunks_prefix, replica_key},
     },
     destage,
@@ -52,6 +52,23 @@ fn has_bytes(entry: &Entry<Payload>) -> bool {
     }
 }
 
+/// The rows that cap each chunk's last-change sequence at `last`.
+fn capped_rows(
+    catalog: &dyn Catalog,
+    replica: ReplicaId,
+    last: Sequence,
+) -> Result<Batch, CatalogError> {
+    let mut batch = Batch::new();
+    catalog.scan(&chunks_prefix(replica), &mut |key, row| {
+        let row = ChunkRow::decode(row)?;
+        if row.changed > last {
+            batch.push((key.to_vec(), Some(ChunkRow { changed: last, ..row }.encode())));
+        }
+        Ok(())
+    })?;
+    Ok(batch)
+}
+
 /// The replicas that are out of service.
 #[derive(Debug)]
 pub(crate) struct Damaged {
@@ -59,6 +76,7 @@ pub(crate) struct Damaged {
     pub(super) given_up: BTreeSet<ReplicaId>,
     /// Damaged replicas that can catch up, with their recovered entries. Bounded by the journal size.
     pub(super) left: BTreeMap<ReplicaId, (Replica, Recovered)>,
+    pub(super) holds: Holds,
     /// First journal batch of this run. Earlier batches are ignored for a reinstated replica.
     pub(super) opened_at: u64,
 }
@@ -73,6 +91,7 @@ impl Damaged {
 impl ShardStore {
     /// Removes a replica from memory immediately and reports `Deleted` when the deletion is durable.
     pub fn delete(&mut self, replica: ReplicaId) {
+        self.release_held(|held| held == replica);
         self.leave(replica);
         self.journal.retention.tails.forget(replica);
         self.damaged.given_up.remove(&replica);
@@ -86,7 +105,7 @@ impl ShardStore {
     /// Whether a damaged replica has surviving data from which it can catch up, now or after a restart.
     pub fn has_left(&self, replica: ReplicaId) -> bool {
         self.damaged.left.get(&replica).is_some_and(|(_, found)| found.left.is_some())
-            || self.destaging.hold.replicas.contains(&replica)
+            || self.damaged.holds.replicas.contains_key(&replica)
     }
 
     /// Reinstates a damaged replica, or returns `None` if no data survives. Blocks until the catalog update
@@ -96,99 +115,88 @@ impl ShardStore {
         replica: ReplicaId,
         rest: Salvage,
     ) -> Result<Option<Recovered>, CatalogError> {
+        let found = self.take_up_deferred(replica, rest);
+        self.destaging.deferred.flush(&*self.contents.store.catalog)?;
+        Ok(found)
+    }
+
+    /// Like [`take_up`](Self::take_up), without blocking. The catalog update becomes durable before any of the
+    /// replica's records or chunks.
+    pub(crate) fn take_up_deferred(
+        &mut self,
+        replica: ReplicaId,
+        rest: Salvage,
+    ) -> Option<Recovered> {
         if rest == Salvage::IsFilled && !self.has_left(replica) {
-            return Ok(None);
+            return None;
         }
-        let Some((mut state, mut found)) = self.damaged.left.remove(&replica) else {
-            return Ok(None);
-        };
-        let key = replica_key(replica);
-        let Some(row) = self.contents.store.catalog.get(&key)? else { return Ok(None) };
-        let before = ReplicaRow::decode(&row)?;
-        if before.left != found.left {
-            return Ok(None);
-        }
-        let taken = ReplicaRow {
-            lost: false,
-            left: None,
-            base: found.base,
-            since: self.damaged.opened_at,
-            ..before
-        };
-        let mut batch = Batch::new();
-        let taken = match rest {
-            Salvage::IsFilled => {
-                state.transfer = Transfer::recovered(before.left);
-                (found.entries, found.commit) = (Vec::new(), found.base.sequence);
-                ReplicaRow { copying: before.left, ..taken }
-            }
-            Salvage::IsAll => {
-                state.transfer.finish();
-                let last = end_at_loss(&mut found);
-                (found.commit, found.lacks) = (last, Vec::new());
-                // The entries become durable only when re-appended. A restart before then recovers up to the
-                // base.
-                let commit = taken.base.sequence;
-                self.forget_changes_above(replica, commit, &mut state, &mut batch)?;
-                ReplicaRow { copying: None, lacks: Vec::new(), commit, ..taken }
-            }
-        };
-        (found.copying, found.damaged, found.left) = (taken.copying, false, None);
-        batch.push((key.clone(), Some(taken.encode())));
-        self.contents.store.catalog.write(batch)?;
-        // Check for device failures that raced with the write. Later failures are handled as for any replica.
+        let (mut state, mut found) = self.damaged.left.remove(&replica)?;
+        // A device that fails after this check is handled as for any replica.
         let is_there = |(_, mapped): (u32, Mapped)| {
             mapped.device.is_none_or(|device| self.contents.store.is_in_service(device))
         };
         if !state.chunks.iter().all(is_there) {
-            let lost = ReplicaRow { copying: None, lost: true, ..taken };
-            self.contents.store.catalog.write(vec![(key, Some(lost.encode()))])?;
-            return Ok(None);
+            return None;
         }
+        let (base, since) = (found.base, self.damaged.opened_at);
+        let copying = found.left.take().filter(|_| rest == Salvage::IsFilled);
+        match rest {
+            Salvage::IsFilled => {
+                state.transfer = Transfer::recovered(copying);
+                (found.entries, found.commit) = (Vec::new(), base.sequence);
+            }
+            Salvage::IsAll => {
+                state.transfer.finish();
+                (found.commit, found.lacks) = (end_at_loss(&mut found), Vec::new());
+                // Sequences above the base will be reused. The chunks keep their data.
+                let newer =
+                    state.chunks.iter().filter(|(_, mapped)| mapped.changed > base.sequence);
+                for (chunk, mapped) in newer.collect::<Vec<_>>() {
+                    state.chunks.insert(chunk, Mapped { changed: base.sequence, ..mapped });
+                }
+            }
+        }
+        (found.copying, found.damaged) = (copying, false);
+        self.destaging.deferred.push(move |catalog| {
+            let key = replica_key(replica);
+            let Some(row) = catalog.get(&key)? else { return Ok(Batch::new()) };
+            let mut row = ReplicaRow {
+                lost: false,
+                left: None,
+                base,
+                since,
+                copying,
+                ..ReplicaRow::decode(&row)?
+            };
+            let mut batch = Batch::new();
+            if rest == Salvage::IsAll {
+                // The entries become durable only when re-appended. A restart before then recovers up to the base.
+                (row.commit, row.lacks) = (base.sequence, Vec::new());
+                batch = capped_rows(catalog, replica, base.sequence)?;
+            }
+            batch.push((key, Some(row.encode())));
+            Ok(batch)
+        });
+        self.destaging.give(destage::Job::Write(Vec::new()));
         self.damaged.given_up.remove(&replica);
         self.accounts.leaving.remove(&replica);
         // The same entries may be appended again with different slots.
         self.accounts.release_slots_of(&self.journal, replica);
         self.contents.insert(replica, state);
-        Ok(Some(found))
-    }
-
-    /// Caps each chunk's last-change sequence at `last`, because higher sequences will be reused. Data is
-    /// kept.
-    fn forget_changes_above(
-        &self,
-        replica: ReplicaId,
-        last: Sequence,
-        state: &mut Replica,
-        batch: &mut Batch,
-    ) -> Result<(), CatalogError> {
-        self.contents.store.catalog.scan(&chunks_prefix(replica), &mut |key, row| {
-            let row = ChunkRow::decode(row)?;
-            if row.changed > last {
-                let row = ChunkRow { changed: last, ..row };
-                batch.push((key.to_vec(), Some(row.encode())));
-            }
-            Ok(())
-        })?;
-        let newer = state.chunks.iter().filter(|(_, mapped)| mapped.changed > last);
-        let newer: Vec<_> = newer.collect();
-        for (chunk, mapped) in newer {
-            state.chunks.insert(chunk, Mapped { changed: last, ..mapped });
-        }
-        Ok(())
+        Some(found)
     }
 
     /// Removes a replica from memory. Its slots count as used until it is deleted.
-    fn leave(&mut self, replica: ReplicaId) {
+    fn leave(&mut self, replica: ReplicaId) -> Option<Replica> {
         self.contents.store.homes().remove(replica);
-        if let Some(state) = self.contents.replicas.remove(&replica) {
-            self.accounts.leaving.insert(replica, state.chunks.stored);
-        }
+        let state = self.contents.replicas.remove(&replica)?;
+        self.accounts.leaving.insert(replica, state.chunks.stored);
+        Some(state)
     }
 
-    /// Abandons a replica after a device failure. `left` is the number of its chunks on working devices.
-    pub(super) fn give_up(&mut self, replica: ReplicaId, left: u64, out: &mut Vec<Completion>) {
-        self.leave(replica);
+    /// Removes and returns a replica after a device failure. `left` is the number of its chunks on working devices.
+    pub(super) fn give_up(&mut self, replica: ReplicaId, left: u64) -> Option<Replica> {
+        let state = self.leave(replica);
         self.accounts.leaving.entry(replica).and_modify(|stored| *stored = left);
         self.journal.retention.tails.forget(replica);
         self.damaged.left.remove(&replica);
@@ -196,6 +204,6 @@ impl ShardStore {
         self.contents.overlay.active.remove(replica);
         // Catalog rows may refer to the reserved slots, so only a restart can free them.
         self.accounts.reserved.forget(replica, |device| self.contents.store.is_in_service(device));
-        out.push(Completion::Lost { replica });
+        state
     }
 }

@@ -19,7 +19,7 @@ use tidewater_proto::{
 
 use super::{Journal, Replicas, Ticket, direct::large_write};
 use crate::store::{
-    Store,
+    Device, Store,
     catalog::rows::Place,
     extent_slots::{ExtentSlots, Hold},
     overlay::Generation,
@@ -64,6 +64,8 @@ impl Target {
 struct Reserved {
     target: Target,
     ticket: Ticket,
+    /// The payload went to the journal instead, so the target's content is unknown.
+    is_diverted: bool,
 }
 
 /// Slots reserved by a shard.
@@ -94,7 +96,15 @@ impl Reservations {
 
     pub(super) fn add(&mut self, replica: ReplicaId, at: Position, target: Target, ticket: Ticket) {
         self.chunks += usize::from(target.is_chunk());
-        self.by_entry.insert((replica, at.sequence, at.epoch), Reserved { target, ticket });
+        let reserved = Reserved { target, ticket, is_diverted: false };
+        self.by_entry.insert((replica, at.sequence, at.epoch), reserved);
+    }
+
+    /// Prevents the adoption of an entry's target, because the journal writer gave up on writing it.
+    pub(super) fn divert(&mut self, replica: ReplicaId, at: Position) {
+        if let Some(reserved) = self.by_entry.get_mut(&(replica, at.sequence, at.epoch)) {
+            reserved.is_diverted = true;
+        }
     }
 
     /// Updates the ticket of a re-appended entry, whose payload is rewritten to the same slot.
@@ -165,6 +175,7 @@ impl Reservations {
     ) {
         let Some(reserved) = self.find(replica, entry.position) else { return };
         if journal.is_durable(reserved.ticket)
+            && !reserved.is_diverted
             && let Some((chunk, blocks)) = large_write(entry)
         {
             let (changed, blocks) =
@@ -204,12 +215,13 @@ impl Reservations {
         }
     }
 
-    /// Returns obsolete targets to their devices once their records are durable.
+    /// Returns obsolete targets to their devices once their records are durable, and no overdue write can reach them.
     pub(super) fn free(&mut self, store: &Store, journal: &Journal) {
-        while let Some(&(ticket, target)) = self.leaving.first()
-            && journal.is_durable(ticket)
-        {
-            self.leaving.pop_first();
+        let is_unused = |&(ticket, target): &(Ticket, Target)| {
+            journal.is_durable(ticket)
+                && !store.device(target.place().device).is_some_and(Device::has_overdue_writes)
+        };
+        for (_, target) in self.leaving.extract_if(.., is_unused) {
             match target {
                 Target::Chunk(place) => {
                     self.chunks -= 1;

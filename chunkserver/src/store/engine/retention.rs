@@ -23,6 +23,8 @@ use crate::store::journal::{
 const FREE_SHARE: u64 = 2;
 /// The journal reserve is 1/N of the ring, in addition to the space needed to re-append tails.
 const RESERVE_SHARE: u64 = 4;
+/// The re-appended entries of held replicas may take 1/N of the ring. More would leave no room for client writes.
+const LOST_SHARE: u64 = 8;
 
 /// Journal space used by an entry, excluding batch padding.
 pub(super) fn entry_bytes(entry: &Entry<Payload>, in_slot: bool) -> u64 {
@@ -75,6 +77,8 @@ pub(super) struct Retention {
     shape: Shape,
     /// Unapplied entries, which may have to be re-appended.
     pub(super) tails: Tails,
+    /// The [held](super::holds) replicas. Their entries are never destaged, so a tail has all that follow the base.
+    pub(super) lost: BTreeMap<ReplicaId, Replica>,
     /// Records not yet passed to the journal writer.
     queued: Vec<Record>,
     passes: BTreeMap<u64, BTreeMap<ReplicaId, Held>>,
@@ -106,6 +110,7 @@ impl Retention {
         Self {
             shape,
             tails: Tails::default(),
+            lost: BTreeMap::new(),
             queued: Vec::new(),
             passes: BTreeMap::new(),
             firsts: BTreeMap::from([(next.pass, next.number)]),
@@ -172,7 +177,7 @@ impl Retention {
         reserved: &mut Reservations,
     ) {
         for replica in self.stragglers(replicas) {
-            let Some(state) = replicas.get(&replica) else { continue };
+            let Some(state) = replicas.get(&replica).or(self.lost.get(&replica)) else { continue };
             let (segment, commit) = (state.segment, state.applied);
             let tail: Vec<_> = self.tails.entries(replica).cloned().collect();
             let (Some(first), Some(last)) = (tail.first(), tail.last()) else {
@@ -183,7 +188,9 @@ impl Retention {
             let span = (first.position.sequence, last.position.sequence);
             for entry in tail {
                 let position = entry.position;
-                let target = reserved.target(replica, position);
+                // The slots of a held replica may be on the failed device.
+                let target =
+                    reserved.target(replica, position).filter(|_| replicas.contains_key(&replica));
                 let (slot, block) = (target.map(Target::place), target.map_or(0, Target::block));
                 let again = Record::Entry { replica, segment, entry, commit, slot, block };
                 self.carried(&again, span);
@@ -191,6 +198,30 @@ impl Retention {
                 self.queued.push(again);
             }
         }
+    }
+
+    /// Makes the entries of `log` above a held replica's base its tail. Returns false, and does nothing, if any are
+    /// missing or they do not fit.
+    pub(super) fn carry_lost<'a>(
+        &mut self,
+        replica: ReplicaId,
+        log: impl Iterator<Item = &'a Entry<Payload>>,
+    ) -> bool {
+        let Some(state) = self.lost.get(&replica) else { return false };
+        let base = state.base.sequence;
+        let tail: Vec<_> = log.filter(|entry| entry.position.sequence > base).collect();
+        let is_complete = !state.transfer.is_active()
+            && state.transfer.origin().is_none()
+            && tail.first().map_or(state.applied <= base, |e| e.position.sequence == base.next());
+        let bytes = tail.iter().map(|entry| entry_bytes(entry, false));
+        let bytes: u64 = bytes.chain(self.lost.keys().map(|&id| self.tails.bytes_of(id))).sum();
+        if !is_complete || bytes > self.shape.files * self.shape.file_bytes / LOST_SHARE {
+            return false;
+        }
+        for entry in tail {
+            self.tails.push(replica, entry.clone(), entry_bytes(entry, false));
+        }
+        true
     }
 
     fn track(&mut self, summary: Summary, bytes: u64) -> Ticket {
@@ -208,7 +239,7 @@ impl Retention {
         self.carried_until = self.track(summary, record_bytes(record));
     }
 
-    pub(super) fn written(&mut self, written: writer::Written) -> Ticket {
+    pub(super) fn written(&mut self, written: &writer::Written) -> Ticket {
         if self.newest != written.pass {
             (self.newest, self.newest_bytes) = (written.pass, 0);
         }
@@ -327,7 +358,8 @@ impl Retention {
         let before = self.released;
         while self.released < self.newest {
             let needed = self.passes.get(&self.released).is_some_and(|pass| {
-                pass.iter().any(|(id, held)| replicas.get(id).is_some_and(|r| held.is_needed(r)))
+                let state = |id: &ReplicaId| replicas.get(id).or(self.lost.get(id));
+                pass.iter().any(|(id, held)| state(id).is_some_and(|r| held.is_needed(r)))
             });
             if needed {
                 break;
@@ -351,7 +383,9 @@ impl Retention {
         }
         let Some(oldest) = self.passes.get(&self.released) else { return Vec::new() };
         let straggles = |id: &ReplicaId, held: &Held| {
-            replicas.get(id).is_some_and(|r| held.first.is_some() && held.last > r.applied)
+            let lost = self.lost.get(id).filter(|_| !self.tails.is_empty(*id));
+            let before_tail = replicas.get(id).map(|r| r.applied).or(lost.map(|r| r.base.sequence));
+            before_tail.is_some_and(|before| held.first.is_some() && held.last > before)
         };
         oldest.iter().filter(|(id, held)| straggles(id, held)).map(|(id, _)| *id).collect()
     }

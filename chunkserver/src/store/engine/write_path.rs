@@ -49,7 +49,10 @@ impl ShardStore {
         match written {
             Ok(written) => {
                 let probe = written.records == 0;
-                let durable = self.journal.retention.written(written);
+                let durable = self.journal.retention.written(&written);
+                for (replica, at) in written.diverted {
+                    self.accounts.reserved.divert(replica, at);
+                }
                 self.accounts.free_slots(&self.journal);
                 if self.journal.retention.has_carried() {
                     self.journal.release(&self.contents, &mut self.destaging);

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use tidewater_proto::ids::{Position, ReplicaId};
 
 use super::{
     Record, Shape,
@@ -50,7 +51,7 @@ pub(crate) enum Job {
 }
 
 /// A batch is durable.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Written {
     /// Pass in which the batch was written.
     pub(crate) pass: u64,
@@ -58,6 +59,8 @@ pub(crate) struct Written {
     pub(crate) number: u64,
     /// How many of the queued records it held.
     pub(crate) records: usize,
+    /// The entries, of this batch or a later one, whose payloads go to the journal instead of their reserved slots.
+    pub(crate) diverted: Vec<(ReplicaId, Position)>,
 }
 
 /// The sole writer of a shard's journal.
@@ -72,6 +75,7 @@ pub(crate) struct Writer {
     /// First pass still needed.
     released: u64,
     queue: VecDeque<Record>,
+    diverted: Vec<(ReplicaId, Position)>,
     not_before: Option<Duration>,
     /// The number of unwritten urgent records, including those that the writer has yet to take.
     pub(crate) urgent: Arc<AtomicUsize>,
@@ -99,6 +103,7 @@ impl Writer {
             next,
             released,
             queue,
+            diverted: Vec::new(),
             not_before: None,
             urgent: Arc::default(),
             promptness: Promptness::default(),
@@ -107,8 +112,8 @@ impl Writer {
         }
     }
 
-    /// Returns the record count and byte size of the next batch.
-    fn group(&self) -> (usize, usize) {
+    /// Returns the record count and byte size of the next batch, which has at most `count_max` records.
+    fn group(&self, count_max: usize) -> (usize, usize) {
         let most = BATCH_BYTES_MAX.min((self.shape.file_bytes - FIRST_OFFSET) as usize);
         let before = self.next.before.bytes();
         let (mut head, mut payload, mut bytes, mut slots) = (before, 0, batch_bytes(before, 0), 0);
@@ -116,7 +121,7 @@ impl Writer {
             let (h, p) = record_bytes(record);
             let with = batch_bytes(head + h, payload + p);
             slots += record.in_slot().map_or(0, |(.., payload)| payload.data.len());
-            if count > 0 && (with > most || count == BATCH_RECORDS_MAX || slots > SLOT_BYTES_MAX) {
+            if count > 0 && (with > most || count == count_max || slots > SLOT_BYTES_MAX) {
                 return (count, bytes);
             }
             (head, payload, bytes) = (head + h, payload + p, with);
@@ -133,26 +138,28 @@ impl Writer {
         self.next.pass < self.released + self.shape.files
     }
 
-    /// Writes and syncs the payloads bound for slots. If a device fails, redirects its payloads to the
-    /// journal and returns false. The device is then out of service, so its slots are never read.
+    /// Writes and syncs the payloads bound for slots. If a device fails or does not answer in time, diverts its payloads
+    /// to the journal and returns false.
     fn fill_slots(&mut self, count: usize) -> bool {
         let of = |record: &Record| record.in_slot().map(|(place, ..)| place.device);
         let devices: BTreeSet<u16> = self.queue.iter().take(count).filter_map(of).collect();
         let devices: Vec<u16> = devices.into_iter().collect();
-        let refuses = |&device: &u16| self.fill_slots_of(device, count).err().map(|_| device);
+        let refuses =
+            |&device: &u16| (!self.fill_slots_of(device, count).unwrap_or(false)).then_some(device);
         let refused = self.store.execution.concurrently(&devices, refuses);
         let refused: Vec<u16> = refused.into_iter().flatten().collect();
         for record in self.queue.iter_mut().take(count) {
             if of(record).is_some_and(|device| refused.contains(&device))
-                && let Record::Entry { slot, .. } = record
+                && let Record::Entry { replica, entry, slot, .. } = record
             {
                 *slot = None;
+                self.diverted.push((*replica, entry.position));
             }
         }
         refused.is_empty()
     }
 
-    fn fill_slots_of(&self, id: u16, count: usize) -> Result<(), DeviceError> {
+    fn fill_slots_of(&self, id: u16, count: usize) -> Result<bool, DeviceError> {
         let device = self.store.named_device(id)?;
         let payloads = self.queue.iter().take(count).filter_map(Record::in_slot);
         // Payloads that are adjacent in a slot become one write.
@@ -168,8 +175,7 @@ impl Writer {
         }
         let parts: Vec<(u32, u64, &[Bytes])> =
             writes.iter().map(|(slot, at, pieces)| (*slot, *at, &pieces[..])).collect();
-        device.write(&parts)?;
-        device.sync()
+        device.write_direct(&parts)
     }
 
     /// Sleeps until the given time, or until an urgent record is queued.
@@ -205,7 +211,7 @@ impl Writer {
         let before = Before { offset, shares: format::shares(&records) };
         let offset = offset + bytes as u64;
         self.next = Next { number: number + 1, pass, offset, chain: sum, before };
-        Ok(Written { pass, number, records: count })
+        Ok(Written { pass, number, records: count, diverted: std::mem::take(&mut self.diverted) })
     }
 }
 
@@ -241,12 +247,13 @@ impl Worker for Writer {
         if let Some(until) = self.not_before.take() {
             self.wait(until);
         }
-        let (mut count, mut bytes) = self.group();
+        let (mut count, mut bytes) = self.group(BATCH_RECORDS_MAX);
         if !self.find_place(bytes) {
             return None;
         }
         if !self.fill_slots(count) {
-            (count, bytes) = self.group();
+            // The batch must not grow, because the slots of later records have not been written.
+            (count, bytes) = self.group(count);
             if !self.find_place(bytes) {
                 return None;
             }

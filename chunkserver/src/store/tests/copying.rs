@@ -503,6 +503,21 @@ fn what_is_left_of_the_last_replica_ends_before_what_is_lost() {
     assert_eq!(read(&mut store, COPY, 0, 4096), [7; 4096]);
 }
 
+#[test]
+fn a_reinstated_replica_gets_its_row_from_a_worker_before_its_first_record() {
+    let world = World::new();
+    let mut store = with_a_corrupt_entry(&world);
+    let before = world.clock.ops();
+    let taken = store.take_up_deferred(COPY, Salvage::IsAll).expect("there is something");
+    assert_eq!(world.clock.ops(), before, "the caller has written to the catalog");
+    let (segment, entry) = (taken.segment, taken.entries[0].clone());
+    let commit = Sequence(0);
+    store.append(Record::Entry { replica: COPY, segment, entry, commit, slot: None, block: 0 });
+    store.poll_journal(&mut Vec::new());
+    let (_, found) = world.after_crash(Keep::None, 1).open().expect("opens");
+    assert_eq!((found[0].damaged, &found[0].entries[..]), (false, &taken.entries[..1]));
+}
+
 /// The corrupt entry was never committed, and the other replicas continued without it.
 #[test]
 fn a_damaged_replica_that_has_caught_up_is_healthy_despite_its_old_journal() {

@@ -2,7 +2,8 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Condvar, Mutex},
+    io::IoSlice,
+    sync::{Arc, Condvar, Mutex, mpsc},
     thread,
     time::Duration,
 };
@@ -15,14 +16,15 @@ use tidewater_proto::{
 };
 
 use super::{
-    driver::{Driver, Op, World, segment},
+    driver::{Driver, Op, World, read, segment},
     real::{durable, entry, wait},
 };
 use crate::store::{
     Backends, Completion, DeviceConfig, Execution, Freeze, HostTime, Record, ShardStore, Store,
-    StoreConfig, Tier,
+    StoreConfig, Tier, Watchdog,
     destage::{Job, Put},
-    disk::SimDisk,
+    disk::{Disk, DiskError, DiskFile, Mode, SimDisk},
+    journal::Shape,
 };
 
 const ONE: ReplicaId = ReplicaId(1);
@@ -213,6 +215,133 @@ fn record(replica: ReplicaId, entry: Entry<Payload>) -> Record {
     Record::Entry { replica, segment, entry, commit, slot: None, block: 0 }
 }
 
+/// The journal takes whole chunks.
+const LARGE_JOURNAL: Shape = Shape { files: 4, file_bytes: 8 << 20 };
+
+/// Applies one entry of each replica, and starts a destage round.
+fn apply_and_freeze(store: &mut ShardStore, entries: &[(ReplicaId, Entry<Payload>)]) {
+    let mut points = Vec::new();
+    for (replica, entry) in entries {
+        store.apply(*replica, entry);
+        let (replica, at) = (*replica, entry.position);
+        points.push(Freeze { replica, at, applied: Past::default(), committed: at.sequence });
+    }
+    store.freeze(points);
+}
+
+/// Diverting the first payload to the journal makes room in the batch for another slot's.
+#[test]
+fn a_device_that_fails_under_a_batch_leaves_no_slot_of_another_unwritten() {
+    let server = Server::new(&[Tier::Nvme; 2], 128);
+    let mut store = server.open_with(|_, backends| backends.shape = LARGE_JOURNAL);
+    let entries: Vec<_> = (1..=9).map(|id| (ReplicaId(id), entry(1, 0, CHUNK_BYTES))).collect();
+    for (replica, entry) in &entries {
+        store.devices()[0].set_draining(*replica != ONE);
+        store.devices()[1].set_draining(*replica == ONE);
+        store.create(*replica, segment(*replica)).expect("created");
+        store.append(record(*replica, entry.clone()));
+    }
+    assert_eq!(used(&store), [1, 8]);
+    server.devices[0].2.fail(5);
+    store.poll(&mut Vec::new());
+    apply_and_freeze(&mut store, &entries);
+    store.poll(&mut Vec::new());
+    for (replica, _) in entries {
+        assert_eq!(read(&mut store, replica, 0, 4096), [1; 4096], "{replica}");
+    }
+}
+
+/// A disk or a file whose next write waits until the sender of `gate` is dropped.
+#[derive(Debug)]
+struct Hanging<T: ?Sized> {
+    inner: Arc<T>,
+    gate: Arc<Mutex<Option<mpsc::Receiver<()>>>>,
+}
+
+impl Disk for Hanging<dyn Disk> {
+    fn create(&self, name: &str, bytes: u64) -> Result<(), DiskError> {
+        self.inner.create(name, bytes)
+    }
+
+    fn open(&self, name: &str, mode: Mode) -> Result<Arc<dyn DiskFile>, DiskError> {
+        Ok(Arc::new(Hanging { inner: self.inner.open(name, mode)?, gate: self.gate.clone() }))
+    }
+
+    fn list(&self) -> Result<Vec<String>, DiskError> {
+        self.inner.list()
+    }
+}
+
+impl DiskFile for Hanging<dyn DiskFile> {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), DiskError> {
+        self.inner.read_at(offset, buf)
+    }
+
+    fn write_pieces_at(&self, offset: u64, pieces: &[IoSlice<'_>]) -> Result<(), DiskError> {
+        let gate = self.gate.lock().unwrap().take();
+        if let Some(gate) = gate {
+            gate.recv().expect_err("nothing is sent");
+        }
+        self.inner.write_pieces_at(offset, pieces)
+    }
+
+    fn sync(&self) -> Result<(), DiskError> {
+        self.inner.sync()
+    }
+
+    fn bytes(&self) -> Result<u64, DiskError> {
+        self.inner.bytes()
+    }
+
+    fn grow(&self, bytes: u64) -> Result<(), DiskError> {
+        self.inner.grow(bytes)
+    }
+}
+
+#[tokio::test]
+async fn a_hung_direct_write_goes_to_the_journal_and_keeps_its_slot_until_it_returns() {
+    for fails_late in [false, true] {
+        let (server, gate) = (Server::new(&[Tier::Nvme; 2], 64), Arc::<Mutex<_>>::default());
+        let mut store = server.open_with(|_, backends| {
+            (backends.crew, backends.shape) = (Execution::Threads, LARGE_JOURNAL);
+            let inner = backends.devices[0].clone();
+            backends.devices[0] = Arc::new(Hanging { inner, gate: Arc::clone(&gate) });
+        });
+        let shared = Arc::clone(&store.contents.store);
+        let (device, mut watchdog) = (&shared.devices()[0], Watchdog::new(Arc::clone(&shared)));
+        // With a free slot at hand, the reservation does not depend on how fast the file grows.
+        device.release(device.allocate().expect("room"));
+        shared.devices()[1].set_draining(true);
+        store.create(ONE, segment(ONE)).expect("created");
+        let (resume, hang) = mpsc::channel();
+        *gate.lock().unwrap() = Some(hang);
+
+        let written = entry(1, 0, CHUNK_BYTES);
+        let ticket = store.append(record(ONE, written.clone()));
+        durable(&mut store, ticket).await;
+        while gate.lock().unwrap().is_some() {
+            thread::yield_now();
+        }
+        assert!((0..3).all(|_| !watchdog.tick(Duration::from_millis(200))));
+        assert!(shared.watched.has_stalled_device());
+        apply_and_freeze(&mut store, &[(ONE, written)]);
+        wait(&mut store, |done| matches!(done, Completion::Destaged(_)).then_some(())).await;
+        assert_eq!(used(&store), [2, 0], "the reserved slot was adopted or freed");
+
+        if fails_late {
+            server.devices[0].2.fail(5);
+        }
+        drop(resume);
+        while device.has_overdue_writes() {
+            thread::yield_now();
+        }
+        assert_eq!(device.has_failed(), fails_late);
+        assert!(store.probe_journal());
+        wait(&mut store, |done| matches!(done, Completion::Probed).then_some(())).await;
+        assert_eq!(used(&store), [1, 0]);
+    }
+}
+
 /// A clock on which a sleeper waits until `parties` threads have begun to sleep.
 #[derive(Debug)]
 struct Meeting {
@@ -257,7 +386,7 @@ async fn a_round_writes_and_syncs_all_devices_at_once() {
     assert_eq!((used(&store), *meeting.arrived.lock().unwrap()), (vec![1, 1, 1], 6));
 }
 
-/// A clock that advances by `step` at every reading, and on which sleeping takes real time.
+/// A clock that advances by `step` at every reading. Sleeping does not advance it, so a delay lasts until it is cut short.
 #[derive(Debug, Default)]
 struct Stepping {
     step: Duration,
@@ -271,6 +400,7 @@ impl HostTime for Stepping {
         self.step * readers.len() as u32
     }
 
+    /// The journal writer counts the steps of its delay, so each must take real time. No test waits for them to pass.
     fn sleep(&self, duration: Duration) {
         thread::sleep(duration);
     }

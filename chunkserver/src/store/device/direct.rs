@@ -1,0 +1,56 @@
+//! The journal writer's writes to slots. All replicas of a shard wait for the journal, so a device that has siblings
+//! gets only a short time for them.
+
+use std::{
+    sync::{
+        Arc,
+        mpsc::{RecvTimeoutError, TryRecvError},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use super::{Device, DeviceError, abandoned, mark_failed};
+
+/// The longest wait for a batch's writes and their sync. It is well below the default of `slow-after`.
+const DIRECT_WAIT: Duration = Duration::from_millis(400);
+
+impl Device {
+    /// Writes and syncs parts given by slot and offset, and returns whether they are durable. If not, they are
+    /// [overdue](Self::has_overdue_writes) or were never started.
+    pub(crate) fn write_direct(&self, parts: &[(u32, u64, &[Bytes])]) -> Result<bool, DeviceError> {
+        if !self.is_isolated {
+            return self.write(parts).and_then(|()| self.sync()).map(|()| true);
+        }
+        if self.has_overdue_writes() {
+            return Ok(false);
+        }
+        let _busy = self.busy.begin();
+        let write = self.prepare_write(parts)?;
+        self.enter(0)?;
+        let (file, watched) = (Arc::clone(&self.file), Arc::clone(&self.condition.writes));
+        let (failed, name) = (Arc::clone(&self.failed), self.name.clone());
+        let result = self.threads.start(move || {
+            // The kernel reports a failed sync only once, so the device must fail even if no caller is waiting.
+            let synced = write(&*file).and_then(|()| watched.run(|| file.sync()));
+            synced.inspect_err(|error| mark_failed(&failed, &name, error))
+        });
+        match result.recv_timeout(DIRECT_WAIT) {
+            Ok(synced) => synced.map(|()| true).map_err(|error| self.fail(error)),
+            Err(RecvTimeoutError::Disconnected) => Err(self.fail(abandoned())),
+            Err(RecvTimeoutError::Timeout) => {
+                self.overdue.lock().expect("lock is not poisoned").push(result);
+                Ok(false)
+            }
+        }
+    }
+
+    /// Whether direct writes that missed their time may still reach their slots, which must not be reused until then.
+    /// A failed device has none, because it reuses no slot.
+    pub(crate) fn has_overdue_writes(&self) -> bool {
+        let mut overdue = self.overdue.lock().expect("lock is not poisoned");
+        overdue.retain(|result| matches!(result.try_recv(), Err(TryRecvError::Empty)));
+        !overdue.is_empty() && !self.has_failed()
+    }
+}
