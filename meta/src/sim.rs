@@ -259,6 +259,18 @@ impl SimMeta {
         }
     }
 
+    /// Adds the server's backpressure to its latest heartbeat.
+    pub fn report_backpressure(
+        &mut self,
+        server: ServerId,
+        backpressure: tidewater_proto::rpc::Backpressure,
+        now: Millis,
+    ) {
+        if let Some(beat) = self.detector.beat(server).cloned() {
+            self.detector.heard(server, now, Heartbeat { backpressure, ..beat });
+        }
+    }
+
     /// Runs the planner and returns the commands to propose.
     pub fn plan(&mut self, now: Millis) -> Vec<Command> {
         let commands =

@@ -205,6 +205,7 @@ impl<P: Clone> Replica<P> {
         let Some(peer) = self.peer_mut(learner) else { return };
         peer.flow.again();
         peer.sent = last.sequence;
+        peer.stall();
         self.copy_progress(learner, out);
     }
 
@@ -370,6 +371,10 @@ impl<P: Clone> Replica<P> {
             return;
         }
         peer.part = Part::Follows;
+        // The next entries use another connection, and would overtake those in flight. They therefore start after
+        // the last entry that the learner is known to have.
+        peer.sent = peer.sent.min(peer.acknowledged().max(at.sequence));
+        peer.flow.again_at_once();
         let (sent, commit) = (peer.sent, self.commit);
         let last = self.log.position(sent).unwrap_or(at);
         self.send(learner, FromPrimary::Commit { last, commit, copy: CopyId::NONE }, out);

@@ -33,8 +33,8 @@ const ENTRY_BYTES: u64 = 256;
 const HELD_BYTES_MAX: u64 = 16 << 20;
 /// A learner is nearly caught up when its committed backlog is at most this size.
 const NEAR_BYTES: u64 = HELD_BYTES_MAX / 2;
-/// How far commits may run ahead of a learner on a saturated link. That learner is no faster than the members, so it
-/// stays at the limit, and would never be sent an image unless its send window covered the limit.
+/// How far commits may run ahead of a learner on a saturated link. Such a learner stays at the limit, and an image is
+/// sent only after all committed entries, so the limit must be smaller than the send window.
 const SATURATED_LAG_BYTES: u64 = FLIGHT_BYTES_MAX / 2;
 
 /// Payload size of an entry, as an estimate of its journal size.
@@ -64,11 +64,16 @@ pub(super) struct Flow {
     pub(super) near: bool,
     /// While the learner blocks commits: its acknowledged sequence, and when the wait began.
     awaited: Option<(Sequence, Time)>,
+    /// The learner is known to take no entries after this sequence, whatever the link delivers.
+    stalled_at: Option<Sequence>,
+    /// The last progress of a saturated link while the learner was waiting for entries from it.
+    pub(super) starved_at: Time,
 }
 
 impl Flow {
     /// Removes acknowledged entries from the window.
     pub(super) fn received(&mut self, upto: Sequence) {
+        self.stalled_at.take_if(|at| *at < upto);
         while let Some((_, weight)) = self.flight.pop_front_if(|(sent, _)| *sent <= upto) {
             self.flight_bytes -= weight;
         }
@@ -86,6 +91,12 @@ impl Flow {
         let (near, awaited) = (self.near, self.awaited);
         self.broken();
         (self.near, self.awaited) = (near, awaited);
+    }
+
+    /// Like [`again`](Self::again), and lets the entries that were in flight be resent without a turn.
+    pub(super) fn again_at_once(&mut self) {
+        self.credit += self.flight_bytes;
+        self.again();
     }
 
     /// Marks a turn as requested. Returns false if one already was.
@@ -116,6 +127,24 @@ impl Peer {
     pub(super) fn acknowledged(&self) -> Sequence {
         let first = self.flow.flight.front();
         first.map_or(self.sent, |(first, _)| Sequence(first.0.saturating_sub(1)))
+    }
+
+    /// Records that the learner has stopped taking entries. That lasts until it acknowledges another.
+    pub(super) fn stall(&mut self) {
+        self.flow.stalled_at = Some(self.acknowledged());
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.flow.stalled_at == Some(self.acknowledged())
+    }
+
+    /// Records the progress of a saturated link. The link does not excuse a learner that refuses entries, or that has
+    /// yet to store those that it has received.
+    pub(super) fn saturated(&mut self, progress_at: Time) {
+        self.link_progress_at = progress_at;
+        if !self.is_stalled() && self.received <= self.durable {
+            self.flow.starved_at = progress_at;
+        }
     }
 }
 
@@ -173,7 +202,8 @@ impl<P: Clone> Replica<P> {
                 Part::Copies(copy) => copy.as_sent(entry),
                 Part::Member | Part::Follows | Part::Probed => entry.clone(),
             };
-            if limited {
+            // A learner that is being promoted has no window, but the log must retain what it has not acknowledged.
+            if limited || adding {
                 peer.flow.sent(&entry);
             }
             let position = entry.position;
@@ -277,7 +307,7 @@ impl<P: Clone> Replica<P> {
     pub(super) fn mark_near_learners(&mut self) {
         let commit = self.commit;
         let Role::Serving(s) = &mut self.role else { return };
-        let far = |p: &&mut Peer| p.part.streams() && !p.aside && !p.flow.near;
+        let far = |p: &&mut Peer| p.part.streams() && !p.aside && !p.flow.near && !p.is_stalled();
         for peer in s.peers.values_mut().filter(far) {
             let from = peer.acknowledged();
             let lacks = self.log.above(from).take_while(|e| e.position.sequence <= commit);
@@ -313,10 +343,11 @@ impl<P: Clone> Replica<P> {
             }
             let awaited = flow.awaited.filter(|(at, _)| *at == from);
             let (_, since) = *flow.awaited.insert(awaited.unwrap_or((from, now)));
-            if timing.unanswered(since, peer.link_progress_at, now) < timing.silence {
+            if timing.unanswered(since, flow.starved_at, now) < timing.silence {
                 limit = limit.min(reach);
             } else {
                 (flow.near, flow.awaited) = (false, None);
+                peer.stall();
             }
         }
         limit

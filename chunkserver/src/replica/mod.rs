@@ -681,7 +681,7 @@ impl<P: Clone> Replica<P> {
             Role::Idle | Role::Following(_) => {}
             Role::Activating(activation) => activation.saturated(peer, progress_at),
             Role::Serving(serving) => {
-                serving.peers.entry(peer).and_modify(|peer| peer.link_progress_at = progress_at);
+                serving.peers.entry(peer).and_modify(|peer| peer.saturated(progress_at));
             }
         }
     }

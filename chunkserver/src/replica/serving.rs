@@ -346,6 +346,10 @@ impl<P: Clone> Replica<P> {
             Role::Serving(s) if epoch >= s.since && epoch <= s.epoch => {
                 let Some(peer) = s.peers.get_mut(&from) else { return };
                 (peer.asked, peer.refused_since) = (None, None);
+                // A keepalive means that the learner acknowledges nothing until its disk has stored the epoch.
+                if peer.part.streams() && matches!(message, ToPrimary::LeaseGrant { number: 0 }) {
+                    peer.stall();
+                }
                 self.receive_as_serving(now, from, &message, out);
             }
             Role::Activating(_) | Role::Serving(_) | Role::Idle | Role::Following(_) => {}
@@ -487,6 +491,9 @@ impl<P: Clone> Replica<P> {
                 self.start_copy(now, from, (commit, Vec::new()), out);
                 return;
             }
+        }
+        if !joins && peer.part.streams() {
+            peer.stall();
         }
         self.push(from, out);
         if joins {
@@ -645,8 +652,7 @@ impl<P: Clone> Replica<P> {
         if let Some(peer) = s.adding.and_then(|adding| s.peers.get_mut(&adding)) {
             if peer.durable > s.progress.0 || peer.durable == last {
                 s.progress = (peer.durable, now);
-            } else if timing.unanswered(s.progress.1, peer.link_progress_at, now) >= timing.silence
-            {
+            } else if timing.unanswered(s.progress.1, peer.flow.starved_at, now) >= timing.silence {
                 peer.stuck_at = Some(last);
             }
         }

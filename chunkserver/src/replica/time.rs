@@ -72,8 +72,9 @@ impl Timing {
         self.silence * 100
     }
 
-    /// How long a request from `asked` has gone unanswered, without the time until a saturated link's last progress.
-    /// That allowance is bounded, because a running shard does not prove that its replica will ever answer.
+    /// How long a request sent at `asked` has gone unanswered, not counting the time up to `progress_at`, when its
+    /// saturated link last made progress. That allowance is bounded, because a shard of an earlier release does not
+    /// report that it lacks a replica.
     pub(super) fn unanswered(&self, asked: Time, progress_at: Time, now: Time) -> Duration {
         now.since(progress_at.clamp(asked, asked.after(self.silence * 20)))
     }

@@ -18,7 +18,7 @@ pub(crate) const FAST_ETHERNET: u64 = 12_500_000;
 /// A link sends for this long at a time.
 const BURST: Micros = 5 * MS;
 
-/// The part of a frame that has arrived. It reports progress as a socket's reader does.
+/// Counts the received bytes of a connection's current frame, to report progress at the same points as `FrameReader`.
 #[derive(Default)]
 pub(crate) struct Receipt {
     received: usize,
@@ -26,7 +26,7 @@ pub(crate) struct Receipt {
 }
 
 impl Receipt {
-    /// Adds a packet. If progress is due to be reported, returns whether it is the frame's first.
+    /// Adds a packet. Returns `None` unless a report of progress is due, and otherwise whether it is the frame's first.
     pub(crate) fn add(&mut self, bytes: usize, ends_frame: bool) -> Option<bool> {
         self.received += bytes;
         if ends_frame {

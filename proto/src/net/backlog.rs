@@ -13,7 +13,7 @@ use crate::{
     rpc::stream_body::Kind,
 };
 
-/// Data joins the first queue only while that is shorter than this.
+/// Data joins the first queue only while the queue holds fewer bytes than this.
 const READY_BYTES: usize = 128 << 10;
 /// A flow that uses less than its share may send this much ahead of the others.
 const CREDIT_BYTES: u64 = 256 << 10;
@@ -59,6 +59,23 @@ impl Flow {
     }
 }
 
+/// The replica to which `frame` sends a log entry, or a probe for the entries before it.
+fn log_receiver(frame: &Frame) -> Option<ReplicaId> {
+    let Frame::Peer(wire) = frame else { return None };
+    matches!(
+        wire.message,
+        PeerMessage::Primary(FromPrimary::Append { .. } | FromPrimary::Commit { .. })
+    )
+    .then_some(wire.to)
+}
+
+/// Where a frame waits in a [`Backlog`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Label {
+    flow: Flow,
+    log_receiver: Option<ReplicaId>,
+}
+
 #[derive(Debug, Default)]
 struct Account {
     /// The start tag of the flow's next frame.
@@ -66,12 +83,13 @@ struct Account {
     bytes: usize,
 }
 
-/// Start-time fair queuing of frames of type `T`, with virtual time in bytes.
+/// Fair queuing of frames of type `T`, with virtual time in bytes. The frame that would finish first is sent first, so a
+/// small frame passes the large ones that start at the same virtual time.
 #[derive(Debug)]
 pub struct Backlog<T> {
-    /// By start tag and arrival number.
-    frames: BTreeMap<(u64, u64), (Flow, usize, T)>,
-    /// The flows since the backlog was last empty.
+    /// The waiting frames, by finish tag and arrival number.
+    frames: BTreeMap<(u64, u64), (Label, usize, T)>,
+    /// The flows that have had frames since the backlog was last empty.
     flows: BTreeMap<Flow, Account>,
     /// The number of flows that have frames.
     waiting: usize,
@@ -89,39 +107,59 @@ impl<T> Default for Backlog<T> {
 }
 
 impl<T> Backlog<T> {
-    /// The flow in which `frame` must wait, unless it may join a first queue of `ready_bytes`.
+    /// Returns the label with which `frame` must wait, or `None` if it may join the first queue, which holds `ready_bytes`.
     #[inline]
-    pub fn flow_for(&self, frame: &Frame, ready_bytes: usize) -> Option<Flow> {
-        if self.frames.is_empty() && ready_bytes < READY_BYTES { None } else { Flow::of(frame) }
+    pub fn label_for(&self, frame: &Frame, ready_bytes: usize) -> Option<Label> {
+        if self.frames.is_empty() && ready_bytes < READY_BYTES {
+            return None;
+        }
+        Some(Label { flow: Flow::of(frame)?, log_receiver: log_receiver(frame) })
     }
 
     /// Adds a frame whose encoding has `bytes`, which must not be 0.
-    pub fn push(&mut self, flow: Flow, bytes: usize, frame: T) {
-        let account = self.flows.entry(flow).or_default();
+    pub fn push(&mut self, label: Label, bytes: usize, frame: T) {
+        let account = self.flows.entry(label.flow).or_default();
         let start = account.next.max(self.clock.saturating_sub(CREDIT_BYTES));
         self.waiting += usize::from(account.bytes == 0);
         (account.next, account.bytes) = (start + bytes as u64, account.bytes + bytes);
         self.bytes += bytes;
         self.arrivals += 1;
-        self.frames.insert((start, self.arrivals), (flow, bytes, frame));
+        self.frames.insert((account.next, self.arrivals), (label, bytes, frame));
     }
 
-    /// Takes the next frame and its size, if a first queue of `ready_bytes` has room.
+    /// Takes the next frame and its size, if the first queue, which holds `ready_bytes`, has room.
     #[inline]
     pub fn pop(&mut self, ready_bytes: usize) -> Option<(usize, T)> {
         if ready_bytes >= READY_BYTES {
             return None;
         }
-        let ((start, _), (flow, bytes, frame)) = self.frames.pop_first()?;
+        let ((finish, _), (label, bytes, frame)) = self.frames.pop_first()?;
+        self.clock = self.clock.max(finish - bytes as u64);
+        self.count_removed(label.flow, bytes);
+        Some((bytes, frame))
+    }
+
+    /// Drops the entries and probes for `replica` that wait in `flow`.
+    pub fn discard_log(&mut self, flow: Flow, replica: ReplicaId) {
+        let unwanted = Label { flow, log_receiver: Some(replica) };
+        let dropped = self.frames.extract_if(.., |_, (label, ..)| *label == unwanted);
+        let bytes = dropped.map(|(_, (_, bytes, _))| bytes).sum();
+        let Some(account) = self.flows.get_mut(&flow).filter(|_| bytes > 0) else { return };
+        // The flow is not charged for the dropped frames, but its next frame must not pass those that remain.
+        let last = self.frames.iter().rfind(|(_, (label, ..))| label.flow == flow);
+        account.next =
+            (account.next - bytes as u64).max(last.map_or(0, |((finish, _), _)| *finish));
+        self.count_removed(flow, bytes);
+    }
+
+    fn count_removed(&mut self, flow: Flow, bytes: usize) {
         let account = self.flows.get_mut(&flow).expect("a waiting frame has an account");
         account.bytes -= bytes;
         self.waiting -= usize::from(account.bytes == 0);
         self.bytes -= bytes;
-        self.clock = self.clock.max(start);
         if self.frames.is_empty() {
             self.flows.clear();
         }
-        Some((bytes, frame))
     }
 
     /// The total size of the waiting frames.
@@ -143,8 +181,8 @@ mod tests {
 
     const LARGE: usize = 1 << 20;
 
-    fn flow(volume: usize) -> Flow {
-        Flow::Volume(VolumeId(volume as u64))
+    fn flow(volume: usize) -> Label {
+        Label { flow: Flow::Volume(VolumeId(volume as u64)), log_receiver: None }
     }
 
     #[test]
@@ -154,16 +192,37 @@ mod tests {
             backlog.push(flow(volume), LARGE, volume);
         }
         for served in 0..50 {
+            backlog.push(flow(0), 4096, 0);
+            assert_eq!(backlog.pop(0), Some((4096, 0)), "after {served} frames");
             backlog.pop(0).expect("a heavy frame");
-            // The first round starts at virtual time 0, before which there is no credit.
-            if served >= 6 {
-                backlog.push(flow(0), 4096, 0);
-                assert_eq!(backlog.pop(0), Some((4096, 0)), "after {served} frames");
-            }
         }
     }
 
     proptest! {
+        /// A step pushes a frame for one of two replicas of one of two volumes, pops a frame, or discards a log.
+        #[test]
+        fn discarding_a_log_keeps_the_other_frames_and_their_order(
+            steps in prop::collection::vec((0..6_u8, 0..2_usize, 0..2_u64, 1..LARGE), 0..200),
+        ) {
+            let (mut backlog, mut model) = (Backlog::default(), Vec::new());
+            for (number, (step, volume, replica, bytes)) in steps.into_iter().enumerate() {
+                let label = Label { log_receiver: Some(ReplicaId(replica)), ..flow(volume) };
+                if step < 4 {
+                    backlog.push(label, bytes, (label.flow, number));
+                    model.push((label, bytes, number));
+                } else if step == 4 {
+                    backlog.discard_log(label.flow, ReplicaId(replica));
+                    model.retain(|(other, ..)| *other != label);
+                } else if let Some((_, (flow, number))) = backlog.pop(0) {
+                    let first = model.iter().position(|(label, ..)| label.flow == flow);
+                    prop_assert_eq!(model.remove(first.expect("a waiting frame")).2, number);
+                }
+                prop_assert_eq!(backlog.bytes(), model.iter().map(|frame| frame.1).sum::<usize>());
+                let waits = |&volume: &usize| model.iter().any(|frame| frame.0.flow == flow(volume).flow);
+                prop_assert_eq!(backlog.waiting, (0..2).filter(waits).count());
+            }
+        }
+
         #[test]
         fn busy_flows_keep_their_order_and_get_equal_bytes(
             flows in prop::collection::vec((4096..LARGE, 1..8_usize), 2..6),

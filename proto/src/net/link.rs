@@ -23,8 +23,8 @@ use crate::{
     aligned::AlignedBuf,
     frame::{self, Frame, FrameError},
     header::{HEADER_BYTES, Header},
-    ids::VolumeId,
-    net::backlog::Backlog,
+    ids::{ReplicaId, VolumeId},
+    net::backlog::{Backlog, Flow},
     socket::{Socket, WriteHalf},
     transport::{self, Input, Output},
 };
@@ -42,8 +42,8 @@ const FEW_SLICES: usize = 8;
 /// Allocation size for encoded headers and bodies. Many frames share one allocation.
 const HEAD_BYTES: usize = 64 << 10;
 
-/// A connection makes progress each time it delivers this much. One that needs a whole timeout for that is faulty
-/// rather than saturated.
+/// A connection makes progress each time it delivers this many bytes. A connection that delivers fewer within the
+/// silence timeout is faulty rather than saturated.
 pub const PROGRESS_BYTES: usize = 64 << 10;
 
 /// Why a link ended.
@@ -232,13 +232,13 @@ impl FrameSender {
         if state.head.capacity() == 0 {
             state.head.reserve(HEAD_BYTES);
         }
-        if let Some(flow) = state.backlog.flow_for(frame, state.bytes) {
+        if let Some(label) = state.backlog.label_for(frame, state.bytes) {
             state.cut();
             let payload = frame::encode(frame, &mut state.head);
             let head = state.head.split().freeze();
             let bytes = head.len() + payload.as_ref().map_or(0, Bytes::len);
             // The writer is busy or already notified, because earlier frames are queued.
-            return state.backlog.push(flow, bytes, (head, payload));
+            return state.backlog.push(label, bytes, (head, payload));
         }
         let before = state.head.len();
         let payload = frame::encode(frame, &mut state.head);
@@ -265,6 +265,11 @@ impl FrameSender {
     /// Estimates the bytes that the link must carry before `volume` has no more waiting entries.
     pub fn bytes_ahead_of(&self, volume: VolumeId) -> usize {
         self.queue.state.borrow().backlog.bytes_ahead(volume)
+    }
+
+    /// Drops the entries and probes for `replica` that wait in `flow`.
+    pub fn discard_log(&self, flow: Flow, replica: ReplicaId) {
+        self.queue.state.borrow_mut().backlog.discard_log(flow, replica);
     }
 
     /// Closes the link after the queued frames are written.

@@ -28,8 +28,8 @@ const KEEPALIVES_MAX: u32 = 3;
 /// Limit on how long sent data may stay unacknowledged. Without it, retransmission backoff would keep a dead
 /// connection open for minutes after the peer recovers from a power failure.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Unsent bytes that the kernel holds for a connection between servers. No later frame can pass them, and the default
-/// of 4 MiB takes a slow link seconds.
+/// Unsent bytes that the kernel holds for a connection between servers. No later frame can pass them, and a slow link
+/// needs seconds for the default of 4 MiB.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 /// Requested send buffer size for Unix sockets. The kernel may cap it.
 const UNIX_SEND_BUFFER_BYTES: usize = 4 << 20;

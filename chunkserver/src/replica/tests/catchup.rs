@@ -253,6 +253,88 @@ fn rule_8_commits_wait_for_a_learner_that_is_near_as_long_as_it_gets_on() {
 }
 
 #[test]
+fn rule_8_the_entries_after_a_transfer_do_not_rely_on_those_still_in_its_connection() {
+    let (mut world, number) = with_copy_begun();
+    world.holds_turns = false;
+    let has_ended = |world: &World| {
+        let mut answers = world.links.get(&(D, A)).into_iter().flatten();
+        answers.any(|e| matches!(e.message, PeerMessage::Answer(ToPrimary::CopyEnded { .. })))
+    };
+    world.settle_until(has_ended);
+    for number in number + 1..=number + 4 {
+        write(&mut world, number, block(0, number));
+    }
+    world.settle_between(&[A, B, C]);
+    let overtaken = world.links.remove(&(A, D)).expect("entries are in flight");
+    while world.deliver((D, A), 0) {}
+    while world.deliver((A, D), 0) {}
+    assert_eq!(world.replica(D).last(), world.replica(A).last());
+    world.links.insert((A, D), overtaken);
+    gets_whole(world, 5);
+}
+
+/// Lets D's promotion begin while it lacks committed entries.
+fn with_promotion_begun() -> World {
+    let mut world = with_follower_behind(BEHIND);
+    world.holds_turns = false;
+    world.settle_until(
+        |world| matches!(&world.replica(A).role, Role::Serving(s) if s.adding == Some(D)),
+    );
+    world
+}
+
+#[test]
+fn rule_8_the_log_is_kept_for_a_learner_that_is_being_promoted() {
+    let mut world = with_promotion_begun();
+    // The learner takes all but the last entry in flight.
+    let is_entry =
+        |e: &Envelope<Value>| matches!(e.message, PeerMessage::Primary(FromPrimary::Append { .. }));
+    let link = world.links.get_mut(&(A, D)).expect("entries are in flight");
+    link.remove(link.iter().rposition(is_entry).expect("an entry"));
+    world.destage(A);
+    world.run_for(timing().repeat * 5);
+    assert!(is_proposed(&world) && world.images() == 0);
+}
+
+/// Runs for `duration` with a link to D that is saturated and makes progress. D handles its messages if it `answers`,
+/// but its disk completes nothing.
+fn run_saturated(world: &mut World, duration: Duration, answers: bool) {
+    let end = world.now.after(duration);
+    while world.now < end {
+        world.step(A, Event::Saturated { peer: D, progress_at: world.now });
+        world.advance(Duration::from_millis(50));
+        world.settle_between(&[A, B, C]);
+        while answers && world.deliver((A, D), 0) {}
+        while world.deliver((D, A), 0) {}
+    }
+}
+
+#[test]
+fn rule_8_a_saturated_link_excuses_a_learner_only_until_it_refuses_entries() {
+    let (mut world, mut number) = with_copy_begun();
+    world.full = vec![D];
+    run_saturated(&mut world, timing().repeat, false);
+    write_until_it_waits(&mut world, &mut number);
+    run_saturated(&mut world, timing().silence * 3, false);
+    assert!(world.answer(number).is_none(), "the entries may still be on their way");
+    run_saturated(&mut world, timing().silence + timing().repeat * 2, true);
+    assert!(world.answer(number).is_some());
+    write(&mut world, number + 1, extent(0, CHUNK_BYTES));
+    world.settle_between(&[A, B, C]);
+    assert!(world.answer(number + 1).is_some(), "commits wait for D again");
+}
+
+#[test]
+fn rule_8_a_saturated_link_does_not_excuse_a_learner_whose_disk_stalls_before_its_promotion() {
+    let mut world = with_promotion_begun();
+    write(&mut world, BEHIND + 1, block(0, 0));
+    run_saturated(&mut world, timing().silence / 2, true);
+    assert!(world.answer(BEHIND + 1).is_none() && !is_proposed(&world));
+    run_saturated(&mut world, timing().silence, true);
+    assert!(world.answer(BEHIND + 1).is_some());
+}
+
+#[test]
 fn rule_8_commits_do_not_wait_for_a_learner_without_space() {
     let (mut world, number) = with_copy_begun();
     world.step(D, Event::Room(Room::NONE));

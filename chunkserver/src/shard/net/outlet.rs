@@ -6,9 +6,9 @@ use std::{cell::RefCell, collections::VecDeque, rc::Rc};
 use bytes::BytesMut;
 use tidewater_proto::{
     frame::{self, Frame},
-    ids::VolumeId,
+    ids::{ReplicaId, VolumeId},
     link::FrameSender,
-    net::backlog::Backlog,
+    net::backlog::{Backlog, Flow},
 };
 
 /// The sending end of a connection. Frames arrive complete or not at all. They stay in order, except that a frame
@@ -30,6 +30,9 @@ pub trait Outlet {
         0
     }
 
+    /// Drops the entries and probes for `replica` that wait in `flow`, except those that are next to be written.
+    fn discard_log(&self, _flow: Flow, _replica: ReplicaId) {}
+
     /// Closes the connection after sending the queued frames.
     fn close(&self);
 }
@@ -49,6 +52,10 @@ impl Outlet for FrameSender {
 
     fn bytes_ahead_of(&self, volume: VolumeId) -> usize {
         FrameSender::bytes_ahead_of(self, volume)
+    }
+
+    fn discard_log(&self, flow: Flow, replica: ReplicaId) {
+        FrameSender::discard_log(self, flow, replica);
     }
 
     fn close(&self) {
@@ -106,8 +113,8 @@ impl Outlet for SimOutlet {
         let mut head = BytesMut::new();
         let payload = frame::encode(frame, &mut head);
         let bytes = head.len() + payload.map_or(0, |payload| payload.len());
-        if let Some(flow) = queue.backlog.flow_for(frame, queue.bytes) {
-            return queue.backlog.push(flow, bytes, frame.clone());
+        if let Some(label) = queue.backlog.label_for(frame, queue.bytes) {
+            return queue.backlog.push(label, bytes, frame.clone());
         }
         queue.bytes += bytes;
         queue.frames.push_back((frame.clone(), bytes));
@@ -126,6 +133,10 @@ impl Outlet for SimOutlet {
         self.0.borrow().backlog.bytes_ahead(volume)
     }
 
+    fn discard_log(&self, flow: Flow, replica: ReplicaId) {
+        self.0.borrow_mut().backlog.discard_log(flow, replica);
+    }
+
     fn close(&self) {
         self.0.borrow_mut().closed = true;
     }
@@ -139,7 +150,7 @@ mod tests {
         entry::{Change, Entry, Payload},
         geometry::{CHUNK_BYTES, Extent},
         header::HEADER_BYTES,
-        ids::{CopyId, Epoch, Position, ReplicaId, SegmentId, Sequence, Token},
+        ids::{CopyId, Epoch, Position, SegmentId, Sequence, Token},
         link,
         peer::{FromPrimary, PeerMessage, Refusal, Reply, ToPrimary, Wire},
         socket::Socket,
@@ -200,8 +211,10 @@ mod tests {
         for frame in &queued {
             outlet.send(frame);
         }
+        outlet.send(&append(3, 1, 4096));
+        outlet.discard_log(Flow::Volume(VolumeId(3)), ReplicaId(2));
         assert!(outlet.bytes_ahead_of(VolumeId(1)) > 4 << 20, "two chunks, at half of the link");
-        for index in [0, 5, 1, 4, 2, 3] {
+        for index in [0, 5, 4, 1, 2, 3] {
             assert!(next().await.as_ref() == Some(&queued[index]), "frame {index} is next");
         }
         let last = frames().remove(0);

@@ -13,11 +13,12 @@ use tidewater_proto::{
     frame::Frame,
     geometry::{CHUNK_BYTES, Extent, is_stored_chunk},
     ids::{Epoch, ReplicaId, SegmentId, ServerId, VolumeId},
+    net::backlog::Flow,
     peer::{FromPrimary, PeerMessage, Room, ToPrimary, Wire},
     record::{SegmentRecord, ServerAddress},
 };
 
-use super::saturation::Saturation;
+use super::saturation::{Absences, Saturation};
 use crate::{
     replica::{Event, Time},
     shard::{
@@ -35,9 +36,13 @@ const LEASES_PER_FRAME: usize = 4_096;
 /// Interval between keepalive frames on each link.
 const KEEPALIVE: Duration = Duration::from_millis(250);
 
-/// The receiver of the keepalive with which a shard reports a saturated connection. No replica has this id, so older
-/// versions ignore the message.
+/// The receiver of a shard's notices to another shard. No replica has this id, so older versions ignore them.
 const NOBODY: ReplicaId = ReplicaId(0);
+
+/// A keepalive that reports that the shard lacks replica `from`, or with [`NOBODY`] that a connection is saturated.
+fn notice(segment: SegmentId, from: ReplicaId) -> Wire {
+    Wire { segment, from, to: NOBODY, epoch: Epoch(0), message: ToPrimary::KEEPALIVE.into() }
+}
 
 /// A shard of another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,9 +73,9 @@ pub(in crate::shard) struct Peers {
     incoming: BTreeMap<(PeerShard, Lane), u64>,
     connections: u64,
     keepalive_due: Time,
-    /// As of the last tick: whether any link limits writes, and the last progress of any saturated link. They spare
-    /// the requests and ticks of an unsaturated shard the search for their links.
+    /// Whether any link limited writes at the last tick. If none did, a request need not look up its links.
     is_limiting: bool,
+    /// The last progress of any saturated link. Unless it is recent, a replica's tick need not look up its links.
     progress_at: Option<Time>,
     pub(in crate::shard) hearing: Arc<Hearing>,
 }
@@ -152,9 +157,7 @@ impl Peers {
                 has_moved |= outlet.as_ref().is_some_and(|o| saturation.sample(now, lane, &**o));
             }
             if has_moved {
-                let segment = SegmentId { volume: VolumeId(0), index: 0 };
-                let message = ToPrimary::KEEPALIVE.into();
-                leases.push(Wire { segment, from: NOBODY, to: NOBODY, epoch: Epoch(0), message });
+                leases.push(notice(SegmentId { volume: VolumeId(0), index: 0 }, NOBODY));
             }
             self.is_limiting |= saturation.is_limiting(now, local.timing.silence);
             self.progress_at = self.progress_at.max(saturation.progress_at());
@@ -203,6 +206,22 @@ impl Peers {
             link.saturation.grant(lane, bytes);
         }
         Some(is_admitted)
+    }
+
+    /// If `answer` asks for entries again, drops those that still wait for its sender. They follow a gap, and each
+    /// probe among them would cause another retransmission.
+    fn discard_refused(&self, peer: PeerShard, answer: &Wire) {
+        let flow = match answer.message {
+            PeerMessage::Answer(ToPrimary::Mismatch { .. }) => Flow::Volume(answer.segment.volume),
+            PeerMessage::Answer(ToPrimary::CopyAsk { behind: Some(_), .. }) => {
+                Flow::Transfer(answer.from)
+            }
+            _ => return,
+        };
+        let Some(link) = self.links.get(&peer) else { return };
+        for outlet in link.sender.iter().chain(&link.bulk) {
+            outlet.discard_log(flow, answer.from);
+        }
     }
 
     /// Sends a frame to the shard of a replica, unless the link is down or congested.
@@ -264,6 +283,7 @@ struct Link {
     /// The peer has refused a connection since the link was last up.
     refused: bool,
     saturation: Saturation,
+    absences: Absences,
 }
 
 /// Time of the last data-plane frame from each server. Written by the shard threads and read by the
@@ -463,10 +483,6 @@ impl Shard {
         self.peers.hearing.heard(peer.server, now);
         if let Some(link) = self.peers.links.get_mut(&peer) {
             link.saturation.heard(now);
-            if matches!(&frame, Frame::Leases(wires) if wires.iter().any(|wire| wire.to == NOBODY))
-            {
-                link.saturation.reported(now);
-            }
         }
         let goes_on = self.take_frame(peer, frame);
         self.drain();
@@ -479,17 +495,22 @@ impl Shard {
         match frame {
             Frame::Peer(wire) => {
                 self.stats.watches.time_answer(&self.local, peer.server, &wire);
+                self.peers.discard_refused(peer, &wire);
                 let wire = self.with_streams(|_, cx| cx.prefer_stream(wire));
-                return self.peer_message(wire);
+                return self.peer_message(peer, wire);
             }
             Frame::Leases(wires) => {
                 for wire in wires {
-                    self.peer_message(wire);
+                    if wire.to == NOBODY {
+                        self.take_notice(peer, &wire);
+                    } else {
+                        self.peer_message(peer, wire);
+                    }
                 }
             }
             Frame::Stream(body) => match self.with_streams(|s, cx| s.receive(cx, peer, *body)) {
                 Received::Handled => {}
-                Received::Message(wire) => return self.peer_message(wire),
+                Received::Message(wire) => return self.peer_message(peer, wire),
                 Received::Invalid => return false,
             },
             Frame::Heat(body) => self.with_tiering(|tiering, cx| tiering.receive_heat(cx, &body)),
@@ -503,7 +524,18 @@ impl Shard {
         true
     }
 
-    pub(in crate::shard) fn peer_message(&mut self, wire: Wire) -> bool {
+    fn take_notice(&mut self, peer: PeerShard, notice: &Wire) {
+        if notice.from != NOBODY {
+            // The progress of a saturated link must not excuse a replica that does not exist.
+            if let Some(&ours) = self.replicas.by_segment.get(&notice.segment) {
+                self.step(ours, Event::Refused(notice.from));
+            }
+        } else if let Some(link) = self.peers.links.get_mut(&peer) {
+            link.saturation.reported(self.local.now());
+        }
+    }
+
+    fn peer_message(&mut self, peer: PeerShard, wire: Wire) -> bool {
         if !checksums_match(&wire.message) {
             tracing::warn!(segment = %wire.segment, from = %wire.from, "payload corrupted in transit");
             return false;
@@ -522,6 +554,12 @@ impl Shard {
         } else if self.has_lost(wire.segment, to) {
             let lost = ToPrimary::Lost { partly: self.store.has_left(to) };
             self.send_peer(Wire { from: to, to: wire.from, message: lost.into(), ..wire });
+        } else if matches!(wire.message, PeerMessage::Primary(_))
+            && let Some(link) = self.peers.links.get_mut(&peer)
+            && link.absences.is_overdue(to, self.local.now(), self.local.timing.silence)
+        {
+            link.leases.push(notice(wire.segment, to));
+            self.local.wake();
         }
         true
     }

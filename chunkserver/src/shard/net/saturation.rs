@@ -1,9 +1,13 @@
 //! Tells a saturated link from a failed one, and bounds what may wait for it. See docs/internals/scheduling.md.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use tidewater_proto::{geometry::CHUNK_BYTES, ids::VolumeId, link::PROGRESS_BYTES};
+use tidewater_proto::{
+    geometry::CHUNK_BYTES,
+    ids::{ReplicaId, VolumeId},
+    link::PROGRESS_BYTES,
+};
 
 use crate::{
     replica::Time,
@@ -15,19 +19,22 @@ const QUEUE_TICKS: usize = 4;
 /// The queue that clients may build on the slowest link. A volume of small writes must have about a chunk waiting to
 /// get the same share as one that writes whole chunks.
 const WRITE_BYTES_MIN: u64 = 4 * CHUNK_BYTES;
-/// The same for learners, whose images are offered before they are sent.
+/// The queue that transfers may build on the slowest link. It covers the round trip in which an image is offered.
 const TRANSFER_BYTES_MIN: u64 = 3 * CHUNK_BYTES;
+/// The missing replicas that are remembered per peer (INV-BOUND). The oldest id is dropped first.
+const ABSENCES_MAX: usize = 1_024;
 
 /// The send queue of one connection, sampled on each tick.
 #[derive(Debug, Default)]
 struct Gauge {
-    /// The totals sent by the last ticks, newest first.
+    /// The total bytes sent as of each of the last ticks, newest first.
     sent: [u64; QUEUE_TICKS + 1],
-    /// The total sent or queued by the last tick.
+    /// The total bytes sent or queued as of the last tick.
     accepted: u64,
-    /// While bytes wait for longer than a tick: the total sent, and the time, at the start or at the last progress.
+    /// Set while the queue *stands*, that is, while bytes wait in it for longer than a tick. It has the total bytes sent
+    /// and the time when the queue began to stand or last made progress.
     standing: Option<(u64, Time)>,
-    /// The last progress of a standing queue.
+    /// When the queue last made progress while it was standing.
     moved_at: Option<Time>,
     /// Bytes that learners were allowed since the last tick. They may still be on their way from the disk.
     granted: u64,
@@ -60,7 +67,7 @@ impl Gauge {
 pub(super) struct Saturation {
     lanes: [Gauge; 2],
     heard_at: Time,
-    /// The last sign that the peer's own queue stands and makes progress.
+    /// When the peer's own send queue was last known to be standing and making progress.
     reported_at: Option<Time>,
     /// When the large frame that is arriving was first noticed.
     arriving_since: Time,
@@ -103,8 +110,8 @@ impl Saturation {
         moved_at.map(|at| at.min(self.heard_at)).max(self.reported_at)
     }
 
-    /// Whether writes wait for the prompt lane. They do not wait for one that has stalled for `timeout`, because the
-    /// client's other requests are behind them.
+    /// Whether client writes must wait for the prompt lane. They stop waiting once the lane has stalled for `timeout`,
+    /// because they hold up the client's other requests.
     pub(super) fn is_limiting(&self, now: Time, timeout: Duration) -> bool {
         self.lanes[Lane::Prompt as usize].standing.is_some_and(|(_, at)| now.since(at) < timeout)
     }
@@ -134,5 +141,20 @@ impl Saturation {
     pub(super) fn grant(&mut self, lane: Lane, bytes: u64) {
         let gauge = &mut self.lanes[lane as usize];
         (gauge.granted, gauge.sent_at_grant) = (gauge.granted + bytes, gauge.sent[0]);
+    }
+}
+
+/// The replicas that a peer has addressed although this shard lacks them, each with the time of the first message.
+#[derive(Debug, Default)]
+pub(super) struct Absences(BTreeMap<ReplicaId, Time>);
+
+impl Absences {
+    /// Records a message for a missing replica, and returns whether the replica has been missing for `timeout`. Until
+    /// then, the record that creates it may be on its way.
+    pub(super) fn is_overdue(&mut self, replica: ReplicaId, now: Time, timeout: Duration) -> bool {
+        if self.0.len() >= ABSENCES_MAX && !self.0.contains_key(&replica) {
+            self.0.pop_first();
+        }
+        now.since(*self.0.entry(replica).or_insert(now)) >= timeout
     }
 }

@@ -13,7 +13,7 @@ use tidewater_proto::{
 
 use super::net::{Net, SEGMENT, SEGMENT_BYTES, damaged, extent, member};
 use crate::{
-    shard::{Lane, PeerShard},
+    shard::{Lane, PeerShard, ShardCommand, TICK},
     store::ChunkImage,
 };
 
@@ -146,6 +146,28 @@ fn a_shard_that_stood_still_hears_its_peers_before_it_calls_them_silent() {
     assert_eq!(net.proposals, []);
     net.cut_off(ServerId(3));
     net.await_proposal(SetChange::Remove { replica: ReplicaId(3) });
+}
+
+#[test]
+fn a_saturated_link_does_not_excuse_a_replica_that_its_shard_lacks() {
+    let mut net = Net::new(&[LARGE, LARGE, LARGE], 1);
+    // Only the primary gets the record with the learner. The spare has a link for another reason.
+    let mut record = net.record.clone();
+    record.revision.0 += 1;
+    record.learners.push(member(3));
+    net.stop(ServerId(3));
+    net.start(ServerId(3));
+    net.shard(3).peers.connect_to(&record, ServerId(3));
+    net.shard(1).command(ShardCommand::Record(record.clone()));
+    net.record = record;
+    let spare = PeerShard { server: ServerId(3), shard: 0 };
+    let is_found = |_: &u32| {
+        net.shard(1).peer_progress(spare, false);
+        net.run_for(TICK);
+        net.proposals.contains(&SetChange::Remove { replica: ReplicaId(3) })
+    };
+    let ticks = (1..200).find(is_found).expect("the learner is removed");
+    assert!((600..=1_000).contains(&(TICK * ticks).as_millis()), "after {ticks} ticks");
 }
 
 #[test]

@@ -170,7 +170,8 @@ impl Cluster {
     pub(super) fn commit(&mut self, command: &Command) -> Result<(), String> {
         drop(self.meta.apply(self.now() / MS, command));
         let segments: Vec<_> = self.records.keys().copied().collect();
-        segments.into_iter().try_for_each(|segment| self.publish(segment))
+        let published = segments.into_iter().try_for_each(|segment| self.publish(segment));
+        published.map_err(|violation| format!("{violation}, by {command:?}"))
     }
 
     /// INV-LOAD: no replica leaves its set while its server has power.
@@ -220,6 +221,8 @@ impl Cluster {
                 let latencies =
                     latencies.map(|l| (l.server, l.median.as_micros() as u64)).collect();
                 self.meta.heartbeat(id, (RUN, false), hears, latencies, ms);
+                // Without this report, meta takes a saturated server for a slow one.
+                self.meta.report_backpressure(id, server.latencies.take_backpressure(), ms);
             }
             while let Ok(report) = server.reports.try_recv() {
                 commands.extend(match report {

@@ -25,8 +25,10 @@ use crate::{
 const LIGHT: (u64, usize, Micros) = (BLOCK_BYTES, 1, 200 * MS);
 const WARM_UP: Micros = 3 * SECOND;
 const MEASURED: Micros = 8 * SECOND;
-/// At 100 Mbit/s. A request waits for the frames that are being sent, so the limit grows on a slower link.
+/// The light volume's longest wait at 100 Mbit/s. A request waits for the frames that are being sent, so the limit grows on a slower link.
 const LIGHT_WAIT_MAX: Micros = SECOND;
+/// The longest stall of any volume at 100 Mbit/s, also during the failover and the rebuild.
+const STALL_MAX: Micros = 10 * SECOND;
 /// The share of the busiest link that must carry acknowledged writes.
 const UTILISATION_MIN: f64 = 0.8;
 /// Time for a server without power to leave all its sets.
@@ -36,12 +38,14 @@ const REBUILD_MAX: Micros = 120 * SECOND;
 struct Scene {
     random: Random,
     cluster: Cluster,
-    /// The first is the light one.
+    /// The first tenant has the light volume.
     tenants: Vec<Tenant>,
+    /// The longest time for which a volume has completed no request.
+    longest_stall: Micros,
 }
 
 impl Scene {
-    /// Four servers whose links all have 100 Mbit/s, or 40, or 200 except for one of 100.
+    /// Creates four servers. The seed gives them links of 100 Mbit/s, of 40 Mbit/s, or three of 200 and one of 100.
     fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let rates = match seed % 3 {
@@ -49,13 +53,15 @@ impl Scene {
             1 => [FAST_ETHERNET * 2 / 5; 4],
             _ => [2, 1, 2, 2].map(|factor| factor * FAST_ETHERNET),
         };
-        Self { cluster: Cluster::new(&rates, &mut random), random, tenants: Vec::new() }
+        let cluster = Cluster::new(&rates, &mut random);
+        Self { cluster, random, tenants: Vec::new(), longest_stall: 0 }
     }
 
     fn step(&mut self) -> Result<(), String> {
         self.cluster.step()?;
         for tenant in &mut self.tenants {
             tenant.step(&mut self.cluster);
+            self.longest_stall = self.longest_stall.max(tenant.stalled(self.cluster.now()));
         }
         let peers = self.cluster.connections();
         let (count, mut idle) = (peers + self.tenants.len(), 0);
@@ -176,11 +182,14 @@ impl Scene {
         self.run_until("rebuilt", REBUILD_MAX, |cluster| {
             cluster.records.values().all(|record| record.members.len() == 3)
         })?;
-        let [waited, removal, rebuild] =
-            [waited, removed_at - failed_at, self.cluster.now() - removed_at]
+        if self.longest_stall >= STALL_MAX * FAST_ETHERNET / rate {
+            return Err(format!("INV-LOAD: a volume stalled for {} ms", self.longest_stall / MS));
+        }
+        let [waited, stall, removal, rebuild] =
+            [waited, self.longest_stall, removed_at - failed_at, self.cluster.now() - removed_at]
                 .map(Duration::from_micros);
         Ok(format!(
-            "utilisation {utilisation:.2}, light wait {waited:?}, removal {removal:?}, rebuild {rebuild:?}"
+            "utilisation {utilisation:.2}, light wait {waited:?}, stall {stall:?}, removal {removal:?}, rebuild {rebuild:?}"
         ))
     }
 }

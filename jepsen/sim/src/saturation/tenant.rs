@@ -39,6 +39,8 @@ pub(super) struct Tenant {
     last_number: u64,
     next_at: Micros,
     pub(super) written_bytes: u64,
+    /// When a request last succeeded.
+    served_at: Micros,
 }
 
 pub(super) fn primary(record: &SegmentRecord) -> ServerId {
@@ -64,12 +66,18 @@ impl Tenant {
             last_number: 0,
             next_at: 0,
             written_bytes: 0,
+            served_at: 0,
         }
     }
 
     /// How long the oldest open request has waited.
     pub(super) fn waited(&self, now: Micros) -> Micros {
         self.open.values().next().map_or(0, |(since, _)| now - since)
+    }
+
+    /// How long requests have been open without any succeeding.
+    pub(super) fn stalled(&self, now: Micros) -> Micros {
+        self.waited(now).min(now - self.served_at)
     }
 
     /// Follows the primary, takes the replies, and queues new requests.
@@ -88,6 +96,7 @@ impl Tenant {
         let Some(connection) = &self.connection else { return };
         while let Some(Frame::Reply { id, reply }) = connection.replies.take() {
             if let Reply::Done(_) = reply {
+                self.served_at = now;
                 self.written_bytes += self.open.remove(&id).map_or(0, |_| self.data.len() as u64);
             } else {
                 unsent.push(id);
@@ -99,7 +108,7 @@ impl Tenant {
             let extent =
                 Extent::new(self.last_number * bytes % SEGMENT_BYTES, bytes, SEGMENT_BYTES);
             let extent = extent.expect("the size divides the segment");
-            // Nor can they deduplicate it.
+            // Each write differs, so that transfers cannot deduplicate the data.
             self.data[..8].copy_from_slice(&self.last_number.to_le_bytes());
             let data = Payload::new(extent, self.data.clone().into());
             self.open.insert(self.last_number, (now, Action::Write { extent, data }));
@@ -119,7 +128,7 @@ impl Tenant {
         }
     }
 
-    /// Carries one packet to the primary, if that reads the connection and has bandwidth left. Returns whether it did.
+    /// Carries one packet to the primary, if it reads the connection and has bandwidth left. Returns whether one was sent.
     pub(super) fn carry(&mut self, cluster: &mut Cluster) -> bool {
         let Some(connection) = &mut self.connection else { return false };
         let Some(server) = cluster.servers.get_mut(&connection.server) else { return false };
