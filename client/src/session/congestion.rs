@@ -18,7 +18,7 @@ pub(super) struct Congestion {
     until: u64,
     /// Connections closed for their silence since the last reply.
     silences: usize,
-    /// Before this tick, the shard is known to leave requests in the connection on purpose.
+    /// The tick until which the shard's last notice of holding back requests is valid. No request is resent before it.
     held_until: u64,
 }
 

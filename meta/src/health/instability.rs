@@ -11,7 +11,7 @@ use super::detector::Millis;
 /// A server is unstable after this many failures within [`WINDOW`].
 const FAILURES: usize = 3;
 const WINDOW: Millis = 10 * 60_000;
-/// It stays so until it has run for this many of the mean intervals between those failures.
+/// A server stays unstable until it has run for this many times the mean interval between its failures.
 const HOLD_INTERVALS: Millis = 3;
 const HOLD_MIN: Millis = 10_000;
 
@@ -33,16 +33,16 @@ impl History {
     }
 }
 
-/// What preceded a heartbeat.
+/// What happened to a server between a heartbeat and the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gap {
-    /// The previous heartbeat, in time.
+    /// The heartbeat arrived within the failure timeout.
     None,
-    /// The failure timeout, in the same run.
+    /// The server was silent for longer than the failure timeout, but did not restart.
     Silence,
-    /// A run that ended without announcing it.
+    /// The server restarted without announcing that it would stop.
     Crash,
-    /// A graceful stop, or nothing that this leader has seen.
+    /// The server restarted after a graceful stop, or this leader has not heard from it before.
     Start,
 }
 

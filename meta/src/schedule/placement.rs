@@ -108,7 +108,7 @@ struct Score {
     /// The greater of load and forecast load, in 25% buckets. Space counts once it is in the last bucket.
     pressure: u32,
     heat: Heat,
-    /// Replicas already being rebuilt on the server. This and the next are scaled to the largest capacity.
+    /// Replicas already being rebuilt on the server. Like `commitment`, the count is scaled to the largest capacity.
     learners: u32,
     commitment: u32,
     load_percent: u32,

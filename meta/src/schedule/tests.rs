@@ -237,7 +237,7 @@ fn waiting_starts_again_with_each_epoch() {
 fn an_activation_is_restarted_only_when_it_stalls() {
     let mut log = Log::new(6);
     log.state.put_segment(SegmentRecord { active: None, ..record(&[1, 2, 3]) });
-    // The second at which the primary is replaced, if `server` reports `steps` of `epoch` in each second.
+    // Returns the second at which the primary is replaced, if `server` reports `steps(second)` for `epoch`.
     let replaced_at = |server, epoch, steps: fn(u64) -> u64, dead: &[(u64, Millis)]| {
         let (mut planner, servers) = (Planner::default(), servers(dead));
         (0..60).find(|&second| {

@@ -32,7 +32,7 @@ use crate::{
 };
 
 const TICK: Duration = Duration::from_secs(2);
-/// A new epoch is reported as inactive after one to two of these periods.
+/// A segment whose new epoch is not yet active is reported after one to two times this period.
 const ACTIVATION_GRACE: Duration = Duration::from_millis(1_500);
 /// Segments or findings handled per hold of the state's lock, so that a review does not delay Raft.
 pub(crate) const BATCH: usize = 2_048;

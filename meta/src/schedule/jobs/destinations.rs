@@ -39,7 +39,7 @@ struct Piece {
     wanted: usize,
 }
 
-/// The uncordoned servers, as the job would leave them so far.
+/// The uncordoned servers, with the data that the job is predicted to have added so far.
 struct Trial<'a> {
     state: &'a State,
     servers: Vec<Candidate>,
@@ -72,7 +72,7 @@ impl Trial<'_> {
                 let any =
                     || pick_where(&self.servers, &taken, Needs { bytes: 0, ..needs }, &is_new);
                 let Some(server) = fitting.or_else(any) else {
-                    // Too few hosts are no lack of space: the job waits for one, and `health` reports that.
+                    // A shortage of hosts does not refuse the job. It waits for another host, and `health` reports that.
                     if self.servers.is_empty() {
                         self.demand.excess = self.demand.excess.saturating_add(bytes);
                     }
@@ -120,12 +120,13 @@ impl Sources<'_> {
         (0..bytes.div_ceil(length)).map(|index| length.min(bytes - index * length)).collect()
     }
 
-    /// The demand of a new volume with `bytes` of data.
+    /// The space needed for a new volume with `bytes` of data.
     pub(crate) fn import_demand(&self, bytes: u64, replicas: u8, others: &Growth) -> Demand {
         self.trial(others).place_new(&self.dense_segments(bytes), replicas)
     }
 
-    /// The demand of writing `placed` to the servers of existing segments, and new segments of these `sizes`.
+    /// The space that a write to `volume` needs. `placed` has the bytes that existing segments add to each server, and
+    /// `sizes` has the size of each segment that must be placed first.
     pub(super) fn with_new_segments(
         &self,
         volume: &VolumeRow,
@@ -147,8 +148,8 @@ impl Sources<'_> {
         trial.place_new(sizes, volume.replicas)
     }
 
-    /// The demand of writing `bytes` to unknown parts of `volume`. They are assumed to fall evenly on its placed
-    /// segments, as far as these can hold them.
+    /// The space needed to write `bytes` to unknown parts of `volume`. The bytes are assumed to spread evenly over the
+    /// placed segments, and any excess goes to new segments.
     pub(crate) fn update_demand(&self, volume: &VolumeRow, bytes: u64, others: &Growth) -> Demand {
         let (state, mut placed) = (self.state, Growth::new());
         let length = |segment: SegmentId| size::length(state, segment);
@@ -161,7 +162,7 @@ impl Sources<'_> {
         self.with_new_segments(volume, placed, &sizes, others)
     }
 
-    /// The demand of raising the replicas of `volume` to `replicas`, which is left to repair.
+    /// The space that repair needs to raise the replication factor of `volume` to `replicas`.
     pub(crate) fn replicas_demand(
         &self,
         volume: &VolumeRow,
@@ -177,7 +178,7 @@ impl Sources<'_> {
         self.trial(others).place(&pieces, Some(write_room::bytes))
     }
 
-    /// The demand of moving the replicas and fragments off `row`.
+    /// The space needed to move the replicas and fragments off `row`.
     pub(crate) fn drain_demand(&self, row: &ServerRow, others: &Growth) -> Demand {
         let (state, own) = (self.state, row.id);
         let mut trial = self.trial(others);

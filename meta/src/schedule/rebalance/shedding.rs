@@ -24,13 +24,13 @@ const ACTOR: &str = "nearly-full";
 /// Thresholds of [`Candidate::fill`].
 #[derive(Clone, Copy)]
 struct Limits {
-    /// A server gives up replicas from here on.
+    /// A server gives up replicas once it is this full.
     start: f64,
-    /// One migration takes it no further than this.
+    /// A migration takes no more replicas once the source is down to this fill.
     stop: f64,
     /// A receiver stays this far below the source.
     gap: f64,
-    /// A receiver also stays below this.
+    /// The highest fill that a move may give a receiver.
     ceiling: f64,
 }
 

@@ -10,7 +10,7 @@ use tidewater_proto::{
 
 use crate::{health::detector::Millis, schedule::World};
 
-/// The wait for one epoch and token.
+/// The timer for the activation of one epoch and token.
 #[derive(Clone, Copy, Debug)]
 struct Wait {
     of: (Epoch, Token),

@@ -10,7 +10,8 @@ enum Fault {
     Restart,
 }
 
-/// The seconds in which any of four servers is unstable, if the first `failing` have `fault` for 2 s before each time.
+/// Returns the seconds in which any of four servers is unstable. The first `failing` servers have `fault` for the 2 s
+/// before each of the given times.
 fn unstable_seconds(fault: Fault, failing: u64, times: &[u64]) -> Vec<u64> {
     let mut detector = Detector::new(1_000, 0);
     let is_unstable = |second: &u64| {
