@@ -2,7 +2,8 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use tidewater_proto::{
-    entry::Change, erasure::ChunkSet, inherited::InheritedMap, snapshot::INHERITED_LEASE,
+    entry::Change, erasure::ChunkSet, ids::Epoch, inherited::InheritedMap,
+    snapshot::INHERITED_LEASE,
 };
 
 use super::{Effect, Replica, Role, Time};
@@ -13,12 +14,24 @@ pub(super) struct Inheritance {
     /// The inherited map as of the last entry of the log.
     pub(super) tail: InheritedMap,
     /// Until this time, a client may read inherited blocks without asking any primary of the clone (INV-FENCE).
-    pub(super) leased_until: Time,
+    leased_until: Time,
+    /// The end of the leases that were granted under older tokens. Renewals under the current token do not extend it.
+    fenced_at: Time,
 }
 
 impl Inheritance {
     pub(super) fn grant_lease(&mut self, now: Time) {
         self.leased_until = now.after(INHERITED_LEASE);
+    }
+
+    /// Must be called when the token rises.
+    pub(super) fn fence(&mut self) {
+        self.fenced_at = self.leased_until;
+    }
+
+    /// Whether the holder of an older token may still read inherited blocks.
+    pub(super) fn has_older_lease(&self, now: Time) -> bool {
+        now < self.fenced_at
     }
 }
 
@@ -39,8 +52,13 @@ impl<P: Clone> Replica<P> {
     pub(super) fn replay_inheritance(&self, now: Time) -> Inheritance {
         let mut inheritance = Inheritance { tail: self.inherited().clone(), ..Default::default() };
         self.uncommitted().for_each(|entry| inheritance.tail.apply(&entry.change));
-        if self.record.as_ref().is_some_and(|record| record.has_origin) {
+        if let Some(record) = self.record.as_ref().filter(|record| record.has_origin) {
             inheritance.grant_lease(now);
+            let is_reported = record.active.is_some_and(|(_, token)| token == record.token);
+            // The first primary of a segment has no predecessor.
+            if !is_reported && record.epoch > Epoch(1) {
+                inheritance.fence();
+            }
         }
         inheritance
     }

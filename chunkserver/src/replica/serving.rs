@@ -283,6 +283,7 @@ impl<P: Clone> Replica<P> {
         if token > s.token {
             s.token = token;
             s.token_from = last;
+            s.inheritance.fence();
             s.reported_at = None;
         }
         if token > self.token_durable && record_epoch == self.promised {
@@ -537,8 +538,7 @@ impl<P: Clone> Replica<P> {
         let ready = s.is_active(commit) && commit >= s.token_from && durable >= s.token;
         let lately = s.reported_at.is_some_and(|at| now.since(at) < repeat);
         // The report of a new token lets its holder write, which would make a leased read stale.
-        let is_new = shown.is_some_and(|(_, token)| token < s.token);
-        let is_leased = is_new && now < s.inheritance.leased_until;
+        let is_leased = s.inheritance.has_older_lease(now);
         if !ready || is_leased || lately || shown == Some((s.epoch, s.token)) {
             return;
         }

@@ -41,6 +41,9 @@ pub(crate) struct Gather {
     data: Vec<u8>,
     /// The blocks that are being read, numbered likewise, and the block of the replica at which that read starts.
     reading: (Range<u32>, u32),
+    /// The blocks of that read that the snapshot found there when it started. It may span others, such as an inherited
+    /// block that is copied up only later.
+    wanted: BlockSet,
     generation: u64,
     /// A read that spanned unwanted blocks has found corruption, which may be in those.
     is_exact: bool,
@@ -199,6 +202,7 @@ impl Keeper {
                 (first..count).rfind(follows)
             };
             let end = last.unwrap_or(first) + 1;
+            gather.wanted = (first..end).filter(follows).collect();
             (gather.reading, gather.generation) = ((first..end, at), self.blocks.generation());
             let read = Action::Read { extent: Extent::of_blocks(at..at + end - first) };
             return Verdict::Probe(Probe::Snapshot(Box::new(gather)), read);
@@ -234,6 +238,7 @@ impl Keeper {
         let is_current = !is_in_pack(at) || gather.generation == self.blocks.generation();
         let is_valid = |i: &u32| places[*i as usize] == Place::Stored(at + i - read.start);
         let valid: BlockSet = read.clone().filter(|i| is_current && is_valid(i)).collect();
+        let valid = valid & gather.wanted;
         let data = match reply {
             Reply::Data(data) => data,
             Reply::Refused(Refusal::Corrupt) if valid.len() < read.len() as u32 => {

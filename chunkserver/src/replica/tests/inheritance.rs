@@ -80,3 +80,23 @@ fn a_new_token_waits_for_the_lease_on_inherited_blocks() {
     world.settle_until(|world| world.serves(B).is_some());
     assert_eq!(token_reports(&mut world, B), [false, false, true]);
 }
+
+#[test]
+fn a_lease_under_the_new_token_does_not_delay_its_report() {
+    let mut world = inheriting();
+    let mut lease = 0;
+    let mut renew = |world: &mut World| {
+        lease += 1;
+        let action = Action::Extents { extent: block() };
+        world.request(A, marked(lease, Mark::GrantsLease), lease, action);
+        world.run_for(INHERITED_LEASE / 2);
+        world.settle();
+        let answer = world.answer(marked(lease, Mark::GrantsLease));
+        assert!(!matches!(answer, None | Some(Answer::Refused(_))), "{answer:?}");
+    };
+    renew(&mut world);
+    world.commit(|r| (r.active, r.token) = (Some((r.epoch, r.token)), Token(r.token.0 + 1)));
+    world.configure_all();
+    (0..3).for_each(|_| renew(&mut world));
+    assert!(world.active.contains(&(A, world.record().epoch, world.record().token)));
+}

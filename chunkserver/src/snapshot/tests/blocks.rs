@@ -7,7 +7,7 @@ use tidewater_proto::{
     snapshot::{LIVE, Origin},
 };
 
-use super::model::{CHUNKS, Model, Space, write};
+use super::model::{CHUNKS, Model, Space, copy_up, write};
 use crate::snapshot::{BLOCKS, INDEX_CHUNKS, PACK_CHUNKS, Stored as _, TABLE_CHUNK, chunks_extent};
 
 fn block(number: u32) -> Extent {
@@ -247,6 +247,24 @@ fn an_aligned_write_to_a_clone_is_one_entry_and_an_unaligned_one_copies_its_edge
     model.record.revision.0 += 1;
     model.drain();
     assert!(model.replica.inherited().is_empty(), "the chunks could never be erasure-coded");
+}
+
+#[test]
+fn a_snapshot_read_repeats_a_block_that_is_copied_up_meanwhile() {
+    let mut model = Model::without_faults(2);
+    model.run(write(block(0), 1));
+    model.run(write(block(2), 2));
+    let snapshot = model.take_snapshot();
+    model.ask(Action::ReadSnapshot { snapshot, extent: Extent::of_blocks(0..3) });
+    model.settle();
+    model.sequence();
+    let delayed = std::mem::take(&mut model.replies);
+    assert_eq!(delayed.len(), 1, "one read spans the three blocks");
+    model.run(copy_up(block(1)));
+    assert!(!model.replica.inherited().covers(block(1)));
+    model.replies = delayed;
+    model.drain();
+    assert_eq!(model.verified, 1);
 }
 
 #[test]

@@ -50,7 +50,7 @@ pub(super) fn write(extent: Extent, byte: u8) -> Action<Payload> {
     Action::Write { extent, data: payload(extent, vec![byte; extent.len() as usize]) }
 }
 
-fn copy_up(extent: Extent) -> Action<Payload> {
+pub(super) fn copy_up(extent: Extent) -> Action<Payload> {
     let data = vec![parent_byte(sectors(extent).start); extent.len() as usize];
     Action::CopyUp { extent, data: payload(extent, data) }
 }
@@ -176,7 +176,7 @@ pub(super) struct Model {
     /// Requests that have not been sequenced. They may overtake each other.
     pub(super) unsequenced: Vec<(Owner, Action<Payload>)>,
     /// Reads that have completed, but whose replies have not arrived.
-    replies: Vec<(Owner, Reply)>,
+    pub(super) replies: Vec<(Owner, Reply)>,
     pub(super) waiting: Vec<Request>,
     /// The volume after each committed client write.
     pub(super) history: Vec<Contents>,
