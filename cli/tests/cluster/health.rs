@@ -58,24 +58,11 @@ fn table_rows(text: &str) -> Vec<Vec<&str>> {
 
 #[test]
 fn guide_lists_every_code_with_its_severity_and_remedy() {
-    let guide = page("docs/guides/monitoring.md");
-    let remedies = page("docs/guides/troubleshooting.md");
-    let letters = |text: &str| text.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
+    let guide = page("docs/guides/troubleshooting.md");
     let mut documented = Vec::new();
     for cells in table_rows(&guide) {
-        let [link, severity @ ("warning" | "error"), _] = cells[..] else { continue };
-        let (code, target) = link
-            .trim_matches(['[', ')'])
-            .split_once("](troubleshooting.md#")
-            .unwrap_or_else(|| panic!("{link} does not link to a remedy"));
-        let has_remedy = remedies
-            .split("\n## ")
-            .filter(|section| {
-                section.lines().next().is_some_and(|title| letters(title) == letters(target))
-            })
-            .flat_map(table_rows)
-            .any(|row| row[0].contains(code) && !row[1].is_empty());
-        assert!(has_remedy, "troubleshooting.md#{target} has no remedy for {code}");
+        let [code, severity @ ("warning" | "error"), meaning, remedy] = cells[..] else { continue };
+        assert!(!meaning.is_empty() && !remedy.is_empty(), "{code} lacks a meaning or a remedy");
         documented.push((code.trim_matches('`'), severity));
     }
     documented.sort_unstable();
