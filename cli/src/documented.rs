@@ -7,7 +7,6 @@ use tidewater_base::config::ChunkserverFile;
 
 use crate::args::Args;
 
-mod cli_reference;
 #[expect(dead_code, reason = "the cluster tests use the rest")]
 #[path = "../tests/cluster/markdown.rs"]
 mod markdown;
@@ -52,6 +51,23 @@ fn the_readme_is_at_most_250_lines_and_keeps_its_order() {
         "Licence",
     ];
     assert_eq!(titles, order);
+}
+
+/// The help text, and the manual pages generated from it, are the only reference of the commands.
+#[test]
+fn every_visible_command_has_help_text() {
+    fn check(parent: &Command, path: &str) {
+        let below = parent.get_subcommands().filter(|c| !c.is_hide_set() && c.get_name() != "help");
+        for command in below {
+            let path = format!("{path} {}", command.get_name());
+            let about = command.get_long_about().or_else(|| command.get_about());
+            assert!(about.is_some(), "`{path}` has no help text");
+            check(command, &path);
+        }
+    }
+    let mut root = Args::command();
+    root.build();
+    check(&root, root.get_name());
 }
 
 /// Collects the hyphenated names of all leaf commands.
