@@ -33,7 +33,7 @@ const PAGE_MACHINES: [(&str, u16); 5] = [
 /// The id of a join token in the deployment guide.
 const PAGE_TOKEN_ID: &str = "5f0c93d1a7e2";
 
-/// Sections of the deployment guide, in order.
+/// Sections of the deployment and gateway guides, in order.
 const DEPLOY: [&str; 5] = [
     "Starting a cluster",
     "Adding servers",
@@ -73,7 +73,7 @@ pub(crate) const STANDBY_SECTIONS: [&str; 5] = [
 ];
 /// Run by `replay.rs`.
 pub(crate) const REPLAY: &str = "Replaying a trace";
-/// Sections of the security guide, which continue on the cluster of [`DEPLOY`].
+/// Sections of the security and gateway guides, which continue on the cluster of [`DEPLOY`].
 const SECURITY: [&str; 5] = [
     "Roles",
     "NBD over TLS",

@@ -1,4 +1,4 @@
-//! Runs the commands of the README and the NBD client examples of the volumes guide.
+//! Runs the commands of the README and the NBD client examples of the gateway guide.
 
 use std::{fs, path::Path};
 

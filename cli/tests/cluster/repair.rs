@@ -101,7 +101,7 @@ fn new_segments_are_written_while_one_of_three_servers_is_away() {
     check(&mut nbd, 1);
 }
 
-/// Uses the commands from the disaster recovery guide.
+/// Uses the commands from the recovery guide.
 #[test]
 fn a_segment_whose_other_replicas_are_gone_continues_from_one_by_force() {
     if reran_on_tls() {

@@ -1,4 +1,4 @@
-//! Restores lost metadata from a backup, using the commands from the disaster recovery guide.
+//! Restores lost metadata from a backup, using the commands from the recovery guide.
 
 use std::{collections::BTreeMap, fs};
 

@@ -52,7 +52,7 @@ pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
         replay::read_with(&mut input, args.series.options()).map_err(|error| match error {
             ReadError::Io(error) => Failure::new(Code::Other, format!("read {name}: {error}")),
             error => Failure::new(Code::Usage, format!("{name}: {error}"))
-                .hint("docs/guides/replay.md describes the accepted formats"),
+                .hint("docs/reference/replay.md describes the accepted formats"),
         })?;
     replay_input::describe(output, &input)?;
     // Open the page first, so that a wrong path fails before the long part.

@@ -41,7 +41,7 @@ pub(crate) fn run(
     let mut requests = block_trace::read(input).map_err(|error| match error {
         TraceError::Io(error) => Failure::new(Code::Other, format!("read {name}: {error}")),
         error => Failure::new(Code::Usage, format!("{name}: {error}"))
-            .hint("docs/guides/tiering.md describes the block trace formats"),
+            .hint("docs/reference/replay.md describes the block trace formats"),
     })?;
     requests.retain(|request| request.is_read || !args.reads_only);
     if requests.is_empty() {

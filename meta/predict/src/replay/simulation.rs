@@ -1,6 +1,6 @@
 //! Compares balancing policies on simulated clusters that carry the last 40 % of a trace.
 //!
-//! Every policy runs on the same layouts with the same servers. `docs/guides/replay.md` states the method.
+//! Every policy runs on the same layouts with the same servers. `docs/reference/replay.md` states the method.
 
 use serde::Serialize;
 
