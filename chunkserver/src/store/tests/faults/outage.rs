@@ -21,11 +21,12 @@ fn fail_under_a_write(world: &mut World, holds: bool) -> Driver {
 }
 
 fn assert_has_both_writes(store: &mut ShardStore, found: &Recovered) {
-    assert!(!found.damaged);
+    assert!(!found.damaged, "INV-HELD: the replica was abandoned");
     for entry in &found.entries {
         store.apply(found.replica, entry);
     }
-    assert!(read(store, ReplicaId(1), 0, 8192) == [[1; 4096], [7; 4096]].concat());
+    let has_both = read(store, ReplicaId(1), 0, 8192) == [[1; 4096], [7; 4096]].concat();
+    assert!(has_both, "INV-HELD: the replica has lost a write");
 }
 
 /// Offers replica 2 writes of many times the journal's size, and returns how many were admitted.
