@@ -176,6 +176,9 @@ mod tests {
         assert!(world.run(forget(Some(stranger))).is_err(), "the schedule is an admin's");
         world.run(forget(None)).unwrap();
         assert!(late(&world, 5_100).is_empty());
+        assert_eq!(late(&world, 9_000), ["v"]);
+        world.run(Command::Backup(Op::Forget { location: "near".into(), program: None })).unwrap();
+        assert!(late(&world, 9_000).is_empty(), "the last schedule takes its interval with it");
     }
 
     #[test]

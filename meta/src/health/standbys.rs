@@ -37,7 +37,7 @@ fn is_overdue(state: &State, id: VolumeId, row: &StandbyRow, now_ms: u64) -> boo
 pub(crate) fn problems(state: &State) -> impl Iterator<Item = (&ScheduleRow, &RecordedProblem)> {
     let rows = state.policies.backups.schedules.values();
     rows.flat_map(|row| row.problems.iter().map(move |known| (row, known)))
-        .filter(move |(_, known)| known.binding == state.binding(&known.problem.volume))
+        .filter(move |(_, known)| known.binding == state.binding(&known.problem))
 }
 
 /// Pairs of subject and message by code, for the problems that have lasted for an interval of their schedule.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     feature_level,
     ids::VolumeId,
+    rpc::StandbyProblemKind,
     tls::{Identity, Role},
 };
 
@@ -178,14 +179,17 @@ impl State {
             .filter_map(|row| Some((&row.coverage, row.expected?)))
     }
 
-    /// Describes what `name` stands for: a volume, its source, and whether it has been promoted.
-    pub(crate) fn binding(&self, name: &str) -> String {
-        let Some(&id) = self.index.names.get(name) else { return String::new() };
+    /// Describes what the name in `problem` stands for: a volume, its source, and whether it has been promoted. A
+    /// problem that only holds a standby back is also bound to the backup that it holds.
+    pub(crate) fn binding(&self, problem: &Problem) -> String {
+        let Some(&id) = self.index.names.get(&problem.volume) else { return String::new() };
         self.policies.standbys.rows.get(&id).map_or_else(
             || id.to_string(),
             |row| {
                 let (source, is_promoted) = (&row.source, row.phase == Phase::Promoted);
-                format!("{id} {} {} {is_promoted}", source.cluster, source.volume_id)
+                let is_delay = problem.kind == i32::from(StandbyProblemKind::Other);
+                let held = row.held.as_ref().filter(|_| is_delay).map_or(0, |held| held.snapshot);
+                format!("{id} {} {} {is_promoted} {held}", source.cluster, source.volume_id)
             },
         )
     }

@@ -317,7 +317,8 @@ impl<'a> Planner<'a> {
                      `tidewater standby update --ungroup` separates them",
                     self.followers[other].name
                 );
-                self.problems.push(problem(name, Kind::Other, message));
+                let kind = if has_backup { Kind::Other } else { Kind::Missing };
+                self.problems.push(problem(name, kind, message));
             } else if !has_backup && !planned.contains(key) {
                 let message = format!("{name:?} has no backup in a complete group");
                 self.problems.push(problem(name, Kind::Missing, message));

@@ -109,7 +109,8 @@ async fn run(context: &Context, location: &Location, scope: &Scope) -> Result<()
             format!("`tidewater standby update` has not created standby {name:?}"),
         )
     });
-    let lasting = plan.problems.iter().filter(|problem| problem.kind() != Kind::Other);
+    // Nothing but another update would withdraw a problem of the repository.
+    let lasting = plan.problems.iter().filter(|problem| !problem.volume.is_empty());
     let problems: Vec<_> = lasting.cloned().chain(new).collect();
     for prefix in &scope.prefixes {
         let (location, prefix) = (location.address()?, prefix.clone());

@@ -68,6 +68,23 @@ impl<'a> Sources<'a> {
             }
         }
 
+        // A volume that has joined the group since then would get ahead of the members that wait.
+        let joined: Vec<_> = choices
+            .iter()
+            .filter(|&(&key, _)| held_id(key).unwrap_or(0) == 0)
+            .filter_map(|(&key, own)| {
+                let is_older = |member: &SourceKey<'a>| {
+                    choices.get(member).is_some_and(|other| other.snapshot_id < own.snapshot_id)
+                };
+                let mut older = own.group.iter().map(|&id| (key.0, id)).filter(is_older);
+                Some((key, *older.find_map(|member| targets.waiting.get(&member))?))
+            })
+            .collect();
+        for (key, awaited) in joined {
+            choices.remove(&key);
+            targets.waiting.insert(key, awaited);
+        }
+
         let mut batches = BTreeMap::<_, Vec<_>>::new();
         for ((cluster, _), choice) in choices {
             batches.entry((cluster, choice.snapshot_id)).or_default().extend(choice.backup);

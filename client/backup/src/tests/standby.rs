@@ -102,6 +102,18 @@ fn standbys_leave_a_group_only_together() {
 }
 
 #[test]
+fn a_new_member_waits_with_the_members_of_its_group() {
+    let backups = [1, 3].map(|id| backup("a", id, 7, &[1, 3])).into();
+    let catalog = Catalog { backups, ..Catalog::default() };
+    let position = |id| (id != 3).then(|| Position::at(&backup("a", id, 5, &[1, 2])));
+    let held = [1, 2, 3].map(|id| (("a", id), position(id))).into();
+    let sources = Sources::new(&catalog, "b");
+    let targets = sources.targets(&held, false);
+    assert_eq!((targets.batches.len(), targets.waiting[&("a", 3)]), (0, ("a", 2)));
+    assert_eq!(sources.targets(&held, true).batches.concat().len(), 2);
+}
+
+#[test]
 fn a_standby_does_not_follow_a_reverted_cluster() {
     let mut reverted = backup("a", 1, 9, &[]);
     reverted.manifest.generation = 1;

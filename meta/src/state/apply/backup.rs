@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::ids::VolumeId;
+use tidewater_proto::{ids::VolumeId, rpc::StandbyProblemKind};
 
 use super::{Step, events::Note, volumes};
 use crate::state::{
     State,
     backup::{
-        BackupRow, Expectation, Grantee, LastBackup, Op, RecordedProblem, Report, ScheduleRow,
-        Stored,
+        BackupRow, Coverage, Expectation, Grantee, LastBackup, Op, RecordedProblem, Report,
+        ScheduleRow, Stored,
     },
     outcome::{Applied, Outcome, Rejected},
     rows::EventKind,
@@ -108,7 +108,7 @@ pub(crate) fn reported(
         problems.extend(earlier.iter().map(|(&key, &known)| (key, known.clone())));
     }
     for problem in &report.problems {
-        let (key, binding) = ((&problem.volume, problem.kind), state.binding(&problem.volume));
+        let (key, binding) = ((&problem.volume, problem.kind), state.binding(problem));
         let known = earlier.get(&key).filter(|known| known.binding == binding);
         let since_ms = known.map_or(now_ms, |known| known.since_ms);
         problems.insert(key, RecordedProblem { problem: problem.clone(), since_ms, binding });
@@ -124,7 +124,7 @@ fn forget(step: &mut Step<'_>, location: &str, program: Option<&Grantee>) -> Out
         row.coverage.location == location
             && program.is_none_or(|program| program.name == row.coverage.owner())
     });
-    let schedules: Vec<_> = schedules.map(|(key, _)| key.clone()).collect();
+    let schedules: Vec<_> = schedules.map(|(_, row)| row.clone()).collect();
     let rows = state.policies.backups.rows.iter().filter(|&(&id, row)| {
         row.repositories.contains_key(location)
             && program.is_none_or(|program| program.may_use(state.volume_name(id)))
@@ -136,17 +136,46 @@ fn forget(step: &mut Step<'_>, location: &str, program: Option<&Grantee>) -> Out
         )));
     }
     let tables = &mut step.state.policies.backups;
-    for key in schedules {
-        tables.schedules.remove(&key);
+    for row in &schedules {
+        // A standby of a replaced source still has the wrong data, so its promotion stays blocked.
+        let mut problems = row.problems.clone();
+        problems.retain(|known| known.problem.kind == i32::from(StandbyProblemKind::Superseded));
+        let coverage = row.coverage.clone();
+        let kept =
+            (!problems.is_empty()).then_some(ScheduleRow { coverage, expected: None, problems });
+        tables.schedules.set(row.coverage.key(), kept);
     }
     for id in volumes {
         if let Some(row) = tables.rows.get_mut(&id) {
             row.repositories.remove(location);
         }
     }
+    for row in schedules.iter().filter(|row| row.expected.is_some()) {
+        clear_intervals(step.state, &row.coverage);
+    }
     let note = Note::by("operator", location.to_owned(), "repository forgotten");
     step.event(EventKind::BackupChanged, note);
     Ok(Applied::Done)
+}
+
+/// Clears the intervals that a forgotten schedule has set, except on volumes that have another schedule or repository.
+fn clear_intervals(state: &mut State, coverage: &Coverage) {
+    let uncovered = state.index.names.iter().filter(|(name, _)| {
+        coverage.includes(name) && state.schedules_of(name, coverage.follows).next().is_none()
+    });
+    for id in uncovered.map(|(_, &id)| id).collect::<Vec<_>>() {
+        if coverage.follows {
+            if let Some(row) = state.policies.standbys.rows.get_mut(&id) {
+                row.every_ms = None;
+            }
+        } else if let Some(row) = state.policies.backups.rows.get(&id)
+            && row.repositories.is_empty()
+        {
+            let last = row.last.clone();
+            let row = last.is_some().then(|| BackupRow { last, ..BackupRow::default() });
+            state.policies.backups.rows.set(id, row);
+        }
+    }
 }
 
 fn record(step: &mut Step<'_>, id: VolumeId, last: LastBackup) -> Outcome {

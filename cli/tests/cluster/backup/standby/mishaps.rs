@@ -45,6 +45,7 @@ fn a_reused_name_blocks_only_its_own_group_until_it_is_accepted() {
     assert!(follower.stop().success());
 
     // The cluster remembers the problem, so a failover needs no repository to learn of it.
+    b.json("backup forget", 0);
     let rehearsal = format!("{PROMOTE} --dry-run --repo=");
     golden::pin("rehearsal", "standby promote", &b.json(&rehearsal, 4));
     assert_eq!(
@@ -68,7 +69,10 @@ fn a_failover_promotes_a_group_that_has_lost_a_member_and_reports_a_missing_stan
     a.json(&format!("volume delete {LOG} --yes"), 0);
     a.fill(VOLUME, 0..512, 1);
     a.json(&format!("backup create {VOLUME}"), 0);
-    b.json("standby update --prefix prod/ --ungroup", 0);
+    b.json("standby update --prefix prod/", 4);
+    b.await_finding("STANDBY_BLOCKED.* prod/db-01 .*--ungroup");
+    b.json("standby update --ungroup", 0);
+    b.shell.await_code("{ tidewater health || true; } | grep STANDBY_BLOCKED", 1);
     b.json("quota set prod/n --size 4KiB", 0);
     a.add("prod/new", 2);
     b.assert_refuses("standby update --prefix prod/", 1, "cannot create standby");
