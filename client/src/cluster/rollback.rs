@@ -42,7 +42,7 @@ struct Plan {
 
 /// The new chunks that writing the `changed` blocks takes. `unshared` blocks are overwritten in place, and the others
 /// are first preserved, unless their chunk is not `stored`.
-fn growth(changed: &Blocks, stored: &Blocks, unshared: &Blocks) -> u32 {
+fn growth(changed: &Blocks, stored: &Blocks, unshared: &Blocks, is_coded: bool) -> u32 {
     let (mut chunks, mut blocks) = (0, 0);
     for (chunk, &changed) in changed {
         let shared = changed - unshared.get(chunk).copied().unwrap_or_default();
@@ -54,7 +54,9 @@ fn growth(changed: &Blocks, stored: &Blocks, unshared: &Blocks) -> u32 {
         }
     }
     // Single blocks also need their index, which takes less than 1 % of their size.
-    chunks + blocks.div_ceil(BlockSet::ALL.len()) + blocks.div_ceil(128 * BlockSet::ALL.len())
+    chunks += blocks.div_ceil(BlockSet::ALL.len()) + blocks.div_ceil(128 * BlockSet::ALL.len());
+    // Any write thaws its entire chunk. The leader allows for one thaw per new chunk.
+    if is_coded { chunks.max((chunks + changed.len() as u32).div_ceil(2)) } else { chunks }
 }
 
 /// Each run of consecutive blocks, with its chunk.
@@ -303,7 +305,8 @@ impl Cluster {
             all.pop()
         };
         let newest = newest.as_ref();
-        let of_segment = |rpc::Segment { index, .. }| async move {
+        let of_segment = |rpc::Segment { index, coding, .. }| async move {
+            let is_coded = coding.is_some_and(|coding| !coding.bases.is_empty());
             let changed = marked_blocks(volume, index, None, Some(target)).await?;
             let (mut stored, mut unshared) = Default::default();
             if !changed.is_empty() {
@@ -312,7 +315,7 @@ impl Cluster {
                     unshared = marked_blocks(volume, index, None, newest).await?;
                 }
             }
-            let chunks = growth(&changed, &stored, &unshared);
+            let chunks = growth(&changed, &stored, &unshared, is_coded);
             Ok::<_, BlockError>((changed, rpc::SegmentGrowth { index, chunks }))
         };
         let segments = self.placed_segments(volume).await?;
@@ -323,5 +326,18 @@ impl Cluster {
             plan.growth.extend(Some(growth).filter(|growth| growth.chunks > 0));
         }
         Ok(plan)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scattered_blocks_of_a_coded_segment_reserve_their_thaws() {
+        let changed: Blocks = (0..48).map(|chunk| (chunk, BlockSet::from_iter([5]))).collect();
+        let chunks = |is_coded| growth(&changed, &changed, &Blocks::new(), is_coded);
+        assert_eq!(chunks(false), 2, "a pack and the index");
+        assert_eq!(2 * chunks(true), 2 + 48, "the leader doubles the figure");
     }
 }
