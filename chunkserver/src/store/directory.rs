@@ -571,7 +571,7 @@ fn open_devices(
     marker: &Marker,
     used: &SlotsInUse,
 ) -> Result<Vec<Device>, OpenError> {
-    let names = name_devices(catalog, config)?;
+    let mut names = name_devices(catalog, config)?;
     let mut gone = BTreeSet::new();
     for (&id, name) in names.iter().filter(|(id, _)| used.contains_key(id)) {
         let place = config.devices.iter().position(|device| device.name == *name);
@@ -597,6 +597,16 @@ fn open_devices(
         if used.contains_key(id) && !configured {
             return Err(OpenError::DeviceMissing { device: name.clone() });
         }
+    }
+    // A given-up device starts again under a new id, so that its old slot file is refused if that reappears.
+    let is_replaced = |&(id, name): &(&u16, &String)| {
+        gone.contains(id) && !used.contains_key(id) && config.given_up.contains(name)
+    };
+    let retire = |(&id, name)| (rows::device_key(id), Some(format!("{name} (given up)").into()));
+    let retired: Batch = names.iter().filter(is_replaced).map(retire).collect();
+    if !retired.is_empty() {
+        catalog.write(retired)?;
+        names = name_devices(catalog, config)?;
     }
     let none = BTreeSet::new();
     let mut devices = Vec::with_capacity(config.devices.len());

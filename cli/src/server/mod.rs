@@ -63,7 +63,7 @@ pub(crate) enum ChunkserverVerb {
         config: Option<PathBuf>,
         #[command(flatten)]
         flags: ChunkserverFile,
-        /// Start without this device if it is missing; replicas that used it are lost and rebuilt
+        /// If this device's data is missing, rebuild its replicas; a device that is still configured starts empty
         #[arg(long, value_name = "NAME")]
         give_up_device: Vec<String>,
         /// Start from an older copy of the data directory; writes that only the newer one held are lost

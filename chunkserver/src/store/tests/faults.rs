@@ -252,13 +252,16 @@ fn a_device_that_is_gone_at_the_start_takes_its_replicas_with_it_only_where_it_i
     };
     let (_, found) = world.open().expect("it is there after all");
     assert_eq!(damaged(found), [(1, false), (2, false)]);
-    world.device = new;
+    let old = std::mem::replace(&mut world.device, new);
     for _ in 0..2 {
         let (mut store, found) = world.open().expect("the other device is well");
         assert_eq!(found[0].commit, Sequence(1), "how far it was is known");
         assert_eq!(damaged(found), [(1, true), (2, false)]);
         assert_eq!(read(&mut store, ReplicaId(2), 0, 4096), [2; 4096]);
     }
+    world.device = old;
+    let refused = world.open().expect_err("the old slot file does not match the catalog");
+    assert!(matches!(refused, OpenError::Device(DeviceOpenError::Foreign { .. })), "{refused}");
 }
 
 /// The deleted chunk rows would otherwise read as holes.

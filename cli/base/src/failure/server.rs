@@ -98,7 +98,7 @@ impl From<OpenError> for Failure {
             ),
             OpenError::Device(DeviceOpenError::Foreign { .. }) => (
                 Code::Conflict,
-                "check the device's `path`; a new server cannot reuse another server's `slots` file",
+                "check the device's `path`; the `slots` file of another server or of a given-up device cannot be reused",
             ),
             OpenError::Disk(DiskError::NoDirect { .. })
             | OpenError::Device(DeviceOpenError::Disk(DiskError::NoDirect { .. })) => {
