@@ -287,7 +287,7 @@ impl Job {
             epoch: view.epoch,
             revision: view.revision,
             references: view.coded.bases().map(|(base, chunks)| (base, chunks.len())).collect(),
-            replicated: view.replicated.len(),
+            replicated: view.replicated.len() + view.partly_inherited,
             busy: self.build.is_some()
                 || view.coding.building().is_some()
                 || !view.uncommitted.is_empty(),

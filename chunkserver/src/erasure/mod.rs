@@ -38,6 +38,8 @@ pub(crate) struct View<'a> {
     pub(crate) uncommitted: &'a [BaseId],
     /// The chunks that have data in slots and inherit nothing, outside the snapshot area.
     pub(crate) replicated: ChunkSet,
+    /// The number of a clone's chunks that have data in slots, but cannot be coded because they inherit blocks.
+    pub(crate) partly_inherited: u32,
     /// The replicated chunks that the policy allows to be coded.
     pub(crate) cold: ChunkSet,
 }

@@ -82,6 +82,7 @@ impl Segment {
             coded: &self.coded,
             uncommitted: &self.uncommitted,
             replicated: self.replicated,
+            partly_inherited: 0,
             cold: self.cold,
         };
         let mut out = Vec::new();

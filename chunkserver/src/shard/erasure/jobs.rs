@@ -202,6 +202,7 @@ impl Erasure {
         }
         let mut table = cx.contents.chunk_table(id);
         table.retain(|(chunk, _)| u64::from(*chunk) < cx.local.segment_bytes / CHUNK_BYTES);
+        let stored = table.len();
         table.retain(|(chunk, _)| replica.inherited().blocks(*chunk).is_empty());
         let mut cold = ChunkSet::default();
         if let Some(cold_after) = cold_after
@@ -231,6 +232,7 @@ impl Erasure {
             coded: replica.coded(),
             uncommitted: &uncommitted,
             replicated: table.iter().map(|(chunk, _)| *chunk).collect(),
+            partly_inherited: (stored - table.len()) as u32,
             cold,
         };
         next.into_iter().chain(job.1.step(now, &view, out)).min()
