@@ -74,7 +74,9 @@ fn snapshots_and_clones_of_level_3_get_single_blocks_after_finalizing() {
     ok(&cluster, "snapshot create clone@before");
     let write = |name: &str, byte: u8, at: usize| {
         cluster.block_on(async {
-            let volume = cluster.control().volume(name).open(Open::exclusive()).await.unwrap();
+            // The fixture's gateway still holds `v`.
+            let open = Open::exclusive().take_over();
+            let volume = cluster.control().volume(name).open(open).await.unwrap();
             volume.write_at(at as u64, vec![byte; 4 * KIB]).await.unwrap();
             volume.close().await.unwrap();
         });
