@@ -163,7 +163,7 @@ async fn rehearse(
         match Box::pin(compare(&context.cluster, args)).await {
             Ok(found) => problems.extend(found),
             Err(failure) => {
-                eprintln!("warning: cannot compare the standbys with the repository: {failure}")
+                eprintln!("warning: cannot compare the standbys with the repository: {failure}");
             }
         }
     }
