@@ -248,6 +248,13 @@ fn run_with_faults(args: &Options, size_bytes: u64) -> Result<(), Failure> {
         stage.run(args.seconds.map_or(SECONDS_DEFAULT, |span| span.0), &mut faults)
     });
     let tally = load.finish();
+    // A signal also cuts the final verification short.
+    let result = match result {
+        Ok(()) if tidewater_launcher::is_interrupted() => {
+            Err(Failure::new(Code::Interrupted, "interrupted"))
+        }
+        result => result,
+    };
     // The verdict is known. Deleting the data can be slow, and must not fail the demo.
     drop(watchdog);
     let interrupted = |failure: &Failure| failure.code == Code::Interrupted;

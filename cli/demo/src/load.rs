@@ -181,8 +181,9 @@ impl Worker {
             }
         }
         for slot in 0..self.blocks.len() {
-            // Skip the final verification once another worker has failed.
-            if self.shared.verifier.tally().wrong.is_some() {
+            // Skip the final verification once another worker has failed, or the user wants to stop.
+            if self.shared.verifier.tally().wrong.is_some() || tidewater_launcher::is_interrupted()
+            {
                 return;
             }
             if let Err(wrong) = self.read(slot) {
