@@ -211,13 +211,17 @@ async fn await_room(
     bytes: u64,
     recent: &mut VecDeque<(Instant, u64)>,
 ) -> Result<(), Failure> {
+    // However long it has taken, the previous batch may still be in flight or in the journals.
+    let previous = recent.pop_back().map_or(0, |(_, bytes)| bytes);
     recent.retain(|(at, _)| at.elapsed() < REPORT_LAG);
     let uncounted: u64 = recent.iter().map(|(_, bytes)| bytes).sum();
-    let mut checked = context.cluster.check_import_space(volume, uncounted + bytes).await;
+    let check = |bytes| context.cluster.check_import_space(volume, previous + bytes);
+    let mut checked = check(uncounted + bytes).await;
     if checked.is_err() && uncounted > 0 {
         sleep(REPORT_LAG).await;
-        checked = context.cluster.check_import_space(volume, bytes).await;
+        checked = check(bytes).await;
     }
+    recent.push_back((Instant::now(), previous));
     recent.push_back((Instant::now(), bytes));
     Ok(checked?)
 }
