@@ -186,8 +186,9 @@ fn damaged_circular_ambiguous_and_busy_images_are_refused() {
          qemu-img create -f qcow2 -u -b loop.qcow2 -F qcow2 other.qcow2 1M; mv other.qcow2 loop.qcow2
          qemu-img create -f qcow2 -b $PWD/disk.raw -F raw child.qcow2; gzip child.qcow2",
     );
-    let _guest = site.shell.start("qemu-io -f raw -c 'sleep 600000' disk.raw");
-    site.shell.await_code("qemu-img convert -f raw disk.raw copy", 1);
+    let _guest =
+        site.shell.start("stdbuf -oL qemu-io -f raw -c 'read 0 512' -c 'sleep 600000' disk.raw");
+    site.shell.await_code("grep -q 'read 512/512' log", 0);
     site.assert_refused("volume import short.gz v", 1, "damaged or incomplete");
     for (file, reason) in [
         ("disk.raw", "in use"),
