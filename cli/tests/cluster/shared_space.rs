@@ -46,7 +46,11 @@ fn await_full(cluster: &Cluster) {
 
 /// Writes the first block of a chunk, and returns false on ENOSPC.
 fn write(nbd: &mut NbdClient, offset: u64, version: u8) -> bool {
-    match nbd.write(offset, &[version; 4096], false) {
+    write_data(nbd, offset, &[version; 4096])
+}
+
+fn write_data(nbd: &mut NbdClient, offset: u64, data: &[u8]) -> bool {
+    match nbd.write(offset, data, false) {
         Ok(()) => true,
         Err(NbdError::Failed { errno: ENOSPC }) => false,
         Err(error) => panic!("offset {offset}: {error}"),
@@ -86,7 +90,7 @@ fn snapshots_of_one_segment_fill_the_device_and_another_shard_reuses_the_space()
     let mut snapshots = Vec::new();
     'fill: for version in 1..=16 {
         for (chunk, known) in (0..).zip(&mut versions) {
-            if !write(&mut nbd, chunk * CHUNK_BYTES, version) {
+            if !write_data(&mut nbd, chunk * CHUNK_BYTES, &vec![version; CHUNK_BYTES as usize]) {
                 break 'fill;
             }
             *known = version;

@@ -224,7 +224,8 @@ fn a_partly_inherited_clone_is_backed_up_coded_migrated_rolled_back_and_flattene
         used["snapshots"][0]["exclusiveBytes"] == 2 * BLOCK
     });
 
-    ok(c, "volume encode c --erasure 2+1 --wait");
+    let coded = ok(c, "volume encode c --erasure 2+2 --wait");
+    assert!(coded["replicatedBytes"].as_u64() > Some(0), "partly inherited chunks: {coded}");
     clone.scatter(c, 6);
     let ids: Vec<_> =
         (0..4).map(|i| c.server_run(Daemon::Chunkserver(i)).unwrap().server).collect();
