@@ -7,6 +7,8 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     process::Command,
+    thread,
+    time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
@@ -27,6 +29,8 @@ use crate::{
 const WRITES: &str = "randwrite-4k-qd32";
 const LARGE_WRITES: &str = "seqwrite-1m-qd8";
 const READS: &str = "randread-4k-qd32";
+/// Time for a store to free the space of a deleted clone or snapshot, which would disturb the next run.
+const SETTLE: Duration = Duration::from_secs(6);
 const ANCESTORS: usize = 4;
 /// The data that each layer of a chain of clones has of its own.
 const LAYER_BYTES: u64 = 16 << 20;
@@ -99,9 +103,10 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
                 each(&mut |store| store.reads(&mut results))?;
             }
         }
-        for _ in 0..args.repeat {
-            if runs(Case::Writes) {
-                each(&mut |store| store.writes(&mut results))?;
+        // Large writes run first, because freeing a clone slows them for longer than `SETTLE`.
+        for job in [LARGE_WRITES, WRITES].into_iter().filter(|_| runs(Case::Writes)) {
+            for _ in 0..args.repeat {
+                each(&mut |store| store.writes(&mut results, job))?;
             }
         }
         each(&mut |store| store.manage(&["remove", "base"]).map(drop))?;
@@ -207,18 +212,17 @@ impl Store<'_> {
         Ok(())
     }
 
-    fn writes(&mut self, results: &mut Runs) -> anyhow::Result<()> {
-        for job in [LARGE_WRITES, WRITES] {
-            self.measure(results, (job, "plain"), "base")?;
-            self.manage(&["snapshot", "base"])?;
-            if job == WRITES {
-                self.manage(&["clone", "base", "child"])?;
-                self.measure(results, (job, "fresh clone"), "child")?;
-                self.manage(&["remove", "child"])?;
-            }
-            self.measure(results, (job, "just after a snapshot"), "base")?;
-            self.manage(&["unsnapshot", "base"])?;
+    fn writes(&mut self, results: &mut Runs, job: &'static str) -> anyhow::Result<()> {
+        self.measure(results, (job, "plain"), "base")?;
+        self.manage(&["snapshot", "base"])?;
+        self.measure(results, (job, "just after a snapshot"), "base")?;
+        if job == WRITES {
+            self.manage(&["clone", "base", "child"])?;
+            self.measure(results, (job, "fresh clone"), "child")?;
+            self.manage(&["remove", "child"])?;
         }
+        self.manage(&["unsnapshot", "base"])?;
+        thread::sleep(SETTLE);
         Ok(())
     }
 
