@@ -237,7 +237,7 @@ impl Ancestors {
         let (input, output) = transport::connect(address, tls::current()?.as_ref()).await?;
         let (mut reader, sender, writer) = link::over(input, output);
         let writing = AbortOnDropHandle::new(spawn_local(writer.run()));
-        // A second connection of the same session would supersede the first.
+        // Use a new session id, because a shard replaces a session's connection when that session connects again.
         let session = uuid::Uuid::new_v4().as_u64_pair().1;
         let who =
             rpc::HelloClient { session, volume: volume.0, block_maps: true, ..self.client.clone() };

@@ -159,7 +159,8 @@ pub(super) struct Blocks {
     evacuation: Option<Evacuation>,
     /// The chunks that this term has written. The store may not list them yet.
     written: BTreeSet<u32>,
-    /// Counts the prunings. A record moves at most once after each.
+    /// Rises each time the index is pruned. A packed block moves at most once per generation, so a read of a pack is
+    /// repeated if the generation changed while it ran.
     generation: u64,
     reread_at: Option<Time>,
     /// Blocks that could not be preserved. The changes that wait for them get the refusal.
@@ -257,7 +258,8 @@ impl Blocks {
         of(&self.preserved.1) | of(&self.pending)
     }
 
-    /// Decides what a change needs, and starts to preserve its blocks. None of them may be pending.
+    /// Returns whether a write may proceed, and starts to preserve the blocks that it would overwrite. The caller must
+    /// first wait until none of those blocks is being preserved.
     pub(super) fn require(
         &mut self,
         change: Overwrite,
@@ -504,7 +506,7 @@ impl Blocks {
         self.end_packing(items, unanswered, failure, area, context);
     }
 
-    /// Turns to the index once no write of a pack is unanswered.
+    /// Starts to write the round's index records once all its pack writes have been answered.
     fn end_packing(
         &mut self,
         items: Vec<Item>,

@@ -139,7 +139,7 @@ impl Keeper {
         verdict
     }
 
-    /// Records that the existing snapshots continue to inherit those chunks of `extent` that are entirely inherited.
+    /// Before `extent` is overwritten, records that the snapshots read its fully inherited chunks from the parent.
     /// Returns false if the table is full.
     fn preserve_inherited(&mut self, extent: Extent, stored: &dyn Stored) -> bool {
         let is_due = |&chunk: &u32| {

@@ -98,7 +98,7 @@ pub(crate) struct Index {
     /// The position of the first record in `records`.
     first: u32,
     records: Vec<Record>,
-    /// The positions of each chunk's records. Empty unless the index is complete.
+    /// For each chunk, the positions of its records in the index. Empty unless the entire index is in memory.
     by_chunk: BTreeMap<u32, Vec<u32>>,
     /// No record covers a snapshot with a higher id.
     upto: u64,

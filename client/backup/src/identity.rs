@@ -35,7 +35,7 @@ impl Repository {
         }
     }
 
-    /// Whether the repository has the manifest of the backup with this id.
+    /// Whether the repository contains backup `id`. This checks only that its manifest exists.
     pub async fn has_backup(&self, id: &str) -> Result<bool, Error> {
         Ok(crate::format::is_id(id) && self.store.exists(&manifest_path(id)).await?)
     }

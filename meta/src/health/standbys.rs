@@ -40,7 +40,8 @@ pub(crate) fn problems(state: &State) -> impl Iterator<Item = (&ScheduleRow, &Re
         .filter(move |(_, known)| known.binding == state.binding(&known.problem))
 }
 
-/// Pairs of subject and message by code, for the problems that have lasted for an interval of their schedule.
+/// The health findings for standby problems, as messages by code and subject. A problem that a schedule has reported
+/// becomes a finding only after one interval of that schedule.
 pub(crate) fn lasting_problems(
     state: &State,
     now_ms: u64,

@@ -46,7 +46,7 @@ pub(super) struct Comparison {
     suspect: BTreeSet<Question>,
     /// The answers so far for each chunk in progress.
     hashes: BTreeMap<u32, BTreeMap<ReplicaId, Bytes>>,
-    /// The maps that came with the lists of chunks.
+    /// Each replica's coded and inherited maps, as it reported them with its list of chunks.
     maps: BTreeMap<ReplicaId, (CodedMap, InheritedMap)>,
     /// An entry after `since` has replaced the inherited map on every replica.
     pub(super) has_new_map: bool,

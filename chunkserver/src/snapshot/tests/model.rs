@@ -622,7 +622,7 @@ impl Model {
         }
     }
 
-    /// Whether a map marks each sector.
+    /// Runs a `MapSnapshot` query, and returns for each sector whether the reply marks it as stored or changed.
     pub(super) fn map(
         &mut self,
         snapshot: u64,
