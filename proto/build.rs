@@ -6,7 +6,7 @@ use syn::{Arm, ExprLit, Ident, ImplItemFn, Lit, Pat, parse_quote, visit_mut::Vis
 /// Released services that have gained methods. Their server traits get default methods, which return
 /// `UNIMPLEMENTED`, so that implementations written for a release still compile. A service with a streaming reply
 /// cannot be listed, because default methods change the type of the stream.
-const EXTENDED: [&str; 3] = ["Attachments", "Backups", "Jobs"];
+const EXTENDED: [&str; 4] = ["Attachments", "Backups", "Jobs", "Predictions"];
 
 struct Services;
 

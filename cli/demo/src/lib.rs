@@ -7,6 +7,7 @@ mod deadline;
 mod failover;
 mod faults;
 mod fleet;
+mod links;
 mod load;
 mod observer;
 mod pattern;
@@ -19,6 +20,7 @@ pub mod slow_tier;
 mod tiering;
 mod trace;
 mod verifier;
+mod zones;
 
 use std::{
     any::Any,
@@ -97,6 +99,8 @@ pub enum Scenario {
     Failover,
     /// Move a hot range from a throttled HDD to NVMe, and then compare read latency without and with prediction
     Tiering,
+    /// Move a program to another zone over delayed links, and watch its data follow and its latency fall
+    Zones,
 }
 
 /// Runs the `chosen` scenario, or the default for `args`.
@@ -110,7 +114,9 @@ pub fn run(chosen: Option<Scenario>, args: &Options) -> Result<(), Failure> {
             "only the faults scenario takes --size or --seconds",
         ));
     }
-    if matches!(scenario, Scenario::Faults | Scenario::Failover) && args.trace.is_some() {
+    if matches!(scenario, Scenario::Faults | Scenario::Failover | Scenario::Zones)
+        && args.trace.is_some()
+    {
         let cause = "only the fleet, predict and tiering scenarios take --trace";
         return Err(Failure::new(Code::Usage, cause));
     }
@@ -130,6 +136,7 @@ pub fn run(chosen: Option<Scenario>, args: &Options) -> Result<(), Failure> {
         Scenario::Fleet => fleet::run(args, &screen),
         Scenario::Predict => predict::run(args),
         Scenario::Failover => failover::run(args),
+        Scenario::Zones => zones::run(args, &screen),
         Scenario::Faults => run_with_faults(args, args.size.map_or(LOAD_BYTES, |size| size.0)),
         Scenario::Tiering if args.trace.is_some() => reads::run(args, &screen),
         Scenario::Tiering => tiering::run(args, &screen).and_then(|()| reads::run(args, &screen)),
@@ -146,7 +153,9 @@ fn space_needed(scenario: Scenario, args: &Options) -> u64 {
             let written = args.size.map_or(LOAD_BYTES, |size| size.0.min(LOAD_BYTES));
             CLUSTER_BYTES + u64::from(REPLICAS) * written
         }
-        Scenario::Predict | Scenario::Failover | Scenario::Tiering => CLUSTER_BYTES,
+        Scenario::Predict | Scenario::Failover | Scenario::Tiering | Scenario::Zones => {
+            CLUSTER_BYTES
+        }
     }
 }
 

@@ -163,7 +163,7 @@ impl Cluster {
                 scrub_interval: self.spec.scrub_interval.map(Span),
                 topology: TopologyFile {
                     region: "local".to_owned(),
-                    zone: "z1".to_owned(),
+                    zone: self.spec.zones.get(&i).map_or("z1", String::as_str).to_owned(),
                     rack: format!("r{}", i + 1),
                     host: format!("h{}", i + 1),
                 },

@@ -101,6 +101,8 @@ pub struct ClusterSpec {
     pub devices: Vec<DeviceSpec>,
     /// Overrides `devices` for individual chunkservers, by index.
     pub devices_of: BTreeMap<usize, Vec<DeviceSpec>>,
+    /// Overrides the zone of individual chunkservers, by index. The default is `z1`.
+    pub zones: BTreeMap<usize, String>,
     /// Delay before a missing replica is rebuilt on another server.
     pub repair_delay: Duration,
     /// Overrides how long a chunkserver may be silent before it is declared dead.
@@ -145,6 +147,7 @@ impl Default for ClusterSpec {
             cache_bytes: None,
             devices: vec![DeviceSpec::default()],
             devices_of: BTreeMap::new(),
+            zones: BTreeMap::new(),
             repair_delay: Duration::from_secs(30),
             server_dead_after: None,
             planner_mode: None,

@@ -83,6 +83,7 @@ interface Decision {
   paid: boolean | null;
   before: Measured;
   after: Measured;
+  proximity?: { host: string; arrival: string; beforeSeconds: number; afterSeconds: number };
 }
 
 interface Measured {

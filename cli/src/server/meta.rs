@@ -76,6 +76,9 @@ fn run_node(file: MetaFile) -> Result<(), Failure> {
     runtime.map_err(anyhow::Error::from)?.block_on(serve(config, telemetry, metrics_listen))
 }
 
+/// The most volumes in a family that lists only the worst ones.
+const SERIES_MAX: usize = 100;
+
 async fn serve(
     config: MetaConfig,
     telemetry: TelemetryConfig,
@@ -87,8 +90,9 @@ async fn serve(
     let (findings, backups) = (node.findings_source(), node.backups_source());
     let standbys = node.standbys_source();
     let (limits, quotas) = (node.limits_source(), node.quotas_source());
+    let local_reads = node.local_reads_source();
     let render = move || {
-        text(
+        let mut out = exposition(
             &source(),
             &times_to_full(),
             &findings(),
@@ -96,7 +100,9 @@ async fn serve(
             &standbys(),
             &limits(),
             &quotas(),
-        )
+        );
+        add_local_reads(&mut out, local_reads());
+        out.finish()
     };
     let exported = metrics::serve(metrics_listen, DEFAULT_METRICS, render);
     let ended = tokio::select! {
@@ -108,7 +114,7 @@ async fn serve(
     ended
 }
 
-fn text(
+fn exposition(
     m: &MetaMetrics,
     times_to_full: &[(&str, String, Duration)],
     findings: &[(&str, Severity, u64)],
@@ -116,7 +122,7 @@ fn text(
     standbys: &[Standby],
     limits: &[(String, VolumeLimits, Throttling)],
     quotas: &[Quota],
-) -> String {
+) -> Exposition {
     let mut out = Exposition::default();
     metrics::build_info(&mut out, "meta");
     let gauges = [
@@ -174,11 +180,20 @@ fn text(
     add_standbys(&mut out, standbys);
     add_limits(&mut out, limits);
     add_quotas(&mut out, quotas);
-    out.finish()
+    out
+}
+
+fn add_local_reads(out: &mut Exposition, mut volumes: Vec<(String, f64)>) {
+    volumes.sort_by(|a, b| a.1.total_cmp(&b.1));
+    let help =
+        "Share of a volume's reads that its nearest servers answer; only the leader reports it.";
+    let local = out.gauge("tidewater_volume_local_read_ratio", help);
+    for (volume, share) in volumes.into_iter().take(SERIES_MAX) {
+        local.sample(&[("volume", volume.as_str())], share);
+    }
 }
 
 fn add_standbys(out: &mut Exposition, standbys: &[Standby]) {
-    const SERIES_MAX: usize = 100;
     let help = "Standby volumes; 0 except on the leader.";
     out.gauge("tidewater_standbys", help).sample(&[], standbys.len() as f64);
     let help = "Standbys that are more than three intervals behind; 0 except on the leader.";

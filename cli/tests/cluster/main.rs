@@ -59,6 +59,7 @@ mod package;
 mod placement;
 mod predict;
 mod profile;
+mod proximity;
 mod quota;
 mod read_prediction;
 mod readme;

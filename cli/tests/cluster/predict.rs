@@ -15,7 +15,8 @@ use crate::{
 };
 
 /// The sections of the prediction guide that run after a predicted move.
-pub(crate) const GUIDE: [&str; 3] = ["Reading forecasts", "Reviewing decisions", "Planner modes"];
+pub(crate) const GUIDE: [&str; 4] =
+    ["Reading forecasts", "Keeping data near its program", "Reviewing decisions", "Planner modes"];
 const STEP: Duration = Duration::from_millis(400);
 const LIMIT: Duration = Duration::from_mins(4);
 

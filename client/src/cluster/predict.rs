@@ -8,6 +8,8 @@ super::service_calls! {
     set_predict_settings(SetPredictSettingsRequest) -> PredictStatus;
     /// Makes every model due for training.
     retrain_models(RetrainModelsRequest) -> PredictStatus;
+    /// Lets a volume follow its program, or opts it out.
+    set_following(SetFollowingRequest) -> Empty;
     /// Lists the affinity scores of volumes and programs, highest first.
     list_scores(Empty) -> ListScoresReply;
     /// Returns a volume's load history and forecast band.

@@ -3,13 +3,14 @@
 //! The meta leader hands each server to one client per host and minute. A round trip is a TCP handshake, so it
 //! covers servers that hold none of the client's data, and excludes their queues.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::{SocketAddr, TcpStream},
+    thread,
+    time::{Duration, Instant},
+};
 
 use tidewater_proto::rpc;
-use tokio::{
-    net::TcpStream,
-    time::{Instant, sleep, timeout},
-};
+use tokio::{sync::oneshot, time::sleep};
 
 use super::Cluster;
 
@@ -31,22 +32,31 @@ pub(super) async fn run(endpoints: Vec<String>, host: String) {
     loop {
         let report = rpc::RoundTripReport { host: host.clone(), round_trips };
         let servers = cluster.report_round_trips(report).await.unwrap_or_default().measure;
-        round_trips = Vec::new();
-        if servers.is_empty() {
+        round_trips = if servers.is_empty() {
             sleep(PERIOD).await;
-        }
-        for server in servers {
-            round_trips.extend(measure(&server).await);
-        }
+            Vec::new()
+        } else {
+            measure_all(servers).await
+        };
     }
 }
 
-async fn measure(server: &rpc::ServerAddress) -> Option<rpc::RoundTrip> {
+/// Uses a thread of its own. On the session's thread, the times would include the session's other work, and in the
+/// runtime's blocking pool, an unreachable server would delay the end of the session.
+async fn measure_all(servers: Vec<rpc::ServerAddress>) -> Vec<rpc::RoundTrip> {
+    let (sender, receiver) = oneshot::channel();
+    let work = move || drop(sender.send(servers.iter().filter_map(measure).collect()));
+    // Without a thread, the sender is dropped and nothing is reported.
+    drop(thread::Builder::new().name("round-trips".to_owned()).spawn(work));
+    receiver.await.unwrap_or_default()
+}
+
+fn measure(server: &rpc::ServerAddress) -> Option<rpc::RoundTrip> {
     let address: SocketAddr = server.shards.first()?.parse().ok()?;
     let mut fastest = CONNECT_TIMEOUT;
     for _ in 0..HANDSHAKES {
         let start = Instant::now();
-        let _connection = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.ok()?.ok()?;
+        let _connection = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).ok()?;
         fastest = fastest.min(start.elapsed());
     }
     Some(rpc::RoundTrip { server: server.server, micros: fastest.as_micros() as u64 })

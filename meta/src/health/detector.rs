@@ -19,6 +19,7 @@ use crate::{
         instability::{Gap, Instability},
         latencies::{Latencies, Sample},
         load_map::LoadMap,
+        readers::Readers,
         restarts::Restarts,
         slowness::Edge,
         space::SpaceMap,
@@ -97,6 +98,8 @@ pub(crate) struct Detector {
     /// Every meta node forecasts, so both forecasts stay valid when this node becomes the leader.
     headroom: Headroom,
     space_map: Arc<SpaceMap>,
+    /// Every meta node follows the readers too.
+    pub(crate) readers: Arc<Readers>,
     /// The space that jobs other than migrations have yet to fill.
     reserved: BTreeMap<ServerId, u64>,
 }
@@ -118,6 +121,7 @@ impl Detector {
             latencies: Latencies::default(),
             headroom: Headroom::default(),
             space_map: Arc::default(),
+            readers: Arc::default(),
             reserved: BTreeMap::new(),
         }
     }

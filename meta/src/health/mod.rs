@@ -14,6 +14,7 @@ pub(crate) mod load_map;
 pub(crate) mod lost;
 pub(crate) mod mounts;
 pub(crate) mod processes;
+pub(crate) mod readers;
 pub(crate) mod resources;
 pub(crate) mod restarts;
 pub(crate) mod slowness;

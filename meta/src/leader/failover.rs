@@ -7,14 +7,17 @@ use std::{
 };
 
 use futures::future::join_all;
+use tidewater_proto::ids::VolumeId;
 
 use crate::{
     consensus::Consensus,
-    health::warnings::Warnings,
+    health::{detector::Millis, warnings::Warnings},
     schedule::failover::{Decision, Supervisor},
     state::{
+        State,
         command::Command,
         failover::{Op, Phase},
+        rows::Topology,
     },
     sync::lock,
 };
@@ -39,6 +42,28 @@ impl Failover {
             *term = Term { number, ..Term::default() };
         }
         term
+    }
+
+    /// The location of the standby that would take over each supervised volume, if it is on another host.
+    pub(crate) fn standbys(
+        &self,
+        state: &State,
+        term: u64,
+        now: Millis,
+    ) -> BTreeMap<VolumeId, Topology> {
+        let (term, mut found) = (self.lead(term), BTreeMap::new());
+        for (name, row) in state.failover.programs.iter() {
+            let Some((holder, supervisor)) = row.holder.as_ref().zip(term.supervisors.get(name))
+            else {
+                continue;
+            };
+            let mut agents =
+                supervisor.candidates(state, row, now).into_iter().map(|heard| &heard.report.agent);
+            if let Some(agent) = agents.find(|agent| agent.topology.host != holder.topology.host) {
+                found.extend(row.volumes.iter().map(|&volume| (volume, agent.topology.clone())));
+            }
+        }
+        found
     }
 }
 

@@ -273,6 +273,17 @@ impl MetaNode {
         }
     }
 
+    /// Like [`metrics_source`](Self::metrics_source), for each volume that one host is reading: its name, and the share
+    /// of its reads that the nearest servers answer. There are no entries unless this node leads.
+    pub fn local_reads_source(&self) -> impl Fn() -> Vec<(String, f64)> + Send + Sync + 'static {
+        self.leader_source(|node| {
+            let (shares, state) =
+                (node.predictor.estimates().local_reads, &node.consensus.view().state);
+            let named = |(id, share)| Some((state.volumes.get(&id)?.name.clone(), share));
+            shares.into_iter().filter_map(named).collect()
+        })
+    }
+
     /// Like [`metrics_source`](Self::metrics_source), for each quota. There are no entries unless this node leads.
     pub fn quotas_source(&self) -> impl Fn() -> Vec<rpc::Quota> + Send + Sync + 'static {
         self.leader_source(|node| quota::list(&node.consensus.view().state))

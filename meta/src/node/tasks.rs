@@ -38,6 +38,7 @@ pub(super) fn spawn_all(
         predictor: Arc::clone(&handles.predictor),
         consensus: Arc::clone(&handles.consensus),
         fleet: Arc::clone(&handles.fleet),
+        failover: Arc::clone(&handles.failover),
         telemetry: Arc::clone(&handles.telemetry),
         warnings: Arc::clone(&handles.warnings),
         dir: handles.config.dir.clone(),
@@ -46,8 +47,8 @@ pub(super) fn spawn_all(
     let membership = async move { membership::run(&all.consensus, &all.warnings, store).await };
     let all = Arc::clone(handles);
     let telemetry = async move {
-        let utilisations = || all.predictor.utilisations();
-        telemetry::run(&all.consensus, &all.telemetry, &all.warnings, &utilisations).await;
+        let estimates = || all.predictor.estimates();
+        telemetry::run(&all.consensus, &all.telemetry, &all.warnings, &estimates).await;
     };
     vec![
         (

@@ -14,6 +14,7 @@ use tidewater_proto::{
 };
 
 use super::{
+    follow::Proximity,
     gauges::Gauges,
     input::{Input, Sources},
     ledger::Measured,
@@ -44,6 +45,8 @@ pub(crate) struct Evidence {
     pub(crate) explanation: Explanation,
     /// The load in the overload that the decision reacts to, or else in the last period.
     pub(crate) before: Option<Measured>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) proximity: Option<Proximity>,
 }
 
 impl Evidence {
@@ -111,8 +114,13 @@ pub(super) struct Occasion<'a> {
 
 impl Occasion<'_> {
     /// The command that records and carries out `proposal`, unless the state has since ruled it out.
-    pub(super) fn command(&self, proposal: Proposal, model: Option<Model>) -> Option<Op> {
-        let recommendation = self.recommend(proposal, model);
+    pub(super) fn command(
+        &self,
+        proposal: Proposal,
+        model: Option<Model>,
+        proximity: Option<Proximity>,
+    ) -> Option<Op> {
+        let recommendation = self.recommend(proposal, model, proximity);
         let Sources { live, detector, now, wall_ms, stored_bytes, .. } = *self.sources;
         let state = &live.read().state;
         if recommendation.is_handover() {
@@ -134,7 +142,12 @@ impl Occasion<'_> {
         }
     }
 
-    fn recommend(&self, proposal: Proposal, model: Option<Model>) -> Recommendation {
+    fn recommend(
+        &self,
+        proposal: Proposal,
+        model: Option<Model>,
+        proximity: Option<Proximity>,
+    ) -> Recommendation {
         let Proposal { volume, moves, bytes, sources, targets, reason, mut explanation } = proposal;
         let (input, segments) = (self.input, &self.input.cluster.volumes[volume].segments);
         let ids = |servers: Vec<usize>| servers.into_iter().map(|s| input.servers[s]).collect();
@@ -149,6 +162,7 @@ impl Occasion<'_> {
             reason: match reason {
                 planner::Reason::Reactive => Reason::Reactive,
                 planner::Reason::MakeRoom => Reason::MakeRoom,
+                planner::Reason::Proximity => Reason::Proximity,
                 _ => Reason::Predicted,
             },
             sources: ids(sources),
@@ -156,15 +170,19 @@ impl Occasion<'_> {
             bytes,
             evidence: String::new(),
             moves: moves.collect(),
+            host: proximity.as_ref().map(|proximity| proximity.host.clone()).unwrap_or_default(),
         };
         let before = if recommendation.reason == Reason::Reactive {
             // A copy cannot relieve an overload that is under way before its migration ends.
             explanation.first_step = explanation.first_step.max(explanation.duration_steps);
             self.gauges.lately(&recommendation, 3)
+        } else if proximity.is_some() {
+            self.gauges.lately(&recommendation, 3)
         } else {
             self.gauges.in_period(&recommendation)
         };
-        let evidence = Evidence { time_ms: self.time_ms, model, explanation, before: Some(before) };
+        let evidence =
+            Evidence { time_ms: self.time_ms, model, explanation, before: Some(before), proximity };
         recommendation.evidence = serde_json::to_string(&evidence).unwrap_or_default();
         recommendation
     }

@@ -1,7 +1,11 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Builds the planner's view of the cluster from the replicated state, the volumes' loads and the server estimates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tidewater_predict::{
     affinity::Affinity,
@@ -18,6 +22,7 @@ use crate::{
     health::{
         detector::{Detector, Liveness, Millis},
         load_map::VolumePeak,
+        readers::Location,
     },
     raft::live::Live,
     schedule::{fleet, migration::request::usable_bytes, placement::Needs},
@@ -39,6 +44,8 @@ const BATCH: usize = 4_096;
 const COOLDOWN_FRAMES: u64 = 3;
 const RECENT_FRAMES: u64 = 200;
 const DOUBLINGS_MAX: u32 = 5;
+/// Copies for proximity fill a server up to this share, well below that from which it sheds replicas.
+const SPARE_FILL: f64 = 0.7;
 
 /// Everything but the load that the planner's view is built from.
 pub(crate) struct Sources<'a> {
@@ -47,8 +54,6 @@ pub(crate) struct Sources<'a> {
     pub(crate) now: Millis,
     pub(crate) wall_ms: u64,
     pub(crate) stored_bytes: &'a dyn Fn(SegmentId) -> Option<u64>,
-    /// The round-trip times in seconds from a client host.
-    pub(crate) round_trips: &'a dyn Fn(&str) -> Vec<(ServerId, f64)>,
 }
 
 /// The measured or forecast load of a volume that is not idle.
@@ -59,8 +64,6 @@ pub(super) struct Activity<'a> {
     /// The shares of the reads and of the writes that the busiest segments receive. The others share the rest.
     pub(super) hot: BTreeMap<u32, [f32; 2]>,
     pub(super) affinity: Affinity,
-    /// The program that sends most of the requests.
-    pub(super) program: Option<&'a str>,
     /// Whether the present load meets an SLO.
     pub(super) meets: Box<dyn Fn(Slo) -> bool + 'a>,
 }
@@ -73,6 +76,8 @@ pub(super) struct Input {
     pub(super) volumes: Vec<VolumeId>,
     /// The peak of each volume that is not idle.
     pub(super) peaks: BTreeMap<VolumeId, VolumePeak>,
+    /// The results of [`Self::distances`] by host, which its volumes share.
+    distances: RefCell<BTreeMap<String, Arc<[u32]>>>,
 }
 
 impl Input {
@@ -108,7 +113,13 @@ impl Input {
         builder.input
     }
 
-    fn server_index(&self, id: ServerId) -> Option<usize> {
+    /// The round-trip time from a host to each server, by the server's index.
+    pub(super) fn distances(&self, from: &Location) -> Arc<[u32]> {
+        let list = || self.servers.iter().map(|&server| from.distance(server)).collect();
+        Arc::clone(self.distances.borrow_mut().entry(from.host.clone()).or_insert_with(list))
+    }
+
+    pub(super) fn server_index(&self, id: ServerId) -> Option<usize> {
         self.servers.binary_search(&id).ok()
     }
 }
@@ -137,11 +148,17 @@ fn servers(state: &State, sources: &Sources<'_>, gauges: &BTreeMap<ServerId, Gau
             name: id.to_string(),
             host: number(if has_host { format!("host {}", place.host) } else { id.to_string() }),
             domains: [&place.region, &place.zone, &place.rack].map(|name| number(name.clone())),
+            tier: row.tier().map_or(u8::MAX, |tier| tier as u8),
             cost: gauge.estimate.cost,
             latency: gauge.estimate.latency,
             background: gauge.background(),
             proven: gauge.proven(),
             free_bytes: if candidate.is_some_and(|c| c.low) { 0 } else { free },
+            spare_bytes: candidate.filter(|c| !c.filling).map_or(0, |c| {
+                let taken =
+                    c.used_bytes() + reserved.get(&id).unwrap_or(&0) + detector.reserved(id);
+                ((SPARE_FILL * c.capacity_bytes as f64) as u64).saturating_sub(taken)
+            }),
             // A server that does not report its load would look idle.
             accepting: candidate.is_some_and(|c| !c.slow && !c.unstable)
                 && gauge.estimate.utilisation.is_some()
@@ -190,7 +207,7 @@ impl Builder<'_> {
         };
         let freedom = self.freedom(state, row.id);
         let mut volume = Volume { name: row.name.clone(), segments, freedom, ..Volume::default() };
-        if let Some(Activity { load, request_bytes, hot, affinity, program, meets }) = activity {
+        if let Some(Activity { load, request_bytes, hot, affinity, meets }) = activity {
             let others = volume.segments.iter().filter(|s| !hot.contains_key(&s.index)).count();
             let rest = [0, 1].map(|kind| {
                 let known: f32 = hot.values().map(|shares| shares[kind]).sum();
@@ -207,7 +224,9 @@ impl Builder<'_> {
                 p99: slo.p99_us.map(|micros| micros as f64 / 1e6),
                 met: meets(slo),
             });
-            volume.round_trips = self.round_trips(state, row.id, program);
+            if let Some(reader) = self.sources.detector.readers.get(row.id) {
+                volume.distances = self.input.distances(&reader.location);
+            }
         }
         self.input.volumes.push(row.id);
         self.input.cluster.volumes.push(volume);
@@ -256,16 +275,5 @@ impl Builder<'_> {
             });
         }
         Some(segments)
-    }
-
-    /// The round-trip times from the host of the volume's busiest program.
-    fn round_trips(&self, state: &State, id: VolumeId, program: Option<&str>) -> Vec<(usize, f64)> {
-        let holders =
-            state.attachments_of(id).filter(|a| !a.is_probe()).map(|attachment| &attachment.holder);
-        let holder = holders.max_by_key(|holder| Some(holder.program.as_str()) == program);
-        let times =
-            holder.map(|holder| (self.sources.round_trips)(&holder.host)).unwrap_or_default();
-        let indexed = |(server, seconds)| Some((self.input.server_index(server)?, seconds));
-        times.into_iter().filter_map(indexed).collect()
     }
 }

@@ -11,15 +11,16 @@ use tidewater_proto::ids::{SegmentId, ServerId};
 
 use super::{decide::Evidence, gauges::Gauges, usage::requests_at};
 use crate::{
+    health::readers::{Reader, Readers},
     state::{
         State,
         migration::{Phase, Reason, placement_of},
-        predict::{DecisionRow, Op, Status},
+        predict::{DecisionRow, Op, Recommendation, SegmentMove, Status},
     },
     telemetry::Frame,
 };
 
-/// A move pays if it prevents this share of the overload that it promised to prevent.
+/// A move pays if it prevents this share of the overload or the waiting that it promised to prevent.
 const PAID_SHARE: f64 = 0.2;
 
 /// The worst load of a volume and of a decision's servers during some time.
@@ -45,7 +46,7 @@ impl Measured {
 pub(crate) struct Outcome {
     /// The volume's measured load at each step of the promise, where observed.
     pub(crate) actual: Vec<Option<f32>>,
-    /// The overload that the old placement would have added under the measured load.
+    /// The overload, or the waiting for round trips, that the old placement would have added under the measured load.
     pub(crate) realised_gain_seconds: f64,
     pub(crate) after: Option<Measured>,
 }
@@ -87,8 +88,35 @@ pub(super) fn load_if_undone<'a>(
     added
 }
 
+/// The time per second that the volume's present reader would spend on longer round trips without the decision.
+fn waiting_if_undone(
+    state: &State,
+    frame: &Frame,
+    readers: &Readers,
+    decision: &Recommendation,
+) -> f64 {
+    let Some(Reader { location, .. }) = readers.get(decision.volume) else { return 0.0 };
+    // Without a copy, a handover would still have reached the nearest of the former members.
+    let serving = if decision.is_handover() { 1 } else { usize::MAX };
+    let waiting = |done: &SegmentMove| {
+        let segment = SegmentId { volume: decision.volume, index: done.index };
+        let before =
+            done.source.iter().take(serving).map(|&server| location.distance(server)).min()?;
+        let after = location.distance(state.segment(segment)?.primary_member().server);
+        Some(frame.segments.get(&segment)?.reads * (f64::from(before) - f64::from(after)) / 1e6)
+    };
+    decision.moves.iter().filter_map(waiting).sum()
+}
+
 impl Entry {
-    fn record(&mut self, row: &DecisionRow, state: &State, frame: &Frame, gauges: &Gauges) {
+    fn record(
+        &mut self,
+        row: &DecisionRow,
+        state: &State,
+        frame: &Frame,
+        gauges: &Gauges,
+        readers: &Readers,
+    ) {
         let (decision, evidence) = (&row.recommendation, &self.evidence);
         let start_ms = evidence.end_of(evidence.explanation.first_step.saturating_sub(1));
         let Some(elapsed_ms) = frame.time_ms.checked_sub(start_ms + 1) else { return };
@@ -100,13 +128,19 @@ impl Entry {
 
         let segment = |index| SegmentId { volume: decision.volume, index };
         let origins = decision.moves.iter().map(|done| (segment(done.index), &done.source[..]));
-        for (server, added) in load_if_undone(state, frame, gauges, origins) {
-            let gauge = &gauges.servers[&server];
-            let [undone, actual] =
-                [added, 0.0].map(|added| (gauge.explained() + added) / gauge.limit);
-            let gain = overload_cost(undone) - overload_cost(actual);
-            self.realised_gain_seconds += f64::from(gain) * frame.interval_ms as f64 / 1e3;
-        }
+        let gain = if decision.reason == Reason::Proximity {
+            waiting_if_undone(state, frame, readers, decision)
+        } else {
+            let gains =
+                load_if_undone(state, frame, gauges, origins).into_iter().map(|(server, added)| {
+                    let gauge = &gauges.servers[&server];
+                    let [undone, actual] =
+                        [added, 0.0].map(|added| (gauge.explained() + added) / gauge.limit);
+                    f64::from(overload_cost(undone) - overload_cost(actual))
+                });
+            gains.sum()
+        };
+        self.realised_gain_seconds += gain * frame.interval_ms as f64 / 1e3;
         // The queue that an overload has built needs time to drain.
         if decision.reason != Reason::Reactive || 2 * step >= steps {
             self.after = Some(self.after.unwrap_or_default().or_worse(gauges.lately(decision, 1)));
@@ -131,7 +165,13 @@ impl Entry {
 
 impl Ledger {
     /// Starts following new decisions, drops settled ones, and records the frame for the rest.
-    pub(super) fn record(&mut self, state: &State, frame: &Frame, gauges: &Gauges) {
+    pub(super) fn record(
+        &mut self,
+        state: &State,
+        frame: &Frame,
+        gauges: &Gauges,
+        readers: &Readers,
+    ) {
         let decisions = &state.predict.decisions;
         self.0.retain(|id, _| decisions.get(id).is_some_and(|row| row.outcome.is_none()));
         for (&id, row) in decisions.iter().filter(|(_, row)| row.outcome.is_none()) {
@@ -141,7 +181,7 @@ impl Ledger {
                 Entry { evidence, sums, realised_gain_seconds: 0.0, after: None }
             });
             if !frame.servers.is_empty() && !row.recommendation.moves.is_empty() {
-                entry.record(row, state, frame, gauges);
+                entry.record(row, state, frame, gauges, readers);
             }
         }
     }

@@ -22,6 +22,7 @@
 //! | `schedule` | the forecast troughs of each server |
 //! | `curves` | each server's forecast over time, for the console |
 //! | `round` | one step of the planning loop |
+//! | `follow` | moves towards the host that reads a volume |
 //! | `input`, `decide` | the planner's input, policy and commands |
 
 pub(crate) mod capacity;
@@ -29,6 +30,7 @@ mod curves;
 pub(crate) mod decide;
 mod device;
 mod fit;
+pub(crate) mod follow;
 mod gauges;
 mod highs;
 pub(crate) mod inline;
@@ -67,7 +69,9 @@ use tidewater_proto::{
 use self::{
     curves::Curves, models::Models, monitor::Monitor, published::Published, schedule::Schedule,
 };
-use crate::{health::detector::Millis, state::predict::INTERVALS_MS, sync::lock};
+use crate::{
+    health::detector::Millis, state::predict::INTERVALS_MS, sync::lock, telemetry::Estimates,
+};
 
 pub(crate) use self::tasks::{Loops, run};
 
@@ -79,7 +83,7 @@ pub(crate) struct Predictor {
     published: Mutex<Published>,
     schedule: Mutex<Schedule>,
     curves: Mutex<Arc<Curves>>,
-    utilisations: Mutex<BTreeMap<ServerId, f32>>,
+    estimates: Mutex<Estimates>,
 }
 
 impl Default for Predictor {
@@ -91,7 +95,7 @@ impl Default for Predictor {
             published: Mutex::default(),
             schedule: Mutex::default(),
             curves: Mutex::default(),
-            utilisations: Mutex::default(),
+            estimates: Mutex::default(),
         }
     }
 }
@@ -137,7 +141,12 @@ impl Predictor {
 
     /// The utilisation of each server in the last frame that the fast loop has handled.
     pub(crate) fn utilisations(&self) -> BTreeMap<ServerId, f32> {
-        lock(&self.utilisations).clone()
+        lock(&self.estimates).utilisations.clone()
+    }
+
+    /// Everything that the fast loop has derived from that frame for the history.
+    pub(crate) fn estimates(&self) -> Estimates {
+        lock(&self.estimates).clone()
     }
 
     /// Calls `read` with the models on a blocking thread. Returns `None` if the node is stopping.

@@ -1,6 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! The fast loop. On every telemetry frame it measures the servers, follows earlier decisions, and hands over
-//! primaries of a server that is overloaded now. It needs no forecast.
+//! primaries of a server that is overloaded now, or that is far from their reader. It needs no forecast.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,6 +12,7 @@ use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::{
     decide::{self, Occasion},
+    follow::Present,
     gauges::{Gauge, Gauges},
     input::{Activity, Input, Sources},
     ledger::Ledger,
@@ -61,12 +62,38 @@ impl Monitor {
         affinity: &dyn Fn(VolumeId) -> Affinity,
         leads: bool,
     ) -> Reaction {
+        let mut reaction = self.relieve(sources, frame, affinity, leads);
+        // Relief changes the servers' load, which the next frame will show.
+        if leads && !reaction.commands.iter().any(|op| matches!(op, Op::HandOver { .. })) {
+            reaction.commands.extend(self.follow(sources, &[frame], affinity));
+        }
+        reaction
+    }
+
+    /// Returns the commands that bring the load in `frames` near to its readers.
+    pub(super) fn follow(
+        &self,
+        sources: &Sources<'_>,
+        frames: &[&Frame],
+        affinity: &dyn Fn(VolumeId) -> Affinity,
+    ) -> Vec<Op> {
+        Present { frames, forecast: &self.forecast, gauges: &self.gauges, affinity }
+            .commands(sources)
+    }
+
+    fn relieve(
+        &mut self,
+        sources: &Sources<'_>,
+        frame: &Frame,
+        affinity: &dyn Fn(VolumeId) -> Affinity,
+        leads: bool,
+    ) -> Reaction {
         let mut reaction = Reaction::default();
         let policy = {
             let state = &sources.live.read().state;
             self.gauges.observe(state, frame, &self.forecast);
             self.strain.observe(state, frame, &self.gauges);
-            self.ledger.record(state, frame, &self.gauges);
+            self.ledger.record(state, frame, &self.gauges, &sources.detector.readers);
             let tally = self.tally.record(state, frame, &self.gauges, &self.forecast);
             let decides = leads && decide::is_possible(state);
             if decides {
@@ -103,7 +130,7 @@ impl Monitor {
                 Occasion { sources, input: &input, gauges: &self.gauges, time_ms: frame.time_ms };
             reaction
                 .commands
-                .extend(proposals.into_iter().filter_map(|p| occasion.command(p, None)));
+                .extend(proposals.into_iter().filter_map(|p| occasion.command(p, None, None)));
         }
         reaction.load_map = Some(self.with_present_load(input));
         reaction
@@ -137,7 +164,6 @@ impl Monitor {
         let hot = segments_of(frame, id).map(|(segment, part)| {
             (segment.index, [per(part.reads, rates.reads), per(part.writes, rates.writes)])
         });
-        let program = volume.programs.iter().max_by(|a, b| a.1.iops().total_cmp(&b.1.iops()));
         Some(Activity {
             load: timeline.steady((rates.reads * demand) as f32, (rates.writes * demand) as f32),
             request_bytes: [
@@ -146,7 +172,6 @@ impl Monitor {
             ],
             hot: hot.collect(),
             affinity,
-            program: program.map(|(name, _)| name.as_str()),
             meets: Box::new(move |slo| {
                 usage::meets(slo, p99, rates.iops(), rates.bytes(), held_share > 0.0)
             }),

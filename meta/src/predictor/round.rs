@@ -12,6 +12,7 @@ use tidewater_proto::ids::{ServerId, VolumeId};
 use super::{
     curves::Curves,
     decide::{self, Occasion},
+    follow::{self, Followed},
     gauges::{Gauge, Gauges},
     input::{Activity, Input, Sources},
     models::{Models, VolumeModel},
@@ -28,6 +29,7 @@ use crate::{
 pub(crate) struct Round {
     input: Input,
     plan: Plan,
+    followed: Followed,
     timeline: Option<Timeline>,
     /// The period for which placements were chosen.
     pub(super) period_ms: Option<u64>,
@@ -65,16 +67,19 @@ impl Round {
         let input = Input::build(sources, gauges, ids, |id| {
             Some(activity(models, models.volumes.get(&id)?, &timeline))
         });
-        let plan = match policy {
-            Some(policy) => balancer::plan(&input.cluster, &timeline, &policy),
-            None => {
-                Plan { servers: balancer::outlook(&input.cluster, &timeline), ..Plan::default() }
-            }
+        let (plan, followed) = if let Some(policy) = policy {
+            let plan = balancer::plan(&input.cluster, &timeline, &policy);
+            let followed =
+                follow::plan(sources, &input, (&timeline, &policy), &plan.proposals, |_| true);
+            (plan, followed)
+        } else {
+            let servers = balancer::outlook(&input.cluster, &timeline);
+            (Plan { servers, ..Plan::default() }, Followed::default())
         };
         let period_ms = timeline.period().map(|steps| steps as u64 * models.interval_ms);
         let troughs = input.servers.iter().zip(balancer::troughs(&input.cluster, &timeline));
         let troughs = troughs.filter_map(|(&id, found)| Some((id, found?))).collect();
-        Self { input, plan, timeline: Some(timeline), period_ms, troughs }
+        Self { input, plan, followed, timeline: Some(timeline), period_ms, troughs }
     }
 
     /// Takes the proposals and returns the commands that carry them out.
@@ -85,11 +90,14 @@ impl Round {
         gauges: &Gauges,
     ) -> Vec<Op> {
         let occasion = Occasion { sources, input: &self.input, gauges, time_ms: models.time_ms };
-        let command = |proposal: balancer::Proposal| {
+        let command = |(proposal, proximity): (balancer::Proposal, _)| {
             let volume = models.volumes.get(&self.input.volumes[proposal.volume]);
-            occasion.command(proposal, volume.and_then(|volume| volume.outlook.model))
+            occasion.command(proposal, volume.and_then(|volume| volume.outlook.model), proximity)
         };
-        std::mem::take(&mut self.plan.proposals).into_iter().filter_map(command).collect()
+        let reliefs = self.plan.proposals.drain(..).map(|proposal| (proposal, None));
+        let approaches =
+            self.followed.proposals.drain(..).map(|(proposal, why)| (proposal, Some(why)));
+        reliefs.chain(approaches).filter_map(command).collect()
     }
 
     /// The forecast utilisation of each server before this round's moves.
@@ -105,9 +113,14 @@ impl Round {
         Curves { start_ms: models.time_ms, step_ms: models.interval_ms, servers }
     }
 
-    /// Why each volume at risk of overload stays as it is.
+    /// Why each volume that is far from its program, or at risk of overload, stays as it is.
     pub(super) fn held(&self) -> BTreeMap<VolumeId, Hold> {
-        self.plan.held.iter().map(|&(index, hold)| (self.input.volumes[index], hold)).collect()
+        self.followed
+            .held
+            .iter()
+            .chain(&self.plan.held)
+            .map(|&(index, hold)| (self.input.volumes[index], hold))
+            .collect()
     }
 
     pub(super) fn into_load_map(self) -> LoadMap {
@@ -136,7 +149,6 @@ fn activity<'a>(models: &Models, volume: &'a VolumeModel, timeline: &Timeline) -
         request_bytes: profile.sizes(),
         hot: profile.segment_shares(),
         affinity: outlook.affinity,
-        program: volume.program(),
         meets: Box::new(move |slo| profile.recent.iter().any(|step| meets(slo, step))),
     }
 }

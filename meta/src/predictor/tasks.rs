@@ -7,7 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tidewater_proto::feature_level::SEGMENT_PLANNING;
+use tidewater_predict::affinity::Affinity;
+use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId};
 use tokio::{sync::broadcast::error::RecvError, task::JoinError};
 
 use super::{
@@ -25,12 +26,13 @@ use super::{
 };
 use crate::{
     consensus::Consensus,
-    health::{load_map::LoadMap, warnings::Warnings},
+    health::{load_map::LoadMap, readers::Observations, warnings::Warnings},
+    leader::failover::Failover,
     reports::Fleet,
     state::{command::Command, predict::Op},
     sync::lock,
     telemetry::{
-        Frame, Telemetry,
+        Estimates, Frame, Telemetry,
         history::reload::{self, Unread},
     },
 };
@@ -39,6 +41,11 @@ use crate::{
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// How long `health` reports a failure of a loop.
 const WARNING_TIME: Duration = Duration::from_hours(1);
+/// The time between two checks for attaches, announcements and moves of a lock.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// For this long after such a change, the fast loop follows a volume at every check instead of at every frame. The
+/// program needs a moment to start reading, and its segments to accept the new lock.
+const PURSUIT_MS: u64 = 10_000;
 /// The least time between two writes of the [`Memory`].
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -47,6 +54,7 @@ pub(crate) struct Loops {
     pub(crate) predictor: Arc<Predictor>,
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) fleet: Arc<Fleet>,
+    pub(crate) failover: Arc<Failover>,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) warnings: Arc<Warnings>,
     /// The meta node's data directory.
@@ -91,17 +99,12 @@ where
 
 fn with_sources<T>(loops: &Loops, work: impl FnOnce(&Sources<'_>) -> T) -> T {
     let detector = loops.fleet.detector().clone();
-    let round_trips = |host: &str| {
-        let times = loops.telemetry.round_trips(host).into_iter();
-        times.map(|(server, time)| (server, time.as_secs_f64())).collect()
-    };
     work(&Sources {
         live: &loops.consensus.live,
         detector: &detector,
         now: loops.consensus.now(),
         wall_ms: loops.consensus.wall_ms(),
         stored_bytes: &|segment| loops.telemetry.stored_bytes(segment),
-        round_trips: &round_trips,
     })
 }
 
@@ -120,11 +123,30 @@ impl Tenure {
 /// Handles frames until the node stops.
 async fn monitor(loops: &Arc<Loops>) -> Result<(), JoinError> {
     let (mut frames, mut tenure) = (loops.telemetry.subscribe(), Tenure::default());
-    while let Some(frame) = loops.consensus.closing.run_until_cancelled(frames.recv()).await {
-        let Ok(frame) = frame else { continue };
-        let (shared, leads) =
-            (Arc::clone(loops), tenure.continues(&loops.consensus) && frames.is_empty());
-        match isolated(move || observe(&shared, &frame, leads)).await {
+    let (mut last, mut watch) = (Arc::<Frame>::default(), Watch::default());
+    let mut checks = tokio::time::interval(WATCH_INTERVAL);
+    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        let shared = Arc::clone(loops);
+        let handled = tokio::select! {
+            () = loops.consensus.closing.cancelled() => break,
+            frame = frames.recv() => {
+                let Ok(frame) = frame else { continue };
+                let leads = tenure.continues(&loops.consensus) && frames.is_empty();
+                last = Arc::clone(&frame);
+                isolated(move || observe(&shared, &frame, leads)).await
+            }
+            _ = checks.tick() => {
+                let has_changed = watch.has_changed(&loops.consensus);
+                let leads = tenure.0.is_some() && tenure.0 == loops.consensus.led_term();
+                if !(has_changed || leads && is_pursuing(loops)) {
+                    continue;
+                }
+                let last = Arc::clone(&last);
+                isolated(move || pursue(&shared, &last, has_changed, leads)).await
+            }
+        };
+        match handled {
             Ok(commands) => propose(&loops.consensus, commands).await,
             Err(error) => {
                 let shared = Arc::clone(loops);
@@ -136,13 +158,69 @@ async fn monitor(loops: &Arc<Loops>) -> Result<(), JoinError> {
     Ok(())
 }
 
-fn observe(loops: &Loops, frame: &Frame, leads: bool) -> Vec<Op> {
-    let predictor = &loops.predictor;
-    let affinities: BTreeMap<_, _> = {
-        let mut published = lock(&predictor.published);
-        published.add_newcomers(frame);
-        frame.volumes.keys().filter_map(|id| Some((*id, published.volumes.get(id)?.0))).collect()
+/// Notices changes of the attachments and the announcements.
+#[derive(Default)]
+struct Watch {
+    revision: u64,
+    hashes: [u64; 2],
+}
+
+impl Watch {
+    fn has_changed(&mut self, consensus: &Consensus) -> bool {
+        let view = consensus.view();
+        if std::mem::replace(&mut self.revision, view.revision().0) == self.revision {
+            return false;
+        }
+        let hashes = [view.state.attachments.hash(), view.state.volumes.hash()];
+        std::mem::replace(&mut self.hashes, hashes) != hashes
+    }
+}
+
+/// Publishes the present reader of each volume.
+fn locate_readers(loops: &Loops) {
+    let (earlier, consensus) = (Arc::clone(&loops.fleet.detector().readers), &loops.consensus);
+    let (term, state) = (consensus.led_term(), &consensus.view().state);
+    let standbys = term.map(|term| loops.failover.standbys(state, term, consensus.now()));
+    let seen = Observations {
+        wall_ms: consensus.wall_ms(),
+        round_trips: &|host| loops.telemetry.round_trips(host),
+        standbys: standbys.unwrap_or_default(),
     };
+    let readers = Arc::new(earlier.updated(state, &seen));
+    loops.fleet.detector().readers = readers;
+}
+
+fn is_pursuing(loops: &Loops) -> bool {
+    let (readers, wall_ms) =
+        (Arc::clone(&loops.fleet.detector().readers), loops.consensus.wall_ms());
+    readers.followed().any(|(_, reader)| reader.changed_ms.abs_diff(wall_ms) < PURSUIT_MS)
+}
+
+/// Follows a reader that has just changed, using the newest reports and the `last` frame.
+fn pursue(loops: &Loops, last: &Frame, has_changed: bool, leads: bool) -> Vec<Op> {
+    if has_changed {
+        locate_readers(loops);
+    }
+    if !leads || !is_pursuing(loops) {
+        return Vec::new();
+    }
+    let current = loops.telemetry.current();
+    let (frames, affinities) = ([&current, last], affinities(&loops.predictor, &current));
+    let affinity = |id| affinities.get(&id).copied().unwrap_or_default();
+    let monitor = lock(&loops.predictor.monitor);
+    with_sources(loops, |sources| monitor.follow(sources, &frames, &affinity))
+}
+
+/// The affinity of each volume in `frame`.
+fn affinities(predictor: &Predictor, frame: &Frame) -> BTreeMap<VolumeId, Affinity> {
+    let mut published = lock(&predictor.published);
+    published.add_newcomers(frame);
+    frame.volumes.keys().filter_map(|id| Some((*id, published.volumes.get(id)?.0))).collect()
+}
+
+fn observe(loops: &Loops, frame: &Frame, leads: bool) -> Vec<Op> {
+    locate_readers(loops);
+    let (predictor, affinities) = (&loops.predictor, affinities(&loops.predictor, frame));
     let affinity = |id| affinities.get(&id).copied().unwrap_or_default();
     let mut monitor = lock(&predictor.monitor);
     let reaction = with_sources(loops, |sources| monitor.observe(sources, frame, &affinity, leads));
@@ -150,7 +228,9 @@ fn observe(loops: &Loops, frame: &Frame, leads: bool) -> Vec<Op> {
     let utilisations =
         gauges.filter_map(|(&id, gauge)| Some((id, gauge.estimate.utilisation?))).collect();
     lock(&predictor.schedule).measure(&utilisations, loops.consensus.now());
-    *lock(&predictor.utilisations) = utilisations;
+    let readers = Arc::clone(&loops.fleet.detector().readers);
+    let local = frame.volumes.keys().filter_map(|&id| Some((id, readers.local_share(frame, id)?)));
+    *lock(&predictor.estimates) = Estimates { utilisations, local_reads: local.collect() };
     loops.warnings.set("NODE_SATURATED", monitor.strain.saturated());
     loops.warnings.set("SLO_VIOLATED", monitor.strain.violated(&loops.consensus.view().state));
     if let Some(map) = reaction.load_map {

@@ -1,6 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Balances primaries across servers. A restarted server has lost all its primaries, and would otherwise
 //! never serve reads again. Cold segments move first, and loaded ones only where the forecast leaves headroom.
+//! No primary moves away from the host that reads it.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -116,6 +117,7 @@ fn unequal(world: &World<'_>, returning: &mut BTreeSet<ServerId>) -> Option<(Seg
                 let is_returning = || returning.contains(&to) && headroom.admits_return(transfer);
                 is_there(&to)
                     && !world.links.avoided.contains_key(&(segment.volume, to))
+                    && !world.readers.moves_away(segment.volume, server, to)
                     && is_less(leads(to), leads(server))
                     && (headroom.admits(transfer) || is_returning())
             };

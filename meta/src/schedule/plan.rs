@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Collects the planner's inputs from the state and the failure detector.
 
-use std::ops::DerefMut;
+use std::{ops::DerefMut, sync::Arc};
 
 use crate::{
     health::detector::{Detector, Millis},
@@ -48,6 +48,7 @@ pub(crate) fn plan(
         detector.headroom_mut().record(transfer);
     }
     let headroom = &detector.headroom().clone();
+    let readers = &Arc::clone(&detector.readers);
     let restarts = &detector.restarts().clone();
     detector.clients.review(state, now);
     let links = &detector.clients.links().clone();
@@ -67,6 +68,7 @@ pub(crate) fn plan(
         unstable,
         activations: &activations,
         headroom,
+        readers,
         sizes,
     };
     batch::pack(state, planner.plan(&world))

@@ -34,6 +34,7 @@ use crate::{
         clients::Links,
         detector::{Detector, Millis},
         headroom::{Headroom, Part, Transfer},
+        readers::Readers,
         space::{CLUSTER_HORIZON, Scope, SpaceMap, Usage},
     },
     schedule::fleet,
@@ -151,6 +152,7 @@ struct Round<'a> {
     needs: Needs,
     domains: Domains,
     links: &'a Links,
+    readers: &'a Readers,
     stored_bytes: Sizes<'a>,
     space: &'a SpaceMap,
     headroom: Headroom,
@@ -194,6 +196,7 @@ impl<'a> Round<'a> {
             needs: Needs::of(state),
             domains: Domains::of(state),
             links: detector.clients.links(),
+            readers: &detector.readers,
             stored_bytes,
             space,
             headroom: detector.headroom().clone(),
@@ -326,6 +329,14 @@ impl<'a> Round<'a> {
                     && after.used_fraction() <= from.usage.used_fraction().max(ROOMY))
     }
 
+    /// Whether the move would leave the segment's nearest replica farther from its reader.
+    fn takes_away(&self, record: &SegmentRecord, from: ServerId, to: ServerId) -> bool {
+        let mut remaining = replaced(record, from, to).into_iter();
+        let volume = record.segment.volume;
+        remaining.all(|server| self.readers.moves_away(volume, from, server))
+            || record.primary_member().server == from && self.readers.moves_away(volume, from, to)
+    }
+
     fn destination(&self, record: &SegmentRecord, from: &Server<'_>) -> Option<ServerId> {
         let peers = peers(self.state, record, from.row.id);
         let domains = |at: &Server<'_>| shared_domains(&at.row.topology, &peers);
@@ -346,6 +357,7 @@ impl<'a> Round<'a> {
                 .take(CHOICES)
                 .filter(|to| load > IMBALANCE * self.load(to, 0.0, 0) && stays_below(to, bytes()))
                 .filter(is_free)
+                .filter(|to| !self.takes_away(record, from.row.id, to.row.id))
                 .find(|to| domains(to) <= domains(from) && is_suitable(to))
         } else {
             let collides = self.collides(from, &peers);

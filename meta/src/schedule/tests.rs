@@ -36,6 +36,7 @@ use crate::{
         clients::Links,
         detector::{Liveness, Millis},
         headroom::{Headroom, Heat},
+        readers::Readers,
         restarts::Restarts,
         slowness::{Edge, Limits},
     },
@@ -57,6 +58,7 @@ const NOW: Millis = 100_000;
 static NONE: BTreeSet<ServerId> = BTreeSet::new();
 static NO_LINKS: LazyLock<Links> = LazyLock::new(Links::default);
 static NO_RESTARTS: LazyLock<Restarts> = LazyLock::new(Restarts::default);
+static NO_READERS: LazyLock<Readers> = LazyLock::new(Readers::default);
 static NO_FORECAST: LazyLock<Headroom> = LazyLock::new(Headroom::default);
 
 /// Liveness of servers 1 to 6. `dead` lists server ids with their downtime.
@@ -108,6 +110,7 @@ fn world<'a>(
         unstable: &NONE,
         activations: &[],
         headroom: &NO_FORECAST,
+        readers: &NO_READERS,
         sizes: &|_| None,
     }
 }

@@ -11,6 +11,7 @@ use crate::{
         clients::Links,
         detector::{Liveness, Millis},
         headroom::Headroom,
+        readers::Readers,
         restarts::Restarts,
         slowness::{Edge, Limits},
     },
@@ -55,6 +56,7 @@ pub(crate) struct World<'a> {
     /// The unfinished activations that live primaries report, each with its server.
     pub(crate) activations: &'a [(ServerId, rpc::ActivationProgress)],
     pub(crate) headroom: &'a Headroom,
+    pub(crate) readers: &'a Readers,
     pub(crate) sizes: Sizes<'a>,
 }
 

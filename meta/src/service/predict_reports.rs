@@ -1,4 +1,4 @@
-//! The `PredictReports` gRPC service. It is apart from `Predictions`, whose released trait cannot gain methods.
+//! The `PredictReports` gRPC service.
 
 use tidewater_proto::rpc::predict_reports_server;
 

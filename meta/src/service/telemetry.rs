@@ -1,6 +1,9 @@
 //! The `Telemetry` gRPC service.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tidewater_proto::{
     ids::VolumeId,
@@ -11,6 +14,7 @@ use super::{unary_service, wire::actor};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     predictor::Predictor,
+    reports::Fleet,
     state::{
         State,
         command::Command,
@@ -33,7 +37,7 @@ unary_service! {
     report_resources(consensus, telemetry; ResourceReport) -> ResourceReportReply;
     report_round_trips(consensus, telemetry; RoundTripReport) -> RoundTripReportReply;
     relay_report(consensus, telemetry; RelayedReport) -> Empty;
-    get_load(consensus, telemetry, predictor; LoadRequest) -> LoadReply;
+    get_load(consensus, fleet, telemetry, predictor; LoadRequest) -> LoadReply;
     query_metrics(consensus, telemetry; MetricsQuery) -> MetricsReply;
     set_slo(consensus, telemetry; SetSloRequest) -> Slo;
     list_slos(consensus, telemetry; Empty) -> ListSlosReply;
@@ -195,6 +199,7 @@ pub(super) fn program_row(frame: &Frame, name: &str) -> rpc::LoadRow {
 
 async fn get_load(
     consensus: &Consensus,
+    fleet: &Fleet,
     telemetry: &Telemetry,
     predictor: &Predictor,
     request: rpc::LoadRequest,
@@ -208,9 +213,10 @@ async fn get_load(
         reply.interval_ms = state.telemetry_interval_ms();
         in_use(state, &frame)
     };
+    let readers = Arc::clone(&fleet.detector().readers);
     for (&id, name) in &volumes {
-        let affinity = predictor.volume_score(id);
-        reply.volumes.push(rpc::LoadRow { affinity, ..volume_row(&frame, id, name) });
+        let (affinity, local_reads) = (predictor.volume_score(id), readers.local_share(&frame, id));
+        reply.volumes.push(rpc::LoadRow { affinity, local_reads, ..volume_row(&frame, id, name) });
     }
     for name in &programs {
         let affinity = predictor.program_score(name);

@@ -43,7 +43,7 @@ unary_service! {
     get_tier_status(consensus, fleet, tiering; Empty) -> TierStatus;
     get_heat_map(consensus, fleet, tiering; HeatMapRequest) -> HeatMap;
     drain_device(consensus, tiering, jobs; DrainDeviceRequest) -> Empty;
-    report_tiers(consensus, predictor, tiering; TierReport) -> TierOrders;
+    report_tiers(consensus, fleet, predictor, tiering; TierReport) -> TierOrders;
 }
 
 fn policy_message(policy: Policy) -> rpc::TierPolicy {
@@ -250,6 +250,7 @@ async fn drain_device(
 
 async fn report_tiers(
     consensus: &Consensus,
+    fleet: &Fleet,
     predictor: &Predictor,
     tiering: &Tiering,
     report: rpc::TierReport,
@@ -259,11 +260,14 @@ async fn report_tiers(
     if !view.state.servers.contains(&server) {
         return Err(Rejected::UnknownServer { server }.into());
     }
+    let readers = std::sync::Arc::clone(&fleet.detector().readers);
     let advise = |volume: VolumeId| {
         let program = view.state.tier_program(volume);
         let score = program.and_then(|program| predictor.program_score(program));
         let score = score.or_else(|| predictor.volume_score(volume));
-        (score.map(|score| score as f32), predictor.next_peak(volume))
+        // A program that is about to arrive nearby needs its working set as a peak does.
+        let arrival = readers.is_awaited(volume, server).then_some(Duration::ZERO);
+        (score.map(|score| score as f32), arrival.or_else(|| predictor.next_peak(volume)))
     };
     let mut reports = lock(tiering);
     reports.record(report);

@@ -66,7 +66,6 @@ impl SimMeta {
             now,
             wall_ms: now,
             stored_bytes: &|_| None,
-            round_trips: &|_| Vec::new(),
         };
         let (commands, load_map) = predictor.observe(&sources, &frame);
         self.state = std::mem::take(&mut live.write().state);

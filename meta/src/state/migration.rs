@@ -79,6 +79,7 @@ named! {
         Reactive = "reactive",
         MakeRoom = "make-room",
         Rebalance = "rebalance",
+        Proximity = "proximity",
     }
 }
 

@@ -12,11 +12,13 @@ use tidewater_proto::{
     feature_level,
     ids::{ServerId, VolumeId},
 };
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     State,
     migration::{Reason, Start},
     named::named,
+    rows::is_default,
     table::{Single, tables},
 };
 use crate::predict::planner::cooldown_seconds;
@@ -27,6 +29,8 @@ const INTERVAL_DEFAULT_MS: u64 = 300_000;
 /// The planner may hand over this many primaries at once, and after that one per `HANDOVER_REFILL_MS`.
 const HANDOVERS_BURST: u64 = 1_024;
 const HANDOVER_REFILL_MS: u64 = 50;
+/// Copies for other hosts are forgotten after this long without a further one.
+const RELOCATIONS_REMEMBERED_MS: u64 = 7 * DAY_MS;
 /// The number of days for which the report has records.
 pub(crate) const DAYS_MAX: u64 = 90;
 
@@ -163,6 +167,37 @@ pub(crate) struct Standing {
     /// When a handover was last recorded in shadow mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) shadowed_handover_ms: Option<u64>,
+    /// The volume has opted out of following its program.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) stays: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) followed: Option<Followed>,
+}
+
+/// The last copy that brought a volume near to a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Followed {
+    /// The hash of the host's name.
+    host: u64,
+    /// The number of times that such a copy was for another host than the one before.
+    relocations: u32,
+    at_ms: u64,
+}
+
+impl Standing {
+    /// The number of changes of host that copies would have followed, with one for `host` at `now_ms`.
+    pub(crate) fn relocations(&self, host: &str, now_ms: u64) -> u32 {
+        let last =
+            self.followed.filter(|last| elapsed_ms(last.at_ms, now_ms) < RELOCATIONS_REMEMBERED_MS);
+        last.map_or(0, |last| {
+            last.relocations.saturating_add((last.host != xxh3_64(host.as_bytes())).into())
+        })
+    }
+
+    pub(crate) fn record_copy_for(&mut self, host: &str, at_ms: u64) {
+        let relocations = self.relocations(host, at_ms);
+        self.followed = Some(Followed { host: xxh3_64(host.as_bytes()), relocations, at_ms });
+    }
 }
 
 named! {
@@ -192,6 +227,9 @@ pub(crate) struct Recommendation {
     /// In ascending order of segment index. Empty in the whole-volume decisions of feature level 1.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) moves: Vec<SegmentMove>,
+    /// The host that the moves approach, if the reason is proximity.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) host: String,
 }
 
 impl Recommendation {
@@ -239,6 +277,12 @@ pub(crate) enum Op {
     Retrain {
         actor: String,
     },
+    /// Lets a volume follow its program, or opts it out.
+    SetFollowing {
+        volume: String,
+        follows: bool,
+        actor: String,
+    },
     /// Records a decision. In auto mode it also starts the migration.
     Decide {
         recommendation: Recommendation,
@@ -273,6 +317,12 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
+            Self::Decide { recommendation, .. } | Self::HandOver { recommendation }
+                if recommendation.reason == Reason::Proximity =>
+            {
+                feature_level::RELEASE_0_3
+            }
+            Self::SetFollowing { .. } => feature_level::RELEASE_0_3,
             Self::Decide { recommendation, .. } if !recommendation.moves.is_empty() => {
                 feature_level::SEGMENT_PLANNING
             }

@@ -57,8 +57,16 @@ const FRAMES_QUEUED: usize = 16;
 /// Longest wait for the reports that [`refresh_sizes`] requests.
 const REFRESH_LIMIT: Duration = Duration::from_secs(1);
 
-/// Returns the utilisation of each server, which the predictor derives from the frames and the history records.
-pub(crate) type Utilisations<'a> = dyn Fn() -> BTreeMap<ServerId, f32> + Sync + 'a;
+/// The figures that the predictor derives from a frame and the history records.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Estimates {
+    pub(crate) utilisations: BTreeMap<ServerId, f32>,
+    /// The share of each volume's reads that the servers nearest to its reader answered.
+    pub(crate) local_reads: BTreeMap<VolumeId, f64>,
+}
+
+/// Returns the newest [`Estimates`].
+pub(crate) type Estimator<'a> = dyn Fn() -> Estimates + Sync + 'a;
 
 /// A meta node's telemetry settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -258,11 +266,11 @@ pub(crate) async fn run(
     consensus: &Consensus,
     telemetry: &Telemetry,
     warnings: &Warnings,
-    utilisations: &Utilisations<'_>,
+    estimates: &Estimator<'_>,
 ) {
     tokio::select! {
         () = build_frames(consensus, telemetry) => {}
-        () = history::record(consensus, telemetry, warnings, utilisations) => {}
+        () = history::record(consensus, telemetry, warnings, estimates) => {}
         () = judge_probations(consensus, telemetry) => {}
         () = prune(consensus, telemetry) => {}
         () = consensus.closing.cancelled() => {}

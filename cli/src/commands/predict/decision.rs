@@ -71,6 +71,36 @@ pub(super) struct View {
     segments: u32,
     before: MeasuredView,
     after: MeasuredView,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    proximity: Option<ProximityView>,
+}
+
+/// The host that a decision brings data near to, and the round-trip time of its reads.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ProximityView {
+    host: String,
+    arrival: String,
+    before_seconds: f64,
+    after_seconds: f64,
+}
+
+impl View {
+    /// Describes the change of distance, if that is the reason for the decision.
+    pub(super) fn approach(&self) -> Option<String> {
+        let ProximityView { host, arrival, before_seconds, after_seconds } =
+            self.proximity.as_ref()?;
+        let role = match arrival.as_str() {
+            "announced" => "to which the program is moving",
+            "standby" => "which runs the program's standby",
+            _ => "which reads the volume",
+        };
+        let [before, after] = [before_seconds, after_seconds].map(|seconds| seconds * 1e3);
+        Some(format!(
+            "round trip from host {}, {role}: {before:.2} ms -> {after:.2} ms",
+            cell(Some(host))
+        ))
+    }
 }
 
 /// The worst load that was measured on one side of a decision.
@@ -122,6 +152,14 @@ impl From<rpc::Decision> for View {
             segments: d.segments,
             before: d.before.into(),
             after: d.after.into(),
+            proximity: d.proximity.map(
+                |rpc::Proximity { host, arrival, before_seconds, after_seconds }| ProximityView {
+                    host,
+                    arrival,
+                    before_seconds,
+                    after_seconds,
+                },
+            ),
         }
     }
 }

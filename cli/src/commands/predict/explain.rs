@@ -50,7 +50,8 @@ pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Resul
     }
     line("")?;
     let whose = view.room_for.as_ref().map(|name| format!(" of volume {name}")).unwrap_or_default();
-    line(&format!("overload{whose} expected from {}", time(peak_ms)))?;
+    let overload = || format!("overload{whose} expected from {}", time(peak_ms));
+    line(&view.decision.approach().unwrap_or_else(overload))?;
     if !is_handover {
         line(&format!("expected duration of the move {}", span(view.expected_duration_ms)))?;
     }

@@ -56,6 +56,16 @@ pub(crate) enum Verb {
     Accuracy(models::Args),
     /// Show how fast servers, tiers and the cluster fill, and when they will be full
     Space,
+    /// Let the planner bring a volume's data near to the host that reads it, as it does by default
+    Follow {
+        /// Name of the volume
+        volume: String,
+    },
+    /// Keep a volume's data in place when its program moves; overload still moves it
+    Unfollow {
+        /// Name of the volume
+        volume: String,
+    },
     /// Train every model again, within the usual CPU limit
     Retrain,
     /// Evaluate the forecasters and the planner on a recorded trace, without a cluster
@@ -71,6 +81,8 @@ pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
         Noun::Predict(Verb::Models(args)) => models::leaders(context, args).await,
         Noun::Predict(Verb::Accuracy(args)) => models::accuracy(context, args).await,
         Noun::Predict(Verb::Space) => space::run(context).await,
+        Noun::Predict(Verb::Follow { volume }) => status::follow(context, volume, true).await,
+        Noun::Predict(Verb::Unfollow { volume }) => status::follow(context, volume, false).await,
         Noun::Predict(Verb::Retrain) => status::retrain(context).await,
         Noun::Predict(Verb::Replay(args)) => replay::run(context.output, &args),
         Noun::Decision(verb) => decision::run(context, verb).await,

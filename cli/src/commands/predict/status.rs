@@ -1,4 +1,4 @@
-//! `predict set`, `predict status` and `predict retrain`.
+//! `predict set`, `predict status`, `predict follow` and `predict retrain`.
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -68,6 +68,18 @@ pub(super) async fn set(context: &Context, args: &SetArgs) -> Result<(), Failure
 
 pub(super) async fn retrain(context: &Context) -> Result<(), Failure> {
     context.cluster.retrain_models(rpc::RetrainModelsRequest { actor: actor() }).await?;
+    context.output.done()
+}
+
+pub(super) async fn follow(
+    context: &Context,
+    volume: String,
+    follows: bool,
+) -> Result<(), Failure> {
+    context
+        .cluster
+        .set_following(rpc::SetFollowingRequest { volume, follows, actor: actor() })
+        .await?;
     context.output.done()
 }
 

@@ -82,6 +82,7 @@ fn show(context: &Context, view: Option<View>, load: rpc::LoadReply) -> Result<(
             name: row.name.clone(),
             part: Some(row.part.clone()).filter(|part| !part.is_empty()),
             load: LoadView::new(row),
+            local_read_ratio: row.local_reads,
         }));
     }
     context.output.list(&rows)
@@ -137,7 +138,7 @@ impl LoadView {
     }
 
     /// The headings of [`cells`](Self::cells).
-    pub(super) const COLUMNS: &[&str] = RowView::COLUMNS.split_at(2).1;
+    pub(super) const COLUMNS: &[&str] = RowView::COLUMNS.split_at(2).1.split_at(10).0;
 
     pub(crate) fn cells(&self, sizes: Sizes) -> [String; 10] {
         let bytes = |rate: f64| sizes.show(rate as u64);
@@ -167,6 +168,9 @@ struct RowView {
     part: Option<String>,
     #[serde(flatten)]
     load: LoadView,
+    /// The share of a volume's reads that the servers nearest to its reader answered.
+    #[serde(rename = "localReadRatio", skip_serializing_if = "Option::is_none")]
+    local_read_ratio: Option<f64>,
 }
 
 impl Item for RowView {
@@ -184,6 +188,7 @@ impl Item for RowView {
         "NET-OUT/S",
         "AFFINITY",
         "THROTTLED",
+        "LOCAL",
     ];
 
     fn name(&self) -> String {
@@ -192,7 +197,9 @@ impl Item for RowView {
     }
 
     fn cells(&self, sizes: Sizes) -> Vec<String> {
-        [self.r#type.to_owned(), self.name()].into_iter().chain(self.load.cells(sizes)).collect()
+        let local = cell(self.local_read_ratio, |ratio| format!("{:.0}%", ratio * 100.0));
+        let names = [self.r#type.to_owned(), self.name()];
+        names.into_iter().chain(self.load.cells(sizes)).chain([local]).collect()
     }
 }
 

@@ -54,6 +54,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Failovers/ApplyProgram Failovers/ControlProgram
          Attachments/CreateTemporarySnapshot Attachments/ReleaseSnapshot Backups/ExpectBackups
          Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
+         Predictions/SetFollowing
          Snapshots/CreateSnapshot Snapshots/DeleteSnapshot Snapshots/CloneSnapshot Snapshots/SetSnapshotSchedule
          Tiering/SetTierPolicy Tiering/DrainDevice Erasure/SetErasurePolicy Erasure/EncodeVolume Erasure/ThawVolume",
     ),

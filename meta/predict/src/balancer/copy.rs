@@ -18,13 +18,13 @@ pub(super) const GAIN_MIN: f32 = 0.6;
 /// into cooldown.
 const RELIEF_MIN: f32 = 0.1;
 /// This many are exempt, because a large and evenly loaded volume needs several migrations.
-const MANY_REPLICAS: usize = 32;
+pub(super) const MANY_REPLICAS: usize = 32;
 /// The most replicas that one migration replaces.
 const REPLICAS_MAX: usize = 512;
 /// Segments that gain less per byte than this share of the best one stay.
 const TAIL_SHARE: f32 = 0.1;
 /// The search ends after this many segments have found no destination.
-const FAILURES_MAX: usize = 8;
+pub(super) const FAILURES_MAX: usize = 8;
 /// A copy may start at any time at which its servers are below this share of their limits.
 const QUIET: f32 = 0.5;
 /// It may also start if they are at most this much busier than in the deepest trough.

@@ -12,7 +12,7 @@ use crate::planner::{Destination, Verdict};
 /// The number of least loaded servers whose gain is computed.
 const FINALISTS: usize = 12;
 /// The number of rejected servers that an explanation lists.
-const ALTERNATIVES_MAX: usize = 16;
+pub(super) const ALTERNATIVES_MAX: usize = 16;
 /// A copy must keep this share of its relief after the cost to the destination.
 const NET_SHARE_MIN: f32 = 0.5;
 /// A volume's stripe may narrow only towards servers that are this many times faster.
@@ -29,6 +29,8 @@ pub(super) enum Purpose {
     ReliefIfVacated,
     /// To make room. This move need not gain anything.
     Eviction,
+    /// To be near the program.
+    Approach,
 }
 
 /// One server's assessment.
@@ -65,7 +67,7 @@ impl Search<'_> {
             to.iter_mut().filter(|s| **s as usize == self.source).for_each(|s| *s = server);
             let (server, volume) = (server as usize, self.key.volume());
             let loads = slots.iter().map(|&slot| draft.table.with(server, volume, shares, slot));
-            let obstacle = self.obstacle(server, &members);
+            let obstacle = obstacle(draft, self.key, self.source, server, self.purpose);
             Offer { server, to, gain: 0.0, utilisation: highest(loads), obstacle }
         };
         let mut offers: Vec<_> =
@@ -92,37 +94,6 @@ impl Search<'_> {
             offers[..=position].rotate_right(1);
         }
         offers
-    }
-
-    fn obstacle(&self, index: usize, members: &Members) -> Option<Verdict> {
-        let (draft, volume) = (self.draft, self.key.volume());
-        let servers = &draft.cluster().servers;
-        let (server, source) = (&servers[index], &servers[self.source]);
-        let peers = || members.iter().filter(|&&s| s as usize != self.source);
-        let peers = || peers().map(|&peer| &servers[peer as usize]);
-        let shared = |domains: [u32; 3]| {
-            [1, 2, 3].map(|n| peers().filter(|peer| peer.domains[..n] == domains[..n]).count())
-        };
-        let narrows = || {
-            self.purpose != Purpose::Eviction
-                && server.cost.read * FASTER > source.cost.read
-                && draft.replicas_on(volume, self.source) == 1
-                && draft.replicas_on(volume, index) > 0
-        };
-        let lacks_space = draft.free_bytes[index] < draft.segment(self.key).bytes.into();
-        if !server.accepting {
-            Some(Verdict::Unavailable)
-        } else if peers().any(|peer| peer.host == server.host) {
-            Some(Verdict::SameHost)
-        } else if shared(server.domains) > shared(source.domains) {
-            Some(Verdict::SharedDomain)
-        } else if narrows() {
-            Some(Verdict::NarrowsStripe)
-        } else if !draft.has_migration_slot(index, volume) {
-            Some(Verdict::Migrating)
-        } else {
-            (lacks_space && self.purpose != Purpose::ReliefIfVacated).then_some(Verdict::NoSpace)
-        }
     }
 
     /// Computes the offer's gain, and returns its obstacle if the gain does not justify the move.
@@ -172,6 +143,44 @@ impl Search<'_> {
             verdict: verdict(offer),
         };
         offers.iter().take(1 + ALTERNATIVES_MAX).map(entry).collect()
+    }
+}
+
+/// Why the server `index` cannot replace `from` in the segment's set, whatever its load.
+pub(super) fn obstacle(
+    draft: &Draft<'_>,
+    key: Key,
+    from: usize,
+    index: usize,
+    purpose: Purpose,
+) -> Option<Verdict> {
+    let (members, volume) = (draft.members(key), key.volume());
+    let servers = &draft.cluster().servers;
+    let (server, source) = (&servers[index], &servers[from]);
+    let peers = || members.iter().filter(|&&s| s as usize != from);
+    let peers = || peers().map(|&peer| &servers[peer as usize]);
+    let shared = |domains: [u32; 3]| {
+        [1, 2, 3].map(|n| peers().filter(|peer| peer.domains[..n] == domains[..n]).count())
+    };
+    let narrows = || {
+        matches!(purpose, Purpose::Relief | Purpose::ReliefIfVacated)
+            && server.cost.read * FASTER > source.cost.read
+            && draft.replicas_on(volume, from) == 1
+            && draft.replicas_on(volume, index) > 0
+    };
+    let lacks_space = draft.free_bytes[index] < draft.segment(key).bytes.into();
+    if !server.accepting {
+        Some(Verdict::Unavailable)
+    } else if peers().any(|peer| peer.host == server.host) {
+        Some(Verdict::SameHost)
+    } else if shared(server.domains) > shared(source.domains) {
+        Some(Verdict::SharedDomain)
+    } else if narrows() {
+        Some(Verdict::NarrowsStripe)
+    } else if !draft.has_migration_slot(index, volume) {
+        Some(Verdict::Migrating)
+    } else {
+        (lacks_space && purpose != Purpose::ReliefIfVacated).then_some(Verdict::NoSpace)
     }
 }
 

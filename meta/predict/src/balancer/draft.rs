@@ -13,7 +13,7 @@ use crate::planner::{Destination, Hold, Reason};
 /// The number of migrations that one server takes part in at a time.
 const MIGRATIONS_MAX: u32 = 2;
 /// The round-trip time at which a server counts as half-way distant.
-const DISTANCE_SECONDS: f64 = 0.001;
+const DISTANCE_MICROS: f32 = 1_000.0;
 
 /// A segment, by the index of its volume and its position in that volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,6 +23,10 @@ pub(super) struct Key {
 }
 
 impl Key {
+    pub(super) fn new(volume: usize, segment: usize) -> Self {
+        Self { volume: volume as u32, segment: segment as u32 }
+    }
+
     pub(super) fn volume(self) -> usize {
         self.volume as usize
     }
@@ -231,19 +235,11 @@ impl<'a> Draft<'a> {
         })
     }
 
-    /// Returns 0 to 1. An unmeasured server takes the time of the measured one nearest to it.
-    pub(super) fn distance(&self, volume: usize, index: usize) -> f32 {
-        let Cluster { servers, volumes } = self.cluster();
-        let closeness = |other: usize| {
-            let (peer, server) = (&servers[other], &servers[index]);
-            let levels = (0..3).take_while(|&level| peer.domains[level] == server.domains[level]);
-            (other == index, peer.host == server.host, levels.count())
-        };
-        let nearest = volumes[volume].round_trips.iter().max_by_key(|(other, _)| closeness(*other));
-        nearest.map_or(0.0, |&(other, seconds)| {
-            let seconds = seconds + DISTANCE_SECONDS * (3 - closeness(other).2).pow(2) as f64 / 4.0;
-            (seconds / (seconds + DISTANCE_SECONDS)).max(0.0) as f32
-        })
+    /// The server's distance from the volume's reader, from 0 to 1.
+    pub(super) fn distance(&self, volume: usize, server: usize) -> f32 {
+        let micros =
+            self.cluster().volumes[volume].distances.get(server).map_or(0.0, |&d| d as f32);
+        micros / (micros + DISTANCE_MICROS)
     }
 
     /// The steps needed to copy `bytes` and then to wait `extra_seconds`.

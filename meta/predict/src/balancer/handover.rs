@@ -94,7 +94,7 @@ fn candidates(draft: &Draft<'_>, server: usize) -> impl Iterator<Item = Key> + u
     led.into_iter().take(CANDIDATES_MAX).map(|(_, key)| key)
 }
 
-fn led_by(mut members: Members, position: usize) -> Members {
+pub(super) fn led_by(mut members: Members, position: usize) -> Members {
     members[..=position].rotate_right(1);
     members
 }

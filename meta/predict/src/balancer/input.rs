@@ -1,6 +1,9 @@
 //! The planner's view of the cluster. Rates are per second, and a utilisation of 1 is saturation.
 
-use std::ops::{Deref, DerefMut};
+use std::{
+    ops::{Deref, DerefMut},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +45,8 @@ pub struct Server {
     pub host: u32,
     /// The region, zone and rack. No move makes replicas share more of them.
     pub domains: [u32; 3],
+    /// The tier of its fastest device. A higher number is slower.
+    pub tier: u8,
     /// What requests cost.
     pub cost: Cost,
     /// The latency in seconds of a request that does not queue.
@@ -52,6 +57,8 @@ pub struct Server {
     pub proven: f32,
     /// Space that is neither used nor reserved.
     pub free_bytes: u64,
+    /// The part of that space which can be filled without causing replicas to move away again.
+    pub spare_bytes: u64,
     /// Whether the server may receive replicas and primaries.
     pub accepting: bool,
     /// Running migrations that involve the server.
@@ -144,8 +151,8 @@ pub struct Volume {
     pub affinity: Affinity,
     /// The SLO, if one applies.
     pub objective: Option<Objective>,
-    /// Round-trip times in seconds from the volume's program, by server index.
-    pub round_trips: Vec<(usize, f64)>,
+    /// The round-trip time in microseconds from the volume's reader to each server. Empty unless it has exactly one.
+    pub distances: Arc<[u32]>,
     /// Which moves are allowed.
     pub freedom: Freedom,
 }

@@ -13,6 +13,7 @@
 //! | `draft` | the placement under construction |
 //! | `handover`, `copy`, `room` | the actions, cheapest first |
 //! | `destination` | the choice of a server for a replica |
+//! | `proximity` | moves towards the host that reads a volume |
 //! | `troughs` | the steps in which a server is quiet |
 //! | `propose` | proposals and their explanations |
 
@@ -25,6 +26,7 @@ mod input;
 mod output;
 mod overload;
 mod propose;
+mod proximity;
 mod room;
 mod table;
 #[cfg(test)]
@@ -39,6 +41,7 @@ pub use input::{
 };
 pub use output::{Move, Outlook, Plan, Proposal};
 use overload::{Basis, Overload};
+pub use proximity::{Approach, Arrival, Followed, Reader, follow, is_nearer};
 pub use table::overload_cost;
 use table::{Table, Weights};
 pub use timeline::{HORIZON, Load, SUSTAIN, Timeline};

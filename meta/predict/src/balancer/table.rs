@@ -194,6 +194,14 @@ impl<'a> Table<'a> {
         self.row(server)[slot] + read * reads[slot] + write * writes[slot]
     }
 
+    /// Whether `server` can also take `shares` of the volume at no cost in any slot, and within its SLO.
+    pub(super) fn absorbs(&self, server: usize, index: usize, shares: Shares) -> bool {
+        let bound = KNEE * self.limit_with(server, index);
+        slo_limit(&self.cluster.volumes[index], &self.cluster.servers[server]) >= LIMIT_MIN
+            && self.strained[server].is_none()
+            && (0..self.slots).all(|slot| self.with(server, index, shares, slot) <= bound)
+    }
+
     /// Adds `shares` of the volume to `server`.
     pub(super) fn shift(&mut self, server: usize, index: usize, shares: Shares) {
         let (factors, load) =

@@ -15,6 +15,8 @@ pub enum Reason {
     Reactive,
     /// The volume is quiet and another volume needs its place.
     MakeRoom,
+    /// Another server is nearer to the program.
+    Proximity,
 }
 
 /// The inputs and intermediate results of a proposal. Steps count from the time of the decision.
@@ -80,6 +82,7 @@ pub enum Verdict {
     NeedsCopy,
     Tied,
     NarrowsStripe,
+    Slower,
 }
 
 impl Verdict {
@@ -100,11 +103,12 @@ impl Verdict {
             Self::NeedsCopy => "would need more data copied",
             Self::Tied => "no better than the chosen servers",
             Self::NarrowsStripe => "would leave the volume on fewer servers",
+            Self::Slower => "so slow that it would cost more than the shorter way saves",
         }
     }
 }
 
-/// Why a volume at risk of overload stays where it is.
+/// Why a volume that is at risk of overload, or far from its program, stays where it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -119,6 +123,7 @@ pub enum Hold {
     Queued,
     Pinned,
     AwaitingApproval,
+    Unsettled,
 }
 
 impl Hold {
@@ -134,6 +139,7 @@ impl Hold {
             Self::Queued => "waiting for other migrations",
             Self::Pinned => "pinned by an operator's move; `volume unpin` lets replicas move",
             Self::AwaitingApproval => "a decision is waiting for approval",
+            Self::Unsettled => "the program has not stayed on its host for long enough",
         }
     }
 }

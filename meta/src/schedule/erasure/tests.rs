@@ -61,6 +61,7 @@ fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis
         unstable: low,
         activations: &[],
         headroom: detector.headroom(),
+        readers: &detector.readers,
         sizes: &|_| None,
     };
     let commands = planner.plan(&world);

@@ -177,7 +177,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Predictions", "GetPredictStatus" | "ListScores" | "GetForecast") => only(READ),
         ("Predictions", "ListBacktests" | "ListDecisions" | "GetDecision") => only(READ),
         ("PredictReports", "GetPredictReport") => only(READ),
-        ("Predictions", "SetPredictSettings" | "RetrainModels") => only(ADMIN),
+        ("Predictions", "SetPredictSettings" | "RetrainModels" | "SetFollowing") => only(ADMIN),
         ("Predictions", "ApproveDecision" | "VetoDecision") => only(ADMIN),
 
         ("ReplicaSets", "ChangeSets") => only(SERVER),

@@ -9,6 +9,7 @@ use crate::{
     predict::{forecast::Model, planner::Destination},
     predictor::{
         decide::{self, Evidence},
+        follow::Proximity,
         ledger::{Measured, Outcome},
     },
     reports::Fleet,
@@ -127,6 +128,13 @@ fn decision(state: &State, row: &DecisionRow) -> rpc::Decision {
         },
         moves: Vec::new(),
         before: evidence.before.map(measured),
+        proximity: evidence.proximity.map(
+            |Proximity { host, arrival, distances: [before, after] }| {
+                let arrival = serde_json::to_value(arrival).unwrap_or_default();
+                let arrival = arrival.as_str().unwrap_or_default().to_owned();
+                rpc::Proximity { host, arrival, before_seconds: before, after_seconds: after }
+            },
+        ),
         after: outcome.after.filter(|_| was_measured).map(measured),
     }
 }

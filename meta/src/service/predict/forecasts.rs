@@ -15,7 +15,7 @@ use crate::{
         outlook::series_peak,
     },
     service::wire::find_volume,
-    state::State,
+    state::{State, predict::Standing},
 };
 
 const HISTORY_DEFAULT_STEPS: usize = 144;
@@ -38,11 +38,14 @@ fn score(models: &Models, id: VolumeId, volume: &VolumeModel) -> rpc::VolumeScor
     }
 }
 
-/// Adds the name and the strikes. Returns `None` for a deleted volume.
+const STAYS: &str = "does not follow its program; `predict follow` changes that";
+
+/// Adds the name and the standing. Returns `None` for a deleted volume.
 fn complete(state: &State, score: rpc::VolumeScore) -> Option<rpc::VolumeScore> {
     let row = state.volumes.get(&VolumeId(score.volume_id)).filter(|row| row.trashed.is_none())?;
-    let strikes = state.standing(row.id).strikes;
-    Some(rpc::VolumeScore { volume: row.name.clone(), strikes, ..score })
+    let Standing { strikes, stays, .. } = state.standing(row.id);
+    let hold = if stays && score.hold.is_empty() { STAYS.to_owned() } else { score.hold };
+    Some(rpc::VolumeScore { volume: row.name.clone(), strikes, hold, ..score })
 }
 
 pub(super) async fn list_scores(

@@ -30,6 +30,7 @@ unary_service! {
     get_predict_status(consensus, predictor; Empty) -> PredictStatus;
     set_predict_settings(consensus, predictor; SetPredictSettingsRequest) -> PredictStatus;
     retrain_models(consensus, predictor; RetrainModelsRequest) -> PredictStatus;
+    set_following(consensus; SetFollowingRequest) -> Empty;
     list_scores(consensus, predictor; Empty) -> ListScoresReply;
     get_forecast(consensus, predictor; GetForecastRequest) -> VolumeForecast;
     list_backtests(consensus, predictor; ListBacktestsRequest) -> ListBacktestsReply;
@@ -70,6 +71,15 @@ async fn set_predict_settings(
     };
     consensus.propose(Command::Predict(Op::Set { choices, actor: actor(&request.actor) })).await?;
     get_predict_status(consensus, predictor, rpc::Empty {}).await
+}
+
+async fn set_following(
+    consensus: &Consensus,
+    request: rpc::SetFollowingRequest,
+) -> Reply<rpc::Empty> {
+    let (actor, rpc::SetFollowingRequest { volume, follows, .. }) =
+        (actor(&request.actor), request);
+    consensus.execute(Command::Predict(Op::SetFollowing { volume, follows, actor })).await
 }
 
 async fn retrain_models(

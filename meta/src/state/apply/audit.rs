@@ -200,6 +200,7 @@ impl Audited {
             sick: low,
             links: &crate::health::clients::Links::default(),
             headroom,
+            readers: &crate::health::readers::Readers::default(),
             sizes,
         };
         for command in planner.plan(&seen) {

@@ -10,7 +10,7 @@ use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId};
 use super::{Step, events::Note, migration};
 use crate::state::{
     State,
-    migration::{self as migrations, Spec, Start},
+    migration::{self as migrations, Reason, Spec, Start},
     outcome::{Applied, Outcome, Rejected},
     predict::{
         Choices, DAY_MS, DAYS_MAX, Day, DecisionRow, INTERVALS_MS, Mode, Op, Recommendation,
@@ -36,6 +36,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
             planner_event(step, actor, "retraining requested".to_owned());
             Ok(Applied::Done)
         }
+        Op::SetFollowing { volume, follows, actor } => set_following(step, volume, *follows, actor),
         Op::Decide { recommendation, start } => decide(step, recommendation, start),
         Op::Approve { id, start } => approve(step, *id, start),
         Op::HandOver { recommendation } => handover::decide(step, recommendation),
@@ -133,6 +134,20 @@ fn set(step: &mut Step<'_>, choices: Choices, actor: &str) -> Outcome {
     Ok(Applied::Done)
 }
 
+fn set_following(step: &mut Step<'_>, name: &str, follows: bool, actor: &str) -> Outcome {
+    let volume = super::volumes::named(step.state, name)?.id;
+    if step.state.standing(volume).stays != follows {
+        return Ok(Applied::Unchanged);
+    }
+    update_standing(step, volume, |standing| standing.stays = !follows);
+    expire_pending(step, |DecisionRow { recommendation: decision, .. }| {
+        decision.volume == volume && decision.reason == Reason::Proximity
+    });
+    let verb = if follows { "follows" } else { "does not follow" };
+    planner_event(step, actor, format!("volume {name:?} {verb} its program"));
+    Ok(Applied::Done)
+}
+
 pub(super) fn expire_pending(step: &mut Step<'_>, selected: impl Fn(&DecisionRow) -> bool) {
     let rows: Vec<_> = step.state.pending_decisions().filter(|r| selected(r)).cloned().collect();
     for row in rows {
@@ -143,14 +158,19 @@ pub(super) fn expire_pending(step: &mut Step<'_>, selected: impl Fn(&DecisionRow
 /// Stores a decision in a new state and records the event.
 fn enter(step: &mut Step<'_>, mut row: DecisionRow, status: Status, actor: &str) {
     row.status = status;
-    let (volume, now_ms) = (row.recommendation.volume, Some(step.now_ms));
+    let (volume, at_ms, now_ms) = (row.recommendation.volume, step.now_ms, Some(step.now_ms));
     let vetoed_ms = now_ms.filter(|_| step.state.feature_level() >= SEGMENT_PLANNING);
     match (status, row.recommendation.is_handover()) {
         (Status::Shadow, false) => update_standing(step, volume, |s| s.shadowed_ms = now_ms),
         (Status::Shadow, true) => {
             update_standing(step, volume, |s| s.shadowed_handover_ms = now_ms);
         }
-        (Status::Started, false) => update_standing(step, volume, |s| s.acted_ms = now_ms),
+        (Status::Started, false) => update_standing(step, volume, |standing| {
+            standing.acted_ms = now_ms;
+            if row.recommendation.reason == Reason::Proximity {
+                standing.record_copy_for(&row.recommendation.host, at_ms);
+            }
+        }),
         (Status::Vetoed, _) => {
             update_standing(step, volume, |s| (s.acted_ms, s.vetoed_ms) = (now_ms, vetoed_ms));
         }
@@ -220,6 +240,11 @@ fn record(
     carry_out: impl FnOnce(&mut Step<'_>, DecisionRow) -> Outcome,
 ) -> Outcome {
     let volume = recommendation.volume;
+    let is_excluded =
+        step.state.standing(volume).stays || step.state.migrations.homes.contains(&volume);
+    if recommendation.reason == Reason::Proximity && is_excluded {
+        return Err(Rejected::conflict("the volume is pinned, or does not follow its program"));
+    }
     let pending: Vec<_> = step.state.pending_decisions().map(|r| r.recommendation.volume).collect();
     if pending.contains(&volume) || pending.len() >= PENDING_MAX {
         return Err(Rejected::conflict("earlier decisions are waiting for approval"));

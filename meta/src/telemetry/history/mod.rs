@@ -31,7 +31,7 @@ use self::{
     local::Local,
     samples::Sampler,
 };
-use super::{Telemetry, Utilisations};
+use super::{Estimator, Telemetry};
 use crate::{consensus::Consensus, health::warnings::Warnings, sync::lock};
 
 pub use self::config::{HistoryBackend, HistoryConfig};
@@ -186,11 +186,11 @@ pub(super) async fn record(
     consensus: &Consensus,
     telemetry: &Telemetry,
     warnings: &Warnings,
-    utilisations: &Utilisations<'_>,
+    estimates: &Estimator<'_>,
 ) {
     let (backlog, queued) = (Arc::default(), Notify::new());
     tokio::select! {
-        () = sample(consensus, telemetry, warnings, utilisations, &backlog, &queued) => {}
+        () = sample(consensus, telemetry, warnings, estimates, &backlog, &queued) => {}
         () = send(consensus, telemetry, warnings, &backlog, &queued) => {}
     }
 }
@@ -199,7 +199,7 @@ async fn sample(
     consensus: &Consensus,
     telemetry: &Telemetry,
     warnings: &Warnings,
-    utilisations: &Utilisations<'_>,
+    estimates: &Estimator<'_>,
     backlog: &Arc<Mutex<Backlog>>,
     queued: &Notify,
 ) {
@@ -215,7 +215,7 @@ async fn sample(
             continue;
         }
         let mut names = lock(&sampler).names(&consensus.view().state, &frame);
-        names.utilisations = utilisations();
+        names.estimates = estimates();
         let (sampler, backlog) = (Arc::clone(&sampler), Arc::clone(backlog));
         let written = blocking(move || {
             let samples = lock(&sampler).samples(&frame, &names);

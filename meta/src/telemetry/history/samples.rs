@@ -6,12 +6,12 @@ use std::{
     sync::Arc,
 };
 
-use tidewater_proto::ids::{SegmentId, ServerId, VolumeId};
+use tidewater_proto::ids::{SegmentId, VolumeId};
 
 use super::Labels;
 use crate::{
     state::State,
-    telemetry::{Frame, InstanceLoad, Load, Rates, Resources},
+    telemetry::{Estimates, Frame, InstanceLoad, Load, Rates, Resources},
 };
 
 const RATES: [&str; 5] =
@@ -20,6 +20,7 @@ const LATENCIES: [&str; 2] = ["p50_seconds", "p99_seconds"];
 const RESOURCES: [&str; 4] =
     ["cpu_cores", "memory_bytes", "received_bytes_per_second", "sent_bytes_per_second"];
 const THROTTLED: [&str; 1] = ["throttled_ratio"];
+const LOCAL: [&str; 1] = ["local_read_ratio"];
 const JOURNAL: [&str; 1] = ["journal_p99_seconds"];
 const UTILIZATION: [&str; 1] = ["utilization"];
 const SEGMENT: [&str; 3] = ["iops", "read_ratio", "p99_seconds"];
@@ -34,7 +35,7 @@ const SEGMENTS_MAX: usize = 10_000;
 /// All metric names.
 pub(super) fn metrics() -> Vec<String> {
     let families: [(&str, &[&[&str]]); 7] = [
-        ("volume", &[&RATES, &LATENCIES, &THROTTLED]),
+        ("volume", &[&RATES, &LATENCIES, &THROTTLED, &LOCAL]),
         ("segment", &[&SEGMENT]),
         ("program", &[&RATES, &LATENCIES, &RESOURCES]),
         ("instance", &[&RATES, &RESOURCES]),
@@ -60,7 +61,7 @@ pub(super) struct Sample {
 pub(super) struct Names {
     pub(super) cluster: String,
     /// The planner's estimates, which may be one frame behind.
-    pub(super) utilisations: BTreeMap<ServerId, f32>,
+    pub(super) estimates: Estimates,
     /// Volumes that are attached or were recently active.
     volumes: BTreeMap<VolumeId, String>,
     /// Attached programs and their instances.
@@ -145,7 +146,7 @@ impl Sampler {
         let out = &mut samples;
         Object::new(out, "cluster", &[]).load(frame.total);
         for (id, server) in &frame.servers {
-            let utilisation = names.utilisations.get(id).copied().map(f64::from);
+            let utilisation = names.estimates.utilisations.get(id).copied().map(f64::from);
             let id = id.to_string();
             let journal = Some(server.journal_latency.p99_us as f64 / 1e6).filter(|&p99| p99 > 0.0);
             Object::new(out, "server", &[("server", &id)])
@@ -180,7 +181,8 @@ impl Sampler {
             let load = frame.volumes.get(id).map(|volume| volume.load).unwrap_or_default();
             Object::new(out, "volume", &[("volume", name), ("volume_id", &id.0.to_string())])
                 .load(load)
-                .put(THROTTLED, [frame.throttled_volumes.get(id).copied()]);
+                .put(THROTTLED, [frame.throttled_volumes.get(id).copied()])
+                .put(LOCAL, [names.estimates.local_reads.get(id).copied()]);
         }
         self.track_segments(frame);
         for segment in self.segments.keys() {

@@ -90,7 +90,7 @@ const decisionList = (decisions) => [
   localList(decisions, {
     id: "decisions",
     order: "-decision",
-    empty: "The planner has not proposed any move. It acts when a server is overloaded, or is forecast to be.",
+    empty: "The planner has not proposed any move. It acts on overload, and on data that is far from its program.",
     columns: [
       {
         title: "Decision",
@@ -158,7 +158,12 @@ const reasons = (decision) =>
     Reason: decision.roomFor ? `${decision.reason} for ${decision.roomFor}` : decision.reason,
     Action: decision.action === "copy" ? `copy ${bytes(decision.bytes)}` : "hand over primaries, without a copy",
     Decided: time(decision.createdMs),
-    "Peak expected": time(decision.peakMs),
+    ...(decision.proximity
+      ? {
+          Towards: `${decision.proximity.host} (${decision.proximity.arrival})`,
+          "Round trip": `${latency(decision.proximity.beforeSeconds)} → ${latency(decision.proximity.afterSeconds)}`,
+        }
+      : { "Peak expected": time(decision.peakMs) }),
     "Load without the move": percent(decision.sourceUtilization),
     "IOPS at the time": measure(decision.currentLoad),
     Model: decision.model,
@@ -205,7 +210,10 @@ export function decision(summary, id) {
     tiles({
       "p99 before → after": figure(change(one, "p99Seconds", latency), "the volume's worst interval"),
       "Load before → after": figure(change(one, "utilization", percent), "the busiest server involved"),
-      "Overload avoided": figure(overload(one.realisedGainSeconds), `${overload(one.promisedGainSeconds)} expected`),
+      [one.proximity ? "Waiting avoided" : "Overload avoided"]: figure(
+        overload(one.realisedGainSeconds),
+        `${overload(one.promisedGainSeconds)} expected`,
+      ),
       Move: figure(move(one), plural(one.segments, "segment")),
     }),
     panel("The volume's load before and after", undefined, around(summary, one)),

@@ -1,4 +1,5 @@
 mod fleet;
+mod proximity;
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -239,7 +240,9 @@ fn the_new_primary_is_the_member_nearest_to_the_program() {
         let mut cluster = colliding(0.0, 0.0, 0);
         let layout = [(&[0, 1, 2][..], 0.5), (&[0][..], 0.5)];
         cluster.volumes = vec![volume(daily(0, 20..30, 90.0, 0.0), &layout)];
-        cluster.volumes[0].round_trips = vec![(near, 0.000_1), (3 - near, 0.005)];
+        cluster.volumes[0].distances = (0..cluster.servers.len())
+            .map(|server| if server == near { 100 } else { 5_000 })
+            .collect();
         let plan = round(&mut cluster);
         assert_eq!(plan.proposals[0].targets, [near]);
         assert_eq!(plan.proposals[0].explanation.destinations[1].verdict, Verdict::Farther);

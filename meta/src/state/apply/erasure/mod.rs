@@ -182,6 +182,6 @@ fn is_for_speed(state: &State, reason: Reason, intent: &Intent) -> bool {
             let tiers = primary_tier(&intent.target).zip(primary_tier(&intent.source));
             tiers.is_some_and(|(to, from)| to < from)
         }
-        Reason::MakeRoom | Reason::Rebalance => false,
+        Reason::MakeRoom | Reason::Rebalance | Reason::Proximity => false,
     }
 }

@@ -62,6 +62,7 @@ fn decide(volume: u64) -> Op {
     let recommendation = Recommendation {
         volume: VolumeId(volume),
         reason: Reason::Predicted,
+        host: String::new(),
         sources: vec![ServerId(1)],
         targets: vec![ServerId(2)],
         bytes: 0,

@@ -1,5 +1,7 @@
 //! The predictor in a closed loop with the replicated state and the migration reconciler.
 
+mod following;
+
 use std::collections::BTreeMap;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -19,6 +21,7 @@ use crate::{
         command::{Command, Proposal},
         migration::Reason,
         predict::{Choices, Day, DecisionRow, Mode, Op, Status},
+        rows::Topology,
         slo::Slo,
     },
     telemetry::{DeviceLoad, Frame, Rates, Resources},
@@ -39,6 +42,7 @@ struct Site {
     shares: Vec<f64>,
     random: StdRng,
     wall_ms: u64,
+    standbys: BTreeMap<VolumeId, Topology>,
 }
 
 impl Site {
@@ -57,6 +61,7 @@ impl Site {
             shares: shares.to_vec(),
             random: StdRng::seed_from_u64(seed),
             wall_ms: 1_000_000,
+            standbys: BTreeMap::new(),
         };
         site.set(mode);
         site
@@ -119,7 +124,6 @@ impl Site {
             now: self.model.now,
             wall_ms: self.wall_ms,
             stored_bytes: &|_| None,
-            round_trips: &|_| Vec::new(),
         };
         let mut reason = None;
         for op in work(&sources, &self.models, &mut self.monitor) {

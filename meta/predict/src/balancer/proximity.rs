@@ -1,0 +1,406 @@
+//! Brings the segments that a program reads near to its host, by handovers and, where they pay, by copies.
+//!
+//! A server takes such load only while its overload cost stays zero. Relief starts from twice that load, so neither
+//! reverses the other.
+
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+
+use super::{
+    Cluster, Freedom, Members, Policy, Proposal, Timeline,
+    copy::{FAILURES_MAX, MANY_REPLICAS, restriction},
+    destination::{ALTERNATIVES_MAX, Purpose, obstacle},
+    draft::{Draft, Key, transfers},
+    handover::led_by,
+    overload::{Basis, Overload},
+    propose,
+    table::{Table, Weights},
+};
+use crate::planner::{Destination, Hold, Reason, Verdict};
+
+/// A volume's moves must bring this many reads per second nearer, and this share of its reads.
+const READS_MIN: f32 = 1.0;
+const SHARE_MIN: f32 = 0.05;
+/// A segment with fewer reads per second is idle.
+const BUSY_READS: f32 = 0.01;
+
+/// Whether a round trip of `micros` is clearly shorter than one of `other`. The margin absorbs errors of measurement.
+pub fn is_nearer(micros: u32, other: u32) -> bool {
+    micros.max(1) <= other / 2
+}
+
+/// When a program reads from a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Arrival {
+    /// It runs there, or last ran there.
+    Holder,
+    /// Its move there has been announced.
+    Announced,
+    /// It moves there if it fails.
+    Standby,
+}
+
+/// The one host that reads a volume, or will read it.
+#[derive(Clone, Debug)]
+pub struct Reader {
+    /// The volume's index.
+    pub volume: usize,
+    /// When it reads.
+    pub arrival: Arrival,
+    /// The round-trip time to each server, in microseconds.
+    pub distances: Arc<[u32]>,
+    /// The same from the volume's other host, if it has one. A copy spares the replica that is near to it.
+    pub other: Option<Arc<[u32]>>,
+    /// Whether the program is expected to stay for long enough to justify a copy.
+    pub is_settled: bool,
+    /// Pairs of segment index and server. The server was recently relieved of the segment, and does not get it back.
+    pub relieved: BTreeSet<(u32, u32)>,
+}
+
+/// A proposal that shortens the way to a reader.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Approach {
+    /// The moves.
+    pub proposal: Proposal,
+    /// The reader's index.
+    pub reader: usize,
+    /// The mean round-trip time of the affected reads before and after, in seconds.
+    pub distances: [f64; 2],
+}
+
+/// The result of [`follow`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Followed {
+    /// What to start now.
+    pub approaches: Vec<Approach>,
+    /// The volumes that a copy would bring nearer, with the reason why there is none.
+    pub held: Vec<(usize, Hold)>,
+}
+
+/// Plans one round for `readers`, highest affinity score first. Leaves the volumes and servers of `earlier` alone, and
+/// counts those proposals against the policy.
+pub fn follow(
+    cluster: &Cluster,
+    timeline: &Timeline,
+    policy: &Policy,
+    readers: &[Reader],
+    earlier: &[Proposal],
+) -> Followed {
+    let mut policy = policy.clone();
+    for proposal in earlier {
+        policy.budget_bytes = policy.budget_bytes.saturating_sub(proposal.bytes);
+        policy.migrations = policy.migrations.saturating_sub((proposal.bytes > 0).into());
+        policy.handovers = policy.handovers.saturating_sub(proposal.moves.len());
+    }
+    let is_free = |&index: &usize| {
+        let volume = readers[index].volume;
+        let freedom = cluster.volumes[volume].freedom;
+        !matches!(freedom, Freedom::Pinned | Freedom::Vetoed | Freedom::Pending)
+            && earlier.iter().all(|proposal| proposal.volume != volume)
+    };
+    let mut order: Vec<_> = (0..readers.len()).filter(is_free).collect();
+    if order.is_empty() {
+        return Followed::default();
+    }
+    let score = |&index: &usize| cluster.volumes[readers[index].volume].affinity.score();
+    order.sort_by(|a, b| score(b).total_cmp(&score(a)));
+
+    let involved = earlier.iter().flat_map(|p| p.sources.iter().chain(&p.targets));
+    let mut round = Round {
+        draft: Draft::new(Table::new(cluster, timeline), &policy),
+        involved: involved.copied().collect(),
+    };
+    for (free, server) in round.draft.free_bytes.iter_mut().zip(&cluster.servers) {
+        *free = server.spare_bytes.min(server.free_bytes).into();
+    }
+    // A volume gets one proposal per round, so a copy is judged by the placement that handovers have left.
+    let mut served = std::collections::BTreeMap::new();
+    for action in [Round::hand_over, Round::copy] {
+        for &index in &order {
+            let (reader, first) = (&readers[index], round.draft.journal.len());
+            if !served.contains_key(&reader.volume) {
+                action(&mut round, reader);
+                served
+                    .extend((round.draft.journal.len() > first).then_some((reader.volume, index)));
+            }
+        }
+    }
+    let approach = |proposal: Proposal| {
+        let index = served[&proposal.volume];
+        round.approach(proposal, index, &readers[index])
+    };
+    let approaches = propose::proposals(&round.draft).into_iter().map(approach).collect();
+    let held = round.draft.held.iter().filter(|(volume, _)| !served.contains_key(volume));
+    Followed { approaches, held: held.map(|(&volume, &hold)| (volume, hold)).collect() }
+}
+
+impl Reader {
+    fn distance(&self, server: u32) -> u32 {
+        self.distances[server as usize]
+    }
+
+    fn nearest(&self, members: &[u32]) -> u32 {
+        members.iter().map(|&server| self.distance(server)).min().unwrap_or(0)
+    }
+}
+
+struct Round<'a> {
+    draft: Draft<'a>,
+    /// The servers whose load the earlier proposals change.
+    involved: BTreeSet<usize>,
+}
+
+impl Round<'_> {
+    /// The volume's mean forecast reads per second, or its present ones if there is no forecast.
+    fn reads(&self, volume: usize) -> f32 {
+        let (timeline, [reads, _]) = (self.draft.timeline(), self.draft.table.rates(volume));
+        match timeline.period() {
+            Some(_) => crate::mean(reads[1..=timeline.near].iter().copied()),
+            None => reads[0],
+        }
+    }
+
+    /// The time over which a move must pay, in seconds.
+    fn horizon(&self) -> f64 {
+        self.draft.timeline().near as f64 * self.draft.timeline().step_seconds
+    }
+
+    /// The volume's open segments with their reads per second, busiest first.
+    fn busy(&self, volume: usize) -> Vec<(f32, Key)> {
+        let (reads, segments) =
+            (self.reads(volume), &self.draft.cluster().volumes[volume].segments);
+        let rated =
+            segments.iter().enumerate().map(|(i, s)| (reads * s.reads, Key::new(volume, i)));
+        let mut busy: Vec<_> =
+            rated.filter(|&(reads, key)| reads >= BUSY_READS && self.draft.is_open(key)).collect();
+        busy.sort_by(|a, b| b.0.total_cmp(&a.0));
+        busy
+    }
+
+    /// Why the segment should not be led by the first of `to`, if there is a reason.
+    fn objection(&self, reader: &Reader, key: Key, to: &Members) -> Option<Verdict> {
+        let (segment, servers) = (self.draft.segment(key), &self.draft.cluster().servers);
+        let (old, new) = (&servers[segment.members[0] as usize], &servers[to[0] as usize]);
+        let saved = reader.distance(segment.members[0]).saturating_sub(reader.distance(to[0]));
+        let mut gained = transfers(segment, &segment.members, to).filter(|t| t.0 == to[0] as usize);
+        if !new.accepting {
+            Some(Verdict::Unavailable)
+        } else if self.involved.contains(&(to[0] as usize)) {
+            Some(Verdict::Migrating)
+        } else if new.tier > old.tier && new.latency > old.latency + f64::from(saved) / 1e6 {
+            Some(Verdict::Slower)
+        } else if reader.relieved.contains(&(segment.index, to[0]))
+            || gained
+                .any(|(server, shares)| !self.draft.table.absorbs(server, key.volume(), shares))
+        {
+            Some(Verdict::NoHeadroom)
+        } else {
+            None
+        }
+    }
+
+    fn hand_over(&mut self, reader: &Reader) {
+        if reader.arrival != Arrival::Holder {
+            return;
+        }
+        let (first, mut moved) = (self.draft.journal.len(), 0.0);
+        for (reads, key) in self.busy(reader.volume) {
+            if self.draft.handovers >= self.draft.policy.handovers {
+                // Later rounds continue with the rest.
+                return;
+            }
+            let members = self.draft.members(key);
+            let assess = |position: usize| {
+                let to = led_by(members, position);
+                let is_near = is_nearer(reader.distance(to[0]), reader.distance(members[0]));
+                (
+                    to,
+                    if is_near { self.objection(reader, key, &to) } else { Some(Verdict::Farther) },
+                )
+            };
+            let mut offers: Vec<_> = (1..members.len()).map(assess).collect();
+            offers.sort_by_key(|(to, objection)| (objection.is_some(), reader.distance(to[0])));
+            if let Some(&(to, None)) = offers.first() {
+                let verdicts = offers.iter().map(|(to, objection)| (to[0], *objection));
+                self.apply(key, to, Verdict::Primary, verdicts.collect());
+                moved += reads;
+            }
+        }
+        if !self.is_noticeable(reader, moved) {
+            self.draft.undo(first);
+        }
+    }
+
+    fn is_noticeable(&self, reader: &Reader, reads: f32) -> bool {
+        reads >= READS_MIN.max(SHARE_MIN * self.reads(reader.volume))
+    }
+
+    fn copy(&mut self, reader: &Reader) {
+        let (volume, servers) = (reader.volume, &self.draft.cluster().servers);
+        let mut usable: Vec<_> =
+            (0..servers.len() as u32).filter(|&s| servers[s as usize].accepting).collect();
+        let nearest = reader.nearest(&usable);
+        let mut far = self.busy(volume);
+        far.retain(|&(_, key)| is_nearer(nearest, reader.nearest(&self.draft.members(key))));
+        if self.draft.policy.migrations == 0 || usable.is_empty() || far.is_empty() {
+            return;
+        }
+        if !reader.is_settled {
+            return self.draft.hold(volume, Hold::Unsettled);
+        }
+        usable.sort_by_cached_key(|&server| self.draft.table.peak(server as usize).to_bits());
+        self.draft.count_replicas(volume);
+        let (first, mut moved, mut failures) = (self.draft.journal.len(), 0.0, 0);
+        for (reads, key) in far {
+            match self.replace(reader, key, reads, &usable) {
+                Ok(()) => moved += reads,
+                Err(hold) => {
+                    self.draft.hold(volume, hold);
+                    failures += 1;
+                }
+            }
+            if failures == FAILURES_MAX {
+                break;
+            }
+        }
+        // A token move would only put the volume into cooldown.
+        if !self.is_noticeable(reader, moved) && self.draft.journal.len() - first < MANY_REPLICAS {
+            self.draft.hold(volume, Hold::NoPayback);
+            self.draft.undo(first);
+        }
+    }
+
+    /// Moves one replica of the segment to one of `usable`, which are in the order of their load.
+    fn replace(
+        &mut self,
+        reader: &Reader,
+        key: Key,
+        reads: f32,
+        usable: &[u32],
+    ) -> Result<(), Hold> {
+        let (draft, volume, members) = (&self.draft, reader.volume, self.draft.members(key));
+        let (present, nearest) = (reader.nearest(&members), reader.nearest(usable));
+        // The waiting that the copy saves, discounted by the score, must exceed the time that it takes.
+        let cost = draft.segment(key).bytes as f64 / draft.policy.bytes_per_second;
+        let weight = f64::from(reads * draft.volume(key).affinity.score() / 100.0) * self.horizon();
+        let pays = |&server: &u32| {
+            let distance = reader.distance(server);
+            is_nearer(distance, present) && weight * f64::from(present - distance) / 1e6 > cost
+        };
+        let mut destinations: Vec<_> = usable.iter().copied().filter(pays).collect();
+        destinations.sort_by_key(|&server| {
+            (
+                is_nearer(nearest, reader.distance(server)),
+                draft.replicas_on(volume, server as usize),
+            )
+        });
+        let sources = sources(reader, &members);
+        if destinations.is_empty() {
+            return Err(Hold::NoPayback);
+        }
+        let source = *sources.first().ok_or(Hold::NoDestination)?;
+        if let Some(hold) = restriction(draft, key, source as usize) {
+            return Err(hold);
+        }
+        let mut verdicts = Vec::new();
+        for server in destinations {
+            let offer = |&source: &u32| {
+                let others = members.iter().copied().filter(|&member| member != source);
+                let to: Members = std::iter::once(server).chain(others).collect();
+                let objection =
+                    obstacle(draft, key, source as usize, server as usize, Purpose::Approach)
+                        .or_else(|| {
+                            restriction(draft, key, source as usize).map(|_| Verdict::Migrating)
+                        })
+                        .or_else(|| self.objection(reader, key, &to));
+                objection.map_or(Ok(to), Err)
+            };
+            let offers: Vec<_> = sources.iter().map(offer).collect();
+            let Some(mut to) = offers.iter().find_map(|offer| offer.ok()) else {
+                // The source that came nearest to success explains the failure best.
+                let objections = offers.iter().filter_map(|offer| offer.err());
+                verdicts.push((server, objections.min_by_key(|v| *v == Verdict::SharedDomain)));
+                continue;
+            };
+            let leads = reader.arrival != Arrival::Standby;
+            if !leads {
+                to.rotate_left(1);
+            }
+            verdicts.insert(0, (server, None));
+            self.apply(
+                key,
+                to,
+                if leads { Verdict::Primary } else { Verdict::Secondary },
+                verdicts,
+            );
+            return Ok(());
+        }
+        Err(Hold::NoDestination)
+    }
+
+    /// Changes the segment's placement. `verdicts` has the chosen server, and then the objection to each other one.
+    fn apply(
+        &mut self,
+        key: Key,
+        to: Members,
+        role: Verdict,
+        verdicts: Vec<(u32, Option<Verdict>)>,
+    ) {
+        let (source, near) = (self.draft.members(key)[0] as usize, self.draft.timeline().near);
+        let occasion = Overload {
+            server: source,
+            basis: Basis::Forecast,
+            steps: 1..near + 1,
+            window: Weights::default(),
+            utilisation: self.draft.table.peak(source),
+            has_begun: false,
+        };
+        self.draft.apply(key, to, &occasion).reason = Reason::Proximity;
+        let entry = |(rank, (server, objection)): (usize, (u32, Option<Verdict>))| Destination {
+            server: self.draft.cluster().servers[server as usize].name.clone(),
+            utilisation: self.draft.table.peak(server as usize).into(),
+            verdict: objection.unwrap_or(if rank == 0 { role } else { Verdict::Farther }),
+        };
+        let destinations = verdicts.into_iter().take(1 + ALTERNATIVES_MAX).enumerate().map(entry);
+        let destinations = destinations.collect();
+        if let Some(change) = self.draft.journal.last_mut() {
+            change.destinations = destinations;
+        }
+    }
+
+    /// Adds the distances to a proposal, and the waiting that it is expected to save.
+    fn approach(&self, mut proposal: Proposal, index: usize, reader: &Reader) -> Approach {
+        let segments = &self.draft.cluster().volumes[proposal.volume].segments;
+        let (mut sums, mut share) = ([0.0; 2], 0.0);
+        for planned in &proposal.moves {
+            let segment = &segments[planned.segment];
+            // A handover could reach any member, so a copy gains only what it adds to that.
+            let serving = if proposal.bytes > 0 { segment.members.len() } else { 1 };
+            for (sum, members) in sums.iter_mut().zip([segment.members, planned.target]) {
+                *sum +=
+                    f64::from(segment.reads) * f64::from(reader.nearest(&members[..serving])) / 1e6;
+            }
+            share += f64::from(segment.reads);
+        }
+        let saved = (sums[0] - sums[1]) * f64::from(self.reads(proposal.volume)) * self.horizon();
+        let explanation = &mut proposal.explanation;
+        // Nobody knows whether the standby will be needed.
+        explanation.promised_gain_seconds =
+            if reader.arrival == Arrival::Standby { 0.0 } else { saved };
+        explanation.destinations_omitted = 0;
+        Approach { proposal, reader: index, distances: sums.map(|sum| sum / share) }
+    }
+}
+
+/// The members that a copy may replace, the one that is farthest from both of the volume's hosts first.
+fn sources(reader: &Reader, members: &Members) -> Vec<u32> {
+    let other = |server: u32| reader.other.as_ref().map_or(u32::MAX, |all| all[server as usize]);
+    let mut sources = members.to_vec();
+    if reader.arrival == Arrival::Standby {
+        // The running program keeps its primary, and any replica that is nearer to it.
+        sources.retain(|&s| s != members[0] && !is_nearer(other(s), other(members[0])));
+    }
+    sources.sort_by_key(|&s| (Reverse(reader.distance(s).min(other(s))), s == members[0]));
+    sources
+}

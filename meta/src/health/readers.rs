@@ -1,0 +1,271 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! The host that reads each volume, the host that will read it next, and their distances from the servers.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use tidewater_predict::balancer::{Arrival, is_nearer};
+use tidewater_proto::{
+    feature_level::RELEASE_0_3,
+    ids::{ServerId, VolumeId},
+};
+
+use crate::{
+    state::{
+        State,
+        predict::Mode,
+        rows::{AttachmentRow, Holder, Topology},
+    },
+    telemetry::Frame,
+};
+
+/// The round-trip times in microseconds that labels imply. A measurement can only raise them, except on the same host.
+const SAME_HOST: u32 = 50;
+const SAME_RACK: u32 = 150;
+const SAME_ZONE: u32 = 300;
+const OTHER_ZONE: u32 = 1_000;
+const OTHER_REGION: u32 = 20_000;
+
+/// A client host.
+#[derive(Debug)]
+pub(crate) struct Location {
+    /// In lower case.
+    pub(crate) host: String,
+    /// The round-trip time to each server, in microseconds.
+    distances: BTreeMap<ServerId, u32>,
+    /// The shortest and the longest of those.
+    range: [u32; 2],
+}
+
+impl Location {
+    /// A server that has just registered counts as the farthest.
+    pub(crate) fn distance(&self, server: ServerId) -> u32 {
+        self.distances.get(&server).copied().unwrap_or(self.range[1])
+    }
+
+    /// Whether some servers are nearer than others.
+    pub(crate) fn has_preference(&self) -> bool {
+        is_nearer(self.range[0], self.range[1])
+    }
+
+    /// Whether no other server is nearer than `server`.
+    pub(crate) fn is_local(&self, server: ServerId) -> bool {
+        !is_nearer(self.range[0], self.distance(server))
+    }
+}
+
+/// The one host that reads a volume. It is remembered after a detach, because the program is likely to return.
+#[derive(Clone, Debug)]
+pub(crate) struct Reader {
+    pub(crate) location: Arc<Location>,
+    /// The host to which the program is about to move, or would fail over.
+    pub(crate) next: Option<(Arrival, Arc<Location>)>,
+    /// The Unix time at which the program came to this host.
+    pub(crate) since_ms: u64,
+    /// The Unix time of the last attach, move or announcement.
+    pub(crate) changed_ms: u64,
+    /// Whether the planner brings the volume near to these hosts.
+    pub(crate) is_followed: bool,
+}
+
+/// What the replicated state does not say about hosts.
+pub(crate) struct Observations<'a> {
+    pub(crate) wall_ms: u64,
+    /// The measured round-trip times from the machine with this name.
+    pub(crate) round_trips: &'a dyn Fn(&str) -> BTreeMap<ServerId, Duration>,
+    /// The location of the first standby of each supervised program's volumes.
+    pub(crate) standbys: BTreeMap<VolumeId, Topology>,
+}
+
+/// A volume that is absent has several readers, or has had none since this node started.
+#[derive(Debug, Default)]
+pub(crate) struct Readers(BTreeMap<VolumeId, Reader>);
+
+impl Readers {
+    pub(crate) fn get(&self, volume: VolumeId) -> Option<&Reader> {
+        self.0.get(&volume)
+    }
+
+    /// The volumes that the planner follows, and for which the choice of a server matters.
+    pub(crate) fn followed(&self) -> impl Iterator<Item = (VolumeId, &Reader)> {
+        let matters = |reader: &Reader| {
+            let mut locations = reader.next.iter().map(|next| &next.1).chain([&reader.location]);
+            reader.is_followed && locations.any(|location| location.has_preference())
+        };
+        self.0.iter().filter(move |(_, reader)| matters(reader)).map(|(&id, reader)| (id, reader))
+    }
+
+    /// Whether moving the volume's data from `from` to `to` would work against the planner's moves towards a reader.
+    pub(crate) fn moves_away(&self, volume: VolumeId, from: ServerId, to: ServerId) -> bool {
+        let reader = self.get(volume).filter(|reader| reader.is_followed);
+        reader.is_some_and(|reader| {
+            let mut locations = reader.next.iter().map(|next| &next.1).chain([&reader.location]);
+            locations.any(|at| is_nearer(at.distance(from), at.distance(to)))
+        })
+    }
+
+    /// Whether `server` is near to the volume's next host, and so should have the working set on flash.
+    pub(crate) fn is_awaited(&self, volume: VolumeId, server: ServerId) -> bool {
+        let next = self.get(volume).filter(|r| r.is_followed).and_then(|r| r.next.as_ref());
+        next.is_some_and(|(_, at)| is_nearer(at.distance(server), at.range[1]))
+    }
+
+    /// The share of the volume's reads that its reader's nearest servers answered. `None` without reads or a single
+    /// reader, and if all servers are equally near without being on its host.
+    pub(crate) fn local_share(&self, frame: &Frame, volume: VolumeId) -> Option<f64> {
+        let (at, load) = (&self.get(volume)?.location, frame.volumes.get(&volume)?);
+        let local = load.servers.iter().filter(|(server, _)| at.is_local(**server));
+        let local = local.fold(0.0, |sum, (_, rates)| sum + rates.reads);
+        let is_defined =
+            load.load.rates.reads > 0.0 && (at.has_preference() || at.range[0] == SAME_HOST);
+        is_defined.then(|| (local / load.load.rates.reads).min(1.0))
+    }
+
+    /// The readers after the changes in `state`.
+    pub(crate) fn updated(&self, state: &State, seen: &Observations<'_>) -> Self {
+        let mut attached = BTreeMap::<VolumeId, Vec<&AttachmentRow>>::new();
+        for row in state.attachments.values().filter(|row| !row.is_probe() && !row.is_incoming()) {
+            // A clone's reader also reads its ancestors.
+            let ancestors = state.snapshots.ancestors(row.volume).map(|key| key.volume);
+            for volume in ancestors.chain([row.volume]) {
+                attached.entry(volume).or_default().push(row);
+            }
+        }
+        for &volume in self.0.keys().filter(|id| state.volumes.contains(id)) {
+            attached.entry(volume).or_default();
+        }
+        let plans =
+            state.feature_level() >= RELEASE_0_3 && state.predict_settings().mode != Mode::Off;
+        let mut locator = Locator::new(state, seen);
+        let reader = |(volume, rows): (VolumeId, Vec<&AttachmentRow>)| {
+            let earlier = self.get(volume);
+            let live = rows.iter().filter(|row| row.snapshot == 0);
+            let hosts: BTreeSet<_> = live.clone().map(|row| host_of(&row.holder)).collect();
+            let all: BTreeSet<_> = rows.iter().map(|row| host_of(&row.holder)).collect();
+            // One further host may read snapshots, as a backup does.
+            if hosts.len() > 1 || all.len() > 1 + hosts.len() {
+                return None;
+            }
+            let newest = live.max_by_key(|row| row.created_ms);
+            let location = match newest {
+                Some(row) => locator.locate(&host_of(&row.holder)),
+                None => locator.relocate(&earlier?.location),
+            };
+            let attached_ms = newest.map_or(0, |row| row.created_ms);
+            let since_ms = match earlier {
+                Some(earlier) if earlier.location.host == location.host => earlier.since_ms,
+                Some(_) => seen.wall_ms,
+                None => attached_ms,
+            };
+            let announced = state.handover(volume).map(|h| (Arrival::Announced, &h.host));
+            let standby = seen.standbys.get(&volume).map(|at| (Arrival::Standby, &at.host));
+            let next = announced.or(standby).map(|(arrival, host)| (arrival, locator.locate(host)));
+            let next = next.filter(|(_, at)| at.host != location.host);
+            let name = |next: &Option<(Arrival, Arc<Location>)>| {
+                next.as_ref().map(|(arrival, at)| (*arrival, at.host.clone()))
+            };
+            let changed_ms = match earlier {
+                Some(earlier) if name(&earlier.next) != name(&next) => seen.wall_ms,
+                _ => earlier.map_or(0, |e| e.changed_ms).max(since_ms).max(attached_ms),
+            };
+            let is_followed = plans && !state.standing(volume).stays;
+            Some((volume, Reader { location, next, since_ms, changed_ms, is_followed }))
+        };
+        Self(attached.into_iter().filter_map(reader).collect())
+    }
+}
+
+fn host_of(holder: &Holder) -> String {
+    let label = &holder.topology.host;
+    if label.is_empty() { &holder.host } else { label }.to_ascii_lowercase()
+}
+
+/// Finds the distances of a host from its name.
+struct Locator<'a> {
+    state: &'a State,
+    seen: &'a Observations<'a>,
+    /// The labels of each known host, merged from the servers, agents and clients on it.
+    labels: BTreeMap<String, Topology>,
+    /// By host: the name under which its clients report round trips.
+    machines: BTreeMap<String, &'a str>,
+    located: BTreeMap<String, Arc<Location>>,
+}
+
+impl<'a> Locator<'a> {
+    fn new(state: &'a State, seen: &'a Observations<'a>) -> Self {
+        let (mut labels, mut machines) = (BTreeMap::<String, Topology>::new(), BTreeMap::new());
+        let mut learn = |host: String, topology: &Topology| {
+            let Topology { region, zone, rack, .. } = labels.entry(host).or_default();
+            for (known, label) in
+                [(region, &topology.region), (zone, &topology.zone), (rack, &topology.rack)]
+            {
+                if known.is_empty() {
+                    known.clone_from(label);
+                }
+            }
+        };
+        let servers = state.servers.values().map(|row| &row.topology);
+        for topology in servers.chain(seen.standbys.values()) {
+            learn(topology.host.to_ascii_lowercase(), topology);
+        }
+        for AttachmentRow { holder, .. } in state.attachments.values() {
+            learn(host_of(holder), &holder.topology);
+            machines.insert(host_of(holder), holder.host.as_str());
+        }
+        Self { state, seen, labels, machines, located: BTreeMap::new() }
+    }
+
+    /// Like [`Self::locate`], but keeps the distances of a host of which nothing is known any longer.
+    fn relocate(&mut self, earlier: &Arc<Location>) -> Arc<Location> {
+        if self.machines.contains_key(&earlier.host) {
+            self.locate(&earlier.host)
+        } else {
+            Arc::clone(earlier)
+        }
+    }
+
+    fn locate(&mut self, host: &str) -> Arc<Location> {
+        let mut host = host.to_ascii_lowercase();
+        // An announcement may name the machine instead of its topology host.
+        if !self.labels.contains_key(&host)
+            && let Some((label, _)) =
+                self.machines.iter().find(|(_, name)| name.eq_ignore_ascii_case(&host))
+        {
+            host.clone_from(label);
+        }
+        let locate = |host: &String| {
+            let labels = self.labels.get(host).cloned().unwrap_or_default();
+            let measured =
+                (self.seen.round_trips)(self.machines.get(host).unwrap_or(&host.as_str()));
+            let distances = self.state.servers.iter().map(|(&id, row)| {
+                let micros = measured
+                    .get(&id)
+                    .map_or(0, |time| time.as_micros().try_into().unwrap_or(u32::MAX));
+                let is_own = !host.is_empty() && row.topology.host.eq_ignore_ascii_case(host);
+                (id, if is_own { SAME_HOST } else { implied(&labels, &row.topology).max(micros) })
+            });
+            let distances: BTreeMap<_, _> = distances.collect();
+            let range = [distances.values().min(), distances.values().max()]
+                .map(|d| d.copied().unwrap_or(0));
+            Arc::new(Location { host: host.clone(), distances, range })
+        };
+        Arc::clone(self.located.entry(host).or_insert_with_key(locate))
+    }
+}
+
+/// The round-trip time between two different hosts with these labels. A missing label implies nothing.
+fn implied(a: &Topology, b: &Topology) -> u32 {
+    let differ = |a: &String, b: &String| !a.is_empty() && !b.is_empty() && a != b;
+    if differ(&a.region, &b.region) {
+        OTHER_REGION
+    } else if differ(&a.zone, &b.zone) {
+        OTHER_ZONE
+    } else if !a.rack.is_empty() && a.rack == b.rack {
+        SAME_RACK
+    } else {
+        SAME_ZONE
+    }
+}

@@ -1,0 +1,235 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Plans the moves that bring volumes near to their readers, for both loops.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+use tidewater_predict::{
+    affinity::Affinity,
+    balancer::{self, Arrival, Policy, Proposal, SUSTAIN, Timeline},
+    planner::Hold,
+};
+use tidewater_proto::ids::VolumeId;
+
+use super::{
+    decide::{self, Occasion},
+    gauges::Gauges,
+    input::{Activity, Input, Sources},
+    usage::segments_of,
+};
+use crate::{
+    health::{
+        load_map::{LoadMap, VolumePeak},
+        readers::{Location, Reader},
+    },
+    state::{
+        State,
+        apply::predict::PENDING_MAX,
+        migration::Reason,
+        predict::{Mode, Op, Status, elapsed_ms},
+    },
+    telemetry::Frame,
+};
+
+/// Each earlier copy for another host multiplies the time for which a program must have stayed by this.
+const STAY_FACTOR: u64 = 4;
+const RELOCATIONS_MAX: u32 = 4;
+
+/// The part of a decision's evidence that concerns distance.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Proximity {
+    pub(crate) host: String,
+    pub(crate) arrival: Arrival,
+    /// The mean round-trip time of the affected reads before and after, in seconds.
+    pub(crate) distances: [f64; 2],
+}
+
+/// The result of a round.
+#[derive(Debug, Default)]
+pub(super) struct Followed {
+    pub(super) proposals: Vec<(Proposal, Proximity)>,
+    pub(super) held: Vec<(usize, Hold)>,
+}
+
+/// Plans for the readers of the volumes in `input` whose arrival is `wanted`, after the `earlier` proposals.
+pub(super) fn plan(
+    sources: &Sources<'_>,
+    input: &Input,
+    (timeline, policy): (&Timeline, &Policy),
+    earlier: &[Proposal],
+    wanted: impl Fn(Arrival) -> bool,
+) -> Followed {
+    let (mut readers, mut hosts) = (Vec::new(), Vec::new());
+    {
+        let (state, wall_ms) = (&sources.live.read().state, sources.wall_ms);
+        // Half of every allowance stays free for the relief of overload.
+        if 2 * state.pending_decisions().count() >= PENDING_MAX {
+            return Followed::default();
+        }
+        let mut relieved = relieved(state, input, wall_ms);
+        for (id, reader) in sources.detector.readers.followed() {
+            let Ok(volume) = input.volumes.binary_search(&id) else { continue };
+            let relieved = relieved.remove(&id).unwrap_or_default();
+            let (own, next) = (&reader.location, reader.next.as_ref());
+            let holder = (Arrival::Holder, own, next.map(|(_, at)| at));
+            // Nothing moves towards a host that the program is leaving.
+            let holder = next.is_none_or(|next| next.0 != Arrival::Announced).then_some(holder);
+            let all = holder.into_iter().chain(next.map(|(arrival, at)| (*arrival, at, Some(own))));
+            for (arrival, at, other) in
+                all.filter(|(arrival, at, _)| wanted(*arrival) && at.has_preference())
+            {
+                hosts.push(&at.host);
+                readers.push(balancer::Reader {
+                    volume,
+                    arrival,
+                    distances: input.distances(at),
+                    other: other.map(|other| input.distances(other)),
+                    is_settled: is_settled(state, id, reader, (arrival, at), wall_ms),
+                    relieved: relieved.clone(),
+                });
+            }
+        }
+    }
+    let (migrations, handovers) = (policy.migrations / 2, policy.handovers / 2);
+    let policy = Policy { migrations, handovers, ..*policy };
+    let found = balancer::follow(&input.cluster, timeline, &policy, &readers, earlier);
+    let proposals = found.approaches.into_iter().map(|approach| {
+        let (host, arrival) = (hosts[approach.reader].clone(), readers[approach.reader].arrival);
+        (approach.proposal, Proximity { host, arrival, distances: approach.distances })
+    });
+    Followed { proposals: proposals.collect(), held: found.held }
+}
+
+/// Whether the program has stayed in place for long enough to justify a copy for the host `at`. The required time
+/// grows with each host for which the volume was copied, so copying ends for a program that keeps moving.
+fn is_settled(
+    state: &State,
+    volume: VolumeId,
+    reader: &Reader,
+    (arrival, at): (Arrival, &Arc<Location>),
+    wall_ms: u64,
+) -> bool {
+    let relocations = state.standing(volume).relocations(&at.host, wall_ms).min(RELOCATIONS_MAX);
+    let required_ms =
+        SUSTAIN as u64 * state.predict_settings().interval_ms * STAY_FACTOR.pow(relocations);
+    arrival == Arrival::Announced && relocations == 0
+        || elapsed_ms(reader.since_ms, wall_ms) >= required_ms
+}
+
+/// By volume: the pairs of segment and server that a decision against overload has separated within the cooldown.
+fn relieved(
+    state: &State,
+    input: &Input,
+    wall_ms: u64,
+) -> BTreeMap<VolumeId, BTreeSet<(u32, u32)>> {
+    let (mut relieved, cooldown_ms) =
+        (BTreeMap::<_, BTreeSet<_>>::new(), state.predict_settings().cooldown_ms);
+    for row in state.predict.decisions.values().filter(|row| row.status == Status::Started) {
+        let decision = &row.recommendation;
+        if decision.reason != Reason::Proximity && elapsed_ms(row.created_ms, wall_ms) < cooldown_ms
+        {
+            let servers = decision.sources.iter().filter_map(|&id| input.server_index(id));
+            let pairs = servers
+                .flat_map(|server| decision.moves.iter().map(move |m| (m.index, server as u32)));
+            relieved.entry(decision.volume).or_default().extend(pairs);
+        }
+    }
+    relieved
+}
+
+/// What the fast loop knows about the load.
+pub(super) struct Present<'a> {
+    /// The newest measurements. A segment counts with its highest rate in any of them.
+    pub(super) frames: &'a [&'a Frame],
+    pub(super) forecast: &'a LoadMap,
+    pub(super) gauges: &'a Gauges,
+    pub(super) affinity: &'a dyn Fn(VolumeId) -> Affinity,
+}
+
+impl Present<'_> {
+    /// Hands over the segments that are being read from afar, and starts the copies for announced moves.
+    pub(super) fn commands(&self, sources: &Sources<'_>) -> Vec<Op> {
+        if !sources
+            .detector
+            .readers
+            .followed()
+            .any(|(id, reader)| self.is_read_from_afar(id, reader))
+        {
+            return Vec::new();
+        }
+        let (policy, frame_ms, step_ms) = {
+            let state = &sources.live.read().state;
+            let settings = state.predict_settings();
+            if !decide::is_possible(state) || settings.mode == Mode::Off {
+                return Vec::new();
+            }
+            (
+                decide::policy(state, sources.wall_ms),
+                state.telemetry_interval_ms(),
+                settings.interval_ms,
+            )
+        };
+        // Steady loads fit both timelines, which differ only in the time over which a move must pay.
+        let [brief, long] = [frame_ms, step_ms].map(|ms| Timeline::reactive(ms as f64 / 1e3));
+        let active = self.frames.iter().flat_map(|frame| frame.volumes.keys());
+        let ids: BTreeSet<_> = active.chain(self.forecast.volumes.keys()).copied().collect();
+        let input = Input::build(sources, &self.gauges.servers, ids.into_iter().collect(), |id| {
+            Some(self.activity(id, &brief))
+        });
+        let handovers = Policy { migrations: 0, ..policy };
+        let mut found = plan(sources, &input, (&brief, &handovers), &[], |a| a == Arrival::Holder);
+        let earlier: Vec<_> =
+            found.proposals.iter().map(|(proposal, _)| proposal.clone()).collect();
+        let copies = plan(sources, &input, (&long, &policy), &earlier, |a| a == Arrival::Announced);
+        found.proposals.extend(copies.proposals);
+        let occasion =
+            Occasion { sources, input: &input, gauges: self.gauges, time_ms: sources.wall_ms };
+        let command = |(proposal, proximity)| occasion.command(proposal, None, Some(proximity));
+        found.proposals.into_iter().filter_map(command).collect()
+    }
+
+    fn is_read_from_afar(&self, id: VolumeId, reader: &Reader) -> bool {
+        let announced = reader.next.as_ref().filter(|(arrival, _)| *arrival == Arrival::Announced);
+        let at = announced.map_or(&reader.location, |(_, at)| at);
+        let loads = self.frames.iter().filter_map(|frame| frame.volumes.get(&id));
+        loads
+            .flat_map(|load| &load.servers)
+            .any(|(&server, rates)| rates.reads > 0.0 && !at.is_local(server))
+    }
+
+    /// The volume's present load, followed by its forecast peak. This loop does not know when peaks come, so it
+    /// assumes that they coincide. The planning loop makes the moves that only fit because they do not.
+    fn activity(&self, id: VolumeId, timeline: &Timeline) -> Activity<'static> {
+        let mut hot = BTreeMap::<u32, [f32; 2]>::new();
+        for (segment, part) in self.frames.iter().flat_map(|frame| segments_of(frame, id)) {
+            let [reads, writes] = hot.entry(segment.index).or_default();
+            (*reads, *writes) = (reads.max(part.reads as f32), writes.max(part.writes as f32));
+        }
+        let rates = [0, 1].map(|kind| hot.values().map(|rates| rates[kind]).sum::<f32>());
+        let per = |part: f32, whole: f32| if whole > 0.0 { part / whole } else { 0.0 };
+        for shares in hot.values_mut() {
+            *shares = [0, 1].map(|kind| per(shares[kind], rates[kind]));
+        }
+        let unknown = VolumePeak::default();
+        let peak = self.forecast.volumes.get(&id).unwrap_or(&unknown);
+        let measured = self.frames.iter().find_map(|frame| frame.volumes.get(&id));
+        let request_bytes = measured.map_or(peak.request_bytes, |volume| {
+            let rates = volume.load.rates;
+            let pairs = [(rates.read_bytes, rates.reads), (rates.write_bytes, rates.writes)];
+            pairs.map(|(bytes, requests)| per(bytes as f32, requests as f32))
+        });
+        let mut load = timeline.steady(rates[0], rates[1]);
+        load.reads[1..].fill(rates[0].max(peak.rates[0]));
+        load.writes[1..].fill(rates[1].max(peak.rates[1]));
+        Activity {
+            load,
+            request_bytes,
+            hot: if hot.is_empty() { peak.hot.clone() } else { hot },
+            affinity: (self.affinity)(id),
+            meets: Box::new(|_| true),
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Volumes follow their readers. Server N is on the host `host-N`.
+
+use std::{sync::Arc, time::Duration};
+
+use super::*;
+use crate::{
+    health::readers::{Observations, Readers},
+    schedule::{
+        migration::request::Destination,
+        rebalance::{self, Goal},
+    },
+    state::{
+        command::{Attach, Terms},
+        handover,
+        rows::{AttachMode, Holder, Liveness},
+    },
+    testing::World,
+};
+
+const READS: f32 = 30.0;
+
+impl Site {
+    fn with_reader_on(host: &str, mode: Mode) -> Self {
+        let mut site = Self::with_shares(mode, 1, &[0.6, 0.4]);
+        site.move_to(host);
+        site
+    }
+
+    fn execute(&mut self, command: Command) {
+        let log = &mut self.model.log;
+        log.revision += 1;
+        apply(&mut log.state, Revision(log.revision), &Proposal { now_ms: self.wall_ms, command })
+            .unwrap();
+        self.locate(&[]);
+    }
+
+    fn attach(&mut self, host: &str, mode: AttachMode) {
+        self.execute(Command::Attach(Attach {
+            volume: "v".to_owned(),
+            mode,
+            holder: Holder { host: host.to_owned(), ..Holder::default() },
+            take_over: false,
+            take_over_own: false,
+            request: String::new(),
+            liveness: Liveness::default(),
+            terms: Terms::default(),
+        }));
+    }
+
+    fn detach(&mut self) {
+        for session in self.model.log.state.attachments.keys().copied().collect::<Vec<_>>() {
+            self.execute(Command::Detach { session, force: false });
+        }
+    }
+
+    fn move_to(&mut self, host: &str) {
+        self.detach();
+        self.attach(host, AttachMode::Exclusive);
+    }
+
+    /// Updates the readers. Every host has measured these round trips in microseconds to servers 1 and up.
+    fn locate(&mut self, micros: &[u64]) {
+        let times =
+            || (1..).map(ServerId).zip(micros.iter().copied().map(Duration::from_micros)).collect();
+        let seen = Observations {
+            wall_ms: self.wall_ms,
+            round_trips: &|_| times(),
+            standbys: self.standbys.clone(),
+        };
+        self.model.detector.readers =
+            Arc::new(self.readers().updated(&self.model.log.state, &seen));
+    }
+
+    fn readers(&self) -> &Readers {
+        &self.model.detector.readers
+    }
+
+    /// Runs both loops, and returns the number of decisions.
+    fn read_for(&mut self, steps: usize) -> usize {
+        (0..steps).filter_map(|_| self.step(READS, None)).count()
+    }
+
+    fn has_replicas_on(&self, server: ServerId) -> bool {
+        self.model.records().iter().all(|record| record.members.iter().any(|m| m.server == server))
+    }
+}
+
+#[test]
+fn the_fast_loop_follows_the_lock_and_the_ledger_measures_the_gain() {
+    let mut site = Site::with_reader_on("HOST-2", Mode::Auto);
+    for (host, primaries) in [("host-2", [0, 2, 0, 0]), ("host-3", [0, 0, 2, 0])] {
+        site.move_to(host);
+        let reasons: Vec<_> = (0..15).filter_map(|_| site.measure(READS, None).1).collect();
+        assert_eq!((reasons, site.primaries()), (vec![Reason::Proximity], primaries.into()));
+        assert_eq!(site.last_decision().paid, Some(true));
+        let frame = site.frame(READS, None);
+        assert!(site.readers().local_share(&frame, VOLUME) > Some(0.999));
+    }
+}
+
+#[test]
+fn a_measured_round_trip_counts_where_no_label_does() {
+    for (micros, primaries) in
+        [([480, 90, 310, 590], [2, 0, 0, 0]), ([900, 800, 120, 950], [0, 0, 2, 0])]
+    {
+        let mut site = Site::with_reader_on("elsewhere", Mode::Auto);
+        site.locate(&micros);
+        site.read_for(10);
+        assert_eq!(site.primaries(), primaries, "{micros:?}");
+    }
+}
+
+#[test]
+fn nothing_follows_several_readers_an_opted_out_volume_or_a_cluster_before_level_4() {
+    let cases: [fn(&mut Site); 4] = [
+        |site| {
+            site.detach();
+            site.attach("host-2", AttachMode::ReadOnly);
+            site.attach("host-3", AttachMode::ReadOnly);
+        },
+        |site| {
+            let op =
+                Op::SetFollowing { volume: "v".to_owned(), follows: false, actor: String::new() };
+            site.execute(Command::Predict(op));
+        },
+        |site| site.model.log.state.header = World::at_level(3, 0).state.header,
+        |site| site.set(Mode::Shadow),
+    ];
+    for (case, change) in cases.into_iter().enumerate() {
+        let mut site = Site::with_reader_on("host-2", Mode::Auto);
+        change(&mut site);
+        site.locate(&[]);
+        assert_eq!(site.read_for(3), usize::from(case == 3), "case {case}");
+        assert_eq!(site.primaries(), [2, 0, 0, 0], "case {case}");
+    }
+}
+
+#[test]
+fn a_copy_follows_a_program_that_stays_and_balancing_leaves_it_there() {
+    let mut site = Site::with_reader_on("host-4", Mode::Auto);
+    assert_eq!((site.read_for(2), site.read_for(70)), (0, 1));
+    assert_eq!((site.primaries(), site.last_decision().paid), (vec![0, 0, 0, 2], Some(true)));
+
+    // The balancers would now like to empty the server.
+    site.model.log.state.servers.get_mut(&FAST).unwrap().devices[0].capacity_bytes /= 100;
+    let empties = |site: &Site| {
+        let Model { log, detector, now, .. } = &site.model;
+        let request = rebalance::plan(&log.state, detector, *now, Goal::EvenOut, &|_| None);
+        let Some(Destination::Exact(targets)) = request.map(|r| r.destination) else {
+            return false;
+        };
+        targets.values().any(|servers| !servers.contains(&FAST))
+    };
+    assert!(!empties(&site));
+    site.model.detector.readers = Arc::default();
+    assert!(empties(&site));
+}
+
+#[test]
+fn the_primary_balancer_takes_no_primary_from_its_reader() {
+    for (host, expected) in [("host-1", 12), ("elsewhere", 6)] {
+        let mut site = Site::with_shares(Mode::Auto, 1, &[0.0; 12]);
+        site.move_to(host);
+        (0..400).for_each(|_| site.model.tick());
+        assert_eq!(site.primaries()[0], expected, "{host}");
+    }
+}
+
+#[test]
+fn copying_ends_for_a_program_that_keeps_moving() {
+    let mut site = Site::with_reader_on("host-4", Mode::Auto);
+    let mut copies = Vec::new();
+    for _ in 0..8 {
+        // Always to the one host without a replica.
+        let members = site.model.records()[0].members.clone();
+        let lacking = (1..=4).find(|&id| members.iter().all(|m| m.server.0 != id)).unwrap();
+        site.move_to("elsewhere");
+        site.move_to(&format!("host-{lacking}"));
+        site.read_for(25);
+        copies.push(site.today().migrations);
+    }
+    assert_eq!(copies, [1, 2, 2, 2, 2, 2, 2, 2]);
+}
+
+#[test]
+fn data_arrives_before_an_announced_move_and_near_a_standby() {
+    let mut site = Site::with_reader_on("host-1", Mode::Auto);
+    site.measure(READS, None);
+    let announce = handover::Op::Announce {
+        volume: "v".to_owned(),
+        host: "host-4".to_owned(),
+        lifetime_ms: 60_000,
+    };
+    site.execute(Command::Handover(announce));
+    let warmed = |site: &Site| [1, 4].map(|id| site.readers().is_awaited(VOLUME, ServerId(id)));
+    assert_eq!(warmed(&site), [false, true]);
+    site.read_for(15);
+    assert!(site.has_replicas_on(FAST) && site.has_replicas_on(ServerId(1)));
+
+    let mut site = Site::with_reader_on("host-1", Mode::Auto);
+    site.standbys.insert(VOLUME, Topology { host: "host-4".to_owned(), ..Topology::default() });
+    site.locate(&[]);
+    assert_eq!((site.read_for(30), warmed(&site)), (1, [false, true]));
+    assert!(site.has_replicas_on(FAST));
+    assert_eq!(site.primaries(), [2, 0, 0, 0]);
+}
