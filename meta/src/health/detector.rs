@@ -8,7 +8,7 @@ use std::{
 };
 
 use tidewater_proto::{
-    ids::{RunId, ServerId},
+    ids::{RunId, SegmentId, ServerId},
     rpc,
 };
 
@@ -100,6 +100,8 @@ pub(crate) struct Detector {
     space_map: Arc<SpaceMap>,
     /// Every meta node follows the readers too.
     pub(crate) readers: Arc<Readers>,
+    /// The Unix times at which operators chose primaries, within the planner's cooldown.
+    pub(crate) moved_by_operator: BTreeMap<SegmentId, u64>,
     /// The space that jobs other than migrations have yet to fill.
     reserved: BTreeMap<ServerId, u64>,
 }
@@ -122,6 +124,7 @@ impl Detector {
             headroom: Headroom::default(),
             space_map: Arc::default(),
             readers: Arc::default(),
+            moved_by_operator: BTreeMap::new(),
             reserved: BTreeMap::new(),
         }
     }

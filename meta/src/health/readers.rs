@@ -71,6 +71,13 @@ pub(crate) struct Reader {
     pub(crate) is_followed: bool,
 }
 
+impl Reader {
+    /// The present host, and the next one if it is known.
+    pub(crate) fn locations(&self) -> impl Iterator<Item = &Arc<Location>> {
+        std::iter::once(&self.location).chain(self.next.iter().map(|(_, location)| location))
+    }
+}
+
 /// What the replicated state does not say about hosts.
 pub(crate) struct Observations<'a> {
     pub(crate) wall_ms: u64,
@@ -92,8 +99,7 @@ impl Readers {
     /// The volumes that the planner follows, and for which the choice of a server matters.
     pub(crate) fn followed(&self) -> impl Iterator<Item = (VolumeId, &Reader)> {
         let matters = |reader: &Reader| {
-            let mut locations = reader.next.iter().map(|next| &next.1).chain([&reader.location]);
-            reader.is_followed && locations.any(|location| location.has_preference())
+            reader.is_followed && reader.locations().any(|location| location.has_preference())
         };
         self.0.iter().filter(move |(_, reader)| matters(reader)).map(|(&id, reader)| (id, reader))
     }
@@ -102,8 +108,7 @@ impl Readers {
     pub(crate) fn moves_away(&self, volume: VolumeId, from: ServerId, to: ServerId) -> bool {
         let reader = self.get(volume).filter(|reader| reader.is_followed);
         reader.is_some_and(|reader| {
-            let mut locations = reader.next.iter().map(|next| &next.1).chain([&reader.location]);
-            locations.any(|at| is_nearer(at.distance(from), at.distance(to)))
+            reader.locations().any(|at| is_nearer(at.distance(from), at.distance(to)))
         })
     }
 
@@ -183,6 +188,14 @@ fn host_of(holder: &Holder) -> String {
     if label.is_empty() { &holder.host } else { label }.to_ascii_lowercase()
 }
 
+/// Whether two names are equal, or one is the other without its domain.
+fn is_same_host(a: &str, b: &str) -> bool {
+    let begins = |long: &str, short| {
+        long.split('.').next().is_some_and(|first| first.eq_ignore_ascii_case(short))
+    };
+    !a.is_empty() && (a.eq_ignore_ascii_case(b) || begins(a, b) || begins(b, a))
+}
+
 /// Finds the distances of a host from its name.
 struct Locator<'a> {
     state: &'a State,
@@ -237,15 +250,26 @@ impl<'a> Locator<'a> {
             host.clone_from(label);
         }
         let locate = |host: &String| {
-            let labels = self.labels.get(host).cloned().unwrap_or_default();
+            let own =
+                self.state.servers.values().find(|row| is_same_host(&row.topology.host, host));
+            let name =
+                own.map_or_else(|| host.clone(), |row| row.topology.host.to_ascii_lowercase());
+            let labels = self.labels.get(&name).cloned().unwrap_or_default();
             let measured =
                 (self.seen.round_trips)(self.machines.get(host).unwrap_or(&host.as_str()));
-            let distances = self.state.servers.iter().map(|(&id, row)| {
-                let micros = measured
-                    .get(&id)
-                    .map_or(0, |time| time.as_micros().try_into().unwrap_or(u32::MAX));
-                let is_own = !host.is_empty() && row.topology.host.eq_ignore_ascii_case(host);
-                (id, if is_own { SAME_HOST } else { implied(&labels, &row.topology).max(micros) })
+            let micros =
+                |id: &ServerId| Some(measured.get(id)?.as_micros().try_into().unwrap_or(u32::MAX));
+            let servers =
+                || self.state.servers.values().map(|row| (row, implied(&labels, &row.topology)));
+            // A server that has not been measured must not look nearer than those with the same labels.
+            let mut longest = BTreeMap::new();
+            for (row, least) in servers() {
+                let known = longest.entry(least).or_insert(least);
+                *known = micros(&row.id).unwrap_or(0).max(*known);
+            }
+            let distances = servers().map(|(row, least)| {
+                let distance = micros(&row.id).unwrap_or(longest[&least]).max(least);
+                (row.id, if is_same_host(&row.topology.host, host) { SAME_HOST } else { distance })
             });
             let distances: BTreeMap<_, _> = distances.collect();
             let range = [distances.values().min(), distances.values().max()]

@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tidewater_predict::{
     affinity::Affinity,
-    balancer::{self, Arrival, Policy, Proposal, SUSTAIN, Timeline},
+    balancer::{self, Arrival, Policy, Proposal, SUSTAIN, Timeline, defaults, is_nearer},
     planner::Hold,
 };
 use tidewater_proto::ids::VolumeId;
@@ -29,7 +29,7 @@ use crate::{
         State,
         apply::predict::PENDING_MAX,
         migration::Reason,
-        predict::{Mode, Op, Status, elapsed_ms},
+        predict::{HANDOVERS_BURST, Mode, Op, Status, elapsed_ms},
     },
     telemetry::Frame,
 };
@@ -63,14 +63,11 @@ pub(super) fn plan(
     wanted: impl Fn(Arrival) -> bool,
 ) -> Followed {
     let (mut readers, mut hosts) = (Vec::new(), Vec::new());
-    {
+    let (policy, may_wait) = {
         let (state, wall_ms) = (&sources.live.read().state, sources.wall_ms);
-        // Half of every allowance stays free for the relief of overload.
-        if 2 * state.pending_decisions().count() >= PENDING_MAX {
-            return Followed::default();
-        }
-        let mut relieved = relieved(state, input, wall_ms);
-        for (id, reader) in sources.detector.readers.followed() {
+        let mut relieved = relieved(state, input, sources);
+        let is_open = openness(state, wall_ms);
+        for (id, reader) in sources.detector.readers.followed().filter(|(id, _)| is_open(*id)) {
             let Ok(volume) = input.volumes.binary_search(&id) else { continue };
             let relieved = relieved.remove(&id).unwrap_or_default();
             let (own, next) = (&reader.location, reader.next.as_ref());
@@ -92,15 +89,42 @@ pub(super) fn plan(
                 });
             }
         }
-    }
-    let (migrations, handovers) = (policy.migrations / 2, policy.handovers / 2);
-    let policy = Policy { migrations, handovers, ..*policy };
+        (
+            unreserved(state, policy, wall_ms),
+            (PENDING_MAX / 2).saturating_sub(state.pending_decisions().count()),
+        )
+    };
     let found = balancer::follow(&input.cluster, timeline, &policy, &readers, earlier);
-    let proposals = found.approaches.into_iter().map(|approach| {
+    let proposals = found.approaches.into_iter().take(may_wait).map(|approach| {
         let (host, arrival) = (hosts[approach.reader].clone(), readers[approach.reader].arrival);
         (approach.proposal, Proximity { host, arrival, distances: approach.distances })
     });
     Followed { proposals: proposals.collect(), held: found.held }
+}
+
+/// Keeps half of the migrations and handovers, and a quarter of the byte budget, for the relief of overload.
+fn unreserved(state: &State, policy: &Policy, wall_ms: u64) -> Policy {
+    let handovers = state.handovers_left(wall_ms).saturating_sub(HANDOVERS_BURST / 2);
+    Policy {
+        budget_bytes: policy
+            .budget_bytes
+            .saturating_sub(state.predict_settings().budget_bytes_per_day / 4),
+        migrations: policy.migrations.saturating_sub(defaults::MIGRATIONS / 2),
+        handovers: policy.handovers.min(handovers as usize),
+        ..*policy
+    }
+}
+
+/// Returns a test of whether the state would accept a decision that brings a volume nearer.
+fn openness(state: &State, wall_ms: u64) -> impl Fn(VolumeId) -> bool {
+    let pending: BTreeSet<_> =
+        state.pending_decisions().map(|row| row.recommendation.volume).collect();
+    move |id| {
+        !(pending.contains(&id)
+            || state.migrations.homes.contains(&id)
+            || state.is_vetoed(id, wall_ms)
+            || state.has_shadowed_handover(id, wall_ms))
+    }
 }
 
 /// Whether the program has stayed in place for long enough to justify a copy for the host `at`. The required time
@@ -119,14 +143,21 @@ fn is_settled(
         || elapsed_ms(reader.since_ms, wall_ms) >= required_ms
 }
 
-/// By volume: the pairs of segment and server that a decision against overload has separated within the cooldown.
+/// By volume: the pairs of segment and server that must stay apart, because a decision against overload or an
+/// operator has moved the segment within the cooldown.
 fn relieved(
     state: &State,
     input: &Input,
-    wall_ms: u64,
+    sources: &Sources<'_>,
 ) -> BTreeMap<VolumeId, BTreeSet<(u32, u32)>> {
-    let (mut relieved, cooldown_ms) =
-        (BTreeMap::<_, BTreeSet<_>>::new(), state.predict_settings().cooldown_ms);
+    let (wall_ms, cooldown_ms) = (sources.wall_ms, state.predict_settings().cooldown_ms);
+    let mut relieved = BTreeMap::<_, BTreeSet<_>>::new();
+    for (segment, &at_ms) in &sources.detector.moved_by_operator {
+        if elapsed_ms(at_ms, wall_ms) < cooldown_ms {
+            let pairs = (0..input.servers.len() as u32).map(|server| (segment.index, server));
+            relieved.entry(segment.volume).or_default().extend(pairs);
+        }
+    }
     for row in state.predict.decisions.values().filter(|row| row.status == Status::Started) {
         let decision = &row.recommendation;
         if decision.reason != Reason::Proximity && elapsed_ms(row.created_ms, wall_ms) < cooldown_ms
@@ -150,20 +181,22 @@ pub(super) struct Present<'a> {
 }
 
 impl Present<'_> {
-    /// Hands over the segments that are being read from afar, and starts the copies for announced moves.
-    pub(super) fn commands(&self, sources: &Sources<'_>) -> Vec<Op> {
-        if !sources
-            .detector
-            .readers
-            .followed()
-            .any(|(id, reader)| self.is_read_from_afar(id, reader))
-        {
-            return Vec::new();
-        }
+    /// Hands over the segments that are being read from afar, and starts the copies for announced moves. Does nothing
+    /// unless that concerns a reader that has changed since the Unix time `since_ms`.
+    pub(super) fn commands(&self, sources: &Sources<'_>, since_ms: u64) -> Vec<Op> {
         let (policy, frame_ms, step_ms) = {
             let state = &sources.live.read().state;
             let settings = state.predict_settings();
-            if !decide::is_possible(state) || settings.mode == Mode::Off {
+            let (is_open, mut readers) =
+                (openness(state, sources.wall_ms), sources.detector.readers.followed());
+            // The planner's input covers all active segments, so building it needs a reason.
+            let has_reason = |(id, reader): (_, &Reader)| {
+                reader.changed_ms >= since_ms
+                    && is_open(id)
+                    && self.is_read_from_afar(state, id, reader)
+            };
+            if !decide::is_possible(state) || settings.mode == Mode::Off || !readers.any(has_reason)
+            {
                 return Vec::new();
             }
             (
@@ -191,13 +224,23 @@ impl Present<'_> {
         found.proposals.into_iter().filter_map(command).collect()
     }
 
-    fn is_read_from_afar(&self, id: VolumeId, reader: &Reader) -> bool {
-        let announced = reader.next.as_ref().filter(|(arrival, _)| *arrival == Arrival::Announced);
-        let at = announced.map_or(&reader.location, |(_, at)| at);
-        let loads = self.frames.iter().filter_map(|frame| frame.volumes.get(&id));
-        loads
-            .flat_map(|load| &load.servers)
-            .any(|(&server, rates)| rates.reads > 0.0 && !at.is_local(server))
+    /// Whether a segment that is being read has a nearer member, or no local one for an announced host.
+    fn is_read_from_afar(&self, state: &State, id: VolumeId, reader: &Reader) -> bool {
+        let read = self
+            .frames
+            .iter()
+            .flat_map(|frame| segments_of(frame, id))
+            .filter(|(_, rates)| rates.reads > 0.0);
+        read.filter_map(|(segment, _)| state.segment(segment)).any(|record| {
+            let (at, mut servers) =
+                (&reader.location, record.members.iter().map(|member| member.server));
+            match &reader.next {
+                Some((Arrival::Announced, next)) => !servers.any(|server| next.is_local(server)),
+                _ => servers.any(|s| {
+                    is_nearer(at.distance(s), at.distance(record.primary_member().server))
+                }),
+            }
+        })
     }
 
     /// The volume's present load, followed by its forecast peak. This loop does not know when peaks come, so it

@@ -29,7 +29,7 @@ use crate::{
     state::{
         State,
         index::is_settled,
-        migration::{Phase, placement_of},
+        migration::{Phase, Reason, placement_of},
         predict::{Status, elapsed_ms},
         rows::VolumeRow,
         size,
@@ -90,11 +90,16 @@ impl Input {
     ) -> Self {
         let mut builder = {
             let state = &sources.live.read().state;
+            // A decision against overload replaces a pending one for proximity.
+            let pending = state.pending_decisions().map(|row| &row.recommendation);
             Builder {
                 sources,
                 input: servers(state, sources, gauges),
                 last_moves: state.last_moves(),
-                pending: state.pending_decisions().map(|row| row.recommendation.volume).collect(),
+                pending: pending
+                    .filter(|d| d.reason != Reason::Proximity)
+                    .map(|d| d.volume)
+                    .collect(),
                 cooling_down: cooling_down(state, sources.wall_ms),
             }
         };

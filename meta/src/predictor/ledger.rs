@@ -108,6 +108,12 @@ fn waiting_if_undone(
     decision.moves.iter().filter_map(waiting).sum()
 }
 
+/// Whether the decision approaches a host that neither reads the volume nor is expected to.
+fn is_outdated(decision: &Recommendation, readers: &Readers) -> bool {
+    let is_there = |reader: &Reader| reader.locations().any(|at| at.host == decision.host);
+    decision.reason == Reason::Proximity && !readers.get(decision.volume).is_some_and(is_there)
+}
+
 impl Entry {
     fn record(
         &mut self,
@@ -187,12 +193,13 @@ impl Ledger {
     }
 
     /// The commands that settle the decisions whose promised steps and migration are over.
-    pub(super) fn settlements(&self, state: &State, time_ms: u64) -> Vec<Op> {
+    pub(super) fn settlements(&self, state: &State, time_ms: u64, readers: &Readers) -> Vec<Op> {
         let settle = |(&id, entry): (&u64, &Entry)| {
             let (row, promise) = (state.predict.decisions.get(&id)?, &entry.evidence.explanation);
             let migration = row.migration.and_then(|id| state.migrations.get(id));
             let steps = (promise.first_step + promise.forecast.len()).saturating_sub(1);
             let wait_ms = match row.status {
+                Status::Pending if is_outdated(&row.recommendation, readers) => 0,
                 Status::Pending => HORIZON as u64 * state.predict_settings().interval_ms,
                 _ => steps as u64 * entry.evidence.step_ms(),
             };

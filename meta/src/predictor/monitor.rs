@@ -65,20 +65,21 @@ impl Monitor {
         let mut reaction = self.relieve(sources, frame, affinity, leads);
         // Relief changes the servers' load, which the next frame will show.
         if leads && !reaction.commands.iter().any(|op| matches!(op, Op::HandOver { .. })) {
-            reaction.commands.extend(self.follow(sources, &[frame], affinity));
+            reaction.commands.extend(self.follow(sources, &[frame], affinity, 0));
         }
         reaction
     }
 
-    /// Returns the commands that bring the load in `frames` near to its readers.
+    /// Returns the commands that bring the load in `frames` near to its readers. See [`Present::commands`].
     pub(super) fn follow(
         &self,
         sources: &Sources<'_>,
         frames: &[&Frame],
         affinity: &dyn Fn(VolumeId) -> Affinity,
+        since_ms: u64,
     ) -> Vec<Op> {
         Present { frames, forecast: &self.forecast, gauges: &self.gauges, affinity }
-            .commands(sources)
+            .commands(sources, since_ms)
     }
 
     fn relieve(
@@ -97,7 +98,8 @@ impl Monitor {
             let tally = self.tally.record(state, frame, &self.gauges, &self.forecast);
             let decides = leads && decide::is_possible(state);
             if decides {
-                reaction.commands = self.ledger.settlements(state, frame.time_ms);
+                reaction.commands =
+                    self.ledger.settlements(state, frame.time_ms, &sources.detector.readers);
                 reaction.commands.extend(tally);
             }
             let acts = decides && state.predict_settings().mode != Mode::Off;

@@ -208,7 +208,8 @@ fn pursue(loops: &Loops, last: &Frame, has_changed: bool, leads: bool) -> Vec<Op
     let (frames, affinities) = ([&current, last], affinities(&loops.predictor, &current));
     let affinity = |id| affinities.get(&id).copied().unwrap_or_default();
     let monitor = lock(&loops.predictor.monitor);
-    with_sources(loops, |sources| monitor.follow(sources, &frames, &affinity))
+    let since_ms = loops.consensus.wall_ms().saturating_sub(PURSUIT_MS);
+    with_sources(loops, |sources| monitor.follow(sources, &frames, &affinity, since_ms))
 }
 
 /// The affinity of each volume in `frame`.

@@ -43,7 +43,7 @@ unary_service! {
     attach(consensus, config, clients; AttachRequest) -> AttachReply in attachments;
     detach(consensus; DetachRequest) -> Empty in attachments;
     ensure_segment(consensus, config, fleet, absence; SegmentRequest) -> Segment in segments;
-    move_primary(consensus; MovePrimaryRequest) -> Segment in segments;
+    move_primary(consensus, fleet; MovePrimaryRequest) -> Segment in segments;
     force_segment(consensus, fleet; ForceSegmentRequest) -> Segment in segments;
     list_events(consensus; ListEventsRequest) -> ListEventsReply in cluster;
     {

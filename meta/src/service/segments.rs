@@ -393,6 +393,7 @@ async fn give_up_others(
 
 pub(super) async fn move_primary(
     consensus: &Consensus,
+    fleet: &Fleet,
     request: rpc::MovePrimaryRequest,
 ) -> Reply<rpc::Segment> {
     consensus.authoritative().await?;
@@ -401,6 +402,13 @@ pub(super) async fn move_primary(
     let server = ServerId(request.to_server);
     let member = current.members.iter().find(|m| m.server == server);
     let member = member.ok_or(Rejected::UnknownServer { server })?;
+    {
+        let (cooldown_ms, wall_ms) =
+            (consensus.view().state.predict_settings().cooldown_ms, consensus.wall_ms());
+        let moved = &mut fleet.detector().moved_by_operator;
+        moved.retain(|_, at_ms| at_ms.abs_diff(wall_ms) < cooldown_ms);
+        moved.insert(segment, wall_ms);
+    }
     if member.replica != current.primary {
         let change = SetChange::Handover { to: member.replica };
         let (at, reason) = ((segment, current.epoch), "asked to move the primary");

@@ -24,6 +24,7 @@ use crate::{
         State,
         command::Command,
         outcome::Rejected,
+        predict::Mode,
         rows::{Tier, VolumeRow},
         table::Single,
         tiering::{Op, Policy, Scope},
@@ -261,12 +262,13 @@ async fn report_tiers(
         return Err(Rejected::UnknownServer { server }.into());
     }
     let readers = std::sync::Arc::clone(&fleet.detector().readers);
+    let acts = matches!(view.state.predict_settings().mode, Mode::Auto | Mode::Approve);
     let advise = |volume: VolumeId| {
         let program = view.state.tier_program(volume);
         let score = program.and_then(|program| predictor.program_score(program));
         let score = score.or_else(|| predictor.volume_score(volume));
         // A program that is about to arrive nearby needs its working set as a peak does.
-        let arrival = readers.is_awaited(volume, server).then_some(Duration::ZERO);
+        let arrival = (acts && readers.is_awaited(volume, server)).then_some(Duration::ZERO);
         (score.map(|score| score as f32), arrival.or_else(|| predictor.next_peak(volume)))
     };
     let mut reports = lock(tiering);

@@ -27,7 +27,7 @@ pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 pub(crate) const INTERVALS_MS: RangeInclusive<u64> = 100..=3_600_000;
 const INTERVAL_DEFAULT_MS: u64 = 300_000;
 /// The planner may hand over this many primaries at once, and after that one per `HANDOVER_REFILL_MS`.
-const HANDOVERS_BURST: u64 = 1_024;
+pub(crate) const HANDOVERS_BURST: u64 = 1_024;
 const HANDOVER_REFILL_MS: u64 = 50;
 /// Copies for other hosts are forgotten after this long without a further one.
 const RELOCATIONS_REMEMBERED_MS: u64 = 7 * DAY_MS;

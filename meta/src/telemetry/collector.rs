@@ -19,9 +19,43 @@ use crate::{health::detector::Millis, state::State};
 pub(super) const HOLD: Millis = 5_000;
 /// A round-trip time is measured again after this time, and forgotten after ten times as long.
 const ROUND_TRIP_AGE: Millis = 60_000;
+/// The shortest round trip counts from the third measurement on, and is remembered for one to two windows.
+const MEASUREMENTS_MIN: u32 = 3;
+const WINDOW_MEASUREMENTS: u32 = 30;
 /// Limits on profiled instances and on pairs of host and server (INV-BOUND). Further ones are ignored.
 const INSTANCES_MAX: usize = 20_000;
 const ROUND_TRIPS_MAX: usize = 200_000;
+
+/// The measurements between one host and one server, in microseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RoundTrips {
+    /// When a measurement was last requested or received.
+    at: Millis,
+    count: u32,
+    latest: u64,
+    /// The shortest time in the present window, and in the one before.
+    lows: [u64; 2],
+}
+
+impl RoundTrips {
+    fn add(&mut self, now: Millis, micros: u64) {
+        self.lows = match self.count {
+            0 => [micros; 2],
+            count if count.is_multiple_of(WINDOW_MEASUREMENTS) => [micros, self.lows[0]],
+            _ => [micros.min(self.lows[0]), self.lows[1]],
+        };
+        (self.at, self.count, self.latest) = (now, self.count.wrapping_add(1), micros);
+    }
+
+    pub(super) fn latest(&self) -> Option<u64> {
+        (self.count > 0).then_some(self.latest)
+    }
+
+    /// The time without queues, once enough is known. Data that fled from a queue would take the queue with it.
+    pub(super) fn unloaded(&self) -> Option<u64> {
+        (self.count >= MEASUREMENTS_MIN).then_some(self.lows[0].min(self.lows[1]))
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Collector {
@@ -31,8 +65,8 @@ pub(super) struct Collector {
     pub(super) sessions: Sessions,
     window: Window,
     pub(super) sizes: BTreeMap<SegmentId, u64>,
-    /// By host and server: when a measurement was last requested or received, and its result in microseconds.
-    round_trips: BTreeMap<(String, ServerId), (Millis, Option<u64>)>,
+    /// By host and server.
+    round_trips: BTreeMap<(String, ServerId), RoundTrips>,
     /// Servers that are asked to report at once.
     pub(super) hurried: BTreeSet<ServerId>,
 }
@@ -66,7 +100,7 @@ impl Collector {
         for trip in &report.round_trips {
             let key = (report.host.clone(), ServerId(trip.server));
             if self.round_trips.len() < ROUND_TRIPS_MAX || self.round_trips.contains_key(&key) {
-                self.round_trips.insert(key, (now, Some(trip.micros)));
+                self.round_trips.entry(key).or_default().add(now, trip.micros);
             }
         }
     }
@@ -74,21 +108,23 @@ impl Collector {
     /// Whether `host` should measure its round trip to `server`. Only one caller per period gets `true`.
     pub(super) fn claim_round_trip(&mut self, now: Millis, host: &str, server: ServerId) -> bool {
         let key = (host.to_owned(), server);
-        let known = self.round_trips.get(&key).copied();
-        let is_due = match known {
-            Some((at, _)) => now.saturating_sub(at) >= ROUND_TRIP_AGE,
+        let is_due = match self.round_trips.get(&key) {
+            Some(known) => now.saturating_sub(known.at) >= ROUND_TRIP_AGE,
             None => self.round_trips.len() < ROUND_TRIPS_MAX,
         };
         if is_due {
-            self.round_trips.insert(key, (now, known.and_then(|(_, micros)| micros)));
+            self.round_trips.entry(key).or_default().at = now;
         }
         is_due
     }
 
-    /// Round-trip times in microseconds, starting at `host`.
-    pub(super) fn round_trips(&self, host: &str) -> impl Iterator<Item = (&str, ServerId, u64)> {
+    /// The measurements, starting at `host`.
+    pub(super) fn round_trips(
+        &self,
+        host: &str,
+    ) -> impl Iterator<Item = (&str, ServerId, &RoundTrips)> {
         let trips = self.round_trips.range((host.to_owned(), ServerId(0))..);
-        trips.filter_map(|((host, server), (_, micros))| Some((host.as_str(), *server, (*micros)?)))
+        trips.map(|((host, server), times)| (host.as_str(), *server, times))
     }
 
     /// Ends the open window.
@@ -120,8 +156,8 @@ impl Collector {
         self.sessions.prune(now);
         self.sizes.retain(|segment, _| state.volumes.contains(&segment.volume));
         self.hurried.retain(|server| state.servers.contains(server));
-        self.round_trips.retain(|(_, server), (at, _)| {
-            state.servers.contains(server) && now.saturating_sub(*at) < 10 * ROUND_TRIP_AGE
+        self.round_trips.retain(|(_, server), times| {
+            state.servers.contains(server) && now.saturating_sub(times.at) < 10 * ROUND_TRIP_AGE
         });
     }
 }
@@ -130,6 +166,18 @@ impl Collector {
 mod tests {
     use super::*;
     use crate::telemetry::window::tests::report;
+
+    #[test]
+    fn a_queue_does_not_lengthen_a_round_trip_but_a_lasting_change_does() {
+        let mut times = RoundTrips::default();
+        let mut add = |micros| {
+            times.add(0, micros);
+            times.unloaded()
+        };
+        assert_eq!([9_000, 200, 8_000].map(&mut add), [None, None, Some(200)]);
+        let later: Vec<_> = (3..=2 * WINDOW_MEASUREMENTS).map(|_| add(1_000)).collect();
+        assert_eq!(later[later.len() - 2..], [Some(200), Some(1_000)]);
+    }
 
     #[test]
     fn a_late_report_causes_no_dip_and_a_silent_server_becomes_a_gap() {

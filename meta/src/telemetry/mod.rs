@@ -140,17 +140,22 @@ impl Telemetry {
         self.enabled && state.check_upgraded().is_ok()
     }
 
-    /// Round-trip times from the clients on `host`.
+    /// Round-trip times without queues, from the clients on `host`.
     pub(crate) fn round_trips(&self, host: &str) -> BTreeMap<ServerId, Duration> {
         let collector = lock(&self.collector);
         let trips = collector.round_trips(host).take_while(|(of, ..)| *of == host);
-        trips.map(|(_, server, micros)| (server, Duration::from_micros(micros))).collect()
+        trips
+            .filter_map(|(_, server, times)| {
+                Some((server, Duration::from_micros(times.unloaded()?)))
+            })
+            .collect()
     }
 
     /// The round-trip times of all hosts, at most `limit` in total.
     pub(crate) fn all_round_trips(&self, limit: usize) -> Vec<rpc::RoundTripReport> {
         let mut hosts = BTreeMap::<String, Vec<_>>::new();
-        for (host, server, micros) in lock(&self.collector).round_trips("").take(limit) {
+        for (host, server, times) in lock(&self.collector).round_trips("").take(limit) {
+            let Some(micros) = times.latest() else { continue };
             let trip = rpc::RoundTrip { server: server.0, micros };
             hosts.entry(host.to_owned()).or_default().push(trip);
         }

@@ -87,8 +87,8 @@ impl Site {
 
 #[test]
 fn the_fast_loop_follows_the_lock_and_the_ledger_measures_the_gain() {
-    let mut site = Site::with_reader_on("HOST-2", Mode::Auto);
-    for (host, primaries) in [("host-2", [0, 2, 0, 0]), ("host-3", [0, 0, 2, 0])] {
+    let mut site = Site::with_reader_on("HOST-2.example.com", Mode::Auto);
+    for (host, primaries) in [("HOST-2.example.com", [0, 2, 0, 0]), ("host-3", [0, 0, 2, 0])] {
         site.move_to(host);
         let reasons: Vec<_> = (0..15).filter_map(|_| site.measure(READS, None).1).collect();
         assert_eq!((reasons, site.primaries()), (vec![Reason::Proximity], primaries.into()));
@@ -100,11 +100,14 @@ fn the_fast_loop_follows_the_lock_and_the_ledger_measures_the_gain() {
 
 #[test]
 fn a_measured_round_trip_counts_where_no_label_does() {
-    for (micros, primaries) in
-        [([480, 90, 310, 590], [2, 0, 0, 0]), ([900, 800, 120, 950], [0, 0, 2, 0])]
-    {
+    let cases: [(&[u64], _); 3] = [
+        (&[480, 90, 310, 590], [2, 0, 0, 0]),
+        (&[700, 700], [2, 0, 0, 0]),
+        (&[900, 800, 120, 950], [0, 0, 2, 0]),
+    ];
+    for (micros, primaries) in cases {
         let mut site = Site::with_reader_on("elsewhere", Mode::Auto);
-        site.locate(&micros);
+        site.locate(micros);
         site.read_for(10);
         assert_eq!(site.primaries(), primaries, "{micros:?}");
     }
@@ -133,6 +136,31 @@ fn nothing_follows_several_readers_an_opted_out_volume_or_a_cluster_before_level
         assert_eq!(site.read_for(3), usize::from(case == 3), "case {case}");
         assert_eq!(site.primaries(), [2, 0, 0, 0], "case {case}");
     }
+}
+
+#[test]
+fn a_pending_decision_gives_way_to_a_further_move_and_to_overload() {
+    let mut site = Site::with_reader_on("host-2", Mode::Approve);
+    assert_eq!(site.read_for(3), 1);
+    site.move_to("host-3");
+    assert_eq!(site.read_for(3), 1);
+    assert!((0..3).any(|_| site.measure(140.0, None).1 == Some(Reason::Reactive)));
+    let rows = site.model.log.state.predict.decisions.values();
+    let found: Vec<_> = rows.map(|row| (row.recommendation.host.as_str(), row.status)).collect();
+    assert_eq!(
+        found,
+        [("host-2", Status::Expired), ("host-3", Status::Expired), ("", Status::Pending)]
+    );
+}
+
+#[test]
+fn a_primary_that_an_operator_has_moved_does_not_return_at_once() {
+    let mut site = Site::with_reader_on("host-2", Mode::Auto);
+    site.model.detector.moved_by_operator.insert(site.model.records()[0].segment, site.wall_ms);
+    site.read_for(2);
+    assert_eq!(site.primaries(), [1, 1, 0, 0]);
+    site.read_for(2);
+    assert_eq!(site.primaries(), [0, 2, 0, 0]);
 }
 
 #[test]

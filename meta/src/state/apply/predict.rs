@@ -134,15 +134,17 @@ fn set(step: &mut Step<'_>, choices: Choices, actor: &str) -> Outcome {
     Ok(Applied::Done)
 }
 
+fn approaches(row: &DecisionRow, volume: VolumeId) -> bool {
+    row.recommendation.volume == volume && row.recommendation.reason == Reason::Proximity
+}
+
 fn set_following(step: &mut Step<'_>, name: &str, follows: bool, actor: &str) -> Outcome {
     let volume = super::volumes::named(step.state, name)?.id;
     if step.state.standing(volume).stays != follows {
         return Ok(Applied::Unchanged);
     }
     update_standing(step, volume, |standing| standing.stays = !follows);
-    expire_pending(step, |DecisionRow { recommendation: decision, .. }| {
-        decision.volume == volume && decision.reason == Reason::Proximity
-    });
+    expire_pending(step, |row| approaches(row, volume));
     let verb = if follows { "follows" } else { "does not follow" };
     planner_event(step, actor, format!("volume {name:?} {verb} its program"));
     Ok(Applied::Done)
@@ -245,7 +247,11 @@ fn record(
     if recommendation.reason == Reason::Proximity && is_excluded {
         return Err(Rejected::conflict("the volume is pinned, or does not follow its program"));
     }
-    let pending: Vec<_> = step.state.pending_decisions().map(|r| r.recommendation.volume).collect();
+    // A decision against overload replaces a pending one for proximity.
+    let is_relief = recommendation.reason != Reason::Proximity;
+    let is_replaced = |row: &DecisionRow| is_relief && approaches(row, volume);
+    let pending = step.state.pending_decisions().filter(|row| !is_replaced(row));
+    let pending: Vec<_> = pending.map(|row| row.recommendation.volume).collect();
     if pending.contains(&volume) || pending.len() >= PENDING_MAX {
         return Err(Rejected::conflict("earlier decisions are waiting for approval"));
     }
@@ -263,7 +269,10 @@ fn record(
     match step.state.predict_settings().mode {
         Mode::Off => return Err(Rejected::conflict("the planner is off")),
         Mode::Shadow => enter(step, row, Status::Shadow, ACTOR),
-        Mode::Approve => enter(step, row, Status::Pending, ACTOR),
+        Mode::Approve => {
+            expire_pending(step, is_replaced);
+            enter(step, row, Status::Pending, ACTOR);
+        }
         Mode::Auto => _ = carry_out(step, row)?,
     }
     update_totals(step, |totals| totals.decisions = id);
