@@ -3,13 +3,19 @@
 use std::{net::SocketAddr, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
-use tidewater_meta::MetaConfig;
 use tidewater_proto::units::{ByteSize, Span};
 
-use super::{TlsFile, required, telemetry::HistoryName};
-use crate::failure::Failure;
+use super::TlsFile;
 
-const DEFAULT_LISTEN: ([u8; 4], u16) = ([127, 0, 0, 1], 7400);
+/// Value of the `history` key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "clap would print the comments in --help")]
+pub enum HistoryName {
+    Embedded,
+    Prometheus,
+    Influxdb,
+}
 
 // There is one field for each released key. Grouping them needs `serde(flatten)`, which cannot report an unknown key
 // with its line and the valid keys.
@@ -128,39 +134,5 @@ impl MetaFile {
             snapshot_entries: flags.snapshot_entries.or(self.snapshot_entries),
             snapshot_interval: flags.snapshot_interval.or(self.snapshot_interval),
         }
-    }
-
-    /// Converts to a [`MetaConfig`], filling in defaults.
-    ///
-    /// # Errors
-    ///
-    /// `Usage` if a key is missing.
-    pub fn config(self) -> Result<MetaConfig, Failure> {
-        let node = required(self.id, "id")?;
-        let dir = required(self.data_dir, "data-dir")?;
-        let listen = self.listen.unwrap_or_else(|| DEFAULT_LISTEN.into());
-        let mut config = MetaConfig::new(node, listen, dir);
-        config.advertise = self.advertise;
-        config.cluster = self.cluster;
-        let ms = |span: Span| span.0.as_millis() as u64;
-        config.heartbeat_ms = self.heartbeat_interval.map_or(config.heartbeat_ms, ms);
-        config.election_min_ms = self.election_timeout_min.map_or(config.election_min_ms, ms);
-        config.election_max_ms = self.election_timeout_max.map_or(config.election_max_ms, ms);
-        config.server_dead_after_ms =
-            self.server_dead_after.map_or(config.server_dead_after_ms, ms);
-        config.repair_delay_ms = self.repair_delay.map_or(config.repair_delay_ms, ms);
-        config.place_by_load = self.place_by_load.unwrap_or(config.place_by_load);
-        config.prefer_redundancy = self.prefer_redundancy.unwrap_or(config.prefer_redundancy);
-        config.slow_after_ms = self.slow_after.map_or(config.slow_after_ms, ms);
-        if let Some(span) = self.slow_floor {
-            config.slow_floor_us = span.0.as_micros() as u64;
-        }
-        config.slow_hold_ms = self.slow_hold.map_or(config.slow_hold_ms, ms);
-        if let Some(entries) = self.snapshot_entries {
-            config.snapshot_entries = entries;
-        }
-        config.snapshot_interval_ms =
-            self.snapshot_interval.map_or(config.snapshot_interval_ms, ms);
-        Ok(config)
     }
 }

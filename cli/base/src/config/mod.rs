@@ -8,7 +8,8 @@ mod file;
 mod gateway;
 mod lenient;
 mod meta;
-mod telemetry;
+#[cfg(feature = "servers")]
+mod meta_server;
 mod tls;
 
 pub use chunkserver::{
@@ -17,8 +18,7 @@ pub use chunkserver::{
 pub use count::Count;
 pub use file::{read, read_text};
 pub use gateway::{ExportFile, GatewayFile, ModeName, ReconnectName, TakeOverName};
-pub use meta::MetaFile;
-pub use telemetry::HistoryName;
+pub use meta::{HistoryName, MetaFile};
 pub use tls::{TlsFile, TlsModeName, warn_of_plaintext};
 
 use crate::failure::{Code, Failure};

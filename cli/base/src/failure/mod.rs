@@ -1,6 +1,8 @@
 //! Command errors, each with an exit code, a message and an optional hint.
 
+#[cfg(feature = "mount")]
 mod mount;
+#[cfg(feature = "servers")]
 mod server;
 
 use serde::Serialize;
@@ -148,6 +150,7 @@ fn where_to_look(message: &str) -> String {
     }
 }
 
+#[cfg(feature = "backup")]
 impl From<tidewater_backup::Error> for Failure {
     fn from(error: tidewater_backup::Error) -> Self {
         use tidewater_backup::ErrorKind;
