@@ -239,8 +239,7 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Accepts an entry of the longest tail, replacing any conflicting entry. A matching entry is kept: it
-    /// may be committed, and rewriting it would leave it briefly non-durable.
+    /// Accepts the next entry of the longest tail.
     fn take_tail(
         &mut self,
         now: Time,
@@ -249,19 +248,18 @@ impl<P: Clone> Replica<P> {
         last: Position,
         out: &mut Vec<Effect<P>>,
     ) {
-        let Role::Activating(activation) = &mut self.role else { return };
+        let Role::Activating(Activation { fetching: Some(fetching), .. }) = self.role else {
+            return;
+        };
         let at = entry.position;
-        let Some(fetching) = &mut activation.fetching else { return };
         let fits = (fetching.from, fetching.last) == (from, last);
-        if !fits || at.sequence != fetching.same.next() {
+        if !fits || at.sequence != fetching.same.next() || !self.adopt(entry, out) {
             return;
         }
-        let before = std::mem::replace(&mut fetching.same, at.sequence);
-        // The fetch is progressing, so postpone its retry.
-        activation.asked_at = now;
-        if !self.log.agrees(at) {
-            self.truncate(before, out);
-            self.append(entry, out);
+        if let Role::Activating(activation) = &mut self.role {
+            activation.fetching = Some(Fetching { same: at.sequence, ..fetching });
+            // The fetch is progressing, so postpone its retry.
+            activation.asked_at = now;
         }
         if at == last {
             self.settle(now, out);

@@ -141,7 +141,7 @@ impl Applied {
             let Some(idlest) = busy.min_by_key(|session| last(session)) else { return };
             // Raise `lowest_open` so that retries of evicted operations are refused, not applied twice.
             let (number, _) = idlest.applied.pop_last().expect("not empty");
-            idlest.lowest_open = number + 1;
+            idlest.lowest_open = number.saturating_add(1);
             self.ops -= idlest.applied.len() + 1;
             idlest.applied.clear();
         }

@@ -28,6 +28,8 @@ use super::{
 
 /// Maximum unacknowledged chunks per transfer.
 const WINDOW: usize = 4;
+/// No log reaches this sequence. One that restarted above it could overflow.
+const SEQUENCE_MAX: Sequence = Sequence(1 << 62);
 
 /// A learner's state: the sequence up to which it has data, and inclusive ranges of chunks that it has lost.
 pub(super) type LearnerState = (Sequence, Vec<(u32, u32)>);
@@ -394,6 +396,11 @@ impl<P: Clone> Replica<P> {
         let own_end = self.copying.unwrap_or(self.commit);
         // Transfer ids increase, so an id at or below the current one is stale or duplicated.
         if have > own_end || copy <= self.copy {
+            return;
+        }
+        if at.epoch > self.promised || at.sequence > SEQUENCE_MAX {
+            tracing::error!(replica = %self.id, segment = %self.segment, %at, "refusing a transfer that starts at an impossible position");
+            self.refuse(copy, out);
             return;
         }
         if self.copy_ends {

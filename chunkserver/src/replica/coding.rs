@@ -113,7 +113,7 @@ impl<P> Default for Coding<P> {
 impl<P> Coding<P> {
     /// Must see every change that the primary sequences.
     pub(super) fn sequenced(&mut self, change: &Change<P>) {
-        debug_assert!(
+        assert!(
             change.extent().is_none_or(|extent| self.tail.partly_covered(extent).is_none()),
             "INV-CODED: no entry changes part of a coded chunk"
         );

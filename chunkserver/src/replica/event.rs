@@ -29,9 +29,9 @@ pub(crate) enum Mark {
 }
 
 impl RequestId {
-    /// The id with `mark` added, if that `applies`.
-    pub(crate) fn marked(self, mark: Mark, applies: bool) -> Self {
-        Self(self.0 | u64::from(applies) << mark as u32)
+    /// Returns this id with the bit of `mark` set if `is_set` is true, and unchanged otherwise.
+    pub(crate) fn marked(self, mark: Mark, is_set: bool) -> Self {
+        Self(self.0 | u64::from(is_set) << mark as u32)
     }
 
     pub(crate) fn has(self, mark: Mark) -> bool {

@@ -287,6 +287,10 @@ impl<P: Clone> Replica<P> {
 
     /// Drops the destaged entries up to `base`, retaining up to [`HELD_BYTES_MAX`] for learners.
     pub(super) fn destaged(&mut self, base: Position) {
+        // The round began before a transfer restarted the log at a lower position.
+        if base.sequence > self.commit {
+            return;
+        }
         self.destaged = self.destaged.max(base);
         let held = self.held_from();
         let (from, upto) = (held.sequence, self.destaged.sequence);

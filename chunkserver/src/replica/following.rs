@@ -99,16 +99,13 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Effect<P>>,
     ) {
         let at = entry.position;
-        let next = at.sequence == previous.sequence.next() && self.log.agrees(previous);
-        if !self.belongs(copy) || !next {
+        let next =
+            previous.sequence.0.checked_add(1) == Some(at.sequence.0) && self.log.agrees(previous);
+        if !self.belongs(copy) || !next || !self.adopt(entry, out) {
             self.refuse_entries(copy, out);
             return;
         }
         self.follows_on(copy);
-        if !self.log.agrees(at) {
-            self.truncate(previous.sequence, out);
-            self.append(entry, out);
-        }
         self.matched(at.sequence);
         self.advance_commit(commit.min(at.sequence), out);
         let in_memory = self.record.as_ref().is_some_and(|r| r.durability == Durability::Flush);

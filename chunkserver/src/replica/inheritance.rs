@@ -48,7 +48,8 @@ impl<P: Clone> Replica<P> {
         &s.inheritance.tail
     }
 
-    /// The view with which a term starts. The previous primary may have granted a lease until now.
+    /// Builds a new primary's `Inheritance` from the committed map and the uncommitted entries. Assumes that the previous
+    /// primary granted a lease just now, because grants are not replicated.
     pub(super) fn replay_inheritance(&self, now: Time) -> Inheritance {
         let mut inheritance = Inheritance { tail: self.inherited().clone(), ..Default::default() };
         self.uncommitted().for_each(|entry| inheritance.tail.apply(&entry.change));

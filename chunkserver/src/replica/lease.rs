@@ -90,6 +90,7 @@ impl Granter {
 
     /// Grants `holder` a lease starting at `now`.
     pub(crate) fn grant(&mut self, holder: ReplicaId, number: u64, now: Time, timing: &Timing) {
+        assert!(self.is_free_for(holder, now), "INV-EPOCH: one primary at a time has the lease");
         let until = now.after(timing.lease);
         self.grant = Some(Grant { holder, number, until });
     }

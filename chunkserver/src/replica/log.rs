@@ -60,14 +60,18 @@ impl<P> Log<P> {
 
     /// Appends the next entry.
     pub(crate) fn push(&mut self, entry: Entry<P>) {
-        assert_eq!(entry.position.sequence, self.last().sequence.next(), "the log is contiguous");
-        assert!(entry.position.epoch >= self.last().epoch, "epochs never go back in a log");
+        assert_eq!(
+            entry.position.sequence,
+            self.last().sequence.next(),
+            "INV-LOG: the log is contiguous"
+        );
+        assert!(entry.position.epoch >= self.last().epoch, "INV-LOG: epochs never decrease");
         self.entries.push_back(entry);
     }
 
     /// Drops the entries after `sequence`.
     pub(crate) fn truncate(&mut self, sequence: Sequence) {
-        assert!(sequence >= self.base.sequence, "destaged entries cannot be truncated");
+        assert!(sequence >= self.base.sequence, "INV-LOG: a destaged entry is never dropped");
         self.entries.truncate((sequence.0 - self.base.sequence.0) as usize);
     }
 

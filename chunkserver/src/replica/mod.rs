@@ -258,7 +258,10 @@ impl<P: Clone> Replica<P> {
         timing: Timing,
         now: Time,
     ) -> (Self, Vec<Effect<P>>) {
-        let never_promised = found.promised == Epoch(0);
+        let log = Log::new(found.base, found.entries);
+        // An entry proves that its epoch has begun, even if a damaged journal has lost the promise.
+        let promised = found.promised.max(log.last().epoch);
+        let never_promised = promised == Epoch(0);
         let blocked_until = if never_promised { now } else { now.after(timing.lease) };
         let mut replica = Self {
             id: found.id,
@@ -266,10 +269,10 @@ impl<P: Clone> Replica<P> {
             run,
             timing,
             record: None,
-            promised: found.promised,
-            promised_durable: found.promised,
+            promised,
+            promised_durable: promised,
             token_durable: found.token,
-            log: Log::new(found.base, found.entries),
+            log,
             destaged: found.base,
             durable: Sequence(0),
             commit: found.base.sequence,
@@ -335,6 +338,32 @@ impl<P: Clone> Replica<P> {
             Event::Inherit(chunks) => self.inherit(now, chunks, out),
         }
         self.release_early(now, out);
+        self.assert_invariants();
+    }
+
+    /// Runs after every event, also in release builds, and so must take constant time. A message cannot trip it, because
+    /// a peer's positions enter the log only after the checks in `adopt` and `begin_copy`.
+    fn assert_invariants(&self) {
+        let (base, last) = (self.log.base(), self.log.last());
+        assert!(
+            base.sequence.max(self.destaged.sequence) <= self.commit,
+            "INV-LOG: only committed entries are destaged or dropped from memory"
+        );
+        assert!(self.commit <= last.sequence, "INV-LOG: the log reaches the commit point");
+        assert!(
+            self.durable <= last.sequence,
+            "INV-ACK: a dropped entry does not count as durable"
+        );
+        assert!(last.epoch <= self.promised, "INV-EPOCH: the epoch of every entry is promised");
+        let epoch = match &self.role {
+            Role::Idle | Role::Following(_) => return,
+            Role::Activating(activation) => activation.epoch,
+            Role::Serving(serving) => {
+                assert!(self.copying.is_none(), "INV-ACK: an incomplete replica never serves");
+                serving.epoch
+            }
+        };
+        assert_eq!(epoch, self.promised, "INV-EPOCH: a newer epoch makes a primary step down");
     }
 
     /// The replica's id.
@@ -509,7 +538,7 @@ impl<P: Clone> Replica<P> {
 
     /// Persists a promise to reject epochs older than `epoch`.
     fn promise(&mut self, epoch: Epoch, token: Token, out: &mut Vec<Effect<P>>) {
-        debug_assert!(epoch >= self.promised, "INV-EPOCH: a promise is never taken back");
+        assert!(epoch >= self.promised, "INV-EPOCH: a promise is never taken back");
         self.promised = epoch;
         self.persist(Pending::Promise(epoch, token), Persist::Promise { epoch, token }, out);
     }
@@ -524,6 +553,25 @@ impl<P: Clone> Replica<P> {
     fn append(&mut self, entry: Entry<P>, out: &mut Vec<Effect<P>>) {
         self.log.push(entry.clone());
         self.persist_entry(entry, out);
+    }
+
+    /// Takes a peer's entry into the log, in place of a conflicting entry and its successors. Returns false, and changes
+    /// nothing, if the entry contradicts the committed log or the order of epochs (INV-LOG).
+    fn adopt(&mut self, entry: Entry<P>, out: &mut Vec<Effect<P>>) -> bool {
+        let at = entry.position;
+        // A matching entry may be committed, and rewriting it would leave it briefly non-durable.
+        if self.log.agrees(at) {
+            return true;
+        }
+        let previous = Sequence(at.sequence.0.saturating_sub(1));
+        let is_ordered = |previous: Position| (previous.epoch..=self.promised).contains(&at.epoch);
+        if at.sequence <= self.commit || !self.log.position(previous).is_some_and(is_ordered) {
+            tracing::error!(replica = %self.id, segment = %self.segment, %at, commit = %self.commit, "refusing a peer's entry that contradicts the log");
+            return false;
+        }
+        self.truncate(previous, out);
+        self.append(entry, out);
+        true
     }
 
     fn persist_entry(&mut self, entry: Entry<P>, out: &mut Vec<Effect<P>>) {

@@ -7,6 +7,7 @@ mod document;
 mod early;
 mod histories;
 mod inheritance;
+mod invalid;
 mod model;
 mod retries;
 mod rules;
