@@ -21,9 +21,9 @@ const WINDOW_MAX: u64 = 16;
 /// Most chunks that one entry writes. Every shard may admit an entry at the same instant, against the same free space.
 const ENTRY_CHUNKS_MAX: u64 = PAYLOAD_BYTES_MAX / CHUNK_BYTES + 1;
 /// While space is limited, new chunks are destaged early once they amount to this fraction of the capacity and to
-/// [`UNSTORED_MIN`].
-const UNSTORED_SHARE: u64 = 64;
-const UNSTORED_MIN: u64 = 64;
+/// [`PROMISED_MIN`].
+const PROMISED_SHARE: u64 = 64;
+const PROMISED_MIN: u64 = 64;
 
 /// Free space at the last measurement, and the chunks claimed against it.
 #[derive(Debug, Default)]
@@ -122,10 +122,10 @@ impl Space {
     pub(super) fn hides_use(&self, budget: Budget) -> bool {
         match self.room() {
             Room::ANY => false,
-            Room::NONE => budget.unstored > 0,
+            Room::NONE => budget.promised > 0,
             _ => {
-                budget.unstored
-                    >= (budget.capacity / budget.shards / UNSTORED_SHARE).max(UNSTORED_MIN)
+                budget.promised
+                    >= (budget.capacity / budget.shards / PROMISED_SHARE).max(PROMISED_MIN)
             }
         }
     }

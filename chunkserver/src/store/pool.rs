@@ -75,7 +75,11 @@ impl Account {
 
     /// Takes back charges made since the last [`publish`](Self::publish).
     pub(crate) fn refund(&self, slots: u64) {
-        self.own().slots.fetch_sub(slots, SeqCst);
+        let claimed = self.own().slots.fetch_sub(slots, SeqCst);
+        assert!(
+            claimed >= slots,
+            "INV-SLOT: a refund of {slots} slots is within the claim of {claimed}"
+        );
     }
 
     /// The sum of the other shards' claims.

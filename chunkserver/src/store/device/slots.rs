@@ -22,9 +22,36 @@ pub struct NoSpace {
 /// A replica and the number of one of its chunks.
 pub(crate) type ChunkKey = (ReplicaId, u32);
 
-/// Free and used slots of one device.
+/// A dense set of slots.
+#[derive(Clone, Debug, Default)]
+struct SlotSet {
+    words: Vec<u64>,
+    len: usize,
+}
+
+impl SlotSet {
+    /// Adds or removes a slot, and returns whether that changed the set.
+    fn set(&mut self, slot: u32, is_member: bool) -> bool {
+        let (index, bit) = (slot as usize / 64, 1 << (slot % 64));
+        if index >= self.words.len() {
+            self.words.resize(index + 1, 0);
+        }
+        let changes = (self.words[index] & bit != 0) != is_member;
+        if changes {
+            self.words[index] ^= bit;
+            self.len = if is_member { self.len + 1 } else { self.len - 1 };
+        }
+        changes
+    }
+}
+
+/// Free and used slots of one device. Each slot of its file is in exactly one of `allocated`, `free`, `retired`, `beyond`
+/// and `kept` (INV-SLOT).
 #[derive(Clone, Debug)]
 pub struct Slots {
+    allocated: SlotSet,
+    /// Slots past the end of a truncated file to which catalog rows refer. They become allocated when the file grows.
+    missing: BTreeSet<u32>,
     free: BTreeSet<u32>,
     /// Unused slots whose space may have been returned to the file system.
     retired: BTreeSet<u32>,
@@ -47,7 +74,13 @@ impl Slots {
         let unused = |slots: Range<u32>| slots.filter(|slot| !used.contains(slot));
         let within = grown.min(capacity);
         let (free, beyond) = (unused(0..within).collect(), unused(within..grown).collect());
+        let mut allocated = SlotSet::default();
+        for &slot in used.range(..grown) {
+            allocated.set(slot, true);
+        }
         Self {
+            allocated,
+            missing: used.range(grown..).copied().collect(),
             free,
             retired: BTreeSet::new(),
             unchecked: 0,
@@ -58,14 +91,41 @@ impl Slots {
         }
     }
 
+    fn assert_sum(&self) {
+        let unused = self.free.len() + self.retired.len() + self.beyond.len() + self.kept.len();
+        let sum = self.allocated.len + unused;
+        assert_eq!(sum, self.grown as usize, "INV-SLOT: each slot of the file is in one state");
+    }
+
+    /// Completes the allocation of a slot that has left its previous state.
+    fn mark_allocated(&mut self, slot: u32) -> u32 {
+        let is_new = self.allocated.set(slot, true);
+        assert!(is_new, "INV-SLOT: slot {slot} is allocated once");
+        self.assert_sum();
+        slot
+    }
+
+    /// Ends an allocation, and returns whether the slot needs a new state. Its number may come from a damaged catalog.
+    fn unmark_allocated(&mut self, slot: u32) -> bool {
+        if self.missing.remove(&slot) {
+            return false;
+        }
+        let was_allocated = slot < self.grown && self.allocated.set(slot, false);
+        if !was_allocated {
+            tracing::error!(slot, "ignoring the release of a slot that is not allocated");
+        }
+        debug_assert!(was_allocated, "slot {slot} was not in use");
+        was_allocated
+    }
+
     /// Takes the lowest free slot that the file has room for.
     pub fn allocate(&mut self) -> Option<u32> {
-        self.free.pop_first()
+        self.free.pop_first().map(|slot| self.mark_allocated(slot))
     }
 
     /// Allocates a slot beyond the configured capacity.
     pub fn allocate_beyond(&mut self) -> Option<u32> {
-        self.beyond.pop_first()
+        self.beyond.pop_first().map(|slot| self.mark_allocated(slot))
     }
 
     /// Returns the file's next size in slots.
@@ -82,8 +142,15 @@ impl Slots {
 
     /// Records that the file now holds `to` slots.
     pub fn grow(&mut self, to: u32) {
-        self.free.extend(self.grown..to);
-        self.grown = to;
+        for slot in self.grown..to {
+            if self.missing.remove(&slot) {
+                self.allocated.set(slot, true);
+            } else {
+                self.free.insert(slot);
+            }
+        }
+        self.grown = self.grown.max(to);
+        self.assert_sum();
     }
 
     /// Retires all free slots, because it is unknown which of them are holes.
@@ -121,24 +188,32 @@ impl Slots {
 
     /// Takes this slot; false if it is not free.
     pub fn take(&mut self, slot: u32) -> bool {
-        self.free.remove(&slot) || self.retired.remove(&slot) || self.beyond.remove(&slot)
+        let is_free =
+            self.free.remove(&slot) || self.retired.remove(&slot) || self.beyond.remove(&slot);
+        if is_free {
+            self.mark_allocated(slot);
+        }
+        is_free
     }
 
     /// Frees a slot.
     pub fn release(&mut self, slot: u32) {
-        let to = if slot < self.capacity { &mut self.free } else { &mut self.beyond };
-        let new = to.insert(slot);
-        debug_assert!(new && slot < self.grown, "slot {slot} was not in use");
+        if self.unmark_allocated(slot) {
+            let to = if slot < self.capacity { &mut self.free } else { &mut self.beyond };
+            to.insert(slot);
+        }
+        self.assert_sum();
     }
 
     /// Frees a slot, but allocates it last, because it still holds the chunk's contents.
     pub(super) fn keep(&mut self, key: ChunkKey, slot: u32, digest: u64) {
         self.drop_kept(key..=key);
-        if slot < self.capacity {
-            self.kept.insert(key, (slot, digest));
-        } else {
+        if slot >= self.capacity {
             self.release(slot);
+        } else if self.unmark_allocated(slot) {
+            self.kept.insert(key, (slot, digest));
         }
+        self.assert_sum();
     }
 
     pub(super) fn is_kept(&self, key: ChunkKey) -> bool {
@@ -148,6 +223,7 @@ impl Slots {
     /// Allocates the slot that holds the chunk, if its contents have this digest (INV-KEPT).
     pub(super) fn take_kept(&mut self, key: ChunkKey, digest: u64) -> Option<u32> {
         let (slot, kept) = self.kept.remove(&key)?;
+        self.mark_allocated(slot);
         if kept != digest {
             self.release(slot);
         }
@@ -156,7 +232,7 @@ impl Slots {
 
     /// Allocates any kept slot, whose contents are then lost.
     pub(super) fn overwrite_kept(&mut self) -> Option<u32> {
-        self.kept.pop_first().map(|(_, (slot, _))| slot)
+        self.kept.pop_first().map(|(_, (slot, _))| self.mark_allocated(slot))
     }
 
     pub(super) fn drop_kept(&mut self, keys: RangeInclusive<ChunkKey>) {
@@ -229,6 +305,26 @@ mod tests {
             }
             assert_eq!(holes.len() + used.len(), 100);
         }
+    }
+
+    #[test]
+    fn slots_of_a_truncated_file_keep_their_owners() {
+        let mut slots = Slots::new(5 << 20, 1, &BTreeSet::from([0, 2, 3, u32::MAX]));
+        slots.release(3);
+        slots.release(u32::MAX);
+        assert_eq!(slots.allocate(), None, "the file has no room for the released slots");
+        slots.grow(5);
+        assert!(std::iter::from_fn(|| slots.allocate()).eq([1, 3, 4]));
+        slots.release(2);
+        assert_eq!(slots.allocate(), Some(2));
+    }
+
+    #[test]
+    #[should_panic(expected = "INV-SLOT")]
+    fn a_slot_without_a_state_is_detected() {
+        let mut slots = Slots::new(4 << 20, 4, &BTreeSet::new());
+        slots.free.remove(&3);
+        slots.allocate();
     }
 
     #[test]

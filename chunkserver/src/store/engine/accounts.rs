@@ -1,4 +1,6 @@
 //! Space accounting for a shard: its claim on the [pool](crate::store::pool), and what is left for it.
+//!
+//! The table "Slot states" in docs/internals/protocol.md defines the terms.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,15 +10,16 @@ use std::{
 use tidewater_proto::{
     entry::Change,
     feature_level::{RELEASE_0_2, SEGMENT_PLANNING},
-    ids::{ReplicaId, Sequence},
+    ids::{Position, ReplicaId, Sequence},
 };
 
 use super::{
-    Contents, Destaging, Journal, Recovered,
+    Contents, Destaging, Journal, Recovered, Ticket,
     reservations::{Reservations, Target},
 };
 use crate::store::{
     Execution, Store,
+    destage::Changed,
     overlay::Generation,
     placement::spared_from_mixing,
     pool::{Account, Claim},
@@ -35,8 +38,8 @@ pub(crate) struct Budget {
     pub(crate) replicas: u64,
     /// What this shard leaves free. With several `shards`, the others' claims must still be subtracted.
     pub(crate) free: u64,
-    /// This shard's new chunks that have no slot yet, and which the devices therefore do not report as used.
-    pub(crate) unstored: u64,
+    /// The slots promised to this shard's applied entries. The devices do not report them as used.
+    pub(crate) promised: u64,
     /// Whether a destage round must empty mixed slots for the other shards.
     pub(crate) has_surplus: bool,
     /// Whether file system metadata may take new chunks after other writes are refused.
@@ -45,7 +48,25 @@ pub(crate) struct Budget {
     pub(crate) unavailable: u64,
 }
 
-/// A shard's claim on the pool, and the slots that it holds besides those of its replicas' chunks.
+/// A shard's slots in each state that counts towards its claim.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct SlotCounts {
+    /// Excludes uncommitted entries, which only the replicas know.
+    pub(super) promised: u64,
+    pub(super) reserved: u64,
+    pub(super) stored: u64,
+    pub(super) orphaned: u64,
+    pub(super) quarantined: u64,
+}
+
+impl SlotCounts {
+    pub(super) fn total(self) -> u64 {
+        let Self { promised, reserved, stored, orphaned, quarantined } = self;
+        promised + reserved + stored + orphaned + quarantined
+    }
+}
+
+/// A shard's claim on the pool, and its reserved, orphaned and quarantined slots.
 #[derive(Debug)]
 pub(crate) struct Accounts {
     store: Arc<Store>,
@@ -56,10 +77,10 @@ pub(crate) struct Accounts {
     has_reserve: bool,
     /// Slots charged for direct overwrites since the claim was last published.
     overwrites: u64,
-    pub(super) reserved: Reservations,
-    /// Number of slots still held by each removed replica.
-    pub(super) leaving: BTreeMap<ReplicaId, u64>,
-    pub(super) extent_slots_max: usize,
+    reserved: Reservations,
+    /// Number of orphaned slots of each replica.
+    orphaned: BTreeMap<ReplicaId, u64>,
+    extent_slots_max: usize,
 }
 
 impl Accounts {
@@ -67,7 +88,7 @@ impl Accounts {
         store: &Arc<Store>,
         shard: usize,
         reserved: Reservations,
-        leaving: BTreeMap<ReplicaId, u64>,
+        orphaned: BTreeMap<ReplicaId, u64>,
     ) -> Self {
         Self {
             store: store.clone(),
@@ -76,7 +97,7 @@ impl Accounts {
             has_reserve: false,
             overwrites: 0,
             reserved,
-            leaving,
+            orphaned,
             extent_slots_max: 0,
         }
     }
@@ -92,6 +113,10 @@ impl Accounts {
     pub(super) fn charge_overwrite(&mut self) {
         self.overwrites += 1;
         self.account.charge();
+    }
+
+    pub(super) fn reserved(&self) -> &Reservations {
+        &self.reserved
     }
 
     pub(crate) fn account(&self) -> Account {
@@ -111,7 +136,7 @@ impl Accounts {
     /// on disk or in memory. Slots held temporarily by a destage round are not counted, because the round
     /// releases them before it would run out of space.
     pub(crate) fn free_chunks(&self, contents: &Contents) -> u64 {
-        self.free_beside(self.used_slots(contents).0)
+        self.free_beside(self.count_slots(contents).total())
     }
 
     fn free_beside(&self, used: u64) -> u64 {
@@ -119,25 +144,27 @@ impl Accounts {
         unclaimed.min(self.limit().0).saturating_sub(used)
     }
 
-    /// Publishes the shard's claim and returns its budget. `claimed` is the number of chunks that uncommitted entries
-    /// will allocate.
+    /// Publishes the shard's claim and returns its budget. `uncommitted` is the number of slots promised to
+    /// uncommitted entries.
     pub(super) fn measure(
         &mut self,
         contents: &mut Contents,
         destaging: &Destaging,
-        claimed: u64,
+        uncommitted: u64,
         replicas: u64,
     ) -> Budget {
-        contents.replicas.settle();
+        contents.prune_indexes();
+        self.reserved.assert_count();
         if self.store.execution == Execution::Inline {
             self.store.host.measure(&self.store);
         }
-        let (used, unstored) = self.used_slots(contents);
+        let counts = self.count_slots(contents);
+        let used = counts.total();
         let free = self.free_beside(used);
         let surplus = self.mixed_surplus(destaging, free);
         self.limit_extent_slots(free);
         self.overwrites = 0;
-        self.account.publish(Claim { slots: used + claimed, replicas, surplus });
+        self.account.publish(Claim { slots: used + uncommitted, replicas, surplus });
         let (capacity, shards) = self.limit();
         let (free, replicas) = if shards > 1 {
             (capacity.saturating_sub(used), replicas + self.account.others().replicas)
@@ -145,14 +172,14 @@ impl Accounts {
             (free, replicas)
         };
         // A disk quota or the maximum file size does not show in the file system's free space.
-        let denied = if destaging.is_starved && self.store.is_host_full() { free } else { 0 };
+        let denied = if destaging.is_starved() && self.store.is_host_full() { free } else { 0 };
         let overdrawn = used.saturating_sub(capacity);
         Budget {
             capacity,
             shards,
             replicas,
             free: free - denied,
-            unstored,
+            promised: counts.promised,
             has_surplus: surplus > 0,
             has_reserve: self.has_reserve,
             unavailable: (self.store.host.shortfall() + denied).saturating_sub(overdrawn),
@@ -183,11 +210,8 @@ impl Accounts {
         self.measure(contents, destaging, new.len() as u64, recovered.len() as u64);
     }
 
-    /// The slots that this shard holds or has promised to applied entries, and how many of them are only promised.
-    fn used_slots(&self, contents: &Contents) -> (u64, u64) {
-        let leaving: u64 = self.leaving.values().sum();
-        let stored = contents.replicas.stored_chunks();
-        let changed = contents.overlay.layers().flat_map(Generation::iter);
+    pub(super) fn count_slots(&self, contents: &Contents) -> SlotCounts {
+        let changed = contents.overlay().layers().flat_map(Generation::iter);
         // A chunk already in a reserved slot needs no second slot.
         let mut new: BTreeSet<(ReplicaId, u32)> = changed
             .filter(|&(replica, chunk, over)| {
@@ -197,12 +221,17 @@ impl Accounts {
             .collect();
         // Include the chunks that starting transfers have handed to the destager.
         let waiting = contents
-            .replicas
+            .replicas()
             .receiving()
             .flat_map(|(id, r)| r.transfer.flushing().map(move |c| (id, c)));
         new.extend(waiting.filter(|&(replica, chunk)| !contents.is_stored(replica, chunk)));
-        let new = new.len() as u64;
-        (stored + leaving + new + self.reserved.slots() as u64, new)
+        SlotCounts {
+            promised: new.len() as u64,
+            reserved: self.reserved.len() as u64,
+            stored: contents.replicas().stored_chunks(),
+            orphaned: self.orphaned.values().sum(),
+            quarantined: self.reserved.quarantined() as u64,
+        }
     }
 
     /// Maximum number of mixed slots with `free` chunks left: this shard's part of the free space that chunks are
@@ -218,57 +247,34 @@ impl Accounts {
         self.extent_slots_max = (self.mixed_max(free) / 4 * 3).min(EXTENT_SLOTS_MAX);
     }
 
+    pub(super) fn extent_slots_max(&self) -> usize {
+        self.extent_slots_max
+    }
+
     /// Number of mixed slots that cannot wait for the shard's next round, with `free` chunks left. Other shards may
     /// fill the devices while this one is idle. The threshold is above [`mixed_max`](Self::mixed_max), so that a small
     /// change of the free space starts no round.
     fn mixed_surplus(&self, destaging: &Destaging, free: u64) -> u64 {
         let (capacity, shards) = self.limit();
         let tolerated = free.saturating_sub(spared_from_mixing(capacity) / 2) / shards;
-        if self.store.shards() > 1 {
-            (destaging.compaction.mixed.slots as u64).saturating_sub(tolerated)
-        } else {
-            0
-        }
+        if self.store.shards() > 1 { destaging.mixed_slots().saturating_sub(tolerated) } else { 0 }
     }
 
     /// Whether a destage round would free or adopt any reserved slot. Extent slots count only when space is short:
     /// they are nearly always held, and frequent rounds would make small writes dearer.
     pub(crate) fn has_slots_to_settle(&self, contents: &Contents) -> bool {
-        let mut settled = self.reserved.applied(&contents.replicas).peekable();
+        let mut settled = self.reserved.applied(contents.replicas()).peekable();
         settled.peek().is_some()
             && (settled.any(Target::is_chunk)
                 || self.free_chunks(contents) <= spared_from_mixing(self.limit().0))
     }
 
     /// Whether an applied entry's payload is on a failed device. A destage round rewrites it elsewhere.
-    pub(super) fn has_stranded_slots(&self, contents: &Contents) -> bool {
+    pub(super) fn has_payload_on_failed_device(&self, contents: &Contents) -> bool {
         let failed = self.store.failed_devices();
         self.reserved
-            .applied(&contents.replicas)
+            .applied(contents.replicas())
             .any(|target| failed.contains(&target.place().device))
-    }
-
-    /// Frees slots that neither a row nor recovery needs.
-    pub(super) fn release_slots(&mut self, contents: &Contents, journal: &Journal) {
-        self.reserved.leave_destaged(&contents.replicas);
-        self.free_slots(journal);
-    }
-
-    /// Releases all of a replica's reserved slots.
-    pub(super) fn release_slots_of(&mut self, journal: &Journal, replica: ReplicaId) {
-        self.reserved.leave(replica, Sequence(u64::MAX));
-        self.free_slots(journal);
-    }
-
-    /// Frees the obsolete slots that no in-flight journal record refers to.
-    pub(super) fn free_slots(&mut self, journal: &Journal) {
-        self.reserved.free(&self.store, journal);
-        // Each overwrite in progress has a reserved slot, so any further ones must have ended.
-        let reserved = self.reserved.slots() as u64;
-        if self.overwrites > reserved {
-            self.account.refund(self.overwrites - reserved);
-            self.overwrites = reserved;
-        }
     }
 
     #[cfg(test)]
@@ -280,5 +286,75 @@ impl Accounts {
     #[cfg(test)]
     pub(crate) fn adopted_slots(&self) -> u64 {
         self.reserved.adopted
+    }
+}
+
+/// The transitions between the states of a slot.
+impl Accounts {
+    /// Reserves `target` for an entry that has no reservation, and whose record will receive `ticket`.
+    pub(super) fn reserve(
+        &mut self,
+        replica: ReplicaId,
+        at: Position,
+        target: Target,
+        ticket: Ticket,
+    ) {
+        self.reserved.add(replica, at, target, ticket);
+    }
+
+    /// See [`Reservations::reappended`].
+    pub(super) fn reappended(&mut self, replica: ReplicaId, at: Position, ticket: Ticket) {
+        self.reserved.reappended(replica, at, ticket);
+    }
+
+    /// Frees the slots that waited for a journal batch. The payloads of `diverted` went to the journal instead.
+    pub(super) fn batch_written(&mut self, journal: &Journal, diverted: &[(ReplicaId, Position)]) {
+        for &(replica, at) in diverted {
+            self.reserved.divert(replica, at);
+        }
+        self.free_slots(journal);
+    }
+
+    /// Turns a reserved slot into a stored one, if the new row has adopted it.
+    pub(super) fn row_written(&mut self, change: &Changed) {
+        if let Some(place) = change.row.as_ref().and_then(|row| row.place) {
+            self.reserved.adopted(change.replica, change.at, place);
+        }
+    }
+
+    /// Frees the reserved slots that neither a row nor recovery needs.
+    pub(super) fn release_destaged(&mut self, contents: &Contents, journal: &Journal) {
+        self.reserved.release_destaged(contents.replicas());
+        self.free_slots(journal);
+    }
+
+    /// Counts the `stored` slots of a replica that has left the [`Contents`] as orphaned.
+    pub(super) fn orphan(&mut self, replica: ReplicaId, stored: u64) {
+        self.orphaned.insert(replica, stored);
+    }
+
+    /// Discounts a replica's slots on failed devices, which leaves it `left` orphaned ones. Catalog rows may refer to its
+    /// reserved slots, so those are quarantined.
+    pub(super) fn quarantine(&mut self, replica: ReplicaId, left: u64) {
+        self.orphaned.entry(replica).and_modify(|slots| *slots = left);
+        self.reserved.quarantine(replica, |device| self.store.is_in_service(device));
+    }
+
+    /// Releases the reserved slots of a deleted or reinstated replica, and stops counting its orphaned ones.
+    pub(super) fn release_replica(&mut self, journal: &Journal, replica: ReplicaId) {
+        self.orphaned.remove(&replica);
+        self.reserved.release(replica, Sequence(u64::MAX));
+        self.free_slots(journal);
+    }
+
+    /// Frees the obsolete slots that no in-flight journal record refers to.
+    fn free_slots(&mut self, journal: &Journal) {
+        self.reserved.free(&self.store, journal);
+        // Each overwrite in progress has a reserved slot, so any further ones must have ended.
+        let reserved = (self.reserved.len() + self.reserved.quarantined()) as u64;
+        if self.overwrites > reserved {
+            self.account.refund(self.overwrites - reserved);
+            self.overwrites = reserved;
+        }
     }
 }

@@ -31,7 +31,7 @@ impl<'a> Backpressure<'a> {
     }
 
     fn overlay_bytes(&self) -> u64 {
-        self.contents.overlay.active.bytes()
+        self.contents.overlay().active.bytes()
     }
 
     /// Overlay size in bytes at which client writes wait.
@@ -42,10 +42,10 @@ impl<'a> Backpressure<'a> {
     /// Whether client writes can be admitted. If not, retry after the next `Destaged` or shard timer tick.
     pub(crate) fn room(&self) -> bool {
         self.contents.overlay_fill() < 1.0
-            && self.journal.retention.has_room()
-            && self.journal.retention.can_reappend(Reserve::All)
+            && self.journal.retention().has_room()
+            && self.journal.retention().can_reappend(Reserve::All)
             && !self.destaging.is_overdrawn()
-            && !self.destaging.has_failed
+            && !self.destaging.has_failed()
     }
 
     /// Whether client writes to slow devices can be admitted too.
@@ -56,7 +56,7 @@ impl<'a> Backpressure<'a> {
     /// Whether an entry from another primary may be appended. A refused entry is dropped and later resent.
     /// Without this limit, such entries could use the space needed to re-append tails and free the journal.
     pub(crate) fn takes_entry(&self, replica: ReplicaId) -> bool {
-        let (replicas, journal) = (&self.contents.replicas, &self.journal.retention);
+        let (replicas, journal) = (self.contents.replicas(), self.journal.retention());
         let state = replicas.get(&replica);
         // Until a transfer's start is durable, recovery would mistake its entries for the replica's own.
         if state.is_some_and(|state| state.transfer.is_starting()) {
@@ -65,7 +65,7 @@ impl<'a> Backpressure<'a> {
         // Changes to incomplete chunks do not count against a transfer: they drain only as images arrive, and refusing
         // entries stops the images.
         let exempt = |state: &Replica| {
-            if state.transfer.is_active() { self.contents.overlay.incomplete_bytes } else { 0 }
+            if state.transfer.is_active() { self.contents.overlay().incomplete_bytes } else { 0 }
         };
         let limit = self.client_limit().saturating_add(self.client_limit() / SLACK_SHARE);
         if state.is_some_and(|state| self.overlay_bytes().saturating_sub(exempt(state)) >= limit) {
@@ -87,12 +87,13 @@ impl<'a> Backpressure<'a> {
     /// Whether a replica's uncommitted entries exceed its share of the journal.
     pub(crate) fn has_more_than_its_share(&self, replica: ReplicaId) -> bool {
         let shape = self.contents.store.shape;
-        self.journal.retention.tails.bytes_of(replica) > shape.files * shape.file_bytes / TAIL_SHARE
+        self.journal.retention().tails.bytes_of(replica)
+            > shape.files * shape.file_bytes / TAIL_SHARE
     }
 
     /// Whether the journal can also take entries that may stay uncommitted for a long time.
     pub(crate) fn has_room_to_spare(&self) -> bool {
-        self.journal.retention.can_reappend(Reserve::Double)
+        self.journal.retention().can_reappend(Reserve::Double)
     }
 
     /// Whether writes to a device will soon have to wait for the running destage round. The remaining room is then
@@ -100,32 +101,32 @@ impl<'a> Backpressure<'a> {
     pub(crate) fn is_nearly_full(&self, device: usize) -> bool {
         self.destaging.is_running()
             && (self.contents.overlay_fill() >= 0.75
-                || self.journal.retention.is_nearly_full()
-                || self.contents.overlay.is_nearly_backlogged()
+                || self.journal.retention().is_nearly_full()
+                || self.contents.overlay().is_nearly_backlogged()
                     && self.contents.store.is_slow(&self.contents.devices()[device]))
     }
 
     /// Whether client writes wait, or soon will, for the running destage round.
     pub(super) fn is_pressed(&self) -> bool {
-        self.contents.overlay_fill() >= URGENT_FILL || !self.journal.retention.has_room()
+        self.contents.overlay_fill() >= URGENT_FILL || !self.journal.retention().has_room()
     }
 
     pub(super) fn is_short_of_room(&self) -> bool {
-        self.is_pressed() || self.journal.retention.is_nearly_full()
+        self.is_pressed() || self.journal.retention().is_nearly_full()
     }
 
     /// Bytes that clients can write until the overlay or the journal makes them wait.
     pub(super) fn room_bytes(&self) -> u64 {
-        let overlay = &self.contents.overlay;
+        let overlay = self.contents.overlay();
         let disks = overlay.disk_time.room_bytes(overlay.layers().map(Generation::bytes).sum());
         let memory = self.client_limit().saturating_sub(self.overlay_bytes());
-        memory.min(disks).min(self.journal.retention.room_bytes())
+        memory.min(disks).min(self.journal.retention().room_bytes())
     }
 
     /// How long a full destage round takes, or zero if that is unknown. The running round's age is only a lower bound, so
     /// the first round counts once it has fallen behind. A wait for a stalled device does not count.
     pub(crate) fn round_time(&self) -> Duration {
-        let known = self.destaging.full_round;
+        let known = self.destaging.full_round();
         let running =
             self.destaging.round_age().filter(|_| known.is_some() || self.is_short_of_room());
         let running = running.filter(|_| !self.contents.store.watched.has_stalled_device());

@@ -4,23 +4,27 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use bytes::Bytes;
 use tidewater_proto::{
+    entry::{Entry, Payload},
     erasure::FragmentDescription,
     geometry::{CHUNK_BYTES, Extent},
-    ids::{Position, ReplicaId, Sequence},
+    ids::{Epoch, Position, ReplicaId, Sequence, Token},
 };
 
-use super::{Mapped, Replica, Replicas, overlay::Overlay};
+use super::{
+    Mapped, Replica, Replicas, direct::large_write, overlay::Overlay, reservations::Target,
+};
 use crate::store::{
     Device, Store, Tier,
     catalog::rows::{
         ChunkRow, Owner, ScrubRow, checks_key, chunk_key, fragment_key, heat_key, scrub_key,
         write_ages_key,
     },
-    destage::hdd_time,
+    destage::{Changed, End, Put, hdd_time},
     device::slot_offset,
     overlay::Generation,
 };
@@ -30,10 +34,10 @@ use crate::store::{
 pub(crate) struct Contents {
     /// The data directory, which all shards share.
     pub(crate) store: Arc<Store>,
-    pub(super) replicas: Replicas,
-    pub(super) overlay: Overlay,
+    replicas: Replicas,
+    overlay: Overlay,
     /// The devices whose queues must not delay a faster tier.
-    pub(super) slow_devices: BTreeSet<u16>,
+    slow_devices: BTreeSet<u16>,
     /// The advisory rows of the recovered replicas, by key. They are read at start-up, when a slow disk delays no peer.
     saved: Mutex<BTreeMap<Vec<u8>, Vec<u8>>>,
 }
@@ -69,10 +73,12 @@ impl Contents {
         self.saved.lock().expect("lock is not poisoned").remove(&write_ages_key(replica))
     }
 
-    /// Adds a new or reinstated replica.
-    pub(super) fn insert(&mut self, id: ReplicaId, replica: Replica) {
-        self.store.add_resident(id, &replica.chunks.spread());
-        self.replicas.insert(id, replica);
+    pub(super) fn replicas(&self) -> &Replicas {
+        &self.replicas
+    }
+
+    pub(super) fn overlay(&self) -> &Overlay {
+        &self.overlay
     }
 
     /// The index entry of a destaged chunk.
@@ -209,11 +215,189 @@ impl Contents {
     pub(crate) fn is_destaged(&self, replica: ReplicaId, sequence: Sequence) -> bool {
         self.replicas.get(&replica).is_some_and(|state| state.released >= sequence)
     }
+}
+
+/// Changes by the log and by destage rounds. Each ignores a replica that has been removed meanwhile.
+impl Contents {
+    /// Adds a new or reinstated replica.
+    pub(super) fn insert(&mut self, id: ReplicaId, replica: Replica) {
+        self.store.add_resident(id, &replica.chunks.spread());
+        self.replicas.insert(id, replica);
+    }
+
+    /// Removes a replica and its changes, except those of the running destage round.
+    pub(super) fn remove(&mut self, id: ReplicaId) -> Option<Replica> {
+        self.store.homes().remove(id);
+        self.overlay.active.remove(id);
+        self.replicas.remove(&id)
+    }
+
+    /// See [`Replicas::settle`].
+    pub(super) fn prune_indexes(&mut self) {
+        self.replicas.settle();
+    }
+
+    pub(super) fn promise_appended(&mut self, replica: ReplicaId, promise: (Epoch, Token)) {
+        if let Some(state) = self.replicas.get_mut(&replica) {
+            state.promised = state.promised.max(promise);
+        }
+    }
+
+    pub(super) fn promise_saved(&mut self, replica: ReplicaId, promise: (Epoch, Token)) {
+        if let Some(state) = self.replicas.get_mut(&replica) {
+            state.saved = promise;
+        }
+    }
+
+    /// Returns whether the write starts where the replica's previous one ended.
+    pub(super) fn write_appended(&mut self, replica: ReplicaId, extent: Extent) -> bool {
+        self.replicas.get_mut(&replica).is_some_and(|state| {
+            std::mem::replace(&mut state.write_end, extent.end()) == extent.offset()
+        })
+    }
+
+    /// Adds a committed entry to the overlay, except for chunks whose slots already include it. Returns false if the
+    /// replica is unknown.
+    pub(super) fn apply(&mut self, replica: ReplicaId, entry: &Entry<Payload>) -> bool {
+        let Some(state) = self.replicas.get_mut(&replica) else { return false };
+        let sequence = entry.position.sequence;
+        state.applied = state.applied.max(sequence);
+        self.overlay.active.apply(replica, entry, |chunk| {
+            state.chunks.get(chunk).is_none_or(|mapped| mapped.changed < sequence)
+        });
+        true
+    }
+
+    /// Records that the payload of an applied entry is durable at `target`, so that a destage round can adopt it.
+    pub(super) fn mark_adoptable(
+        &mut self,
+        replica: ReplicaId,
+        entry: &Entry<Payload>,
+        target: Target,
+    ) {
+        let Some((chunk, blocks)) = large_write(entry) else { return };
+        let (changed, blocks) = (entry.position.sequence, blocks.start as u16..blocks.end as u16);
+        let active = &mut self.overlay.active;
+        match target {
+            Target::Chunk(place) => active.store(replica, chunk, changed, place),
+            Target::Extent(hold) => active.store_extent((replica, chunk), changed, blocks, hold),
+        }
+    }
+
+    /// See [`Overlay::freeze`].
+    pub(super) fn freeze(&mut self) -> (Arc<Generation>, Vec<End>) {
+        self.overlay.freeze(&mut self.replicas)
+    }
+
+    /// Takes the frozen generation out of the overlay, after a round that `took` this long. The journal no longer needs
+    /// the entries up to `released`.
+    pub(super) fn finish_round(
+        &mut self,
+        released: &[(ReplicaId, Sequence)],
+        took: Duration,
+    ) -> Option<Arc<Generation>> {
+        let frozen = self.overlay.frozen.take()?;
+        self.overlay.disk_time.finish(took);
+        for (replica, released) in released {
+            if let Some(state) = self.replicas.get_mut(replica) {
+                state.released = state.released.max(*released);
+            }
+        }
+        Some(frozen)
+    }
+
+    /// Records a checkpoint that is durable in the catalog. Returns false if the replica is unknown.
+    pub(super) fn set_base(&mut self, replica: ReplicaId, base: Position) -> bool {
+        self.replicas.get_mut(&replica).map(|state| state.base = base).is_some()
+    }
+
+    /// Updates the index with a row that the destager has written or deleted. Returns false if the replica is unknown.
+    pub(super) fn remap(&mut self, change: &Changed) -> bool {
+        let Some(state) = self.replicas.get_mut(&change.replica) else { return false };
+        if let Some(row) = &change.row {
+            let (data, device) = (row.place.is_some(), row.place.map(|place| place.device));
+            state.chunks.insert(change.chunk, Mapped { changed: change.at, data, device });
+        } else {
+            state.chunks.remove(change.chunk);
+        }
+        true
+    }
+}
+
+/// Changes by incoming transfers.
+impl Contents {
+    /// Starts a transfer to a replica that is applied up to `have`, and takes its own changes out of the overlay. They
+    /// must be destaged first, so that they cannot shadow incoming images.
+    pub(super) fn begin_transfer(
+        &mut self,
+        replica: ReplicaId,
+        have: Sequence,
+    ) -> Option<Generation> {
+        let state = self.replicas.get_mut(&replica)?;
+        let active = &mut self.overlay.active;
+        let chunks = active.chunks(replica).filter(|(_, over)| over.changed <= have);
+        let its_own: BTreeSet<u32> = chunks.map(|(chunk, _)| chunk).collect();
+        let mut own = Generation::default();
+        active.split(replica, &mut own, |chunk| its_own.contains(&chunk));
+        // The other changes are from an earlier transfer. They may be incomplete and will be sent again.
+        active.remove(replica);
+        let with_data = own.chunks(replica).filter(|(_, over)| over.has_data());
+        state.transfer.start(have, with_data.map(|(chunk, _)| chunk));
+        Some(own)
+    }
+
+    pub(super) fn transfer_start_persisted(&mut self, replica: ReplicaId) {
+        if let Some(state) = self.replicas.get_mut(&replica) {
+            state.transfer.start_persisted();
+        }
+    }
 
     /// Marks a chunk as complete without an image, so that its changes can be destaged during the transfer.
     pub(crate) fn mark_whole(&mut self, replica: ReplicaId, chunk: u32) {
         if let Some(state) = self.replicas.get_mut(&replica) {
             state.transfer.mark_complete(chunk);
+        }
+    }
+
+    pub(super) fn discard_changes(&mut self, replica: ReplicaId, chunk: u32) {
+        self.overlay.active.remove_chunk(replica, chunk);
+    }
+
+    /// Replaces a chunk in the index and the overlay with a queued image. Returns false if the replica is unknown.
+    pub(super) fn image_queued(&mut self, put: &Put) -> bool {
+        let Put { replica, chunk, changed, .. } = *put;
+        let Some(state) = self.replicas.get_mut(&replica) else { return false };
+        let active = &mut self.overlay.active;
+        // Entries are applied in order, so the image supersedes an overlay that is no newer than it.
+        if active.chunk(replica, chunk).is_some_and(|over| over.changed <= changed) {
+            active.remove_chunk(replica, chunk);
+        }
+        state.chunks.insert(chunk, Mapped { changed, data: put.image.is_some(), device: None });
+        state.transfer.mark_complete(chunk);
+        true
+    }
+
+    /// Records the device that has received an image.
+    pub(super) fn image_stored(&mut self, image: &Changed) {
+        if let Some(state) = self.replicas.get_mut(&image.replica)
+            && let Some(mapped) = state.chunks.get(image.chunk)
+        {
+            let device = image.row.as_ref().and_then(|row| Some(row.place?.device));
+            state.chunks.insert(image.chunk, Mapped { device, ..mapped });
+        }
+    }
+
+    /// Makes the next destage round end a transfer. Returns false if the replica is unknown.
+    pub(super) fn request_transfer_end(&mut self, end: End) -> bool {
+        let Some(state) = self.replicas.get_mut(&end.replica) else { return false };
+        state.applied = state.applied.max(end.at.sequence);
+        state.transfer.request_end(end);
+        true
+    }
+
+    pub(super) fn transfer_end_persisted(&mut self, replica: ReplicaId) {
+        if let Some(state) = self.replicas.get_mut(&replica) {
+            state.transfer.finish();
         }
     }
 }
@@ -261,6 +445,10 @@ impl Contents {
 
     pub(super) fn device_id(&self, replica: ReplicaId, chunk: u32) -> Option<u16> {
         self.mapped(replica, chunk)?.device
+    }
+
+    pub(super) fn is_slow(&self, device: u16) -> bool {
+        self.slow_devices.contains(&device)
     }
 
     fn device_index(&self, id: u16) -> Option<usize> {

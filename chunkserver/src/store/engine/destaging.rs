@@ -19,11 +19,11 @@ use tidewater_proto::{
     erasure::FragmentDescription,
     feature_level::{RELEASE_0_3, SEGMENT_PLANNING},
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
-    ids::{Position, ReplicaId, SegmentId, Sequence},
+    ids::{ReplicaId, SegmentId, Sequence},
 };
 
 use super::{
-    Contents, Mapped, Reads, Replica, Report,
+    Contents, Reads, Replica, Report,
     pacing::{Backlog, Pacer},
     retention::Retention,
     transfer::PendingImages,
@@ -31,14 +31,16 @@ use super::{
 use crate::store::{
     Device, Execution, Record, Store,
     catalog::{
-        Deferred,
+        Batch, Catalog, CatalogError, Deferred,
         rows::{
             ChunkRow, FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_EXTENTS,
             FORMAT_VERSION_INDEXED, ReplicaRow, ScrubRow, heat_key, replica_key, scrub_key,
             write_ages_key,
         },
     },
-    destage::{BlockRepair, Census, Destager, Fragmented, Freeze, Job, Mixed, Put, Round},
+    destage::{
+        self, BlockRepair, Census, Destager, End, Fragmented, Freeze, Job, Mixed, Put, Round,
+    },
     device::Reclaim,
     executor::{Inbox, WorkerPool},
     extent_slots::{EXTENT_BLOCKS_MIN, ExtentSlots},
@@ -76,34 +78,34 @@ pub(crate) struct Destaging {
     /// The previous destage round, if it fell behind.
     backlog: Option<Backlog>,
     /// Duration of the last destage round that was [full](RunningRound::is_full).
-    pub(super) full_round: Option<Duration>,
-    pub(super) arriving: PendingImages,
+    full_round: Option<Duration>,
+    arriving: PendingImages,
     /// Includes every replica whose transfer is ending, so that a poll need not scan all replicas.
-    pub(super) ending: Vec<ReplicaId>,
-    pub(super) compaction: Compaction,
-    pub(super) deferred: Arc<Deferred>,
+    ending: Vec<ReplicaId>,
+    compaction: Compaction,
+    deferred: Arc<Deferred>,
     /// Format version of the directory, including a queued upgrade.
     version: u32,
-    pub(super) failed_devices: usize,
+    failed_devices: usize,
     /// The destager waits for other shards or the file system to provide slots.
-    pub(super) is_starved: bool,
+    is_starved: bool,
     /// Set at the store's first fatal failure, after which nothing becomes durable.
-    pub(super) has_failed: bool,
+    has_failed: bool,
 }
 
 /// The slots that need compaction, and the jobs in flight that free space.
 #[derive(Debug, Default)]
-pub(super) struct Compaction {
+struct Compaction {
     /// The mixed slots at the destager's last report.
-    pub(super) mixed: Census,
+    mixed: Census,
     extents: Arc<ExtentSlots>,
     /// Number of reads whose scattered blocks wait for the destager.
-    pub(super) defragmenting: usize,
-    pub(super) tidying: bool,
-    pub(super) reclaiming: bool,
+    defragmenting: usize,
+    tidying: bool,
+    reclaiming: bool,
     /// Number of chunks updated by `tidy` so far.
     #[cfg(test)]
-    pub(super) tidied: usize,
+    tidied: usize,
 }
 
 impl Destaging {
@@ -149,6 +151,45 @@ impl Destaging {
         self.worker.turn(&self.inbox);
     }
 
+    /// Updates the state of the jobs in flight.
+    pub(super) fn reported(&mut self, report: &destage::Report) {
+        use destage::Report;
+        let compaction = &mut self.compaction;
+        #[cfg(test)]
+        if let Report::Emptied { changed, tidied: true, .. } = report {
+            compaction.tidied += changed.len();
+        }
+        match report {
+            Report::Round { mixed, .. } | Report::Switched { mixed, .. } => {
+                compaction.mixed = *mixed;
+            }
+            Report::Emptied { mixed, tidied, .. } => {
+                compaction.mixed = *mixed;
+                compaction.tidying &= !tidied;
+            }
+            Report::Defragmented { mixed, reads, .. } => {
+                compaction.mixed = *mixed;
+                compaction.defragmenting -= reads;
+            }
+            Report::Reclaimed => compaction.reclaiming = false,
+            Report::Starved => self.is_starved = true,
+            Report::ChunksPut(done, _) => {
+                for &(replica, chunk, tag) in done {
+                    self.arriving.remove(replica, chunk, tag);
+                }
+            }
+            Report::CopyBegun { .. }
+            | Report::Staged(_)
+            | Report::NotMoved { .. }
+            | Report::Repaired { .. }
+            | Report::Deleted { .. }
+            | Report::Released(_)
+            | Report::Lost(_)
+            | Report::Written
+            | Report::Failed(_) => {}
+        }
+    }
+
     /// Whether a destage round is running.
     pub(crate) fn is_running(&self) -> bool {
         self.round.is_some()
@@ -168,8 +209,8 @@ impl Destaging {
         mixed_max: usize,
     ) {
         let is_full = contents.is_half_full() || journal.is_filling();
-        let Contents { overlay, replicas, .. } = contents;
-        let (frozen, ends) = overlay.freeze(replicas);
+        let (frozen, ends) = contents.freeze();
+        let (overlay, replicas) = (contents.overlay(), contents.replicas());
         self.ending.retain(|id| replicas.get(id).is_some_and(|r| r.transfer.is_ending()));
         let promises = replicas.promises_to_save();
         let mut done: Vec<_> = points.iter().map(|p| (p.replica, p.at.sequence)).collect();
@@ -187,31 +228,20 @@ impl Destaging {
         self.give(Job::Round(round));
     }
 
-    /// Advances the replicas to `points`, and takes the frozen generation out of the overlay.
-    pub(super) fn finish_round(
-        &mut self,
-        contents: &mut Contents,
-        points: &[(ReplicaId, Position)],
-    ) -> Option<Arc<Generation>> {
-        for (replica, base) in points {
-            if let Some(state) = contents.replicas.get_mut(replica) {
-                state.base = *base;
-            }
-        }
-        let (round, frozen) = self.round.take().zip(contents.overlay.frozen.take())?;
+    /// Ends the running round, and takes the frozen generation out of the overlay.
+    pub(super) fn finish_round(&mut self, contents: &mut Contents) -> Option<Arc<Generation>> {
+        let (round, now) = (self.round.take()?, self.store.time.now());
+        let frozen = contents.finish_round(&round.points, round.pacer.age(now))?;
         let is_behind = round.urgent.load(Relaxed) && !round.is_interrupted;
-        let now = self.store.time.now();
-        contents.overlay.disk_time.finish(round.pacer.age(now));
         if round.is_full && !round.is_interrupted {
             self.full_round = Some(round.pacer.age(now));
         }
         self.backlog = is_behind.then(|| round.pacer.finish(now, frozen.bytes()));
-        for (replica, released) in round.points {
-            if let Some(state) = contents.replicas.get_mut(&replica) {
-                state.released = state.released.max(released);
-            }
-        }
         Some(frozen)
+    }
+
+    pub(super) fn full_round(&self) -> Option<Duration> {
+        self.full_round
     }
 
     /// Asks the destager to finish the running round sooner.
@@ -255,6 +285,10 @@ impl Destaging {
         Some(now..round.pacer.schedule(now, bytes, room)?)
     }
 
+    pub(super) fn is_starved(&self) -> bool {
+        self.is_starved
+    }
+
     /// Lets a destager that has run out of slots try again. Call this five times per second.
     pub(crate) fn resume(&mut self) {
         if std::mem::take(&mut self.is_starved) {
@@ -272,14 +306,27 @@ impl Destaging {
         replica: ReplicaId,
         segment: SegmentId,
     ) {
-        if contents.replicas.contains_key(&replica) {
+        if contents.replicas().contains_key(&replica) {
             return;
         }
         let row = ReplicaRow::empty(segment);
         let rows = vec![(replica_key(replica), Some(row.encode()))];
-        self.deferred.push(move |_| Ok(rows.clone()));
+        self.defer(move |_| Ok(rows.clone()));
         contents.insert(replica, Replica::new(&row));
+    }
+
+    /// Queues a catalog update, which becomes durable before any later journal record or job.
+    pub(super) fn defer(
+        &mut self,
+        update: impl Fn(&dyn Catalog) -> Result<Batch, CatalogError> + Send + Sync + 'static,
+    ) {
+        self.deferred.push(update);
         self.give(Job::Write(Vec::new()));
+    }
+
+    /// Blocks until the [deferred](Self::defer) updates are durable.
+    pub(super) fn flush_deferred(&self) -> Result<(), CatalogError> {
+        self.deferred.flush(&*self.store.catalog)
     }
 
     /// Raises the directory's format version if the cluster's feature level allows it. Start-up then trusts the
@@ -299,7 +346,7 @@ impl Destaging {
 
     /// Saves an opaque heat summary in the background. It is deleted with the replica.
     pub(crate) fn save_heat(&mut self, contents: &Contents, replica: ReplicaId, heat: Vec<u8>) {
-        if contents.replicas.contains_key(&replica) {
+        if contents.replicas().contains_key(&replica) {
             self.give(Job::Write(vec![(heat_key(replica), Some(heat))]));
         }
     }
@@ -311,7 +358,7 @@ impl Destaging {
         replica: ReplicaId,
         ages: Vec<u8>,
     ) {
-        if contents.replicas.contains_key(&replica) {
+        if contents.replicas().contains_key(&replica) {
             self.give(Job::Write(vec![(write_ages_key(replica), Some(ages))]));
         }
     }
@@ -329,18 +376,31 @@ impl Destaging {
 
     /// Queues a chunk image, which replaces the chunk in the index, the overlay and the caches.
     pub(super) fn put(&mut self, contents: &mut Contents, reads: &mut Reads, put: Put) {
-        let Put { replica, chunk, changed, tag, .. } = put;
-        let Some(state) = contents.replicas.get_mut(&replica) else { return };
-        let (active, data) = (&mut contents.overlay.active, put.image.is_some());
-        // Entries are applied in order, so the image supersedes an overlay that is no newer than it.
-        if active.chunk(replica, chunk).is_some_and(|over| over.changed <= changed) {
-            active.remove_chunk(replica, chunk);
+        if contents.image_queued(&put) {
+            self.arriving.insert(put.replica, put.chunk, put.tag);
+            reads.forget_chunk(put.replica, put.chunk);
+            self.give(Job::PutChunks(vec![put]));
         }
-        self.arriving.insert(replica, chunk, tag);
-        state.chunks.insert(chunk, Mapped { changed, data, device: None });
-        reads.forget_chunk(replica, chunk);
-        state.transfer.mark_complete(chunk);
-        self.give(Job::PutChunks(vec![put]));
+    }
+
+    /// Whether an image of the chunk is queued. It supersedes the row that an earlier job has written, even if the image
+    /// is older because the transfer restarted.
+    pub(super) fn has_queued_image(&self, replica: ReplicaId, chunk: u32) -> bool {
+        self.arriving.contains(replica, chunk)
+    }
+
+    /// Makes the next round end a transfer.
+    pub(super) fn end_transfer(&mut self, contents: &mut Contents, end: End) {
+        let replica = end.replica;
+        if contents.request_transfer_end(end) {
+            self.ending.push(replica);
+        }
+    }
+
+    /// Whether the end of a transfer waits for a round.
+    pub(super) fn has_ending_transfer(&self, contents: &Contents) -> bool {
+        let mut replicas = self.ending.iter().filter_map(|id| contents.replicas().get(id));
+        replicas.any(|replica| replica.transfer.is_ending())
     }
 
     /// Repairs corrupt blocks from a peer's `image` and reports `Completion::Mended`. `extent` must consist of full
@@ -372,6 +432,10 @@ impl Destaging {
 
 /// Compaction.
 impl Destaging {
+    pub(super) fn mixed_slots(&self) -> u64 {
+        self.compaction.mixed.slots as u64
+    }
+
     /// Whether [`tidy`](Self::tidy) has work.
     pub(crate) fn is_scattered(&self) -> bool {
         self.compaction.mixed.loose > 0 || self.compaction.extents.has_waiting()
@@ -381,7 +445,7 @@ impl Destaging {
     /// running.
     pub(crate) fn tidy(&mut self, contents: &Contents) {
         let is_free = !self.compaction.tidying && self.can_start_round();
-        let is_receiving = || contents.replicas.receiving().any(|(_, r)| r.transfer.is_active());
+        let is_receiving = || contents.replicas().receiving().any(|(_, r)| r.transfer.is_active());
         if self.is_scattered() && is_free && !is_receiving() {
             self.compaction.tidying = true;
             self.give(Job::Tidy);
@@ -434,8 +498,21 @@ impl Destaging {
     }
 }
 
-/// Failed devices.
+/// Failures.
 impl Destaging {
+    /// Records a fatal failure of the store. Returns whether it is the first.
+    pub(super) fn fail(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_failed, true)
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    pub(super) fn has_failed_device(&self) -> bool {
+        self.failed_devices > 0
+    }
+
     /// Abandons the replicas on newly failed devices, whichever shard saw the failure. The store fails if no
     /// device remains. Returns whether there are such devices.
     pub(super) fn look_at_devices(&mut self) -> bool {

@@ -59,13 +59,10 @@ impl DirectWrites<'_> {
     /// Directs the payload of a large write to a slot, if there is room. The record will receive `ticket`.
     pub(super) fn reserve(&mut self, record: &mut Record, ticket: Ticket) {
         let Record::Entry { replica, entry, slot, block, .. } = record else { return };
-        let (Change::Write { extent, .. }, Some(state)) =
-            (&entry.change, self.contents.replicas.get_mut(replica))
-        else {
-            return;
-        };
-        let follows = std::mem::replace(&mut state.write_end, extent.end()) == extent.offset();
+        let Change::Write { extent, .. } = &entry.change else { return };
+        let follows = self.contents.write_appended(*replica, *extent);
         let Some((chunk, blocks)) = large_write(entry) else { return };
+        let Some(state) = self.contents.replicas().get(replica) else { return };
         // A transfer may modify slots while recovery still needs the entries, so keep payloads in the
         // journal.
         if state.transfer.is_active() || state.transfer.origin().is_some() {
@@ -73,12 +70,12 @@ impl DirectWrites<'_> {
         }
         let mapped = state.chunks.get(chunk).filter(|mapped| mapped.data);
         let current = mapped.and_then(|mapped| mapped.device);
-        let is_known = self.accounts.reserved.target(*replica, entry.position).is_some();
-        if is_known || self.destaging.has_failed || mapped.is_some() && current.is_none() {
+        let is_known = self.accounts.reserved().target(*replica, entry.position).is_some();
+        if is_known || self.destaging.has_failed() || mapped.is_some() && current.is_none() {
             return;
         }
         let Some(device) = fast_device(&self.contents.store, *replica, current) else { return };
-        let before = self.accounts.reserved.len();
+        let before = self.accounts.reserved().len();
         let target = if blocks.len() == CHUNK_BLOCKS {
             self.may_reserve(device).then(|| allocate(device)).flatten().map(Target::Chunk)
         } else {
@@ -87,11 +84,11 @@ impl DirectWrites<'_> {
         };
         let Some(target) = target else { return };
         (*slot, *block) = (Some(target.place()), target.block());
-        self.accounts.reserved.add(*replica, entry.position, target, ticket);
-        // The shard has already claimed the slot of a new chunk, but not an extent slot beside it.
-        let is_claimed =
+        self.accounts.reserve(*replica, entry.position, target, ticket);
+        // The claim already includes the promised slot of a new chunk, but not an extent slot beside it.
+        let is_promised =
             matches!(target, Target::Chunk(_)) && !self.contents.holds(*replica, chunk);
-        if self.accounts.reserved.len() > before && !is_claimed {
+        if self.accounts.reserved().len() > before && !is_promised {
             self.accounts.charge_overwrite();
         }
     }
@@ -103,7 +100,7 @@ impl DirectWrites<'_> {
         extent.offset() % CHUNK_BYTES < EXTENT_BLOCKS_MIN as u64 * BLOCK_BYTES
             && (follows
                 || previous
-                    .is_none_or(|c| self.accounts.reserved.extents.has_dedicated((replica, c))))
+                    .is_none_or(|c| self.accounts.reserved().extents().has_dedicated((replica, c))))
     }
 
     /// Holds blocks of an extent slot. `is_stream` asks for a dedicated one.
@@ -120,7 +117,7 @@ impl DirectWrites<'_> {
         {
             return None;
         }
-        let (slots, len) = (&self.accounts.reserved.extents, blocks.len());
+        let (slots, len) = (self.accounts.reserved().extents(), blocks.len());
         let has_dedicated = slots.has_dedicated(chunk);
         if !has_dedicated
             && !is_stream
@@ -141,23 +138,24 @@ impl DirectWrites<'_> {
             return Some(slots.open_dedicated(open()?, chunk, blocks));
         }
         slots.hold_reused(device.id, len).or_else(|| {
-            let place = (slots.len() < self.accounts.extent_slots_max).then(open)??;
+            let place = (slots.len() < self.accounts.extent_slots_max()).then(open)??;
             Some(slots.open_shared(place, len))
         })
     }
 
     /// Whether the shard may tie up another slot of `device` until the next destage round.
     fn may_reserve(&self, device: &Device) -> bool {
-        let reserved = self.accounts.reserved.len();
+        let reserved = self.accounts.reserved().len();
         reserved < RESERVED_MAX
             && is_ample(&self.contents.store, device, reserved)
-            && !self.lacks_unpromised_slots()
+            && !self.may_take_promised_slot()
     }
 
-    /// Whether another reservation might take a slot that a new chunk in the overlay needs. The device counts such
+    /// Whether another reservation might take a slot that is promised to a new chunk. The device counts such
     /// slots as free. The exact count is slow, and unnecessary while the destage spare covers the reservations.
-    fn lacks_unpromised_slots(&self) -> bool {
-        self.accounts.reserved.len() as u64 + 1 >= spare_chunks(self.contents.store.share_chunks())
+    fn may_take_promised_slot(&self) -> bool {
+        self.accounts.reserved().len() as u64 + 1
+            >= spare_chunks(self.contents.store.share_chunks())
             && self.accounts.free_chunks(self.contents)
                 <= u64::from(DIRECT_UNITS) * sole_unit(self.accounts.limit().0)
     }

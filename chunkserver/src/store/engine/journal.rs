@@ -9,8 +9,13 @@ use std::{
     time::Duration,
 };
 
+use tidewater_proto::{
+    entry::{Entry, Payload},
+    ids::{Epoch, Position, ReplicaId, Sequence, Token},
+};
+
 use super::{
-    Contents, Destaging, Replicas, Report,
+    Accounts, Contents, Destaging, Replica, Report,
     retention::{Retention, record_bytes},
     write_totals::WriteTotals,
 };
@@ -27,7 +32,7 @@ pub struct Ticket(pub u64);
 /// The journal's writer, and the records that are queued, in flight or retained.
 #[derive(Debug)]
 pub(crate) struct Journal {
-    pub(super) retention: Retention,
+    retention: Retention,
     writer: WorkerPool<Writer>,
     /// See [`Writer::urgent`].
     urgent: Arc<AtomicUsize>,
@@ -48,19 +53,20 @@ impl Journal {
         Self { retention, writer, urgent, inbox, totals, longest_delay: Duration::ZERO }
     }
 
+    pub(super) fn retention(&self) -> &Retention {
+        &self.retention
+    }
+
     /// Queues a record, and adds it to its replica's tail or promise.
-    pub(super) fn append(&mut self, replicas: &mut Replicas, record: Record) -> Ticket {
+    pub(super) fn append(&mut self, contents: &mut Contents, record: Record) -> Ticket {
         self.totals.count(&record);
         let id = record.replica();
-        if let Some(replica) = replicas.get_mut(&id) {
-            match &record {
-                Record::Entry { entry, .. } => {
-                    self.retention.tails.push(id, entry.clone(), record_bytes(&record));
-                }
-                Record::Promise { epoch, token, .. } => {
-                    replica.promised = replica.promised.max((*epoch, *token));
-                }
+        match &record {
+            Record::Entry { entry, .. } if contents.replicas().contains_key(&id) => {
+                self.retention.tails.push(id, entry.clone(), record_bytes(&record));
             }
+            Record::Entry { .. } => {}
+            Record::Promise { epoch, token, .. } => contents.promise_appended(id, (*epoch, *token)),
         }
         self.retention.append(record)
     }
@@ -68,6 +74,11 @@ impl Journal {
     /// Whether records wait for the next [`submit`](super::ShardStore::submit).
     pub(crate) fn has_queued(&self) -> bool {
         self.retention.has_queued()
+    }
+
+    /// Takes the queued records, which the caller must then [`write`](Self::write).
+    pub(super) fn take_queued(&mut self) -> Vec<Record> {
+        self.retention.take_queued()
     }
 
     /// Makes the next batch wait for the end of `delay`.
@@ -93,12 +104,72 @@ impl Journal {
         }
     }
 
+    /// Records a durable batch, and returns the ticket of its last record.
+    pub(super) fn written(
+        &mut self,
+        written: &writer::Written,
+        contents: &Contents,
+        destaging: &mut Destaging,
+    ) -> Ticket {
+        let durable = self.retention.written(written);
+        if self.retention.has_carried() {
+            self.release(contents, destaging);
+        }
+        durable
+    }
+
+    /// Removes the entries up to `upto` from a replica's tail.
+    pub(super) fn applied(&mut self, replica: ReplicaId, upto: Sequence) {
+        self.retention.tails.applied(replica, upto);
+    }
+
+    /// See [`Retention::carry_over`].
+    pub(super) fn carry_over(&mut self, contents: &Contents, accounts: &mut Accounts) {
+        self.retention.carry_over(contents.replicas(), accounts);
+    }
+
+    /// Discards a replica's tail, and stops retaining its entries above `last`.
+    pub(super) fn forget_above(&mut self, replica: ReplicaId, last: Sequence) {
+        self.retention.tails.forget(replica);
+        self.retention.forget_above(replica, last);
+    }
+
+    /// Stops retaining the entries of a replica that has left the [`Contents`].
+    pub(super) fn forget(&mut self, replica: ReplicaId) {
+        self.retention.lost.remove(&replica);
+        self.retention.tails.forget(replica);
+    }
+
+    /// Retains the entries of a [held](super::holds) replica until [`forget`](Self::forget) is called.
+    pub(super) fn hold(&mut self, replica: ReplicaId, state: Option<Replica>) {
+        self.retention.tails.forget(replica);
+        self.retention.lost.extend(state.map(|state| (replica, state)));
+    }
+
+    /// Prepares to re-append a held replica's `log`. Returns false if its entries must stay in their files.
+    pub(super) fn carry_held<'a>(
+        &mut self,
+        destaging: &mut Destaging,
+        replica: ReplicaId,
+        promised: (Epoch, Token),
+        log: impl Iterator<Item = &'a Entry<Payload>>,
+    ) -> bool {
+        let Some(state) = self.retention.lost.get_mut(&replica) else { return true };
+        let promised = promised.max(state.promised);
+        if promised > state.saved {
+            // The destager saves the promise before it runs any later release of the journal.
+            destaging.give(destage::Job::NoteLost { replica, promised, last: Position::default() });
+            state.saved = promised;
+        }
+        self.retention.carry_lost(replica, log)
+    }
+
     /// Measures journal latency with an empty batch and reports `Probed`. Returns false if the journal is
     /// busy or failed.
     pub(crate) fn probe(&mut self, contents: &Contents, destaging: &mut Destaging) -> bool {
         let idle = !self.retention.has_queued()
             && self.retention.is_durable(self.retention.last())
-            && !destaging.has_failed;
+            && !destaging.has_failed();
         if idle {
             self.release(contents, destaging);
             self.writer.give(writer::Job::Probe);
@@ -110,7 +181,7 @@ impl Journal {
 
     /// Records the new start of the journal in the catalog. Files are reused only after that is durable.
     pub(super) fn release(&mut self, contents: &Contents, destaging: &mut Destaging) {
-        if let Some((pass, from)) = self.retention.release(&contents.replicas) {
+        if let Some((pass, from)) = self.retention.release(contents.replicas()) {
             destaging.give(destage::Job::Release { pass, from });
         }
     }
@@ -122,8 +193,8 @@ impl Journal {
 
     /// Whether a destage round would free journal space. Prevents a loop of useless rounds.
     pub(super) fn can_free(&self, contents: &Contents) -> bool {
-        contents.replicas.unsaved().next().is_some()
-            || !self.retention.stragglers(&contents.replicas).is_empty()
+        contents.replicas().unsaved().next().is_some()
+            || !self.retention.stragglers(contents.replicas()).is_empty()
     }
 
     /// The ticket of the newest journal record.

@@ -1,7 +1,7 @@
 //! The storage engine of one shard, owned by the shard's thread.
 //!
-//! [`ShardStore`] consists of parts that each own their state. It runs the operations that span most of them; a
-//! feature borrows only the parts that it uses.
+//! [`ShardStore`] consists of parts whose state is private, and changes only through their methods. It runs the
+//! operations that span most of them; a feature borrows only the parts that it uses.
 //!
 //! | part | state |
 //! | --- | --- |
@@ -30,6 +30,7 @@ mod backpressure;
 mod chunk_index;
 mod completion;
 mod contents;
+mod damaged;
 mod destaged;
 mod destaging;
 mod direct;
@@ -80,6 +81,7 @@ pub(crate) use backpressure::Backpressure;
 use chunk_index::Mapped;
 pub use completion::{Completion, Failure, ReadError, Ready};
 pub(crate) use contents::Contents;
+pub(crate) use damaged::Damaged;
 pub(crate) use destaging::Destaging;
 pub(crate) use fragments::FragmentStore;
 pub(crate) use journal::Journal;
@@ -89,7 +91,6 @@ pub(crate) use moves::Moves;
 use read_path::ReadHandler;
 pub(crate) use reads::Reads;
 pub(super) use recovery::{ReplayedLog, journal_from};
-pub(crate) use removal::Damaged;
 pub use removal::Salvage;
 use replicas::{Replica, Replicas};
 pub use transfer::ChunkImage;
@@ -194,7 +195,7 @@ impl ShardStore {
 
     /// Creates an empty replica. Blocks until its catalog row is durable.
     pub fn create(&mut self, replica: ReplicaId, segment: SegmentId) -> Result<(), CatalogError> {
-        if self.contents.replicas.contains_key(&replica) {
+        if self.contents.replicas().contains_key(&replica) {
             return Ok(());
         }
         let row = ReplicaRow::empty(segment);
@@ -205,7 +206,7 @@ impl ShardStore {
 
     /// The ids of all replicas and fragments, including damaged ones.
     pub(crate) fn ids(&self) -> impl Iterator<Item = ReplicaId> {
-        self.contents.replicas.keys().chain(&self.damaged.given_up).copied()
+        self.contents.replicas().keys().copied().chain(self.damaged.ids())
     }
 
     /// Sets the cluster's feature level, which decides the directory's format version and whether the shard may exceed
@@ -216,26 +217,26 @@ impl ShardStore {
     }
 
     /// See [`Accounts::measure`].
-    pub(crate) fn measure(&mut self, claimed: u64, replicas: u64) -> Budget {
-        self.accounts.measure(&mut self.contents, &self.destaging, claimed, replicas)
+    pub(crate) fn measure(&mut self, uncommitted: u64, replicas: u64) -> Budget {
+        self.accounts.measure(&mut self.contents, &self.destaging, uncommitted, replicas)
     }
 
     /// Submits queued work and appends completions to `out`.
     pub fn poll(&mut self, out: &mut Vec<Completion>) {
         self.submit();
         if self.destaging.look_at_devices() {
-            self.reads.fetcher.abandon_failed(|report| self.inbox.push(report.into()));
+            self.reads.abandon_failed();
         }
         if self.destaging.is_running() && self.backpressure().is_pressed() {
             self.destaging.hurry();
         }
         loop {
-            self.journal.turn(self.reads.reading_until);
+            self.journal.turn(self.reads.reading_until());
             self.destaging.turn();
             self.reads.turn();
             self.moves.turn(&self.inbox);
             let mut reports = self.inbox.drain();
-            self.reads.fetcher.take(|report| reports.push_back(report.into()));
+            self.reads.take_fetched(&mut reports);
             if reports.is_empty() {
                 return;
             }
@@ -260,7 +261,7 @@ impl ShardStore {
     /// Fails if no file descriptor is available.
     #[allow(unsafe_code, reason = "registers an eventfd with the runtime")]
     pub fn ready(&self) -> io::Result<Ready> {
-        let fetched = self.reads.fetcher.signal()?;
+        let fetched = self.reads.signal()?;
         let fetched =
             // SAFETY: an owned descriptor stays open and the same for as long as it is owned.
             fetched.map(|fd| unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) });
@@ -275,10 +276,9 @@ impl ShardStore {
             tracing::error!(?error, "cannot mark the catalog for a check at the next start");
         }
         self.moves.abandon();
-        if !self.destaging.has_failed {
+        if self.destaging.fail() {
             out.push(Completion::DeviceFailed(failure));
         }
-        self.destaging.has_failed = true;
         self.reader().retry_parked(out);
     }
 }

@@ -60,10 +60,10 @@ impl Moves {
         let request = Move { replica, chunk, to, tag };
         let conflicts =
             |other: &Move| other.tag == tag || (other.replica, other.chunk) == (replica, chunk);
-        let can_start = !destaging.has_failed
+        let can_start = !destaging.has_failed()
             && self.moving.len() < MOVES_MAX
             && !self.moving.iter().any(conflicts)
-            && contents.replicas.get(&replica).is_some_and(|state| !state.transfer.is_active())
+            && contents.replicas().get(&replica).is_some_and(|state| !state.transfer.is_active())
             && contents
                 .device_id(replica, chunk)
                 .is_some_and(|from| request.target(&self.store, from).is_some());

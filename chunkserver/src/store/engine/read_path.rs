@@ -18,8 +18,6 @@ use crate::store::{
 
 /// Attempts before a checksum mismatch counts as corruption. Destaging may have just moved the block.
 const ATTEMPTS_MAX: u32 = 4;
-/// Journal records after a client read during which further reads are expected.
-const READING_RECORDS: u64 = 256;
 
 /// Starts, retries and completes reads.
 pub(crate) struct ReadHandler<'a> {
@@ -41,7 +39,7 @@ impl ReadHandler<'_> {
         tag: u64,
     ) -> Option<Payload> {
         if !aside {
-            self.reads.reading_until.0 = self.journal.retention.last().0 + READING_RECORDS;
+            self.reads.note_client_read(self.journal.last_ticket());
         }
         let mode = if aside { ReadMode::Background } else { ReadMode::Plain };
         self.begin_read(PendingRead::new(replica, extent, mode, tag))
@@ -98,16 +96,16 @@ impl ReadHandler<'_> {
         match (&found, row) {
             (Found::Blocks(runs), Some(row)) if is_current => {
                 self.reads.keep(self.contents, &job, runs);
-                let reading = self.reads.pending.get(&job.id);
+                let reading = self.reads.pending(job.id);
                 if reading.is_some_and(|read| read.mode == ReadMode::Plain && read.uses_cache) {
                     self.destaging.defragment(&job, &row, runs);
                 }
-                self.reads.rows.insert((job.replica, job.chunk), row);
+                self.reads.set_row(job.replica, job.chunk, Some(row));
             }
-            (Found::Mismatch, _) => self.reads.rows.remove((job.replica, job.chunk)),
+            (Found::Mismatch, _) => self.reads.set_row(job.replica, job.chunk, None),
             _ => {}
         }
-        let Some(reading) = self.reads.pending.get_mut(&job.id) else { return Ok(()) };
+        let Some(reading) = self.reads.pending(job.id) else { return Ok(()) };
         reading.waiting -= 1;
         let mut outcome = Ok(());
         match found {
@@ -132,7 +130,7 @@ impl ReadHandler<'_> {
         let is_parked = reading.again
             && reading.parked
             && reading.failed.is_none()
-            && !self.destaging.has_failed;
+            && !self.destaging.has_failed();
         if reading.waiting == 0 && !is_parked {
             self.conclude(job.id, out);
         }
@@ -141,13 +139,13 @@ impl ReadHandler<'_> {
 
     /// Whether the overlay replaces none of the corrupt blocks in `runs`.
     fn are_below(&self, job: &Job, runs: &[Run]) -> bool {
-        let layers = self.contents.overlay.of_chunk(job.replica, job.chunk);
+        let layers = self.contents.overlay().of_chunk(job.replica, job.chunk);
         let mut lost = runs.iter().filter(|run| run.lost);
         lost.all(|run| matches!(look(layers, run.first), Look::Below(_)))
     }
 
     fn conclude(&mut self, id: u64, out: &mut Vec<Completion>) {
-        let Some(mut reading) = self.reads.pending.remove(&id) else { return };
+        let Some(mut reading) = self.reads.take_pending(id) else { return };
         let tag = reading.tag;
         let result = match reading.failed.take() {
             Some(error) => Err(error),
@@ -155,7 +153,7 @@ impl ReadHandler<'_> {
             None if !self.contents.is_readable(reading.replica) => Err(ReadError::Gone),
             None if !reading.again => Ok(reading.assemble()),
             None if reading.attempts >= ATTEMPTS_MAX => Err(ReadError::Corrupt),
-            None if self.destaging.has_failed && reading.parked => Err(ReadError::OutOfService),
+            None if self.destaging.has_failed() && reading.parked => Err(ReadError::OutOfService),
             None => {
                 (reading.again, reading.parked) = (false, false);
                 reading.blocks.clear();
@@ -169,9 +167,7 @@ impl ReadHandler<'_> {
 
     /// Retries the reads that found a newer chunk version than the in-memory index had.
     pub(super) fn retry_parked(&mut self, out: &mut Vec<Completion>) {
-        let parked = self.reads.pending.iter().filter(|(_, r)| r.parked && r.waiting == 0);
-        let parked: Vec<u64> = parked.map(|(&id, _)| id).collect();
-        for id in parked {
+        for id in self.reads.parked() {
             self.conclude(id, out);
         }
     }

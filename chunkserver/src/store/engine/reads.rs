@@ -1,6 +1,12 @@
 //! A shard's readers, caches and reads in flight. `read_path` takes a read through them.
 
-use std::{collections::BTreeMap, io, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    io,
+    ops::Range,
+    os::fd::OwnedFd,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use tidewater_proto::{
@@ -29,24 +35,27 @@ use crate::store::{
 /// read into runs that must be copied together.
 const LONG_BLOCKS_MIN: usize = 32;
 
+/// Journal records after a client read during which further reads are expected.
+const READING_RECORDS: u64 = 256;
+
 /// Cached blocks that are freed at a time. More would delay a client that returns.
 const SHRINK_BLOCKS: usize = 2_048;
 
 /// The state of a shard's reads.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    pub(super) pending: BTreeMap<u64, PendingRead>,
+    pending: BTreeMap<u64, PendingRead>,
     next_read: u64,
     /// Clients count as reading until this journal record is appended.
-    pub(super) reading_until: Ticket,
+    reading_until: Ticket,
     reader: WorkerPool<Reader>,
     /// Low-priority reader for scrub and rebuild.
     aside: WorkerPool<Reader>,
     /// Reads on the shard's thread when the chunk row is cached. `inline` does so when it is not.
-    pub(super) fetcher: Fetcher,
+    fetcher: Fetcher,
     inline: Reader,
     /// Cache of recently used chunk rows.
-    pub(super) rows: Cache<(ReplicaId, u32), Arc<ChunkRow>>,
+    rows: Cache<(ReplicaId, u32), Arc<ChunkRow>>,
     /// Cache of recently read blocks and checksums, by block number in the segment. Writes invalidate
     /// entries.
     blocks: Cache<(ReplicaId, u32), (Bytes, u64)>,
@@ -91,13 +100,22 @@ impl Reads {
         })
     }
 
+    /// Records a client's read, issued when `last` was the newest journal record.
+    pub(super) fn note_client_read(&mut self, last: Ticket) {
+        self.reading_until = Ticket(last.0 + READING_RECORDS);
+    }
+
+    pub(super) fn reading_until(&self) -> Ticket {
+        self.reading_until
+    }
+
     /// Resolves blocks from memory and returns read jobs for the rest.
     pub(super) fn look_up(&mut self, contents: &Contents, reading: &mut PendingRead) -> Vec<Job> {
         let (replica, extent) = (reading.replica, reading.extent);
         let mut jobs = Vec::new();
         reading.blocks.reserve(extent.blocks().len());
         for chunk in extent.chunks() {
-            let layers = contents.overlay.of_chunk(replica, chunk);
+            let layers = contents.overlay().of_chunk(replica, chunk);
             let mapped = contents.mapped(replica, chunk);
             let lossy = reading.mode == ReadMode::Lossy;
             let mut job = Job { id: 0, replica, chunk, blocks: Vec::new(), exactly: None, lossy };
@@ -145,6 +163,20 @@ impl Reads {
         self.next_read
     }
 
+    pub(super) fn pending(&mut self, id: u64) -> Option<&mut PendingRead> {
+        self.pending.get_mut(&id)
+    }
+
+    pub(super) fn take_pending(&mut self, id: u64) -> Option<PendingRead> {
+        self.pending.remove(&id)
+    }
+
+    /// The reads that wait only for the destager's next report.
+    pub(super) fn parked(&self) -> Vec<u64> {
+        let parked = self.pending.iter().filter(|(_, r)| r.parked && r.waiting == 0);
+        parked.map(|(&id, _)| id).collect()
+    }
+
     /// Gives each job of a read to the reader that suits its priority and its device.
     pub(super) fn issue(
         &mut self,
@@ -180,7 +212,7 @@ impl Reads {
                 readers.give(job);
                 continue;
             }
-            let is_slow = device.is_some_and(|id| contents.slow_devices.contains(&id));
+            let is_slow = device.is_some_and(|id| contents.is_slow(id));
             let row = (!is_slow).then(|| self.row(contents, job.replica, job.chunk)).flatten();
             let begun = match row {
                 Some(row) => self.fetcher.begin(job, row),
@@ -222,6 +254,18 @@ impl Reads {
             .then(|| Arc::clone(row))
     }
 
+    /// Replaces or drops the cached row of a chunk.
+    pub(super) fn set_row(&mut self, replica: ReplicaId, chunk: u32, row: Option<Arc<ChunkRow>>) {
+        match row {
+            Some(row) => self.rows.insert((replica, chunk), row),
+            None => self.rows.remove((replica, chunk)),
+        }
+    }
+
+    pub(super) fn submit_without_waiting(&mut self) {
+        self.fetcher.submit(false);
+    }
+
     /// Submits queued reads. Waits for a lone read, which is cheaper than a trip through the event loop.
     /// The caller must poll the store next.
     pub(crate) fn submit(&mut self) {
@@ -233,6 +277,21 @@ impl Reads {
         if self.fetcher.submit(true) {
             self.inbox.notifier().notify_one();
         }
+    }
+
+    /// Appends the reports of the finished `io_uring` reads.
+    pub(super) fn take_fetched(&mut self, reports: &mut VecDeque<super::Report>) {
+        self.fetcher.take(|report| reports.push_back(report.into()));
+    }
+
+    /// Fails the `io_uring` reads that wait for a failed device.
+    pub(super) fn abandon_failed(&mut self) {
+        self.fetcher.abandon_failed(|report| self.inbox.push(report.into()));
+    }
+
+    /// The eventfd that announces finished `io_uring` reads.
+    pub(super) fn signal(&self) -> io::Result<Option<OwnedFd>> {
+        self.fetcher.signal()
     }
 
     /// Runs the readers that have no thread of their own.
@@ -250,7 +309,7 @@ impl Reads {
         if !job.is_short() || !contents.is_readable(job.replica) {
             return;
         }
-        let layers = contents.overlay.of_chunk(job.replica, job.chunk);
+        let layers = contents.overlay().of_chunk(job.replica, job.chunk);
         for run in runs {
             for (i, sum) in (0..).zip(&run.sums) {
                 let within = run.first + i;

@@ -17,7 +17,6 @@ use super::{
     Accounts, Contents, Damaged, Destaging, Journal, Mapped, Moves, Reads, Recovered, Replica,
     ShardStore, Ticket, abandoned,
     chunk_index::CHUNKS,
-    holds::Holds,
     reservations::{Reservations, Target},
     retention::{self, Retention},
 };
@@ -83,7 +82,7 @@ impl ShardStore {
         let mut replicas = BTreeMap::new();
         let mut reserved = Reservations::default();
         let mut left = abandoned::salvageable(store, (&files, tag), &rows)?;
-        let mut mixed = Mixed::new(Arc::clone(&reserved.extents));
+        let mut mixed = Mixed::new(Arc::clone(reserved.extents()));
         let mut recovered = Vec::with_capacity(rows.len());
         for (id, row) in rows {
             let mut found = found.remove(&id).unwrap_or_default();
@@ -117,18 +116,17 @@ impl ShardStore {
         let (released, from) =
             retention.release(&replicas).unwrap_or((0, retention.first_needed()));
         let news = (noted != Some(from)).then(|| rows::journal_row(shard, from));
-        let leaving = given_up.iter().map(|&id| Ok((id, stored_chunks(store, id)?)));
-        let leaving = leaving.collect::<Result<_, CatalogError>>()?;
+        let orphaned = given_up.iter().map(|&id| Ok((id, stored_chunks(store, id)?)));
+        let orphaned = orphaned.collect::<Result<_, CatalogError>>()?;
         note_opened(store, &recovered, news.into_iter().collect())?;
-        let damaged =
-            Damaged { given_up, left, holds: Holds::default(), opened_at: journal.next.number };
+        let damaged = Damaged::new(given_up, left, journal.next.number);
         let deferred = Arc::<Deferred>::default();
         let writer =
             Writer::new(Arc::clone(store), files, tag, journal.next, released, deferred.clone());
         mixed.finish_recovery(store);
-        let mixed = (mixed, Arc::clone(&reserved.extents));
+        let mixed = (mixed, Arc::clone(reserved.extents()));
         let contents = Contents::new(store, replicas.into());
-        let accounts = Accounts::new(store, shard, reserved, leaving);
+        let accounts = Accounts::new(store, shard, reserved, orphaned);
         let inbox = Inbox::new();
         for device in store.devices() {
             device.scheduler().register(shard, inbox.notifier());
@@ -224,6 +222,11 @@ impl ReplayedLog {
             return;
         }
         self.entries.truncate(index);
+        // Epochs never decrease in a log, so the entry's own predecessor is missing.
+        if self.entries.last().is_some_and(|(last, _)| last.position.epoch > entry.position.epoch) {
+            self.orphan = Some(index);
+            return;
+        }
         self.entries.push((entry.clone(), slot));
     }
 }

@@ -23,7 +23,7 @@ impl Contents {
     /// Reviews the homes of the next replica that stores chunks, or returns `None` after the last one.
     pub(crate) fn review_after(&self, last: Option<ReplicaId>) -> Option<Review> {
         let start = last.map_or(Bound::Unbounded, Bound::Excluded);
-        let (replica, state) = self.replicas.storing(start).next()?;
+        let (replica, state) = self.replicas().storing(start).next()?;
         let spread = state.chunks.spread();
         self.store.review_homes(replica, &spread);
         let is_away = |id: &u16| {

@@ -1,13 +1,11 @@
 //! Deleting replicas, abandoning damaged ones and reinstating their surviving data.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
     ids::{ReplicaId, Sequence},
 };
 
-use super::{Mapped, Recovered, Replica, ShardStore, Transfer, holds::Holds};
+use super::{Mapped, Recovered, Replica, ShardStore, Transfer};
 use crate::store::{
     catalog::{
         Batch, Catalog, CatalogError,
@@ -69,34 +67,13 @@ fn capped_rows(
     Ok(batch)
 }
 
-/// The replicas that are out of service.
-#[derive(Debug)]
-pub(crate) struct Damaged {
-    /// Damaged replicas that remain on disk until they are deleted or reinstated.
-    pub(super) given_up: BTreeSet<ReplicaId>,
-    /// Damaged replicas that can catch up, with their recovered entries. Bounded by the journal size.
-    pub(super) left: BTreeMap<ReplicaId, (Replica, Recovered)>,
-    pub(super) holds: Holds,
-    /// First journal batch of this run. Earlier batches are ignored for a reinstated replica.
-    pub(super) opened_at: u64,
-}
-
-impl Damaged {
-    /// Whether the replica was abandoned as damaged and has not been deleted or reinstated.
-    pub(crate) fn has_given_up(&self, replica: ReplicaId) -> bool {
-        self.given_up.contains(&replica)
-    }
-}
-
 impl ShardStore {
     /// Removes a replica from memory immediately and reports `Deleted` when the deletion is durable.
     pub fn delete(&mut self, replica: ReplicaId) {
         self.release_held(|held| held == replica);
-        self.leave(replica);
-        self.journal.retention.tails.forget(replica);
-        self.damaged.given_up.remove(&replica);
-        self.damaged.left.remove(&replica);
-        self.contents.overlay.active.remove(replica);
+        self.remove(replica);
+        self.journal.forget(replica);
+        self.damaged.remove(replica);
         self.contents.store.drop_kept(&((replica, 0)..=(replica, u32::MAX)));
         self.destaging.give(destage::Job::Delete { replica });
         self.journal.release(&self.contents, &mut self.destaging);
@@ -104,8 +81,7 @@ impl ShardStore {
 
     /// Whether a damaged replica has surviving data from which it can catch up, now or after a restart.
     pub fn has_left(&self, replica: ReplicaId) -> bool {
-        self.damaged.left.get(&replica).is_some_and(|(_, found)| found.left.is_some())
-            || self.damaged.holds.replicas.contains_key(&replica)
+        self.damaged.has_left(replica)
     }
 
     /// Reinstates a damaged replica, or returns `None` if no data survives. Blocks until the catalog update
@@ -116,7 +92,7 @@ impl ShardStore {
         rest: Salvage,
     ) -> Result<Option<Recovered>, CatalogError> {
         let found = self.take_up_deferred(replica, rest);
-        self.destaging.deferred.flush(&*self.contents.store.catalog)?;
+        self.destaging.flush_deferred()?;
         Ok(found)
     }
 
@@ -130,7 +106,7 @@ impl ShardStore {
         if rest == Salvage::IsFilled && !self.has_left(replica) {
             return None;
         }
-        let (mut state, mut found) = self.damaged.left.remove(&replica)?;
+        let (mut state, mut found) = self.damaged.take_left(replica)?;
         // A device that fails after this check is handled as for any replica.
         let is_there = |(_, mapped): (u32, Mapped)| {
             mapped.device.is_none_or(|device| self.contents.store.is_in_service(device))
@@ -138,7 +114,7 @@ impl ShardStore {
         if !state.chunks.iter().all(is_there) {
             return None;
         }
-        let (base, since) = (found.base, self.damaged.opened_at);
+        let (base, since) = (found.base, self.damaged.opened_at());
         let copying = found.left.take().filter(|_| rest == Salvage::IsFilled);
         match rest {
             Salvage::IsFilled => {
@@ -157,7 +133,7 @@ impl ShardStore {
             }
         }
         (found.copying, found.damaged) = (copying, false);
-        self.destaging.deferred.push(move |catalog| {
+        self.destaging.defer(move |catalog| {
             let key = replica_key(replica);
             let Some(row) = catalog.get(&key)? else { return Ok(Batch::new()) };
             let mut row = ReplicaRow {
@@ -177,33 +153,17 @@ impl ShardStore {
             batch.push((key, Some(row.encode())));
             Ok(batch)
         });
-        self.destaging.give(destage::Job::Write(Vec::new()));
-        self.damaged.given_up.remove(&replica);
-        self.accounts.leaving.remove(&replica);
+        self.damaged.remove(replica);
         // The same entries may be appended again with different slots.
-        self.accounts.release_slots_of(&self.journal, replica);
+        self.accounts.release_replica(&self.journal, replica);
         self.contents.insert(replica, state);
         Some(found)
     }
 
-    /// Removes a replica from memory. Its slots count as used until it is deleted.
-    fn leave(&mut self, replica: ReplicaId) -> Option<Replica> {
-        self.contents.store.homes().remove(replica);
-        let state = self.contents.replicas.remove(&replica)?;
-        self.accounts.leaving.insert(replica, state.chunks.stored);
+    /// Removes a replica from memory. Its slots are orphaned until it is deleted.
+    pub(super) fn remove(&mut self, replica: ReplicaId) -> Option<Replica> {
+        let state = self.contents.remove(replica)?;
+        self.accounts.orphan(replica, state.chunks.stored);
         Some(state)
-    }
-
-    /// Removes and returns a replica after a device failure. `left` is the number of its chunks on working devices.
-    pub(super) fn give_up(&mut self, replica: ReplicaId, left: u64) -> Option<Replica> {
-        let state = self.leave(replica);
-        self.accounts.leaving.entry(replica).and_modify(|stored| *stored = left);
-        self.journal.retention.tails.forget(replica);
-        self.damaged.left.remove(&replica);
-        self.damaged.given_up.insert(replica);
-        self.contents.overlay.active.remove(replica);
-        // Catalog rows may refer to the reserved slots, so only a restart can free them.
-        self.accounts.reserved.forget(replica, |device| self.contents.store.is_in_service(device));
-        state
     }
 }

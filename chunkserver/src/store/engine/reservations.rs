@@ -7,17 +7,11 @@
 //!
 //! A smaller write holds part of an [extent slot](crate::store::extent_slots) until the same point, adopted or not.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
-use tidewater_proto::{
-    entry::{Entry, Payload},
-    ids::{Epoch, Position, ReplicaId, Sequence},
-};
+use tidewater_proto::ids::{Epoch, Position, ReplicaId, Sequence};
 
-use super::{Journal, Replicas, Ticket, direct::large_write};
+use super::{Journal, Replicas, Ticket};
 use crate::store::{
     Device, Store,
     catalog::rows::Place,
@@ -33,7 +27,7 @@ const ADOPTED_BYTES: u64 = 16 << 20;
 const ADOPTED_EXTENT_SLOTS: usize = RESERVED_MAX / 4;
 
 /// Where the payload of an entry is stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
     /// A slot that no catalog row refers to yet.
     Chunk(Place),
@@ -71,33 +65,45 @@ struct Reserved {
 /// Slots reserved by a shard.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
-    pub(super) extents: Arc<ExtentSlots>,
+    extents: Arc<ExtentSlots>,
     by_entry: BTreeMap<(ReplicaId, Sequence, Epoch), Reserved>,
-    /// Obsolete targets. Each is kept until its record is durable, because the writer may still write to it.
-    leaving: BTreeSet<(Ticket, Target)>,
-    /// Number of full-chunk targets in `by_entry` and `leaving`.
+    /// Each is kept until its record is durable, because the writer may still write to its target.
+    obsolete: Vec<Reserved>,
+    /// Number of full-chunk targets in `by_entry` and `obsolete`.
     chunks: usize,
-    /// Number of slots that stay allocated until a restart.
-    forgotten: usize,
+    quarantined: usize,
     #[cfg(test)]
     pub(super) adopted: u64,
 }
 
 impl Reservations {
-    /// Number of slots that journal records refer to.
+    pub(super) fn extents(&self) -> &Arc<ExtentSlots> {
+        &self.extents
+    }
+
+    /// Number of reserved slots.
     pub(super) fn len(&self) -> usize {
         self.chunks + self.extents.held()
     }
 
-    /// Number of allocated slots that no chunk accounts for, and that compaction cannot free.
-    pub(super) fn slots(&self) -> usize {
-        self.len() + self.forgotten
+    /// Number of quarantined slots.
+    pub(super) fn quarantined(&self) -> usize {
+        self.quarantined
     }
 
+    /// Compares the running count of reserved slots with the reservations. Takes linear time.
+    pub(super) fn assert_count(&self) {
+        let all = self.by_entry.values().chain(&self.obsolete);
+        let chunks = all.filter(|reserved| reserved.target.is_chunk()).count();
+        assert_eq!(self.chunks, chunks, "INV-SLOT: each reserved slot is counted once");
+    }
+
+    /// Reserves `target` for an entry that has no reservation.
     pub(super) fn add(&mut self, replica: ReplicaId, at: Position, target: Target, ticket: Ticket) {
         self.chunks += usize::from(target.is_chunk());
         let reserved = Reserved { target, ticket, is_diverted: false };
-        self.by_entry.insert((replica, at.sequence, at.epoch), reserved);
+        let replaced = self.by_entry.insert((replica, at.sequence, at.epoch), reserved);
+        assert!(replaced.is_none(), "INV-SLOT: entry {at} of {replica} has one reservation");
     }
 
     /// Prevents the adoption of an entry's target, because the journal writer gave up on writing it.
@@ -108,7 +114,7 @@ impl Reservations {
     }
 
     /// Updates the ticket of a re-appended entry, whose payload is rewritten to the same slot.
-    pub(super) fn again(&mut self, replica: ReplicaId, at: Position, ticket: Ticket) {
+    pub(super) fn reappended(&mut self, replica: ReplicaId, at: Position, ticket: Ticket) {
         if let Some(reserved) = self.by_entry.get_mut(&(replica, at.sequence, at.epoch)) {
             reserved.ticket = ticket;
         }
@@ -151,42 +157,29 @@ impl Reservations {
     }
 
     /// Marks the replica's reservations up to `last` as obsolete.
-    pub(super) fn leave(&mut self, replica: ReplicaId, last: Sequence) {
-        let left: Vec<Reserved> = self.take(replica, last, |_| true).collect();
-        self.leaving.extend(left.into_iter().map(|reserved| (reserved.ticket, reserved.target)));
+    pub(super) fn release(&mut self, replica: ReplicaId, last: Sequence) {
+        let mut taken = self.take(replica, last, |_| true).collect();
+        self.obsolete.append(&mut taken);
     }
 
-    /// Drops a replica's full-chunk reservations without freeing their slots. Slots on working devices still count as
-    /// used. Holds remain until the replica is deleted.
-    pub(super) fn forget(&mut self, replica: ReplicaId, is_in_service: impl Fn(u16) -> bool) {
+    /// Quarantines a replica's full-chunk reservations on working devices, and drops the others. Its parts of extent
+    /// slots stay reserved until it is deleted.
+    pub(super) fn quarantine(&mut self, replica: ReplicaId, is_in_service: impl Fn(u16) -> bool) {
         let taken = self.take(replica, Sequence(u64::MAX), |reserved| reserved.target.is_chunk());
         let devices: Vec<u16> = taken.map(|reserved| reserved.target.place().device).collect();
         self.chunks -= devices.len();
-        self.forgotten += devices.into_iter().filter(|&device| is_in_service(device)).count();
+        self.quarantined += devices.into_iter().filter(|&device| is_in_service(device)).count();
     }
 
-    /// Notes in the overlay that an applied entry is durable in its slot, so that destaging can adopt the payload.
-    pub(super) fn note_stored(
+    /// Returns an entry's target if the payload is durable there.
+    pub(super) fn adoptable(
         &self,
-        active: &mut Generation,
         journal: &Journal,
         replica: ReplicaId,
-        entry: &Entry<Payload>,
-    ) {
-        let Some(reserved) = self.find(replica, entry.position) else { return };
-        if journal.is_durable(reserved.ticket)
-            && !reserved.is_diverted
-            && let Some((chunk, blocks)) = large_write(entry)
-        {
-            let (changed, blocks) =
-                (entry.position.sequence, blocks.start as u16..blocks.end as u16);
-            match reserved.target {
-                Target::Chunk(place) => active.store(replica, chunk, changed, place),
-                Target::Extent(hold) => {
-                    active.store_extent((replica, chunk), changed, blocks, hold);
-                }
-            }
-        }
+        at: Position,
+    ) -> Option<Target> {
+        let reserved = self.find(replica, at)?;
+        (journal.is_durable(reserved.ticket) && !reserved.is_diverted).then_some(reserved.target)
     }
 
     /// Whether the overlay holds enough payloads of reserved slots, and few small writes. Delaying the round then
@@ -206,22 +199,22 @@ impl Reservations {
     }
 
     /// Marks the reservations that their replica's base covers as obsolete.
-    pub(super) fn leave_destaged(&mut self, replicas: &Replicas) {
+    pub(super) fn release_destaged(&mut self, replicas: &Replicas) {
         let holders = self.by_entry.keys().map(|&(id, ..)| id);
         let bases: BTreeMap<_, _> =
             holders.filter_map(|id| Some((id, replicas.get(&id)?.base.sequence))).collect();
         for (replica, base) in bases {
-            self.leave(replica, base);
+            self.release(replica, base);
         }
     }
 
     /// Returns obsolete targets to their devices once their records are durable, and no overdue write can reach them.
     pub(super) fn free(&mut self, store: &Store, journal: &Journal) {
-        let is_unused = |&(ticket, target): &(Ticket, Target)| {
+        let is_unused = |&mut Reserved { ticket, target, .. }: &mut Reserved| {
             journal.is_durable(ticket)
                 && !store.device(target.place().device).is_some_and(Device::has_overdue_writes)
         };
-        for (_, target) in self.leaving.extract_if(.., is_unused) {
+        for Reserved { target, .. } in self.obsolete.extract_if(.., is_unused) {
             match target {
                 Target::Chunk(place) => {
                     self.chunks -= 1;
@@ -241,13 +234,18 @@ impl Reservations {
 mod tests {
     use bytes::Bytes;
     use tidewater_proto::{
-        entry::Change,
+        entry::{Change, Entry, Payload},
         geometry::{CHUNK_BYTES, Extent},
         ids::{SegmentId, Token},
+        peer::Past,
     };
 
     use super::*;
-    use crate::store::{Record, ShardStore, engine::direct::is_ample, tests::World};
+    use crate::store::{
+        Freeze, Record, ShardStore,
+        engine::{accounts::SlotCounts, direct::is_ample},
+        tests::World,
+    };
 
     const ONE: ReplicaId = ReplicaId(1);
 
@@ -260,12 +258,49 @@ mod tests {
     }
 
     fn has_slots_to_adopt(shard: &ShardStore) -> bool {
-        shard.accounts.reserved.has_slots_to_adopt(&shard.contents.overlay.active)
+        shard.accounts.reserved().has_slots_to_adopt(&shard.contents.overlay().active)
     }
 
     fn append(shard: &mut ShardStore, entry: Entry<Payload>) {
         let (segment, commit) = (SegmentId::default(), Sequence(0));
         shard.append(Record::Entry { replica: ONE, segment, entry, commit, slot: None, block: 0 });
+    }
+
+    #[test]
+    fn slot_states_add_up_to_the_allocated_slots() {
+        let store = World::new().store().expect("opens");
+        let (mut shard, _) = ShardStore::open(&store, 0).expect("opens");
+        shard.create(ONE, SegmentId::default()).expect("created");
+        let check = |shard: &ShardStore, expected: SlotCounts| {
+            assert_eq!(shard.accounts.count_slots(&shard.contents), expected);
+            let allocated = u64::from(store.devices()[0].used_slots());
+            assert_eq!(allocated, expected.total() - expected.promised, "INV-SLOT: {expected:?}");
+        };
+        let none = SlotCounts::default();
+        let position = |sequence| Position { epoch: Epoch(1), sequence: Sequence(sequence) };
+
+        append(&mut shard, whole_chunk());
+        shard.poll(&mut Vec::new());
+        shard.apply(ONE, &whole_chunk());
+        check(&shard, SlotCounts { reserved: 1, ..none });
+
+        let extent = Extent::new(CHUNK_BYTES, 4096, 1 << 30).expect("valid");
+        let change = Change::Write { extent, data: Payload::new(extent, vec![1; 4096].into()) };
+        shard.apply(ONE, &Entry { position: position(2), change, ..whole_chunk() });
+        check(&shard, SlotCounts { reserved: 1, promised: 1, ..none });
+
+        let (at, applied) = (position(2), Past::default());
+        shard.freeze(vec![Freeze { replica: ONE, at, applied, committed: at.sequence }]);
+        shard.poll(&mut Vec::new());
+        check(&shard, SlotCounts { stored: 2, ..none });
+
+        append(&mut shard, Entry { position: position(3), ..whole_chunk() });
+        shard.hold(vec![(ONE, 2)], &mut Vec::new());
+        check(&shard, SlotCounts { orphaned: 2, quarantined: 1, ..none });
+
+        shard.delete(ONE);
+        shard.poll(&mut Vec::new());
+        check(&shard, SlotCounts { quarantined: 1, ..none });
     }
 
     #[test]
@@ -275,7 +310,7 @@ mod tests {
         shard.create(ONE, SegmentId::default()).expect("created");
         let free = store.devices()[0].room().0;
         append(&mut shard, whole_chunk());
-        shard.accounts.release_slots_of(&shard.journal, ONE);
+        shard.accounts.release_replica(&shard.journal, ONE);
         assert_eq!((shard.accounts.reserved_slots(), store.devices()[0].room().0), (1, free - 1));
         shard.poll(&mut Vec::new());
         assert_eq!((shard.accounts.reserved_slots(), store.devices()[0].room().0), (0, free));
@@ -292,11 +327,11 @@ mod tests {
         world.device.fail(5);
         assert!(shard.fail_a_device());
         assert!(
-            !shard.accounts.has_stranded_slots(&shard.contents),
+            !shard.accounts.has_payload_on_failed_device(&shard.contents),
             "the entry is not applied yet"
         );
         shard.apply(ONE, &whole_chunk());
-        assert!(shard.accounts.has_stranded_slots(&shard.contents));
+        assert!(shard.accounts.has_payload_on_failed_device(&shard.contents));
     }
 
     #[test]
@@ -308,9 +343,9 @@ mod tests {
             let slot = store.devices()[0].allocate().expect("room");
             let at = Position { epoch: Epoch(1), sequence: Sequence(sequence) };
             let place = Place { device: store.devices()[0].id, slot };
-            shard.accounts.reserved.add(ONE, at, Target::Chunk(place), Ticket(0));
+            shard.accounts.reserve(ONE, at, Target::Chunk(place), Ticket(0));
         }
-        shard.accounts.release_slots_of(&shard.journal, ONE);
+        shard.accounts.release_replica(&shard.journal, ONE);
         assert_eq!((shard.accounts.reserved_slots(), store.devices()[0].room().0), (0, free));
     }
 

@@ -7,11 +7,7 @@ use tidewater_proto::{
     ids::{Epoch, ReplicaId, Sequence, Token},
 };
 
-use super::{
-    Replica, Ticket,
-    reservations::{Reservations, Target},
-    tails::Tails,
-};
+use super::{Accounts, Replica, Ticket, reservations::Target, tails::Tails};
 use crate::store::journal::{
     Record, Shape, format,
     recover::{Batch, Next},
@@ -174,7 +170,7 @@ impl Retention {
     pub(super) fn carry_over(
         &mut self,
         replicas: &BTreeMap<ReplicaId, Replica>,
-        reserved: &mut Reservations,
+        accounts: &mut Accounts,
     ) {
         for replica in self.stragglers(replicas) {
             let Some(state) = replicas.get(&replica).or(self.lost.get(&replica)) else { continue };
@@ -189,12 +185,14 @@ impl Retention {
             for entry in tail {
                 let position = entry.position;
                 // The slots of a held replica may be on the failed device.
-                let target =
-                    reserved.target(replica, position).filter(|_| replicas.contains_key(&replica));
+                let target = accounts
+                    .reserved()
+                    .target(replica, position)
+                    .filter(|_| replicas.contains_key(&replica));
                 let (slot, block) = (target.map(Target::place), target.map_or(0, Target::block));
                 let again = Record::Entry { replica, segment, entry, commit, slot, block };
                 self.carried(&again, span);
-                reserved.again(replica, position, self.last());
+                accounts.reappended(replica, position, self.last());
                 self.queued.push(again);
             }
         }

@@ -13,10 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{Contents, Destaging, Journal, Reads};
-use crate::store::{
-    destage::{End, Freeze, Job, Put},
-    overlay::Generation,
-};
+use crate::store::destage::{End, Freeze, Job, Put};
 
 /// A chunk received from a peer.
 #[derive(Clone, Debug)]
@@ -81,7 +78,8 @@ impl Transfer {
         self.progress.as_ref().is_some_and(|progress| progress.complete.contains(&chunk))
     }
 
-    fn start(&mut self, origin: Sequence) {
+    pub(super) fn start(&mut self, origin: Sequence, flushing: impl Iterator<Item = u32>) {
+        self.flushing.extend(flushing);
         self.origin = Some(origin);
         self.pending_starts += 1;
         self.progress = Some(Progress::default());
@@ -100,7 +98,7 @@ impl Transfer {
         }
     }
 
-    fn request_end(&mut self, end: End) {
+    pub(super) fn request_end(&mut self, end: End) {
         self.progress.get_or_insert_default().end = Some(end);
     }
 
@@ -156,27 +154,15 @@ impl TransferStore<'_> {
     }
 
     fn begin(&mut self, replica: ReplicaId, have: Sequence, point: Option<Freeze>) {
-        let Some(state) = self.contents.replicas.get_mut(&replica) else { return };
-        state.transfer.start(have);
-        self.journal.retention.tails.forget(replica);
-        self.journal.retention.forget_above(replica, have);
-        // Destage the replica's own changes first, so they cannot shadow incoming images. Drop changes from
-        // an earlier transfer: they may be incomplete and will be sent again.
-        let active = &mut self.contents.overlay.active;
-        let chunks = active.chunks(replica).filter(|(_, over)| over.changed <= have);
-        let its_own: BTreeSet<u32> = chunks.map(|(chunk, _)| chunk).collect();
-        let mut own = Generation::default();
-        active.split(replica, &mut own, |chunk| its_own.contains(&chunk));
-        active.remove(replica);
-        let with_data = own.chunks(replica).filter(|(_, over)| over.has_data());
-        state.transfer.flushing.extend(with_data.map(|(chunk, _)| chunk));
+        let Some(own) = self.contents.begin_transfer(replica, have) else { return };
+        self.journal.forget_above(replica, have);
         self.destaging.give(Job::BeginCopy { replica, have, own, point });
     }
 
     /// Drops a chunk's overlay because an image that includes all applied changes has arrived. The caller
     /// stores the image once there is space.
     pub(crate) fn expect_chunk(&mut self, replica: ReplicaId, chunk: u32) {
-        self.contents.overlay.active.remove_chunk(replica, chunk);
+        self.contents.discard_changes(replica, chunk);
     }
 
     /// Stores a chunk image in a fresh slot and reports `ChunkPut` when it is durable. Applied changes newer
@@ -207,10 +193,6 @@ impl TransferStore<'_> {
         keep: Option<BTreeSet<u32>>,
         tag: u64,
     ) {
-        let Some(state) = self.contents.replicas.get_mut(&replica) else { return };
-
-        state.applied = state.applied.max(at.sequence);
-        state.transfer.request_end(End { replica, at, applied, keep, tag });
-        self.destaging.ending.push(replica);
+        self.destaging.end_transfer(self.contents, End { replica, at, applied, keep, tag });
     }
 }

@@ -21,22 +21,22 @@ impl ShardStore {
     pub fn append(&mut self, mut record: Record) -> Ticket {
         let Self { accounts, contents, destaging, journal, .. } = self;
         DirectWrites { accounts, contents, destaging }
-            .reserve(&mut record, journal.retention.next());
-        journal.append(&mut contents.replicas, record)
+            .reserve(&mut record, journal.retention().next());
+        journal.append(contents, record)
     }
 
     /// Passes queued records to the journal writer and submits queued reads.
     pub fn submit(&mut self) {
-        self.reads.fetcher.submit(false);
-        if self.journal.retention.has_queued() {
-            let records = self.journal.retention.take_queued();
+        self.reads.submit_without_waiting();
+        if self.journal.has_queued() {
+            let records = self.journal.take_queued();
             let pressure = self.backpressure();
             let room = pressure.is_short_of_room().then(|| pressure.room_bytes());
             if let Some(delay) = room.and_then(|room| self.destaging.pace(&records, room)) {
                 self.journal.delay(delay);
             }
             self.journal.write(records);
-            self.journal.turn(self.reads.reading_until);
+            self.journal.turn(self.reads.reading_until());
         }
     }
 
@@ -49,14 +49,8 @@ impl ShardStore {
         match written {
             Ok(written) => {
                 let probe = written.records == 0;
-                let durable = self.journal.retention.written(&written);
-                for (replica, at) in written.diverted {
-                    self.accounts.reserved.divert(replica, at);
-                }
-                self.accounts.free_slots(&self.journal);
-                if self.journal.retention.has_carried() {
-                    self.journal.release(&self.contents, &mut self.destaging);
-                }
+                let durable = self.journal.written(&written, &self.contents, &mut self.destaging);
+                self.accounts.batch_written(&self.journal, &written.diverted);
                 out.push(if probe { Completion::Probed } else { Completion::Durable(durable) });
             }
             Err(error) => self.fail(Failure::Journal(error), out),
@@ -66,16 +60,16 @@ impl ShardStore {
     /// Applies a committed entry; entries of a replica come in order. An entry that a chunk already
     /// has is skipped.
     pub fn apply(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
-        let Some(state) = self.contents.replicas.get_mut(&replica) else { return };
-        let sequence = entry.position.sequence;
-        self.journal.retention.tails.applied(replica, sequence);
-        state.applied = state.applied.max(sequence);
+        if !self.contents.apply(replica, entry) {
+            return;
+        }
+        self.journal.applied(replica, entry.position.sequence);
         self.reads.forget_changed(replica, entry);
-        let (chunks, active) = (&state.chunks, &mut self.contents.overlay.active);
-        active.apply(replica, entry, |chunk| {
-            chunks.get(chunk).is_none_or(|mapped| mapped.changed < sequence)
-        });
-        self.accounts.reserved.note_stored(active, &self.journal, replica, entry);
+        if let Some(target) =
+            self.accounts.reserved().adoptable(&self.journal, replica, entry.position)
+        {
+            self.contents.mark_adoptable(replica, entry, target);
+        }
         if let Change::Write { extent, .. } = entry.change {
             self.contents.count_write(replica, extent);
         }
@@ -84,21 +78,19 @@ impl ShardStore {
     /// Whether it is time to [`freeze`](Self::freeze).
     pub fn freeze_wanted(&self) -> bool {
         let Self { contents, journal, destaging, accounts, .. } = self;
-        let ending = || {
-            let mut replicas = destaging.ending.iter().filter_map(|id| contents.replicas.get(id));
-            replicas.any(|replica| replica.transfer.is_ending())
-        };
+        let ending = || destaging.has_ending_transfer(contents);
         let full = contents.is_half_full()
             || contents.has_slow_backlog()
-            || accounts.reserved.has_slots_to_adopt(&contents.overlay.active);
-        let filling = || journal.retention.is_filling() && journal.can_free(contents);
-        let stranded = || destaging.failed_devices > 0 && accounts.has_stranded_slots(contents);
-        destaging.can_start_round() && (full || filling() || ending() || stranded())
+            || accounts.reserved().has_slots_to_adopt(&contents.overlay().active);
+        let filling = || journal.retention().is_filling() && journal.can_free(contents);
+        let rewrites =
+            || destaging.has_failed_device() && accounts.has_payload_on_failed_device(contents);
+        destaging.can_start_round() && (full || filling() || ending() || rewrites())
     }
 
     /// Whether a destage round can start, and would free a useful amount of memory.
     pub(crate) fn can_release_overlay(&self) -> bool {
-        let overlay = &self.contents.overlay;
+        let overlay = self.contents.overlay();
         self.destaging.can_start_round()
             && overlay.active.bytes() >= overlay.incomplete_bytes + RELEASED_BYTES_MIN
     }
@@ -123,13 +115,14 @@ impl ShardStore {
         if !destaging.can_start_round() {
             return;
         }
-        points
-            .retain(|point| contents.replicas.get(&point.replica).is_some_and(|r| r.moves(point)));
+        points.retain(|point| {
+            contents.replicas().get(&point.replica).is_some_and(|r| r.moves(point))
+        });
         let free = accounts.free_chunks(contents);
         let mixed_max = accounts.mixed_max(free);
         accounts.limit_extent_slots(free);
-        journal.retention.carry_over(&contents.replicas, &mut accounts.reserved);
-        destaging.start_round(contents, &journal.retention, points, primaries, mixed_max);
+        journal.carry_over(contents, accounts);
+        destaging.start_round(contents, journal.retention(), points, primaries, mixed_max);
         self.submit();
     }
 }

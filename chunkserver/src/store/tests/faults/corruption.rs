@@ -264,6 +264,20 @@ fn a_corrupt_entry_below_a_later_batch_marks_the_replica_damaged() {
 }
 
 #[test]
+fn an_entry_of_an_older_epoch_than_its_predecessor_marks_the_replica_damaged() {
+    let world = World::new();
+    let mut driver = start(&world);
+    for epoch in [2, 1] {
+        driver.known.get_mut(&ReplicaId(1)).expect("created").epoch = Epoch(epoch);
+        driver.step(&write(0, 1));
+        driver.step(&Op::Poll);
+    }
+    drop(driver);
+    let (_, found) = world.open().expect("opens");
+    assert_eq!((found[0].damaged, found[0].entries.len()), (true, 1));
+}
+
+#[test]
 fn corrupt_batches_lose_no_later_entries() {
     let world = World::new();
     let mut driver = start(&world);
