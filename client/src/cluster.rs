@@ -109,7 +109,7 @@ impl VolumeRef {
     ///
     /// Fails if the volume does not exist, has a conflicting attachment, or the cluster is unreachable.
     pub async fn open(self, options: Open) -> Result<Volume, OpenError> {
-        let measuring = round_trips::run(self.endpoints.clone(), options.host.clone());
+        let measuring = round_trips::run(self.endpoints.clone(), options.holder.host.clone());
         Volume::open(self.endpoints, self.name, options, &self.releases, Box::pin(measuring)).await
     }
 }

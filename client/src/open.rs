@@ -37,45 +37,93 @@ pub enum Mode {
 /// let options = Open::exclusive().program("db", "1").take_over_own().queue_depth(32);
 /// ```
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub struct Open {
     pub(crate) mode: Mode,
+    pub(crate) snapshot: String,
+    pub(crate) excludes_writers: bool,
+    pub(crate) expiring: bool,
+    pub(crate) intent: Intent,
+    pub(crate) conflicts: Conflicts,
+    pub(crate) holder: Holder,
+    pub(crate) io: IoOptions,
+    /// See [`Self::resumable`]. Its contents determine the intent when the volume is opened.
+    pub(crate) resume_file: Option<Arc<File>>,
+    pub(crate) given_up: CancellationToken,
+    /// Ends the session at once, failing its operations, without flushing or detaching.
+    pub(crate) aborted: CancellationToken,
+}
+
+/// What an attach is for. This decides its request, and whether a failed attach is undone.
+#[derive(Clone, Debug)]
+pub(crate) enum Intent {
+    /// An ordinary new attachment.
+    New,
+    /// A gateway's attachment, which continues `tenure` if no other writer has had the volume since. If the gateway
+    /// `has_clients` from before its restart, the attachment replaces the one that protects them.
+    Continue { tenure: u64, has_clients: bool },
+    /// Begins or resumes a rollback to this snapshot, during which the volume accepts no other attachment.
+    RollBack(String),
+    /// Updates a standby, or turns a volume into one.
+    Standby(rpc::StandbyRole),
+    /// Uses the attachment that a promotion has created under this request id.
+    Adopt(String),
+    /// A new attachment under this request id, whose key lets a later process resume it.
+    Resumable(String),
+    /// Fences the previous process, and continues the attachment that has the key of this request id.
+    Resume(String),
+}
+
+impl Intent {
+    /// The request id, unless the session draws a random one.
+    pub(crate) fn request(&self) -> Option<&String> {
+        match self {
+            Self::Adopt(id) | Self::Resumable(id) | Self::Resume(id) => Some(id),
+            Self::New | Self::Continue { .. } | Self::RollBack(_) | Self::Standby(_) => None,
+        }
+    }
+
+    /// Whether the attachment protects the clients of a restarted gateway, which may still be running.
+    pub(crate) fn protects_clients(&self) -> bool {
+        matches!(self, Self::Continue { has_clients: true, .. })
+    }
+
+    /// Whether the attachment existed before, and must survive a failed open so that the next process can try again.
+    pub(crate) fn resumes(&self) -> bool {
+        matches!(self, Self::Resume(_))
+    }
+}
+
+/// What the meta leader may do if the volume has another holder. These permissions combine, and the client only
+/// forwards them. Without any, the attach is refused.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Conflicts {
     pub(crate) take_over: bool,
     pub(crate) take_over_own: bool,
     pub(crate) take_over_after: Option<Duration>,
     pub(crate) accepts_handover: bool,
-    pub(crate) expiring: bool,
-    pub(crate) lazy_watch: bool,
-    pub(crate) ignores_limits: bool,
-    pub(crate) excludes_writers: bool,
-    pub(crate) keeps_loss: bool,
-    /// The tenure that an exclusive attachment continues if it can.
-    pub(crate) tenure: Option<u64>,
-    /// Whether to keep the new attachment if the attach call is interrupted. It may have replaced the attachment of a
-    /// running client, so detaching would unlock that client's volume.
-    pub(crate) stays_attached: bool,
-    /// Set when the volume is opened, except in a simulation.
-    pub(crate) process: Option<rpc::ProcessId>,
-    pub(crate) snapshot: String,
-    pub(crate) roll_back_to: String,
-    pub(crate) standby_role: rpc::StandbyRole,
+}
+
+/// The identity under which meta nodes and chunkservers know a session.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Holder {
     pub(crate) program: String,
     pub(crate) instance: String,
     pub(crate) host: String,
     pub(crate) topology: rpc::Topology,
+    /// Set when the volume is opened, except in a simulation.
+    pub(crate) process: Option<rpc::ProcessId>,
+}
+
+/// How the session runs its operations. The meta nodes never see these options.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IoOptions {
     pub(crate) queue_depth: usize,
-    pub(crate) io_timeout: Duration,
+    pub(crate) timeout: Duration,
     /// `None` follows the load.
     pub(crate) threads: Option<NonZeroUsize>,
-    pub(crate) given_up: CancellationToken,
-    /// Request id of an existing attachment to adopt.
-    pub(crate) adopt: Option<String>,
-    /// See [`Self::resumable`].
-    pub(crate) resume_file: Option<Arc<File>>,
-    /// Whether that file holds an attachment. It must then survive a failure to open the volume.
-    pub(crate) resumes: bool,
-    /// Ends the session at once, failing its operations, without flushing or detaching.
-    pub(crate) aborted: CancellationToken,
+    pub(crate) lazy_watch: bool,
+    pub(crate) ignores_limits: bool,
+    pub(crate) keeps_loss: bool,
 }
 
 impl Open {
@@ -83,32 +131,22 @@ impl Open {
     pub fn with_mode(mode: Mode) -> Self {
         Self {
             mode,
-            take_over: false,
-            take_over_own: false,
-            take_over_after: None,
-            accepts_handover: false,
-            expiring: false,
-            lazy_watch: false,
-            ignores_limits: false,
-            excludes_writers: false,
-            keeps_loss: false,
-            tenure: None,
-            stays_attached: false,
-            process: None,
             snapshot: String::new(),
-            roll_back_to: String::new(),
-            standby_role: rpc::StandbyRole::None,
-            program: String::new(),
-            instance: String::new(),
-            host: hostname(),
-            topology: rpc::Topology::default(),
-            queue_depth: QUEUE_DEPTH,
-            io_timeout: IO_TIMEOUT,
-            threads: None,
-            given_up: CancellationToken::new(),
-            adopt: None,
+            excludes_writers: false,
+            expiring: false,
+            intent: Intent::New,
+            conflicts: Conflicts::default(),
+            holder: Holder { host: hostname(), ..Holder::default() },
+            io: IoOptions {
+                queue_depth: QUEUE_DEPTH,
+                timeout: IO_TIMEOUT,
+                threads: None,
+                lazy_watch: false,
+                ignores_limits: false,
+                keeps_loss: false,
+            },
             resume_file: None,
-            resumes: false,
+            given_up: CancellationToken::new(),
             aborted: CancellationToken::new(),
         }
     }
@@ -135,9 +173,8 @@ impl Open {
         Self { snapshot: name.into(), ..self }
     }
 
-    /// Begins or resumes a rollback, during which the volume accepts no other attachment.
-    pub(crate) fn roll_back_to(self, name: &str) -> Self {
-        Self { roll_back_to: name.to_owned(), ..self }
+    pub(crate) fn intending(self, intent: Intent) -> Self {
+        Self { intent, ..self }
     }
 
     /// The options with which `clone` opens its parent. Below feature level 2 that is a separate attachment, so
@@ -149,27 +186,37 @@ impl Open {
             ("", Mode::ReadOnly) => format!("a reader of {clone}"),
             (name, _) => format!("a reader of {clone}@{name}"),
         };
+        let Conflicts { take_over, take_over_own, .. } = self.conflicts;
         Self {
             mode: Mode::ReadOnly,
-            take_over: false,
-            take_over_own: self.take_over_own || self.take_over,
-            // The clone's session has charged the request to the clone.
-            ignores_limits: true,
             snapshot: snapshot.to_owned(),
-            roll_back_to: String::new(),
-            standby_role: rpc::StandbyRole::None,
-            adopt: None,
+            // Request ids, rollbacks and standby roles belong to the clone's own attachment.
+            intent: match &self.intent {
+                intent @ Intent::Continue { .. } => intent.clone(),
+                _ => Intent::New,
+            },
+            // Taking over a clone must not fence the users of its parent.
+            conflicts: Conflicts {
+                take_over: false,
+                take_over_own: take_over_own || take_over,
+                ..self.conflicts
+            },
+            holder: Holder {
+                instance: format!("{} (for {user})", self.holder.instance),
+                ..self.holder.clone()
+            },
+            // The clone's session has charged the request to the clone.
+            io: IoOptions { ignores_limits: true, ..self.io },
             resume_file: None,
-            resumes: false,
-            instance: format!("{} (for {user})", self.instance),
             ..self.clone()
         }
     }
 
     /// Detaches and fences conflicting attachments instead of failing.
     #[must_use]
-    pub fn take_over(self) -> Self {
-        Self { take_over: true, ..self }
+    pub fn take_over(mut self) -> Self {
+        self.conflicts.take_over = true;
+        self
     }
 
     /// Takes over only from an earlier run of the same program instance on this host. Use this to reopen a
@@ -179,8 +226,9 @@ impl Open {
     /// it ran before a reboot or in another network namespace, it must have sent no heartbeat for 12 seconds, which
     /// the open waits for.
     #[must_use]
-    pub fn take_over_own(self) -> Self {
-        Self { take_over_own: true, ..self }
+    pub fn take_over_own(mut self) -> Self {
+        self.conflicts.take_over_own = true;
+        self
     }
 
     /// Fences conflicting holders on any host once the meta leader has not heard them for `silence`, and for at least
@@ -188,8 +236,9 @@ impl Open {
     ///
     /// If at most 20 seconds are missing, the open waits for them, and fails at the holder's next heartbeat.
     #[must_use]
-    pub fn take_over_after(self, silence: Duration) -> Self {
-        Self { take_over_after: Some(silence), ..self }
+    pub fn take_over_after(mut self, silence: Duration) -> Self {
+        self.conflicts.take_over_after = Some(silence);
+        self
     }
 
     /// Lets an exclusive open succeed beside the present holder if a [`Handover`](crate::Handover) to this host is
@@ -198,8 +247,9 @@ impl Open {
     /// The lock moves at this handle's first write, or when the holder detaches. The holder's operations then fail with
     /// [`Fenced`](crate::Kind::Fenced). Closing this handle earlier cancels the handover.
     #[must_use]
-    pub fn accepting_handover(self) -> Self {
-        Self { accepts_handover: true, ..self }
+    pub fn accepting_handover(mut self) -> Self {
+        self.conflicts.accepts_handover = true;
+        self
     }
 
     /// Makes a reader of the live volume conflict with writers, so that it can cache what it has read. Below feature
@@ -212,8 +262,9 @@ impl Open {
     /// Once a flush has failed with [`Lost`](crate::Kind::Lost), makes every later flush fail too, and reports that to
     /// the cluster's health. Use this if several users flush, as the files of a file system do.
     #[must_use]
-    pub fn failing_after_loss(self) -> Self {
-        Self { keeps_loss: true, ..self }
+    pub fn failing_after_loss(mut self) -> Self {
+        self.io.keeps_loss = true;
+        self
     }
 
     /// Ties the attachment to a short task, so that it cannot outlive the task.
@@ -233,8 +284,9 @@ impl Open {
     /// volumes. An idle handle then learns of a resize after up to two minutes, or after
     /// [`Volume::resume_watch`](crate::Volume::resume_watch).
     #[must_use]
-    pub fn lazy_watch(self) -> Self {
-        Self { lazy_watch: true, ..self }
+    pub fn lazy_watch(mut self) -> Self {
+        self.io.lazy_watch = true;
+        self
     }
 
     /// Lets another process continue the attachment if this one dies. `state` starts as an empty file that is open for
@@ -251,8 +303,10 @@ impl Open {
 
     /// Sets the program and instance that own the attachment.
     #[must_use]
-    pub fn program(self, program: impl Into<String>, instance: impl Into<String>) -> Self {
-        Self { program: program.into(), instance: instance.into(), ..self }
+    pub fn program(mut self, program: impl Into<String>, instance: impl Into<String>) -> Self {
+        self.holder.program = program.into();
+        self.holder.instance = instance.into();
+        self
     }
 
     /// Like [`program`](Self::program), for a tool that works on the volumes of any program.
@@ -273,22 +327,25 @@ impl Open {
     /// must not use up the allowance of the volume's program.
     #[doc(hidden)]
     #[must_use]
-    pub fn ignoring_limits(self) -> Self {
-        Self { ignores_limits: true, ..self }
+    pub fn ignoring_limits(mut self) -> Self {
+        self.io.ignores_limits = true;
+        self
     }
 
     /// Sets this client's location in the cluster topology.
     #[must_use]
-    pub fn topology(self, topology: rpc::Topology) -> Self {
-        Self { topology, ..self }
+    pub fn topology(mut self, topology: rpc::Topology) -> Self {
+        self.holder.topology = topology;
+        self
     }
 
     /// Sets the maximum number of in-flight operations. Further operations wait.
     ///
     /// The default is 128. The value is clamped to between 1 and 4,096.
     #[must_use]
-    pub fn queue_depth(self, queue_depth: usize) -> Self {
-        Self { queue_depth: queue_depth.clamp(1, QUEUE_DEPTH_MAX), ..self }
+    pub fn queue_depth(mut self, queue_depth: usize) -> Self {
+        self.io.queue_depth = queue_depth.clamp(1, QUEUE_DEPTH_MAX);
+        self
     }
 
     /// Sets how long an operation is retried before it fails with [`TimedOut`](crate::Kind::TimedOut).
@@ -296,8 +353,9 @@ impl Open {
     /// The default is 30 seconds. The value is capped at one year. Time spent waiting for the volume's limits does
     /// not count.
     #[must_use]
-    pub fn io_timeout(self, io_timeout: Duration) -> Self {
-        Self { io_timeout: io_timeout.min(IO_TIMEOUT_MAX), ..self }
+    pub fn io_timeout(mut self, io_timeout: Duration) -> Self {
+        self.io.timeout = io_timeout.min(IO_TIMEOUT_MAX);
+        self
     }
 
     /// Fixes the number of threads that do the volume's work, up to 256: its own, and `threads - 1` I/O threads for socket
@@ -307,8 +365,9 @@ impl Open {
     /// cores to spare. A fixed number above 1 applies at any load, and adds latency to a light one. Ordering and
     /// durability are the same with any number.
     #[must_use]
-    pub fn threads(self, threads: NonZeroUsize) -> Self {
-        Self { threads: Some(threads), ..self }
+    pub fn threads(mut self, threads: NonZeroUsize) -> Self {
+        self.io.threads = Some(threads);
+        self
     }
 
     /// Sets a token that cancels the attach and releases any attachment already created. Later, it lifts the limits.
@@ -320,19 +379,22 @@ impl Open {
 
     /// Adopts the attachment that a promotion created, until `aborted` is cancelled.
     pub(crate) fn adopting(self, request: String, aborted: CancellationToken) -> Self {
-        Self { adopt: Some(request), aborted, ..self }
+        Self { intent: Intent::Adopt(request), aborted, ..self }
     }
 
     pub(crate) fn attach_request(&self, volume: &str, request: String) -> rpc::AttachRequest {
-        let process = self.process.clone();
-        if self.resumes {
-            return rpc::AttachRequest {
-                request,
-                resume: true,
-                process,
-                ..rpc::AttachRequest::default()
-            };
+        let Holder { program, instance, host, topology, process } = self.holder.clone();
+        let mut asked = rpc::AttachRequest { request, process, ..rpc::AttachRequest::default() };
+        match &self.intent {
+            // The leader copies everything else from the attachment that is resumed.
+            Intent::Resume(_) => return rpc::AttachRequest { resume: true, ..asked },
+            Intent::Continue { tenure, .. } => asked.tenure = Some(*tenure),
+            Intent::RollBack(snapshot) => asked.roll_back_to.clone_from(snapshot),
+            Intent::Standby(role) => asked.set_standby_role(*role),
+            Intent::New | Intent::Adopt(_) | Intent::Resumable(_) => {}
         }
+        let Conflicts { take_over, take_over_own, take_over_after, accepts_handover } =
+            self.conflicts;
         let mode = match self.mode {
             Mode::Exclusive => rpc::AttachMode::Exclusive,
             Mode::Shared => rpc::AttachMode::Shared,
@@ -341,30 +403,22 @@ impl Open {
         rpc::AttachRequest {
             volume: volume.to_owned(),
             mode: mode.into(),
-            program: self.program.clone(),
-            instance: self.instance.clone(),
-            host: self.host.clone(),
-            topology: Some(self.topology.clone()),
-            take_over: self.take_over,
-            take_over_own: self.take_over_own,
+            snapshot: self.snapshot.clone(),
+            excludes_writers: self.excludes_writers,
+            expiring: self.expiring,
+            program,
+            instance,
+            host,
+            topology: Some(topology),
+            take_over,
+            take_over_own,
+            take_over_after_ms: take_over_after
+                .map(|silence| silence.as_millis().try_into().unwrap_or(u64::MAX)),
+            accepts_handover,
             reads_snapshots: true,
             sends_heartbeats: true,
-            expiring: self.expiring,
-            snapshot: self.snapshot.clone(),
-            roll_back_to: self.roll_back_to.clone(),
-            standby_role: self.standby_role.into(),
-            resume: false,
-            process,
-            ended_processes: Vec::new(),
-            running_processes: Vec::new(),
-            excludes_writers: self.excludes_writers,
-            tenure: self.tenure,
-            accepts_handover: self.accepts_handover,
-            take_over_after_ms: self
-                .take_over_after
-                .map(|silence| silence.as_millis().try_into().unwrap_or(u64::MAX)),
             waited_ms: Some(0),
-            request,
+            ..asked
         }
     }
 }

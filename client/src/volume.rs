@@ -137,7 +137,7 @@ impl Volume {
         let now = options.given_up.clone();
         let guard = options.expiring.then(|| Arc::new(now.clone().drop_guard()));
         let release = options.expiring.then(|| Release { now, requests: releases.subscribe() });
-        let depth = options.queue_depth;
+        let depth = options.io.queue_depth;
         let stats = Arc::new(VolumeStats::default());
         // The extra capacity is for `Close`, which holds no permit.
         let (commands, receiver) = mpsc::channel(depth + 1);

@@ -169,7 +169,7 @@ impl Cluster {
 
     /// Options for the attachment through which a job writes.
     pub(super) fn job_writer(&self, name: &str) -> Open {
-        let timeout = Open::exclusive().io_timeout.max(self.timeouts.total);
+        let timeout = Open::exclusive().io.timeout.max(self.timeouts.total);
         let mut options = self.tool(name).io_timeout(timeout);
         options.mode = Mode::Exclusive;
         options

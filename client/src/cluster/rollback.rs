@@ -15,7 +15,7 @@ use super::{
     jobs::{Reporter, call, or_cancelled, refused_finish, session_of},
     snapshot::{CREATE_TIMEOUTS_MAX, PARALLEL, SnapshotError, closing, marked_blocks},
 };
-use crate::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Volume};
+use crate::{BlockDevice as _, BlockDeviceExt as _, BlockError, Kind, Volume, open::Intent};
 
 /// How a rollback protects the volume's current contents.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -212,7 +212,7 @@ impl Cluster {
             let writer = match start {
                 Start::WithUndo | Start::Verified => self.job_writer("rollback").take_over_own(),
                 Start::Unrecorded | Start::Resumed { .. } => {
-                    self.job_writer("rollback").roll_back_to(snapshot)
+                    self.job_writer("rollback").intending(Intent::RollBack(snapshot.to_owned()))
                 }
             };
             let opened = self.volume(volume).open(writer).await?;

@@ -16,7 +16,7 @@ use super::{
     jobs::{Reporter, call, refused_finish, session_of},
     snapshot::{CREATE_TIMEOUTS_MAX, SnapshotError, conflict},
 };
-use crate::{BlockDeviceExt as _, Volume};
+use crate::{BlockDeviceExt as _, Volume, open::Intent};
 
 super::service_calls! {
     standbys_client::StandbysClient:
@@ -182,8 +182,7 @@ impl Cluster {
         name: &str,
         role: rpc::StandbyRole,
     ) -> Result<StandbyWriter, SnapshotError> {
-        let mut options = self.job_writer("standby").take_over_own();
-        options.standby_role = role;
+        let options = self.job_writer("standby").take_over_own().intending(Intent::Standby(role));
         let volume = self.volume(name).open(options).await?;
         let (session, standby) = (session_of(&volume).await?, self.get_standby(name).await?);
         let is_same = standby.as_ref().map(|row| row.volume_id == volume.id());

@@ -28,12 +28,15 @@ pub(crate) enum AttemptResult {
     TimedOut,
 }
 
+#[derive(Default)]
 enum State {
+    #[default]
     Free,
     Waiting(Option<Waker>),
     Over(AttemptResult),
 }
 
+#[derive(Default)]
 struct Slot {
     generation: u32,
     link: LinkId,
@@ -78,14 +81,7 @@ impl Attempts {
             self.wake();
         }
         let index = self.free.borrow_mut().pop().unwrap_or_else(|| {
-            slots.push(Slot {
-                generation: 0,
-                link,
-                segment,
-                sent_tick: 0,
-                started_tick,
-                state: State::Free,
-            });
+            slots.push(Slot::default());
             slots.len() as u32 - 1
         });
         self.peak.update(|peak| peak.max(slots.len() - self.free.borrow().len()));
@@ -251,10 +247,9 @@ mod tests {
         let first = attempts.start(1, 0);
         let late = first.id();
         drop(first);
-        let second = attempts.start(1, 0);
+        let mut second = attempts.start(1, 0);
         assert_ne!(late, second.id());
         attempts.answer(late, Reply::Differs);
-        let mut second = second;
         assert!((&mut second).now_or_never().is_none());
         attempts.answer(second.id(), Reply::Done(Position::default()));
         assert!(matches!(second.now_or_never(), Some(AttemptResult::Reply(Reply::Done(_)))));

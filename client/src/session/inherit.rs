@@ -5,7 +5,6 @@ use std::{
     collections::BTreeMap,
     pin::pin,
     rc::Rc,
-    sync::Arc,
     time::Duration,
 };
 
@@ -19,7 +18,7 @@ use tidewater_proto::{
     entry::Payload,
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, SECTOR_BYTES},
     inherited::{BlockSet, copy_blocks},
-    meta_client::{MetaClient, MetaCode},
+    meta_client::MetaError,
     peer::{Action as Ask, Reply},
     rpc,
     snapshot::{BLOCK_USAGE, INHERITED, LIVE, PARENT, UNPLACED, USAGE, Usage, id_at},
@@ -27,15 +26,17 @@ use tidewater_proto::{
 use tokio::time::{Instant, sleep};
 
 use super::{
-    LocalVolume, OpenError, ancestor::Ancestor, dial::Dial, environment::Environment,
-    inherited_cache::InheritedCache, part::PartDone,
+    attach::Session,
+    dial::Dial,
+    hold::Exit,
+    inherited_cache::InheritedCache,
+    router::{PartDone, Router},
 };
 use crate::{
-    device::{Io, IoDone, LocalBlockDevice as _, Run, push_run},
-    error::{BlockError, Kind},
-    open::{Mode, Open},
+    device::{Io, IoDone, Run, push_run},
+    error::{BlockError, Kind, Outcome},
     retry::Class,
-    split::{Cut, Part},
+    split::{Cut, Part, parts},
 };
 
 /// Chunks copied at a time by a flatten.
@@ -45,12 +46,20 @@ const FLATTEN_PAUSE: Duration = Duration::from_millis(50);
 /// Interval between checks for a flatten while a parent does not answer, as when it has been purged.
 const FLATTEN_CHECK: Duration = Duration::from_secs(2);
 
-/// The client of the meta nodes that a clone shares with its ancestors, and their configured addresses.
-type Meta<'a> = (&'a Rc<MetaClient>, &'a [String]);
+/// Runs an operation on a parent, through the parent's own queue.
+type Submit = Box<dyn Fn(Io) -> LocalBoxFuture<'static, Result<IoDone, BlockError>>>;
+
+/// A session, and for a clone the layers below it.
+#[derive(Clone)]
+pub(crate) struct Layer<D: Dial> {
+    pub(super) session: Rc<Session<D>>,
+    pub(super) parent: Option<Rc<Parent<D>>>,
+}
 
 /// A clone's session for its parent snapshot.
 pub(super) struct Parent<D: Dial> {
-    volume: LocalVolume<D>,
+    layer: Layer<D>,
+    submit: Submit,
     /// Cleared when the clone turns out to have been flattened, after which the parent may be deleted.
     is_needed: Cell<bool>,
     /// When a slow read last checked for a flatten.
@@ -105,122 +114,109 @@ fn combine(own: &[Run], inherited: &[Run], has_data: fn(bool, bool) -> bool) -> 
     merged
 }
 
-impl LocalVolume {
-    /// Opens the ancestors of a clone. Detaches the clone if that fails.
-    pub(super) fn with_parent<'a>(
-        self,
-        meta: Meta<'a>,
-        name: &'a str,
-        options: &'a Open,
-    ) -> LocalBoxFuture<'a, Result<Self, OpenError>> {
-        Box::pin(async move {
-            let Some(link) = self.session.parent.clone() else { return Ok(self) };
-            match self.open_parent(meta, name, options, &link).await {
-                Ok(volume) => {
-                    let checked = Cell::new(Instant::now());
-                    let is_alone =
-                        self.session.snapshot.is_some() || options.mode == Mode::Exclusive;
-                    let (is_needed, cache) = (Cell::new(true), RefCell::default());
-                    let parent = Parent { volume, is_needed, checked, cache, is_alone };
-                    Ok(Self { parent: Some(Rc::new(parent)), ..self })
-                }
-                // The clone was flattened after it was attached.
-                Err(OpenError::Meta { source, .. })
-                    if source.code == MetaCode::NotFound && self.session.is_standalone().await =>
-                {
-                    Ok(self)
-                }
-                Err(error) => {
-                    if options.resumes {
-                        self.session.stop();
-                    } else {
-                        drop(self.detach().await);
-                    }
-                    Err(error)
-                }
-            }
-        })
-    }
-
-    async fn open_parent(
-        &self,
-        (meta, endpoints): Meta<'_>,
-        clone: &str,
-        options: &Open,
-        link: &rpc::Snapshot,
-    ) -> Result<Self, OpenError> {
-        let (name, options) = (&link.volume, options.for_parent(clone, &link.name));
-        let offload = Arc::clone(self.offload());
-        let environment = if self.session.covers_ancestors {
-            let request =
-                rpc::AncestorRequest { session: self.session.id.0, volume: link.volume_id };
-            let control = Rc::new(Ancestor { meta: Rc::clone(meta), request });
-            let reports = Arc::clone(&self.session.reports);
-            Environment { reports, ..Environment::real(control, None, offload) }
-        } else {
-            Environment::real(Rc::<MetaClient>::clone(meta), Some(endpoints.to_vec()), offload)
-        };
-        let volume = Self::open_in(environment, name, &options, Arc::default()).await?;
-        let opened = volume.session.snapshot.as_ref().map(|opened| (opened.volume_id, opened.id));
-        if opened != Some((link.volume_id, link.id)) {
-            // The parent was renamed between the two attaches.
-            drop(volume.detach().await);
-            return Err(OpenError::Malformed {
-                volume: clone.to_owned(),
-                what: "the clone's parent",
-            });
-        }
-        volume.with_parent((meta, endpoints), name, &options).await
+impl<D: Dial> Parent<D> {
+    pub(super) fn new(layer: Layer<D>, submit: Submit, is_alone: bool) -> Self {
+        let (is_needed, checked) = (Cell::new(true), Cell::new(Instant::now()));
+        Self { layer, submit, is_needed, checked, cache: RefCell::default(), is_alone }
     }
 }
 
-impl<D: Dial> LocalVolume<D> {
+impl<D: Dial> Layer<D> {
+    pub(super) fn router(&self) -> &Router<D> {
+        &self.session.router
+    }
+
+    pub(super) fn snapshot(&self) -> Option<&rpc::Snapshot> {
+        self.session.attached.snapshot.as_ref()
+    }
+
+    pub(super) fn parts(
+        &self,
+        offset: u64,
+        len: u64,
+        cut: Cut,
+    ) -> impl Iterator<Item = Part> + use<D> {
+        parts(offset, len, self.router().segment_bytes, cut)
+    }
+
+    /// Sends a request whose reply is a list of runs.
+    pub(super) async fn runs(&self, part: Part, ask: Ask<Payload>) -> Result<Vec<Run>, BlockError> {
+        match self.router().run_part(part.segment, Some(part.extent), ask).await? {
+            PartDone::Hole => Ok(vec![Run { len: part.extent.len(), data: false }]),
+            PartDone::Reply(Reply::Extents(runs)) => {
+                let runs: Vec<_> =
+                    runs.into_iter().map(|(len, data)| Run { len: u64::from(len), data }).collect();
+                let covered: u64 = runs.iter().map(|r| r.len).sum();
+                let whole = covered == part.extent.len();
+                if whole { Ok(runs) } else { Err(self.unexpected_reply(part)) }
+            }
+            PartDone::Reply(_) => Err(self.unexpected_reply(part)),
+        }
+    }
+
+    /// Builds the error for a reply that does not match its request.
+    pub(super) fn unexpected_reply(&self, part: Part) -> BlockError {
+        BlockError {
+            kind: Kind::Corrupt,
+            outcome: Outcome::Unknown,
+            offset: self.offset_of(part),
+            len: part.extent.len(),
+            tries: 1,
+        }
+    }
+
     fn needed_parent(&self) -> Option<&Parent<D>> {
         self.parent.as_deref().filter(|parent| parent.is_needed.get())
     }
 
     /// Sends later requests, including the reads of ancestors, in the name of another program and instance.
     pub(crate) fn set_alias(&self, alias: Option<&(String, String)>) {
-        self.session.links.set_alias(alias);
+        self.router().links.set_alias(alias);
         if let Some(parent) = &self.parent {
-            parent.volume.set_alias(alias);
+            parent.layer.set_alias(alias);
         }
     }
 
     /// Whether the session reads a snapshot or a clone.
     pub(super) fn is_layered(&self) -> bool {
-        self.parent.is_some() || self.session.snapshot.is_some()
+        self.parent.is_some() || self.snapshot().is_some()
     }
 
-    /// Ends the ancestors' sessions. Below feature level 2 they have attachments, and a leftover one only delays
-    /// the deletion of the parent volume.
-    pub(super) async fn detach_ancestors(&self) {
+    /// Ends the session and those of its ancestors.
+    pub(super) async fn end(&self, exit: Exit) -> Result<(), MetaError> {
+        let released = self.session.lock.release(self.session.stop(exit)).await;
+        self.detach_ancestors().await;
+        released
+    }
+
+    /// Below feature level 2 the ancestors have attachments. A leftover one only delays the deletion of its volume.
+    async fn detach_ancestors(&self) {
         let mut next = self.parent.as_deref();
-        while let Some(Parent { volume, .. }) = next {
-            if let Err(error) = volume.session.detach().await {
+        while let Some(Parent { layer: Self { session, parent }, .. }) = next {
+            if let Err(error) = session.lock.release(session.stop(Exit::Unflushed)).await {
                 tracing::warn!(%error, "cannot detach a clone's parent");
             }
-            next = volume.parent.as_deref();
+            next = parent.as_deref();
         }
     }
 
     pub(super) fn offset_of(&self, part: Part) -> u64 {
-        u64::from(part.segment) * self.session.segment_bytes + part.extent.offset()
+        u64::from(part.segment) * self.router().segment_bytes + part.extent.offset()
     }
 
     /// Runs `io` on the parent. Returns `None` if the volume has none, or has been flattened.
     async fn on_parent(&self, io: Io) -> Result<Option<IoDone>, BlockError> {
         let Some(parent) = self.needed_parent() else { return Ok(None) };
-        let mut owner = &parent.volume;
+        // Skip the ancestors that would only pass the read on.
+        let mut owner = parent;
         while let Io::Read { offset, len } = io
-            && let Some(next) = owner.parent_with(offset, len.into())
+            && let Some(next) = owner.layer.parent_with(offset, len.into())
         {
             owner = next;
         }
-        let submitted: LocalBoxFuture<'_, _> = Box::pin(owner.submit(io));
         tokio::select! {
             biased;
-            result = submitted => match result {
+            result = (owner.submit)(io) => match result {
                 Ok(done) => return Ok(Some(done)),
                 Err(error) if parent.is_needed.get() && !self.session.is_standalone().await => return Err(error),
                 Err(_) => {}
@@ -234,19 +230,18 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     /// The parent of a snapshot, if the snapshot is known to inherit all of a range within one chunk from it.
-    fn parent_with(&self, offset: u64, len: u64) -> Option<&Self> {
+    fn parent_with(&self, offset: u64, len: u64) -> Option<&Parent<D>> {
         let parent = self.needed_parent().filter(|_| self.inherited_len(offset, len) == len)?;
         let part = self.part_at(offset, len);
-        let is_inherited = id_at(self.session.snapshot.as_ref(), part.segment) == UNPLACED
-            || self.expects_inherited(part);
-        is_inherited.then_some(&parent.volume)
+        let is_inherited =
+            id_at(self.snapshot(), part.segment) == UNPLACED || self.expects_inherited(part);
+        is_inherited.then_some(parent)
     }
 
     /// What the session has learned to be inherited. It learns nothing while the source of a handover still writes.
     fn cache(&self) -> Option<&RefCell<InheritedCache>> {
-        self.needed_parent()
-            .filter(|_| !self.session.lock.is_incoming())
-            .map(|parent| &parent.cache)
+        let is_incoming = self.session.lock.hold().stage == rpc::HandoverStage::Incoming;
+        self.needed_parent().filter(|_| !is_incoming).map(|parent| &parent.cache)
     }
 
     fn expects_inherited(&self, Part { segment, extent, .. }: Part) -> bool {
@@ -263,18 +258,18 @@ impl<D: Dial> LocalVolume<D> {
     async fn may_skip_primary(&self, part: Part) -> Result<bool, BlockError> {
         // A write with an unknown outcome may still take effect.
         let is_sure = |parent: &&Parent<D>| {
-            parent.is_alone && !self.session.lock.needs_fence.get() && self.expects_inherited(part)
+            parent.is_alone && !self.session.lock.hold().is_in_doubt && self.expects_inherited(part)
         };
         let Some(Parent { cache, .. }) = self.needed_parent().filter(is_sure) else {
             return Ok(false);
         };
-        if self.session.snapshot.is_some() {
+        if self.snapshot().is_some() {
             return Ok(true);
         }
-        if cache.borrow().needs_renewal(self.session.map.now()) {
+        if cache.borrow().needs_renewal(self.router().map.now()) {
             Box::pin(self.ask_inherited(cache, part)).await?;
         }
-        Ok(self.expects_inherited(part) && cache.borrow().is_leased(self.session.map.now()))
+        Ok(self.expects_inherited(part) && cache.borrow().is_leased(self.router().map.now()))
     }
 
     /// Asks for a lease and the inherited blocks of `part`. Returns `None` if another read is doing so, or if the
@@ -284,11 +279,11 @@ impl<D: Dial> LocalVolume<D> {
         cache: &RefCell<InheritedCache>,
         part: Part,
     ) -> Result<Option<Vec<Run>>, BlockError> {
-        let asked = self.session.map.now();
+        let asked = self.router().map.now();
         if !cache.borrow_mut().begin_asking(asked) {
             return Ok(None);
         }
-        let snapshot = id_at(self.session.snapshot.as_ref(), part.segment);
+        let snapshot = id_at(self.snapshot(), part.segment);
         let ask = Ask::MapSnapshot { snapshot, since: Some(INHERITED), extent: part.extent };
         let runs = self.runs(part, ask).await;
         if is_unsupported(&runs) {
@@ -302,7 +297,7 @@ impl<D: Dial> LocalVolume<D> {
         let Some(cache) = self.cache().filter(|cache| !cache.borrow().is_known(segment)) else {
             return Ok(());
         };
-        let bytes = self.session.segment_bytes;
+        let bytes = self.router().segment_bytes;
         let whole = self.part_at(u64::from(segment) * bytes, bytes);
         if let Some(runs) = Box::pin(self.ask_inherited(cache, whole)).await? {
             cache.borrow_mut().learn(segment, &runs);
@@ -325,7 +320,7 @@ impl<D: Dial> LocalVolume<D> {
 
     /// How much of a range lies within the parent, which is smaller than a clone that has grown.
     fn inherited_len(&self, offset: u64, len: u64) -> u64 {
-        let size = self.parent.as_ref().map_or(0, |parent| parent.volume.info().size_bytes);
+        let size = self.parent.as_ref().map_or(0, |parent| parent.layer.session.info().size_bytes);
         len.min(size.saturating_sub(offset))
     }
 
@@ -346,7 +341,7 @@ impl<D: Dial> LocalVolume<D> {
 
     /// Pauses before asking again a primary that expects a parent which this session does not have.
     async fn await_flatten(&self, part: Part, since: Instant) -> Result<(), BlockError> {
-        if since.elapsed() >= self.session.io_timeout {
+        if since.elapsed() >= self.router().io_timeout {
             let (offset, len) = (self.offset_of(part), part.extent.len());
             return Err(BlockError::refused(Kind::TimedOut, offset, len));
         }
@@ -372,12 +367,12 @@ impl<D: Dial> LocalVolume<D> {
                 // One poll sends the request, so that it runs in parallel with the one to the clone's primary.
                 from_parent.as_mut().now_or_never();
             }
-            let done = match id_at(self.session.snapshot.as_ref(), segment) {
+            let done = match id_at(self.snapshot(), segment) {
                 UNPLACED => PartDone::Hole,
-                LIVE => self.session.run_part(segment, Some(extent), Ask::Read { extent }).await?,
+                LIVE => self.router().run_part(segment, Some(extent), Ask::Read { extent }).await?,
                 snapshot => {
                     let ask = Ask::ReadSnapshot { snapshot, extent };
-                    match self.session.run_part(segment, Some(extent), ask).await? {
+                    match self.router().run_part(segment, Some(extent), ask).await? {
                         // A segment of a snapshot disappears only when the volume is purged.
                         PartDone::Hole => return Err(self.unexpected_reply(part)),
                         done @ PartDone::Reply(_) => done,
@@ -428,7 +423,7 @@ impl<D: Dial> LocalVolume<D> {
         if self.parent.is_some() {
             return futures::future::Either::Left(Box::pin(self.change_clone(part, ask)));
         }
-        futures::future::Either::Right(self.session.run_part(part.segment, Some(part.extent), ask))
+        futures::future::Either::Right(self.router().run_part(part.segment, Some(part.extent), ask))
     }
 
     async fn change_clone(&self, part: Part, ask: Ask<Payload>) -> Result<PartDone, BlockError> {
@@ -448,15 +443,20 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     /// Sends one change to a clone. Zeroing places a missing segment only if the parent has data in the range.
-    async fn send_change(&self, part: Part, ask: Ask<Payload>) -> Result<PartDone, BlockError> {
+    pub(super) async fn send_change(
+        &self,
+        part: Part,
+        ask: Ask<Payload>,
+    ) -> Result<PartDone, BlockError> {
         let Part { segment, extent, .. } = part;
         self.forget_inherited(part);
-        let may_skip = matches!(ask, Ask::Zero { .. }) && self.session.map.route(segment).is_none();
+        let may_skip =
+            matches!(ask, Ask::Zero { .. }) && self.router().map.route(segment).is_none();
         // If the parent turns out to be gone, the flatten has placed every segment that has data.
         if may_skip && !has_data(&self.parent_extents(part).await?.unwrap_or_default()) {
-            return self.session.run_part(segment, Some(extent), ask).await;
+            return self.router().run_part(segment, Some(extent), ask).await;
         }
-        self.session.run_part_as(Class::Write, segment, Some(extent), ask).await
+        self.router().run_part_as(Class::Write, segment, Some(extent), ask).await
     }
 
     pub(super) fn part_at(&self, offset: u64, len: u64) -> Part {
@@ -470,27 +470,6 @@ impl<D: Dial> LocalVolume<D> {
         let last = (end - end % CHUNK_BYTES).max(first);
         let ranges = [start..first, first..last, last..end].into_iter();
         ranges.filter(|r| !r.is_empty()).map(move |r| self.part_at(r.start, r.end - r.start))
-    }
-
-    /// Zeroes either whole chunks of one segment, or a piece of one chunk.
-    pub(super) async fn zero_clone(
-        &self,
-        part: Part,
-        discard: bool,
-        fua: bool,
-    ) -> Result<(), BlockError> {
-        let zero = |part: Part| Ask::Zero { extent: part.extent, discard };
-        if part.extent.chunks().len() > 1 {
-            match self.send_change(part, zero(part)).await? {
-                PartDone::Reply(Reply::Done(at)) => return self.acknowledged(part, at, fua).await,
-                PartDone::Hole => return Ok(()),
-                // Below feature level 2, each chunk must be copied up first.
-                PartDone::Reply(Reply::Inherited) => {}
-                PartDone::Reply(_) => return Err(self.unexpected_reply(part)),
-            }
-        }
-        let chunks = self.parts(self.offset_of(part), part.extent.len(), Cut::Chunks);
-        self.all(chunks.map(|chunk| self.change(chunk, zero(chunk), fua))).await.map(drop)
     }
 
     /// Copies up the chunk of `part`. A hole in the parent is not transferred. Returns false if there is no parent.
@@ -529,7 +508,7 @@ impl<D: Dial> LocalVolume<D> {
         let part = self.part_at(offset, data.len() as u64);
         let ask = Ask::CopyUp { extent: part.extent, data: Payload::new(part.extent, data) };
         // The primary answers only when the copy is durable, so no flush is owed.
-        match self.session.run_part(part.segment, Some(part.extent), ask).await? {
+        match self.router().run_part(part.segment, Some(part.extent), ask).await? {
             PartDone::Reply(Reply::Done(_)) => Ok(()),
             PartDone::Reply(_) | PartDone::Hole => Err(self.unexpected_reply(part)),
         }
@@ -545,8 +524,8 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     fn whole_segment(&self, segment: u32) -> Option<Part> {
-        let offset = u64::from(segment) * self.session.segment_bytes;
-        let len = self.info().size_bytes.checked_sub(offset)?;
+        let offset = u64::from(segment) * self.router().segment_bytes;
+        let len = self.session.info().size_bytes.checked_sub(offset)?;
         self.parts(offset, len, Cut::Segments).next()
     }
 
@@ -566,7 +545,7 @@ impl<D: Dial> LocalVolume<D> {
     /// Marks the chunks that inherit data. With an older server, this includes those that the clone has replaced.
     async fn inherited_extents(&self, part: Part) -> Result<Vec<Run>, BlockError> {
         let parent = self.parent_extents(part).await?.unwrap_or_default();
-        let snapshot = id_at(self.session.snapshot.as_ref(), part.segment);
+        let snapshot = id_at(self.snapshot(), part.segment);
         if snapshot == UNPLACED || !has_data(&parent) {
             return Ok(parent);
         }
@@ -582,7 +561,7 @@ impl<D: Dial> LocalVolume<D> {
     pub(super) async fn layered_extents(&self, part: Part) -> Result<Vec<Run>, BlockError> {
         // Ask for the stored chunks last, so that a chunk that is copied up meanwhile appears in one of the lists.
         let inherited = self.inherited_extents(part).await?;
-        let stored = self.map_part(part, self.session.snapshot.as_ref(), None).await?;
+        let stored = self.map_part(part, self.snapshot(), None).await?;
         Ok(combine(&stored, &inherited, |stored, inherited| stored || inherited))
     }
 
@@ -623,10 +602,10 @@ impl<D: Dial> LocalVolume<D> {
         segment: u32,
         snapshots: &[rpc::Snapshot],
     ) -> Result<Option<Usage>, BlockError> {
-        let part = self.part_at(u64::from(segment) * self.session.segment_bytes, BLOCK_BYTES);
+        let part = self.part_at(u64::from(segment) * self.router().segment_bytes, BLOCK_BYTES);
         let ask = |snapshot| {
             let ask = Ask::ReadSnapshot { snapshot, extent: part.extent };
-            self.session.run_part(segment, Some(part.extent), ask)
+            self.router().run_part(segment, Some(part.extent), ask)
         };
         let (mut done, mut unit) = (ask(BLOCK_USAGE).await, 1);
         if is_unsupported(&done) {

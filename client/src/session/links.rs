@@ -1,7 +1,7 @@
 //! A session's pool of connections to chunkserver shards, opened on demand.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, Ref, RefCell},
     collections::BTreeMap,
     net::SocketAddr,
     pin::pin,
@@ -57,7 +57,6 @@ enum State<S> {
     Up(Up<S>),
 }
 
-#[derive(Clone)]
 struct Up<S> {
     id: LinkId,
     sender: S,
@@ -65,9 +64,9 @@ struct Up<S> {
     /// Number of frames received, used to detect dead and idle connections.
     received: Rc<Cell<u64>>,
     /// The frame count and tick at the first timeout since the last received frame.
-    silent_since: Rc<Cell<Option<(u64, u64)>>>,
+    silent_since: Cell<Option<(u64, u64)>>,
     /// The frame count at the previous idle check.
-    last_idle_check: Rc<Cell<Option<u64>>>,
+    last_idle_check: Cell<Option<u64>>,
 }
 
 struct Link<S> {
@@ -126,11 +125,8 @@ impl<D: Dial> Links<D> {
         address: SocketAddr,
     ) -> Option<(LinkId, D::Sender)> {
         let link = Rc::clone(self.table.borrow_mut().entry(key).or_insert_with(|| {
-            Rc::new(Link {
-                state: RefCell::new(State::Down),
-                changed: Notify::new(),
-                congestion: Rc::default(),
-            })
+            let (changed, congestion) = Default::default();
+            Rc::new(Link { state: RefCell::new(State::Down), changed, congestion })
         }));
         if let Some(up) = link.up() {
             return Some(up);
@@ -209,10 +205,10 @@ impl<D: Dial> Links<D> {
 
     /// Returns a test of whether the present connection to a shard has delivered a frame since this call.
     pub(super) fn watch_replies(&self, key: ShardKey) -> impl Fn() -> bool + use<D> {
-        let count = self.table.borrow().get(&key).and_then(|link| match &*link.state.borrow() {
-            State::Up(up) => Some((Rc::clone(&up.received), up.received.get())),
-            State::Down | State::Connecting => None,
-        });
+        let count = |link: &Rc<Link<_>>| {
+            link.established().map(|up| (Rc::clone(&up.received), up.received.get()))
+        };
+        let count = self.table.borrow().get(&key).and_then(count);
         move || count.as_ref().is_some_and(|(now, before)| now.get() > *before)
     }
 
@@ -255,16 +251,7 @@ impl<D: Dial> Links<D> {
                     let waited = self.attempts.answer(id, reply);
                     congestion.borrow_mut().replied(waited, self.attempts.now());
                 }
-                Frame::Hello(_)
-                | Frame::Welcome(_)
-                | Frame::Request { .. }
-                | Frame::Peer(_)
-                | Frame::Leases(_)
-                | Frame::Stream(_)
-                | Frame::Heat(_)
-                | Frame::Fragment(..)
-                | Frame::Verify(_)
-                | Frame::Mend(_) => tracing::warn!("ignoring a non-reply frame from the server"),
+                _ => tracing::warn!("ignoring a non-reply frame from the server"),
             }
         }
         Ok(())
@@ -272,15 +259,9 @@ impl<D: Dial> Links<D> {
 
     /// Closes a connection and fails its outstanding attempts.
     pub(crate) fn close(&self, id: LinkId) {
-        let links: Vec<_> = self.table.borrow().values().cloned().collect();
-        for link in links {
-            let mut state = link.state.borrow_mut();
-            let up = match &*state {
-                State::Up(up) if up.id == id => up.clone(),
-                State::Up(_) | State::Down | State::Connecting => continue,
-            };
-            *state = State::Down;
-            drop(state);
+        if let Some(link) = self.with_id(id)
+            && let State::Up(up) = link.state.replace(State::Down)
+        {
             up.sender.end();
             self.attempts.lose(id);
             up.receiving.abort();
@@ -296,9 +277,7 @@ impl<D: Dial> Links<D> {
     pub(crate) fn suspect(&self, id: LinkId) {
         let (Some(link), now) = (self.with_id(id), self.attempts.now()) else { return };
         let limit_ticks = link.congestion.borrow().silence_max(now);
-        let is_silent =
-            matches!(&*link.state.borrow(), State::Up(up) if up.is_silent(now, limit_ticks));
-        if is_silent {
+        if link.established().is_some_and(|up| up.is_silent(now, limit_ticks)) {
             link.congestion.borrow_mut().fell_silent();
             self.close(id);
         }
@@ -313,26 +292,23 @@ impl<D: Dial> Links<D> {
     /// Closes connections with no outstanding attempts and no replies since the previous call, because shards
     /// limit their connections.
     pub(crate) fn close_idle(&self) {
-        let is_idle = |up: &Up<D::Sender>| {
+        self.close_if(|up| {
             let received = up.received.get();
             up.last_idle_check.replace(Some(received)) == Some(received)
                 && !self.attempts.wait_for(up.id)
-        };
-        let idle = |link: &Rc<Link<D::Sender>>| match &*link.state.borrow() {
-            State::Up(up) if is_idle(up) => Some(up.id),
-            State::Up(_) | State::Down | State::Connecting => None,
-        };
-        let idle: Vec<_> = self.table.borrow().values().filter_map(idle).collect();
-        for id in idle {
-            self.close(id);
-        }
+        });
     }
 
     pub(crate) fn close_all(&self) {
-        let ids: Vec<_> =
-            self.table.borrow().values().filter_map(|l| l.up().map(|(id, _)| id)).collect();
-        for id in ids {
-            self.close(id);
+        self.close_if(|_| true);
+    }
+
+    fn close_if(&self, is_due: impl Fn(&Up<D::Sender>) -> bool) {
+        for link in self.table.borrow().values() {
+            let due = link.established().filter(|up| is_due(up)).map(|up| up.id);
+            if let Some(id) = due {
+                self.close(id);
+            }
         }
     }
 }
@@ -358,10 +334,15 @@ impl<S> Up<S> {
 }
 
 impl<S: Clone> Link<S> {
-    fn up(&self) -> Option<(LinkId, S)> {
-        match &*self.state.borrow() {
-            State::Up(up) => Some((up.id, up.sender.clone())),
+    fn established(&self) -> Option<Ref<'_, Up<S>>> {
+        let up = Ref::filter_map(self.state.borrow(), |state| match state {
+            State::Up(up) => Some(up),
             State::Down | State::Connecting => None,
-        }
+        });
+        up.ok()
+    }
+
+    fn up(&self) -> Option<(LinkId, S)> {
+        self.established().map(|up| (up.id, up.sender.clone()))
     }
 }

@@ -14,13 +14,13 @@ use std::{
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_proto::{
-    ids::{SegmentId, ServerId, SessionId, VolumeId},
+    ids::{SegmentId, ServerId},
     meta_client::{MetaCode, MetaError},
     record::{Route, SegmentRecord, ServerAddress},
     rpc,
 };
 use tokio::{
-    sync::{Notify, oneshot},
+    sync::oneshot,
     task::spawn_local,
     time::{sleep, timeout},
 };
@@ -30,6 +30,7 @@ use super::{
     attempts::Attempts,
     environment::Control,
     links::ShardKey,
+    lock::Lock,
     reports::Reports,
 };
 use crate::{retry::Event, throttle::Throttle};
@@ -46,14 +47,13 @@ type LookupKey = (u32, bool);
 
 /// The cached routes and size of a volume. A watch keeps them current, but correctness does not depend on it,
 /// because servers reject requests with stale routes.
-pub(crate) struct Map {
-    volume: VolumeId,
-    session: SessionId,
+pub(super) struct Map {
+    lock: Rc<Lock>,
     control: Rc<dyn Control>,
     /// The lease clock, which includes system suspend.
     boot_time: Box<dyn Fn() -> BootTime>,
-    /// Shared with the volume's handles.
-    size_bytes: Arc<AtomicU64>,
+    /// The latest known size, shared with the volume's handles.
+    pub(super) size_bytes: Arc<AtomicU64>,
     absent: RefCell<Absent>,
     routes: RefCell<BTreeMap<u32, Rc<Route>>>,
     servers: RefCell<BTreeMap<ServerId, ServerAddress>>,
@@ -70,16 +70,15 @@ pub(crate) struct Map {
 }
 
 impl Map {
-    pub(crate) fn new(
-        (volume, session): (VolumeId, SessionId),
+    pub(super) fn new(
+        lock: Rc<Lock>,
         control: Rc<dyn Control>,
         boot_time: Box<dyn Fn() -> BootTime>,
         size_bytes: u64,
-        attempts: Rc<Attempts>,
+        attempts: &Rc<Attempts>,
     ) -> Self {
         Self {
-            volume,
-            session,
+            lock,
             control,
             boot_time,
             size_bytes: Arc::new(AtomicU64::new(size_bytes)),
@@ -90,7 +89,7 @@ impl Map {
             looking: Cell::new(false),
             placing: RefCell::default(),
             asked: RefCell::default(),
-            attempts,
+            attempts: Rc::clone(attempts),
         }
     }
 
@@ -99,13 +98,8 @@ impl Map {
         (self.boot_time)()
     }
 
-    /// The volume's size, as far as known.
-    pub(crate) fn size_bytes(&self) -> &Arc<AtomicU64> {
-        &self.size_bytes
-    }
-
     /// Returns the cached route of a segment.
-    pub(crate) fn route(&self, segment: u32) -> Option<Rc<Route>> {
+    pub(super) fn route(&self, segment: u32) -> Option<Rc<Route>> {
         self.routes.borrow().get(&segment).cloned()
     }
 
@@ -115,8 +109,8 @@ impl Map {
     }
 
     /// Caches `route` if it is newer, and wakes the segment's outstanding attempts if its primary changed.
-    pub(crate) fn learn(&self, route: &Rc<Route>) {
-        if route.segment.volume != self.volume {
+    pub(super) fn learn(&self, route: &Rc<Route>) {
+        if route.segment.volume != self.lock.volume {
             return;
         }
         let mut routes = self.routes.borrow_mut();
@@ -131,7 +125,7 @@ impl Map {
     }
 
     /// Caches segment records and server addresses, skipping malformed ones.
-    pub(crate) fn take(&self, segments: &[rpc::Segment], servers: &[rpc::ServerAddress]) {
+    pub(super) fn take(&self, segments: &[rpc::Segment], servers: &[rpc::ServerAddress]) {
         for segment in segments {
             match SegmentRecord::try_from(segment) {
                 Ok(record) => self.learn(&Rc::new(Route::from(&record))),
@@ -147,7 +141,7 @@ impl Map {
     }
 
     /// Returns the shard of `server` that owns `segment` and its address, or `None` for an unknown server.
-    pub(crate) fn shard(
+    pub(super) fn shard(
         &self,
         server: ServerId,
         segment: SegmentId,
@@ -158,21 +152,18 @@ impl Map {
         Some(((server, shard), shards[shard]))
     }
 
-    /// Watches the volume's segment records, size and limits until the future is dropped. Signals each new `handover`.
-    pub(crate) async fn follow(
+    /// Watches the volume's segment records, size and limits until the future is dropped. Signals each new handover.
+    pub(super) async fn follow(
         self: Rc<Self>,
         throttle: Rc<Throttle>,
-        handover: Rc<Notify>,
         reports: Arc<Reports>,
         is_lazy: bool,
     ) {
         let mut revision = 0;
         let stays_on = |node: &str| !is_lazy && reports.leader().as_deref() == Some(node);
         loop {
-            if let Err(error) =
-                self.follow_once(&mut revision, &throttle, &handover, &stays_on).await
-            {
-                tracing::debug!(volume = %self.volume, %error, "watch ended");
+            if let Err(error) = self.follow_once(&mut revision, &throttle, &stays_on).await {
+                tracing::debug!(volume = %self.lock.volume, %error, "watch ended");
             }
             sleep(WATCH_PAUSE).await;
             if is_lazy {
@@ -185,7 +176,7 @@ impl Map {
     /// Points the meta client at the leader by making a linearizable call. Otherwise the watch could restart
     /// on a removed node that receives no updates.
     async fn find_leader(&self) {
-        let volume = self.volume.0;
+        let volume = self.lock.volume.0;
         let request = rpc::ListSegmentsRequest { volume, first: 0, limit: 1, linearizable: true };
         if let Err(error) = self.control.list_segments(request).await {
             tracing::debug!(%error, "no leader");
@@ -196,10 +187,9 @@ impl Map {
         &self,
         revision: &mut u64,
         throttle: &Throttle,
-        handover: &Notify,
         stays_on: &impl Fn(&str) -> bool,
     ) -> Result<(), MetaError> {
-        let filter = Some(rpc::watch_request::Filter::Volume(self.volume.0));
+        let filter = Some(rpc::watch_request::Filter::Volume(self.lock.volume.0));
         let request = rpc::WatchRequest { from_revision: *revision, filter };
         let asked = self.control.node();
         let mut updates = self.control.watch(request).await?;
@@ -219,7 +209,7 @@ impl Map {
                 throttle.set_limits(limits);
             }
             if news.has_handover {
-                handover.notify_one();
+                self.lock.changed.notify_one();
             }
             // Partial replies carry revision 0.
             *revision = news.revision.max(*revision);
@@ -228,7 +218,7 @@ impl Map {
     }
 
     /// Looks up a segment with an RPC that starts after this call, unless an absence lease covers it.
-    pub(crate) async fn refresh(self: &Rc<Self>, segment: u32, fresh: bool) -> Event {
+    pub(super) async fn refresh(self: &Rc<Self>, segment: u32, fresh: bool) -> Event {
         if fresh && self.is_absent(segment) {
             return Event::Absent;
         }
@@ -274,12 +264,8 @@ impl Map {
 
     /// Looks up a segment on any meta node. The result may be stale.
     async fn list(&self, segment: u32) -> Event {
-        let request = rpc::ListSegmentsRequest {
-            volume: self.volume.0,
-            first: segment,
-            limit: 1,
-            linearizable: false,
-        };
+        let (volume, first) = (self.lock.volume.0, segment);
+        let request = rpc::ListSegmentsRequest { volume, first, limit: 1, linearizable: false };
         match self.control.list_segments(request).await {
             Ok(reply) => {
                 self.take(&reply.segments, &reply.servers);
@@ -308,12 +294,12 @@ impl Map {
     }
 
     fn request(&self, segment: u32) -> rpc::SegmentRequest {
-        let (volume, session) = (self.volume.0, self.session.0);
+        let (volume, session) = (self.lock.volume.0, self.lock.session.0);
         rpc::SegmentRequest { volume, index: segment, session }
     }
 
     fn found(&self, segments: &[rpc::Segment], segment: u32) -> Event {
-        if segments.iter().any(|s| s.index == segment && s.volume == self.volume.0) {
+        if segments.iter().any(|s| s.index == segment && s.volume == self.lock.volume.0) {
             self.route(segment).map_or(Event::MapUnavailable, Event::Routed)
         } else {
             Event::Absent
@@ -321,7 +307,7 @@ impl Map {
     }
 
     /// Requests a segment's placement and waits until its primary is active.
-    pub(crate) async fn place(self: &Rc<Self>, segment: u32) -> Event {
+    pub(super) async fn place(self: &Rc<Self>, segment: u32) -> Event {
         let (sender, receiver) = oneshot::channel();
         let first = {
             let mut placing = self.placing.borrow_mut();
@@ -346,14 +332,9 @@ impl Map {
             Ok(placed) => placed,
             Err(error) => return map_failure(&error),
         };
-        let unknown: BTreeSet<u64> = placed
-            .members
-            .iter()
-            .map(|m| m.server)
-            .filter(|&s| !self.servers.borrow().contains_key(&ServerId(s)))
-            .collect();
+        let is_known = |m: &rpc::Member| self.servers.borrow().contains_key(&ServerId(m.server));
         self.take(std::slice::from_ref(&placed), &[]);
-        if !unknown.is_empty() {
+        if !placed.members.iter().all(is_known) {
             return self.look_up(segment, false).await;
         }
         self.found(&[placed], segment)
@@ -372,13 +353,6 @@ fn map_failure(error: &MetaError) -> Event {
     match error.code {
         MetaCode::NotFound => Event::NoVolume,
         MetaCode::NoRoom => Event::Unplaceable,
-        MetaCode::Exists
-        | MetaCode::Conflict
-        | MetaCode::Invalid
-        | MetaCode::Unreachable
-        | MetaCode::TimedOut
-        | MetaCode::Unknown
-        | MetaCode::Unsupported
-        | MetaCode::Internal => Event::MapUnavailable,
+        _ => Event::MapUnavailable,
     }
 }

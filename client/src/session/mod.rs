@@ -1,28 +1,34 @@
 //! One attachment of a volume: operations become requests to the segments' primaries.
 //!
-//! A session runs on one thread in a `LocalSet`, and [`crate::retry`] decides each request's next step. The
-//! network, metadata client, randomness and clock are injected (`environment`, `dial`), so tests can run a
-//! session deterministically in memory.
+//! A session runs on one thread in a `LocalSet`. Its network, metadata client, randomness and clock are injected, so
+//! tests can run it deterministically in memory. Each of these files uses only those listed before it:
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | `hold`, `lock` | whether the session may write, also in a live migration: the pure state machine, and its driver |
+//! | `router` | delivers one request, with the decisions of [`crate::retry`] |
+//! | `attach`, `inherit` | the session, and the layers of a snapshot or clone |
+//! | `volume`, `open` | operations, flushing and closing; opening a volume with its ancestors |
 
 mod absent;
-mod ancestor;
 mod attach;
 mod attempts;
 mod congestion;
 mod dial;
 mod environment;
-mod handover;
 mod heartbeat;
+mod hold;
 mod inherit;
 mod inherited_cache;
 mod links;
+mod lock;
 mod map;
-mod part;
+mod open;
 mod process;
 mod reader;
 mod reports;
-mod reserve;
 mod resume;
+mod router;
 pub(crate) mod shared_meta;
 #[cfg(test)]
 mod sim;

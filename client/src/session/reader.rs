@@ -10,6 +10,7 @@ use tidewater_proto::{
 };
 use tokio::io::AsyncRead;
 
+use super::dial::FrameSource;
 use crate::{offload::Offload, socket::Reader};
 
 /// Reads frames from one socket.
@@ -25,23 +26,6 @@ pub(crate) struct FrameReader<R> {
 impl<R: AsyncRead + Unpin + Send + 'static> FrameReader<R> {
     pub(crate) fn new(socket: Reader<R>, offload: Arc<Offload>) -> Self {
         Self { socket, offload, buffer: BytesMut::new(), header: None }
-    }
-
-    /// Reads the next frame. Returns `None` if the peer closed the connection between frames.
-    ///
-    /// # Errors
-    ///
-    /// Fails on a socket error, or on a truncated or invalid frame.
-    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
-        loop {
-            if let Some(frame) = self.cut()? {
-                return Ok(Some(frame));
-            }
-            let missing = self.missing();
-            if self.socket.read(&mut self.buffer, missing, &self.offload).await? == 0 {
-                return if self.buffer.is_empty() { Ok(None) } else { Err(closed().into()) };
-            }
-        }
     }
 
     /// Decodes and removes the next frame if it is fully buffered.
@@ -73,12 +57,23 @@ impl<R: AsyncRead + Unpin + Send + 'static> FrameReader<R> {
     }
 }
 
-fn take(buffer: &mut BytesMut, len: u32) -> Bytes {
-    if len == 0 { Bytes::new() } else { buffer.split_to(len as usize).freeze() }
+impl<R: AsyncRead + Unpin + Send + 'static> FrameSource for FrameReader<R> {
+    async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
+        loop {
+            if let Some(frame) = self.cut()? {
+                return Ok(Some(frame));
+            }
+            let missing = self.missing();
+            if self.socket.read(&mut self.buffer, missing, &self.offload).await? == 0 {
+                let truncated = LinkError::Io(io::ErrorKind::UnexpectedEof.into());
+                return if self.buffer.is_empty() { Ok(None) } else { Err(truncated) };
+            }
+        }
+    }
 }
 
-fn closed() -> io::Error {
-    io::ErrorKind::UnexpectedEof.into()
+fn take(buffer: &mut BytesMut, len: u32) -> Bytes {
+    if len == 0 { Bytes::new() } else { buffer.split_to(len as usize).freeze() }
 }
 
 #[cfg(test)]

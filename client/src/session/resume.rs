@@ -8,6 +8,8 @@ use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt as _, sync:
 
 use tidewater_proto::ids::{Epoch, Position, Sequence};
 
+use crate::open::Intent;
+
 const ROW_BYTES: usize = 24;
 
 type Row = [u64; 3];
@@ -51,9 +53,13 @@ impl ResumeFile {
     }
 
     /// The id of this process's attach request. The meta nodes order the ids of one key as text.
-    pub(super) fn request(&self) -> String {
+    fn request(&self) -> String {
         let [high, low, number] = self.header;
         format!("{high:016x}{low:016x}/{number:020}")
+    }
+
+    pub(super) fn intent(&self) -> Intent {
+        (if self.resumes() { Intent::Resume } else { Intent::Resumable })(self.request())
     }
 
     pub(super) fn attached(&self) -> io::Result<()> {

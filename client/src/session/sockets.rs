@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    future::{Future, poll_fn},
+    future::poll_fn,
     io,
     net::SocketAddr,
     rc::Rc,
@@ -21,7 +21,7 @@ use tokio::task::spawn_local;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    dial::{Dial, FrameSink, FrameSource},
+    dial::{Dial, FrameSink},
     reader::FrameReader,
 };
 use crate::{
@@ -120,12 +120,6 @@ impl Queue {
         if let Some(writer) = self.idle_writer.take() {
             writer.wake();
         }
-    }
-}
-
-impl FrameSource for SocketReader {
-    fn next(&mut self) -> impl Future<Output = Result<Option<Frame>, LinkError>> {
-        FrameReader::next(self)
     }
 }
 

@@ -28,6 +28,7 @@ use super::{
     attach::OpenError,
     dial::{Dial, FrameSink as _, FrameSource as _},
     environment::{Answer, Control, Environment},
+    hold::Exit,
     sim::{SimConnection, SimNet},
     volume::LocalVolume,
 };
@@ -43,6 +44,7 @@ use crate::{
 mod fake;
 mod pacing;
 mod reports;
+mod transport;
 
 use fake::{A, B, Fake, Fault, SESSION, SIZE, server};
 

@@ -7,7 +7,7 @@ use std::sync::{
 
 use tidewater_proto::ids::VolumeId;
 
-use super::{LocalVolume, reports::Reports};
+use super::{attach::Session, reports::Reports, volume::LocalVolume};
 use crate::{device::DeviceInfo, offload::Offload};
 
 pub(crate) struct SessionView {
@@ -33,22 +33,23 @@ pub(crate) struct SessionView {
 }
 
 impl SessionView {
-    pub(crate) fn of(LocalVolume { session, unflushed, .. }: &LocalVolume) -> Self {
+    pub(crate) fn of(volume: &LocalVolume) -> Self {
+        let session @ Session { attached, lock, router, .. } = &*volume.session;
         Self {
-            id: session.volume,
-            cluster: session.target.as_ref().map(|(id, _)| id.clone()).unwrap_or_default(),
-            sizes: Arc::clone(&session.attached.sizes),
-            tenure: session.attached.tenure,
-            snapshot: session.snapshot.as_ref().map_or(0, |snapshot| snapshot.id),
+            id: lock.volume,
+            cluster: lock.target.as_ref().map(|(id, _)| id.clone()).unwrap_or_default(),
+            sizes: Arc::clone(&attached.sizes),
+            tenure: attached.tenure,
+            snapshot: volume.snapshot().map_or(0, |snapshot| snapshot.id),
             info: session.info(),
-            size_bytes: match &session.snapshot {
+            size_bytes: match volume.snapshot() {
                 Some(snapshot) => Arc::new(AtomicU64::new(snapshot.size_bytes)),
-                None => Arc::clone(session.map.size_bytes()),
+                None => Arc::clone(&router.map.size_bytes),
             },
-            fenced: Arc::clone(&session.fenced),
+            fenced: Arc::clone(&lock.fenced),
             loss: session.loss.clone().unwrap_or_default(),
-            unreported_loss: Arc::clone(&unflushed.borrow().unreported_loss),
-            offload: Arc::clone(&session.offload),
+            unreported_loss: Arc::clone(&volume.unflushed.borrow().unreported_loss),
+            offload: Arc::clone(&router.offload),
             reports: Arc::clone(&session.reports),
         }
     }

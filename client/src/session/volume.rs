@@ -2,6 +2,7 @@
 
 use std::{
     cell::RefCell,
+    ops::Deref,
     rc::Rc,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -12,30 +13,35 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tidewater_proto::{
     entry::Payload,
     geometry::SECTOR_BYTES,
-    ids::{Position, SessionId, Token, VolumeId},
-    meta_client::{MetaClient, MetaCode, MetaError},
+    ids::{Position, SessionId, Token},
+    meta_client::MetaError,
     peer::{Action as Ask, Reply},
     record::Durability,
+    rpc::HandoverStage,
 };
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::watch,
+    task::spawn_local,
+    time::{Instant, timeout},
+};
 
 use super::{
     attach::{CloseError, OpenError, Session},
     dial::Dial,
     environment::Environment,
-    inherit::Parent,
-    part::PartDone,
-    reserve::IsMetadata,
+    hold::{Call, Exit, Input},
+    inherit::Layer,
     resume::ResumeFile,
+    router::{IsMetadata, PartDone},
     sockets::Sockets,
     unflushed::Unflushed,
 };
 use crate::{
-    device::{DeviceInfo, Io, IoDone, LocalBlockDevice, Run},
+    device::{DeviceInfo, Io, IoDone, LocalBlockDevice},
     error::{BlockError, Kind, Outcome},
     offload::Offload,
-    open::{Mode, Open},
-    split::{Cut, Part, parts},
+    open::Open,
+    split::{Cut, Part},
     stats::{Op, VolumeStats},
 };
 
@@ -48,119 +54,96 @@ const PARTS_MAX: usize = 32;
 /// only users, [`Volume`] and the gateway, drive these futures to completion.
 ///
 /// [`Volume`]: crate::Volume
+#[derive(Clone)]
 pub(crate) struct LocalVolume<D: Dial = Sockets> {
-    pub(super) session: Rc<Session<D>>,
-    pub(super) parent: Option<Rc<Parent<D>>>,
+    pub(super) layer: Layer<D>,
     /// Writes awaiting a flush. Always empty with durability `sync`.
     pub(super) unflushed: Rc<RefCell<Unflushed>>,
     /// Records those writes for the process that would succeed this one.
     pub(super) resume_file: Option<Rc<RefCell<ResumeFile>>>,
 }
 
-impl<D: Dial> Clone for LocalVolume<D> {
-    fn clone(&self) -> Self {
-        Self {
-            session: Rc::clone(&self.session),
-            parent: self.parent.clone(),
-            unflushed: Rc::clone(&self.unflushed),
-            resume_file: self.resume_file.clone(),
-        }
-    }
-}
+/// A volume is its top layer, and the writes that it has yet to flush.
+impl<D: Dial> Deref for LocalVolume<D> {
+    type Target = Layer<D>;
 
-impl LocalVolume {
-    /// Attaches a volume over the real network. Must run in a `LocalSet` on a `current_thread` runtime.
-    pub(crate) async fn open(
-        endpoints: &[String],
-        volume: &str,
-        options: &Open,
-        stats: Arc<VolumeStats>,
-    ) -> Result<Self, OpenError> {
-        let meta = super::shared_meta::client(endpoints)
-            .map_err(|source| OpenError::Meta { volume: volume.to_owned(), source })?;
-        let offload = Arc::new(Offload::new(options.threads));
-        let environment =
-            Environment::real(Rc::<MetaClient>::clone(&meta), Some(endpoints.to_vec()), offload);
-        let unusable = |error: std::io::Error| OpenError::Meta {
-            volume: volume.to_owned(),
-            source: MetaError {
-                code: MetaCode::Internal,
-                message: format!("cannot use the state file: {error}"),
-            },
-        };
-        let file =
-            options.resume_file.clone().map(ResumeFile::open).transpose().map_err(unusable)?;
-        let options = Open { process: Some(super::process::own()), ..options.clone() };
-        let options = &match &file {
-            Some(file) => Open { adopt: Some(file.request()), resumes: file.resumes(), ..options },
-            None => options,
-        };
-        let opened = Self::open_in(environment, volume, options, stats).await?;
-        let mut opened = opened.with_parent((&meta, endpoints), volume, options).await?;
-        if let Some(file) = file {
-            if !file.resumes()
-                && let Err(error) = file.attached()
-            {
-                drop(opened.detach().await);
-                return Err(unusable(error));
-            }
-            for (segment, at) in file.unflushed() {
-                opened.unflushed.borrow_mut().acknowledged(segment, at);
-            }
-            opened.resume_file = Some(Rc::new(file.into()));
-        }
-        if options.mode == Mode::Exclusive {
-            opened.follow_handovers(options.queue_depth);
-        }
-        Ok(opened)
+    fn deref(&self) -> &Layer<D> {
+        &self.layer
     }
 }
 
 impl<D: Dial> LocalVolume<D> {
     /// Attaches a volume using the given environment.
-    pub(crate) async fn open_in(
+    pub(super) async fn open_in(
         environment: Environment<D>,
         volume: &str,
         options: &Open,
         stats: Arc<VolumeStats>,
     ) -> Result<Self, OpenError> {
         let session = Session::open(environment, volume, options, stats).await?;
-        Ok(Self { session, parent: None, unflushed: Rc::default(), resume_file: None })
-    }
-
-    pub(crate) fn id(&self) -> VolumeId {
-        self.session.volume
+        let layer = Layer { session, parent: None };
+        Ok(Self { layer, unflushed: Rc::default(), resume_file: None })
     }
 
     pub(crate) fn use_reserve_for(&self, is_metadata: IsMetadata) {
-        self.session.reserve.open_to(is_metadata);
+        self.router().is_metadata.get_or_init(|| is_metadata);
     }
 
     /// Asks meta whether the attachment has ended, which an idle session would not notice.
     pub(crate) async fn check_attachment(&self) {
-        self.session.check_token(Token(u64::MAX)).await;
+        self.session.lock.check_token(Token(u64::MAX)).await;
+    }
+
+    /// The stage of the volume's handover, for any thread.
+    pub(crate) fn handover(&self) -> watch::Receiver<HandoverStage> {
+        self.session.lock.stage.subscribe()
+    }
+
+    /// Brings that stage up to date. Fails without a leader, or if the attachment has ended.
+    pub(crate) async fn confirm_handover(&self) -> Result<(), MetaError> {
+        let own = Box::pin(self.session.lock.watch(HandoverStage::None)).await?;
+        self.session.lock.step(Input::Answer(Call::Check(Token(u64::MAX)), &own));
+        Ok(())
+    }
+
+    /// The source's side of a handover: starts the task that closes the volume when a destination claims its lock.
+    pub(super) fn follow_handovers(&self, queue_depth: usize) {
+        // The task must not keep the heartbeats of a dropped session going.
+        let (session, lock) = (Rc::downgrade(&self.session), Rc::clone(&self.session.lock));
+        let unflushed = Rc::clone(&self.unflushed);
+        spawn_local(async move {
+            let must_drain = lock.await_claim().await;
+            let Some(session) = session.upgrade().filter(|_| must_drain) else { return };
+            let layer = Layer { session, parent: None };
+            let volume = Self { layer, unflushed, resume_file: None };
+            // The queue is fair, so earlier requests finish first. Later ones wait, and then find the session ended.
+            let _drained = volume.session.slots.acquire_many(queue_depth as u32).await;
+            if let Err(error) = Box::pin(volume.close()).await {
+                tracing::warn!(volume = %lock.volume, %error, "cannot hand the volume over cleanly");
+            }
+        });
     }
 
     /// Restarts a watch that has been stopped because the session is idle.
     pub(crate) fn resume_watch(&self) {
-        self.session.attempts.wake();
+        self.router().attempts.wake();
     }
 
     pub(crate) fn session_id(&self) -> SessionId {
-        self.session.id
+        self.session.lock.session
     }
 
     /// Time for one operation with all its retries.
     pub(crate) fn io_timeout(&self) -> Duration {
-        self.session.io_timeout
+        self.router().io_timeout
     }
 
     pub(crate) fn stats(&self) -> &VolumeStats {
-        &self.session.stats
+        &self.router().stats
     }
 
     pub(crate) fn offload(&self) -> &Arc<Offload> {
-        &self.session.offload
+        &self.router().offload
     }
 
     /// Stops enforcing the volume's limits, so that a session that is closing does not wait for its backlog.
@@ -170,19 +153,16 @@ impl<D: Dial> LocalVolume<D> {
 
     /// Flushes and detaches the volume. The caller must first wait for its in-flight operations.
     pub(crate) async fn close(&self) -> Result<(), CloseError> {
-        let flushed = if !self.session.is_fenced() {
+        let flushed = if !self.session.lock.is_fenced() {
             self.flush().await
         } else if self.unflushed.borrow().is_empty() {
             Ok(())
         } else {
             Err(BlockError::refused(Kind::Fenced, 0, 0))
         };
-        let detached = if flushed.is_ok() && self.session.lock.is_outgoing() {
-            Box::pin(self.session.yield_lock()).await
-        } else {
-            self.session.detach().await
-        };
-        self.detach_ancestors().await;
+        // Only a flushed session may yield, which passes the lock on without fencing.
+        let exit = if flushed.is_ok() { Exit::Flushed } else { Exit::Unflushed };
+        let detached = self.end(exit).await;
         flushed.map_err(CloseError::Flush)?;
         detached.map_err(CloseError::Detach)
     }
@@ -190,33 +170,29 @@ impl<D: Dial> LocalVolume<D> {
     /// Flushes the volume and ends the session, but leaves its attachment for a successor.
     pub(crate) async fn leave(&self) -> Result<(), CloseError> {
         let flushed = self.flush().await;
-        self.session.stop();
-        self.detach_ancestors().await;
+        drop(self.end(Exit::Leave).await);
         flushed.map_err(CloseError::Flush)
     }
 
     /// Detaches without flushing or waiting for in-flight operations.
     pub(crate) async fn detach(&self) -> Result<(), MetaError> {
-        let detached = self.session.detach().await;
-        self.detach_ancestors().await;
-        detached
+        self.end(Exit::Unflushed).await
     }
 
     /// Detaches at once, and fences the writes that are in flight.
     pub(crate) async fn abandon(&self) -> Result<(), MetaError> {
-        let detached = self.session.abandon().await;
-        self.detach_ancestors().await;
-        detached
+        self.end(Exit::Abandon { is_writer: !self.session.attached.read_only }).await
     }
 
     /// Blames an expiring session's error on the end of its attachment, if it has ended. The snapshot or volume may
     /// have been deleted since, which would otherwise appear as damage.
     pub(crate) async fn explain(&self, error: BlockError) -> BlockError {
-        if !self.session.is_expiring {
+        if !self.session.attached.is_expiring {
             return error;
         }
         self.check_attachment().await;
-        if self.session.is_fenced() { BlockError { kind: Kind::Fenced, ..error } } else { error }
+        let kind = if self.session.lock.is_fenced() { Kind::Fenced } else { error.kind };
+        BlockError { kind, ..error }
     }
 
     #[allow(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
@@ -231,37 +207,43 @@ impl<D: Dial> LocalVolume<D> {
                 return Err(BlockError::refused(Kind::Closed, offset, len));
             }
             let started = Instant::now();
-            let _listed = self.session.waits.operation(started);
-            if self.session.lock.needs_claim()
+            let _listed = self.router().waits.operation(started);
+            // The destination of a handover reads at once, but must take the lock from the source before it writes.
+            if self.session.lock.hold().needs_claim()
                 && !matches!(io, Io::Read { .. } | Io::Extents { .. } | Io::Flush)
-                && let Err(kind) = Box::pin(self.session.claim_lock()).await
+                && let Err(kind) = Box::pin(self.claim_lock()).await
             {
-                self.session.stats.record(op, len, started.elapsed(), false);
+                self.stats().record(op, len, started.elapsed(), false);
                 return Err(BlockError::refused(kind, offset, len));
             }
             let _slot = if let Ok(slot) = self.session.slots.try_acquire() {
                 slot
             } else {
                 // Bound the queue wait, or the timeouts of stalled operations ahead would add up.
-                let slot = timeout(self.session.io_timeout, self.session.slots.acquire()).await;
+                let slot = timeout(self.io_timeout(), self.session.slots.acquire()).await;
                 let Ok(slot) = slot else {
-                    self.session.stats.record(op, len, started.elapsed(), false);
+                    self.stats().record(op, len, started.elapsed(), false);
                     return Err(BlockError::refused(Kind::TimedOut, offset, len));
                 };
                 slot.map_err(|_| BlockError::refused(Kind::Closed, offset, len))?
             };
-            if self.session.is_fenced() {
-                self.session.stats.record(op, len, started.elapsed(), false);
+            // This check follows the queue, because a source hands its lock over while it has all the slots.
+            if self.session.lock.is_fenced() {
+                self.stats().record(op, len, started.elapsed(), false);
                 return Err(BlockError::refused(Kind::Fenced, offset, len));
             }
-            let _in_flight = self.session.stats.in_flight.enter();
+            let _in_flight = self.stats().in_flight.enter();
             let result = self.start(io).await;
             if result.as_ref().is_err_and(|error| error.outcome == Outcome::Unknown) {
-                self.session.lock.needs_fence.set(true);
+                self.session.lock.step(Input::WriteInDoubt);
             }
-            self.session.stats.record(op, len, started.elapsed(), result.is_ok());
+            self.stats().record(op, len, started.elapsed(), result.is_ok());
             result
         }
+    }
+
+    async fn claim_lock(&self) -> Result<(), Kind> {
+        timeout(self.io_timeout(), self.session.lock.claim()).await.unwrap_or(Err(Kind::TimedOut))
     }
 
     /// Dispatches an operation. Uncommon paths are boxed to keep the future small for single-part reads and
@@ -288,15 +270,6 @@ impl<D: Dial> LocalVolume<D> {
         }
     }
 
-    pub(super) fn parts(
-        &self,
-        offset: u64,
-        len: u64,
-        cut: Cut,
-    ) -> impl Iterator<Item = Part> + use<D> {
-        parts(offset, len, self.session.segment_bytes, cut)
-    }
-
     /// Returns the range as a single part, or `None` if it must be split.
     fn only_part(&self, offset: u64, len: u64) -> Option<Part> {
         let first = self.parts(offset, len, Cut::Chunks).next().expect("a range has a part");
@@ -305,7 +278,7 @@ impl<D: Dial> LocalVolume<D> {
 
     /// Like [`Self::only_part`], but also `None` if the checksums are for an I/O thread to compute.
     fn only_small_part(&self, offset: u64, len: usize) -> Option<Part> {
-        let is_small = self.session.offload.checksum_threads(len).is_none();
+        let is_small = self.router().offload.checksum_threads(len).is_none();
         self.only_part(offset, len as u64).filter(|_| is_small)
     }
 
@@ -324,7 +297,7 @@ impl<D: Dial> LocalVolume<D> {
             return Box::pin(self.read_layered(part)).await;
         }
         let ask = Ask::Read { extent: part.extent };
-        match self.session.run_part(part.segment, Some(part.extent), ask).await? {
+        match self.router().run_part(part.segment, Some(part.extent), ask).await? {
             PartDone::Reply(Reply::Data(payload)) => Ok(payload.data),
             PartDone::Hole => Ok(BytesMut::zeroed(part.extent.len() as usize).freeze()),
             PartDone::Reply(_) => Err(self.unexpected_reply(part)),
@@ -339,7 +312,7 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     /// Runs every part to completion, even if some fail. Partial success has the outcome `Unknown`.
-    pub(super) async fn all(
+    async fn all(
         &self,
         parts: impl Iterator<Item = impl Future<Output = Result<(), BlockError>>>,
     ) -> Result<IoDone, BlockError> {
@@ -370,7 +343,7 @@ impl<D: Dial> LocalVolume<D> {
 
     /// Like [`Self::write_part`], but an I/O thread may compute the checksums.
     async fn write_large_part(&self, part: Part, data: Bytes, fua: bool) -> Result<(), BlockError> {
-        let Some(threads) = self.session.offload.checksum_threads(data.len()) else {
+        let Some(threads) = self.router().offload.checksum_threads(data.len()) else {
             return self.write_part(part, data, fua).await;
         };
         let extent = part.extent;
@@ -396,12 +369,23 @@ impl<D: Dial> LocalVolume<D> {
         .await
     }
 
-    pub(super) async fn change(
-        &self,
-        part: Part,
-        ask: Ask<Payload>,
-        fua: bool,
-    ) -> Result<(), BlockError> {
+    /// Zeroes either whole chunks of one segment, or a piece of one chunk.
+    async fn zero_clone(&self, part: Part, discard: bool, fua: bool) -> Result<(), BlockError> {
+        let zero = |part: Part| Ask::Zero { extent: part.extent, discard };
+        if part.extent.chunks().len() > 1 {
+            match self.send_change(part, zero(part)).await? {
+                PartDone::Reply(Reply::Done(at)) => return self.acknowledged(part, at, fua).await,
+                PartDone::Hole => return Ok(()),
+                // Below feature level 2, each chunk must be copied up first.
+                PartDone::Reply(Reply::Inherited) => {}
+                PartDone::Reply(_) => return Err(self.unexpected_reply(part)),
+            }
+        }
+        let chunks = self.parts(self.offset_of(part), part.extent.len(), Cut::Chunks);
+        self.all(chunks.map(|chunk| self.change(chunk, zero(chunk), fua))).await.map(drop)
+    }
+
+    async fn change(&self, part: Part, ask: Ask<Payload>, fua: bool) -> Result<(), BlockError> {
         match self.run_change(part, ask).await? {
             PartDone::Reply(Reply::Done(at)) => self.acknowledged(part, at, fua).await,
             PartDone::Hole => Ok(()),
@@ -411,13 +395,8 @@ impl<D: Dial> LocalVolume<D> {
 
     /// With durability `sync` an acknowledged write is durable; with `flush` it must be remembered,
     /// or flushed now.
-    pub(super) async fn acknowledged(
-        &self,
-        part: Part,
-        at: Position,
-        fua: bool,
-    ) -> Result<(), BlockError> {
-        if self.session.durability == Durability::Sync {
+    async fn acknowledged(&self, part: Part, at: Position, fua: bool) -> Result<(), BlockError> {
+        if self.session.attached.durability == Durability::Sync {
             return Ok(());
         }
         // A write that cannot be recorded for a successor is flushed instead.
@@ -476,7 +455,7 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     async fn flush_segment(&self, segment: u32, acked: Position) -> Result<(), BlockError> {
-        self.session.run_part(segment, None, Ask::Flush { acked }).await.map(|_| ())
+        self.router().run_part(segment, None, Ask::Flush { acked }).await.map(|_| ())
     }
 
     async fn compare(&self, offset: u64, expect: Bytes, data: Bytes) -> Result<IoDone, BlockError> {
@@ -503,42 +482,16 @@ impl<D: Dial> LocalVolume<D> {
         self.runs(part, Ask::Extents { extent: part.extent }).await.map(IoDone::Extents)
     }
 
-    /// Sends a request whose reply is a list of runs.
-    pub(super) async fn runs(&self, part: Part, ask: Ask<Payload>) -> Result<Vec<Run>, BlockError> {
-        match self.session.run_part(part.segment, Some(part.extent), ask).await? {
-            PartDone::Hole => Ok(vec![Run { len: part.extent.len(), data: false }]),
-            PartDone::Reply(Reply::Extents(runs)) => {
-                let runs: Vec<_> =
-                    runs.into_iter().map(|(len, data)| Run { len: u64::from(len), data }).collect();
-                let covered: u64 = runs.iter().map(|r| r.len).sum();
-                let whole = covered == part.extent.len();
-                if whole { Ok(runs) } else { Err(self.unexpected_reply(part)) }
-            }
-            PartDone::Reply(_) => Err(self.unexpected_reply(part)),
-        }
-    }
-
     /// Asks the first segment's primary to accept the session's token, bypassing the I/O queue. Returns false if
     /// the segment is not placed, in which case no primary has answered.
     pub(crate) async fn confirm_token(&self) -> Result<bool, BlockError> {
-        if self.session.is_fenced() {
+        if self.session.lock.is_fenced() {
             return Err(BlockError::refused(Kind::Fenced, 0, 0));
         }
         let part = self.part_at(0, SECTOR_BYTES);
         let ask = Ask::Extents { extent: part.extent };
-        let done = self.session.run_part(part.segment, Some(part.extent), ask).await?;
+        let done = self.router().run_part(part.segment, Some(part.extent), ask).await?;
         Ok(matches!(done, PartDone::Reply(Reply::Extents(_))))
-    }
-
-    /// Builds the error for a reply that does not match its request.
-    pub(super) fn unexpected_reply(&self, part: Part) -> BlockError {
-        BlockError {
-            kind: Kind::Corrupt,
-            outcome: Outcome::Unknown,
-            offset: self.offset_of(part),
-            len: part.extent.len(),
-            tries: 1,
-        }
     }
 }
 

@@ -11,12 +11,12 @@ use std::{
 
 use futures::future::join_all;
 use tidewater_proto::{
-    ids::{SegmentId, ServerId, VolumeId},
+    ids::{SegmentId, ServerId},
     rpc::StuckCause,
 };
 use tokio::time::sleep;
 
-use super::{dial::Dial, links::Links, map::Map, reports::Reports, waits::Waits};
+use super::{dial::Dial, reports::Reports, router::Router};
 
 /// Interval between checks while requests wait.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -29,11 +29,8 @@ const REPORT_AFTER: Duration = Duration::from_secs(5);
 type Targets = BTreeMap<ServerId, SegmentId>;
 
 pub(super) struct Watchdog<D: Dial> {
-    pub(super) volume: VolumeId,
     pub(super) name: String,
-    pub(super) waits: Rc<Waits>,
-    pub(super) map: Rc<Map>,
-    pub(super) links: Rc<Links<D>>,
+    pub(super) router: Rc<Router<D>>,
     pub(super) reports: Arc<Reports>,
 }
 
@@ -47,8 +44,8 @@ impl<D: Dial> Watchdog<D> {
         let (volume, mut logged) = (&self.name, BTreeSet::new());
         loop {
             sleep(CHECK_INTERVAL).await;
-            let stuck =
-                self.waits.stuck(REPORT_AFTER, |index| Some(self.map.route(index)?.primary));
+            let primary = |index| Some(self.router.map.route(index)?.primary);
+            let stuck = self.router.waits.stuck(REPORT_AFTER, primary);
             for (server, (oldest, requests)) in
                 stuck.iter().filter(|(server, _)| logged.insert(**server))
             {
@@ -68,16 +65,16 @@ impl<D: Dial> Watchdog<D> {
             if stuck.is_empty() && !std::mem::take(&mut logged).is_empty() {
                 tracing::info!(volume, "requests are no longer stuck");
             }
-            self.reports.set_stuck(self.volume, stuck);
-            self.waits.any().await;
+            self.reports.set_stuck(self.router.lock.volume, stuck);
+            self.router.waits.any().await;
         }
     }
 
     async fn watch_links(&self) {
-        let mut unreachable = Targets::new();
+        let (Router { map, waits, lock, .. }, mut unreachable) = (&*self.router, Targets::new());
         loop {
             if unreachable.is_empty() {
-                self.waits.any().await;
+                waits.any().await;
             }
             let mut targets = self.silent_primaries();
             if targets.is_empty() && unreachable.is_empty() {
@@ -85,37 +82,37 @@ impl<D: Dial> Watchdog<D> {
                 continue;
             }
             // Stay with the shard that failed, because a firewall may block a single port.
-            targets.extend(unreachable.iter().filter(|(server, _)| self.map.uses(**server)));
+            targets.extend(unreachable.iter().filter(|(server, _)| map.uses(**server)));
             let mut failed = self.probe(&targets, &unreachable).await;
             // The leader needs to know whether another member would be a better primary.
             let new = failed.iter().filter(|(server, _)| !unreachable.contains_key(server));
             let mut others = Targets::new();
-            for route in new.filter_map(|(_, segment)| self.map.route(segment.index)) {
+            for route in new.filter_map(|(_, segment)| map.route(segment.index)) {
                 let servers = route.servers.iter().filter(|server| !targets.contains_key(server));
                 others.extend(servers.map(|&server| (server, route.segment)));
             }
             failed.extend(self.probe(&others, &unreachable).await);
             unreachable = failed;
-            self.reports.set_unreachable(self.volume, &unreachable.keys().copied().collect());
+            self.reports.set_unreachable(lock.volume, &unreachable.keys().copied().collect());
             sleep(PROBE_AFTER).await;
         }
     }
 
     fn silent_primaries(&self) -> Targets {
-        let silent = self.waits.requests().into_iter().filter(|wait| {
+        let silent = self.router.waits.requests().into_iter().filter(|wait| {
             matches!(wait.cause, StuckCause::Unreachable | StuckCause::Unanswered)
                 && wait.since.elapsed() >= PROBE_AFTER
         });
-        let routes = silent.filter_map(|wait| self.map.route(wait.segment));
+        let routes = silent.filter_map(|wait| self.router.map.route(wait.segment));
         routes.map(|route| (route.primary, route.segment)).collect()
     }
 
     /// Returns the unreachable `targets`, and logs how they differ from the `known` ones.
     async fn probe(&self, targets: &Targets, known: &Targets) -> Targets {
         let probes = targets.iter().map(|(&server, &segment)| async move {
-            let (volume, (key, address)) = (&self.name, self.map.shard(server, segment)?);
-            let has_replied = self.links.watch_replies(key);
-            match (self.links.probe(key, address).await, known.contains_key(&server)) {
+            let (volume, (key, address)) = (&self.name, self.router.map.shard(server, segment)?);
+            let has_replied = self.router.links.watch_replies(key);
+            match (self.router.links.probe(key, address).await, known.contains_key(&server)) {
                 (Ok(()), false) => None,
                 (Ok(()), true) => {
                     tracing::info!(volume, %server, "the chunkserver is reachable again");
@@ -137,6 +134,6 @@ impl<D: Dial> Watchdog<D> {
 /// The session of an ancestor ends before its clone's when the clone is flattened.
 impl<D: Dial> Drop for Watchdog<D> {
     fn drop(&mut self) {
-        self.reports.clear(self.volume);
+        self.reports.clear(self.router.lock.volume);
     }
 }

@@ -79,7 +79,7 @@ impl Throttle {
         let users = volume.attachments.iter().filter(|attachment| !attachment.expiring).count();
         meter.set_shares([1.0 / users.max(1) as f64; 2]);
         let throttle = Self {
-            is_exempt: options.ignores_limits,
+            is_exempt: options.io.ignores_limits,
             limits: Cell::default(),
             limiter: RefCell::default(),
             turn: Semaphore::new(1),

@@ -19,7 +19,7 @@ use crate::{
         ExportConfig, Gateway, GatewayError, TakeOver, hosted, ledger::Ledger, loops::Loops,
         on_demand::Reply, roster::Roster,
     },
-    open::{Mode, Open},
+    open::{Intent, Mode, Open},
     session::{CloseError, OpenError, shared_meta},
 };
 
@@ -79,12 +79,12 @@ impl Tasks<'_> {
         if let Some(io_timeout) = gateway.config.io_timeout {
             open = open.io_timeout(io_timeout);
         }
-        open.threads = gateway.volume_threads;
-        open.take_over_after = gateway.take_over_after.filter(|_| is_asked);
-        open.accepts_handover = true;
+        open.io.threads = gateway.volume_threads;
+        open.conflicts.take_over_after = gateway.take_over_after.filter(|_| is_asked);
+        open = open.accepting_handover().failing_after_loss();
         let (contents, was_held) = ledger.past(export.name());
-        (open.tenure, open.keeps_loss) = (Some(contents.tenure), true);
-        open.stays_attached = was_held && ledger.is_awaited(export.name());
+        let has_clients = was_held && ledger.is_awaited(export.name());
+        open.intent = Intent::Continue { tenure: contents.tenure, has_clients };
         open = match export.take_over {
             TakeOver::Never if !was_held => open,
             TakeOver::Never | TakeOver::Own => open.take_over_own(),

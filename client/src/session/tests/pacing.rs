@@ -54,7 +54,7 @@ async fn waiting_requests_follow_a_raised_or_removed_limit_a_close_and_fencing()
         (|volume| limit(volume, None, Some(1 << 30)), None),
         (|volume| limit(volume, None, None), None),
         (LocalVolume::lift_limits, None),
-        (|volume| _ = volume.session.stop(), Some(Kind::Fenced)),
+        (|volume| _ = volume.session.stop(Exit::Leave), Some(Kind::Fenced)),
     ];
     for (change, error) in changes {
         in_memory(|sim| async move {

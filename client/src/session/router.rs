@@ -1,31 +1,80 @@
-//! Drives the retry state machine for one request to one segment.
+//! Delivers each request to the primary of its segment, by driving the retry state machine.
 
-use std::{pin::pin, rc::Rc, sync::atomic::Ordering, time::Duration};
+use std::{
+    cell::{OnceCell, RefCell},
+    collections::BTreeMap,
+    pin::pin,
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
 
+use rand::RngCore;
 use tidewater_proto::{
     entry::Payload,
     frame::Frame,
     geometry::Extent,
     ids::{Epoch, OpId, SegmentId, ServerId, Token},
     peer::{Action as Ask, Refusal, Reply, Request, USES_RESERVE},
+    rpc,
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout_at},
+};
 
 use super::{
-    attach::Session,
-    attempts::{Attempt, AttemptResult},
+    attempts::{Attempt, AttemptResult, Attempts, TRY_TICKS},
     dial::{Dial, FrameSink as _},
+    environment::Environment,
+    hold::Input,
+    links::Links,
+    lock::Lock,
+    map::Map,
+    waits::Waits,
     window::Window,
 };
 use crate::{
     error::{BlockError, Kind},
-    offload::IoThreads,
+    offload::{IoThreads, Offload},
+    open::{Holder, Open},
     retry::{Action, Class, End, Event, Retry},
+    stats::VolumeStats,
 };
+
+/// Interval between checks for timed-out attempts.
+const TICK: Duration = Duration::from_millis(50);
+/// Time between checks for idle connections.
+const IDLE_CHECK: Duration = Duration::from_mins(1);
+/// Ticks without an attempt after which the ticker pauses, so that a process with many idle volumes uses no CPU.
+const PAUSE_TICKS: u64 = 40;
+
+/// Decides from a write's offset in the volume and its data whether it must not fail on a full cluster.
+pub(crate) type IsMetadata = Box<dyn Fn(u64, &[u8]) -> bool + Send>;
+
+pub(super) struct Router<D: Dial> {
+    pub(super) lock: Rc<Lock>,
+    pub(super) segment_bytes: u64,
+    pub(super) io_timeout: Duration,
+    pub(super) map: Rc<Map>,
+    pub(super) links: Rc<Links<D>>,
+    pub(super) attempts: Rc<Attempts>,
+    /// Operation numbers by segment. Servers deduplicate per segment, so a stalled segment blocks no other.
+    windows: RefCell<BTreeMap<u32, Window>>,
+    window_moved: Notify,
+    /// Source of backoff jitter.
+    random: RefCell<Box<dyn RngCore>>,
+    /// Selects the writes that use the servers' metadata reserve, and then wait for space.
+    pub(super) is_metadata: OnceCell<IsMetadata>,
+    pub(super) waits: Waits,
+    pub(super) stats: Arc<VolumeStats>,
+    /// Shared with the sessions of a clone's ancestors.
+    pub(super) offload: Arc<Offload>,
+}
 
 /// The successful result of a request.
 #[derive(Debug)]
-pub(crate) enum PartDone {
+pub(super) enum PartDone {
     /// The server's answer; never a refusal.
     Reply(Reply),
     /// There is no such segment.
@@ -34,34 +83,92 @@ pub(crate) enum PartDone {
 
 /// A guard that keeps an operation number outstanding until dropped.
 struct Number<'a, D: Dial> {
-    session: &'a Session<D>,
+    router: &'a Router<D>,
     segment: u32,
     value: u64,
 }
 
 impl<D: Dial> Drop for Number<'_, D> {
     fn drop(&mut self) {
-        let mut windows = self.session.windows.borrow_mut();
+        let mut windows = self.router.windows.borrow_mut();
         if windows.get_mut(&self.segment).is_some_and(|window| window.close(self.value)) {
-            self.session.window_moved.notify_waiters();
+            self.router.window_moved.notify_waiters();
         }
     }
 }
 
-impl<D: Dial> Session<D> {
+impl<D: Dial> Router<D> {
+    pub(super) fn new(
+        Environment { dial, control, random, boot_time, offload, .. }: Environment<D>,
+        lock: &Rc<Lock>,
+        cluster: String,
+        record: &rpc::Volume,
+        options: &Open,
+        stats: Arc<VolumeStats>,
+    ) -> Self {
+        let Holder { program, instance, host, topology, .. } = options.holder.clone();
+        let (session, volume, topology) = (lock.session.0, record.id, Some(topology));
+        let hello = rpc::HelloClient {
+            session,
+            volume,
+            program,
+            instance,
+            host,
+            topology,
+            block_maps: true,
+        };
+        let attempts = Rc::<Attempts>::default();
+        let map = Map::new(Rc::clone(lock), control, boot_time, record.size_bytes, &attempts);
+        Self {
+            lock: Rc::clone(lock),
+            segment_bytes: record.segment_bytes,
+            io_timeout: options.io.timeout,
+            map: Rc::new(map),
+            links: Rc::new(Links::new(dial, cluster, hello, Rc::clone(&attempts))),
+            attempts,
+            windows: RefCell::default(),
+            window_moved: Notify::new(),
+            random: RefCell::new(random),
+            is_metadata: OnceCell::new(),
+            waits: Waits::default(),
+            stats,
+            offload,
+        }
+    }
+
+    /// Times out attempts and closes idle connections, until the future is dropped.
+    pub(super) async fn tick(self: Rc<Self>) {
+        let (mut ticks, mut idle_check) = (interval(TICK), Instant::now());
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            if self.attempts.idle_ticks() >= PAUSE_TICKS {
+                ticks.reset_at(pause(&self.attempts, idle_check).await);
+            }
+            ticks.tick().await;
+            for late in self.attempts.tick(TRY_TICKS) {
+                self.links.suspect(late);
+            }
+            self.offload.observe(self.attempts.take_peak());
+            if Instant::now() >= idle_check {
+                self.links.close_idle();
+                idle_check = Instant::now() + IDLE_CHECK;
+            }
+        }
+    }
+
     async fn open_number(&self, segment: u32) -> Number<'_, D> {
         loop {
             let opened = self.windows.borrow_mut().entry(segment).or_default().open();
             if let Some(value) = opened {
-                return Number { session: self, segment, value };
+                return Number { router: self, segment, value };
             }
             self.window_moved.notified().await;
         }
     }
 
     /// Sends `ask` to the segment's primary, retrying until it succeeds or fails permanently.
-    pub(crate) fn run_part(
-        self: &Rc<Self>,
+    pub(super) fn run_part(
+        &self,
         segment: u32,
         extent: Option<Extent>,
         ask: Ask<Payload>,
@@ -73,7 +180,7 @@ impl<D: Dial> Session<D> {
     ///
     /// Rare branches are boxed to keep the future small and cheap to move.
     pub(super) async fn run_part_as(
-        self: &Rc<Self>,
+        &self,
         class: Class,
         segment: u32,
         extent: Option<Extent>,
@@ -103,7 +210,7 @@ impl<D: Dial> Session<D> {
                     Box::pin(self.look_up(segment, *fresh, &mut sent, read, &mut answer)).await
                 }
                 Action::Place => Box::pin(self.map.place(segment)).await,
-                Action::CheckToken(token) => Box::pin(self.check_token(*token)).await,
+                Action::CheckToken(token) => Box::pin(self.lock.check_token(*token)).await,
                 Action::Pause { ms } => {
                     Box::pin(sleep(Duration::from_millis(*ms))).await;
                     Event::Paused
@@ -117,7 +224,7 @@ impl<D: Dial> Session<D> {
             self.waits.note(&mut wait, segment, began, &event);
             let jitter =
                 if event == Event::Answered { 0 } else { self.random.borrow_mut().next_u64() };
-            if self.reserve.is_needed(&event, &frame, self.segment_bytes) {
+            if self.needs_reserve(&event, &frame) {
                 retry.wait_for_space();
             }
             action = retry.step(event, jitter);
@@ -128,13 +235,26 @@ impl<D: Dial> Session<D> {
         }
     }
 
+    /// Whether `event` reports a lack of space for a metadata write.
+    fn needs_reserve(&self, event: &Event, frame: &Frame) -> bool {
+        if let Event::Refused(Refusal::NoSpace) | Event::Unplaceable = event
+            && let (Some(is_metadata), Frame::Request { request, .. }) =
+                (self.is_metadata.get(), frame)
+            && let Ask::Write { extent, data } | Ask::CopyUp { extent, data } = &request.action
+        {
+            let start = u64::from(request.segment.index) * self.segment_bytes;
+            return is_metadata(start + extent.offset(), &data.data);
+        }
+        false
+    }
+
     /// Builds the request frame. Each attempt fills in its id, epoch, token and lowest open number.
     fn frame(&self, segment: u32, number: u64, action: Ask<Payload>) -> Frame {
         let request = Request {
-            segment: SegmentId { volume: self.volume, index: segment },
+            segment: SegmentId { volume: self.lock.volume, index: segment },
             epoch: Epoch(0),
             token: Token(0),
-            op: OpId { session: self.id, number },
+            op: OpId { session: self.lock.session, number },
             lowest_open: 0,
             action,
         };
@@ -143,7 +263,7 @@ impl<D: Dial> Session<D> {
 
     /// Sends the request; none if there is no connection to the server.
     async fn send(
-        self: &Rc<Self>,
+        &self,
         server: ServerId,
         epoch: Epoch,
         frame: &mut Frame,
@@ -161,7 +281,7 @@ impl<D: Dial> Session<D> {
         let sent = self.attempts.start(link, request.segment.index);
         *id = sent.id() | if retry.waits_for_space() { USES_RESERVE } else { 0 };
         request.epoch = epoch;
-        request.token = self.token.get();
+        request.token = self.lock.hold().token;
         let windows = self.windows.borrow();
         request.lowest_open = windows.get(&request.segment.index).map_or(0, Window::lowest_open);
         drop(windows);
@@ -171,7 +291,7 @@ impl<D: Dial> Session<D> {
 
     /// Refreshes the segment's route while still accepting a late reply to the outstanding attempt.
     async fn look_up(
-        self: &Rc<Self>,
+        &self,
         segment: u32,
         fresh: bool,
         sent: &mut Option<Attempt>,
@@ -243,12 +363,23 @@ impl<D: Dial> Session<D> {
             (End::Answered, None) => unreachable!("an answered request has an answer"),
         };
         if kind == Kind::Fenced {
-            self.fenced.store(true, Ordering::Relaxed);
+            self.lock.step(Input::Fenced);
         }
         let start = u64::from(segment) * self.segment_bytes;
         let offset = start + extent.map_or(0, Extent::offset);
         Err(BlockError { kind, outcome, offset, len: extent.map_or(0, Extent::len), tries })
     }
+}
+
+/// Waits for the next attempt or for `limit`, and returns the time of the next tick.
+async fn pause(attempts: &Attempts, limit: Instant) -> Instant {
+    let began = Instant::now();
+    if timeout_at(limit, attempts.started()).await.is_err() {
+        return limit;
+    }
+    // The ticks keep their phase, so an attempt times out when it would have without the pause.
+    let phase = began.elapsed().as_nanos() % TICK.as_nanos();
+    Instant::now() + TICK.saturating_sub(Duration::from_nanos(phase as u64))
 }
 
 fn class(ask: &Ask<Payload>) -> Class {

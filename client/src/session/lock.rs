@@ -1,0 +1,210 @@
+//! Drives a session's [`Hold`]: makes the calls to the meta leader, and publishes the state to other tasks and threads.
+
+use std::{
+    cell::Cell,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tidewater_proto::{
+    ids::{SessionId, Token, VolumeId},
+    meta_client::{CallTimeouts, MetaClient, MetaCode, MetaError},
+    rpc::{self, HandoverStage as Stage, attachments_client::AttachmentsClient},
+};
+use tokio::{
+    sync::{Mutex, Notify, watch},
+    time::sleep,
+};
+
+use super::{
+    environment::Control,
+    heartbeat::{self, Target},
+    hold::{Call, Exit, Hold, Input, Release, State},
+    shared_meta,
+};
+use crate::{error::Kind, retry::Event};
+
+/// The leader holds a call for up to 2.5 s.
+const CALL: CallTimeouts =
+    CallTimeouts { per_try: Duration::from_secs(4), total: Duration::from_secs(6) };
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+pub(super) struct Lock {
+    pub(super) session: SessionId,
+    pub(super) volume: VolumeId,
+    control: Rc<dyn Control>,
+    /// The cluster to which heartbeats go.
+    pub(super) target: Option<Target>,
+    hold: Cell<Hold>,
+    /// [`State::Ended`] for any thread. The heartbeat thread also sets it, when an expiring attachment has ended.
+    pub(super) fenced: Arc<AtomicBool>,
+    /// [`Hold::stage`] for any thread.
+    pub(super) stage: watch::Sender<Stage>,
+    /// Lets concurrent writes share one claim.
+    claiming: Mutex<()>,
+    /// Makes [`Self::await_claim`] ask the leader for the stage.
+    pub(super) changed: Notify,
+}
+
+impl Lock {
+    pub(super) fn new(
+        volume: VolumeId,
+        own: &rpc::Attachment,
+        control: Rc<dyn Control>,
+        target: Option<Target>,
+    ) -> Self {
+        let (session, hold) = (SessionId(own.session), Cell::new(Hold::new(own)));
+        let stage = watch::Sender::new(own.handover());
+        let (fenced, claiming, changed) = Default::default();
+        Self { session, volume, control, target, hold, fenced, stage, claiming, changed }
+    }
+
+    pub(super) fn hold(&self) -> Hold {
+        self.hold.get()
+    }
+
+    pub(super) fn is_fenced(&self) -> bool {
+        self.fenced.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn step(&self, input: Input<'_>) -> State {
+        self.update(|hold| hold.step(input))
+    }
+
+    pub(super) fn end(&self, exit: Exit) -> Release {
+        self.changed.notify_one();
+        self.update(|hold| hold.end(exit))
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut Hold) -> T) -> T {
+        let mut hold = self.hold();
+        if self.is_fenced() {
+            hold.step(Input::Fenced);
+        }
+        let output = change(&mut hold);
+        self.fenced.fetch_or(hold.state == State::Ended, Ordering::Relaxed);
+        if self.hold.replace(hold).stage != hold.stage {
+            self.stage.send_replace(hold.stage);
+            // The answer may have been overtaken, so each change is checked with the leader.
+            self.changed.notify_one();
+        }
+        output
+    }
+
+    /// The destination's side of a handover: returns once this session may write.
+    pub(super) async fn claim(&self) -> Result<(), Kind> {
+        let request = rpc::AttachmentRequest { session: self.session.0 };
+        let call =
+            |channel| async move { AttachmentsClient::new(channel).claim_lock(request).await };
+        let _turn = self.claiming.lock().await;
+        // The leader answers after a bounded wait, even if some primary has yet to fence the source.
+        while self.step(Input::Write) == State::Claiming {
+            let answer = async { self.meta()?.call_service(CALL, call).await }.await;
+            self.take_answer(Call::Claim, answer).await;
+        }
+        if self.is_fenced() { Err(Kind::Fenced) } else { Ok(()) }
+    }
+
+    /// Follows handovers. Returns true when this session is a source that must drain, or false when it has ended.
+    pub(super) async fn await_claim(&self) -> bool {
+        loop {
+            // Between handovers no call is open at the leader. The map's watch signals the next announcement.
+            if self.hold().stage == Stage::None {
+                self.changed.notified().await;
+            }
+            if let state @ (State::Draining | State::Ended) = self.step(Input::OfferDrain) {
+                return state == State::Draining;
+            }
+            let answer = Box::pin(self.watch(self.hold().stage)).await;
+            // The map's watch signals each handover only once, so a failed call must be repeated from here.
+            if answer.as_ref().is_err_and(MetaError::is_transient) {
+                self.changed.notify_one();
+            }
+            self.take_answer(Call::Watch, answer).await;
+        }
+    }
+
+    /// Returns the attachment once its stage is no longer `known`, or at once for [`Stage::None`].
+    pub(super) async fn watch(&self, known: Stage) -> Result<rpc::Attachment, MetaError> {
+        let request = rpc::WatchHandoverRequest { session: self.session.0, known: known.into() };
+        let call =
+            |channel| async move { AttachmentsClient::new(channel).watch_handover(request).await };
+        self.meta()?.call_service(CALL, call).await
+    }
+
+    async fn take_answer(&self, call: Call, answer: Result<rpc::Attachment, MetaError>) {
+        match answer {
+            Ok(own) => _ = self.step(Input::Answer(call, &own)),
+            Err(error) if error.code == MetaCode::NotFound => _ = self.step(Input::Fenced),
+            Err(error) => {
+                tracing::debug!(volume = %self.volume, %error, "cannot follow the handover");
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    pub(super) async fn attachment(&self) -> Result<rpc::Attachment, MetaError> {
+        self.control.attachment(rpc::AttachmentRequest { session: self.session.0 }).await
+    }
+
+    /// Handles a server's demand for a newer token. Either this session was detached, or it was issued the
+    /// new token when another session was forcibly detached.
+    pub(super) async fn check_token(&self, wanted: Token) -> Event {
+        if self.is_fenced() {
+            return Event::Detached;
+        }
+        // Another request has already fetched the token.
+        if self.hold().token >= wanted {
+            return Event::TokenRaised;
+        }
+        match self.attachment().await {
+            Ok(own) => {
+                self.step(Input::Answer(Call::Check(wanted), &own));
+                // With an older token, the server that refused is ahead of the node that answered.
+                if Token(own.token) >= wanted { Event::TokenRaised } else { Event::MapUnavailable }
+            }
+            Err(error) if error.code == MetaCode::NotFound => {
+                tracing::warn!(volume = %self.volume, session = self.session.0, "attachment fenced; further I/O will fail");
+                self.step(Input::Fenced);
+                Event::Detached
+            }
+            Err(_) => Event::MapUnavailable,
+        }
+    }
+
+    pub(super) async fn release(&self, release: Release) -> Result<(), MetaError> {
+        match release {
+            Release::Nothing => Ok(()),
+            Release::Detach { force } => self.detach(force).await,
+            Release::HandOver { needs_fence } => Box::pin(self.hand_over(needs_fence)).await,
+        }
+    }
+
+    async fn hand_over(&self, needs_fence: bool) -> Result<(), MetaError> {
+        let request = rpc::AttachmentRequest { session: self.session.0 };
+        let call =
+            |channel| async move { AttachmentsClient::new(channel).yield_lock(request).await };
+        // A detach moves the lock too, but the destination must then wait until every primary has a new token.
+        if needs_fence || self.meta()?.call_service(CALL, call).await.is_err() {
+            self.detach(false).await?;
+        }
+        tracing::info!(volume = %self.volume, session = self.session.0, "handed the volume over");
+        Ok(())
+    }
+
+    async fn detach(&self, force: bool) -> Result<(), MetaError> {
+        let request = rpc::DetachRequest { session: self.session.0, force, request: String::new() };
+        match heartbeat::detach(&*self.control, self.target.as_ref(), request).await {
+            Err(error) if error.code != MetaCode::NotFound => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    fn meta(&self) -> Result<Rc<MetaClient>, MetaError> {
+        shared_meta::client(self.target.as_ref().map_or(&[], |(_, endpoints)| endpoints))
+    }
+}

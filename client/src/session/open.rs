@@ -1,0 +1,182 @@
+//! Opens a volume over the real network, with its resume file and the ancestors of a clone.
+
+use std::{rc::Rc, sync::Arc, time::Duration};
+
+use futures::future::{FutureExt as _, ready};
+use tidewater_proto::{
+    meta_client::{MetaClient, MetaCode, MetaError, News, RESPONSE_BYTES_MAX},
+    rpc::{self, attachments_client::AttachmentsClient},
+};
+
+use super::{
+    attach::OpenError,
+    environment::{ATTACH, Answer, CHECK, Control, Environment},
+    hold::Exit,
+    inherit::Parent,
+    resume::ResumeFile,
+    volume::LocalVolume,
+};
+use crate::{
+    device::LocalBlockDevice as _,
+    offload::Offload,
+    open::{Mode, Open},
+    stats::VolumeStats,
+};
+
+/// The client of the meta nodes that a clone shares with its ancestors, and their configured addresses.
+type Meta<'a> = (&'a Rc<MetaClient>, &'a [String]);
+
+impl LocalVolume {
+    /// Attaches a volume over the real network. Must run in a `LocalSet` on a `current_thread` runtime.
+    pub(crate) async fn open(
+        endpoints: &[String],
+        volume: &str,
+        options: &Open,
+        stats: Arc<VolumeStats>,
+    ) -> Result<Self, OpenError> {
+        let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
+        let meta = super::shared_meta::client(endpoints).map_err(failed)?;
+        let offload = Arc::new(Offload::new(options.io.threads));
+        let environment =
+            Environment::real(Rc::<MetaClient>::clone(&meta), Some(endpoints.to_vec()), offload);
+        let unusable = |error: std::io::Error| {
+            let message = format!("cannot use the state file: {error}");
+            failed(MetaError { code: MetaCode::Internal, message })
+        };
+        let file =
+            options.resume_file.clone().map(ResumeFile::open).transpose().map_err(unusable)?;
+        let intent = file.as_ref().map_or_else(|| options.intent.clone(), ResumeFile::intent);
+        let mut options = options.clone().intending(intent);
+        options.holder.process = Some(super::process::own());
+        let mut opened = Self::open_in(environment, volume, &options, stats).await?;
+        opened.open_ancestors((&meta, endpoints), volume, &options).await?;
+        if let Some(file) = file {
+            // No successor could resume an attachment whose key is not in the file.
+            if !file.resumes()
+                && let Err(error) = file.attached()
+            {
+                drop(opened.detach().await);
+                return Err(unusable(error));
+            }
+            // The first flush must cover the writes that were acknowledged to the previous process.
+            for (segment, at) in file.unflushed() {
+                opened.unflushed.borrow_mut().acknowledged(segment, at);
+            }
+            opened.resume_file = Some(Rc::new(file.into()));
+        }
+        // Any exclusive holder can become a source, including one that starts as a destination.
+        if options.mode == Mode::Exclusive {
+            opened.follow_handovers(options.io.queue_depth);
+        }
+        Ok(opened)
+    }
+
+    /// Ends the session if its volume is a clone whose ancestors cannot be opened.
+    async fn open_ancestors(
+        &mut self,
+        meta: Meta<'_>,
+        name: &str,
+        options: &Open,
+    ) -> Result<(), OpenError> {
+        let Some(link) = &self.session.attached.parent else { return Ok(()) };
+        match Box::pin(self.open_parent(meta, name, options, link)).await {
+            Ok(parent) => {
+                let is_alone = self.snapshot().is_some() || options.mode == Mode::Exclusive;
+                let layer = parent.layer.clone();
+                let submit = Box::new(move |io| parent.submit(io).boxed_local());
+                self.layer.parent = Some(Rc::new(Parent::new(layer, submit, is_alone)));
+            }
+            // The clone was flattened after it was attached.
+            Err(OpenError::Meta { source, .. })
+                if source.code == MetaCode::NotFound && self.session.is_standalone().await => {}
+            Err(error) => {
+                let exit = if options.intent.resumes() { Exit::Leave } else { Exit::Unflushed };
+                drop(self.end(exit).await);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    async fn open_parent(
+        &self,
+        (meta, endpoints): Meta<'_>,
+        clone: &str,
+        options: &Open,
+        link: &rpc::Snapshot,
+    ) -> Result<Self, OpenError> {
+        let (name, options) = (&link.volume, options.for_parent(clone, &link.name));
+        let offload = Arc::clone(self.offload());
+        let environment = if self.session.attached.covers_ancestors {
+            let request =
+                rpc::AncestorRequest { session: self.session_id().0, volume: link.volume_id };
+            let control = Rc::new(Ancestor { meta: Rc::clone(meta), request });
+            let reports = Arc::clone(&self.session.reports);
+            Environment { reports, ..Environment::real(control, None, offload) }
+        } else {
+            Environment::real(Rc::<MetaClient>::clone(meta), Some(endpoints.to_vec()), offload)
+        };
+        let mut parent = Self::open_in(environment, name, &options, Arc::default()).await?;
+        if parent.snapshot().is_none_or(|own| (own.volume_id, own.id) != (link.volume_id, link.id))
+        {
+            // The parent was renamed between the two attaches.
+            drop(parent.detach().await);
+            let (volume, what) = (clone.to_owned(), "the clone's parent");
+            return Err(OpenError::Malformed { volume, what });
+        }
+        parent.open_ancestors((meta, endpoints), name, &options).await?;
+        Ok(parent)
+    }
+}
+
+/// The meta calls of an ancestor under its clone's attachment. Attaching only describes it, and detaching does nothing.
+struct Ancestor {
+    meta: Rc<MetaClient>,
+    request: rpc::AncestorRequest,
+}
+
+macro_rules! forward {
+    ($($name:ident($request:ident) -> $reply:ty;)*) => {
+        $(fn $name(&self, request: rpc::$request) -> Answer<'_, $reply> {
+            Control::$name(&*self.meta, request)
+        })*
+    };
+}
+
+impl Control for Ancestor {
+    fn status(&self) -> Answer<'_, rpc::StatusReply> {
+        Control::status(&*self.meta)
+    }
+
+    fn attach(&self, _: rpc::AttachRequest) -> Answer<'_, rpc::AttachReply> {
+        let request = self.request;
+        Box::pin(self.meta.call_service(ATTACH, move |channel| async move {
+            let mut client =
+                AttachmentsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            client.open_ancestor(request).await
+        }))
+    }
+
+    fn detach(&self, _: rpc::DetachRequest) -> Answer<'_, rpc::Empty> {
+        Box::pin(ready(Ok(rpc::Empty {})))
+    }
+
+    fn attachment(&self, _: rpc::AttachmentRequest) -> Answer<'_, rpc::Attachment> {
+        let request = self.request;
+        Box::pin(self.meta.call_service(CHECK, move |channel| async move {
+            AttachmentsClient::new(channel).get_ancestor(request).await
+        }))
+    }
+
+    /// An image rarely changes, and thousands of clones may watch it. Each restart costs the leader three calls.
+    fn watch_quiet_max(&self) -> Duration {
+        Duration::from_mins(1)
+    }
+
+    forward! {
+        list_segments(ListSegmentsRequest) -> rpc::ListSegmentsReply;
+        find_segment(SegmentRequest) -> rpc::FindSegmentReply;
+        ensure_segment(SegmentRequest) -> rpc::Segment;
+        watch(WatchRequest) -> News;
+    }
+}
