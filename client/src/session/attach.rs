@@ -25,10 +25,9 @@ use tokio::{
 use super::{
     dial::Dial,
     environment::{ATTACH, Control, Environment},
-    heartbeat::{self, Heartbeat},
+    heartbeat::Heartbeat,
     hold::{Exit, Release},
-    lock::Lock,
-    reports::Reports,
+    lock::{Lock, detach},
     router::Router,
     watchdog::Watchdog,
 };
@@ -107,7 +106,6 @@ pub(super) struct Session<D: Dial> {
     pub(super) throttle: Rc<Throttle>,
     /// With [`Open::failing_after_loss`], whether writes have been lost.
     pub(super) loss: Option<Arc<AtomicBool>>,
-    pub(super) reports: Arc<Reports>,
     heartbeat: Cell<Option<Heartbeat>>,
     /// The timeout ticker, the map watch and the watchdog.
     background: [AbortHandle; 3],
@@ -120,7 +118,7 @@ impl<D: Dial> Session<D> {
         volume: &str,
         options: &Open,
         stats: Arc<VolumeStats>,
-    ) -> Result<Rc<Self>, OpenError> {
+    ) -> Result<Self, OpenError> {
         let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
         let lacks = |what| OpenError::Malformed { volume: volume.to_owned(), what };
         let status = environment.control.status().await.map_err(failed)?;
@@ -129,16 +127,16 @@ impl<D: Dial> Session<D> {
         // The id makes the attach idempotent, and names the attachment even if no reply arrives.
         let request = intent.request().cloned().unwrap_or_else(|| environment.request_name());
         let undo = rpc::DetachRequest { request: request.clone(), ..Default::default() };
-        let reply = match attach(&*control, options.attach_request(volume, request), options).await
-        {
+        let asked = options.attach_request(volume, request);
+        let reply = match attach(&*control, asked, options).await {
             Ok(reply) => reply,
             Err(error) => {
                 // Without an answer the attachment may exist, and would block the volume. It must stay if it has
                 // replaced an attachment on which a client still relies.
                 if error.is_transient() && !intent.resumes() && !intent.protects_clients() {
-                    // Only the detach of a random id is repeated later. A promotion's attachment is the leader's to manage.
+                    // A late repetition must not end an attachment with a given id, such as a promotion's.
                     let target = target.as_ref().filter(|_| intent.request().is_none());
-                    drop(heartbeat::detach(&*control, target, undo).await);
+                    drop(detach(&*control, target, undo).await);
                 }
                 return Err(failed(error));
             }
@@ -162,12 +160,11 @@ impl<D: Dial> Session<D> {
         }
         // The reply shows whether this session has the lock, or is the destination of a handover.
         let lock = Rc::new(Lock::new(VolumeId(record.id), &attachment, control, target));
-        let (loss, reports) =
-            (options.io.keeps_loss.then(Arc::default), Arc::clone(&environment.reports));
+        let loss = options.io.keeps_loss.then(Arc::default);
         let heartbeat = lock.target.clone().map(|target| {
             // A heartbeat ends only an expiring session. Any other learns of its end when it next asks the leader.
             let ended = options.expiring.then(|| Arc::clone(&lock.fenced));
-            let (meter, reports) = (Arc::clone(&stats.meter), Arc::clone(&reports));
+            let (meter, reports) = (Arc::clone(&stats.meter), Arc::clone(&environment.reports));
             Heartbeat::start(target, lock.session, ended, loss.clone(), meter, reports)
         });
         let (fenced, meter) = (Arc::clone(&lock.fenced), Arc::clone(&stats.meter));
@@ -176,12 +173,8 @@ impl<D: Dial> Session<D> {
             Rc::new(Router::new(environment, &lock, status.cluster, &record, options, stats));
         router.map.take(&reply.segments, &reply.servers);
         let (map, is_lazy) = (Rc::clone(&router.map), options.io.lazy_watch);
-        let watch = map.follow(Rc::clone(&throttle), Arc::clone(&reports), is_lazy);
-        let watchdog = Watchdog {
-            name: record.name.clone(),
-            router: Rc::clone(&router),
-            reports: Arc::clone(&reports),
-        };
+        let watch = map.follow(Rc::clone(&throttle), Arc::clone(&router.reports), is_lazy);
+        let watchdog = Watchdog { name: record.name.clone(), router: Rc::clone(&router) };
         let background = [
             spawn_local(Rc::clone(&router).tick()).abort_handle(),
             spawn_local(watch).abort_handle(),
@@ -198,17 +191,7 @@ impl<D: Dial> Session<D> {
             tenure: record.tenure,
         };
         let (slots, heartbeat) = (Semaphore::new(options.io.queue_depth), Cell::new(heartbeat));
-        Ok(Rc::new(Self {
-            attached,
-            lock,
-            router,
-            slots,
-            throttle,
-            loss,
-            reports,
-            heartbeat,
-            background,
-        }))
+        Ok(Self { attached, lock, router, slots, throttle, loss, heartbeat, background })
     }
 
     /// Returns the device properties with the latest known volume size.

@@ -40,11 +40,8 @@ pub(crate) type Answer<'a, T> = LocalBoxFuture<'a, Result<T, MetaError>>;
 pub(crate) trait Control {
     /// Returns the cluster's status, including its id.
     fn status(&self) -> Answer<'_, rpc::StatusReply>;
-    /// Attaches a volume.
     fn attach(&self, request: rpc::AttachRequest) -> Answer<'_, rpc::AttachReply>;
-    /// Releases an attachment.
     fn detach(&self, request: rpc::DetachRequest) -> Answer<'_, rpc::Empty>;
-    /// Returns the current state of an attachment.
     fn attachment(&self, request: rpc::AttachmentRequest) -> Answer<'_, rpc::Attachment>;
     /// Lists segments. The result may be stale unless the request is linearizable.
     fn list_segments(
@@ -55,7 +52,6 @@ pub(crate) trait Control {
     fn find_segment(&self, request: rpc::SegmentRequest) -> Answer<'_, rpc::FindSegmentReply>;
     /// Places a segment if necessary.
     fn ensure_segment(&self, request: rpc::SegmentRequest) -> Answer<'_, rpc::Segment>;
-    /// Begins a watch.
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
     /// A watch is restarted after this much silence unless its node leads, in case that was removed from the cluster.
     fn watch_quiet_max(&self) -> Duration {
@@ -115,7 +111,6 @@ impl Control for MetaClient {
 pub(crate) struct Environment<D> {
     /// Transport to the chunkserver shards.
     pub(crate) dial: D,
-    /// Client for the metadata cluster.
     pub(crate) control: Rc<dyn Control>,
     /// Source of idempotency keys and backoff jitter.
     pub(crate) random: Box<dyn RngCore>,

@@ -15,15 +15,12 @@ use std::{
 
 use tidewater_proto::{
     ids::SessionId,
-    meta_client::{CallTimeouts, MetaClient, MetaError},
+    meta_client::{CallTimeouts, MetaClient},
     rpc::{self, attachments_client::AttachmentsClient},
 };
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
-use super::{
-    environment::Control,
-    reports::{CHANGED, Reports},
-};
+use super::reports::{CHANGED, Reports};
 use crate::throttle::Meter;
 
 const PERIOD: Duration = Duration::from_secs(2);
@@ -78,22 +75,9 @@ impl Clusters {
     }
 }
 
-/// Requests a detach. Without an answer, it is repeated in the background if there is a `target`.
-pub(super) async fn detach(
-    control: &dyn Control,
-    target: Option<&Target>,
-    request: rpc::DetachRequest,
-) -> Result<rpc::Empty, MetaError> {
-    let answer = control.detach(request.clone()).await;
-    if let Some(target) = target.filter(|_| answer.as_ref().is_err_and(MetaError::is_transient)) {
-        detach_later(target, request);
-    }
-    answer
-}
-
 /// Repeats a detach that got no answer, for as long as this process runs. Otherwise an attachment that nobody uses
 /// would block the volume, even for its former holder.
-fn detach_later(target: &Target, request: rpc::DetachRequest) {
+pub(super) fn detach_later(target: &Target, request: rpc::DetachRequest) {
     let mut clusters = clusters();
     if clusters.running(target).is_some() {
         let detaches = clusters.detaches.entry(target.clone()).or_default();

@@ -25,7 +25,7 @@ pub(super) enum State {
     Incoming,
     /// A destination whose writes wait for the answer to its claim.
     Claiming,
-    /// The session has all the access of its mode. Every session except a destination starts here.
+    /// Every session except a destination starts here. If it has been replaced unawares, primaries refuse its token.
     Holding,
     /// A source that finishes the requests that are already queued, and then ends.
     Draining,
@@ -37,7 +37,7 @@ pub(super) enum State {
 pub(super) enum Input<'a> {
     /// A write is about to start.
     Write,
-    /// A write has failed, but may still take effect.
+    /// An operation has failed, but may still take effect.
     WriteInDoubt,
     /// The leader has answered a call with the session's attachment. Answers may overtake each other.
     Answer(Call, &'a rpc::Attachment),
@@ -51,7 +51,7 @@ pub(super) enum Input<'a> {
 pub(super) enum Call {
     Claim,
     Watch,
-    /// A check whether the attachment has at least this token.
+    /// A check whether the attachment has at least this token. `u64::MAX` only refreshes the stage.
     Check(Token),
 }
 
@@ -68,18 +68,13 @@ pub(super) enum Exit {
     Leave,
 }
 
-/// The call with which an ended session gives up its attachment.
+/// The call with which an ended session gives up its attachment. A forced detach raises the fencing token. A handover
+/// yields to the destination and keeps the token, unless the source `needs_fence`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Release {
     Nothing,
-    /// `force` raises the fencing token.
-    Detach {
-        force: bool,
-    },
-    /// Passes the lock to the destination. A yield keeps the token, so a source that `needs_fence` detaches instead.
-    HandOver {
-        needs_fence: bool,
-    },
+    Detach { force: bool },
+    HandOver { needs_fence: bool },
 }
 
 /// A session's hold on its volume.

@@ -156,13 +156,8 @@ impl<D: Dial> Layer<D> {
 
     /// Builds the error for a reply that does not match its request.
     pub(super) fn unexpected_reply(&self, part: Part) -> BlockError {
-        BlockError {
-            kind: Kind::Corrupt,
-            outcome: Outcome::Unknown,
-            offset: self.offset_of(part),
-            len: part.extent.len(),
-            tries: 1,
-        }
+        let (offset, len) = (self.offset_of(part), part.extent.len());
+        BlockError { kind: Kind::Corrupt, outcome: Outcome::Unknown, offset, len, tries: 1 }
     }
 
     fn needed_parent(&self) -> Option<&Parent<D>> {

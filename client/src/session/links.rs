@@ -96,7 +96,6 @@ impl<D: Dial> Links<D> {
     ) -> Self {
         let hello = rpc::Hello {
             version: VERSION.into(),
-            features: 0,
             cluster,
             who: Some(rpc::hello::Who::Client(client)),
             ..Default::default()

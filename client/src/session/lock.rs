@@ -198,7 +198,7 @@ impl Lock {
 
     async fn detach(&self, force: bool) -> Result<(), MetaError> {
         let request = rpc::DetachRequest { session: self.session.0, force, request: String::new() };
-        match heartbeat::detach(&*self.control, self.target.as_ref(), request).await {
+        match detach(&*self.control, self.target.as_ref(), request).await {
             Err(error) if error.code != MetaCode::NotFound => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
@@ -207,4 +207,17 @@ impl Lock {
     fn meta(&self) -> Result<Rc<MetaClient>, MetaError> {
         shared_meta::client(self.target.as_ref().map_or(&[], |(_, endpoints)| endpoints))
     }
+}
+
+/// Requests a detach. Without an answer, it is repeated in the background if there is a `target`.
+pub(super) async fn detach(
+    control: &dyn Control,
+    target: Option<&Target>,
+    request: rpc::DetachRequest,
+) -> Result<rpc::Empty, MetaError> {
+    let answer = control.detach(request.clone()).await;
+    if let Some(target) = target.filter(|_| answer.as_ref().is_err_and(MetaError::is_transient)) {
+        heartbeat::detach_later(target, request);
+    }
+    answer
 }

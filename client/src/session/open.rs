@@ -111,7 +111,7 @@ impl LocalVolume {
             let request =
                 rpc::AncestorRequest { session: self.session_id().0, volume: link.volume_id };
             let control = Rc::new(Ancestor { meta: Rc::clone(meta), request });
-            let reports = Arc::clone(&self.session.reports);
+            let reports = Arc::clone(&self.router().reports);
             Environment { reports, ..Environment::real(control, None, offload) }
         } else {
             Environment::real(Rc::<MetaClient>::clone(meta), Some(endpoints.to_vec()), offload)

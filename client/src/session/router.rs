@@ -31,6 +31,7 @@ use super::{
     links::Links,
     lock::Lock,
     map::Map,
+    reports::Reports,
     waits::Waits,
     window::Window,
 };
@@ -67,6 +68,7 @@ pub(super) struct Router<D: Dial> {
     /// Selects the writes that use the servers' metadata reserve, and then wait for space.
     pub(super) is_metadata: OnceCell<IsMetadata>,
     pub(super) waits: Waits,
+    pub(super) reports: Arc<Reports>,
     pub(super) stats: Arc<VolumeStats>,
     /// Shared with the sessions of a clone's ancestors.
     pub(super) offload: Arc<Offload>,
@@ -99,7 +101,7 @@ impl<D: Dial> Drop for Number<'_, D> {
 
 impl<D: Dial> Router<D> {
     pub(super) fn new(
-        Environment { dial, control, random, boot_time, offload, .. }: Environment<D>,
+        Environment { dial, control, random, boot_time, offload, reports, .. }: Environment<D>,
         lock: &Rc<Lock>,
         cluster: String,
         record: &rpc::Volume,
@@ -131,6 +133,7 @@ impl<D: Dial> Router<D> {
             random: RefCell::new(random),
             is_metadata: OnceCell::new(),
             waits: Waits::default(),
+            reports,
             stats,
             offload,
         }

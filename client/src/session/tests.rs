@@ -22,7 +22,7 @@ use tokio::{
     task::{LocalSet, spawn_local},
     time::{Instant, sleep},
 };
-use tonic::Request;
+use tonic::{Request, Response, Status};
 
 use super::{
     attach::OpenError,
@@ -48,23 +48,21 @@ mod transport;
 
 use fake::{A, B, Fake, Fault, SESSION, SIZE, server};
 
+fn answer<'a, T>(call: impl Future<Output = Result<Response<T>, Status>> + 'a) -> Answer<'a, T> {
+    Box::pin(async { call.await.map(Response::into_inner).map_err(|status| (&status).into()) })
+}
+
 macro_rules! calls {
     ($($name:ident: $call:ident($request:ident) -> $reply:ident;)*) => {
         $(fn $name(&self, request: rpc::$request) -> Answer<'_, rpc::$reply> {
-            Box::pin(async move {
-                let answered = Meta::$call(self, Request::new(request)).await;
-                answered.map(tonic::Response::into_inner).map_err(|status| (&status).into())
-            })
+            answer(Meta::$call(self, Request::new(request)))
         })*
     };
 }
 
 impl Control for Fake {
     fn status(&self) -> Answer<'_, rpc::StatusReply> {
-        Box::pin(async move {
-            let answered = Meta::status(self, Request::new(rpc::StatusRequest {})).await;
-            answered.map(tonic::Response::into_inner).map_err(|status| (&status).into())
-        })
+        answer(Meta::status(self, Request::new(rpc::StatusRequest {})))
     }
 
     calls! {
@@ -83,8 +81,7 @@ impl Control for Fake {
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News> {
         WATCHES.set(WATCHES.get() + 1);
         Box::pin(async move {
-            let begun = Meta::watch(self, Request::new(request)).await;
-            let news = begun.map_err(|status| MetaError::from(&status))?.into_inner();
+            let news = answer(Meta::watch(self, Request::new(request))).await?;
             Ok(news.map(|update| update.map_err(|status| MetaError::from(&status))).boxed_local())
         })
     }
@@ -128,15 +125,11 @@ async fn control_keeps_the_contract(control: &dyn Control, fake: &Fake) {
     assert_eq!(unanswered.code, MetaCode::Unreachable);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn meta_nodes_over_grpc_keep_the_contract() {
-    LocalSet::new()
-        .run_until(async {
-            let fake = Fake::start().await;
-            let client = MetaClient::new(std::slice::from_ref(&fake.meta)).expect("an address");
-            control_keeps_the_contract(&client, &fake).await;
-        })
-        .await;
+    let fake = Fake::start().await;
+    let client = MetaClient::new(std::slice::from_ref(&fake.meta)).expect("an address");
+    control_keeps_the_contract(&client, &fake).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,19 +148,13 @@ async fn time_and_randomness_keep_the_contract(mut environment: Environment<impl
 
 #[tokio::test]
 async fn the_operating_systems_time_and_randomness_keep_the_contract() {
-    let meta = tidewater_proto::meta_client::MetaClient::new(&["127.0.0.1:1".to_owned()]);
-    time_and_randomness_keep_the_contract(Environment::real(
-        Rc::new(meta.expect("an address")),
-        None,
-        Arc::default(),
-    ))
-    .await;
+    let meta = Rc::new(MetaClient::new(&["127.0.0.1:1".to_owned()]).expect("an address"));
+    time_and_randomness_keep_the_contract(Environment::real(meta, None, Arc::default())).await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn simulated_time_and_randomness_keep_the_contract() {
-    in_memory(|sim| async move { time_and_randomness_keep_the_contract(sim.environment(7)).await })
-        .await;
+    time_and_randomness_keep_the_contract(Sim::new().environment(7)).await;
 }
 
 /// A received request: `(milliseconds since start, server, operation number, epoch)`.
@@ -220,6 +207,13 @@ impl Sim {
 
     async fn open(&self, seed: u64, options: Open) -> LocalVolume<SimNet> {
         self.try_open(seed, options).await.expect("opens")
+    }
+
+    /// Opens the volume, and places its first segment on `A`.
+    async fn open_placed(&self, seed: u64, options: Open) -> LocalVolume<SimNet> {
+        let volume = self.open(seed, options).await;
+        write(&volume, 0, 1).await.expect("placed");
+        volume
     }
 
     async fn try_open(&self, seed: u64, options: Open) -> Result<LocalVolume<SimNet>, OpenError> {
@@ -317,292 +311,244 @@ async fn what_a_session_does_and_when_follows_from_its_seed() {
     assert_ne!(first, other, "pauses come from the randomness that is handed in");
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_server_that_stays_silent_is_connected_to_anew_until_the_time_is_over() {
     let limit = Duration::from_mins(5);
-    in_memory(|sim| async move {
-        let volume = sim.open(3, Open::exclusive().io_timeout(limit)).await;
-        write(&volume, 0, 1).await.expect("placed");
-        sim.fake.world().faults = vec![Fault::Ignore; 1_000_000];
-        let begun = Instant::now();
-        let error = write(&volume, 0, 2).await.expect_err("never answered");
-        assert_eq!((error.kind, error.outcome), (Kind::TimedOut, Outcome::Unknown));
-        let took = begun.elapsed();
-        assert!(took >= limit && took < limit + Duration::from_secs(2), "{took:?}");
-        assert!(error.tries > 100, "{} tries", error.tries);
-    })
-    .await;
+    let sim = Sim::new();
+    let volume = sim.open_placed(3, Open::exclusive().io_timeout(limit)).await;
+    sim.fake.world().faults = vec![Fault::Ignore; 1_000_000];
+    let begun = Instant::now();
+    let error = write(&volume, 0, 2).await.expect_err("never answered");
+    assert_eq!((error.kind, error.outcome), (Kind::TimedOut, Outcome::Unknown));
+    let took = begun.elapsed();
+    assert!(took >= limit && took < limit + Duration::from_secs(2), "{took:?}");
+    assert!(error.tries > 100, "{} tries", error.tries);
 }
 
 /// Shards limit their connections, and a client contacts many shards over time.
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn an_idle_connection_is_closed_and_reopened() {
-    in_memory(|sim| async move {
-        let volume = sim.open(3, Open::exclusive()).await;
-        for round in 1..=3 {
-            for _ in 0..100 {
-                write(&volume, 0, round).await.expect("written");
-                sleep(Duration::from_secs(2)).await;
-                assert_eq!(sim.open.get(), 1, "an active connection stays open");
-            }
-            sleep(Duration::from_mins(2)).await;
-            assert_eq!(sim.open.get(), 0);
+    let sim = Sim::new();
+    let volume = sim.open(3, Open::exclusive()).await;
+    for round in 1..=3 {
+        for _ in 0..100 {
+            write(&volume, 0, round).await.expect("written");
+            sleep(Duration::from_secs(2)).await;
+            assert_eq!(sim.open.get(), 1, "an active connection stays open");
         }
-    })
-    .await;
+        sleep(Duration::from_mins(2)).await;
+        assert_eq!(sim.open.get(), 0);
+    }
 }
 
 /// Queued operations must time out without waiting for every stalled operation ahead of them.
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn an_operation_that_waits_for_its_turn_waits_no_longer_than_one_may_take() {
     let limit = Duration::from_secs(10);
-    in_memory(|sim| async move {
-        let volume = sim.open(1, Open::exclusive().queue_depth(1).io_timeout(limit)).await;
-        write(&volume, 0, 1).await.expect("placed");
-        sim.fake.world().faults = vec![Fault::Ignore; 1_000_000];
-        let begun = Instant::now();
-        let writes = (0..8).map(|block| write(&volume, block * 4096, 2));
-        for failed in futures::future::join_all(writes).await {
-            assert_eq!(failed.expect_err("never answered").kind, Kind::TimedOut);
-        }
-        assert!(begun.elapsed() < 3 * limit, "{:?}", begun.elapsed());
-    })
-    .await;
+    let sim = Sim::new();
+    let volume = sim.open_placed(1, Open::exclusive().queue_depth(1).io_timeout(limit)).await;
+    sim.fake.world().faults = vec![Fault::Ignore; 1_000_000];
+    let begun = Instant::now();
+    let writes = (0..8).map(|block| write(&volume, block * 4096, 2));
+    for failed in futures::future::join_all(writes).await {
+        assert_eq!(failed.expect_err("never answered").kind, Kind::TimedOut);
+    }
+    assert!(begun.elapsed() < 3 * limit, "{:?}", begun.elapsed());
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_server_that_has_more_to_do_than_it_can_is_asked_nothing_twice() {
-    in_memory(|sim| async move {
-        let volume = sim.open(8, Open::exclusive()).await;
-        write(&volume, 0, 1).await.expect("placed");
-        sim.work.set(Duration::from_millis(100));
-        let before = sim.got.borrow().len();
-        let begun = Instant::now();
-        let writes = (0..16).map(|block| write(&volume, block * 4096, 2));
-        for done in futures::future::join_all(writes).await {
-            done.expect("late, and done");
-        }
-        assert!(begun.elapsed() > Duration::from_millis(1_500), "{:?}", begun.elapsed());
-        assert_eq!(sim.got.borrow().len() - before, 16);
-    })
-    .await;
+    let sim = Sim::new();
+    let volume = sim.open_placed(8, Open::exclusive()).await;
+    sim.work.set(Duration::from_millis(100));
+    let before = sim.got.borrow().len();
+    let begun = Instant::now();
+    let writes = (0..16).map(|block| write(&volume, block * 4096, 2));
+    for done in futures::future::join_all(writes).await {
+        done.expect("late, and done");
+    }
+    assert!(begun.elapsed() > Duration::from_millis(1_500), "{:?}", begun.elapsed());
+    assert_eq!(sim.got.borrow().len() - before, 16);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn an_attachment_that_is_not_ready_in_time_does_not_stay() {
-    in_memory(|sim| async move {
-        sim.fake.world().unready = Some(String::new());
-        let opened = sim.try_open(9, Open::exclusive()).await;
-        assert!(matches!(opened, Err(OpenError::Meta { .. })));
-        assert!(!sim.fake.world().attached);
-    })
-    .await;
+    let sim = Sim::new();
+    sim.fake.world().unready = Some(String::new());
+    let opened = sim.try_open(9, Open::exclusive()).await;
+    assert!(matches!(opened, Err(OpenError::Meta { .. })));
+    assert!(!sim.fake.world().attached);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_server_costs_milliseconds_once_meta_knows_the_new_primary() {
-    in_memory(|sim| async move {
-        let volume = sim.open(4, Open::exclusive()).await;
-        write(&volume, 0, 1).await.expect("placed");
-        sim.fake.kill(A);
-        sim.fake.world().move_primaries(B);
-        let begun = Instant::now();
-        write(&volume, 0, 2).await.expect("fails over");
-        assert!(begun.elapsed() < Duration::from_millis(50), "{:?}", begun.elapsed());
-        assert_eq!(read(&volume, 0).await, vec![2; 4096]);
-    })
-    .await;
+async fn a_dead_server_costs_milliseconds_once_meta_or_another_server_knows_the_new_primary() {
+    for (seed, meta_down) in [(4, false), (5, true)] {
+        in_memory(|sim| async move {
+            let volume = sim.open_placed(seed, Open::exclusive()).await;
+            sim.fake.kill(A);
+            sim.fake.world().move_primaries(B);
+            sim.fake.world().meta_down = meta_down;
+            let begun = Instant::now();
+            write(&volume, 0, 2).await.expect("fails over");
+            // With meta down, a real failover would also wait for the lookup, which fails immediately here.
+            assert!(begun.elapsed() < Duration::from_millis(50), "{:?}", begun.elapsed());
+            assert_eq!(read(&volume, 0).await, vec![2; 4096]);
+        })
+        .await;
+    }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_dead_server_costs_milliseconds_when_another_one_knows_the_new_primary_and_meta_is_down()
-{
-    in_memory(|sim| async move {
-        let volume = sim.open(5, Open::exclusive()).await;
-        write(&volume, 0, 1).await.expect("placed");
-        sim.fake.kill(A);
-        sim.fake.world().move_primaries(B);
-        sim.fake.world().meta_down = true;
-        let begun = Instant::now();
-        write(&volume, 0, 2).await.expect("the other server knows the epoch");
-        // A real failover would also wait for the meta lookup, which fails immediately here.
-        assert!(begun.elapsed() < Duration::from_millis(50), "{:?}", begun.elapsed());
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_moved_primary_is_followed_without_asking_meta() {
-    in_memory(|sim| async move {
-        let volume = sim.open(6, Open::exclusive()).await;
-        write(&volume, 0, 1).await.expect("placed");
-        let calls = {
-            let mut world = sim.fake.world();
-            world.move_primaries(B);
-            world.meta_down = true;
-            world.meta_calls
-        };
-        write(&volume, 0, 2).await.expect("follows");
-        assert_eq!(read(&volume, 0).await, vec![2; 4096]);
-        assert_eq!(sim.fake.world().meta_calls, calls);
-    })
-    .await;
+    let sim = Sim::new();
+    let volume = sim.open_placed(6, Open::exclusive()).await;
+    let calls = {
+        let mut world = sim.fake.world();
+        world.move_primaries(B);
+        world.meta_down = true;
+        world.meta_calls
+    };
+    write(&volume, 0, 2).await.expect("follows");
+    assert_eq!(read(&volume, 0).await, vec![2; 4096]);
+    assert_eq!(sim.fake.world().meta_calls, calls);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn reads_of_a_hole_ask_meta_once_for_as_long_as_a_lease_lasts() {
-    in_memory(|sim| async move {
-        sim.fake.world().absent_ms = 60_000;
-        let volume = sim.open(7, Open::exclusive()).await;
-        write(&volume, 8 << 20, 7).await.expect("places segment 2");
-        let calls = sim.fake.world().meta_calls;
-        for block in 0..64 {
-            assert_eq!(read(&volume, block * 4096).await, vec![0; 4096]);
-        }
-        assert_eq!(read(&volume, 4 << 20).await, vec![0; 4096]);
-        assert_eq!(sim.fake.world().meta_calls, calls + 1, "one answer is for both segments");
-        assert_eq!(read(&volume, 8 << 20).await, vec![7; 4096]);
-        // The session sees its own write despite the absence lease.
-        write(&volume, 0, 9).await.expect("places segment 0");
-        assert_eq!(read(&volume, 0).await, vec![9; 4096]);
-    })
-    .await;
+    let sim = Sim::new();
+    sim.fake.world().absent_ms = 60_000;
+    let volume = sim.open(7, Open::exclusive()).await;
+    write(&volume, 8 << 20, 7).await.expect("places segment 2");
+    let calls = sim.fake.world().meta_calls;
+    for block in 0..64 {
+        assert_eq!(read(&volume, block * 4096).await, vec![0; 4096]);
+    }
+    assert_eq!(read(&volume, 4 << 20).await, vec![0; 4096]);
+    assert_eq!(sim.fake.world().meta_calls, calls + 1, "one answer is for both segments");
+    assert_eq!(read(&volume, 8 << 20).await, vec![7; 4096]);
+    // The session sees its own write despite the absence lease.
+    write(&volume, 0, 9).await.expect("places segment 0");
+    assert_eq!(read(&volume, 0).await, vec![9; 4096]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn what_others_write_to_a_segment_is_seen_before_its_placement_was_answered() {
-    in_memory(|sim| async move {
-        (sim.fake.world().absent_ms, sim.fake.world().placed_ms) = (60_000, 400);
-        let volume = sim.open(9, Open::shared()).await;
-        assert_eq!(read(&volume, 0).await, vec![0; 4096]);
-        let others = async {
-            while !sim.fake.world().segments.contains_key(&0) {
-                tokio::task::yield_now().await;
-            }
-            sim.fake.world().segments.get_mut(&0).expect("placed").data.fill(9);
-            assert_eq!(read(&volume, 0).await, vec![9; 4096]);
-        };
-        let (written, ()) = futures::join!(write(&volume, 8192, 7), others);
-        written.expect("written once it is placed");
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_long_silent_watch_restarts_at_the_leader() {
-    in_memory(|sim| async move {
-        let _volume = sim.open(10, Open::shared()).await;
-        let calls = sim.fake.world().meta_calls;
-        sleep(Duration::from_secs(9)).await;
-        assert_eq!(sim.fake.world().meta_calls, calls);
-        sleep(Duration::from_secs(2)).await;
-        assert_eq!(sim.fake.world().meta_calls, calls + 1, "only a leader answers this");
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_resize_is_seen_by_the_handle_and_what_others_place_without_a_refusal() {
-    in_memory(|sim| async move {
-        sim.fake.world().absent_ms = 60_000;
-        let volume = sim.open(8, Open::shared()).await;
-        assert_eq!(read(&volume, 0).await, vec![0; 4096]);
-        let past = write(&volume, SIZE, 1).await.expect_err("past the end");
-        assert_eq!(past.kind, Kind::OutOfRange);
-        {
-            let mut world = sim.fake.world();
-            world.size = 2 * SIZE;
-            world.place(0);
-            world.segments.get_mut(&0).expect("placed").data.fill(9);
-        }
-        sim.fake.announce();
-        while volume.info().size_bytes != 2 * SIZE {
+    let sim = Sim::new();
+    (sim.fake.world().absent_ms, sim.fake.world().placed_ms) = (60_000, 400);
+    let volume = sim.open(9, Open::shared()).await;
+    assert_eq!(read(&volume, 0).await, vec![0; 4096]);
+    let others = async {
+        while !sim.fake.world().segments.contains_key(&0) {
             tokio::task::yield_now().await;
         }
-        write(&volume, SIZE, 1).await.expect("within the volume now");
-        let calls = sim.fake.world().meta_calls;
+        sim.fake.world().segments.get_mut(&0).expect("placed").data.fill(9);
         assert_eq!(read(&volume, 0).await, vec![9; 4096]);
-        assert_eq!(sim.fake.world().meta_calls, calls, "the watch supplied the route");
-    })
-    .await;
+    };
+    let (written, ()) = futures::join!(write(&volume, 8192, 7), others);
+    written.expect("written once it is placed");
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn a_long_silent_watch_restarts_at_the_leader() {
+    let sim = Sim::new();
+    let _volume = sim.open(10, Open::shared()).await;
+    let calls = sim.fake.world().meta_calls;
+    sleep(Duration::from_secs(9)).await;
+    assert_eq!(sim.fake.world().meta_calls, calls);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(sim.fake.world().meta_calls, calls + 1, "only a leader answers this");
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn a_resize_is_seen_by_the_handle_and_what_others_place_without_a_refusal() {
+    let sim = Sim::new();
+    sim.fake.world().absent_ms = 60_000;
+    let volume = sim.open(8, Open::shared()).await;
+    assert_eq!(read(&volume, 0).await, vec![0; 4096]);
+    let past = write(&volume, SIZE, 1).await.expect_err("past the end");
+    assert_eq!(past.kind, Kind::OutOfRange);
+    {
+        let mut world = sim.fake.world();
+        world.size = 2 * SIZE;
+        world.place(0);
+        world.segments.get_mut(&0).expect("placed").data.fill(9);
+    }
+    sim.fake.announce();
+    while volume.info().size_bytes != 2 * SIZE {
+        tokio::task::yield_now().await;
+    }
+    write(&volume, SIZE, 1).await.expect("within the volume now");
+    let calls = sim.fake.world().meta_calls;
+    assert_eq!(read(&volume, 0).await, vec![9; 4096]);
+    assert_eq!(sim.fake.world().meta_calls, calls, "the watch supplied the route");
 }
 
 /// Just over the session's attempt timeout.
 const LATE: Duration = Duration::from_millis(550);
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_segment_that_does_not_answer_holds_up_no_other() {
-    in_memory(|sim| async move {
-        let volume = sim.open(20, Open::exclusive()).await;
-        for segment in 0..2 {
-            write(&volume, segment << 22, 1).await.expect("placed");
+    let sim = Sim::new();
+    let volume = sim.open(20, Open::exclusive()).await;
+    for segment in 0..2 {
+        write(&volume, segment << 22, 1).await.expect("placed");
+    }
+    sim.fake.world().faults = vec![Fault::Ignore];
+    let begun = Instant::now();
+    let stuck = write(&volume, 0, 2);
+    let others = async {
+        for _ in 0..20_000 {
+            write(&volume, 1 << 22, 2).await.expect("written");
         }
-        sim.fake.world().faults = vec![Fault::Ignore];
-        let begun = Instant::now();
-        let stuck = write(&volume, 0, 2);
-        let others = async {
-            for _ in 0..20_000 {
-                write(&volume, 1 << 22, 2).await.expect("written");
-            }
-            begun.elapsed()
-        };
-        let (stuck, others) = futures::join!(stuck, others);
-        stuck.expect("sent again");
-        assert!(others < LATE, "{others:?}");
-    })
-    .await;
+        begun.elapsed()
+    };
+    let (stuck, others) = futures::join!(stuck, others);
+    stuck.expect("sent again");
+    assert!(others < LATE, "{others:?}");
 }
 
 /// A read can stall for a long time while a disk retries a bad sector.
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_read_without_an_answer_holds_up_nothing_else() {
-    in_memory(|sim| async move {
-        let volume = sim.open(22, Open::exclusive().io_timeout(Duration::MAX)).await;
-        write(&volume, 0, 1).await.expect("placed");
-        sim.fake.world().faults = vec![Fault::Ignore];
-        let begun = Instant::now();
-        let others = async {
-            for _ in 0..20_000 {
-                write(&volume, 4096, 2).await.expect("written");
-            }
-            begun.elapsed()
-        };
-        let (_, others) = futures::join!(read(&volume, 0), others);
-        assert!(others < LATE, "{others:?}");
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn what_was_asked_of_a_server_that_leads_no_more_is_asked_of_the_next_at_once() {
-    in_memory(|sim| async move {
-        let volume = sim.open(21, Open::exclusive()).await;
-        write(&volume, 0, 1).await.expect("placed");
-        sim.fake.world().faults = vec![Fault::Ignore];
-        let begun = Instant::now();
-        let moves = async {
-            sleep(Duration::from_millis(5)).await;
-            sim.fake.world().move_primaries(B);
-            sim.fake.announce();
-        };
-        let (written, ()) = futures::join!(write(&volume, 0, 2), moves);
-        written.expect("the next one does it");
-        assert!(begun.elapsed() < Duration::from_millis(50), "{:?}", begun.elapsed());
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn reads_of_holes_that_begin_together_ask_the_leader_once() {
-    in_memory(|sim| async move {
-        let volume = sim.open(22, Open::exclusive()).await;
-        sim.fake.world().absent_ms = 60_000;
-        let before = sim.fake.world().meta_calls;
-        let holes = (0..4_u64).map(|segment| read(&volume, segment << 22));
-        for hole in futures::future::join_all(holes).await {
-            assert_eq!(hole, vec![0; 4096]);
+    let sim = Sim::new();
+    let volume = sim.open_placed(22, Open::exclusive().io_timeout(Duration::MAX)).await;
+    sim.fake.world().faults = vec![Fault::Ignore];
+    let begun = Instant::now();
+    let others = async {
+        for _ in 0..20_000 {
+            write(&volume, 4096, 2).await.expect("written");
         }
-        assert_eq!(sim.fake.world().meta_calls - before, 1);
-    })
-    .await;
+        begun.elapsed()
+    };
+    let (_, others) = futures::join!(read(&volume, 0), others);
+    assert!(others < LATE, "{others:?}");
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn what_was_asked_of_a_server_that_leads_no_more_is_asked_of_the_next_at_once() {
+    let sim = Sim::new();
+    let volume = sim.open_placed(21, Open::exclusive()).await;
+    sim.fake.world().faults = vec![Fault::Ignore];
+    let begun = Instant::now();
+    let moves = async {
+        sleep(Duration::from_millis(5)).await;
+        sim.fake.world().move_primaries(B);
+        sim.fake.announce();
+    };
+    let (written, ()) = futures::join!(write(&volume, 0, 2), moves);
+    written.expect("the next one does it");
+    assert!(begun.elapsed() < Duration::from_millis(50), "{:?}", begun.elapsed());
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn reads_of_holes_that_begin_together_ask_the_leader_once() {
+    let sim = Sim::new();
+    let volume = sim.open(22, Open::exclusive()).await;
+    sim.fake.world().absent_ms = 60_000;
+    let before = sim.fake.world().meta_calls;
+    let holes = (0..4_u64).map(|segment| read(&volume, segment << 22));
+    for hole in futures::future::join_all(holes).await {
+        assert_eq!(hole, vec![0; 4096]);
+    }
+    assert_eq!(sim.fake.world().meta_calls - before, 1);
 }

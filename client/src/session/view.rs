@@ -50,7 +50,7 @@ impl SessionView {
             loss: session.loss.clone().unwrap_or_default(),
             unreported_loss: Arc::clone(&volume.unflushed.borrow().unreported_loss),
             offload: Arc::clone(&router.offload),
-            reports: Arc::clone(&session.reports),
+            reports: Arc::clone(&router.reports),
         }
     }
 

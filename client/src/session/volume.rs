@@ -81,7 +81,7 @@ impl<D: Dial> LocalVolume<D> {
         stats: Arc<VolumeStats>,
     ) -> Result<Self, OpenError> {
         let session = Session::open(environment, volume, options, stats).await?;
-        let layer = Layer { session, parent: None };
+        let layer = Layer { session: Rc::new(session), parent: None };
         Ok(Self { layer, unflushed: Rc::default(), resume_file: None })
     }
 

@@ -5,7 +5,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
-    sync::Arc,
     time::Duration,
 };
 
@@ -16,7 +15,7 @@ use tidewater_proto::{
 };
 use tokio::time::sleep;
 
-use super::{dial::Dial, reports::Reports, router::Router};
+use super::{dial::Dial, router::Router};
 
 /// Interval between checks while requests wait.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,7 +30,6 @@ type Targets = BTreeMap<ServerId, SegmentId>;
 pub(super) struct Watchdog<D: Dial> {
     pub(super) name: String,
     pub(super) router: Rc<Router<D>>,
-    pub(super) reports: Arc<Reports>,
 }
 
 impl<D: Dial> Watchdog<D> {
@@ -65,13 +63,14 @@ impl<D: Dial> Watchdog<D> {
             if stuck.is_empty() && !std::mem::take(&mut logged).is_empty() {
                 tracing::info!(volume, "requests are no longer stuck");
             }
-            self.reports.set_stuck(self.router.lock.volume, stuck);
+            self.router.reports.set_stuck(self.router.lock.volume, stuck);
             self.router.waits.any().await;
         }
     }
 
     async fn watch_links(&self) {
-        let (Router { map, waits, lock, .. }, mut unreachable) = (&*self.router, Targets::new());
+        let Router { map, waits, lock, reports, .. } = &*self.router;
+        let mut unreachable = Targets::new();
         loop {
             if unreachable.is_empty() {
                 waits.any().await;
@@ -93,7 +92,7 @@ impl<D: Dial> Watchdog<D> {
             }
             failed.extend(self.probe(&others, &unreachable).await);
             unreachable = failed;
-            self.reports.set_unreachable(lock.volume, &unreachable.keys().copied().collect());
+            reports.set_unreachable(lock.volume, &unreachable.keys().copied().collect());
             sleep(PROBE_AFTER).await;
         }
     }
@@ -134,6 +133,6 @@ impl<D: Dial> Watchdog<D> {
 /// The session of an ancestor ends before its clone's when the clone is flattened.
 impl<D: Dial> Drop for Watchdog<D> {
     fn drop(&mut self) {
-        self.reports.clear(self.router.lock.volume);
+        self.router.reports.clear(self.router.lock.volume);
     }
 }

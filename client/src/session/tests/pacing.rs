@@ -26,25 +26,21 @@ async fn indebted(sim: &Sim) -> LocalVolume<SimNet> {
     volume
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn throttled_requests_keep_their_order_and_neither_time_out_nor_count_as_latency() {
-    in_memory(|sim| async move {
-        let volume = &sim.open(1, Open::exclusive().queue_depth(4).io_timeout(SECOND)).await;
-        write(volume, 0, 1).await.expect("placed");
-        limit(volume, Some(10), None);
-        let begun = Instant::now();
-        let timed = |byte| async move { write(volume, 0, byte).await.map(|_| begun.elapsed()) };
-        let ended =
-            futures::stream::iter(0..102).map(timed).buffered(102).collect::<Vec<_>>().await;
-        let ended: Vec<_> = ended.into_iter().map(|result| result.expect("written")).collect();
-        assert!(ended.is_sorted(), "{ended:?}");
-        assert!(ended[101].abs_diff(10 * SECOND) < SECOND / 50, "{:?}", ended[101]);
-        assert_eq!(volume.stats().throttled(), ended[101]);
-        let writes = &volume.stats().snapshot()[crate::Op::Write as usize];
-        assert!(writes.latency_us.max() < 1_000_000, "{}", writes.latency_us.max());
-        assert_eq!(read(volume, 0).await[0], 101);
-    })
-    .await;
+    let sim = Sim::new();
+    let volume = &sim.open_placed(1, Open::exclusive().queue_depth(4).io_timeout(SECOND)).await;
+    limit(volume, Some(10), None);
+    let begun = Instant::now();
+    let timed = |byte| async move { write(volume, 0, byte).await.map(|_| begun.elapsed()) };
+    let ended = futures::stream::iter(0..102).map(timed).buffered(102).collect::<Vec<_>>().await;
+    let ended: Vec<_> = ended.into_iter().map(|result| result.expect("written")).collect();
+    assert!(ended.is_sorted(), "{ended:?}");
+    assert!(ended[101].abs_diff(10 * SECOND) < SECOND / 50, "{:?}", ended[101]);
+    assert_eq!(volume.stats().throttled(), ended[101]);
+    let writes = &volume.stats().snapshot()[crate::Op::Write as usize];
+    assert!(writes.latency_us.max() < 1_000_000, "{}", writes.latency_us.max());
+    assert_eq!(read(volume, 0).await[0], 101);
 }
 
 #[tokio::test(start_paused = true)]
@@ -74,67 +70,57 @@ async fn waiting_requests_follow_a_raised_or_removed_limit_a_close_and_fencing()
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn flushes_and_lease_renewals_pass_the_queue_and_dropped_requests_leave_it() {
-    in_memory(|sim| async move {
-        sim.fake.world().durability = rpc::Durability::Flush;
-        let volume = indebted(&sim).await;
-        let exempt = async {
-            volume.submit(Io::Flush).await.expect("flushed");
-            assert!(volume.confirm_token().await.expect("confirmed"));
-            sim.got.borrow().len()
-        };
-        let (flooded, sent) = futures::join!(timeout(SECOND, flood(&volume, 20)), exempt);
-        assert_eq!((flooded.is_err(), sent, sim.got.borrow().len()), (true, 3, 3));
-        sleep(15 * SECOND).await;
-        write(&volume, 0, 3).await.expect("written");
-        assert_eq!(volume.stats().throttled(), SECOND);
-    })
-    .await;
+    let sim = Sim::new();
+    sim.fake.world().durability = rpc::Durability::Flush;
+    let volume = indebted(&sim).await;
+    let exempt = async {
+        volume.submit(Io::Flush).await.expect("flushed");
+        assert!(volume.confirm_token().await.expect("confirmed"));
+        sim.got.borrow().len()
+    };
+    let (flooded, sent) = futures::join!(timeout(SECOND, flood(&volume, 20)), exempt);
+    assert_eq!((flooded.is_err(), sent, sim.got.borrow().len()), (true, 3, 3));
+    sleep(15 * SECOND).await;
+    write(&volume, 0, 3).await.expect("written");
+    assert_eq!(volume.stats().throttled(), SECOND);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_queue_of_many_seconds_causes_no_resend() {
-    in_memory(|sim| async move {
-        let volume = sim.open(8, Open::exclusive()).await;
-        write(&volume, 0, 1).await.expect("placed");
-        sim.work.set(Duration::from_millis(100));
-        assert!(flood(&volume, 128).await.iter().all(Result::is_ok));
-        assert_eq!((sim.got.borrow().len(), volume.stats().retries()), (1 + 128, 0));
-    })
-    .await;
+    let sim = Sim::new();
+    let volume = sim.open_placed(8, Open::exclusive()).await;
+    sim.work.set(Duration::from_millis(100));
+    assert!(flood(&volume, 128).await.iter().all(Result::is_ok));
+    assert_eq!((sim.got.borrow().len(), volume.stats().retries()), (1 + 128, 0));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_server_that_answers_nothing_within_seconds_still_makes_progress() {
-    in_memory(|sim| async move {
-        let volume = sim.open(8, Open::exclusive()).await;
-        write(&volume, 0, 1).await.expect("placed");
-        sim.work.set(5 * SECOND);
-        read(&volume, 0).await;
-        let retries = volume.stats().retries();
-        for _ in 0..10 {
-            assert_eq!(read(&volume, 0).await[0], 1);
-        }
-        assert_eq!((retries, volume.stats().retries()), (2, 2));
-    })
-    .await;
+    let sim = Sim::new();
+    let volume = sim.open_placed(8, Open::exclusive()).await;
+    sim.work.set(5 * SECOND);
+    read(&volume, 0).await;
+    let retries = volume.stats().retries();
+    for _ in 0..10 {
+        assert_eq!(read(&volume, 0).await[0], 1);
+    }
+    assert_eq!((retries, volume.stats().retries()), (2, 2));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn abandoned_requests_leave_the_queue_without_delaying_the_next() {
-    in_memory(|sim| async move {
-        let volume = indebted(&sim).await;
-        let mut backlog = Box::pin(flood(&volume, 200));
-        assert!(timeout(SECOND, &mut backlog).await.is_err());
-        let abandoned = crate::throttle::abandon(async {
-            for result in backlog.await {
-                assert_eq!(result.expect_err("abandoned").outcome, Outcome::NotApplied);
-            }
-        });
-        let ((), next) = futures::join!(abandoned, timeout(16 * SECOND, write(&volume, 0, 3)));
-        next.expect("waits only for the earlier debt").expect("written");
-        assert_eq!(sim.got.borrow().len(), 2);
-    })
-    .await;
+    let sim = Sim::new();
+    let volume = indebted(&sim).await;
+    let mut backlog = Box::pin(flood(&volume, 200));
+    assert!(timeout(SECOND, &mut backlog).await.is_err());
+    let abandoned = crate::throttle::abandon(async {
+        for result in backlog.await {
+            assert_eq!(result.expect_err("abandoned").outcome, Outcome::NotApplied);
+        }
+    });
+    let ((), next) = futures::join!(abandoned, timeout(16 * SECOND, write(&volume, 0, 3)));
+    next.expect("waits only for the earlier debt").expect("written");
+    assert_eq!(sim.got.borrow().len(), 2);
 }

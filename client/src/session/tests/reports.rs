@@ -12,7 +12,7 @@ async fn report_in(
 ) -> (Vec<(u64, StuckCause)>, Vec<u64>) {
     sleep(Duration::from_secs(seconds)).await;
     let mut request = rpc::SessionHeartbeats::default();
-    volume.session.reports.add_to(&mut request, SESSION);
+    volume.router().reports.add_to(&mut request, SESSION);
     assert!(request.stuck.iter().all(|stuck| stuck.server == A.0), "{request:?}");
     let stuck = request.stuck.iter().map(|stuck| (stuck.waited_ms / 1_000, stuck.cause()));
     (stuck.collect(), request.unreachable.iter().map(|entry| entry.server).collect())
@@ -20,8 +20,7 @@ async fn report_in(
 
 /// Places a segment on `A`, applies `fault`, and starts two writes, of which the second queues.
 async fn writing(sim: &Sim, fault: impl FnOnce(&LocalVolume<SimNet>)) -> LocalVolume<SimNet> {
-    let volume = sim.open(1, Open::exclusive().queue_depth(1)).await;
-    write(&volume, 0, 1).await.expect("placed");
+    let volume = sim.open_placed(1, Open::exclusive().queue_depth(1)).await;
     fault(&volume);
     for _ in 0..2 {
         spawn_local(volume.submit(Io::Write {
@@ -48,44 +47,38 @@ async fn a_server_that_answers_probes_is_never_reported_as_unreachable() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn an_unreachable_primary_is_reported_before_its_requests_count_as_stuck() {
-    in_memory(|sim| async move {
-        let volume = writing(&sim, |_| sim.fake.kill(A)).await;
-        assert_eq!(report_in(&volume, 2).await, (vec![], vec![A.0]));
-        assert_eq!(report_in(&volume, 8).await, (vec![(10, StuckCause::Unreachable)], vec![A.0]));
-    })
-    .await;
+    let sim = Sim::new();
+    let volume = writing(&sim, |_| sim.fake.kill(A)).await;
+    assert_eq!(report_in(&volume, 2).await, (vec![], vec![A.0]));
+    assert_eq!(report_in(&volume, 8).await, (vec![(10, StuckCause::Unreachable)], vec![A.0]));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn waiting_for_space_is_reported_but_waiting_for_a_limit_is_not() {
-    in_memory(|sim| async move {
-        let limits = rpc::VolumeLimits { bytes_per_second: Some(16 << 10), ..Default::default() };
-        let volume = writing(&sim, |volume| volume.session.throttle.set_limits(limits)).await;
-        assert_eq!(report_in(&volume, 12).await, (vec![], vec![]));
-        let (mut entry, since, waits) = (None, Instant::now(), &volume.router().waits);
-        for event in [Event::TryTimedOut, Event::Refused(Refusal::NoSpace), Event::Paused] {
-            waits.note(&mut entry, 0, since, &event);
-        }
-        assert_eq!(report_in(&volume, 10).await.0, [(10, StuckCause::NoSpace)]);
-        let _queued = waits.operation(since - Duration::from_secs(4));
-        assert_eq!(report_in(&volume, 1).await.0, [(15, StuckCause::NoSpace)]);
-    })
-    .await;
+    let sim = Sim::new();
+    let limits = rpc::VolumeLimits { bytes_per_second: Some(16 << 10), ..Default::default() };
+    let volume = writing(&sim, |volume| volume.session.throttle.set_limits(limits)).await;
+    assert_eq!(report_in(&volume, 12).await, (vec![], vec![]));
+    let (mut entry, since, waits) = (None, Instant::now(), &volume.router().waits);
+    for event in [Event::TryTimedOut, Event::Refused(Refusal::NoSpace), Event::Paused] {
+        waits.note(&mut entry, 0, since, &event);
+    }
+    assert_eq!(report_in(&volume, 10).await.0, [(10, StuckCause::NoSpace)]);
+    let _queued = waits.operation(since - Duration::from_secs(4));
+    assert_eq!(report_in(&volume, 1).await.0, [(15, StuckCause::NoSpace)]);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_quiet_watch_restarts_only_if_its_node_may_not_be_the_leader() {
-    in_memory(|sim| async move {
-        let volume = sim.open(1, Open::exclusive()).await;
-        sleep(Duration::from_secs(1)).await;
-        for (leader, restarts) in [(Some("fake"), false), (Some("other"), true), (None, true)] {
-            *volume.session.reports.leader() = leader.map(Arc::from);
-            WATCHES.set(0);
-            sleep(Duration::from_secs(25)).await;
-            assert_eq!(WATCHES.get() > 0, restarts, "{leader:?}");
-        }
-    })
-    .await;
+    let sim = Sim::new();
+    let volume = sim.open(1, Open::exclusive()).await;
+    sleep(Duration::from_secs(1)).await;
+    for (leader, restarts) in [(Some("fake"), false), (Some("other"), true), (None, true)] {
+        *volume.router().reports.leader() = leader.map(Arc::from);
+        WATCHES.set(0);
+        sleep(Duration::from_secs(25)).await;
+        assert_eq!(WATCHES.get() > 0, restarts, "{leader:?}");
+    }
 }
