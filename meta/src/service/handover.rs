@@ -1,5 +1,8 @@
 //! Handlers that move a volume's exclusive lock. Each may be repeated on a new leader.
 
+#[cfg(test)]
+mod tests;
+
 use std::{sync::Arc, time::Duration};
 
 use tidewater_proto::{ids::SessionId, rpc};
