@@ -1,9 +1,10 @@
 //! Gateway configuration.
 
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{net::SocketAddr, num::NonZeroUsize, path::PathBuf, time::Duration};
 
 use tidewater_proto::rpc;
 
+use super::listeners::UnixPermissions;
 use crate::open::Mode;
 
 /// Settings of a gateway.
@@ -23,6 +24,38 @@ pub struct GatewayConfig {
     pub max_connections: usize,
     /// Timeout per request, including retries. `None` uses the default of [`Open`](crate::Open).
     pub io_timeout: Option<Duration>,
+}
+
+/// A [`GatewayConfig`], and the options that the methods of [`Gateway`](super::Gateway) set and document.
+#[derive(Default)]
+pub(crate) struct Settings {
+    pub(super) config: GatewayConfig,
+    /// The settings of unlisted exports. Set if clients may ask for any volume.
+    pub(super) template: Option<ExportConfig>,
+    /// Whether the configured exports are attached on demand too.
+    pub(super) is_on_demand: bool,
+    pub(super) take_over_after: Option<Duration>,
+    pub(super) state_directory: Option<PathBuf>,
+    pub(super) has_client_limit: bool,
+    pub(super) threads: Option<NonZeroUsize>,
+    pub(super) volume_threads: Option<NonZeroUsize>,
+    pub(super) unix_permissions: UnixPermissions,
+    pub(super) on_resize: ReconnectOnResize,
+    /// The program whose exports are attributed to virtual machines.
+    pub(super) placeholder: Option<String>,
+}
+
+/// Selects the clients whose connections are closed when their volume has grown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReconnectOnResize {
+    /// Local QEMU processes whose command line gives the export a `reconnect-delay`.
+    #[default]
+    Auto,
+    /// All clients. A client that cannot reconnect gets I/O errors.
+    Always,
+    /// No client.
+    Never,
 }
 
 /// One exported volume.

@@ -1,119 +1,80 @@
 //! The NBD gateway: exports volumes, or any other block device, over TCP and unix sockets.
 //!
-//! One event loop accepts clients, runs their handshakes and manages the exports. Each export is assigned to a
+//! The main event loop accepts clients, runs their handshakes and manages the exports. Each export is assigned to a
 //! loop, which runs its volume's session and, after the handshake, all of its connections. A request is therefore
 //! handled where it is read, without a task of its own and without a hop to another thread. Only a volume that
 //! saturates its loop lends its sockets to [I/O threads](Gateway::volume_threads).
 
-mod access;
+// Each directory uses only those above it, and only `nbd` knows the protocol.
+//
+// | directory | purpose |
+// | --- | --- |
+// | `state` | the record of each export's attachment and clients, which survives a restart |
+// | `exports` | attaching, offering, withdrawing and closing exports, and running their I/O |
+// | `admission` | which client may use which export |
+// | `nbd` | handshakes, requests and replies |
+//
+// The meta nodes decide which *host* may write, and the gateway decides which *client* of that host. In a live
+// migration from host A to host B (docs/internals/handover.md):
+//
+// 1. The migration tool announces B to the meta nodes. A's handover stage becomes `Announced`.
+// 2. B's QEMU asks for the export (`Client::find`), so B's gateway attaches the volume (`Tasks::attach`). B is now
+//    `Incoming` and may read. A is `Outgoing` and still writes. Any other host gets a conflict, which its gateway
+//    passes to its client as a refusal (`WantedExports::failed`), unless a take-over policy fences the holder.
+// 3. While both are attached, A admits only its present client, and B one new client (`Client::check`).
+// 4. B's first write waits until A's session has drained, flushed and yielded the lock, or has been fenced. The
+//    sessions do this without the gateway. A's gateway then marks its clients stale (`Attached::note_fence`), and
+//    withdraws the export and disconnects them (`Attached::reconcile`).
+// 5. If a client leaves before that write, its gateway closes the export (`Attached::note_handover`). On A, this
+//    moves the lock. On B, it cancels the handover.
+// 6. If A's QEMU reconnects, it is stale, and all its requests fail (`Client::connect`).
+
+mod admission;
 mod config;
-mod connection;
-mod export;
-mod guests;
-mod hosted;
-mod ledger;
-mod lifecycle;
-mod loops;
+mod error;
+mod exports;
+mod listeners;
 mod metrics;
-mod on_demand;
-mod peer;
-mod qemu;
-mod range_lock;
-mod resize;
-mod roster;
-mod server;
-mod starttls;
-mod transport;
+mod nbd;
+mod state;
 
 use std::{num::NonZeroUsize, path::PathBuf, rc::Rc, time::Duration};
 
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use tidewater_proto::{grants::VolumeNames, meta_client::MetaClient, tls};
+use tidewater_proto::{meta_client::MetaClient, tls};
 use tokio::{
     sync::mpsc,
-    task::{LocalSet, spawn_local},
+    task::LocalSet,
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
-pub use config::{ExportConfig, GatewayConfig, TakeOver};
-pub use export::Export;
+pub use config::{ExportConfig, GatewayConfig, ReconnectOnResize, TakeOver};
+pub use error::GatewayError;
+pub use exports::Export;
+pub use listeners::{ListenError, Listeners};
 pub use metrics::GatewayMetrics;
-pub use resize::ReconnectOnResize;
-pub use server::{ListenError, Listeners, Server};
+pub use nbd::Server;
 
 use self::{
-    guests::Guests, hosted::Hosted, ledger::Ledger, lifecycle::Exports, loops::Loops,
-    server::UnixPermissions,
-};
-use crate::{
-    cluster::Cluster,
-    session::{CloseError, OpenError},
+    admission::Admission,
+    config::Settings,
+    error::STOP_MAX,
+    exports::{Catalog, Loops, Manager, Tasks},
+    listeners::UnixPermissions,
+    state::StateStore,
 };
 
-/// Timeout for graceful shutdown, since in-flight requests may be waiting for dead servers.
-const STOP_MAX: Duration = Duration::from_secs(30);
 /// Additional time for detaching the volumes after graceful shutdown times out.
 const DETACH_MAX: Duration = Duration::from_secs(5);
 
-/// Why a gateway did not start, or did not stop cleanly.
-#[derive(Debug, thiserror::Error)]
-pub enum GatewayError {
-    /// A listening socket could not be set up.
-    #[error(transparent)]
-    Listen(#[from] ListenError),
-    /// A volume could not be opened.
-    #[error(transparent)]
-    Open(#[from] OpenError),
-    /// Two exports have the same name.
-    #[error("duplicate export name {name:?}")]
-    SameName {
-        /// The duplicate export name.
-        name: String,
-    },
-    /// The volume is already exported for writing under another name.
-    #[error("the volume of export {name:?} is already exported under another name")]
-    SameVolume {
-        /// Name of the rejected export.
-        name: String,
-    },
-    /// There is nothing to export.
-    #[error("no export is configured")]
-    NoExports,
-    /// Shutdown timed out waiting for the cluster.
-    #[error("shutdown timed out after {} s waiting for the cluster", STOP_MAX.as_secs())]
-    Unanswered,
-    /// A volume could not be flushed during shutdown.
-    #[error("cannot close export {name:?}")]
-    Close {
-        /// Name of the export.
-        name: String,
-        /// The underlying error.
-        #[source]
-        source: CloseError,
-    },
-}
-
 /// A configured NBD gateway. Call [`run`](Self::run) to start serving.
 pub struct Gateway {
-    config: GatewayConfig,
+    settings: Settings,
     metrics: GatewayMetrics,
     listeners: Listeners,
-    unix_permissions: UnixPermissions,
-    on_resize: ReconnectOnResize,
-    /// The program whose exports are attributed to virtual machines.
-    placeholder: Option<String>,
     more: Option<mpsc::Receiver<ExportConfig>>,
     reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
-    /// The settings of on-demand exports.
-    template: Option<ExportConfig>,
-    threads: NonZeroUsize,
-    /// Whether the configured exports are attached on demand too.
-    is_on_demand: bool,
-    take_over_after: Option<Duration>,
-    volume_threads: Option<NonZeroUsize>,
-    state_directory: Option<PathBuf>,
-    has_client_limit: bool,
 }
 
 /// Runs a gateway until `shutdown` resolves.
@@ -170,39 +131,24 @@ impl Gateway {
             }
         }
         let (metrics, listeners, more, reloads) = Default::default();
-        let (threads, volume_threads) = (NonZeroUsize::MIN, None);
-        let (state_directory, has_client_limit) = (None, false);
-        Ok(Self {
-            config,
-            metrics,
-            listeners,
-            unix_permissions: UnixPermissions::default(),
-            on_resize: ReconnectOnResize::default(),
-            placeholder: None,
-            more,
-            reloads,
-            template,
-            threads,
-            is_on_demand: false,
-            take_over_after: None,
-            volume_threads,
-            state_directory,
-            has_client_limit,
-        })
+        let settings = Settings { config, template, ..Settings::default() };
+        Ok(Self { settings, metrics, listeners, more, reloads })
     }
 
     /// Attaches the configured exports only while they have clients, so that several gateways can list one volume.
     /// [`TakeOver::Any`] is treated as [`TakeOver::Own`].
     #[must_use]
-    pub fn on_demand(self) -> Self {
-        Self { is_on_demand: true, ..self }
+    pub fn on_demand(mut self) -> Self {
+        self.settings.is_on_demand = true;
+        self
     }
 
     /// Sets [`Open::take_over_after`](crate::Open::take_over_after) for attaching a volume at start-up, at a
     /// reload, or for a waiting client.
     #[must_use]
-    pub fn take_over_after(self, silence: Duration) -> Self {
-        Self { take_over_after: Some(silence), ..self }
+    pub fn take_over_after(mut self, silence: Duration) -> Self {
+        self.settings.take_over_after = Some(silence);
+        self
     }
 
     /// Records the attachments and their clients in `directory`, which belongs to this gateway alone.
@@ -211,14 +157,16 @@ impl Gateway {
     /// requests of a client that reconnects to changed contents. An on-demand volume with clients stays attached while
     /// the gateway is stopped.
     #[must_use]
-    pub fn state_directory(self, directory: impl Into<PathBuf>) -> Self {
-        Self { state_directory: Some(directory.into()), ..self }
+    pub fn state_directory(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.settings.state_directory = Some(directory.into());
+        self
     }
 
     /// Limits each exclusive export to one client, which may use several connections.
     #[must_use]
-    pub fn one_client(self) -> Self {
-        Self { has_client_limit: true, ..self }
+    pub fn one_client(mut self) -> Self {
+        self.settings.has_client_limit = true;
+        self
     }
 
     /// Adds the exports received from `more` while the gateway runs. Duplicate names are ignored.
@@ -242,35 +190,40 @@ impl Gateway {
     ///
     /// All connections of an export share its loop. A thread starts only when every running loop has an export.
     #[must_use]
-    pub fn threads(self, threads: NonZeroUsize) -> Self {
-        Self { threads, ..self }
+    pub fn threads(mut self, threads: NonZeroUsize) -> Self {
+        self.settings.threads = Some(threads);
+        self
     }
 
     /// Sets [`Open::threads`](crate::Open::threads) for every export. The I/O threads also read and write the
     /// export's NBD connections.
     #[must_use]
-    pub fn volume_threads(self, threads: NonZeroUsize) -> Self {
-        Self { volume_threads: Some(threads), ..self }
+    pub fn volume_threads(mut self, threads: NonZeroUsize) -> Self {
+        self.settings.volume_threads = Some(threads);
+        self
     }
 
     /// Sets the permission bits and the group id of the configured Unix sockets. With only a group, the mode is `0o660`.
     #[must_use]
-    pub fn unix_permissions(self, mode: Option<u32>, group: Option<u32>) -> Self {
+    pub fn unix_permissions(mut self, mode: Option<u32>, group: Option<u32>) -> Self {
         let mode = mode.or(group.map(|_| 0o660));
-        Self { unix_permissions: UnixPermissions { mode, group }, ..self }
+        self.settings.unix_permissions = UnixPermissions { mode, group };
+        self
     }
 
     /// Selects the clients that are made to reconnect, and so to see the new size, when their volume has grown.
     #[must_use]
-    pub fn reconnect_on_resize(self, on_resize: ReconnectOnResize) -> Self {
-        Self { on_resize, ..self }
+    pub fn reconnect_on_resize(mut self, on_resize: ReconnectOnResize) -> Self {
+        self.settings.on_resize = on_resize;
+        self
     }
 
     /// Reports an export of the program `placeholder` as the program `vm/NAME` while a local QEMU with that `-name` uses
     /// it. The instance is this host's name. Needs feature level 3.
     #[must_use]
-    pub fn name_virtual_machines(self, placeholder: impl Into<String>) -> Self {
-        Self { placeholder: Some(placeholder.into()), ..self }
+    pub fn name_virtual_machines(mut self, placeholder: impl Into<String>) -> Self {
+        self.settings.placeholder = Some(placeholder.into());
+        self
     }
 
     /// Adds already bound sockets to those in the configuration.
@@ -306,35 +259,37 @@ impl Gateway {
     }
 
     async fn run_local(
-        mut self,
+        self,
         ready: impl FnOnce(&Listeners),
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), GatewayError> {
+        let Self { settings, metrics, listeners: bound, more, reloads } = self;
+        let config = &settings.config;
         let mut listeners =
-            Listeners::bind_with(&self.config.listen, &self.config.unix, self.unix_permissions)
-                .await?;
-        listeners.extend(std::mem::take(&mut self.listeners));
+            Listeners::bind_with(&config.listen, &config.unix, settings.unix_permissions).await?;
+        listeners.extend(bound);
         if listeners.is_empty() {
             return Err(ListenError::Nothing.into());
         }
         // This fails only for bad endpoints or credentials, which opening an export reports.
-        let _subscribed =
-            MetaClient::subscribed(&self.config.endpoints, tls::Subscriber::Gateway).ok();
-        let (more, reloads) = (self.more.take(), self.reloads.take());
+        let _subscribed = MetaClient::subscribed(&config.endpoints, tls::Subscriber::Gateway).ok();
         let stop = CancellationToken::new();
-        let mut server = Server::new(Vec::new(), self.config.max_connections, self.metrics.clone());
-        let (demand, demands) = mpsc::channel(1);
-        (server.guests, server.on_resize) = (self.follow_guests(), self.on_resize);
-        (server.demands, server.exports_all) = (Some(demand), self.template.is_some());
-        server.names = self.follow_names();
-        let ledger = Rc::new(Ledger::new(self.state_directory.clone(), self.has_client_limit));
-        server.ledger = Some(Rc::clone(&ledger));
-        let server = Rc::new(server);
+        let (catalog, queries) = Catalog::new();
+        let store = Rc::new(StateStore::new(settings.state_directory.clone()));
+        let admission = Admission::start(&settings, Rc::clone(&catalog), Rc::clone(&store));
+        let server = Rc::new(Server::for_volumes(admission, &settings, metrics.clone()));
         tokio::pin!(shutdown);
-        let loops = Loops::new(self.threads);
-        let mut exports = Exports::of(&self, &loops, &server, &ledger, &stop);
+        let loops = Loops::new(settings.threads.unwrap_or(NonZeroUsize::MIN));
+        let tasks = Tasks {
+            settings: &settings,
+            metrics: &metrics,
+            loops: &loops,
+            store: &store,
+            stop: &stop,
+        };
+        let mut exports = Manager::new(tasks, &catalog);
         tokio::select! {
-            first = exports.first() => first?,
+            started = exports.start_up() => started?,
             () = &mut shutdown => {
                 stop.cancel();
                 // These volumes have no writes to lose, so errors can be ignored.
@@ -350,7 +305,7 @@ impl Gateway {
             };
             futures::join!(
                 server.serve(listeners, stop.clone()),
-                exports.run(more, reloads, demands),
+                exports.run(more, reloads, queries),
                 stopping
             );
             exports.close().await
@@ -365,25 +320,9 @@ impl Gateway {
         }
         // The next attachment fences any requests that are still in flight.
         let mut attached = exports.attached();
-        attached.retain(|export| !exports.keeps(export));
-        let detached = join_all(attached.iter().map(|export| export.device().detach()));
+        attached.retain(|export| !exports.stays_attached(export));
+        let detached = join_all(attached.iter().map(|export| export.detach()));
         drop(timeout(DETACH_MAX, detached).await);
         Err(GatewayError::Unanswered)
-    }
-
-    fn follow_guests(&self) -> Option<Rc<Guests<Hosted>>> {
-        let guests = Rc::new(Guests::new(self.placeholder.clone()?));
-        let cluster = Cluster::builder().endpoints(self.config.endpoints.iter()).build().ok()?;
-        spawn_local(Rc::clone(&guests).follow(cluster));
-        Some(guests)
-    }
-
-    /// Under TLS, keeps the names that grants refer to current for as long as the gateway's `LocalSet` runs. Unusable
-    /// credentials or endpoints are reported when the exports attach.
-    fn follow_names(&self) -> Option<VolumeNames> {
-        tls::current().ok()??;
-        let (names, meta) = (VolumeNames::default(), MetaClient::new(&self.config.endpoints).ok()?);
-        spawn_local(names.clone().follow(meta));
-        Some(names)
     }
 }

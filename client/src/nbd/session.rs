@@ -178,11 +178,6 @@ impl Session {
         Replies { structured: self.agreed.structured }
     }
 
-    /// The name of the export that [`Step::Opened`] refers to.
-    pub(crate) fn export_name(&self, export: usize) -> &str {
-        &self.exports[export].name
-    }
-
     /// The size of the chosen export, as the handshake reported it.
     pub(crate) fn size_bytes(&self) -> Option<u64> {
         let Phase::Transmission { export, .. } = self.phase else { return None };

@@ -17,8 +17,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Export, access::Access, hosted::Home};
-use crate::{Cluster, device::LocalBlockDevice, open::hostname, profile::Profiler};
+use super::access::Access;
+use crate::{Cluster, gateway::exports::ExportHandle, open::hostname, profile::Profiler};
 
 /// Keeps a client from naming itself after a program that is not a virtual machine.
 const PREFIX: &str = "vm/";
@@ -32,29 +32,30 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
 
 /// The virtual machine behind one connection. It counts as connected until this is dropped.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Guest {
+pub(crate) struct VirtualMachine {
     program: String,
     pid: i32,
 }
 
-struct Arrival<D> {
-    export: Weak<Export<D>>,
-    guest: Weak<Guest>,
+/// A connection that the background task has not seen yet.
+struct NewConnection {
+    export: Weak<ExportHandle>,
+    machine: Weak<VirtualMachine>,
     /// Dropped once the attribution has been attempted.
     _handshake: oneshot::Sender<()>,
 }
 
-pub(super) struct Guests<D> {
+pub(super) struct Attribution {
     /// Only the exports of this program are attributed.
     placeholder: String,
-    arrivals: RefCell<Vec<Arrival<D>>>,
-    arrived: Notify,
+    pending: RefCell<Vec<NewConnection>>,
+    changed: Notify,
 }
 
 /// An export that a virtual machine has used.
-struct Disk<D> {
-    export: Weak<Export<D>>,
-    guests: Vec<Weak<Guest>>,
+struct Disk {
+    export: Weak<ExportHandle>,
+    machines: Vec<Weak<VirtualMachine>>,
     last_used: Instant,
     /// The attribution that the cluster has confirmed. `None` if it is unknown.
     confirmed: Option<(SessionId, Option<String>)>,
@@ -66,21 +67,21 @@ fn is_granted(program: &str) -> bool {
     tls::current().is_ok_and(|tls| tls.is_none_or(|tls| tls.identity().may_act_as(program)))
 }
 
-impl<D: LocalBlockDevice> Guests<D> {
+impl Attribution {
     pub(super) fn new(placeholder: String) -> Self {
-        Self { placeholder, arrivals: RefCell::default(), arrived: Notify::new() }
+        Self { placeholder, pending: RefCell::default(), changed: Notify::new() }
     }
 
     /// Records that the virtual machine `name` has connected to `export`.
-    pub(super) async fn enter(
+    pub(super) async fn register(
         &self,
-        export: &Rc<Export<D>>,
+        export: &Rc<ExportHandle>,
         access: &Access,
         name: &str,
         pid: i32,
-    ) -> Option<Rc<Guest>> {
+    ) -> Option<Rc<VirtualMachine>> {
         let program = format!("{PREFIX}{name}");
-        if export.program() != self.placeholder {
+        if export.config.program != self.placeholder {
             return None;
         }
         if !is_granted(&program) || !access.may_act_as(&program) {
@@ -90,54 +91,57 @@ impl<D: LocalBlockDevice> Guests<D> {
             );
             return None;
         }
-        let (guest, (handshake, attempted)) = (Rc::new(Guest { program, pid }), oneshot::channel());
-        self.arrivals.borrow_mut().push(Arrival {
+        let (machine, (handshake, attempted)) =
+            (Rc::new(VirtualMachine { program, pid }), oneshot::channel());
+        self.pending.borrow_mut().push(NewConnection {
             export: Rc::downgrade(export),
-            guest: Rc::downgrade(&guest),
+            machine: Rc::downgrade(&machine),
             _handshake: handshake,
         });
-        self.arrived.notify_one();
+        self.changed.notify_one();
         timeout(HANDSHAKE_DELAY_MAX, attempted).await.ok();
-        Some(guest)
+        Some(machine)
     }
 
     /// Keeps the attributions and the profilers in line with the connections.
     pub(super) async fn follow(self: Rc<Self>, cluster: Cluster) {
         let mut disks = BTreeMap::new();
-        let mut profilers = BTreeMap::<Guest, Option<Profiler>>::new();
+        let mut profilers = BTreeMap::<VirtualMachine, Option<Profiler>>::new();
         loop {
-            timeout(INTERVAL, self.arrived.notified()).await.ok();
-            let arrivals = self.arrivals.take();
-            for Arrival { export, guest, .. } in &arrivals {
+            timeout(INTERVAL, self.changed.notified()).await.ok();
+            let pending = self.pending.take();
+            for NewConnection { export, machine, .. } in &pending {
                 let disk = disks.entry(export.as_ptr()).or_insert_with(|| Disk {
                     export: Weak::clone(export),
-                    guests: Vec::new(),
+                    machines: Vec::new(),
                     last_used: Instant::now(),
                     confirmed: None,
                     refused_at: None,
                 });
-                disk.guests.push(Weak::clone(guest));
+                disk.machines.push(Weak::clone(machine));
             }
             disks.retain(|_, disk| disk.export.strong_count() > 0);
             join_all(disks.values_mut().map(|disk| disk.update(&cluster))).await;
             let running: BTreeSet<_> = disks.values().flat_map(Disk::connected).collect();
-            profilers.retain(|guest, _| running.contains(guest));
-            for guest in running {
-                let start = |guest: &Guest| cluster.profile_guest(guest.program.clone(), guest.pid);
-                profilers.entry(guest).or_insert_with_key(start);
+            profilers.retain(|machine, _| running.contains(machine));
+            for machine in running {
+                let start = |machine: &VirtualMachine| {
+                    cluster.profile_guest(machine.program.clone(), machine.pid)
+                };
+                profilers.entry(machine).or_insert_with_key(start);
             }
         }
     }
 }
 
-impl<D: LocalBlockDevice> Disk<D> {
-    fn connected(&self) -> impl Iterator<Item = Guest> {
-        self.guests.iter().filter_map(Weak::upgrade).map(Rc::unwrap_or_clone)
+impl Disk {
+    fn connected(&self) -> impl Iterator<Item = VirtualMachine> {
+        self.machines.iter().filter_map(Weak::upgrade).map(Rc::unwrap_or_clone)
     }
 
     async fn update(&mut self, cluster: &Cluster) {
-        self.guests.retain(|guest| guest.strong_count() > 0);
-        let mut programs: BTreeSet<_> = self.connected().map(|guest| guest.program).collect();
+        self.machines.retain(|machine| machine.strong_count() > 0);
+        let mut programs: BTreeSet<_> = self.connected().map(|machine| machine.program).collect();
         if !programs.is_empty() {
             self.last_used = Instant::now();
         } else if self.last_used.elapsed() < LINGER {
@@ -145,10 +149,8 @@ impl<D: LocalBlockDevice> Disk<D> {
         }
         // An attachment has one name, so a disk that several machines share keeps the gateway's.
         let program = programs.pop_first().filter(|name| programs.is_empty() && is_granted(name));
-        let Some(home) = self.export.upgrade().and_then(|export| export.home().cloned()) else {
-            return;
-        };
-        let session = home.call(|export| async move { export.device().session_id() });
+        let Some(export) = self.export.upgrade() else { return };
+        let session = export.remote.call(|export| async move { export.device().session_id() });
         let Some(session) = session.await else { return };
         let wanted = Some((session, program.clone()));
         if self.confirmed == wanted
@@ -158,13 +160,13 @@ impl<D: LocalBlockDevice> Disk<D> {
         }
         self.confirmed = None;
         // Chunkservers refuse a name that is not granted, so requests carry only one that the leader has accepted.
-        set_alias(&home, None).await;
+        set_alias(&export, None).await;
         let alias = program.map(|program| (program, hostname()));
         let (program, instance) = alias.clone().unwrap_or_default();
         let request = rpc::AttributeRequest { session: session.0, program, instance };
         match cluster.attribute_attachment(request).await {
             Ok(_) => {
-                set_alias(&home, alias).await;
+                set_alias(&export, alias).await;
                 (self.confirmed, self.refused_at) = (wanted, None);
             }
             Err(error) => {
@@ -176,6 +178,6 @@ impl<D: LocalBlockDevice> Disk<D> {
     }
 }
 
-async fn set_alias(home: &Home, alias: Option<(String, String)>) {
-    home.call(|export| async move { export.device().set_alias(alias.as_ref()) }).await;
+async fn set_alias(export: &ExportHandle, alias: Option<(String, String)>) {
+    export.remote.call(|export| async move { export.device().set_alias(alias.as_ref()) }).await;
 }

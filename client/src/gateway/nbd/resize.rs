@@ -3,27 +3,14 @@
 //! NBD reports a size only in the handshake, so the gateway closes the connection of a client that will reconnect and
 //! resend its requests. It waits for the client's next request, because QEMU does not notice a closed connection earlier.
 
-use std::future::{Future, pending};
+use std::future::pending;
 
 use tokio::sync::oneshot;
 
-/// Selects the clients whose connections are closed when their volume has grown.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ReconnectOnResize {
-    /// Local QEMU processes whose command line gives the export a `reconnect-delay`.
-    #[default]
-    Auto,
-    /// All clients. A client that cannot reconnect gets I/O errors.
-    Always,
-    /// No client.
-    Never,
-}
+/// Lets a connection on its export's event loop ask the main loop whether its client would reach the same export again.
+pub(super) struct ReconnectCheck(oneshot::Sender<oneshot::Sender<bool>>);
 
-/// Lets a connection on its export's event loop ask the first loop whether its client could return.
-pub(super) struct ReturnCheck(oneshot::Sender<oneshot::Sender<bool>>);
-
-impl ReturnCheck {
+impl ReconnectCheck {
     /// Also returns the future that runs `check` on request. That future never completes.
     pub(super) fn new<T>(check: impl Future<Output = bool>) -> (Self, impl Future<Output = T>) {
         let (ask, asked) = oneshot::channel::<oneshot::Sender<bool>>();

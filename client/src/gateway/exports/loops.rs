@@ -15,7 +15,7 @@ const QUEUED_CALLS_MAX: usize = 64;
 type Job<S> = Box<dyn FnOnce(S) -> LocalBoxFuture<'static, ()> + Send>;
 
 /// A thread-safe handle to a value that stays on one event loop. The loop keeps the value while a handle exists.
-pub(super) struct Remote<S>(mpsc::Sender<Job<S>>);
+pub(crate) struct Remote<S>(mpsc::Sender<Job<S>>);
 
 impl<S> Clone for Remote<S> {
     fn clone(&self) -> Self {
@@ -33,7 +33,7 @@ impl<S: Clone + 'static> Remote<S> {
 
     /// Runs `work` as a task on the value's loop. As with a local future, dropping the call cancels the work.
     /// Returns `None` if the work panicked or the loop has stopped.
-    pub(super) async fn call<T, F>(&self, work: impl FnOnce(S) -> F + Send + 'static) -> Option<T>
+    pub(crate) async fn call<T, F>(&self, work: impl FnOnce(S) -> F + Send + 'static) -> Option<T>
     where
         T: Send + 'static,
         F: Future<Output = T> + 'static,
@@ -70,8 +70,8 @@ struct Loop {
     assigned: Rc<()>,
 }
 
-/// The loops that serve exports. The first is the creator's own, and the others get a thread when they are needed.
-pub(super) struct Loops {
+/// The loops that serve exports. The first is the main loop, and the others get a thread when they are needed.
+pub(crate) struct Loops {
     most: NonZeroUsize,
     running: RefCell<Vec<Loop>>,
     threads: RefCell<Vec<thread::JoinHandle<()>>>,
@@ -80,7 +80,7 @@ pub(super) struct Loops {
 
 impl Loops {
     /// Must be called in a `LocalSet`.
-    pub(super) fn new(most: NonZeroUsize) -> Self {
+    pub(crate) fn new(most: NonZeroUsize) -> Self {
         let own = Loop { remote: Remote::here(()), assigned: Rc::default() };
         let (threads, stop) = Default::default();
         Self { most, running: RefCell::new(vec![own]), threads, stop }

@@ -1,4 +1,4 @@
-//! Reads from a QEMU process's command line what NBD does not carry: the machine's name, and whether a disk reconnects.
+//! Reads from a QEMU process's command line what its connection does not carry: the machine's name, and whether a disk reconnects.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,7 +10,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The arguments of a process, starting with its executable.
 #[derive(Debug, Default)]
-pub(super) struct CommandLine(Vec<String>);
+pub(crate) struct CommandLine(Vec<String>);
 
 impl CommandLine {
     /// Empty if the process is not visible.
@@ -39,7 +39,7 @@ impl CommandLine {
 
     /// Whether `export` is named, and always with a `reconnect-delay`. Without a delay, QEMU fails the requests that
     /// meet a closed connection.
-    pub(super) fn reconnects_to(&self, export: &str) -> bool {
+    pub(crate) fn reconnects_to(&self, export: &str) -> bool {
         let mut delays = Vec::new();
         for argument in &self.0 {
             let options = options(argument, "");

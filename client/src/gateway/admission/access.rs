@@ -1,25 +1,24 @@
-//! Applies the grants of an NBD client's certificate.
+//! Applies the grants of a client's certificate.
 //!
 //! The cluster sees only the gateway's certificate, so the gateway decides for its clients. It uses the same function
 //! and the same volume names as the chunkservers.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use futures::future::LocalBoxFuture;
 use tidewater_proto::{
     grants::VolumeNames,
+    ids::VolumeId,
     tls::{self, Caller, Identity, Role},
 };
 
-use super::Export;
-use crate::device::LocalBlockDevice;
+use crate::gateway::exports::ExportHandle;
 
 /// How long a program's handshake waits for current names. During an outage, it then uses the last known ones.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What one client may use.
 #[derive(Clone)]
-pub(super) struct Access {
+pub(crate) struct Access {
     caller: Caller,
     /// `None` if the exports are not volumes, or the cluster withholds the names. Grants then match the configured
     /// names.
@@ -27,7 +26,7 @@ pub(super) struct Access {
 }
 
 impl Access {
-    pub(super) async fn of(caller: Caller, names: Option<VolumeNames>) -> Self {
+    pub(crate) async fn of(caller: Caller, names: Option<VolumeNames>) -> Self {
         let mut access = Self { caller, names };
         if let Some((_, names)) = access.program() {
             names.refresh(REFRESH_TIMEOUT).await;
@@ -46,10 +45,10 @@ impl Access {
         }
     }
 
-    pub(super) fn allows<D: LocalBlockDevice>(&self, export: &Export<D>) -> bool {
-        match self.program().zip(export.volume_id()) {
-            Some(((identity, names), id)) => names.allows(identity, id),
-            None => self.matches(export.volume()),
+    pub(super) fn allows(&self, export: &ExportHandle) -> bool {
+        match self.program() {
+            Some((identity, names)) => names.allows(identity, export.volume_id()),
+            None => self.matches(&export.config.volume),
         }
     }
 
@@ -64,7 +63,7 @@ impl Access {
     }
 
     /// Whether the client's role or grants cover `name`, whatever volume that refers to.
-    pub(super) fn matches(&self, name: &str) -> bool {
+    pub(crate) fn matches(&self, name: &str) -> bool {
         match &self.caller {
             Caller::Trusted => true,
             Caller::Anonymous => false,
@@ -89,14 +88,11 @@ impl Access {
         Some(names.usable(&own))
     }
 
-    /// Resolves once a rename has taken `export` out of the client's grants.
-    pub(super) fn lost<D: LocalBlockDevice>(
-        &self,
-        export: &Export<D>,
-    ) -> LocalBoxFuture<'static, ()> {
-        match self.program().zip(export.volume_id()) {
-            Some(((identity, names), id)) => Box::pin(names.grant(Arc::clone(identity), id).lost()),
-            None => Box::pin(pending()),
+    /// Resolves once a rename has taken `volume` out of the client's grants.
+    pub(super) async fn lost(self, volume: VolumeId) {
+        match self.program() {
+            Some((identity, names)) => names.grant(Arc::clone(identity), volume).lost().await,
+            None => pending().await,
         }
     }
 }

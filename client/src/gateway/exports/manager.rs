@@ -6,19 +6,13 @@
 //! ```
 //!
 //! A name has at most one attachment, so a replacement is attached only after its predecessor has closed.
-//!
-//! A configured export that gives up its volume in a handover is attached on demand from then on. It would otherwise
-//! seize the volume whenever the other gateway restarts.
-
-mod attached;
-mod tasks;
-mod wanted;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     error::Error,
     future::pending,
     rc::Rc,
+    sync::Arc,
     time::Duration,
 };
 
@@ -32,20 +26,16 @@ use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior, interval, sleep},
 };
-use tokio_util::sync::CancellationToken;
 
-use self::{
-    attached::Attached,
-    tasks::{Done, Tasks, refresh},
-    wanted::WantedExports,
-};
 use super::{
-    Export, ExportConfig, Gateway, GatewayError, Server, hosted::Hosted, ledger::Ledger,
-    loops::Loops, on_demand::Demand,
+    attached::Attached,
+    catalog::{Catalog, Query},
+    handle::ExportHandle,
+    tasks::{Done, Tasks, refresh},
+    wanted::{RETRY_DELAY, WantedExports},
 };
+use crate::gateway::{config::ExportConfig, error::GatewayError, state::ExportRecord};
 
-/// Pause before a volume that could not be attached is tried again.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long startup waits for all volumes. After this, serving begins as soon as one is attached.
 const STARTUP_WAIT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(200);
@@ -53,12 +43,10 @@ const TICK: Duration = Duration::from_millis(200);
 /// heartbeats' period.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-type Shared = Rc<Export<Hosted>>;
-
 /// All exports of a gateway, by name.
-pub(super) struct Exports<'a> {
+pub(crate) struct Manager<'a> {
     tasks: Tasks<'a>,
-    server: &'a Server<Hosted>,
+    catalog: &'a Catalog,
     wanted: WantedExports<'a>,
     attached: BTreeMap<String, Attached>,
     /// Names that are being attached or closed.
@@ -68,20 +56,13 @@ pub(super) struct Exports<'a> {
     lost: Option<GatewayError>,
 }
 
-impl<'a> Exports<'a> {
+impl<'a> Manager<'a> {
     /// Starts attaching the gateway's configured exports.
-    pub(super) fn of(
-        gateway: &'a Gateway,
-        loops: &'a Loops,
-        server: &'a Server<Hosted>,
-        ledger: &'a Ledger,
-        stop: &'a CancellationToken,
-    ) -> Self {
-        let (tasks, wanted) =
-            (Tasks { gateway, loops, ledger, stop }, WantedExports::new(gateway, server));
+    pub(crate) fn new(tasks: Tasks<'a>, catalog: &'a Catalog) -> Self {
+        let wanted = WantedExports::new(tasks.settings, catalog);
         let (attached, busy, under_way, lost) = Default::default();
-        let mut exports = Self { tasks, server, wanted, attached, busy, under_way, lost };
-        exports.wanted.list(gateway.config.exports.clone());
+        let mut exports = Self { tasks, catalog, wanted, attached, busy, under_way, lost };
+        exports.wanted.list(tasks.settings.config.exports.clone());
         exports.reconcile();
         exports
     }
@@ -91,7 +72,7 @@ impl<'a> Exports<'a> {
     /// # Errors
     ///
     /// Returns the first error if every export fails.
-    pub(super) async fn first(&mut self) -> Result<(), GatewayError> {
+    pub(crate) async fn start_up(&mut self) -> Result<(), GatewayError> {
         let (late, mut error) = (sleep(STARTUP_WAIT), None);
         tokio::pin!(late);
         loop {
@@ -111,26 +92,26 @@ impl<'a> Exports<'a> {
         if let Some(error) = error.filter(|_| self.attached.is_empty()) {
             return Err(error);
         }
-        for config in &self.tasks.gateway.config.exports {
+        for config in &self.tasks.settings.config.exports {
             if let Some(attached) = self.attached.get_mut(config.name()) {
                 attached.is_offered = true;
-                self.server.add(Rc::clone(&attached.export));
+                self.catalog.offer(Rc::clone(&attached.export));
             }
         }
         Ok(())
     }
 
-    /// Until shutdown, keeps the server's exports in line with `more`, `reloads` and the cluster.
-    pub(super) async fn run(
+    /// Until shutdown, holds the catalog in line with `more`, `reloads` and the cluster.
+    pub(crate) async fn run(
         &mut self,
         mut more: Option<mpsc::Receiver<ExportConfig>>,
         mut reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
-        mut demands: mpsc::Receiver<Demand<Hosted>>,
+        mut queries: mpsc::Receiver<Query>,
     ) {
         let (mut tick, mut check) = (interval(TICK), interval(CHECK_INTERVAL));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        for name in self.tasks.ledger.left_attached() {
+        for name in self.tasks.store.left_attached() {
             self.resume(name, Duration::ZERO);
         }
         // Reloads take effect in order.
@@ -143,7 +124,7 @@ impl<'a> Exports<'a> {
                     is_reloading &= !matches!(done, Done::Reloaded(..));
                     self.finish(done);
                 }
-                Some(demand) = demands.recv() => self.demand(demand),
+                Some(query) = queries.recv() => self.answer(query),
                 config = next(&mut more) => self.wanted.add(config),
                 list = next(&mut reloads), if !is_reloading => {
                     is_reloading = true;
@@ -157,33 +138,36 @@ impl<'a> Exports<'a> {
     }
 
     /// Every export whose volume is attached.
-    pub(super) fn attached(&self) -> Vec<Shared> {
+    pub(crate) fn attached(&self) -> Vec<Rc<ExportHandle>> {
         self.attached.values().map(|attached| Rc::clone(&attached.export)).collect()
     }
 
     /// Whether the export's attachment stays when it closes, to protect the disk of a client that may reconnect.
-    pub(super) fn keeps(&self, export: &Shared) -> bool {
+    pub(crate) fn stays_attached(&self, export: &ExportHandle) -> bool {
         (self.wanted.is_on_demand(export.name()) || export.handover() != HandoverStage::None)
-            && (self.tasks.ledger.has_directory() || !self.tasks.stop.is_cancelled())
-            && !export.device().is_fenced()
+            && (self.tasks.store.has_directory() || !self.tasks.stop.is_cancelled())
+            && !export.is_fenced()
             && self.attached.get(export.name()).is_some_and(|attached| !attached.is_superseded)
-            && self.tasks.ledger.is_awaited(export.name())
+            && self.tasks.store.read(export.name(), ExportRecord::awaits_reconnect)
     }
 
-    /// Flushes and closes all volumes. Call it once the server has stopped.
-    pub(super) async fn close(&mut self) -> Result<(), GatewayError> {
+    /// Flushes and closes all volumes. Call it once all connections have ended.
+    pub(crate) async fn close(&mut self) -> Result<(), GatewayError> {
         while let Some(done) = self.under_way.next().await {
             self.finish(done);
         }
-        // A release would pass the lock to a destination.
+        // The session may not have heard of a handover yet, in which a release would take the lock from a client that
+        // is about to reconnect.
         let mut released = self.attached();
-        released
-            .retain(|export| self.tasks.ledger.is_awaited(export.name()) && !self.keeps(export));
-        join_all(released.iter().map(refresh)).await;
+        released.retain(|export| {
+            self.tasks.store.read(export.name(), ExportRecord::awaits_reconnect)
+                && !self.stays_attached(export)
+        });
+        join_all(released.iter().map(|export| refresh(export))).await;
         self.note_fences();
         for export in self.attached() {
-            let keeps = self.keeps(&export);
-            let closed = self.tasks.close(export, keeps).await;
+            let stays_attached = self.stays_attached(&export);
+            let closed = self.tasks.close(export, stays_attached).await;
             self.finish(closed);
         }
         self.lost.take().map_or(Ok(()), Err)
@@ -193,22 +177,21 @@ impl<'a> Exports<'a> {
         self.under_way.push(task.boxed_local());
     }
 
-    fn demand(&mut self, demand: Demand<Hosted>) {
-        let gateway = self.tasks.gateway;
-        match demand {
-            Demand::Names(reply) if gateway.template.is_none() => {
+    fn answer(&mut self, query: Query) {
+        let settings = self.tasks.settings;
+        match query {
+            Query::Names(reply) if settings.template.is_none() => {
                 drop(reply.send(Ok(self.wanted.dormant_names())));
             }
-            Demand::Names(reply) => self.start(self.tasks.list_volumes(reply)),
-            Demand::Export(name, reply) => {
-                let default = gateway.config.exports.first().filter(|_| name.is_empty());
+            Query::Names(reply) => self.start(self.tasks.list_volumes(reply)),
+            Query::Export(name, reply) => {
+                let default = settings.config.exports.first().filter(|_| name.is_empty());
                 let name = default.map_or(name, |config| config.name().to_owned());
-                let Some(Attached { config, export, .. }) = self.attached.get(&name) else {
+                let Some(Attached { export, .. }) = self.attached.get(&name) else {
                     return self.wanted.await_export(name, false, reply);
                 };
-                let (export, volume) = (Rc::clone(export), config.volume.clone());
                 let is_on_demand = self.wanted.permanent(&name).is_none();
-                self.start(self.tasks.look_up(export, volume, is_on_demand, reply));
+                self.start(self.tasks.look_up(Rc::clone(export), is_on_demand, reply));
             }
         }
     }
@@ -222,10 +205,9 @@ impl<'a> Exports<'a> {
     }
 
     fn check(&self, reload: Option<Vec<ExportConfig>>) {
-        let named = |each: &Attached| (each.config.volume.clone(), Rc::clone(&each.export));
-        let is_due =
-            |each: &&Attached| reload.is_some() || !each.export.device().take_confirmation();
-        let due: Vec<_> = self.attached.values().filter(is_due).map(named).collect();
+        let is_due = |each: &&Attached| reload.is_some() || !each.export.take_confirmation();
+        let due: Vec<_> =
+            self.attached.values().filter(is_due).map(|each| Rc::clone(&each.export)).collect();
         if reload.is_some() || !due.is_empty() {
             self.start(self.tasks.check(due, reload));
         }
@@ -237,8 +219,12 @@ impl<'a> Exports<'a> {
                 let name = config.name().to_owned();
                 self.busy.remove(&name);
                 self.wanted.opened(&name);
-                export.show_in(&self.tasks.gateway.metrics);
-                self.attached.insert(name, Attached::new(config, export));
+                self.tasks.metrics.add_export(
+                    &config.volume,
+                    &config.program,
+                    Arc::clone(&export.counters),
+                );
+                self.attached.insert(name, Attached::new(export));
             }
             Done::Opened(config, Err(error)) => {
                 tracing::debug!(export = config.name(), %error, "attach failed");
@@ -284,10 +270,10 @@ impl<'a> Exports<'a> {
 
     fn note_fences(&mut self) {
         for (name, attached) in &mut self.attached {
-            attached.note_loss(self.tasks.ledger);
+            attached.note_loss(self.tasks.store);
             // Closing a volume also marks it as fenced.
             if !self.busy.contains(name)
-                && let Some(stage) = attached.note_fence(self.tasks.ledger)
+                && let Some(stage) = attached.note_fence(self.tasks.store)
             {
                 self.wanted.fenced(name, attached.is_offered && stage == HandoverStage::None);
             }
@@ -298,7 +284,7 @@ impl<'a> Exports<'a> {
     fn reconcile(&mut self) {
         self.note_fences();
         for (name, attached) in &mut self.attached {
-            if !self.busy.contains(name) && attached.note_handover(self.tasks.ledger) {
+            if !self.busy.contains(name) && attached.note_handover(self.tasks.store) {
                 self.wanted.handed_over(name);
             }
         }
@@ -306,20 +292,20 @@ impl<'a> Exports<'a> {
         let mut unused = Vec::new();
         for (name, attached) in &mut self.attached {
             if !self.busy.contains(name)
-                && attached.reconcile(self.wanted.config(name), self.server, now)
+                && attached.reconcile(self.wanted.config(name), self.catalog, now)
             {
                 self.busy.insert(name.clone());
                 unused.push(Rc::clone(&attached.export));
             }
         }
         for export in unused {
-            let keeps = self.keeps(&export);
-            self.start(self.tasks.close(export, keeps));
+            let stays_attached = self.stays_attached(&export);
+            self.start(self.tasks.close(export, stays_attached));
         }
-        self.wanted.serve_demands(&self.attached, self.tasks.ledger, now);
-        for (name, config, is_asked) in self.wanted.due(now) {
+        self.wanted.answer_waiting(&self.attached, self.tasks.store, now);
+        for (name, config, may_fence_silent) in self.wanted.due(now) {
             if !self.attached.contains_key(name) && self.busy.insert(name.clone()) {
-                self.start(self.tasks.open(config.clone(), is_asked, self.attached()));
+                self.start(self.tasks.open(config.clone(), may_fence_silent, self.attached()));
             }
         }
     }

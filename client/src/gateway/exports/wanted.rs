@@ -10,15 +10,22 @@ use std::{
 use tidewater_proto::meta_client::{MetaCode, MetaError};
 use tokio::time::Instant;
 
-use super::{RETRY_DELAY, Shared, attached::Attached};
+use super::{
+    attached::Attached,
+    catalog::{Catalog, Reply},
+    handle::ExportHandle,
+};
 use crate::{
     gateway::{
-        ExportConfig, Gateway, GatewayError, Server, TakeOver, hosted::Hosted, ledger::Ledger,
-        on_demand::Reply,
+        config::{ExportConfig, Settings, TakeOver},
+        error::GatewayError,
+        state::{ExportRecord, StateStore},
     },
     session::OpenError,
 };
 
+/// Pause before a volume that could not be attached is tried again.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Time for which an on-demand export stays attached without a client.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -34,12 +41,12 @@ struct Wanted {
     was_fenced: bool,
     /// The last attempt found another holder.
     is_held_elsewhere: bool,
-    /// For an on-demand export, the last time that a client asked for it or used it.
+    /// For an on-demand export, the last time that a client asked for it or used it. `None` for a permanent export.
     last_used: Option<Instant>,
     /// Whether the export had a client at the last check, which may be several ticks ago.
     was_connected: bool,
     /// Handshakes that wait for the attachment.
-    waiting: Vec<Reply<Shared>>,
+    waiting: Vec<Reply<Rc<ExportHandle>>>,
     /// An earlier run's attachment is being taken back, although no client has asked for it.
     is_resuming: bool,
 }
@@ -59,8 +66,8 @@ impl Wanted {
 
 /// The exports that the configuration and the clients ask for, by name.
 pub(super) struct WantedExports<'a> {
-    gateway: &'a Gateway,
-    server: &'a Server<Hosted>,
+    settings: &'a Settings,
+    catalog: &'a Catalog,
     wanted: BTreeMap<String, Wanted>,
     /// Names in the configuration or its latest reload.
     listed: BTreeSet<String>,
@@ -69,9 +76,9 @@ pub(super) struct WantedExports<'a> {
 }
 
 impl<'a> WantedExports<'a> {
-    pub(super) fn new(gateway: &'a Gateway, server: &'a Server<Hosted>) -> Self {
+    pub(super) fn new(settings: &'a Settings, catalog: &'a Catalog) -> Self {
         let (wanted, listed, dormant) = Default::default();
-        Self { gateway, server, wanted, listed, dormant }
+        Self { settings, catalog, wanted, listed, dormant }
     }
 
     /// Makes `configs` the configured exports.
@@ -83,7 +90,7 @@ impl<'a> WantedExports<'a> {
         }
         self.listed = names;
         for mut config in configs {
-            // A pending export keeps the policy that a failed attempt has left it.
+            // A pending export stays_attached the policy that a failed attempt has left it.
             if let Some(known) = self.wanted.get(config.name())
                 && config.take_over == TakeOver::Any
                 && known.config.take_over == TakeOver::Own
@@ -104,9 +111,11 @@ impl<'a> WantedExports<'a> {
     fn want(&mut self, mut config: ExportConfig) {
         // A client that reconnects to the default export must not be given another volume.
         let is_first =
-            self.gateway.config.exports.first().is_some_and(|e| e.name() == config.name());
-        self.server.plan(if is_first { 1 } else { 2 });
-        if self.gateway.is_on_demand || self.dormant.contains_key(config.name()) {
+            self.settings.config.exports.first().is_some_and(|e| e.name() == config.name());
+        if !is_first {
+            self.catalog.has_default.set(false);
+        }
+        if self.settings.is_on_demand || self.dormant.contains_key(config.name()) {
             return self.make_dormant(config);
         }
         let was_fenced = self.wanted.get(config.name()).is_some_and(|wanted| wanted.was_fenced);
@@ -130,7 +139,7 @@ impl<'a> WantedExports<'a> {
     /// The settings with which the export `name` is attached on demand.
     pub(super) fn on_demand(&self, name: &str) -> Option<ExportConfig> {
         self.dormant.get(name).cloned().or_else(|| {
-            let template = self.gateway.template.clone()?;
+            let template = self.settings.template.clone()?;
             Some(ExportConfig { name: String::new(), volume: name.to_owned(), ..template })
         })
     }
@@ -149,7 +158,7 @@ impl<'a> WantedExports<'a> {
 
     /// Whether the configuration leaves it to clients to ask for `name`.
     pub(super) fn is_on_demand(&self, name: &str) -> bool {
-        self.gateway.template.is_some() && !self.listed.contains(name)
+        self.settings.template.is_some() && !self.listed.contains(name)
             || self.dormant.contains_key(name)
     }
 
@@ -164,14 +173,19 @@ impl<'a> WantedExports<'a> {
                 wanted.last_used.is_none() || wanted.is_resuming || !wanted.waiting.is_empty();
             let is_due = is_needed && wanted.due.is_some_and(|due| due <= now);
             // A retry in the background must not fence a host when no client needs its volume.
-            let is_asked =
+            let may_fence_silent =
                 !wanted.waiting.is_empty() || !(wanted.is_held_elsewhere || wanted.is_resuming);
-            is_due.then_some((name, &wanted.config, is_asked))
+            is_due.then_some((name, &wanted.config, may_fence_silent))
         })
     }
 
     /// Queues a handshake until the export `name` is offered.
-    pub(super) fn await_export(&mut self, name: String, is_offered: bool, reply: Reply<Shared>) {
+    pub(super) fn await_export(
+        &mut self,
+        name: String,
+        is_offered: bool,
+        reply: Reply<Rc<ExportHandle>>,
+    ) {
         let (on_demand, now) = (self.on_demand(&name), Instant::now());
         let wanted = match (self.wanted.entry(name), on_demand) {
             (Entry::Vacant(entry), Some(config)) => entry.insert(Wanted::on_demand(config)),
@@ -195,27 +209,28 @@ impl<'a> WantedExports<'a> {
             && self.wanted.values().zip(attached.values()).all(|(wanted, attached)| {
                 attached.is_settled()
                     && (wanted.last_used.is_none()
-                        || wanted.was_connected && !attached.export.counters().is_idle())
+                        || wanted.was_connected && !attached.export.counters.is_idle())
             })
     }
 
     /// Answers waiting handshakes, and drops the on-demand exports that are no longer used.
-    pub(super) fn serve_demands(
+    pub(super) fn answer_waiting(
         &mut self,
         attached: &BTreeMap<String, Attached>,
-        ledger: &Ledger,
+        store: &StateStore,
         now: Instant,
     ) {
         self.wanted.retain(|name, wanted| {
             let offered = attached.get(name).filter(|attached| attached.is_offered);
             wanted.waiting.retain(|reply| !reply.is_closed());
-            let is_connected = offered.is_some_and(|offered| !offered.export.counters().is_idle());
+            let is_connected = offered.is_some_and(|offered| !offered.export.counters.is_idle());
             let is_used = std::mem::replace(&mut wanted.was_connected, is_connected)
                 || is_connected
                 || !wanted.waiting.is_empty()
                 || wanted.is_resuming
+                // Detaching would end a handover, or unlock the volume of a client that will reconnect.
                 || offered.is_some_and(|Attached { export, .. }| {
-                    export.is_moving() || ledger.awaits_process(name)
+                    export.is_in_handover() || store.read(name, ExportRecord::awaits_process)
                 });
             if wanted.due.is_none() {
                 wanted.refuse("the export was fenced; reload or restart the gateway");
@@ -261,6 +276,7 @@ impl<'a> WantedExports<'a> {
         wanted.refuse(&why);
         let code = meta_error(error).map(|source| source.code);
         wanted.is_held_elsewhere = code == Some(MetaCode::Conflict);
+        // An on-demand export is not retried, because its next client asks again.
         if wanted.last_used.is_some() {
             let resumes =
                 wanted.is_resuming && meta_error(error).is_some_and(MetaError::is_transient);
@@ -292,7 +308,8 @@ impl<'a> WantedExports<'a> {
         }
     }
 
-    /// Records that the export has given up its volume in a handover.
+    /// Attaches the export only on demand after a handover. It would otherwise seize the volume whenever the other
+    /// gateway restarts.
     pub(super) fn handed_over(&mut self, name: &str) {
         if let Some(config) = self.permanent(name).cloned() {
             self.make_dormant(config);

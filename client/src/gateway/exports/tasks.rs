@@ -11,13 +11,14 @@ use tidewater_proto::{
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Shared, TICK};
+use super::{catalog::Reply, handle::ExportHandle, loops::Loops};
 use crate::{
     cluster::Cluster,
-    device::LocalBlockDevice as _,
     gateway::{
-        ExportConfig, Gateway, GatewayError, TakeOver, hosted, ledger::Ledger, loops::Loops,
-        on_demand::Reply, roster::Roster,
+        config::{ExportConfig, Settings, TakeOver},
+        error::GatewayError,
+        metrics::GatewayMetrics,
+        state::{ExportRecord, StateStore},
     },
     open::{Mode, Open},
     session::{CloseError, OpenError, shared_meta},
@@ -27,73 +28,82 @@ use crate::{
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for asking about a handover that the session may not have noticed yet.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(200);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const META_CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(3), total: Duration::from_secs(10) };
 
 /// The result of background work.
 pub(super) enum Done {
-    Opened(ExportConfig, Result<Shared, GatewayError>),
+    Opened(ExportConfig, Result<Rc<ExportHandle>, GatewayError>),
     Closed(String, Result<(), GatewayError>),
     /// An on-demand export whose volume is still attached by an earlier run.
     LeftAttached(String),
     /// Work without a result.
     Checked,
     /// A handshake for an attached export, and whether its name now refers to another volume.
-    LookedUp(Shared, Reply<Shared>, bool),
+    LookedUp(Rc<ExportHandle>, Reply<Rc<ExportHandle>>, bool),
     /// A reloaded list, and the attached exports whose volume names have been reused.
-    Reloaded(Vec<ExportConfig>, Vec<Shared>),
+    Reloaded(Vec<ExportConfig>, Vec<Rc<ExportHandle>>),
 }
 
 /// The parts of a gateway that its background work uses.
 #[derive(Clone, Copy)]
-pub(super) struct Tasks<'a> {
-    pub(super) gateway: &'a Gateway,
-    pub(super) loops: &'a Loops,
-    pub(super) ledger: &'a Ledger,
-    pub(super) stop: &'a CancellationToken,
+pub(crate) struct Tasks<'a> {
+    pub(crate) settings: &'a Settings,
+    pub(crate) metrics: &'a GatewayMetrics,
+    pub(crate) loops: &'a Loops,
+    pub(crate) store: &'a StateStore,
+    pub(crate) stop: &'a CancellationToken,
 }
 
 impl Tasks<'_> {
-    /// Attaches an export beside the `others`. It may fence a silent holder only if it `is_asked` for.
+    /// Attaches an export beside the `others`. `take_over_after` applies only if it `may_fence_silent` holders.
     pub(super) async fn open(
         self,
         config: ExportConfig,
-        is_asked: bool,
-        others: Vec<Shared>,
+        may_fence_silent: bool,
+        others: Vec<Rc<ExportHandle>>,
     ) -> Done {
         let opened = async {
             self.check_other(&others, &config).await?;
-            self.attach(&config, is_asked).await
+            self.attach(&config, may_fence_silent).await
         };
         let opened = opened.await;
         Done::Opened(config, opened)
     }
 
     /// Attaches the volume of an export, unless `stop` comes first.
-    async fn attach(self, export: &ExportConfig, is_asked: bool) -> Result<Shared, GatewayError> {
-        let Self { gateway, loops, ledger, stop } = self;
+    async fn attach(
+        self,
+        export: &ExportConfig,
+        may_fence_silent: bool,
+    ) -> Result<Rc<ExportHandle>, GatewayError> {
+        let Self { settings, metrics, loops, store, stop } = self;
         let mut open =
             Open::with_mode(export.mode).program(export.program.as_str(), export.instance.as_str());
-        open = open.topology(gateway.config.topology.clone()).given_up_at(stop.clone());
-        if let Some(io_timeout) = gateway.config.io_timeout {
+        open = open.topology(settings.config.topology.clone()).given_up_at(stop.clone());
+        if let Some(io_timeout) = settings.config.io_timeout {
             open = open.io_timeout(io_timeout);
         }
-        open.threads = gateway.volume_threads;
-        open.take_over_after = gateway.take_over_after.filter(|_| is_asked);
+        open.threads = settings.volume_threads;
+        open.take_over_after = settings.take_over_after.filter(|_| may_fence_silent);
+        // If this host was announced, the leader attaches it beside the holder instead of reporting a conflict.
         open.accepts_handover = true;
-        let (contents, was_held) = ledger.past(export.name());
-        (open.tenure, open.keeps_loss) = (Some(contents.tenure), true);
-        open.stays_attached = was_held && ledger.is_awaited(export.name());
+        let (version, was_held) = store.read(export.name(), |r| (r.version.clone(), r.is_held));
+        // The lock generation continues only if the volume has had no other writer since.
+        (open.tenure, open.keeps_loss) = (Some(version.lock_generation), true);
+        open.stays_attached = was_held && store.read(export.name(), ExportRecord::awaits_reconnect);
         open = match export.take_over {
             TakeOver::Never if !was_held => open,
+            // A recorded attachment is this gateway's own, so it is replaced under any policy.
             TakeOver::Never | TakeOver::Own => open.take_over_own(),
             TakeOver::Any => open.take_over(),
         };
-        let opened = hosted::open(loops, gateway.config.endpoints.clone(), export, open).await?;
-        ledger.change(export.name(), |roster| roster.attached(opened.device().contents().clone()));
-        let stats = Arc::clone(opened.device().stats());
-        gateway.metrics.add_volume(&export.volume, &export.program, stats);
+        let opened =
+            ExportHandle::open(loops, settings.config.endpoints.clone(), export, open).await?;
+        store.update(export.name(), |record| record.attached(opened.version.clone()));
+        metrics.add_volume(&export.volume, &export.program, Arc::clone(&opened.stats));
         tracing::info!(export = export.name(), volume = %export.volume, "exported");
         Ok(Rc::new(opened))
     }
@@ -102,7 +112,7 @@ impl Tasks<'_> {
     /// gateway's own session.
     async fn check_other(
         self,
-        others: &[Shared],
+        others: &[Rc<ExportHandle>],
         export: &ExportConfig,
     ) -> Result<(), GatewayError> {
         if export.mode == Mode::ReadOnly || others.is_empty() {
@@ -117,20 +127,21 @@ impl Tasks<'_> {
             }
             found => found?,
         };
-        let writes = |other: &Shared| other.device().id() == id && !other.device().info().read_only;
+        let writes = |other: &Rc<ExportHandle>| other.volume_id() == id && !other.info().read_only;
         if others.iter().any(writes) {
             return Err(GatewayError::SameVolume { name: export.name().to_owned() });
         }
         Ok(())
     }
 
-    /// Flushes the export's volume, and detaches it unless it `keeps` the attachment.
-    pub(super) async fn close(self, export: Shared, keeps: bool) -> Done {
-        let (name, closed) = (export.name().to_owned(), export.device().close(keeps).await);
-        self.ledger.change(&name, |roster| {
-            roster.is_held &= keeps || matches!(closed, Err(CloseError::Detach(_)));
+    /// Flushes the export's volume, and detaches it unless it `stays_attached`.
+    pub(super) async fn close(self, export: Rc<ExportHandle>, stays_attached: bool) -> Done {
+        let (name, closed) = (export.name().to_owned(), export.close(stays_attached).await);
+        self.store.update(&name, |record| {
+            record.is_held &= stays_attached || matches!(closed, Err(CloseError::Detach(_)));
+            // The clients have cached writes that the volume may have lost.
             if matches!(closed, Err(CloseError::Flush(_))) {
-                roster.invalidate();
+                record.invalidate();
             }
         });
         let closed = match closed {
@@ -141,8 +152,8 @@ impl Tasks<'_> {
             }
             closed => closed.map_err(|source| GatewayError::Close { name: name.clone(), source }),
         };
-        self.gateway.metrics.remove(export.counters(), export.device().stats());
-        tracing::info!(export = name, stays_attached = keeps, "export closed");
+        self.metrics.remove(&export.counters, &export.stats);
+        tracing::info!(export = name, stays_attached, "export closed");
         Done::Closed(name, closed)
     }
 
@@ -157,17 +168,16 @@ impl Tasks<'_> {
     /// Checks an attached export before a handshake gets it.
     pub(super) fn look_up(
         self,
-        export: Shared,
-        volume: String,
+        export: Rc<ExportHandle>,
         is_on_demand: bool,
-        reply: Reply<Shared>,
+        reply: Reply<Rc<ExportHandle>>,
     ) -> impl Future<Output = Done> {
-        let is_unused = !self.ledger.has_clients(export.name());
+        let is_unused = !self.store.read(export.name(), ExportRecord::has_clients);
         async move {
             // After a rename, the attachment may belong to a volume that the client did not ask for.
             let renamed = async {
-                let named = timeout(LOOKUP_TIMEOUT, self.exported_id(&volume));
-                is_on_demand && matches!(named.await, Ok(Some(id)) if id != export.device().id())
+                let named = timeout(LOOKUP_TIMEOUT, self.exported_id(&export.config.volume));
+                is_on_demand && matches!(named.await, Ok(Some(id)) if id != export.volume_id())
             };
             // The previous client may have migrated.
             let refreshed = OptionFuture::from(is_unused.then(|| refresh(&export)));
@@ -179,15 +189,16 @@ impl Tasks<'_> {
     /// Asks meta which attachments have ended, and for a reload which volume names have been reused.
     pub(super) fn check(
         self,
-        attached: Vec<(String, Shared)>,
+        attached: Vec<Rc<ExportHandle>>,
         reload: Option<Vec<ExportConfig>>,
     ) -> impl Future<Output = Done> {
         let is_reload = reload.is_some();
-        let checks = attached.into_iter().map(|(volume, export)| {
+        let checks = attached.into_iter().map(|export| {
             timeout(CHECK_TIMEOUT, async move {
-                export.device().check_attachment().await;
-                let named = if is_reload { self.exported_id(&volume).await } else { None };
-                named.is_some_and(|id| id != export.device().id()).then_some(export)
+                export.check_attachment().await;
+                let named =
+                    if is_reload { self.exported_id(&export.config.volume).await } else { None };
+                named.is_some_and(|id| id != export.volume_id()).then_some(export)
             })
         });
         let checks = join_all(checks.collect::<Vec<_>>());
@@ -210,29 +221,32 @@ impl Tasks<'_> {
     /// Whether the recorded attachment of the export `name` may still exist. Waits for an answer. If the volume has had
     /// another writer, the export's clients become stale.
     async fn check_recorded(self, name: &str, volume: &str) -> bool {
-        let (contents, _) = self.ledger.past(name);
+        let recorded = || self.store.read(name, |record| record.version.clone());
+        let version = recorded();
         let volume = loop {
             match self.get_volume(volume).await {
-                Ok(volume) if volume.id == contents.volume => break volume,
-                Err(error) if error.is_transient() => sleep(TICK).await,
+                Ok(volume) if volume.id == version.volume => break volume,
+                Err(error) if error.is_transient() => sleep(LOOKUP_RETRY_DELAY).await,
                 Ok(_) | Err(_) => return false,
             }
         };
-        // A destination's tenure is not listed, but the leader refuses an attach with another one.
+        let is_same_lock = volume.tenure == version.lock_generation;
+        // A destination's lock generation is not listed, but the leader refuses an attach with another one.
         let may_be_own = |held: &rpc::Attachment| {
             held.handover() == HandoverStage::Incoming
-                || held.mode() == rpc::AttachMode::Exclusive && volume.tenure == contents.tenure
+                || held.mode() == rpc::AttachMode::Exclusive && is_same_lock
         };
         let may_exist = volume.attachments.iter().any(may_be_own);
         // A new client may have attached the volume meanwhile.
-        if !may_exist && volume.tenure != contents.tenure && self.ledger.past(name).0 == contents {
-            self.ledger.change(name, Roster::invalidate);
+        if !may_exist && !is_same_lock && recorded() == version {
+            self.store.update(name, ExportRecord::invalidate);
         }
         may_exist
     }
 
     async fn volume_names(self) -> Result<Vec<String>, MetaError> {
-        let cluster = Cluster::builder().endpoints(self.gateway.config.endpoints.iter()).build()?;
+        let cluster =
+            Cluster::builder().endpoints(self.settings.config.endpoints.iter()).build()?;
         let volumes = cluster.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes;
         Ok(volumes.into_iter().map(|volume| volume.name).collect())
     }
@@ -255,7 +269,7 @@ impl Tasks<'_> {
 
     async fn get_volume(self, volume: &str) -> Result<rpc::Volume, MetaError> {
         // A start or a reload looks up all exports at once.
-        let meta = shared_meta::client(&self.gateway.config.endpoints)?;
+        let meta = shared_meta::client(&self.settings.config.endpoints)?;
         let get = |mut meta: rpc::meta_client::MetaClient<_>| async move {
             meta.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await
         };
@@ -264,8 +278,8 @@ impl Tasks<'_> {
 }
 
 /// Brings an exclusive export's handover stage up to date.
-pub(super) async fn refresh(export: &Shared) {
-    if export.device().contents().tenure != 0 {
-        timeout(REFRESH_TIMEOUT, export.device().check_attachment()).await.unwrap_or_default();
+pub(super) async fn refresh(export: &ExportHandle) {
+    if export.version.is_exclusive() {
+        timeout(REFRESH_TIMEOUT, export.check_attachment()).await.unwrap_or_default();
     }
 }

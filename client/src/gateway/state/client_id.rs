@@ -22,7 +22,7 @@ const ESTABLISHED: u8 = 1;
 /// A client, as precisely as the kernel lets the gateway know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Peer {
+pub(crate) enum ClientId {
     /// `start` is in clock ticks since the boot.
     Process { pid: i32, start: u64 },
     /// Some process of this user on the gateway's machine.
@@ -31,7 +31,7 @@ pub(super) enum Peer {
     Host(IpAddr),
 }
 
-impl fmt::Display for Peer {
+impl fmt::Display for ClientId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Process { pid, .. } => write!(f, "process {pid}"),
@@ -41,9 +41,15 @@ impl fmt::Display for Peer {
     }
 }
 
-impl Peer {
-    /// Blocks while it searches `/proc`, and needs a tokio runtime. Returns `None` if the connection has already ended.
-    pub(super) fn of(socket: &OwnedFd) -> Option<Self> {
+impl ClientId {
+    /// Identifies the client of `socket`. Returns `None` if the connection has already ended.
+    pub(crate) async fn of(socket: &OwnedFd) -> Option<Self> {
+        let socket = socket.try_clone().ok()?;
+        // Searching `/proc` must not block the event loop.
+        tokio::task::spawn_blocking(move || Self::find(&socket)).await.ok()?
+    }
+
+    fn find(socket: &OwnedFd) -> Option<Self> {
         let own = SockRef::from(socket).local_addr().ok()?.as_socket();
         let Some(own) = own else {
             let unix = tokio::net::UnixStream::from_std(socket.try_clone().ok()?.into()).ok()?;
@@ -63,7 +69,7 @@ impl Peer {
         (stat.state != 'Z').then_some(Self::Process { pid, start: stat.starttime })
     }
 
-    pub(super) fn pid(self) -> Option<i32> {
+    pub(crate) fn pid(self) -> Option<i32> {
         if let Self::Process { pid, .. } = self { Some(pid) } else { None }
     }
 
@@ -113,7 +119,7 @@ fn local_socket(from: SocketAddr, to: SocketAddr) -> Option<(u32, u32)> {
 }
 
 /// The process of `user` that has the socket open. Only root can inspect another user's processes.
-fn owner(user: u32, inode: u32) -> Option<Peer> {
+fn owner(user: u32, inode: u32) -> Option<ClientId> {
     let link = format!("socket:[{inode}]");
     let is_socket =
         |file: fs::DirEntry| fs::read_link(file.path()).is_ok_and(|to| to == Path::new(&link));
@@ -121,7 +127,7 @@ fn owner(user: u32, inode: u32) -> Option<Peer> {
         let pid = process.file_name().to_str()?.parse().ok()?;
         process.metadata().ok().filter(|found| found.uid() == user)?;
         let has_socket = fs::read_dir(process.path().join("fd")).ok()?.flatten().any(is_socket);
-        has_socket.then(|| Peer::process(pid))?
+        has_socket.then(|| ClientId::process(pid))?
     })
 }
 
@@ -136,15 +142,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_local_client_is_known_by_its_process_over_both_transports() {
-        let own = Peer::process(std::process::id().cast_signed());
+        let own = ClientId::process(std::process::id().cast_signed());
         assert!(own.is_some_and(|own| !own.has_exited()));
         let (_client, server) = UnixStream::pair().unwrap();
         server.set_nonblocking(true).unwrap();
-        assert_eq!(Peer::of(&server.into()), own);
+        assert_eq!(ClientId::of(&server.into()).await, own);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let _client = TcpStream::connect(address).unwrap();
-        assert_eq!(Peer::of(&listener.accept().unwrap().0.into()), own);
+        assert_eq!(ClientId::of(&listener.accept().unwrap().0.into()).await, own);
         assert_eq!(local_socket(address, ([127, 0, 0, 1], 1).into()), None, "only a listener");
     }
 }

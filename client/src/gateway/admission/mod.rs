@@ -1,0 +1,342 @@
+//! Decides which client may use which export, for any protocol.
+//!
+//! A protocol calls [`Admission::identify`] for each connection, then [`Client::find`] for each export that the client
+//! names, [`Client::connect`] when the client has chosen, and [`Client::disconnect`] at the end. All of this happens on
+//! the main loop, so clients are admitted one at a time.
+
+mod access;
+mod attribution;
+mod qemu;
+
+use std::{
+    os::fd::OwnedFd,
+    rc::{Rc, Weak},
+    time::Duration,
+};
+
+use tidewater_proto::{
+    grants::VolumeNames,
+    meta_client::MetaClient,
+    rpc::HandoverStage,
+    tls::{self, Caller},
+};
+use tokio::{
+    task::spawn_local,
+    time::{Instant, sleep},
+};
+
+use self::attribution::{Attribution, VirtualMachine};
+pub(crate) use self::{access::Access, qemu::CommandLine};
+use super::{
+    config::Settings,
+    exports::{Catalog, ExportHandle},
+    metrics::OpenSession,
+    state::{ClientId, ConnectionKind, ExportRecord, StateStore},
+};
+use crate::{cluster::Cluster, open::Mode};
+
+/// Time for the connection of a client that has just exited to end, before its successor is refused.
+const EXIT_TIME: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(20);
+
+pub(crate) const STALE: &str =
+    "the volume may have changed while this client was disconnected; restart the client";
+
+pub(crate) struct Admission {
+    pub(crate) catalog: Rc<Catalog>,
+    store: Rc<StateStore>,
+    /// Whether clients may ask for any volume.
+    exports_all: bool,
+    /// Whether an exclusive export is limited to one client.
+    has_client_limit: bool,
+    /// Set if the cluster uses TLS.
+    names: Option<VolumeNames>,
+    /// Set if virtual machines count as programs.
+    attribution: Option<Rc<Attribution>>,
+}
+
+/// The client behind one connection.
+pub(crate) struct Client<'a> {
+    admission: &'a Admission,
+    id: ClientId,
+    access: Access,
+    /// The offered exports that the client could use when it connected. Their names can differ from their volumes'.
+    visible: Vec<Weak<ExportHandle>>,
+    /// Whether an empty name selects an export.
+    pub(crate) has_default: bool,
+    /// The export in whose record [`connect`](Self::connect) has entered the connection, with its id and kind.
+    recorded: Option<(String, u64, ConnectionKind)>,
+}
+
+/// The result of [`Client::find`].
+pub(crate) enum Target {
+    Export(Rc<ExportHandle>),
+    /// An export that the client has lost. Its volume is not attached for this connection.
+    Stale {
+        name: String,
+        size_bytes: u64,
+    },
+}
+
+/// The result of [`Client::connect`].
+pub(crate) enum Admitted {
+    /// The guard keeps the export from closing.
+    Export(Rc<ExportHandle>, OpenSession),
+    /// Every request must fail with [`STALE`].
+    Stale,
+}
+
+/// Why a client may not use, or no longer use, the export that it has chosen.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Denial {
+    #[error("the export was withdrawn")]
+    Withdrawn,
+    #[error("the client's certificate no longer grants the volume")]
+    GrantLost,
+    #[error("the export has another client")]
+    OtherClient,
+}
+
+impl Admission {
+    /// Starts its tasks in the current `LocalSet`. Unusable credentials or endpoints are reported when exports attach.
+    pub(crate) fn start(settings: &Settings, catalog: Rc<Catalog>, store: Rc<StateStore>) -> Self {
+        let endpoints = &settings.config.endpoints;
+        let attribution = settings.placeholder.clone().and_then(|placeholder| {
+            let cluster = Cluster::builder().endpoints(endpoints.iter()).build().ok()?;
+            let attribution = Rc::new(Attribution::new(placeholder));
+            spawn_local(Rc::clone(&attribution).follow(cluster));
+            Some(attribution)
+        });
+        // Grants refer to names, which a rename changes.
+        let names = tls::current().ok().flatten().and_then(|_| {
+            let (names, meta) = (VolumeNames::default(), MetaClient::new(endpoints).ok()?);
+            spawn_local(names.clone().follow(meta));
+            Some(names)
+        });
+        let (exports_all, has_client_limit) =
+            (settings.template.is_some(), settings.has_client_limit);
+        Self { catalog, store, exports_all, has_client_limit, names, attribution }
+    }
+
+    /// Returns `None` if the connection has already ended.
+    pub(crate) async fn identify(&self, caller: Caller, socket: &OwnedFd) -> Option<Client<'_>> {
+        let access = Access::of(caller, self.names.clone()).await;
+        let id = ClientId::of(socket).await?;
+        let offered = self.catalog.offered();
+        let visible = offered.iter().filter(|e| access.allows(e)).map(Rc::downgrade).collect();
+        let has_default = !self.exports_all && self.catalog.has_default.get();
+        Some(Client { admission: self, id, access, visible, has_default, recorded: None })
+    }
+}
+
+impl Client<'_> {
+    /// Lists the client's exports without attaching any: those that can be described, and the names of the others.
+    pub(crate) async fn list(&self) -> Result<(Vec<Rc<ExportHandle>>, Vec<String>), String> {
+        let catalog = &self.admission.catalog;
+        if self.admission.exports_all {
+            let mut names = match self.access.granted_volumes().await {
+                Some(names) => names,
+                None => catalog.on_demand_names().await?,
+            };
+            names.retain(|name| self.access.matches(name));
+            return Ok((Vec::new(), names));
+        }
+        let attached: Vec<_> = self.visible.iter().filter_map(Weak::upgrade).collect();
+        let mut names = catalog.on_demand_names().await?;
+        names.retain(|name| {
+            self.access.may_demand(name) && attached.iter().all(|e| e.name() != name)
+        });
+        Ok((attached, names))
+    }
+
+    /// Looks up an export, which may attach its volume. An error is the reason to send to the client.
+    pub(crate) async fn find(&self, name: String) -> Result<Target, String> {
+        // After a refusal, a QEMU that has lost the volume would hang for its whole `reconnect-delay`, even while it
+        // exits. It is admitted without an attachment, so that its requests fail at once.
+        if let Some(size_bytes) = self.stale_size(&name) {
+            let command = self.command_line().await;
+            if command.guest_name().is_some() || command.reconnects_to(&name) {
+                return Ok(Target::Stale { name, size_bytes });
+            }
+        }
+        if name.is_empty() && !self.has_default {
+            return Err("there is no default export; name a volume".to_owned());
+        }
+        // A client without a grant must neither cause an attach nor learn that the export exists.
+        let is_visible = self
+            .visible
+            .iter()
+            .filter_map(Weak::upgrade)
+            .any(|e| name.is_empty() || e.name() == name);
+        if !is_visible && !self.access.may_demand(&name) {
+            return Err("no such export".to_owned());
+        }
+        let export = self.admission.catalog.get(name).await?;
+        // The name may have led to another volume than the one that was checked.
+        if !self.access.allows(&export) {
+            return Err("no such export".to_owned());
+        }
+        self.await_admission(&export).await.inspect_err(|why| {
+            tracing::warn!(client = %self.id, why, "refused a client");
+        })?;
+        Ok(Target::Export(export))
+    }
+
+    async fn await_admission(&self, export: &ExportHandle) -> Result<(), String> {
+        let (name, deadline) = (export.name(), Instant::now() + EXIT_TIME);
+        // The export must not close meanwhile.
+        let _waiting = OpenSession::new(&export.counters);
+        // libvirt's hook also announces migrations that never start QEMU, such as offline ones.
+        if export.handover() == HandoverStage::Incoming && self.command_line().await.boots_guest() {
+            return Err("another host holds the volume, and this guest is not migrating".to_owned());
+        }
+        while let Err(why) = self.check(export) {
+            if Instant::now() >= deadline {
+                return Err(why);
+            }
+            sleep(POLL).await;
+        }
+        // The previous client may have migrated before this gateway heard of it, which only the leader can rule out. An
+        // export that clients may share stays available without a leader, unless a handover is announced.
+        let has_lost_client = |r: &ExportRecord| {
+            r.version.is_exclusive() && !r.awaits_first_client && !r.has_clients()
+        };
+        if (self.is_limited(export) || export.handover() == HandoverStage::Announced)
+            && self.admission.store.read(name, has_lost_client)
+        {
+            let confirmed = export
+                .remote
+                .call(|export| async move { export.device().confirm_handover().await });
+            confirmed.await.transpose().map_err(|error| {
+                format!(
+                    "cannot confirm that export {name:?} has not moved to another host: {error}"
+                )
+            })?;
+        }
+        // The leader's reply may have changed the handover stage.
+        self.check(export)
+    }
+
+    /// Fails if a handover or another client excludes this client from `export` now.
+    fn check(&self, export: &ExportHandle) -> Result<(), String> {
+        let (store, name, requests) =
+            (&self.admission.store, export.name(), export.counters.requests());
+        let is_destination = export.handover() == HandoverStage::Incoming;
+        if export.is_in_handover()
+            && !store.read(name, |r| r.admits_in_handover(self.id, requests, is_destination))
+        {
+            return Err(format!(
+                "export {name:?} is being handed over, and admits no other client"
+            ));
+        }
+        if self.is_limited(export)
+            && let Some(other) = store.read(name, |r| r.other_client(self.id, requests))
+        {
+            return Err(format!(
+                "export {name:?} is limited to one client, and {other} is using it"
+            ));
+        }
+        Ok(())
+    }
+
+    fn is_limited(&self, export: &ExportHandle) -> bool {
+        self.admission.has_client_limit
+            && export.config.mode != Mode::Shared
+            && !export.info().read_only
+    }
+
+    /// The size that the export `name` had, if this client is reconnecting to it with a stale cache.
+    fn stale_size(&self, name: &str) -> Option<u64> {
+        let size = self
+            .admission
+            .store
+            .read(name, |r| r.reconnects_stale(self.id).then_some(r.size_bytes));
+        size.filter(|&size| size != 0)
+    }
+
+    /// Admits the client to the `target` that it has chosen. The checks of [`find`](Self::find) are repeated, because
+    /// nothing was reserved there. No await separates them from the recording, so two clients cannot both pass.
+    pub(crate) fn connect(&mut self, target: Target) -> Result<Admitted, Denial> {
+        let export = match target {
+            Target::Export(export) => export,
+            Target::Stale { name, .. } => {
+                let size_bytes = self.stale_size(&name).ok_or(Denial::OtherClient)?;
+                let is_stale = self.record(&name, size_bytes, 0, false) == ConnectionKind::Stale;
+                return if is_stale { Ok(Admitted::Stale) } else { Err(Denial::OtherClient) };
+            }
+        };
+        if export.disconnect.is_cancelled() {
+            return Err(Denial::Withdrawn);
+        }
+        if !self.access.allows(&export) {
+            return Err(Denial::GrantLost);
+        }
+        self.check(&export).map_err(|_| Denial::OtherClient)?;
+        let (size_bytes, requests) = (export.info().size_bytes, export.counters.requests());
+        if self.record(export.name(), size_bytes, requests, self.is_limited(&export))
+            == ConnectionKind::Stale
+        {
+            return Ok(Admitted::Stale);
+        }
+        let open = OpenSession::new(&export.counters);
+        Ok(Admitted::Export(export, open))
+    }
+
+    fn record(
+        &mut self,
+        name: &str,
+        size_bytes: u64,
+        requests: u64,
+        is_limited: bool,
+    ) -> ConnectionKind {
+        let connection = self.admission.store.next_connection_id();
+        let kind = self.admission.store.update(name, |record| {
+            record.size_bytes = record.size_bytes.max(size_bytes);
+            record.connect(connection, self.id, requests, is_limited)
+        });
+        if kind == ConnectionKind::Stale {
+            tracing::warn!(export = name, client = %self.id, "{STALE}");
+        }
+        self.recorded = Some((name.to_owned(), connection, kind));
+        kind
+    }
+
+    /// Ends the connection. Unless the client `has_closed` it, the client is expected to reconnect.
+    pub(crate) fn disconnect(self, has_closed: bool, has_requested: bool) {
+        let Some((name, connection, kind)) = self.recorded else { return };
+        // A reconnection without a request may be a query from the same user or address, with the real client still to come.
+        let has_left = has_closed && (has_requested || kind == ConnectionKind::New);
+        self.admission.store.update(&name, |record| record.disconnect(connection, has_left));
+    }
+
+    /// Resolves when the admitted client must be disconnected. The future may move to the export's loop.
+    pub(crate) fn revoked(
+        &self,
+        export: &ExportHandle,
+    ) -> impl Future<Output = Denial> + Send + use<> {
+        let (withdrawn, lost) =
+            (export.disconnect.clone(), self.access.clone().lost(export.volume_id()));
+        async move {
+            tokio::select! {
+                () = withdrawn.cancelled() => Denial::Withdrawn,
+                () = lost => Denial::GrantLost,
+            }
+        }
+    }
+
+    /// Empty unless the client is a visible local process.
+    pub(crate) async fn command_line(&self) -> CommandLine {
+        let Some(pid) = self.id.pid() else { return CommandLine::default() };
+        CommandLine::of(pid).await
+    }
+
+    /// Attributes `export` to the virtual machine that `command` names, until the result is dropped.
+    pub(crate) async fn attribute(
+        &self,
+        export: &Rc<ExportHandle>,
+        command: &CommandLine,
+    ) -> Option<Rc<VirtualMachine>> {
+        let attribution = self.admission.attribution.as_ref()?;
+        attribution.register(export, &self.access, &command.guest_name()?, self.id.pid()?).await
+    }
+}

@@ -1,0 +1,83 @@
+//! The exports that are offered to new clients, and the queries that attach others on demand.
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    time::Duration,
+};
+
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::timeout,
+};
+
+use super::handle::ExportHandle;
+
+/// Timeout for checking an on-demand export's name. It outlasts the lookup that the check causes.
+const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Receives a result, or the reason for a refusal, which is sent to the client.
+pub(super) type Reply<T> = oneshot::Sender<Result<T, String>>;
+
+/// A query to the manager of the exports.
+pub(crate) enum Query {
+    Export(String, Reply<Rc<ExportHandle>>),
+    Names(Reply<Vec<String>>),
+}
+
+pub(crate) struct Catalog {
+    offered: RefCell<Vec<Rc<ExportHandle>>>,
+    /// Cleared once a second export is configured, attached or not. A client that reconnects without naming its export
+    /// could otherwise be given a different volume.
+    pub(crate) has_default: Cell<bool>,
+    queries: mpsc::Sender<Query>,
+}
+
+impl Catalog {
+    pub(crate) fn new() -> (Rc<Self>, mpsc::Receiver<Query>) {
+        let (queries, receiver) = mpsc::channel(1);
+        (
+            Rc::new(Self { offered: RefCell::default(), has_default: Cell::new(true), queries }),
+            receiver,
+        )
+    }
+
+    pub(super) fn offer(&self, export: Rc<ExportHandle>) {
+        self.offered.borrow_mut().push(export);
+    }
+
+    /// Stops offering an export. Its connected clients are unaffected.
+    pub(super) fn withdraw(&self, export: &Rc<ExportHandle>) {
+        self.offered.borrow_mut().retain(|offered| !Rc::ptr_eq(offered, export));
+    }
+
+    pub(crate) fn offered(&self) -> Vec<Rc<ExportHandle>> {
+        self.offered.borrow().clone()
+    }
+
+    /// Returns the export `name`, after attaching its volume if necessary. An empty name selects the default export.
+    pub(crate) async fn get(&self, name: String) -> Result<Rc<ExportHandle>, String> {
+        self.ask(|reply| Query::Export(name, reply)).await
+    }
+
+    /// Lists the names that are attached on demand.
+    pub(crate) async fn on_demand_names(&self) -> Result<Vec<String>, String> {
+        self.ask(Query::Names).await
+    }
+
+    /// Whether a new connection would reach `export`. A reload or a rename may have given its name to another volume.
+    pub(crate) async fn still_offers(&self, export: &Rc<ExportHandle>) -> bool {
+        if !self.offered.borrow().iter().any(|offered| Rc::ptr_eq(offered, export)) {
+            return false;
+        }
+        let found = timeout(NAME_CHECK_TIMEOUT, self.get(export.name().to_owned())).await;
+        matches!(found, Ok(Ok(found)) if Rc::ptr_eq(&found, export))
+    }
+
+    async fn ask<T>(&self, query: impl FnOnce(Reply<T>) -> Query) -> Result<T, String> {
+        let stopping = || "the gateway is stopping".to_owned();
+        let (reply, answer) = oneshot::channel();
+        self.queries.send(query(reply)).await.map_err(|_| stopping())?;
+        answer.await.map_err(|_| stopping())?
+    }
+}

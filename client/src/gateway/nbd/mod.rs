@@ -1,0 +1,11 @@
+//! The NBD front end, which drives the pure [`crate::nbd::Session`] over sockets.
+
+mod channel;
+mod command;
+mod connection;
+mod handshake;
+mod resize;
+mod server;
+mod transport;
+
+pub use server::Server;

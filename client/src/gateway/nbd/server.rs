@@ -1,0 +1,298 @@
+//! Accepts clients on TCP and unix sockets and serves the exports to them.
+
+use std::{io, rc::Rc, sync::Arc, time::Duration};
+
+use tidewater_proto::{socket, unix};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::{TcpListener, UnixListener},
+    task::{JoinSet, spawn_local},
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    connection::Ended,
+    handshake::{Volumes, serve_devices},
+    transport::ClientSocket,
+};
+use crate::{
+    device::LocalBlockDevice,
+    gateway::{
+        admission::Admission,
+        config::Settings,
+        exports::Export,
+        listeners::{Listeners, Unlink},
+        metrics::GatewayMetrics,
+    },
+    nbd::handshake,
+    session::LocalVolume,
+    socket::Socket,
+};
+
+/// Delay after `accept` fails, for example because file descriptors ran out.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Maximum number of concurrent rejections with an error reply. Further connections are simply closed.
+const SURPLUS_MAX: usize = 64;
+
+/// Timeout for sending a rejection to a client.
+const REFUSAL_MAX: Duration = Duration::from_secs(1);
+
+/// An NBD server for a set of block devices. Must run in a tokio `LocalSet`.
+pub struct Server<D> {
+    exports: Exports<D>,
+    max_connections: usize,
+    metrics: GatewayMetrics,
+    /// The reference count tracks how many over-limit connections are being rejected.
+    surplus: Rc<()>,
+}
+
+enum Exports<D> {
+    Devices(Vec<Rc<Export<D>>>),
+    Volumes(Volumes),
+}
+
+impl Server<LocalVolume> {
+    pub(crate) fn for_volumes(
+        admission: Admission,
+        settings: &Settings,
+        metrics: GatewayMetrics,
+    ) -> Self {
+        let exports = Exports::Volumes(Volumes { admission, on_resize: settings.on_resize });
+        let max_connections = settings.config.max_connections;
+        Self { exports, max_connections, metrics, surplus: Rc::default() }
+    }
+}
+
+impl<D: LocalBlockDevice> Server<D> {
+    /// Creates a server for `exports`, which must have distinct names.
+    pub fn new(exports: Vec<Export<D>>, max_connections: usize, metrics: GatewayMetrics) -> Self {
+        for export in &exports {
+            metrics.add_export(&export.volume, &export.program, Arc::clone(&export.counters));
+        }
+        let exports = Exports::Devices(exports.into_iter().map(Rc::new).collect());
+        Self { exports, max_connections, metrics, surplus: Rc::default() }
+    }
+
+    /// Serves clients until `stop` is cancelled, then waits for in-flight requests.
+    ///
+    /// If the process has [TLS](crate::tls) credentials, TCP clients must use STARTTLS. On Unix sockets it is optional,
+    /// because file permissions protect them.
+    pub async fn serve(self: &Rc<Self>, listeners: Listeners, stop: CancellationToken) {
+        let mut accepting = JoinSet::new();
+        for listener in listeners.tcp {
+            accepting.spawn_local(Rc::clone(self).accept_tcp(listener, stop.clone()));
+        }
+        for (file, listener) in listeners.unix {
+            accepting.spawn_local(Rc::clone(self).accept_unix(file, listener, stop.clone()));
+        }
+        while let Some(result) = accepting.join_next().await {
+            if let Err(error) = result {
+                tracing::error!(%error, "a listener stopped");
+            }
+        }
+        self.metrics.idle().await;
+    }
+
+    async fn accept_tcp(self: Rc<Self>, listener: TcpListener, stop: CancellationToken) {
+        while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
+            match accepted {
+                Ok((socket, peer)) => {
+                    if let Err(error) = socket::tune(&socket) {
+                        tracing::debug!(%peer, %error, "cannot configure the client socket");
+                        continue;
+                    }
+                    self.spawn_connection(socket, true, &stop);
+                }
+                Err(error) => accept_failed(&error).await,
+            }
+        }
+    }
+
+    async fn accept_unix(
+        self: Rc<Self>,
+        file: Option<Unlink>,
+        listener: UnixListener,
+        stop: CancellationToken,
+    ) {
+        while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
+            match accepted {
+                Ok((socket, _)) => {
+                    // With the default buffer, a large reply takes several round trips through the scheduler.
+                    socket::widen(&socket);
+                    match unix::Stream::new(socket) {
+                        Ok(socket) => self.spawn_connection(socket, false, &stop),
+                        Err(error) => accept_failed(&error).await,
+                    }
+                }
+                Err(error) => accept_failed(&error).await,
+            }
+        }
+        drop(file);
+        drop(listener);
+    }
+
+    fn spawn_connection(
+        self: &Rc<Self>,
+        socket: impl Socket,
+        is_tcp: bool,
+        stop: &CancellationToken,
+    ) {
+        let Some(open) = self.metrics.connection_opened(self.max_connections) else {
+            tracing::warn!(
+                limit = self.max_connections,
+                "too many connections; rejecting a client"
+            );
+            // The count includes the server's own reference.
+            if Rc::strong_count(&self.surplus) <= SURPLUS_MAX {
+                let counted = Rc::clone(&self.surplus);
+                spawn_local(async move {
+                    reject(socket).await;
+                    drop(counted);
+                });
+            }
+            return;
+        };
+        let (server, stop) = (Rc::clone(self), stop.clone());
+        spawn_local(async move {
+            let metrics = server.metrics.clone();
+            let ended = match (ClientSocket::new(socket, is_tcp, &stop).await, &server.exports) {
+                (Ok(Some(socket)), Exports::Devices(exports)) => {
+                    serve_devices(socket, exports, metrics, &stop).await
+                }
+                (Ok(Some(socket)), Exports::Volumes(volumes)) => {
+                    volumes.serve(socket, metrics, &stop).await
+                }
+                (Ok(None), _) => Ended::Stopping,
+                (Err(error), _) => Ended::Io(error),
+            };
+            tracing::debug!(%ended, "connection ended");
+            drop(open);
+        });
+    }
+}
+
+async fn accept_failed(error: &io::Error) {
+    tracing::warn!(%error, "accept failed");
+    sleep(ACCEPT_PAUSE).await;
+}
+
+/// Rejects a client over the connection limit by answering its first option with an error.
+async fn reject(mut socket: impl AsyncRead + AsyncWrite + Unpin) {
+    let replied = async {
+        socket.write_all(&handshake::greeting()).await?;
+        let mut option = [0; handshake::FIRST_OPTION_BYTES];
+        socket.read_exact(&mut option).await?;
+        socket.write_all(&handshake::refusal(&option, "too many connections")).await?;
+        socket.shutdown().await?;
+        // Closing with unread input would reset the connection and discard the reply.
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+    };
+    let replied: Result<io::Result<u64>, _> = timeout(REFUSAL_MAX, replied).await;
+    if !matches!(replied, Ok(Ok(_))) {
+        tracing::debug!("could not deliver the connection-limit error");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use bytes::BufMut as _;
+    use tidewater_proto::rpc;
+    use tokio::{net::TcpStream, task::LocalSet};
+
+    use super::*;
+    use crate::{
+        device::{DeviceInfo, Io, IoDone},
+        error::{BlockError, Kind},
+        gateway::nbd::command::execute,
+        nbd::Request,
+        open::Open,
+        throttle::Throttle,
+    };
+
+    fn state_bytes<D, F>(_: fn(Rc<Export<D>>, Request) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    /// A request's future is copied at each level of nesting when it is created, so its size affects
+    /// throughput.
+    #[test]
+    fn the_state_of_a_request_is_small() {
+        let bytes = state_bytes(execute::<LocalVolume>);
+        println!("{bytes} bytes");
+        assert!(bytes <= 2 << 10, "{bytes} bytes");
+    }
+
+    /// Admits one write at once, and the next after more than an hour.
+    #[derive(Clone)]
+    struct Limited {
+        throttle: Rc<Throttle>,
+        written: Rc<Cell<u64>>,
+    }
+
+    impl LocalBlockDevice for Limited {
+        fn info(&self) -> DeviceInfo {
+            DeviceInfo { size_bytes: 1 << 20, read_only: false, fast_zero: true }
+        }
+
+        fn submit(&self, _: Io) -> impl Future<Output = Result<IoDone, BlockError>> + 'static {
+            let Self { throttle, written } = self.clone();
+            async move {
+                if !throttle.wait(4096).await {
+                    return Err(BlockError::refused(Kind::Closed, 0, 0));
+                }
+                written.set(written.get() + 1);
+                Ok(IoDone::Done)
+            }
+        }
+    }
+
+    /// Sends four writes and the `last` command, and hangs up. Returns the number of writes that are executed.
+    async fn written_after_hang_up(last: Option<u32>) -> u64 {
+        let limits = rpc::VolumeLimits { bytes_per_second: Some(1), ..Default::default() };
+        let volume = rpc::Volume { limits: Some(limits), ..Default::default() };
+        let throttle = Throttle::new(&volume, &Open::exclusive(), Arc::default(), Arc::default());
+        let device = Limited { throttle: Rc::new(throttle), written: Rc::default() };
+        let (export, metrics) =
+            (Export::new("disk", "", device.clone()), GatewayMetrics::default());
+        let server = Rc::new(Server::new(vec![export], 1, metrics.clone()));
+        let listeners = Listeners::bind(&[([127, 0, 0, 1], 0).into()], &[]).await.expect("a port");
+        let mut client = TcpStream::connect(listeners.addresses()[0]).await.expect("connects");
+        spawn_local(async move { server.serve(listeners, CancellationToken::new()).await });
+
+        let mut input = b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x04disk".to_vec();
+        let commands = [(1, 512); 4].into_iter().chain(last.map(|command| (command, 0)));
+        for (cookie, (command, len)) in (0..).zip(commands) {
+            input.put_u32(0x2560_9513);
+            input.put_u32(command);
+            input.put_u64(cookie);
+            // Two writes wait for the range lock before they reach the throttle.
+            input.put_u64(cookie % 2 * 512);
+            input.put_u32(len);
+            input.put_bytes(7, len as usize);
+        }
+        client.write_all(&input).await.expect("sent");
+        // The greeting, the export's description and the first reply.
+        client.read_exact(&mut [0; 18 + 10 + 16]).await.expect("answered");
+        client.shutdown().await.expect("closed");
+        tokio::time::pause();
+        client.read_to_end(&mut Vec::new()).await.expect("the gateway closes too");
+        device.throttle.lift();
+        metrics.idle().await;
+        device.written.get()
+    }
+
+    #[tokio::test]
+    async fn throttled_requests_of_a_dead_client_are_dropped() {
+        assert_eq!(LocalSet::new().run_until(written_after_hang_up(None)).await, 1);
+    }
+
+    #[tokio::test]
+    async fn throttled_requests_before_a_clean_disconnect_are_executed() {
+        const DISCONNECT: u32 = 2;
+        assert_eq!(LocalSet::new().run_until(written_after_hang_up(Some(DISCONNECT))).await, 4);
+    }
+}

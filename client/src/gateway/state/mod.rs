@@ -1,0 +1,134 @@
+//! The state directory: one [`ExportRecord`] per export, in a file that outlives the gateway.
+//!
+//! The exports record their attachments here, and admission records the clients.
+
+mod client_id;
+mod record;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+};
+
+use tidewater_proto::checksum;
+
+pub(crate) use self::{
+    client_id::ClientId,
+    record::{ConnectionKind, ContentVersion, ExportRecord},
+};
+use crate::session::boot_id;
+
+#[derive(Debug, Default)]
+pub(crate) struct StateStore {
+    /// Without one, a restart forgets the clients.
+    directory: Option<PathBuf>,
+    records: RefCell<BTreeMap<String, ExportRecord>>,
+    connections: Cell<u64>,
+    /// Whether the last save has failed, which is logged once.
+    is_failing: Cell<bool>,
+}
+
+impl StateStore {
+    pub(crate) fn new(directory: Option<PathBuf>) -> Self {
+        Self { directory, ..Self::default() }
+    }
+
+    /// Whether the clients are meant to outlive a restart. It holds even if they cannot be recorded: a volume
+    /// that stays attached needs an administrator, but one that is released may change behind its client.
+    pub(crate) fn has_directory(&self) -> bool {
+        self.directory.is_some()
+    }
+
+    fn path(&self, export: &str) -> Option<PathBuf> {
+        Some(
+            self.directory
+                .as_ref()?
+                .join(format!("{:016x}.json", checksum::sum(export.as_bytes()))),
+        )
+    }
+
+    fn load(&self, export: &str) -> Option<ExportRecord> {
+        let (boot, mut record) = parse(&self.path(export)?)?;
+        if boot != boot_id() {
+            // Only a remote client survives a reboot of this machine.
+            record.prune(|client| !matches!(client, ClientId::Host(_)));
+        }
+        Some(record)
+    }
+
+    /// The exports that an earlier run left attached exclusively for a recorded client. Without such a record, the
+    /// gateway could not tell when to release the volume.
+    pub(crate) fn left_attached(&self) -> BTreeSet<String> {
+        let files = self.directory.iter().flat_map(fs::read_dir).flatten().flatten();
+        files
+            .filter_map(|file| Some(parse(&file.path())?.1))
+            .filter(|record| {
+                record.is_held && record.version.is_exclusive() && record.has_clients()
+            })
+            .map(|record| record.export)
+            .collect()
+    }
+
+    pub(crate) fn read<T>(&self, export: &str, read: impl FnOnce(&ExportRecord) -> T) -> T {
+        self.with_record(export, |record| read(record))
+    }
+
+    fn with_record<T>(&self, export: &str, apply: impl FnOnce(&mut ExportRecord) -> T) -> T {
+        let mut records = self.records.borrow_mut();
+        let mut record = records.remove(export).or_else(|| self.load(export)).unwrap_or_default();
+        record.prune(ClientId::has_exited);
+        let result = apply(&mut record);
+        // Clients choose the names, so caching empty records would take unbounded memory.
+        if record.is_needed() {
+            records.insert(export.to_owned(), record);
+        }
+        result
+    }
+
+    /// Changes a record and saves it. A failure to save is logged, and the gateway continues.
+    pub(crate) fn update<T>(&self, export: &str, change: impl FnOnce(&mut ExportRecord) -> T) -> T {
+        self.with_record(export, |record| {
+            let result = change(record);
+            export.clone_into(&mut record.export);
+            let saved = self.path(export).map_or(Ok(()), |path| save(&path, record));
+            let was_failing = self.is_failing.replace(saved.is_err());
+            if let Err(error) = saved
+                && !was_failing
+            {
+                let directory = &self.directory;
+                tracing::error!(?directory, %error, "cannot record the clients; a restart would forget them");
+            }
+            result
+        })
+    }
+
+    /// Returns an id for [`ExportRecord::connect`].
+    pub(crate) fn next_connection_id(&self) -> u64 {
+        self.connections.replace(self.connections.get() + 1)
+    }
+}
+
+/// Reads a record, and the id of the boot in which it was saved.
+fn parse(path: &Path) -> Option<(Option<String>, ExportRecord)> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+fn save(path: &Path, record: &ExportRecord) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(path).to_path_buf();
+    if !record.is_needed() {
+        drop((fs::remove_file(path), fs::remove_dir(directory)));
+        return Ok(());
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+    let (temporary, path) = (path.with_extension("new"), path.to_path_buf());
+    fs::write(&temporary, serde_json::to_vec(&(boot_id(), record))?)?;
+    fs::rename(temporary, &path)?;
+    // A remote client outlives a power failure of this machine. The event loop must not wait for the disk.
+    let sync = move || [path, directory].map(|path| File::open(path).and_then(|f| f.sync_all()));
+    drop(tokio::task::spawn_blocking(sync));
+    Ok(())
+}
