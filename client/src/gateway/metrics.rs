@@ -1,7 +1,7 @@
 //! Gateway counters and their Prometheus metrics.
 
 use std::sync::{
-    Arc, Mutex, PoisonError,
+    Arc, Mutex, MutexGuard, PoisonError,
     atomic::{AtomicU64, AtomicUsize, Ordering},
 };
 
@@ -26,8 +26,7 @@ struct Counters {
     /// Wakes [`GatewayMetrics::idle`] when a connection closes or an export's last request completes.
     finished: Notify,
     /// Read by the metrics endpoint, possibly on another thread; written only when the exports change.
-    exports: Mutex<Vec<ExportEntry>>,
-    volumes: Mutex<Vec<VolumeEntry>>,
+    exports: Mutex<Vec<Entry>>,
 }
 
 /// Session and request counters of one export.
@@ -52,22 +51,17 @@ impl ExportCounters {
     }
 }
 
-/// Counters, and the labels of their series.
+/// An export's counters, and the labels of their series.
 #[derive(Clone)]
-struct Entry<T> {
+struct Entry {
     volume: String,
     program: String,
-    counters: T,
+    counters: Arc<ExportCounters>,
+    /// Set if the export is a volume.
+    stats: Option<Arc<VolumeStats>>,
 }
 
-type ExportEntry = Entry<Arc<ExportCounters>>;
-type VolumeEntry = Entry<Arc<VolumeStats>>;
-
-impl<T> Entry<T> {
-    fn labels(&self) -> [(&str, &str); 2] {
-        [("volume", &self.volume), ("program", &self.program)]
-    }
-}
+type Labelled<'a, T> = ([(&'static str, &'a str); 2], &'a T);
 
 /// Thread-safe gateway counters. Clones share the same counters.
 #[derive(Clone, Default)]
@@ -101,27 +95,29 @@ impl Drop for OpenConnection {
 }
 
 impl GatewayMetrics {
-    pub(crate) fn add_volume(&self, volume: &str, program: &str, stats: Arc<VolumeStats>) {
-        let entry = Entry { volume: volume.into(), program: program.into(), counters: stats };
-        self.0.volumes.lock().unwrap_or_else(PoisonError::into_inner).push(entry);
-    }
-
-    /// Includes an export's counters in the metrics.
-    pub(crate) fn add_export(&self, volume: &str, program: &str, counters: Arc<ExportCounters>) {
-        let entry = Entry { volume: volume.into(), program: program.into(), counters };
-        self.0.exports.lock().unwrap_or_else(PoisonError::into_inner).push(entry);
+    pub(crate) fn add(
+        &self,
+        volume: &str,
+        program: &str,
+        counters: &Arc<ExportCounters>,
+        stats: Option<&Arc<VolumeStats>>,
+    ) {
+        let (counters, stats) = (Arc::clone(counters), stats.cloned());
+        self.exports().push(Entry {
+            volume: volume.into(),
+            program: program.into(),
+            counters,
+            stats,
+        });
     }
 
     /// Drops the series of a closed export.
-    pub(crate) fn remove(&self, counters: &Arc<ExportCounters>, stats: &Arc<VolumeStats>) {
-        let mut exports = self.0.exports.lock().unwrap_or_else(PoisonError::into_inner);
-        exports.retain(|entry| !Arc::ptr_eq(&entry.counters, counters));
-        let mut volumes = self.0.volumes.lock().unwrap_or_else(PoisonError::into_inner);
-        volumes.retain(|entry| !Arc::ptr_eq(&entry.counters, stats));
+    pub(crate) fn remove(&self, counters: &Arc<ExportCounters>) {
+        self.exports().retain(|entry| !Arc::ptr_eq(&entry.counters, counters));
     }
 
-    fn exports(&self) -> Vec<ExportEntry> {
-        self.0.exports.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn exports(&self) -> MutexGuard<'_, Vec<Entry>> {
+        self.0.exports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn connection_opened(&self, limit: usize) -> Option<OpenConnection> {
@@ -180,39 +176,43 @@ impl GatewayMetrics {
         let help = "NBD connections rejected at the limit.";
         out.counter("tidewater_gateway_rejected_total", help)
             .set(self.0.rejected.load(Ordering::Relaxed));
-        add_exports(&mut out, &self.exports(), self.connections());
-        let volumes = self.0.volumes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let (entries, mut exports, mut volumes) = (self.exports().clone(), Vec::new(), Vec::new());
+        for Entry { volume, program, counters, stats } in &entries {
+            let labels = [("volume", volume.as_str()), ("program", program.as_str())];
+            exports.push((labels, &**counters));
+            volumes.extend(stats.as_deref().map(|stats| (labels, stats)));
+        }
+        add_exports(&mut out, &exports, self.connections());
         add_volumes(&mut out, &volumes);
         out.finish()
     }
 }
 
 /// Adds one sample for each entry.
-fn sample<T, V: Into<Value>>(family: &mut Family, entries: &[Entry<T>], value: impl Fn(&T) -> V) {
-    for entry in entries {
-        family.sample(&entry.labels(), value(&entry.counters));
+fn sample<T, V: Into<Value>>(family: &mut Family, all: &[Labelled<T>], value: impl Fn(&T) -> V) {
+    for (labels, counters) in all {
+        family.sample(labels, value(counters));
     }
 }
 
-fn add_exports(out: &mut Exposition, exports: &[ExportEntry], connections: usize) {
+fn add_exports(out: &mut Exposition, exports: &[Labelled<ExportCounters>], connections: usize) {
     let help = "Open NBD connections. Labels are empty until the client selects an export.";
     let family = out.gauge("tidewater_gateway_sessions", help);
     sample(family, exports, |c| c.sessions.load(Ordering::Relaxed) as u64);
-    let sessions = exports.iter().map(|e| e.counters.sessions.load(Ordering::Relaxed)).sum();
+    let sessions = exports.iter().map(|(_, c)| c.sessions.load(Ordering::Relaxed)).sum();
     family.sample(&[("volume", ""), ("program", "")], connections.saturating_sub(sessions) as u64);
     let family = out.gauge("tidewater_gateway_inflight_requests", "NBD requests in flight.");
     sample(family, exports, |c| c.in_flight.load(Ordering::Relaxed) as u64);
     let family = out.counter("tidewater_gateway_requests_total", "NBD requests completed.");
-    sample(family, exports, |c| c.requests());
+    sample(family, exports, ExportCounters::requests);
     let family = out.counter("tidewater_gateway_failed_total", "NBD requests that failed.");
     sample(family, exports, |c| c.failed.load(Ordering::Relaxed));
 }
 
-fn add_volumes(out: &mut Exposition, volumes: &[VolumeEntry]) {
+fn add_volumes(out: &mut Exposition, volumes: &[Labelled<VolumeStats>]) {
     let mut ops = Vec::new();
-    for entry in volumes {
-        let [volume, program] = entry.labels();
-        for snapshot in entry.counters.snapshot() {
+    for &([volume, program], stats) in volumes {
+        for snapshot in stats.snapshot() {
             ops.push(([volume, program, ("op", snapshot.op.name())], snapshot));
         }
     }
@@ -226,7 +226,7 @@ fn add_volumes(out: &mut Exposition, volumes: &[VolumeEntry]) {
     by_op("tidewater_volume_bytes_total", "Bytes covered by successful operations.", |s| s.bytes);
     by_op("tidewater_volume_errors_total", "Volume operations that failed.", |s| s.errors);
     let family = out.counter("tidewater_volume_retries_total", "Requests to chunkservers retried.");
-    sample(family, volumes, |stats| stats.retries());
+    sample(family, volumes, VolumeStats::retries);
     let help = "Time in which requests waited for a limit.";
     let family = out.counter("tidewater_volume_throttled_seconds_total", help);
     sample(family, volumes, |stats| Value::float(stats.throttled().as_secs_f64()));
@@ -251,7 +251,7 @@ mod tests {
     fn text_holds_every_counter_of_a_volume() {
         let metrics = GatewayMetrics::default();
         let stats = Arc::new(VolumeStats::default());
-        metrics.add_volume("a\"b", "db", Arc::clone(&stats));
+        metrics.add("a\"b", "db", &Arc::default(), Some(&stats));
         stats.record(Op::Write, 4096, Duration::from_micros(70), true);
         stats.record(Op::Write, 4096, Duration::from_micros(70), false);
         let text = metrics.prometheus_text();

@@ -20,7 +20,7 @@
 // 1. The migration tool announces B to the meta nodes. A's handover stage becomes `Announced`.
 // 2. B's QEMU asks for the export (`Client::find`), so B's gateway attaches the volume (`Tasks::attach`). B is now
 //    `Incoming` and may read. A is `Outgoing` and still writes. Any other host gets a conflict, which its gateway
-//    passes to its client as a refusal (`WantedExports::failed`), unless a take-over policy fences the holder.
+//    passes to its client as a refusal (`WantedExports::failed`), unless a take-over policy fences the holders.
 // 3. While both are attached, A admits only its present client, and B one new client (`Client::check`).
 // 4. B's first write waits until A's session has drained, flushed and yielded the lock, or has been fenced. The
 //    sessions do this without the gateway. A's gateway then marks its clients stale (`Attached::note_fence`), and
@@ -264,6 +264,7 @@ impl Gateway {
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), GatewayError> {
         let Self { settings, metrics, listeners: bound, more, reloads } = self;
+        let settings = Rc::new(settings);
         let config = &settings.config;
         let mut listeners =
             Listeners::bind_with(&config.listen, &config.unix, settings.unix_permissions).await?;
@@ -275,18 +276,13 @@ impl Gateway {
         let _subscribed = MetaClient::subscribed(&config.endpoints, tls::Subscriber::Gateway).ok();
         let stop = CancellationToken::new();
         let (catalog, queries) = Catalog::new();
-        let store = Rc::new(StateStore::new(settings.state_directory.clone()));
-        let admission = Admission::start(&settings, Rc::clone(&catalog), Rc::clone(&store));
-        let server = Rc::new(Server::for_volumes(admission, &settings, metrics.clone()));
+        let store = &Rc::new(StateStore::new(settings.state_directory.clone()));
+        let admission =
+            Admission::start(Rc::clone(&settings), Rc::clone(&catalog), Rc::clone(store));
+        let server = Rc::new(Server::for_volumes(admission, metrics.clone()));
         tokio::pin!(shutdown);
-        let loops = Loops::new(settings.threads.unwrap_or(NonZeroUsize::MIN));
-        let tasks = Tasks {
-            settings: &settings,
-            metrics: &metrics,
-            loops: &loops,
-            store: &store,
-            stop: &stop,
-        };
+        let loops = &Loops::new(settings.threads.unwrap_or(NonZeroUsize::MIN));
+        let tasks = Tasks { settings: &settings, metrics: &metrics, loops, store, stop: &stop };
         let mut exports = Manager::new(tasks, &catalog);
         tokio::select! {
             started = exports.start_up() => started?,

@@ -44,11 +44,8 @@ pub(crate) const STALE: &str =
 
 pub(crate) struct Admission {
     pub(crate) catalog: Rc<Catalog>,
+    pub(crate) settings: Rc<Settings>,
     store: Rc<StateStore>,
-    /// Whether clients may ask for any volume.
-    exports_all: bool,
-    /// Whether an exclusive export is limited to one client.
-    has_client_limit: bool,
     /// Set if the cluster uses TLS.
     names: Option<VolumeNames>,
     /// Set if virtual machines count as programs.
@@ -57,7 +54,7 @@ pub(crate) struct Admission {
 
 /// The client behind one connection.
 pub(crate) struct Client<'a> {
-    admission: &'a Admission,
+    pub(crate) admission: &'a Admission,
     id: ClientId,
     access: Access,
     /// The offered exports that the client could use when it connected. Their names can differ from their volumes'.
@@ -71,17 +68,14 @@ pub(crate) struct Client<'a> {
 /// The result of [`Client::find`].
 pub(crate) enum Target {
     Export(Rc<ExportHandle>),
-    /// An export that the client has lost. Its volume is not attached for this connection.
-    Stale {
-        name: String,
-        size_bytes: u64,
-    },
+    /// The name and size in bytes of an export that the client has lost. Its volume is not attached for this connection.
+    Stale(String, u64),
 }
 
 /// The result of [`Client::connect`].
 pub(crate) enum Admitted {
     /// The guard keeps the export from closing.
-    Export(Rc<ExportHandle>, OpenSession),
+    Export(OpenSession, Rc<ExportHandle>),
     /// Every request must fail with [`STALE`].
     Stale,
 }
@@ -99,7 +93,11 @@ pub(crate) enum Denial {
 
 impl Admission {
     /// Starts its tasks in the current `LocalSet`. Unusable credentials or endpoints are reported when exports attach.
-    pub(crate) fn start(settings: &Settings, catalog: Rc<Catalog>, store: Rc<StateStore>) -> Self {
+    pub(crate) fn start(
+        settings: Rc<Settings>,
+        catalog: Rc<Catalog>,
+        store: Rc<StateStore>,
+    ) -> Self {
         let endpoints = &settings.config.endpoints;
         let attribution = settings.placeholder.clone().and_then(|placeholder| {
             let cluster = Cluster::builder().endpoints(endpoints.iter()).build().ok()?;
@@ -113,9 +111,7 @@ impl Admission {
             spawn_local(names.clone().follow(meta));
             Some(names)
         });
-        let (exports_all, has_client_limit) =
-            (settings.template.is_some(), settings.has_client_limit);
-        Self { catalog, store, exports_all, has_client_limit, names, attribution }
+        Self { catalog, settings, store, names, attribution }
     }
 
     /// Returns `None` if the connection has already ended.
@@ -124,7 +120,7 @@ impl Admission {
         let id = ClientId::of(socket).await?;
         let offered = self.catalog.offered();
         let visible = offered.iter().filter(|e| access.allows(e)).map(Rc::downgrade).collect();
-        let has_default = !self.exports_all && self.catalog.has_default.get();
+        let has_default = self.settings.template.is_none() && self.catalog.has_default.get();
         Some(Client { admission: self, id, access, visible, has_default, recorded: None })
     }
 }
@@ -133,7 +129,7 @@ impl Client<'_> {
     /// Lists the client's exports without attaching any: those that can be described, and the names of the others.
     pub(crate) async fn list(&self) -> Result<(Vec<Rc<ExportHandle>>, Vec<String>), String> {
         let catalog = &self.admission.catalog;
-        if self.admission.exports_all {
+        if self.admission.settings.template.is_some() {
             let mut names = match self.access.granted_volumes().await {
                 Some(names) => names,
                 None => catalog.on_demand_names().await?,
@@ -156,18 +152,15 @@ impl Client<'_> {
         if let Some(size_bytes) = self.stale_size(&name) {
             let command = self.command_line().await;
             if command.guest_name().is_some() || command.reconnects_to(&name) {
-                return Ok(Target::Stale { name, size_bytes });
+                return Ok(Target::Stale(name, size_bytes));
             }
         }
         if name.is_empty() && !self.has_default {
             return Err("there is no default export; name a volume".to_owned());
         }
         // A client without a grant must neither cause an attach nor learn that the export exists.
-        let is_visible = self
-            .visible
-            .iter()
-            .filter_map(Weak::upgrade)
-            .any(|e| name.is_empty() || e.name() == name);
+        let mut visible = self.visible.iter().filter_map(Weak::upgrade);
+        let is_visible = visible.any(|export| name.is_empty() || export.name() == name);
         if !is_visible && !self.access.may_demand(&name) {
             return Err("no such export".to_owned());
         }
@@ -240,65 +233,49 @@ impl Client<'_> {
     }
 
     fn is_limited(&self, export: &ExportHandle) -> bool {
-        self.admission.has_client_limit
+        self.admission.settings.has_client_limit
             && export.config.mode != Mode::Shared
             && !export.info().read_only
     }
 
     /// The size that the export `name` had, if this client is reconnecting to it with a stale cache.
     fn stale_size(&self, name: &str) -> Option<u64> {
-        let size = self
-            .admission
-            .store
-            .read(name, |r| r.reconnects_stale(self.id).then_some(r.size_bytes));
-        size.filter(|&size| size != 0)
+        let size = |r: &ExportRecord| r.reconnects_stale(self.id).then_some(r.size_bytes);
+        self.admission.store.read(name, size).filter(|&size| size != 0)
     }
 
     /// Admits the client to the `target` that it has chosen. The checks of [`find`](Self::find) are repeated, because
     /// nothing was reserved there. No await separates them from the recording, so two clients cannot both pass.
     pub(crate) fn connect(&mut self, target: Target) -> Result<Admitted, Denial> {
-        let export = match target {
-            Target::Export(export) => export,
-            Target::Stale { name, .. } => {
-                let size_bytes = self.stale_size(&name).ok_or(Denial::OtherClient)?;
-                let is_stale = self.record(&name, size_bytes, 0, false) == ConnectionKind::Stale;
-                return if is_stale { Ok(Admitted::Stale) } else { Err(Denial::OtherClient) };
+        let (name, size_bytes, requests, is_limited) = match &target {
+            Target::Export(export) => {
+                if export.disconnect.is_cancelled() {
+                    return Err(Denial::Withdrawn);
+                }
+                if !self.access.allows(export) {
+                    return Err(Denial::GrantLost);
+                }
+                self.check(export).map_err(|_| Denial::OtherClient)?;
+                let requests = export.counters.requests();
+                (export.name(), export.info().size_bytes, requests, self.is_limited(export))
+            }
+            Target::Stale(name, _) => {
+                (&**name, self.stale_size(name).ok_or(Denial::OtherClient)?, 0, false)
             }
         };
-        if export.disconnect.is_cancelled() {
-            return Err(Denial::Withdrawn);
-        }
-        if !self.access.allows(&export) {
-            return Err(Denial::GrantLost);
-        }
-        self.check(&export).map_err(|_| Denial::OtherClient)?;
-        let (size_bytes, requests) = (export.info().size_bytes, export.counters.requests());
-        if self.record(export.name(), size_bytes, requests, self.is_limited(&export))
-            == ConnectionKind::Stale
-        {
-            return Ok(Admitted::Stale);
-        }
-        let open = OpenSession::new(&export.counters);
-        Ok(Admitted::Export(export, open))
-    }
-
-    fn record(
-        &mut self,
-        name: &str,
-        size_bytes: u64,
-        requests: u64,
-        is_limited: bool,
-    ) -> ConnectionKind {
         let connection = self.admission.store.next_connection_id();
         let kind = self.admission.store.update(name, |record| {
             record.size_bytes = record.size_bytes.max(size_bytes);
             record.connect(connection, self.id, requests, is_limited)
         });
+        self.recorded = Some((name.to_owned(), connection, kind));
         if kind == ConnectionKind::Stale {
             tracing::warn!(export = name, client = %self.id, "{STALE}");
+            return Ok(Admitted::Stale);
         }
-        self.recorded = Some((name.to_owned(), connection, kind));
-        kind
+        // Only a stale client is admitted without an attachment.
+        let Target::Export(export) = target else { return Err(Denial::OtherClient) };
+        Ok(Admitted::Export(OpenSession::new(&export.counters), export))
     }
 
     /// Ends the connection. Unless the client `has_closed` it, the client is expected to reconnect.
@@ -310,12 +287,9 @@ impl Client<'_> {
     }
 
     /// Resolves when the admitted client must be disconnected. The future may move to the export's loop.
-    pub(crate) fn revoked(
-        &self,
-        export: &ExportHandle,
-    ) -> impl Future<Output = Denial> + Send + use<> {
-        let (withdrawn, lost) =
-            (export.disconnect.clone(), self.access.clone().lost(export.volume_id()));
+    pub(crate) fn revoked(&self, export: &ExportHandle) -> impl Future<Output = Denial> + use<> {
+        let withdrawn = export.disconnect.clone();
+        let lost = self.access.clone().lost(export.volume_id());
         async move {
             tokio::select! {
                 () = withdrawn.cancelled() => Denial::Withdrawn,

@@ -6,12 +6,13 @@ use std::{
     time::Duration,
 };
 
+use futures::future::BoxFuture;
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
 };
 
-use super::handle::ExportHandle;
+use super::{handle::ExportHandle, loops::Remote};
 
 /// Timeout for checking an on-demand export's name. It outlasts the lookup that the check causes.
 const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -65,13 +66,19 @@ impl Catalog {
         self.ask(Query::Names).await
     }
 
-    /// Whether a new connection would reach `export`. A reload or a rename may have given its name to another volume.
-    pub(crate) async fn still_offers(&self, export: &Rc<ExportHandle>) -> bool {
-        if !self.offered.borrow().iter().any(|offered| Rc::ptr_eq(offered, export)) {
-            return false;
-        }
-        let found = timeout(NAME_CHECK_TIMEOUT, self.get(export.name().to_owned())).await;
-        matches!(found, Ok(Ok(found)) if Rc::ptr_eq(&found, export))
+    /// Returns a check, for any loop to await later, of whether a new connection would reach `export`. A reload or a
+    /// rename may have given its name to another volume.
+    pub(crate) fn still_offers(
+        self: &Rc<Self>,
+        export: &Rc<ExportHandle>,
+    ) -> BoxFuture<'static, bool> {
+        let main_loop = Remote::here((Rc::clone(self), Rc::clone(export)));
+        let check = |(catalog, export): (Rc<Self>, Rc<ExportHandle>)| async move {
+            let found = timeout(NAME_CHECK_TIMEOUT, catalog.get(export.name().to_owned()));
+            catalog.offered().iter().any(|offered| Rc::ptr_eq(offered, &export))
+                && matches!(found.await, Ok(Ok(found)) if Rc::ptr_eq(&found, &export))
+        };
+        Box::pin(async move { main_loop.call(check).await == Some(true) })
     }
 
     async fn ask<T>(&self, query: impl FnOnce(Reply<T>) -> Query) -> Result<T, String> {

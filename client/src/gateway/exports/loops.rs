@@ -60,9 +60,7 @@ async fn start_jobs<S: Clone>(state: S, mut queue: mpsc::Receiver<Job<S>>) {
 }
 
 /// Counts one export against its loop until dropped.
-pub(super) struct Assignment {
-    _counted: Rc<()>,
-}
+pub(super) type Assignment = Rc<()>;
 
 struct Loop {
     remote: Remote<()>,
@@ -97,7 +95,7 @@ impl Loops {
             }
         }
         let chosen = running.iter().min_by_key(|of| exports(of)).expect("the first loop exists");
-        (chosen.remote.clone(), Assignment { _counted: Rc::clone(&chosen.assigned) })
+        (chosen.remote.clone(), Rc::clone(&chosen.assigned))
     }
 
     fn start(&self, index: usize) -> std::io::Result<Remote<()>> {

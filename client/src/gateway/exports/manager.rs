@@ -12,7 +12,6 @@ use std::{
     error::Error,
     future::pending,
     rc::Rc,
-    sync::Arc,
     time::Duration,
 };
 
@@ -67,11 +66,7 @@ impl<'a> Manager<'a> {
         exports
     }
 
-    /// Waits for the exports that attach during startup, and offers them in configuration order.
-    ///
-    /// # Errors
-    ///
-    /// Returns the first error if every export fails.
+    /// Waits for the exports that attach during startup, and offers them in configuration order. Fails if none attaches.
     pub(crate) async fn start_up(&mut self) -> Result<(), GatewayError> {
         let (late, mut error) = (sleep(STARTUP_WAIT), None);
         tokio::pin!(late);
@@ -79,7 +74,7 @@ impl<'a> Manager<'a> {
             tokio::select! {
                 done = self.under_way.next() => match done {
                     Some(Done::Opened(config, Err(failure))) => {
-                        log_failure(&config, &failure);
+                        tracing::error!(export = config.name(), error = &failure as &dyn Error, "cannot attach the volume; will retry");
                         self.failed(&config, &failure);
                         error.get_or_insert(failure);
                     }
@@ -101,7 +96,7 @@ impl<'a> Manager<'a> {
         Ok(())
     }
 
-    /// Until shutdown, holds the catalog in line with `more`, `reloads` and the cluster.
+    /// Until shutdown, keeps the catalog in line with `more`, `reloads` and the cluster.
     pub(crate) async fn run(
         &mut self,
         mut more: Option<mpsc::Receiver<ExportConfig>>,
@@ -156,8 +151,7 @@ impl<'a> Manager<'a> {
         while let Some(done) = self.under_way.next().await {
             self.finish(done);
         }
-        // The session may not have heard of a handover yet, in which a release would take the lock from a client that
-        // is about to reconnect.
+        // A session may have missed a handover, in which a release would pass a reconnecting client's lock to another host.
         let mut released = self.attached();
         released.retain(|export| {
             self.tasks.store.read(export.name(), ExportRecord::awaits_reconnect)
@@ -219,11 +213,6 @@ impl<'a> Manager<'a> {
                 let name = config.name().to_owned();
                 self.busy.remove(&name);
                 self.wanted.opened(&name);
-                self.tasks.metrics.add_export(
-                    &config.volume,
-                    &config.program,
-                    Arc::clone(&export.counters),
-                );
                 self.attached.insert(name, Attached::new(export));
             }
             Done::Opened(config, Err(error)) => {
@@ -309,11 +298,6 @@ impl<'a> Manager<'a> {
             }
         }
     }
-}
-
-fn log_failure(export: &ExportConfig, error: &GatewayError) {
-    let error = error as &dyn Error;
-    tracing::error!(export = export.name(), error, "cannot attach the volume; will retry");
 }
 
 async fn next<T>(from: &mut Option<mpsc::Receiver<T>>) -> T {

@@ -5,8 +5,8 @@
 
 use std::{
     cell::RefCell,
+    future::poll_fn,
     ops::Range,
-    pin::Pin,
     rc::Rc,
     task::{Context, Poll, Waker},
 };
@@ -20,7 +20,6 @@ struct Waiting {
     id: u64,
     range: Range<u64>,
     waker: Option<Waker>,
-    granted: bool,
 }
 
 #[derive(Default)]
@@ -35,7 +34,7 @@ struct Table {
 #[derive(Clone, Default)]
 pub(crate) struct RangeLock(Rc<RefCell<Table>>);
 
-/// A locked range, released on drop.
+/// A range that is locked or awaited. Dropping it releases the range, or leaves the queue.
 pub(crate) struct Guard {
     lock: RangeLock,
     id: u64,
@@ -47,80 +46,52 @@ fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
 
 impl RangeLock {
     /// Locks `range` once all overlapping holders and earlier waiters have released it.
-    pub(crate) fn hold(&self, range: Range<u64>) -> Hold {
+    pub(crate) fn hold(&self, range: Range<u64>) -> impl Future<Output = Guard> + Unpin {
         let mut table = self.0.borrow_mut();
         let id = table.next_id;
         table.next_id += 1;
-        if table.is_free(&range) {
+        if table.is_free(&range, table.waiting.len()) {
             table.held.push(Held { id, range });
         } else {
-            table.waiting.push(Waiting { id, range, waker: None, granted: false });
+            table.waiting.push(Waiting { id, range, waker: None });
         }
-        Hold { lock: Some(self.clone()), id }
+        let mut guard = Some(Guard { lock: self.clone(), id });
+        poll_fn(move |cx| {
+            guard.take_if(|guard| guard.is_held(cx)).map_or(Poll::Pending, Poll::Ready)
+        })
     }
 }
 
 impl Table {
-    fn is_free(&self, range: &Range<u64>) -> bool {
+    /// Whether `range` overlaps neither a holder nor one of the first `ahead` waiters.
+    fn is_free(&self, range: &Range<u64>, ahead: usize) -> bool {
         !self.held.iter().any(|h| overlap(range, &h.range))
-            && !self.waiting.iter().any(|w| overlap(range, &w.range))
+            && !self.waiting[..ahead].iter().any(|w| overlap(range, &w.range))
     }
 
     fn leave(&mut self, id: u64) {
         self.held.retain(|h| h.id != id);
         self.waiting.retain(|w| w.id != id);
-        self.grant();
-    }
-
-    fn grant(&mut self) {
-        for i in 0..self.waiting.len() {
-            let (before, rest) = self.waiting.split_at_mut(i);
-            let this = &mut rest[0];
-            let blocked = this.granted
-                || self.held.iter().any(|h| overlap(&this.range, &h.range))
-                || before.iter().any(|w| !w.granted && overlap(&this.range, &w.range));
-            if !blocked {
-                this.granted = true;
-                let (id, range) = (this.id, this.range.clone());
+        let mut at = 0;
+        while let Some(next) = self.waiting.get(at) {
+            if self.is_free(&next.range, at) {
+                let Waiting { id, range, waker } = self.waiting.remove(at);
                 self.held.push(Held { id, range });
-                if let Some(waker) = this.waker.take() {
-                    waker.wake();
-                }
+                waker.into_iter().for_each(Waker::wake);
+            } else {
+                at += 1;
             }
         }
-        self.waiting.retain(|w| !w.granted);
     }
 }
 
-/// The future returned by [`RangeLock::hold`].
-pub(crate) struct Hold {
-    lock: Option<RangeLock>,
-    id: u64,
-}
-
-impl Future for Hold {
-    type Output = Guard;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Guard> {
-        let id = self.id;
-        let lock = self.lock.take().expect("polled after it was ready");
-        let mut table = lock.0.borrow_mut();
-        if let Some(waiting) = table.waiting.iter_mut().find(|w| w.id == id) {
-            waiting.waker = Some(cx.waker().clone());
-            drop(table);
-            self.lock = Some(lock);
-            return Poll::Pending;
-        }
-        drop(table);
-        Poll::Ready(Guard { lock, id })
-    }
-}
-
-impl Drop for Hold {
-    fn drop(&mut self) {
-        if let Some(lock) = &self.lock {
-            lock.0.borrow_mut().leave(self.id);
-        }
+impl Guard {
+    /// If the range is still awaited, also registers the task for a wake-up.
+    fn is_held(&self, cx: &Context<'_>) -> bool {
+        let mut table = self.lock.0.borrow_mut();
+        let Some(waiting) = table.waiting.iter_mut().find(|w| w.id == self.id) else { return true };
+        waiting.waker = Some(cx.waker().clone());
+        false
     }
 }
 

@@ -1,6 +1,6 @@
 //! The background work of the exports: everything that waits for the cluster.
 
-use std::{error::Error, rc::Rc, sync::Arc, time::Duration};
+use std::{error::Error, rc::Rc, time::Duration};
 
 use futures::future::{OptionFuture, join, join_all};
 use tidewater_proto::{
@@ -65,11 +65,7 @@ impl Tasks<'_> {
         may_fence_silent: bool,
         others: Vec<Rc<ExportHandle>>,
     ) -> Done {
-        let opened = async {
-            self.check_other(&others, &config).await?;
-            self.attach(&config, may_fence_silent).await
-        };
-        let opened = opened.await;
+        let opened = self.attach(&config, may_fence_silent, &others).await;
         Done::Opened(config, opened)
     }
 
@@ -78,7 +74,9 @@ impl Tasks<'_> {
         self,
         export: &ExportConfig,
         may_fence_silent: bool,
+        others: &[Rc<ExportHandle>],
     ) -> Result<Rc<ExportHandle>, GatewayError> {
+        self.check_other(others, export).await?;
         let Self { settings, metrics, loops, store, stop } = self;
         let mut open =
             Open::with_mode(export.mode).program(export.program.as_str(), export.instance.as_str());
@@ -103,7 +101,7 @@ impl Tasks<'_> {
         let opened =
             ExportHandle::open(loops, settings.config.endpoints.clone(), export, open).await?;
         store.update(export.name(), |record| record.attached(opened.version.clone()));
-        metrics.add_volume(&export.volume, &export.program, Arc::clone(&opened.stats));
+        metrics.add(&export.volume, &export.program, &opened.counters, Some(&opened.stats));
         tracing::info!(export = export.name(), volume = %export.volume, "exported");
         Ok(Rc::new(opened))
     }
@@ -118,14 +116,11 @@ impl Tasks<'_> {
         if export.mode == Mode::ReadOnly || others.is_empty() {
             return Ok(());
         }
-        let id = match self.volume_id(&export.volume).await {
+        let volume = export.volume.clone();
+        let id = match self.get_volume(&volume).await {
             // The name may be that of a snapshot, which is always read-only.
-            Err(OpenError::Meta { source, .. })
-                if source.code == MetaCode::NotFound && export.volume.contains('@') =>
-            {
-                return Ok(());
-            }
-            found => found?,
+            Err(error) if error.code == MetaCode::NotFound && volume.contains('@') => return Ok(()),
+            found => VolumeId(found.map_err(|source| OpenError::Meta { volume, source })?.id),
         };
         let writes = |other: &Rc<ExportHandle>| other.volume_id() == id && !other.info().read_only;
         if others.iter().any(writes) {
@@ -152,7 +147,7 @@ impl Tasks<'_> {
             }
             closed => closed.map_err(|source| GatewayError::Close { name: name.clone(), source }),
         };
-        self.metrics.remove(&export.counters, &export.stats);
+        self.metrics.remove(&export.counters);
         tracing::info!(export = name, stays_attached, "export closed");
         Done::Closed(name, closed)
     }
@@ -260,11 +255,6 @@ impl Tasks<'_> {
             found => found,
         };
         found.ok().map(|volume| VolumeId(volume.id))
-    }
-
-    async fn volume_id(self, volume: &str) -> Result<VolumeId, OpenError> {
-        let failed = |source| OpenError::Meta { volume: volume.to_owned(), source };
-        Ok(VolumeId(self.get_volume(volume).await.map_err(failed)?.id))
     }
 
     async fn get_volume(self, volume: &str) -> Result<rpc::Volume, MetaError> {

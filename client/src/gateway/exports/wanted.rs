@@ -150,10 +150,8 @@ impl<'a> WantedExports<'a> {
 
     /// The settings of the export `name`, if it is wanted even without clients.
     pub(super) fn permanent(&self, name: &str) -> Option<&ExportConfig> {
-        self.wanted
-            .get(name)
-            .filter(|wanted| wanted.last_used.is_none())
-            .map(|wanted| &wanted.config)
+        let wanted = self.wanted.get(name)?;
+        wanted.last_used.is_none().then_some(&wanted.config)
     }
 
     /// Whether the configuration leaves it to clients to ask for `name`.

@@ -3,13 +3,23 @@
 //! A client that abandons a connection may resend its requests on another and then write newer data. Executing the
 //! abandoned requests afterwards would overwrite that data, so delayed input is used only if its socket is still open.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
 
-use tidewater_proto::tls::Caller;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tidewater_proto::tls::{self, Caller, Mode, Stream};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
-use super::transport::ClientSocket;
-use crate::{gateway::metrics::GatewayMetrics, nbd::Session, offload::Offload, socket::Outbox};
+use super::starttls::upgrade;
+use crate::{
+    gateway::metrics::GatewayMetrics,
+    nbd::{Limits, Session},
+    offload::Offload,
+    socket::{Movable, Outbox, Socket, StreamReader, StreamWriter, split},
+};
+
+/// Time for a client to complete STARTTLS. It is short because unauthenticated clients occupy connection slots.
+const UPGRADE_MAX: Duration = Duration::from_secs(10);
 
 /// After a stall this long, a client may have given up and resent its requests on a new connection.
 const RECONNECT_THRESHOLD: Duration = Duration::from_secs(1);
@@ -22,12 +32,16 @@ const CLOSE_DETECTION_DELAY: Duration = Duration::from_millis(50);
 
 /// The part of a connection that can move to another event loop.
 pub(super) struct Channel {
-    pub(super) socket: ClientSocket,
+    pub(super) reader: StreamReader,
+    pub(super) writer: StreamWriter,
+    /// For inspecting the socket below the TLS layer, and while an I/O thread has the reader.
+    pub(super) duplicate: OwnedFd,
     pub(super) session: Session,
     pub(super) out: Outbox,
     /// The I/O threads of the export's volume, once the channel is on its loop.
     pub(super) offload: Arc<Offload>,
     pub(super) metrics: GatewayMetrics,
+    pub(super) stop: CancellationToken,
     pub(super) input: Input,
     /// When input last arrived, and how many connections the gateway had accepted by then.
     last_read: (Instant, u64),
@@ -36,11 +50,12 @@ pub(super) struct Channel {
     /// When the first reply was sent after late input.
     replied_at: Option<Instant>,
     /// When a request last finished, and whether that ended a stall.
-    last_finished: (Instant, bool),
+    finished_at: Instant,
+    has_stalled: bool,
 }
 
 /// What has happened to the buffered input since it was last checked.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Input {
     Unchanged,
     Read,
@@ -49,33 +64,57 @@ pub(super) enum Input {
 }
 
 impl Channel {
-    pub(super) fn new(
-        mut socket: ClientSocket,
-        mut session: Session,
+    /// Offers TLS if the process has credentials. Returns `None` if `stop` is cancelled meanwhile.
+    pub(super) async fn open(
+        socket: impl Socket,
+        is_tcp: bool,
         metrics: GatewayMetrics,
-    ) -> Self {
-        if let Some(input) = socket.early_input.take() {
-            session.resume(&input, socket.caller != Caller::Trusted);
-        }
-        Self {
-            socket,
+        stop: CancellationToken,
+    ) -> io::Result<Option<(Self, Caller)>> {
+        let credentials = tls::current().map_err(io::Error::other)?;
+        let (duplicate, socket) = (socket.as_fd().try_clone_to_owned()?, Movable::new(socket));
+        let mut session = Session::new(Arc::default(), Limits::default());
+        session.resolve_on_demand();
+        let stream = if let Some(credentials) = credentials {
+            // File permissions protect a Unix socket.
+            let is_required = is_tcp && credentials.mode() == Mode::Require;
+            let upgrade = Box::pin(upgrade(socket, &credentials, is_required));
+            let upgraded = stop.run_until_cancelled(timeout(UPGRADE_MAX, upgrade)).await;
+            let Some((stream, input)) = upgraded.transpose()?.transpose()? else { return Ok(None) };
+            session.resume(&input, stream.caller() != Caller::Trusted);
+            stream
+        } else {
+            Stream::trusted(socket)
+        };
+        let (caller, (reader, writer)) = (stream.caller(), split(stream));
+        let channel = Self {
+            reader,
+            writer,
+            duplicate,
             session,
             out: Outbox::default(),
             offload: Arc::default(),
+            metrics,
+            stop,
             input: Input::Unchanged,
-            last_read: (Instant::now(), metrics.accepted()),
+            last_read: (Instant::now(), 0),
             is_late: false,
             replied_at: None,
-            last_finished: (Instant::now(), false),
-            metrics,
-        }
+            finished_at: Instant::now(),
+            has_stalled: false,
+        };
+        Ok(Some((channel, caller)))
+    }
+
+    /// The time that identifying the client took does not count as its silence.
+    pub(super) fn note_handshake_start(&mut self) {
+        self.last_read = (Instant::now(), self.metrics.accepted());
     }
 
     /// Requests that were sent with the handshake may have waited for the channel to move, so they are checked again.
     pub(super) fn note_handshake_end(&mut self) {
         self.is_late &= !self.session.input().is_empty();
-        (self.input, self.replied_at, self.last_finished) =
-            (Input::Read, None, (Instant::now(), false));
+        (self.input, self.replied_at, self.finished_at) = (Input::Read, None, Instant::now());
     }
 
     /// Notes that requests were taken from the input, and whether the rest `is_held_back`.
@@ -101,17 +140,14 @@ impl Channel {
     }
 
     pub(super) fn note_finished(&mut self) {
-        let now = Instant::now();
-        self.last_finished = (now, now - self.last_finished.0 > RECONNECT_THRESHOLD);
+        let before = std::mem::replace(&mut self.finished_at, Instant::now());
+        self.has_stalled = self.finished_at - before > RECONNECT_THRESHOLD;
     }
 
     /// Whether the client has given up the buffered requests, which then must not start.
     pub(super) async fn is_abandoned(&mut self) -> io::Result<bool> {
         let has_others = self.metrics.connections() > 1;
-        if matches!(self.input, Input::HeldBack)
-            && has_others
-            && std::mem::take(&mut self.last_finished.1)
-        {
+        if self.input == Input::HeldBack && has_others && std::mem::take(&mut self.has_stalled) {
             self.probe().await?;
         }
         if self.is_late {
@@ -121,23 +157,30 @@ impl Channel {
         let is_suspect = match self.input {
             Input::Unchanged => false,
             // While an I/O thread held the input, a whole other connection may have come and gone.
-            Input::Read => has_others || self.is_late || self.socket.reader.was_lent(),
+            Input::Read => has_others || self.is_late || self.reader.was_lent(),
             Input::HeldBack => true,
         };
-        if is_suspect && self.socket.has_left() {
+        if is_suspect && self.has_left() {
             // If the input ends in `NBD_CMD_DISC`, the client has left cleanly, and its requests must still be executed.
-            while self.socket.reader.read(self.session.input(), 1, &self.offload).await? > 0 {}
+            while self.reader.read(self.session.input(), 1, &self.offload).await? > 0 {}
             if !self.session.ends_in_goodbye() {
                 return Ok(true);
             }
         }
         // A closed socket would have answered the reply with a reset by now, even after a retransmission.
-        if self.replied_at.is_some_and(|at| at.elapsed() >= RECONNECT_THRESHOLD)
-            && !self.socket.has_left()
-        {
+        let had_time = self.replied_at.is_some_and(|at| at.elapsed() >= RECONNECT_THRESHOLD);
+        if had_time && !self.has_left() {
             self.is_late = false;
         }
         Ok(false)
+    }
+
+    /// Returns whether the client has closed its side, even if unread data remains.
+    fn has_left(&self) -> bool {
+        let closed = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
+        let mut polled = [PollFd::new(&self.duplicate, PollFlags::RDHUP)];
+        poll(&mut polled, Some(&Timespec::default())).is_ok()
+            && polled[0].revents().intersects(closed)
     }
 
     /// Sends the queued replies to detect a closed client. Unsent data in the client's kernel delays its FIN,
@@ -145,7 +188,7 @@ impl Channel {
     async fn probe(&mut self) -> io::Result<()> {
         let answered = async {
             while self.out.bytes() > 0 {
-                self.out.write_some(&mut self.socket.writer, &self.offload).await?;
+                self.out.write_some(&mut self.writer, &self.offload).await?;
             }
             Ok::<_, io::Error>(())
         };

@@ -7,14 +7,13 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     channel::{Channel, Input},
     command::{Answer, Finished, errno},
-    resize::ReconnectCheck,
 };
 use crate::{
     device::LocalBlockDevice,
@@ -70,6 +69,9 @@ impl Ended {
     }
 }
 
+/// Resolves to whether a client that reconnects would reach the same export.
+type ResizeCheck = BoxFuture<'static, bool>;
+
 /// A connection starts with the handshake, and then enters one of the other phases for good.
 pub(super) enum Phase<D> {
     Handshake,
@@ -77,7 +79,7 @@ pub(super) enum Phase<D> {
     Transmission {
         export: Rc<Export<D>>,
         open: OpenSession,
-        resize: Option<ReconnectCheck>,
+        resize: Option<ResizeCheck>,
     },
     /// The client's cache is stale, so every request fails (INV-CONTINUITY).
     Stale {
@@ -115,16 +117,14 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
         Self { channel, phase, execute, running, has_unread_loss: false, failures: (None, 0) }
     }
 
-    /// Runs the handshake, and returns the index of the chosen export. Only a session that resolves its exports on
-    /// demand calls `look_up`.
+    /// Runs the handshake, and returns the index of the chosen export in the last result of `look_up`.
     pub(super) async fn negotiate(
         &mut self,
-        stop: &CancellationToken,
         mut look_up: impl AsyncFnMut(Lookup) -> Result<Vec<ExportInfo>, String>,
     ) -> Result<usize, Ended> {
+        self.channel.note_handshake_start();
         let expired = sleep(HANDSHAKE_MAX).map(|()| Ended::HandshakeTimeout);
-        let mut interrupt =
-            pin!(stop.run_until_cancelled(expired).map(|ended| ended.unwrap_or(Ended::Stopping)));
+        let mut interrupt = pin!(stop_or(self.channel.stop.clone(), expired));
         loop {
             match self.run(interrupt.as_mut()).await? {
                 Pause::Lookup(lookup) => tokio::select! {
@@ -137,18 +137,15 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
         }
     }
 
-    /// Serves requests in `phase` until the connection ends, `stop` is cancelled or the client's access is `revoked`.
+    /// Serves requests in `phase` until the connection ends, the gateway stops or the client's access is `revoked`.
     pub(super) async fn serve(
         &mut self,
         phase: Phase<D>,
-        stop: &CancellationToken,
         revoked: impl Future<Output = Denial>,
     ) -> Ended {
         self.phase = phase;
         self.channel.note_handshake_end();
-        let interrupt = pin!(
-            stop.run_until_cancelled(revoked).map(|why| why.map_or(Ended::Stopping, Ended::Denied))
-        );
+        let interrupt = pin!(stop_or(self.channel.stop.clone(), revoked.map(Ended::Denied)));
         let Err(ended) = self.run(interrupt).await else { unreachable!("the handshake is over") };
         ended
     }
@@ -158,19 +155,16 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
     }
 
     /// Exchanges messages until the connection ends, or the handshake pauses for a lookup or with the client's choice.
-    async fn run(
-        &mut self,
-        interrupt: Pin<&mut dyn Future<Output = Ended>>,
-    ) -> Result<Pause, Ended> {
+    async fn run(&mut self, until: Pin<&mut dyn Future<Output = Ended>>) -> Result<Pause, Ended> {
         // The set polls its future only after a wake-up. Each poll of a cancellation token takes two locks.
-        let mut interrupt = FuturesUnordered::from_iter([interrupt]);
+        let mut interrupt = FuturesUnordered::from_iter([until]);
         let mut is_resizing = false;
         loop {
             if self.channel.is_abandoned().await? {
                 return Err(Ended::Left);
             }
             if let Some(check) = self.take_resize_check() {
-                is_resizing = check.passes().await;
+                is_resizing = check.await;
                 self.channel.input = Input::HeldBack;
                 continue;
             }
@@ -184,7 +178,7 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
                 pause @ (Pause::Lookup(_) | Pause::Opened(_)) => return Ok(pause),
             };
             self.channel.note_consumed(missing.is_none());
-            let Channel { socket, session, out, offload, .. } = &mut self.channel;
+            let Channel { reader, writer, session, out, offload, .. } = &mut self.channel;
             tokio::select! {
                 biased;
                 Some(finished) = self.running.next(), if !self.running.is_empty() => {
@@ -195,11 +189,11 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
                         self.queue(finished);
                     }
                 }
-                written = out.write_some(&mut socket.writer, offload), if out.bytes() > 0 => {
+                written = out.write_some(writer, offload), if out.bytes() > 0 => {
                     written?;
                     self.channel.note_write();
                 }
-                read = socket.reader.read(session.input(), missing.unwrap_or(0), offload), if missing.is_some() => {
+                read = reader.read(session.input(), missing.unwrap_or(0), offload), if missing.is_some() => {
                     if read? == 0 {
                         return Err(Ended::Left);
                     }
@@ -210,8 +204,9 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
         }
     }
 
-    /// Returns the check once the volume is larger than the handshake reported, and the client has sent a request.
-    fn take_resize_check(&mut self) -> Option<ReconnectCheck> {
+    /// NBD reports a size only in the handshake, so a client must reconnect to see that its volume has grown. Returns the
+    /// check of whether it can, but only at its next request, because QEMU does not notice a closed connection earlier.
+    fn take_resize_check(&mut self) -> Option<ResizeCheck> {
         let Phase::Transmission { export, resize, .. } = &mut self.phase else { return None };
         let session = &mut self.channel.session;
         resize.take_if(|_| {
@@ -298,27 +293,20 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
                 Err(_) => Ended::Left,
             };
         }
-        let Self {
-            channel: Channel { socket, session, metrics, .. },
-            phase,
-            mut running,
-            has_unread_loss,
-            ..
-        } = self;
+        let Self { channel, phase, mut running, has_unread_loss, .. } = self;
         let Phase::Transmission { export, open, .. } = phase else { return ended };
         if has_unread_loss && matches!(ended, Ended::Left | Ended::Io(_) | Ended::Resized) {
             // The client may have missed the `Lost` error. Reporting it twice is harmless.
             export.device().loss_untold();
         }
-        drop((socket, session, open));
+        let metrics = channel.metrics.clone();
+        drop((channel, open));
         let drained = Box::pin(async move {
             while let Some(Finished { result, .. }) = running.next().await {
                 let failure = result.err().map(|error| error.kind);
                 // Requests that were dropped after the client died end as `Closed`, and do not count as errors.
-                metrics.request_finished(
-                    &export.counters,
-                    failure.is_some_and(|kind| kind != Kind::Closed),
-                );
+                let has_failed = failure.is_some_and(|kind| kind != Kind::Closed);
+                metrics.request_finished(&export.counters, has_failed);
                 if failure == Some(Kind::Lost) {
                     export.device().loss_untold();
                 }
@@ -334,12 +322,16 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
 
     async fn send_last_replies(&mut self) -> io::Result<()> {
         while !self.running.is_empty() || self.channel.out.bytes() > 0 {
-            let Channel { socket, out, offload, .. } = &mut self.channel;
+            let Channel { writer, out, offload, .. } = &mut self.channel;
             tokio::select! {
                 Some(finished) = self.running.next(), if !self.running.is_empty() => self.queue(finished),
-                written = out.write_some(&mut socket.writer, offload), if out.bytes() > 0 => written?,
+                written = out.write_some(writer, offload), if out.bytes() > 0 => written?,
             }
         }
-        self.channel.socket.writer.shutdown().await
+        self.channel.writer.shutdown().await
     }
+}
+
+async fn stop_or(stop: CancellationToken, other: impl Future<Output = Ended>) -> Ended {
+    stop.run_until_cancelled(other).await.unwrap_or(Ended::Stopping)
 }

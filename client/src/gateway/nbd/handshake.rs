@@ -2,14 +2,12 @@
 
 use std::{future::pending, rc::Rc, sync::Arc};
 
-use tokio_util::sync::CancellationToken;
+use tidewater_proto::tls::Caller;
 
 use super::{
     channel::Channel,
     command::execute,
     connection::{Connection, Ended, Phase},
-    resize::ReconnectCheck,
-    transport::ClientSocket,
 };
 use crate::{
     device::{DeviceInfo, LocalBlockDevice},
@@ -17,21 +15,20 @@ use crate::{
         admission::{Access, Admission, Admitted, Client, Target},
         config::ReconnectOnResize,
         exports::{Export, ExportHandle},
-        metrics::{GatewayMetrics, OpenSession},
+        metrics::OpenSession,
     },
-    nbd::{ExportInfo, Limits, Lookup, Session},
+    nbd::{ExportInfo, Lookup},
     open::Mode,
     session::LocalVolume,
 };
 
 /// Serves a client of a fixed set of devices, which only its certificate can exclude.
 pub(super) async fn serve_devices<D: LocalBlockDevice>(
-    socket: ClientSocket,
+    channel: Channel,
+    caller: Caller,
     exports: &[Rc<Export<D>>],
-    metrics: GatewayMetrics,
-    stop: &CancellationToken,
 ) -> Ended {
-    let access = Access::of(socket.caller.clone(), None).await;
+    let access = Access::of(caller, None).await;
     let allowed: Vec<_> = exports.iter().filter(|export| access.matches(&export.volume)).collect();
     let infos = allowed.iter().map(|export| ExportInfo {
         description: export.description.clone(),
@@ -39,99 +36,74 @@ pub(super) async fn serve_devices<D: LocalBlockDevice>(
         sole: exports.len() == 1,
         ..describe(export.name().to_owned(), export.device().info())
     });
-    let session = Session::new(infos.collect(), Limits::default());
-    let mut connection = Connection::new(Channel::new(socket, session, metrics), execute);
-    let ended =
-        match connection.negotiate(stop, async |_| unreachable!("the exports are fixed")).await {
-            Ok(index) => {
-                let (export, open) =
-                    (Rc::clone(allowed[index]), OpenSession::new(&allowed[index].counters));
-                connection
-                    .serve(Phase::Transmission { export, open, resize: None }, stop, pending())
-                    .await
-            }
-            Err(ended) => ended,
-        };
+    let infos: Vec<_> = infos.collect();
+    let mut connection = Connection::new(channel, execute);
+    let ended = match connection.negotiate(async |_| Ok(infos.clone())).await {
+        Ok(index) => {
+            let export = Rc::clone(allowed[index]);
+            let open = OpenSession::new(&export.counters);
+            connection.serve(Phase::Transmission { export, open, resize: None }, pending()).await
+        }
+        Err(ended) => ended,
+    };
     connection.close(ended).await
 }
 
-/// A gateway's volumes, which clients reach through admission.
-pub(super) struct Volumes {
-    pub(super) admission: Admission,
-    pub(super) on_resize: ReconnectOnResize,
+/// Serves a client of a gateway's volumes, which it reaches through `admission`.
+pub(super) async fn serve_volumes(
+    channel: Channel,
+    caller: Caller,
+    admission: &Admission,
+) -> Ended {
+    let client = admission.identify(caller, &channel.duplicate).await;
+    let Some(mut client) = client else { return Ended::Left };
+    let (stop, mut target) = (channel.stop.clone(), None);
+    let mut connection = Connection::new(channel, execute::<LocalVolume>);
+    let chosen = connection.negotiate(async |of| look_up(&client, of, &mut target).await).await;
+    let admitted = chosen.and_then(|_| {
+        let target = target.expect("the option that chooses an export has looked it up");
+        Ok(client.connect(target)?)
+    });
+    let (ended, has_requested) = match admitted {
+        Ok(Admitted::Export(open, export)) => {
+            let before = export.counters.requests();
+            let ended = transmit(connection.channel, &client, &export, open).await;
+            (ended, export.counters.requests() != before)
+        }
+        Ok(Admitted::Stale) => {
+            let ended = connection.serve(Phase::Stale { has_requested: false }, pending()).await;
+            let has_requested = connection.has_failed_stale_request();
+            (connection.close(ended).await, has_requested)
+        }
+        Err(ended) => (connection.close(ended).await, false),
+    };
+    client.disconnect(ended.is_by_client(stop.is_cancelled()), has_requested);
+    ended
 }
 
-impl Volumes {
-    pub(super) async fn serve(
-        &self,
-        socket: ClientSocket,
-        metrics: GatewayMetrics,
-        stop: &CancellationToken,
-    ) -> Ended {
-        let client = self.admission.identify(socket.caller.clone(), &socket.duplicate).await;
-        let Some(mut client) = client else { return Ended::Left };
-        let mut session = Session::new(Arc::default(), Limits::default());
-        session.resolve_on_demand();
-        let channel = Channel::new(socket, session, metrics);
-        let mut connection = Connection::new(channel, execute::<LocalVolume>);
-        let mut target = None;
-        let chosen = connection
-            .negotiate(stop, async |lookup| look_up(&client, lookup, &mut target).await)
-            .await;
-        let admitted = chosen.and_then(|_| {
-            let target = target.expect("the option that chooses an export has looked it up");
-            Ok(client.connect(target)?)
-        });
-        let (ended, has_requested) = match admitted {
-            Ok(Admitted::Export(export, open)) => {
-                let before = export.counters.requests();
-                let ended =
-                    self.transmit(connection.channel, &client, &export, open, stop.clone()).await;
-                (ended, export.counters.requests() != before)
-            }
-            Ok(Admitted::Stale) => {
-                let ended =
-                    connection.serve(Phase::Stale { has_requested: false }, stop, pending()).await;
-                let has_requested = connection.has_failed_stale_request();
-                (connection.close(ended).await, has_requested)
-            }
-            Err(ended) => (connection.close(ended).await, false),
-        };
-        client.disconnect(ended.is_by_client(stop.is_cancelled()), has_requested);
-        ended
-    }
-
-    /// Serves the rest of the connection on the export's event loop. No request has started yet.
-    async fn transmit(
-        &self,
-        mut channel: Channel,
-        client: &Client<'_>,
-        export: &Rc<ExportHandle>,
-        open: OpenSession,
-        stop: CancellationToken,
-    ) -> Ended {
-        let command = client.command_line().await;
-        let _attributed = client.attribute(export, &command).await;
-        let reconnects = match self.on_resize {
-            ReconnectOnResize::Auto => command.reconnects_to(export.name()),
-            ReconnectOnResize::Always => true,
-            ReconnectOnResize::Never => false,
-        };
-        let (check, checking) = ReconnectCheck::new(self.admission.catalog.still_offers(export));
-        let (resize, revoked) = (reconnects.then_some(check), client.revoked(export));
-        let served = export.remote.call(move |export| async move {
-            channel.offload = Arc::clone(export.device().offload());
-            let mut connection = Connection::new(channel, execute);
-            let ended = connection
-                .serve(Phase::Transmission { export, open, resize }, &stop, revoked)
-                .await;
-            connection.close(ended).await
-        });
-        tokio::select! {
-            ended = served => ended.unwrap_or(Ended::Stopping),
-            never = checking => never,
-        }
-    }
+/// Serves the rest of the connection on the export's event loop. No request has started yet.
+async fn transmit(
+    mut channel: Channel,
+    client: &Client<'_>,
+    export: &Rc<ExportHandle>,
+    open: OpenSession,
+) -> Ended {
+    let command = client.command_line().await;
+    let _attributed = client.attribute(export, &command).await;
+    let reconnects = match client.admission.settings.on_resize {
+        ReconnectOnResize::Auto => command.reconnects_to(export.name()),
+        ReconnectOnResize::Always => true,
+        ReconnectOnResize::Never => false,
+    };
+    let resize = reconnects.then(|| client.admission.catalog.still_offers(export));
+    let revoked = client.revoked(export);
+    let served = export.remote.call(move |export| async move {
+        channel.offload = Arc::clone(export.device().offload());
+        let mut connection = Connection::new(channel, execute);
+        let ended = connection.serve(Phase::Transmission { export, open, resize }, revoked).await;
+        connection.close(ended).await
+    });
+    served.await.unwrap_or(Ended::Stopping)
 }
 
 /// Describes the exports that a handshake option refers to. A named export becomes the `target`.
@@ -153,28 +125,18 @@ async fn look_up(
     match lookup {
         Lookup::All => {
             let (exports, names) = client.list().await?;
-            Ok(exports
-                .iter()
-                .map(attached)
-                .chain(names.into_iter().map(|name| detached(name, 0)))
-                .collect())
+            let names = names.into_iter().map(|name| detached(name, 0));
+            Ok(exports.iter().map(attached).chain(names).collect())
         }
         Lookup::Named(name) => Ok(vec![match target.insert(client.find(name).await?) {
             Target::Export(export) => attached(export),
-            Target::Stale { name, size_bytes } => detached(name.clone(), *size_bytes),
+            Target::Stale(name, size_bytes) => detached(name.clone(), *size_bytes),
         }]),
     }
 }
 
 fn describe(name: String, device: DeviceInfo) -> ExportInfo {
-    let (DeviceInfo { size_bytes, read_only, fast_zero }, description) = (device, String::new());
-    ExportInfo {
-        name,
-        description,
-        size_bytes,
-        read_only,
-        fast_zero,
-        multi_conn: false,
-        sole: false,
-    }
+    let DeviceInfo { size_bytes, read_only, fast_zero } = device;
+    let (description, multi_conn, sole) = Default::default();
+    ExportInfo { name, description, size_bytes, read_only, fast_zero, multi_conn, sole }
 }

@@ -4,8 +4,7 @@ mod channel;
 mod command;
 mod connection;
 mod handshake;
-mod resize;
 mod server;
-mod transport;
+mod starttls;
 
 pub use server::Server;

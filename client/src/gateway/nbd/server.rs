@@ -1,6 +1,6 @@
 //! Accepts clients on TCP and unix sockets and serves the exports to them.
 
-use std::{io, rc::Rc, sync::Arc, time::Duration};
+use std::{io, rc::Rc, time::Duration};
 
 use tidewater_proto::{socket, unix};
 use tokio::{
@@ -12,15 +12,14 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    channel::Channel,
     connection::Ended,
-    handshake::{Volumes, serve_devices},
-    transport::ClientSocket,
+    handshake::{serve_devices, serve_volumes},
 };
 use crate::{
     device::LocalBlockDevice,
     gateway::{
         admission::Admission,
-        config::Settings,
         exports::Export,
         listeners::{Listeners, Unlink},
         metrics::GatewayMetrics,
@@ -50,17 +49,13 @@ pub struct Server<D> {
 
 enum Exports<D> {
     Devices(Vec<Rc<Export<D>>>),
-    Volumes(Volumes),
+    Volumes(Admission),
 }
 
 impl Server<LocalVolume> {
-    pub(crate) fn for_volumes(
-        admission: Admission,
-        settings: &Settings,
-        metrics: GatewayMetrics,
-    ) -> Self {
-        let exports = Exports::Volumes(Volumes { admission, on_resize: settings.on_resize });
-        let max_connections = settings.config.max_connections;
+    pub(crate) fn for_volumes(admission: Admission, metrics: GatewayMetrics) -> Self {
+        let max_connections = admission.settings.config.max_connections;
+        let exports = Exports::Volumes(admission);
         Self { exports, max_connections, metrics, surplus: Rc::default() }
     }
 }
@@ -69,7 +64,7 @@ impl<D: LocalBlockDevice> Server<D> {
     /// Creates a server for `exports`, which must have distinct names.
     pub fn new(exports: Vec<Export<D>>, max_connections: usize, metrics: GatewayMetrics) -> Self {
         for export in &exports {
-            metrics.add_export(&export.volume, &export.program, Arc::clone(&export.counters));
+            metrics.add(&export.volume, &export.program, &export.counters, None);
         }
         let exports = Exports::Devices(exports.into_iter().map(Rc::new).collect());
         Self { exports, max_connections, metrics, surplus: Rc::default() }
@@ -103,7 +98,7 @@ impl<D: LocalBlockDevice> Server<D> {
                         tracing::debug!(%peer, %error, "cannot configure the client socket");
                         continue;
                     }
-                    self.spawn_connection(socket, true, &stop);
+                    self.spawn(socket, true, &stop);
                 }
                 Err(error) => accept_failed(&error).await,
             }
@@ -117,15 +112,10 @@ impl<D: LocalBlockDevice> Server<D> {
         stop: CancellationToken,
     ) {
         while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
-            match accepted {
-                Ok((socket, _)) => {
-                    // With the default buffer, a large reply takes several round trips through the scheduler.
-                    socket::widen(&socket);
-                    match unix::Stream::new(socket) {
-                        Ok(socket) => self.spawn_connection(socket, false, &stop),
-                        Err(error) => accept_failed(&error).await,
-                    }
-                }
+            // With the default buffer, a large reply takes several round trips through the scheduler.
+            let widened = accepted.map(|(socket, _)| socket).inspect(socket::widen);
+            match widened.and_then(unix::Stream::new) {
+                Ok(socket) => self.spawn(socket, false, &stop),
                 Err(error) => accept_failed(&error).await,
             }
         }
@@ -133,12 +123,7 @@ impl<D: LocalBlockDevice> Server<D> {
         drop(listener);
     }
 
-    fn spawn_connection(
-        self: &Rc<Self>,
-        socket: impl Socket,
-        is_tcp: bool,
-        stop: &CancellationToken,
-    ) {
+    fn spawn(self: &Rc<Self>, socket: impl Socket, is_tcp: bool, stop: &CancellationToken) {
         let Some(open) = self.metrics.connection_opened(self.max_connections) else {
             tracing::warn!(
                 limit = self.max_connections,
@@ -156,16 +141,13 @@ impl<D: LocalBlockDevice> Server<D> {
         };
         let (server, stop) = (Rc::clone(self), stop.clone());
         spawn_local(async move {
-            let metrics = server.metrics.clone();
-            let ended = match (ClientSocket::new(socket, is_tcp, &stop).await, &server.exports) {
-                (Ok(Some(socket)), Exports::Devices(exports)) => {
-                    serve_devices(socket, exports, metrics, &stop).await
-                }
-                (Ok(Some(socket)), Exports::Volumes(volumes)) => {
-                    volumes.serve(socket, metrics, &stop).await
-                }
-                (Ok(None), _) => Ended::Stopping,
-                (Err(error), _) => Ended::Io(error),
+            let ended = match Channel::open(socket, is_tcp, server.metrics.clone(), stop).await {
+                Ok(Some((channel, caller))) => match &server.exports {
+                    Exports::Devices(exports) => serve_devices(channel, caller, exports).await,
+                    Exports::Volumes(admission) => serve_volumes(channel, caller, admission).await,
+                },
+                Ok(None) => Ended::Stopping,
+                Err(error) => Ended::Io(error),
             };
             tracing::debug!(%ended, "connection ended");
             drop(open);
@@ -189,15 +171,14 @@ async fn reject(mut socket: impl AsyncRead + AsyncWrite + Unpin) {
         // Closing with unread input would reset the connection and discard the reply.
         tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
     };
-    let replied: Result<io::Result<u64>, _> = timeout(REFUSAL_MAX, replied).await;
-    if !matches!(replied, Ok(Ok(_))) {
+    if !matches!(timeout(REFUSAL_MAX, replied).await, Ok(Ok(_))) {
         tracing::debug!("could not deliver the connection-limit error");
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
+    use std::{cell::Cell, sync::Arc};
 
     use bytes::BufMut as _;
     use tidewater_proto::rpc;

@@ -44,11 +44,8 @@ impl StateStore {
     }
 
     fn path(&self, export: &str) -> Option<PathBuf> {
-        Some(
-            self.directory
-                .as_ref()?
-                .join(format!("{:016x}.json", checksum::sum(export.as_bytes()))),
-        )
+        let name = format!("{:016x}.json", checksum::sum(export.as_bytes()));
+        Some(self.directory.as_ref()?.join(name))
     }
 
     fn load(&self, export: &str) -> Option<ExportRecord> {
