@@ -5,7 +5,10 @@ use std::{future::Future, net::SocketAddr, time::Duration};
 use tidewater_client::{
     BlockDevice as _, BlockDeviceExt as _, CloseError, Cluster, Io, Kind, Mode, Open, Outcome,
     device::contract,
-    gateway::{ExportConfig, Gateway, GatewayConfig, GatewayError, GatewayMetrics, Listeners},
+    gateway::{
+        ExportConfig, Gateway, GatewayConfig, GatewayError, GatewayMetrics, Listeners,
+        ReconnectOnResize,
+    },
 };
 use tidewater_proto::{ids::Token, rpc};
 use tokio::{
@@ -18,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     fake::{A, B, Fake, Fault, SEGMENT_BYTES, SIZE},
-    raw::{Client, WRITE},
+    raw::{Client, READ, WRITE},
 };
 
 const DEADLINE: Duration = Duration::from_secs(15);
@@ -400,6 +403,10 @@ impl Running {
     }
 
     async fn with_mode(fake: &Fake, mode: Mode) -> Self {
+        Self::with_options(fake, mode, |gateway| gateway).await
+    }
+
+    async fn with_options(fake: &Fake, mode: Mode, set: impl FnOnce(Gateway) -> Gateway) -> Self {
         let export = ExportConfig {
             name: "disk".to_owned(),
             program: "db".to_owned(),
@@ -414,7 +421,7 @@ impl Running {
             io_timeout: Some(Duration::from_secs(2)),
             ..GatewayConfig::default()
         });
-        let gateway = gateway.expect("an export");
+        let gateway = set(gateway.expect("an export"));
         let metrics = gateway.metrics();
         let (ready, is_ready) = oneshot::channel();
         let stop = CancellationToken::new();
@@ -497,6 +504,52 @@ async fn a_volume_that_grows_is_larger_for_new_connections_and_as_before_for_old
         old.socket.read_exact(&mut reply).await.expect("a reply");
         assert_eq!(reply[4..8], [0, 0, 0, 28], "no space past the negotiated size");
         assert_eq!(new.read(SIZE, 4).await[..], *b"behi");
+        gateway.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_client_is_made_to_reconnect_to_a_volume_that_has_grown() {
+    with_fake(|fake| async move {
+        let always = |gateway: Gateway| gateway.reconnect_on_resize(ReconnectOnResize::Always);
+        let gateway = Running::with_options(&fake, Mode::Exclusive, always).await;
+        let mut old = Client::connect(gateway.address).await;
+        old.write(0, b"served").await;
+        fake.world().size = 2 * SIZE;
+        fake.announce();
+        while Client::connect(gateway.address).await.size_bytes == SIZE {}
+        old.send(READ, 1, 0, 1, &[]).await;
+        assert_eq!(old.socket.read(&mut [0]).await.expect("closed"), 0, "the request has no reply");
+        assert_eq!(Client::connect(gateway.address).await.read(0, 6).await[..], *b"served");
+        gateway.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_client_that_reconnects_to_another_volume_fails_but_a_new_one_is_served() {
+    with_fake(|fake| async move {
+        let directory = tempfile::tempdir().expect("a directory");
+        let recording = |gateway: Gateway| gateway.state_directory(directory.path());
+        let gateway = Running::with_options(&fake, Mode::Exclusive, recording).await;
+        let _interrupted = Client::connect(gateway.address).await;
+        gateway.stop().await;
+        fake.world().attached = true;
+        // The fake has one volume, so the record is changed to name another.
+        let file =
+            std::fs::read_dir(&directory).expect("listed").flatten().next().expect("a record");
+        let record = std::fs::read_to_string(file.path()).expect("read");
+        std::fs::write(file.path(), record.replace(r#""volume":"#, r#""volume":9"#))
+            .expect("saved");
+
+        let gateway = Running::with_options(&fake, Mode::Exclusive, recording).await;
+        let mut stale = Client::connect(gateway.address).await;
+        stale.send(WRITE, 1, 0, 3, b"bad").await;
+        let mut reply = [0; 16];
+        stale.socket.read_exact(&mut reply).await.expect("a reply");
+        assert_eq!(reply[4..8], [0, 0, 0, 5], "INV-CONTINUITY: the write fails with EIO");
+        assert_eq!(Client::connect(gateway.address).await.read(0, 3).await[..], [0; 3]);
         gateway.stop().await;
     })
     .await;
