@@ -1,0 +1,10 @@
+//! The NBD front end, which drives the pure [`crate::nbd::Session`] over sockets.
+
+mod channel;
+mod command;
+mod connection;
+mod handshake;
+mod server;
+mod starttls;
+
+pub use server::Server;
