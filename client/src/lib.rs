@@ -103,6 +103,7 @@ pub use session::{CloseError, OpenError, Window};
 pub use stats::{Op, OpSnapshot, VolumeStats};
 pub use tidewater_proto::{
     meta_client::{MetaCode, MetaError},
+    reason::Reason,
     rpc, tls,
 };
 pub use volume::Volume;

@@ -1,4 +1,6 @@
-//! Former names of public items, kept for code that was written against a released version.
+//! Former names of public items, and other support for released programs and servers.
+
+pub(crate) mod reasons;
 
 // Enums are re-exported, because variants cannot be imported through a type alias.
 #[doc(hidden)]

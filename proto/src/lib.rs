@@ -13,6 +13,7 @@
 //! | [`coded`] | the map of a segment's erasure-coded chunks |
 //! | [`wire`] | data-plane messages and framing; gRPC conversions |
 //! | [`net`] | sockets, framed connections, TLS and the meta client |
+//! | [`reason`] | the reason codes of refusals |
 //! | [`rpc`] | control-plane types generated from `tidewater.proto` |
 //! | [`aligned`] | pooled buffers for direct I/O |
 //! | [`rocks_log`] | corruption check to run before opening RocksDB |
@@ -40,6 +41,7 @@ pub mod lineage;
 pub mod net;
 #[doc(hidden)]
 pub mod numeric;
+pub mod reason;
 pub mod record;
 #[doc(hidden)]
 pub mod resources;

@@ -1,17 +1,14 @@
 //! Conventions by which meta and chunkservers recognise a stale or duplicated data directory.
 
-use crate::{
-    ids::RunId,
-    meta_client::{MetaCode, MetaError},
-};
+use crate::{ids::RunId, meta_client::MetaError, reason::Reason};
 
 /// The first release took run ids from version 4 UUIDs, so it never set this bit.
 const RECORDED: u64 = 1 << 15;
 
-/// Start of the message with which meta refuses a directory. It is part of the protocol.
+/// Start of the message with which meta refuses a directory. Released chunkservers match it.
 pub const REFUSAL: &str = "stale or duplicate data directory";
 
-/// Follows [`REFUSAL`] and a colon if the original of the directory is in use. It is part of the protocol.
+/// Follows [`REFUSAL`] and a colon if the original of the directory is in use. Released chunkservers match it.
 pub const DUPLICATE: &str = "another copy of it is running";
 
 /// Builds the id of a run that records itself in its data directory before it registers.
@@ -26,10 +23,10 @@ pub fn is_recorded(run: RunId) -> bool {
 
 /// Whether meta refused a registration because the directory is stale or duplicated.
 pub fn is_refusal(error: &MetaError) -> bool {
-    error.code == MetaCode::Conflict && error.message.starts_with(REFUSAL)
+    matches!(error.reason(), Reason::StaleDirectory | Reason::DuplicateDirectory)
 }
 
 /// Whether meta refused a registration because the original of the directory is in use.
 pub fn is_duplicate(error: &MetaError) -> bool {
-    is_refusal(error) && error.message.starts_with(&format!("{REFUSAL}: {DUPLICATE}"))
+    error.reason() == Reason::DuplicateDirectory
 }

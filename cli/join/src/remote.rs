@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, io, net::IpAddr, time::Duration};
 
 use tidewater_base::failure::{Code, Failure};
-use tidewater_client::{MetaCode, MetaError};
+use tidewater_client::{MetaCode, MetaError, Reason};
 use tidewater_proto::{
     rpc::{self, join_request::Step},
     tls::join,
@@ -52,7 +52,11 @@ impl Remote<'_> {
                 let problem = match self.exchange(&endpoint, &request).await {
                     Ok((reply, local)) if reply.code == 0 => return Ok((reply, local)),
                     Ok((reply, _)) => {
-                        let error = MetaError::from(&Status::new(reply.code.into(), reply.message));
+                        let mut status = Status::new(reply.code.into(), reply.message);
+                        if !reply.reason.is_empty() {
+                            status = Reason::from_name(&reply.reason).attach_to(status);
+                        }
+                        let error = MetaError::from(&status);
                         if !error.is_transient() {
                             return Err(refused(error, step));
                         }
@@ -118,7 +122,7 @@ fn describe(error: &io::Error) -> String {
 
 fn refused(error: MetaError, step: Step) -> Failure {
     let is_final = matches!(error.code, MetaCode::NotFound | MetaCode::Conflict)
-        && (step != Step::AddMetaNode || error.message.contains("join token"));
+        && (step != Step::AddMetaNode || error.reason() == Reason::UnusableJoinToken);
     Failure::from(error).hint(if is_final {
         "ask an administrator for a new token from `tidewater join-token create`"
     } else {

@@ -14,7 +14,7 @@ use tidewater_base::config::{
     ChunkserverFile, ExportFile, GatewayFile, JournalFile, MetaFile, ModeName, TakeOverName,
     TlsFile, TlsModeName, TopologyFile,
 };
-use tidewater_client::{Cluster as Control, MetaError};
+use tidewater_client::{Cluster as Control, MetaError, Reason};
 use tidewater_proto::{
     rpc,
     units::{ByteSize, Span},
@@ -214,7 +214,7 @@ impl Cluster {
         // The nodes give each other a second to answer, which an overloaded machine can exceed.
         self.await_condition("the meta nodes to reach each other", START_LIMIT, |cluster| {
             match cluster.runtime.block_on(cluster.control.init_cluster(request.clone())) {
-                Err(error) if error.message.contains("as new meta node") => Err(error.message),
+                Err(error) if error.reason() == Reason::UnusableMetaNode => Err(error.message),
                 // An attempt whose answer came too late has created the cluster.
                 Err(error) if error.code == tidewater_client::MetaCode::Unknown => Ok(Ok(())),
                 result => Ok(result.map(drop)),

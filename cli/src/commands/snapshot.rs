@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use serde::Serialize;
-use tidewater_client::{Kind, MetaCode, SnapshotError};
+use tidewater_client::{Kind, MetaCode, Reason, SnapshotError};
 use tidewater_proto::rpc;
 
 use crate::{
@@ -204,7 +204,7 @@ async fn roll_back(
     }
     context.cluster.roll_back_volume(volume, name, show).await.map_err(|error| match &error {
         SnapshotError::Meta(refusal)
-            if refusal.code == MetaCode::NoRoom || refusal.message.contains("not enough space") =>
+            if refusal.code == MetaCode::NoRoom || refusal.reason() == Reason::NotEnoughSpace =>
         {
             Failure::from(error).hint("--no-undo needs less space, but cannot be cancelled")
         }

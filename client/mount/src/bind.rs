@@ -177,6 +177,17 @@ fn clone_read_only(source: &Source, directory: &Path) -> Result<OwnedFd> {
     Ok(tree)
 }
 
+/// The work of [`Task::Probe`].
+pub(crate) fn probe(target: &Target, path: &Path) -> Result<()> {
+    let measured = target.source.open_mounted(path).and_then(|dir| Ok(rustix::fs::fstatvfs(dir)?));
+    let has_failed = matches!(
+        measured,
+        Err(Error::Io(source) | Error::Step { source, .. }) if source.raw_os_error() == Some(libc::EIO)
+    );
+    write!(io::stdout(), "{has_failed}")?;
+    Ok(io::stdout().flush()?)
+}
+
 /// The work of [`Task::Measure`].
 pub(crate) fn measure(target: &Target, path: &Path) -> Result<()> {
     let found = rustix::fs::fstatvfs(target.source.open_mounted(path)?)?;

@@ -1,8 +1,10 @@
 //! Detects a mount that no longer accepts writes.
 
-use std::{io, path::Path};
+use std::path::Path;
 
-use crate::{control::Mount, file_system::FileSystem, registry::file, target::mounted};
+use crate::{
+    compat, control::Mount, file_system::FileSystem, helper::Task, registry::file, target::mounted,
+};
 
 /// The options with which the kernel marks a file system that has stopped accepting writes.
 const FAILED_OPTIONS: [&str; 3] = ["ro", "emergency_ro", "shutdown"];
@@ -16,18 +18,22 @@ impl Mount {
 
     /// Whether the file system, which is mounted or bound at `path`, has become read-only or has shut down.
     pub fn has_failed(&self, path: &Path) -> bool {
-        // XFS does not show a shutdown in the mount table. A helper returns its error as text.
-        let failure = io::Error::from_raw_os_error(libc::EIO).to_string();
+        // XFS does not show a shutdown in the mount table.
+        let probe = Task::Probe { target: self.record.target.clone(), path: path.to_path_buf() };
         self.is_marked_failed()
             || self.record.target.usage.kind == Some(FileSystem::Xfs)
-                && self.capacity(path).is_err_and(|error| error.to_string().contains(&failure))
+                && probe.output().is_ok_and(|output| output == b"true")
     }
 
     /// Whether the cluster has refused a write for lack of space within the last minute.
     pub fn lacks_cluster_space(&self) -> bool {
         let failed = self.entry.path(file::WRITE_FAILED).metadata().and_then(|f| f.modified());
         let why = self.entry.text(file::WRITE_FAILED);
-        why.is_some_and(|why| why.starts_with("no space left"))
+        let is_full = |why: String| match self.entry.text(file::WRITE_ERRNO) {
+            Some(errno) => errno.parse() == Ok(libc::ENOSPC),
+            None => compat::means_no_space(&why),
+        };
+        why.is_some_and(is_full)
             && failed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age.as_secs() < 60))
     }
 

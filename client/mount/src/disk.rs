@@ -84,6 +84,7 @@ impl Disk {
         }
         if let (Err(error), Some(entry), None) = (&done, &self.entry, read_at) {
             drop(entry.overwrite(file::WRITE_FAILED, &error.to_string()));
+            drop(entry.overwrite(file::WRITE_ERRNO, &error.errno().to_string()));
         }
         self.in_flight().remove(&id);
         done.map_err(|error| error.errno())

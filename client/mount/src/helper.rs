@@ -60,6 +60,11 @@ pub(crate) enum Task {
         target: Target,
         path: PathBuf,
     },
+    /// Prints whether the file system at a path fails with an I/O error, as JSON.
+    Probe {
+        target: Target,
+        path: PathBuf,
+    },
     /// Unmounts the file system, or detaches the raw device.
     Release(Target),
     /// Grows the device and its file system, which may be in the namespaces of another process.
@@ -107,6 +112,7 @@ impl Task {
             Self::Bind { target, path, read_only } => bind::create(target, path, *read_only),
             Self::Unbind(path) => bind::remove(path),
             Self::Measure { target, path } => bind::measure(target, path),
+            Self::Probe { target, path } => bind::probe(target, path),
             Self::RemoveCopies(directory) => bind::remove_copies(directory),
             Self::Trim { target, path, bytes } => trim::run(target, path, *bytes),
             Self::Replay(target) => target.replay(),

@@ -10,6 +10,7 @@
 //! arguments to [`run_helper`].
 
 mod bind;
+mod compat;
 mod condition;
 mod control;
 mod disk;

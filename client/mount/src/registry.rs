@@ -37,6 +37,8 @@ pub(crate) mod file {
     pub(crate) const STALLED: &str = "stalled";
     /// Why a write has failed, or blank. The kernel may have reported that to nobody.
     pub(crate) const WRITE_FAILED: &str = "write-failed";
+    /// The error number of that write.
+    pub(crate) const WRITE_ERRNO: &str = "write-errno";
     /// Its modification time is that of the last trim.
     pub(crate) const TRIMMED: &str = "trimmed";
     /// Exists once every write is durable, and only the detach is left.

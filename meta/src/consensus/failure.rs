@@ -1,6 +1,6 @@
-//! Request errors and their gRPC status codes.
+//! Request errors and their gRPC status codes and reason codes.
 
-use tidewater_proto::ids::ServerId;
+use tidewater_proto::{ids::ServerId, reason::Reason};
 use tonic::{Code, Status, metadata::MetadataValue};
 
 use crate::{
@@ -75,6 +75,14 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
+    pub(crate) fn reason(&self) -> Reason {
+        match self {
+            Self::Rejected(rejected) => rejected.reason(),
+            Self::NoNewNode { .. } => Reason::UnusableMetaNode,
+            _ => Reason::Other,
+        }
+    }
+
     fn code(&self) -> Code {
         match self {
             Self::NotLeader { .. } | Self::NoQuorum { .. } | Self::Raft(_) | Self::Stopping => {
@@ -161,6 +169,22 @@ impl From<Failure> for Status {
         {
             status.metadata_mut().insert(LEADER, leader);
         }
-        status
+        failure.reason().attach_to(status)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidewater_proto::meta_client::{MetaCode, MetaError};
+
+    use super::*;
+
+    #[test]
+    fn clients_receive_the_reason_whatever_the_message() {
+        let received = |rejected| MetaError::from(&Status::from(Failure::Rejected(rejected)));
+        let full = received(Rejected::conflict("too full").because(Reason::NotEnoughSpace));
+        assert_eq!((full.code, full.reason()), (MetaCode::Conflict, Reason::NotEnoughSpace));
+        let other = received(Rejected::conflict("volume \"attached\" is a clone"));
+        assert_eq!(other.reason(), Reason::Other);
     }
 }

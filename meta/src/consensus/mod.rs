@@ -18,7 +18,7 @@ use openraft::{
         ChangeMembershipError, ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError,
     },
 };
-use tidewater_proto::rpc;
+use tidewater_proto::{reason::Reason, rpc};
 use tokio_util::sync::CancellationToken;
 
 use self::group::Group;
@@ -219,7 +219,9 @@ impl Consensus {
             .map(|to| format!("a handover is announced for one client on host {:?}", to.host));
         match row.and_then(|row| self.clients.holders().advice(term, row, self.now())).or(announced)
         {
-            Some(advice) => Rejected::conflict(format!("{rejected}; {advice}")),
+            Some(advice) => {
+                Rejected::conflict(format!("{rejected}; {advice}")).because(Reason::Attached)
+            }
             None => rejected,
         }
     }

@@ -16,7 +16,8 @@ use std::{
 };
 
 use rocksdb::WriteBatch;
-use tonic::metadata::MetadataMap;
+use tidewater_proto::reason::Reason;
+use tonic::{Status, metadata::MetadataMap};
 
 use super::store::{Store, StoreError};
 use crate::sync::lock;
@@ -26,8 +27,12 @@ const HEADER: &str = "tidewater-floors";
 const KEY_FLOORS: &[u8] = b"floors";
 /// A file whose presence keeps the node from starting.
 const MARKER: &str = "stale";
-/// Message of the status with which a stale node answers. It is part of the protocol.
-pub(super) const REFUSAL: &str = "this node has lost acknowledged entries";
+
+/// The status with which a stale node answers. Released leaders match its message.
+pub(super) fn refusal() -> Status {
+    let status = Status::failed_precondition("this node has lost acknowledged entries");
+    Reason::LostEntries.attach_to(status)
+}
 
 /// Floors by node id.
 pub(crate) type Floors = BTreeMap<u64, u64>;

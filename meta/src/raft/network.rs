@@ -14,7 +14,11 @@ use openraft::{
     },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tidewater_proto::rpc::{RaftBytes, SnapshotPart};
+use tidewater_proto::{
+    meta_client::MetaError,
+    reason::Reason,
+    rpc::{RaftBytes, SnapshotPart},
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
@@ -24,7 +28,7 @@ use tonic::{
 
 use super::{
     Snapshot, SnapshotMeta, TypeConfig, Vote,
-    acknowledged::REFUSAL,
+    acknowledged::refusal,
     disk::DiskMonitor,
     origin::Origin,
     peers::{Client, Peers, connect},
@@ -139,7 +143,7 @@ impl Connection {
         let answer = tokio::time::timeout(limit, send(request)).await;
         let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(action, limit)))?;
         let response = answer.map_err(|status| {
-            if status.message() == REFUSAL {
+            if MetaError::from(&status).reason() == Reason::LostEntries {
                 self.local.peers.acknowledged.mark_stale(self.target);
             }
             unreachable(&status)
@@ -177,7 +181,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             // openraft cannot handle a follower whose log has shrunk: it never replicates to it again.
             AppendEntriesResponse::Conflict if must_match => {
                 known.mark_stale(self.target);
-                return Err(unreachable(&Status::failed_precondition(REFUSAL)));
+                return Err(unreachable(&refusal()));
             }
             _ => {}
         }

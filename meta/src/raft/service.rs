@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     Raft, Snapshot, TypeConfig,
-    acknowledged::{self, Floors, REFUSAL},
+    acknowledged::{self, Floors, refusal},
     disk::DiskMonitor,
     network::{SnapshotHeader, TO_NODE},
     origin::Origin,
@@ -53,7 +53,7 @@ impl RaftService {
         let floors = acknowledged::floors_of(request.metadata());
         match floors.get(&self.node) {
             Some(&floor) if self.origin.reached() < floor => Err(self.give_up(floor)),
-            _ if self.is_stale.load(Ordering::Acquire) => Err(Status::failed_precondition(REFUSAL)),
+            _ if self.is_stale.load(Ordering::Acquire) => Err(refusal()),
             _ => Ok(floors),
         }
     }
@@ -75,7 +75,7 @@ impl RaftService {
             let raft = self.raft.clone();
             tokio::spawn(async move { raft.shutdown().await });
         }
-        Status::failed_precondition(REFUSAL)
+        refusal()
     }
 
     fn decode<T: DeserializeOwned>(&self, request: &Request<RaftBytes>) -> Result<T, Status> {

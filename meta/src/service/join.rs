@@ -5,6 +5,7 @@ use std::{net::IpAddr, sync::Arc};
 use ring::digest::{SHA256, digest};
 use tidewater_proto::{
     feature_level::SEGMENT_PLANNING,
+    reason::Reason,
     rpc::{self, join_request::Step, join_tokens_server},
     tls::{self, join::SEALED_BYTES_MAX},
 };
@@ -119,9 +120,10 @@ pub(crate) async fn answer(
         Failure::NotLeader { leader } => leader.clone().unwrap_or_default(),
         _ => String::new(),
     };
+    let reason = failure.reason().name().to_owned();
     let status = Status::from(failure);
     let (code, message) = (status.code() as i32, status.message().to_owned());
-    rpc::JoinReply { code, message, leader, ..rpc::JoinReply::default() }
+    rpc::JoinReply { code, message, leader, reason, ..rpc::JoinReply::default() }
 }
 
 fn sha256(bytes: &[u8]) -> Digest {
@@ -155,7 +157,10 @@ async fn perform(
             consensus.propose(Command::Join(op)).await?;
         }
         (Step::AddMetaNode, Stage::Joining) => {
-            let refusal = || Rejected::conflict(format!("join token {id} allows no meta node"));
+            let refusal = || {
+                Rejected::conflict(format!("join token {id} allows no meta node"))
+                    .because(Reason::UnusableJoinToken)
+            };
             let meta_id = known.meta_id.ok_or_else(refusal)?;
             add_meta_node(consensus, meta_id, request.meta_address.clone()).await?;
         }
@@ -165,7 +170,9 @@ async fn perform(
         // Repetitions by the machine that claimed the token.
         (Step::Claim, Stage::Joining) | (Step::AddMetaNode | Step::Finish, Stage::Used) => {}
         (_, stage) => {
-            return Err(Rejected::conflict(format!("join token {id} is {}", stage.name())).into());
+            return Err(Rejected::conflict(format!("join token {id} is {}", stage.name()))
+                .because(Reason::UnusableJoinToken)
+                .into());
         }
     }
     let TokenRow { invitation, meta_id, .. } = row(consensus, &id)?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidewater_proto::{
     ids::ServerId,
     lineage::{DUPLICATE, REFUSAL},
+    reason::Reason,
 };
 
 use crate::{
@@ -63,18 +64,22 @@ pub(super) async fn admit<'a>(
                     return Ok(Some(Admitted(fleet, server)));
                 }
                 Verdict::Current | Verdict::Undecided => None,
-                Verdict::Stale => Some(format!(
-                    "{server} has since run from another copy of it, on host {registered:?}"
+                Verdict::Stale => Some((
+                    Reason::StaleDirectory,
+                    format!(
+                        "{server} has since run from another copy of it, on host {registered:?}"
+                    ),
                 )),
-                Verdict::Duplicate => {
-                    Some(format!("{DUPLICATE} as {server} on host {registered:?}"))
-                }
+                Verdict::Duplicate => Some((
+                    Reason::DuplicateDirectory,
+                    format!("{DUPLICATE} as {server} on host {registered:?}"),
+                )),
             };
-            if let Some(why) = why {
+            if let Some((reason, why)) = why {
                 let (host, address) = (&new.topology.host, new.control);
                 let finding = format!("refused the directory on host {host:?} at {address}: {why}");
                 fleet.registrations().refuse(server, now, finding);
-                return Err(Rejected::conflict(format!("{REFUSAL}: {why}")).into());
+                return Err(Rejected::conflict(format!("{REFUSAL}: {why}")).because(reason).into());
             }
         }
         if consensus.now() >= asked + WAIT {

@@ -6,6 +6,7 @@ use futures::future::join_all;
 use tidewater_proto::{
     feature_level::SEGMENT_PLANNING,
     ids::MetaId,
+    reason::Reason,
     rpc::{self, revocations_server},
     tls::{
         self, Credentials,
@@ -134,7 +135,7 @@ async fn check_quorum(
          quorum; {LOCKOUT_ADVICE}",
         revoked.join(", "),
         voters.len()
-    )))
+    )).because(Reason::QuorumLockout))
 }
 
 /// The certificate chain that the server at `address` presents, if it is valid.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
     ids::VolumeId,
+    reason::Reason,
     rpc::{self, relayed_report::Report, telemetry_server},
 };
 
@@ -148,6 +149,9 @@ async fn query_metrics(
     let found = found.map_err(|error| match error {
         history::Error::Invalid(_) | history::Error::TooLarge => {
             Rejected::invalid(error.to_string())
+        }
+        history::Error::UnknownMetric(_) => {
+            Rejected::invalid(error.to_string()).because(Reason::UnknownMetric)
         }
         history::Error::Unavailable(_) | history::Error::Store(_) => {
             Rejected::conflict(error.to_string())

@@ -7,7 +7,7 @@
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::feature_level;
+use tidewater_proto::{feature_level, reason::Reason};
 
 use super::{
     named::named,
@@ -92,7 +92,10 @@ impl TokenRow {
 
     /// Returns the stage if the holder of this claim may use the token.
     pub(crate) fn admit(&self, id: &str, claim: &Digest, now_ms: u64) -> Result<Stage, Rejected> {
-        let refused = |why: &str| Err(Rejected::conflict(format!("join token {id} {why}")));
+        let refused = |why: &str| {
+            Err(Rejected::conflict(format!("join token {id} {why}"))
+                .because(Reason::UnusableJoinToken))
+        };
         match (&self.claimant, self.stage_at(now_ms)) {
             (Some(other), _) if other.digest != *claim => {
                 refused(&format!("has already been used, from {}", other.from))
@@ -106,6 +109,7 @@ impl TokenRow {
 
 pub(crate) fn unknown(id: &str) -> Rejected {
     Rejected::not_found(format!("no join token {id:?}; it may have expired"))
+        .because(Reason::UnusableJoinToken)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     ids::{Epoch, ReplicaId, SegmentId, ServerId, SessionId, VolumeId},
+    reason::Reason,
     units::counted,
 };
 
@@ -115,9 +116,14 @@ pub(crate) enum Rejected {
     #[error("{server} already holds a replica of the segment")]
     ServerTaken { server: ServerId },
 
-    /// A refusal that callers distinguish only by its kind.
+    /// A refusal that callers distinguish only by its kind and reason.
     #[error("{message}")]
-    Other { kind: RefusalKind, message: String },
+    Other {
+        kind: RefusalKind,
+        #[serde(skip)]
+        reason: Reason,
+        message: String,
+    },
 }
 
 /// Selects the gRPC status of [`Rejected::Other`].
@@ -131,15 +137,33 @@ pub(crate) enum RefusalKind {
 
 impl Rejected {
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
-        Self::Other { kind: RefusalKind::Invalid, message: message.into() }
+        Self::Other { kind: RefusalKind::Invalid, reason: Reason::Other, message: message.into() }
     }
 
     pub(crate) fn not_found(message: impl Into<String>) -> Self {
-        Self::Other { kind: RefusalKind::NotFound, message: message.into() }
+        Self::Other { kind: RefusalKind::NotFound, reason: Reason::Other, message: message.into() }
     }
 
     pub(crate) fn conflict(message: impl Into<String>) -> Self {
-        Self::Other { kind: RefusalKind::Conflict, message: message.into() }
+        Self::Other { kind: RefusalKind::Conflict, reason: Reason::Other, message: message.into() }
+    }
+
+    /// Sets the reason code of an [`Other`](Self::Other) refusal.
+    pub(crate) fn because(mut self, cause: Reason) -> Self {
+        if let Self::Other { reason, .. } = &mut self {
+            *reason = cause;
+        }
+        self
+    }
+
+    pub(crate) fn reason(&self) -> Reason {
+        match self {
+            Self::Attached { .. } => Reason::Attached,
+            Self::LimitReached { .. } => Reason::LimitReached,
+            Self::QuotaExceeded { .. } => Reason::QuotaExceeded,
+            Self::Other { reason, .. } => *reason,
+            _ => Reason::Other,
+        }
     }
 }
 

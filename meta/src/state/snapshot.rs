@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     feature_level,
     ids::{Revision, SegmentId, SessionId, VolumeId},
+    reason::Reason,
     rpc,
     snapshot::{Cut, Origin, SnapshotSet},
 };
@@ -345,6 +346,7 @@ impl State {
         });
         found.ok_or_else(|| {
             Rejected::not_found(format!("no snapshot {name:?} of volume {volume:?}"))
+                .because(Reason::UnknownSnapshot)
         })
     }
 

@@ -11,6 +11,8 @@ use std::{
 };
 
 use crate::{
+    compat::reasons,
+    reason::Reason,
     rpc::{self, meta_client::MetaClient as Grpc},
     tls::{self, Credentials, Subscriber, Subscription, grpc::HandshakeError},
 };
@@ -31,7 +33,7 @@ pub use crate::compat::Patience;
 /// gRPC metadata key in which a follower returns the leader's address. The value is empty if unknown.
 const LEADER_KEY: &str = "tidewater-leader";
 /// Prefix of the message of a call that the caller's certificate does not allow.
-const DENIED: &str = "permission denied: ";
+pub(crate) const DENIED: &str = "permission denied: ";
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// HTTP/2 keepalive interval and timeout. Without keepalives, a watch on a hung or partitioned node would
 /// wait indefinitely.
@@ -114,7 +116,15 @@ impl MetaError {
     /// Returns whether the call was refused because the caller has no certificate, or one that does not allow it.
     /// The [`code`](Self::code) is then [`Internal`](MetaCode::Internal), and the call had no effect.
     pub fn is_denied(&self) -> bool {
-        self.code == MetaCode::Internal && self.message.starts_with(DENIED)
+        self.reason() == Reason::Denied
+    }
+
+    /// Returns why the request was refused. Branch on this and on the [`code`](Self::code), never on the message.
+    ///
+    /// Call it before changing the message. The process remembers the reasons of its last 256 distinct refusals, and
+    /// infers those of older ones from their messages.
+    pub fn reason(&self) -> Reason {
+        reasons::of(self)
     }
 }
 
@@ -134,10 +144,6 @@ impl From<&Status> for MetaError {
             Code::InvalidArgument | Code::OutOfRange => MetaCode::Invalid,
             Code::ResourceExhausted => MetaCode::NoRoom,
             Code::Unimplemented => MetaCode::Unsupported,
-            // Under TLS, a meta node denies a method of a later release before it looks for the handler.
-            Code::PermissionDenied if status.message().ends_with("has no access rule") => {
-                MetaCode::Unsupported
-            }
             Code::DeadlineExceeded => MetaCode::TimedOut,
             Code::Unavailable | Code::Cancelled | Code::Aborted | Code::Unknown => {
                 MetaCode::Unreachable
@@ -148,16 +154,25 @@ impl From<&Status> for MetaError {
             | Code::Internal
             | Code::DataLoss => MetaCode::Internal,
         };
-        let message = match (HandshakeError::behind(status), status.code()) {
-            (Some(error), _) => error.to_string(),
-            (None, Code::PermissionDenied | Code::Unauthenticated)
-                if code == MetaCode::Internal =>
-            {
-                format!("{DENIED}{}", status.message())
+        let text = status.message();
+        let reason = Reason::sent_with(status).unwrap_or_else(|| reasons::from_text(code, text));
+        let is_denial = code == MetaCode::Internal
+            && matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated);
+        let (code, message, reason) = match HandshakeError::behind(status) {
+            Some(error) => (code, error.to_string(), reason),
+            // Under TLS, a meta node denies a method of a later release before it looks for the handler.
+            None if is_denial && reason == Reason::UnknownMethod => {
+                (MetaCode::Unsupported, text.to_owned(), reason)
             }
-            (None, _) => status.message().to_owned(),
+            None if is_denial => (code, format!("{DENIED}{text}"), Reason::Denied),
+            None => (code, text.to_owned(), reason),
         };
-        Self { code, message }
+        let error = Self { code, message };
+        // Transient errors have no reason, and those of an outage would displace the others.
+        if !error.is_transient() {
+            reasons::record(&error, reason);
+        }
+        error
     }
 }
 

@@ -5,7 +5,7 @@ mod server;
 
 use serde::Serialize;
 use tidewater_client::{
-    BlockError, Kind, MetaCode, MetaError, OpenError, SnapshotError, agent::StartError,
+    BlockError, Kind, MetaCode, MetaError, OpenError, Reason, SnapshotError, agent::StartError,
     gateway::GatewayError,
 };
 
@@ -117,15 +117,15 @@ impl From<MetaError> for Failure {
             MetaCode::Unknown => {
                 failure.hint("the operation may have taken effect; check before retrying")
             }
-            MetaCode::NoRoom if error.message.starts_with("limit reached") => {
+            MetaCode::NoRoom if error.reason() == Reason::LimitReached => {
                 failure.hint("docs/reference/limits.md lists the fixed limits; more space does not raise them")
             }
-            MetaCode::NoRoom if error.message.starts_with("quota exceeded") => {
+            MetaCode::NoRoom if error.reason() == Reason::QuotaExceeded => {
                 failure.hint("delete volumes, or raise the cap with `tidewater quota set`")
             }
             MetaCode::NoRoom => failure.hint("`tidewater node list` shows which servers have free space"),
             MetaCode::Unsupported => failure.hint("upgrade the meta nodes to use this command"),
-            MetaCode::NotFound => failure.hint(where_to_look(&error.message)),
+            MetaCode::NotFound => failure.hint(where_to_look(error.reason())),
             MetaCode::Exists => failure.hint("use the existing object or choose another name"),
             MetaCode::Conflict => failure.hint(
                 "check the current state with `show`, `list` or `attach list`, then retry",
@@ -138,13 +138,15 @@ impl From<MetaError> for Failure {
     }
 }
 
-/// The hint for an object that the leader does not know, chosen by the start of the leader's message.
-fn where_to_look(message: &str) -> String {
-    let lists =
-        [("decision ", "decision"), ("migration ", "migration"), ("no snapshot ", "snapshot")];
-    match lists.into_iter().find(|(start, _)| message.starts_with(start)) {
-        Some((_, noun)) => format!("`tidewater {noun} list` shows the {noun}s"),
-        None => "check the name with `tidewater volume list`, `node list`, `program list` or `attach list`".to_owned(),
+/// The hint for an object that the leader does not know.
+fn where_to_look(reason: Reason) -> &'static str {
+    match reason {
+        Reason::UnknownDecision => "`tidewater decision list` shows the decisions",
+        Reason::UnknownMigration => "`tidewater migration list` shows the migrations",
+        Reason::UnknownSnapshot => "`tidewater snapshot list` shows the snapshots",
+        _ => {
+            "check the name with `tidewater volume list`, `node list`, `program list` or `attach list`"
+        }
     }
 }
 
@@ -185,8 +187,7 @@ impl From<GatewayError> for Failure {
     fn from(error: GatewayError) -> Self {
         match error {
             GatewayError::Open(OpenError::Meta { volume, source }) => {
-                let attached =
-                    source.code == MetaCode::Conflict && source.message.contains("attached");
+                let attached = source.reason() == Reason::Attached;
                 let mut failure = Self::from(source);
                 if attached {
                     failure = failure.hint(
@@ -217,9 +218,10 @@ impl From<SnapshotError> for Failure {
         match error {
             SnapshotError::Meta(error) => error.into(),
             SnapshotError::Open(error) => {
+                let attached = matches!(&error, OpenError::Meta { source, .. } if source.reason() == Reason::Attached);
                 let failure = Self::from(GatewayError::Open(error));
                 // These commands have no --take-over.
-                if failure.hint.as_ref().is_some_and(|hint| hint.contains("--take-over")) {
+                if attached {
                     return failure.hint("`tidewater attach list` shows the holder, which must release the volume first");
                 }
                 failure

@@ -8,12 +8,12 @@ use std::{
 use serde::Serialize;
 use tidewater_base::process::runtime;
 use tidewater_ca::{Authority, read_lists};
-use tidewater_client::{Cluster, MetaCode};
+use tidewater_client::{Cluster, MetaCode, Reason};
 use tidewater_proto::{
     rpc,
     tls::{
         self, CRL_FILE, Role,
-        pki::{LOCKOUT_ADVICE, PUBLISHED_BYTES_MAX, Revocations},
+        pki::{PUBLISHED_BYTES_MAX, Revocations},
     },
 };
 
@@ -36,6 +36,18 @@ pub(super) struct Publication {
     added: u32,
 }
 
+/// Why lists were not published.
+struct Unpublished {
+    failure: Failure,
+    reason: Reason,
+}
+
+impl<E: Into<Failure>> From<E> for Unpublished {
+    fn from(error: E) -> Self {
+        Self { failure: error.into(), reason: Reason::Other }
+    }
+}
+
 impl Publisher<'_> {
     /// Publishes the lists in `paths`. Fails if the cluster leaves one out.
     pub(super) fn files(&self, paths: &[PathBuf]) -> Result<Publication, Failure> {
@@ -43,11 +55,15 @@ impl Publisher<'_> {
         for path in paths {
             lists.merge(&read_lists(path)?);
         }
-        self.send_all(&lists)
+        self.send_all(&lists).map_err(|error| error.failure)
     }
 
     /// Publishes the lists of a CA directory. Those of other CAs may be left out, since they may have been retired.
     pub(super) fn authority(&self, directory: &Path) -> Result<Publication, Failure> {
+        self.send_authority(directory).map_err(|error| error.failure)
+    }
+
+    fn send_authority(&self, directory: &Path) -> Result<Publication, Unpublished> {
         let (own, others) = Authority::open(directory)?.own_and_other_lists()?;
         if own.is_empty() || others.is_empty() {
             return self.send_all(if own.is_empty() { &others } else { &own });
@@ -67,12 +83,12 @@ impl Publisher<'_> {
         let reason = match tls::current() {
             _ if skip => "--no-publish was given".to_owned(),
             Ok(Some(own)) if own.identity().role == Role::Admin => {
-                match self.authority(directory) {
+                match self.send_authority(directory) {
                     Ok(_) => return Ok(true),
-                    Err(failure) if failure.message.ends_with(LOCKOUT_ADVICE) => {
+                    Err(Unpublished { failure, reason: Reason::QuorumLockout }) => {
                         return Err(failure.hint("nothing was revoked; repeat this command afterwards, with --serial or --cert"));
                     }
-                    Err(failure) => failure.message,
+                    Err(error) => error.failure.message,
                 }
             }
             Ok(_) => "publishing needs an admin's certificate in --tls-dir".to_owned(),
@@ -87,7 +103,7 @@ impl Publisher<'_> {
         Ok(false)
     }
 
-    fn send_all(&self, lists: &Revocations) -> Result<Publication, Failure> {
+    fn send_all(&self, lists: &Revocations) -> Result<Publication, Unpublished> {
         let rpc::PublishRevocationsReply { revoked, added, ignored } = self.send(lists)?;
         if ignored.is_empty() {
             return Ok(Publication { revoked, added });
@@ -96,22 +112,26 @@ impl Publisher<'_> {
             "the list of {} was not published: it is not signed by a CA that the cluster trusts",
             ignored.join(" and of ")
         );
-        Err(Failure::new(Code::Usage, message).hint(
-            "for the list of an intermediate CA, also give the file with that CA's certificate",
-        ))
+        Err(Failure::new(Code::Usage, message)
+            .hint(
+                "for the list of an intermediate CA, also give the file with that CA's certificate",
+            )
+            .into())
     }
 
-    fn send(&self, lists: &Revocations) -> Result<rpc::PublishRevocationsReply, Failure> {
+    fn send(&self, lists: &Revocations) -> Result<rpc::PublishRevocationsReply, Unpublished> {
         let pem = lists.pem();
         if lists.is_empty() {
             return Err(Failure::new(Code::Usage, "found no revocation list to publish")
-                .hint("`tidewater cert revoke` and `openssl ca -gencrl` create lists"));
+                .hint("`tidewater cert revoke` and `openssl ca -gencrl` create lists")
+                .into());
         }
         if pem.len() > PUBLISHED_BYTES_MAX {
             let limit = PUBLISHED_BYTES_MAX >> 10;
             let message = format!("the lists exceed the {limit} KiB that a cluster stores");
             return Err(Failure::new(Code::Usage, message)
-                .hint("copy them to each TLS directory as ca-crl.pem instead"));
+                .hint("copy them to each TLS directory as ca-crl.pem instead")
+                .into());
         }
         for endpoint in self.endpoints {
             check_endpoint(endpoint)?;
@@ -120,12 +140,14 @@ impl Publisher<'_> {
         let cluster = Cluster::builder().endpoints(self.endpoints).timeout(self.timeout).build()?;
         let sent = cluster.publish_revocations(rpc::PublishRevocationsRequest { pem });
         runtime()?.block_on(sent).map_err(|error| {
+            let reason = error.reason();
             // These messages say what to do, so the general hint would mislead.
-            if error.code == MetaCode::Conflict {
+            let failure = if error.code == MetaCode::Conflict {
                 Failure::new(Code::Conflict, error.message)
             } else {
                 error.into()
-            }
+            };
+            Unpublished { failure, reason }
         })
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, SnapshotError, Volume, rpc};
+use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Reason, SnapshotError, Volume, rpc};
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 use tokio::time::{sleep, timeout};
 
@@ -122,7 +122,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         length::check(path, image_bytes.unwrap_or(read_bytes.get()), implied_bytes)
     };
     let fill = async |volume: &Volume, report: &dyn Fn(u64)| {
-        interrupt::or_interrupted(Box::pin(copy(volume, report))).await
+        interrupt::or_interrupted(Box::pin(copy(volume, report))).await.map_err(ImportError::Copy)
     };
     let request = rpc::CreateVolumeRequest {
         name: args.name.clone(),
@@ -133,21 +133,36 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     volume::warn_of_few_hosts(context, args.replicas).await;
     interrupt::defer();
     let imported = Box::pin(context.cluster.import_volume(request, data_bytes, fill)).await;
-    let mut imported = imported.map_err(|failure| explain(failure, &args.name, data_bytes))?;
+    let mut imported = imported.map_err(|error| explain(error, &args.name, data_bytes))?;
     new_volume::check_named(&imported, &args.name)?;
     // The reply precedes the end of the job's own attachment.
     imported.attachments.clear();
     volume::show(context, &imported)
 }
 
-fn explain(mut failure: Failure, name: &str, reserved_bytes: u64) -> Failure {
-    failure.message = format!("cannot import volume {name:?}: {}", failure.message);
-    if reserved_bytes > 0
-        && failure.code == Code::Conflict
-        && failure.message.contains("not enough space")
-    {
-        return failure.hint("zeroes take no space; if the image has many, add --no-reserve");
+enum ImportError {
+    Cluster(SnapshotError),
+    Copy(Failure),
+}
+
+impl From<SnapshotError> for ImportError {
+    fn from(error: SnapshotError) -> Self {
+        Self::Cluster(error)
     }
+}
+
+fn explain(error: ImportError, name: &str, reserved_bytes: u64) -> Failure {
+    let mut failure = match error {
+        ImportError::Cluster(SnapshotError::Meta(error))
+            if reserved_bytes > 0 && error.reason() == Reason::NotEnoughSpace =>
+        {
+            Failure::from(error)
+                .hint("zeroes take no space; if the image has many, add --no-reserve")
+        }
+        ImportError::Cluster(error) => error.into(),
+        ImportError::Copy(failure) => failure,
+    };
+    failure.message = format!("cannot import volume {name:?}: {}", failure.message);
     failure
 }
 

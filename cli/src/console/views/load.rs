@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tidewater_client::{Cluster, MetaCode, MetaError};
+use tidewater_client::{Cluster, MetaCode, MetaError, Reason};
 use tidewater_proto::rpc;
 
 use super::{Error, Parameters};
@@ -84,7 +84,7 @@ pub(super) async fn history(cluster: &Cluster, parameters: &Parameters) -> Resul
         };
         let reply = match cluster.query_metrics(request).await {
             // A leader of an earlier release records fewer metrics.
-            Err(error) if error.message.starts_with("unknown metric") => {
+            Err(error) if error.reason() == Reason::UnknownMetric => {
                 if is_optional {
                     continue;
                 }

@@ -115,7 +115,7 @@ impl Bucket {
             _ => ErrorKind::Storage,
         };
         let hint = match fault.status {
-            _ if fault.is_untrusted() => {
+            _ if fault.is_untrusted => {
                 "set AWS_CA_BUNDLE to the certificate of the server's authority"
             }
             _ if fault.code == "RequestTimeTooSkewed" => "correct this host's clock",

@@ -82,6 +82,8 @@ pub(super) struct Fault {
     pub(super) message: String,
     /// The keys that a batched deletion reported as failed. It deleted the others.
     pub(super) keys: Vec<(String, Fault)>,
+    /// Whether the TLS handshake rejected the server's certificate.
+    pub(super) is_untrusted: bool,
 }
 
 impl fmt::Display for Fault {
@@ -103,14 +105,15 @@ impl Fault {
             status: Some(status),
             code: text("Code"),
             message: text("Message"),
-            keys: Vec::new(),
+            ..Self::default()
         }
     }
 
     fn unanswered(error: &HttpError) -> Self {
         // The outer messages omit the cause of a connection failure.
         let root = causes(error).last().map(ToString::to_string);
-        Self { message: root.unwrap_or_default(), ..Self::default() }
+        let is_untrusted = causes(error).any(is_certificate_error);
+        Self { message: root.unwrap_or_default(), is_untrusted, ..Self::default() }
     }
 
     /// Finds the fault behind an error of `object_store`.
@@ -122,7 +125,7 @@ impl Fault {
     pub(super) fn is_transient(&self) -> bool {
         TRANSIENT_CODES.contains(&self.code.as_str())
             || match self.status {
-                None => !self.is_untrusted(),
+                None => !self.is_untrusted,
                 Some(200) => self.keys.is_empty() && !self.is_refusal(),
                 Some(status) => matches!(status, 408 | 429 | 500 | 502..=504 | 509),
             }
@@ -132,12 +135,19 @@ impl Fault {
         REFUSAL_CODES.contains(&self.code.as_str())
     }
 
-    pub(super) fn is_untrusted(&self) -> bool {
-        self.status.is_none() && self.message.contains("certificate")
-    }
-
     pub(super) fn is_missing_key(&self) -> bool {
         self.code == "NoSuchKey" || self.status == Some(404) && self.code != "NoSuchBucket"
+    }
+}
+
+fn is_certificate_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    use rustls::Error::{InvalidCertificate, NoCertificatesPresented};
+    // The `source` of an I/O error skips the error that it wraps.
+    match error.downcast_ref().and_then(std::io::Error::get_ref) {
+        Some(inner) => is_certificate_error(inner),
+        None => {
+            matches!(error.downcast_ref(), Some(InvalidCertificate(_) | NoCertificatesPresented))
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use tidewater_proto::{
     geometry::CHUNK_BYTES,
     ids::{SegmentId, ServerId},
+    reason::Reason,
     record::SegmentRecord,
     rpc,
 };
@@ -99,7 +100,7 @@ impl Sources<'_> {
                 "not enough space: the {kind} needs {} MiB more than its possible destinations have available; {}",
                 mib(demand.excess),
                 advice(others.values().sum())
-            )));
+            )).because(Reason::NotEnoughSpace));
         }
         for (server, &needed) in &demand.growth {
             let available =
@@ -110,7 +111,7 @@ impl Sources<'_> {
                     mib(needed),
                     available >> 20,
                     advice(others.get(server).copied().unwrap_or_default())
-                )));
+                )).because(Reason::NotEnoughSpace));
             }
         }
         Ok(())
@@ -134,7 +135,8 @@ impl Sources<'_> {
              space, add capacity, or wait for other jobs (`tidewater job list`)",
             mib(u64::from(scheme.stripes(chunks)) * CHUNK_BYTES),
             scheme.width()
-        )))
+        ))
+        .because(Reason::NotEnoughSpace))
     }
 
     /// The demand of a job that adds chunks to segments of `volume`.

@@ -8,6 +8,7 @@ use std::{
 
 use tidewater_proto::{
     ids::{SegmentId, ServerId},
+    reason::Reason,
     record::SegmentRecord,
     units::counted,
 };
@@ -226,7 +227,8 @@ impl Pool {
             let server = candidate.server;
             if target.contains(&server) && member_on(record, server).is_none() {
                 if candidate.low {
-                    return Err(Rejected::conflict(format!("not enough space on {server}")));
+                    return Err(Rejected::conflict(format!("not enough space on {server}"))
+                        .because(Reason::NotEnoughSpace));
                 }
                 candidate.take(1, bytes);
             }

@@ -10,7 +10,10 @@ use std::{
 
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full, Limited};
-use tidewater_proto::tls::{Caller, Identity, Role};
+use tidewater_proto::{
+    reason::Reason,
+    tls::{Caller, Identity, Role},
+};
 use tonic::{Status, body::Body, codegen::http};
 
 use self::scope::{Denial, Scope};
@@ -94,12 +97,13 @@ async fn authorize(
 ) -> Result<http::Request<Body>, Status> {
     let denied = |what: &str| {
         tracing::debug!(%identity, what, "denied a request");
-        Status::permission_denied(format!("{identity} may not {what}"))
+        Reason::Denied.attach_to(Status::permission_denied(format!("{identity} may not {what}")))
     };
     let path = request.uri().path();
     let method = path.rsplit('/').next().unwrap_or(path);
     let Some(rule) = rules::of(path) else {
-        return Err(denied(&format!("call {method}, which has no access rule")));
+        let status = denied(&format!("call {method}, which has no access rule"));
+        return Err(Reason::UnknownMethod.attach_to(status));
     };
     if rule.roles.contains(&identity.role) {
         return Ok(request);

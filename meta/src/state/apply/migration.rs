@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
     ids::{SegmentId, ServerId, VolumeId},
+    reason::Reason,
     record::{SegmentRecord, SetChange},
 };
 
@@ -51,7 +52,10 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
 
 pub(crate) fn find(state: &State, id: u64) -> Result<&MigrationRow, Rejected> {
     let row = state.migrations.get(id);
-    row.ok_or_else(|| Rejected::not_found(format!("migration {id} does not exist")))
+    row.ok_or_else(|| {
+        Rejected::not_found(format!("migration {id} does not exist"))
+            .because(Reason::UnknownMigration)
+    })
 }
 
 fn wrong_phase(row: &MigrationRow, action: &str) -> Rejected {
@@ -157,7 +161,8 @@ fn check_space(
                 "not enough space on {server}: the migration needs {} MiB and {} MiB are available",
                 bytes.div_ceil(1 << 20),
                 available >> 20
-            )));
+            ))
+            .because(Reason::NotEnoughSpace));
         }
     }
     Ok(())

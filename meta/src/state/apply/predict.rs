@@ -5,7 +5,7 @@ mod handover;
 #[cfg(test)]
 mod tests;
 
-use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId};
+use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId, reason::Reason};
 
 use super::{Step, events::Note, migration};
 use crate::state::{
@@ -57,7 +57,10 @@ pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
 
 pub(crate) fn find(state: &State, id: u64) -> Result<&DecisionRow, Rejected> {
     let row = state.predict.decisions.get(&id);
-    row.ok_or_else(|| Rejected::not_found(format!("decision {id} does not exist")))
+    row.ok_or_else(|| {
+        Rejected::not_found(format!("decision {id} does not exist"))
+            .because(Reason::UnknownDecision)
+    })
 }
 
 pub(crate) fn wrong_status(row: &DecisionRow, action: &str) -> Rejected {

@@ -73,6 +73,8 @@ pub(crate) struct Series {
 pub(crate) enum Error {
     #[error("{0}")]
     Invalid(String),
+    #[error("unknown metric {0:?}; use {known}", known = samples::metrics().join(", "))]
+    UnknownMetric(String),
     #[error("the result has more than {POINTS_MAX} points; add a label or use a longer step")]
     TooLarge,
     #[error("the history is unavailable: {0}")]
@@ -85,13 +87,8 @@ impl Query {
     /// Validates the query and aligns its start. Metric and label names become safe to use in query languages.
     fn checked(self) -> Result<Self, Error> {
         let invalid = |message: String| Err(Error::Invalid(message));
-        let metrics = samples::metrics();
-        if !metrics.contains(&self.metric) {
-            return invalid(format!(
-                "unknown metric {:?}; use {}",
-                self.metric,
-                metrics.join(", ")
-            ));
+        if !samples::metrics().contains(&self.metric) {
+            return Err(Error::UnknownMetric(self.metric));
         }
         if let Some((name, _)) = self.labels.iter().find(|(name, _)| !LABELS.contains(&&**name)) {
             return invalid(format!("unknown label {name:?}; use {}", LABELS.join(", ")));
