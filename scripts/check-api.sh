@@ -77,7 +77,7 @@ members=$(sed -n 's/^members = //p' Cargo.toml | tr -d '[]",')
 sed -i '/^members = /s|"cli/commit", ||' Cargo.toml
 for member in ${members/cli\/commit/}; do convert "$member"; done
 # The current profiles and lock file let the check share a build directory with other builds.
-sed -i -e "s|path = \"|&$root/|" -e '/^\[profile/,$d' Cargo.toml
+sed -i -e "s|path = \"|&$root/|" -e '/path = /s/, version = "[^"]*"//' -e '/^\[profile/,$d' Cargo.toml
 sed -n '/^\[profile/,$p' "$root/Cargo.toml" >>Cargo.toml
 cp "$root/Cargo.lock" .
 

@@ -1,14 +1,10 @@
 //! Uses compare-and-write to increment a counter that several processes share in one block of a volume.
 
-use std::env;
-
 use bytes::Bytes;
-use tidewater_client::{Open, blocking::Cluster};
+use tidewater_client::{Error, Open, blocking::Cluster};
 
-fn main() -> anyhow::Result<()> {
-    let endpoints = env::var("TIDEWATER_ENDPOINT").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
-    let cluster = Cluster::connect(endpoints.split(','))?;
-    let disk = cluster.open("hello", Open::shared())?;
+fn main() -> Result<(), Error> {
+    let disk = Cluster::from_env()?.open("hello", Open::shared())?;
     for _ in 0..100 {
         loop {
             let old = disk.read_at(0, 4096)?;

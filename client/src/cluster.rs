@@ -4,6 +4,7 @@ mod attachments;
 mod backups;
 mod console;
 mod erasure;
+pub(crate) mod error;
 mod failover;
 mod flatten;
 pub(crate) mod handover;
@@ -27,18 +28,19 @@ pub(crate) mod standby;
 mod telemetry;
 mod tiering;
 mod upgrade;
+pub(crate) mod volume_ref;
 
-use std::{sync::Arc, time::Duration};
+use std::{env, fmt, sync::Arc, time::Duration};
 
 use tidewater_proto::{
     meta_client::{CallTimeouts, MetaClient, MetaError},
     rpc,
-    tls::Subscriber,
+    tls::{Choice, Credentials, Subscriber},
 };
 use tokio::sync::watch;
 
-use crate::{open::Open, session::OpenError, volume::Volume};
-
+/// The address of a meta node on this machine.
+const ENDPOINT: &str = "127.0.0.1:7400";
 /// Default timeout for a call, including retries.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum timeout per attempt. Limiting each attempt keeps a dead node from consuming the entire timeout.
@@ -55,6 +57,7 @@ const TRIES: u32 = 4;
 #[derive(Clone)]
 pub struct Cluster {
     endpoints: Vec<String>,
+    tls: Choice,
     meta: Arc<MetaClient>,
     timeouts: CallTimeouts,
     /// Each expiring attachment subscribes until it has been released.
@@ -66,6 +69,7 @@ pub struct Cluster {
 pub struct ClusterBuilder {
     endpoints: Vec<String>,
     timeout: Duration,
+    tls: Choice,
 }
 
 impl ClusterBuilder {
@@ -81,36 +85,48 @@ impl ClusterBuilder {
         Self { timeout, ..self }
     }
 
+    /// Sets the credentials of this handle and of the volumes that it opens. `None` selects plaintext. The default is
+    /// the process's [identity](crate::tls).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use tidewater_client::{Cluster, tls::{Credentials, Mode}};
+    /// # async fn example() -> Result<(), tidewater_client::Error> {
+    /// let east = Credentials::load("/etc/tidewater/east", Mode::Require)?;
+    /// let west = Credentials::load("/etc/tidewater/west", Mode::Require)?;
+    /// let east = Cluster::builder().endpoints(["east-1:7400"]).tls(east).connect().await?;
+    /// let west = Cluster::builder().endpoints(["west-1:7400"]).tls(west).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn tls(self, credentials: impl Into<Option<Credentials>>) -> Self {
+        Self { tls: Choice::Set(credentials.into()), ..self }
+    }
+
+    /// Creates the [`Cluster`], and checks that a meta node answers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the addresses are invalid or no node answers in time.
+    pub async fn connect(self) -> Result<Cluster, MetaError> {
+        let cluster = self.build()?;
+        cluster.status(rpc::StatusRequest {}).await?;
+        Ok(cluster)
+    }
+
     /// Creates the [`Cluster`]. Connections are established on first use.
     ///
     /// # Errors
     ///
     /// Returns [`Invalid`](crate::MetaCode::Invalid) if there are no endpoints or one is malformed.
     pub fn build(self) -> Result<Cluster, MetaError> {
-        let meta = Arc::new(MetaClient::subscribed(&self.endpoints, Subscriber::Client)?);
-        let per_try = PER_TRY.max(self.timeout / TRIES).min(self.timeout);
-        let timeouts = CallTimeouts { per_try, total: self.timeout };
-        Ok(Cluster { endpoints: self.endpoints, meta, timeouts, releases: watch::Sender::new(()) })
-    }
-}
-
-/// A reference to a volume by name. Created by [`Cluster::volume`].
-#[derive(Clone, Debug)]
-pub struct VolumeRef {
-    endpoints: Vec<String>,
-    name: String,
-    releases: watch::Sender<()>,
-}
-
-impl VolumeRef {
-    /// Attaches the volume and starts a thread for its session.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the volume does not exist, has a conflicting attachment, or the cluster is unreachable.
-    pub async fn open(self, options: Open) -> Result<Volume, OpenError> {
-        let measuring = round_trips::run(self.endpoints.clone(), options.host.clone());
-        Volume::open(self.endpoints, self.name, options, &self.releases, Box::pin(measuring)).await
+        let Self { endpoints, timeout, tls } = self;
+        let meta = Arc::new(tls.scope(|| MetaClient::subscribed(&endpoints, Subscriber::Client))?);
+        let per_try = PER_TRY.max(timeout / TRIES).min(timeout);
+        let timeouts = CallTimeouts { per_try, total: timeout };
+        Ok(Cluster { endpoints, tls, meta, timeouts, releases: watch::Sender::new(()) })
     }
 }
 
@@ -229,7 +245,7 @@ calls! {
 impl Cluster {
     /// Returns a builder with the default settings and no endpoints.
     pub fn builder() -> ClusterBuilder {
-        ClusterBuilder { endpoints: Vec::new(), timeout: TIMEOUT }
+        ClusterBuilder { endpoints: Vec::new(), timeout: TIMEOUT, tls: Choice::Unset }
     }
 
     /// Returns the configured meta node addresses.
@@ -245,14 +261,29 @@ impl Cluster {
     pub async fn connect<S: Into<String>>(
         endpoints: impl IntoIterator<Item = S>,
     ) -> Result<Self, MetaError> {
-        let cluster = Self::builder().endpoints(endpoints).build()?;
-        cluster.status(rpc::StatusRequest {}).await?;
-        Ok(cluster)
+        Self::builder().endpoints(endpoints).connect().await
     }
 
-    /// Returns a reference to the volume called `name`, without checking that it exists.
-    pub fn volume(&self, name: impl Into<String>) -> VolumeRef {
-        let (endpoints, releases) = (self.endpoints.clone(), self.releases.clone());
-        VolumeRef { endpoints, name: name.into(), releases }
+    /// Connects to the comma-separated addresses in `TIDEWATER_ENDPOINT`, or to `127.0.0.1:7400`, as the `tidewater`
+    /// command does. Like every handle, it uses the certificate in `TIDEWATER_TLS_DIR` by default.
+    ///
+    /// # Errors
+    ///
+    /// As for [`connect`](Self::connect).
+    pub async fn from_env() -> Result<Self, MetaError> {
+        let endpoints = env::var_os("TIDEWATER_ENDPOINT").unwrap_or_else(|| ENDPOINT.into());
+        let endpoints = endpoints.to_string_lossy().into_owned();
+        let builder = Self::builder().endpoints(endpoints.split(',').map(str::trim));
+        builder.connect().await
+    }
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { endpoints, tls, .. } = self;
+        f.debug_struct("Cluster")
+            .field("endpoints", endpoints)
+            .field("tls", tls)
+            .finish_non_exhaustive()
     }
 }

@@ -1,6 +1,6 @@
 //! Block I/O errors, their outcomes and retry hints.
 
-use std::fmt;
+use std::{fmt, io};
 
 /// The error returned by a block device operation.
 ///
@@ -53,7 +53,7 @@ pub enum Kind {
     /// The handle was closed.
     Closed,
     /// The file behind a `FileDevice` failed.
-    File(std::io::ErrorKind),
+    File(io::ErrorKind),
     /// A [`FaultyDevice`](crate::FaultyDevice) injected the failure.
     Injected,
 }
@@ -125,6 +125,17 @@ impl BlockError {
 }
 
 impl std::error::Error for BlockError {}
+
+impl From<BlockError> for io::Error {
+    /// The result wraps `error`, so its [outcome](BlockError::outcome) remains available through `get_ref`.
+    fn from(error: BlockError) -> Self {
+        let kind = match error.kind {
+            Kind::File(kind) => kind,
+            _ => Self::from_raw_os_error(error.errno()).kind(),
+        };
+        Self::new(kind, error)
+    }
+}
 
 impl fmt::Display for BlockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

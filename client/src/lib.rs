@@ -1,14 +1,59 @@
-//! An asynchronous client for the Tidewater distributed block store, and an NBD gateway built on it.
+//! A client for Tidewater, a distributed block store. It talks to the servers directly, and retries requests across
+//! failovers.
 //!
-//! Connect to a [`Cluster`], open a [`Volume`] with [`Open`], and read and write it through
-//! [`BlockDeviceExt`]. The client routes requests and retries them across failovers.
+//! # Create, write, snapshot and clone a volume
 //!
-//! - [`device`] defines the [`BlockDevice`] trait and its ordering and durability contract.
-//! - [`blocking`] provides a synchronous API.
-//! - [`gateway`] serves any block device over NBD.
-//! - [`profile`] reports a program's CPU, memory and network use.
-//! - [`agent`] and [`redirector`] fail a program over and redirect its traffic.
-//! - [`nbd`], [`retry`] and [`split`] contain the protocol logic, free of I/O.
+//! Start a cluster with `tidewater up`, and set `TIDEWATER_ENDPOINT` to its meta nodes. A [`Cluster`] returns a
+//! [`VolumeRef`] for each name, which manages the volume and opens it. The methods of [`BlockDeviceExt`] read and write
+//! the open [`Volume`], in multiples of 512 bytes. This is `examples/clone.rs`:
+//!
+//! ```no_run
+#![doc = include_str!("../examples/clone.rs")]
+//! ```
+//!
+//! [`Open::exclusive`] fails while another writer is attached. [`Open`] also has shared and read-only modes, and
+//! options for reopening a volume after a crash.
+//!
+//! # Use a volume like a file
+//!
+//! [`blocking`] has the same handles for programs without an async runtime. Its [`Cursor`](blocking::Cursor) implements
+//! `Read`, `Write` and `Seek` at any alignment. Here, as in a test, a [`MemDevice`] stands in for a volume:
+//!
+//! ```
+//! use std::io::{Read, Seek, SeekFrom, Write};
+//! use tidewater_client::{MemDevice, blocking::{Cursor, Disk}};
+//!
+//! let mut file = Cursor::new(Disk::new(MemDevice::new(1 << 20))?);
+//! file.seek(SeekFrom::End(-5))?;
+//! file.write_all(b"hello")?;
+//! file.flush()?;
+//!
+//! let mut text = String::new();
+//! file.seek(SeekFrom::Current(-5))?;
+//! file.read_to_string(&mut text)?;
+//! assert_eq!(text, "hello");
+//! # Ok::<(), tidewater_client::Error>(())
+//! ```
+//!
+//! # Handle errors
+//!
+//! The handles' errors convert into [`Error`]. For a refusal, match its [`code`](Error::code) or
+//! [`reason`](Error::reason), as `examples/hello.rs` does. A failed write may still take effect, so check its
+//! [`Outcome`]:
+//!
+//! ```
+//! use tidewater_client::{Kind, MemDevice, Outcome, blocking::Disk};
+//!
+//! let disk = Disk::new(MemDevice::new(1 << 20))?;
+//! let error = disk.write_at(1 << 20, vec![1; 512]).unwrap_err();
+//! assert_eq!((error.kind, error.outcome), (Kind::OutOfRange, Outcome::NotApplied));
+//! # Ok::<(), tidewater_client::Error>(())
+//! ```
+//!
+//! # Use TLS
+//!
+//! A handle uses the certificate in the directory `TIDEWATER_TLS_DIR`, or plaintext if that variable is unset.
+//! [`ClusterBuilder::tls`] gives each cluster its own certificate.
 //!
 //! # Guarantees
 //!
@@ -16,34 +61,18 @@
 //! - Queues, operation windows and connections are bounded (INV-BOUND).
 //! - An error reports [`Outcome::NotApplied`] only if no attempt can have taken effect.
 //!
-//! # Examples
+//! [`device`] defines the ordering and durability of operations.
 //!
-//! Write to an existing volume:
+//! # Features
 //!
-//! ```no_run
-//! use tidewater_client::{BlockDeviceExt, Cluster, Open};
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let cluster = Cluster::connect(["127.0.0.1:7400"]).await?;
-//! let volume = cluster.volume("data").open(Open::exclusive()).await?;
-//! volume.write_at(0, vec![1; 4096]).await?;
-//! volume.close().await?;
-//! # Ok(())
-//! # }
-//! ```
+//! All are enabled by default.
 //!
-//! In tests, a [`MemDevice`] can stand in for a volume:
-//!
-//! ```
-//! use tidewater_client::{BlockDeviceExt, MemDevice};
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<(), tidewater_client::BlockError> {
-//! let disk = MemDevice::new(1 << 20);
-//! disk.write_at(0, vec![1; 4096]).await?;
-//! disk.flush().await?;
-//! assert_eq!(disk.read_at(0, 512).await?, vec![1; 512]);
-//! # Ok(())
-//! # }
-//! ```
+//! - `gateway`: the modules `gateway` and `nbd` serve any block device over NBD.
+//! - `failover`: `agent` and `redirector` fail a program over and redirect its traffic.
+//! - `profiling`: `profile` reports a program's CPU, memory and network use.
+
+// The gateway and the agent are the only users of some internals.
+#![cfg_attr(not(all(feature = "gateway", feature = "failover")), allow(dead_code, unused_imports))]
 
 // A module uses only the modules that are listed before it.
 //
@@ -64,20 +93,27 @@
 #[cfg(test)]
 extern crate self as tidewater_client;
 
+#[cfg(feature = "failover")]
 pub mod agent;
 pub mod blocking;
 mod cluster;
 pub mod device;
 mod error;
+#[cfg(feature = "gateway")]
 pub mod gateway;
 mod in_flight;
+#[cfg(feature = "gateway")]
 #[doc(hidden)]
 pub mod metrics;
+#[cfg(feature = "gateway")]
 pub mod nbd;
 mod offload;
 mod open;
+#[cfg(feature = "profiling")]
 pub mod profile;
+#[cfg(feature = "failover")]
 pub mod redirector;
+#[cfg(feature = "failover")]
 mod relay;
 pub mod retry;
 mod session;
@@ -88,10 +124,12 @@ mod throttle;
 mod volume;
 
 pub use cluster::{
-    Cluster, ClusterBuilder, VolumeRef,
+    Cluster, ClusterBuilder,
+    error::Error,
     handover::Handover,
     snapshot::{SnapshotError, SnapshotUsage},
     standby::StandbyWriter,
+    volume_ref::{CreateOptions, VolumeRef},
 };
 pub use device::{
     BlockDevice, BlockDeviceExt, DeviceInfo, FaultyDevice, FileDevice, Io, IoDone,
@@ -104,6 +142,7 @@ pub use stats::{Op, OpSnapshot, VolumeStats};
 pub use tidewater_proto::{
     meta_client::{MetaCode, MetaError},
     reason::Reason,
+    record::Durability,
     rpc, tls,
 };
 pub use volume::Volume;

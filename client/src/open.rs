@@ -258,7 +258,8 @@ impl Open {
     /// Like [`program`](Self::program), for a tool that works on the volumes of any program.
     ///
     /// A program's certificate acts only in its own name. With one, the attachment belongs to that program, and to the
-    /// instance `TOOL:INSTANCE`, which keeps it apart from the program's own instances.
+    /// instance `TOOL:INSTANCE`, which keeps it apart from the program's own instances. This considers the process's
+    /// certificate; with [`ClusterBuilder::tls`](crate::ClusterBuilder::tls), use `program` instead.
     #[must_use]
     pub fn tool(self, tool: &str, instance: impl Into<String>) -> Self {
         // Unusable credentials are reported by the first connection.

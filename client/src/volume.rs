@@ -1,6 +1,7 @@
 //! A thread-safe volume handle, backed by a session on a dedicated thread.
 
 use std::{
+    fmt,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -13,6 +14,7 @@ use futures::{
     future::{BoxFuture, LocalBoxFuture},
     stream::FuturesUnordered,
 };
+use tidewater_proto::tls;
 use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
@@ -127,6 +129,7 @@ impl Volume {
     /// Attaches the volume on a new thread, which then also runs `background` until the session ends.
     pub(crate) async fn open(
         endpoints: Vec<String>,
+        tls: tls::Choice,
         name: String,
         mut options: Open,
         releases: &watch::Sender<()>,
@@ -148,11 +151,15 @@ impl Volume {
         std::thread::Builder::new()
             .name(format!("tw-{name:.12}"))
             .spawn(move || {
-                session_thread((receiver, to_confirm), (&aborted, release), opened, async move {
+                let open = async move {
                     let volume =
                         LocalVolume::open(&endpoints, &name, &options, session_stats).await?;
                     tokio::task::spawn_local(background);
                     Ok(volume)
+                };
+                // The session creates all its connections and meta clients on this thread.
+                tls.scope(|| {
+                    session_thread((receiver, to_confirm), (&aborted, release), opened, open);
                 });
             })
             .map_err(|_| OpenError::Thread)?;
@@ -300,6 +307,16 @@ impl Volume {
             let gone = BlockError::in_doubt(Kind::Closed, offset, len);
             (&mut answer.result).await.unwrap_or(Err(gone))
         }
+    }
+}
+
+impl fmt::Debug for Volume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let info = self.session.info();
+        f.debug_struct("Volume")
+            .field("id", &self.id())
+            .field("info", &info)
+            .finish_non_exhaustive()
     }
 }
 

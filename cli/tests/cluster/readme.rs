@@ -79,6 +79,13 @@ fn the_volumes_guide_quotes_the_example_program() {
     );
 }
 
+#[test]
+fn the_readme_of_the_library_quotes_its_short_example() {
+    let example = page("client/examples/clone.rs");
+    assert!(page("client/README.md").contains(&example), "the README differs from the example");
+    assert!(example.lines().count() <= 25 && !example.contains("rpc"));
+}
+
 /// Reads from the command's `-blockdev` with qemu-io, through the gateway at `port`.
 fn open_as_the_machine_does(text: &str, port: u16) {
     let value =

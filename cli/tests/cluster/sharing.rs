@@ -54,7 +54,7 @@ fn shared_handles_see_each_others_writes_and_a_read_only_one_sees_all_and_writes
     let first = open(&servers, Open::shared()).expect("shared");
     let second = open(&servers, Open::shared()).expect("shared by two");
     let reader = open(&servers, Open::read_only()).expect("and read by one more");
-    let refused = open(&servers, Open::exclusive()).err().expect("not alone");
+    let refused = open(&servers, Open::exclusive()).expect_err("not alone");
     assert!(
         matches!(&refused, OpenError::Meta { source, .. } if source.code == MetaCode::Conflict),
         "{refused}"
@@ -116,6 +116,8 @@ fn the_examples_run() {
     );
     let again = printed(&hello.output().expect("it runs"));
     assert!(again.contains("already exists"), "{again}");
+    let mut clone = example("clone", servers.endpoints()).expect("built with the others");
+    assert_eq!(printed(&clone.output().expect("it runs")), "the clone starts with 1\n");
 
     let mut other = example("counter", servers.endpoints()).expect("as before");
     let counts: Vec<_> = thread::scope(|scope| {

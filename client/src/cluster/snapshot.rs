@@ -268,8 +268,8 @@ impl Cluster {
     }
 
     pub(super) fn tool(&self, name: &str) -> Open {
-        Open::read_only()
-            .tool("tidewater", name)
+        self.tls
+            .scope(|| Open::read_only().tool("tidewater", name))
             .expiring()
             .ignoring_limits()
             .io_timeout(self.timeouts.total)

@@ -6,6 +6,7 @@
 
 use std::{
     collections::BTreeMap,
+    path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -17,6 +18,7 @@ use tidewater_proto::{
     ids::SessionId,
     meta_client::{CallTimeouts, MetaClient},
     rpc::{self, attachments_client::AttachmentsClient},
+    tls,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
@@ -38,6 +40,13 @@ const DETACHES_AT_ONCE: usize = 32;
 /// A cluster's id and the configured addresses of its meta nodes.
 pub(super) type Target = (String, Vec<String>);
 
+/// A [`Target`] and the directory of the sessions' credentials. A certificate may vouch only for its own sessions.
+type Caller = (String, Vec<String>, Option<PathBuf>);
+
+fn caller((cluster, endpoints): Target) -> Caller {
+    (cluster, endpoints, tls::current().ok().flatten().map(|own| own.directory().to_owned()))
+}
+
 /// The sessions of one cluster.
 type Sessions = BTreeMap<u64, Registered>;
 
@@ -58,13 +67,13 @@ static CLUSTERS: Mutex<Clusters> =
 struct Clusters {
     /// The key of the next registration. Session ids cannot be keys, because an attachment can be adopted again.
     next: u64,
-    sessions: BTreeMap<Target, Sessions>,
-    detaches: BTreeMap<Target, Vec<rpc::DetachRequest>>,
+    sessions: BTreeMap<Caller, Sessions>,
+    detaches: BTreeMap<Caller, Vec<rpc::DetachRequest>>,
 }
 
 impl Clusters {
     /// Returns the sessions of `target`, after starting its thread if necessary.
-    fn running(&mut self, target: &Target) -> Option<&mut Sessions> {
+    fn running(&mut self, target: &Caller) -> Option<&mut Sessions> {
         if !self.sessions.contains_key(target)
             && let Err(error) = spawn(target.clone())
         {
@@ -78,6 +87,10 @@ impl Clusters {
 /// Repeats a detach that got no answer, for as long as this process runs. Otherwise an attachment that nobody uses
 /// would block the volume, even for its former holder.
 pub(super) fn detach_later(target: &Target, request: rpc::DetachRequest) {
+    queue_detach(&caller(target.clone()), request);
+}
+
+fn queue_detach(target: &Caller, request: rpc::DetachRequest) {
     let mut clusters = clusters();
     if clusters.running(target).is_some() {
         let detaches = clusters.detaches.entry(target.clone()).or_default();
@@ -93,7 +106,7 @@ fn clusters() -> MutexGuard<'static, Clusters> {
 
 /// Keeps a session's heartbeats going until dropped.
 pub(super) struct Heartbeat {
-    target: Target,
+    target: Caller,
     key: u64,
 }
 
@@ -107,6 +120,7 @@ impl Heartbeat {
         meter: Arc<Meter>,
         reports: Arc<Reports>,
     ) -> Self {
+        let target = caller(target);
         let mut clusters = clusters();
         clusters.next += 1;
         let key = clusters.next;
@@ -125,7 +139,7 @@ impl Drop for Heartbeat {
     }
 }
 
-fn spawn(target: Target) -> std::io::Result<()> {
+fn spawn(target: Caller) -> std::io::Result<()> {
     let meta = MetaClient::new(&target.1).map_err(std::io::Error::other)?;
     let (started, result) = std::sync::mpsc::sync_channel(1);
     std::thread::Builder::new().name("tw-heartbeat".to_owned()).spawn(move || {
@@ -140,7 +154,7 @@ fn spawn(target: Target) -> std::io::Result<()> {
     result.recv().map_err(std::io::Error::other)?
 }
 
-async fn run(meta: &MetaClient, target: &Target) {
+async fn run(meta: &MetaClient, target: &Caller) {
     let mut periods = interval_at(Instant::now() + PERIOD, PERIOD);
     periods.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut changed, mut earliest) = (CHANGED.notified(), Instant::now());
@@ -186,7 +200,7 @@ async fn run(meta: &MetaClient, target: &Target) {
     }
 }
 
-async fn repeat_detaches(meta: &MetaClient, target: &Target) {
+async fn repeat_detaches(meta: &MetaClient, target: &Caller) {
     let due = match clusters().detaches.get_mut(target) {
         Some(all) => all.split_off(all.len().saturating_sub(DETACHES_AT_ONCE)),
         None => return,
@@ -198,14 +212,14 @@ async fn repeat_detaches(meta: &MetaClient, target: &Target) {
         };
         let answer = meta.call(CallTimeouts { total: PERIOD, ..CALL }, call).await;
         if answer.is_err_and(|error| error.is_transient()) {
-            detach_later(target, request);
+            queue_detach(target, request);
         }
     };
     futures::future::join_all(due.into_iter().map(repeat)).await;
 }
 
 /// Returns the heartbeats for `target`. If it has no work left, removes its entry, and the thread must exit.
-fn request_or_exit(target: &Target, is_early: bool) -> Option<rpc::SessionHeartbeats> {
+fn request_or_exit(target: &Caller, is_early: bool) -> Option<rpc::SessionHeartbeats> {
     let mut clusters = clusters();
     let registered = clusters.sessions.get(target)?;
     let sessions: Vec<_> = registered.values().map(|each| each.session.0).collect();
@@ -230,7 +244,7 @@ fn request_or_exit(target: &Target, is_early: bool) -> Option<rpc::SessionHeartb
 }
 
 /// Passes on the sessions' shares, and forgets the sessions that have ended.
-fn take_reply(target: &Target, reply: rpc::SessionHeartbeatsReply) {
+fn take_reply(target: &Caller, reply: rpc::SessionHeartbeatsReply) {
     let rpc::SessionHeartbeatsReply { mut ended, shares } = reply;
     let shares: BTreeMap<_, _> =
         shares.iter().map(|s| (s.session, [s.iops, s.bandwidth])).collect();
@@ -258,7 +272,7 @@ mod tests {
     fn a_reply_confirms_each_remaining_attachment_once() {
         let target: Target = ("confirmations".to_owned(), Vec::new());
         // With an entry in place, no thread starts.
-        clusters().sessions.insert(target.clone(), Sessions::new());
+        clusters().sessions.insert(caller(target.clone()), Sessions::new());
         let sessions = [1, 2].map(|id| {
             let (reports, meter) = (Arc::<Reports>::default(), Arc::default());
             (
@@ -268,7 +282,10 @@ mod tests {
         });
         let confirmed = || sessions.each_ref().map(|(reports, _)| reports.take_confirmation());
         for ended in [vec![], vec![2]] {
-            take_reply(&target, rpc::SessionHeartbeatsReply { ended, shares: Vec::new() });
+            take_reply(
+                &caller(target.clone()),
+                rpc::SessionHeartbeatsReply { ended, shares: Vec::new() },
+            );
         }
         assert_eq!(confirmed(), [true, false]);
         assert_eq!(confirmed(), [false; 2], "no heartbeat has been answered since");

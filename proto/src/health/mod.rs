@@ -32,7 +32,7 @@ const fn of_volume(name: &'static str, severity: Severity) -> Code {
     Code { name, severity, names_volume: true }
 }
 
-/// Every code, sorted by name. docs/guides/monitoring.md explains them.
+/// Every code, sorted by name. docs/guides/troubleshooting.md explains them.
 pub const CODES: &[Code] = &[
     of_volume("BACKUP_OVERDUE", Warning),
     of_volume("BASE_DEGRADED", Warning),

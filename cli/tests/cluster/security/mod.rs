@@ -8,6 +8,7 @@ mod certificates;
 mod frames;
 mod grants;
 mod join;
+mod library;
 mod nbd;
 mod revocation;
 mod site;

@@ -1,7 +1,8 @@
 //! Mutual TLS for Raft, the control plane, the data plane and NBD.
 //!
-//! A process has one identity: the [`Credentials`] passed to [`install`], or else those in the directory named by
-//! [`DIR_VARIABLE`]. Without either, it uses plaintext. `docs/guides/security.md` describes the directory and roles.
+//! A process has a default identity: the [`Credentials`] passed to [`install`], or else those in the directory named
+//! by [`DIR_VARIABLE`]. Without either, it uses plaintext. A client can choose other credentials for each cluster.
+//! `docs/guides/security.md` describes the roles, and `docs/reference/security.md` the directory.
 
 mod cache;
 mod certificate;
@@ -17,6 +18,7 @@ mod subscription;
 mod verifier;
 
 use std::{
+    cell::RefCell,
     path::PathBuf,
     sync::{Mutex, PoisonError},
 };
@@ -52,17 +54,42 @@ pub struct LoadError {
     pub reason: String,
 }
 
-enum Installed {
+/// Whether a process, thread or client has chosen its credentials.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Choice {
+    /// The default applies.
     Unset,
+    /// `None` selects plaintext.
     Set(Option<Credentials>),
 }
 
-static INSTALLED: Mutex<Installed> = Mutex::new(Installed::Unset);
+static INSTALLED: Mutex<Choice> = Mutex::new(Choice::Unset);
+
+thread_local! {
+    static SCOPED: RefCell<Choice> = const { RefCell::new(Choice::Unset) };
+}
+
+impl Choice {
+    /// Runs `work`, during which [`current`] returns this choice on the calling thread. Threads that `work` starts
+    /// do not inherit it.
+    pub fn scope<T>(&self, work: impl FnOnce() -> T) -> T {
+        struct Restore(Choice);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                SCOPED.set(self.0.clone());
+            }
+        }
+        let _restore = matches!(self, Self::Set(_)).then(|| Restore(SCOPED.replace(self.clone())));
+        work()
+    }
+}
 
 /// Sets the process's credentials. Call it before creating clients or servers. `None` selects plaintext even if
 /// [`DIR_VARIABLE`] is set.
 pub fn install(credentials: Option<Credentials>) {
-    *INSTALLED.lock().unwrap_or_else(PoisonError::into_inner) = Installed::Set(credentials);
+    *INSTALLED.lock().unwrap_or_else(PoisonError::into_inner) = Choice::Set(credentials);
 }
 
 /// Returns the process's credentials, or `None` if it uses plaintext.
@@ -71,12 +98,15 @@ pub fn install(credentials: Option<Credentials>) {
 ///
 /// Fails if nothing was installed and [`DIR_VARIABLE`] names an unusable directory.
 pub fn current() -> Result<Option<Credentials>, LoadError> {
+    if let Ok(Choice::Set(credentials)) = SCOPED.try_with(|scoped| scoped.borrow().clone()) {
+        return Ok(credentials);
+    }
     let mut installed = INSTALLED.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Installed::Set(credentials) = &*installed {
+    if let Choice::Set(credentials) = &*installed {
         return Ok(credentials.clone());
     }
     let directory = std::env::var_os(DIR_VARIABLE).filter(|directory| !directory.is_empty());
     let credentials = directory.map(|dir| Credentials::load(dir, Mode::Require)).transpose()?;
-    *installed = Installed::Set(credentials.clone());
+    *installed = Choice::Set(credentials.clone());
     Ok(credentials)
 }

@@ -2,7 +2,9 @@
 //!
 //! These types drive their own tokio runtime, so their blocking methods panic if called from async code.
 
-use std::{io, ops::Range, sync::Arc};
+mod cursor;
+
+use std::{fmt, io, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use tidewater_proto::{
@@ -11,8 +13,9 @@ use tidewater_proto::{
 };
 use tokio::runtime::{Builder, Runtime};
 
+pub use self::cursor::Cursor;
 use crate::{
-    cluster,
+    ClusterBuilder, CreateOptions, Error, cluster,
     device::{BlockDevice, BlockDeviceExt as _, DeviceInfo, Run},
     error::BlockError,
     open::Open,
@@ -143,6 +146,12 @@ impl<D: BlockDevice> Disk<D> {
     }
 }
 
+impl<D: BlockDevice> fmt::Debug for Disk<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Disk").field("info", &self.info()).finish_non_exhaustive()
+    }
+}
+
 impl Disk<volume::Volume> {
     /// Flushes and detaches the volume.
     ///
@@ -155,7 +164,7 @@ impl Disk<volume::Volume> {
 }
 
 /// A blocking version of [`crate::Cluster`].
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Cluster {
     cluster: cluster::Cluster,
     runtime: Arc<Runtime>,
@@ -170,10 +179,31 @@ impl Cluster {
     pub fn connect<S: Into<String>>(
         endpoints: impl IntoIterator<Item = S>,
     ) -> Result<Self, MetaError> {
+        Self::start(cluster::Cluster::connect(endpoints))
+    }
+
+    /// See [`crate::Cluster::from_env`].
+    pub fn from_env() -> Result<Self, MetaError> {
+        Self::start(cluster::Cluster::from_env())
+    }
+
+    /// Connects with the settings of `builder`, such as its credentials. See [`ClusterBuilder::connect`].
+    pub fn connect_with(builder: ClusterBuilder) -> Result<Self, MetaError> {
+        Self::start(builder.connect())
+    }
+
+    fn start(
+        connect: impl Future<Output = Result<cluster::Cluster, MetaError>>,
+    ) -> Result<Self, MetaError> {
         let runtime = runtime()
             .map_err(|e| MetaError { code: MetaCode::Internal, message: e.to_string() })?;
-        let cluster = runtime.block_on(cluster::Cluster::connect(endpoints))?;
+        let cluster = runtime.block_on(connect)?;
         Ok(Self { cluster, runtime })
+    }
+
+    /// Returns a reference to the volume called `name`, without checking that it exists.
+    pub fn volume(&self, name: impl Into<String>) -> VolumeRef {
+        VolumeRef { volume: self.cluster.volume(name), runtime: Arc::clone(&self.runtime) }
     }
 
     /// Creates a volume.
@@ -198,7 +228,62 @@ impl Cluster {
         volume: impl Into<String>,
         options: Open,
     ) -> Result<Disk<volume::Volume>, OpenError> {
-        let device = self.runtime.block_on(self.cluster.volume(volume).open(options))?;
+        self.volume(volume).open(options)
+    }
+}
+
+/// A blocking version of [`crate::VolumeRef`]. Created by [`Cluster::volume`].
+#[derive(Clone, Debug)]
+pub struct VolumeRef {
+    volume: crate::VolumeRef,
+    runtime: Arc<Runtime>,
+}
+
+impl VolumeRef {
+    /// Returns the volume's name.
+    pub fn name(&self) -> &str {
+        self.volume.name()
+    }
+
+    /// See [`crate::VolumeRef::open`].
+    pub fn open(&self, options: Open) -> Result<Disk<volume::Volume>, OpenError> {
+        let device = self.runtime.block_on(self.volume.clone().open(options))?;
         Ok(Disk { device, runtime: Arc::clone(&self.runtime) })
+    }
+
+    /// See [`crate::VolumeRef::create`].
+    pub fn create(&self, size_bytes: u64) -> Result<(), Error> {
+        self.runtime.block_on(self.volume.create(size_bytes))
+    }
+
+    /// See [`crate::VolumeRef::create_with`].
+    pub fn create_with(&self, size_bytes: u64, options: CreateOptions) -> Result<(), Error> {
+        self.runtime.block_on(self.volume.create_with(size_bytes, options))
+    }
+
+    /// See [`crate::VolumeRef::resize`].
+    pub fn resize(&self, size_bytes: u64) -> Result<(), Error> {
+        self.runtime.block_on(self.volume.resize(size_bytes))
+    }
+
+    /// See [`crate::VolumeRef::snapshot`].
+    pub fn snapshot(&self, name: &str) -> Result<(), Error> {
+        self.runtime.block_on(self.volume.snapshot(name))
+    }
+
+    /// See [`crate::VolumeRef::clone_to`].
+    pub fn clone_to(&self, snapshot: &str, name: &str) -> Result<Self, Error> {
+        let volume = self.runtime.block_on(self.volume.clone_to(snapshot, name))?;
+        Ok(Self { volume, runtime: Arc::clone(&self.runtime) })
+    }
+
+    /// See [`crate::VolumeRef::delete_snapshot`].
+    pub fn delete_snapshot(&self, name: &str) -> Result<(), Error> {
+        self.runtime.block_on(self.volume.delete_snapshot(name))
+    }
+
+    /// See [`crate::VolumeRef::delete`].
+    pub fn delete(&self) -> Result<(), Error> {
+        self.runtime.block_on(self.volume.delete())
     }
 }
