@@ -67,7 +67,7 @@
 //!
 //! All are enabled by default.
 //!
-//! - `gateway`: the modules `gateway` and `nbd` serve any block device over NBD.
+//! - `gateway`: the modules `gateway` and `nbd` serve any block device over NBD. It enables `profiling`.
 //! - `failover`: `agent` and `redirector` fail a program over and redirect its traffic.
 //! - `profiling`: `profile` reports a program's CPU, memory and network use.
 
