@@ -7,6 +7,7 @@ use std::{
 
 use tidewater_proto::{
     ids::VolumeId,
+    reason::Reason,
     rpc::{self, relayed_report::Report, telemetry_server},
 };
 
@@ -152,6 +153,9 @@ async fn query_metrics(
     let found = found.map_err(|error| match error {
         history::Error::Invalid(_) | history::Error::TooLarge => {
             Rejected::invalid(error.to_string())
+        }
+        history::Error::UnknownMetric(_) => {
+            Rejected::invalid(error.to_string()).because(Reason::UnknownMetric)
         }
         history::Error::Unavailable(_) | history::Error::Store(_) => {
             Rejected::conflict(error.to_string())
