@@ -10,7 +10,7 @@ use tidewater_proto::{feature_level::SEGMENT_PLANNING, ids::VolumeId, reason::Re
 use super::{Step, events::Note, migration};
 use crate::state::{
     State,
-    migration::{self as migrations, Reason, Spec, Start},
+    migration::{self as migrations, Reason::Proximity, Spec, Start},
     outcome::{Applied, Outcome, Rejected},
     predict::{
         Choices, DAY_MS, DAYS_MAX, Day, DecisionRow, INTERVALS_MS, Mode, Op, Recommendation,
@@ -138,7 +138,7 @@ fn set(step: &mut Step<'_>, choices: Choices, actor: &str) -> Outcome {
 }
 
 fn approaches(row: &DecisionRow, volume: VolumeId) -> bool {
-    row.recommendation.volume == volume && row.recommendation.reason == Reason::Proximity
+    row.recommendation.volume == volume && row.recommendation.reason == Proximity
 }
 
 fn set_following(step: &mut Step<'_>, name: &str, follows: bool, actor: &str) -> Outcome {
@@ -172,7 +172,7 @@ fn enter(step: &mut Step<'_>, mut row: DecisionRow, status: Status, actor: &str)
         }
         (Status::Started, false) => update_standing(step, volume, |standing| {
             standing.acted_ms = now_ms;
-            if row.recommendation.reason == Reason::Proximity {
+            if row.recommendation.reason == Proximity {
                 standing.record_copy_for(&row.recommendation.host, at_ms);
             }
         }),
@@ -247,11 +247,11 @@ fn record(
     let volume = recommendation.volume;
     let is_excluded =
         step.state.standing(volume).stays || step.state.migrations.homes.contains(&volume);
-    if recommendation.reason == Reason::Proximity && is_excluded {
+    if recommendation.reason == Proximity && is_excluded {
         return Err(Rejected::conflict("the volume is pinned, or does not follow its program"));
     }
     // A decision against overload replaces a pending one for proximity.
-    let is_relief = recommendation.reason != Reason::Proximity;
+    let is_relief = recommendation.reason != Proximity;
     let is_replaced = |row: &DecisionRow| is_relief && approaches(row, volume);
     let pending = step.state.pending_decisions().filter(|row| !is_replaced(row));
     let pending: Vec<_> = pending.map(|row| row.recommendation.volume).collect();
