@@ -47,19 +47,21 @@ markdown() {
 
 # replay_all KIND [FLAG...]: replays the traces in one subdirectory.
 replay_all() {
-  local files file name started
+  local files file name started suffix=
+  [ "${2:-}" != --reads-only ] || suffix=", reads only"
   mapfile -t files < <(list "$1")
   [ -z "$quick" ] || files=("${files[@]:0:1}")
   for file in "${files[@]}"; do
     name=$(basename "$file")
     started=$SECONDS
-    printf '### %s\n\n' "${name%%.csv*}"
+    printf '### %s%s\n\n' "${name%%.csv*}" "$suffix"
     "$tidewater" predict replay "$file" "${@:2}" | markdown
     echo
     echo "$name took $((SECONDS - started)) s" >&2
   done
 }
 
-replay_all series
-replay_all block --reads-only --promotion-delay 20ms
-replay_all reads --promotion-delay 20ms
+replay_all series --ablate
+replay_all block
+replay_all block --reads-only
+replay_all reads

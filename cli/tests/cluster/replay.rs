@@ -157,9 +157,14 @@ fn the_replay_guide_and_the_evaluation_script_run() {
     let script = file(&markdown::root(), "scripts/eval.sh");
     let traces = file(directory.path(), "");
     let tables = run("bash", &[&script, env!("CARGO_BIN_EXE_tidewater"), &traces]);
-    for expected in
-        ["### load\n", "| horizon | model | mase median |", "| 1h | lstm | ", "| oracle | "]
-    {
+    for expected in [
+        "### load\n",
+        "| horizon | model | mase median |",
+        "| 1h | lstm | ",
+        "| 1h | without-lstm | ",
+        "| 1h | without-hmm | ",
+        "| oracle | ",
+    ] {
         assert!(tables.contains(expected), "{expected}:\n{tables}");
     }
 }

@@ -33,6 +33,9 @@ pub(crate) struct Args {
     /// Seed of the LSTM's initial weights and of the simulated layouts
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Also score the forecast without the LSTM and without the HMM, which takes longer
+    #[arg(long)]
+    ablate: bool,
     #[command(flatten)]
     series: replay_input::Args,
     #[command(flatten)]
@@ -58,7 +61,13 @@ pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
     // Open the page first, so that a wrong path fails before the long part.
     let page = args.html.as_deref().map(|path| create_page(path, &args.file)).transpose()?;
     let progress = Progress::start("replaying");
-    let evaluation = replay::evaluate(&input.trace, args.seed, &mut |done| progress.set(done));
+    let share = if args.ablate { 0.5 } else { 1.0 };
+    let mut evaluation =
+        replay::evaluate(&input.trace, args.seed, &mut |done| progress.set(share * done));
+    if args.ablate {
+        evaluation
+            .add_ablations(&input.trace, args.seed, &mut |done| progress.set(share + share * done));
+    }
     drop(progress);
     if let Some(mut page) = page {
         let html = replay_html::page(&name, &evaluation, output.sizes());

@@ -127,8 +127,12 @@ impl Models {
         Context { signal: &signals[&key], indicators, config }
     }
 
-    fn trainable(&mut self) -> [&mut dyn Forecaster; 3] {
-        [&mut self.smoothing, &mut self.ridge, &mut self.hmm]
+    fn trainable(&mut self) -> [(Model, &mut dyn Forecaster); 3] {
+        [
+            (Model::Smoothing, &mut self.smoothing),
+            (Model::Ridge, &mut self.ridge),
+            (Model::Hmm, &mut self.hmm),
+        ]
     }
 
     fn gate(&self, horizon: usize) -> &Gate {
@@ -172,6 +176,8 @@ pub struct Engine {
     lstm_backlog: usize,
     step: usize,
     counts: TrainingCounts,
+    /// A model that is never trained, and therefore has no forecast.
+    excluded: Option<Model>,
 }
 
 impl Engine {
@@ -187,7 +193,13 @@ impl Engine {
             lstm_backlog: 0,
             step: 0,
             counts: TrainingCounts::default(),
+            excluded: None,
         }
+    }
+
+    /// Creates an engine that never trains the `excluded` model, to measure what that model contributes.
+    pub(crate) fn without(config: Config, excluded: Option<Model>) -> Self {
+        Self { excluded, ..Self::new(config) }
     }
 
     /// Adds a series or updates its leading indicators. Returns false at the memory limit.
@@ -240,7 +252,7 @@ impl Engine {
         }
         for (&key, models) in &mut self.models {
             let context = models.context(key, &self.signals, &self.config);
-            for model in models.trainable() {
+            for (_, model) in models.trainable() {
                 model.observe(&context);
             }
         }
@@ -278,8 +290,10 @@ impl Engine {
         signal.season = Season::detect(signal, &self.config);
         models.due = self.step + (signal.regime_age / 8).clamp(SAMPLES_MIN, REFIT_STEPS);
         let context = models.context(key, &self.signals, &self.config);
-        for model in models.trainable() {
-            model.fit(&context);
+        for (name, model) in models.trainable() {
+            if Some(name) != self.excluded {
+                model.fit(&context);
+            }
         }
         if let Some(season) = context.season() {
             for gate in &mut models.gates {
@@ -290,7 +304,7 @@ impl Engine {
     }
 
     fn train_lstm(&mut self, allowed: &mut dyn FnMut() -> bool) {
-        if self.lstm_backlog == 0 {
+        if self.lstm_backlog == 0 || self.excluded == Some(Model::Lstm) {
             return;
         }
         let contexts =

@@ -18,7 +18,8 @@ const GATED: usize = Model::ALL.len();
 pub struct DemandRow {
     /// How far ahead the forecasts were made.
     pub horizon_seconds: serde_json::Number,
-    /// A model's name, or `gated` for the gate's choice at each step.
+    /// A model's name, or `gated` for the gate's choice at each step. `without-lstm` and `without-hmm` are `gated`
+    /// in an engine that lacks that model.
     pub model: &'static str,
     /// The median of the mean absolute error, divided by the last value's error on the first 60 %.
     pub mase_median: f32,
@@ -96,13 +97,23 @@ pub(super) fn evaluate(
     seed: u64,
     after_step: &mut dyn FnMut(usize, &Engine),
 ) -> Scores {
+    evaluate_without(trace, seed, None, after_step)
+}
+
+/// Like [`evaluate`], with an engine that never trains the `excluded` model.
+pub(super) fn evaluate_without(
+    trace: &Trace,
+    seed: u64,
+    excluded: Option<Model>,
+    after_step: &mut dyn FnMut(usize, &Engine),
+) -> Scores {
     let lead = trace.lead_steps();
     let scored = if lead > 1 { vec![1, lead] } else { vec![1] };
     let mut config = Config { seed, memory_bytes: usize::MAX, ..Config::new(trace.step) };
     if let Err(index) = config.horizons.binary_search(&lead) {
         config.horizons.insert(index, lead);
     }
-    let mut engine = Engine::new(config);
+    let mut engine = Engine::without(config, excluded);
     let tallies_at = |&horizon| trace.series.iter().map(|s| Tally::new(s, horizon)).collect();
     let mut tallies: Vec<Vec<Tally>> = scored.iter().map(tallies_at).collect();
     let stride = trace.series.len().div_ceil(PLOTS_MAX).max(1);

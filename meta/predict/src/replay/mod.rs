@@ -22,6 +22,8 @@ pub use simulation::{FleetRow, FleetSetup, PolicyRow};
 use simulation::{Results, simulate};
 use workload::Workload;
 
+use crate::forecast::Model;
+
 /// The results of a replay.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Report {
@@ -57,6 +59,25 @@ pub struct Evaluation {
     /// Why nothing was simulated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fleet_skipped: Option<String>,
+}
+
+impl Evaluation {
+    /// Adds the scores of the gated forecast without the LSTM and without the HMM, each after the `gated` row of its
+    /// horizon. `trace` and `seed` must be those of the evaluation.
+    pub fn add_ablations(&mut self, trace: &Trace, seed: u64, progress: &mut dyn FnMut(f64)) {
+        let (trace, rows) = (&order::by_content(trace), &mut self.report.demand);
+        for (done, excluded, model) in
+            [(0.0, Model::Lstm, "without-lstm"), (0.5, Model::Hmm, "without-hmm")]
+        {
+            let scores = demand::evaluate_without(trace, seed, Some(excluded), &mut |step, _| {
+                progress(done + 0.5 * step as f64 / trace.steps() as f64);
+            });
+            for row in scores.rows.into_iter().filter(|row| row.model == "gated") {
+                let last = rows.iter().rposition(|own| own.horizon_seconds == row.horizon_seconds);
+                rows.insert(last.map_or(rows.len(), |at| at + 1), DemandRow { model, ..row });
+            }
+        }
+    }
 }
 
 /// Returns the [`Report`] of [`evaluate`].

@@ -29,6 +29,21 @@ fn prediction_beats_reaction_on_rhythms() {
 }
 
 #[test]
+fn an_excluded_model_never_forecasts() {
+    let forecasting = |excluded| {
+        let mut found = [false; 2];
+        demand::evaluate_without(&rhythms(), 1, excluded, &mut |_, engine| {
+            let view = engine.view(0).unwrap();
+            found = [Model::Lstm, Model::Hmm].map(|model| view.forecast_of(model, 1).is_some());
+        });
+        found
+    };
+    assert_eq!(forecasting(None), [true, true]);
+    assert_eq!(forecasting(Some(Model::Lstm)), [false, true]);
+    assert_eq!(forecasting(Some(Model::Hmm)), [true, false]);
+}
+
+#[test]
 fn forecasts_do_not_depend_on_later_samples() {
     let forecasts = |trace: &Trace| {
         let mut all = Vec::new();
