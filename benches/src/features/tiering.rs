@@ -1,4 +1,4 @@
-//! Measures tiering: read latency on a throttled HDD tier, the speed of a guess, and the cost of heat tracking.
+//! Measures tiering: read latency on hard disks with one arm, the speed of a guess, and the cost of heat tracking.
 
 use std::{
     fs::File,
@@ -33,7 +33,8 @@ pub(crate) struct Args {
     /// Requests to replay from each trace, starting at its middle read
     #[arg(long)]
     requests: Option<usize>,
-    /// Shorten the gaps between requests to this many milliseconds, which leaves moves less time than the trace does
+    /// Shorten the gaps between requests to this many milliseconds, which leaves moves less time than the trace does;
+    /// 0 reads as fast as possible
     #[arg(long, default_value_t = 10)]
     gap_ms: u64,
     /// Leave out the traces' writes
@@ -91,9 +92,9 @@ fn latency(path: &Path, args: &Args) -> anyhow::Result<()> {
 /// the first read of a pair can trigger the guess of the second.
 fn first_hit() -> anyhow::Result<()> {
     const PAIRS: u64 = 128;
-    const PAIR_GAP_US: u64 = 70_000;
+    const PAIR_GAP_US: u64 = 120_000;
     const LEARNING_ROUNDS: usize = 2;
-    const DELAYS_MS: [u64; 3] = [10, 20, 30];
+    const DELAYS_MS: [u64; 3] = [20, 40, 60];
     let rig = Rig::tiered(4 * PAIRS, Tiering::Predicting, None)?;
     let mut random = StdRng::seed_from_u64(1);
     // Even chunks only, so that no read looks sequential.

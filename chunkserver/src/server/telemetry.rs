@@ -111,7 +111,7 @@ impl ControlLoop {
                 bytes: now.bytes - before.bytes,
                 busy_us: micros(now.busy.saturating_sub(before.busy)),
                 latency_us: micros(now.latency.saturating_sub(before.latency)),
-                iops_limit: device.limits().iops,
+                iops_limit: device.limits().iops_max(),
                 bytes_limit: device.limits().bytes_per_second,
                 added_latency_us: micros(device.limits().latency),
             });

@@ -74,6 +74,8 @@ pub struct LimitsConfig {
     pub bytes_per_second: Option<u64>,
     /// Microseconds added to each operation.
     pub latency_us: u64,
+    /// If positive, the device emulates a disk with one arm and this seek time, in microseconds.
+    pub seek_us: u64,
 }
 
 impl From<LimitsConfig> for Limits {
@@ -82,6 +84,7 @@ impl From<LimitsConfig> for Limits {
             iops: config.iops,
             bytes_per_second: config.bytes_per_second,
             latency: Duration::from_micros(config.latency_us),
+            seek: Duration::from_micros(config.seek_us),
         }
     }
 }
@@ -108,6 +111,8 @@ pub struct StoreConfig {
     pub given_up: Vec<String>,
     /// Whether contending volumes are served by weight rather than in arrival order.
     pub fair_sharing: bool,
+    /// Whether secondaries compete for the fastest tier as primaries do.
+    pub warm_secondaries: bool,
     /// Time within which each shard should scrub all its chunks.
     pub scrub_interval: std::time::Duration,
     /// If set, the server stops with [`Recovered`](crate::ServerError::Recovered) once its failed devices have worked
@@ -128,6 +133,7 @@ impl StoreConfig {
             cache_bytes: CACHE_BYTES,
             given_up: Vec::new(),
             fair_sharing: true,
+            warm_secondaries: false,
             scrub_interval: crate::budget::SCRUB_INTERVAL,
             probation: None,
         }

@@ -15,6 +15,8 @@ const VISIT_HALF_LIFE: Ticks = 48 * 3_600 * SECOND;
 const REUSED_VISITS: f32 = 1.5;
 /// A sequential access after this idle time begins a new pass.
 const PASS_SECONDS: f32 = 60.0;
+/// Accesses from which a miss is worth comparing with a victim.
+pub(super) const FREQUENT_ACCESSES: f32 = 2.5;
 /// Fixed-point scale of the counts.
 const ONE: f32 = 16.0;
 /// `2^(-i/8)`. Counts decay at fixed instants, eight per half-life, so frequent updates lose nothing to rounding.
@@ -97,6 +99,15 @@ impl Heat {
         f32::from(self.shares >> 4) / f32::from(SHARE_MAX)
     }
 
+    pub(super) fn is_read(self) -> bool {
+        self.shares >> 4 > 0
+    }
+
+    /// The record of a replica that does not serve the chunk's reads.
+    pub(super) fn without_reads(self) -> Self {
+        Self { shares: self.shares & SHARE_MAX, ..self }
+    }
+
     pub(super) fn sequential_share(self) -> f32 {
         f32::from(self.shares & SHARE_MAX) / f32::from(SHARE_MAX)
     }
@@ -116,6 +127,10 @@ impl Heat {
         self.sequential_share() > 0.0 && !self.is_reused(now)
     }
 
+    pub(super) fn is_frequent(self, now: Ticks) -> bool {
+        self.accesses(now) > FREQUENT_ACCESSES && !self.is_scanned(now)
+    }
+
     pub(super) fn record(&mut self, now: Ticks, is_read: bool, is_sequential: bool) {
         let is_first = self.visits == 0;
         let age = self.age_seconds(now);
@@ -127,6 +142,8 @@ impl Heat {
         } else {
             age.min(1.0)
         };
+        // A burst of writes must not hide that the chunk has readers.
+        let reads_min = u8::from(self.is_read() && self.accesses(now) >= 0.5);
         self.advance(now, 1.0, visit);
         self.set(if is_sequential { PASSED } else { PASSED | AHEAD }, false);
         let blend = |share: u8, on: bool| match (is_first, on) {
@@ -134,8 +151,8 @@ impl Heat {
             (false, true) => share + (SHARE_MAX - share).div_ceil(8),
             (false, false) => share - share.div_ceil(8),
         };
-        self.shares =
-            blend(self.shares >> 4, is_read) << 4 | blend(self.shares & SHARE_MAX, is_sequential);
+        self.shares = blend(self.shares >> 4, is_read).max(reads_min) << 4
+            | blend(self.shares & SHARE_MAX, is_sequential);
     }
 
     /// Moves the record to `now` and adds to its counts, which saturate.

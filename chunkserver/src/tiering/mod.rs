@@ -8,6 +8,7 @@
 //! | `streams` | detection of sequential readers |
 //! | `history` | the order of a segment's cold reads, and what followed each |
 //! | `prediction` | the scoring of guesses, and their benefit |
+//! | `waits` | the waiting that moves cause on the slowest tier |
 //! | `payback` | whether promoting on a miss pays off for a volume |
 //! | `shadow` | whether recency or frequency should rank the chunks |
 //! | `classes`, `clustering` | hot, warm and cold, and the k-means fit that separates them |
@@ -34,6 +35,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod volume;
+mod waits;
 
 #[doc(hidden)]
 pub use crate::compat::Pressure;
@@ -44,6 +46,7 @@ pub use policy::{Access, Move, Policy, Room};
 pub(crate) use prediction::Benefit;
 pub use table::{ChunkId, Location, Placement, SegmentKey};
 pub use volume::{Census, Rule};
+pub(crate) use waits::Timing;
 
 /// Number of tiers. Tier 0 is NVMe, 1 is SSD and 2 is HDD.
 pub const TIERS: usize = 3;

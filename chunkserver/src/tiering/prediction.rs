@@ -41,7 +41,7 @@ pub(crate) struct Benefit {
     pub(crate) early_reads: u64,
     /// Such chunks that were evicted unread.
     pub(crate) wasted: u64,
-    /// The time that the early reads would have waited.
+    /// The time that the early reads would have waited, less the time that other reads waited behind guesses.
     pub(crate) saved: Duration,
 }
 
@@ -57,11 +57,18 @@ struct Record {
     scores: [Score; KINDS],
     cold_reads: u64,
     benefit: Benefit,
+    /// Waiting that guesses have caused and that later savings must offset, because `saved` never decreases.
+    debt: Duration,
 }
 
 impl Default for Record {
     fn default() -> Self {
-        Self { scores: [Score::default(); KINDS], cold_reads: 0, benefit: Benefit::default() }
+        Self {
+            scores: [Score::default(); KINDS],
+            cold_reads: 0,
+            benefit: Benefit::default(),
+            debt: Duration::ZERO,
+        }
     }
 }
 
@@ -72,8 +79,9 @@ impl Record {
         score.guesses = score.guesses * MEMORY + 1.0;
     }
 
-    fn trusts(&self, kind: usize) -> bool {
-        self.scores[kind].wins >= WIN_RATE_MIN * (self.scores[kind].guesses + PRIOR_LOSSES)
+    fn trusts(&self, kind: usize, break_even: f32) -> bool {
+        let Score { wins, guesses } = self.scores[kind];
+        wins >= WIN_RATE_MIN.max(break_even) * (guesses + PRIOR_LOSSES)
     }
 }
 
@@ -99,12 +107,14 @@ pub(super) struct Predictor {
 
 impl Predictor {
     /// Records a read of a chunk in a segment that stores `stored` chunks. Returns the chunks to promote or keep, the
-    /// most urgent first. `is_slow` tells whether a chunk is below the fastest tier.
+    /// most urgent first. `is_slow` tells whether a chunk is below the fastest tier. A kind of guess must
+    /// win at least the share `break_even`.
     pub(super) fn read(
         &mut self,
         id: ChunkId,
         is_miss: bool,
         stored: usize,
+        break_even: f32,
         is_slow: impl Fn(ChunkId) -> bool,
     ) -> Vec<ChunkId> {
         let was_guessed = self.unread.remove(&id);
@@ -114,7 +124,8 @@ impl Predictor {
         let record = self.volumes.entry(id.segment.0).or_default();
         if !is_miss {
             record.benefit.early_reads += 1;
-            record.benefit.saved += self.miss_cost;
+            record.benefit.saved += self.miss_cost.saturating_sub(record.debt);
+            record.debt = record.debt.saturating_sub(self.miss_cost);
         }
         let history = self.histories.entry(id.segment).or_default();
         let is_burst = history.is_recent(id.chunk);
@@ -140,12 +151,17 @@ impl Predictor {
                 let deadline = record.cold_reads + DEADLINE_READS;
                 self.open.push_back(Open { chunk, kind, deadline });
             }
-            if !is_cold || record.trusts(kind) {
+            if !is_cold || record.trusts(kind, break_even) {
                 wanted.push(chunk);
             }
         }
         history.push(id.chunk, stored * ENTRIES_PER_CHUNK);
         wanted
+    }
+
+    /// Records that a guess for the volume has delayed a read.
+    pub(super) fn delayed(&mut self, volume: u64, delay: Duration) {
+        self.volumes.entry(volume).and_modify(|record| record.debt += delay);
     }
 
     /// Records that a promotion on a guess has started.

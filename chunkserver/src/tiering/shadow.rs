@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::table::ChunkId;
+use super::{table::ChunkId, volume::is_clearly_more_frequent};
 
 /// Most slots of a simulated tier. A larger tier is scaled down together with the chunks.
 const SLOTS_MAX: u64 = 256;
@@ -20,28 +20,33 @@ const KEEP: f32 = 2.0;
 struct Shadow(BTreeMap<ChunkId, (f32, u64, Duration)>);
 
 impl Shadow {
-    /// Returns whether the access hits.
+    /// Returns whether the access misses, and whether it starts a promotion. `displaces` receives the victim's
+    /// frequency, or 0 for a free slot.
     fn access(
         &mut self,
         id: ChunkId,
         new: (f32, u64, Duration),
         now: Duration,
         slots: u64,
-    ) -> bool {
+        displaces: impl Fn(f32) -> bool,
+    ) -> (bool, bool) {
         if let Some(resident) = self.0.get_mut(&id) {
             (resident.0, resident.1) = (new.0, new.1);
-            return resident.2 <= now;
+            return (resident.2 > now, false);
+        }
+        if !displaces(0.0) {
+            return (true, false);
         }
         if self.0.len() as u64 >= slots {
             let ready = self.0.iter().filter(|(_, resident)| resident.2 <= now);
             let lowest = ready.min_by_key(|(_, resident)| (resident.0.to_bits(), resident.1));
-            let Some((&victim, _)) = lowest.filter(|(_, resident)| resident.0 <= new.0) else {
-                return false;
+            let Some((&victim, _)) = lowest.filter(|(_, resident)| displaces(resident.0)) else {
+                return (true, false);
             };
             self.0.remove(&victim);
         }
         self.0.insert(id, new);
-        false
+        (true, true)
     }
 }
 
@@ -52,14 +57,17 @@ pub(super) struct Shadows {
     capacity: u64,
     clock: u64,
     halve_at: Duration,
-    /// Decayed counts of the accesses that hit in only one of the two.
+    /// The decayed waiting, in misses, that each of the two has saved over the other.
     lru_only: f32,
     lfu_only: f32,
     pub(super) recency_leads: bool,
+    /// Whether promoting on every miss would clearly cause more waiting than it saves.
+    pub(super) frequency_leads: bool,
 }
 
 impl Shadows {
-    /// Feeds an access to a chunk with this `frequency`, for a fast tier of `capacity` chunks.
+    /// Feeds an access to a chunk with this `frequency`, for a fast tier of `capacity` chunks. A promotion
+    /// causes as much waiting as `move_cost` misses.
     pub(super) fn access(
         &mut self,
         id: ChunkId,
@@ -67,6 +75,7 @@ impl Shadows {
         now: Duration,
         delay: Duration,
         capacity: u64,
+        move_cost: f32,
     ) {
         if capacity != self.capacity {
             *self = Self { capacity, ..Self::default() };
@@ -82,10 +91,16 @@ impl Shadows {
         }
         self.clock += 1;
         let (slots, ready) = (capacity / one_in, now + delay);
-        let by_lru = self.lru.access(id, (0.0, self.clock, ready), now, slots);
-        let by_lfu = self.lfu.access(id, (frequency, self.clock, ready), now, slots);
-        self.lru_only = self.lru_only * SCORE_MEMORY + f32::from(u8::from(by_lru && !by_lfu));
-        self.lfu_only = self.lfu_only * SCORE_MEMORY + f32::from(u8::from(by_lfu && !by_lru));
+        let by_lru = self.lru.access(id, (0.0, self.clock, ready), now, slots, |_| true);
+        let by_lfu = self.lfu.access(id, (frequency, self.clock, ready), now, slots, |bar| {
+            is_clearly_more_frequent(frequency, bar, 1.0)
+        });
+        let cost = |(misses, moves): (bool, bool)| f32::from(misses) + f32::from(moves) * move_cost;
+        let saved = cost(by_lfu) - cost(by_lru);
+        self.lru_only = self.lru_only * SCORE_MEMORY + saved.max(0.0);
+        self.lfu_only = self.lfu_only * SCORE_MEMORY + (-saved).max(0.0);
+        self.frequency_leads =
+            self.lfu_only > self.lru_only + KEEP * (self.lru_only + self.lfu_only).sqrt();
         let lead = if self.recency_leads { KEEP } else { LEAD };
         self.recency_leads =
             self.lru_only > self.lfu_only + lead * (self.lru_only + self.lfu_only).sqrt();

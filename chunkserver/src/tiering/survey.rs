@@ -11,7 +11,7 @@ use super::{
     classes::{COLD, Classes, Features, HOT, WARM, features},
     heat::{EVACUATE, Heat, MOVING, Ticks, ticks},
     policy::Room,
-    table::{ChunkId, Location, Placement, SegmentKey, Table},
+    table::{ChunkId, Location, Placement, Role, SegmentKey, Table},
     volume::{Ranking, Volume},
 };
 
@@ -137,6 +137,7 @@ pub(super) struct Surveyed<'a> {
     pub(super) tiers: Tiers,
     pub(super) ranking: Ranking,
     pub(super) is_deferring: bool,
+    pub(super) warms_secondaries: bool,
 }
 
 #[derive(Debug, Default)]
@@ -172,11 +173,19 @@ impl Survey {
             }
             let volume = state.volumes.entry(key.0).or_default();
             let leads = placement.leads(key);
+            let serves = leads || volume.rule.prewarm || state.warms_secondaries;
+            segment.1 = if serves { Role::Serving } else { Role::Standby };
             for &heat in &segment.0 {
                 let class = pass.classify(heat, state.classes, now);
                 count(volume, heat, class, leads, now);
                 let id = ChunkId { segment: key, chunk: heat.chunk };
-                pass.list(id, heat, class, volume, (&state.tiers, state.ranking, now));
+                pass.list(
+                    id,
+                    segment.1.ranked(heat),
+                    class,
+                    volume,
+                    (&state.tiers, state.ranking, now),
+                );
             }
             spent += SEGMENT_COST + segment.0.len();
             pass.after = Some(key);

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::heat::{EVACUATE, Heat, Ticks};
+use super::{
+    CHUNK_BYTES,
+    heat::{EVACUATE, Heat, Ticks},
+};
 
 /// First byte of a segment's encoded records.
 const FORMAT: u8 = 1;
@@ -21,6 +24,14 @@ pub struct ChunkId {
     pub segment: SegmentKey,
     /// The chunk's number within the segment.
     pub chunk: u16,
+}
+
+impl ChunkId {
+    /// The chunk's address in a model of a disk, on which each volume is contiguous.
+    pub(super) fn position(self) -> u64 {
+        let (volume, index) = self.segment;
+        volume << 48 ^ ((u64::from(index) << 30) + u64::from(self.chunk) * CHUNK_BYTES)
+    }
 }
 
 /// Where a chunk is stored.
@@ -50,9 +61,25 @@ pub trait Placement {
     }
 }
 
-/// One record for each chunk that holds data, sorted by chunk.
+/// Whether a replica competes for the fastest tier with its segment's reads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Role {
+    /// A primary, or a secondary that is kept as warm as one.
+    #[default]
+    Serving,
+    Standby,
+}
+
+impl Role {
+    /// The heat by which a chunk is ranked.
+    pub(super) fn ranked(self, heat: Heat) -> Heat {
+        if self == Self::Standby { heat.without_reads() } else { heat }
+    }
+}
+
+/// One record for each chunk that holds data, sorted by chunk, and the replica's role.
 #[derive(Debug, Default)]
-pub(super) struct Segment(pub(super) Vec<Heat>);
+pub(super) struct Segment(pub(super) Vec<Heat>, pub(super) Role);
 
 impl Segment {
     pub(super) fn find(&self, chunk: u16) -> Result<usize, usize> {
@@ -135,6 +162,12 @@ impl Table {
     pub(super) fn get(&self, id: ChunkId) -> Option<Heat> {
         let segment = self.0.get(&id.segment)?;
         Some(segment.0[segment.find(id.chunk).ok()?])
+    }
+
+    /// The heat by which a chunk is ranked.
+    pub(super) fn ranked(&self, id: ChunkId) -> Option<Heat> {
+        let segment = self.0.get(&id.segment)?;
+        Some(segment.1.ranked(segment.0[segment.find(id.chunk).ok()?]))
     }
 
     pub(super) fn get_mut(&mut self, id: ChunkId) -> Option<&mut Heat> {

@@ -1,6 +1,8 @@
 //! The policy against a model of a store.
 
 mod prediction;
+mod readers;
+mod waits;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -19,6 +21,8 @@ const BLOCK: u64 = 4_096;
 struct Chunks {
     tiers: BTreeMap<ChunkId, usize>,
     draining: Option<usize>,
+    /// The volume whose primary is elsewhere.
+    secondary: Option<u64>,
 }
 
 impl Placement for Chunks {
@@ -42,8 +46,8 @@ impl Placement for Chunks {
         self.tiers.get(&chunk).copied()
     }
 
-    fn leads(&self, _: SegmentKey) -> bool {
-        true
+    fn leads(&self, segment: SegmentKey) -> bool {
+        self.secondary != Some(segment.0)
     }
 }
 

@@ -26,8 +26,21 @@ const PROTECTED_SECONDS: f32 = 600.0;
 const PROTECTED_ACCESSES: f32 = 4.0;
 /// Scales the priority of a chunk that a scan has read or written once.
 const SCANNED_WEIGHT: f32 = 0.01;
+/// The accesses of a chunk without readers count for less than this many reads, and for half as many once there are
+/// [`UNREAD_HALF_ACCESSES`] of them.
+const UNREAD_ACCESSES_MAX: f32 = 0.5;
+const UNREAD_HALF_ACCESSES: f32 = 16.0;
 /// The age that a working set is given before a peak.
 const PREWARM_AGE_SECONDS: f32 = 10.0;
+/// A chunk is clearly more frequent than another with this many times its accesses, plus this many standard
+/// deviations.
+const FREQUENCY_FACTOR: f32 = 1.1;
+const FREQUENCY_NOISE: f32 = 1.5;
+
+/// Whether `accesses`, each of which counts as `weight`, exceed `bar` by more than chance explains.
+pub(super) fn is_clearly_more_frequent(accesses: f32, bar: f32, weight: f32) -> bool {
+    accesses > FREQUENCY_FACTOR * bar + FREQUENCY_NOISE * weight * (1.0 + bar / weight).sqrt()
+}
 
 /// The operator's policy and the predictor's advice for a volume. The default is automatic placement.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -40,7 +53,7 @@ pub struct Rule {
     pub cold_after: Option<Duration>,
     /// The affinity score, from 0 to 100. A volume without one counts as 50.
     pub affinity: Option<f32>,
-    /// A peak is forecast soon.
+    /// Reads are expected soon, so the working set is promoted, also on a secondary.
     pub prewarm: bool,
     /// Chunks are not promoted on a guess.
     pub no_prediction: bool,
@@ -128,6 +141,12 @@ impl Volume {
         self.weight * heat.accesses(now).max(remembered)
     }
 
+    /// Whether readers on this server have used the chunk lately, other than in a scan, or are about to.
+    pub(super) fn is_needed(&self, heat: Heat, now: Ticks) -> bool {
+        let is_recent = heat.age_seconds(now) < PROTECTED_SECONDS;
+        heat.is_read() && (self.is_due(heat, now) || is_recent && !heat.is_scanned(now))
+    }
+
     /// Whether a scan must leave the chunk in place.
     pub(super) fn protects(&self, heat: Heat, now: Ticks) -> bool {
         self.is_due(heat, now)
@@ -144,7 +163,16 @@ impl Volume {
         let is_left = !is_awaited && (heat.is(PASSED) || age > SCANNED_SECONDS);
         let scale = if is_left && heat.is_scanned(now) { SCANNED_WEIGHT } else { 1.0 };
         let expected = if is_awaited { AWAITED_ACCESSES } else { 0.0 };
-        let frequency = self.frequency(heat, now) / self.weight + expected;
+        let accesses = self.frequency(heat, now) / self.weight;
+        // Writes, and reads that another server serves, rank below every chunk that is needed here.
+        let (frequency, age) = if heat.is_read() || is_awaited {
+            (accesses + expected, age)
+        } else {
+            (
+                UNREAD_ACCESSES_MAX * accesses / (accesses + UNREAD_HALF_ACCESSES),
+                age + PROTECTED_SECONDS,
+            )
+        };
         let value = if ranking.by_recency {
             frequency.powf(FREQUENCY_POWER) / (age + RECENCY_FLOOR_SECONDS + ranking.delay_seconds)
         } else {

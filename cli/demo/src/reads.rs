@@ -1,4 +1,4 @@
-//! The same reads against a slow tier, on two servers of which only one predicts them.
+//! The same reads against a slow tier, on two clusters of which only one predicts them.
 
 use std::{fs::File, path::Path, time::Duration};
 
@@ -21,7 +21,7 @@ const BOOT_CHUNKS: u64 = 192;
 const BOOT_READ_BYTES: u32 = 32 << 10;
 /// The time from one read of a boot to the next.
 const BOOT_GAP_US: u64 = 25_000;
-/// These keep a trace's run below four minutes, and its data below 2 GiB per server.
+/// These keep a trace's run to a few minutes, and its data below 2 GiB per server.
 const TRACE_READS: usize = 20_000;
 const TRACE_CHUNKS: usize = 2_048;
 const TRACE_GAP_MAX: Duration = Duration::from_millis(10);
@@ -65,7 +65,7 @@ pub(super) fn run(args: &Options, screen: &Screen) -> Result<(), Failure> {
         "tidewater demo: chunks move to NVMe before they are read; every read is checked",
     );
     screen.print_line(&format!(
-        "starting   two servers, each with {}MiB on an HDD that adds {}, and NVMe for a tenth of it",
+        "starting   two clusters, each with 3 replicas of {}MiB on HDDs that seek in {}, and NVMe for a tenth",
         excerpt.chunks,
         Span(HDD_LATENCY)
     ));

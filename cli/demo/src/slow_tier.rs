@@ -1,4 +1,4 @@
-//! Plays block requests against a real chunkserver whose fast tier holds a tenth of the data. The demo and the
+//! Plays block requests against real chunkservers whose fast tier holds a tenth of the data. The demo and the
 //! tiering benchmark share it.
 
 use std::{
@@ -20,11 +20,22 @@ const SECTOR_BYTES: u32 = 512;
 const REQUEST_BYTES_MAX: u32 = 8 << 20;
 const VOLUME: &str = "v";
 const FILL_TIMEOUT: Duration = Duration::from_mins(20);
-/// The time that the slow tier adds to each operation.
+/// The seek time of the slow tier, which is a disk with one arm.
 pub const HDD_LATENCY: Duration = Duration::from_millis(8);
-const HDD_BYTES_PER_SECOND: u64 = 200 * MIB;
+const HDD_BYTES_PER_SECOND: u64 = 150_000_000;
 /// Time for a policy to reach the chunkserver.
 const POLICY_DELAY: Duration = Duration::from_millis(1_200);
+
+/// An emulated hard disk with the timing that `predict replay` assumes.
+pub(crate) fn hard_disk() -> DeviceSpec {
+    DeviceSpec {
+        name: "hdd".to_owned(),
+        tier: rpc::Tier::Hdd,
+        bytes_per_second: Some(HDD_BYTES_PER_SECOND),
+        seek_time: Some(HDD_LATENCY),
+        ..DeviceSpec::default()
+    }
+}
 
 /// How a server places its chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +88,7 @@ impl Excerpt {
     }
 }
 
-/// A cluster of one chunkserver, and its only volume.
+/// A cluster, and its only volume, which has a replica on every chunkserver.
 #[non_exhaustive]
 pub struct Rig {
     /// The open volume. It is dropped before the cluster's runtime.
@@ -97,9 +108,19 @@ impl Rig {
         chunks: u64,
         parent: Option<PathBuf>,
     ) -> anyhow::Result<Self> {
-        let spec = ClusterSpec { metas: 1, chunkservers: 1, devices, ..ClusterSpec::default() };
+        Self::replicated(1, devices, chunks, parent)
+    }
+
+    fn replicated(
+        replicas: u8,
+        devices: Vec<DeviceSpec>,
+        chunks: u64,
+        parent: Option<PathBuf>,
+    ) -> anyhow::Result<Self> {
+        let chunkservers = replicas.into();
+        let spec = ClusterSpec { metas: 1, chunkservers, devices, ..ClusterSpec::default() };
         let mut cluster = Cluster::start(ClusterSpec { segment_bytes: 1 << 30, parent, ..spec })?;
-        cluster.create_volume(VOLUME, chunks * MIB, 1, rpc::Durability::Sync)?;
+        cluster.create_volume(VOLUME, chunks * MIB, replicas.into(), rpc::Durability::Sync)?;
         let volume = cluster.block_on(cluster.control().volume(VOLUME).open(Open::exclusive()))?;
         // Every run starts with the same arbitrary chunks on the fast tier.
         let mut order: Vec<_> = (0..chunks).collect();
@@ -111,12 +132,12 @@ impl Rig {
             let volumes = status.map_err(|error| error.to_string())?.volumes;
             let stored: u64 =
                 volumes.iter().flat_map(|v| &v.heat).flat_map(|h| &h.tier_chunks).sum();
-            (stored == chunks).then_some(()).ok_or(format!("{stored} chunks"))
+            (stored == chunks * u64::from(replicas)).then_some(()).ok_or(format!("{stored} chunks"))
         })?;
         Ok(Self { volume, cluster })
     }
 
-    /// Starts a server with a throttled HDD, and with NVMe for a tenth of the `chunks`.
+    /// Starts three servers, each with an emulated hard disk and with NVMe for a tenth of the `chunks`.
     ///
     /// # Errors
     ///
@@ -125,21 +146,14 @@ impl Rig {
         // The device also needs its reserve for new writes.
         let fast = chunks.div_ceil(10);
         let capacity_bytes = (fast + 4 + 1 + 3 * (fast / 60).max(1)) * MIB;
-        let hdd = DeviceSpec {
-            name: "hdd".to_owned(),
-            tier: rpc::Tier::Hdd,
-            capacity_bytes: (2 * chunks + 256) * MIB,
-            bytes_per_second: Some(HDD_BYTES_PER_SECOND),
-            added_latency: Some(HDD_LATENCY),
-            ..DeviceSpec::default()
-        };
+        let hdd = DeviceSpec { capacity_bytes: (2 * chunks + 256) * MIB, ..hard_disk() };
         let nvme = DeviceSpec { capacity_bytes, ..DeviceSpec::default() };
-        let rig = Self::start(vec![nvme, hdd], chunks, parent)?;
+        let rig = Self::replicated(3, vec![nvme, hdd], chunks, parent)?;
         rig.set(tiering)?;
         Ok(rig)
     }
 
-    /// Sets the policy, and waits until the chunkserver has it.
+    /// Sets the policy, and waits until the chunkservers have it.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! `demo --scenario tiering`: a range on a throttled HDD becomes hot, moves to NVMe and gets faster.
+//! `demo --scenario tiering`: a range on an emulated HDD becomes hot, moves to NVMe and gets faster.
 
 use std::time::{Duration, Instant};
 
@@ -15,13 +15,13 @@ use super::{
     Options, VOLUME,
     pattern::{BLOCK_BYTES, fill},
     report::Screen,
+    slow_tier::{HDD_LATENCY, hard_disk},
 };
 
 const MIB: u64 = 1 << 20;
 const VOLUME_CHUNKS: u64 = 128;
 const NVME_BYTES: u64 = 32 * MIB;
 const HOT_CHUNKS: std::ops::Range<u64> = 72..88;
-const HDD_LATENCY: Duration = Duration::from_millis(8);
 /// Slow enough to watch the range move.
 const MOVE_BYTES_PER_SECOND: u64 = 8 * MIB;
 /// Large enough to bypass the block cache, so that every read reaches a device.
@@ -33,23 +33,17 @@ pub(super) fn run(args: &Options, screen: &Screen) -> Result<(), Failure> {
     tidewater_launcher::stop_at_signal()?;
     screen.print_line("tidewater demo: hot data moves from HDD to NVMe; every read is checked");
     let nvme = DeviceSpec { name: "nvme".into(), capacity_bytes: NVME_BYTES, ..Default::default() };
-    let hdd = DeviceSpec {
-        name: "hdd".into(),
-        tier: rpc::Tier::Hdd,
-        added_latency: Some(HDD_LATENCY),
-        ..DeviceSpec::default()
-    };
     let mut cluster = Cluster::start_named(ClusterSpec {
         metas: 1,
         chunkservers: 3,
         segment_bytes: VOLUME_CHUNKS * MIB,
         journal_bytes: 64 * MIB,
         parent: args.dir.clone(),
-        devices: vec![nvme, hdd],
+        devices: vec![nvme, hard_disk()],
         ..ClusterSpec::default()
     })?;
     screen.print_line(&format!(
-        "started    3 chunkservers, each with {}MiB of NVMe and an HDD that adds {} per operation",
+        "started    3 chunkservers, each with {}MiB of NVMe and an HDD with one arm that seeks in {}",
         NVME_BYTES / MIB,
         Span(HDD_LATENCY)
     ));

@@ -178,6 +178,8 @@ pub struct DeviceSpec {
     pub bytes_per_second: Option<u64>,
     /// Time added to each operation.
     pub added_latency: Option<Duration>,
+    /// The seek time of an emulated hard disk with one arm.
+    pub seek_time: Option<Duration>,
 }
 
 impl Default for DeviceSpec {
@@ -189,6 +191,7 @@ impl Default for DeviceSpec {
             iops: None,
             bytes_per_second: None,
             added_latency: None,
+            seek_time: None,
         }
     }
 }
@@ -209,6 +212,7 @@ impl DeviceSpec {
                 iops: self.iops,
                 bytes_per_second: self.bytes_per_second.map(ByteSize),
                 added_latency: self.added_latency.map(Span),
+                seek_time: self.seek_time.map(Span),
             },
         }
     }

@@ -155,6 +155,7 @@ fn library_store(
 ) -> Result<(StoreConfig, Vec<SocketAddr>), Failure> {
     let mut store = StoreConfig::new(directory, 1);
     store.fair_sharing = file.fair_sharing.unwrap_or(store.fair_sharing);
+    store.warm_secondaries = file.warm_secondaries.unwrap_or(store.warm_secondaries);
     if let Some(interval) = file.scrub_interval {
         if interval.0.is_zero() {
             return Err(Failure::new(Code::Usage, "scrub-interval must be above zero")
@@ -212,6 +213,11 @@ fn library_device(
     let name = file.name.unwrap_or_else(|| format!("d{position}"));
     let path = if file.path.as_os_str().is_empty() { name.clone().into() } else { file.path };
     let path = directory.join(path);
+    let seek_us = file.limits.seek_time.map_or(0, |span| span.0.as_micros() as u64);
+    if seek_us > 0 && file.limits.iops.is_some() {
+        let message = format!("device {name}: seek-time and iops cannot be combined");
+        return Err(Failure::new(Code::Usage, message).hint("remove iops; the seek time limits it"));
+    }
     check_on_disk(&path)?;
     let capacity_bytes = match file.capacity {
         Some(capacity) => capacity.0,
@@ -232,6 +238,7 @@ fn library_device(
             iops: file.limits.iops.map(u64::from),
             bytes_per_second: file.limits.bytes_per_second.map(|rate| rate.0),
             latency_us: file.limits.added_latency.map_or(0, |span| span.0.as_micros() as u64),
+            seek_us,
         },
     })
 }

@@ -60,7 +60,8 @@ pub(super) fn add(out: &mut Exposition, report: &rpc::TierReport) {
     benefit("tidewater_tier_early_reads_total", help, |heat| heat.early_reads as f64);
     let help = "Guessed chunks that were evicted unread.";
     benefit("tidewater_tier_wasted_chunks_total", help, |heat| heat.wasted_chunks as f64);
-    let help = "Estimated time that early reads would have waited.";
+    let help =
+        "Estimated time that early reads would have waited, less the waiting that guesses caused.";
     benefit("tidewater_tier_saved_seconds_total", help, |heat| heat.saved_seconds);
     let misplaced = volumes.iter().map(|(_, heat)| heat.misplaced_chunks).sum();
     let help = "Bytes that are not on the tier that their policy requires.";

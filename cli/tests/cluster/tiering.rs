@@ -236,6 +236,7 @@ fn predict_replay_scores_a_block_trace() {
         policies[0]["slow_disk_time"].as_f64() < policies[2]["slow_disk_time"].as_f64(),
         "{report}"
     );
+    assert!((0.5..1.0).contains(&policies[0]["mean_wait_ms"].as_f64().unwrap()), "{report}");
     assert!(policies[2]["wasted_promotions"].as_u64() > Some(100), "{report}");
     fs::write(&path, trace + "1,p,v,R,x,1\n").unwrap();
     assert!(replay().expect_code(2).stderr.contains("line 2002"));

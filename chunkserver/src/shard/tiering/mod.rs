@@ -203,6 +203,8 @@ impl Tiering {
         self.policy.set_rules(|volume| rules.get(&volume).copied().unwrap_or_default());
         self.policy.set_classes(classes.clone());
         self.policy.set_drain_only(orders.off);
+        self.policy.set_warms_secondaries(cx.contents.store.config.warm_secondaries);
+        self.policy.set_timing(space::timing(cx.contents.devices()));
         (self.off, self.may_move) = (orders.off, orders.move_bytes_per_second > 0);
         cx.pace.allowance.set_cap(Work::Move, orders.move_bytes_per_second);
         self.maps = orders.maps.iter().map(|map| (map.volume, map.cell_chunks)).collect();
@@ -243,9 +245,6 @@ impl Tiering {
             self.share_heat(cx, now);
         }
         self.save_heat(cx, now);
-        if self.policy.surveys() > surveys {
-            self.policy.set_miss_cost(summary::miss_cost(cx.contents.devices()));
-        }
         if self.may_move && cx.contents.store.has_siblings() {
             self.regroup.review(cx);
         }
@@ -374,6 +373,9 @@ impl Tiering {
         if started {
             self.unpaid.extend(source);
             self.policy.started(wanted);
+            if copies {
+                self.policy.copies(now, wanted);
+            }
             self.moving.insert(self.last_tag, Moving { wanted, began: now, copies });
             if wanted.to < wanted.from && self.policy.is_guessed(wanted.chunk) {
                 self.guess = Some(wanted.chunk);

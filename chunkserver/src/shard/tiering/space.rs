@@ -1,15 +1,20 @@
-//! Presents the store's chunk locations and free space to the policy.
+//! Presents the store's chunk locations, free space and speed to the policy.
+
+use std::time::Duration;
 
 use tidewater_proto::ids::ReplicaId;
 
 use super::{Context, segment_id};
 use crate::{
-    store::Store,
-    tiering::{ChunkId, Location, Move, Placement, Room, SegmentKey, TIERS},
+    arm::Speed,
+    store::{Device, Store, Tier},
+    tiering::{ChunkId, Location, Move, Placement, Room, SegmentKey, TIERS, Timing},
 };
 
 /// Slots kept free beyond the store's reserve, so that a promotion need not wait for its victim to leave.
 const SWAP_SLOTS: u32 = 4;
+/// The time of a small read from SATA flash, which serves operations in parallel.
+const FLASH_LATENCY: Duration = Duration::from_micros(100);
 
 impl Context<'_> {
     fn replica(&self, segment: SegmentKey) -> Option<ReplicaId> {
@@ -46,6 +51,23 @@ impl Placement for Context<'_> {
     fn leads(&self, segment: SegmentKey) -> bool {
         self.replicas.leads(segment_id(segment))
     }
+}
+
+/// The timing of the slowest tier: that of its limits, or else that of a typical device.
+pub(super) fn timing(devices: &[Device]) -> Timing {
+    let usable = devices.iter().filter(|device| device.is_usable());
+    let Some(device) = usable.max_by_key(|device| device.tier()) else { return Timing::default() };
+    let limits = device.limits();
+    let (speed, latency) = match device.tier() {
+        _ if !limits.is_unlimited() => {
+            let speed =
+                Speed { seek: limits.time_for(0), bytes_per_second: limits.bytes_per_second };
+            (speed, limits.latency)
+        }
+        Tier::Hdd => (Speed::HDD, Duration::ZERO),
+        Tier::Nvme | Tier::Ssd => (Speed::default(), FLASH_LATENCY),
+    };
+    Timing { speed, latency }
 }
 
 /// The slots of a tier's usable devices, which all shards share.

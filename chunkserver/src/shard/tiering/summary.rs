@@ -1,13 +1,12 @@
 //! A shard's part of the server's tier report.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use tidewater_proto::{geometry::CHUNK_BYTES, ids::VolumeId, rpc};
 
 use super::{Context, Tiering, key};
 use crate::{
     replica::Replica,
-    store::Device,
     tiering::{Benefit, Census, Features, TIERS},
 };
 
@@ -77,19 +76,6 @@ impl Tiering {
         let cells = cells.into_values().collect();
         rpc::HeatMap { volume, cell_chunks, cells, ..rpc::HeatMap::default() }
     }
-}
-
-/// Estimates what a read from the slowest tier takes longer than one from the fastest, from the mean time of their
-/// devices' operations.
-pub(super) fn miss_cost(devices: &[Device]) -> Duration {
-    let mean = |device: Option<&Device>| {
-        let totals = device.map(Device::totals).unwrap_or_default();
-        totals.latency.div_f64(totals.operations.max(1) as f64)
-    };
-    // Slow syncs can outweigh the reads of the fast device, but not a latency that is configured.
-    let added = |device: Option<&Device>| device.map(|d| d.limits().latency).unwrap_or_default();
-    let (fast, slow) = (devices.first(), devices.last());
-    mean(slow).saturating_sub(mean(fast)).max(added(slow).saturating_sub(added(fast)))
 }
 
 fn volume_heat(volume: u64, census: &Census, benefit: Benefit) -> rpc::VolumeHeat {

@@ -28,7 +28,7 @@ impl Device {
         }
         let _busy = self.busy.begin();
         let write = self.prepare_write(parts)?;
-        self.enter(0)?;
+        self.enter(0, 0)?;
         let (file, watched) = (Arc::clone(&self.file), Arc::clone(&self.condition.writes));
         let (failed, name) = (Arc::clone(&self.failed), self.name.clone());
         let result = self.threads.start(move || {

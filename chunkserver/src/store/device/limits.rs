@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use tidewater_proto::numeric::Pacer;
 
+use crate::arm::Speed;
+
 /// Longest burst that an idle device may save up.
 const BURST: Duration = Duration::from_millis(50);
 
@@ -17,6 +19,9 @@ pub struct Limits {
     pub bytes_per_second: Option<u64>,
     /// Added to every operation.
     pub latency: Duration,
+    /// If positive, the device has one arm: it serves one operation at a time, and each that does not continue the
+    /// last one takes this time before its transfer. `iops` then does not apply.
+    pub seek: Duration,
 }
 
 impl Limits {
@@ -25,8 +30,22 @@ impl Limits {
         *self == Self::default()
     }
 
+    /// The speed of the device's arm, if it has one.
+    pub(crate) fn arm(&self) -> Option<Speed> {
+        let Self { seek, bytes_per_second, .. } = *self;
+        (!seek.is_zero()).then_some(Speed { seek, bytes_per_second })
+    }
+
+    /// The most random operations per second.
+    pub(crate) fn iops_max(&self) -> Option<u64> {
+        self.arm().map(|arm| arm.seek.as_secs_f64().recip().ceil() as u64).or(self.iops)
+    }
+
     /// The device time that one operation of `bytes` uses up.
     pub(crate) fn time_for(&self, bytes: u64) -> Duration {
+        if let Some(arm) = self.arm() {
+            return arm.random(bytes);
+        }
         let per = |count: u64, rate: Option<u64>| {
             rate.map_or(Duration::ZERO, |rate| {
                 Duration::from_nanos((count as f64 * 1e9 / rate.max(1) as f64) as u64)
@@ -89,7 +108,7 @@ mod tests {
     #[test]
     fn bytes_and_latency_add_up() {
         let latency = Duration::from_millis(3);
-        let limits = Limits { iops: None, bytes_per_second: Some(1 << 20), latency };
+        let limits = Limits { bytes_per_second: Some(1 << 20), latency, ..Limits::default() };
         let now = Duration::from_secs(1);
         let mut bucket = Bucket::default();
         let wait = bucket.take(&limits, now, 1 << 20);

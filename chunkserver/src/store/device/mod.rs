@@ -41,6 +41,7 @@ use super::{
     disk::{Disk, DiskError, DiskFile, DiskOp, Mode, Part},
 };
 use crate::{
+    arm::Arm,
     budget::DeviceBudget,
     sharing::{BLOCK_COST, cost},
 };
@@ -150,6 +151,8 @@ pub struct Device {
     scheduler: SharedScheduler,
     limits: Limits,
     bucket: Mutex<Bucket>,
+    /// Replaces the bucket if the limits have a seek time.
+    arm: Mutex<Arm>,
     budget: Mutex<DeviceBudget>,
     pub(super) time: Arc<dyn HostTime>,
     failed: Arc<AtomicBool>,
@@ -231,6 +234,7 @@ impl Device {
             scheduler: SharedScheduler::new(spec.limits.is_unlimited() && spec.tier != Tier::Hdd),
             limits: spec.limits,
             bucket: Mutex::default(),
+            arm: Mutex::default(),
             budget: Mutex::default(),
             time: Arc::clone(spec.time),
             failed: Arc::default(),
@@ -346,7 +350,7 @@ impl Device {
     /// Times a read of the header block, under the same limits as a client's read.
     pub(crate) fn time_read(&self) -> Duration {
         let (_busy, start) = (self.busy.begin(), self.time.now());
-        if let Err(error) = self.enter(ALIGN_BYTES).and_then(|()| self.probe()) {
+        if let Err(error) = self.enter(0, ALIGN_BYTES).and_then(|()| self.probe()) {
             tracing::debug!(%error, "probe read failed");
         }
         self.time.now().saturating_sub(start)
@@ -457,8 +461,8 @@ impl Device {
         buf: &mut [u8],
     ) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
-        self.enter_as(has_priority, buf.len())?;
         let mut at = slot_offset(slot) + offset;
+        self.enter_as(has_priority, at, buf.len())?;
         for piece in buf.chunks_mut(piece_bytes) {
             self.read_file(at, piece)?;
             at += piece.len() as u64;
@@ -474,8 +478,8 @@ impl Device {
         data: &[Bytes],
     ) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
-        self.enter(data.iter().map(Bytes::len).sum())?;
         let mut at = slot_offset(slot) + offset;
+        self.enter(at, data.iter().map(Bytes::len).sum())?;
         for data in data {
             for piece in data.chunks(self.piece_bytes()).map(|piece| data.slice_ref(piece)) {
                 let len = piece.len() as u64;
@@ -507,11 +511,11 @@ impl Device {
     ) -> Result<impl FnOnce(&dyn DiskFile) -> Result<(), DiskError> + Send + use<>, DeviceError>
     {
         let mut total = 0;
-        for (_, _, pieces) in parts {
+        for (slot, offset, pieces) in parts {
             let bytes = pieces.iter().map(Bytes::len).sum();
             let has_priority = !self.is_unlimited()
                 && self.scheduler.with(None, |s| s.charge_destage(self.cost(bytes as u64)));
-            self.enter_as(has_priority, bytes)?;
+            self.enter_as(has_priority, slot_offset(*slot) + offset, bytes)?;
             total += bytes;
         }
         let own =
@@ -539,7 +543,7 @@ impl Device {
     /// Makes all that was written durable.
     pub(crate) fn sync(&self) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
-        self.enter(0)?;
+        self.enter(0, 0)?;
         self.condition.writes.run(|| self.call(|file| file.sync())).map_err(|e| self.fail(e))
     }
 
@@ -572,16 +576,22 @@ impl Device {
         }
     }
 
-    fn enter(&self, bytes: usize) -> Result<(), DeviceError> {
-        self.enter_as(false, bytes)
+    fn enter(&self, at: u64, bytes: usize) -> Result<(), DeviceError> {
+        self.enter_as(false, at, bytes)
     }
 
-    fn enter_as(&self, has_priority: bool, bytes: usize) -> Result<(), DeviceError> {
+    /// Waits for the limits before an operation at the offset `at` of the slot file.
+    fn enter_as(&self, has_priority: bool, at: u64, bytes: usize) -> Result<(), DeviceError> {
         if self.has_failed() {
             return Err(DeviceError::Failed { device: self.name.clone(), source: None });
         }
         self.busy.count(bytes);
-        if !self.limits.is_unlimited() {
+        if let Some(speed) = self.limits.arm() {
+            let now = self.time.now();
+            let end =
+                self.arm.lock().expect("lock is not poisoned").serve(speed, now, at, bytes as u64);
+            self.time.sleep(end.saturating_sub(now) + self.limits.latency);
+        } else if !self.limits.is_unlimited() {
             let mut bucket = self.bucket.lock().expect("lock is not poisoned");
             let take = if has_priority { Bucket::take_priority } else { Bucket::take };
             let wait = take(&mut bucket, &self.limits, self.time.now(), bytes as u64);

@@ -258,11 +258,24 @@ fn every_operation_takes_the_added_latency() {
 }
 
 #[test]
+fn operations_of_different_threads_share_one_arm() {
+    let seek = Duration::from_millis(5);
+    let (device, begun) = (device(Limits { seek, ..Limits::default() }), Instant::now());
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| device.time_read());
+        }
+    });
+    assert!(begun.elapsed() >= 8 * seek, "8 parallel reads took {:?}", begun.elapsed());
+}
+
+#[test]
 fn nothing_is_read_past_the_limits() {
     let limits = [
         Limits { iops: Some(1), ..Limits::default() },
         Limits { bytes_per_second: Some(1), ..Limits::default() },
         Limits { latency: Duration::from_millis(1), ..Limits::default() },
+        Limits { seek: Duration::from_millis(1), ..Limits::default() },
     ];
     for limits in limits {
         let device = device(limits);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{Claim, Move, Policy, moves::QUEUE_SECONDS};
+use super::{Access, Claim, Move, Policy, moves::QUEUE_SECONDS};
 use crate::tiering::{
-    Benefit,
+    Benefit, Timing,
     heat::{AHEAD, Heat, MOVING, QUEUED, Ticks},
     table::{ChunkId, Placement, SegmentKey},
 };
@@ -13,16 +13,40 @@ use crate::tiering::{
 const GUESSES_MAX: usize = 32;
 
 impl Policy {
+    /// Passes a read of a chunk to the model of the slowest tier, and charges the guess that delays it.
+    pub(super) fn time_read(
+        &mut self,
+        time: Duration,
+        access: &Access,
+        id: ChunkId,
+        is_slow: bool,
+    ) {
+        self.waits.read(time, id, is_slow || self.predictor.is_unread(id));
+        if is_slow {
+            let (at, bytes) = access.part(id.chunk);
+            let (volume, delay) = self.waits.slow_read(time, at, bytes);
+            self.predictor.delayed(volume, delay);
+        }
+    }
+
+    /// Records that a move which has started reads or writes its chunk, unlike an eviction to a kept copy.
+    pub(crate) fn copies(&mut self, time: Duration, started: Move) {
+        if started.from.max(started.to) == self.tiers.slowest() {
+            let is_guess = started.to < started.from && self.is_guessed(started.chunk);
+            self.waits.copy(time, started.chunk, is_guess, started.to > started.from);
+        }
+    }
+
     /// Passes a read to the predictor, and queues or refreshes the chunks that it expects next.
     pub(super) fn guess_after(&mut self, id: ChunkId, now: Ticks, placement: &dyn Placement) {
-        if self.volumes.get(&id.segment.0).is_none_or(|volume| volume.rule.no_prediction) {
-            return;
-        }
+        let volume = self.volumes.get(&id.segment.0);
+        let Some(volume) = volume.filter(|volume| !volume.rule.no_prediction) else { return };
+        let break_even = self.waits.break_even(self.promotes_on_miss(volume));
         let (table, fastest) = (&self.table, self.tiers.fastest());
         let stored = table.0.get(&id.segment).map_or(0, |segment| segment.0.len());
         let is_slow = |id| table.get(id).and_then(Heat::tier) > Some(fastest);
         let is_miss = is_slow(id) && !placement.is_buffered(id);
-        let wanted = self.predictor.read(id, is_miss, stored, is_slow);
+        let wanted = self.predictor.read(id, is_miss, stored, break_even, is_slow);
         for id in wanted {
             let Some(heat) = self.table.get_mut(id) else { continue };
             heat.advance(now, 0.0, 0.0);
@@ -69,9 +93,10 @@ impl Policy {
         self.predictor.has_history(segment)
     }
 
-    /// Sets the time that an early read counts as saving.
-    pub(crate) fn set_miss_cost(&mut self, cost: Duration) {
-        self.predictor.miss_cost = cost;
+    /// Sets the timing of the slowest tier, by which moves are charged and early reads credited.
+    pub(crate) fn set_timing(&mut self, timing: Timing) {
+        self.waits.timing = timing;
+        self.predictor.miss_cost = self.waits.miss();
     }
 
     /// What guesses have done for the volume.

@@ -17,16 +17,15 @@ use super::{
     shadow::Shadows,
     streams::Streams,
     survey::{Findings, LIST_MAX, Pool, Survey, Surveyed, Tiers},
-    table::{ChunkId, FORMAT_WITH_HISTORY, Placement, SegmentKey, Table},
+    table::{ChunkId, FORMAT_WITH_HISTORY, Placement, Role, SegmentKey, Table},
     volume::{Census, Rule, Volume},
+    waits::Waits,
 };
 
 /// Promotions that may wait for the budget. The oldest is dropped.
 const QUEUE_MAX: usize = 256;
 /// Listed victims that take turns as rivals in payback trials.
 const RIVALS: usize = 16;
-/// Accesses from which a miss is worth comparing with a victim.
-const FREQUENT_ACCESSES: f32 = 2.5;
 /// Accesses from which a chunk is too hot for erasure coding.
 const UNCODED_ACCESSES: f32 = 16.0;
 
@@ -41,6 +40,19 @@ pub struct Access {
     pub bytes: u64,
     /// Whether the request is a read.
     pub is_read: bool,
+}
+
+impl Access {
+    /// The disk position and length of the request's part in one of its chunks.
+    pub(super) fn part(&self, chunk: u16) -> (u64, u64) {
+        let first = u64::from(chunk) * CHUNK_BYTES;
+        let (start, end) =
+            (self.offset.max(first), (self.offset + self.bytes).min(first + CHUNK_BYTES));
+        (
+            ChunkId { segment: self.segment, chunk }.position().wrapping_add(start - first),
+            end - start,
+        )
+    }
 }
 
 /// The space of one tier, in chunks, as if the moves in flight had finished.
@@ -94,6 +106,7 @@ pub struct Policy {
     /// Promotions that requests have triggered. The newest, at the back, goes first.
     queue: VecDeque<(ChunkId, Claim)>,
     predictor: Predictor,
+    waits: Waits,
     /// Guesses that wait for a move. The oldest, at the front, is due first.
     guesses: VecDeque<ChunkId>,
     /// The chunk of the move that was chosen last, if a guess caused it.
@@ -113,6 +126,10 @@ pub struct Policy {
     payback: Payback,
     drain_only: bool,
     is_deferring: bool,
+    /// The number of volumes that are being warmed for expected reads.
+    warming: usize,
+    /// Whether a secondary competes for the fastest tier as its primary does.
+    warms_secondaries: bool,
     accesses: [u64; TIERS],
     surveys: u64,
 }
@@ -138,6 +155,7 @@ impl Policy {
             found: Findings::default(),
             queue: VecDeque::new(),
             predictor: Predictor::default(),
+            waits: Waits::default(),
             guesses: VecDeque::new(),
             offered_guess: None,
             tiers: Tiers::default(),
@@ -149,6 +167,8 @@ impl Policy {
             payback: Payback::default(),
             drain_only: false,
             is_deferring: false,
+            warming: 0,
+            warms_secondaries: false,
             accesses: [0; TIERS],
             surveys: 0,
         }
@@ -175,6 +195,7 @@ impl Policy {
         for (&id, volume) in &mut self.volumes {
             volume.set_rule(rule(id));
         }
+        self.warming = self.volumes.values().filter(|volume| volume.rule.prewarm).count();
     }
 
     /// Replaces the class boundaries.
@@ -190,6 +211,11 @@ impl Policy {
     /// Suspends or resumes the demotion of chunks that have passed their cold-after time, from the next survey.
     pub(crate) fn set_deferring(&mut self, is_deferring: bool) {
         self.is_deferring = is_deferring;
+    }
+
+    /// Lets the reads of a segment count on its secondaries as on its primary, from the next survey.
+    pub(crate) fn set_warms_secondaries(&mut self, warms_secondaries: bool) {
+        self.warms_secondaries = warms_secondaries;
     }
 
     /// Updates the space of each tier. A tier without a usable device is `None`.
@@ -233,9 +259,11 @@ impl Policy {
                     at
                 }
             };
+            // A new primary must not wait for the next survey.
+            records.1 = Role::Serving;
             let heat = &mut records.0[at];
             heat.record(now, access.is_read, seen.is_sequential);
-            if heat.is(ON_TRIAL) {
+            if access.is_read && heat.is(ON_TRIAL) {
                 let is_open = self.trials.accessed(id, time, |volume, won| {
                     self.payback.end(won);
                     self.volumes.entry(volume).and_modify(|volume| volume.payback.end(won));
@@ -244,15 +272,30 @@ impl Policy {
             }
             let (heat, Some(tier)) = (*heat, heat.tier()) else { continue };
             self.accesses[tier] += 1;
-            if is_tiered {
-                self.shadows.access(id, heat.accesses(now), time, self.delay, capacity);
+            if !is_tiered {
+                continue;
             }
+            if !access.is_read {
+                // The journal acknowledges a write, so nobody waits for this promotion.
+                if heat.is_frequent(now) && !self.waits.is_contended(time) {
+                    self.enqueue(id, Claim::Frequency);
+                }
+                continue;
+            }
+            let is_slow = tier == self.tiers.slowest() && !placement.is_buffered(id);
+            self.time_read(time, access, id, is_slow);
+            self.shadows.access(
+                id,
+                heat.accesses(now),
+                time,
+                self.delay,
+                capacity,
+                self.waits.move_cost(),
+            );
             if tier > fastest && !heat.is(MOVING) {
                 self.missed(time, id, heat);
             }
-            if is_tiered && access.is_read {
-                self.guess_after(id, now, placement);
-            }
+            self.guess_after(id, now, placement);
         }
         if !is_tiered {
             return;
@@ -275,12 +318,15 @@ impl Policy {
         }
     }
 
-    fn missed(&mut self, time: Duration, id: ChunkId, heat: Heat) {
-        let Some(volume) = self.volumes.get_mut(&id.segment.0) else { return };
-        let now = ticks(time);
-        let is_frequent = heat.accesses(now) > FREQUENT_ACCESSES && !heat.is_scanned(now);
+    fn promotes_on_miss(&self, volume: &Volume) -> bool {
         let payback = if volume.payback.is_new() { self.payback } else { volume.payback };
-        let pays = payback.pays() || self.shadows.recency_leads && payback.has_reuse();
+        payback.pays() && !self.shadows.frequency_leads
+            || self.shadows.recency_leads && payback.has_reuse()
+    }
+
+    fn missed(&mut self, time: Duration, id: ChunkId, heat: Heat) {
+        let pays = self.volumes.get(&id.segment.0).is_some_and(|own| self.promotes_on_miss(own));
+        let Some(volume) = self.volumes.get_mut(&id.segment.0) else { return };
         let fastest = self.tiers.fastest();
         let has_room = self.tiers.0[fastest].is_some_and(|room| room.spare > 0);
         let victims = self.found.victims.get(&Pool::Tier(fastest)).filter(|_| !has_room);
@@ -295,7 +341,7 @@ impl Policy {
                 self.table.set(chunk, ON_TRIAL, true);
             }
         }
-        if pays || is_frequent {
+        if pays || heat.is_frequent(ticks(time)) {
             self.enqueue(id, if pays { Claim::Recency } else { Claim::Frequency });
         }
     }
@@ -334,6 +380,7 @@ impl Policy {
             classes: &self.classes,
             tiers: self.tiers,
             is_deferring: self.is_deferring,
+            warms_secondaries: self.warms_secondaries,
         };
         let Some(found) = self.survey.step(time, &mut state, placement) else { return };
         self.found = found;

@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use super::{Claim, FREQUENT_ACCESSES, Move, Policy};
+use super::{Claim, Move, Policy};
 use crate::tiering::{
     TIERS,
     classes::features,
-    heat::{EVACUATE, Heat, MOVING, QUEUED, Ticks, ticks},
+    heat::{AHEAD, EVACUATE, FREQUENT_ACCESSES, Heat, MOVING, QUEUED, Ticks, ticks},
     survey::Pool,
     table::ChunkId,
-    volume::{Ranking, Volume},
+    volume::{Ranking, Volume, is_clearly_more_frequent},
 };
 
 /// A waiting promotion is dropped after this time.
@@ -21,10 +21,6 @@ pub(super) const QUEUE_SECONDS: f32 = 5.0;
 const VICTIMS_COMPARED: usize = 16;
 /// Candidates that one call of [`Policy::next_move`] may reject.
 const ATTEMPTS: usize = 32;
-/// A chunk is clearly more frequent than another with this many times its accesses, plus this many standard
-/// deviations.
-const FREQUENCY_FACTOR: f32 = 1.1;
-const FREQUENCY_NOISE: f32 = 1.5;
 /// A miss may evict a chunk of up to this many times its priority, because further accesses usually follow.
 const RECENCY_BONUS: f32 = 2.0;
 /// A volume with this many times the weight of another keeps its hot chunks unless they are clearly less frequent.
@@ -60,6 +56,9 @@ impl Policy {
             } else if !self.guesses.is_empty() {
                 // A promotion by class would take the device from the waiting guesses.
                 may_guess.then(|| self.next_guess(now))?
+            } else if self.warming == 0 && self.waits.is_busy(time) {
+                // No reader has asked for the remaining promotions, so they wait for a pause.
+                return None;
             } else {
                 let mut list = self.found.rising.first_entry()?;
                 let (pool, next) = (*list.key(), list.get_mut().pop_front());
@@ -78,6 +77,11 @@ impl Policy {
             }
         }
         None
+    }
+
+    /// Whether chunks below the tier of their class wait for their promotion.
+    pub(in crate::tiering) fn has_rising(&self) -> bool {
+        !self.found.rising.is_empty()
     }
 
     fn next_demotion(&mut self, now: Ticks) -> Option<Move> {
@@ -146,23 +150,24 @@ impl Policy {
     }
 
     fn displaces(&self, id: ChunkId, victim: ChunkId, claim: Claim, now: Ticks) -> Option<bool> {
-        let both = |id: ChunkId| Some((self.volumes.get(&id.segment.0)?, self.table.get(id)?));
+        let both = |id: ChunkId| Some((self.volumes.get(&id.segment.0)?, self.table.ranked(id)?));
         let ((ours, new), (theirs, old)) = (both(id)?, both(victim)?);
         let ranking = self.ranking();
         let bonus =
             if claim != Claim::Frequency && ranking.by_recency { RECENCY_BONUS } else { 1.0 };
         let is_better =
             bonus * ours.priority(new, now, ranking) > theirs.priority(old, now, ranking);
-        let bar = theirs.frequency(old, now);
-        let noise = FREQUENCY_NOISE * ours.weight * (1.0 + bar / ours.weight).sqrt();
-        let is_more_frequent = ours.frequency(new, now) > FREQUENCY_FACTOR * bar + noise;
-        let is_protected = theirs.protects(old, now);
+        let is_for_readers = new.is_read() || new.is(AHEAD);
+        let bar = if is_for_readers && !old.is_read() { 0.0 } else { theirs.frequency(old, now) };
+        let is_more_frequent = is_clearly_more_frequent(ours.frequency(new, now), bar, ours.weight);
+        let is_protected = old.is_read() && theirs.protects(old, now);
         let is_due = ours.is_due(new, now) && !theirs.is_due(old, now);
         // A slow reader that stays on a chunk may take a slot. Its scan then recycles that slot.
         let is_one_off = !new.is_reused(now) && new.accesses(now) < FREQUENT_ACCESSES;
         let is_outranked = theirs.weight > OUTRANKING_WEIGHT * ours.weight;
         Some(match claim {
             Claim::Pin => true,
+            _ if !is_for_readers && theirs.is_needed(old, now) => false,
             _ if is_protected && (is_one_off || is_outranked && !is_more_frequent) => false,
             Claim::Recency | Claim::Guess => is_better,
             Claim::Frequency => is_better && (is_more_frequent || is_due),
@@ -179,7 +184,7 @@ impl Policy {
             && let Some(id) = victims.pop_front()
         {
             if let (Some(volume), Some(heat)) =
-                (self.volumes.get(&id.segment.0), self.table.get(id))
+                (self.volumes.get(&id.segment.0), self.table.ranked(id))
                 && heat.tier() == Some(tier)
                 && !heat.is(MOVING)
                 && volume.rule.pin != Some(tier)

@@ -16,7 +16,7 @@ const ORACLE_MARGIN: Duration = Duration::from_secs(2);
 pub(super) struct Static;
 
 impl Contender for Static {
-    fn observe(&mut self, request: &Request, chunks: &[usize], tier: &mut FastTier) {
+    fn observe(&mut self, request: &Request, chunks: &[usize], tier: &mut FastTier<'_>) {
         for &chunk in chunks {
             if tier.free > 0 && !tier.has_slot(chunk) {
                 tier.place(chunk, request.time());
@@ -24,7 +24,7 @@ impl Contender for Static {
         }
     }
 
-    fn act(&mut self, _: Duration, _: &mut FastTier) {}
+    fn act(&mut self, _: Duration, _: &mut FastTier<'_>) {}
 }
 
 /// Promotes a chunk that missed if it outranks the lowest resident: by last access, or by access count first.
@@ -55,7 +55,7 @@ impl Reactive {
 }
 
 impl Contender for Reactive {
-    fn observe(&mut self, _: &Request, chunks: &[usize], _: &mut FastTier) {
+    fn observe(&mut self, _: &Request, chunks: &[usize], _: &mut FastTier<'_>) {
         for &chunk in chunks {
             self.clock += 1;
             let old = self.ranks[chunk];
@@ -73,7 +73,7 @@ impl Contender for Reactive {
         }
     }
 
-    fn act(&mut self, now: Duration, tier: &mut FastTier) {
+    fn act(&mut self, now: Duration, tier: &mut FastTier<'_>) {
         // The newest miss goes first, because it is the most likely to be accessed again.
         while tier.allows_move(now)
             && let Some(chunk) = self.queue.pop_back()
@@ -86,7 +86,7 @@ impl Contender for Reactive {
                     continue;
                 };
                 self.residents.remove(&victim);
-                tier.evict(victim.1);
+                tier.evict(victim.1, now);
             }
             tier.promote(chunk, now);
             self.residents.insert((self.ranks[chunk], chunk));
@@ -106,6 +106,8 @@ pub(super) struct Oracle<'a> {
     residents: BTreeSet<(usize, usize)>,
     served: usize,
     planned: usize,
+    /// How far the replay has fallen behind the trace's times.
+    lag: Duration,
     delay: Duration,
 }
 
@@ -123,12 +125,25 @@ impl<'a> Oracle<'a> {
             following[position] = std::mem::replace(&mut next[chunk], position);
         }
         let residents = BTreeSet::new();
-        Self { accesses, times, following, next, residents, served: 0, planned: 0, delay }
+        Self {
+            accesses,
+            times,
+            following,
+            next,
+            residents,
+            served: 0,
+            planned: 0,
+            lag: Duration::ZERO,
+            delay,
+        }
     }
 }
 
 impl Contender for Oracle<'_> {
-    fn observe(&mut self, _: &Request, chunks: &[usize], _: &mut FastTier) {
+    fn observe(&mut self, request: &Request, chunks: &[usize], _: &mut FastTier<'_>) {
+        if let Some(&recorded) = self.times.get(self.served) {
+            self.lag = request.time().saturating_sub(recorded);
+        }
         for &chunk in chunks {
             self.next[chunk] = self.following[self.served];
             if self.residents.remove(&(self.served, chunk)) {
@@ -139,12 +154,12 @@ impl Contender for Oracle<'_> {
         self.planned = self.planned.max(self.served);
     }
 
-    fn act(&mut self, now: Duration, tier: &mut FastTier) {
+    fn act(&mut self, now: Duration, tier: &mut FastTier<'_>) {
         let Some(&upcoming) = self.times.get(self.served) else { return };
         let horizon = upcoming + self.delay + ORACLE_MARGIN;
         while self.times.get(self.planned).is_some_and(|&time| time <= horizon) {
             let chunk = self.accesses[self.planned];
-            if !tier.has_slot(chunk) && self.times[self.planned] >= now + self.delay {
+            if !tier.has_slot(chunk) && self.times[self.planned] + self.lag >= now + self.delay {
                 if !tier.allows_move(now) {
                     return;
                 }
@@ -152,7 +167,7 @@ impl Contender for Oracle<'_> {
                     let farthest = self.residents.last().filter(|(next, _)| *next > self.planned);
                     let Some(&victim) = farthest else { return };
                     self.residents.remove(&victim);
-                    tier.evict(victim.1);
+                    tier.evict(victim.1, now);
                 }
                 tier.promote(chunk, now);
                 self.residents.insert((self.next[chunk], chunk));

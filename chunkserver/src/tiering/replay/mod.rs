@@ -1,29 +1,33 @@
 //! Replays a block trace against the production policy, two reduced forms of it, and four reference policies.
 //!
-//! Every chunk starts on the slow tier. A promotion takes a slot at once, which evicts its victim, and serves hits
-//! after the promotion delay. Promotions and evictions draw on one byte budget. The first half of the requests warms
-//! the policies up, and the second half is scored. Writes count as accesses, but cost the slow tier nothing, because
-//! a server acknowledges them from its journal.
+//! Every chunk starts on the slow tier, which is a hard disk with one arm. Requests are issued one at a time, each
+//! no sooner after the last than in the trace. A promotion takes a slot at once, which evicts its victim, and serves
+//! hits once the disk has read it and the promotion delay has passed. Promotions and evictions draw on one byte
+//! budget. The first half of the requests warms the policies up, and the second half is scored. Writes count as
+//! accesses, but cost the slow tier nothing, because a server acknowledges them from its journal.
 
 mod baselines;
-mod disk;
+mod pieces;
 mod production;
 mod tier;
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{Access, CHUNK_BYTES, ChunkId, Rule, streams::Streams};
+use crate::arm::{Arm, Speed};
 use baselines::{Oracle, Reactive, Static};
-use disk::Disk;
+use pieces::Pieces;
 use production::Production;
-use tier::FastTier;
+use tier::{FastTier, Served};
 
 /// Chunks per segment, as in a cluster with the default segment size.
 const SEGMENT_CHUNKS: u64 = 1_024;
 /// Interval at which a policy may start moves between requests, as in a shard.
 const TICK: Duration = Duration::from_millis(25);
-/// Ticks that follow each request. Longer gaps are skipped.
-const TICKS_AFTER_REQUEST: u32 = 40;
+/// Moves may start for this long after a request. The rest of a longer gap is skipped.
+const ACTIVE_AFTER_REQUEST: Duration = Duration::from_secs(1);
+/// The least time from the end of one request to the start of the next.
+const TURNAROUND: Duration = Duration::from_micros(200);
 /// The only policy whose evictions always write to the slow tier.
 const NO_KEPT_COPY: &str = "no-kept-copy";
 /// Requests between two reports of progress.
@@ -57,6 +61,15 @@ impl Request {
         })
     }
 
+    /// The disk position and length of the request's part in each chunk.
+    fn parts(&self) -> impl Iterator<Item = (u64, u64)> + use<> {
+        self.accesses().flat_map(|access| {
+            let first = access.offset / CHUNK_BYTES;
+            let chunks = first..(access.offset + access.bytes).div_ceil(CHUNK_BYTES);
+            chunks.map(move |chunk| access.part(chunk as u16))
+        })
+    }
+
     /// The parts of the request in each segment.
     fn accesses(&self) -> impl Iterator<Item = Access> + use<> {
         const SEGMENT_BYTES: u64 = SEGMENT_CHUNKS * CHUNK_BYTES;
@@ -80,7 +93,7 @@ impl Request {
 pub struct Setup {
     /// Size of the fast tier as a share of the chunks that the trace touches.
     pub fast_share: f64,
-    /// Time from the start of a promotion to its first hit.
+    /// The least time from the start of a promotion to its first hit.
     pub delay: Duration,
     /// The move budget.
     pub bytes_per_second: u64,
@@ -101,6 +114,8 @@ pub struct Score {
     pub slow_disk_time: f64,
     /// Promotions during the whole trace whose chunk was evicted before any access.
     pub wasted_promotions: u64,
+    /// The mean time for which a scored read waited for the slow tier.
+    pub mean_wait: Duration,
 }
 
 /// The results of a replay.
@@ -116,10 +131,14 @@ pub struct Outcome {
 
 /// A placement policy. Chunks are identified by their index in the sorted list of the trace's chunks.
 trait Contender {
+    /// Serves a request, whose time is the replay's and not the trace's.
+    fn serve(&mut self, request: &Request, chunks: &[usize], tier: &mut FastTier<'_>) -> Served {
+        tier.serve(request, chunks)
+    }
     /// Sees a request, after the tier has served it.
-    fn observe(&mut self, request: &Request, chunks: &[usize], tier: &mut FastTier);
+    fn observe(&mut self, request: &Request, chunks: &[usize], tier: &mut FastTier<'_>);
     /// May start moves.
-    fn act(&mut self, now: Duration, tier: &mut FastTier);
+    fn act(&mut self, now: Duration, tier: &mut FastTier<'_>);
 }
 
 /// Replays `requests`, which must be in time order.
@@ -145,7 +164,7 @@ pub fn replay_with_progress(requests: &[Request], setup: Setup, progress: &dyn F
     // Each policy covers `share` of the progress.
     let mut done = 0.0;
     let mut score = |name, share: f64, contender: &mut dyn Contender| {
-        let mut tier = FastTier::new(ids.len(), capacity, setup, name != NO_KEPT_COPY);
+        let mut tier = FastTier::new(&ids, capacity, setup, name != NO_KEPT_COPY);
         let report = |part: f64| progress(done + share * part);
         let score = run(name, requests, &accesses, contender, &mut tier, &report);
         done += share;
@@ -168,6 +187,13 @@ pub fn replay_with_progress(requests: &[Request], setup: Setup, progress: &dyn F
     scores.push(score(NO_KEPT_COPY, 0.25, &mut production(true)));
     let bytes = |chunks: usize| chunks as u64 * CHUNK_BYTES;
     Outcome { data_bytes: bytes(touched), fast_bytes: bytes(capacity), scores }
+}
+
+/// Scores a cache of 256 KiB pieces with `fast_bytes` of flash, which servers do not implement. Its ratios count
+/// pieces, and neither the delay nor the budget of `setup` binds it.
+pub fn replay_pieces(requests: &[Request], setup: Setup, fast_bytes: u64) -> Score {
+    let mut tier = FastTier::new(&[], 0, setup, true);
+    run("pieces", requests, &[], &mut Pieces::new(fast_bytes), &mut tier, &|_| ())
 }
 
 /// Adds the untouched chunks that read-ahead reaches to the sorted `ids`. A real volume has data there, so promoting
@@ -193,45 +219,52 @@ fn run(
     requests: &[Request],
     mut accesses: &[usize],
     contender: &mut dyn Contender,
-    tier: &mut FastTier,
+    tier: &mut FastTier<'_>,
     progress: &dyn Fn(f64),
 ) -> Score {
-    let (mut hits, mut scored, mut slow_reads, mut reads, mut early_moves) = (0, 0, 0, 0, 0);
-    let (mut slow_tier, mut untiered) = (Disk::default(), Disk::default());
-    for (number, request) in requests.iter().enumerate() {
+    let (mut hits, mut parts, mut slow_parts, mut read_parts, mut reads) = (0, 0, 0, 0, 0);
+    let (mut untiered, mut waited, mut warming) = (Arm::default(), Duration::ZERO, Duration::ZERO);
+    let mut time_us = requests.first().map_or(0, |first| first.time_us);
+    for (number, recorded) in requests.iter().enumerate() {
         if number.is_multiple_of(PROGRESS_REQUESTS) {
             progress(number as f64 / requests.len() as f64);
         }
-        let (now, chunks);
-        (now, (chunks, accesses)) = (request.time(), accesses.split_at(request.chunks().count()));
-        let fast = chunks.iter().filter(|&&chunk| tier.access(chunk, request.is_read, now)).count();
-        let is_scored = number >= requests.len() / 2;
-        if is_scored {
-            (hits, scored) = (hits + fast, scored + chunks.len());
-        }
         if number == requests.len() / 2 {
-            early_moves = tier.moves;
+            warming = tier.arm.busy;
         }
-        if is_scored && request.is_read {
-            (slow_reads, reads) = (slow_reads + chunks.len() - fast, reads + chunks.len());
-            untiered.read(request);
-            if fast < chunks.len() {
-                slow_tier.read(request);
+        let request = &Request { time_us, ..*recorded };
+        let chunks = accesses.split_off(..request.chunks().count()).unwrap_or_default();
+        let (now, served) = (request.time(), contender.serve(request, chunks, tier));
+        if number >= requests.len() / 2 {
+            (hits, parts) = (hits + served.fast, parts + served.parts);
+            if request.is_read {
+                slow_parts += served.parts - served.fast;
+                (read_parts, reads) = (read_parts + served.parts, reads + 1);
+                waited += served.done.saturating_sub(now);
+                for (at, bytes) in request.parts() {
+                    untiered.serve(Speed::HDD, now, at, bytes);
+                }
             }
         }
         contender.observe(request, chunks, tier);
-        contender.act(now, tier);
-        let next = requests.get(number + 1).map_or(now, Request::time);
-        let ticks = (1..=TICKS_AFTER_REQUEST).map(|tick| now + TICK * tick);
-        ticks.take_while(|&at| at < next).for_each(|at| contender.act(at, tier));
+        let gap_us = requests
+            .get(number + 1)
+            .map_or(0, |next| next.time_us.saturating_sub(recorded.time_us));
+        time_us = time_us.saturating_add(gap_us).max((served.done + TURNAROUND).as_micros() as u64);
+        let (mut at, until) = (now, Duration::from_micros(time_us).min(now + ACTIVE_AFTER_REQUEST));
+        while at < until {
+            contender.act(at, tier);
+            at = tier.next_event(at).unwrap_or(at + TICK);
+        }
     }
-    slow_tier.move_chunks(tier.moves - early_moves);
+    let busy = tier.arm.busy.saturating_sub(warming);
     Score {
         name,
-        hit_ratio: hits as f64 / scored.max(1) as f64,
-        bytes_moved: tier.moves * CHUNK_BYTES,
-        slow_read_ratio: slow_reads as f64 / reads.max(1) as f64,
-        slow_disk_time: if reads > 0 { slow_tier.seconds / untiered.seconds } else { 0.0 },
+        hit_ratio: hits as f64 / parts.max(1) as f64,
+        bytes_moved: tier.moved,
+        slow_read_ratio: slow_parts as f64 / read_parts.max(1) as f64,
+        slow_disk_time: if reads > 0 { busy.div_duration_f64(untiered.busy) } else { 0.0 },
         wasted_promotions: tier.wasted,
+        mean_wait: waited / reads.max(1),
     }
 }

@@ -3,9 +3,10 @@
 use std::{collections::VecDeque, time::Duration};
 
 use super::{
-    super::{ChunkId, Location, Move, Placement, Policy, Room, Rule, SegmentKey, fit},
+    super::{ChunkId, Location, Move, Placement, Policy, Room, Rule, SegmentKey, Timing, fit},
     Contender, FastTier, Request, TICK,
 };
+use crate::arm::Speed;
 
 const FAST: usize = 0;
 const SLOW: usize = 2;
@@ -40,7 +41,7 @@ impl Placement for Initial<'_> {
     }
 
     fn leads(&self, _: SegmentKey) -> bool {
-        false
+        true
     }
 }
 
@@ -48,9 +49,10 @@ pub(super) struct Production<'a> {
     policy: Policy,
     initial: Initial<'a>,
     capacity: u64,
-    delay: Duration,
-    /// Promotions in flight, with the times at which they end.
-    moving: VecDeque<(Duration, Move)>,
+    /// Promotions in flight, with the times at which they end and began.
+    moving: VecDeque<(Duration, Duration, Move)>,
+    /// The time at which the disk ends the latest guess. As in a shard, the next one waits for that.
+    guessed_until: Duration,
     tick_due: Duration,
     fit_due: Duration,
     /// Requests since the survey last advanced.
@@ -66,6 +68,7 @@ impl<'a> Production<'a> {
             policy.add_segment(id.segment);
         }
         policy.set_rules(|_| rule);
+        policy.set_timing(Timing { speed: Speed::HDD, latency: Duration::ZERO });
         while policy.surveys() == 0 {
             policy.tick(Duration::ZERO, &initial);
         }
@@ -75,8 +78,8 @@ impl<'a> Production<'a> {
             policy,
             initial,
             capacity,
-            delay,
             moving,
+            guessed_until: Duration::ZERO,
             tick_due: TICK,
             fit_due: FIT_PERIOD,
             unsurveyed: 0,
@@ -84,9 +87,9 @@ impl<'a> Production<'a> {
         }
     }
 
-    fn update(&mut self, now: Duration, tier: &FastTier) {
-        while let Some((_, ended)) = self.moving.pop_front_if(|(end, _)| *end <= now) {
-            self.policy.finished(ended, true, self.delay);
+    fn update(&mut self, now: Duration, tier: &FastTier<'_>) {
+        while let Some((end, began, ended)) = self.moving.pop_front_if(|(end, ..)| *end <= now) {
+            self.policy.finished(ended, true, end.saturating_sub(began));
         }
         let room = |capacity, spare| Some(Room { capacity, spare, ..Room::default() });
         let chunks = self.initial.ids.len() as u64;
@@ -99,7 +102,7 @@ impl<'a> Production<'a> {
 }
 
 impl Contender for Production<'_> {
-    fn observe(&mut self, request: &Request, _: &[usize], tier: &mut FastTier) {
+    fn observe(&mut self, request: &Request, _: &[usize], tier: &mut FastTier<'_>) {
         let now = request.time();
         self.update(now, tier);
         request.accesses().for_each(|access| self.policy.access(now, &access, &self.initial));
@@ -114,20 +117,27 @@ impl Contender for Production<'_> {
         }
     }
 
-    fn act(&mut self, now: Duration, tier: &mut FastTier) {
+    fn act(&mut self, now: Duration, tier: &mut FastTier<'_>) {
         while !self.is_idle && tier.allows_move(now) {
             self.update(now, tier);
-            let Some((first, eviction)) = self.policy.next_move(now) else {
-                self.is_idle = !self.policy.has_queued();
+            let Some((first, eviction)) = self.policy.choose_move(now, now >= self.guessed_until)
+            else {
+                self.is_idle = !self.policy.has_queued() && !self.policy.has_rising();
                 return;
             };
             for started in eviction.into_iter().chain([first]) {
                 self.policy.started(started);
                 let chunk = self.index(started.chunk);
                 if started.to == FAST {
-                    self.moving.push_back((tier.promote(chunk, now), started));
+                    self.moving.push_back((tier.promote(chunk, now), now, started));
+                    self.policy.copies(now, started);
+                    if self.policy.is_guessed(started.chunk) {
+                        self.guessed_until = tier.arm.free_at;
+                    }
                 } else {
-                    tier.evict(chunk);
+                    if tier.evict(chunk, now) {
+                        self.policy.copies(now, started);
+                    }
                     self.policy.finished(started, true, Duration::ZERO);
                 }
             }

@@ -1,8 +1,20 @@
-//! The simulated fast tier, which imposes the same delay and budget on every policy, and counts its moves.
+//! The simulated fast tier, which imposes the same disk, delay and budget on every policy, and counts its moves.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
-use super::{super::Budget, Setup};
+use super::{super::Budget, CHUNK_BYTES, ChunkId, Request, Setup};
+use crate::arm::{Arm, Speed};
+
+/// No move starts while this many wait for the disk, as in a shard with clients.
+const QUEUED_MOVES_MAX: usize = 3;
+
+/// The outcome of a request.
+pub(super) struct Served {
+    /// The chunks that it touches, and those on the fast tier.
+    pub(super) parts: usize,
+    pub(super) fast: usize,
+    pub(super) done: Duration,
+}
 
 #[derive(Clone, Copy, Default)]
 struct Chunk {
@@ -14,11 +26,16 @@ struct Chunk {
     is_kept: bool,
 }
 
-pub(super) struct FastTier {
+pub(super) struct FastTier<'a> {
+    ids: &'a [ChunkId],
     chunks: Vec<Chunk>,
     pub(super) free: usize,
-    /// Chunks read from or written to the slow tier.
-    pub(super) moves: u64,
+    /// The slow tier.
+    pub(super) arm: Arm,
+    /// The times at which the disk ends the latest moves.
+    queued: VecDeque<Duration>,
+    /// Bytes that moves have read from or written to the slow tier.
+    pub(super) moved: u64,
     /// Promotions whose chunk was evicted before any access.
     pub(super) wasted: u64,
     budget: Budget,
@@ -26,12 +43,20 @@ pub(super) struct FastTier {
     keeps_copies: bool,
 }
 
-impl FastTier {
-    pub(super) fn new(chunks: usize, capacity: usize, setup: Setup, keeps_copies: bool) -> Self {
+impl<'a> FastTier<'a> {
+    pub(super) fn new(
+        ids: &'a [ChunkId],
+        capacity: usize,
+        setup: Setup,
+        keeps_copies: bool,
+    ) -> Self {
         Self {
-            chunks: vec![Chunk::default(); chunks],
+            ids,
+            chunks: vec![Chunk::default(); ids.len()],
             free: capacity,
-            moves: 0,
+            arm: Arm::default(),
+            queued: VecDeque::new(),
+            moved: 0,
             wasted: 0,
             budget: Budget::default(),
             setup,
@@ -47,23 +72,38 @@ impl FastTier {
         self.chunks[chunk].ready.is_some_and(|ready| ready <= now)
     }
 
-    /// Records an access, and returns whether this tier serves it.
-    pub(super) fn access(&mut self, chunk: usize, is_read: bool, now: Duration) -> bool {
-        self.chunks[chunk].is_unused = false;
-        self.chunks[chunk].is_kept &= is_read;
-        self.serves(chunk, now)
+    /// Serves a request for these chunks. A read waits for those on the slow tier.
+    pub(super) fn serve(&mut self, request: &Request, chunks: &[usize]) -> Served {
+        let now = request.time();
+        let mut served = Served { parts: chunks.len(), fast: 0, done: now };
+        for (&chunk, (at, bytes)) in chunks.iter().zip(request.parts()) {
+            self.chunks[chunk].is_unused = false;
+            self.chunks[chunk].is_kept &= request.is_read;
+            if self.serves(chunk, now) {
+                served.fast += 1;
+            } else if request.is_read {
+                served.done = self.arm.serve(Speed::HDD, now, at, bytes);
+            }
+        }
+        served
     }
 
     pub(super) fn allows_move(&mut self, now: Duration) -> bool {
-        self.budget.allows(now, self.setup.bytes_per_second)
+        self.queued.retain(|&end| end > now);
+        self.queued.len() < QUEUED_MOVES_MAX && self.budget.allows(now, self.setup.bytes_per_second)
+    }
+
+    /// The next time after `now` at which the disk ends a move or becomes idle.
+    pub(super) fn next_event(&self, now: Duration) -> Option<Duration> {
+        self.queued.iter().copied().chain([self.arm.free_at]).find(|&end| end > now)
     }
 
     /// Starts a promotion, and returns the time at which it ends.
     pub(super) fn promote(&mut self, chunk: usize, now: Duration) -> Duration {
-        self.place(chunk, now + self.setup.delay);
+        let ready = self.charge(chunk, now).max(now + self.setup.delay);
+        self.place(chunk, ready);
         (self.chunks[chunk].is_unused, self.chunks[chunk].is_kept) = (true, self.keeps_copies);
-        self.charge();
-        now + self.setup.delay
+        ready
     }
 
     pub(super) fn place(&mut self, chunk: usize, ready: Duration) {
@@ -72,18 +112,28 @@ impl FastTier {
         self.chunks[chunk].ready = Some(ready);
     }
 
-    pub(super) fn evict(&mut self, chunk: usize) {
+    /// Returns whether the eviction writes to the slow tier.
+    pub(super) fn evict(&mut self, chunk: usize, now: Duration) -> bool {
         let Chunk { ready, is_unused, is_kept } = std::mem::take(&mut self.chunks[chunk]);
         assert!(ready.is_some(), "the policy evicted an absent chunk");
         self.free += 1;
         self.wasted += u64::from(is_unused);
         if !is_kept {
-            self.charge();
+            self.charge(chunk, now);
         }
+        !is_kept
     }
 
-    fn charge(&mut self) {
+    fn charge(&mut self, chunk: usize, now: Duration) -> Duration {
         self.budget.charge();
-        self.moves += 1;
+        let end = self.copy(now, self.ids[chunk].position(), CHUNK_BYTES);
+        self.queued.push_back(end);
+        end
+    }
+
+    /// Queues the slow tier's part of a move, and returns the time at which it ends.
+    pub(super) fn copy(&mut self, now: Duration, at: u64, bytes: u64) -> Duration {
+        self.moved += bytes;
+        self.arm.serve(Speed::HDD, now, at, bytes)
     }
 }

@@ -66,6 +66,9 @@ pub struct ChunkserverFile {
     /// Whether contending volumes are served by weight. On by default.
     #[arg(skip)]
     pub fair_sharing: Option<bool>,
+    /// Whether secondaries compete for the fastest tier as primaries do. Off by default.
+    #[arg(skip)]
+    pub warm_secondaries: Option<bool>,
     /// Journal of each shard.
     #[arg(skip)]
     pub journal: JournalFile,
@@ -145,6 +148,8 @@ pub struct LimitsFile {
     pub bytes_per_second: Option<ByteSize>,
     /// Delay added to each operation.
     pub added_latency: Option<Span>,
+    /// Emulates a hard disk with one arm and this seek time, which transfers `bytes_per_second`.
+    pub seek_time: Option<Span>,
 }
 
 impl LimitsFile {
@@ -183,6 +188,7 @@ impl ChunkserverFile {
                 .or(self.rebuild_bytes_per_second_min),
             topology: self.topology.overridden(flags.topology),
             fair_sharing: self.fair_sharing,
+            warm_secondaries: self.warm_secondaries,
             journal: self.journal,
             device: self.device,
         }

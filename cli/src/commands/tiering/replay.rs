@@ -4,7 +4,7 @@ use std::io::Read;
 
 use serde::Serialize;
 use tidewater_base::block_trace::{self, TraceError};
-use tidewater_chunkserver::tiering::replay::{Score, Setup, replay_with_progress};
+use tidewater_chunkserver::tiering::replay::{Score, Setup, replay_pieces, replay_with_progress};
 use tidewater_proto::units::counted;
 
 use crate::{
@@ -21,8 +21,8 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 10, value_name = "PERCENT")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=100))]
     fast_percent: u8,
-    /// Block traces: time from the start of a promotion to its first hit
-    #[arg(long, default_value = "1s", value_name = "DURATION")]
+    /// Block traces: least time from the start of a promotion to its first hit
+    #[arg(long, default_value = "20ms", value_name = "DURATION")]
     promotion_delay: Span,
     /// Block traces: bytes per second that each policy may move
     #[arg(long, default_value = "64MiB", value_name = "SIZE")]
@@ -30,6 +30,9 @@ pub(crate) struct Args {
     /// Block traces: leave out the writes
     #[arg(long)]
     reads_only: bool,
+    /// Block traces: also score a cache of 256 KiB pieces, which servers do not implement
+    #[arg(long)]
+    pieces: bool,
 }
 
 pub(crate) fn run(
@@ -53,7 +56,10 @@ pub(crate) fn run(
         bytes_per_second: args.move_rate.0,
     };
     let progress = Progress::start("replaying");
-    let outcome = replay_with_progress(&requests, setup, &|done| progress.set(done));
+    let mut outcome = replay_with_progress(&requests, setup, &|done| progress.set(done));
+    if args.pieces {
+        outcome.scores.push(replay_pieces(&requests, setup, outcome.fast_bytes));
+    }
     drop(progress);
     let rounded = |ratio: f64| (ratio * 1e4).round() / 1e4;
     let row = |score: &Score| PolicyRow {
@@ -63,6 +69,7 @@ pub(crate) fn run(
         slow_read_ratio: rounded(score.slow_read_ratio),
         slow_disk_time: rounded(score.slow_disk_time),
         wasted_promotions: score.wasted_promotions,
+        mean_wait_ms: rounded(score.mean_wait.as_secs_f64() * 1e3),
     };
     let report = Report {
         requests: requests.len(),
@@ -78,7 +85,7 @@ pub(crate) fn run(
     if output.format == Format::Table && output.headers {
         line(&format!(
             "{} on {} of data. Fast tier {}, promotion delay {}, budget {}/s. \
-             Ratios and disk time cover the second half of the requests.\n",
+             Ratios, disk time and waits cover the second half of the requests.\n",
             counted(report.requests, "request"),
             ByteSize(report.data_bytes),
             ByteSize(report.fast_tier_bytes),
@@ -113,6 +120,7 @@ struct PolicyRow {
     slow_read_ratio: f64,
     slow_disk_time: f64,
     wasted_promotions: u64,
+    mean_wait_ms: f64,
 }
 
 item! {
@@ -125,4 +133,5 @@ item! {
     "SLOW READS" => percent(self.slow_read_ratio),
     "SLOW-DISK TIME" => percent(self.slow_disk_time),
     "WASTED PROMOTIONS" => self.wasted_promotions,
+    "MEAN WAIT" => format!("{:.2}ms", self.mean_wait_ms),
 }

@@ -1,0 +1,71 @@
+//! The timing of a disk with one arm, which serves one operation at a time, in order of arrival.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::time::Duration;
+
+/// How long a disk's operations take. The default takes no time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Speed {
+    /// The time to reach any position but the one at which the last operation ended.
+    pub(crate) seek: Duration,
+    /// `None` if transfers take no time.
+    pub(crate) bytes_per_second: Option<u64>,
+}
+
+impl Speed {
+    /// A typical hard disk.
+    pub(crate) const HDD: Self =
+        Self { seek: Duration::from_millis(8), bytes_per_second: Some(150_000_000) };
+
+    fn transfer(self, bytes: u64) -> Duration {
+        let nanos = |rate: u64| bytes.saturating_mul(1_000_000_000) / rate.max(1);
+        Duration::from_nanos(self.bytes_per_second.map_or(0, nanos))
+    }
+
+    /// The time of an operation that has to seek.
+    pub(crate) fn random(self, bytes: u64) -> Duration {
+        self.seek + self.transfer(bytes)
+    }
+}
+
+/// A disk's position and queue. Times are relative to any fixed origin.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Arm {
+    head: Option<u64>,
+    /// The end of the last queued operation.
+    pub(crate) free_at: Duration,
+    /// The total time of all operations.
+    pub(crate) busy: Duration,
+}
+
+impl Arm {
+    /// Queues an operation, and returns the time at which it ends. An empty one only waits for the queue.
+    pub(crate) fn serve(&mut self, speed: Speed, now: Duration, at: u64, bytes: u64) -> Duration {
+        self.free_at = self.free_at.max(now);
+        if bytes > 0 {
+            let seeks = self.head.replace(at.wrapping_add(bytes)) != Some(at);
+            let time = if seeks { speed.random(bytes) } else { speed.transfer(bytes) };
+            self.free_at += time;
+            self.busy += time;
+        }
+        self.free_at
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operations_queue_and_only_a_jump_costs_a_seek() {
+        let ms = Duration::from_millis;
+        let (speed, mut arm) =
+            (Speed { seek: ms(8), bytes_per_second: Some(1_000) }, Arm::default());
+        assert_eq!(arm.serve(speed, ms(0), 100, 7), ms(15));
+        assert_eq!(arm.serve(speed, ms(1), 107, 2), ms(17));
+        assert_eq!(arm.serve(speed, ms(1), 0, 0), ms(17), "a sync leaves the arm in place");
+        assert_eq!(arm.serve(speed, ms(50), 109, 1), ms(51));
+        assert_eq!(arm.serve(speed, ms(50), 100, 1), ms(60), "idle time is not saved up");
+        assert_eq!(arm.busy, ms(27));
+    }
+}

@@ -1,0 +1,134 @@
+//! Moves on a disk with one arm, where they delay reads.
+
+use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+
+use super::*;
+use crate::{
+    arm::Speed,
+    tiering::replay::{Score, replay_pieces},
+};
+
+const SETUP: Setup =
+    Setup { fast_share: 0.1, delay: Duration::from_millis(20), bytes_per_second: 64 << 20 };
+
+fn reads(chunks: impl IntoIterator<Item = u64>, bytes: u32, gap_us: u64) -> Vec<Request> {
+    let read = |(number, chunk): (u64, u64)| Request {
+        time_us: number * gap_us,
+        offset: chunk * CHUNK_BYTES,
+        bytes,
+        volume: 0,
+        is_read: true,
+    };
+    (0..).zip(chunks).map(read).collect()
+}
+
+/// Eight passes over 200 chunks in one scattered order.
+fn passes() -> Vec<u64> {
+    let mut order: Vec<_> = (0..200).collect();
+    order.shuffle(&mut StdRng::seed_from_u64(1));
+    order.repeat(8)
+}
+
+fn scores<const N: usize>(requests: &[Request], names: [&str; N]) -> [Score; N] {
+    let scores = replay(requests, SETUP).scores;
+    names.map(|name| *scores.iter().find(|score| score.name == name).unwrap())
+}
+
+/// A model with a hard disk, on which volume 1 has been read without pause.
+fn contended() -> Model {
+    let mut model = Model::new([20, 0, 2_000], 500);
+    model.policy.set_timing(Timing { speed: Speed::HDD, latency: Duration::ZERO });
+    for chunk in 0..100 {
+        model.access(1, chunk * 7 % 100 * CHUNK_BYTES, BLOCK, true);
+    }
+    model
+}
+
+#[test]
+fn guesses_are_followed_only_if_the_reader_leaves_time_for_them() {
+    let compared = |gap_us| scores(&reads(passes(), 4_096, gap_us), ["tidewater", "no-prediction"]);
+    let [with, without] = compared(25_000);
+    assert!(10 * with.mean_wait < without.mean_wait, "{with:?} {without:?}");
+    let [with, without] = compared(0);
+    assert_eq!((with.mean_wait, with.bytes_moved), (without.mean_wait, without.bytes_moved));
+}
+
+#[test]
+fn a_read_waits_for_the_moves_ahead_of_it() {
+    let [lru] = scores(&reads(passes(), 4_096, 0), ["lru"]);
+    assert!(lru.mean_wait > 2 * Speed::HDD.seek, "{lru:?}");
+}
+
+#[test]
+fn misses_are_not_promoted_if_that_costs_more_than_their_reuse_saves() {
+    // A quarter of the chunks are read a second time, soon after the first.
+    let chunks = (0..4_000).flat_map(|n| [Some(2 * n + 20), (n % 4 == 0).then_some(2 * n)]);
+    let [own, lru] = scores(&reads(chunks.flatten(), 4_096, 0), ["tidewater", "lru"]);
+    assert!(own.slow_disk_time < 1.2 && lru.slow_disk_time > 2.0, "{own:?} {lru:?}");
+}
+
+#[test]
+fn the_time_saved_excludes_the_waiting_that_guesses_cause() {
+    let saved = |copies: bool| {
+        let mut model = Model::new([20, 0, 999], 200);
+        model.policy.set_timing(Timing { speed: Speed::HDD, latency: Duration::ZERO });
+        for chunk in passes() {
+            model.step(4 * STEP);
+            // A read of volume 2 arrives just as a guess starts to occupy the disk.
+            let guessed =
+                (0..200).map(|chunk| id(1, chunk)).find(|&id| model.policy.is_guessed(id));
+            if let Some(chunk) = guessed.filter(|_| copies) {
+                model.policy.copies(model.now, Move { chunk, from: 2, to: 0 });
+            }
+            model.rule(2, Rule { pin: Some(2), no_prediction: true, ..Rule::default() });
+            model.access(2, 0, BLOCK, true);
+            model.step(4 * STEP);
+            model.access(1, chunk * CHUNK_BYTES, BLOCK, true);
+        }
+        model.policy.benefit(1)
+    };
+    let (free, charged) = (saved(false), saved(true));
+    assert!(free.early_reads > 500 && charged.early_reads > 500, "{free:?} {charged:?}");
+    assert_eq!(free.saved, Speed::HDD.seek * free.early_reads as u32);
+    assert!(charged.saved < free.saved / 10, "{charged:?}");
+}
+
+#[test]
+fn promotions_that_no_reader_needs_wait_for_a_pause_unless_they_are_ordered() {
+    for prewarm in [false, true] {
+        let mut model = contended();
+        model.rule(2, Rule { prewarm, ..Rule::default() });
+        for step in 0..300 {
+            model.access(1, (100 + step * 7 % 400) * CHUNK_BYTES, BLOCK, true);
+            let write = Access { segment: (2, 0), offset: 0, bytes: BLOCK, is_read: false };
+            model.policy.access(model.now, &write, &model.chunks);
+        }
+        assert_eq!(model.count(2, 0..1, 0), usize::from(prewarm));
+        model.wait(3);
+        assert_eq!(model.count(2, 0..1, 0), 1);
+    }
+}
+
+#[test]
+fn the_demotion_of_new_data_does_not_stop_guesses() {
+    let mut model = Model::new([20, 0, 999], 200);
+    model.policy.set_timing(Timing { speed: Speed::HDD, latency: Duration::ZERO });
+    for chunk in 0..200 {
+        model.policy.copies(model.now, Move { chunk: id(1, chunk), from: 0, to: 2 });
+    }
+    model.wait(10);
+    for chunk in passes().into_iter().take(400) {
+        model.step(Duration::from_millis(15));
+        model.access(1, chunk * CHUNK_BYTES, BLOCK, true);
+    }
+    assert!(model.policy.benefit(1).early_reads > 100, "{:?}", model.policy.benefit(1));
+}
+
+#[test]
+fn a_piece_is_filled_by_its_miss_and_dropped_by_a_write() {
+    let mut requests = reads([0, 0, 0, 0], 4_096, 100_000);
+    assert_eq!(replay_pieces(&requests, SETUP, CHUNK_BYTES).mean_wait, Duration::ZERO);
+    requests[2].is_read = false;
+    let score = replay_pieces(&requests, SETUP, CHUNK_BYTES);
+    assert_eq!((score.mean_wait, score.bytes_moved), (Speed::HDD.random(256 << 10), 512 << 10));
+}

@@ -1,0 +1,140 @@
+//! Estimates what readers wait for the slowest tier, and how much of that its moves cause.
+//!
+//! A device does not report what delayed a read, so the shard's slow reads and moves are played against a model of it.
+
+use std::time::Duration;
+
+use super::{CHUNK_BYTES, table::ChunkId};
+use crate::arm::{Arm, Speed};
+
+/// Weight of the newest sample in the averages.
+const SAMPLE_WEIGHT: f32 = 1.0 / 32.0;
+/// Weight that past write-backs keep at each cold chunk. They could otherwise stop the promotions that update them.
+const WRITE_BACK_MEMORY: f32 = 1.0 - 1.0 / 256.0;
+/// Idle time is saved up for this many moves, because guesses run ahead of the reader.
+const IDLE_MOVES_MAX: f32 = 4.0;
+/// A chunk is promoted for its frequency after this many further reads.
+const FOLLOWERS_MAX: u8 = 2;
+/// The device is contended while a move costs this many misses, until this long after the last cold read.
+const CONTENDED_COST: f32 = 0.5;
+const CONTENDED_HOLD: Duration = Duration::from_mins(1);
+/// Readers have paused after this long without a cold read. If moves have lately cost next to nothing, the
+/// short pause suffices: it only keeps them out of the start of a burst.
+const PAUSE: Duration = Duration::from_secs(1);
+const SHORT_PAUSE: Duration = Duration::from_millis(250);
+const NEGLIGIBLE_COST: f32 = 0.01;
+/// Bounds the model's queue, which would grow without limit if the device is faster than assumed.
+const QUEUE_MAX: Duration = Duration::from_millis(250);
+
+/// The timing of the slowest tier. By default, nothing takes time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Timing {
+    pub(crate) speed: Speed,
+    /// Added to each operation, without delaying the others.
+    pub(crate) latency: Duration,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Waits {
+    pub(super) timing: Timing,
+    arm: Arm,
+    /// The volume of the latest guess, and the end of its move on the device.
+    guess: (u64, Duration),
+    /// The end of the latest cold read.
+    answered: Duration,
+    /// The chunk of that read, and its further reads.
+    last: Option<(ChunkId, u8)>,
+    /// Seconds in which no reader waited, and which no move would have used.
+    idle: f32,
+    /// The mean share of a move that would not fit into the idle time, if each cold chunk were promoted.
+    exposure: f32,
+    /// The mean number of further reads of a cold chunk.
+    followers: f32,
+    /// The mean number of evictions per promotion that write to the device.
+    write_backs: f32,
+    /// Whether the latest move was a promotion.
+    has_promoted: bool,
+}
+
+impl Waits {
+    /// The time that a small read waits for an idle device.
+    pub(super) fn miss(&self) -> Duration {
+        self.timing.speed.seek + self.timing.latency
+    }
+
+    fn move_time(&self) -> Duration {
+        self.timing.speed.random(CHUNK_BYTES)
+    }
+
+    /// The seconds for which a promotion and its eviction occupy the device.
+    fn swap_seconds(&self) -> f32 {
+        self.move_time().as_secs_f32() * (1.0 + self.write_backs)
+    }
+
+    /// Records a read. It is cold if it is slow, or fast only because of a guess.
+    pub(super) fn read(&mut self, now: Duration, id: ChunkId, is_cold: bool) {
+        let repeated = self.last.as_mut().filter(|(last, _)| *last == id);
+        let is_new = repeated.map(|(_, count)| *count = FOLLOWERS_MAX.min(*count + 1)).is_none();
+        if !is_cold {
+            return;
+        }
+        let needed = self.swap_seconds();
+        let idle = now.saturating_sub(self.answered).as_secs_f32();
+        self.idle = (self.idle + idle).min(IDLE_MOVES_MAX * needed);
+        self.answered = self.answered.max(now);
+        if is_new && needed > 0.0 {
+            let hidden = self.idle.min(needed);
+            self.idle -= hidden;
+            self.write_backs *= WRITE_BACK_MEMORY;
+            self.exposure += SAMPLE_WEIGHT * (1.0 - hidden / needed - self.exposure);
+            let followers = self.last.replace((id, 0)).map_or(0, |(_, count)| count);
+            self.followers += SAMPLE_WEIGHT * (f32::from(followers) - self.followers);
+        }
+    }
+
+    /// Whether a move would delay readers: they have needed the device lately, and leave it little idle time.
+    pub(super) fn is_contended(&self, now: Duration) -> bool {
+        self.move_cost() > CONTENDED_COST && now < self.answered + CONTENDED_HOLD
+    }
+
+    /// Whether a cold read has ended so lately that the next one would probably queue behind a move.
+    pub(super) fn is_busy(&self, now: Duration) -> bool {
+        let pause = if self.move_cost() > NEGLIGIBLE_COST { PAUSE } else { SHORT_PAUSE };
+        !self.move_time().is_zero() && now < self.answered + pause
+    }
+
+    /// Queues a slow read. Returns the volume of the latest guess, and the time by which that delays the read.
+    pub(super) fn slow_read(&mut self, now: Duration, at: u64, bytes: u64) -> (u64, Duration) {
+        self.arm.free_at = self.arm.free_at.min(now + QUEUE_MAX);
+        self.answered = self.arm.serve(self.timing.speed, now, at, bytes) + self.timing.latency;
+        (self.guess.0, self.guess.1.saturating_sub(now).min(self.move_time()))
+    }
+
+    /// Queues the read or write of a whole chunk.
+    pub(super) fn copy(&mut self, now: Duration, id: ChunkId, is_guess: bool, is_write: bool) {
+        // A write that follows no promotion makes room for new data, and is not the cost of a promotion.
+        let follows_promotion = std::mem::replace(&mut self.has_promoted, !is_write);
+        if !is_write {
+            self.write_backs *= 1.0 - SAMPLE_WEIGHT;
+        } else if follows_promotion {
+            self.write_backs += SAMPLE_WEIGHT;
+        }
+        let end = self.arm.serve(self.timing.speed, now, id.position(), CHUNK_BYTES);
+        if is_guess {
+            self.guess = (id.segment.0, end);
+        }
+    }
+
+    /// The waiting that a move is expected to cause, in misses.
+    pub(super) fn move_cost(&self) -> f32 {
+        self.exposure * self.swap_seconds() / self.miss().as_secs_f32().max(1e-6)
+    }
+
+    /// The share of guesses that must come true to save more waiting than they cause. It may exceed 1.
+    pub(super) fn break_even(&self, promotes_on_miss: bool) -> f32 {
+        // A guess that finds no idle time is overtaken by its reader, and saves only the further reads, or the move
+        // that the miss would have started.
+        let replaced = if promotes_on_miss { self.move_cost() } else { self.followers };
+        self.move_cost() / (1.0 - self.exposure + replaced).max(1e-6)
+    }
+}
