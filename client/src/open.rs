@@ -58,8 +58,8 @@ pub struct Open {
 pub(crate) enum Intent {
     /// An ordinary new attachment.
     New,
-    /// A gateway's attachment, which continues `tenure` if no other writer has had the volume since. If the gateway
-    /// `has_clients` from before its restart, the attachment replaces the one that protects them.
+    /// Every attach by a gateway. It keeps the recorded lock generation, `tenure` (0 if none), unless another writer
+    /// has had the volume. If the gateway `has_clients` that may reconnect, a failed attach is not undone.
     Continue { tenure: u64, has_clients: bool },
     /// Begins or resumes a rollback to this snapshot, during which the volume accepts no other attachment.
     RollBack(String),

@@ -93,6 +93,7 @@ pub(super) struct Attached {
     pub(super) is_expiring: bool,
     pub(super) durability: Durability,
     pub(super) sizes: Arc<[u64]>,
+    /// The lock generation. For the destination of a handover, it is the one that applies after the move.
     pub(super) tenure: u64,
 }
 

@@ -11,13 +11,11 @@ use std::{
 use tidewater_proto::peer::{Reply, USES_RESERVE};
 use tokio::sync::Notify;
 
-/// Attempt timeout in ticks.
 pub(super) const TRY_TICKS: u64 = 10;
 
 /// Identity of a connection within a session; never used again.
 pub(crate) type LinkId = u64;
 
-/// The result of waiting for an attempt.
 #[derive(Debug)]
 pub(crate) enum AttemptResult {
     /// The server answered.

@@ -6,9 +6,7 @@ use tidewater_proto::{frame::Frame, link::LinkError};
 
 /// Connects to shards. A connection carries frames in order, each way, until one side ends it.
 pub(crate) trait Dial: Clone + 'static {
-    /// The receiving half of a connection.
     type Reader: FrameSource;
-    /// The sending half of a connection.
     type Sender: FrameSink;
 
     /// Connects to `address`. Must run in a `LocalSet`; the caller applies the timeout.
@@ -18,7 +16,6 @@ pub(crate) trait Dial: Clone + 'static {
     ) -> impl Future<Output = Result<(Self::Reader, Self::Sender), LinkError>>;
 }
 
-/// The reading end of a connection.
 pub(crate) trait FrameSource: 'static {
     /// Reads the next frame. Returns `None` if the peer closed the connection between frames. A truncated or invalid
     /// frame is an error.

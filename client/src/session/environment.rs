@@ -107,7 +107,6 @@ impl Control for MetaClient {
     }
 }
 
-/// The external dependencies of a session.
 pub(crate) struct Environment<D> {
     /// Transport to the chunkserver shards.
     pub(crate) dial: D,

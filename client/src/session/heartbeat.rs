@@ -1,6 +1,6 @@
-//! Sends the heartbeats of all sessions of this process, in one call per cluster and period.
+//! Sends the heartbeats of all sessions of this process, in one call per [`Caller`] and period.
 //!
-//! Each cluster has its own thread, so that a busy or blocked caller does not look dead. The thread also repeats
+//! Each `Caller` has its own thread, so that a busy or blocked program does not look dead. The thread also repeats
 //! the detaches that failed, and exits when it has nothing left to do. The heartbeat of a limited session carries its
 //! usage, and the reply carries its share of the limits. A change in the sessions' reports causes an early heartbeat.
 
@@ -43,11 +43,11 @@ pub(super) type Target = (String, Vec<String>);
 /// A [`Target`] and the directory of the sessions' credentials. A certificate may vouch only for its own sessions.
 type Caller = (String, Vec<String>, Option<PathBuf>);
 
+/// Must run on the session's thread, to which its credentials are scoped.
 fn caller((cluster, endpoints): Target) -> Caller {
     (cluster, endpoints, tls::current().ok().flatten().map(|own| own.directory().to_owned()))
 }
 
-/// The sessions of one cluster.
 type Sessions = BTreeMap<u64, Registered>;
 
 struct Registered {
@@ -140,6 +140,7 @@ impl Drop for Heartbeat {
 }
 
 fn spawn(target: Caller) -> std::io::Result<()> {
+    // This captures the calling session's credentials. The new thread would see only the process's default.
     let meta = MetaClient::new(&target.1).map_err(std::io::Error::other)?;
     let (started, result) = std::sync::mpsc::sync_channel(1);
     std::thread::Builder::new().name("tw-heartbeat".to_owned()).spawn(move || {

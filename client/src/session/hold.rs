@@ -7,8 +7,8 @@
 //! 2. The destination's first write waits while the session calls `ClaimLock`: [`State::Claiming`].
 //! 3. The source's watch reports the claim. The source finishes its requests and flushes: [`State::Draining`].
 //! 4. The source ends and yields. If it takes over 500 ms, the leader removes it and raises the fencing token instead.
-//! 5. The leader answers the claim once no write of the source can take effect, and the destination is
-//!    [`State::Holding`] (INV-HANDOVER).
+//! 5. Once no write of the source can take effect, the attachment is `ready` (INV-HANDOVER). The leader then tries to
+//!    snapshot the volume, and answers the claim. The destination is [`State::Holding`], and its write proceeds.
 //!
 //! docs/internals/handover.md has the diagram. meta/src/service/handover/tests.rs includes this file, and runs it against
 //! the leader's rules.
@@ -25,9 +25,9 @@ pub(super) enum State {
     Incoming,
     /// A destination whose writes wait for the answer to its claim.
     Claiming,
-    /// Every session except a destination starts here. If it has been replaced unawares, primaries refuse its token.
+    /// Any session but a destination starts here, even a reader. If it was replaced, primaries refuse its token.
     Holding,
-    /// A source that finishes the requests that are already queued, and then ends.
+    /// A source that finishes its queued requests and ends. `follow_handovers` blocks later ones by taking all slots.
     Draining,
     /// The session was closed or fenced. Every further request fails.
     Ended,
@@ -41,7 +41,7 @@ pub(super) enum Input<'a> {
     WriteInDoubt,
     /// The leader has answered a call with the session's attachment. Answers may overtake each other.
     Answer(Call, &'a rpc::Attachment),
-    /// The session is ready to drain, in case a destination has claimed the lock.
+    /// Starts [`State::Draining`] if a destination has claimed the lock, and otherwise does nothing.
     OfferDrain,
     /// The leader no longer has the attachment.
     Fenced,
@@ -77,7 +77,7 @@ pub(super) enum Release {
     HandOver { needs_fence: bool },
 }
 
-/// A session's hold on its volume.
+/// `state` is what the session does locally, and `stage` is the leader's view. Only a source is `Stage::Claimed`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hold {
     pub(super) state: State,

@@ -154,7 +154,6 @@ impl<D: Dial> Layer<D> {
         }
     }
 
-    /// Builds the error for a reply that does not match its request.
     pub(super) fn unexpected_reply(&self, part: Part) -> BlockError {
         let (offset, len) = (self.offset_of(part), part.extent.len());
         BlockError { kind: Kind::Corrupt, outcome: Outcome::Unknown, offset, len, tries: 1 }
@@ -552,7 +551,6 @@ impl<D: Dial> Layer<D> {
         Ok(combine(&own?, &parent, |is_own, has_data| has_data && !is_own))
     }
 
-    /// The extents of a snapshot or a clone.
     pub(super) async fn layered_extents(&self, part: Part) -> Result<Vec<Run>, BlockError> {
         // Ask for the stored chunks last, so that a chunk that is copied up meanwhile appears in one of the lists.
         let inherited = self.inherited_extents(part).await?;

@@ -30,10 +30,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_STEPS: u32 = 10;
 const PROBE_STEP: Duration = Duration::from_millis(100);
 
-/// A shard of a server.
 pub(crate) type ShardKey = (ServerId, usize);
 
-/// Why a connection could not be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
     #[error("connection timed out")]
@@ -76,7 +74,6 @@ struct Link<S> {
     congestion: Rc<RefCell<Congestion>>,
 }
 
-/// All connections of a session.
 pub(crate) struct Links<D: Dial> {
     dial: D,
     hello: rpc::Hello,

@@ -28,11 +28,12 @@ use super::{
 };
 use crate::{error::Kind, retry::Event};
 
-/// The leader holds a call for up to 2.5 s.
+/// The leader holds a claim for up to 2.5 s, and 2 s more for its snapshot. A call that times out is repeated.
 const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(4), total: Duration::from_secs(6) };
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// Every session has one, including readers and shared writers. It is not itself the volume's exclusive lock.
 pub(super) struct Lock {
     pub(super) session: SessionId,
     pub(super) volume: VolumeId,
@@ -40,7 +41,7 @@ pub(super) struct Lock {
     /// The cluster to which heartbeats go.
     pub(super) target: Option<Target>,
     hold: Cell<Hold>,
-    /// [`State::Ended`] for any thread. The heartbeat thread also sets it, when an expiring attachment has ended.
+    /// [`State::Ended`] for any thread, also after a clean close. The heartbeat thread sets it for an expiring session.
     pub(super) fenced: Arc<AtomicBool>,
     /// [`Hold::stage`] for any thread.
     pub(super) stage: watch::Sender<Stage>,
@@ -109,7 +110,7 @@ impl Lock {
         if self.is_fenced() { Err(Kind::Fenced) } else { Ok(()) }
     }
 
-    /// Follows handovers. Returns true when this session is a source that must drain, or false when it has ended.
+    /// The source's side: returns true when another host has claimed the lock, or false when this session has ended.
     pub(super) async fn await_claim(&self) -> bool {
         loop {
             // Between handovers no call is open at the leader. The map's watch signals the next announcement.

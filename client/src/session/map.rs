@@ -98,7 +98,6 @@ impl Map {
         (self.boot_time)()
     }
 
-    /// Returns the cached route of a segment.
     pub(super) fn route(&self, segment: u32) -> Option<Rc<Route>> {
         self.routes.borrow().get(&segment).cloned()
     }

@@ -13,7 +13,6 @@ use tokio::io::AsyncRead;
 use super::dial::FrameSource;
 use crate::{offload::Offload, socket::Reader};
 
-/// Reads frames from one socket.
 pub(crate) struct FrameReader<R> {
     socket: Reader<R>,
     offload: Arc<Offload>,

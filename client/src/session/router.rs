@@ -45,7 +45,6 @@ use crate::{
 
 /// Interval between checks for timed-out attempts.
 const TICK: Duration = Duration::from_millis(50);
-/// Time between checks for idle connections.
 const IDLE_CHECK: Duration = Duration::from_mins(1);
 /// Ticks without an attempt after which the ticker pauses, so that a process with many idle volumes uses no CPU.
 const PAUSE_TICKS: u64 = 40;
@@ -74,7 +73,6 @@ pub(super) struct Router<D: Dial> {
     pub(super) offload: Arc<Offload>,
 }
 
-/// The successful result of a request.
 #[derive(Debug)]
 pub(super) enum PartDone {
     /// The server's answer; never a refusal.

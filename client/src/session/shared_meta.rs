@@ -16,7 +16,7 @@ thread_local! {
     static CLIENTS: RefCell<BTreeMap<Vec<String>, Weak<MetaClient>>> = RefCell::default();
 }
 
-/// This thread's client for `endpoints`. Its connections close with its last user.
+/// This thread's client for `endpoints`, with its first user's credentials. Its connections close with its last user.
 pub(crate) fn client(endpoints: &[String]) -> Result<Rc<MetaClient>, MetaError> {
     CLIENTS.with_borrow_mut(|clients| {
         if let Some(client) = clients.get(endpoints).and_then(Weak::upgrade) {

@@ -61,7 +61,7 @@ impl Dial for Sockets {
 }
 
 impl Sockets {
-    /// Starts TLS if the process uses it, and then the writer task.
+    /// Starts TLS with this thread's credentials, if it has any, and then the writer task.
     pub(super) async fn frame(&self, socket: Socket) -> io::Result<(SocketReader, SocketSender)> {
         let stream = match socket {
             Socket::Near(socket) => {

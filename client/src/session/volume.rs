@@ -73,7 +73,6 @@ impl<D: Dial> Deref for LocalVolume<D> {
 }
 
 impl<D: Dial> LocalVolume<D> {
-    /// Attaches a volume using the given environment.
     pub(super) async fn open_in(
         environment: Environment<D>,
         volume: &str,

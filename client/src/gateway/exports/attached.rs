@@ -60,7 +60,7 @@ impl Attached {
         }
     }
 
-    /// Records that the attachment has ended, if that is new. Returns the stage of its handover in that case.
+    /// Records, once, that the attachment has ended, even by a clean handover. Returns its handover stage that time.
     pub(super) fn note_fence(&mut self, store: &StateStore) -> Option<HandoverStage> {
         if self.fenced_at.is_some() || !self.export.is_fenced() {
             return None;

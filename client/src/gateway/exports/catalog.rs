@@ -20,7 +20,6 @@ const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Receives a result, or the reason for a refusal, which is sent to the client.
 pub(super) type Reply<T> = oneshot::Sender<Result<T, String>>;
 
-/// A query to the manager of the exports.
 pub(crate) enum Query {
     Export(String, Reply<Rc<ExportHandle>>),
     Names(Reply<Vec<String>>),

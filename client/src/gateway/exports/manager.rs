@@ -198,6 +198,7 @@ impl<'a> Manager<'a> {
         }
     }
 
+    /// Asks meta about the attachments that no heartbeat has confirmed, or about all of them before a `reload`.
     fn check(&self, reload: Option<Vec<ExportConfig>>) {
         let is_due = |each: &&Attached| reload.is_some() || !each.export.take_confirmation();
         let due: Vec<_> =

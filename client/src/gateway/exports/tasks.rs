@@ -33,7 +33,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const META_CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(3), total: Duration::from_secs(10) };
 
-/// The result of background work.
 pub(super) enum Done {
     Opened(ExportConfig, Result<Rc<ExportHandle>, GatewayError>),
     Closed(String, Result<(), GatewayError>),

@@ -90,7 +90,7 @@ impl<'a> WantedExports<'a> {
         }
         self.listed = names;
         for mut config in configs {
-            // A pending export stays_attached the policy that a failed attempt has left it.
+            // A pending export keeps the policy that a failed attempt has left it.
             if let Some(known) = self.wanted.get(config.name())
                 && config.take_over == TakeOver::Any
                 && known.config.take_over == TakeOver::Own

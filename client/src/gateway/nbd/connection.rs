@@ -39,7 +39,6 @@ const FAILURES_EVERY: Duration = Duration::from_secs(1);
 /// Timeout for completing requests and sending their replies when a connection closes.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Ended {
     #[error("client closed the session: {0:?}")]

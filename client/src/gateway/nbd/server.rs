@@ -35,7 +35,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent rejections with an error reply. Further connections are simply closed.
 const SURPLUS_MAX: usize = 64;
 
-/// Timeout for sending a rejection to a client.
 const REFUSAL_MAX: Duration = Duration::from_secs(1);
 
 /// An NBD server for a set of block devices. Must run in a tokio `LocalSet`.
