@@ -40,12 +40,13 @@ const DETACHES_AT_ONCE: usize = 32;
 /// A cluster's id and the configured addresses of its meta nodes.
 pub(super) type Target = (String, Vec<String>);
 
-/// A [`Target`] and the directory of the sessions' credentials. A certificate may vouch only for its own sessions.
-type Caller = (String, Vec<String>, Option<PathBuf>);
+/// A [`Target`], and the directory and mode of the sessions' credentials. A certificate may vouch only for its own sessions.
+type Caller = (String, Vec<String>, Option<(PathBuf, u8)>);
 
 /// Must run on the session's thread, to which its credentials are scoped.
 fn caller((cluster, endpoints): Target) -> Caller {
-    (cluster, endpoints, tls::current().ok().flatten().map(|own| own.directory().to_owned()))
+    let own = tls::current().ok().flatten();
+    (cluster, endpoints, own.map(|own| (own.directory().to_owned(), own.mode() as u8)))
 }
 
 type Sessions = BTreeMap<u64, Registered>;
