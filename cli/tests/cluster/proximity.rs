@@ -7,7 +7,7 @@ use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, DeviceSpec};
 use tidewater_client::{Handover, Open, Volume, blocking};
 use tidewater_proto::rpc;
 
-use crate::{binary::tidewater, migration::run, scene::four_servers};
+use crate::{binary::tidewater, golden::pin, migration::run, scene::four_servers};
 
 const SEGMENTS: u64 = 6;
 const SEGMENT: u64 = 4 << 20;
@@ -56,10 +56,14 @@ fn reads_follow_the_lock_unless_the_volume_opts_out() {
     let devices = vec![DeviceSpec { iops: Some(50_000), ..DeviceSpec::default() }];
     let spec = ClusterSpec { metas: 1, chunkservers: 3, devices, ..four_servers(SEGMENT) };
     let mut cluster = Cluster::start(spec).unwrap();
-    run(&cluster, "predict set --interval 500ms").expect_code(0);
+    run(&cluster, "predict set --mode auto --interval 500ms").expect_code(0);
     let volume =
         cluster.create_volume("shop", SEGMENTS * SEGMENT, 3, rpc::Durability::Sync).unwrap().id;
-    run(&cluster, "predict unfollow shop").expect_code(0);
+    pin(
+        "predict",
+        "predict unfollow",
+        &run(&cluster, "predict unfollow shop").expect_code(0).json(),
+    );
     assert!(run(&cluster, "predict unfollow missing").stderr.contains("missing"));
     let source = open(&cluster, "h1");
     for segment in 0..SEGMENTS {
@@ -73,7 +77,7 @@ fn reads_follow_the_lock_unless_the_volume_opts_out() {
     });
     prints(&cluster, "decision list", |list| !list.to_string().contains("proximity")).unwrap();
 
-    run(&cluster, "predict follow shop").expect_code(0);
+    pin("predict", "predict follow", &run(&cluster, "predict follow shop").expect_code(0).json());
     read_until(&mut cluster, &source, "h1 to serve the reads", |c| leads_all(c, volume, 0));
     for command in ["top volumes", "metrics query volume_local_read_ratio"] {
         read_until(&mut cluster, &source, command, |cluster| {

@@ -227,6 +227,8 @@ fn a_server_that_reads_slowly_leads_nothing() {
     for at in (0..SEGMENTS * LARGE_SEGMENT_BYTES).step_by(PIECE) {
         scene.disk.write_at(at, vec![1; PIECE]).expect("written");
     }
+    // The segment that was written last would otherwise be read from memory.
+    scene.cluster.destage().expect("destaged");
     is_left_out(&mut scene, (Access::Read, Effect::Delay(MILD_DELAY)), read);
 }
 

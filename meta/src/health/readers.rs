@@ -13,13 +13,10 @@ use tidewater_proto::{
     ids::{ServerId, VolumeId},
 };
 
-use crate::{
-    state::{
-        State,
-        predict::Mode,
-        rows::{AttachmentRow, Holder, Topology},
-    },
-    telemetry::Frame,
+use crate::state::{
+    State,
+    predict::Mode,
+    rows::{AttachmentRow, Holder, Topology},
 };
 
 /// The round-trip times in microseconds that labels imply. A measurement can only raise them, except on the same host.
@@ -49,6 +46,11 @@ impl Location {
     /// Whether some servers are nearer than others.
     pub(crate) fn has_preference(&self) -> bool {
         is_nearer(self.range[0], self.range[1])
+    }
+
+    /// Whether it means anything to call a server local: some are nearer than others, or all are on this host.
+    pub(crate) fn has_local_servers(&self) -> bool {
+        self.has_preference() || self.range[0] == SAME_HOST
     }
 
     /// Whether no other server is nearer than `server`.
@@ -116,17 +118,6 @@ impl Readers {
     pub(crate) fn is_awaited(&self, volume: VolumeId, server: ServerId) -> bool {
         let next = self.get(volume).filter(|r| r.is_followed).and_then(|r| r.next.as_ref());
         next.is_some_and(|(_, at)| is_nearer(at.distance(server), at.range[1]))
-    }
-
-    /// The share of the volume's reads that its reader's nearest servers answered. `None` without reads or a single
-    /// reader, and if all servers are equally near without being on its host.
-    pub(crate) fn local_share(&self, frame: &Frame, volume: VolumeId) -> Option<f64> {
-        let (at, load) = (&self.get(volume)?.location, frame.volumes.get(&volume)?);
-        let local = load.servers.iter().filter(|(server, _)| at.is_local(**server));
-        let local = local.fold(0.0, |sum, (_, rates)| sum + rates.reads);
-        let is_defined =
-            load.load.rates.reads > 0.0 && (at.has_preference() || at.range[0] == SAME_HOST);
-        is_defined.then(|| (local / load.load.rates.reads).min(1.0))
     }
 
     /// The readers after the changes in `state`.

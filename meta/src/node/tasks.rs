@@ -34,11 +34,14 @@ pub(super) fn spawn_all(
             })
         }};
     }
+    let all = Arc::clone(handles);
     let loops = Loops {
         predictor: Arc::clone(&handles.predictor),
         consensus: Arc::clone(&handles.consensus),
         fleet: Arc::clone(&handles.fleet),
-        failover: Arc::clone(&handles.failover),
+        standbys: Box::new(move |state, term| {
+            all.failover.standbys(state, term, all.consensus.now())
+        }),
         telemetry: Arc::clone(&handles.telemetry),
         warnings: Arc::clone(&handles.warnings),
         dir: handles.config.dir.clone(),

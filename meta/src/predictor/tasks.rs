@@ -27,9 +27,8 @@ use super::{
 use crate::{
     consensus::Consensus,
     health::{load_map::LoadMap, readers::Observations, warnings::Warnings},
-    leader::failover::Failover,
     reports::Fleet,
-    state::{command::Command, predict::Op},
+    state::{State, command::Command, predict::Op, rows::Topology},
     sync::lock,
     telemetry::{
         Estimates, Frame, Telemetry,
@@ -49,12 +48,15 @@ const PURSUIT_MS: u64 = 10_000;
 /// The least time between two writes of the [`Memory`].
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Returns the location of each supervised volume's standby, as known in the given term of leadership.
+type Standbys = dyn Fn(&State, u64) -> BTreeMap<VolumeId, Topology> + Send + Sync;
+
 /// The inputs and outputs of the two loops, which they share with their blocking threads.
 pub(crate) struct Loops {
     pub(crate) predictor: Arc<Predictor>,
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) fleet: Arc<Fleet>,
-    pub(crate) failover: Arc<Failover>,
+    pub(crate) standbys: Box<Standbys>,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) warnings: Arc<Warnings>,
     /// The meta node's data directory.
@@ -180,7 +182,7 @@ impl Watch {
 fn locate_readers(loops: &Loops) {
     let (earlier, consensus) = (Arc::clone(&loops.fleet.detector().readers), &loops.consensus);
     let (term, state) = (consensus.led_term(), &consensus.view().state);
-    let standbys = term.map(|term| loops.failover.standbys(state, term, consensus.now()));
+    let standbys = term.map(|term| (loops.standbys)(state, term));
     let seen = Observations {
         wall_ms: consensus.wall_ms(),
         round_trips: &|host| loops.telemetry.round_trips(host),
@@ -230,7 +232,7 @@ fn observe(loops: &Loops, frame: &Frame, leads: bool) -> Vec<Op> {
         gauges.filter_map(|(&id, gauge)| Some((id, gauge.estimate.utilisation?))).collect();
     lock(&predictor.schedule).measure(&utilisations, loops.consensus.now());
     let readers = Arc::clone(&loops.fleet.detector().readers);
-    let local = frame.volumes.keys().filter_map(|&id| Some((id, readers.local_share(frame, id)?)));
+    let local = frame.volumes.keys().filter_map(|&id| Some((id, frame.local_reads(&readers, id)?)));
     *lock(&predictor.estimates) = Estimates { utilisations, local_reads: local.collect() };
     loops.warnings.set("NODE_SATURATED", monitor.strain.saturated());
     loops.warnings.set("SLO_VIOLATED", monitor.strain.violated(&loops.consensus.view().state));

@@ -219,7 +219,7 @@ async fn get_load(
     };
     let readers = Arc::clone(&fleet.detector().readers);
     for (&id, name) in &volumes {
-        let (affinity, local_reads) = (predictor.volume_score(id), readers.local_share(&frame, id));
+        let (affinity, local_reads) = (predictor.volume_score(id), frame.local_reads(&readers, id));
         reply.volumes.push(rpc::LoadRow { affinity, local_reads, ..volume_row(&frame, id, name) });
     }
     for name in &programs {

@@ -4,6 +4,8 @@ use std::{collections::BTreeMap, ops::AddAssign};
 
 use tidewater_proto::ids::{SegmentId, ServerId, VolumeId};
 
+use crate::health::readers::Readers;
+
 /// The throttled ratio from which a volume's limit, and not its servers, explains its throughput.
 const THROTTLED_MIN: f64 = 0.1;
 
@@ -27,6 +29,15 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
+    /// The share of the volume's reads that its reader's nearest servers answered, if it has reads and a single reader.
+    pub(crate) fn local_reads(&self, readers: &Readers, volume: VolumeId) -> Option<f64> {
+        let (at, load) = (&readers.get(volume)?.location, self.volumes.get(&volume)?);
+        let local = load.servers.iter().filter(|(server, _)| at.is_local(**server));
+        let (local, all) =
+            (local.fold(0.0, |sum, (_, rates)| sum + rates.reads), load.load.rates.reads);
+        (all > 0.0 && at.has_local_servers()).then(|| (local / all).min(1.0))
+    }
+
     /// Whether the volume's own limit holds it back. Faster servers would then not raise its throughput.
     pub(crate) fn is_throttled(&self, volume: VolumeId) -> bool {
         self.throttled_volumes.get(&volume).is_some_and(|&ratio| ratio >= THROTTLED_MIN)

@@ -94,7 +94,7 @@ fn the_fast_loop_follows_the_lock_and_the_ledger_measures_the_gain() {
         assert_eq!((reasons, site.primaries()), (vec![Reason::Proximity], primaries.into()));
         assert_eq!(site.last_decision().paid, Some(true));
         let frame = site.frame(READS, None);
-        assert!(site.readers().local_share(&frame, VOLUME) > Some(0.999));
+        assert!(frame.local_reads(site.readers(), VOLUME) > Some(0.999));
     }
 }
 
