@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tidewater_predict::{
     affinity::Affinity,
-    balancer::{self, Arrival, Policy, Proposal, SUSTAIN, Timeline, defaults, is_nearer},
+    balancer::{self, Arrival, Freedom, Policy, Proposal, SUSTAIN, Timeline, defaults, is_nearer},
     planner::Hold,
 };
 use tidewater_proto::ids::VolumeId;
@@ -62,13 +62,17 @@ pub(super) fn plan(
     earlier: &[Proposal],
     wanted: impl Fn(Arrival) -> bool,
 ) -> Followed {
-    let (mut readers, mut hosts) = (Vec::new(), Vec::new());
+    let (mut readers, mut hosts, mut held) = (Vec::new(), Vec::new(), Vec::new());
     let (policy, may_wait) = {
         let (state, wall_ms) = (&sources.live.read().state, sources.wall_ms);
         let mut relieved = relieved(state, input, sources);
         let is_open = openness(state, wall_ms);
-        for (id, reader) in sources.detector.readers.followed().filter(|(id, _)| is_open(*id)) {
+        for (id, reader) in sources.detector.readers.followed() {
             let Ok(volume) = input.volumes.binary_search(&id) else { continue };
+            if !is_open(id) {
+                held.extend(hold(input, volume, reader).map(|hold| (volume, hold)));
+                continue;
+            }
             let relieved = relieved.remove(&id).unwrap_or_default();
             let (own, next) = (&reader.location, reader.next.as_ref());
             let holder = (Arrival::Holder, own, next.map(|(_, at)| at));
@@ -99,7 +103,20 @@ pub(super) fn plan(
         let (host, arrival) = (hosts[approach.reader].clone(), readers[approach.reader].arrival);
         (approach.proposal, Proximity { host, arrival, distances: approach.distances })
     });
-    Followed { proposals: proposals.collect(), held: found.held }
+    held.extend(found.held);
+    Followed { proposals: proposals.collect(), held }
+}
+
+/// Why an operator's choice keeps the volume at this index far from its reader, if it does.
+fn hold(input: &Input, index: usize, reader: &Reader) -> Option<Hold> {
+    let volume = &input.cluster.volumes[index];
+    let mut read = volume.segments.iter().filter(|segment| segment.reads > 0.0);
+    let is_far = read.any(|s| !reader.location.is_local(input.servers[s.members[0] as usize]));
+    match volume.freedom {
+        Freedom::Pinned if is_far => Some(Hold::Pinned),
+        Freedom::Vetoed if is_far => Some(Hold::Cooldown),
+        _ => None,
+    }
 }
 
 /// Keeps half of the migrations and handovers, and a quarter of the byte budget, for the relief of overload.

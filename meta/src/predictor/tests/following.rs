@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tidewater_predict::planner::Hold;
+
 use super::*;
 use crate::{
     health::readers::{Observations, Readers},
@@ -12,6 +14,7 @@ use crate::{
     state::{
         command::{Attach, Terms},
         handover,
+        migration::Home,
         rows::{AttachMode, Holder, Liveness},
     },
     testing::World,
@@ -161,6 +164,20 @@ fn a_primary_that_an_operator_has_moved_does_not_return_at_once() {
     assert_eq!(site.primaries(), [1, 1, 0, 0]);
     site.read_for(2);
     assert_eq!(site.primaries(), [0, 2, 0, 0]);
+}
+
+#[test]
+fn a_pin_is_named_as_the_reason_why_a_volume_stays_far() {
+    for (host, expected) in [("host-1", None), ("host-2", Some(Hold::Pinned))] {
+        let mut site = Site::with_reader_on(host, Mode::Auto);
+        site.model.log.state.migrations.homes.insert(VOLUME, Home::Anywhere);
+        assert_eq!(site.read_for(3), 0);
+        site.run(|sources, models, monitor| {
+            let round = Round::run(sources, models, &monitor.gauges.servers, true);
+            assert_eq!(round.held().get(&VOLUME).copied(), expected, "{host}");
+            Vec::new()
+        });
+    }
 }
 
 #[test]
