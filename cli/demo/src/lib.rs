@@ -148,14 +148,12 @@ fn space_needed(scenario: Scenario, args: &Options) -> u64 {
     const CLUSTER_BYTES: u64 = 1536 << 20;
     match scenario {
         Scenario::Fleet if args.trace.is_some() => 3 * CLUSTER_BYTES,
-        Scenario::Fleet => 2 * CLUSTER_BYTES,
+        Scenario::Fleet | Scenario::Tiering => 2 * CLUSTER_BYTES,
         Scenario::Faults => {
             let written = args.size.map_or(LOAD_BYTES, |size| size.0.min(LOAD_BYTES));
             CLUSTER_BYTES + u64::from(REPLICAS) * written
         }
-        Scenario::Predict | Scenario::Failover | Scenario::Tiering | Scenario::Zones => {
-            CLUSTER_BYTES
-        }
+        Scenario::Predict | Scenario::Failover | Scenario::Zones => CLUSTER_BYTES,
     }
 }
 

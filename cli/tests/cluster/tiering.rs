@@ -263,5 +263,8 @@ fn the_tiering_demo_plays_the_reads_of_a_trace() {
     };
     assert!(demo(18).expect_code(2).stderr.contains("fewer than 10 reads"));
     let printed = demo(200).expect_code(0).stdout;
-    assert!(printed.contains("with 7MiB") && printed.contains("part 10    10 reads"), "{printed}");
+    assert!(
+        printed.contains("3 replicas of 7MiB") && printed.contains("part 10    10 reads"),
+        "{printed}"
+    );
 }
