@@ -6,7 +6,7 @@ use std::time::Duration;
 /// How long a disk's operations take. The default takes no time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Speed {
-    /// The time to reach any position but the one at which the last operation ended.
+    /// The seek time, which a sequential operation does not incur.
     pub(crate) seek: Duration,
     /// `None` if transfers take no time.
     pub(crate) bytes_per_second: Option<u64>,
@@ -39,7 +39,7 @@ pub(crate) struct Arm {
 }
 
 impl Arm {
-    /// Queues an operation, and returns the time at which it ends. An empty one only waits for the queue.
+    /// Queues an operation, and returns its completion time. An operation of zero bytes only waits for the queue.
     pub(crate) fn serve(&mut self, speed: Speed, now: Duration, at: u64, bytes: u64) -> Duration {
         self.free_at = self.free_at.max(now);
         if bytes > 0 {

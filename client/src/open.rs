@@ -53,7 +53,7 @@ pub struct Open {
     pub(crate) aborted: CancellationToken,
 }
 
-/// What an attach is for. This decides its request, and whether a failed attach is undone.
+/// The purpose of an attach, which determines the request and whether a failed attach is undone.
 #[derive(Clone, Debug)]
 pub(crate) enum Intent {
     /// An ordinary new attachment.
@@ -93,7 +93,7 @@ impl Intent {
     }
 }
 
-/// What the meta leader may do if the volume has another holder. These permissions combine, and the client only
+/// The meta leader's options if the volume has another holder. These permissions combine, and the client only
 /// forwards them. Without any, the attach is refused.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Conflicts {

@@ -28,7 +28,7 @@ use super::{
 
 /// Maximum unacknowledged chunks per transfer.
 const WINDOW: usize = 4;
-/// No log reaches this sequence. One that restarted above it could overflow.
+/// An upper bound for sequences from a peer. A log that restarted above this bound could overflow.
 const SEQUENCE_MAX: Sequence = Sequence(1 << 62);
 
 /// A learner's state: the sequence up to which it has data, and inclusive ranges of chunks that it has lost.

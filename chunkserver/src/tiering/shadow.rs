@@ -57,7 +57,7 @@ pub(super) struct Shadows {
     capacity: u64,
     clock: u64,
     halve_at: Duration,
-    /// The decayed waiting, in misses, that each of the two has saved over the other.
+    /// The decayed waiting time, in misses, that each policy has saved over the other.
     lru_only: f32,
     lfu_only: f32,
     pub(super) recency_leads: bool,

@@ -141,7 +141,7 @@ impl Volume {
         self.weight * heat.accesses(now).max(remembered)
     }
 
-    /// Whether readers on this server have used the chunk lately, other than in a scan, or are about to.
+    /// Whether this server has recently served reads of the chunk, other than in a scan, or expects to.
     pub(super) fn is_needed(&self, heat: Heat, now: Ticks) -> bool {
         let is_recent = heat.age_seconds(now) < PROTECTED_SECONDS;
         heat.is_read() && (self.is_due(heat, now) || is_recent && !heat.is_scanned(now))

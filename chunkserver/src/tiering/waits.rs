@@ -1,4 +1,4 @@
-//! Estimates what readers wait for the slowest tier, and how much of that its moves cause.
+//! Estimates the time that reads wait for the slowest tier, and the part of that time which moves cause.
 //!
 //! A device does not report what delayed a read, so the shard's slow reads and moves are played against a model of it.
 
@@ -92,12 +92,12 @@ impl Waits {
         }
     }
 
-    /// Whether a move would delay readers: they have needed the device lately, and leave it little idle time.
+    /// Whether a move would delay readers, because recent reads leave the device little idle time.
     pub(super) fn is_contended(&self, now: Duration) -> bool {
         self.move_cost() > CONTENDED_COST && now < self.answered + CONTENDED_HOLD
     }
 
-    /// Whether a cold read has ended so lately that the next one would probably queue behind a move.
+    /// Whether a cold read has ended so recently that the next cold read would probably queue behind a move.
     pub(super) fn is_busy(&self, now: Duration) -> bool {
         let pause = if self.move_cost() > NEGLIGIBLE_COST { PAUSE } else { SHORT_PAUSE };
         !self.move_time().is_zero() && now < self.answered + pause

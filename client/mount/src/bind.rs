@@ -106,7 +106,7 @@ pub fn unbind(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The work of [`Task::Unbind`].
+/// Detaches every mount at `path`, for [`Task::Unbind`].
 pub(crate) fn remove(path: &Path) -> Result<()> {
     while is_mount_point(path)? {
         unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
@@ -114,8 +114,8 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The work of [`Task::RemoveCopies`]. An unmount does not reach the private copies that containers took at their
-/// start, but the kernel detaches those when their mount point is deleted.
+/// Replaces a mount point, for [`Task::RemoveCopies`]. An unmount does not reach the private copies that containers took at
+/// their start, but the kernel detaches those when their mount point is deleted.
 pub(crate) fn remove_copies(directory: &Path) -> Result<()> {
     let replace = |old: fs::Metadata| {
         fs::remove_dir(directory)?;
@@ -125,7 +125,7 @@ pub(crate) fn remove_copies(directory: &Path) -> Result<()> {
     directory.metadata().and_then(replace).context(format!("replace {}", directory.display()))
 }
 
-/// The work of [`Task::Bind`].
+/// Creates the bind mount of a [`Task::Bind`].
 pub(crate) fn create(
     Target { source, usage }: &Target,
     path: &Path,
@@ -177,7 +177,7 @@ fn clone_read_only(source: &Source, directory: &Path) -> Result<OwnedFd> {
     Ok(tree)
 }
 
-/// The work of [`Task::Probe`].
+/// Prints whether the file system at `path` fails with an I/O error, for [`Task::Probe`].
 pub(crate) fn probe(target: &Target, path: &Path) -> Result<()> {
     let measured = target.source.open_mounted(path).and_then(|dir| Ok(rustix::fs::fstatvfs(dir)?));
     let has_failed = matches!(
@@ -188,7 +188,7 @@ pub(crate) fn probe(target: &Target, path: &Path) -> Result<()> {
     Ok(io::stdout().flush()?)
 }
 
-/// The work of [`Task::Measure`].
+/// Prints the capacity of the file system at `path` as JSON, for [`Task::Measure`].
 pub(crate) fn measure(target: &Target, path: &Path) -> Result<()> {
     let found = rustix::fs::fstatvfs(target.source.open_mounted(path)?)?;
     let count = |total: u64, free: u64, available: u64, unit: u64| Count {

@@ -182,7 +182,7 @@ impl Cluster {
         Self::start(cluster::Cluster::connect(endpoints))
     }
 
-    /// See [`crate::Cluster::from_env`].
+    /// Connects to the meta nodes in `TIDEWATER_ENDPOINT`, like [`crate::Cluster::from_env`].
     pub fn from_env() -> Result<Self, MetaError> {
         Self::start(cluster::Cluster::from_env())
     }
@@ -245,44 +245,44 @@ impl VolumeRef {
         self.volume.name()
     }
 
-    /// See [`crate::VolumeRef::open`].
+    /// Attaches the volume. [`crate::VolumeRef::open`] lists the errors.
     pub fn open(&self, options: Open) -> Result<Disk<volume::Volume>, OpenError> {
         let device = self.runtime.block_on(self.volume.clone().open(options))?;
         Ok(Disk { device, runtime: Arc::clone(&self.runtime) })
     }
 
-    /// See [`crate::VolumeRef::create`].
+    /// Creates the volume with the default options. [`crate::VolumeRef::create`] lists the errors.
     pub fn create(&self, size_bytes: u64) -> Result<(), Error> {
         self.runtime.block_on(self.volume.create(size_bytes))
     }
 
-    /// See [`crate::VolumeRef::create_with`].
+    /// Creates the volume with the given options. [`crate::VolumeRef::create`] lists the errors.
     pub fn create_with(&self, size_bytes: u64, options: CreateOptions) -> Result<(), Error> {
         self.runtime.block_on(self.volume.create_with(size_bytes, options))
     }
 
-    /// See [`crate::VolumeRef::resize`].
+    /// Grows the volume. [`crate::VolumeRef::resize`] lists the errors.
     pub fn resize(&self, size_bytes: u64) -> Result<(), Error> {
         self.runtime.block_on(self.volume.resize(size_bytes))
     }
 
-    /// See [`crate::VolumeRef::snapshot`].
+    /// Takes a crash-consistent snapshot. [`crate::VolumeRef::snapshot`] lists the errors.
     pub fn snapshot(&self, name: &str) -> Result<(), Error> {
         self.runtime.block_on(self.volume.snapshot(name))
     }
 
-    /// See [`crate::VolumeRef::clone_to`].
+    /// Creates the writable volume `name` from a snapshot. [`crate::VolumeRef::clone_to`] lists the errors.
     pub fn clone_to(&self, snapshot: &str, name: &str) -> Result<Self, Error> {
         let volume = self.runtime.block_on(self.volume.clone_to(snapshot, name))?;
         Ok(Self { volume, runtime: Arc::clone(&self.runtime) })
     }
 
-    /// See [`crate::VolumeRef::delete_snapshot`].
+    /// Deletes a snapshot. [`crate::VolumeRef::delete_snapshot`] lists the errors.
     pub fn delete_snapshot(&self, name: &str) -> Result<(), Error> {
         self.runtime.block_on(self.volume.delete_snapshot(name))
     }
 
-    /// See [`crate::VolumeRef::delete`].
+    /// Moves the volume to the trash. [`crate::VolumeRef::delete`] lists the errors.
     pub fn delete(&self) -> Result<(), Error> {
         self.runtime.block_on(self.volume.delete())
     }

@@ -163,7 +163,7 @@ impl<D: Dial> Session<D> {
         let lock = Rc::new(Lock::new(VolumeId(record.id), &attachment, control, target));
         let loss = options.io.keeps_loss.then(Arc::default);
         let heartbeat = lock.target.clone().map(|target| {
-            // A heartbeat ends only an expiring session. Any other learns of its end when it next asks the leader.
+            // A heartbeat ends only an expiring session. Other sessions detect their end at the next call to the leader.
             let ended = options.expiring.then(|| Arc::clone(&lock.fenced));
             let (meter, reports) = (Arc::clone(&stats.meter), Arc::clone(&environment.reports));
             Heartbeat::start(target, lock.session, ended, loss.clone(), meter, reports)

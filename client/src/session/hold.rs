@@ -25,7 +25,7 @@ pub(super) enum State {
     Incoming,
     /// A destination whose writes wait for the answer to its claim.
     Claiming,
-    /// Any session but a destination starts here, even a reader. If it was replaced, primaries refuse its token.
+    /// The initial state of every session except a destination, including readers. Primaries refuse a replaced session's token.
     Holding,
     /// A source that finishes its queued requests and ends. `follow_handovers` blocks later ones by taking all slots.
     Draining,
@@ -55,7 +55,7 @@ pub(super) enum Call {
     Check(Token),
 }
 
-/// Why the session's user ends it.
+/// The state of the writes when the user ends the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Exit {
     /// No request is in flight, and all acknowledged writes are durable.

@@ -33,7 +33,7 @@ const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(4), total: Duration::from_secs(6) };
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Every session has one, including readers and shared writers. It is not itself the volume's exclusive lock.
+/// Every session has a `Lock`, including readers and shared writers. It is distinct from the volume's exclusive lock.
 pub(super) struct Lock {
     pub(super) session: SessionId,
     pub(super) volume: VolumeId,

@@ -98,7 +98,7 @@ pub(crate) struct Detector {
     /// Every meta node forecasts, so both forecasts stay valid when this node becomes the leader.
     headroom: Headroom,
     space_map: Arc<SpaceMap>,
-    /// Every meta node follows the readers too.
+    /// Every meta node also tracks the readers.
     pub(crate) readers: Arc<Readers>,
     /// The Unix times at which operators chose primaries, within the planner's cooldown.
     pub(crate) moved_by_operator: BTreeMap<SegmentId, u64>,

@@ -33,7 +33,7 @@ pub(crate) struct Location {
     pub(crate) host: String,
     /// The round-trip time to each server, in microseconds.
     distances: BTreeMap<ServerId, u32>,
-    /// The shortest and the longest of those.
+    /// The shortest and the longest of these round-trip times.
     range: [u32; 2],
 }
 
@@ -48,7 +48,7 @@ impl Location {
         is_nearer(self.range[0], self.range[1])
     }
 
-    /// Whether it means anything to call a server local: some are nearer than others, or all are on this host.
+    /// Whether the share of local reads is defined: some servers are nearer than others, or all are on this host.
     pub(crate) fn has_local_servers(&self) -> bool {
         self.has_preference() || self.range[0] == SAME_HOST
     }
@@ -59,7 +59,7 @@ impl Location {
     }
 }
 
-/// The one host that reads a volume. It is remembered after a detach, because the program is likely to return.
+/// A volume's only reading host. The host is remembered after a detach, because the program is likely to return.
 #[derive(Clone, Debug)]
 pub(crate) struct Reader {
     pub(crate) location: Arc<Location>,
@@ -80,7 +80,7 @@ impl Reader {
     }
 }
 
-/// What the replicated state does not say about hosts.
+/// Information about hosts that is not in the replicated state.
 pub(crate) struct Observations<'a> {
     pub(crate) wall_ms: u64,
     /// The measured round-trip times from the machine with this name.

@@ -47,7 +47,7 @@ pub(crate) struct Proximity {
     pub(crate) distances: [f64; 2],
 }
 
-/// The result of a round.
+/// The decisions of one round, and the volumes that stay far from their readers.
 #[derive(Debug, Default)]
 pub(super) struct Followed {
     pub(super) proposals: Vec<(Proposal, Proximity)>,
@@ -188,7 +188,7 @@ fn relieved(
     relieved
 }
 
-/// What the fast loop knows about the load.
+/// The load measurements that are available to the fast loop.
 pub(super) struct Present<'a> {
     /// The newest measurements. A segment counts with its highest rate in any of them.
     pub(super) frames: &'a [&'a Frame],
@@ -206,7 +206,7 @@ impl Present<'_> {
             let settings = state.predict_settings();
             let (is_open, mut readers) =
                 (openness(state, sources.wall_ms), sources.detector.readers.followed());
-            // The planner's input covers all active segments, so building it needs a reason.
+            // The planner's input covers all active segments, so it is built only if a move is possible.
             let has_reason = |(id, reader): (_, &Reader)| {
                 reader.changed_ms >= since_ms
                     && is_open(id)

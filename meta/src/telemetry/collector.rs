@@ -51,7 +51,7 @@ impl RoundTrips {
         (self.count > 0).then_some(self.latest)
     }
 
-    /// The time without queues, once enough is known. Data that fled from a queue would take the queue with it.
+    /// The round-trip time without queueing, once there are enough samples. Queueing would follow the data to any server.
     pub(super) fn unloaded(&self) -> Option<u64> {
         (self.count >= MEASUREMENTS_MIN).then_some(self.lows[0].min(self.lows[1]))
     }

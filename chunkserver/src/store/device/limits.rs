@@ -30,7 +30,7 @@ impl Limits {
         *self == Self::default()
     }
 
-    /// The speed of the device's arm, if it has one.
+    /// The seek time and transfer rate of an emulated hard disk. `None` if no seek time is configured.
     pub(crate) fn arm(&self) -> Option<Speed> {
         let Self { seek, bytes_per_second, .. } = *self;
         (!seek.is_zero()).then_some(Speed { seek, bytes_per_second })

@@ -302,7 +302,7 @@ impl Accounts {
         self.reserved.add(replica, at, target, ticket);
     }
 
-    /// See [`Reservations::reappended`].
+    /// Gives the reservation of a re-appended entry its new ticket.
     pub(super) fn reappended(&mut self, replica: ReplicaId, at: Position, ticket: Ticket) {
         self.reserved.reappended(replica, at, ticket);
     }

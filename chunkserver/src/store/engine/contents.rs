@@ -232,7 +232,7 @@ impl Contents {
         self.replicas.remove(&id)
     }
 
-    /// See [`Replicas::settle`].
+    /// Prunes stale index entries, which only slow queries down.
     pub(super) fn prune_indexes(&mut self) {
         self.replicas.settle();
     }
@@ -284,7 +284,7 @@ impl Contents {
         }
     }
 
-    /// See [`Overlay::freeze`].
+    /// Freezes the overlay for a destage round. Returns its generation, and the transfers that end with the round.
     pub(super) fn freeze(&mut self) -> (Arc<Generation>, Vec<End>) {
         self.overlay.freeze(&mut self.replicas)
     }
@@ -387,7 +387,7 @@ impl Contents {
         }
     }
 
-    /// Makes the next destage round end a transfer. Returns false if the replica is unknown.
+    /// Queues the completion of a transfer for the next destage round. Returns false if the replica is unknown.
     pub(super) fn request_transfer_end(&mut self, end: End) -> bool {
         let Some(state) = self.replicas.get_mut(&end.replica) else { return false };
         state.applied = state.applied.max(end.at.sequence);

@@ -52,7 +52,7 @@ impl Damaged {
         self.given_up.contains(&replica)
     }
 
-    /// See [`ShardStore::has_left`](super::ShardStore::has_left).
+    /// Whether a damaged replica has surviving data from which it can catch up.
     pub(super) fn has_left(&self, replica: ReplicaId) -> bool {
         self.left.get(&replica).is_some_and(|(_, found)| found.left.is_some())
             || self.is_held(replica)

@@ -389,7 +389,7 @@ impl Destaging {
         self.arriving.contains(replica, chunk)
     }
 
-    /// Makes the next round end a transfer.
+    /// Queues the completion of a transfer for the next destage round.
     pub(super) fn end_transfer(&mut self, contents: &mut Contents, end: End) {
         let replica = end.replica;
         if contents.request_transfer_end(end) {
@@ -397,7 +397,7 @@ impl Destaging {
         }
     }
 
-    /// Whether the end of a transfer waits for a round.
+    /// Whether the completion of a transfer is queued for the next destage round.
     pub(super) fn has_ending_transfer(&self, contents: &Contents) -> bool {
         let mut replicas = self.ending.iter().filter_map(|id| contents.replicas().get(id));
         replicas.any(|replica| replica.transfer.is_ending())

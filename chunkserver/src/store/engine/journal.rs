@@ -123,7 +123,7 @@ impl Journal {
         self.retention.tails.applied(replica, upto);
     }
 
-    /// See [`Retention::carry_over`].
+    /// Re-appends old uncommitted entries, so that the journal's oldest pass can be freed.
     pub(super) fn carry_over(&mut self, contents: &Contents, accounts: &mut Accounts) {
         self.retention.carry_over(contents.replicas(), accounts);
     }

@@ -67,7 +67,7 @@ struct Reserved {
 pub(super) struct Reservations {
     extents: Arc<ExtentSlots>,
     by_entry: BTreeMap<(ReplicaId, Sequence, Epoch), Reserved>,
-    /// Each is kept until its record is durable, because the writer may still write to its target.
+    /// Each reservation is kept until its record is durable, because the writer may still write to its target.
     obsolete: Vec<Reserved>,
     /// Number of full-chunk targets in `by_entry` and `obsolete`.
     chunks: usize,

@@ -276,7 +276,7 @@ impl Policy {
                 continue;
             }
             if !access.is_read {
-                // The journal acknowledges a write, so nobody waits for this promotion.
+                // Writes are acknowledged from the journal, so no request waits for this promotion.
                 if heat.is_frequent(now) && !self.waits.is_contended(time) {
                     self.enqueue(id, Claim::Frequency);
                 }

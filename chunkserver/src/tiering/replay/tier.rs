@@ -10,7 +10,7 @@ const QUEUED_MOVES_MAX: usize = 3;
 
 /// The outcome of a request.
 pub(super) struct Served {
-    /// The chunks that it touches, and those on the fast tier.
+    /// The number of chunks that the request touches, and how many of them are on the fast tier.
     pub(super) parts: usize,
     pub(super) fast: usize,
     pub(super) done: Duration,

@@ -65,14 +65,14 @@ pub(crate) struct Client<'a> {
     recorded: Option<(String, u64, ConnectionKind)>,
 }
 
-/// The result of [`Client::find`].
+/// The export that a client has named, before the client is admitted.
 pub(crate) enum Target {
     Export(Rc<ExportHandle>),
     /// The name and size in bytes of an export that the client has lost. Its volume is not attached for this connection.
     Stale(String, u64),
 }
 
-/// The result of [`Client::connect`].
+/// The access that an admitted client has to its export.
 pub(crate) enum Admitted {
     /// The guard keeps the export from closing.
     Export(OpenSession, Rc<ExportHandle>),
@@ -165,7 +165,7 @@ impl Client<'_> {
             return Err("no such export".to_owned());
         }
         let export = self.admission.catalog.get(name).await?;
-        // The name may have led to another volume than the one that was checked.
+        // The name may now refer to a volume other than the one that was checked.
         if !self.access.allows(&export) {
             return Err("no such export".to_owned());
         }
@@ -189,7 +189,7 @@ impl Client<'_> {
             }
             sleep(POLL).await;
         }
-        // The previous client may have migrated before this gateway heard of it, which only the leader can rule out. An
+        // The previous client may have migrated without this gateway's knowledge, which only the leader can rule out. An
         // export that clients may share stays available without a leader, unless a handover is announced.
         let has_lost_client = |r: &ExportRecord| {
             r.version.is_exclusive() && !r.awaits_first_client && !r.has_clients()

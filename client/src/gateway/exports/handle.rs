@@ -88,7 +88,7 @@ impl ExportHandle {
         self.session.info()
     }
 
-    /// The last stage that the session has heard of. It may lag behind the leader's, and outlasts the attachment.
+    /// The last stage that the session has received. It may lag behind the leader's, and outlasts the attachment.
     pub(crate) fn handover(&self) -> HandoverStage {
         *self.handover.borrow()
     }
@@ -113,7 +113,7 @@ impl ExportHandle {
         self.session.reports.take_confirmation()
     }
 
-    /// See [`LocalVolume::check_attachment`].
+    /// Asks meta whether the attachment has ended, which an idle session would not notice.
     pub(super) async fn check_attachment(&self) {
         self.remote.call(|export| async move { export.device().check_attachment().await }).await;
     }

@@ -54,12 +54,12 @@ pub(super) struct Channel {
     has_stalled: bool,
 }
 
-/// What has happened to the buffered input since it was last checked.
+/// Whether the buffered input has been delayed since the last check for a closed socket.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Input {
     Unchanged,
     Read,
-    /// It has waited, for example for earlier requests to finish.
+    /// The input has waited, for example for earlier requests to finish.
     HeldBack,
 }
 
@@ -144,7 +144,7 @@ impl Channel {
         self.has_stalled = self.finished_at - before > RECONNECT_THRESHOLD;
     }
 
-    /// Whether the client has given up the buffered requests, which then must not start.
+    /// Whether the client has abandoned the buffered requests, which then must not start.
     pub(super) async fn is_abandoned(&mut self) -> io::Result<bool> {
         let has_others = self.metrics.connections() > 1;
         if self.input == Input::HeldBack && has_others && std::mem::take(&mut self.has_stalled) {

@@ -11,7 +11,7 @@ use crate::{
     nbd::{self, Command, Errno, Request},
 };
 
-/// The result of a command that has succeeded.
+/// The data for the reply to a successful command.
 pub(super) enum Answer {
     Data { offset: u64, data: Bytes },
     Done,

@@ -58,7 +58,7 @@ pub(super) enum Ended {
 }
 
 impl Ended {
-    /// Whether the client closed the connection of its own accord, and so will not reconnect.
+    /// Whether the client disconnected deliberately, and therefore will not reconnect.
     pub(super) fn is_by_client(&self, is_stopping: bool) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         let has_hung_up = matches!(self, Self::Left)
@@ -71,7 +71,7 @@ impl Ended {
 /// Resolves to whether a client that reconnects would reach the same export.
 type ResizeCheck = BoxFuture<'static, bool>;
 
-/// A connection starts with the handshake, and then enters one of the other phases for good.
+/// A connection starts with the handshake, and then stays in one of the other phases until it closes.
 pub(super) enum Phase<D> {
     Handshake,
     /// Requests run on `export`. With a `resize` check, the client is made to reconnect when the volume has grown.
@@ -86,9 +86,9 @@ pub(super) enum Phase<D> {
     },
 }
 
-/// Why the session takes no more from the buffered input.
+/// The reason why the session stopped parsing the buffered input.
 enum Pause {
-    /// It needs this many more bytes.
+    /// The next message lacks this many bytes.
     Read(usize),
     /// Too many requests or replies are pending.
     Full,

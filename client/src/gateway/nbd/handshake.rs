@@ -22,7 +22,7 @@ use crate::{
     session::LocalVolume,
 };
 
-/// Serves a client of a fixed set of devices, which only its certificate can exclude.
+/// Serves one NBD connection to a fixed set of devices. Only the client's certificate restricts access.
 pub(super) async fn serve_devices<D: LocalBlockDevice>(
     channel: Channel,
     caller: Caller,
@@ -49,7 +49,7 @@ pub(super) async fn serve_devices<D: LocalBlockDevice>(
     connection.close(ended).await
 }
 
-/// Serves a client of a gateway's volumes, which it reaches through `admission`.
+/// Serves one NBD connection to a gateway. `admission` decides which exports the client may use.
 pub(super) async fn serve_volumes(
     channel: Channel,
     caller: Caller,

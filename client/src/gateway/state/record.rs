@@ -180,7 +180,7 @@ impl ExportRecord {
             entry.connection = Some(id);
             return if entry.is_stale { ConnectionKind::Stale } else { ConnectionKind::Resumed };
         }
-        // The new client may write, which would outdate the caches of those that it replaces.
+        // The new client may write, so the caches of the interrupted clients become stale.
         let interrupted = self.entries.iter_mut().filter(|entry| entry.connection.is_none());
         interrupted.for_each(|entry| entry.is_stale |= is_limited);
         self.entries.push(Entry { client, is_stale: false, connection: Some(id) });
@@ -188,7 +188,7 @@ impl ExportRecord {
         ConnectionKind::New
     }
 
-    /// Ends a connection. Unless its client `has_left` for good, the connection counts as interrupted.
+    /// Ends a connection, which counts as interrupted unless the client `has_left` deliberately.
     pub(crate) fn disconnect(&mut self, id: u64, has_left: bool) {
         let Some(entry) = self.entries.iter_mut().find(|entry| entry.connection == Some(id)) else {
             return;

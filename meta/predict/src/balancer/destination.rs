@@ -29,7 +29,7 @@ pub(super) enum Purpose {
     ReliefIfVacated,
     /// To make room. This move need not gain anything.
     Eviction,
-    /// To be near the program.
+    /// The move brings the segment nearer to its program.
     Approach,
 }
 

@@ -57,7 +57,7 @@ pub struct Server {
     pub proven: f32,
     /// Space that is neither used nor reserved.
     pub free_bytes: u64,
-    /// The part of that space which can be filled without causing replicas to move away again.
+    /// The free space that can be filled before the rebalancer would move replicas away again.
     pub spare_bytes: u64,
     /// Whether the server may receive replicas and primaries.
     pub accepting: bool,

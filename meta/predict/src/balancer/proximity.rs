@@ -28,29 +28,29 @@ pub fn is_nearer(micros: u32, other: u32) -> bool {
     micros.max(1) <= other / 2
 }
 
-/// When a program reads from a host.
+/// The relation between a program and a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Arrival {
-    /// It runs there, or last ran there.
+    /// The program runs on the host, or last ran there.
     Holder,
-    /// Its move there has been announced.
+    /// A migration of the program to the host has been announced.
     Announced,
-    /// It moves there if it fails.
+    /// The program's standby runs on the host.
     Standby,
 }
 
-/// The one host that reads a volume, or will read it.
+/// A volume's only reading host, present or expected.
 #[derive(Clone, Debug)]
 pub struct Reader {
     /// The volume's index.
     pub volume: usize,
-    /// When it reads.
+    /// Whether the program is on this host already, or expected there.
     pub arrival: Arrival,
     /// The round-trip time to each server, in microseconds.
     pub distances: Arc<[u32]>,
-    /// The same from the volume's other host, if it has one. A copy spares the replica that is near to it.
+    /// The round-trip times from the volume's other host, if any. A copy never replaces the replica near that host.
     pub other: Option<Arc<[u32]>>,
     /// Whether the program is expected to stay for long enough to justify a copy.
     pub is_settled: bool,
@@ -58,7 +58,7 @@ pub struct Reader {
     pub relieved: BTreeSet<(u32, u32)>,
 }
 
-/// A proposal that shortens the way to a reader.
+/// A proposal that reduces a reader's round-trip time.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Approach {
     /// The moves.
@@ -69,16 +69,16 @@ pub struct Approach {
     pub distances: [f64; 2],
 }
 
-/// The result of [`follow`].
+/// The proposals of one planning round, and the volumes that stay far from their readers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Followed {
-    /// What to start now.
+    /// The proposals to start in this round.
     pub approaches: Vec<Approach>,
     /// The volumes that a copy would bring nearer, with the reason why there is none.
     pub held: Vec<(usize, Hold)>,
 }
 
-/// Plans one round for `readers`, highest affinity score first. Leaves the volumes and servers of `earlier` alone, and
+/// Plans one round for `readers`, highest affinity score first. Skips the volumes and servers of `earlier`, and
 /// counts those proposals against the policy.
 pub fn follow(
     cluster: &Cluster,
@@ -264,7 +264,7 @@ impl Round<'_> {
                 break;
             }
         }
-        // A token move would only put the volume into cooldown.
+        // A move with a negligible gain would only put the volume into cooldown.
         if !self.is_noticeable(reader, moved) && self.draft.journal.len() - first < MANY_REPLICAS {
             self.draft.hold(volume, Hold::NoPayback);
             self.draft.undo(first);
@@ -385,7 +385,7 @@ impl Round<'_> {
         }
         let saved = (sums[0] - sums[1]) * f64::from(self.reads(proposal.volume)) * self.horizon();
         let explanation = &mut proposal.explanation;
-        // Nobody knows whether the standby will be needed.
+        // The standby may never be needed.
         explanation.promised_gain_seconds =
             if reader.arrival == Arrival::Standby { 0.0 } else { saved };
         explanation.destinations_omitted = 0;
