@@ -14,8 +14,9 @@ use crate::{
     health::readers::{Reader, Readers},
     state::{
         State,
-        migration::{Phase, Reason, placement_of},
+        migration::{Phase, Reason, is_kept, member_on, placement_of},
         predict::{DecisionRow, Op, Recommendation, SegmentMove, Status},
+        rows::ServerRow,
     },
     telemetry::Frame,
 };
@@ -114,6 +115,19 @@ fn is_outdated(decision: &Recommendation, readers: &Readers) -> bool {
     decision.reason == Reason::Proximity && !readers.get(decision.volume).is_some_and(is_there)
 }
 
+/// Whether a replica that the decision leaves in place has failed or must leave its server. The resulting rollback is
+/// no evidence against the decision.
+fn has_lost_kept_replica(state: &State, decision: &Recommendation) -> bool {
+    decision.moves.iter().any(|done| {
+        let record = state.segment(SegmentId { volume: decision.volume, index: done.index });
+        let is_lost = |&server: &ServerId| {
+            state.servers.get(&server).is_none_or(ServerRow::gives_away)
+                || record.is_some_and(|record| member_on(record, server).is_none())
+        };
+        done.target.iter().filter(|&&s| is_kept(&done.source, &done.target, s)).any(is_lost)
+    })
+}
+
 impl Entry {
     fn record(
         &mut self,
@@ -209,7 +223,11 @@ impl Ledger {
             {
                 return None;
             }
-            let paid = if is_rolled_back { Some(false) } else { entry.paid() };
+            let paid = if is_rolled_back {
+                (!has_lost_kept_replica(state, &row.recommendation)).then_some(false)
+            } else {
+                entry.paid()
+            };
             Some(Op::Settle { id, outcome: serde_json::to_string(&entry.outcome()).ok()?, paid })
         };
         self.0.iter().filter_map(settle).collect()

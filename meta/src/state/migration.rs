@@ -230,6 +230,12 @@ impl Intent {
     }
 }
 
+/// Whether `server` has a replica before and after a move, and does not become the primary through it.
+pub(crate) fn is_kept(source: &[ServerId], target: &[ServerId], server: ServerId) -> bool {
+    let gains_primary = target.first() == Some(&server) && source.first() != Some(&server);
+    source.contains(&server) && target.contains(&server) && !gains_primary
+}
+
 pub(crate) fn member_on(record: &SegmentRecord, server: ServerId) -> Option<&Member> {
     record.members.iter().find(|member| member.server == server)
 }

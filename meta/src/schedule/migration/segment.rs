@@ -15,7 +15,7 @@ use crate::{
     state::{
         apply::migration::ACTOR,
         command::{ChangeSet, Command, LearnerSource},
-        migration::{Intent, MigrationRow, Op, Phase, Release, member_on},
+        migration::{Intent, MigrationRow, Op, Phase, Release, is_kept, member_on},
     },
 };
 
@@ -49,9 +49,15 @@ impl Mover<'_> {
     pub(super) fn failure(&self, record: &SegmentRecord, intent: &Intent) -> Option<String> {
         for &server in &intent.target {
             let is_full = intent.is_incoming(server) && self.world.low.contains(&server);
-            let fault = self.world.fault(server, DESTINATION_GRACE);
+            // A rollback needs a kept replica too, so the migration waits for it as long as repair would.
+            let (role, grace) = if is_kept(&intent.source, &intent.target, server) {
+                ("kept server", self.world.timeouts.repair_delay.max(DESTINATION_GRACE))
+            } else {
+                ("destination", DESTINATION_GRACE)
+            };
+            let fault = self.world.fault(server, grace);
             if let Some(fault) = fault.or(is_full.then_some("is out of space")) {
-                return Some(format!("destination {server} {fault}"));
+                return Some(format!("{role} {server} {fault}"));
             }
         }
         let segment = record.segment;

@@ -272,6 +272,29 @@ fn a_failing_destination_causes_a_rollback() {
 }
 
 #[test]
+fn a_migration_waits_for_a_kept_replica_until_the_repair_delay_ends() {
+    for phase in REVERSIBLE {
+        let mut model = Model::new(4, 2);
+        model.start(&[1, 2, 4]).unwrap();
+        model.run_until(phase);
+        model.down.insert(2);
+        (0..50).for_each(|_| model.tick());
+        assert!(model.records().iter().all(|record| record.copy_on(ServerId(3)).is_some()));
+        model.down.clear();
+        model.run_until(Phase::Done);
+        model.assert_only_on(&[1, 2, 4]);
+    }
+
+    let mut model = Model::new(4, 2);
+    model.start(&[1, 2, 4]).unwrap();
+    model.run_until(Phase::Probation);
+    model.down.insert(2);
+    model.run_until(Phase::RolledBack);
+    assert!(model.row().detail.contains("kept server s2 is down"), "{:?}", model.row());
+    model.assert_only_on(&[1, 3, 4]);
+}
+
+#[test]
 fn rollback_waits_for_an_absent_source_and_keeps_a_destination_if_it_is_gone() {
     for returns in [true, false] {
         let mut model = Model::in_phase(Phase::Probation);
