@@ -279,10 +279,26 @@ fn record(
         Mode::Auto => _ = carry_out(step, row)?,
     }
     update_totals(step, |totals| totals.decisions = id);
-    if let Some(oldest) = id.checked_sub(DECISIONS_MAX as u64) {
-        step.state.predict.decisions.remove(&oldest);
+    if let Some(evicted) = surplus_decision(step.state) {
+        step.state.predict.decisions.remove(&evicted);
     }
     Ok(Applied::Id(id))
+}
+
+/// The decision that an overfull history drops. Every attach can cause a decision for proximity, so those displace the
+/// others only up to half of the history. Below feature level 4 there are none, and the oldest decision goes.
+fn surplus_decision(state: &State) -> Option<u64> {
+    let decisions = &state.predict.decisions;
+    if decisions.len() <= DECISIONS_MAX {
+        return None;
+    }
+    let proximity = || decisions.values().filter(|row| row.recommendation.reason == Proximity);
+    if proximity().count() > DECISIONS_MAX / 2 {
+        // An unsettled decision can still be approved or vetoed.
+        proximity().min_by_key(|row| (row.outcome.is_none(), row.id)).map(|row| row.id)
+    } else {
+        decisions.keys().next().copied()
+    }
 }
 
 fn approve(step: &mut Step<'_>, id: u64, start: &Start) -> Outcome {

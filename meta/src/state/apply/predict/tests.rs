@@ -103,6 +103,29 @@ fn only_auto_mode_starts_a_migration_by_itself() {
 }
 
 #[test]
+fn decisions_for_proximity_displace_at_most_half_of_the_history() {
+    let (mut world, mut now_ms) = (world(Mode::Shadow), 0);
+    let mut record = |reason, count| {
+        for _ in 0..count {
+            let mut op = decide(1);
+            if let Op::Decide { recommendation, .. } = &mut op {
+                recommendation.reason = reason;
+            }
+            now_ms += 1_000;
+            let Ok(Applied::Id(id)) = run(&mut world, now_ms, op) else { panic!("refused") };
+            if id != 1_002 {
+                run(&mut world, now_ms, Op::Settle { id, outcome: String::new(), paid: None })
+                    .unwrap();
+            }
+        }
+        world.state.predict.decisions.keys().copied().collect::<Vec<_>>()
+    };
+    assert_eq!(record(Reason::Predicted, 1_001), (2..=1_001).collect::<Vec<_>>());
+    let expected: Vec<_> = (502..=1_002).chain(1_503..=2_001).collect();
+    assert_eq!(record(Reason::Proximity, 1_000), expected, "decision 1002 is unsettled");
+}
+
+#[test]
 fn a_pending_decision_is_approved_vetoed_or_expires() {
     let mut world = world(Mode::Approve);
     for volume in 1..=3 {
