@@ -71,6 +71,8 @@ pub(crate) struct Reader {
     pub(crate) changed_ms: u64,
     /// Whether the planner brings the volume near to these hosts.
     pub(crate) is_followed: bool,
+    /// The volume that the program has attached: this one, or the only clone through which this one is read.
+    attached: VolumeId,
 }
 
 impl Reader {
@@ -122,16 +124,16 @@ impl Readers {
 
     /// The readers after the changes in `state`.
     pub(crate) fn updated(&self, state: &State, seen: &Observations<'_>) -> Self {
-        let mut attached = BTreeMap::<VolumeId, Vec<&AttachmentRow>>::new();
+        let mut attachments = BTreeMap::<VolumeId, Vec<&AttachmentRow>>::new();
         for row in state.attachments.values().filter(|row| !row.is_probe() && !row.is_incoming()) {
             // A clone's reader also reads its ancestors.
             let ancestors = state.snapshots.ancestors(row.volume).map(|key| key.volume);
             for volume in ancestors.chain([row.volume]) {
-                attached.entry(volume).or_default().push(row);
+                attachments.entry(volume).or_default().push(row);
             }
         }
         for &volume in self.0.keys().filter(|id| state.volumes.contains(id)) {
-            attached.entry(volume).or_default();
+            attachments.entry(volume).or_default();
         }
         let plans =
             state.feature_level() >= RELEASE_0_3 && state.predict_settings().mode != Mode::Off;
@@ -145,6 +147,12 @@ impl Readers {
             if hosts.len() > 1 || all.len() > 1 + hosts.len() {
                 return None;
             }
+            let volumes: BTreeSet<_> = live.clone().map(|row| row.volume).collect();
+            let attached = match volumes.first() {
+                Some(&only) if volumes.len() == 1 => only,
+                Some(_) => volume,
+                None => earlier?.attached,
+            };
             let newest = live.max_by_key(|row| row.created_ms);
             let location = match newest {
                 Some(row) => locator.locate(&host_of(&row.holder)),
@@ -156,8 +164,8 @@ impl Readers {
                 Some(_) => seen.wall_ms,
                 None => attached_ms,
             };
-            let announced = state.handover(volume).map(|h| (Arrival::Announced, &h.host));
-            let standby = seen.standbys.get(&volume).map(|at| (Arrival::Standby, &at.host));
+            let announced = state.handover(attached).map(|h| (Arrival::Announced, &h.host));
+            let standby = seen.standbys.get(&attached).map(|at| (Arrival::Standby, &at.host));
             let next = announced.or(standby).map(|(arrival, host)| (arrival, locator.locate(host)));
             let next = next.filter(|(_, at)| at.host != location.host);
             let name = |next: &Option<(Arrival, Arc<Location>)>| {
@@ -167,16 +175,19 @@ impl Readers {
                 Some(earlier) if name(&earlier.next) != name(&next) => seen.wall_ms,
                 _ => earlier.map_or(0, |e| e.changed_ms).max(since_ms).max(attached_ms),
             };
-            let is_followed = plans && !state.standing(volume).stays;
-            Some((volume, Reader { location, next, since_ms, changed_ms, is_followed }))
+            let is_followed =
+                plans && [volume, attached].iter().all(|&id| !state.standing(id).stays);
+            Some((volume, Reader { location, next, since_ms, changed_ms, is_followed, attached }))
         };
-        Self(attached.into_iter().filter_map(reader).collect())
+        Self(attachments.into_iter().filter_map(reader).collect())
     }
 }
 
 fn host_of(holder: &Holder) -> String {
-    let label = &holder.topology.host;
-    if label.is_empty() { &holder.host } else { label }.to_ascii_lowercase()
+    let Topology { region, zone, rack, host } = &holder.topology;
+    let name = [host, &holder.host].into_iter().find(|name| !name.is_empty());
+    // An agent of the library may have no host name. Such agents in different zones must not share their labels.
+    name.cloned().unwrap_or_else(|| format!("{region}/{zone}/{rack}")).to_ascii_lowercase()
 }
 
 /// Whether two names are equal, or one is the other without its domain.

@@ -16,8 +16,9 @@ use crate::{
         handover,
         migration::Home,
         rows::{AttachMode, Holder, Liveness},
+        snapshot::{self, Begin},
     },
-    testing::World,
+    testing::{World, volume},
 };
 
 const READS: f32 = 30.0;
@@ -38,16 +39,31 @@ impl Site {
     }
 
     fn attach(&mut self, host: &str, mode: AttachMode) {
-        self.execute(Command::Attach(Attach {
-            volume: "v".to_owned(),
+        self.attach_as("v", Holder { host: host.to_owned(), ..Holder::default() }, mode);
+    }
+
+    fn announce(&mut self, volume: &str, host: &str) {
+        let (volume, host) = (volume.to_owned(), host.to_owned());
+        self.execute(Command::Handover(handover::Op::Announce {
+            volume,
+            host,
+            lifetime_ms: 60_000,
+        }));
+    }
+
+    fn attach_as(&mut self, volume: &str, holder: Holder, mode: AttachMode) {
+        let attach = Box::new(Attach {
+            volume: volume.to_owned(),
             mode,
-            holder: Holder { host: host.to_owned(), ..Holder::default() },
+            holder,
             take_over: false,
             take_over_own: false,
             request: String::new(),
             liveness: Liveness::default(),
             terms: Terms::default(),
-        }));
+        });
+        let (snapshot, roll_back_to) = (String::new(), String::new());
+        self.execute(Command::Snapshot(snapshot::Op::Attach { attach, snapshot, roll_back_to }));
     }
 
     fn detach(&mut self) {
@@ -231,12 +247,7 @@ fn copying_ends_for_a_program_that_keeps_moving() {
 fn data_arrives_before_an_announced_move_and_near_a_standby() {
     let mut site = Site::with_reader_on("host-1", Mode::Auto);
     site.measure(READS, None);
-    let announce = handover::Op::Announce {
-        volume: "v".to_owned(),
-        host: "host-4".to_owned(),
-        lifetime_ms: 60_000,
-    };
-    site.execute(Command::Handover(announce));
+    site.announce("v", "host-4");
     let warmed = |site: &Site| [1, 4].map(|id| site.readers().is_awaited(VOLUME, ServerId(id)));
     assert_eq!(warmed(&site), [false, true]);
     site.read_for(15);
@@ -248,4 +259,102 @@ fn data_arrives_before_an_announced_move_and_near_a_standby() {
     assert_eq!((site.read_for(30), warmed(&site)), (1, [false, true]));
     assert!(site.has_replicas_on(FAST));
     assert_eq!(site.primaries(), [2, 0, 0, 0]);
+}
+
+#[test]
+fn a_copy_precedes_the_forecast_peak_of_an_idle_program() {
+    // The forecaster sees a peak in steps 16 to 23 of every 36, and no request in between.
+    let load = |step: usize| if daily(step) > QUIET { READS } else { 0.0 };
+    for react_only in [false, true] {
+        let mut site = Site::with_reader_on("host-4", Mode::Off);
+        site.model.log.state.servers.get_mut(&FAST).unwrap().topology.zone = "east".to_owned();
+        for id in (1..=3).map(ServerId) {
+            site.model.log.state.servers.get_mut(&id).unwrap().topology.zone = "west".to_owned();
+        }
+        for step in 0..4 * 36 {
+            site.step(load(step), None);
+        }
+        site.detach();
+        let choices = Choices { react_only: Some(react_only), ..Choices::default() };
+        site.commit(Op::Set { choices, actor: String::new() });
+        site.set(Mode::Auto);
+        site.locate(&[]);
+        let reasons: Vec<_> = (0..16).filter_map(|step| site.step(load(step), None)).collect();
+        let expected = if react_only { (vec![], 0) } else { (vec![Reason::Proximity], 2) };
+        assert_eq!((reasons, site.primaries()[3]), expected);
+    }
+}
+
+#[test]
+fn a_rollback_counts_a_strike_unless_a_kept_replica_was_lost() {
+    for (is_kept, strikes) in [(false, 1), (true, 0)] {
+        let mut site = Site::with_reader_on("host-4", Mode::Auto);
+        assert!((0..70).any(|_| site.step(READS, None).is_some()));
+        let target = &site.last_decision().recommendation.moves[0].target;
+        let failed = target[usize::from(is_kept)].0;
+        site.model.down.insert(failed);
+        while site.model.log.state.migrations.running.len() > 0 {
+            site.model.tick();
+        }
+        site.measure(READS, None);
+        assert!(site.model.log.state.predict.decisions.get(&1).unwrap().outcome.is_some());
+        assert_eq!(site.model.log.state.standing(VOLUME).strikes, strikes);
+    }
+}
+
+#[test]
+fn a_topology_host_outranks_the_machines_name_also_in_an_announcement() {
+    // A pod's holder has its node's name as the label, and a gateway's has its `--host`.
+    let holder = |machine: &str, label: &str| Holder {
+        host: machine.to_owned(),
+        topology: Topology { host: label.to_owned(), ..Topology::default() },
+        ..Holder::default()
+    };
+    let mut site = Site::with_shares(Mode::Auto, 1, &[0.6, 0.4]);
+    site.attach_as("v", holder("host-3", "host-2"), AttachMode::Exclusive);
+    site.read_for(3);
+    assert_eq!(site.primaries(), [0, 2, 0, 0]);
+
+    site.execute(Command::CreateVolume(volume("w", 3)));
+    site.attach_as("w", holder("hypervisor", "host-4"), AttachMode::Exclusive);
+    site.announce("v", "hypervisor");
+    assert!(site.readers().is_awaited(VOLUME, FAST));
+}
+
+#[test]
+fn an_ancestor_takes_the_announcement_and_the_opt_out_of_its_only_attached_clone() {
+    let mut site = Site::with_shares(Mode::Auto, 1, &[1.0]);
+    let [volume, snapshot, name] = ["v", "s", "c"].map(str::to_owned);
+    let begin = Begin {
+        volumes: vec![volume.clone()],
+        name: snapshot.clone(),
+        hold_ms: 1_000,
+        ..Begin::default()
+    };
+    site.execute(Command::Snapshot(snapshot::Op::Begin(begin)));
+    site.execute(Command::Snapshot(snapshot::Op::Finish { id: site.model.log.revision }));
+    site.execute(Command::Snapshot(snapshot::Op::Clone { volume, snapshot, name }));
+    let holder = Holder { host: "host-1".to_owned(), ..Holder::default() };
+    site.attach_as("c", holder, AttachMode::Exclusive);
+    site.announce("c", "host-2");
+    assert!(site.readers().is_awaited(VOLUME, ServerId(2)));
+
+    let op = Op::SetFollowing { volume: "c".to_owned(), follows: false, actor: String::new() };
+    site.execute(Command::Predict(op));
+    assert_eq!(site.readers().followed().count(), 0);
+    site.detach();
+    assert_eq!(site.readers().followed().count(), 0);
+}
+
+#[test]
+fn holders_without_a_host_name_keep_their_own_zones() {
+    let mut site = Site::with_shares(Mode::Auto, 1, &[1.0]);
+    site.model.log.state.servers.get_mut(&FAST).unwrap().topology.zone = "east".to_owned();
+    site.execute(Command::CreateVolume(volume("w", 3)));
+    for (name, zone) in [("v", "east"), ("w", "west")] {
+        let topology = Topology { zone: zone.to_owned(), ..Topology::default() };
+        site.attach_as(name, Holder { topology, ..Holder::default() }, AttachMode::Exclusive);
+    }
+    let distance = |id| site.readers().get(VolumeId(id)).unwrap().location.distance(FAST);
+    assert_eq!([1, 2].map(distance), [300, 1_000]);
 }
