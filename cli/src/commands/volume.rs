@@ -247,7 +247,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Show { name } => {
             let view = with_coding(context, &name).await?;
             health::volumes::show(context, &view).await?;
-            show_settings(context, view)
+            show_settings(context, view)?;
+            super::predict::show_hold(context, name).await
         }
         Verb::Mount(args) => super::mount::mount(context, args).await,
         Verb::Device(verb) => super::device::run(context, verb).await,

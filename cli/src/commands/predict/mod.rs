@@ -17,6 +17,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tidewater_proto::rpc;
 
+pub(super) use self::show::show_hold;
 use crate::{
     commands::Context,
     failure::Failure,

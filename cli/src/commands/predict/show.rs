@@ -57,6 +57,20 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     context.output.list(&view.series)
 }
 
+/// In table output, prints why the planner leaves the volume in place, if there is a reason.
+pub(crate) async fn show_hold(context: &Context, volume: String) -> Result<(), Failure> {
+    if context.output.format != Format::Table {
+        return Ok(());
+    }
+    let request = rpc::GetForecastRequest { volume, history_steps: 1 };
+    // A program's certificate may read its volume but not the forecasts, so a refusal is no error.
+    let summary = context.cluster.get_forecast(request).await.ok().and_then(|load| load.summary);
+    match summary.filter(|summary| !summary.hold.is_empty()) {
+        Some(summary) => line(&format!("\nplanner: {}", cell(Some(summary.hold)))),
+        None => Ok(()),
+    }
+}
+
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ScoreView {

@@ -1,5 +1,7 @@
 //! Handlers that read the leader's scores, forecasts and backtests.
 
+use std::collections::BTreeSet;
+
 use tidewater_proto::{ids::VolumeId, rpc};
 
 use super::{affinity, read_models};
@@ -44,7 +46,11 @@ const STAYS: &str = "does not follow its program; `predict follow` changes that"
 fn complete(state: &State, score: rpc::VolumeScore) -> Option<rpc::VolumeScore> {
     let row = state.volumes.get(&VolumeId(score.volume_id)).filter(|row| row.trashed.is_none())?;
     let Standing { strikes, stays, .. } = state.standing(row.id);
-    let hold = if stays && score.hold.is_empty() { STAYS.to_owned() } else { score.hold };
+    let hold = match (stays, score.hold) {
+        (false, hold) => hold,
+        (true, hold) if hold.is_empty() => STAYS.to_owned(),
+        (true, hold) => format!("{hold}; {STAYS}"),
+    };
     Some(rpc::VolumeScore { volume: row.name.clone(), strikes, hold, ..score })
 }
 
@@ -61,10 +67,19 @@ pub(super) async fn list_scores(
         (volumes.collect::<Vec<_>>(), programs.collect::<Vec<_>>())
     });
     let (mut volumes, mut programs) = listed.await?;
+    let state = &consensus.view().state;
+    // An idle volume has no model, but its opt-out must still be listed.
+    let scored: BTreeSet<_> = volumes.iter().map(|volume| volume.volume_id).collect();
+    let idle =
+        state.predict.standings.iter().filter(|(id, row)| row.stays && !scored.contains(&id.0));
+    volumes.extend(idle.map(|(id, _)| rpc::VolumeScore {
+        volume_id: id.0,
+        model: Model::Last.name().to_owned(),
+        ..rpc::VolumeScore::default()
+    }));
     let rank = |volume: &rpc::VolumeScore| volume.affinity.unwrap_or_default().score;
     volumes.sort_by(|a, b| rank(b).total_cmp(&rank(a)));
     programs.sort_by(|a, b| b.score.total_cmp(&a.score));
-    let state = &consensus.view().state;
     let volumes = volumes.into_iter().filter_map(|score| complete(state, score)).collect();
     Ok(rpc::ListScoresReply { volumes, programs })
 }
