@@ -139,7 +139,9 @@ impl Options {
                     let wait = required()?.parse::<Span>();
                     this.wait = Some(wait.map_err(|error| anyhow!("wait={value}: {error}"))?.0);
                 }
-                "fs-type" | "driver" => this.flags.push(format!("--{key}={}", required()?)),
+                "fs-type" | "driver" | "host" | "zone" | "region" => {
+                    this.flags.push(format!("--{key}={}", required()?));
+                }
                 "format" | "take-over" if value.is_empty() => this.flags.push(format!("--{key}")),
                 "ro" | "rw" => this.read_only = key == "ro",
                 // These are for mount(8) and systemd.

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs::File,
+    fs::{self, File},
     io::{self, Read as _, Write as _},
     os::{
         fd::{AsFd as _, AsRawFd as _, OwnedFd},
@@ -13,11 +13,14 @@ use std::{
     process::{Child, Command},
 };
 
+use clap::builder::NonEmptyStringValueParser;
 use serde::Serialize;
 use tidewater_base::config::Count;
-use tidewater_client::rpc;
+use tidewater_client::{rpc, tls};
 use tidewater_launcher::PARENT_VARIABLE;
-use tidewater_mount::{Driver, Error, FileSystem, Frozen, Mount, Options, Request, Server, State};
+use tidewater_mount::{
+    Driver, Error, FileSystem, Frozen, Holder, Mount, Options, Request, Server, State,
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
@@ -105,6 +108,15 @@ pub(crate) struct ServeFlags {
     /// Threads that work for the volume, or `auto` to add threads while it is busy (default auto)
     #[arg(long, value_name = "THREADS")]
     volume_threads: Option<Count>,
+    /// This host's name in the topology, as in a chunkserver's --host [default: the host name]
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    host: Option<String>,
+    /// This host's zone [default: that of a chunkserver or client on this host]
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    zone: Option<String>,
+    /// This host's region [default: that of a chunkserver or client on this host]
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    region: Option<String>,
 }
 
 impl ServeFlags {
@@ -112,8 +124,34 @@ impl ServeFlags {
         let mut request = Request::new(volume, directory);
         (request.read_only, request.take_over) = (self.read_only, self.take_over);
         request.threads = self.volume_threads.and_then(Count::exactly);
+        if self.host.is_some() || self.zone.is_some() || self.region.is_some() {
+            let mut holder = default_holder(request.directory.as_deref());
+            [holder.host, holder.zone, holder.region] = [&self.host, &self.zone, &self.region]
+                .map(|label| label.clone().unwrap_or_default());
+            request.holder = Some(holder);
+        }
         request
     }
+}
+
+/// The program and instance of a mount without a holder. Labels must not change them, because a mount takes its volume
+/// back after a crash only under the same names.
+fn default_holder(directory: Option<&Path>) -> Holder {
+    let canonical = |given: &Path| {
+        // The server reports a directory that cannot be created.
+        let path = fs::create_dir_all(given).and_then(|()| given.canonicalize());
+        path.unwrap_or_else(|_| given.to_owned()).display().to_string()
+    };
+    let instance = directory.map_or_else(|| "device".to_owned(), canonical);
+    let instance = instance.replace(char::is_control, "?");
+    let identity = tls::current().ok().flatten().map(|credentials| credentials.identity());
+    let mut holder = Holder::default();
+    (holder.program, holder.instance) = match identity.filter(|own| own.role == tls::Role::Program)
+    {
+        Some(own) => (own.name.as_str().to_owned(), format!("mount:{instance}")),
+        None => ("mount".to_owned(), instance),
+    };
+    holder
 }
 
 #[derive(Debug, clap::Args)]

@@ -623,3 +623,22 @@ fn the_mounting_guide_runs() {
     crate::transcript::assert_current(&SECTIONS, &shell.printed());
     host.assert_released();
 }
+
+#[test]
+fn location_flags_label_a_mount_and_keep_its_program_and_instance() {
+    if !is_possible(&[]) {
+        return;
+    }
+    let host = Host::start();
+    host.create("v", 64);
+    let [plain, labelled] = ["--format", "--host h2 --zone z9"].map(|flags| {
+        host.ok(&format!("volume mount v ./m {flags}"));
+        let attachment = host.ok("attach list").json()["items"][0].clone();
+        host.ok("volume unmount ./m");
+        attachment
+    });
+    for field in ["program", "instance", "host"] {
+        assert!(plain[field].is_string() && plain[field] == labelled[field], "{plain} {labelled}");
+    }
+    assert_eq!([&labelled["topology"]["host"], &labelled["topology"]["zone"]], ["h2", "z9"]);
+}
