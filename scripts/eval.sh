@@ -61,7 +61,7 @@ replay_all() {
   done
 }
 
-replay_all series --ablate
+replay_all series --ablate --proximity
 replay_all block
 replay_all block --reads-only
 replay_all reads

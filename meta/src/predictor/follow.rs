@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tidewater_predict::{
     affinity::Affinity,
-    balancer::{self, Arrival, Freedom, Policy, Proposal, SUSTAIN, Timeline, defaults, is_nearer},
+    balancer::{self, Arrival, Freedom, Policy, Proposal, SUSTAIN, Timeline, is_nearer},
     planner::Hold,
 };
 use tidewater_proto::ids::VolumeId;
@@ -119,16 +119,12 @@ fn hold(input: &Input, index: usize, reader: &Reader) -> Option<Hold> {
     }
 }
 
-/// Keeps half of the migrations and handovers, and a quarter of the byte budget, for the relief of overload.
+/// Keeps half of the handovers, like a part of the other limits, for the relief of overload.
 fn unreserved(state: &State, policy: &Policy, wall_ms: u64) -> Policy {
     let handovers = state.handovers_left(wall_ms).saturating_sub(HANDOVERS_BURST / 2);
     Policy {
-        budget_bytes: policy
-            .budget_bytes
-            .saturating_sub(state.predict_settings().budget_bytes_per_day / 4),
-        migrations: policy.migrations.saturating_sub(defaults::MIGRATIONS / 2),
         handovers: policy.handovers.min(handovers as usize),
-        ..*policy
+        ..policy.for_proximity(state.predict_settings().budget_bytes_per_day)
     }
 }
 

@@ -36,6 +36,9 @@ pub(crate) struct Args {
     /// Also score the forecast without the LSTM and without the HMM, which takes longer
     #[arg(long)]
     ablate: bool,
+    /// Also simulate the fleet with volumes that follow their programs
+    #[arg(long)]
+    proximity: bool,
     #[command(flatten)]
     series: replay_input::Args,
     #[command(flatten)]
@@ -63,7 +66,9 @@ pub(crate) fn run(output: Output, args: &Args) -> Result<(), Failure> {
     let progress = Progress::start("replaying");
     let share = if args.ablate { 0.5 } else { 1.0 };
     let mut evaluation =
-        replay::evaluate(&input.trace, args.seed, &mut |done| progress.set(share * done));
+        replay::evaluate_with(&input.trace, args.seed, args.proximity, &mut |done| {
+            progress.set(share * done);
+        });
     if args.ablate {
         evaluation
             .add_ablations(&input.trace, args.seed, &mut |done| progress.set(share + share * done));

@@ -8,6 +8,7 @@ use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 use super::{
     Cluster, Freedom, Members, Policy, Proposal, Timeline,
     copy::{FAILURES_MAX, MANY_REPLICAS, restriction},
+    defaults,
     destination::{ALTERNATIVES_MAX, Purpose, obstacle},
     draft::{Draft, Key, transfers},
     handover::led_by,
@@ -133,6 +134,18 @@ pub fn follow(
     let approaches = propose::proposals(&round.draft).into_iter().map(approach).collect();
     let held = round.draft.held.iter().filter(|(volume, _)| !served.contains_key(volume));
     Followed { approaches, held: held.map(|(&volume, &hold)| (volume, hold)).collect() }
+}
+
+impl Policy {
+    /// Keeps half of the migrations, and a quarter of the daily byte budget, for the relief of overload.
+    #[must_use]
+    pub fn for_proximity(&self, budget_bytes_per_day: u64) -> Self {
+        Self {
+            budget_bytes: self.budget_bytes.saturating_sub(budget_bytes_per_day / 4),
+            migrations: self.migrations.saturating_sub(defaults::MIGRATIONS / 2),
+            ..*self
+        }
+    }
 }
 
 impl Reader {

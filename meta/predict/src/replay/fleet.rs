@@ -1,13 +1,15 @@
 //! One simulated cluster: equal servers, striped volumes, and the planner's running migrations.
 
+use std::collections::BTreeMap;
+
 use rand::{SeedableRng, rngs::StdRng, seq::index};
 
 use super::workload::Rates;
 use crate::{
     affinity::{Affinity, HeatScale},
     balancer::{
-        Cluster, Cost, Freedom, Load, Members, Policy, Proposal, Segment, Server, Timeline, Volume,
-        defaults, plan,
+        Arrival, Cluster, Cost, Freedom, Load, Members, Policy, Proposal, Reader, Segment, Server,
+        Timeline, Volume, defaults, follow, plan,
     },
     planner::UTILISATION_MAX,
 };
@@ -18,6 +20,8 @@ pub(super) const REPLICAS: usize = 3;
 const SEGMENT_BYTES: u64 = 1 << 30;
 /// The time that the fast loop needs to measure an overload and hand over primaries.
 const REACTION_SECONDS: f64 = 20.0;
+/// The round-trip times in microseconds from a program to the server on its host, and to the others.
+const ROUND_TRIPS: [u32; 2] = [50, 1_000];
 pub(super) const DAY_SECONDS: f64 = 86_400.0;
 
 /// What a cluster went through.
@@ -84,6 +88,10 @@ pub(super) struct Fleet {
     cooldown_ends: Vec<f64>,
     /// The start and the bytes of the last day's migrations.
     spent: Vec<(f64, u64)>,
+    /// Whether the planning loop brings volumes near to their programs.
+    follows: bool,
+    /// By volume, segment and server: until when the relieved server does not get the segment back.
+    relieved: BTreeMap<(usize, u32, u32), f64>,
     pub(super) record: Record,
 }
 
@@ -125,8 +133,23 @@ impl Fleet {
             running: Vec::new(),
             cooldown_ends: vec![0.0; volumes],
             spent: Vec::new(),
+            follows: false,
+            relieved: BTreeMap::new(),
             record: Record::default(),
         }
+    }
+
+    /// Puts the programs on the servers' hosts in turn, and lets their volumes follow them.
+    pub(super) fn with_proximity(mut self) -> Self {
+        let servers = self.cluster.servers.len();
+        for (index, volume) in self.cluster.volumes.iter_mut().enumerate() {
+            let distance = |server| ROUND_TRIPS[usize::from(server != index % servers)];
+            volume.distances = (0..servers).map(distance).collect();
+        }
+        for server in &mut self.cluster.servers {
+            server.spare_bytes = server.free_bytes;
+        }
+        Self { follows: true, ..self }
     }
 
     /// Sizes the servers so that the planner, too, counts a load above `limit` as an overload.
@@ -216,9 +239,51 @@ impl Fleet {
             migrations,
             handovers: defaults::HANDOVERS,
         };
-        for proposal in plan(&self.cluster, timeline, &policy).proposals {
+        let mut proposals = plan(&self.cluster, timeline, &policy).proposals;
+        if self.follows {
+            self.record_reliefs(&proposals);
+            // Programs never move here, so the fast loop does not follow them.
+            if timeline.period().is_some() {
+                proposals.extend(self.approaches(timeline, &policy, &proposals));
+            }
+        }
+        for proposal in proposals {
             self.start(&proposal);
         }
+    }
+
+    fn record_reliefs(&mut self, reliefs: &[Proposal]) {
+        let end = self.now + defaults::COOLDOWN_STEPS as f64 * self.round_seconds;
+        self.relieved.retain(|_, end| *end > self.now);
+        for Proposal { volume, moves, sources, .. } in reliefs {
+            for change in moves {
+                let key = |&server: &usize| ((*volume, change.segment as u32, server as u32), end);
+                self.relieved.extend(sources.iter().map(key));
+            }
+        }
+    }
+
+    fn approaches(
+        &self,
+        timeline: &Timeline,
+        policy: &Policy,
+        reliefs: &[Proposal],
+    ) -> Vec<Proposal> {
+        let reader = |(volume, own): (usize, &Volume)| {
+            let relieved = self.relieved.range((volume, 0, 0)..(volume + 1, 0, 0));
+            Reader {
+                volume,
+                arrival: Arrival::Holder,
+                distances: own.distances.clone(),
+                other: None,
+                is_settled: true,
+                relieved: relieved.map(|(&(_, segment, server), _)| (segment, server)).collect(),
+            }
+        };
+        let readers: Vec<_> = self.cluster.volumes.iter().enumerate().map(reader).collect();
+        let policy = policy.for_proximity(defaults::BUDGET_BYTES);
+        let followed = follow(&self.cluster, timeline, &policy, &readers, reliefs);
+        followed.approaches.into_iter().map(|approach| approach.proposal).collect()
     }
 
     fn probation_seconds(&self) -> f64 {

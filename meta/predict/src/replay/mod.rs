@@ -88,6 +88,17 @@ pub fn replay(trace: &Trace, seed: u64, progress: &mut dyn FnMut(f64)) -> Report
 /// Replays `trace`. `seed` initialises the LSTM and chooses the simulated layouts, and `progress`
 /// receives the fraction completed. Program names and the order of the series affect no figure.
 pub fn evaluate(trace: &Trace, seed: u64, progress: &mut dyn FnMut(f64)) -> Evaluation {
+    evaluate_with(trace, seed, false, progress)
+}
+
+/// Like [`evaluate`]. `with_proximity` adds the policy `proximity`, which is `predictive` with volumes that follow their
+/// programs.
+pub fn evaluate_with(
+    trace: &Trace,
+    seed: u64,
+    with_proximity: bool,
+    progress: &mut dyn FnMut(f64),
+) -> Evaluation {
     let trace = &order::by_content(trace);
     let steps = trace.steps() as f64;
     let scores = demand::evaluate(trace, seed, &mut |step, _| progress(0.5 * step as f64 / steps));
@@ -102,7 +113,7 @@ pub fn evaluate(trace: &Trace, seed: u64, progress: &mut dyn FnMut(f64)) -> Eval
     match Workload::new(trace) {
         Ok(workload) => {
             let Results { setup, fleet, migration, placement } =
-                simulate(&workload, seed, &mut |done| progress(0.5 + 0.5 * done));
+                simulate(&workload, seed, with_proximity, &mut |done| progress(0.5 + 0.5 * done));
             let report = Report { migration, ..report };
             Evaluation { report, fleet, placement, fleet_setup: Some(setup), fleet_skipped: None }
         }

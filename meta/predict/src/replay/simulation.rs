@@ -28,7 +28,7 @@ const UNDERSIZE: f32 = 0.99;
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct FleetRow {
-    /// `striped`, `reactive`, `predictive` or `oracle`; for placement, `by-space` or `by-load`.
+    /// `striped`, `reactive`, `predictive`, `oracle` or `proximity`; for placement, `by-space` or `by-load`.
     pub policy: &'static str,
     /// The share of server time above the overload limit, from 0 to 1.
     pub overload_share: f64,
@@ -43,7 +43,7 @@ pub struct FleetRow {
 /// The same results in the terms of the first release.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct PolicyRow {
-    /// `none`, `reactive`, `predictive` or `oracle`.
+    /// `none`, `reactive`, `predictive`, `oracle` or `proximity`.
     pub policy: &'static str,
     /// Server-minutes above the SLO limit per day.
     pub violation_minutes_per_day: f64,
@@ -104,7 +104,12 @@ impl Arm {
     }
 }
 
-pub(super) fn simulate(workload: &Workload, seed: u64, progress: &mut dyn FnMut(f64)) -> Results {
+pub(super) fn simulate(
+    workload: &Workload,
+    seed: u64,
+    with_proximity: bool,
+    progress: &mut dyn FnMut(f64),
+) -> Results {
     let volumes = workload.volumes.len();
     let servers = (volumes / VOLUMES_PER_SERVER).max(SERVERS_MIN);
     let layouts = (WORK / (volumes * workload.rounds)).clamp(LAYOUTS_MIN, LAYOUTS_MAX);
@@ -113,7 +118,12 @@ pub(super) fn simulate(workload: &Workload, seed: u64, progress: &mut dyn FnMut(
     let arm = |strategy| Arm { strategy, fleets: fleets.clone() };
     let mut fixed = [Strategy::Striped, Strategy::Predictive, Strategy::Oracle].map(arm);
     let mut variants = Basis::ALL.map(Strategy::Reactive).map(arm);
-    run(workload, seed, &mut fixed.iter_mut().chain(&mut variants).collect::<Vec<_>>(), progress);
+    let mut proximity = with_proximity.then(|| Arm {
+        strategy: Strategy::Predictive,
+        fleets: fleets.iter().cloned().map(Fleet::with_proximity).collect(),
+    });
+    let mut arms: Vec<_> = fixed.iter_mut().chain(&mut variants).chain(&mut proximity).collect();
+    run(workload, seed, &mut arms, progress);
 
     let rank = |arm: &Arm| (arm.overload(), arm.mean(|record| record.bytes as f64));
     let better =
@@ -132,7 +142,8 @@ pub(super) fn simulate(workload: &Workload, seed: u64, progress: &mut dyn FnMut(
     let [striped, predictive, oracle] = fixed;
     let limit = crate::mean(fleets.iter().map(|fleet| fleet.limit));
     let placement = compare_placement(workload, (servers, limit), seed);
-    results(setup, [striped, reactive, predictive, oracle], placement)
+    let arms = [striped, reactive, predictive, oracle].into_iter().chain(proximity);
+    results(setup, arms.collect(), placement)
 }
 
 fn compare_placement(workload: &Workload, size: (usize, f32), seed: u64) -> Vec<FleetRow> {
@@ -191,12 +202,12 @@ fn run(workload: &Workload, seed: u64, arms: &mut [&mut Arm], progress: &mut dyn
     }
 }
 
-fn results(setup: FleetSetup, mut arms: [Arm; 4], placement: Vec<FleetRow>) -> Results {
+fn results(setup: FleetSetup, mut arms: Vec<Arm>, placement: Vec<FleetRow>) -> Results {
     let days = setup.measured_seconds / DAY_SECONDS;
-    let capacities = arms.each_mut().map(Arm::capacity);
+    let capacities: Vec<_> = arms.iter_mut().map(Arm::capacity).collect();
     let (mut fleet, mut migration) = (Vec::new(), Vec::new());
-    let names = ["striped", "reactive", "predictive", "oracle"];
-    for ((arm, policy), capacity) in arms.iter().zip(names).zip(capacities) {
+    let names = ["striped", "reactive", "predictive", "oracle", "proximity"];
+    for ((arm, policy), capacity) in arms.iter().zip(names).zip(&capacities) {
         fleet.push(FleetRow {
             policy,
             overload_share: arm.overload(),

@@ -29,6 +29,15 @@ fn prediction_beats_reaction_on_rhythms() {
 }
 
 #[test]
+fn proximity_adds_a_policy_that_copies_and_leaves_the_others_unchanged() {
+    let [plain, mut rows] =
+        [false, true].map(|with| evaluate_with(&rhythms(), 1, with, &mut |_| ()).fleet);
+    let proximity = rows.pop().unwrap();
+    assert_eq!((proximity.policy, &rows), ("proximity", &plain));
+    assert_ne!(FleetRow { policy: "predictive", ..proximity }, plain[2]);
+}
+
+#[test]
 fn an_excluded_model_never_forecasts() {
     let forecasting = |excluded| {
         let mut found = [false; 2];
