@@ -105,6 +105,15 @@ pub enum Scenario {
 
 /// Runs the `chosen` scenario, or the default for `args`.
 pub fn run(chosen: Option<Scenario>, args: &Options) -> Result<(), Failure> {
+    run_with_link_delay(chosen, args, None)
+}
+
+/// Like [`run`], with the round-trip time that the zones scenario adds between zones.
+pub fn run_with_link_delay(
+    chosen: Option<Scenario>,
+    args: &Options,
+    link_delay: Option<Span>,
+) -> Result<(), Failure> {
     let has_fault_flags = args.size.is_some() || args.seconds.is_some();
     let default = if has_fault_flags { Scenario::Faults } else { Scenario::Fleet };
     let scenario = chosen.unwrap_or(default);
@@ -126,6 +135,7 @@ pub fn run(chosen: Option<Scenario>, args: &Options) -> Result<(), Failure> {
             format!("--seconds is at most {}", Span(SECONDS_MAX)),
         ));
     }
+    let link_delay = links::checked_delay(link_delay, scenario == Scenario::Zones)?;
     let directory = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     check_free_space(&directory, space_needed(scenario, args), "the demo")?;
     let screen = Screen::lines();
@@ -136,7 +146,7 @@ pub fn run(chosen: Option<Scenario>, args: &Options) -> Result<(), Failure> {
         Scenario::Fleet => fleet::run(args, &screen),
         Scenario::Predict => predict::run(args),
         Scenario::Failover => failover::run(args),
-        Scenario::Zones => zones::run(args, &screen),
+        Scenario::Zones => zones::run(args, link_delay, &screen),
         Scenario::Faults => run_with_faults(args, args.size.map_or(LOAD_BYTES, |size| size.0)),
         Scenario::Tiering if args.trace.is_some() => reads::run(args, &screen),
         Scenario::Tiering => tiering::run(args, &screen).and_then(|()| reads::run(args, &screen)),

@@ -1,4 +1,5 @@
-//! `demo --scenario zones`: a program moves to another zone, its data follows, and its reads get faster again.
+//! `demo --scenario zones`: data follows three programs to their zones, by a copy, after an attach, and after an
+//! announced move.
 
 use std::{
     sync::Arc,
@@ -9,72 +10,59 @@ use std::{
 use anyhow::{Context as _, ensure};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tidewater_base::failure::{Code, Failure};
-use tidewater_client::{Open, Volume, blocking};
-use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, is_interrupted};
-use tidewater_proto::{
-    rpc,
-    units::{ByteSize, Span, counted},
-};
+use tidewater_client::{Handover, Open, Volume, blocking};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, is_interrupted};
+use tidewater_proto::{rpc, units::counted};
 
 use super::{
-    Options, REPLICAS, VOLUME,
-    links::{Links, ROUND_TRIP},
+    Options, REPLICAS,
+    links::Links,
     pattern::{BLOCK_BYTES, fill},
     report::Screen,
 };
 
-/// One more than there are replicas, so that some segments need a copy.
 const ZONES: usize = 4;
-const SEGMENTS: usize = 12;
-const SEGMENT_BYTES: u64 = 2 << 20;
-const BLOCKS: u64 = SEGMENTS as u64 * SEGMENT_BYTES / BLOCK_BYTES as u64;
+/// The zone that starts without replicas. Its server has no relay, so local reads there cost what they really cost.
+const EMPTY_ZONE: usize = ZONES - 1;
+const SEGMENTS: usize = 10;
+const SEGMENT_BYTES: u64 = 1 << 20;
+const SEGMENT_BLOCKS: u64 = SEGMENT_BYTES / BLOCK_BYTES as u64;
+const BLOCKS: u64 = SEGMENTS as u64 * SEGMENT_BLOCKS;
+/// The planner's interval while a copy is awaited.
 const STEP: Duration = Duration::from_secs(1);
+const MEASUREMENT: Duration = Duration::from_secs(2);
+/// The time between two looks at the primaries.
+const POLL: Duration = Duration::from_millis(100);
 /// The pause between reads, which leaves one server enough headroom for all of them.
-const PAUSE: Duration = Duration::from_millis(3);
+const PAUSE: Duration = Duration::from_millis(2);
 const STAY_LIMIT: Duration = Duration::from_mins(3);
 
-pub(super) fn run(args: &Options, screen: &Screen) -> Result<(), Failure> {
+pub(super) fn run(args: &Options, link_delay: Duration, screen: &Screen) -> Result<(), Failure> {
     tidewater_launcher::stop_at_signal()?;
     screen.print_line(
         "tidewater demo: data follows its program to another zone; every read is checked",
     );
-    let links = Arc::new(Links::default());
+    let links = Arc::new(Links::calibrated(link_delay).context("measure the delayed links")?);
     let mut cluster = Cluster::start_named(ClusterSpec {
         metas: 1,
         chunkservers: ZONES,
         segment_bytes: SEGMENT_BYTES,
         journal_bytes: 64 << 20,
-        // A stated capacity keeps other work on this machine's disk from making the servers look busy.
-        devices: vec![DeviceSpec { iops: Some(50_000), ..DeviceSpec::default() }],
         parent: args.dir.clone(),
         zones: (0..ZONES).map(|i| (i, format!("z{}", i + 1))).collect(),
-        hosts: (0..ZONES).map(|i| (Daemon::Chunkserver(i), Links::host(i))).collect(),
+        hosts: (0..EMPTY_ZONE).map(|i| (Daemon::Chunkserver(i), Links::host(i))).collect(),
         relay: Some(Arc::<Links>::clone(&links)),
         slow_after: Some(Duration::ZERO),
         ..ClusterSpec::default()
     })?;
-    screen.print_line(&format!(
-        "started    {ZONES} chunkservers in {ZONES} zones; a round trip out of the program's zone takes {} more",
-        Span(ROUND_TRIP)
-    ));
-    let _console = super::announce(args, &cluster, screen)?;
-    let step_ms = STEP.as_millis() as u64;
-    let settings = rpc::SetPredictSettingsRequest {
-        interval_ms: Some(step_ms),
-        cooldown_ms: Some(2 * step_ms),
-        probation_ms: Some(step_ms),
-        ..Default::default()
-    };
-    cluster.block_on(cluster.control().set_predict_settings(settings))?;
-    let bytes = SEGMENTS as u64 * SEGMENT_BYTES;
-    let volume = cluster.create_volume(VOLUME, bytes, REPLICAS, rpc::Durability::Sync)?.id;
     let seed = args.seed.unwrap_or_else(rand::random);
     screen.print_line(&format!(
-        "volume     {}, {REPLICAS} replicas per segment   seed {seed}",
-        ByteSize(bytes)
+        "started    {ZONES} chunkservers in {ZONES} zones; a link adds {:.2} ms to a round trip, as measured   seed {seed}",
+        millis(links.added)
     ));
-    let mut demo = Demo { cluster: &cluster, screen, links: &links, volume, seed, shown: 0 };
-    match demo.run() {
+    let _console = super::announce(args, &cluster, screen)?;
+    let random = StdRng::seed_from_u64(seed);
+    match (Demo { cluster: &cluster, screen, links: &links, seed, random, shown: 0 }).run() {
         Err(_) if is_interrupted() => Err(Failure::new(Code::Interrupted, "interrupted")),
         Err(error) => {
             cluster.keep_directory();
@@ -85,78 +73,211 @@ pub(super) fn run(args: &Options, screen: &Screen) -> Result<(), Failure> {
     }
 }
 
+fn millis(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}
+
+/// A running program. Its volume has the same name.
+struct Program {
+    disk: blocking::Disk<Volume>,
+    volume: u64,
+    zone: usize,
+}
+
 struct Demo<'a> {
     cluster: &'a Cluster,
     screen: &'a Screen,
     links: &'a Links,
-    volume: u64,
     seed: u64,
+    random: StdRng,
     /// The id of the last decision that was printed.
     shown: u64,
 }
 
 impl Demo<'_> {
     fn run(&mut self) -> anyhow::Result<()> {
-        let disk = self.start_program(0)?;
-        let per_write = 256;
-        for first in (0..BLOCKS).step_by(per_write) {
-            let data: Vec<_> =
-                (first..).take(per_write).flat_map(|block| self.content(block)).collect();
-            disk.write_at(first * BLOCK_BYTES as u64, data)?;
+        let usual =
+            self.cluster.block_on(self.cluster.control().get_predict_status(rpc::Empty {}))?;
+        self.set_interval(STEP.as_millis() as u64)?;
+        self.cordon_empty_zone(true)?;
+        for (name, zone) in [("db", 0), ("web", 2), ("vm", 0)] {
+            self.create(name, zone)?;
         }
-        self.read_until_local(&disk, 0)?;
-        disk.close()?;
-        let disk = self.start_program(ZONES - 1)?;
-        let [before, after] = self.read_until_local(&disk, ZONES - 1)?;
-        disk.close()?;
+        self.cordon_empty_zone(false)?;
+        let [far, near, copied] = self.move_to_empty_zone()?;
+        // Handovers do not wait for the planning loop, so they are timed at its default interval.
+        self.set_interval(usual.interval_ms)?;
+        let attached = self.start_beside_replicas()?;
+        let announced = self.move_as_announced()?;
         self.screen.print_line(&format!(
-            "result     all reads are local again; mean read latency went from {before:.2} ms to {after:.2} ms"
+            "result     mean read latency: {:.2} ms far, {:.2} ms near ({:.2}x)",
+            millis(far),
+            millis(near),
+            near.div_duration_f64(far)
         ));
+        for (time, event) in [
+            (attached, "an attach beside a replica"),
+            (announced, "an announced move"),
+            (copied, "opting in, by a copy at a planner interval of 1 s"),
+        ] {
+            let seconds = time.as_secs_f64();
+            self.screen
+                .print_line(&format!("           90 % local reads {seconds:.1} s after {event}"));
+        }
         Ok(())
     }
 
-    fn start_program(&self, index: usize) -> anyhow::Result<blocking::Disk<Volume>> {
-        let [host, zone] = ['h', 'z'].map(|prefix| format!("{prefix}{}", index + 1));
-        self.screen.print_line(&format!("program    starts on host {host} in zone {zone}"));
-        self.links.set_near(index);
-        let options = Open::exclusive().program("db", &host);
-        let options = options.topology(rpc::Topology { zone, host, ..Default::default() });
-        Ok(blocking::Cluster::connect(self.cluster.endpoints())?.open(VOLUME, options)?)
+    /// Returns the mean latency before and after the volume may follow, and the time until it has.
+    fn move_to_empty_zone(&mut self) -> anyhow::Result<[Duration; 3]> {
+        self.screen.print_line(
+            "db         moves to zone z4, which has no replica; its volume has opted out",
+        );
+        self.set_following("db", false)?;
+        let program = self.start("db", EMPTY_ZONE)?;
+        let far = self.measure(&program, "far", 0)?;
+        self.screen.print_line("db         opts in");
+        self.set_following("db", true)?;
+        let copied = self.read_until_local(&program, Instant::now())?;
+        let near = self.measure(&program, "near", SEGMENTS)?;
+        program.disk.close()?;
+        Ok([far, near, copied])
     }
 
-    /// Reads until the server with this index has led all segments for one step. Returns the mean latency in the
-    /// first step and in that last one, in milliseconds.
-    fn read_until_local(
+    fn start_beside_replicas(&mut self) -> anyhow::Result<Duration> {
+        self.screen
+            .print_line("web        starts in zone z1, which has a replica of every segment");
+        let began = Instant::now();
+        let program = self.start("web", 0)?;
+        let time = self.read_until_local(&program, began)?;
+        program.disk.close()?;
+        Ok(time)
+    }
+
+    fn move_as_announced(&mut self) -> anyhow::Result<Duration> {
+        self.screen.print_line("vm         moves from zone z1 to z2 after an announcement");
+        let source = self.start("vm", 0)?;
+        self.cluster
+            .block_on(self.cluster.control().announce_handover("vm", &Handover::to("h2")))?;
+        let began = Instant::now();
+        let destination = self.start("vm", 1)?;
+        // The lock moves with the destination's first write.
+        destination.disk.write_at(0, self.content(0).to_vec())?;
+        let time = self.read_until_local(&destination, began)?;
+        drop(source);
+        destination.disk.close()?;
+        Ok(time)
+    }
+
+    fn set_interval(&self, interval_ms: u64) -> anyhow::Result<()> {
+        let settings =
+            rpc::SetPredictSettingsRequest { interval_ms: Some(interval_ms), ..Default::default() };
+        self.cluster.block_on(self.cluster.control().set_predict_settings(settings))?;
+        Ok(())
+    }
+
+    fn set_following(&self, volume: &str, follows: bool) -> anyhow::Result<()> {
+        let request = rpc::SetFollowingRequest {
+            volume: volume.to_owned(),
+            follows,
+            actor: "demo".to_owned(),
+        };
+        self.cluster.block_on(self.cluster.control().set_following(request))?;
+        Ok(())
+    }
+
+    fn cordon_empty_zone(&self, cordoned: bool) -> anyhow::Result<()> {
+        let server = self.cluster.server_run(Daemon::Chunkserver(EMPTY_ZONE))?.server;
+        let request = rpc::SetServerRequest { server, cordoned: Some(cordoned), draining: None };
+        self.cluster.block_on(self.cluster.control().set_server(request))?;
+        Ok(())
+    }
+
+    fn create(&self, name: &str, zone: usize) -> anyhow::Result<()> {
+        let bytes = SEGMENTS as u64 * SEGMENT_BYTES;
+        self.cluster.create_volume(name, bytes, REPLICAS, rpc::Durability::Sync)?;
+        let Program { disk, .. } = self.start(name, zone)?;
+        for first in (0..BLOCKS).step_by(SEGMENT_BLOCKS as usize) {
+            let data: Vec<_> =
+                (first..first + SEGMENT_BLOCKS).flat_map(|block| self.content(block)).collect();
+            disk.write_at(first * BLOCK_BYTES as u64, data)?;
+        }
+        Ok(disk.close()?)
+    }
+
+    fn start(&self, name: &str, index: usize) -> anyhow::Result<Program> {
+        let [host, zone] = ['h', 'z'].map(|prefix| format!("{prefix}{}", index + 1));
+        self.links.set_near(index);
+        let options = Open::exclusive().accepting_handover().program(name, &host);
+        let options = options.topology(rpc::Topology { zone, host, ..Default::default() });
+        let request = rpc::GetVolumeRequest { name: name.to_owned() };
+        let volume = self.cluster.block_on(self.cluster.control().get_volume(request))?.id;
+        let disk = blocking::Cluster::connect(self.cluster.endpoints())?.open(name, options)?;
+        Ok(Program { disk, volume, zone: index })
+    }
+
+    /// The number of segments whose primary is in the program's zone.
+    fn local_segments(&self, program: &Program) -> anyhow::Result<usize> {
+        let led = self.cluster.led(program.volume)?;
+        Ok(led.get(&Daemon::Chunkserver(program.zone)).map_or(0, Vec::len))
+    }
+
+    /// Returns the mean latency of a phase, throughout which `local` segments must be served in the program's zone.
+    fn measure(
         &mut self,
-        disk: &blocking::Disk<Volume>,
-        index: usize,
-    ) -> anyhow::Result<[f64; 2]> {
-        let (began, mut random) = (Instant::now(), StdRng::seed_from_u64(self.seed));
-        let mut first = None;
+        program: &Program,
+        phase: &str,
+        local: usize,
+    ) -> anyhow::Result<Duration> {
+        // Both phases start with open connections and with every block read once.
+        for segment in 0..SEGMENTS as u64 {
+            program.disk.read_at(segment * SEGMENT_BYTES, SEGMENT_BYTES as u32).context("read")?;
+        }
+        let (before, mean) = (self.local_segments(program)?, self.read_for(program, MEASUREMENT)?);
+        let after = self.local_segments(program)?;
+        ensure!(
+            [before, after] == [local; 2],
+            "{before} and then {after} segments were local in the {phase} phase, instead of {local}"
+        );
+        self.screen.print_line(&format!(
+            "{phase:10} mean {:.2} ms with {local} of {SEGMENTS} segments served in the program's zone",
+            millis(mean)
+        ));
+        Ok(mean)
+    }
+
+    /// Reads until all segments are local. Returns the time from `began` until 90 % of them had served reads locally.
+    fn read_until_local(&mut self, program: &Program, began: Instant) -> anyhow::Result<Duration> {
+        let mut reached = None;
         loop {
-            let led = self.cluster.led(self.volume)?;
-            let local = led.get(&Daemon::Chunkserver(index)).map_or(0, Vec::len);
-            let (step, mut spent, mut reads) = (Instant::now(), Duration::ZERO, 0);
-            while step.elapsed() < STEP {
-                let (block, start) = (random.random_range(0..BLOCKS), Instant::now());
-                let found =
-                    disk.read_at(block * BLOCK_BYTES as u64, BLOCK_BYTES as u32).context("read")?;
-                (spent, reads) = (spent + start.elapsed(), reads + 1);
-                ensure!(found[..] == self.content(block), "wrong data in block {block}");
-                thread::sleep(PAUSE);
+            let local = self.local_segments(program)?;
+            self.read_for(program, POLL)?;
+            // Reads are uniform, so the share of local segments is the share of local reads.
+            if 10 * local >= 9 * SEGMENTS {
+                reached.get_or_insert_with(|| began.elapsed());
             }
-            let mean_ms = spent.as_secs_f64() * 1e3 / f64::from(reads);
-            self.screen.print_line(&format!(
-                "           mean {mean_ms:5.2} ms   {local:2} of {SEGMENTS} segments served in the program's zone"
-            ));
             self.show_decisions()?;
-            let first = *first.get_or_insert(mean_ms);
-            if local == SEGMENTS {
-                return Ok([first, mean_ms]);
+            if let Some(time) = reached.filter(|_| local == SEGMENTS) {
+                return Ok(time);
             }
-            ensure!(!is_interrupted(), "interrupted");
             ensure!(began.elapsed() < STAY_LIMIT, "the data did not follow the program");
         }
+    }
+
+    /// Checks random blocks for `time`, and returns their mean latency.
+    fn read_for(&mut self, program: &Program, time: Duration) -> anyhow::Result<Duration> {
+        let (began, mut spent, mut reads) = (Instant::now(), Duration::ZERO, 0);
+        while reads == 0 || began.elapsed() < time {
+            ensure!(!is_interrupted(), "interrupted");
+            let (block, start) = (self.random.random_range(0..BLOCKS), Instant::now());
+            let found = program
+                .disk
+                .read_at(block * BLOCK_BYTES as u64, BLOCK_BYTES as u32)
+                .context("read")?;
+            (spent, reads) = (spent + start.elapsed(), reads + 1);
+            ensure!(found[..] == self.content(block), "wrong data in block {block}");
+            thread::sleep(PAUSE);
+        }
+        Ok(spent / reads)
     }
 
     fn show_decisions(&mut self) -> anyhow::Result<()> {

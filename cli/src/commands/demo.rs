@@ -36,17 +36,20 @@ pub(crate) struct DemoArgs {
     /// Random seed for the workload
     #[arg(long, conflicts_with = "serve")]
     seed: Option<u64>,
+    /// Round-trip time that the zones scenario adds between zones, from 500us to 20ms [default: 1ms]
+    #[arg(long, value_name = "TIME", conflicts_with = "serve")]
+    link_delay: Option<Span>,
 }
 
 pub(crate) fn run(args: DemoArgs) -> Result<(), Failure> {
-    let DemoArgs { serve, scenario, trace, size, dir, seconds, seed } = args;
+    let DemoArgs { serve, scenario, trace, size, dir, seconds, seed, link_delay } = args;
     let options = Options { trace, size, dir, seconds, seed, start_console };
     if serve {
         return tidewater_demo::serve(&options, line);
     }
     // Resolve the path first: a rebuild during the demo would unlink the running executable.
     let tidewater = own_command()?;
-    tidewater_demo::run(scenario, &options)?;
+    tidewater_demo::run_with_link_delay(scenario, &options, link_delay)?;
     line(&format!(
         r"
 Next, start a cluster that keeps its data:

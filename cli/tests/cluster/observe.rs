@@ -17,7 +17,7 @@ use crate::{
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
-fn get(address: SocketAddr, path: &str) -> String {
+pub(crate) fn get(address: SocketAddr, path: &str) -> String {
     let mut stream = TcpStream::connect(address).expect("it listens");
     stream.set_read_timeout(Some(ANSWER_LIMIT)).expect("settable");
     write!(stream, "GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").expect("sent");
@@ -27,7 +27,7 @@ fn get(address: SocketAddr, path: &str) -> String {
 }
 
 /// Finds the value of a series. `name` includes the labels.
-fn figure(text: &str, name: &str) -> Option<f64> {
+pub(crate) fn figure(text: &str, name: &str) -> Option<f64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.and_then(|value| value.trim().parse().ok())
 }
