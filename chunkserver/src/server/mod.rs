@@ -254,8 +254,7 @@ async fn start(
     let store = Store::open(config.store.clone(), &identity)?;
     // Recover all shards before starting any: a journal may refer to slots that other shards must not
     // allocate.
-    let opened: Result<Vec<_>, OpenError> =
-        (0..listeners.len()).map(|index| ShardStore::open(&store, index)).collect();
+    let opened = ShardStore::open_all(&store, listeners.len());
     threads.push(watch_host_space(Arc::clone(&store), shutdown.clone())?);
     let usage = Arc::<UsageTable>::default();
     let counters = || ShardCounters { usage: Arc::clone(&usage), ..ShardCounters::default() };

@@ -45,7 +45,7 @@ pub const OVERLAY_BYTES: u64 = 128 << 20;
 /// Default number of reader threads per shard.
 pub const READ_THREADS: usize = 4;
 /// Default size of each shard's block cache, in bytes.
-pub const CACHE_BYTES: u64 = 64 << 20;
+pub const CACHE_BYTES: u64 = 32 << 20;
 
 /// One device of a chunkserver.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -254,6 +254,8 @@ pub struct Store {
     version: AtomicU32,
     upgrading: Mutex<()>,
     pub(crate) catalog: Arc<dyn Catalog>,
+    /// The same catalog, for reads of decoded chunk rows.
+    pub(super) chunk_rows: Arc<Indexed>,
     /// Fastest tier first.
     pub(crate) devices: Vec<Device>,
     pub(crate) journal: Arc<dyn Disk>,
@@ -280,7 +282,7 @@ impl Store {
             .collect::<Result<_, DiskError>>()?;
         let (catalog, survey) = catalog::open_or_salvage(
             &config.dir.join("catalog"),
-            config.catalog_cache_bytes(),
+            config.catalog_tuning(),
             index::survey,
         )?;
         let host = HostSpace::new(&config);
@@ -320,11 +322,12 @@ impl Store {
         check_names(&config.devices)?;
         let watched = Watched::default();
         let timed = Arc::new(Timed(backends.catalog, Arc::clone(&watched.catalog)));
-        let catalog: Arc<dyn Catalog> = Arc::new(Indexed(timed));
+        let chunk_rows = Arc::new(Indexed(timed));
+        let catalog: Arc<dyn Catalog> = chunk_rows.clone();
         let marker = check_marker(&*catalog, &config, identity, backends.new_store)?;
-        if survey.is_stale {
-            index::rebuild(&*catalog)?;
-        }
+        let has_lost_chunks = survey.is_stale && index::rebuild(&*chunk_rows.0)?;
+        let repeated = has_lost_chunks.then(|| index::survey(&*chunk_rows.0)).transpose()?;
+        let survey = repeated.as_ref().unwrap_or(survey);
         catalog.set_suspect(false)?;
         let on = (&backends.devices[..], &backends.time, backends.crew);
         let devices = open_devices(&*catalog, &config, on, &marker, &survey.used)?;
@@ -335,6 +338,7 @@ impl Store {
             upgrading: Mutex::default(),
             marker,
             catalog,
+            chunk_rows,
             devices,
             journal: backends.journal,
             shape: backends.shape,

@@ -1,8 +1,11 @@
 //! The start-up index: a short row beside each chunk row, so that start-up need not read block checksums.
 //!
-//! Chunk rows are authoritative. [`Indexed`] updates both in one batch. Binaries that know only directory
-//! version 5 ignore the index and let it go stale, so it is trusted only from version 6. Otherwise [`survey`]
-//! *audits* the catalog: it reads every row and compares the index with the chunk rows.
+//! [`Indexed`] updates both in one batch. Binaries that know only directory version 5 ignore the index and let it go
+//! stale, so it is trusted only from version 6. Otherwise [`survey`] *audits* the catalog: it reads every row and
+//! compares the index with the chunk rows.
+//!
+//! From version 8, a chunk's next change [splits](patch) its row, and the index row becomes the head. A head cannot be
+//! derived again, so [`rebuild`] marks a chunk that has lost either half as missing from its replica.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +18,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
     Batch, Catalog, CatalogError, EachRow,
-    rows::{self, CHUNK_PREFIX, ChunkRow, INDEX_PREFIX, Marker, Place},
+    patch::{self, Head},
+    rows::{self, BadRow, CHUNK_PREFIX, ChunkRow, INDEX_PREFIX, Marker, Owner, Place, ReplicaRow},
 };
 use crate::store::fields::Fields;
 
@@ -49,6 +53,10 @@ impl Mapping {
     }
 
     pub(crate) fn decode(row: &[u8]) -> Option<Self> {
+        if let Some(head) = Head::decode(row) {
+            let mixed = head.away().map(|(_, spot)| spot.slot).collect();
+            return Some(Self { place: head.place, changed: head.changed, mixed });
+        }
         let mut fields = Fields(row);
         let [ROW_VERSION, placed] = fields.array()? else { return None };
         let place = Place { device: fields.u16()?, slot: fields.u32()? };
@@ -76,26 +84,149 @@ fn index_key(chunk_key: &[u8]) -> Vec<u8> {
     [INDEX_PREFIX, &chunk_key[CHUNK_PREFIX.len()..]].concat()
 }
 
-/// A catalog that updates the start-up index whenever a chunk row changes.
+fn chunk_key(index_key: &[u8]) -> Vec<u8> {
+    [CHUNK_PREFIX, &index_key[INDEX_PREFIX.len()..]].concat()
+}
+
+/// The directory's durable format version, or 0 without a marker.
+fn version(catalog: &dyn Catalog) -> Result<u32, CatalogError> {
+    let marker = catalog.get(rows::MARKER_KEY)?.and_then(|row| Marker::decode(&row).ok());
+    Ok(marker.map_or(0, |marker| marker.version))
+}
+
+/// A scan whose callback may use the catalog.
+fn try_scan(
+    catalog: &dyn Catalog,
+    prefix: &[u8],
+    mut each: impl FnMut(&[u8], &[u8]) -> Result<(), CatalogError>,
+) -> Result<(), CatalogError> {
+    let mut failure = None;
+    let scanned = catalog.scan(prefix, &mut |key, row| {
+        each(key, row).map_err(|error| {
+            failure = Some(error);
+            BadRow { kind: 'c' }
+        })
+    });
+    failure.map_or(scanned, Err)
+}
+
+/// A catalog that updates the start-up index whenever a chunk row changes, and that splits chunk rows if the
+/// directory's version allows it. Its callers read and write complete chunk rows. A chunk that has lost half of its row
+/// has an empty row, which is malformed.
+///
+/// Only one thread at a time may write the row of a given chunk.
 #[derive(Debug)]
 pub struct Indexed(pub Arc<dyn Catalog>);
 
+impl Indexed {
+    /// Reads the row of a live chunk. Given the chunk's last change as `changed`, the result may be the row as of that
+    /// change, which usually saves reading the head.
+    pub(crate) fn read(
+        &self,
+        replica: ReplicaId,
+        chunk: u32,
+        changed: Option<Sequence>,
+    ) -> Result<Option<ChunkRow>, CatalogError> {
+        let key = rows::chunk_key(replica, chunk, Owner::Volume);
+        let stored = self.0.get(&key)?;
+        let base = stored.as_deref().zip(changed);
+        if let Some(row) = base.and_then(|(base, changed)| patch::unpatched(base, changed)) {
+            return Ok(Some(row));
+        }
+        Ok(match self.complete(&key, stored)? {
+            Stored::Unsplit(row) => row.as_deref().map(ChunkRow::decode).transpose()?,
+            Stored::Joined(row) => Some(row),
+        })
+    }
+
+    /// Adds the head, if there is one, to the value that was just read from the chunk key `key`.
+    fn complete(&self, key: &[u8], mut stored: Option<Vec<u8>>) -> Result<Stored, CatalogError> {
+        let mut previous = None;
+        loop {
+            if stored.as_deref().is_some_and(|row| !patch::is_base(row)) {
+                return Ok(Stored::Unsplit(stored));
+            }
+            let head = self.0.get(&index_key(key))?.filter(|row| patch::is_head(row));
+            match (&stored, &head) {
+                (None, None) => return Ok(Stored::Unsplit(None)),
+                (Some(base), Some(head)) => {
+                    if let Some(row) = patch::join(base, head) {
+                        return Ok(Stored::Joined(row));
+                    }
+                }
+                _ => {}
+            }
+            // A write between the two look-ups also causes a mismatch, but not the same one twice.
+            let halves = Some((stored, head));
+            if halves == previous {
+                return Ok(Stored::Unsplit(Some(Vec::new())));
+            }
+            (previous, stored) = (halves, self.0.get(key)?);
+        }
+    }
+}
+
+/// A complete chunk row, decoded only if joining required it.
+enum Stored {
+    Unsplit(Option<Vec<u8>>),
+    Joined(ChunkRow),
+}
+
+impl Stored {
+    fn encode(self) -> Option<Vec<u8>> {
+        match self {
+            Self::Unsplit(row) => row,
+            Self::Joined(row) => Some(row.encode()),
+        }
+    }
+}
+
 impl Catalog for Indexed {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, CatalogError> {
-        self.0.get(key)
+        let stored = self.0.get(key)?;
+        if key.starts_with(CHUNK_PREFIX) {
+            Ok(self.complete(key, stored)?.encode())
+        } else {
+            Ok(stored)
+        }
     }
 
+    /// An empty prefix yields the rows as they are stored.
     fn scan(&self, prefix: &[u8], each: EachRow<'_>) -> Result<(), CatalogError> {
-        self.0.scan(prefix, each)
+        if !prefix.starts_with(CHUNK_PREFIX) {
+            return self.0.scan(prefix, each);
+        }
+        try_scan(&*self.0, prefix, |key, row| {
+            let row = self.complete(key, Some(row.to_vec()))?.encode();
+            Ok(row.map_or(Ok(()), |row| each(key, &row))?)
+        })
     }
 
-    fn write(&self, mut batch: Batch) -> Result<(), CatalogError> {
-        let chunks = batch.iter().filter(|(key, _)| key.starts_with(CHUNK_PREFIX));
-        let mut index: Batch = chunks
-            .map(|(key, row)| (index_key(key), row.as_deref().map(Mapping::derive)))
-            .collect();
-        batch.append(&mut index);
-        self.0.write(batch)
+    fn write(&self, batch: Batch) -> Result<(), CatalogError> {
+        let may_split = batch.iter().any(|(key, _)| key.starts_with(CHUNK_PREFIX))
+            && version(&*self.0)? >= rows::FORMAT_VERSION_SPLIT;
+        let mut out = Batch::with_capacity(2 * batch.len());
+        // The stored bases of these chunks do not survive the batch, so no head may refer to them.
+        let mut replaced = BTreeSet::new();
+        for (key, mut row) in batch {
+            if key.starts_with(CHUNK_PREFIX) {
+                let splittable = row.as_deref().filter(|_| may_split).map(ChunkRow::decode);
+                if let Some(Ok(decoded)) = splittable {
+                    let stored = if replaced.contains(&key) { None } else { self.0.get(&key)? };
+                    let (head, base) = patch::split(&decoded, stored.as_deref());
+                    out.push((index_key(&key), Some(head)));
+                    if base.is_none() {
+                        continue;
+                    }
+                    row = base;
+                } else {
+                    out.push((index_key(&key), row.as_deref().map(Mapping::derive)));
+                }
+                replaced.insert(key.clone());
+            }
+            out.push((key, row));
+        }
+        self.0.write(out)
     }
 
     fn needs_audit(&self) -> bool {
@@ -130,10 +261,9 @@ pub(crate) fn survey(catalog: &dyn Catalog) -> Result<Survey, CatalogError> {
             used.extend(mixed);
         }
     };
-    let marker = catalog.get(rows::MARKER_KEY)?.and_then(|row| Marker::decode(&row).ok());
-    let is_maintained = marker.is_some_and(|marker| marker.version > rows::FORMAT_VERSION_BASE);
+    let is_maintained = version(catalog)? > rows::FORMAT_VERSION_BASE;
     // The hashes of the expected and the stored index rows cancel out if the two sets are equal.
-    let mut difference = 0;
+    let (mut difference, mut is_stale) = (0, false);
     if is_maintained && !catalog.needs_audit() {
         for prefix in [rows::DEVICE_PREFIX, rows::REPLICA_PREFIX] {
             catalog.scan(prefix, &mut |_, _| Ok(()))?;
@@ -143,9 +273,12 @@ pub(crate) fn survey(catalog: &dyn Catalog) -> Result<Survey, CatalogError> {
             Ok(())
         })?;
     } else {
-        catalog.scan(&[], &mut |key, row| {
+        try_scan(catalog, &[], |key, row| {
             if let Some(chunk) = key.strip_prefix(CHUNK_PREFIX) {
-                let row = Mapping::derive(row);
+                let Some(row) = index_row(catalog, key, row)? else {
+                    is_stale = true;
+                    return Ok(());
+                };
                 note(&row);
                 difference ^= xxh3_64_with_seed(&row, xxh3_64(chunk));
             } else if let Some(chunk) = key.strip_prefix(INDEX_PREFIX) {
@@ -155,28 +288,82 @@ pub(crate) fn survey(catalog: &dyn Catalog) -> Result<Survey, CatalogError> {
         })?;
     }
     let used = used.into_iter().map(|(device, slots)| (device, slots.into_iter().collect()));
-    Ok(Survey { used: used.collect(), is_stale: difference != 0 })
+    Ok(Survey { used: used.collect(), is_stale: is_stale || difference != 0 })
 }
 
-/// Rewrites the index from the chunk rows. Leaves the catalog marked as suspect, so that an interrupted rebuild
-/// is repeated.
-pub(crate) fn rebuild(catalog: &dyn Catalog) -> Result<(), CatalogError> {
+/// The index row that belongs to a stored chunk row, or `None` for a base without its head.
+fn index_row(
+    catalog: &dyn Catalog,
+    key: &[u8],
+    row: &[u8],
+) -> Result<Option<Vec<u8>>, CatalogError> {
+    if !patch::is_base(row) {
+        return Ok(Some(Mapping::derive(row)));
+    }
+    Ok(catalog.get(&index_key(key))?.filter(|head| patch::join(row, head).is_some()))
+}
+
+/// The key of the base that a stored index row needs, if that base is missing.
+pub(crate) fn missing_base(
+    catalog: &dyn Catalog,
+    key: &[u8],
+    row: &[u8],
+) -> Result<Option<Vec<u8>>, CatalogError> {
+    let key = chunk_key(key);
+    let is_missing = patch::is_head(row) && catalog.get(&key)?.is_none();
+    Ok(is_missing.then_some(key))
+}
+
+/// Rewrites the index from the chunk rows, and returns whether any chunk has lost half of its row. `catalog` must not
+/// be [`Indexed`]. Leaves the catalog marked as suspect, so that an interrupted rebuild is repeated.
+pub(crate) fn rebuild(catalog: &dyn Catalog) -> Result<bool, CatalogError> {
     tracing::info!("rebuilding the catalog's start-up index");
     catalog.set_suspect(true)?;
+    let mut broken = BTreeSet::new();
     for prefix in [INDEX_PREFIX, CHUNK_PREFIX] {
-        let (mut batch, mut written) = (Batch::new(), Ok(()));
-        catalog.scan(prefix, &mut |key, row| {
-            if written.is_ok() {
-                batch
-                    .push((index_key(key), (prefix == CHUNK_PREFIX).then(|| Mapping::derive(row))));
-                if batch.len() == ROWS_PER_BATCH {
-                    written = catalog.write(std::mem::take(&mut batch));
-                }
+        let mut batch = Batch::new();
+        try_scan(catalog, prefix, |key, row| {
+            match (prefix, patch::is_head(row), patch::is_base(row)) {
+                (INDEX_PREFIX, true, _) => broken.extend(missing_base(catalog, key, row)?),
+                (INDEX_PREFIX, false, _) => batch.push((key.to_vec(), None)),
+                (_, _, true) if index_row(catalog, key, row)?.is_some() => {}
+                (_, _, true) => drop(broken.insert(key.to_vec())),
+                (_, _, false) => batch.push((index_key(key), Some(Mapping::derive(row)))),
+            }
+            if batch.len() == ROWS_PER_BATCH {
+                catalog.write(std::mem::take(&mut batch))?;
             }
             Ok(())
         })?;
-        written?;
         catalog.write(batch)?;
     }
-    Ok(())
+    if !broken.is_empty() {
+        lose_chunks(catalog, &broken)?;
+    }
+    Ok(!broken.is_empty())
+}
+
+/// Deletes the rows of chunks and marks their replicas as lacking them. One batch does both, because a chunk without
+/// rows otherwise reads as a hole.
+fn lose_chunks(catalog: &dyn Catalog, keys: &BTreeSet<Vec<u8>>) -> Result<(), CatalogError> {
+    let (mut batch, mut lacks) = (Batch::new(), BTreeMap::<_, Vec<(u32, u32)>>::new());
+    for key in keys {
+        batch.extend([(key.clone(), None), (index_key(key), None)]);
+        let (replica, chunk, _) = rows::parse_chunk_key(key)?;
+        let ranges = lacks.entry(replica).or_default();
+        match ranges.last_mut() {
+            Some((_, last)) if chunk - *last <= 1 => *last = chunk,
+            _ => ranges.push((chunk, chunk)),
+        }
+    }
+    for (replica, ranges) in lacks {
+        tracing::error!(%replica, chunks = ?ranges, "the catalog has lost block checksums");
+        let key = rows::replica_key(replica);
+        // A replica with a malformed row is abandoned anyway.
+        if let Some(mut row) = catalog.get(&key)?.and_then(|row| ReplicaRow::decode(&row).ok()) {
+            row.lose_rows(ranges);
+            batch.push((key, Some(row.encode())));
+        }
+    }
+    catalog.write(batch)
 }

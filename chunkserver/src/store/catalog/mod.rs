@@ -4,6 +4,7 @@
 
 mod deferred;
 pub(crate) mod index;
+mod patch;
 mod rocks;
 pub mod rows;
 mod salvage;
@@ -15,6 +16,7 @@ use std::{fmt, io, path::PathBuf};
 pub(crate) use deferred::Deferred;
 pub use index::Indexed;
 pub use rocks::RocksCatalog;
+pub(crate) use rocks::Tuning;
 pub(crate) use salvage::open_or_salvage;
 pub use sim::SimCatalog;
 pub(crate) use timed::Timed;

@@ -9,17 +9,18 @@ use std::{
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, DBRawIterator,
-    DBRecoveryMode, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions,
+    DBRecoveryMode, ErrorKind, IngestExternalFileOptions, Options, ReadOptions, SstFileWriter,
+    WriteBatch, WriteOptions,
 };
 use tidewater_proto::rocks_log;
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Batch, Catalog, CatalogError, EachRow, is_no_space, salvage::sync_directory_of};
+use super::{
+    Batch, Catalog, CatalogError, EachRow, is_no_space, rows::CHUNK_PREFIX,
+    salvage::sync_directory_of,
+};
 use crate::store::host_space::HostSpace;
 
-/// Default size of RocksDB's block cache.
-const CACHE_BYTES: usize = 32 << 20;
-/// Size of each of the two memtables.
-const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Largest catalog that is read in full and compacted at start-up.
 const MERGED_BYTES_MAX: usize = 64 << 20;
 /// Size at which the manifest is rewritten, which bounds start-up time.
@@ -29,8 +30,53 @@ const LOG_BYTES: usize = 1 << 20;
 /// Bloom filter bits per key, for a false-positive rate of 1%.
 const BLOOM_BITS: f64 = 10.0;
 
-/// Limit on open tables. A large catalog has thousands and would exhaust the file descriptors.
-const OPEN_FILES_MAX: i32 = 256;
+/// Read-ahead of the scans that cover all rows of a kind.
+const READAHEAD_BYTES: usize = 1 << 20;
+
+/// The settings that grow with a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Tuning {
+    /// Size of RocksDB's block cache.
+    pub(crate) cache_bytes: usize,
+    /// Size of each of the two memtables.
+    pub(crate) write_buffer_bytes: usize,
+    /// Limit on open tables. A large catalog has thousands and would exhaust the file descriptors.
+    pub(crate) open_files: i32,
+    /// Threads for flushes and compactions.
+    pub(crate) background_jobs: i32,
+}
+
+impl Tuning {
+    pub(crate) const SMALL: Self = Self {
+        cache_bytes: 32 << 20,
+        write_buffer_bytes: 16 << 20,
+        open_files: 256,
+        background_jobs: 2,
+    };
+
+    fn options(self) -> Options {
+        let mut table = BlockBasedOptions::default();
+        table.set_block_cache(&Cache::new_lru_cache(self.cache_bytes));
+        table.set_bloom_filter(BLOOM_BITS, false);
+        // Partition indexes and filters so that they share the bounded block cache.
+        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table.set_partition_filters(true);
+        table.set_cache_index_and_filter_blocks(true);
+        let mut options = Options::default();
+        options.create_if_missing(true);
+        // Rows are mostly checksums, which do not compress.
+        options.set_compression_type(DBCompressionType::None);
+        options.set_write_buffer_size(self.write_buffer_bytes);
+        options.set_max_write_buffer_number(2);
+        options.set_max_background_jobs(self.background_jobs);
+        options.set_keep_log_file_num(4);
+        options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
+        options.set_max_log_file_size(LOG_BYTES);
+        options.set_max_open_files(self.open_files);
+        options.set_block_based_table_factory(&table);
+        options
+    }
+}
 
 /// Rows in one RocksDB database.
 #[derive(Debug)]
@@ -44,28 +90,11 @@ pub struct RocksCatalog {
 impl RocksCatalog {
     /// Opens the database in `path`, creating it if necessary.
     pub fn open(path: &Path) -> Result<Self, CatalogError> {
-        Self::open_with_cache(path, CACHE_BYTES)
+        Self::open_tuned(path, Tuning::SMALL)
     }
 
-    pub(super) fn open_with_cache(path: &Path, cache_bytes: usize) -> Result<Self, CatalogError> {
-        let mut table = BlockBasedOptions::default();
-        table.set_block_cache(&Cache::new_lru_cache(cache_bytes));
-        table.set_bloom_filter(BLOOM_BITS, false);
-        // Partition indexes and filters so that they share the bounded block cache.
-        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
-        table.set_partition_filters(true);
-        table.set_cache_index_and_filter_blocks(true);
-        let mut options = Options::default();
-        options.create_if_missing(true);
-        // Rows are mostly checksums, which do not compress.
-        options.set_compression_type(DBCompressionType::None);
-        options.set_write_buffer_size(WRITE_BUFFER_BYTES);
-        options.set_max_write_buffer_number(2);
-        options.set_keep_log_file_num(4);
-        options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
-        options.set_max_log_file_size(LOG_BYTES);
-        options.set_max_open_files(OPEN_FILES_MAX);
-        options.set_block_based_table_factory(&table);
+    pub(super) fn open_tuned(path: &Path, tuning: Tuning) -> Result<Self, CatalogError> {
+        let options = tuning.options();
         let path = path.to_path_buf();
         if let Err(source) = rocks_log::repair(&path) {
             return Err(CatalogError::Folder { path, source });
@@ -81,7 +110,7 @@ impl RocksCatalog {
     pub fn open_read_only(path: &Path) -> Result<Self, CatalogError> {
         let mut options = Options::default();
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-        options.set_max_open_files(OPEN_FILES_MAX);
+        options.set_max_open_files(Tuning::SMALL.open_files);
         let path = path.to_path_buf();
         if let Err(source) = rocks_log::check(&path) {
             return Err(CatalogError::Folder { path, source });
@@ -90,6 +119,26 @@ impl RocksCatalog {
             Ok(db) => Ok(Self { db, path, host: Arc::default(), is_writable: false }),
             Err(source) => Err(CatalogError::Rocks { path, source }),
         }
+    }
+
+    /// Adds `rows`, which must be in key order, as one table at the lowest level that has room for their key range.
+    /// Benchmarks build large catalogs this way.
+    #[doc(hidden)]
+    pub fn ingest(&self, rows: &[(Vec<u8>, Vec<u8>)]) -> Result<(), CatalogError> {
+        let Some((first, _)) = rows.first() else { return Ok(()) };
+        // Several threads may ingest different key ranges.
+        let path = self.path.with_extension(format!("{:x}", xxh3_64(first)));
+        let options = Tuning::SMALL.options();
+        let ingest = || {
+            let mut table = SstFileWriter::create(&options);
+            table.open(&path)?;
+            rows.iter().try_for_each(|(key, row)| table.put(key, row))?;
+            table.finish()?;
+            let mut moving = IngestExternalFileOptions::default();
+            moving.set_move_files(true);
+            self.db.ingest_external_file_opts(&moving, vec![&path])
+        };
+        ingest().map_err(|e| self.failed(e))
     }
 
     /// Makes writes wait instead of failing while the file system is full.
@@ -137,7 +186,12 @@ impl Catalog for RocksCatalog {
     }
 
     fn scan(&self, prefix: &[u8], each: EachRow<'_>) -> Result<(), CatalogError> {
-        let mut rows = self.db.raw_iterator();
+        let mut options = ReadOptions::default();
+        options.fill_cache(!prefix.starts_with(CHUNK_PREFIX));
+        if prefix.len() <= 1 {
+            options.set_readahead_size(READAHEAD_BYTES);
+        }
+        let mut rows = self.db.raw_iterator_opt(options);
         rows.seek(prefix);
         while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(prefix)) {
             each(key, value)?;

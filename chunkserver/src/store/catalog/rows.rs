@@ -28,6 +28,8 @@
 //! that are written (block i is bit i % 8 of byte i / 8), then one u64 checksum for each of them. Rows of version 2 continue
 //! with u32 blocks in mixed slots, and for each of these u8 block, u8 block of the slot there, u16 0, u32 slot. A row without such
 //! blocks is of version 1, the only one that format version 1 knew.
+//!
+//! From format version 8, [`Indexed`](super::Indexed) stores a chunk row in two halves, under `c` and `x`.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use bytes::BufMut;
@@ -43,6 +45,8 @@ use crate::store::fields::Fields;
 
 /// Version of the whole data directory's format.
 pub const FORMAT_VERSION: u32 = 8;
+/// First version whose chunk rows may be split into a base and a head.
+pub(super) const FORMAT_VERSION_SPLIT: u32 = 8;
 /// Version of a directory while the cluster is at feature level 2 or 3.
 pub(crate) const FORMAT_VERSION_EXTENTS: u32 = 7;
 /// Version of a directory while the cluster is at feature level 1.
@@ -54,6 +58,8 @@ pub const FORMAT_VERSION_MIN: u32 = 1;
 const ROW_VERSION: u8 = 1;
 /// Version of a chunk row that lists blocks in mixed slots.
 const ROW_VERSION_AWAY: u8 = 2;
+/// Version of a chunk row that is incomplete without its [head](super::patch).
+pub(super) const ROW_VERSION_BASE: u8 = 3;
 /// Version of a replica row that includes `since` and `lacks`.
 const ROW_VERSION_DAMAGED: u8 = 2;
 /// Version of a replica row that has coded chunks.
@@ -492,18 +498,28 @@ impl ChunkRow {
     /// Where a block lies; none for a hole.
     pub fn spot(&self, block: u16) -> Option<Spot> {
         self.sums[usize::from(block)]?;
-        let block = block as u8;
-        match self.away.binary_search_by_key(&block, |(away, _)| *away) {
-            Ok(index) => Some(self.away[index].1),
-            Err(_) => self.place.map(|place| Spot { slot: place.slot, block }),
-        }
+        spot(self.place, &self.away, block as u8)
     }
 
     /// Splits [`away`](Self::away) into runs of blocks that are adjacent both in the chunk and on the disk.
     pub(crate) fn away_runs(&self) -> impl Iterator<Item = &[(u8, Spot)]> {
-        self.away.chunk_by(|(a, at), (b, next)| {
-            a + 1 == *b && at.slot == next.slot && at.block.checked_add(1) == Some(next.block)
-        })
+        runs(&self.away)
+    }
+
+    /// Whether the blocks in mixed slots are written and in ascending order, and the chunk has a slot for them.
+    pub(super) fn has_sound_away(&self) -> bool {
+        (self.away.is_empty() || self.place.is_some())
+            && self.away.is_sorted_by(|(a, _), (b, _)| a < b)
+            && self.away.iter().all(|(block, _)| self.sums[usize::from(*block)].is_some())
+    }
+
+    /// The written blocks. Block i is bit i % 8 of byte i / 8.
+    pub(crate) fn bitmap(&self) -> [u8; CHUNK_BLOCKS / 8] {
+        let mut bitmap = [0; CHUNK_BLOCKS / 8];
+        for (byte, sums) in bitmap.iter_mut().zip(self.sums.as_chunks::<8>().0) {
+            *byte = sums.iter().rev().fold(0, |bits, sum| bits << 1 | u8::from(sum.is_some()));
+        }
+        bitmap
     }
 
     /// Encodes the row.
@@ -520,11 +536,9 @@ impl ChunkRow {
         out.put_u64_le(self.changed.0);
         out.put_u64_le(self.owner.number());
         out.extend(self.hash);
-        for byte in self.sums.chunks(8) {
-            out.push(byte.iter().rev().fold(0, |bits, sum| bits << 1 | u8::from(sum.is_some())));
-        }
+        out.extend(self.bitmap());
         for sum in self.sums.iter().flatten() {
-            out.put_u64_le(*sum);
+            out.extend_from_slice(&sum.to_le_bytes());
         }
         if !self.away.is_empty() {
             out.put_u32_le(self.away.len() as u32);
@@ -538,42 +552,74 @@ impl ChunkRow {
 
     /// Decodes a row.
     pub fn decode(row: &[u8]) -> Result<Self, BadRow> {
-        decode_chunk(&mut Fields(row)).ok_or(BadRow { kind: 'c' })
+        let decoded = match row.split_first() {
+            Some((&ROW_VERSION, rest)) => decode_chunk(&mut Fields(rest), false),
+            Some((&ROW_VERSION_AWAY, rest)) => decode_chunk(&mut Fields(rest), true),
+            _ => None,
+        };
+        decoded.ok_or(BadRow { kind: 'c' })
+    }
+
+    /// Encodes a row without blocks in mixed slots as a base.
+    pub(super) fn encode_base(&self) -> Vec<u8> {
+        assert!(self.away.is_empty(), "only the head lists the blocks in mixed slots");
+        let mut out = self.encode();
+        out[0] = ROW_VERSION_BASE;
+        out
+    }
+
+    pub(super) fn decode_base(row: &[u8]) -> Option<Self> {
+        decode_chunk(&mut Fields(row.strip_prefix(&[ROW_VERSION_BASE])?), false)
     }
 }
 
-fn decode_chunk(fields: &mut Fields<'_>) -> Option<ChunkRow> {
-    let [version @ (ROW_VERSION | ROW_VERSION_AWAY), placed] = fields.array()? else { return None };
+/// The location of a written block.
+pub(crate) fn spot(place: Option<Place>, away: &[(u8, Spot)], block: u8) -> Option<Spot> {
+    match away.binary_search_by_key(&block, |(away, _)| *away) {
+        Ok(index) => Some(away[index].1),
+        Err(_) => place.map(|place| Spot { slot: place.slot, block }),
+    }
+}
+
+/// See [`ChunkRow::away_runs`].
+pub(crate) fn runs(away: &[(u8, Spot)]) -> impl Iterator<Item = &[(u8, Spot)]> {
+    away.chunk_by(|(a, at), (b, next)| {
+        a + 1 == *b && at.slot == next.slot && at.block.checked_add(1) == Some(next.block)
+    })
+}
+
+/// Decodes the fields that follow a chunk row's version.
+fn decode_chunk(fields: &mut Fields<'_>, has_away: bool) -> Option<ChunkRow> {
+    let placed = fields.u8()?;
     let place = Place { device: fields.u16()?, slot: fields.u32()? };
     let references = fields.u32()?;
     fields.u32()?;
     let changed = Sequence(fields.u64()?);
     let owner = Owner::from_number(fields.u64()?);
     let hash = fields.array()?;
-    let bitmap: [u8; CHUNK_BLOCKS / 8] = fields.array()?;
-    let sums: Vec<Option<u64>> = (0..CHUNK_BLOCKS)
-        .map(|block| match bitmap[block / 8] >> (block % 8) & 1 {
-            1 => fields.u64().map(Some),
-            _ => Some(None),
-        })
-        .collect::<Option<_>>()?;
-    let away = if version == ROW_VERSION_AWAY { decode_away(fields, &sums)? } else { Vec::new() };
+    let sums = decode_sums(fields)?;
+    let away = if has_away { decode_away(fields)? } else { Vec::new() };
     let place = (placed == 1).then_some(place);
     let row = ChunkRow { place, away, references, changed, owner, hash, sums };
-    let sound = fields.0.is_empty() && (row.away.is_empty() || row.place.is_some());
-    sound.then_some(row)
+    (fields.0.is_empty() && row.has_sound_away()).then_some(row)
 }
 
-/// Decodes the blocks in mixed slots, which must be written and in ascending order.
-fn decode_away(fields: &mut Fields<'_>, sums: &[Option<u64>]) -> Option<Vec<(u8, Spot)>> {
-    let mut away: Vec<(u8, Spot)> = Vec::new();
+fn decode_sums(fields: &mut Fields<'_>) -> Option<Vec<Option<u64>>> {
+    let bitmap: [u8; CHUNK_BLOCKS / 8] = fields.array()?;
+    let written = bitmap.iter().map(|byte| byte.count_ones() as usize).sum::<usize>();
+    let mut sums = fields.bytes(8 * written)?.as_chunks().0.iter().map(|s| u64::from_le_bytes(*s));
+    // Every uncached read decodes a row, and most chunks have no holes.
+    if written == CHUNK_BLOCKS {
+        return Some(sums.map(Some).collect());
+    }
+    let sum = |block: usize| (bitmap[block / 8] >> (block % 8) & 1 == 1).then(|| sums.next())?;
+    Some((0..CHUNK_BLOCKS).map(sum).collect())
+}
+
+fn decode_away(fields: &mut Fields<'_>) -> Option<Vec<(u8, Spot)>> {
+    let mut away = Vec::new();
     for _ in 0..fields.u32()? {
         let [block, there, 0, 0] = fields.array()? else { return None };
-        let sound = sums[usize::from(block)].is_some()
-            && away.last().is_none_or(|(before, _)| *before < block);
-        if !sound {
-            return None;
-        }
         away.push((block, Spot { slot: fields.u32()?, block: there }));
     }
     Some(away)

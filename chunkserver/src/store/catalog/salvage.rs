@@ -20,7 +20,7 @@ use rocksdb::{DBRawIterator, ErrorKind};
 use tidewater_proto::ids::ReplicaId;
 
 use super::{
-    Batch, Catalog, CatalogError, RocksCatalog,
+    Batch, Catalog, CatalogError, RocksCatalog, Tuning,
     rows::{self, ReplicaRow},
 };
 
@@ -38,18 +38,18 @@ struct Gap {
 /// retries. Fails if the lost rows affect the entire store.
 pub(crate) fn open_or_salvage<T>(
     path: &Path,
-    cache_bytes: usize,
+    tuning: Tuning,
     read: impl Fn(&dyn Catalog) -> Result<T, CatalogError>,
 ) -> Result<(RocksCatalog, T), CatalogError> {
     install(path)?;
-    let catalog = RocksCatalog::open_with_cache(path, cache_bytes)?;
+    let catalog = RocksCatalog::open_tuned(path, tuning)?;
     match read(&catalog) {
         Err(CatalogError::Rocks { source, .. }) if source.kind() == ErrorKind::Corruption => {
             // Salvage may drop index rows or chunk rows, so the two must be compared afterwards.
             catalog.set_suspect(true)?;
             drop(catalog);
             salvage(path)?;
-            let catalog = RocksCatalog::open_with_cache(path, cache_bytes)?;
+            let catalog = RocksCatalog::open_tuned(path, tuning)?;
             let found = read(&catalog)?;
             Ok((catalog, found))
         }

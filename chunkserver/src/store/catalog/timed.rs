@@ -5,6 +5,9 @@ use std::sync::Arc;
 use super::{Batch, Catalog, CatalogError, EachRow};
 use crate::store::deadline::Operations;
 
+/// Shards that start together would contend for the counters if each row had its own deadline.
+const ROWS_PER_DEADLINE: usize = 16;
+
 #[derive(Debug)]
 pub(crate) struct Timed(pub(crate) Arc<dyn Catalog>, pub(crate) Arc<Operations>);
 
@@ -14,11 +17,14 @@ impl Catalog for Timed {
         self.1.run(|| self.0.get(key))
     }
 
-    /// A scan may be long, so each row has its own deadline.
+    /// A scan may be long, so its deadline restarts every few rows.
     fn scan(&self, prefix: &[u8], each: EachRow<'_>) -> Result<(), CatalogError> {
-        let mut begun = self.1.begin();
+        let (mut begun, mut rows) = (self.1.begin(), 0_usize);
         let result = self.0.scan(prefix, &mut |key, row| {
-            self.1.end(std::mem::replace(&mut begun, self.1.begin()));
+            rows += 1;
+            if rows.is_multiple_of(ROWS_PER_DEADLINE) {
+                self.1.end(std::mem::replace(&mut begun, self.1.begin()));
+            }
             each(key, row)
         });
         self.1.end(begun);

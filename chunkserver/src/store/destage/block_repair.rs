@@ -110,7 +110,7 @@ impl BlockRepair {
         if sums_changed {
             let key = chunk_key(replica, chunk, Owner::Volume);
             store.catalog.write(vec![(key, Some(row.encode()))])?;
-            let (at, row) = (row.changed, Some(Arc::new(row)));
+            let (at, row) = (row.changed, Some(Arc::new((&row).into())));
             changed.push(Changed { replica, chunk, at, row });
         }
         Ok((outcome, changed))

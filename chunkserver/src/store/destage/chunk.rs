@@ -201,7 +201,7 @@ impl<'a> Pending<'a> {
                     Some(spots) => self.mix(replica, chunk, row, over, spots),
                     None => self.in_place(replica, chunk, row, over),
                 };
-                self.put_row(replica, chunk, row);
+                self.put_row(replica, chunk, &row);
             }
             (Plan::InPlace | Plan::Merge, Some(row)) => match self.spots(&row, over) {
                 Some(spots) => {
@@ -210,7 +210,7 @@ impl<'a> Pending<'a> {
                         self.remove(replica, chunk, &row, over.changed);
                     } else {
                         let row = self.mix(replica, chunk, row, &whole, spots);
-                        self.put_row(replica, chunk, row);
+                        self.put_row(replica, chunk, &row);
                     }
                 }
                 None => self.fresh(replica, chunk, Some(&row), over)?,
@@ -263,7 +263,7 @@ impl<'a> Pending<'a> {
             };
             self.place(put.replica, &mut row, old, &data)?;
         }
-        self.settle(put.replica, put.chunk, row, old);
+        self.settle(put.replica, put.chunk, &row, old);
         Ok(())
     }
 
@@ -300,7 +300,7 @@ impl<'a> Pending<'a> {
         let mut row = ChunkRow::hole(over.changed);
         note_whole(over, &mut row.sums);
         (row.place, row.references) = (over.stored, 1);
-        self.settle(replica, chunk, row, old);
+        self.settle(replica, chunk, &row, old);
     }
 
     /// Points a chunk's row at a slot that durably holds all of its blocks. Unless `frees_old`, the caller disposes
@@ -313,7 +313,7 @@ impl<'a> Pending<'a> {
         frees_old: bool,
     ) {
         let row = ChunkRow { place: Some(to), away: Vec::new(), references: 1, ..old.clone() };
-        self.settle(replica, chunk, row, frees_old.then_some(old));
+        self.settle(replica, chunk, &row, frees_old.then_some(old));
     }
 
     /// Overwrites the changed blocks in the chunk's own slot, and returns the new row. A small write to an extent slot
@@ -448,7 +448,7 @@ impl<'a> Pending<'a> {
         self.detach_mixed(replica, chunk, &mut row, |block, _| sound.contains_key(&block));
         let blocks = sound.into_iter().map(|(block, data)| (home, block, aligned(&data)));
         self.writes.add_blocks(&blocks.collect::<Vec<_>>());
-        self.put_row(replica, chunk, row);
+        self.put_row(replica, chunk, &row);
     }
 
     fn fresh(
@@ -466,7 +466,7 @@ impl<'a> Pending<'a> {
                 (usize::from(first) * BLOCK, run.into_iter().map(aligned).collect())
             });
             self.writes.add_fresh(place, runs);
-            self.settle(replica, chunk, row, old);
+            self.settle(replica, chunk, &row, old);
             return Ok(());
         }
         // Only blocks that get a checksum are written, and each of those is filled below.
@@ -498,7 +498,7 @@ impl<'a> Pending<'a> {
             return Ok(());
         }
         self.place(replica, &mut row, old, &data.freeze())?;
-        self.settle(replica, chunk, row, old);
+        self.settle(replica, chunk, &row, old);
         Ok(())
     }
 
@@ -572,17 +572,22 @@ impl<'a> Pending<'a> {
         Ok(place)
     }
 
-    fn settle(&mut self, replica: ReplicaId, chunk: u32, row: ChunkRow, old: Option<&ChunkRow>) {
+    fn settle(&mut self, replica: ReplicaId, chunk: u32, row: &ChunkRow, old: Option<&ChunkRow>) {
         if let Some(old) = old {
             self.free(replica, chunk, old);
         }
         self.put_row(replica, chunk, row);
     }
 
-    fn put_row(&mut self, replica: ReplicaId, chunk: u32, row: ChunkRow) {
+    fn put_row(&mut self, replica: ReplicaId, chunk: u32, row: &ChunkRow) {
         self.store.drop_kept(&((replica, chunk)..=(replica, chunk)));
         self.batch.push((chunk_key(replica, chunk, Owner::Volume), Some(row.encode())));
-        self.changed.push(Changed { replica, chunk, at: row.changed, row: Some(Arc::new(row)) });
+        self.changed.push(Changed {
+            replica,
+            chunk,
+            at: row.changed,
+            row: Some(Arc::new(row.into())),
+        });
     }
 
     /// Schedules the release of a row's mixed-slot blocks and, unless shared, its slot.

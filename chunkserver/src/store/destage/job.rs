@@ -14,9 +14,10 @@ use tidewater_proto::{
 
 use super::{BlockRepair, Census, RepairOutcome, Staged, device_failure};
 use crate::store::{
-    catalog::{Batch, CatalogError, rows::ChunkRow},
+    catalog::{Batch, CatalogError},
     device::{DeviceError, Reclaim},
     overlay::Generation,
+    read::row::CachedRow,
 };
 
 /// A replica's applied state at the start of a destage round.
@@ -145,7 +146,7 @@ pub(crate) struct Changed {
     /// Sequence of the chunk's last change.
     pub(crate) at: Sequence,
     /// `None` if the row was deleted.
-    pub(crate) row: Option<Arc<ChunkRow>>,
+    pub(crate) row: Option<Arc<CachedRow>>,
 }
 
 /// The result of a destager job.

@@ -31,14 +31,15 @@ use super::{
     catalog::{
         Batch, CatalogError, Deferred,
         rows::{
-            ChunkRow, Owner, Place, ReplicaRow, checks_key, chunk_key, chunks_prefix, fragment_key,
-            heat_key, journal_row, parse_chunk_key, replica_key, write_ages_key,
+            ChunkRow, Place, ReplicaRow, checks_key, chunks_prefix, fragment_key, heat_key,
+            journal_row, parse_chunk_key, replica_key, write_ages_key,
         },
     },
     device::DeviceError,
     directory::Store,
     executor::Worker,
     overlay::Generation,
+    read::reader::resolve,
 };
 pub(super) use best_effort::read_best_effort;
 pub(crate) use block_repair::BlockRepair;
@@ -62,6 +63,9 @@ const SPARE_SHARE: u64 = 32;
 const PUTS_MAX: usize = 8;
 /// Maximum rows that consecutive `Write` jobs combine into one batch.
 const WRITES_MAX: usize = 256;
+/// Threads that read a round's rows. On a large server most look-ups wait for the disk.
+const LOOKUP_THREADS: usize = 8;
+const LOOKUPS_PER_THREAD_MIN: usize = 1_024;
 
 /// Number of slots that a destage round may allocate before freeing any, given the capacity per shard.
 /// This many are kept free for each shard.
@@ -387,12 +391,21 @@ impl Destager {
         frozen: &Generation,
     ) -> Result<Vec<(ReplicaId, ReplicaRow, Vec<(u32, Option<ChunkRow>)>)>, Fault> {
         let mut all: Vec<(ReplicaId, Vec<(u32, Option<ChunkRow>)>)> = Vec::new();
-        for (replica, chunk, _) in frozen.iter() {
-            if all.last().is_none_or(|(last, _)| *last != replica) {
-                all.push((replica, Vec::new()));
+        let ids: Vec<_> = frozen.iter().map(|(replica, chunk, _)| (replica, chunk)).collect();
+        let shares: Vec<_> =
+            ids.chunks(ids.len().div_ceil(LOOKUP_THREADS).max(LOOKUPS_PER_THREAD_MIN)).collect();
+        let store = &*self.store;
+        let look_up = |ids: &&[(ReplicaId, u32)]| {
+            let rows = ids.iter().map(|&(replica, chunk)| resolve(store, replica, chunk));
+            rows.collect::<Result<Vec<_>, _>>()
+        };
+        for (ids, rows) in shares.iter().zip(store.execution.concurrently(&shares, look_up)) {
+            for (&(replica, chunk), row) in ids.iter().zip(rows?) {
+                if all.last().is_none_or(|(last, _)| *last != replica) {
+                    all.push((replica, Vec::new()));
+                }
+                all.last_mut().expect("just pushed").1.push((chunk, row));
             }
-            let row = self.chunk(replica, chunk)?;
-            all.last_mut().expect("just pushed").1.push((chunk, row));
         }
         let mut exist = Vec::with_capacity(all.len());
         for (replica, mut chunks) in all {
@@ -405,8 +418,7 @@ impl Destager {
     }
 
     fn chunk(&self, replica: ReplicaId, chunk: u32) -> Result<Option<ChunkRow>, Fault> {
-        let row = self.store.catalog.get(&chunk_key(replica, chunk, Owner::Volume))?;
-        Ok(row.map(|row| ChunkRow::decode(&row)).transpose().map_err(CatalogError::from)?)
+        Ok(resolve(&self.store, replica, chunk)?)
     }
 
     /// At the end of a transfer, removes the chunks that the primary lacks and the placeholder rows of holes.

@@ -27,7 +27,10 @@ use crate::store::{
     Device, Store, Tier,
     catalog::rows::{ChunkRow, Place},
     executor::Worker,
-    read::reader::{Run, hole, resolve, runs, verified},
+    read::{
+        reader::{Run, hole, resolve, runs, verified},
+        row::CachedRow,
+    },
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -53,7 +56,7 @@ pub(crate) struct Staged {
 /// The verified contents of a chunk that is being promoted.
 #[derive(Debug)]
 pub(crate) struct Buffer {
-    row: ChunkRow,
+    row: CachedRow,
     /// The position of `data` in the chunk.
     offset: u64,
     data: Bytes,
@@ -180,7 +183,7 @@ impl Mover {
         drop(holding);
         let Some((offset, data)) = self.read(&row, from)? else { return Ok(None) };
         if device.tier < store.named_device(from.device)?.tier {
-            let buffer = Buffer { row: row.clone(), offset, data: data.clone() };
+            let buffer = Buffer { row: (&row).into(), offset, data: data.clone() };
             store.staging.buffers().insert(key, Arc::new(buffer));
         }
         let _holding = store.staging.hold();

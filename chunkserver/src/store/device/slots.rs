@@ -71,7 +71,11 @@ impl Slots {
     /// A device whose file has room for `grown` slots, with these in use.
     pub fn new(capacity_bytes: u64, grown: u32, used: &BTreeSet<u32>) -> Self {
         let capacity = (capacity_bytes / CHUNK_BYTES).min(u64::from(u32::MAX)) as u32;
-        let unused = |slots: Range<u32>| slots.filter(|slot| !used.contains(slot));
+        let unused = |slots: Range<u32>| {
+            // A search per slot would delay the start of a large server.
+            let mut used = used.range(slots.clone()).peekable();
+            slots.filter(move |slot| used.next_if(|used| *used == slot).is_none())
+        };
         let within = grown.min(capacity);
         let (free, beyond) = (unused(0..within).collect(), unused(within..grown).collect());
         let mut allocated = SlotSet::default();

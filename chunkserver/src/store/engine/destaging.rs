@@ -33,9 +33,8 @@ use crate::store::{
     catalog::{
         Batch, Catalog, CatalogError, Deferred,
         rows::{
-            ChunkRow, FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_EXTENTS,
-            FORMAT_VERSION_INDEXED, ReplicaRow, ScrubRow, heat_key, replica_key, scrub_key,
-            write_ages_key,
+            FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_EXTENTS, FORMAT_VERSION_INDEXED,
+            ReplicaRow, ScrubRow, heat_key, replica_key, scrub_key, write_ages_key,
         },
     },
     destage::{
@@ -45,7 +44,10 @@ use crate::store::{
     executor::{Inbox, WorkerPool},
     extent_slots::{EXTENT_BLOCKS_MIN, ExtentSlots},
     overlay::Generation,
-    read::reader::{self, Run},
+    read::{
+        reader::{self, Run},
+        row::CachedRow,
+    },
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -454,7 +456,7 @@ impl Destaging {
 
     /// Moves the scattered blocks that a large client read has just fetched back to their chunk's own slot. Idle
     /// compaction never reaches a busy volume, and each such block would cost every later scan a disk operation.
-    pub(super) fn defragment(&mut self, job: &reader::Job, row: &ChunkRow, runs: &[Run]) {
+    pub(super) fn defragment(&mut self, job: &reader::Job, row: &CachedRow, runs: &[Run]) {
         let device = row.place.and_then(|place| self.store.device(place.device));
         if job.blocks.len() < EXTENT_BLOCKS_MIN
             || self.compaction.defragmenting >= DEFRAGMENTING_MAX

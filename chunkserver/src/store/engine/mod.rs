@@ -74,7 +74,7 @@ use crate::store::{
     disk::DiskError,
     executor::Inbox,
     journal::writer,
-    read::reader,
+    read::{locator::Located, reader},
 };
 pub(crate) use accounts::{Accounts, Budget};
 pub(crate) use backpressure::Backpressure;
@@ -133,6 +133,7 @@ enum Report {
     Journal(Result<writer::Written, DiskError>),
     Destage(destage::Report),
     Read(reader::Report),
+    Located(Located),
 }
 
 impl From<Result<writer::Written, DiskError>> for Report {
@@ -150,6 +151,12 @@ impl From<destage::Report> for Report {
 impl From<reader::Report> for Report {
     fn from(report: reader::Report) -> Self {
         Self::Read(report)
+    }
+}
+
+impl From<Located> for Report {
+    fn from(report: Located) -> Self {
+        Self::Located(report)
     }
 }
 
@@ -249,8 +256,10 @@ impl ShardStore {
                             self.fail(failure, out);
                         }
                     }
+                    Report::Located(located) => self.reads.located(&self.contents, located),
                 }
             }
+            self.reads.submit_without_waiting();
         }
     }
 

@@ -21,13 +21,15 @@ use super::{
 };
 use crate::store::{
     Device, Store,
-    catalog::rows::ChunkRow,
+    catalog::Deferred,
     executor::{Inbox, WorkerPool},
     overlay::{Look, look, patch},
     read::{
         cache::Cache,
         fetcher::Fetcher,
+        locator::{Located, Locator, Lookup},
         reader::{Found, Job, Reader, Report, Run},
+        row::CachedRow,
     },
 };
 
@@ -51,11 +53,16 @@ pub(crate) struct Reads {
     reader: WorkerPool<Reader>,
     /// Low-priority reader for scrub and rebuild.
     aside: WorkerPool<Reader>,
-    /// Reads on the shard's thread when the chunk row is cached. `inline` does so when it is not.
+    /// Reads through the ring. `inline` blocks the shard's thread for a lone read that cannot use the ring.
     fetcher: Fetcher,
     inline: Reader,
+    /// Looks up uncached rows on the shard's thread. `locators` does so while that is slow.
+    locator: Locator,
+    /// `None` if no device can use the ring.
+    locators: Option<WorkerPool<Locator>>,
+    deferred: Arc<Deferred>,
     /// Cache of recently used chunk rows.
-    rows: Cache<(ReplicaId, u32), Arc<ChunkRow>>,
+    rows: Cache<(ReplicaId, u32), Arc<CachedRow>>,
     /// Cache of recently read blocks and checksums, by block number in the segment. Writes invalidate
     /// entries.
     blocks: Cache<(ReplicaId, u32), (Bytes, u64)>,
@@ -71,6 +78,7 @@ impl Reads {
     pub(super) fn start(
         contents: &Contents,
         shard: usize,
+        deferred: Arc<Deferred>,
         inbox: &Arc<Inbox<super::Report>>,
     ) -> io::Result<Self> {
         let store = &contents.store;
@@ -83,7 +91,15 @@ impl Reads {
         let slow = store.devices().iter().filter(|d| !d.is_quick() && store.devices().len() > 1);
         let priority = || pool(format!("priority-{shard}"), threads, Reader::with_priority);
         let is_limited = !store.devices().iter().all(Device::is_unlimited);
+        let locator = Locator::new(store.clone());
+        let locators = || {
+            let locators = (0..threads).map(|_| locator.sibling()).collect();
+            WorkerPool::start(store.execution, &format!("locate-{shard}"), locators, inbox)
+        };
         Ok(Self {
+            locators: store.is_fast().then(locators).transpose()?,
+            locator,
+            deferred,
             pending: BTreeMap::new(),
             next_read: 0,
             reading_until: Ticket(0),
@@ -186,7 +202,7 @@ impl Reads {
         jobs: Vec<Job>,
     ) {
         let (alone, aside) = (self.pending.is_empty(), reading.mode != ReadMode::Plain);
-        let uses_cache = reading.uses_cache;
+        let (uses_cache, is_first) = (reading.uses_cache, reading.attempts == 0);
         let id = self.register(reading, jobs.len());
         for job in jobs {
             let job = Job { id, ..job };
@@ -216,6 +232,10 @@ impl Reads {
             let row = (!is_slow).then(|| self.row(contents, job.replica, job.chunk)).flatten();
             let begun = match row {
                 Some(row) => self.fetcher.begin(job, row),
+                // A retry needs the catalog's newest row, and so does the check of `exactly`.
+                None if is_first && !is_slow && job.exactly.is_none() => {
+                    self.locate(contents, job, alone)
+                }
                 None => Err(job),
             };
             let Err(job) = begun else { continue };
@@ -234,9 +254,43 @@ impl Reads {
                 let report = self.inline.report(job);
                 self.inbox.push(report.into());
             } else {
-                let own = device.and_then(|id| self.slow_readers.get_mut(&id));
-                own.unwrap_or(&mut self.reader).give(job);
+                self.give(device, job);
             }
+        }
+    }
+
+    fn give(&mut self, device: Option<u16>, job: Job) {
+        let own = device.and_then(|id| self.slow_readers.get_mut(&id));
+        own.unwrap_or(&mut self.reader).give(job);
+    }
+
+    /// Looks up an uncached row for a read through the ring, or returns the job if the ring cannot serve it.
+    fn locate(&mut self, contents: &Contents, job: Job, alone: bool) -> Result<(), Job> {
+        let mapped = contents.mapped(job.replica, job.chunk);
+        let device = mapped.and_then(|mapped| contents.store.device(mapped.device?));
+        let is_served = device.is_some_and(|device| self.fetcher.serves(device));
+        let Some(locators) = self.locators.as_mut().filter(|_| is_served) else { return Err(job) };
+        // A reinstated replica's sequences are lowered in the index before they are in the catalog.
+        let changed = mapped.map(|mapped| mapped.changed).filter(|_| self.deferred.is_empty());
+        let lookup = Lookup { job, changed };
+        if self.locator.is_quick(alone) {
+            return self.fetch(self.locator.locate(lookup));
+        }
+        locators.give(lookup);
+        Ok(())
+    }
+
+    fn fetch(&mut self, Located { job, row }: Located) -> Result<(), Job> {
+        match row {
+            Some(row) => self.fetcher.begin(job, row),
+            None => Err(job),
+        }
+    }
+
+    /// Continues a job whose row another thread has looked up. The caller must then submit the queued reads.
+    pub(super) fn located(&mut self, contents: &Contents, located: Located) {
+        if let Err(job) = self.fetch(located) {
+            self.give(contents.device_id(job.replica, job.chunk), job);
         }
     }
 
@@ -246,7 +300,7 @@ impl Reads {
         contents: &Contents,
         replica: ReplicaId,
         chunk: u32,
-    ) -> Option<Arc<ChunkRow>> {
+    ) -> Option<Arc<CachedRow>> {
         let mapped = contents.mapped(replica, chunk)?;
         let row = self.rows.get((replica, chunk))?;
         // A tier move changes the device but not the sequence.
@@ -255,7 +309,7 @@ impl Reads {
     }
 
     /// Replaces or drops the cached row of a chunk.
-    pub(super) fn set_row(&mut self, replica: ReplicaId, chunk: u32, row: Option<Arc<ChunkRow>>) {
+    pub(super) fn set_row(&mut self, replica: ReplicaId, chunk: u32, row: Option<Arc<CachedRow>>) {
         match row {
             Some(row) => self.rows.insert((replica, chunk), row),
             None => self.rows.remove((replica, chunk)),
@@ -384,6 +438,11 @@ impl Reads {
             lossy: false,
         };
         self.aside.give(nothing);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn stall_lookups(&self) {
+        self.locator.stall();
     }
 
     /// Total length of the reads in flight.

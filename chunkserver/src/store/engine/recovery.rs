@@ -57,6 +57,19 @@ pub(in crate::store) struct ReplayedLog {
 }
 
 impl ShardStore {
+    /// Opens all shards concurrently.
+    pub(crate) fn open_all(
+        store: &Arc<Store>,
+        shards: usize,
+    ) -> Result<Vec<(Self, Vec<Recovered>)>, OpenError> {
+        let shards: Vec<usize> = (0..shards).collect();
+        store
+            .execution
+            .concurrently(&shards, |&shard| Self::open(store, shard))
+            .into_iter()
+            .collect()
+    }
+
     /// Opens a shard's storage and returns the recovered replicas.
     pub fn open(store: &Arc<Store>, shard: usize) -> Result<(Self, Vec<Recovered>), OpenError> {
         let (mut rows, mut given_up) = replica_rows(store, shard)?;
@@ -136,8 +149,8 @@ impl ShardStore {
             let urgent = Arc::clone(&writer.urgent);
             let writer = WorkerPool::share(store.execution, &name, writer, &inbox)?;
             let journal = Journal::new(retention, writer, urgent, inbox.clone());
-            let destaging = Destaging::start(store, shard, mixed, deferred, &inbox)?;
-            let reads = Reads::start(&contents, shard, &inbox)?;
+            let destaging = Destaging::start(store, shard, mixed, deferred.clone(), &inbox)?;
+            let reads = Reads::start(&contents, shard, deferred, &inbox)?;
             let moves = Moves::start(store, shard, &inbox)?;
             Ok(Self { contents, damaged, accounts, journal, destaging, reads, moves, inbox })
         };

@@ -6,12 +6,14 @@ use std::{collections::BTreeMap, io, ops::Range, os::fd::OwnedFd, sync::Arc};
 use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES};
 
 use crate::store::{
-    catalog::rows::ChunkRow,
     deadline::Begun,
     device::{Device, DeviceError, slot_offset},
     directory::Store,
     disk::ReadRing,
-    read::reader::{Found, Job, Report, Run, hole, runs, verified},
+    read::{
+        reader::{Found, Job, Report, Run, hole, runs, verified},
+        row::CachedRow,
+    },
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -44,7 +46,7 @@ enum Ring {
 #[derive(Debug)]
 struct Fetch {
     job: Job,
-    row: Arc<ChunkRow>,
+    row: Arc<CachedRow>,
     device: u16,
     begun: Begun,
     runs: Vec<Run>,
@@ -88,8 +90,13 @@ impl Fetcher {
         }
     }
 
+    /// Whether the ring can read from the device.
+    pub(crate) fn serves(&self, device: &Device) -> bool {
+        !matches!(self.ring, Ring::Never) && device.direct().is_some()
+    }
+
     /// Starts reading at the locations in `row`, or returns the job if the ring cannot serve it.
-    pub(crate) fn begin(&mut self, job: Job, row: Arc<ChunkRow>) -> Result<(), Job> {
+    pub(crate) fn begin(&mut self, job: Job, row: Arc<CachedRow>) -> Result<(), Job> {
         let store = Arc::clone(&self.store);
         let Some(place) = row.place else { return Err(job) };
         let Some(device) = store.device(place.device) else { return Err(job) };
@@ -217,13 +224,13 @@ impl Fetch {
 }
 
 /// Whether a run lies in the chunk's own slot.
-fn is_home(row: &ChunkRow, run: &[u16]) -> bool {
+fn is_home(row: &CachedRow, run: &[u16]) -> bool {
     row.spot(run[0]).zip(row.place).is_some_and(|(spot, place)| spot.slot == place.slot)
 }
 
 /// The blocks to read in one operation instead of several runs of the chunk's own slot. Random writes leave
 /// small gaps between those runs, because the new blocks are in the overlay or in mixed slots.
-fn span(row: &ChunkRow, blocks: &[u16]) -> Option<Range<u16>> {
+fn span(row: &CachedRow, blocks: &[u16]) -> Option<Range<u16>> {
     let mut home = runs(row, blocks).filter(|run| is_home(row, run));
     let first = home.next()?;
     let (mut gaps, mut wanted, mut end) = (0, first.len(), first[0]);
@@ -242,7 +249,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::store::catalog::rows::{Place, Spot};
+    use crate::store::catalog::rows::{ChunkRow, Place, Spot};
 
     /// A chunk of zeroes, all in its own slot.
     fn row() -> ChunkRow {
@@ -257,7 +264,7 @@ mod tests {
         let found = |corrupt: Option<usize>| {
             let (replica, blocks) = (ReplicaId(1), vec![3, 5]);
             let job = Job { id: 1, replica, chunk: 0, blocks, exactly: None, lossy: false };
-            let (row, runs) = (Arc::new(row()), Vec::new());
+            let (row, runs) = (Arc::new(CachedRow::from(&row())), Vec::new());
             let mut fetch =
                 Fetch { job, row, device: 1, begun: Begun::default(), runs, waiting: 1, bad: None };
             fetch.fill_span(corrupt.map(|block| {
@@ -277,6 +284,7 @@ mod tests {
     fn runs_with_small_gaps_are_read_in_one_operation() {
         let mut row = row();
         let all: Vec<u16> = (0..256).collect();
+        let span = |row: &ChunkRow, blocks: &[u16]| span(&row.into(), blocks);
         assert_eq!(span(&row, &all), None, "a single run");
         assert_eq!(span(&row, &[3, 8]), Some(3..9));
         assert_eq!(span(&row, &[3, 9]), None, "the gap is too large");

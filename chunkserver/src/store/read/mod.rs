@@ -2,4 +2,6 @@
 
 pub(super) mod cache;
 pub(super) mod fetcher;
+pub(super) mod locator;
 pub(super) mod reader;
+pub(super) mod row;

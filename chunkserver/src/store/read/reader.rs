@@ -11,14 +11,12 @@ use tidewater_proto::{
 };
 
 use crate::store::{
-    catalog::{
-        CatalogError,
-        rows::{ChunkRow, OWNER_CHAIN, chunk_key},
-    },
+    catalog::{CatalogError, rows::ChunkRow},
     destage::{Fault, read_best_effort},
     device::{Device, DeviceError},
     directory::Store,
     executor::Worker,
+    read::row::CachedRow,
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -77,7 +75,7 @@ pub(crate) struct Report {
     pub(crate) job: Job,
     pub(crate) found: Found,
     /// The catalog row used for the read.
-    pub(crate) row: Option<Arc<ChunkRow>>,
+    pub(crate) row: Option<Arc<CachedRow>>,
 }
 
 /// A worker that performs blocking reads, one job at a time.
@@ -135,23 +133,24 @@ impl Reader {
         Report { job, found, row }
     }
 
-    fn read(&self, job: &Job) -> Result<(Found, Option<Arc<ChunkRow>>), Fault> {
+    fn read(&self, job: &Job) -> Result<(Found, Option<Arc<CachedRow>>), Fault> {
         if job.blocks.is_empty() {
             self.store.in_service().try_for_each(Device::probe)?;
             return Ok((Found::Blocks(Vec::new()), None));
         }
-        let row = resolve(&self.store, job.replica, job.chunk)?;
-        if job.exactly.is_some() && row.as_ref().map(|row| row.changed) != job.exactly {
+        let stored = resolve(&self.store, job.replica, job.chunk)?;
+        if job.exactly.is_some() && stored.as_ref().map(|row| row.changed) != job.exactly {
             return Ok((Found::Moved, None));
         }
-        let row = Arc::new(row.unwrap_or_else(|| ChunkRow::hole(Sequence(0))));
+        let stored = stored.unwrap_or_else(|| ChunkRow::hole(Sequence(0)));
+        let row = Arc::new(CachedRow::from(&stored));
         let mut found = Vec::new();
         if job.lossy {
             for blocks in runs(&row, &job.blocks) {
                 self.blocks_or_losses(&row, blocks, &mut found)?;
             }
             // If the row changed during the read, a mismatch may mean relocation rather than corruption.
-            let is_same = resolve(&self.store, job.replica, job.chunk)?.as_ref() == Some(&*row);
+            let is_same = resolve(&self.store, job.replica, job.chunk)? == Some(stored);
             return Ok(if is_same {
                 (Found::Blocks(found), Some(row))
             } else {
@@ -166,7 +165,7 @@ impl Reader {
     }
 
     /// Reads one run of blocks. Returns `None` on a checksum mismatch.
-    fn run(&self, row: &ChunkRow, blocks: &[u16]) -> Result<Option<Run>, DeviceError> {
+    fn run(&self, row: &CachedRow, blocks: &[u16]) -> Result<Option<Run>, DeviceError> {
         let (Some(place), Some(spot)) = (row.place, row.spot(blocks[0])) else {
             return Ok(Some(hole(blocks)));
         };
@@ -186,7 +185,7 @@ impl Reader {
     /// Reads one run and appends each block to `found`, marking corrupt blocks as lost.
     fn blocks_or_losses(
         &self,
-        row: &ChunkRow,
+        row: &CachedRow,
         blocks: &[u16],
         found: &mut Vec<Run>,
     ) -> Result<(), DeviceError> {
@@ -197,7 +196,7 @@ impl Reader {
         let mut data = AlignedBuf::stale(blocks.len() * BLOCK);
         let device = self.store.named_device(place.device)?;
         read_best_effort(device, spot.slot, u64::from(spot.block) * BLOCK_BYTES, &mut data)?;
-        let sums = blocks.iter().filter_map(|&block| row.sums[usize::from(block)]);
+        let sums = blocks.iter().filter_map(|&block| row.sum(block));
         let mut lost = Vec::new();
         for (sum, block) in sums.clone().zip(data.chunks_exact_mut(BLOCK)) {
             lost.push(checksum::sum(block) != sum);
@@ -215,7 +214,7 @@ impl Reader {
 }
 
 /// Splits `blocks` into runs that are either all holes or contiguous on disk.
-pub(crate) fn runs<'a>(row: &'a ChunkRow, blocks: &'a [u16]) -> impl Iterator<Item = &'a [u16]> {
+pub(crate) fn runs<'a>(row: &'a CachedRow, blocks: &'a [u16]) -> impl Iterator<Item = &'a [u16]> {
     blocks.chunk_by(|a, b| {
         let side_by_side = match (row.spot(*a), row.spot(*b)) {
             (Some(a), Some(b)) => a.slot == b.slot && a.block.checked_add(1) == Some(b.block),
@@ -233,8 +232,8 @@ pub(crate) fn hole(blocks: &[u16]) -> Run {
 }
 
 /// Returns the run if `data` matches the row's checksums (INV-SUM).
-pub(crate) fn verified(row: &ChunkRow, blocks: &[u16], data: Bytes) -> Option<Run> {
-    let sums: Vec<u64> = blocks.iter().filter_map(|&b| row.sums[usize::from(b)]).collect();
+pub(crate) fn verified(row: &CachedRow, blocks: &[u16], data: Bytes) -> Option<Run> {
+    let sums: Vec<u64> = blocks.iter().filter_map(|&b| row.sum(b)).collect();
     let matches = data.chunks_exact(BLOCK).zip(&sums).all(|(d, sum)| checksum::sum(d) == *sum);
     matches.then(|| Run { first: blocks[0], data, sums, lost: false })
 }
@@ -245,10 +244,5 @@ pub(crate) fn resolve(
     replica: ReplicaId,
     chunk: u32,
 ) -> Result<Option<ChunkRow>, CatalogError> {
-    for owner in OWNER_CHAIN {
-        if let Some(row) = store.catalog.get(&chunk_key(replica, chunk, owner))? {
-            return Ok(Some(ChunkRow::decode(&row)?));
-        }
-    }
-    Ok(None)
+    store.chunk_rows.read(replica, chunk, None)
 }

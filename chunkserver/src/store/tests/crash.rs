@@ -14,6 +14,7 @@ use tidewater_proto::{
 use super::driver::{Driver, Op, World, table};
 use crate::store::{
     Recovered, Ticket, Tier,
+    catalog::{Catalog as _, rows::CHUNK_PREFIX},
     disk::{Keep, SimDisk},
 };
 
@@ -192,7 +193,43 @@ fn nothing_durable_is_lost_and_nothing_uncommitted_is_applied_at_any_crash() {
 }
 
 #[test]
+fn splitting_and_patching_chunk_rows_loses_nothing_at_any_crash() {
+    let mut ops = workload();
+    ops.truncate(ops.len() * 2 / 3);
+    let upgrade = ops.len() / 4;
+    let unconverted = world();
+    drop(run(&unconverted, &ops[..upgrade]));
+    ops.insert(upgrade, Op::Upgrade);
+    let whole = world();
+    assert!(!run(&whole, &ops).expect("opens").failed);
+    let has_base = |world: &World| {
+        let mut versions = Vec::new();
+        let scanned = world.catalog.scan(CHUNK_PREFIX, &mut |_, row| {
+            versions.push(row[0]);
+            Ok(())
+        });
+        assert!(scanned.is_ok() && !versions.is_empty());
+        versions.contains(&3)
+    };
+    assert_eq!([&unconverted, &whole].map(has_base), [false, true]);
+    println!("{} crash points", whole.clock.ops() - unconverted.clock.ops());
+    for point in unconverted.clock.ops()..=whole.clock.ops() {
+        crash_at(&world(), point, &ops);
+    }
+}
+
+#[test]
 fn tier_moves_lose_nothing_at_any_crash() {
+    crash_during_tier_moves(None);
+}
+
+#[test]
+fn tier_moves_of_split_rows_lose_nothing_at_any_crash() {
+    crash_during_tier_moves(Some(2));
+}
+
+/// The directory is upgraded before round `upgrade`.
+fn crash_during_tier_moves(upgrade: Option<u64>) {
     let world = || {
         let mut world = world();
         world.second = Some(SimDisk::new(&world.clock, "second"));
@@ -200,6 +237,7 @@ fn tier_moves_lose_nothing_at_any_crash() {
     };
     let mut ops = vec![Op::Fill { replica: 1, chunk: 1, byte: 99 }];
     for i in 0..9 {
+        ops.extend((upgrade == Some(i)).then_some(Op::Upgrade));
         for (sector, sectors) in [(i * 16 % 48, 8), (56 + i * 3, 11)] {
             ops.push(Op::Write { replica: 1, sector, sectors, byte: i as u8 + 1 });
         }

@@ -8,6 +8,7 @@ use std::{
 use bytes::Bytes;
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
+    feature_level::RELEASE_0_3,
     geometry::{CHUNK_BYTES, Extent},
     ids::{
         BaseId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, ServerId, SessionId, Token,
@@ -179,6 +180,8 @@ pub(super) enum Op {
     Probe,
     /// Empties a mixed slot.
     Tidy,
+    /// Finalizes feature level 4, after which each chunk's next change splits its row.
+    Upgrade,
     /// Starts moving a chunk to another tier.
     Move {
         replica: u64,
@@ -275,6 +278,7 @@ impl Driver {
                 );
             }
             Op::Tidy => self.store.tidy(),
+            Op::Upgrade => self.store.set_feature_level(RELEASE_0_3),
         }
     }
 

@@ -8,6 +8,7 @@ mod extents;
 mod faults;
 mod mixed;
 mod model;
+mod patches;
 mod real;
 mod rows;
 mod startup;

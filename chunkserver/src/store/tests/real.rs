@@ -5,6 +5,7 @@ use std::{path::Path, time::Duration};
 use bytes::Bytes;
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
+    feature_level::RELEASE_0_3,
     geometry::{CHUNK_BYTES, Extent},
     ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, ServerId, Token, VolumeId},
 };
@@ -124,6 +125,47 @@ async fn what_is_written_is_read_before_and_after_destaging_and_a_restart() {
     assert!(read(&mut store, 8192, 4096).await.iter().all(|&b| b == 0), "a hole");
     let border = read(&mut store, CHUNK_BYTES - 1024, 2048).await;
     assert_eq!(border[..], [vec![0; 512], vec![2; 512], vec![3; 1024]].concat());
+}
+
+#[tokio::test]
+async fn uncached_reads_see_patched_and_unpatched_rows_from_any_thread() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let open = || {
+        let store = Store::open(config(dir.path(), 1), &World::identity()).expect("opens");
+        ShardStore::open(&store, 0).expect("opens").0
+    };
+    let mut store = open();
+    store.set_feature_level(RELEASE_0_3);
+    store.create(REPLICA, segment()).expect("created");
+    // The last two entries patch the first chunk: they replace a block and fill a hole.
+    let entries = [
+        entry(1, 0, 8192),
+        entry(2, CHUNK_BYTES, 8192),
+        entry(3, 4096, 4096),
+        entry(4, 8192, 4096),
+    ];
+    for (done, entry) in entries.iter().enumerate() {
+        let (replica, segment, commit) = (REPLICA, segment(), Sequence(done as u64));
+        let record =
+            Record::Entry { replica, segment, entry: entry.clone(), commit, slot: None, block: 0 };
+        let ticket = store.append(record);
+        durable(&mut store, ticket).await;
+        store.apply(REPLICA, entry);
+        let (at, applied) = (entry.position, table(&entries[..=done]));
+        store.freeze(vec![Freeze { replica, at, applied, committed: at.sequence }]);
+        wait(&mut store, |c| matches!(c, Completion::Destaged(_)).then_some(())).await;
+    }
+    drop(store);
+    for is_stalled in [false, true] {
+        let mut store = open();
+        if is_stalled {
+            store.reads.stall_lookups();
+        }
+        for (at, bytes) in [(0, [1, 3, 4, 0]), (CHUNK_BYTES, [2, 2, 0, 0])] {
+            let expected = bytes.map(|byte| [byte; 4096]).concat();
+            assert!(read(&mut store, at, 16_384).await == expected, "at {at}, {is_stalled}");
+        }
+    }
 }
 
 #[tokio::test]

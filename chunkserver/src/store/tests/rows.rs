@@ -7,6 +7,7 @@ use std::{
 };
 
 use tidewater_proto::{
+    feature_level::RELEASE_0_3,
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES},
     ids::{ReplicaId, SegmentId, Sequence, VolumeId},
 };
@@ -19,7 +20,7 @@ use super::{
 use crate::store::{
     Completion, Recovered, ShardStore, Store,
     catalog::{
-        Catalog as _, RocksCatalog,
+        Batch, Catalog as _, RocksCatalog,
         rows::{ChunkRow, Owner, Place, ReplicaRow, chunk_key, replica_key},
     },
     disk::Keep,
@@ -82,6 +83,12 @@ const CHUNKS: u32 = 4;
 
 /// Creates a directory whose catalog names chunks of many replicas.
 fn fill(directory: &Path) {
+    let rows = chunk_rows();
+    open(directory);
+    RocksCatalog::open(&directory.join("catalog")).expect("opens").write(rows).expect("written");
+}
+
+fn chunk_rows() -> Batch {
     let mut batch = Vec::new();
     for replica in (1..=COPIES).map(ReplicaId) {
         let segment = SegmentId { volume: VolumeId(1), index: replica.0 as u32 };
@@ -98,8 +105,7 @@ fn fill(directory: &Path) {
             batch.push((chunk_key(replica, chunk, Owner::Volume), Some(row.encode())));
         }
     }
-    open(directory);
-    RocksCatalog::open(&directory.join("catalog")).expect("opens").write(batch).expect("written");
+    batch
 }
 
 /// The table file to which a restart flushed all rows.
@@ -164,6 +170,22 @@ async fn a_corrupt_recent_row_hides_no_others() {
 async fn a_corrupt_table_damages_the_replicas_with_rows_in_it() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     fill(directory.path());
+    corrupt_the_table(&directory);
+}
+
+#[test]
+fn a_corrupt_table_of_bases_damages_the_replicas_with_rows_in_it() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    open(directory.path()).0.set_feature_level(RELEASE_0_3);
+    let store = Store::open(config(directory.path(), 1), &World::identity()).expect("opens");
+    store.catalog.write(chunk_rows()).expect("written");
+    let stored = store.chunk_rows.0.get(&chunk_key(ReplicaId(1), 0, Owner::Volume));
+    assert_eq!(stored.expect("readable").expect("stored")[0], 3, "a base");
+    drop(store);
+    corrupt_the_table(&directory);
+}
+
+fn corrupt_the_table(directory: &tempfile::TempDir) {
     let sound = open(directory.path()).1;
     assert_eq!(damaged(&sound), (1..=COPIES).map(|id| (id, false)).collect::<Vec<_>>());
 

@@ -17,7 +17,7 @@ use super::{
 use crate::store::{
     Completion, Freeze, OpenError, Record, ShardStore, Store, Ticket,
     catalog::{
-        Catalog as _, RocksCatalog,
+        Catalog as _, Indexed, RocksCatalog,
         rows::{self, ChunkRow, Marker, Owner, Place},
     },
     disk::{Disk, Mode},
@@ -35,7 +35,7 @@ pub(super) fn look(world: &World) -> Report {
     let device: Arc<dyn Disk> = Arc::new(world.device.clone());
     let still = StoreView {
         marker: Marker::decode(&row).expect("a marker"),
-        catalog: world.catalog.clone(),
+        catalog: Indexed(world.catalog.clone()),
         journal: Arc::new(world.journal.clone()),
         devices: BTreeMap::from([("d1".to_string(), device)]),
     };

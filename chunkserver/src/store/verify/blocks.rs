@@ -17,7 +17,7 @@ use super::{
 };
 use crate::store::{
     catalog::{
-        CatalogError,
+        Catalog as _, CatalogError,
         rows::{ChunkRow, Place, Spot, chunk_key},
     },
     disk::DiskError,

@@ -1,7 +1,10 @@
 //! Checks that no coded chunk also has data in a slot, which reads would never see.
 
 use super::{CopyState, Finding, Report, StoreView, finding::ChunkName, survey::Survey};
-use crate::store::catalog::rows::{self, ChunkRow, Owner};
+use crate::store::catalog::{
+    Catalog as _,
+    rows::{self, ChunkRow, Owner},
+};
 
 pub(super) fn verify(view: &StoreView, survey: &Survey, report: &mut Report) {
     for held in report.copies.iter().filter(|held| held.state == CopyState::Whole) {

@@ -3,7 +3,10 @@
 use tidewater_proto::{erasure::FragmentDescription, ids::ReplicaId};
 
 use super::{CopyState, Finding, Findings, StoreView};
-use crate::store::catalog::rows::{checks_key, fragment_key};
+use crate::store::catalog::{
+    Catalog as _,
+    rows::{checks_key, fragment_key},
+};
 
 /// Returns the condition of a fragment that the store has not abandoned.
 pub(super) fn state(view: &StoreView, id: ReplicaId, findings: &mut Findings) -> CopyState {

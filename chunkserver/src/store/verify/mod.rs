@@ -25,7 +25,7 @@ use tidewater_proto::ids::{Epoch, Position, ReplicaId, SegmentId, Sequence, Sess
 
 use super::{
     catalog::{
-        Catalog, RocksCatalog,
+        Catalog as _, Indexed, RocksCatalog, index,
         rows::{self, FORMAT_VERSION, FORMAT_VERSION_MIN, Marker},
     },
     directory::{self, Identity, OpenError},
@@ -64,7 +64,7 @@ pub struct Offline {
 #[derive(Debug)]
 pub(crate) struct StoreView {
     pub(crate) marker: Marker,
-    pub(crate) catalog: Arc<dyn Catalog>,
+    pub(crate) catalog: Indexed,
     pub(crate) journal: Arc<dyn Disk>,
     /// By name of the device.
     pub(crate) devices: BTreeMap<String, Arc<dyn Disk>>,
@@ -172,7 +172,7 @@ impl Offline {
         let member = directory.identity.member.clone().ok_or_else(not_a_store)?;
         let identity = Identity { cluster: member.cluster, server: member.server };
         let view = match RocksCatalog::open_read_only(&dir.join("catalog")) {
-            Ok(catalog) => StoreView::open(dir, Arc::new(catalog), devices, &identity)?,
+            Ok(catalog) => StoreView::open(dir, Indexed(Arc::new(catalog)), devices, &identity)?,
             Err(error) => Err(Finding::Catalog(error)),
         };
         let store = directory.identity.store.clone();
@@ -224,13 +224,24 @@ impl StoreView {
         blocks::verify(self, &survey, &slots, report);
         versions::verify(self, &survey, &slots, report);
         coded::verify(self, &survey, report);
+        self.find_missing_bases(&mut report.findings);
+    }
+
+    /// A scan of the chunk rows cannot find a chunk of which only the head is left.
+    fn find_missing_bases(&self, findings: &mut Findings) {
+        self.scan(rows::INDEX_PREFIX, findings, &mut |key, row, findings| {
+            // The scan of the chunk rows has reported any unreadable row.
+            if let Ok(Some(key)) = index::missing_base(&*self.catalog.0, key, row) {
+                findings.add(Finding::Row { key });
+            }
+        });
     }
 
     /// Opens the store. The outer error rejects the directory; the inner one is damage that prevents
     /// inspection.
     fn open(
         dir: &Path,
-        catalog: Arc<dyn Catalog>,
+        catalog: Indexed,
         elsewhere: &BTreeMap<String, PathBuf>,
         identity: &Identity,
     ) -> Result<Result<Self, Finding>, OpenError> {

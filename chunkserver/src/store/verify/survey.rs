@@ -10,7 +10,10 @@ use tidewater_proto::{
 
 use super::{CopySeen, CopyState, Finding, Findings, JournalSeen, Report, StoreView};
 use crate::store::{
-    catalog::rows::{self, ReplicaRow},
+    catalog::{
+        Catalog as _,
+        rows::{self, ReplicaRow},
+    },
     disk::{Disk, DiskError, Mode},
     engine::{ReplayedLog, journal_from},
     journal::{
@@ -190,7 +193,7 @@ impl StoreView {
         rows: &BTreeMap<ReplicaId, ReplicaRow>,
         findings: &mut Findings,
     ) -> Recovery {
-        let from = journal_from(&*self.catalog, shard).unwrap_or_else(|error| {
+        let from = journal_from(&self.catalog, shard).unwrap_or_else(|error| {
             findings.add(Finding::Catalog(error));
             None
         });

@@ -16,7 +16,10 @@ use super::{
 };
 use crate::{
     snapshot::{INDEX_CHUNKS, Index, PACK_CHUNKS, TABLE_CHUNK, Table},
-    store::catalog::rows::{self, ChunkRow},
+    store::catalog::{
+        Catalog as _,
+        rows::{self, ChunkRow},
+    },
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;

@@ -59,7 +59,7 @@ impl Pending<'_> {
             }
         }
         row.away.sort_unstable_by_key(|(block, _)| *block);
-        self.put_row(replica, chunk, row);
+        self.put_row(replica, chunk, &row);
         true
     }
 
@@ -130,7 +130,7 @@ impl Pending<'_> {
         }
         self.freed.extend(row.place.replace(place));
         self.promoted.push(place);
-        self.put_row(replica, chunk, row);
+        self.put_row(replica, chunk, &row);
     }
 }
 
