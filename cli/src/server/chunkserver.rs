@@ -29,7 +29,7 @@ use super::{
     capacity::{self, Reserved},
     file_or_default, host_name, memory,
     resources::Resources,
-    set_up_process,
+    rotation, set_up_process,
     sizing::{self, Disks},
 };
 use crate::{
@@ -63,6 +63,14 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     let (overlay, block_cache) = (ByteSize(store.overlay_bytes), ByteSize(store.cache_bytes));
     let cached_rows = store.cached_rows();
     tracing::info!(shards = store.shards, %overlay, %block_cache, cached_rows, "sized the shards");
+    for device in store.devices.iter().filter(|device| device.tier == Tier::Nvme) {
+        if rotation::is_on_hard_disk(&device.path) {
+            tracing::warn!(
+                device = device.name,
+                "the device's tier is nvme, but its disk reports rotation; set tier = \"hdd\" if it is a hard disk"
+            );
+        }
+    }
     warn_of_plaintext(&config.shard_listen);
     abort_on_panic();
     // Shards have threads of their own; this one talks to the metadata cluster.
@@ -126,6 +134,7 @@ fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
     check_on_disk(&directory)?;
     std::fs::create_dir_all(&directory).map_err(|e| unusable("data-dir", &directory, &e))?;
     let (store, shards) = library_store(&file, &directory)?;
+    let scrub_rate = SCRUB_BYTES_PER_SECOND.max(store.scrub_rate_for_capacity());
     let (mut topology, rebuild) = (file.topology, RebuildRate::default());
     if topology.host.is_empty() {
         topology.host = host_name();
@@ -142,9 +151,7 @@ fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
             limit: file.rebuild_bytes_per_second.map_or(rebuild.limit, |rate| rate.0),
             floor: file.rebuild_bytes_per_second_min.map_or(rebuild.floor, |rate| rate.0),
         },
-        scrub_bytes_per_second: file
-            .scrub_bytes_per_second
-            .map_or(SCRUB_BYTES_PER_SECOND, |rate| rate.0),
+        scrub_bytes_per_second: file.scrub_bytes_per_second.map_or(scrub_rate, |rate| rate.0),
     })
 }
 

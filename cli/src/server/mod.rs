@@ -10,6 +10,7 @@ pub(crate) mod log;
 mod memory;
 mod meta;
 mod resources;
+mod rotation;
 mod sharing_metrics;
 mod sizing;
 mod tier_metrics;

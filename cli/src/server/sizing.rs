@@ -22,8 +22,6 @@ const SHARD_CAPACITY_MIN: u64 = 16 << 30;
 const JOURNAL_SHARE: u64 = 4;
 /// By default a server takes 1/N of the machine's memory, because it may share the machine with its clients.
 const MACHINE_SHARE: u64 = 4;
-/// Most memory per shard that is chosen automatically.
-const AUTO_SHARD_MEMORY_MAX: u64 = 2 << 30;
 
 /// The state of a server's disks.
 #[derive(Clone, Copy, Debug)]
@@ -88,7 +86,7 @@ pub(super) fn choose(
         Some(memory) => memory.0,
         // Servers with listed addresses often share a machine, so they do not grow with it.
         None if is_listed => least,
-        None => share.min(per_shard(AUTO_SHARD_MEMORY_MAX)).max(usual),
+        None => share.max(usual),
     };
     Ok(Sizing { shard_listen: addresses(&file.shard_listen, shards)?, memory_bytes })
 }
@@ -144,7 +142,7 @@ mod tests {
     #[test]
     fn a_new_server_has_a_shard_per_core_as_far_as_memory_and_disks_allow() {
         assert_eq!(chosen("", machine(8, 32), NEW), (8, 8_192));
-        assert_eq!(chosen("", machine(128, 1_024), NEW), (16, 32_768));
+        assert_eq!(chosen("", machine(128, 1_024), NEW), (16, 262_144));
         assert_eq!(chosen("", machine(8, 4), NEW), (2, 1_024));
         assert_eq!(chosen("", machine(8, 1), NEW), (1, 512));
         assert_eq!(chosen("memory = '1600MiB'", machine(8, 32), NEW), (3, 1_600));
