@@ -99,7 +99,7 @@ fn fill(path: &Path, segments: u32, blocks: usize) -> anyhow::Result<()> {
 }
 
 /// Drops the directory's files from the page cache, and returns their total size.
-fn evict(directory: &Path) -> anyhow::Result<u64> {
+pub(crate) fn evict(directory: &Path) -> anyhow::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(directory)? {
         let file = File::open(entry?.path())?;

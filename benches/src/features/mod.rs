@@ -10,6 +10,7 @@ mod failover;
 mod fairness;
 mod handover;
 mod import;
+mod large;
 mod limits;
 mod migration;
 mod mount;
@@ -51,6 +52,8 @@ pub(crate) enum Feature {
     Import(import::Args),
     /// Live migration: what moving a disk's lock adds to the guest's pause
     Handover(handover::Args),
+    /// A chunkserver with terabytes: start-up, memory, and the catalog's cost per read and write
+    Large(large::Args),
     /// Limits: how closely a saturated volume keeps to them
     Limits(limits::Args),
     /// Migrations: the pause at the switch, the rate, and client latency
@@ -92,6 +95,7 @@ impl Feature {
             Self::Fairness(args) => fairness::run(args),
             Self::Import(args) => import::run(args),
             Self::Handover(args) => handover::run(args),
+            Self::Large(args) => large::run(args),
             Self::Limits(args) => limits::run(args),
             Self::Migration(args) => migration::run(args),
             Self::Mount(args) => mount::run(args),

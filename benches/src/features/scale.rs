@@ -183,7 +183,7 @@ fn idle_cost(cluster: &Cluster, time: Duration) -> anyhow::Result<[String; 3]> {
 }
 
 /// Writes one block to every segment. Returns the time taken, including the discards.
-async fn touch_all(
+pub(super) async fn touch_all(
     volume: &Arc<Volume>,
     segments: u64,
     keep_every: u64,
