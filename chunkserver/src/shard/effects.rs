@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Job, Journaled, Purpose, ReadJob, Shard, ShardEvent, ShardReport, Sharing, Tiering,
+    Job, Journaled, Owned, Purpose, ReadJob, Shard, ShardEvent, ShardReport, Sharing, Tiering,
     background::transfer::Incoming,
     capacity::unallocated,
     erasure::{Consumer, Task},
@@ -24,9 +24,37 @@ use crate::{
 /// enough for a reboot.
 const REPAIR_WAIT_MAX: Duration = Duration::from_mins(5);
 
+/// Capacity that a buffer keeps after a burst.
+const RETAINED_CAPACITY: usize = 256;
+
+/// Collections that are empty between uses. They keep their memory, so that a request does not allocate them.
+#[derive(Default)]
+pub(super) struct Buffers {
+    effects: Vec<Effect<Payload>>,
+    completions: Vec<Completion>,
+    /// For each replica in a durable batch, the number of its last record.
+    persisted: BTreeMap<ReplicaId, u64>,
+}
+
 impl Shard {
+    /// Delivers an event to a replica, and executes the effects.
+    pub(super) fn step_replica(&mut self, id: ReplicaId, event: Event<Payload>) {
+        let Some(Owned { replica, .. }) = self.replicas.owned.get_mut(&id) else { return };
+        let (now, led) = (self.local.now(), replica.leads());
+        let mut effects = std::mem::take(&mut self.buffers.effects);
+        replica.step(now, event, &mut effects);
+        self.replicas.activity.observe(replica, led, now);
+        self.perform(id, effects.drain(..));
+        effects.shrink_to(RETAINED_CAPACITY);
+        self.buffers.effects = effects;
+    }
+
     /// Executes a replica's effects in order. Whatever may step a replica is queued, and so follows all of them.
-    pub(super) fn perform(&mut self, id: ReplicaId, effects: Vec<Effect<Payload>>) {
+    pub(super) fn perform(
+        &mut self,
+        id: ReplicaId,
+        effects: impl IntoIterator<Item = Effect<Payload>>,
+    ) {
         for effect in effects {
             self.do_effect(id, effect);
         }
@@ -140,13 +168,15 @@ impl Shard {
 
     /// Handles completed store operations.
     pub fn poll_store(&mut self) {
-        let mut done = Vec::new();
+        let mut done = std::mem::take(&mut self.buffers.completions);
         self.store.poll(&mut done);
         // Handle lost replicas first: the store has dropped them, so reading one would return zeroes.
         done.sort_by_key(|completion| !matches!(completion, Completion::Lost { .. }));
-        for completion in done {
+        for completion in done.drain(..) {
             self.complete(completion);
         }
+        done.shrink_to(RETAINED_CAPACITY);
+        self.buffers.completions = done;
         self.with_tiering(Tiering::finish_moves);
         if self.store.freeze_wanted() {
             self.freeze();
@@ -188,7 +218,6 @@ impl Shard {
     fn durable(&mut self, ticket: Ticket) {
         self.stats.watches.time_durable(&self.local, ticket);
         let now = self.local.now();
-        let mut ready: BTreeMap<ReplicaId, u64> = BTreeMap::new();
         while let Some(journaled) = self.journaled.pop_front_if(|j| j.ticket <= ticket) {
             self.journaling_bytes -= journaled.bytes;
             if journaled.bytes > 0 {
@@ -197,9 +226,9 @@ impl Shard {
             if journaled.is_awaited {
                 self.pace.measure(now.since(journaled.since));
             }
-            ready.insert(journaled.replica, journaled.count);
+            self.buffers.persisted.insert(journaled.replica, journaled.count);
         }
-        for (id, count) in ready {
+        while let Some((id, count)) = self.buffers.persisted.pop_first() {
             self.events.step(id, Event::Persisted(count));
         }
     }

@@ -17,7 +17,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Owned, ReadJob, Shard, ShardReport, background::repair::GONE, effects::ReadFailure, erasure,
+    ReadJob, Shard, ShardReport, background::repair::GONE, effects::ReadFailure, erasure,
     net::clients::fresh_chunks, sharing, snapshots,
 };
 use crate::replica::{Event, RequestId, Time};
@@ -155,14 +155,6 @@ impl Shard {
         if self.events.queue.capacity() > RETAINED_CAPACITY {
             self.events.queue.shrink_to(RETAINED_CAPACITY);
         }
-    }
-
-    fn step_replica(&mut self, id: ReplicaId, event: Event<Payload>) {
-        let Some(Owned { replica, .. }) = self.replicas.owned.get_mut(&id) else { return };
-        let (now, led, mut effects) = (self.local.now(), replica.leads(), Vec::new());
-        replica.step(now, event, &mut effects);
-        self.replicas.activity.observe(replica, led, now);
-        self.perform(id, effects);
     }
 
     fn handle(&mut self, event: ShardEvent) {

@@ -83,6 +83,7 @@ use admission::Admission;
 use background::{pace::Pace, repair::BlockRepair, transfer::Transfers};
 use capacity::Space;
 use channels::Reports;
+use effects::Buffers;
 use erasure::Erasure;
 use events::{Events, ShardEvent, context};
 use fragments::Fragments;
@@ -302,6 +303,7 @@ pub struct Shard {
     store: ShardStore,
     replicas: Replicas,
     events: Events,
+    buffers: Buffers,
     /// Journal records that are not yet durable, oldest first.
     journaled: VecDeque<Journaled>,
     /// Total payload size of `journaled`.
@@ -432,6 +434,7 @@ impl Shard {
             space: Space::new(parts.store.accounts.account()),
             store: parts.store,
             events: Events::default(),
+            buffers: Buffers::default(),
             journaled: VecDeque::new(),
             journaling_bytes: 0,
             peers: Peers::new(parts.hearing),
