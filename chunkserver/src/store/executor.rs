@@ -92,6 +92,11 @@ impl<R> Inbox<R> {
         self.notify.notify_one();
     }
 
+    /// Appends all reports to `out`. Unlike [`drain`](Self::drain), this keeps the inbox's memory for the next push.
+    pub(crate) fn drain_into(&self, out: &mut VecDeque<R>) {
+        out.append(&mut self.reports.lock().expect("lock is not poisoned"));
+    }
+
     pub(crate) fn drain(&self) -> VecDeque<R> {
         std::mem::take(&mut *self.reports.lock().expect("lock is not poisoned"))
     }

@@ -55,7 +55,7 @@ mod transfer;
 mod write_path;
 mod write_totals;
 
-use std::{io, sync::Arc};
+use std::{collections::VecDeque, io, sync::Arc};
 
 use tidewater_proto::{
     entry::{Entry, Payload},
@@ -165,6 +165,8 @@ pub struct ShardStore {
     pub(crate) moves: Moves,
     /// The reports of all workers, in the order in which they finished.
     inbox: Arc<Inbox<Report>>,
+    /// The reports that `poll` is handling. A field, so that a request does not allocate the queue.
+    polled: VecDeque<Report>,
 }
 
 impl std::fmt::Debug for Inbox<Report> {
@@ -235,12 +237,12 @@ impl ShardStore {
             self.destaging.turn();
             self.reads.turn();
             self.moves.turn(&self.inbox);
-            let mut reports = self.inbox.drain();
-            self.reads.take_fetched(&mut reports);
-            if reports.is_empty() {
+            self.inbox.drain_into(&mut self.polled);
+            self.reads.take_fetched(&mut self.polled);
+            if self.polled.is_empty() {
                 return;
             }
-            for report in reports {
+            while let Some(report) = self.polled.pop_front() {
                 match report {
                     Report::Journal(written) => self.written(written, out),
                     Report::Destage(report) => self.destaged(report, out),

@@ -139,7 +139,17 @@ impl ShardStore {
             let destaging = Destaging::start(store, shard, mixed, deferred, &inbox)?;
             let reads = Reads::start(&contents, shard, &inbox)?;
             let moves = Moves::start(store, shard, &inbox)?;
-            Ok(Self { contents, damaged, accounts, journal, destaging, reads, moves, inbox })
+            Ok(Self {
+                contents,
+                damaged,
+                accounts,
+                journal,
+                destaging,
+                reads,
+                moves,
+                inbox,
+                polled: [].into(),
+            })
         };
         let mut opened = start_workers().map_err(OpenError::Thread)?;
         opened.accounts.publish_recovered(&mut opened.contents, &opened.destaging, &recovered);
