@@ -151,9 +151,9 @@ impl Peer {
 impl<P: Clone> Replica<P> {
     /// Sends every peer the entries it was not sent yet.
     pub(super) fn push_all(&mut self, out: &mut Vec<Effect<P>>) {
-        let Role::Serving(s) = &self.role else { return };
-        let peers: Vec<_> = s.peers.keys().copied().collect();
-        for peer in peers {
+        for index in 0.. {
+            let Role::Serving(s) = &self.role else { return };
+            let Some(&peer) = s.peers.keys().nth(index) else { return };
             self.push(peer, out);
         }
     }

@@ -623,14 +623,10 @@ impl<P: Clone> Replica<P> {
     /// Raises the commit point as far as the log reaches; every entry passed is applied once, in order.
     fn advance_commit(&mut self, commit: Sequence, out: &mut Vec<Effect<P>>) {
         let commit = commit.min(self.log.last().sequence);
-        let newly: Vec<Entry<P>> = self
-            .log
-            .above(self.commit)
-            .take_while(|e| e.position.sequence <= commit)
-            .cloned()
-            .collect();
-        self.commit = self.commit.max(commit);
-        for entry in newly {
+        while self.commit < commit {
+            self.commit = self.commit.next();
+            let entry = self.log.get(self.commit).cloned();
+            let entry = entry.expect("INV-LOG: the log holds every uncommitted entry");
             self.applied.take(&entry);
             self.settle_waiters(entry.position.sequence, out);
             out.push(Effect::Apply(entry));
