@@ -132,8 +132,11 @@ impl Shard {
     /// Delivers an event to a replica, and handles all that follows from it. Handlers use [`Events::step`] instead.
     pub(super) fn step(&mut self, replica: ReplicaId, event: Event<Payload>) {
         debug_assert!(self.events.queue.is_empty(), "earlier events were not drained");
-        self.events.step(replica, event);
         self.drain();
+        // Bypassing the queue saves two copies of the event.
+        self.events.is_draining = true;
+        self.step_replica(replica, event);
+        self.handle_queued();
     }
 
     /// Handles the queued events, and all that follow from them.

@@ -493,7 +493,7 @@ impl Shard {
         self.drain();
         self.give_turns();
         self.fragments().advance();
-        self.with_erasure(|_, cx| Erasure::advance(cx));
+        self.with_erasure(|erasure, cx| erasure.advance(cx));
         self.drain();
         self.advance_streams();
         self.with_verifier(Verifier::advance);

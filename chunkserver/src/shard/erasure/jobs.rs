@@ -19,6 +19,7 @@ use tidewater_proto::{
 
 use super::{Consumer, Context, Erasure, Task, schedule::Schedule};
 use crate::{
+    clock::Clock,
     erasure::{Command, Job, View, WriteAges},
     replica::{CodingEvent, Event, Time},
     shard::{Purpose, ReadJob, ShardEvent, ShardReport},
@@ -56,6 +57,11 @@ pub(super) struct Jobs {
 }
 
 impl Jobs {
+    /// Whether no job is due and no base is being written.
+    pub(super) fn is_idle(&self, clock: &dyn Clock) -> bool {
+        self.writing.is_none() && self.schedule.due(clock).is_none()
+    }
+
     fn job(&mut self, replica: ReplicaId) -> Option<&mut Job> {
         self.tracked.get_mut(&replica)?.job.as_mut().map(|job| &mut job.1)
     }

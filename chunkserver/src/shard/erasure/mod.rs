@@ -124,8 +124,12 @@ impl Erasure {
     }
 
     /// Queues the finished fetches and builds, and the work that may be due.
-    pub(super) fn advance(cx: &mut Context<'_>) {
-        for event in cx.fragments.take_events() {
+    pub(super) fn advance(&self, cx: &mut Context<'_>) {
+        let events = cx.fragments.take_events();
+        if events.is_empty() && self.thaws.is_idle() && self.jobs.is_idle(&*cx.local.clock) {
+            return;
+        }
+        for event in events {
             cx.queue(Task::Fragment(event));
         }
         cx.queue(Task::Thaws);

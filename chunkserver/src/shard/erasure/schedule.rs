@@ -45,9 +45,14 @@ impl Schedule {
         }
     }
 
+    /// The job that has been due for longest.
+    pub(super) fn due(&self, clock: &dyn Clock) -> Option<ReplicaId> {
+        self.timers.first().filter(|(at, _)| *at <= clock.now()).map(|&(_, replica)| replica)
+    }
+
     /// Takes the job that has been due for longest.
     pub(super) fn pop(&mut self, clock: &dyn Clock) -> Option<ReplicaId> {
-        let &(_, replica) = self.timers.first().filter(|(at, _)| *at <= clock.now())?;
+        let replica = self.due(clock)?;
         self.timers.pop_first();
         self.due.remove(&replica);
         self.watched.remove(&replica);

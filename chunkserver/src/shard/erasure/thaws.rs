@@ -69,6 +69,11 @@ impl Thaws {
         }
     }
 
+    /// Whether no thaw waits to be started or ended.
+    pub(super) fn is_idle(&self) -> bool {
+        self.replies.is_empty() && self.wanted.is_empty() && self.drains.is_empty()
+    }
+
     pub(super) fn want(&mut self, replica: ReplicaId, chunk: u32) {
         if self.known.insert((replica, chunk)) {
             self.wanted.push_back((replica, chunk));

@@ -19,7 +19,7 @@ use tidewater_proto::{
 use crate::{
     replica::{Mark, RequestId, Time},
     shard::{
-        Outlet, Shard, User,
+        Outlet, Shard, ShardEvent, User,
         admission::payload_bytes,
         erasure::Thaws,
         snapshots::Snapshots,
@@ -218,7 +218,8 @@ impl Shard {
                     return self.with_snapshots(|snapshots, cx| snapshots.gate(cx, id, request));
                 }
             }
-            return self.events.pass(replica, id, request);
+            self.announce_room();
+            return self.events.push(ShardEvent::Request(replica, id, request));
         }
         let refusal = match self.replicas.records.get(&segment) {
             Some(record) => Refusal::WrongEpoch(Route::from(record)),
