@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | [`replica`] | the replication protocol, as a pure state machine |
 //! | `clock` | the real and the simulated [`Clock`] |
+//! | `hash` | a fast hash for integer keys |
 //! | `arm` | the timing of a disk with one arm, for emulation and estimates |
 //! | `sharing` | fair sharing of a device among volumes, as pure state machines |
 //! | `budget` | when background work may use a device |
@@ -31,6 +32,7 @@ mod compat;
 pub mod config;
 mod erasure;
 mod fragment;
+mod hash;
 pub mod replica;
 pub mod server;
 pub mod shard;

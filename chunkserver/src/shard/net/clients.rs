@@ -17,6 +17,7 @@ use tidewater_proto::{
 };
 
 use crate::{
+    hash::IntegerHash,
     replica::{Mark, RequestId, Time},
     shard::{
         Outlet, Shard, ShardEvent, User,
@@ -48,10 +49,10 @@ fn moved_bytes(request: &Request<Payload>) -> u64 {
 #[derive(Default)]
 pub(in crate::shard) struct OpenRequests {
     last: u64,
-    open: HashMap<RequestId, Open>,
+    open: HashMap<RequestId, Open, IntegerHash>,
     connections: u64,
     /// Keyed by volume too, so that a client cannot supersede the connections of another volume's session.
-    sessions: HashMap<(VolumeId, SessionId), Connections>,
+    sessions: HashMap<(VolumeId, SessionId), Connections, IntegerHash>,
 }
 
 /// The connections of one client session.
