@@ -43,7 +43,7 @@ impl Holder {
 
     /// Records a grant. The lease runs from the time its request was sent.
     pub(crate) fn granted(&mut self, from: ReplicaId, number: u64, timing: &Timing) {
-        let Some(&(_, sent)) = self.asked.iter().find(|(n, _)| *n == number) else {
+        let Some(&(_, sent)) = self.asked.iter().rfind(|(n, _)| *n == number) else {
             return;
         };
         let until = sent.after(timing.holder_lease());
