@@ -17,7 +17,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Owned, ReadJob, Shard, ShardReport, background::repair::GONE, effects::ReadFailure, erasure,
+    ReadJob, Shard, ShardReport, background::repair::GONE, effects::ReadFailure, erasure,
     net::clients::fresh_chunks, sharing, snapshots,
 };
 use crate::replica::{Event, RequestId, Time};
@@ -132,8 +132,11 @@ impl Shard {
     /// Delivers an event to a replica, and handles all that follows from it. Handlers use [`Events::step`] instead.
     pub(super) fn step(&mut self, replica: ReplicaId, event: Event<Payload>) {
         debug_assert!(self.events.queue.is_empty(), "earlier events were not drained");
-        self.events.step(replica, event);
         self.drain();
+        // Bypassing the queue saves two copies of the event.
+        self.events.is_draining = true;
+        self.step_replica(replica, event);
+        self.handle_queued();
     }
 
     /// Handles the queued events, and all that follow from them.
@@ -155,14 +158,6 @@ impl Shard {
         if self.events.queue.capacity() > RETAINED_CAPACITY {
             self.events.queue.shrink_to(RETAINED_CAPACITY);
         }
-    }
-
-    fn step_replica(&mut self, id: ReplicaId, event: Event<Payload>) {
-        let Some(Owned { replica, .. }) = self.replicas.owned.get_mut(&id) else { return };
-        let (now, led, mut effects) = (self.local.now(), replica.leads(), Vec::new());
-        replica.step(now, event, &mut effects);
-        self.replicas.activity.observe(replica, led, now);
-        self.perform(id, effects);
     }
 
     fn handle(&mut self, event: ShardEvent) {

@@ -17,9 +17,10 @@ use tidewater_proto::{
 };
 
 use crate::{
+    hash::IntegerHash,
     replica::{Mark, RequestId, Time},
     shard::{
-        Outlet, Shard, User,
+        Outlet, Shard, ShardEvent, User,
         admission::payload_bytes,
         erasure::Thaws,
         snapshots::Snapshots,
@@ -48,10 +49,10 @@ fn moved_bytes(request: &Request<Payload>) -> u64 {
 #[derive(Default)]
 pub(in crate::shard) struct OpenRequests {
     last: u64,
-    open: HashMap<RequestId, Open>,
+    open: HashMap<RequestId, Open, IntegerHash>,
     connections: u64,
     /// Keyed by volume too, so that a client cannot supersede the connections of another volume's session.
-    sessions: HashMap<(VolumeId, SessionId), Connections>,
+    sessions: HashMap<(VolumeId, SessionId), Connections, IntegerHash>,
 }
 
 /// The connections of one client session.
@@ -218,7 +219,8 @@ impl Shard {
                     return self.with_snapshots(|snapshots, cx| snapshots.gate(cx, id, request));
                 }
             }
-            return self.events.pass(replica, id, request);
+            self.announce_room();
+            return self.events.push(ShardEvent::Request(replica, id, request));
         }
         let refusal = match self.replicas.records.get(&segment) {
             Some(record) => Refusal::WrongEpoch(Route::from(record)),
