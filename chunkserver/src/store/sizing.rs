@@ -31,8 +31,6 @@ const ROW_BYTES: u64 = CACHE_BYTES_PER_ROW / 8 * 5;
 /// A TiB of data takes about 40 tables.
 const OPEN_FILES_PER_TIB: u64 = 64;
 const OPEN_FILES_MAX: u64 = 4_096;
-/// The ballast must be able to take a flush of both memtables.
-const WRITE_BUFFER_SCALE_MAX: u64 = 2;
 const BACKGROUND_JOBS_MAX: u64 = 8;
 
 impl StoreConfig {
@@ -82,8 +80,6 @@ impl StoreConfig {
         let scale = self.shard_count().min(1 + tib);
         Tuning {
             cache_bytes: self.catalog_cache_bytes() as usize,
-            write_buffer_bytes: small.write_buffer_bytes
-                * scale.min(WRITE_BUFFER_SCALE_MAX) as usize,
             open_files: small.open_files + (tib * OPEN_FILES_PER_TIB).min(OPEN_FILES_MAX) as i32,
             background_jobs: (1 + scale).min(BACKGROUND_JOBS_MAX) as i32,
         }
@@ -161,9 +157,7 @@ mod tests {
             of(1 << 30).catalog_tuning(),
             Tuning { cache_bytes: 512 << 20, ..Tuning::SMALL }
         );
-        let (cache_bytes, write_buffer_bytes) = (1 << 30, 32 << 20);
-        let larger =
-            Tuning { cache_bytes, write_buffer_bytes, open_files: 512, background_jobs: 5 };
+        let larger = Tuning { cache_bytes: 1 << 30, open_files: 512, background_jobs: 5 };
         assert_eq!(of(4 << 40).catalog_tuning(), larger);
         assert_eq!(
             [1 << 30, 4 << 40, u64::MAX].map(|c| of(c).cached_rows()),

@@ -22,6 +22,9 @@ const SHARD_CAPACITY_MIN: u64 = 16 << 30;
 const JOURNAL_SHARE: u64 = 4;
 /// By default a server takes 1/N of the machine's memory, because it may share the machine with its clients.
 const MACHINE_SHARE: u64 = 4;
+/// The default memory is at most this much per shard, plus 1/N of the capacity, with which all chunk rows are cached.
+const DEFAULT_SHARD_MEMORY_MAX: u64 = 2 << 30;
+const CAPACITY_SHARE: u64 = 256;
 
 /// The state of a server's disks.
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +78,7 @@ pub(super) fn choose(
     let per_shard = |bytes: u64| bytes * shards as u64;
     let least = per_shard(SHARD_MEMORY_BYTES_MIN);
     let usual = per_shard(SHARD_MEMORY_BYTES).min(machine.limit_bytes).max(least);
+    let useful = per_shard(DEFAULT_SHARD_MEMORY_MAX) + disks.capacity_bytes / CAPACITY_SHARE;
     let memory_bytes = match file.memory {
         Some(memory) if memory.0 < least => {
             let message =
@@ -86,7 +90,7 @@ pub(super) fn choose(
         Some(memory) => memory.0,
         // Servers with listed addresses often share a machine, so they do not grow with it.
         None if is_listed => least,
-        None => share.max(usual),
+        None => share.clamp(usual, useful),
     };
     Ok(Sizing { shard_listen: addresses(&file.shard_listen, shards)?, memory_bytes })
 }
@@ -142,7 +146,9 @@ mod tests {
     #[test]
     fn a_new_server_has_a_shard_per_core_as_far_as_memory_and_disks_allow() {
         assert_eq!(chosen("", machine(8, 32), NEW), (8, 8_192));
-        assert_eq!(chosen("", machine(128, 1_024), NEW), (16, 262_144));
+        assert_eq!(chosen("", machine(128, 1_024), NEW), (16, 36_864));
+        let large = Disks { capacity_bytes: 64 << 40, ..NEW };
+        assert_eq!(chosen("", machine(128, 1_024), large), (16, 262_144));
         assert_eq!(chosen("", machine(8, 4), NEW), (2, 1_024));
         assert_eq!(chosen("", machine(8, 1), NEW), (1, 512));
         assert_eq!(chosen("memory = '1600MiB'", machine(8, 32), NEW), (3, 1_600));

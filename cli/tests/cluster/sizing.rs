@@ -101,7 +101,7 @@ fn a_new_chunkserver_follows_its_cores_and_an_existing_one_keeps_its_shards() {
     assert_eq!(await_server(&cluster, "b", None).1, 1);
     // One shard gets all of the memory: 384 MiB for writes, and the rest for its caches.
     let printed = shell.printed();
-    assert!(printed.contains("448MiB") && printed.contains("57344"), "{printed}");
+    assert!(printed.contains("224MiB") && printed.contains("229376"), "{printed}");
 }
 
 /// The names of the gateway's additional event loops.

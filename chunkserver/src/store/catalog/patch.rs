@@ -2,7 +2,8 @@
 //!
 //! The base has all checksums as of some change. The head has the chunk's location, the base's digest and a *patch*: the
 //! checksums that differ from the base. A small write replaces only the head, until the patch is full. Neither half is
-//! valid without the other, so the loss of a half is damage and cannot expose a hole or an old checksum.
+//! valid without the other, so a read or an audit that finds only one half reports damage. A start without an audit reads
+//! only the heads, and relies on RocksDB's checksums to detect a lost one.
 //!
 //! A base is a chunk row of version 3, without blocks in mixed slots. A head is an index row of version 2: u8 version,
 //! u8 has slot, u16 device, u32 slot, u64 last change, u64 xxh3 of the base, u16 runs in mixed slots, u8 checksums; for

@@ -30,6 +30,8 @@ const LOG_BYTES: usize = 1 << 20;
 /// Bloom filter bits per key, for a false-positive rate of 1%.
 const BLOOM_BITS: f64 = 10.0;
 
+/// Size of each of the two memtables. It does not grow with the server, because one step of the ballast must take a flush.
+const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Read-ahead of the scans that cover all rows of a kind.
 const READAHEAD_BYTES: usize = 1 << 20;
 
@@ -38,8 +40,6 @@ const READAHEAD_BYTES: usize = 1 << 20;
 pub(crate) struct Tuning {
     /// Size of RocksDB's block cache.
     pub(crate) cache_bytes: usize,
-    /// Size of each of the two memtables.
-    pub(crate) write_buffer_bytes: usize,
     /// Limit on open tables. A large catalog has thousands and would exhaust the file descriptors.
     pub(crate) open_files: i32,
     /// Threads for flushes and compactions.
@@ -47,12 +47,8 @@ pub(crate) struct Tuning {
 }
 
 impl Tuning {
-    pub(crate) const SMALL: Self = Self {
-        cache_bytes: 32 << 20,
-        write_buffer_bytes: 16 << 20,
-        open_files: 256,
-        background_jobs: 2,
-    };
+    pub(crate) const SMALL: Self =
+        Self { cache_bytes: 32 << 20, open_files: 256, background_jobs: 2 };
 
     fn options(self) -> Options {
         let mut table = BlockBasedOptions::default();
@@ -66,7 +62,7 @@ impl Tuning {
         options.create_if_missing(true);
         // Rows are mostly checksums, which do not compress.
         options.set_compression_type(DBCompressionType::None);
-        options.set_write_buffer_size(self.write_buffer_bytes);
+        options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(2);
         options.set_max_background_jobs(self.background_jobs);
         options.set_keep_log_file_num(4);
