@@ -87,7 +87,7 @@
 // | `volume`, `cluster`, `blocking` | the handles that programs use |
 // | `profile` | a program's use of resources |
 // | `relay`, `agent`, `redirector` | program failover |
-// | `gateway` | the NBD server |
+// | `gateway` | the NBD and vhost-user-blk server |
 
 // Lets the session's unit tests include `tests/client/fake`, which refers to this crate by name.
 #[cfg(test)]

@@ -5,12 +5,15 @@ use std::{
     net::SocketAddr,
     os::unix::fs::{FileTypeExt as _, PermissionsExt as _, lchown},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use tokio::net::{TcpListener, UnixListener, UnixSocket};
 
 /// The kernel lowers this to `net.core.somaxconn`.
 const BACKLOG: u32 = 65_535;
+/// Delay after `accept` fails, for example because file descriptors ran out.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Who may connect to a Unix socket. The defaults follow the process's umask and group.
 #[derive(Clone, Copy, Default)]
@@ -138,8 +141,16 @@ impl Listeners {
     }
 }
 
+pub(super) async fn accept_failed(error: &io::Error) {
+    tracing::warn!(%error, "accept failed");
+    tokio::time::sleep(ACCEPT_PAUSE).await;
+}
+
 /// Binds a Unix socket, replacing a stale socket file left by a dead process.
-fn bind_unix(path: &Path, permissions: UnixPermissions) -> io::Result<(Unlink, UnixListener)> {
+pub(super) fn bind_unix(
+    path: &Path,
+    permissions: UnixPermissions,
+) -> io::Result<(Unlink, UnixListener)> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_socket());
     if is_socket {
         match std::os::unix::net::UnixStream::connect(path) {

@@ -171,9 +171,9 @@ impl GatewayMetrics {
     /// All counters in Prometheus' text format.
     pub fn prometheus_text(&self) -> String {
         let mut out = Exposition::default();
-        let help = "NBD connections accepted.";
+        let help = "Connections accepted.";
         out.counter("tidewater_gateway_accepted_total", help).set(self.accepted());
-        let help = "NBD connections rejected at the limit.";
+        let help = "Connections rejected at the limit.";
         out.counter("tidewater_gateway_rejected_total", help)
             .set(self.0.rejected.load(Ordering::Relaxed));
         let (entries, mut exports, mut volumes) = (self.exports().clone(), Vec::new(), Vec::new());
@@ -196,16 +196,16 @@ fn sample<T, V: Into<Value>>(family: &mut Family, all: &[Labelled<T>], value: im
 }
 
 fn add_exports(out: &mut Exposition, exports: &[Labelled<ExportCounters>], connections: usize) {
-    let help = "Open NBD connections. Labels are empty until the client selects an export.";
+    let help = "Open connections. Labels are empty until the client selects an export.";
     let family = out.gauge("tidewater_gateway_sessions", help);
     sample(family, exports, |c| c.sessions.load(Ordering::Relaxed) as u64);
     let sessions = exports.iter().map(|(_, c)| c.sessions.load(Ordering::Relaxed)).sum();
     family.sample(&[("volume", ""), ("program", "")], connections.saturating_sub(sessions) as u64);
-    let family = out.gauge("tidewater_gateway_inflight_requests", "NBD requests in flight.");
+    let family = out.gauge("tidewater_gateway_inflight_requests", "Requests in flight.");
     sample(family, exports, |c| c.in_flight.load(Ordering::Relaxed) as u64);
-    let family = out.counter("tidewater_gateway_requests_total", "NBD requests completed.");
+    let family = out.counter("tidewater_gateway_requests_total", "Requests completed.");
     sample(family, exports, ExportCounters::requests);
-    let family = out.counter("tidewater_gateway_failed_total", "NBD requests that failed.");
+    let family = out.counter("tidewater_gateway_failed_total", "Requests that failed.");
     sample(family, exports, |c| c.failed.load(Ordering::Relaxed));
 }
 

@@ -1,11 +1,12 @@
-//! The NBD gateway: exports volumes, or any other block device, over TCP and unix sockets.
+//! The NBD gateway: exports volumes, or any other block device, over TCP and unix sockets. It can also serve
+//! volumes to virtual machines over [vhost-user-blk](Gateway::vhost_user).
 //!
 //! The main event loop accepts clients, runs their handshakes and manages the exports. Each export is assigned to a
 //! loop, which runs its volume's session and, after the handshake, all of its connections. A request is therefore
 //! handled where it is read, without a task of its own and without a hop to another thread. Only a volume that
 //! saturates its loop lends its sockets to [I/O threads](Gateway::volume_threads).
 
-// Each directory uses only those above it, and only `nbd` knows the protocol.
+// Each directory uses only those above it, and only the last two know a protocol.
 //
 // | directory | purpose |
 // | --- | --- |
@@ -13,6 +14,7 @@
 // | `exports` | attaching, offering, withdrawing and closing exports, and running their I/O |
 // | `admission` | which client may use which export |
 // | `nbd` | handshakes, requests and replies |
+// | `vhost` | a socket per export, and the rings in a guest's memory |
 //
 // The meta nodes decide which *host* may write, and the gateway decides which *client* of that host. In a live
 // migration from host A to host B (docs/internals/handover.md):
@@ -37,10 +39,15 @@ mod listeners;
 mod metrics;
 mod nbd;
 mod state;
+mod vhost;
 
 use std::{num::NonZeroUsize, path::PathBuf, rc::Rc, time::Duration};
 
-use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use futures::{
+    StreamExt as _,
+    future::{OptionFuture, join_all},
+    stream::FuturesUnordered,
+};
 use tidewater_proto::{meta_client::MetaClient, tls};
 use tokio::{
     sync::mpsc,
@@ -55,6 +62,7 @@ pub use exports::Export;
 pub use listeners::{ListenError, Listeners};
 pub use metrics::GatewayMetrics;
 pub use nbd::Server;
+pub use vhost::VhostUserDirectory;
 
 use self::{
     admission::Admission,
@@ -73,6 +81,7 @@ pub struct Gateway {
     settings: Settings,
     metrics: GatewayMetrics,
     listeners: Listeners,
+    vhost_user: Option<VhostUserDirectory>,
     more: Option<mpsc::Receiver<ExportConfig>>,
     reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
 }
@@ -130,9 +139,9 @@ impl Gateway {
                 return Err(GatewayError::SameName { name: export.name().to_owned() });
             }
         }
-        let (metrics, listeners, more, reloads) = Default::default();
+        let (metrics, listeners, vhost_user, more, reloads) = Default::default();
         let settings = Settings { config, template, ..Settings::default() };
-        Ok(Self { settings, metrics, listeners, more, reloads })
+        Ok(Self { settings, metrics, listeners, vhost_user, more, reloads })
     }
 
     /// Attaches the configured exports only while they have clients, so that several gateways can list one volume.
@@ -226,6 +235,16 @@ impl Gateway {
         self
     }
 
+    /// Also serves exports over vhost-user-blk, each on the socket that is [requested](VhostUserDirectory::request) for it.
+    ///
+    /// `directory` belongs to this gateway alone, and is created if necessary. Its sockets have the
+    /// [permissions](Self::unix_permissions) of the other Unix sockets, and are restored after a restart.
+    #[must_use]
+    pub fn vhost_user(mut self, directory: VhostUserDirectory) -> Self {
+        self.vhost_user = Some(directory);
+        self
+    }
+
     /// Adds already bound sockets to those in the configuration.
     #[must_use]
     pub fn listen_on(mut self, bound: Listeners) -> Self {
@@ -263,7 +282,7 @@ impl Gateway {
         ready: impl FnOnce(&Listeners),
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), GatewayError> {
-        let Self { settings, metrics, listeners: bound, more, reloads } = self;
+        let Self { settings, metrics, listeners: bound, vhost_user, more, reloads } = self;
         let settings = Rc::new(settings);
         let config = &settings.config;
         let mut listeners =
@@ -278,7 +297,11 @@ impl Gateway {
         let (catalog, queries) = Catalog::new();
         let store = &Rc::new(StateStore::new(settings.state_directory.clone()));
         let admission =
-            Admission::start(Rc::clone(&settings), Rc::clone(&catalog), Rc::clone(store));
+            Rc::new(Admission::start(Rc::clone(&settings), Rc::clone(&catalog), Rc::clone(store)));
+        let bind = |directory| {
+            vhost::Server::bind(directory, Rc::clone(&admission), metrics.clone(), stop.clone())
+        };
+        let vhost_user = OptionFuture::from(vhost_user.map(bind).transpose()?);
         let server = Rc::new(Server::for_volumes(admission, metrics.clone()));
         tokio::pin!(shutdown);
         let loops = &Loops::new(settings.threads.unwrap_or(NonZeroUsize::MIN));
@@ -301,6 +324,7 @@ impl Gateway {
             };
             futures::join!(
                 server.serve(listeners, stop.clone()),
+                vhost_user,
                 exports.run(more, reloads, queries),
                 stopping
             );

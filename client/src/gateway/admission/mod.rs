@@ -38,6 +38,9 @@ use crate::{cluster::Cluster, open::Mode};
 /// Time for the connection of a client that has just exited to end, before its successor is refused.
 const EXIT_TIME: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
+/// Pause between the attempts of [`Client::find_or_wait`], and its timeout unless the gateway has an I/O timeout.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RECONNECT_TIMEOUT: Duration = Duration::from_mins(10);
 
 pub(crate) const STALE: &str =
     "the volume may have changed while this client was disconnected; restart the client";
@@ -114,6 +117,11 @@ impl Admission {
         Self { catalog, settings, store, names, attribution }
     }
 
+    /// Whether the export `name` has a client that is connected or may reconnect.
+    pub(crate) fn has_clients(&self, name: &str) -> bool {
+        self.store.read(name, ExportRecord::has_clients)
+    }
+
     /// Returns `None` if the connection has already ended.
     pub(crate) async fn identify(&self, caller: Caller, socket: &OwnedFd) -> Option<Client<'_>> {
         let access = Access::of(caller, self.names.clone()).await;
@@ -173,6 +181,26 @@ impl Client<'_> {
             tracing::warn!(client = %self.id, why, "refused a client");
         })?;
         Ok(Target::Export(export))
+    }
+
+    /// Like [`find`](Self::find), but keeps a reconnecting client waiting instead of refusing it. Some versions of QEMU
+    /// never reconnect a vhost-user device after a refusal.
+    pub(crate) async fn find_or_wait(&self, name: &str) -> Result<Target, String> {
+        let Admission { settings, store, .. } = self.admission;
+        let deadline = Instant::now() + settings.config.io_timeout.unwrap_or(RECONNECT_TIMEOUT);
+        loop {
+            if let Some(size_bytes) = self.stale_size(name) {
+                return Ok(Target::Stale(name.to_owned(), size_bytes));
+            }
+            let found = self.find(name.to_owned()).await;
+            if found.is_ok()
+                || Instant::now() >= deadline
+                || !store.read(name, |r| r.reconnects(self.id))
+            {
+                return found;
+            }
+            sleep(RETRY_DELAY).await;
+        }
     }
 
     async fn await_admission(&self, export: &ExportHandle) -> Result<(), String> {

@@ -1,13 +1,13 @@
 //! Accepts clients on TCP and unix sockets and serves the exports to them.
 
-use std::{io, rc::Rc, time::Duration};
+use std::{rc::Rc, time::Duration};
 
 use tidewater_proto::{socket, unix};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, UnixListener},
     task::{JoinSet, spawn_local},
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -21,16 +21,13 @@ use crate::{
     gateway::{
         admission::Admission,
         exports::Export,
-        listeners::{Listeners, Unlink},
+        listeners::{Listeners, Unlink, accept_failed},
         metrics::GatewayMetrics,
     },
     nbd::handshake,
     session::LocalVolume,
     socket::Socket,
 };
-
-/// Delay after `accept` fails, for example because file descriptors ran out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Maximum number of concurrent rejections with an error reply. Further connections are simply closed.
 const SURPLUS_MAX: usize = 64;
@@ -48,11 +45,11 @@ pub struct Server<D> {
 
 enum Exports<D> {
     Devices(Vec<Rc<Export<D>>>),
-    Volumes(Admission),
+    Volumes(Rc<Admission>),
 }
 
 impl Server<LocalVolume> {
-    pub(crate) fn for_volumes(admission: Admission, metrics: GatewayMetrics) -> Self {
+    pub(crate) fn for_volumes(admission: Rc<Admission>, metrics: GatewayMetrics) -> Self {
         let max_connections = admission.settings.config.max_connections;
         let exports = Exports::Volumes(admission);
         Self { exports, max_connections, metrics, surplus: Rc::default() }
@@ -152,11 +149,6 @@ impl<D: LocalBlockDevice> Server<D> {
             drop(open);
         });
     }
-}
-
-async fn accept_failed(error: &io::Error) {
-    tracing::warn!(%error, "accept failed");
-    sleep(ACCEPT_PAUSE).await;
 }
 
 /// Rejects a client over the connection limit by answering its first option with an error.

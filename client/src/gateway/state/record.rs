@@ -138,6 +138,11 @@ impl ExportRecord {
             || is_destination && self.awaits_first_client && !has(true)
     }
 
+    /// Whether the next connection of `client` would replace an interrupted connection.
+    pub(crate) fn reconnects(&self, client: ClientId) -> bool {
+        self.interrupted(client).is_some()
+    }
+
     /// Whether the next connection of `client` would be stale.
     pub(crate) fn reconnects_stale(&self, client: ClientId) -> bool {
         self.interrupted(client).is_some_and(|at| self.entries[at].is_stale)

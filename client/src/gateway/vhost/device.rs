@@ -1,0 +1,426 @@
+//! The state of one virtio device, which the front end sets up with messages and the guest fills with requests.
+
+use std::{
+    os::fd::OwnedFd,
+    task::{Context, Poll},
+};
+
+use bytes::{Buf as _, Bytes};
+use tokio::io::unix::AsyncFd;
+
+use super::{
+    block::{self, CONFIG_BYTES, Command, Failure, HAS_FLUSH, QUEUES_MAX},
+    fault::Fault,
+    inflight::InflightTable,
+    memory::{Area, Memory, REGIONS_MAX},
+    message::{Message, NEEDS_REPLY, kind},
+    ring::{Chain, Layout, Ring},
+    sys,
+};
+use crate::device::DeviceInfo;
+
+pub(super) const LOGS_WRITES: u64 = 1 << 26;
+const HAS_INDIRECT_DESCRIPTORS: u64 = 1 << 28;
+pub(super) const HAS_EVENT_INDEX: u64 = 1 << 29;
+const HAS_PROTOCOL_FEATURES: u64 = 1 << 30;
+const IS_VERSION_1: u64 = 1 << 32;
+const FEATURES: u64 =
+    LOGS_WRITES | HAS_INDIRECT_DESCRIPTORS | HAS_EVENT_INDEX | HAS_PROTOCOL_FEATURES | IS_VERSION_1;
+
+/// `MQ`, `LOG_SHMFD`, `REPLY_ACK`, `BACKEND_REQ`, `CONFIG`, `INFLIGHT_SHMFD` and `CONFIGURE_MEM_SLOTS`.
+const PROTOCOL_FEATURES: u64 = 1 | 1 << 1 | 1 << 3 | 1 << 5 | 1 << 9 | 1 << 12 | 1 << 15;
+/// A flag of `SET_VRING_ADDR`.
+const LOGS_USED_RING: u32 = 1;
+
+pub(super) struct Request {
+    pub(super) origin: Origin,
+    pub(super) command: Command,
+    /// Set for a driver that cannot flush.
+    pub(super) fua: bool,
+}
+
+/// The destination of a request's result.
+pub(super) struct Origin {
+    queue: usize,
+    /// The head and the chain, or `None` for the flush that ends the queue's stop.
+    chain: Option<(u16, Chain)>,
+}
+
+impl Origin {
+    pub(super) fn is_guest(&self) -> bool {
+        self.chain.is_some()
+    }
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Stopped,
+    Started,
+    /// `GET_VRING_BASE` awaits its reply. A migration carries only the ring's indices, so no request may be in flight.
+    Draining,
+    /// The next writer may be another host, which must find every completed write.
+    Flushing,
+}
+
+#[derive(Default)]
+struct Queue {
+    layout: Layout,
+    phase: Phase,
+    is_disabled: bool,
+    /// `None` while the queue is stopped, and from a fault until the guest restarts the queue.
+    ring: Option<Ring>,
+    kick: Option<AsyncFd<OwnedFd>>,
+    call: Option<OwnedFd>,
+    error: Option<OwnedFd>,
+    running: usize,
+}
+
+impl Queue {
+    fn drop_ring(&mut self) {
+        if let Some(ring) = self.ring.take() {
+            self.layout.base = ring.next_available;
+        }
+        self.kick = None;
+    }
+
+    /// The connection stays open, because QEMU would reconnect and present the same ring again.
+    fn fail(&mut self, export: &str, fault: &Fault) {
+        tracing::warn!(export, %fault, "a queue is broken until the guest resets its device");
+        self.drop_ring();
+        signal(self.error.as_ref());
+    }
+
+    /// Returns the next request of the guest.
+    fn pop(
+        &mut self,
+        memory: &Memory,
+        size_bytes: u64,
+        spare: &mut Vec<Chain>,
+    ) -> Result<Option<(u16, Chain, Command)>, Fault> {
+        let Some(ring) = &mut self.ring else { return Ok(None) };
+        let is_open = match self.phase {
+            Phase::Started => !self.is_disabled,
+            Phase::Draining => ring.has_resubmissions(),
+            Phase::Stopped | Phase::Flushing => false,
+        };
+        let Some(head) = (if is_open { ring.pop(memory)? } else { None }) else { return Ok(None) };
+        let mut chain = spare.pop().unwrap_or_default();
+        ring.walk(memory, head, &mut chain)?;
+        let command = block::parse(&chain, memory, size_bytes)?;
+        Ok(Some((head, chain, command)))
+    }
+}
+
+/// A full counter has already signalled, and a broken descriptor affects only its own front end.
+fn signal(event: Option<&OwnedFd>) {
+    if let Some(event) = event {
+        rustix::io::write(event, &1_u64.to_ne_bytes()).ok();
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Device {
+    /// The export's name, for the log.
+    name: String,
+    features: u64,
+    memory: Memory,
+    inflight: Option<InflightTable>,
+    queues: Vec<Queue>,
+    /// The queue that is served first. It rotates, so that a busy queue cannot starve the others.
+    first_queue: usize,
+    /// Chains of finished requests, kept for their allocations.
+    spare_chains: Vec<Chain>,
+    /// The channel for messages to the front end.
+    channel: Option<OwnedFd>,
+    /// The size that the front end has read on this connection. QEMU reads none when it reconnects.
+    reported_bytes: Option<u64>,
+}
+
+impl Device {
+    pub(super) fn new(name: String) -> Self {
+        Self { name, ..Self::default() }
+    }
+
+    /// Returns the reply, if one is due now.
+    pub(super) fn handle(
+        &mut self,
+        message: Message,
+        info: DeviceInfo,
+    ) -> Result<Option<Message>, Fault> {
+        let Message { kind, flags, payload, mut files } = message;
+        let mut body = &payload[..];
+        let number = |value: u64| Ok(Some(Message::reply(kind, value.to_ne_bytes())));
+        match kind {
+            kind::GET_FEATURES => return number(FEATURES | block::features(info)),
+            kind::GET_PROTOCOL_FEATURES => return number(PROTOCOL_FEATURES),
+            kind::GET_QUEUE_NUM => return number(QUEUES_MAX.into()),
+            kind::GET_MAX_MEM_SLOTS => return number(REGIONS_MAX as u64),
+            kind::GET_CONFIG => return self.read_config(body, info.size_bytes).map(Some),
+            kind::GET_INFLIGHT_FD => return create_inflight_table(body).map(Some),
+            kind::GET_VRING_BASE => {
+                let queue = self.queue(body.try_get_u32_ne()?)?;
+                if matches!(queue.phase, Phase::Draining | Phase::Flushing) {
+                    return Err(Fault::Message("the queue is already stopping"));
+                }
+                queue.phase = Phase::Draining;
+                return Ok(None);
+            }
+            kind::SET_LOG_BASE => {
+                self.memory.log = Some(map_table(&mut body, files.pop())?);
+                return number(0);
+            }
+            kind::SET_OWNER
+            | kind::RESET_OWNER
+            | kind::SET_PROTOCOL_FEATURES
+            | kind::SET_LOG_FD => {}
+            kind::SET_FEATURES => {
+                self.features = body.try_get_u64_ne()?;
+                self.memory.is_logging = self.features & LOGS_WRITES != 0;
+            }
+            kind::SET_BACKEND_REQ_FD => self.channel = files.pop(),
+            kind::SET_INFLIGHT_FD => {
+                let area = map_table(&mut body, files.pop())?;
+                let (_queues, entries) = (body.try_get_u16_ne()?, body.try_get_u16_ne()?);
+                self.inflight = Some(InflightTable { area, entries });
+            }
+            kind::SET_MEM_TABLE | kind::ADD_MEM_REG | kind::REM_MEM_REG => {
+                self.change_memory(kind, body, files)?;
+            }
+            kind::SET_VRING_KICK | kind::SET_VRING_CALL | kind::SET_VRING_ERR => {
+                self.set_event(kind, (body.try_get_u64_ne()? as u8).into(), files.pop())?;
+            }
+            kind::SET_VRING_NUM
+            | kind::SET_VRING_BASE
+            | kind::SET_VRING_ENABLE
+            | kind::SET_VRING_ADDR => self.configure_queue(kind, body)?,
+            _ => return Err(Fault::Unsupported(kind)),
+        }
+        if flags & NEEDS_REPLY == 0 { Ok(None) } else { number(0) }
+    }
+
+    fn queue(&mut self, index: u32) -> Result<&mut Queue, Fault> {
+        if index >= QUEUES_MAX.into() {
+            return Err(Fault::Message("the queue index is out of range"));
+        }
+        let index = index as usize;
+        self.queues.resize_with(self.queues.len().max(index + 1), Queue::default);
+        Ok(&mut self.queues[index])
+    }
+
+    fn read_config(&mut self, mut body: &[u8], size_bytes: u64) -> Result<Message, Fault> {
+        let header = [body.try_get_u32_ne()?, body.try_get_u32_ne()?, body.try_get_u32_ne()?];
+        let [offset, len, _flags] = header.map(|word| word as usize);
+        if offset + len > CONFIG_BYTES {
+            return Err(Fault::Message("the range is outside the configuration space"));
+        }
+        self.reported_bytes = Some(size_bytes);
+        let (header, config) = (header.map(u32::to_ne_bytes), block::config(size_bytes));
+        let payload = [header.as_flattened(), &config[offset..offset + len]].concat();
+        Ok(Message::reply(kind::GET_CONFIG, payload))
+    }
+
+    fn change_memory(
+        &mut self,
+        kind: u32,
+        mut body: &[u8],
+        files: Vec<OwnedFd>,
+    ) -> Result<(), Fault> {
+        let (count, _padding) = (body.try_get_u32_ne()?, body.try_get_u32_ne()?);
+        if kind == kind::REM_MEM_REG {
+            self.memory.remove(Some(body.try_get_u64_ne()?));
+            return Ok(());
+        }
+        if files.len() != if kind == kind::SET_MEM_TABLE { count as usize } else { 1 } {
+            return Err(Fault::Message("each memory region needs one descriptor"));
+        }
+        if kind == kind::SET_MEM_TABLE {
+            self.memory.remove(None);
+        }
+        for file in files {
+            let (guest_address, len) = (body.try_get_u64_ne()?, body.try_get_u64_ne()?);
+            let (user_address, offset) = (body.try_get_u64_ne()?, body.try_get_u64_ne()?);
+            self.memory.add(guest_address, user_address, Area::map(file, offset, len)?)?;
+        }
+        Ok(())
+    }
+
+    fn configure_queue(&mut self, kind: u32, mut body: &[u8]) -> Result<(), Fault> {
+        let Queue { layout, ring, is_disabled, .. } = self.queue(body.try_get_u32_ne()?)?;
+        let value = body.try_get_u32_ne()?;
+        match kind {
+            kind::SET_VRING_NUM => layout.size = value,
+            kind::SET_VRING_BASE => layout.base = value as u16,
+            kind::SET_VRING_ENABLE => *is_disabled = value == 0,
+            _ => {
+                layout.descriptors = body.try_get_u64_ne()?;
+                (layout.used, layout.available) = (body.try_get_u64_ne()?, body.try_get_u64_ne()?);
+                layout.log_address =
+                    (value & LOGS_USED_RING != 0).then_some(body.try_get_u64_ne()?);
+                // A migration repeats this message for a running ring, only to start or stop logging.
+                if let Some(ring) = ring {
+                    ring.log_address = layout.log_address;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn set_event(&mut self, kind: u32, index: u32, file: Option<OwnedFd>) -> Result<(), Fault> {
+        if let Some(file) = &file {
+            rustix::io::ioctl_fionbio(file, true)?;
+        }
+        let queue = self.queue(index)?;
+        match kind {
+            kind::SET_VRING_CALL => {
+                queue.call = file;
+                queue.ring.iter_mut().for_each(|ring| ring.owes_interrupt = true);
+            }
+            kind::SET_VRING_ERR => queue.error = file,
+            _ => {
+                let file = file.ok_or(Fault::Message("a queue needs a descriptor for kicks"))?;
+                queue.kick = Some(sys::watch(file)?);
+                if queue.phase == Phase::Stopped {
+                    self.start(index as usize);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a queue without waiting for its first kick, which an earlier connection may have received.
+    fn start(&mut self, index: usize) {
+        let (queue, has_event_index) =
+            (&mut self.queues[index], self.features & HAS_EVENT_INDEX != 0);
+        let inflight = self.inflight.as_ref().map(|table| (table, index));
+        queue.phase = Phase::Started;
+        match Ring::start(&queue.layout, &self.memory, has_event_index, inflight) {
+            Ok(ring) => queue.ring = Some(ring),
+            Err(fault) => queue.fail(&self.name, &fault),
+        }
+    }
+
+    /// Arranges a wake-up at the next kick. Readiness is edge-triggered, so the counters need not be read.
+    pub(super) fn poll_kicks(&self, cx: &mut Context<'_>) -> Result<(), Fault> {
+        for kick in self.queues.iter().filter_map(|queue| queue.kick.as_ref()) {
+            while let Poll::Ready(mut readiness) = kick.poll_read_ready(cx)? {
+                if readiness.ready().is_read_closed() {
+                    return Err(Fault::Message("the descriptor for kicks is closed"));
+                }
+                readiness.clear_ready();
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes requests to `start` until none is left, or until `start` returns false.
+    pub(super) fn take(&mut self, size_bytes: u64, mut start: impl FnMut(Request) -> bool) {
+        if self.memory.awaits_log() {
+            return;
+        }
+        let (count, fua) = (self.queues.len(), self.features & HAS_FLUSH == 0);
+        for index in (self.first_queue..count).chain(0..self.first_queue) {
+            let queue = &mut self.queues[index];
+            loop {
+                let (chain, command) =
+                    match queue.pop(&self.memory, size_bytes, &mut self.spare_chains) {
+                        Ok(Some((head, chain, command))) => (Some((head, chain)), command),
+                        Ok(None) if queue.phase == Phase::Draining && queue.running == 0 => {
+                            queue.phase = Phase::Flushing;
+                            (None, Command::Flush)
+                        }
+                        Ok(None) => break,
+                        Err(fault) => {
+                            queue.fail(&self.name, &fault);
+                            continue;
+                        }
+                    };
+                queue.running += 1;
+                if !start(Request { origin: Origin { queue: index, chain }, command, fua }) {
+                    self.first_queue = (index + 1) % count;
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Whether a stopping queue is ready for [`take`](Self::take) to start its flush.
+    pub(super) fn has_drained_queue(&self) -> bool {
+        let is_drained = |queue: &Queue| queue.phase == Phase::Draining && queue.running == 0;
+        !self.memory.awaits_log() && self.queues.iter().any(is_drained)
+    }
+
+    /// Records a result. Returns the reply to `GET_VRING_BASE` if the request was the flush of a stopping queue.
+    pub(super) fn complete(
+        &mut self,
+        origin: Origin,
+        result: Result<Bytes, Failure>,
+    ) -> Option<Message> {
+        let queue = &mut self.queues[origin.queue];
+        queue.running -= 1;
+        let Some((head, chain)) = origin.chain else {
+            queue.drop_ring();
+            queue.phase = Phase::Stopped;
+            let state = [origin.queue as u32, queue.layout.base.into()].map(u32::to_ne_bytes);
+            return Some(Message::reply(kind::GET_VRING_BASE, state.as_flattened()));
+        };
+        if let Some(ring) = &mut queue.ring
+            && let Err(fault) = block::respond(&chain, &self.memory, result)
+                .and_then(|bytes| ring.push(head, bytes))
+        {
+            queue.fail(&self.name, &fault);
+        }
+        self.spare_chains.push(chain);
+        None
+    }
+
+    /// Shows all completed requests to the guest, with at most one interrupt per queue.
+    pub(super) fn publish(&mut self) {
+        if self.memory.awaits_log() {
+            return;
+        }
+        for queue in &mut self.queues {
+            match queue.ring.as_mut().map(|ring| ring.publish(&self.memory)) {
+                Some(Ok(true)) => signal(queue.call.as_ref()),
+                Some(Err(fault)) => queue.fail(&self.name, &fault),
+                Some(Ok(false)) | None => {}
+            }
+        }
+    }
+
+    /// Periodic work. QEMU ignores a new size while its device is stopped, so the message repeats until QEMU reads the size.
+    pub(super) fn tick(&mut self, size_bytes: u64) {
+        self.memory.unmap_removed();
+        let is_running = self.queues.iter().any(|queue| queue.phase == Phase::Started);
+        if let Some(channel) = &self.channel
+            && is_running
+            && self.reported_bytes != Some(size_bytes)
+            && let Err(error) =
+                (Message { kind: kind::CONFIG_CHANGE, ..Message::default() }).send(channel)
+        {
+            tracing::debug!(export = self.name, %error, "cannot announce the new size");
+        }
+    }
+
+    /// Unmapping the last reference to a large guest's memory can take seconds, so another thread does it.
+    pub(super) fn release(self) {
+        let Self { queues, memory, .. } = self;
+        drop(queues);
+        drop(tokio::task::spawn_blocking(move || drop(memory)));
+    }
+}
+
+/// Maps the log or the in-flight table, whose messages both start with a size and an offset.
+fn map_table(body: &mut &[u8], file: Option<OwnedFd>) -> Result<Area, Fault> {
+    let (len, offset) = (body.try_get_u64_ne()?, body.try_get_u64_ne()?);
+    Area::map(file.ok_or(Fault::Message("the descriptor is missing"))?, offset, len)
+}
+
+fn create_inflight_table(body: &[u8]) -> Result<Message, Fault> {
+    // The reply repeats everything after the size and the offset, including the front end's padding.
+    let shape = body.get(16..).unwrap_or_default();
+    let mut fields = shape;
+    let (file, bytes) = InflightTable::create(fields.try_get_u16_ne()?, fields.try_get_u16_ne()?)?;
+    let payload = [[bytes, 0].map(u64::to_ne_bytes).as_flattened(), shape].concat();
+    Ok(Message { files: vec![file], ..Message::reply(kind::GET_INFLIGHT_FD, payload) })
+}
