@@ -286,6 +286,9 @@ fn run(args: Args) -> Result<(), Failure> {
         Noun::Gateway(verb) => server::run_gateway(verb, &global.endpoint),
         Noun::Cert(verb) => cert::run(output(&global), verb, &global.endpoint, global.timeout.0),
         Noun::Vm(vm::Verb::Hook(args)) => vm::hook::run(&args, &global.endpoint, global.timeout.0),
+        Noun::Vm(vm::Verb::Socket(args)) => {
+            vm::socket::run(output(&global), args, global.timeout.0)
+        }
         Noun::Debug(verb) => debug::run(output(&global), verb),
         Noun::Completion { shell } => {
             clap_complete::generate(
@@ -377,7 +380,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             | Noun::Gateway(_)
             | Noun::Cert(_)
             | Noun::Debug(_)
-            | Noun::Vm(vm::Verb::Hook(_))
+            | Noun::Vm(vm::Verb::Hook(_) | vm::Verb::Socket(_))
             | Noun::Completion { .. }
             | Noun::Version => unreachable!("handled before a connection is made"),
         }

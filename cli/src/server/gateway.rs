@@ -13,6 +13,7 @@ use tidewater_client::{
     Mode,
     gateway::{
         ExportConfig, Gateway, GatewayConfig, GatewayError, Listeners, ReconnectOnResize, TakeOver,
+        VhostUserDirectory,
     },
     tls::Role,
 };
@@ -118,7 +119,7 @@ fn state_directory(file: &GatewayFile) -> Option<PathBuf> {
 /// The mode and the group id of the Unix socket.
 fn unix_permissions(file: &GatewayFile) -> Result<(Option<u32>, Option<u32>), Failure> {
     let (mode, group) = (file.unix_mode.as_deref(), file.unix_group.as_deref());
-    if file.unix.is_none() && mode.or(group).is_some() {
+    if file.unix.is_none() && file.vhost_user_dir.is_none() && mode.or(group).is_some() {
         return Err(Failure::new(Code::Usage, "unix-mode and unix-group need a Unix socket")
             .hint("give --unix PATH; a socket from systemd takes SocketMode= and SocketGroup="));
     }
@@ -174,6 +175,7 @@ async fn serve(
     let (on_demand, take_over_after) = (file.on_demand, file.take_over_after);
     let volume_threads = file.volume_threads.and_then(Count::exactly);
     let (state, one_client) = (state_directory(&file), file.one_client);
+    let vhost_user = file.vhost_user_dir.clone().map(VhostUserDirectory::new);
     let config = library_config(file, !inherited.is_empty());
     let (lists, reloads) = mpsc::channel(1);
     let mut gateway = match template {
@@ -195,6 +197,9 @@ async fn serve(
     }
     if let Some(directory) = state {
         gateway = gateway.state_directory(directory);
+    }
+    if let Some(directory) = vhost_user {
+        gateway = gateway.vhost_user(directory);
     }
     if one_client {
         gateway = gateway.one_client();

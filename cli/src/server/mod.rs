@@ -74,7 +74,7 @@ pub(crate) enum ChunkserverVerb {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GatewayVerb {
-    /// Export volumes over NBD
+    /// Export volumes over NBD and vhost-user-blk
     Run {
         /// TOML configuration file; flags take precedence
         #[arg(short, long)]

@@ -20,10 +20,13 @@ pub struct GatewayFile {
     /// Unix socket for NBD clients
     #[arg(long)]
     pub unix: Option<PathBuf>,
-    /// Permissions of the Unix socket, in octal (default 0660 with --unix-group, otherwise set by the umask)
+    /// Directory for vhost-user-blk sockets, which `tidewater vm socket` and the libvirt hook request (default none)
+    #[arg(long, value_name = "DIR")]
+    pub vhost_user_dir: Option<PathBuf>,
+    /// Permissions of the Unix sockets, in octal (default 0660 with --unix-group, otherwise set by the umask)
     #[arg(long, value_name = "MODE")]
     pub unix_mode: Option<String>,
-    /// Group of the Unix socket, by name or id
+    /// Group of the Unix sockets, by name or id
     #[arg(long, value_name = "GROUP")]
     #[serde(deserialize_with = "super::lenient::some_text")]
     pub unix_group: Option<String>,
@@ -150,6 +153,7 @@ impl GatewayFile {
             meta: self.meta,
             listen: flags.listen.or(self.listen),
             unix: flags.unix.or(self.unix),
+            vhost_user_dir: flags.vhost_user_dir.or(self.vhost_user_dir),
             unix_mode: flags.unix_mode.or(self.unix_mode),
             unix_group: flags.unix_group.or(self.unix_group),
             reconnect_on_resize: flags.reconnect_on_resize.or(self.reconnect_on_resize),

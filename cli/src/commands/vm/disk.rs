@@ -1,9 +1,10 @@
 //! `tidewater vm disk`: disk definitions for libvirt and QEMU.
 
-use std::process::Command;
+use std::{path::PathBuf, process::Command};
 
 use quick_xml::escape::escape;
 use serde::Serialize;
+use tidewater_client::gateway::VhostUserDirectory;
 use tidewater_join::quoted;
 use tidewater_proto::rpc;
 
@@ -19,8 +20,10 @@ const RECONNECT_SECONDS: u32 = 600;
 const RECONNECT_SINCE: Version = (9, 2);
 /// The emulator that adds the delay for an older libvirt. It is installed beside this binary.
 const WRAPPER: &str = "tidewater-qemu";
+/// The first QEMU whose sockets have `reconnect-ms`. It deprecates `reconnect`.
+const MILLISECONDS_SINCE: Version = (9, 2);
 
-/// Major and minor version of libvirt.
+/// Major and minor version of libvirt or QEMU.
 type Version = (u32, u32);
 
 #[derive(Debug, clap::Args)]
@@ -31,15 +34,33 @@ pub(crate) struct DiskArgs {
     /// What to print
     #[arg(long, value_enum, default_value_t = Syntax::Libvirt)]
     format: Syntax,
-    /// The gateway's Unix socket, or HOST:PORT of a gateway without TLS
+    /// How the guest reaches the gateway
+    #[arg(long, value_enum, default_value_t = Protocol::Nbd)]
+    protocol: Protocol,
+    /// For NBD, the gateway's Unix socket, or HOST:PORT of a gateway without TLS
     #[arg(long, default_value = super::PACKAGED_SOCKET, value_parser = parse_gateway)]
     gateway: Gateway,
+    /// For vhost-user, the gateway's directory of sockets
+    #[arg(long, value_name = "DIR", default_value = super::PACKAGED_DIRECTORY, value_parser = parse_directory)]
+    vhost_user_dir: PathBuf,
     /// Device name of the first disk, from vda to vdz
     #[arg(long, default_value = "vda", value_parser = parse_target)]
     target: char,
     /// The oldest libvirt that will run the guest (default: this machine's, or else 9.0)
     #[arg(long, value_name = "VERSION", value_parser = parse_version)]
     libvirt: Option<Version>,
+    /// For vhost-user, the QEMU that will get the options (default: this machine's, or else 7.2)
+    #[arg(long, value_name = "VERSION", value_parser = parse_version)]
+    qemu: Option<Version>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Protocol {
+    /// Works with any guest, and can pause it at an error
+    Nbd,
+    /// Needs less CPU time; the guest must share its memory with the gateway
+    #[value(alias = "vhost-user-blk", alias = "vhost")]
+    VhostUser,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -68,6 +89,10 @@ fn parse_gateway(text: &str) -> Result<Gateway, &'static str> {
     tcp.ok_or("expected an absolute path or HOST:PORT")
 }
 
+fn parse_directory(text: &str) -> Result<PathBuf, &'static str> {
+    text.starts_with('/').then(|| text.into()).ok_or("expected an absolute path")
+}
+
 /// Returns the letter of a virtio disk.
 fn parse_target(text: &str) -> Result<char, &'static str> {
     let letter = text.trim_start_matches("/dev/").strip_prefix("vd").and_then(|s| s.parse().ok());
@@ -80,31 +105,41 @@ fn parse_version(text: &str) -> Result<Version, &'static str> {
     major.zip(minor).ok_or("expected a version such as 9.0")
 }
 
-fn installed_libvirt() -> Option<Version> {
-    let printed = Command::new("virsh").arg("--version").output().ok()?.stdout;
-    parse_version(&String::from_utf8_lossy(&printed)).ok()
+fn installed(program: &str) -> Option<Version> {
+    let printed = Command::new(program).arg("--version").output().ok()?.stdout;
+    String::from_utf8_lossy(&printed).split_whitespace().find_map(|word| parse_version(word).ok())
 }
 
 pub(crate) async fn run(context: &Context, args: DiskArgs) -> Result<(), Failure> {
-    let has_reconnect = args.libvirt.or_else(installed_libvirt) >= Some(RECONNECT_SINCE);
+    let is_nbd = args.protocol == Protocol::Nbd;
+    let has_reconnect =
+        !is_nbd || args.libvirt.or_else(|| installed("virsh")) >= Some(RECONNECT_SINCE);
+    let emulators = [&format!("qemu-system-{}", std::env::consts::ARCH), "/usr/libexec/qemu-kvm"];
+    let has_milliseconds = !is_nbd
+        && args.qemu.or_else(|| emulators.into_iter().find_map(installed))
+            >= Some(MILLISECONDS_SINCE);
+    let directory = VhostUserDirectory::new(args.vhost_user_dir);
     let wrapper = std::env::current_exe().map_err(anyhow::Error::from)?.with_file_name(WRAPPER);
     let emulator = (!has_reconnect).then(|| wrapper.display().to_string());
     let mut letters = args.target..='z';
     let mut views = Vec::<DiskView>::new();
     for volume in args.volumes {
-        let invalid = |why| Failure::new(Code::Usage, format!("cannot add {volume:?}: {why}"));
+        let invalid =
+            |why: &str| Failure::new(Code::Usage, format!("cannot add {volume:?}: {why}"));
         if views.iter().any(|view| view.disk.volume == volume) {
             return Err(invalid("it is named twice"));
         }
         let letter = letters.next().ok_or_else(|| invalid("the last device name is vdz"))?;
         let read_only = is_snapshot(context, &volume).await?;
-        let disk = Disk { volume, target: format!("vd{letter}"), read_only };
-        views.push(DiskView {
-            emulator: emulator.clone(),
-            xml: disk.xml(&args.gateway, has_reconnect),
-            qemu_arguments: disk.qemu_arguments(&args.gateway),
-            disk,
-        });
+        let disk = Disk { volume: volume.clone(), target: format!("vd{letter}"), read_only };
+        let (xml, qemu_arguments) = if is_nbd {
+            (disk.xml(&args.gateway, has_reconnect), disk.qemu_arguments(&args.gateway))
+        } else {
+            let path = directory.socket(&volume).map_err(|error| invalid(&error.to_string()))?;
+            let path = path.to_string_lossy();
+            (disk.vhost_user_xml(&path), disk.vhost_user_arguments(&path, has_milliseconds))
+        };
+        views.push(DiskView { disk, emulator: emulator.clone(), xml, qemu_arguments });
     }
     match args.format {
         _ if context.output.format != Format::Table => context.output.list(&views),
@@ -136,7 +171,7 @@ async fn is_snapshot(context: &Context, name: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Both definitions pause the guest at an I/O error, so that a fenced guest stops serving, and an outage longer than
+/// Both NBD definitions pause the guest at an I/O error, so that a fenced guest stops serving, and an outage longer than
 /// the reconnect delay does not turn its file systems read-only.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -189,6 +224,32 @@ impl Disk {
             format!("virtio-blk-pci,drive={node},werror=stop,rerror=stop"),
         ]
     }
+
+    /// libvirt rejects `<readonly/>` on such a disk. The device itself reports that a snapshot is read-only.
+    fn vhost_user_xml(&self, path: &str) -> String {
+        format!(
+            "<disk type='vhostuser' device='disk'>
+  <driver name='qemu' type='raw'/>
+  <source type='unix' path='{}'>
+    <reconnect enabled='yes' timeout='1'/>
+  </source>
+  <target dev='{}' bus='virtio'/>
+</disk>",
+            escape(path),
+            self.target,
+        )
+    }
+
+    fn vhost_user_arguments(&self, path: &str, has_milliseconds: bool) -> [String; 4] {
+        let (id, path) = (&self.target, path.replace(',', ",,"));
+        let reconnect = if has_milliseconds { "reconnect-ms=1000" } else { "reconnect=1" };
+        [
+            "-chardev".to_owned(),
+            format!("socket,id={id},path={path},{reconnect}"),
+            "-device".to_owned(),
+            format!("vhost-user-blk-pci,chardev={id}"),
+        ]
+    }
 }
 
 #[derive(Serialize)]
@@ -213,7 +274,7 @@ item! {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{super::hook::nbd_sources, *};
+    use super::{super::hook::sources, *};
 
     proptest! {
         #[test]
@@ -221,7 +282,7 @@ mod tests {
             let disk = Disk { volume, target: "vda".to_owned(), read_only };
             let xml = disk.xml(&Gateway::Unix(disk.volume.clone()), has_reconnect);
             let domain = format!("<domain><devices>{xml}</devices></domain>");
-            let names: Vec<_> = nbd_sources(&domain).unwrap().into_iter().map(|s| s.name).collect();
+            let names: Vec<_> = sources(&domain).unwrap().into_iter().map(|s| s.name).collect();
             prop_assert_eq!(names, [disk.volume]);
         }
     }

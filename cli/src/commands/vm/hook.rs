@@ -1,4 +1,4 @@
-//! `tidewater vm hook`: announces this host as the destination of a migrating guest's volumes.
+//! `tidewater vm hook`: creates a guest's vhost-user sockets, and announces this host as the destination of a migrating guest's volumes.
 //!
 //! libvirt waits for its hook with the domain locked, so the hook must not call libvirt.
 
@@ -15,7 +15,9 @@ use tidewater_base::{
     config::{self, GatewayFile},
     process::runtime,
 };
-use tidewater_client::{Cluster, Handover, MetaCode, MetaError, tls::Role};
+use tidewater_client::{
+    Cluster, Handover, MetaCode, MetaError, gateway::VhostUserDirectory, tls::Role,
+};
 use tidewater_proto::rpc;
 
 use crate::failure::{Code, Failure};
@@ -35,10 +37,19 @@ pub(crate) struct HookArgs {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Operation {
+    /// The guest is about to start on this host, for any reason
+    Prepare,
     /// The guest is about to migrate to this host
     Migrate,
     /// The guest's QEMU on this host has exited, or failed to start
     Release,
+}
+
+/// A change to the handovers of a guest's volumes.
+#[derive(Clone, Copy)]
+enum Step {
+    Announce,
+    Withdraw,
 }
 
 #[derive(Deserialize)]
@@ -55,6 +66,8 @@ struct Devices {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Image {
+    #[serde(rename = "@type", default)]
+    kind: String,
     source: Option<Source>,
     backing_store: Option<Box<Image>>,
 }
@@ -67,6 +80,9 @@ pub(super) struct Source {
     #[serde(rename = "@name")]
     pub(super) name: String,
     host: Vec<Host>,
+    /// The socket of a vhost-user disk.
+    #[serde(rename = "@path")]
+    pub(super) path: PathBuf,
 }
 
 #[derive(Deserialize)]
@@ -93,12 +109,14 @@ impl Source {
     }
 }
 
-/// The NBD exports of a domain's disks and of their backing images.
-pub(super) fn nbd_sources(xml: &str) -> Result<Vec<Source>, quick_xml::DeError> {
+/// The NBD and vhost-user sources of a domain's disks and of their backing images.
+pub(super) fn sources(xml: &str) -> Result<Vec<Source>, quick_xml::DeError> {
     let mut images = quick_xml::de::from_str::<Domain>(xml)?.devices.disk;
     let mut sources = Vec::new();
     while let Some(image) = images.pop() {
-        sources.extend(image.source.filter(|source| source.protocol == "nbd"));
+        sources.extend(
+            image.source.filter(|source| source.protocol == "nbd" || image.kind == "vhostuser"),
+        );
         images.extend(image.backing_store.map(|image| *image));
     }
     Ok(sources)
@@ -106,29 +124,48 @@ pub(super) fn nbd_sources(xml: &str) -> Result<Vec<Source>, quick_xml::DeError> 
 
 pub(crate) fn run(args: &HookArgs, endpoints: &[String], timeout: Duration) -> Result<(), Failure> {
     let xml = std::io::read_to_string(std::io::stdin()).map_err(anyhow::Error::from)?;
-    let sources = nbd_sources(&xml).map_err(|error| {
+    let sources = sources(&xml).map_err(|error| {
         Failure::new(Code::Usage, format!("standard input is not a libvirt domain: {error}"))
     })?;
     let file = config::read::<GatewayFile>(&args.config);
     let socket = file.as_ref().ok().and_then(|file| file.unix.clone());
     let socket = socket.unwrap_or_else(|| super::PACKAGED_SOCKET.into());
+    let directory = file.as_ref().ok().and_then(|file| file.vhost_user_dir.clone());
+    let directory =
+        VhostUserDirectory::new(directory.unwrap_or_else(|| super::PACKAGED_DIRECTORY.into()));
+    let vhost_user: Vec<_> =
+        sources.iter().filter_map(|source| directory.export(&source.path)).collect();
+    let step = match args.operation {
+        Operation::Prepare => {
+            return vhost_user.iter().try_for_each(|volume| {
+                super::socket::request(&directory, volume, timeout).map(drop)
+            });
+        }
+        Operation::Migrate => Step::Announce,
+        // The sockets stay, because a guest whose second start was refused still needs them.
+        Operation::Release => Step::Withdraw,
+    };
     let outcome = file.and_then(|file| {
         let port = file.listen.map(|at| at.port()).or(file.unix.is_none().then_some(NBD_PORT));
         let served = sources.iter().filter(|source| {
             source.uses_socket(&socket) || port.is_some_and(|port| source.uses_local_port(port))
         });
-        let volumes: BTreeSet<_> = served.map(|source| source.name.as_str()).collect();
+        let volumes: BTreeSet<_> =
+            served.map(|source| &source.name).chain(&vhost_user).map(String::as_str).collect();
         if volumes.is_empty() {
             return Ok(());
         }
         file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
         let endpoints = if file.meta.is_empty() { endpoints } else { &file.meta };
         let cluster = Cluster::builder().endpoints(endpoints).timeout(timeout).build()?;
-        runtime()?.block_on(apply_all(&cluster, args.operation, &volumes))
+        runtime()?.block_on(apply_all(&cluster, step, &volumes))
     });
     match outcome {
         // Another NBD server may own the port. If the gateway does, it refuses the unannounced guest.
-        Err(failure) if !sources.iter().any(|source| source.uses_socket(&socket)) => {
+        Err(failure)
+            if vhost_user.is_empty()
+                && !sources.iter().any(|source| source.uses_socket(&socket)) =>
+        {
             eprintln!("warning: {failure}");
             Ok(())
         }
@@ -136,12 +173,8 @@ pub(crate) fn run(args: &HookArgs, endpoints: &[String], timeout: Duration) -> R
     }
 }
 
-async fn apply_all(
-    cluster: &Cluster,
-    operation: Operation,
-    volumes: &BTreeSet<&str>,
-) -> Result<(), Failure> {
-    let outcomes = join_all(volumes.iter().map(|volume| apply(cluster, operation, volume))).await;
+async fn apply_all(cluster: &Cluster, step: Step, volumes: &BTreeSet<&str>) -> Result<(), Failure> {
+    let outcomes = join_all(volumes.iter().map(|volume| apply(cluster, step, volume))).await;
     let (mut announced, mut failed) = (Vec::new(), None);
     for (volume, outcome) in volumes.iter().zip(outcomes) {
         match outcome {
@@ -153,25 +186,25 @@ async fn apply_all(
     }
     let Some((volume, error)) = failed else { return Ok(()) };
     // libvirt sends no `release` after this failure. An announcement that cannot be withdrawn expires.
-    join_all(announced.iter().map(|volume| apply(cluster, Operation::Release, volume))).await;
-    let verb = match operation {
-        Operation::Migrate => "announce",
-        Operation::Release => "withdraw",
+    join_all(announced.iter().map(|volume| apply(cluster, Step::Withdraw, volume))).await;
+    let verb = match step {
+        Step::Announce => "announce",
+        Step::Withdraw => "withdraw",
     };
     let message = format!("cannot {verb} the handover of volume {volume:?}: {error}");
     Err(Failure::new(Failure::from(error).code, message))
 }
 
 /// Returns whether this call announced a handover.
-async fn apply(cluster: &Cluster, operation: Operation, volume: &str) -> Result<bool, MetaError> {
+async fn apply(cluster: &Cluster, step: Step, volume: &str) -> Result<bool, MetaError> {
     // Guests with shared volumes must also migrate below the feature level of handovers.
     let found = cluster.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await?;
     if !found.attachments.iter().any(|holder| holder.mode() == rpc::AttachMode::Exclusive) {
         return Ok(false);
     }
     let handover = Handover::to_this_host().expires_in(LIFETIME);
-    match operation {
-        Operation::Migrate => cluster.announce_handover(volume, &handover).await,
-        Operation::Release => cluster.withdraw_handover(volume, &handover).await.map(|()| false),
+    match step {
+        Step::Announce => cluster.announce_handover(volume, &handover).await,
+        Step::Withdraw => cluster.withdraw_handover(volume, &handover).await.map(|()| false),
     }
 }

@@ -58,11 +58,11 @@ impl VhostUserDirectory {
 
     /// Returns the export whose socket is at `path`, or `None` if `path` is not a socket path of this directory.
     pub fn export(&self, path: &Path) -> Option<String> {
-        let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let real = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
         let file = path.file_name()?;
         let name = percent_decode_str(file.to_str()?.strip_suffix(SUFFIX)?).decode_utf8().ok()?;
         let is_own =
-            real(path.parent()?) == real(&self.0) && self.socket(&name).ok()?.ends_with(file);
+            real(path.parent()?)? == real(&self.0)? && self.socket(&name).ok()?.ends_with(file);
         is_own.then(|| name.into_owned())
     }
 
