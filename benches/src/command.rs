@@ -72,6 +72,9 @@ struct Args {
     /// Also run the jobs of a comparison through the client library
     #[arg(long)]
     with_library: bool,
+    /// Also run the jobs of a comparison over vhost-user-blk
+    #[arg(long)]
+    with_vhost: bool,
     /// Data in each store of a comparison (default 4 GiB, quick 1 GiB); the limit cases use at most 1 GiB
     #[arg(long)]
     prefill: Option<ByteSize>,
@@ -232,7 +235,8 @@ fn ratios(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyho
     };
     let (baseline, peer) = (baseline.as_deref(), wants(Reference::Peer).then_some(&args.peer));
     if plan.alone || with_ceph || baseline.is_some() || peer.is_some() {
-        let stores = compare::Stores { with_ceph, baseline, peer, with_library: args.with_library };
+        let Args { with_library, with_vhost, .. } = *args;
+        let stores = compare::Stores { with_ceph, baseline, peer, with_library, with_vhost };
         stores.compare(&options, &mut report.comparisons)?;
     }
     if !plan.cases.is_empty() {

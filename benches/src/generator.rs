@@ -70,7 +70,7 @@ impl Generator {
         Self { mix, range, pace, next_block: Arc::default() }
     }
 
-    fn offset(&self, random: &mut StdRng) -> u64 {
+    pub(crate) fn offset(&self, random: &mut StdRng) -> u64 {
         let block_bytes = u64::from(self.mix.block_bytes);
         let count = (self.range.end - self.range.start) / block_bytes;
         let block = if self.mix.sequential {

@@ -5,7 +5,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `command`, `features` | the command line, and its subcommand for each feature |
-//! | `generator`, `table` | the load generator and the table printer |
+//! | `generator`, `frontend`, `table` | the load generators for the library and the gateway, and the table printer |
 //! | [`plan`] | selection of benchmarks |
 //! | [`scene`] | the cluster under test and its prefilled volume |
 //! | [`fio`] | fio jobs and raw disk limits |
@@ -28,6 +28,7 @@ pub mod creation;
 pub mod faults;
 mod features;
 pub mod fio;
+mod frontend;
 pub mod gaps;
 mod generator;
 pub mod health;

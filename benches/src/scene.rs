@@ -1,10 +1,12 @@
 //! The cluster that is measured: three meta nodes, three chunkservers, one gateway, and a volume of
 //! which the first part is written in full, so that no read meets a hole.
 
-use std::{path::PathBuf, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::Context;
+use tidewater_base::config::{self, GatewayFile};
 use tidewater_chunkserver::store::JOURNAL_BYTES;
+use tidewater_client::gateway::VhostUserDirectory;
 use tidewater_launcher::{
     Cluster, ClusterSpec, Daemon, DeviceSpec, ExportMode, ExportSpec, nbd_client::NbdClient,
 };
@@ -12,6 +14,7 @@ use tidewater_proto::{geometry::SEGMENT_BYTES, rpc::Durability};
 
 use crate::{
     fio::{Call, Device, Job},
+    frontend::Frontend,
     library::Place,
     scrape,
 };
@@ -118,6 +121,27 @@ impl Scene {
     fn uri(&self) -> anyhow::Result<String> {
         let uri = self.cluster.nbd_unix_uri(self.gateway, VOLUME);
         uri.context("the path of --dir is too long for a socket")
+    }
+
+    /// The gateway's Unix socket for NBD.
+    pub(crate) fn nbd(&self) -> anyhow::Result<Frontend> {
+        let file = config::read::<GatewayFile>(&self.gateway_file())?;
+        let socket = file.unix.context("the path of --dir is too long for a socket")?;
+        Ok(Frontend::Nbd { socket, export: VOLUME })
+    }
+
+    /// Restarts the gateway with vhost-user, which a released binary lacks, and returns the volume's socket.
+    pub(crate) fn serve_vhost_user(&mut self) -> anyhow::Result<PathBuf> {
+        let (directory, file) = (self.cluster.directory().join("vhost"), self.gateway_file());
+        self.cluster.stop(self.gateway)?;
+        let setting = format!("vhost-user-dir = {}\n", serde_json::to_string(&directory)?);
+        fs::write(&file, setting + &fs::read_to_string(&file)?)?;
+        self.cluster.restart(self.gateway)?;
+        Ok(VhostUserDirectory::new(directory).request(VOLUME, IO_LIMIT)?)
+    }
+
+    fn gateway_file(&self) -> PathBuf {
+        self.cluster.directory().join(format!("{}.toml", self.gateway))
     }
 
     /// The filled part of the volume, as fio reaches it over NBD.

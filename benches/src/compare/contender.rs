@@ -13,7 +13,7 @@ use super::{
     ceph::Ceph,
     child::Child,
     drain::{self, Drain, Until},
-    native,
+    native::{self, Client},
     smoothness::worst_windows,
     trickle::Trickle,
     turn::{Sustained, Turn},
@@ -21,7 +21,6 @@ use super::{
 };
 use crate::{
     fio::{Device, Writes},
-    library::Place,
     machine::Probe,
     scene::Scene,
 };
@@ -96,8 +95,8 @@ pub(super) struct Contender {
     /// The bytes of writes that each server can acknowledge before it must move them to their final place.
     buffer_bytes: u64,
     store: Store,
-    /// Present if the measured jobs go through the library instead of fio.
-    library: Option<Place>,
+    /// Present if the measured jobs do not use fio.
+    client: Option<Client>,
 }
 
 impl Contender {
@@ -108,7 +107,7 @@ impl Contender {
     ) -> anyhow::Result<Self> {
         let trickle = Some(Trickle::start(&scene)?);
         let store = Store::Tidewater { trickle, scene: Box::new(scene) };
-        Ok(Self { name, buffer_bytes, store, library: None })
+        Ok(Self { name, buffer_bytes, store, client: None })
     }
 
     pub(super) fn ceph(ceph: Ceph) -> Self {
@@ -116,17 +115,17 @@ impl Contender {
             name: CEPH,
             buffer_bytes: ceph.buffer_bytes(),
             store: Store::Ceph(ceph),
-            library: None,
+            client: None,
         }
     }
 
     /// A peer's write buffer is unknown, so `buffer_bytes` is Tidewater's.
     pub(super) fn peer(device: Device, buffer_bytes: u64) -> Self {
-        Self { name: PEER, buffer_bytes, store: Store::Peer(device), library: None }
+        Self { name: PEER, buffer_bytes, store: Store::Peer(device), client: None }
     }
 
-    pub(super) fn through(self, library: Option<Place>) -> Self {
-        Self { library, ..self }
+    pub(super) fn through(self, client: Option<Client>) -> Self {
+        Self { client, ..self }
     }
 
     pub(super) fn name(&self) -> &'static str {
@@ -178,8 +177,8 @@ impl Contender {
             Length::Amount(amount) => (limit, Some(amount.total_bytes())),
         };
         let mut meter = Meter::start(&device.servers)?;
-        let job = if let Some(place) = &self.library {
-            native::measure(place, load.job, seconds, bytes)?
+        let job = if let Some(client) = &self.client {
+            native::measure(client, device, load.job, seconds, bytes)?
         } else {
             let mut more = Vec::from_iter(bytes.map(|it| format!("--time_based=0 --io_size={it}")));
             if matches!(load.length, Length::Amount(_)) {
@@ -197,7 +196,7 @@ impl Contender {
         let sustained = Sustained {
             multiple: written as f64 / self.buffer_bytes as f64,
             is_cut_short: written < amount.bytes,
-            worst_windows: if self.library.is_some() { [None; 2] } else { logged_windows(device)? },
+            worst_windows: if self.client.is_some() { [None; 2] } else { logged_windows(device)? },
             drain: drain.work,
             is_undrained: drain.is_unfinished,
             ..Sustained::default()

@@ -8,7 +8,7 @@
 //! | `drain`, `usage` | waiting for deferred work, and the resources that it uses |
 //! | `turn`, `smoothness` | the result of one run, with deferred work charged to it |
 //! | `ceph`, `peer` | a private Ceph cluster, and any store that is already running |
-//! | `native`, `disk` | the same jobs through the client library, and on a plain file |
+//! | `native`, `disk` | the same jobs through the client library or vhost-user, and on a plain file |
 //! | `cases` | Tidewater at its limits, relative to a normal run |
 //! | `trickle` | light writes that postpone a waiting cluster's idle-time work |
 //! | `child` | child processes that never outlive the benchmark |

@@ -13,6 +13,7 @@ use super::{
     contender::{Amount, CEPH, Contender, Length, Load, PEER, finish_idle_work, take_turns},
     details,
     disk::Disk,
+    native::Client,
     peer::PeerArgs,
     rows::{self, Kind, Row},
     table::{Comparison, Goals, Pair},
@@ -20,6 +21,7 @@ use super::{
 };
 use crate::{
     fio::Writes,
+    frontend::Frontend,
     scene::{Scene, Setup},
     targets::{DISK_VERSUS_CEPH, KEPT_FROM_RELEASE, SCATTERED_READS_VERSUS_CEPH, target},
 };
@@ -27,6 +29,7 @@ use crate::{
 /// The names of Tidewater's clusters in the tables.
 const NBD: &str = "Tidewater";
 const LIBRARY: &str = "Tidewater's library";
+const VHOST: &str = "Tidewater's vhost-user";
 const BASELINE: &str = "baseline";
 
 /// Ceph's default number of shards for an OSD on flash.
@@ -59,6 +62,8 @@ pub(crate) struct Stores<'a> {
     pub(crate) peer: Option<&'a PeerArgs>,
     /// Adds a cluster of the binary under test that is measured through the library.
     pub(crate) with_library: bool,
+    /// Adds such a cluster that is measured over vhost-user-blk.
+    pub(crate) with_vhost: bool,
 }
 
 impl Stores<'_> {
@@ -88,9 +93,10 @@ impl Stores<'_> {
         references.extend(peer.as_ref().map(|peer| (PEER, format!("`{}`", peer.engine.join(" ")))));
 
         let (first, method, mut pairs) = (tables.len(), method(options), Vec::new());
+        let others = [self.with_vhost.then_some(VHOST), self.with_library.then_some(LIBRARY)];
+        let clients: Vec<_> = std::iter::once(NBD).chain(others.into_iter().flatten()).collect();
         for (theirs, description) in references {
-            let library = (self.with_library && theirs != BASELINE).then_some(LIBRARY);
-            for ours in std::iter::once(NBD).chain(library) {
+            for &ours in clients.iter().filter(|&&ours| ours == NBD || theirs != BASELINE) {
                 let note = format!("{method} Reference: {description}.");
                 tables.push(Comparison::new(&format!("{ours} / {theirs}"), note));
                 pairs.push([ours, theirs]);
@@ -106,9 +112,8 @@ impl Stores<'_> {
             if running.replace(is_small) != Some(is_small) {
                 contenders.truncate(lasting);
                 let start = |name, binary| tidewater(name, binary, options, shards, is_small);
-                contenders.push(start(NBD, None)?);
-                if self.with_library {
-                    contenders.push(start(LIBRARY, None)?);
+                for &name in &clients {
+                    contenders.push(start(name, None)?);
                 }
                 if self.baseline.is_some() {
                     contenders.push(start(BASELINE, self.baseline)?);
@@ -169,9 +174,13 @@ fn tidewater(
     };
     eprintln!("starting {name} with a journal of {}", ByteSize(journal_bytes));
     let scene = Scene::start_with(Some(options.parent.clone()), &setup);
-    let scene = scene.with_context(|| format!("starting {name}"))?;
-    let library = setup.is_shared.then(|| scene.place());
-    Ok(Contender::tidewater(name, scene, buffer_bytes * shards as u64)?.through(library))
+    let mut scene = scene.with_context(|| format!("starting {name}"))?;
+    let client = match name {
+        LIBRARY => Some(Client::Library(scene.place())),
+        VHOST => Some(Client::Gateway(Frontend::VhostUser(scene.serve_vhost_user()?))),
+        _ => None,
+    };
+    Ok(Contender::tidewater(name, scene, buffer_bytes * shards as u64)?.through(client))
 }
 
 /// Runs the rounds of one row, and returns the turns of each contender.

@@ -23,6 +23,7 @@ mod streams;
 mod telemetry;
 mod tiering;
 mod tls;
+mod vhost;
 
 use std::process::Command;
 
@@ -77,6 +78,8 @@ pub(crate) enum Feature {
     Tiering(tiering::Args),
     /// IOPS with and without TLS
     Tls(tls::Args),
+    /// vhost-user-blk against NBD: throughput, CPU time per request, and idle CPU use
+    Vhost(vhost::Args),
 }
 
 impl Feature {
@@ -105,6 +108,7 @@ impl Feature {
             Self::Telemetry(args) => telemetry::run(args),
             Self::Tiering(args) => tiering::run(args),
             Self::Tls(args) => tls::run(args),
+            Self::Vhost(args) => vhost::run(args),
         }
     }
 }
