@@ -5,6 +5,7 @@
 #
 # GUEST_KERNEL=6.12 selects that series instead of the distribution's default kernel.
 # GUEST_CRYPT=1 adds cryptsetup and dm-crypt.
+# GUEST_PROGRAM=FILE adds a static executable.
 # GUEST_OUTPUT=DIR writes vmlinuz and an initramfs with only busybox to DIR, instead of booting.
 #
 # The guest has busybox, e2fsprogs and the given tidewater binary, and reaches the host's networks through QEMU's
@@ -30,6 +31,7 @@ busybox=$(find "$tools" -name busybox -type f -perm -u+x | head -n 1)
 cp "$busybox" "$root/bin/busybox"
 cp /etc/mke2fs.conf "$root/etc/"
 cp "$script" "$root/script"
+if [ -n "${GUEST_PROGRAM:-}" ]; then cp "$GUEST_PROGRAM" "$root/bin/"; fi
 if [ -z "${GUEST_OUTPUT:-}" ]; then
   mapfile -t programs < <(PATH=$PATH:/usr/sbin:/sbin command -v mkfs.ext4 e2fsck resize2fs)
   for program in "$tidewater" "${programs[@]}"; do

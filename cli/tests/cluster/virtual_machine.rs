@@ -4,6 +4,7 @@ mod commands;
 mod encryption;
 mod hypervisors;
 mod libvirt;
+mod vhost_user;
 
 use tidewater_cli::harness::{Cluster, Daemon, binary};
 use tidewater_proto::rpc::Durability;
@@ -23,7 +24,7 @@ const VOLUME: &str = "prod/db-01";
 const FILES: &str = "cli/tests/cluster/virtual_machine";
 const WITHOUT_LIBVIRT: &str = "QEMU without libvirt";
 pub(crate) const REMOTE: &str = "QEMU with a remote gateway";
-pub(crate) const GUIDE: [&str; 8] = [
+pub(crate) const GUIDE: [&str; 9] = [
     "Preparing a hypervisor",
     "From an image to a guest's disks",
     "Defining a guest",
@@ -32,6 +33,7 @@ pub(crate) const GUIDE: [&str; 8] = [
     WITHOUT_LIBVIRT,
     REMOTE,
     encryption::GUIDE,
+    vhost_user::GUIDE,
 ];
 
 #[test]

@@ -16,7 +16,7 @@ use crate::{
     tool::have,
 };
 
-fn cluster_with(volumes: &[&str]) -> (Cluster, Shell) {
+pub(super) fn cluster_with(volumes: &[&str]) -> (Cluster, Shell) {
     let spec = ClusterSpec { chunkservers: 1, ..four_servers(1 << 20) };
     let cluster = Cluster::start(spec).expect("the cluster starts");
     for volume in volumes {

@@ -127,10 +127,11 @@ impl Hypervisors {
     }
 
     /// Migrates the guest, and runs `fault` while its memory is being copied. Returns whether `virsh` succeeded.
+    /// The shell variable `MIGRATE_OPTIONS` adds options.
     pub(super) fn migrate(&mut self, from: &str, to: &str, fault: impl FnOnce(&mut Self)) -> bool {
         self.shell.run("rm -f migrated");
         let _virsh = self.shell.start(&format!(
-            "{from}/enter sh -c 'virsh migrate --live --bandwidth 1 web {}; echo $? >migrated'",
+            "{from}/enter sh -c 'virsh migrate --live --bandwidth 1 ${{MIGRATE_OPTIONS:-}} web {}; echo $? >migrated'",
             self.destination(to)
         ));
         self.wait(&format!("{from}/enter virsh domjobinfo web | grep 'Memory processed.*MiB'"));
