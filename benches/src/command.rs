@@ -55,6 +55,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Measures a cluster of release binaries on this machine.
 #[derive(Parser)]
 #[command(name = "tidewater-bench", args_conflicts_with_subcommands = true)]
+#[allow(clippy::struct_excessive_bools, reason = "independent flags")]
 struct Args {
     #[command(subcommand)]
     feature: Option<Feature>,

@@ -57,7 +57,7 @@ fn sockets_are_requested_restored_and_subject_to_admission() {
     );
     assert_eq!(
         shell.code_of("tidewater gateway run --export-all --unix other.sock --vhost-user-dir v"),
-        Some(1)
+        Some(2)
     );
     assert!(open("none", false).is_err());
 
@@ -175,6 +175,12 @@ fn a_busy_guest_migrates_and_never_runs_twice() {
                 site.start_gateway(from);
             }
             site.assert_progress();
+            // At full speed, QEMU would send most pages after it has stopped the guest, and so would need no log.
+            site.on(from, "virsh migrate-setspeed web 20");
+            let is_repeating = "grep -E 'Iteration: *([2-9]|[0-9]{2})'";
+            site.wait(&format!(
+                "test -s migrated || {from}/enter virsh domjobinfo web | {is_repeating}"
+            ));
         }));
         site.assert_runs_on(to);
         // The destination's rings did not start at zero.
