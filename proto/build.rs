@@ -8,6 +8,9 @@ use syn::{Arm, ExprLit, Ident, ImplItemFn, Lit, Pat, parse_quote, visit_mut::Vis
 /// cannot be listed, because default methods change the type of the stream.
 const EXTENDED: [&str; 4] = ["Attachments", "Backups", "Jobs", "Predictions"];
 
+/// Messages that are also stored as JSON.
+const STORED: [&str; 2] = [".tidewater.v1.KeySlots", ".tidewater.v1.VolumeKeys"];
+
 struct Services;
 
 impl ServiceGenerator for Services {
@@ -78,7 +81,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     sources.retain(|path| path.extension().is_some_and(|extension| extension == "proto"));
     sources.sort();
     let files = protox::compile(sources, ["proto"])?;
-    Config::new().bytes(["."]).service_generator(Box::new(Services)).compile_fds(files)?;
+    let mut config = Config::new();
+    for name in STORED {
+        config.type_attribute(name, "#[derive(serde::Serialize, serde::Deserialize)]");
+    }
+    config.bytes(["."]).service_generator(Box::new(Services)).compile_fds(files)?;
     println!("cargo:rerun-if-changed=proto");
     Ok(())
 }

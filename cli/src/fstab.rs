@@ -139,7 +139,9 @@ impl Options {
                     let wait = required()?.parse::<Span>();
                     this.wait = Some(wait.map_err(|error| anyhow!("wait={value}: {error}"))?.0);
                 }
-                "fs-type" | "driver" => this.flags.push(format!("--{key}={}", required()?)),
+                "fs-type" | "driver" | "key-file" | "passphrase-file" => {
+                    this.flags.push(format!("--{key}={}", required()?));
+                }
                 "format" | "take-over" if value.is_empty() => this.flags.push(format!("--{key}")),
                 "ro" | "rw" => this.read_only = key == "ro",
                 // These are for mount(8) and systemd.
@@ -290,10 +292,10 @@ mod tests {
     fn options_are_divided_among_the_client_the_command_and_the_file_system() {
         let options = parse(
             "rw,defaults,_netdev,nofail,x-systemd.after=a.service,endpoint=a:1,endpoint=\"b:2,c:3\",tls_dir=/t,\
-             format,fs-type=xfs,noatime,user_xattr,context=\"u:r:t:s0:c1,c2\",wait=5s,,ro",
+             format,fs-type=xfs,key_file=/k,noatime,user_xattr,context=\"u:r:t:s0:c1,c2\",wait=5s,,ro",
         );
         let expected = Options {
-            flags: ["--format", "--fs-type=xfs"].map(str::to_owned).into(),
+            flags: ["--format", "--fs-type=xfs", "--key-file=/k"].map(str::to_owned).into(),
             passed_on: ["noatime", "user_xattr", "context=\"u:r:t:s0:c1,c2\""]
                 .map(str::to_owned)
                 .into(),
@@ -304,7 +306,7 @@ mod tests {
             read_only: true,
         };
         assert_eq!(options.unwrap(), expected);
-        for bad in ["endpoint", "config=", "wait=soon", "driver"] {
+        for bad in ["endpoint", "config=", "wait=soon", "driver", "key-file="] {
             assert!(parse(bad).is_err(), "{bad}");
         }
         assert!(parse("format=no").unwrap().flags.is_empty());

@@ -12,6 +12,7 @@ mod health;
 mod import;
 mod jobs;
 mod join;
+mod keys;
 mod limits;
 mod maintenance;
 mod migration;

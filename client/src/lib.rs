@@ -55,6 +55,10 @@
 //! A handle uses the certificate in the directory `TIDEWATER_TLS_DIR`, or plaintext if that variable is unset.
 //! [`ClusterBuilder::tls`] gives each cluster its own certificate.
 //!
+//! # Encrypt a volume
+//!
+//! A volume that is created with a key file or a passphrase is encrypted in the client; see [`keys`].
+//!
 //! # Guarantees
 //!
 //! - Every read is verified against its checksums before it is returned (INV-SUM).
@@ -78,7 +82,7 @@
 //
 // | module | purpose |
 // | --- | --- |
-// | `error`, `device`, `open` | errors, the block device traits, and the options of an attachment |
+// | `error`, `device`, `keys`, `open` | errors, the block device traits, encryption, and the options of an attachment |
 // | `split`, `retry`, `nbd` | protocol logic without I/O, and a blocking NBD client for tests and the demo |
 // | `throttle`, `in_flight`, `stats` | a volume's limits and counters |
 // | `metrics` | the Prometheus text format |
@@ -102,6 +106,7 @@ mod error;
 #[cfg(feature = "gateway")]
 pub mod gateway;
 mod in_flight;
+pub mod keys;
 #[cfg(feature = "gateway")]
 #[doc(hidden)]
 pub mod metrics;

@@ -1,9 +1,11 @@
 //! Options for opening a volume.
 
-use std::{fs::File, num::NonZeroUsize, sync::Arc, time::Duration};
+use std::{fs::File, num::NonZeroUsize, path::PathBuf, sync::Arc, time::Duration};
 
 use tidewater_proto::{rpc, tls};
 use tokio_util::sync::CancellationToken;
+
+use crate::keys::{Access, Secret, VolumeKey};
 
 /// Default queue depth, at which throughput levels off for typical block clients.
 const QUEUE_DEPTH: usize = 128;
@@ -46,6 +48,7 @@ pub struct Open {
     pub(crate) conflicts: Conflicts,
     pub(crate) holder: Holder,
     pub(crate) io: IoOptions,
+    pub(crate) access: Access,
     /// See [`Self::resumable`]. Its contents determine the intent when the volume is opened.
     pub(crate) resume_file: Option<Arc<File>>,
     pub(crate) given_up: CancellationToken,
@@ -145,6 +148,7 @@ impl Open {
                 ignores_limits: false,
                 keeps_loss: false,
             },
+            access: Access::Plain,
             resume_file: None,
             given_up: CancellationToken::new(),
             aborted: CancellationToken::new(),
@@ -171,6 +175,37 @@ impl Open {
     #[must_use]
     pub fn snapshot(self, name: impl Into<String>) -> Self {
         Self { snapshot: name.into(), ..self }
+    }
+
+    /// Opens an [encrypted](crate::keys) volume with `secret`.
+    ///
+    /// Without a secret, opening such a volume fails with [`KeyRequired`](crate::Reason::KeyRequired). With a wrong
+    /// secret, or with any secret for a volume that is not encrypted, it fails with
+    /// [`WrongKey`](crate::Reason::WrongKey). Neither failure fences a holder.
+    #[must_use]
+    pub fn secret(self, secret: Secret) -> Self {
+        Self { access: Access::Secret(secret), ..self }
+    }
+
+    /// Like [`secret`](Self::secret), with the file `NAME.key` or `NAME.passphrase` in `directory`, where `NAME` is the
+    /// volume's name. A volume without such a file must not be encrypted.
+    #[must_use]
+    pub fn key_directory(self, directory: impl Into<PathBuf>) -> Self {
+        Self { access: Access::Directory(directory.into()), ..self }
+    }
+
+    /// Like [`secret`](Self::secret), with a key from [`VolumeRef::unlock`](crate::VolumeRef::unlock).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unlocked(self, key: VolumeKey) -> Self {
+        Self { access: Access::Key(key), ..self }
+    }
+
+    /// Transfers the stored bytes of an encrypted volume, as a backup does. Has no effect on another volume.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ciphertext(self) -> Self {
+        Self { access: Access::Ciphertext, ..self }
     }
 
     pub(crate) fn intending(self, intent: Intent) -> Self {
@@ -207,6 +242,8 @@ impl Open {
             },
             // The clone's session has charged the request to the clone.
             io: IoOptions { ignores_limits: true, ..self.io },
+            // The clone's session decrypts what it inherits, and copies it up unchanged.
+            access: Access::Ciphertext,
             resume_file: None,
             ..self.clone()
         }
@@ -385,7 +422,13 @@ impl Open {
 
     pub(crate) fn attach_request(&self, volume: &str, request: String) -> rpc::AttachRequest {
         let Holder { program, instance, host, topology, process } = self.holder.clone();
-        let mut asked = rpc::AttachRequest { request, process, ..rpc::AttachRequest::default() };
+        let mut asked = rpc::AttachRequest {
+            request,
+            process,
+            master_id: self.access.master_id().to_owned(),
+            ciphertext: matches!(self.access, Access::Ciphertext),
+            ..rpc::AttachRequest::default()
+        };
         match &self.intent {
             // The leader copies everything else from the attachment that is resumed.
             Intent::Resume(_) => return rpc::AttachRequest { resume: true, ..asked },

@@ -145,7 +145,13 @@ impl Command {
     /// Creates a volume with synchronous durability.
     pub fn create_volume(name: &str, size_bytes: u64, replicas: u8) -> Self {
         let (name, durability) = (name.to_owned(), Durability::Sync);
-        Self(Entry::CreateVolume(CreateVolume { name, size_bytes, replicas, durability }))
+        Self(Entry::CreateVolume(CreateVolume {
+            name,
+            size_bytes,
+            replicas,
+            durability,
+            keys: None,
+        }))
     }
 
     /// Attaches a volume, either exclusively with takeover or shared. `request` is the client's idempotency

@@ -73,6 +73,7 @@ pub(crate) fn volume(name: &str, replicas: u8) -> CreateVolume {
         size_bytes: 64 * MIB,
         replicas,
         durability: Durability::Sync,
+        keys: None,
     }
 }
 

@@ -69,6 +69,12 @@ reasons! {
     DuplicateDirectory = "duplicate-directory",
     /// The meta node has lost Raft entries that it had acknowledged.
     LostEntries = "lost-entries",
+    /// The volume is encrypted, and the client has no key.
+    KeyRequired = "key-required",
+    /// The key is unusable or does not open the volume, or the volume is not encrypted.
+    WrongKey = "wrong-key",
+    /// Another client has changed the volume's keys meanwhile.
+    KeysChanged = "keys-changed",
 }
 
 impl Reason {

@@ -5,6 +5,7 @@ mod balance;
 mod console;
 mod cores;
 mod cost;
+mod encryption;
 mod erasure;
 mod failover;
 mod fairness;
@@ -41,6 +42,8 @@ pub(crate) enum Feature {
     Cores(cores::Args),
     /// Instructions, system calls, allocations and copies per request, counted by Valgrind
     Cost(cost::Args),
+    /// Encrypted volumes: their rates against those of a plain volume
+    Encryption(encryption::Args),
     /// Erasure coding: space, encoding and rebuild rates, memory and read latency
     Erasure(erasure::Args),
     /// Program failover: outages, and the cost of the redirector and gate
@@ -87,6 +90,7 @@ impl Feature {
             Self::Console(args) => console::run(args),
             Self::Cores(args) => cores::run(args),
             Self::Cost(args) => cost::run(args),
+            Self::Encryption(args) => encryption::run(args),
             Self::Erasure(args) => erasure::run(args),
             Self::Failover(args) => failover::run(args),
             Self::Fairness(args) => fairness::run(args),

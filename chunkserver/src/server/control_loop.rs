@@ -27,6 +27,7 @@ use super::{
     ServerError,
     environment::{Control, Environment},
     heartbeat::HeartbeatStats,
+    keys::KeyStore,
     load::LoadMeter,
     reports::{self, Batch},
     watch::{self, WatchState},
@@ -76,6 +77,7 @@ pub(super) struct ControlLoop {
     pub(super) tiering: std::sync::Arc<super::tiering::LatestReport>,
     /// Results of migration verifications for the next heartbeat, by volume and segment index.
     pub(super) verified: RefCell<BTreeMap<(u64, u32), rpc::VerifyResult>>,
+    pub(super) keys: KeyStore,
 }
 
 /// Registers the server, retrying transient errors indefinitely.
@@ -115,6 +117,7 @@ impl ControlLoop {
             result = self.heartbeats(&leaving, &level, &telemetry) => result,
             () = self.report_telemetry(orders) => Ok(()),
             () = self.follow() => Ok(()),
+            () = self.keys.follow(self.control()) => Ok(()),
             () = super::tiering::relay(self, &level) => Ok(()),
             result = self.carry_reports(reports, &level) => result,
             () = leave => Ok(()),
@@ -159,6 +162,7 @@ impl ControlLoop {
                 Ok(reply) => {
                     answered = Instant::now();
                     level.set(reply.feature_level);
+                    self.keys.observe(reply.keys_version);
                     telemetry.send_replace(reply.telemetry.clone().unwrap_or_default());
                     self.handle_heartbeat_reply(reply, &mut known).await?;
                 }
@@ -239,8 +243,9 @@ impl ControlLoop {
         );
         let servers: Vec<u64> = known.iter().map(|address| address.server).collect();
         let run = self.environment.run.0;
-        let fragments = reports::fragments(self.id, run, &fragments);
-        for report in fragments.into_iter().chain(reports::copies(self.id, run, &copies, servers)) {
+        let mut all = self.keys.reports(self.id.0, run).await;
+        all.extend(reports::fragments(self.id, run, &fragments));
+        for report in all.into_iter().chain(reports::copies(self.id, run, &copies, servers)) {
             self.control().report_copies(report).await.map_err(ServerError::Register)?;
         }
         Ok(())

@@ -54,6 +54,8 @@ pub(super) trait Control {
     ) -> Answer<'_, rpc::ReportCodingReply>;
     /// Reports heat and tier usage, and returns the tiering rules. Requires feature level 1.
     fn report_tiers(&self, request: rpc::TierReport) -> Answer<'_, rpc::TierOrders>;
+    /// Fetches the key slots that this server lacks.
+    fn sync_keys(&self, request: rpc::SyncKeysRequest) -> Answer<'_, rpc::SyncKeysReply>;
     /// Opens a stream of segment record updates.
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News>;
 }
@@ -99,6 +101,7 @@ impl Control for MetaClient {
         snapshots_client::SnapshotsClient::report_snapshots(ReportSnapshotsRequest) -> Empty;
         erasure_client::ErasureClient::report_coding(ReportCodingRequest) -> ReportCodingReply;
         tiering_client::TieringClient::report_tiers(TierReport) -> TierOrders;
+        keys_client::KeysClient::sync_keys(SyncKeysRequest) -> SyncKeysReply;
     }
 
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News> {

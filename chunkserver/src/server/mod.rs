@@ -7,6 +7,7 @@
 //! | `control_loop` | relaying between the metadata cluster and the shards |
 //! | `environment` | metadata RPCs, clock and run id, replaceable in tests |
 //! | `heartbeat` | statistics sent in heartbeats |
+//! | `keys` | the copy of the encrypted volumes' key slots |
 //! | `load` | utilisation meter (pure) |
 //! | `telemetry` | periodic load reports |
 //! | `tiering` | tier reports to the metadata cluster, and its rules to the shards |
@@ -17,6 +18,7 @@
 mod control_loop;
 mod environment;
 mod heartbeat;
+mod keys;
 mod load;
 mod reports;
 mod runs;
@@ -326,6 +328,7 @@ async fn start(
         shards,
         tiering: Arc::default(),
         verified: RefCell::default(),
+        keys: keys::KeyStore::new(&dir),
     };
     Ok((control_loop, reports))
 }

@@ -119,9 +119,7 @@ pub(super) fn copies(
         server: server.0,
         run,
         copies: copies.iter().map(Into::into).collect(),
-        fragments: Vec::new(),
-        servers: Vec::new(),
-        last: false,
+        ..rpc::ReportCopiesRequest::default()
     };
     let mut reports: Vec<_> = copies.chunks(REPLICAS_PER_REPORT).map(report).collect();
     let last = rpc::ReportCopiesRequest { servers, last: true, ..report(&[]) };

@@ -18,6 +18,7 @@ mod image;
 pub(crate) mod job;
 mod join;
 pub(crate) mod join_token;
+mod keys;
 mod limits;
 mod maintenance;
 pub(crate) mod migration;

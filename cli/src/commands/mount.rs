@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io::{self, Read as _, Write as _},
+    net::Shutdown,
     os::{
         fd::{AsFd as _, AsRawFd as _, OwnedFd},
         unix::net::UnixStream,
@@ -15,19 +16,19 @@ use std::{
 
 use serde::Serialize;
 use tidewater_base::config::Count;
-use tidewater_client::rpc;
+use tidewater_client::{keys::Secret, rpc};
 use tidewater_launcher::PARENT_VARIABLE;
 use tidewater_mount::{Driver, Error, FileSystem, Frozen, Mount, Options, Request, Server, State};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    commands::Context,
+    commands::{Context, keys::KeyArgs},
     failure::{Code, Failure},
     helper,
     output::item,
 };
 
-/// Marks the server, which reports success on the socket that is its standard input.
+/// Marks the server, which receives the volume's key and reports success on the socket that is its standard input.
 pub(super) const SERVER_VARIABLE: &str = "TIDEWATER_MOUNT_SERVER";
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -105,6 +106,8 @@ pub(crate) struct ServeFlags {
     /// Threads that work for the volume, or `auto` to add threads while it is busy (default auto)
     #[arg(long, value_name = "THREADS")]
     volume_threads: Option<Count>,
+    #[command(flatten)]
+    key: KeyArgs,
 }
 
 impl ServeFlags {
@@ -173,16 +176,20 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
 pub(super) async fn serve(
     context: &Context,
     flags: &ServeFlags,
-    request: Request,
+    mut request: Request,
     options: &Options,
     show: impl FnOnce(&Server) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let verb = if request.directory.is_some() { "mount" } else { "attach" };
-    let failed = failed(verb, &request.volume);
+    let volume = request.volume.clone();
+    let failed = failed(verb, &volume);
     if std::env::var_os(SERVER_VARIABLE).is_none() {
-        let served = if flags.foreground { supervise().await } else { start_server().map(drop) };
+        let secret = flags.key.secret()?;
+        let served =
+            if flags.foreground { supervise(secret).await } else { start_server(secret).map(drop) };
         return served.map_err(failed);
     }
+    request.secret = flags.key.inherited()?;
     crate::server::log::start_for_mount();
     let server = Server::start(&context.cluster, &request, options).await.map_err(|error| {
         let is_refused = request.read_only && matches!(error, Error::Open(_));
@@ -211,10 +218,10 @@ pub(super) async fn serve(
 }
 
 /// Starts the server, and waits until its mount has ended. SIGTERM and SIGINT are passed on.
-async fn supervise() -> Result<(), Error> {
+async fn supervise(secret: Option<Secret>) -> Result<(), Error> {
     let (mut terminate, mut interrupt) =
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let mut server = start_server()?;
+    let mut server = start_server(secret)?;
     let is_own = |mount: &Mount| mount.server_pid == Some(server.id());
     let mount = tidewater_mount::list()?.into_iter().find(is_own).ok_or(Error::ServerDied)?;
     std::thread::spawn(move || server.wait());
@@ -232,7 +239,7 @@ async fn supervise() -> Result<(), Error> {
 
 /// Runs this command again in the background, and waits until it has mounted or failed. The server prints the
 /// result itself.
-fn start_server() -> Result<Child, Error> {
+fn start_server(secret: Option<Secret>) -> Result<Child, Error> {
     let (mut ours, theirs) = UnixStream::pair()?;
     let mut server = Command::new(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
@@ -241,6 +248,11 @@ fn start_server() -> Result<Child, Error> {
         .stdin(OwnedFd::from(theirs))
         .spawn()
         .map_err(|source| Error::Step { step: "start its server".to_owned(), source })?;
+    // The server cannot read the file itself if that is a terminal or this process's standard input.
+    if let Some(secret) = secret {
+        ours.write_all(secret.expose())?;
+        ours.shutdown(Shutdown::Write)?;
+    }
     if ours.read(&mut [0])? == 0 {
         let status = server.wait()?;
         let killed = || Error::Helper(format!("its server ended with {status}"));

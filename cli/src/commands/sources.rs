@@ -43,10 +43,12 @@ impl Sources {
     }
 
     /// Runs `work` on the snapshots, in the order of the arguments. Volumes get a temporary one, named after `task`.
+    /// `reader` has the key, or asks for ciphertext.
     pub(super) async fn read<T>(
         &self,
         cluster: &Cluster,
         task: &str,
+        reader: Open,
         work: impl AsyncFnOnce(&[Opened]) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let (mut temporary, mut held) = (Vec::new(), Vec::new());
@@ -72,7 +74,7 @@ impl Sources {
                     let message = format!("volume {:?} was replaced meanwhile", volume.name);
                     Failure::new(Code::Conflict, message)
                 })?;
-                let options = Open::read_only().snapshot(&snapshot.name).tool("tidewater", task);
+                let options = reader.clone().snapshot(&snapshot.name).tool("tidewater", task);
                 let options = options.expiring().ignoring_limits();
                 let device =
                     cluster.volume(&volume.name).open(options).await.map_err(GatewayError::Open)?;

@@ -1,5 +1,6 @@
 //! `tidewater volume`: volumes, their map and the trash.
 
+mod key;
 mod usage;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -18,6 +19,7 @@ use crate::{
         attach::AttachmentView,
         erasure::{self, CodingView},
         health,
+        keys::KeyArgs,
         limits::{LimitArgs, LimitsView},
         migration::PinView,
         node, segment,
@@ -83,6 +85,8 @@ pub(crate) enum Verb {
         durability: DurabilityArg,
         #[command(flatten)]
         limits: LimitArgs,
+        #[command(flatten)]
+        key: KeyArgs,
     },
     /// Create a volume from a raw, qcow2 or vmdk image
     Import(super::image::import::Args),
@@ -164,6 +168,9 @@ pub(crate) enum Verb {
     /// Manage the block devices of this host
     #[command(subcommand)]
     Device(super::device::Verb),
+    /// Add, list and remove the keys of an encrypted volume
+    #[command(subcommand)]
+    Key(key::Verb),
     /// Show a volume's space usage
     Du {
         /// Volume name
@@ -225,8 +232,8 @@ impl Verb {
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Create { name, size, replicas, durability, limits } => {
-            create(context, name, size.0, replicas, durability, &limits).await
+        Verb::Create { name, size, replicas, durability, limits, key } => {
+            Box::pin(create(context, name, size.0, replicas, durability, &limits, &key)).await
         }
         Verb::Set { name, replicas, coding, limits } => {
             set(context, &name, replicas, &coding, &limits).await
@@ -258,6 +265,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             show(context, &context.cluster.rename_volume(request).await?)
         }
         Verb::Delete { name, keep } => delete(context, name, keep).await,
+        Verb::Key(verb) => Box::pin(key::run(context, verb)).await,
         Verb::Du { name } => usage::show(context, &name).await,
         Verb::Map { name } => {
             let volume = get(context, &name).await?;
@@ -282,11 +290,14 @@ pub(crate) async fn document(context: &Context, name: &str) -> Result<serde_json
     Ok(serde_json::to_value(with_coding(context, name).await?).map_err(anyhow::Error::from)?)
 }
 
-/// In table output, prints the volume's limits, placement pin and erasure-coding status after its row.
+/// In table output, prints the volume's encryption, limits, placement pin and erasure-coding status after its row.
 fn show_settings(context: &Context, view: VolumeView) -> Result<(), Failure> {
     let name = &view.name;
     if context.output.format != Format::Table {
         return Ok(());
+    }
+    if view.encrypted {
+        line(&format!("\nencrypted; `tidewater volume key list {name}` shows its keys"))?;
     }
     if let Some(limits) = &view.limits {
         line(&format!("\n{limits}"))?;
@@ -345,6 +356,7 @@ async fn create(
     replicas: u32,
     durability: DurabilityArg,
     limits: &LimitArgs,
+    key: &KeyArgs,
 ) -> Result<(), Failure> {
     check_size(size_bytes)?;
     let durability = rpc::Durability::from(durability);
@@ -352,7 +364,9 @@ async fn create(
         rpc::CreateVolumeRequest { name, size_bytes, replicas, durability: durability.into() };
     let mut changes = limits.changes();
     changes.retain(|change| change.value.is_some());
-    let volume = if changes.is_empty() {
+    let volume = if let Some(secret) = key.secret()? {
+        context.cluster.create_encrypted_volume(request, changes, &secret).await?
+    } else if changes.is_empty() {
         context.cluster.create_volume(request).await?
     } else {
         let request = rpc::CreateLimitedVolumeRequest { volume: Some(request), changes };
@@ -498,6 +512,8 @@ pub(super) struct VolumeView {
     /// The snapshot from which a clone inherits.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) parent: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) encrypted: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pin: Option<PinView>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -521,6 +537,7 @@ impl From<&rpc::Volume> for VolumeView {
             deleted: v.deleted_ms.map(time),
             purge: v.purge_ms.map(time),
             parent: v.parent.clone(),
+            encrypted: !v.master_id.is_empty(),
             pin: v.pin.as_ref().map(PinView::from),
             limits: LimitsView::of(v),
             attachments: v.attachments.iter().map(|a| AttachmentView::new(a, &v.name)).collect(),

@@ -189,6 +189,7 @@ interface Volume {
   created: string;
   attachments: Attachment[];
   parent?: string;
+  encrypted?: boolean;
   pin?: object;
   limits?: Limits;
   erasure?: { scheme: string | null; state: string; codedBytes: number; savedBytes: number };
@@ -199,6 +200,7 @@ interface VolumeRow {
   name: string;
   sizeBytes: number;
   replicas: number;
+  encrypted?: boolean;
   programs: string[];
   health?: string | null;
   code?: string;

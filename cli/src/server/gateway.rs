@@ -174,6 +174,7 @@ async fn serve(
     let (on_demand, take_over_after) = (file.on_demand, file.take_over_after);
     let volume_threads = file.volume_threads.and_then(Count::exactly);
     let (state, one_client) = (state_directory(&file), file.one_client);
+    let key_directory = file.key_dir.clone();
     let config = library_config(file, !inherited.is_empty());
     let (lists, reloads) = mpsc::channel(1);
     let mut gateway = match template {
@@ -196,6 +197,7 @@ async fn serve(
     if let Some(directory) = state {
         gateway = gateway.state_directory(directory);
     }
+    gateway = key_directory.into_iter().fold(gateway, Gateway::key_directory);
     if one_client {
         gateway = gateway.one_client();
     }

@@ -21,15 +21,18 @@ fn store(path: &str, data: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-fn fill_delete_and_trim(kind: &str, mib: u64) {
+fn fill_delete_and_trim(kind: &str, mib: u64, is_encrypted: bool) {
     let host = Host::with(ClusterSpec {
         chunkservers: 2,
         segment_bytes: 64 << 20,
         devices: vec![DeviceSpec { capacity_bytes: 512 << 20, ..DeviceSpec::default() }],
         ..Host::spec()
     });
-    host.ok(&format!("volume create v --size {mib}MiB --replicas 2"));
-    host.ok(&format!("volume mount v ./m --format --fs-type {kind}"));
+    fs::write(host.path("key"), [b'k'; 32]).expect("written");
+    let key = if is_encrypted { " --key-file ./key" } else { "" };
+    let mount = format!("volume mount v ./m{key}");
+    host.ok(&format!("volume create v --size {mib}MiB --replicas 2{key}"));
+    host.ok(&format!("{mount} --format --fs-type {kind}"));
     let (root, data) = (host.path("m"), vec![7; 4 << 20]);
     store(&host.path("m/kept"), &data).expect("stored");
     // One block in each MiB of a preallocated file fills the cluster with little I/O.
@@ -53,7 +56,7 @@ fn fill_delete_and_trim(kind: &str, mib: u64) {
         if round == "a" {
             let unmounted = host.run("volume unmount ./m").expect_code(1);
             assert!(unmounted.stderr.contains("no space left"), "{}", unmounted.stderr);
-            host.ok("volume mount v ./m");
+            host.ok(&mount);
         }
     }
 
@@ -67,7 +70,7 @@ fn fill_delete_and_trim(kind: &str, mib: u64) {
     .expect("trimming frees space");
     store(&host.path("m/again"), &data).expect("a new file fits");
     host.ok("volume unmount ./m");
-    host.ok("volume mount v ./m");
+    host.ok(&mount);
     assert!(fs::read(host.path("m/kept")).expect("readable") == data);
     let tree = fs::read_dir(host.path("m/tree")).expect("listed");
     assert_eq!(tree.flatten().filter(|entry| fs::remove_dir(entry.path()).is_ok()).count(), 600);
@@ -78,13 +81,21 @@ fn fill_delete_and_trim(kind: &str, mib: u64) {
 fn ext4_on_a_full_cluster_stays_writable_and_frees_space() {
     if is_possible(&["fstrim", "fsfreeze"]) {
         // At this size, the extents of the journal no longer fit in the superblock.
-        fill_delete_and_trim("ext4", 128 << 10);
+        fill_delete_and_trim("ext4", 128 << 10, false);
     }
 }
 
 #[test]
 fn xfs_on_a_full_cluster_stays_writable_and_frees_space() {
     if is_possible(&["fstrim", "fsfreeze", "mkfs.xfs"]) {
-        fill_delete_and_trim("xfs", 2 << 10);
+        fill_delete_and_trim("xfs", 2 << 10, false);
+    }
+}
+
+/// The metadata of XFS is recognised by its contents, which the client must decrypt for that.
+#[test]
+fn encrypted_xfs_on_a_full_cluster_stays_writable_and_frees_space() {
+    if is_possible(&["fstrim", "fsfreeze", "mkfs.xfs"]) {
+        fill_delete_and_trim("xfs", 2 << 10, true);
     }
 }

@@ -19,6 +19,7 @@ mod deposed;
 mod disk_images;
 mod disks;
 mod durability;
+mod encryption;
 mod erasure;
 mod erasure_scene;
 mod exports;

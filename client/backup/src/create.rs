@@ -13,7 +13,7 @@ use tidewater_client::{BlockDevice, BlockDeviceExt as _, Run};
 
 use crate::{
     CONCURRENCY, Error, ErrorKind, History, Lock, Watcher, blocking,
-    format::{self, Backup, CHUNK_BYTES, INDEX_SPAN, Index, IndexRef, Manifest, VERSION},
+    format::{self, Backup, CHUNK_BYTES, INDEX_SPAN, Index, IndexRef, Manifest},
     repository::{
         SPARES, manifest_path, new_spare_path, object_directory, object_path, pending_path,
     },
@@ -199,7 +199,7 @@ pub async fn create(
     uploader.sync_reused().await?;
     let (generation, sequence) = history.next();
     let manifest = Manifest {
-        format: VERSION,
+        format: history.source.manifest_format(),
         source: history.source.clone(),
         generation,
         sequence,

@@ -4,11 +4,16 @@ use std::{collections::BTreeMap, fmt};
 
 use blake3::Hash;
 use serde::{Deserialize, Serialize};
-use tidewater_proto::geometry::{SECTOR_BYTES, VOLUME_BYTES_MAX};
+use tidewater_proto::{
+    geometry::{SECTOR_BYTES, VOLUME_BYTES_MAX},
+    rpc,
+};
 
 use crate::cipher::Cipher;
 
 pub(crate) const VERSION: u32 = 1;
+/// The format of an encrypted volume's manifest. Earlier releases refuse it, whereas they would ignore a new field.
+const WITH_KEYS: u32 = 2;
 /// Part of the format, and independent of the cluster's chunk size.
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
 const INDEX_CHUNKS: usize = 1024;
@@ -42,6 +47,9 @@ pub struct Source {
     /// Set if the volume is a promoted standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
+    /// Set if the volume is encrypted. The backup then holds ciphertext, and a restored volume needs these slots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<rpc::KeySlots>,
 }
 
 /// The backup that a standby held when it was promoted.
@@ -111,6 +119,10 @@ pub(crate) struct VolumeKey<'a> {
 }
 
 impl Source {
+    pub(crate) fn manifest_format(&self) -> u32 {
+        if self.keys.is_some() { WITH_KEYS } else { VERSION }
+    }
+
     pub(crate) fn volume_key(&self) -> VolumeKey<'_> {
         VolumeKey { cluster: &self.cluster, id: self.volume_id }
     }
@@ -170,7 +182,7 @@ impl Manifest {
         let is_inside = |(&number, index): (&u64, &IndexRef)| {
             number < size_bytes.div_ceil(INDEX_SPAN) && index.data_bytes <= INDEX_SPAN
         };
-        let is_valid = *format == VERSION
+        let is_valid = *format == source.manifest_format()
             && *size_bytes <= VOLUME_BYTES_MAX
             && size_bytes.is_multiple_of(SECTOR_BYTES)
             && indexes.iter().all(is_inside)

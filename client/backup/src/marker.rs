@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Error, ErrorKind, Secret,
     format::{self, CHUNK_BYTES, VERSION},
-    keys::{KEYS, Slots, Unlocked, not_encrypted},
+    keys::{KEYS, Slots, Unlocked, not_encrypted, write_slot},
     repository::{MANIFESTS, MARKER, damaged},
     store::Store,
 };
@@ -102,7 +102,7 @@ impl Opener<'_> {
         if let Some(unlocked) = slots.unlock(id, secret).await {
             return Ok(unlocked);
         }
-        let (name, kind) = (self.name, secret.kind);
+        let (name, kind) = (self.name, secret.0.kind());
         if slots.well_formed().next().is_none() {
             return Err(self.no_keys());
         }
@@ -138,12 +138,13 @@ impl Opener<'_> {
     ) -> Result<Option<Unlocked>, Error> {
         let store = self.store;
         let unlocked = match Vec::from_iter(slots.repositories())[..] {
-            [] if store.list(MANIFESTS).await?.is_empty() => Unlocked::generate(secret).await,
+            [] if store.list(MANIFESTS).await?.is_empty() => Unlocked::generate(&secret.0).await,
             [] if !store.exists(MARKER).await? => return Err(self.no_keys()),
             [id] => self.unlock(id, secret, slots).await?,
             _ => return Ok(None),
         };
-        let (id, path) = (unlocked.slot.repository.as_str(), unlocked.slot.write(store).await?);
+        let (id, path) =
+            (unlocked.slot.master_id.as_str(), write_slot(&unlocked.slot, store).await?);
         // Of two processes with different master keys, at least one sees the other's file.
         let is_unopposed = Slots::read(store).await?.repositories().into_iter().eq([id]);
         if !is_unopposed || store.exists(MARKER).await? {

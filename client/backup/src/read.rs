@@ -18,6 +18,9 @@ pub(crate) fn misfit(hash: Hash) -> Error {
 }
 
 /// Writes a backup's data to a device of its size that reads as zeroes.
+///
+/// If the backup has [keys](crate::Source::keys), the device must come from an import with
+/// [`Encryption::Ciphertext`](tidewater_client::keys::Encryption::Ciphertext).
 pub async fn restore(
     repository: &Repository,
     Backup { manifest, .. }: &Backup,

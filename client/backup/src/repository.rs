@@ -87,7 +87,7 @@ impl Repository {
         let (store, name) = (location.connect(create)?, location.repo.clone());
         let opener = Opener { store: &store, name: &name, secret: location.secret.as_ref() };
         let unlocked = Box::pin(opener.open(create)).await?;
-        let cipher = unlocked.as_ref().map(Unlocked::cipher).unwrap_or_default();
+        let cipher = unlocked.as_ref().map(|own| Cipher::new(own.master())).unwrap_or_default();
         Ok(Self { store, name, cipher, unlocked })
     }
 

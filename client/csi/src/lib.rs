@@ -7,6 +7,7 @@
 //! | `kubernetes` | the loops that provision, delete, resize and snapshot volumes, and that handle drains and node loss |
 //! | `events` | Kubernetes events |
 //! | `parameters`, `capability` | what a volume may be asked to be, and how it may be used |
+//! | `secrets` | the key of an encrypted volume |
 //! | `operations`, `status` | deadlines, exclusion and error codes of calls |
 
 mod args;
@@ -19,6 +20,7 @@ mod metrics;
 mod node;
 mod operations;
 mod parameters;
+mod secrets;
 mod serve;
 mod status;
 

@@ -16,6 +16,7 @@ pub(crate) const FS_TYPE: &str = "fsType";
 /// What happens to the pods of a lost node, as a parameter and in the volume context.
 pub(crate) const ON_NODE_LOSS: &str = "onNodeLoss";
 pub(crate) const EVICT: &str = "evict";
+pub(crate) const ENCRYPTED: &str = "encrypted";
 
 /// Kubernetes reserves this prefix. Its sidecars use it for the names of the objects behind a request.
 pub(crate) const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
@@ -29,7 +30,7 @@ const ERASURE_COLD_AFTER_DEFAULT_MS: u64 = 24 * 60 * 60 * 1_000;
 
 type Setter = fn(&mut Parameters, &str) -> Result<(), String>;
 
-const SETTERS: [(&str, Setter); 15] = [
+const SETTERS: [(&str, Setter); 16] = [
     ("replicas", |p, text| replicas(text).map(|count| p.replicas = count)),
     (FS_TYPE, |p, text| choice(text, &FILE_SYSTEMS).map(|name| p.file_system = Some(name))),
     ("tier", |p, text| tier(text).map(|tier| p.tiering.set_pin(tier))),
@@ -44,6 +45,9 @@ const SETTERS: [(&str, Setter); 15] = [
     ("bandwidthLimit", |p, text| p.limit(LimitSetting::Bandwidth, text)),
     ("burst", |p, text| p.limit(LimitSetting::Burst, text)),
     ("weight", |p, text| p.limit(LimitSetting::Weight, text)),
+    (ENCRYPTED, |p, text| {
+        choice(text, &["true", "false"]).map(|on| p.encrypted = Some(on == "true"))
+    }),
     (ON_NODE_LOSS, |p, text| choice(text, &["wait", EVICT]).map(|what| p.node_loss = Some(what))),
 ];
 
@@ -55,6 +59,8 @@ pub(crate) struct Parameters {
     pub(crate) tiering: rpc::TierPolicy,
     pub(crate) slo: rpc::Slo,
     pub(crate) limits: Vec<rpc::LimitChange>,
+    /// If unset, a volume is encrypted exactly if its request has a key.
+    pub(crate) encrypted: Option<bool>,
     scheme: Option<Scheme>,
     code_after_ms: Option<u64>,
     node_loss: Option<&'static str>,

@@ -23,6 +23,7 @@ mod fuse;
 mod grow;
 mod helper;
 mod keeper;
+mod key;
 mod loop_device;
 mod metadata;
 mod nbd;

@@ -27,6 +27,8 @@ pub(crate) mod file {
     /// The state of [`Open::resumable`](tidewater_client::Open::resumable).
     pub(crate) const ATTACHMENT: &str = "attachment";
     pub(crate) const OVERLAY: &str = "overlay";
+    /// An encrypted volume's master key, or a link to it. Always in memory.
+    pub(crate) const KEY: &str = "key";
     /// The size to which the device and its file system have grown.
     pub(crate) const GROWN: &str = "grown";
     /// Why the last attempt to grow has failed, or blank.
@@ -259,6 +261,7 @@ impl Entry {
     pub(crate) fn remove(&self) {
         // Without the record, no process is restarted.
         drop(fs::remove_file(self.path(file::RECORD)));
+        drop(fs::read_link(self.path(file::KEY)).and_then(fs::remove_file));
         drop(fs::remove_dir_all(&self.0));
     }
 }

@@ -19,7 +19,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tidewater_client::{
-    BlockDevice as _, BlockDeviceExt as _, Cluster, MetaCode, Open, OpenError, Volume, rpc,
+    BlockDevice as _, BlockDeviceExt as _, Cluster, MetaCode, Open, OpenError, Volume,
+    keys::Secret, rpc,
 };
 use tidewater_proto::{feature_level, tls};
 use tokio::{
@@ -35,7 +36,7 @@ use crate::{
     exports::{self, Exports, Pace},
     grow,
     helper::{Helper, Task, own_binary},
-    keeper,
+    keeper, key,
     metadata::Metadata,
     nbd,
     options::Options,
@@ -100,6 +101,8 @@ pub struct Request {
     pub holder: Option<Holder>,
     /// See [`Open::threads`]. The default follows the load.
     pub threads: Option<NonZeroUsize>,
+    /// Opens an encrypted volume. See [`Open::secret`].
+    pub secret: Option<Secret>,
 }
 
 impl Request {
@@ -113,6 +116,7 @@ impl Request {
             is_movable: false,
             holder: None,
             threads: None,
+            secret: None,
         }
     }
 }
@@ -148,6 +152,8 @@ fn open_options(
     };
     let options = if pace.is_lazy { options.lazy_watch() } else { options };
     let options = if let Some(threads) = threads { options.threads(threads) } else { options };
+    let key = key::load(entry).context("read the volume's key")?;
+    let options = key.into_iter().fold(options, Open::unlocked);
     let state = Arc::new(entry.open(file::ATTACHMENT).context(entry.recording())?);
     // An outage must stall I/O instead of failing it, or the file system would shut down.
     Ok(options.take_over_own().failing_after_loss().io_timeout(Duration::MAX).resumable(state))
@@ -254,12 +260,22 @@ impl Server {
         let directory = request.directory.as_deref().map(mount_point).transpose()?;
         let failed = |source| OpenError::Meta { volume: request.volume.clone(), source };
         let status = cluster.status(rpc::StatusRequest {}).await.map_err(failed)?;
+        let unlocked = match &request.secret {
+            Some(secret) => {
+                Some(cluster.volume(&request.volume).unlock(secret).await.map_err(failed)?)
+            }
+            None => None,
+        };
         let (entry, lock) = match shared {
             Some(root) => {
                 Entry::create_in(root).context(format!("record the mount in {}", root.display()))?
             }
             None => claim(&status.cluster, request, directory.as_deref()).await?,
         };
+        if let Some(unlocked) = unlocked {
+            let stored = key::store(&entry, &unlocked).inspect_err(|_| entry.remove());
+            stored.context(format!("keep the volume's key in {}", entry.directory().display()))?;
+        }
         let instance =
             directory.as_ref().map_or("device".into(), |path| path.display().to_string());
         let instance = instance.replace(char::is_control, "?");

@@ -171,6 +171,7 @@ impl Active {
                 .take_over_own()
                 .failing_after_loss()
                 .adopting(request.clone(), self.tenure.generation.closed.clone());
+            let options = link.key_directory.iter().fold(options, Open::key_directory);
             let name = name.clone();
             async move {
                 link.place(&name).await.map_err(|error| format!("place volume {name}: {error}"))?;

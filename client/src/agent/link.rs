@@ -1,6 +1,7 @@
 //! An agent's background work: heartbeats to the meta leader, and storage probes.
 
 use std::{
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -38,6 +39,7 @@ pub(super) struct Link {
     pub(super) storage_ms: AtomicU64,
     /// Time of the last reply from the leader.
     pub(super) answered_ms: AtomicU64,
+    pub(super) key_directory: Option<PathBuf>,
 }
 
 pub(super) enum Probe {
@@ -134,10 +136,25 @@ impl Link {
         let report = self.report.borrow().clone();
         let instance = report.instance + PROBE_SUFFIX;
         // A killed standby must not leave its probe behind. One that was only cut off attaches again.
-        let options =
-            Open::read_only().program(report.program, instance).take_over_own().expiring();
+        let options = Open::read_only()
+            .program(report.program, instance)
+            .take_over_own()
+            .expiring()
+            .ciphertext();
         let first = volumes.first().ok_or("the program has no volume")?;
         Ok(self.cluster.volume(first).open(options).await?)
+    }
+
+    /// Finds a missing or wrong key now, instead of during a failover.
+    pub(super) async fn check_keys(&self, volumes: Vec<String>) -> Result<(), MetaError> {
+        let Some(directory) = &self.key_directory else { return Ok(()) };
+        for volume in volumes {
+            match self.cluster.check_key_directory(&volume, directory).await {
+                Err(error) if !error.is_transient() => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(())
     }
 
     /// Places every segment of a volume, because I/O to an unplaced segment would need the meta nodes.

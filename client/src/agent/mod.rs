@@ -37,7 +37,7 @@ mod link;
 mod tests;
 mod workers;
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use tidewater_proto::{meta_client::MetaError, rpc};
 use tokio::{
@@ -76,6 +76,8 @@ pub struct AgentConfig {
     pub max_connections: usize,
     /// Further UDP flows evict the least recently used. The default is 4,096.
     pub max_flows: usize,
+    /// The [directory with the keys](crate::Open::key_directory) of the program's encrypted volumes.
+    pub key_directory: Option<PathBuf>,
 }
 
 impl AgentConfig {
@@ -92,6 +94,7 @@ impl AgentConfig {
             topology: rpc::Topology::default(),
             max_connections: 16_384,
             max_flows: 4_096,
+            key_directory: None,
         }
     }
 }
@@ -136,7 +139,7 @@ impl Agent {
     ///
     /// # Errors
     ///
-    /// Fails if the address cannot be bound or the program is not defined.
+    /// Fails if the address cannot be bound, the program is not defined, or the key directory lacks a working key.
     pub async fn join(cluster: &Cluster, config: AgentConfig) -> Result<Self, StartError> {
         let failed = |error| StartError::Listen { address: config.listen, error };
         let (listener, socket) = bind(config.listen).await.map_err(failed)?;
@@ -157,6 +160,7 @@ impl Agent {
             view: watch::Sender::default(),
             storage_ms: 0.into(),
             answered_ms: 0.into(),
+            key_directory: config.key_directory,
         });
         while let Err(error) = link.heartbeat().await {
             if !error.is_transient() {
@@ -171,7 +175,12 @@ impl Agent {
         tasks.spawn(gate.serve_udp(socket, config.max_flows));
         tasks.spawn(Arc::clone(&link).send_heartbeats());
         tasks.spawn(Arc::clone(&link).probe_storage(slot));
-        Ok(Self { link, address, probed, tasks, _stop: stop.drop_guard() })
+        let agent = Self { link, address, probed, tasks, _stop: stop.drop_guard() };
+        if let Err(error) = Box::pin(agent.link.check_keys(agent.spec().volumes)).await {
+            agent.leave().await;
+            return Err(error.into());
+        }
+        Ok(agent)
     }
 
     /// Returns the gate's address.

@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use super::snapshot::SnapshotError;
-use crate::{BlockError, CloseError, OpenError};
+use crate::{BlockError, CloseError, OpenError, keys::SecretError};
 
 /// Any error of a cluster or volume handle. The more specific errors convert into it with `?`.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +33,9 @@ pub enum Error {
     /// Credentials could not be loaded.
     #[error(transparent)]
     Tls(#[from] tls::LoadError),
+    /// A key file or a passphrase is unusable.
+    #[error(transparent)]
+    Secret(#[from] SecretError),
     /// A system call or a [`Cursor`](crate::blocking::Cursor) failed.
     #[error(transparent)]
     Io(#[from] io::Error),

@@ -10,7 +10,7 @@ use super::{
     jobs::{Reporter, call, session_of},
     snapshot::SnapshotError,
 };
-use crate::{BlockDeviceExt as _, Volume};
+use crate::{BlockDeviceExt as _, Open, Volume, keys::Encryption};
 
 /// Includes the start of the final name, for the operator's benefit.
 fn temporary_name(name: &str) -> String {
@@ -35,11 +35,27 @@ impl Cluster {
         data_bytes: u64,
         fill: impl AsyncFnOnce(&Volume, &dyn Fn(u64)) -> Result<(), E>,
     ) -> Result<rpc::Volume, E> {
-        let name = request.name.clone();
+        self.import_volume_with(request, Encryption::None, data_bytes, fill).await
+    }
+
+    /// Like [`import_volume`](Self::import_volume), for a volume that may be encrypted.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if an encrypted volume is requested below feature level 4.
+    pub async fn import_volume_with<E: From<SnapshotError>>(
+        &self,
+        request: rpc::CreateVolumeRequest,
+        encryption: Encryption,
+        data_bytes: u64,
+        fill: impl AsyncFnOnce(&Volume, &dyn Fn(u64)) -> Result<(), E>,
+    ) -> Result<rpc::Volume, E> {
+        let (name, (keys, access)) = (request.name.clone(), encryption.prepare().await);
         let (temporary, is_recorded) =
-            self.begin_import(request, data_bytes).await.map_err(SnapshotError::from)?;
+            self.begin_import(request, keys, data_bytes).await.map_err(SnapshotError::from)?;
         let import = async {
-            let opened = self.volume(&temporary.name).open(self.job_writer("restore"));
+            let writer = Open { access, ..self.job_writer("restore") };
+            let opened = self.volume(&temporary.name).open(writer);
             let volume = opened.await.map_err(SnapshotError::from)?;
             let work = async {
                 let session = session_of(&volume).await.map_err(SnapshotError::from)?;
@@ -97,14 +113,19 @@ impl Cluster {
     async fn begin_import(
         &self,
         volume: rpc::CreateVolumeRequest,
+        keys: Option<rpc::KeySlots>,
         data_bytes: u64,
     ) -> Result<(rpc::Volume, bool), MetaError> {
+        if keys.is_some() {
+            self.check_encryption_level().await?;
+        }
         let temporary_name = temporary_name(&volume.name);
-        if !self.jobs_of("").await?.tracks_client_jobs {
+        if keys.is_none() && !self.jobs_of("").await?.tracks_client_jobs {
             let request = rpc::CreateVolumeRequest { name: temporary_name, ..volume };
             return Ok((self.create_volume(request).await?, false));
         }
-        let request = rpc::BeginImportRequest { volume: Some(volume), temporary_name, data_bytes };
+        let request =
+            rpc::BeginImportRequest { volume: Some(volume), temporary_name, data_bytes, keys };
         Ok((call!(self, begin_import, request).await?, true))
     }
 

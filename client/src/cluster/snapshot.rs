@@ -271,6 +271,7 @@ impl Cluster {
         self.tls
             .scope(|| Open::read_only().tool("tidewater", name))
             .expiring()
+            .ciphertext()
             .ignoring_limits()
             .io_timeout(self.timeouts.total)
     }

@@ -45,7 +45,7 @@ pub struct StandbyWriter {
 }
 
 impl StandbyWriter {
-    /// The live volume. Write to it only within [`update`](Self::update).
+    /// The live volume's stored bytes, which are ciphertext if it is encrypted. Write to it only within [`update`](Self::update).
     pub fn volume(&self) -> &Volume {
         &self.volume
     }
@@ -228,6 +228,10 @@ impl Cluster {
         let Some(first) = writers.first() else { return Ok(Vec::new()) };
         if let Some(writer) = writers.iter().find(|w| w.is_partial.load(Ordering::Relaxed)) {
             return Err(conflict(format!("the update of standby {:?} has failed", writer.name)));
+        }
+        let mut backups = request.commits.iter().filter_map(|commit| commit.backup.as_ref());
+        if backups.any(|backup| backup.keys.is_some()) {
+            self.check_encryption_level().await?;
         }
         let mut timeouts = 1;
         loop {

@@ -3,13 +3,14 @@
 use tidewater_proto::{record::Durability, rpc};
 
 use super::{Cluster, error::Error, round_trips};
-use crate::{Open, OpenError, Volume};
+use crate::{Open, OpenError, Volume, keys::Secret};
 
 /// The settings of a new volume, passed to [`VolumeRef::create_with`].
 #[derive(Clone, Debug, Default)]
 pub struct CreateOptions {
     replicas: u8,
     durability: Durability,
+    secret: Option<Secret>,
 }
 
 impl CreateOptions {
@@ -24,6 +25,12 @@ impl CreateOptions {
     pub fn durability(self, durability: Durability) -> Self {
         Self { durability, ..self }
     }
+
+    /// [Encrypts](crate::keys) the volume with a new master key, which `secret` opens. Needs feature level 4.
+    #[must_use]
+    pub fn encrypted(self, secret: Secret) -> Self {
+        Self { secret: Some(secret), ..self }
+    }
 }
 
 /// A reference to a volume by name. Created by [`Cluster::volume`].
@@ -31,7 +38,7 @@ impl CreateOptions {
 /// Every method fails if the meta leader does not answer in time. The request may then still take effect.
 #[derive(Clone, Debug)]
 pub struct VolumeRef {
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     name: String,
 }
 
@@ -76,7 +83,12 @@ impl VolumeRef {
             replicas: options.replicas.into(),
             durability: rpc::Durability::from(options.durability).into(),
         };
-        self.cluster.create_volume(request).await?;
+        match &options.secret {
+            Some(secret) => {
+                self.cluster.create_encrypted_volume(request, Vec::new(), secret).await?
+            }
+            None => self.cluster.create_volume(request).await?,
+        };
         Ok(())
     }
 

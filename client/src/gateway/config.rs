@@ -36,6 +36,7 @@ pub(crate) struct Settings {
     pub(super) is_on_demand: bool,
     pub(super) take_over_after: Option<Duration>,
     pub(super) state_directory: Option<PathBuf>,
+    pub(super) key_directory: Option<PathBuf>,
     pub(super) has_client_limit: bool,
     pub(super) threads: Option<NonZeroUsize>,
     pub(super) volume_threads: Option<NonZeroUsize>,

@@ -162,6 +162,13 @@ impl Gateway {
         self
     }
 
+    /// Opens encrypted volumes with the [keys in `directory`](crate::Open::key_directory), which are read at each attach.
+    #[must_use]
+    pub fn key_directory(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.settings.key_directory = Some(directory.into());
+        self
+    }
+
     /// Limits each exclusive export to one client, which may use several connections.
     #[must_use]
     pub fn one_client(mut self) -> Self {

@@ -34,6 +34,7 @@ use super::{
 use crate::{
     device::DeviceInfo,
     error::BlockError,
+    keys::Xts,
     open::{Mode, Open},
     stats::VolumeStats,
     throttle::Throttle,
@@ -105,6 +106,8 @@ pub(super) struct Session<D: Dial> {
     /// One permit for each operation in flight.
     pub(super) slots: Semaphore,
     pub(super) throttle: Rc<Throttle>,
+    /// `None` for a plain volume, for the ancestors of a clone, and for a session that copies ciphertext.
+    pub(super) cipher: Option<Arc<Xts>>,
     /// With [`Open::failing_after_loss`], whether writes have been lost.
     pub(super) loss: Option<Arc<AtomicBool>>,
     heartbeat: Cell<Option<Heartbeat>>,
@@ -192,7 +195,8 @@ impl<D: Dial> Session<D> {
             tenure: record.tenure,
         };
         let (slots, heartbeat) = (Semaphore::new(options.io.queue_depth), Cell::new(heartbeat));
-        Ok(Self { attached, lock, router, slots, throttle, loss, heartbeat, background })
+        let cipher = options.access.cipher().map(Arc::new);
+        Ok(Self { attached, lock, router, slots, throttle, cipher, loss, heartbeat, background })
     }
 
     /// Returns the device properties with the latest known volume size.

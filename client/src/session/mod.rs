@@ -8,6 +8,7 @@
 //! | `hold`, `lock` | whether the session may write, also in a live migration: the pure state machine, and its driver |
 //! | `router` | delivers one request, with the decisions of [`crate::retry`] |
 //! | `attach`, `inherit` | the session, and the layers of a snapshot or clone |
+//! | `encrypted` | encrypts and decrypts the operations of the top layer |
 //! | `volume`, `open` | operations, flushing and closing; opening a volume with its ancestors |
 
 mod absent;
@@ -15,6 +16,7 @@ mod attach;
 mod attempts;
 mod congestion;
 mod dial;
+mod encrypted;
 mod environment;
 mod heartbeat;
 mod hold;

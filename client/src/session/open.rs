@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     device::LocalBlockDevice as _,
+    keys::Access,
     offload::Offload,
     open::{Mode, Open},
     stats::VolumeStats,
@@ -48,6 +49,10 @@ impl LocalVolume {
         let intent = file.as_ref().map_or_else(|| options.intent.clone(), ResumeFile::intent);
         let mut options = options.clone().intending(intent);
         options.holder.process = Some(super::process::own());
+        let access = Box::pin(options.access.clone().resolve(&meta, ATTACH, volume));
+        // After a cancellation, the attach reports that itself.
+        let access = options.given_up.run_until_cancelled(access).await;
+        options.access = access.unwrap_or(Ok(Access::Plain)).map_err(failed)?;
         let mut opened = Self::open_in(environment, volume, &options, stats).await?;
         opened.open_ancestors((&meta, endpoints), volume, &options).await?;
         if let Some(file) = file {

@@ -28,6 +28,7 @@ use tokio::{
 use super::{
     attach::{CloseError, OpenError, Session},
     dial::Dial,
+    encrypted,
     environment::Environment,
     hold::{Call, Exit, Input},
     inherit::Layer,
@@ -85,7 +86,11 @@ impl<D: Dial> LocalVolume<D> {
     }
 
     pub(crate) fn use_reserve_for(&self, is_metadata: IsMetadata) {
-        self.router().is_metadata.get_or_init(|| is_metadata);
+        // The router sees the outgoing ciphertext, which for a clone's copy-up never was plaintext here.
+        self.router().is_metadata.get_or_init(|| match self.session.cipher.clone() {
+            None => is_metadata,
+            Some(xts) => Box::new(move |at, stored| is_metadata(at, &xts.decrypt(at, stored))),
+        });
     }
 
     /// Asks meta whether the attachment has ended, which an idle session would not notice.
@@ -232,7 +237,12 @@ impl<D: Dial> LocalVolume<D> {
                 return Err(BlockError::refused(Kind::Fenced, offset, len));
             }
             let _in_flight = self.stats().in_flight.enter();
-            let result = self.start(io).await;
+            let result = match &self.session.cipher {
+                None => self.start(io).await,
+                Some(xts) => {
+                    Box::pin(encrypted::run(xts, self.offload(), io, |io| self.start(io))).await
+                }
+            };
             if result.as_ref().is_err_and(|error| error.outcome == Outcome::Unknown) {
                 self.session.lock.step(Input::WriteInDoubt);
             }

@@ -113,7 +113,7 @@ pub(crate) fn describe(state: &State, id: VolumeId, now_ms: u64) -> Option<rpc::
     let Source { cluster, volume_id, volume } = row.source.clone();
     let backup = row.held.as_ref().map(|held| {
         let Backup { id, snapshot_id, snapshot_ms, group, lineage } = held.backup.clone();
-        rpc::StandbyBackup { id, snapshot_id, snapshot_ms, group, lineage }
+        rpc::StandbyBackup { id, snapshot_id, snapshot_ms, group, lineage, keys: None }
     });
     let snapshot = state.held_snapshot(id).and_then(|key| state.snapshots.rows.get(&key));
     let parent = state.snapshots.ancestors(id).next();

@@ -465,6 +465,7 @@ mod tests {
             run,
             copies: vec![reported],
             fragments: Vec::new(),
+            keys: Vec::new(),
             servers,
             last: true,
         };

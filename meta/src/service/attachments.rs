@@ -10,6 +10,7 @@ use tidewater_proto::{
 
 use super::{
     holders::{self, Predecessors},
+    keys,
     snapshot::describe_contents,
     wire,
 };
@@ -46,6 +47,14 @@ pub(super) async fn attach(
 ) -> Reply<rpc::AttachReply> {
     // A new leader must know the feature level before it decides which rules apply.
     consensus.linearized().await?;
+    let admit = |state: &State, volume| {
+        if request.ciphertext { Ok(()) } else { keys::admit(state, volume, &request.master_id) }
+    };
+    // Refusing before the proposal keeps a client without the key from fencing the holder.
+    {
+        let state = &consensus.view().state;
+        keys::labelled(state, &request.volume).map_or(Ok(()), |volume| admit(state, volume))?;
+    }
     let has_terms = consensus.view().state.check_level(RELEASE_0_2).is_ok();
     let is_monitored = consensus.view().state.check_level(SEGMENT_PLANNING).is_ok();
     let liveness = match (request.expiring, request.sends_heartbeats) {
@@ -113,6 +122,15 @@ pub(super) async fn attach(
     };
     let applied = consensus.propose(command).await?;
     let Applied::Session(session) = applied else { return Err(Failure::Unexpected { applied }) };
+    // A resumption names no volume, and a name may have passed to another volume meanwhile.
+    let admitted = {
+        let state = &consensus.view().state;
+        state.attachments.get(&session).map_or(Ok(()), |row| admit(state, row.volume))
+    };
+    if let Err(refusal) = admitted {
+        drop(consensus.propose(Command::Detach { session, force: false }).await);
+        return Err(refusal.into());
+    }
     let limit = if request.resume { RESUME_WAIT } else { config.attach_timeout() };
     let ready = |view: &View| match view.state.attachments.get(&session) {
         None => Some(Err(Failure::AttachmentEnded)),

@@ -203,7 +203,8 @@ async fn begin_import(
     jobs: &Jobs,
     request: rpc::BeginImportRequest,
 ) -> Reply<rpc::Volume> {
-    let rpc::BeginImportRequest { volume, temporary_name, data_bytes } = request;
+    let rpc::BeginImportRequest { volume, temporary_name, data_bytes, keys } = request;
+    let keys = keys.map(super::keys::checked).transpose()?;
     let wanted = volumes::parse(volume.unwrap_or_default());
     let admission = jobs.admit().await?;
     let earlier = consensus.view().state.volume_named(&temporary_name).map(|row| row.id);
@@ -212,7 +213,7 @@ async fn begin_import(
         sources.admit("new volume", &demand, others).map(|()| demand)
     })?;
     let (name, plan) = (wanted.name.clone(), plan(data_bytes, demand));
-    let volume = CreateVolume { name: temporary_name, ..wanted };
+    let volume = CreateVolume { name: temporary_name, keys, ..wanted };
     volumes::change(consensus, Command::Job(Op::BeginImport { volume, name, plan })).await
 }
 

@@ -35,7 +35,7 @@ async fn create_limited_volume(
     volumes::change(consensus, Command::Limits(op)).await
 }
 
-fn checked(changes: &[rpc::LimitChange]) -> Result<Vec<Change>, Rejected> {
+pub(super) fn checked(changes: &[rpc::LimitChange]) -> Result<Vec<Change>, Rejected> {
     if changes.len() > Setting::COUNT {
         return Err(Rejected::invalid("a request may change each limit only once"));
     }

@@ -13,6 +13,7 @@ mod health;
 mod holders;
 mod jobs;
 pub(crate) mod join;
+mod keys;
 mod limits;
 mod lineage;
 mod maintenance;
@@ -73,6 +74,7 @@ pub(crate) fn routes(handles: &Arc<Handles>) -> Routes {
     join::register(handles, &mut routes);
     holders::register(handles, &mut routes);
     health::register(handles, &mut routes);
+    keys::register(handles, &mut routes);
     limits::register(handles, &mut routes);
     maintenance::register(handles, &mut routes);
     meta::register(handles, &mut routes);

@@ -3,7 +3,7 @@
 use tidewater_proto::{
     erasure::FragmentDescription,
     feature_level::{DATA_SERVICES, RELEASE_0_3, SUPPORTED},
-    ids::{RunId, ServerId},
+    ids::{RunId, ServerId, VolumeId},
     record::{CopyReport, ServerAddress},
     rpc,
 };
@@ -197,6 +197,7 @@ pub(super) async fn heartbeat(
         feature_level,
         verify,
         shares: request.shares_version.and_then(|known| shares.newer_than(state, known)),
+        keys_version: state.keys_version(),
         telemetry: telemetry.order(state, server),
     })
 }
@@ -226,7 +227,11 @@ pub(super) async fn report_copies(
     let copies = request.copies.iter().map(CopyReport::try_from).collect::<Result<_, _>>()?;
     let fragments = request.fragments.iter().map(FragmentDescription::try_from);
     let fragments = fragments.collect::<Result<_, _>>()?;
+    // Every server reports the same slots, which need to enter the log only once.
+    let mut keys = request.keys;
+    keys.retain(|row| row.generation > consensus.view().state.key_generation(VolumeId(row.volume)));
     let args = ReportCopies {
+        keys,
         server: ServerId(request.server),
         run: RunId(request.run),
         copies,

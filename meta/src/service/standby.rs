@@ -117,15 +117,16 @@ fn parse_source(message: Option<rpc::StandbySource>) -> Source {
     Source { cluster, volume_id, volume }
 }
 
-fn parse_commit(message: rpc::StandbyCommit) -> Commit {
-    let rpc::StandbyBackup { id, snapshot_id, snapshot_ms, group, lineage } =
+fn parse_commit(message: rpc::StandbyCommit) -> Result<Commit, Rejected> {
+    let rpc::StandbyBackup { id, snapshot_id, snapshot_ms, group, lineage, keys } =
         message.backup.unwrap_or_default();
-    Commit {
+    Ok(Commit {
         volume: VolumeId(message.volume_id),
         session: SessionId(message.session),
         source: parse_source(message.source),
         backup: Backup { id, snapshot_id, snapshot_ms, group, lineage },
-    }
+        keys: keys.map(super::keys::checked).transpose()?,
+    })
 }
 
 async fn prepare_standby(
@@ -176,7 +177,8 @@ async fn commit_standbys(
     snapshotter: &Arc<Snapshotter>,
     request: rpc::CommitStandbysRequest,
 ) -> Reply<rpc::ListStandbysReply> {
-    let commits: Vec<_> = request.commits.into_iter().map(parse_commit).collect();
+    let commits: Vec<_> =
+        request.commits.into_iter().map(parse_commit).collect::<Result<_, _>>()?;
     let ids: Vec<_> = commits.iter().map(|commit| commit.volume).collect();
     consensus.linearized().await?;
     let cut = check_commit(&consensus.view().state, &commits)?;

@@ -43,7 +43,7 @@ pub(super) fn parse(request: rpc::CreateVolumeRequest) -> CreateVolume {
         replicas => u8::try_from(replicas).unwrap_or(u8::MAX),
     };
     let (name, size_bytes) = (request.name, request.size_bytes);
-    CreateVolume { name, size_bytes, replicas, durability }
+    CreateVolume { name, size_bytes, replicas, durability, keys: None }
 }
 
 pub(super) async fn list_volumes(

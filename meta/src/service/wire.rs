@@ -124,6 +124,7 @@ pub(super) fn volume(state: &State, v: &VolumeRow) -> rpc::Volume {
         tenure: v.tenure,
         limits: state.limits_of(v.id),
         throttling: None,
+        master_id: state.master_id(v.id).to_owned(),
     }
 }
 

@@ -7,13 +7,14 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     erasure::FragmentDescription,
-    feature_level::{BASE, DATA_SERVICES, RELEASE_0_2, SEGMENT_PLANNING, SUPPORTED},
+    feature_level::{BASE, DATA_SERVICES, RELEASE_0_2, RELEASE_0_3, SEGMENT_PLANNING, SUPPORTED},
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{CopyReport, Durability, SegmentRecord, SetChange},
+    rpc,
 };
 
 use super::{
-    backup, erasure, failover, handover, job, join, limits, migration, predict, quota,
+    backup, erasure, failover, handover, job, join, keys, limits, migration, predict, quota,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Process, Topology, is_default},
     slo, snapshot, standby, tiering,
@@ -129,6 +130,7 @@ pub(crate) enum Command {
         name: String,
         replicas: u8,
     },
+    SetKeys(rpc::VolumeKeys),
     PublishRevocations(Publish),
     Batch(Vec<Command>),
     By {
@@ -203,6 +205,15 @@ pub(crate) struct CreateVolume {
     pub(crate) size_bytes: u64,
     pub(crate) replicas: u8,
     pub(crate) durability: Durability,
+    /// Set for an encrypted volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) keys: Option<rpc::KeySlots>,
+}
+
+impl CreateVolume {
+    pub(super) fn required_level(&self) -> u32 {
+        keys::required_level(self.keys.as_ref())
+    }
 }
 
 /// Attaches a volume.
@@ -314,6 +325,9 @@ pub(crate) struct ReportCopies {
     pub(crate) copies: Vec<CopyReport>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) fragments: Vec<FragmentDescription>,
+    /// Accepted at any level, because rebuilt metadata starts at level 0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) keys: Vec<rpc::VolumeKeys>,
     /// All servers known to the reporting server.
     pub(crate) servers: Vec<ServerId>,
     /// Whether this is the final part of the report.
@@ -337,13 +351,15 @@ impl Command {
     pub(crate) fn required_level(&self) -> u32 {
         match self {
             Self::InitCluster(_) | Self::RegisterServer(_) | Self::UpdateServer(_) | Self::RemoveServer { .. }
-            | Self::CreateVolume(_) | Self::ResizeVolume { .. } | Self::RenameVolume { .. } | Self::DeleteVolume { .. }
+            | Self::ResizeVolume { .. } | Self::RenameVolume { .. } | Self::DeleteVolume { .. }
             | Self::RestoreVolume { .. } | Self::AgeTrash { .. } | Self::PurgeVolume { .. } | Self::RegisterProgram { .. }
             | Self::RemoveProgram { .. } | Self::AttachReady { .. } | Self::Detach { .. }
             | Self::CreateSegment(_) | Self::ChangeSet(_) | Self::AddLearner(_) | Self::Retire { .. }
             | Self::ReportActive { .. } | Self::ReportDeleted { .. } | Self::ReportCopies(_) | Self::FinishRestore { .. }
             // Proposed only once every node supports the new level.
             | Self::RaiseFeatureLevel { .. } => BASE,
+            Self::CreateVolume(args) => args.required_level(),
+            Self::SetKeys(_) => RELEASE_0_3,
             Self::Attach(args) => args.required_level(),
             Self::AttributeAttachment { .. } | Self::GrowVolume { .. } | Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
             Self::ExpireAttachments { .. } | Self::ResumeAttachment { .. } | Self::PublishRevocations(_) => SEGMENT_PLANNING,
@@ -411,6 +427,7 @@ impl Command {
             Self::FinishRestore { .. } => "finish-restore",
             Self::RaiseFeatureLevel { .. } => "raise-feature-level",
             Self::SetReplicas { .. } => "set-replicas",
+            Self::SetKeys(_) => "set-keys",
             Self::PublishRevocations(_) => "publish-revocations",
             Self::Batch(_) => "batch",
             Self::By { command, .. } => command.name(),

@@ -109,10 +109,12 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
+            Self::BeginImport { volume, .. } => {
+                volume.required_level().max(feature_level::SEGMENT_PLANNING)
+            }
             Self::BeginRollback { .. }
             | Self::LockRollback { .. }
             | Self::BeginFlatten { .. }
-            | Self::BeginImport { .. }
             | Self::FinishImport { .. }
             | Self::Progress { .. }
             | Self::Abandon { .. }

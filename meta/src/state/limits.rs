@@ -70,7 +70,11 @@ impl Op {
     pub(super) fn required_level(&self) -> u32 {
         let (Self::Set { changes, .. } | Self::Create { changes, .. }) = self;
         let levels = changes.iter().map(|(setting, _)| setting.required_level());
-        levels.fold(feature_level::SEGMENT_PLANNING, u32::max)
+        let created = match self {
+            Self::Set { .. } => None,
+            Self::Create { volume, .. } => Some(volume.required_level()),
+        };
+        levels.chain(created).fold(feature_level::SEGMENT_PLANNING, u32::max)
     }
 }
 

@@ -12,6 +12,7 @@ pub(crate) mod handover;
 pub(crate) mod index;
 pub(crate) mod job;
 pub(crate) mod join;
+pub(crate) mod keys;
 pub(crate) mod limits;
 pub(crate) mod migration;
 pub(crate) mod named;
@@ -78,8 +79,8 @@ tables! {
 }
 
 features! {
-    /// Which machines may join, and which certificates are revoked.
-    Security { join: join::Tables, revocations: revocations::Tables }
+    /// Which machines may join, which certificates are revoked, and which keys open a volume.
+    Security { join: join::Tables, revocations: revocations::Tables, keys: keys::Tables }
 }
 
 features! {

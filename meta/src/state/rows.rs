@@ -327,6 +327,7 @@ named! {
         StandbyChanged = "standby-changed",
         JoinTokenChanged = "join-token-changed",
         LimitsChanged = "limits-changed",
+        KeysChanged = "keys-changed",
         QuotaChanged = "quota-changed",
         MigrationChanged = "migration-changed",
         SnapshotChanged = "snapshot-changed",

@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     feature_level,
     ids::{SessionId, VolumeId},
+    rpc,
 };
 
-use super::{State, command::CreateVolume, job::Plan, snapshot::SnapshotKey, table::tables};
+use super::{State, command::CreateVolume, job::Plan, keys, snapshot::SnapshotKey, table::tables};
 
 /// Names the snapshot that a standby holds at present. The snapshot's own name adds a number.
 pub(crate) const SNAPSHOT_ALIAS: &str = "standby";
@@ -91,6 +92,9 @@ pub(crate) struct Commit {
     pub(crate) session: SessionId,
     pub(crate) source: Source,
     pub(crate) backup: Backup,
+    /// The slots of an encrypted backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) keys: Option<rpc::KeySlots>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,10 +110,13 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         match self {
+            Self::Commit { commits, .. } => {
+                let levels = commits.iter().map(|one| keys::required_level(one.keys.as_ref()));
+                levels.fold(feature_level::RELEASE_0_2, u32::max)
+            }
             Self::Prepare { .. }
             | Self::Expect { .. }
             | Self::BeginUpdate { .. }
-            | Self::Commit { .. }
             | Self::Promote { .. } => feature_level::RELEASE_0_2,
         }
     }

@@ -136,6 +136,8 @@ controller:
   keepDeleted: 24h
   # Without this, `onNodeLoss: evict` has no effect, and the controller may not taint nodes or delete your pods.
   handleNodeLoss: true
+  # The namespaces in which the controller may read Secrets, for the keys of encrypted volumes.
+  secretNamespaces: []
   nodeSelector: {}
   tolerations: []
   resources:

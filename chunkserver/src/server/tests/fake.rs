@@ -259,6 +259,10 @@ impl Control for Fake {
         panic!("no segment is erasure-coded")
     }
 
+    fn sync_keys(&self, _: rpc::SyncKeysRequest) -> Answer<'_, rpc::SyncKeysReply> {
+        panic!("no volume is encrypted")
+    }
+
     fn report_snapshots(&self, _: rpc::ReportSnapshotsRequest) -> Answer<'_, rpc::Empty> {
         panic!("no segment has snapshots")
     }

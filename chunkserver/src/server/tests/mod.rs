@@ -154,6 +154,7 @@ impl Scene {
             shards: vec![shard],
             tiering: Arc::default(),
             verified: std::cell::RefCell::default(),
+            keys: super::keys::KeyStore::default(),
         };
         let (to_server, reports) = mpsc::channel(REPORTS_MAX);
         Self { fake, control_loop, commands, to_server, reports }

@@ -65,6 +65,9 @@ pub struct GatewayFile {
     /// Directory for the record of clients that may reconnect [default: `$STATE_DIRECTORY`, or `~/.local/state/tidewater`]
     #[arg(long, value_name = "DIR")]
     pub state_dir: Option<PathBuf>,
+    /// Directory with the keys of encrypted volumes, as VOLUME.key or VOLUME.passphrase
+    #[arg(long, value_name = "DIR")]
+    pub key_dir: Option<PathBuf>,
     /// Location of the gateway, shown with its attachments
     #[command(flatten)]
     pub topology: TopologyFile,
@@ -163,6 +166,7 @@ impl GatewayFile {
             take_over_after: flags.take_over_after.or(self.take_over_after),
             one_client: flags.one_client || self.one_client,
             state_dir: flags.state_dir.or(self.state_dir),
+            key_dir: flags.key_dir.or(self.key_dir),
             topology: self.topology.overridden(flags.topology),
             export: self.export,
         }

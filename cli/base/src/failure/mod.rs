@@ -132,6 +132,12 @@ impl From<MetaError> for Failure {
             MetaCode::Conflict => failure.hint(
                 "check the current state with `show`, `list` or `attach list`, then retry",
             ),
+            MetaCode::Invalid if error.reason() == Reason::KeyRequired => failure.hint(
+                "give --key-file or --passphrase-file; a gateway or an agent takes --key-dir",
+            ),
+            MetaCode::Invalid if error.reason() == Reason::WrongKey => {
+                failure.hint("`tidewater volume key list` shows the keys of an encrypted volume")
+            }
             MetaCode::Invalid => failure.hint("run the command with --help to see valid arguments"),
             MetaCode::Internal if error.is_denied() => failure
                 .hint("give --tls-dir (or TIDEWATER_TLS_DIR) a certificate that allows this command"),

@@ -41,7 +41,7 @@ pub(crate) struct Location {
     piped: OnceLock<Secret>,
 }
 
-pub(super) fn read_secret(option: &str, kind: SecretKind, path: &Path) -> Result<Secret, Error> {
+fn read_secret(option: &str, kind: SecretKind, path: &Path) -> Result<Secret, Error> {
     Secret::read(kind, path).map_err(|mut error| {
         error.message = format!("{option}: {}", error.message);
         error

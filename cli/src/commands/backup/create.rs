@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tidewater_backup::{self as backup, Access, Backup, Base, History, Lock, Source, Watcher};
-use tidewater_client::{Cluster, MetaCode, rpc};
+use tidewater_client::{Cluster, MetaCode, Open, rpc};
 
 use super::{Destination, Location, view::BackupView, watcher};
 use crate::{
@@ -73,7 +73,7 @@ pub(in crate::commands) async fn copy_all(
         }
         Ok(backups)
     };
-    sources.read(cluster, "backup", work).await
+    sources.read(cluster, "backup", Open::read_only().ciphertext(), work).await
 }
 
 async fn copy(
@@ -94,6 +94,7 @@ async fn copy(
     source.snapshot_id = snapshot.id;
     source.snapshot_ms = snapshot.created_ms;
     source.origin = cluster.get_standby(&volume.name).await?.as_ref().and_then(backup::Origin::of);
+    source.keys = key_slots(cluster, volume).await?;
     if group.len() > 1 {
         source.group = group.iter().map(|m| (m.volume.id, m.volume.name.clone())).collect();
     }
@@ -107,6 +108,22 @@ async fn copy(
         return Err(Failure::new(Code::Conflict, "the snapshot was deleted before it was read"));
     }
     Ok(backup::create(lock, device, history, base, watch).await?)
+}
+
+/// Returns `None` unless the volume is encrypted.
+async fn key_slots(
+    cluster: &Cluster,
+    volume: &rpc::Volume,
+) -> Result<Option<rpc::KeySlots>, Failure> {
+    let request = rpc::GetVolumeRequest { name: volume.name.clone() };
+    // `volume` predates the snapshot, and a standby is marked only by its first backup.
+    let now = cluster.get_volume(request.clone()).await?;
+    let row = if now.master_id.is_empty() { None } else { Some(cluster.get_keys(request).await?) };
+    if now.id != volume.id || row.as_ref().is_some_and(|row| row.volume != volume.id) {
+        let message = format!("volume {:?} was replaced meanwhile", volume.name);
+        return Err(Failure::new(Code::Conflict, message));
+    }
+    Ok(row.and_then(|row| row.keys))
 }
 
 async fn snapshots(cluster: &Cluster, source: &Source) -> Result<Vec<rpc::Snapshot>, Failure> {

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 
 use futures::future::join_all;
 use tidewater_backup::{self as backup, Backup, Manifest, Repository};
-use tidewater_client::{Cluster, Volume, rpc};
+use tidewater_client::{Cluster, Volume, keys::Encryption, rpc};
 use tokio::sync::Barrier;
 use tokio_util::sync::CancellationToken;
 
@@ -101,7 +101,10 @@ async fn restore_all(
             let stopped = || Failure::new(Code::Other, "another volume of the group failed");
             failed.run_until_cancelled(write).await.ok_or_else(stopped)?
         };
-        let restored = Box::pin(cluster.import_volume(request, data_bytes, fill)).await;
+        let keys = backup.manifest.source.keys.clone();
+        let encryption = keys.map_or(Encryption::None, Encryption::Ciphertext);
+        let restored =
+            Box::pin(cluster.import_volume_with(request, encryption, data_bytes, fill)).await;
         let kept = restored.as_ref().ok().map(|volume| volume.name.clone());
         if let Err(failure) = restored.and_then(|volume| new_volume::check_named(&volume, &name)) {
             first_failure.borrow_mut().get_or_insert(failure);

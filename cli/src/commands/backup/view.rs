@@ -22,6 +22,9 @@ pub(super) struct BackupView {
     /// The volumes that were backed up together.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     group: Vec<String>,
+    /// The volume is encrypted, whether or not the repository is.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    encrypted: bool,
 }
 
 impl From<Backup> for BackupView {
@@ -34,6 +37,7 @@ impl From<Backup> for BackupView {
             data_bytes: manifest.data_bytes(),
             read_bytes: manifest.read_bytes,
             added_bytes: manifest.added_bytes,
+            encrypted: manifest.source.keys.is_some(),
             group: manifest.source.group.into_values().collect(),
             cluster: manifest.source.cluster,
             volume: manifest.source.volume,

@@ -42,6 +42,9 @@ pub(crate) struct RunArgs {
     mount: Vec<Named<PathBuf>>,
     #[command(flatten)]
     mounting: MountFlags,
+    /// Directory with the keys of encrypted volumes, as VOLUME.key or VOLUME.passphrase
+    #[arg(long, value_name = "DIR")]
+    key_dir: Option<PathBuf>,
     /// Where the program listens for a TCP port; repeat the port for each worker
     #[arg(long, value_name = "PORT=ADDRESS")]
     tcp: Vec<Named<SocketAddr>>,
@@ -153,6 +156,7 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
     };
     (config.max_connections, config.max_flows) =
         (args.max_connections as usize, args.max_flows as usize);
+    config.key_directory.clone_from(&args.key_dir);
     let mut agent = tokio::select! {
         joined = Agent::join(&context.cluster, config) => joined?,
         _ = stopping.changed() => return Ok(()),

@@ -104,6 +104,9 @@ pub(in crate::commands) async fn list(context: &Context) -> Result<(), Failure> 
         volume::list(context, false).await?.iter().map(VolumeView::from).collect();
     let health = fetch(context, "").await?;
     let views = volumes.iter().map(|volume| View::new(volume, health.get(&volume.id)));
+    if volumes.iter().any(|volume| volume.encrypted) {
+        return context.output.list(&views.map(Marked).collect::<Vec<_>>());
+    }
     context.output.list(&views.collect::<Vec<_>>())
 }
 
@@ -130,21 +133,7 @@ pub(in crate::commands) async fn show(
 
 impl Item for View<'_> {
     const KIND: &'static str = VolumeView::KIND;
-    const COLUMNS: &'static [&'static str] = &[
-        "NAME",
-        "ID",
-        "SIZE",
-        "REPLICAS",
-        "DURABILITY",
-        "SEGMENTS",
-        "CREATED",
-        "DELETED",
-        "OPEN-BY",
-        "HEALTH",
-        "USED",
-        "PARENT",
-        "SNAPSHOTS",
-    ];
+    const COLUMNS: &'static [&'static str] = Marked::COLUMNS.split_last().expect("a column").1;
 
     fn name(&self) -> String {
         self.volume.name()
@@ -161,6 +150,40 @@ impl Item for View<'_> {
         ];
         let mut cells = self.volume.cells(sizes);
         cells.extend(added.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+        cells
+    }
+}
+
+/// A row with a further column, for a list that has an encrypted volume.
+#[derive(Serialize)]
+struct Marked<'a>(View<'a>);
+
+impl Item for Marked<'_> {
+    const KIND: &'static str = VolumeView::KIND;
+    const COLUMNS: &'static [&'static str] = &[
+        "NAME",
+        "ID",
+        "SIZE",
+        "REPLICAS",
+        "DURABILITY",
+        "SEGMENTS",
+        "CREATED",
+        "DELETED",
+        "OPEN-BY",
+        "HEALTH",
+        "USED",
+        "PARENT",
+        "SNAPSHOTS",
+        "ENCRYPTED",
+    ];
+
+    fn name(&self) -> String {
+        self.0.name()
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        let mut cells = self.0.cells(sizes);
+        cells.push(if self.0.volume.encrypted { "yes" } else { "no" }.to_owned());
         cells
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use futures::{TryStreamExt as _, future};
 use serde::Serialize;
-use tidewater_client::{BlockDevice as _, Volume};
+use tidewater_client::{BlockDevice as _, Open, Volume};
 
 use super::{
     destination::{Destination, STDOUT},
@@ -18,6 +18,7 @@ use super::{
 use crate::{
     commands::{
         Context,
+        keys::KeyArgs,
         sources::{Opened, Sources},
     },
     failure::Failure,
@@ -42,6 +43,8 @@ pub(crate) struct Args {
     /// Replace an existing file, or the contents of a block device
     #[arg(long)]
     overwrite: bool,
+    #[command(flatten)]
+    key: KeyArgs,
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
@@ -58,6 +61,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         .format
         .or_else(|| Format::of_extension(path).filter(|own| own.can_be_written()))
         .unwrap_or(Format::Raw);
+    let reader = args.key.secret()?.into_iter().fold(Open::read_only(), Open::secret);
     let sources = Sources::resolve(&context.cluster, std::slice::from_ref(&args.source)).await?;
     let destination = Destination::open(path, args.overwrite).map_err(unwritable)?;
     if destination.file.is_terminal() {
@@ -71,7 +75,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         interrupt::or_interrupted(Box::pin(copy(&opened[0].device, format, &destination, path)))
             .await
     };
-    let (size_bytes, data_bytes) = sources.read(&context.cluster, "export", work).await?;
+    let (size_bytes, data_bytes) = sources.read(&context.cluster, "export", reader, work).await?;
     destination.finish().map_err(unwritable)?;
     if path == Path::new(STDOUT) {
         return Ok(());

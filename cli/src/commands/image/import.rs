@@ -9,7 +9,9 @@ use std::{
 };
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use tidewater_client::{BlockDevice as _, BlockDeviceExt as _, Reason, SnapshotError, Volume, rpc};
+use tidewater_client::{
+    BlockDevice as _, BlockDeviceExt as _, Reason, SnapshotError, Volume, keys::Encryption, rpc,
+};
 use tidewater_proto::geometry::{BLOCK_BYTES, CHUNK_BYTES};
 use tokio::time::{sleep, timeout};
 
@@ -24,7 +26,9 @@ use super::{
 };
 use crate::{
     commands::{
-        Context, new_volume,
+        Context,
+        keys::KeyArgs,
+        new_volume,
         volume::{self, DurabilityArg},
     },
     failure::{Code, Failure},
@@ -64,6 +68,8 @@ pub(crate) struct Args {
     /// When writes are acknowledged
     #[arg(long, value_enum, default_value_t = DurabilityArg::Sync)]
     durability: DurabilityArg,
+    #[command(flatten)]
+    key: KeyArgs,
 }
 
 /// What copies the data.
@@ -75,6 +81,7 @@ enum Copier {
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let path = if args.file == Path::new("-") { Path::new(STDIN) } else { &args.file };
     let unreadable = |error| file_failure("read", path, &error);
+    let encryption = args.key.secret()?.map_or(Encryption::None, Encryption::New);
     new_volume::check_free(&context.cluster, &args.name).await?;
     let (input, _guard) = Input::open(path)?;
     let Unpacked { input, format, was_packed } =
@@ -132,7 +139,8 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     };
     volume::warn_of_few_hosts(context, args.replicas).await;
     interrupt::defer();
-    let imported = Box::pin(context.cluster.import_volume(request, data_bytes, fill)).await;
+    let imported =
+        Box::pin(context.cluster.import_volume_with(request, encryption, data_bytes, fill)).await;
     let mut imported = imported.map_err(|error| explain(error, &args.name, data_bytes))?;
     new_volume::check_named(&imported, &args.name)?;
     // The reply precedes the end of the job's own attachment.

@@ -210,6 +210,7 @@ impl<'a> Demotion<'a> {
                     Contents::scan(self.repository, writer.volume(), &known, &watch).await?;
                 let mut position = Position::default();
                 position.generation = Position::at(pair.peer).generation;
+                position.keys.clone_from(&pair.peer.manifest.source.keys);
                 position.fingerprint = contents.fingerprint();
                 match self.common_backup(pair.peer, writer, &position.fingerprint) {
                     Some(common) => (position.backup, position.snapshot_ms) = common,

@@ -50,6 +50,7 @@ fn volume_row(row: &rpc::VolumeSummary) -> Value {
         "name": volume.name,
         "sizeBytes": volume.size_bytes,
         "replicas": volume.replicas,
+        "encrypted": !volume.master_id.is_empty(),
         "programs": programs,
         "health": row.severity().label(),
         "code": row.code,

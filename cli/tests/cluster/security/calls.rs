@@ -36,7 +36,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         "Raft/Append Raft/Vote Raft/PreVote Raft/TransferLeader Raft/Snapshot
          Meta/RegisterServer Meta/Heartbeat Meta/ChangeSet Meta/ReportActive Meta/ReportDeleted Meta/ReportCopies
          ReplicaSets/ChangeSets Telemetry/ReportServer Telemetry/RelayReport
-         Snapshots/ReportSnapshots Tiering/ReportTiers Erasure/ReportCoding",
+         Snapshots/ReportSnapshots Tiering/ReportTiers Erasure/ReportCoding Keys/SyncKeys",
     ),
     (
         &[Role::Admin],
@@ -50,7 +50,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Limits/SetVolumeLimits Limits/CreateLimitedVolume Quotas/SetQuota Sizes/GrowVolume Sizes/CreateSizedClone
          Migrations/SetReplicas Pins/UnpinVolume Telemetry/SetSlo Telemetry/ClearSlo
          Standbys/PrepareStandby Standbys/ExpectStandby Standbys/BeginStandbyUpdate Standbys/CommitStandbys
-         Standbys/PromoteStandbys
+         Standbys/PromoteStandbys Keys/CreateEncryptedVolume Keys/SetKeys
          Failovers/ApplyProgram Failovers/ControlProgram
          Attachments/CreateTemporarySnapshot Attachments/ReleaseSnapshot Backups/ExpectBackups
          Predictions/SetPredictSettings Predictions/RetrainModels Predictions/ApproveDecision Predictions/VetoDecision
@@ -64,7 +64,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Meta/RegisterProgram Meta/Attach Meta/Detach Meta/EnsureSegment Meta/FindSegment Telemetry/ReportResources
          Attachments/SendHeartbeats Attachments/ReportMount Attachments/OpenAncestor Attachments/GetAncestor
          Attachments/AnnounceHandover Attachments/WithdrawHandover Attachments/WatchHandover
-         Attachments/ClaimLock Attachments/YieldLock
+         Attachments/ClaimLock Attachments/YieldLock Keys/GetKeys
          Failovers/AgentHeartbeat Snapshots/FinishRollback Snapshots/FinishFlatten",
     ),
     (
@@ -112,6 +112,8 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
         |volume_id, session| [rpc::StandbyCommit { volume_id, session, ..Default::default() }];
     vec![
         call!("Meta/GetVolume", GetVolumeRequest { name: name }),
+        call!("Keys/GetKeys", GetVolumeRequest { name: name }),
+        call!("Keys/GetKeys", GetVolumeRequest { name: format!("{name}@s") }),
         call!("Meta/RegisterProgram", RegisterProgramRequest { name: name }),
         call!("Meta/Attach", AttachRequest { volume: name, program: own.name, mode: reader }),
         call!("Meta/Attach", AttachRequest { volume: own.name, program: name, mode: reader }),

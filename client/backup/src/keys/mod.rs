@@ -5,38 +5,15 @@ mod slot;
 
 use std::collections::BTreeMap;
 
-pub use self::secret::{Secret, SecretKind};
-use self::slot::{Details, Slot};
-pub(crate) use self::slot::{Slots, Unlocked, id_at};
+pub(crate) use tidewater_client::keys::slot::Unlocked;
+use tidewater_client::keys::slot::{KEYS_MAX, check_label};
+pub use tidewater_client::keys::{Key, SecretKind};
+
+pub use self::secret::Secret;
+pub(crate) use self::slot::{Slots, id_at, write as write_slot};
 use crate::{Error, ErrorKind, Repository};
 
 pub(crate) const KEYS: &str = "keys";
-const KEYS_MAX: usize = 32;
-const LABEL_BYTES_MAX: usize = 128;
-
-/// Describes a secret that opens a repository.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Key {
-    /// Random, and unrelated to the secret.
-    pub id: String,
-    /// `None` if the key is damaged, in which case the label and the time are unknown too.
-    pub kind: Option<SecretKind>,
-    /// The operator's description.
-    pub label: String,
-    /// Unix milliseconds.
-    pub created_ms: u64,
-    /// Whether the repository was opened with this key.
-    pub is_current: bool,
-}
-
-impl Key {
-    fn new(unlocked: &Unlocked, id: &str, slot: Option<&Slot>) -> Self {
-        let (kind, details) = slot.and_then(|s| Some((s.kind, unlocked.details(s)?))).unzip();
-        let Details { label, created_ms } = details.unwrap_or_default();
-        Self { id: id.to_owned(), kind, label, created_ms, is_current: id == unlocked.slot.id }
-    }
-}
 
 pub(crate) fn not_encrypted(name: &str) -> Error {
     Error::new(ErrorKind::Conflict, format!("repository {name} is not encrypted")).hint(
@@ -53,7 +30,7 @@ impl Repository {
     pub async fn keys(&self) -> Result<Vec<Key>, Error> {
         let (unlocked, mut keys) = (self.unlocked()?, BTreeMap::new());
         for (path, slot) in Slots::read(&self.store).await?.0 {
-            let key = Key::new(unlocked, id_at(&path).unwrap_or_default(), slot.as_ref());
+            let key = unlocked.describe(id_at(&path).unwrap_or_default(), slot.as_ref());
             if key.kind.is_some() || !keys.contains_key(&key.id) {
                 keys.insert(key.id.clone(), key);
             }
@@ -67,17 +44,14 @@ impl Repository {
     pub(crate) async fn damaged_slots(&self) -> Result<Vec<String>, Error> {
         let Some(unlocked) = &self.unlocked else { return Ok(Vec::new()) };
         let Slots(mut files) = Slots::read(&self.store).await?;
-        files.retain(|(_, slot)| slot.as_ref().and_then(|slot| unlocked.details(slot)).is_none());
+        files.retain(|(_, slot)| slot.as_ref().is_none_or(|slot| !unlocked.is_authentic(slot)));
         Ok(files.into_iter().map(|(path, _)| path).collect())
     }
 
     /// Lets `secret` open the repository too.
     pub async fn add_key(&self, secret: &Secret, label: &str) -> Result<Key, Error> {
         let (unlocked, name) = (self.unlocked()?, &self.name);
-        if label.len() > LABEL_BYTES_MAX || label.contains(char::is_control) {
-            let message = format!("a label must be one line of at most {LABEL_BYTES_MAX} bytes");
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
+        check_label(label).map_err(|message| Error::new(ErrorKind::Invalid, message))?;
         if self.keys().await?.len() >= KEYS_MAX {
             let message = format!("repository {name} has {KEYS_MAX} keys, which is the limit");
             return Err(Error::new(ErrorKind::Conflict, message)
@@ -85,14 +59,14 @@ impl Repository {
         }
         // With two keys, a secret would still work after the removal of one.
         let slots = Slots::read(&self.store).await?;
-        if let Some(Unlocked { slot, .. }) = slots.unlock(&unlocked.slot.repository, secret).await {
+        if let Some(Unlocked { slot, .. }) = slots.unlock(&unlocked.slot.master_id, secret).await {
             let message =
                 format!("the new {} is already key {} of repository {name}", slot.kind, slot.id);
             return Err(Error::new(ErrorKind::Conflict, message));
         }
-        let slot = unlocked.new_slot(secret, label).await;
-        slot.write(&self.store).await?;
-        Ok(Key::new(unlocked, &slot.id, Some(&slot)))
+        let slot = unlocked.new_slot(&secret.0, label).await;
+        write_slot(&slot, &self.store).await?;
+        Ok(unlocked.describe(&slot.id, Some(&slot)))
     }
 
     /// Removes any key but the current one.
@@ -114,7 +88,7 @@ impl Repository {
         if !has(&listed, id) {
             return Err(failed(ErrorKind::NotFound, "it does not exist"));
         }
-        if !self.unlocked()?.renew(store).await? {
+        if !slot::renew(self.unlocked()?, store).await? {
             return Err(failed(ErrorKind::Conflict, "this command's key has been removed"));
         }
         listed.retain(|path| id_at(path).is_some_and(|found| found == id || found == own.id));

@@ -1,112 +1,42 @@
-//! Key files and passphrases, as users supply them.
+//! The client's [`Secret`](keys::Secret), with this crate's error type.
 
-use std::{fmt, fs::File, io::Read as _, path::Path};
+use std::{fmt, path::Path};
 
-use serde::{Deserialize, Serialize};
+use tidewater_client::keys::{self, SecretError, SecretKind};
 
-use crate::{Error, ErrorKind, blocking, cipher};
-
-const KEY_BYTES_MIN: usize = 32;
-const SECRET_BYTES_MAX: usize = 64 << 10;
-
-/// How a key is derived from a [`Secret`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
-pub enum SecretKind {
-    /// Random bytes, which need no stretching.
-    KeyFile,
-    /// Text, which is stretched with Argon2id.
-    Passphrase,
-}
-
-impl fmt::Display for SecretKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::KeyFile => "key file",
-            Self::Passphrase => "passphrase",
-        })
-    }
-}
+use crate::{Error, ErrorKind};
 
 /// Opens an encrypted repository.
 #[derive(Clone)]
-pub struct Secret {
-    pub(crate) kind: SecretKind,
-    pub(crate) bytes: Vec<u8>,
-}
+pub struct Secret(pub(crate) keys::Secret);
 
 /// Omits the secret.
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Secret").field("kind", &self.kind).finish_non_exhaustive()
+        self.0.fmt(f)
     }
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark.
-fn text(content: &[u8]) -> Option<String> {
-    let utf16 = |units: &[[u8; 2]], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(&units.iter().copied().map(unit).collect::<Vec<_>>()).ok()
-    };
-    match content.as_chunks::<2>() {
-        ([[0xff, 0xfe], units @ ..], []) => utf16(units, u16::from_le_bytes),
-        ([[0xfe, 0xff], units @ ..], []) => utf16(units, u16::from_be_bytes),
-        _ => Some(str::from_utf8(content).ok()?.trim_start_matches('\u{feff}').to_owned()),
+impl From<keys::Secret> for Secret {
+    fn from(secret: keys::Secret) -> Self {
+        Self(secret)
+    }
+}
+
+impl From<SecretError> for Error {
+    fn from(error: SecretError) -> Self {
+        Self { hint: error.hint.map(str::to_owned), ..Self::new(ErrorKind::Invalid, error.message) }
     }
 }
 
 impl Secret {
     /// Takes a secret from a file's or a variable's content, without what editors and shells add to text.
     pub fn new(kind: SecretKind, content: &[u8]) -> Result<Self, Error> {
-        let invalid =
-            |problem: &str| Error::new(ErrorKind::Invalid, format!("the {kind} {problem}"));
-        if content.len() > SECRET_BYTES_MAX {
-            return Err(invalid("is longer than 64 KiB"));
-        }
-        let bytes: Vec<u8> = match (kind, text(content)) {
-            (SecretKind::KeyFile, Some(text)) if text.is_ascii() => {
-                text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect()
-            }
-            (SecretKind::KeyFile, _) => content.to_vec(),
-            (SecretKind::Passphrase, Some(text)) => match text.trim_matches(['\r', '\n']) {
-                line if line.trim().is_empty() => return Err(invalid("is empty")),
-                line if line.contains(['\r', '\n']) => return Err(invalid("has several lines")),
-                line => line.into(),
-            },
-            (SecretKind::Passphrase, None) => return Err(invalid("is not UTF-8 text")),
-        };
-        if kind == SecretKind::KeyFile && bytes.len() < KEY_BYTES_MIN {
-            return Err(invalid("is shorter than 32 bytes")
-                .hint("`head -c 32 /dev/urandom | base64` prints a new key"));
-        }
-        Ok(Self { kind, bytes })
+        Ok(Self(keys::Secret::new(kind, content)?))
     }
 
     /// Reads a secret from a file or a pipe. Errors omit the path, in case the user passed the secret itself.
     pub fn read(kind: SecretKind, path: &Path) -> Result<Self, Error> {
-        let mut content = Vec::new();
-        File::open(path)
-            .and_then(|file| file.take(SECRET_BYTES_MAX as u64 + 1).read_to_end(&mut content))
-            .map_err(|e| Error::new(ErrorKind::Invalid, format!("cannot read the {kind}: {e}")))?;
-        Self::new(kind, &content)
-    }
-
-    /// The key that encrypts the master key. The costs are part of the format, so a provider cannot change them.
-    pub(super) async fn wrapping_key(&self, salt: [u8; 32]) -> Vec<u8> {
-        if self.kind == SecretKind::KeyFile {
-            return cipher::derive(&self.bytes, &salt, "key file").to_vec();
-        }
-        let config = argon2::Config {
-            variant: argon2::Variant::Argon2id,
-            version: argon2::Version::Version13,
-            mem_cost: 64 << 10,
-            time_cost: 3,
-            lanes: 4,
-            hash_length: 32,
-            ..argon2::Config::default()
-        };
-        let passphrase = self.bytes.clone();
-        let key = blocking(move || argon2::hash_raw(&passphrase, &salt, &config)).await;
-        key.expect("the parameters are valid")
+        Ok(Self(keys::Secret::read(kind, path)?))
     }
 }

@@ -2,41 +2,19 @@
 //!
 //! A slot can have several identical files, and no file is ever rewritten.
 
-use std::{collections::BTreeSet, fmt};
+use std::collections::BTreeSet;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use serde::{Deserialize, Serialize};
+use tidewater_client::keys::slot::{Slot, Unlocked, new_id};
 
-use super::{KEYS, KEYS_MAX, Secret, SecretKind};
+use super::{KEYS, Secret};
 use crate::{
-    CONCURRENCY, Error, ErrorKind,
-    cipher::{self, Cipher},
-    format,
+    CONCURRENCY, Error, ErrorKind, format,
     store::{BATCH_MAX, Store},
 };
 
 const SLOT_BYTES_MAX: u64 = 4096;
 const LISTINGS_MAX: usize = 3;
-
-mod encoded {
-    use base64::{Engine as _, engine::general_purpose::STANDARD};
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-
-    pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&STANDARD.encode(bytes))
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>, T: TryFrom<Vec<u8>>>(
-        from: D,
-    ) -> Result<T, D::Error> {
-        let bytes = STANDARD.decode(String::deserialize(from)?).map_err(D::Error::custom)?;
-        T::try_from(bytes).map_err(|_| D::Error::custom("wrong length"))
-    }
-}
-
-fn new_id() -> String {
-    format!("{:016x}", rand::random::<u64>())
-}
 
 fn is_id(text: &str) -> bool {
     text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -48,114 +26,39 @@ pub(crate) fn id_at(path: &str) -> Option<&str> {
     name.split_once('.').filter(|(id, file)| is_id(id) && is_id(file)).map(|(id, _)| id)
 }
 
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct Details {
-    pub(super) label: String,
-    pub(super) created_ms: u64,
+fn new_path(slot: &Slot) -> String {
+    format!("{KEYS}/{}.{}.json", slot.id, new_id())
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Slot {
-    pub(crate) repository: String,
-    pub(super) id: String,
-    pub(crate) kind: SecretKind,
-    #[serde(with = "encoded")]
-    salt: [u8; 32],
-    #[serde(with = "encoded")]
-    master: Vec<u8>,
-    /// Encrypted under the master key and bound to all other fields, so that any key's holder can check the slot.
-    #[serde(with = "encoded")]
-    details: Vec<u8>,
+/// Writes a slot to a new file, and returns its path.
+pub(crate) async fn write(slot: &Slot, store: &Store) -> Result<String, Error> {
+    let path = new_path(slot);
+    store.put(&path, format::json(slot)).await?;
+    Ok(path)
 }
 
-impl Slot {
-    async fn new(repository: String, master: &[u8], secret: &Secret, label: &str) -> Self {
-        let (id, kind, salt) = (new_id(), secret.kind, cipher::random());
-        let mut slot = Self { repository, id, kind, salt, master: Vec::new(), details: Vec::new() };
-        let key = secret.wrapping_key(salt).await;
-        slot.master = cipher::encrypt(&key, &slot.header(), master.to_vec());
-        let details = Details { label: label.to_owned(), created_ms: crate::now_ms() };
-        slot.details = cipher::encrypt(master, &slot.fields(), format::json(&details));
-        slot
-    }
-
-    fn header(&self) -> Vec<u8> {
-        format::json(&(&self.repository, &self.id, self.kind))
-    }
-
-    fn fields(&self) -> Vec<u8> {
-        [self.header().as_slice(), &self.salt, &self.master].concat()
-    }
-
-    fn new_path(&self) -> String {
-        format!("{KEYS}/{}.{}.json", self.id, new_id())
-    }
-
-    /// Writes the slot to a new file, and returns its path.
-    pub(crate) async fn write(&self, store: &Store) -> Result<String, Error> {
-        let path = self.new_path();
-        store.put(&path, format::json(self)).await?;
-        Ok(path)
-    }
-}
-
-/// The master key, and the slot that it came from.
-pub(crate) struct Unlocked {
-    master: Vec<u8>,
-    pub(crate) slot: Slot,
-}
-
-/// Omits the master key.
-impl fmt::Debug for Unlocked {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Unlocked").field("key", &self.slot.id).finish_non_exhaustive()
-    }
-}
-
-impl Unlocked {
-    /// Generates the master key and the id of a new repository.
-    pub(crate) async fn generate(secret: &Secret) -> Self {
-        let master = cipher::random().to_vec();
-        Self { slot: Slot::new(new_id(), &master, secret, "").await, master }
-    }
-
-    pub(crate) fn cipher(&self) -> Cipher {
-        Cipher::new(&self.master)
-    }
-
-    pub(super) async fn new_slot(&self, secret: &Secret, label: &str) -> Slot {
-        Slot::new(self.slot.repository.clone(), &self.master, secret, label).await
-    }
-
-    /// Gives the slot a file that no earlier listing contains. Returns `false` if the slot has been removed.
-    pub(super) async fn renew(&self, store: &Store) -> Result<bool, Error> {
-        let own = &self.slot;
-        let written = match (own.write(store).await, store.directory()) {
-            (Err(error), Some(directory)) if error.kind == ErrorKind::NoSpace => {
-                let is_intact = |slot: &Slot| slot.id == own.id && self.details(slot).is_some();
-                let Slots(files) = Slots::read(store).await?;
-                let found = files.iter().find(|(_, slot)| slot.as_ref().is_some_and(is_intact));
-                let Some((old, _)) = found else { return Ok(false) };
-                let new = own.new_path();
-                directory.rename(old, &new).await?;
-                directory.sync(KEYS).await?;
-                return store.exists(&new).await;
-            }
-            (result, _) => result?,
-        };
-        let exists =
-            paths(store).await?.iter().any(|path| *path != written && id_at(path) == Some(&own.id));
-        if !exists {
-            store.delete(&[written]).await?;
+/// Gives the unlocked slot a file that no earlier listing contains. Returns `false` if the slot has been removed.
+pub(super) async fn renew(unlocked: &Unlocked, store: &Store) -> Result<bool, Error> {
+    let own = &unlocked.slot;
+    let written = match (write(own, store).await, store.directory()) {
+        (Err(error), Some(directory)) if error.kind == ErrorKind::NoSpace => {
+            let is_intact = |slot: &Slot| slot.id == own.id && unlocked.is_authentic(slot);
+            let Slots(files) = Slots::read(store).await?;
+            let found = files.iter().find(|(_, slot)| slot.as_ref().is_some_and(is_intact));
+            let Some((old, _)) = found else { return Ok(false) };
+            let new = new_path(own);
+            directory.rename(old, &new).await?;
+            directory.sync(KEYS).await?;
+            return store.exists(&new).await;
         }
-        Ok(exists)
+        (result, _) => result?,
+    };
+    let exists =
+        paths(store).await?.iter().any(|path| *path != written && id_at(path) == Some(&own.id));
+    if !exists {
+        store.delete(&[written]).await?;
     }
-
-    /// Returns `None` unless the slot is authentic.
-    pub(super) fn details(&self, slot: &Slot) -> Option<Details> {
-        let details = cipher::decrypt(&self.master, &slot.fields(), slot.details.clone())?;
-        serde_json::from_slice(&details).ok()
-    }
+    Ok(exists)
 }
 
 pub(super) async fn paths(store: &Store) -> Result<Vec<String>, Error> {
@@ -177,7 +80,7 @@ impl Slots {
             let stored = store.get(&path, SLOT_BYTES_MAX).await?;
             Ok::<_, Error>(stored.map(|stored| {
                 let slot = serde_json::from_slice::<Slot>(&stored).ok();
-                let slot = slot.filter(|s| id_at(&path) == Some(&s.id) && is_id(&s.repository));
+                let slot = slot.filter(|s| id_at(&path) == Some(&s.id) && is_id(&s.master_id));
                 (path, slot)
             }))
         };
@@ -199,24 +102,10 @@ impl Slots {
 
     /// There are several only while processes compete to create the repository, or if one of them was killed.
     pub(crate) fn repositories(&self) -> BTreeSet<&str> {
-        self.well_formed().map(|slot| slot.repository.as_str()).collect()
+        self.well_formed().map(|slot| slot.master_id.as_str()).collect()
     }
 
     pub(crate) async fn unlock(&self, repository: &str, secret: &Secret) -> Option<Unlocked> {
-        let mut distinct = BTreeSet::new();
-        let candidates: Vec<_> = self
-            .well_formed()
-            .filter(|slot| slot.repository == repository && slot.kind == secret.kind)
-            .filter(|slot| distinct.insert(slot.fields()))
-            // Bounds the work that a provider can cause. Concurrent additions can exceed KEYS_MAX.
-            .take(2 * KEYS_MAX)
-            .collect();
-        for slot in candidates {
-            let key = secret.wrapping_key(slot.salt).await;
-            if let Some(master) = cipher::decrypt(&key, &slot.header(), slot.master.clone()) {
-                return Some(Unlocked { master, slot: slot.clone() });
-            }
-        }
-        None
+        Unlocked::find(self.well_formed().collect(), repository, &secret.0).await
     }
 }

@@ -21,6 +21,8 @@ pub struct Position {
     pub group: Vec<u64>,
     /// See [`Contents::fingerprint`].
     pub fingerprint: String,
+    /// The slots of an encrypted backup, which a commit gives to the standby.
+    pub keys: Option<rpc::KeySlots>,
 }
 
 impl Position {
@@ -34,6 +36,7 @@ impl Position {
             snapshot_ms: source.snapshot_ms,
             group: source.group.keys().copied().collect(),
             fingerprint: Contents::of(backup).fingerprint(),
+            keys: source.keys.clone(),
         }
     }
 
@@ -48,6 +51,7 @@ impl Position {
             snapshot_ms: held.snapshot_ms,
             group: held.group.clone(),
             fingerprint: fingerprint.to_owned(),
+            keys: held.keys.clone(),
         })
     }
 
@@ -65,6 +69,7 @@ impl From<Position> for rpc::StandbyBackup {
             snapshot_ms: position.snapshot_ms,
             group: position.group,
             lineage: format!("{} {}", position.generation, position.fingerprint),
+            keys: position.keys,
         }
     }
 }

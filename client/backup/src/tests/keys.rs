@@ -169,7 +169,7 @@ fn unusable_secrets_are_refused_and_never_printed() {
     );
     assert_eq!(format!("{:?}", key(1)), "Secret { kind: KeyFile, .. }");
     let binary = [&[0x80; 31][..], b"\n"].concat();
-    assert_eq!(Secret::new(KeyFile, &binary).unwrap().bytes, binary);
+    assert_eq!(Secret::new(KeyFile, &binary).unwrap().0.expose(), binary);
 }
 
 proptest! {
@@ -186,7 +186,8 @@ proptest! {
                 marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
                 marked.into_bytes(),
             ] {
-                prop_assert_eq!(Secret::new(kind, &content).unwrap().bytes, secret.as_bytes());
+                let parsed = Secret::new(kind, &content).unwrap();
+                prop_assert_eq!(parsed.0.expose(), secret.as_bytes());
             }
         }
     }

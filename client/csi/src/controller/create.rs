@@ -3,7 +3,7 @@
 //! A volume is built under a hidden name and renamed last, so a volume that has its id is complete. Every step
 //! before the rename can be repeated.
 
-use tidewater_client::{MetaError, SnapshotError, rpc};
+use tidewater_client::{MetaError, SnapshotError, keys::Secret, rpc};
 use tonic::{Code, Status};
 
 use tidewater_proto::units::counted;
@@ -12,6 +12,7 @@ use super::{Backend, delete, names, size::SizeRange, snapshots};
 use crate::{
     DRIVER, capability,
     parameters::Parameters,
+    secrets,
     spec::{self, volume_content_source::Type as Source},
     status::{of_meta, required},
 };
@@ -27,6 +28,7 @@ pub(super) struct Order {
     parameters: Parameters,
     file_system: Option<String>,
     source: Option<Source>,
+    secret: Option<Secret>,
 }
 
 impl Order {
@@ -42,6 +44,12 @@ impl Order {
         capabilities.iter().try_for_each(capability::check).map_err(Status::invalid_argument)?;
         let parameters =
             Parameters::parse(&request.parameters).map_err(Status::invalid_argument)?;
+        let secret = secrets::parse(&request.secrets)?;
+        if parameters.encrypted.is_some_and(|wanted| wanted != secret.is_some()) {
+            return Err(Status::invalid_argument(
+                r#"a volume is encrypted exactly if its secret has the entry "key" or "passphrase", which contradicts the parameter "encrypted""#,
+            ));
+        }
         let file_system = capabilities.iter().find_map(capability::file_system);
         let is_mounted = capabilities.iter().any(|capability| {
             matches!(capability.access_type, Some(spec::volume_capability::AccessType::Mount(_)))
@@ -56,6 +64,7 @@ impl Order {
             parameters,
             file_system,
             source: source.transpose()?,
+            secret,
         })
     }
 
@@ -76,6 +85,8 @@ impl Order {
             format!("{} bytes", volume.size_bytes)
         } else if volume.replicas != self.parameters.replicas {
             counted(volume.replicas, "replica")
+        } else if volume.master_id.is_empty() == self.secret.is_some() {
+            if self.secret.is_some() { "no encryption" } else { "encryption" }.to_owned()
         } else if !self.is_source_of(backend, volume) {
             format!("the source {:?}", volume.parent)
         } else {
@@ -132,6 +143,9 @@ async fn build(backend: &Backend, order: &Order, name: &str) -> Result<(), Statu
         Some(volume) => volume,
         None => begin(backend, order, name).await?,
     };
+    if order.source.is_some() {
+        check_clone_key(backend, order, &volume).await?;
+    }
     let bytes = match order.source {
         Some(_) => order.size.for_clone(volume.size_bytes)?,
         None => order.size.for_empty(order.file_system.as_deref())?,
@@ -141,6 +155,25 @@ async fn build(backend: &Backend, order: &Order, name: &str) -> Result<(), Statu
         flatten(backend, name).await?;
     }
     grow(backend, &volume, bytes).await.map(drop)
+}
+
+/// A clone has the encryption and the keys of its source, and no node could stage it with any other secret.
+async fn check_clone_key(
+    backend: &Backend,
+    order: &Order,
+    clone: &rpc::Volume,
+) -> Result<(), Status> {
+    let problem = match (&order.secret, clone.master_id.is_empty()) {
+        (None, true) => return Ok(()),
+        (None, false) => "its source is encrypted, but the request has no key",
+        (Some(_), true) => "the request has a key, but its source is not encrypted",
+        (Some(secret), false) => {
+            let unlocked = backend.cluster.volume(&clone.name).unlock(secret).await;
+            let action = format!("open the source of {:?}", order.id);
+            return unlocked.map(drop).map_err(|error| of_meta(&action, &error));
+        }
+    };
+    Err(Status::invalid_argument(format!("cannot create {:?}: {problem}", order.id)))
 }
 
 /// Returns the volume of an interrupted attempt, unless that attempt was for a different request.
@@ -168,7 +201,11 @@ async fn begin(backend: &Backend, order: &Order, name: &str) -> Result<rpc::Volu
                 replicas: order.parameters.replicas,
                 ..rpc::CreateVolumeRequest::default()
             };
-            let created = backend.cluster.create_volume(request).await;
+            let cluster = &backend.cluster;
+            let created = match &order.secret {
+                Some(secret) => cluster.create_encrypted_volume(request, Vec::new(), secret).await,
+                None => cluster.create_volume(request).await,
+            };
             return created.map_err(|error| of_meta(&format!("create {:?}", order.id), &error));
         }
         Some(Source::Snapshot(source)) => {

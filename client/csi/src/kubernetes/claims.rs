@@ -3,12 +3,12 @@
 //! A finalizer holds the claim from before its volume is created until a persistent volume refers to that volume. The
 //! volume is named after the claim's UID, so it can always be found again, and no crash can leak it.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use k8s_openapi::api::{
     core::v1::{
         CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeClaim,
-        PersistentVolumeClaimSpec, PersistentVolumeSpec,
+        PersistentVolumeClaimSpec, PersistentVolumeSpec, SecretReference,
     },
     storage::v1::StorageClass,
 };
@@ -21,7 +21,7 @@ use kube::{
 use super::{
     affinity, finalizer, quantity,
     reconcile::{Context, Error},
-    resize,
+    resize, secret,
     source::{self, Source},
     volumes,
 };
@@ -101,6 +101,7 @@ struct Plan {
     class: StorageClass,
     /// `None` for a raw block volume.
     file_system: Option<String>,
+    secret: Option<SecretReference>,
 }
 
 impl Plan {
@@ -117,10 +118,12 @@ impl Plan {
         {
             return Ok(None);
         }
-        let parameters = class.parameters.clone().unwrap_or_default();
-        let parsed = Parameters::parse(&parameters).map_err(|reason| {
+        let mut parameters = class.parameters.clone().unwrap_or_default();
+        let refused = |reason: String| {
             Error::Refused(format!("storage class {:?}: {reason}", class.name_any()))
-        })?;
+        };
+        let secret = secret::take_reference(&mut parameters, claim, name).map_err(refused)?;
+        let parsed = Parameters::parse(&parameters).map_err(refused)?;
         if wanted.selector.is_some() || wanted.volume_attributes_class_name.is_some() {
             let problem =
                 "a claim with a selector or a volume attributes class cannot be provisioned";
@@ -133,14 +136,19 @@ impl Plan {
         let file_system = (wanted.volume_mode.as_deref() != Some("Block"))
             .then(|| file_system.unwrap_or_else(|| "ext4".to_owned()));
         let modes = wanted.access_modes.unwrap_or_default();
+        let secrets = match &secret {
+            Some(reference) => secret::read(&context.client, reference).await?,
+            None => BTreeMap::new(),
+        };
         let request = spec::CreateVolumeRequest {
             name: name.to_owned(),
             capacity_range: Some(spec::CapacityRange { required_bytes, limit_bytes: 0 }),
             volume_capabilities: modes.iter().map(|m| capability(m, file_system.clone())).collect(),
             parameters,
+            secrets,
             volume_content_source: content,
         };
-        Ok(Some(Self { request, class, file_system }))
+        Ok(Some(Self { request, class, file_system, secret }))
     }
 
     /// The persistent volume for `created`, reserved for `claim`. Kubernetes then binds the two.
@@ -168,6 +176,9 @@ impl Plan {
                     volume_handle: created.volume_id,
                     volume_attributes: Some(created.volume_context),
                     fs_type: self.file_system,
+                    // Publishing stages the volume again after a reboot.
+                    node_publish_secret_ref: self.secret.clone(),
+                    node_stage_secret_ref: self.secret,
                     ..CSIPersistentVolumeSource::default()
                 }),
                 node_affinity,

@@ -9,6 +9,7 @@ mod node_loss;
 mod quantity;
 mod reconcile;
 mod resize;
+mod secret;
 mod snapshots;
 mod source;
 mod volumes;

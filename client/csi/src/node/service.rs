@@ -24,6 +24,7 @@ use crate::{
     capability::{self, mode},
     operations::Operations,
     parameters::{EVICT, FS_TYPE, ON_NODE_LOSS},
+    secrets,
     spec::{
         self,
         node_server::Node,
@@ -128,6 +129,7 @@ fn staging(
     directory: &str,
     capability: Option<&spec::VolumeCapability>,
     context: &BTreeMap<String, String>,
+    secrets: &BTreeMap<String, String>,
 ) -> Result<Staging, Status> {
     required("volume_id", &volume)?;
     let directory = path("staging_target_path", directory)?;
@@ -144,6 +146,7 @@ fn staging(
         flags: Vec::new(),
         is_movable: mode(capability) == Mode::MultiNodeMultiWriter,
         waits_for_lost_node: context.get(ON_NODE_LOSS).is_none_or(|policy| policy != EVICT),
+        secret: secrets::parse(secrets)?,
     };
     let Some(AccessType::Mount(mount)) = &capability.access_type else { return Ok(staging) };
     let named = Some(&mount.fs_type).filter(|name| !name.is_empty()).or(context.get(FS_TYPE));
@@ -192,7 +195,13 @@ impl Node for Service {
         let (caller, request) = (Caller::of(&request), request.into_inner());
         let (directory, capability) =
             (&request.staging_target_path, request.volume_capability.as_ref());
-        let staging = staging(request.volume_id, directory, capability, &request.volume_context)?;
+        let staging = staging(
+            request.volume_id,
+            directory,
+            capability,
+            &request.volume_context,
+            &request.secrets,
+        )?;
         self.stage(staging, caller, path("staging_target_path", directory)?).await?;
         Ok(Response::new(spec::NodeStageVolumeResponse {}))
     }
@@ -219,8 +228,13 @@ impl Node for Service {
         let (caller, request) = (Caller::of(&request), request.into_inner());
         let target = path("target_path", &request.target_path)?;
         let (capability, context) = (request.volume_capability.as_ref(), &request.volume_context);
-        let staging =
-            staging(request.volume_id, &request.staging_target_path, capability, context)?;
+        let staging = staging(
+            request.volume_id,
+            &request.staging_target_path,
+            capability,
+            context,
+            &request.secrets,
+        )?;
         let is_exclusive = capability.map(mode) == Some(Mode::SingleNodeSingleWriter);
         let read_only = request.readonly;
         let publication = Publication {

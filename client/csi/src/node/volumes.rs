@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_client::{Cluster, MetaCode, OpenError, rpc};
+use tidewater_client::{Cluster, MetaCode, OpenError, keys::Secret, rpc};
 use tidewater_mount::{
     Count, Driver, Error, FileSystem, Mount, Request, SharedServer, State, is_mount_point, unbind,
 };
@@ -45,6 +45,8 @@ pub(super) struct Staging {
     pub(super) is_movable: bool,
     /// Whether a pod on a silent node keeps the volume.
     pub(super) waits_for_lost_node: bool,
+    /// Opens an encrypted volume.
+    pub(super) secret: Option<Secret>,
 }
 
 impl Staging {
@@ -182,6 +184,7 @@ impl Volumes {
             let mut request = Request::new(&wanted.volume, wanted.directory.clone());
             (request.read_only, request.is_movable) = (read_only, wanted.is_movable);
             request.holder = Some(holder.clone());
+            request.secret.clone_from(&wanted.secret);
             self.server.start(&request, &options)
         };
         let started = match start(wanted.read_only) {

@@ -479,3 +479,33 @@ async fn a_quota_refuses_with_its_figures_and_leaves_no_hidden_volume() {
     }
     driver.delete(&id).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_secret_encrypts_a_volume_and_must_open_the_source_of_a_clone() {
+    let driver = Driver::start("24h").await;
+    let with = |entry: &str, text: &str, request| spec::CreateVolumeRequest {
+        secrets: [(entry.to_owned(), text.to_owned())].into(),
+        ..request
+    };
+    let (key, other) = ("k".repeat(32), "o".repeat(32));
+    let request = with("key", &key, create_request("a", 4 * MIB));
+    assert!(!format!("{request:?}").contains(&key));
+    let id = driver.create(request).await.unwrap().volume_id;
+    let clone = driver.create(with("key", &key, clone_of("b", 4 * MIB, &id))).await.unwrap();
+    let master_id = driver.row(&id).await.master_id;
+    assert_ne!(master_id, "");
+    assert_eq!(driver.row(&clone.volume_id).await.master_id, master_id);
+
+    let (plain, demanding) = (driver.empty("plain").await, [("encrypted", "true")]);
+    for refused in [
+        with("key", "", create_request("c", 4 * MIB)),
+        with("kye", &key, with_parameters("c", &demanding)),
+        with("key", &other, clone_of("c", 4 * MIB, &id)),
+        with("key", &key, clone_of("c", 4 * MIB, &plain)),
+        clone_of("c", 4 * MIB, &id),
+    ] {
+        assert_eq!(code(driver.create(refused).await), Code::InvalidArgument);
+    }
+    let existing = with("key", &key, create_request("plain", 4 * MIB));
+    assert_eq!(code(driver.create(existing).await), Code::AlreadyExists);
+}

@@ -84,6 +84,7 @@ impl Tasks<'_> {
             open = open.io_timeout(io_timeout);
         }
         open.io.threads = settings.volume_threads;
+        open = settings.key_directory.iter().fold(open, Open::key_directory);
         open.conflicts.take_over_after = settings.take_over_after.filter(|_| may_fence_silent);
         // If this host was announced, the leader attaches it beside the holder instead of reporting a conflict.
         open = open.accepting_handover().failing_after_loss();

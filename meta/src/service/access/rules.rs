@@ -160,6 +160,11 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("JoinTokens", "CreateJoinToken" | "ListJoinTokens" | "DeleteJoinToken") => only(ADMIN),
 
+        // Whoever replaces the slots can make a volume and all its snapshots unreadable.
+        ("Keys", "CreateEncryptedVolume" | "SetKeys") => only(ADMIN),
+        ("Keys", "GetKeys") => or_program!(USE, |s, r: GetVolumeRequest| s.keys(&r.name)),
+        ("Keys", "SyncKeys") => only(SERVER),
+
         // A program must not raise its own limits.
         ("Limits", "SetVolumeLimits" | "CreateLimitedVolume") => only(ADMIN),
         ("Quotas", "SetQuota") => only(ADMIN),

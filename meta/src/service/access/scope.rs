@@ -104,6 +104,11 @@ impl Scope<'_> {
         self.volume(name)
     }
 
+    /// A snapshot has the keys of its volume.
+    pub(super) fn keys(&self, name: &str) -> Result<(), Denial> {
+        self.volume(self.labelled(name).unwrap_or(name))
+    }
+
     /// Reading or writing a clone also needs its ancestors.
     fn contents(&self, name: &str) -> Result<(), Denial> {
         self.volume(name)?;

@@ -60,6 +60,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::StandbyChanged
         | K::JoinTokenChanged
         | K::LimitsChanged
+        | K::KeysChanged
         | K::QuotaChanged
         | K::MigrationChanged
         | K::SnapshotChanged
@@ -266,6 +267,7 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
             run,
             copies,
             fragments: Vec::new(),
+            keys: Vec::new(),
             servers,
             last: true,
         }));

@@ -13,6 +13,7 @@ pub(crate) mod failover;
 mod handover;
 pub(crate) mod job;
 pub(crate) mod join;
+mod keys;
 mod limits;
 pub(crate) mod migration;
 mod pins;
@@ -143,6 +144,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::FinishRestore { without } => restore::finish(step, without),
         Command::RaiseFeatureLevel { level } => Ok(cluster::raise_level(step, *level)),
         Command::SetReplicas { name, replicas } => volumes::set_replicas(step, name, *replicas),
+        Command::SetKeys(wanted) => keys::set(step, wanted),
         Command::PublishRevocations(args) => revocations::publish(step, args),
         Command::Batch(commands) => batch::run(step, commands),
         Command::By { actor, command } => events::attribute(step, actor, command),

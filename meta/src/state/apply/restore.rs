@@ -32,7 +32,7 @@ use tidewater_proto::{
 use super::{
     Step, erasure,
     events::Note,
-    migration,
+    keys, migration,
     segments::{empty_record, segments_of},
     servers::run_of,
 };
@@ -162,6 +162,7 @@ pub(super) fn report(step: &mut Step<'_>, args: &ReportCopies) -> Outcome {
         step.state.recovery.copies.insert(copy.replica, ReplicaRow { server, copy: copy.clone() });
     }
     erasure::restore::report(step.state, server, &args.fragments);
+    keys::adopt(step, &args.keys);
     Ok(Applied::Done)
 }
 

@@ -7,7 +7,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    Step, erasure, events::Note, failover, migration, predict, quota, sets, snapshot,
+    Step, erasure, events::Note, failover, keys, migration, predict, quota, sets, snapshot,
     standby::guards,
 };
 use crate::state::{
@@ -109,6 +109,7 @@ pub(super) fn insert(step: &mut Step<'_>, args: &CreateVolume) -> VolumeId {
     step.event(EventKind::VolumeCreated, note(&volume, detail));
     step.state.index.names.insert(args.name.clone(), id);
     step.state.volumes.insert(id, volume);
+    keys::put(step, id, args.keys.clone());
     id
 }
 
@@ -254,6 +255,7 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
     step.state.policies.backups.rows.remove(&id);
     step.state.policies.standbys.rows.remove(&id);
     super::limits::forget_volume(step, id);
+    keys::put(step, id, None);
     migration::cancel(step, id, "the volume was purged");
     step.state.migrations.homes.remove(&id);
     step.state.policies.slo.volumes.remove(&id);

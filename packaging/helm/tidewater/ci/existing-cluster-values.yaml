@@ -5,3 +5,4 @@ existingCluster:
 image:
   pullSecrets: [registry]
 backupSchedule: {claim: backups, standbys: [""], standbyReplicas: 2, every: 1m}
+controller: {secretNamespaces: [volume-keys]}

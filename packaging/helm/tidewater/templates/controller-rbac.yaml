@@ -140,3 +140,28 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: tidewater-node-leases}
 {{ include "tidewater.controllerSubjects" . }}
 {{- end }}
+{{- range .Values.controller.secretNamespaces }}
+---
+# Creating an encrypted volume needs its key. The kubelet reads the Secret for the node plugin.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: tidewater-volume-keys
+  namespace: {{ quote . }}
+  labels:
+    {{- include "tidewater.labels" $this | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: tidewater-volume-keys
+  namespace: {{ quote . }}
+  labels:
+    {{- include "tidewater.labels" $this | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: tidewater-volume-keys}
+{{ include "tidewater.controllerSubjects" $ }}
+{{- end }}

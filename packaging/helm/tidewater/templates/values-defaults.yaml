@@ -28,7 +28,7 @@ backupSchedule:
   resources: {requests: {cpu: 100m, memory: 256Mi}}
 uninstallGuard: {enabled: true}
 jobs: {podAnnotations: {}}
-controller: {priorityClassName: system-cluster-critical, podAnnotations: {}, handleNodeLoss: true}
+controller: {priorityClassName: system-cluster-critical, podAnnotations: {}, handleNodeLoss: true, secretNamespaces: []}
 node:
   allowMountLoss: false
   replacePods: false

@@ -97,6 +97,7 @@ function settings({ volume, slo }) {
     Weight: limits && number(limits.weight),
     SLO: slo === undefined ? MISSING : slo ? objective(slo) : "none",
     Durability: volume.durability,
+    Encryption: volume.encrypted && "AES-256-XTS, in the client",
     "Erasure coding":
       erasure &&
       `${erasure.scheme ?? "off"}, ${erasure.state}; ${bytes(erasure.codedBytes)} coded, ${bytes(erasure.savedBytes)} saved`,

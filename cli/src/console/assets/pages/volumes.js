@@ -42,7 +42,7 @@ export const BRIEF_COLUMNS = [
   textColumn(
     "Name",
     (row) => row.name,
-    (row) => volumeLink(row.name),
+    (row) => [volumeLink(row.name), Boolean(row.encrypted) && [" ", badge("muted", "encrypted")]],
   ),
   { title: "Health", sort: "health", cell: state },
   ...loadColumns(),

@@ -14,6 +14,10 @@ use std::{
 };
 
 use rustix::{mount::UnmountFlags, process::Signal};
+use tidewater_client::{
+    CreateOptions,
+    keys::{Secret, SecretKind},
+};
 use tidewater_launcher::Daemon;
 use tonic::Code;
 
@@ -122,6 +126,44 @@ fn io_continues_through_20_kills_of_the_plugin_and_kills_of_the_keeper() {
         verify(path, written);
         host.unmount(volume, name);
     }
+}
+
+#[test]
+fn an_encrypted_volume_needs_its_secret_only_to_be_staged() {
+    let Some(cluster) = cluster() else { return };
+    let mut host = Host::start(&cluster, "a");
+    let plain = Volume::create(&cluster, "plain", 32 * MIB, Some("ext4"));
+    let key = "k".repeat(32);
+    let secret = Secret::new(SecretKind::KeyFile, key.as_bytes()).unwrap();
+    let options = CreateOptions::default().replicas(1).encrypted(secret);
+    cluster.block_on(cluster.control().volume("csi/v").create_with(32 * MIB, options)).unwrap();
+    let keyless = Volume { id: "csi/v".to_owned(), ..plain.clone() };
+    let with = |key: &str, volume: &Volume| Volume {
+        secrets: [("key".to_owned(), key.to_owned())].into(),
+        ..volume.clone()
+    };
+    for refused in [&keyless, &with(&"o".repeat(32), &keyless), &with(&key, &plain)] {
+        assert_eq!(host.stage(refused).unwrap_err().code(), Code::InvalidArgument);
+    }
+
+    let volume = with(&key, &keyless);
+    let path = host.mount(&volume, "p").join("file");
+    let writer = Writer::start(&path);
+    kill(&mut host.plugin);
+    writer.await_progress();
+    host.start_plugin();
+    host.await_keeper(1);
+    host.await_holder("server", host.plugin.as_ref());
+    writer.await_progress();
+    let written = writer.finish();
+    let link = host.entries().next().unwrap().join("key");
+    let stored = link.canonicalize().unwrap();
+    host.unmount(&volume, "p");
+    eventually("the master key to be removed", || (!stored.exists()).then_some(()));
+    host.mount(&volume, "p");
+    verify(&path, written);
+    host.unmount(&volume, "p");
+    assert!(!host.log("plugin").contains(&key) && !host.log("keeper").contains(&key));
 }
 
 #[test]

@@ -104,6 +104,7 @@ pub(super) struct Volume {
     pub(super) flags: Vec<String>,
     pub(super) mode: Mode,
     pub(super) context: BTreeMap<String, String>,
+    pub(super) secrets: BTreeMap<String, String>,
 }
 
 impl Volume {
@@ -121,6 +122,7 @@ impl Volume {
             flags: Vec::new(),
             mode: Mode::SingleNodeMultiWriter,
             context: BTreeMap::new(),
+            secrets: BTreeMap::new(),
         }
     }
 
@@ -272,6 +274,7 @@ impl<'a> Host<'a> {
             staging_target_path: self.staging(volume).display().to_string(),
             volume_capability: Some(volume.capability()),
             volume_context: BTreeMap::new(),
+            secrets: volume.secrets.clone(),
         }
     }
 
@@ -319,6 +322,7 @@ impl<'a> Host<'a> {
             volume_capability: Some(volume.capability()),
             readonly,
             volume_context: volume.context.clone(),
+            secrets: volume.secrets.clone(),
         };
         self.call(|mut node| async move { node.node_publish_volume(request.clone()).await })
             .map(|_| self.target(name))

@@ -225,6 +225,7 @@ fn restored(mut backup: World, stored: &[(ServerId, FragmentDescription)]) -> Wo
             run: RunId(server.0),
             copies: member.into_iter().collect(),
             fragments: own.map(|(_, description)| description.clone()).collect(),
+            keys: Vec::new(),
             servers: Vec::new(),
             last: true,
         };

@@ -57,7 +57,15 @@ fn copy(id: u64, epoch: u64, last: (u64, u64)) -> CopyReport {
 
 fn report(world: &mut World, server: u64, copies: Vec<CopyReport>) -> Outcome {
     let (server, run, servers) = (ServerId(server), RunId(server), Vec::new());
-    let args = ReportCopies { server, run, copies, fragments: Vec::new(), servers, last: true };
+    let args = ReportCopies {
+        server,
+        run,
+        copies,
+        fragments: Vec::new(),
+        keys: Vec::new(),
+        servers,
+        last: true,
+    };
     world.run(Command::ReportCopies(args))
 }
 

@@ -133,7 +133,8 @@ pub(super) fn clone(
         let message = format!("a clone cannot be smaller than its snapshot of {inherited} bytes");
         return Err(Rejected::invalid(message));
     }
-    let args = CreateVolume { name: name.to_owned(), size_bytes, replicas, durability };
+    let keys = step.state.key_slots(parent.volume).cloned();
+    let args = CreateVolume { name: name.to_owned(), size_bytes, replicas, durability, keys };
     let applied = volumes::create(step, &args)?;
     if let Applied::Volume(id) = applied {
         step.state.snapshots.clones.insert(id, CloneRow { parent, restored: false });

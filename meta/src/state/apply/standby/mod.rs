@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use tidewater_proto::ids::{SessionId, VolumeId};
 
-use super::{Step, attachments, events::Note, job, snapshot, volumes};
+use super::{Step, attachments, events::Note, job, keys, snapshot, volumes};
 use crate::state::{
     State,
     command::CreateVolume,
@@ -146,7 +146,7 @@ pub(crate) fn check_commit(state: &State, commits: &[Commit]) -> Result<Option<B
 }
 
 fn check_member(state: &State, commit: &Commit) -> Result<(), Rejected> {
-    let Commit { volume, session, source, backup } = commit;
+    let Commit { volume, session, source, backup, keys } = commit;
     validate(source)?;
     let is_valid = (backup.id.is_empty() || volumes::is_name(&backup.id))
         && backup.group.len() <= snapshot::GROUP_MAX
@@ -155,6 +155,10 @@ fn check_member(state: &State, commit: &Commit) -> Result<(), Rejected> {
         return Err(Rejected::invalid("the backup's id, group or lineage is invalid or too long"));
     }
     let attachment = attachments::find(state, *session)?;
+    // The first backup decides whether a new standby is encrypted.
+    if state.standby(*volume).is_none_or(|row| row.held.is_some()) {
+        keys::check_same_master(state, *volume, keys.as_ref())?;
+    }
     match attachment.standby_role.filter(|_| attachment.volume == *volume) {
         Some(Role::Follow) => check_follows(state, *volume, source),
         Some(Role::Demote) => guards::check_role(state, *volume, Role::Demote),
@@ -194,7 +198,8 @@ fn commit(step: &mut Step<'_>, commits: &[Commit], id: u64) -> Outcome {
             return Err(Rejected::invalid("the snapshot belongs to another update"));
         }
     }
-    for Commit { volume, session, source, backup } in commits.iter().cloned() {
+    for Commit { volume, session, source, backup, keys } in commits.iter().cloned() {
+        keys::put(step, volume, keys);
         let (before, superseded) = (step.state.standby(volume), step.state.held_snapshot(volume));
         let every_ms = before.and_then(|row| row.every_ms);
         if check_follows(step.state, volume, &source).is_err() {

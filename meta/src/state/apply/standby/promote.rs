@@ -98,11 +98,12 @@ fn promote(step: &mut Step<'_>, id: VolumeId, row: StandbyRow) {
 fn replace_with_clone(step: &mut Step<'_>, parent: SnapshotKey) -> Option<VolumeId> {
     let old = parent.volume;
     let size_bytes = step.state.snapshots.rows.get(&parent)?.size_bytes;
+    let keys = step.state.key_slots(old).cloned();
     let row = step.state.volumes.get_mut(&old)?;
     let retired = retired_name(&row.name, old);
     let name = std::mem::replace(&mut row.name, retired.clone());
     let args =
-        CreateVolume { name, size_bytes, replicas: row.replicas, durability: row.durability };
+        CreateVolume { name, size_bytes, replicas: row.replicas, durability: row.durability, keys };
     step.state.index.names.insert(retired, old);
     snapshot::abort_cut_of(step, old);
     let probes = step.state.attachments_of(old).filter(|row| row.is_probe());

@@ -159,7 +159,7 @@ impl Site {
         let snapshot_id = self.live[&volume].unwrap_or(number);
         let group = GROUP.map(|name| source(name).volume_id).to_vec();
         let backup = Backup { snapshot_id, snapshot_ms: number, group, ..Backup::default() };
-        Ok(Commit { volume, session, source: source(name), backup })
+        Ok(Commit { volume, session, source: source(name), backup, keys: None })
     }
 
     /// Completes the writes, takes the snapshot, and returns the command that commits it.

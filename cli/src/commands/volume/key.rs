@@ -1,0 +1,95 @@
+//! `tidewater volume key`.
+
+use serde::Serialize;
+use tidewater_client::{Error, MetaCode, keys::Key};
+
+use crate::{
+    commands::{
+        Context,
+        keys::{KeyArgs, KeyView, NewKeyArgs},
+    },
+    failure::Failure,
+    output::{Item, Sizes},
+};
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Verb {
+    /// Let another key file or passphrase open the volume
+    Add {
+        /// Volume name
+        name: String,
+        #[command(flatten)]
+        new: NewKeyArgs,
+        #[command(flatten)]
+        key: KeyArgs,
+    },
+    /// List the keys, oldest first; their labels and times need a key
+    List {
+        /// Volume name
+        name: String,
+        #[command(flatten)]
+        key: KeyArgs,
+    },
+    /// Remove a key other than the one that this command uses
+    Remove {
+        /// Volume name
+        name: String,
+        /// Key id, from `volume key list`
+        id: String,
+        #[command(flatten)]
+        key: KeyArgs,
+    },
+}
+
+pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
+    match verb {
+        Verb::Add { name, new, key } => {
+            let (volume, secret) = (context.cluster.volume(name), key.required()?);
+            let added = volume.add_key(&secret, &new.secret()?, new.label()).await;
+            context.output.one(&View::from(added.map_err(failed)?))
+        }
+        Verb::List { name, key } => {
+            let keys = context.cluster.volume(name).keys(key.secret()?.as_ref()).await;
+            let views: Vec<_> = keys.map_err(failed)?.into_iter().map(View::from).collect();
+            context.output.list(&views)
+        }
+        Verb::Remove { name, id, key } => {
+            let secret = key.required()?;
+            context.confirm(&format!("Remove key {id}, so that it no longer opens {name}?"))?;
+            context.cluster.volume(name).remove_key(&secret, &id).await.map_err(failed)?;
+            context.output.done()
+        }
+    }
+}
+
+fn failed(error: Error) -> Failure {
+    match error {
+        Error::Meta(error) if matches!(error.code, MetaCode::Conflict | MetaCode::NotFound) => {
+            Failure::from(error).hint("`tidewater volume key list` shows a volume's keys")
+        }
+        Error::Meta(error) => error.into(),
+        other => anyhow::Error::from(other).into(),
+    }
+}
+
+#[derive(Serialize)]
+struct View(KeyView);
+
+impl From<Key> for View {
+    fn from(key: Key) -> Self {
+        Self(key.into())
+    }
+}
+
+impl Item for View {
+    const KIND: &'static str = "VolumeKey";
+    const COLUMNS: &'static [&'static str] = KeyView::COLUMNS;
+
+    fn name(&self) -> String {
+        self.0.name()
+    }
+
+    fn cells(&self, sizes: Sizes) -> Vec<String> {
+        self.0.cells(sizes)
+    }
+}

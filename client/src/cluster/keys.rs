@@ -1,0 +1,175 @@
+//! Creates encrypted volumes, and changes their keys.
+
+use tidewater_proto::{
+    feature_level::RELEASE_0_3,
+    meta_client::{MetaCode, MetaError},
+    reason::Reason,
+    rpc,
+};
+
+use super::{Cluster, error::Error, jobs::call, volume_ref::VolumeRef};
+use crate::keys::{
+    Access, Encryption, Key, Keyring, Secret, VolumeKey, refusal,
+    slot::{KEYS_MAX, Unlocked, check_label},
+};
+
+/// Attempts of a change that competes with other changes.
+const ATTEMPTS_MAX: u32 = 16;
+
+super::service_calls! {
+    keys_client::KeysClient:
+    /// Returns the key slots of an encrypted volume, which a backup must store.
+    get_keys(GetVolumeRequest) -> VolumeKeys;
+}
+
+fn error(code: MetaCode, message: String) -> MetaError {
+    MetaError { code, message }
+}
+
+impl Cluster {
+    /// Creates a volume that is [encrypted](crate::keys) with a new master key, which `secret` opens.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`create_limited_volume`](Self::create_limited_volume), and below feature level 4.
+    pub async fn create_encrypted_volume(
+        &self,
+        volume: rpc::CreateVolumeRequest,
+        limits: Vec<rpc::LimitChange>,
+        secret: &Secret,
+    ) -> Result<rpc::Volume, MetaError> {
+        let (keys, _) = Encryption::New(secret.clone()).prepare().await;
+        let request =
+            rpc::CreateEncryptedVolumeRequest { volume: Some(volume), changes: limits, keys };
+        call!(self, keys_client::KeysClient, create_encrypted_volume, request).await
+    }
+
+    /// Must precede a request that has gained a field for key slots, because a released leader ignores that field.
+    pub(super) async fn check_encryption_level(&self) -> Result<(), MetaError> {
+        let level = self.status(rpc::StatusRequest {}).await?.feature_level;
+        if level >= RELEASE_0_3 {
+            return Ok(());
+        }
+        let message = format!(
+            "encrypted volumes need feature level {RELEASE_0_3}, but the cluster is at level {level}; upgrade every \
+             server, then run `tidewater cluster upgrade finalize`"
+        );
+        Err(error(MetaCode::Conflict, message))
+    }
+
+    /// Fails if opening `volume` with this [key directory](crate::Open::key_directory) would fail for its key.
+    pub(crate) async fn check_key_directory(
+        &self,
+        volume: &str,
+        directory: &std::path::Path,
+    ) -> Result<(), MetaError> {
+        let access = Access::Directory(directory.to_path_buf());
+        let access = access.resolve(&self.meta, self.timeouts, volume).await?;
+        let row = self.get_volume(rpc::GetVolumeRequest { name: volume.to_owned() }).await?;
+        if row.master_id == access.master_id() {
+            return Ok(());
+        }
+        let directory = directory.display();
+        let message = format!("volume {volume:?} is encrypted, but {directory} has no key for it");
+        Err(refusal(Reason::KeyRequired, message))
+    }
+}
+
+impl VolumeRef {
+    async fn keyring(&self) -> Result<Keyring, MetaError> {
+        Keyring::fetch(&self.cluster.meta, self.cluster.timeouts, self.name()).await
+    }
+
+    /// Returns the master key, for [`Open::unlocked`](crate::Open::unlocked).
+    #[doc(hidden)]
+    pub async fn unlock(&self, secret: &Secret) -> Result<VolumeKey, MetaError> {
+        Ok(VolumeKey::of(&self.keyring().await?.unlock(secret).await?))
+    }
+
+    /// Lists the keys of an encrypted volume, oldest first. Their labels and times need a `secret`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the volume is not encrypted, or the secret is wrong.
+    pub async fn keys(&self, secret: Option<&Secret>) -> Result<Vec<Key>, Error> {
+        let keyring = self.keyring().await?;
+        let unlocked = match secret {
+            Some(secret) => Some(keyring.unlock(secret).await?),
+            None => None,
+        };
+        Ok(keyring.describe(unlocked.as_ref()))
+    }
+
+    /// Lets `new` open the volume and its snapshots too. The volume may be attached, and no data is rewritten.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `secret` is wrong, `new` is already a key, or the volume has 32 keys or is a standby.
+    pub async fn add_key(&self, secret: &Secret, new: &Secret, label: &str) -> Result<Key, Error> {
+        check_label(label).map_err(|message| error(MetaCode::Invalid, message))?;
+        let (name, mut added) = (self.name(), None::<Key>);
+        let mut attempts = 0;
+        loop {
+            let mut keyring = self.keyring().await?;
+            let unlocked = keyring.unlock(secret).await?;
+            // With two slots, a secret would still work after the removal of one.
+            if let Ok(Unlocked { slot, .. }) = keyring.unlock(new).await {
+                let message =
+                    format!("the new {} is already key {} of volume {name:?}", slot.kind, slot.id);
+                // An unanswered attempt may have succeeded.
+                let added = added.filter(|key| key.id == slot.id);
+                return Ok(added.ok_or_else(|| error(MetaCode::Conflict, message))?);
+            }
+            if keyring.describe(None).len() >= KEYS_MAX {
+                let message = format!("volume {name:?} has {KEYS_MAX} keys, which is the limit");
+                return Err(error(MetaCode::Conflict, message).into());
+            }
+            let slot = unlocked.new_slot(new, label).await;
+            let key = added.insert(unlocked.describe(&slot.id, Some(&slot)));
+            keyring.add(slot);
+            if self.commit(keyring, &mut attempts).await? {
+                return Ok(key.clone());
+            }
+        }
+    }
+
+    /// Removes the key `id`, which must not be that of `secret`. A working key therefore always remains.
+    ///
+    /// Open handles keep working, and existing clones and backups keep their own copy of the key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `secret` is wrong or is that key, the key does not exist, or the volume is a standby.
+    pub async fn remove_key(&self, secret: &Secret, id: &str) -> Result<(), Error> {
+        let failed = |code, cause: &str| {
+            let name = self.name();
+            error(code, format!("cannot remove key {id:?} from volume {name:?}: {cause}"))
+        };
+        let mut attempts = 0;
+        loop {
+            let mut keyring = self.keyring().await?;
+            if keyring.unlock(secret).await?.slot.id == id {
+                let cause = "a removal must be made with another key, which will remain";
+                return Err(failed(MetaCode::Conflict, cause).into());
+            }
+            let existed = keyring.remove(id);
+            if !existed && attempts == 0 {
+                return Err(failed(MetaCode::NotFound, "it does not exist").into());
+            }
+            if !existed || self.commit(keyring, &mut attempts).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns `false` if the slots have changed since they were fetched, and the caller should start again.
+    async fn commit(&self, keyring: Keyring, attempts: &mut u32) -> Result<bool, MetaError> {
+        *attempts += 1;
+        match call!(self.cluster, keys_client::KeysClient, set_keys, keyring.into_request()).await {
+            Err(error) if error.reason() == Reason::KeysChanged && *attempts < ATTEMPTS_MAX => {
+                Ok(false)
+            }
+            result => result.map(|_| true),
+        }
+    }
+}
