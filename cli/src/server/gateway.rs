@@ -176,6 +176,7 @@ async fn serve(
     let volume_threads = file.volume_threads.and_then(Count::exactly);
     let (state, one_client) = (state_directory(&file), file.one_client);
     let vhost_user = file.vhost_user_dir.clone().map(VhostUserDirectory::new);
+    let key_directory = file.key_dir.clone();
     let config = library_config(file, !inherited.is_empty());
     let (lists, reloads) = mpsc::channel(1);
     let mut gateway = match template {
@@ -201,6 +202,7 @@ async fn serve(
     if let Some(directory) = vhost_user {
         gateway = gateway.vhost_user(directory);
     }
+    gateway = key_directory.into_iter().fold(gateway, Gateway::key_directory);
     if one_client {
         gateway = gateway.one_client();
     }
