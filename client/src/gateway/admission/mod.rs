@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tidewater_proto::{
     grants::VolumeNames,
     meta_client::MetaClient,
@@ -38,9 +39,8 @@ use crate::{cluster::Cluster, open::Mode};
 /// Time for the connection of a client that has just exited to end, before its successor is refused.
 const EXIT_TIME: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
-/// Pause between the attempts of [`Client::find_or_wait`], and its timeout unless the gateway has an I/O timeout.
+/// Pause between the attempts of [`Client::find_or_wait`].
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const RECONNECT_TIMEOUT: Duration = Duration::from_mins(10);
 
 pub(crate) const STALE: &str =
     "the volume may have changed while this client was disconnected; restart the client";
@@ -183,20 +183,24 @@ impl Client<'_> {
         Ok(Target::Export(export))
     }
 
-    /// Like [`find`](Self::find), but keeps a reconnecting client waiting instead of refusing it. Some versions of QEMU
-    /// never reconnect a vhost-user device after a refusal.
-    pub(crate) async fn find_or_wait(&self, name: &str) -> Result<Target, String> {
-        let Admission { settings, store, .. } = self.admission;
-        let deadline = Instant::now() + settings.config.io_timeout.unwrap_or(RECONNECT_TIMEOUT);
+    /// Like [`find`](Self::find), but keeps a reconnecting client waiting until its `socket` hangs up. Some versions of
+    /// QEMU never reconnect a vhost-user device after a refusal.
+    pub(crate) async fn find_or_wait(
+        &self,
+        name: &str,
+        socket: &OwnedFd,
+    ) -> Result<Target, String> {
+        let store = &self.admission.store;
+        let has_hung_up = || {
+            let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
+            poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&no_wait)) == Ok(1)
+        };
         loop {
             if let Some(size_bytes) = self.stale_size(name) {
                 return Ok(Target::Stale(name.to_owned(), size_bytes));
             }
             let found = self.find(name.to_owned()).await;
-            if found.is_ok()
-                || Instant::now() >= deadline
-                || !store.read(name, |r| r.reconnects(self.id))
-            {
+            if found.is_ok() || has_hung_up() || !store.read(name, |r| r.reconnects(self.id)) {
                 return found;
             }
             sleep(RETRY_DELAY).await;

@@ -118,6 +118,8 @@ pub(super) fn parse(chain: &Chain, memory: &Memory, size_bytes: u64) -> Result<C
     let command = match (kind, input, output) {
         (READ, 0, len) => locate_data(len).map(|offset| Command::Read { offset, len: len as u64 }),
         (WRITE, len, 0) => locate_data(len).and_then(|offset| {
+            // A refusal costs no bytes of the connection's budget, so it must precede the copy.
+            chain.readable.check(memory).ok()?;
             // The guest can still change its buffer, so the checksums must be those of a private copy.
             let mut data = AlignedBuf::stale(len);
             chain.readable.read(memory, HEADER_BYTES, &mut data).ok()?;

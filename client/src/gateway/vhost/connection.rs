@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use rustix::{net::sockopt::socket_peercred, process::geteuid};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::{
@@ -44,6 +45,8 @@ const GRACE: Duration = Duration::from_secs(5);
 pub(super) enum Ended {
     #[error("the client disconnected")]
     Left,
+    #[error("the client disconnected without a request")]
+    LeftUnused,
     #[error(transparent)]
     Denied(#[from] Denial),
     #[error("the client was refused: {0}")]
@@ -80,6 +83,8 @@ struct Backend<D> {
     disk: Disk<D>,
     metrics: GatewayMetrics,
     is_closing: Cell<bool>,
+    /// Whether the guest has sent a request, or a front end that is not stale has stopped a queue.
+    has_requested: Cell<bool>,
     logged_at: Cell<Option<Instant>>,
 }
 
@@ -110,6 +115,9 @@ impl<D: LocalBlockDevice> Backend<D> {
     async fn execute(self: Rc<Self>, request: Request) -> Finished {
         let Request { origin, command, fua } = request;
         let cost_bytes = command.cost_bytes();
+        if origin.is_guest() || matches!(self.disk, Disk::Export(_)) {
+            self.has_requested.set(true);
+        }
         let Disk::Export(export) = &self.disk else {
             return Finished { origin, cost_bytes, result: Some(Err(Failure::Io)) };
         };
@@ -178,6 +186,7 @@ pub(super) async fn serve<D: LocalBlockDevice>(
     metrics: GatewayMetrics,
     interrupt: impl Future<Output = Ended>,
 ) -> Ended {
+    let is_trusted = socket_peercred(&socket).is_ok_and(|peer| peer.uid == geteuid());
     let socket = match Socket::new(socket) {
         Ok(socket) => socket,
         Err(error) => return Ended::Fault(error.into()),
@@ -186,17 +195,21 @@ pub(super) async fn serve<D: LocalBlockDevice>(
         disk,
         metrics,
         is_closing: Cell::new(false),
+        has_requested: Cell::new(false),
         logged_at: Cell::new(None),
     });
     let mut connection = Connection {
         socket,
-        device: Device::new(backend.name().to_owned()),
+        device: Device::new(backend.name().to_owned(), is_trusted),
         backend,
         execute: Backend::execute,
         running: FuturesUnordered::new(),
         running_bytes: 0,
     };
-    let ended = connection.run(interrupt).await;
+    let ended = match connection.run(interrupt).await {
+        Ended::Left if !connection.backend.has_requested.get() => Ended::LeftUnused,
+        ended => ended,
+    };
     connection.close(matches!(ended, Ended::Stopping | Ended::Denied(_))).await;
     ended
 }

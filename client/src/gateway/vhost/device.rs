@@ -12,7 +12,7 @@ use super::{
     block::{self, CONFIG_BYTES, Command, Failure, HAS_FLUSH, QUEUES_MAX},
     fault::Fault,
     inflight::InflightTable,
-    memory::{Area, Memory, REGIONS_MAX},
+    memory::{Area, Memory, REGIONS_MAX, require_seal},
     message::{Message, NEEDS_REPLY, kind},
     ring::{Chain, Layout, Ring},
     sys,
@@ -123,6 +123,8 @@ fn signal(event: Option<&OwnedFd>) {
 pub(super) struct Device {
     /// The export's name, for the log.
     name: String,
+    /// Whether the front end may share unsealed memory. A process of the gateway's user can kill the gateway anyway.
+    is_trusted: bool,
     features: u64,
     memory: Memory,
     inflight: Option<InflightTable>,
@@ -138,8 +140,8 @@ pub(super) struct Device {
 }
 
 impl Device {
-    pub(super) fn new(name: String) -> Self {
-        Self { name, ..Self::default() }
+    pub(super) fn new(name: String, is_trusted: bool) -> Self {
+        Self { name, is_trusted, ..Self::default() }
     }
 
     /// Returns the reply, if one is due now.
@@ -149,6 +151,13 @@ impl Device {
         info: DeviceInfo,
     ) -> Result<Option<Message>, Fault> {
         let Message { kind, flags, payload, mut files } = message;
+        let maps_files = matches!(
+            kind,
+            kind::SET_MEM_TABLE | kind::ADD_MEM_REG | kind::SET_LOG_BASE | kind::SET_INFLIGHT_FD
+        );
+        if maps_files && !self.is_trusted {
+            files.iter().try_for_each(require_seal)?;
+        }
         let mut body = &payload[..];
         let number = |value: u64| Ok(Some(Message::reply(kind, value.to_ne_bytes())));
         match kind {
@@ -177,6 +186,10 @@ impl Device {
             kind::SET_FEATURES => {
                 self.features = body.try_get_u64_ne()?;
                 self.memory.is_logging = self.features & LOGS_WRITES != 0;
+                // QEMU abandons its log when it stops the device, and sends the next log after starting the rings.
+                if self.queues.iter().all(|queue| queue.phase == Phase::Stopped) {
+                    self.memory.log = None;
+                }
             }
             kind::SET_BACKEND_REQ_FD => self.channel = files.pop(),
             kind::SET_INFLIGHT_FD => {
@@ -359,6 +372,14 @@ impl Device {
         let queue = &mut self.queues[origin.queue];
         queue.running -= 1;
         let Some((head, chain)) = origin.chain else {
+            // The reply cannot carry an error, and QEMU completes a migration even after a disconnection.
+            if result.is_err() && self.memory.is_logging {
+                tracing::error!(
+                    export = self.name,
+                    "blocking a migration, because the guest's writes may be lost; destroy and restart the guest"
+                );
+                return None;
+            }
             queue.drop_ring();
             queue.phase = Phase::Stopped;
             let state = [origin.queue as u32, queue.layout.base.into()].map(u32::to_ne_bytes);

@@ -8,6 +8,8 @@ pub(super) enum Fault {
     Unmapped(u64),
     #[error("a shared structure is misaligned or too small")]
     Layout,
+    #[error("shared memory is not sealed against shrinking; use QEMU's memory-backend-memfd")]
+    Unsealed,
     #[error("invalid queue size {0}")]
     QueueSize(u32),
     #[error("the available index is {0} entries ahead, which exceeds the queue size")]

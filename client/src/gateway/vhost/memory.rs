@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use rustix::fs::{SealFlags, fcntl_get_seals};
 use tokio::time::Instant;
 use vm_memory::{AtomicInteger, FileOffset, MmapRegion, VolatileMemory as _, VolatileSlice};
 
@@ -26,6 +27,12 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(2);
 const MAP_ALIGN_BYTES: u64 = 64 << 10;
 /// Guest memory per bit of the log.
 const LOG_PAGE_BYTES: u64 = 4096;
+
+/// Fails if `file` can be truncated, after which an access to its mapping would kill the gateway with SIGBUS.
+pub(super) fn require_seal(file: &OwnedFd) -> Result<(), Fault> {
+    let is_sealed = fcntl_get_seals(file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK));
+    if is_sealed { Ok(()) } else { Err(Fault::Unsealed) }
+}
 
 /// A range of a shared file. It keeps its mapping alive.
 #[derive(Clone)]
@@ -154,6 +161,15 @@ impl Memory {
     fn prefix(&self, address: u64, len: usize) -> Result<VolatileSlice<'_>, Fault> {
         let (area, at) = self.find(address, |region| region.guest_address)?;
         area.slice(at, len.min(area.len - at))
+    }
+
+    /// Fails unless the entire range is in shared memory.
+    pub(super) fn check(&self, mut address: u64, mut len: usize) -> Result<(), Fault> {
+        while len > 0 {
+            let mapped = self.prefix(address, len)?.len();
+            (address, len) = (address + mapped as u64, len - mapped);
+        }
+        Ok(())
     }
 
     pub(super) fn read(&self, mut address: u64, mut into: &mut [u8]) -> Result<(), Fault> {

@@ -75,6 +75,11 @@ impl Buffers {
         if done == len { Ok(()) } else { Err(Fault::Chain("the buffers are too short")) }
     }
 
+    /// Fails unless every buffer is in shared memory.
+    pub(super) fn check(&self, memory: &Memory) -> Result<(), Fault> {
+        self.parts.iter().try_for_each(|&(address, len)| memory.check(address, len))
+    }
+
     pub(super) fn read(&self, memory: &Memory, skip: usize, into: &mut [u8]) -> Result<(), Fault> {
         self.visit(skip, into.len(), |address, range| memory.read(address, &mut into[range]))
     }

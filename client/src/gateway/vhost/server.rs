@@ -141,13 +141,15 @@ impl Server {
         // File permissions protect the socket.
         let client = self.admission.identify(Caller::Trusted, &socket).await;
         let Some(mut client) = client else { return Ended::Left };
-        let ended = match self.stop.run_until_cancelled(client.find_or_wait(name)).await {
+        let found = self.stop.run_until_cancelled(client.find_or_wait(name, &socket)).await;
+        let ended = match found {
             Some(Ok(target)) => self.serve_target(&mut client, socket, name, target).await,
             Some(Err(why)) => Ended::Refused(why),
             None => Ended::Stopping,
         };
-        // The protocol has no mere queries, so every connection counts as used.
-        client.disconnect(matches!(ended, Ended::Left), true);
+        // A process that stays in the record is forgotten when it exits, which frees its volume.
+        let has_closed = matches!(ended, Ended::Left | Ended::LeftUnused);
+        client.disconnect(has_closed, matches!(ended, Ended::Left));
         ended
     }
 

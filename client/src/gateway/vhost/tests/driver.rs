@@ -132,7 +132,7 @@ impl Driver {
     }
 
     /// Like QEMU after a crash, this resumes at the used index.
-    async fn set_up(&mut self, features: u64) {
+    pub(super) async fn set_up(&mut self, features: u64) {
         self.call(kind::SET_FEATURES, &[features], None).await;
         if self.inflight.is_none() {
             let shape = [1, QUEUE_SIZE, 0, 0].map(u16::to_ne_bytes).as_flattened().get_u64_ne();

@@ -16,12 +16,14 @@ use bytes::Buf as _;
 use futures::FutureExt as _;
 use tokio::{task::LocalSet, time::sleep};
 
-use self::driver::{Driver, FEATURES, USED, disk, pair, settle, shared_file, signals};
+use self::driver::{Driver, FEATURES, USED, disk, pair, settle, shared_file, signals, words};
 use super::{
     block::{DISCARD, FLUSH, GET_ID, HAS_FLUSH, READ, WRITE, WRITE_ZEROES},
     connection::{Disk, Ended},
-    device::LOGS_WRITES,
-    message::{Socket, kind},
+    device::{Device, LOGS_WRITES},
+    fault::Fault,
+    inflight::InflightTable,
+    message::{Message, Socket, kind},
 };
 use crate::{
     device::{DeviceInfo, Io, IoDone, LocalBlockDevice, MemDevice},
@@ -161,8 +163,7 @@ fn fenced_and_stale_guests_get_errors() {
         device.failure.set(Some(Kind::Fenced));
         sleep(A_WHILE).await;
         assert_eq!(driver.answers().await, [(0, 1)]);
-        let stale = Disk::<MemDevice>::Stale { name: "disk".to_owned(), size_bytes: DISK_BYTES };
-        driver.reconnect(stale, FEATURES).await;
+        driver.reconnect(stale_disk(), FEATURES).await;
         driver.submit(1, READ, 1, &[], 512);
         assert_eq!(driver.answers().await, [(1, 1)]);
     });
@@ -200,6 +201,59 @@ fn a_migration_logs_exactly_the_pages_that_the_device_writes() {
         let ([_, data, status], [.., other_status]) = (Driver::pages(0), Driver::pages(1));
         assert_eq!(dirty, [USED, data, status, other_status]);
     });
+}
+
+#[test]
+fn a_restarted_device_awaits_a_new_log() {
+    run(async {
+        let mut driver = Driver::start(scripted_disk(&scripted(None)), 0).await;
+        driver.call(kind::SET_LOG_BASE, &[32, 0], Some(shared_file(32).0)).await;
+        driver.call(kind::GET_VRING_BASE, &[0], None).await;
+        driver.set_up(FEATURES | LOGS_WRITES).await;
+        driver.submit(0, READ, 0, &[], 512);
+        assert_eq!(driver.answers().await, []);
+        driver.call(kind::SET_LOG_BASE, &[32, 0], Some(shared_file(32).0)).await;
+        assert_eq!(driver.answers().await, [(0, 0)]);
+    });
+}
+
+fn stale_disk() -> Disk<MemDevice> {
+    Disk::Stale { name: "disk".to_owned(), size_bytes: DISK_BYTES }
+}
+
+#[test]
+fn a_failed_flush_blocks_a_migration() {
+    run(async {
+        let mut driver = Driver::start(stale_disk(), 0).await;
+        driver.call(kind::SET_LOG_BASE, &[32, 0], Some(shared_file(32).0)).await;
+        driver.call(kind::SET_FEATURES, &[FEATURES | LOGS_WRITES], None).await;
+        driver.send(kind::GET_VRING_BASE, &[0], None);
+        sleep(A_WHILE).await;
+        settle().await;
+        assert!(driver.receive().now_or_never().is_none());
+    });
+}
+
+#[test]
+fn a_stale_client_that_only_stops_its_queue_has_not_used_its_connection() {
+    run(async {
+        let mut driver = Driver::start(stale_disk(), 0).await;
+        driver.call(kind::GET_VRING_BASE, &[0], None).await;
+        drop(driver.socket);
+        assert!(matches!(driver.back_end.await, Ok(Ended::LeftUnused)));
+    });
+}
+
+#[test]
+fn another_user_must_seal_shared_memory() {
+    let share = |file| {
+        let (payload, files) = (words(&[32, 0]), vec![file]);
+        let message = Message { kind: kind::SET_LOG_BASE, flags: 0, payload, files };
+        let info = DeviceInfo { size_bytes: DISK_BYTES, read_only: false, fast_zero: true };
+        Device::new("disk".to_owned(), false).handle(message, info)
+    };
+    assert!(matches!(share(shared_file(32).0), Err(Fault::Unsealed)));
+    assert!(share(InflightTable::create(1, 8).unwrap().0).is_ok());
 }
 
 #[test]
