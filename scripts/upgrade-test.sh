@@ -97,7 +97,25 @@ for name in chunkserver-{1,2,3} meta-{1,2,3} chunkserver-{4,5}; do
 done
 $has_level_1 || refused "$new" volume migrate v --to s3,s4,s5
 if $has_level_2; then "$new" volume unpin v >/dev/null; else refused "$new" volume unpin v; fi
+head -c 32 /dev/urandom >"$work/volume.key"
+create_encrypted=("$new" volume create secret --size 1MiB --key-file "$work/volume.key")
+if $raises_level; then refused "${create_encrypted[@]}"; fi
 "$new" cluster upgrade finalize
+
+"${create_encrypted[@]}" >/dev/null
+if ! "$old" volume key --help >/dev/null 2>&1; then
+  if "$old" volume export --help >/dev/null 2>&1; then refused "$old" volume export secret "$work/secret.raw"; fi
+  # A gateway may retry a refused attach instead of exiting.
+  timeout -k 2 5 "$old" gateway run --export secret --listen "127.0.0.1:$((base_port + 52))" \
+    --metrics-listen 127.0.0.1:0 >"$work/secret.log" 2>&1 || true
+  grep -q 'is encrypted' "$work/secret.log"
+  if $has_level_1; then
+    backup=$("$new" backup create secret --repo "$work/secrets" -o name)
+    refused "$old" backup restore "$backup" leaked --repo "$work/secrets"
+    refused "$new" volume show leaked
+  fi
+  echo "the release refuses an encrypted volume"
+fi
 
 # The released gateway and CLI must cope with the larger replica sets of a migration.
 for servers in s3,s4,s5 s1,s2,s3; do migrate "$new" $servers; done

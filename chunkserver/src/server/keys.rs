@@ -37,18 +37,20 @@ fn checksum(rows: &Rows) -> u64 {
     xxh3_64(&serde_json::to_vec(rows).expect("the rows are serialisable"))
 }
 
-/// Treats an unusable file as empty, because the other servers store the same slots.
-fn read(directory: &Path) -> Rows {
+/// Returns the rows, and whether the file is intact, if the file exists. A damaged file has no rows.
+fn read(directory: &Path) -> (Rows, Option<bool>) {
     let path = directory.join(FILE);
     let stored = match fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Rows::new(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return (Rows::new(), None),
         bytes => bytes.ok().and_then(|bytes| serde_json::from_slice::<Stored>(&bytes).ok()),
     };
     match stored {
-        Some(stored) if stored.checksum == checksum(&stored.volumes) => stored.volumes,
+        Some(stored) if stored.checksum == checksum(&stored.volumes) => {
+            (stored.volumes, Some(true))
+        }
         _ => {
-            tracing::warn!(path = %path.display(), "ignoring unreadable or corrupt key slots");
-            Rows::new()
+            tracing::warn!(path = %path.display(), "the key slots are unreadable or corrupt");
+            (Rows::new(), Some(false))
         }
     }
 }
@@ -87,13 +89,13 @@ impl KeyStore {
         }
     }
 
-    async fn rows(&self) -> Rows {
+    async fn load(&self) -> (Rows, Option<bool>) {
         let directory = self.directory.clone();
-        spawn_blocking(move || read(&directory)).await.unwrap_or_default()
+        spawn_blocking(move || read(&directory)).await.unwrap_or((Rows::new(), Some(false)))
     }
 
     async fn update(&self, control: &dyn Control) -> Result<(), Box<dyn Error>> {
-        let (mut volumes, mut is_changed) = (self.rows().await, false);
+        let (mut volumes, mut is_changed) = (self.load().await.0, false);
         loop {
             let generations = volumes.iter().map(|(&id, row)| (id, row.generation)).collect();
             let reply = control.sync_keys(rpc::SyncKeysRequest { generations }).await?;
@@ -118,13 +120,17 @@ impl KeyStore {
 
     /// The requests that report the stored slots. They must precede the last request of the server's report.
     pub(super) async fn reports(&self, server: u64, run: u64) -> Vec<rpc::ReportCopiesRequest> {
-        let rows: Vec<_> = self.rows().await.into_values().collect();
+        let (rows, keys_intact) = self.load().await;
+        let rows: Vec<_> = rows.into_values().collect();
         let report = |keys: &[rpc::VolumeKeys]| rpc::ReportCopiesRequest {
             server,
             run,
             keys: keys.to_vec(),
             ..rpc::ReportCopiesRequest::default()
         };
-        rows.chunks(VOLUMES_PER_REPORT).map(report).collect()
+        // The verdict follows the slots, so that a partial report does not count as intact.
+        let verdict =
+            keys_intact.is_some().then(|| rpc::ReportCopiesRequest { keys_intact, ..report(&[]) });
+        rows.chunks(VOLUMES_PER_REPORT).map(report).chain(verdict).collect()
     }
 }

@@ -78,11 +78,14 @@ pub(crate) enum Verb {
         /// File to create
         file: PathBuf,
     },
-    /// Finish a restore without waiting for permanently lost chunkservers
+    /// Finish a restore without permanently lost chunkservers or key slots
     FinishRestore {
         /// Lost chunkserver, which must stay offline; data stored only there is lost (repeatable)
-        #[arg(long = "without", required = true)]
+        #[arg(long = "without", required_unless_present = "without_keys")]
         without: Vec<ServerArg>,
+        /// Accept that no chunkserver has intact key slots; encrypted volumes may appear as plain ones
+        #[arg(long)]
+        without_keys: bool,
     },
     /// Transfer leadership to another meta node
     TransferLeader {
@@ -121,15 +124,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             maintenance::set_addresses(context, nodes.into_iter().map(node).collect()).await
         }
         Verb::Backup { file } => maintenance::back_up(context, &file).await,
-        Verb::FinishRestore { without } => {
-            let names: Vec<_> = without.iter().map(|ServerArg(id)| format!("s{id}")).collect();
-            context.confirm(&format!(
-                "Finish the restore without {}? Data stored only there will be lost.",
-                names.join(", ")
-            ))?;
-            let without = without.into_iter().map(|ServerArg(id)| id).collect();
-            context.cluster.finish_restore(rpc::FinishRestoreRequest { without }).await?;
-            context.output.done()
+        Verb::FinishRestore { without, without_keys } => {
+            finish_restore(context, without, without_keys).await
         }
         Verb::TransferLeader { to } => {
             let request = rpc::TransferLeaderRequest { to };
@@ -211,12 +207,36 @@ struct Info {
     restore: Option<Restore>,
 }
 
+async fn finish_restore(
+    context: &Context,
+    without: Vec<ServerArg>,
+    without_keys: bool,
+) -> Result<(), Failure> {
+    let restore = context.cluster.status(rpc::StatusRequest {}).await?.restore;
+    if !without_keys && restore.is_some_and(|restore| restore.keys_damaged) {
+        let message = "cannot finish the restore: no chunkserver has an intact key-slots.json";
+        return Err(Failure::new(Code::Conflict, message)
+            .hint("restart a server with an intact file, or accept the loss with --without-keys"));
+    }
+    let mut names: Vec<_> = without.iter().map(|ServerArg(id)| format!("s{id}")).collect();
+    names.extend(without_keys.then(|| "the damaged key slots".to_owned()));
+    context.confirm(&format!(
+        "Finish the restore without {}? Data stored only there will be lost.",
+        names.join(", ")
+    ))?;
+    let without = without.into_iter().map(|ServerArg(id)| id).collect();
+    context.cluster.finish_restore(rpc::FinishRestoreRequest { without }).await?;
+    context.output.done()
+}
+
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Restore {
     servers: u32,
     reported: Vec<u64>,
     awaited: Vec<u64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    keys_damaged: bool,
 }
 
 impl Restore {
@@ -227,7 +247,8 @@ impl Restore {
         } else {
             format!(", waiting for {}", awaited.join(" "))
         };
-        format!("{} of {}{waits}", self.reported.len(), self.servers)
+        let keys = if self.keys_damaged { ", key slots damaged" } else { "" };
+        format!("{} of {}{waits}{keys}", self.reported.len(), self.servers)
     }
 }
 
@@ -243,8 +264,8 @@ impl From<&rpc::StatusReply> for Info {
             members: s.nodes.len(),
             state_hash: s.state_hash.clone(),
             restore: s.restore.clone().map(|r| {
-                let rpc::RestoreStatus { servers, reported, awaited } = r;
-                Restore { servers, reported, awaited }
+                let rpc::RestoreStatus { servers, reported, awaited, keys_damaged } = r;
+                Restore { servers, reported, awaited, keys_damaged }
             }),
         }
     }

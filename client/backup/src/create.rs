@@ -146,7 +146,8 @@ impl Uploader<'_> {
     }
 }
 
-/// Backs up `device`, which holds the snapshot that `history` was read for.
+/// Backs up `device`, which holds the snapshot that `history` was read for. Refuses a source that has
+/// [keys](crate::Source::keys), because an ordinary handle decrypts, and the backup would label plaintext as ciphertext.
 pub async fn create(
     lock: &Lock<'_>,
     device: &impl BlockDevice,
@@ -154,7 +155,32 @@ pub async fn create(
     base: Base,
     watch: Watcher<'_>,
 ) -> Result<Backup, Error> {
+    if history.source.keys.is_some() {
+        let name = &history.source.volume;
+        let message = format!("a backup with the keys of volume {name:?} must hold ciphertext");
+        return Err(Error::new(ErrorKind::Invalid, message).hint("use `tidewater backup create`"));
+    }
+    create_stored(lock, device, history, base, watch).await
+}
+
+/// Like [`create`], for a device that returns a volume's stored bytes. The source must have
+/// [keys](crate::Source::keys) if and only if the volume is encrypted.
+pub async fn create_stored(
+    lock: &Lock<'_>,
+    device: &impl BlockDevice,
+    history: History,
+    base: Base,
+    watch: Watcher<'_>,
+) -> Result<Backup, Error> {
     let (repository, size_bytes) = (lock.repository, device.info().size_bytes);
+    // A backup must not mix plaintext with ciphertext.
+    let is_encrypted = history.source.keys.is_some();
+    let base = match base {
+        Base::Backup(earlier, _) if earlier.manifest.source.keys.is_some() != is_encrypted => {
+            Base::Objects
+        }
+        base => base,
+    };
     let Plan(plan) = Plan::of(device, &base, watch).await?;
     let planned_bytes = plan.values().map(BTreeSet::len).sum::<usize>() as u64 * CHUNK_BYTES;
     let distrusts = matches!(base, Base::Nothing);

@@ -26,7 +26,7 @@ mod store;
 mod tests;
 
 pub use catalog::{Catalog, Found};
-pub use create::{Base, create};
+pub use create::{Base, create, create_stored};
 pub use error::{Error, ErrorKind};
 pub use format::{Backup, Manifest, Origin, Source};
 pub use history::History;
@@ -34,7 +34,7 @@ pub use keys::{Key, Secret, SecretKind};
 pub use location::Location;
 pub use lock::{Access, Lock, protect};
 pub use prune::{Pruned, prune};
-pub use read::{Damage, Verified, restore, verify};
+pub use read::{Damage, Verified, restore, restore_stored, verify};
 pub use repository::Repository;
 pub use retention::Retention;
 

@@ -17,11 +17,30 @@ pub(crate) fn misfit(hash: Hash) -> Error {
     damaged(&object_path(hash), "not of the length that its position requires")
 }
 
-/// Writes a backup's data to a device of its size that reads as zeroes.
-///
-/// If the backup has [keys](crate::Source::keys), the device must come from an import with
-/// [`Encryption::Ciphertext`](tidewater_client::keys::Encryption::Ciphertext).
+/// Keeps a caller that is unaware of encrypted volumes from writing ciphertext to a plain volume.
+pub(crate) fn check_plain(backup: &Backup) -> Result<(), Error> {
+    if backup.manifest.source.keys.is_none() {
+        return Ok(());
+    }
+    let message = format!("backup {backup} is of an encrypted volume, and holds ciphertext");
+    Err(Error::new(ErrorKind::Invalid, message).hint("use `tidewater backup restore`"))
+}
+
+/// Writes a backup's data to a device of its size that reads as zeroes. Refuses the backup of an encrypted volume,
+/// which needs [`restore_stored`].
 pub async fn restore(
+    repository: &Repository,
+    backup: &Backup,
+    device: &impl BlockDevice,
+    watch: Watcher<'_>,
+) -> Result<(), Error> {
+    check_plain(backup)?;
+    restore_stored(repository, backup, device, watch).await
+}
+
+/// Like [`restore`], but also accepts a backup that has [keys](crate::Source::keys). The device must then come from an
+/// import with [`Encryption::Ciphertext`](tidewater_client::keys::Encryption::Ciphertext).
+pub async fn restore_stored(
     repository: &Repository,
     Backup { manifest, .. }: &Backup,
     device: &impl BlockDevice,

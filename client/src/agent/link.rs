@@ -13,6 +13,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tidewater_proto::{
     gate_lease::{LEASE_MS, PROBE_SUFFIX, RENEW_MS},
     meta_client::MetaError,
+    reason::Reason,
     rpc,
 };
 use tokio::{
@@ -21,7 +22,7 @@ use tokio::{
 };
 
 use super::gate::Gate;
-use crate::{Cluster, Kind, Open, Volume, relay::lease::now_ms};
+use crate::{Cluster, Kind, Open, Volume, keys::refusal, relay::lease::now_ms};
 
 pub(super) const RENEW: Duration = Duration::from_millis(RENEW_MS);
 /// Concurrent requests that place segments.
@@ -147,8 +148,18 @@ impl Link {
 
     /// Finds a missing or wrong key now, instead of during a failover.
     pub(super) async fn check_keys(&self, volumes: Vec<String>) -> Result<(), MetaError> {
-        let Some(directory) = &self.key_directory else { return Ok(()) };
         for volume in volumes {
+            let Some(directory) = &self.key_directory else {
+                let request = rpc::GetVolumeRequest { name: volume.clone() };
+                if self.cluster.get_volume(request).await.is_ok_and(|row| !row.master_id.is_empty())
+                {
+                    let message = format!(
+                        "volume {volume:?} is encrypted, but the agent has no key directory (--key-dir)"
+                    );
+                    return Err(refusal(Reason::KeyRequired, message));
+                }
+                continue;
+            };
             match self.cluster.check_key_directory(&volume, directory).await {
                 Err(error) if !error.is_transient() => return Err(error),
                 Ok(()) | Err(_) => {}

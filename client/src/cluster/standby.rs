@@ -22,8 +22,6 @@ super::service_calls! {
     standbys_client::StandbysClient:
     /// Returns one page of the volumes under a prefix, with the status of their backups or as standbys.
     list_protection(ListProtectionRequest) -> ListProtectionReply;
-    /// Creates an empty standby, or grows an existing standby of the same source. Needs feature level 3.
-    prepare_standby(PrepareStandbyRequest) -> Standby;
     /// Sets or clears the interval at which a standby is expected to receive backups.
     expect_standby(ExpectStandbyRequest) -> Empty;
     /// Makes standbys and the other members of their groups writable, with the backups that they hold. A standby with
@@ -116,6 +114,22 @@ impl StandbyWriter {
 }
 
 impl Cluster {
+    /// Creates an empty standby, or grows an existing standby of the same source. Needs feature level 3, or 4 with keys.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the leader rejects the request or does not answer in time. An unanswered request may still have taken
+    /// effect.
+    pub async fn prepare_standby(
+        &self,
+        request: rpc::PrepareStandbyRequest,
+    ) -> Result<rpc::Standby, MetaError> {
+        if request.keys.is_some() {
+            self.check_encryption_level().await?;
+        }
+        call!(self, standbys_client::StandbysClient, prepare_standby, request).await
+    }
+
     /// Lists the standbys and the promoted volumes whose names start with `prefix`.
     ///
     /// # Errors

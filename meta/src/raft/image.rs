@@ -466,6 +466,7 @@ mod tests {
             copies: vec![reported],
             fragments: Vec::new(),
             keys: Vec::new(),
+            keys_intact: None,
             servers,
             last: true,
         };

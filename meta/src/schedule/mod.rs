@@ -75,8 +75,8 @@ impl Planner {
     /// Returns the commands to propose now: at most [`COMMANDS_MAX`], followed by trash and balancing work.
     pub(crate) fn plan(&mut self, world: &World<'_>) -> Vec<Command> {
         if let Some(row) = world.state.restoring() {
-            let all_reported = missing(world.state, row, &[]) == 0;
-            return all_reported
+            let is_complete = missing(world.state, row, &[]) == 0 && !row.are_keys_damaged();
+            return is_complete
                 .then(|| Command::FinishRestore { without: Vec::new() })
                 .into_iter()
                 .collect();

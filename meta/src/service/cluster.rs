@@ -95,6 +95,7 @@ pub(super) fn status(consensus: &Consensus) -> rpc::StatusReply {
 fn restore_status(state: &State, row: &RestoreRow) -> rpc::RestoreStatus {
     rpc::RestoreStatus {
         servers: row.servers,
+        keys_damaged: row.are_keys_damaged(),
         reported: row.reported.keys().map(|server| server.0).collect(),
         awaited: awaited(state, row).into_iter().map(|server| server.0).collect(),
     }

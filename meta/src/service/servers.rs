@@ -232,6 +232,7 @@ pub(super) async fn report_copies(
     keys.retain(|row| row.generation > consensus.view().state.key_generation(VolumeId(row.volume)));
     let args = ReportCopies {
         keys,
+        keys_intact: request.keys_intact,
         server: ServerId(request.server),
         run: RunId(request.run),
         copies,

@@ -133,8 +133,10 @@ async fn prepare_standby(
     consensus: &Consensus,
     request: rpc::PrepareStandbyRequest,
 ) -> Reply<rpc::Standby> {
+    let mut volume = volumes::parse(request.volume.unwrap_or_default());
+    volume.keys = request.keys.map(super::keys::checked).transpose()?;
     let op = Op::Prepare {
-        volume: volumes::parse(request.volume.unwrap_or_default()),
+        volume,
         source: parse_source(request.source),
         may_create: access::program().is_none(),
     };

@@ -328,6 +328,9 @@ pub(crate) struct ReportCopies {
     /// Accepted at any level, because rebuilt metadata starts at level 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) keys: Vec<rpc::VolumeKeys>,
+    /// Whether the server's file of key slots is intact, if this part reports on that file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) keys_intact: Option<bool>,
     /// All servers known to the reporting server.
     pub(crate) servers: Vec<ServerId>,
     /// Whether this is the final part of the report.

@@ -274,6 +274,16 @@ pub(crate) struct RestoreRow {
     pub(crate) reported: BTreeMap<ServerId, RunId>,
     /// Servers mentioned in the reports.
     pub(crate) named: BTreeSet<ServerId>,
+    /// Whether any server's file of key slots is intact. `None` until a server reports such a file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) keys_intact: Option<bool>,
+}
+
+impl RestoreRow {
+    /// Encrypted volumes could pass for plain ones, so only an operator may finish the restore.
+    pub(crate) fn are_keys_damaged(&self) -> bool {
+        self.keys_intact == Some(false)
+    }
 }
 
 /// A replica reported during a restore.

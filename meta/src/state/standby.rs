@@ -114,10 +114,10 @@ impl Op {
                 let levels = commits.iter().map(|one| keys::required_level(one.keys.as_ref()));
                 levels.fold(feature_level::RELEASE_0_2, u32::max)
             }
-            Self::Prepare { .. }
-            | Self::Expect { .. }
-            | Self::BeginUpdate { .. }
-            | Self::Promote { .. } => feature_level::RELEASE_0_2,
+            Self::Prepare { volume, .. } => volume.required_level().max(feature_level::RELEASE_0_2),
+            Self::Expect { .. } | Self::BeginUpdate { .. } | Self::Promote { .. } => {
+                feature_level::RELEASE_0_2
+            }
         }
     }
 }

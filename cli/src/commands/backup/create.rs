@@ -107,7 +107,7 @@ async fn copy(
     if !is_listed(&snapshots(cluster, &source).await?, &source) {
         return Err(Failure::new(Code::Conflict, "the snapshot was deleted before it was read"));
     }
-    Ok(backup::create(lock, device, history, base, watch).await?)
+    Ok(backup::create_stored(lock, device, history, base, watch).await?)
 }
 
 /// Returns `None` unless the volume is encrypted.
@@ -116,7 +116,7 @@ async fn key_slots(
     volume: &rpc::Volume,
 ) -> Result<Option<rpc::KeySlots>, Failure> {
     let request = rpc::GetVolumeRequest { name: volume.name.clone() };
-    // `volume` predates the snapshot, and a standby is marked only by its first backup.
+    // `volume` predates the snapshot, and a standby's first commit may have marked the volume since.
     let now = cluster.get_volume(request.clone()).await?;
     let row = if now.master_id.is_empty() { None } else { Some(cluster.get_keys(request).await?) };
     if now.id != volume.id || row.as_ref().is_some_and(|row| row.volume != volume.id) {

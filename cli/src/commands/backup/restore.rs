@@ -94,7 +94,7 @@ async fn restore_all(
                 watch(done_bytes.get() as f64 / total_bytes as f64)
             };
             let write = async {
-                backup::restore(repository, backup, volume, &watch).await?;
+                backup::restore_stored(repository, backup, volume, &watch).await?;
                 all_written.wait().await;
                 Ok::<_, Failure>(())
             };

@@ -46,8 +46,8 @@ impl Update {
     pub(crate) async fn create_standbys(&mut self, cluster: &Cluster) -> Vec<(String, Failure)> {
         let mut refused = Vec::new();
         for member in self.members.iter_mut().filter(|member| member.is_new) {
-            let (volume, source) = (member.volume.take(), Some(source_of(&member.backup)));
-            match cluster.prepare_standby(rpc::PrepareStandbyRequest { volume, source }).await {
+            let request = preparation(member.volume.take(), &member.backup);
+            match cluster.prepare_standby(request).await {
                 Ok(_) => member.is_new = false,
                 Err(error) => {
                     let message = format!("cannot create standby {:?}: {error}", member.name);
@@ -58,6 +58,14 @@ impl Update {
         self.members.retain(|member| !member.is_new);
         refused
     }
+}
+
+fn preparation(
+    volume: Option<rpc::CreateVolumeRequest>,
+    backup: &Backup,
+) -> rpc::PrepareStandbyRequest {
+    let keys = backup.manifest.source.keys.clone();
+    rpc::PrepareStandbyRequest { volume, source: Some(source_of(backup)), keys }
 }
 
 pub(super) fn source_of(backup: &Backup) -> rpc::StandbySource {
@@ -89,8 +97,7 @@ pub(crate) async fn apply(
     let written = Box::pin(async {
         for member in &members {
             if member.volume.is_some() {
-                let (volume, source) = (member.volume.clone(), Some(source_of(&member.backup)));
-                cluster.prepare_standby(rpc::PrepareStandbyRequest { volume, source }).await?;
+                cluster.prepare_standby(preparation(member.volume.clone(), &member.backup)).await?;
             }
             writers.push(cluster.open_standby(&member.name).await?);
         }
@@ -155,7 +162,8 @@ async fn write(
     let known = base.map(|base| Known::new(base, &leftovers)).unwrap_or_default();
     let comparing = |done: f64| watch(done * COMPARISON_SHARE);
     let delta =
-        Delta::between(repository, &member.backup, writer.volume(), &known, &comparing).await?;
+        Delta::between_stored(repository, &member.backup, writer.volume(), &known, &comparing)
+            .await?;
     let data_bytes = delta.data_bytes();
     if !(delta.is_empty() && leftovers.is_empty()) {
         let fill = async |volume: &Volume, report: &dyn Fn(u64)| {

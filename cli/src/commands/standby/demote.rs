@@ -189,6 +189,7 @@ impl<'a> Demotion<'a> {
         }
         let mut followers = BTreeMap::new();
         for Pair { volume, peer } in &group {
+            check_same_master(volume, peer)?;
             if let Some(other) = followers.insert(&peer.id, &volume.name) {
                 let message =
                     format!("{other:?} and {:?} would follow the same volume", volume.name);
@@ -337,6 +338,19 @@ impl<'a> Demotion<'a> {
         }
         Ok(())
     }
+}
+
+/// The commit checks this too, but only after the comparison and the `diverged-` snapshot.
+fn check_same_master(volume: &rpc::Volume, peer: &Backup) -> Result<(), Failure> {
+    let other = peer.manifest.source.keys.as_ref().map_or("", |keys| keys.master_id.as_str());
+    let problem = match (volume.master_id.as_str(), other) {
+        (own, other) if own == other => return Ok(()),
+        ("", _) => "is of an encrypted volume",
+        (_, "") => "is of an unencrypted volume",
+        _ => "has another master key",
+    };
+    let message = format!("cannot demote {:?}: backup {peer} {problem}", volume.name);
+    Err(Failure::new(Code::Conflict, message).hint("create a new standby instead"))
 }
 
 /// Whether `peer` precedes the volume's promotion, and so says nothing about the other site's present data.

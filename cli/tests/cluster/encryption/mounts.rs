@@ -42,6 +42,7 @@ fn a_mount_outlives_its_processes_and_its_key_and_is_never_formatted_without_a_k
     host.ok("program apply ./app.toml");
     let run = "tidewater agent run app --instance a --mount v=$PWD/m --key-dir keys -- sh -c 'cksum <m/file >sum; sleep 600'";
     assert_eq!(shell.code_of(run), Some(USAGE), "an agent checks its keys when it starts");
+    assert_eq!(shell.code_of(&run.replace(" --key-dir keys", "")), Some(USAGE));
     shell.run("mkdir keys; mv b.key keys/v.key");
     let agent = shell.start(run);
     shell.await_code(&format!("printf '{MARKER}001\\n%.0s' $(seq 768) | cksum | cmp - sum"), 0);

@@ -49,6 +49,7 @@ fn backups_and_standbys_hold_ciphertext_and_the_keys_of_their_time() {
     b.ok("volume create other --size 16MiB --replicas 1 --key-file ./a.key");
     let demote = format!("standby demote other --from {id} --discard-local {repo}");
     b.refuses(&demote, CONFLICT, "another master key");
+    assert!(!b.ok("snapshot list other").to_string().contains("diverged-"));
     let master = a.master("v", 1);
     a.assert_no_secrets(&master, &[&repository, b.cluster.directory()]);
 }
@@ -86,4 +87,13 @@ fn the_chunkservers_return_the_latest_keys_to_restored_and_rebuilt_metadata() {
         site.assert_holds(name, 1, &model);
         site.cluster.kill(server).expect("killed");
     }
+
+    fs::write(format!("{directory}/key-slots.json"), "{").expect("written");
+    let node = format!("--id 13 --data-dir m13 --listen {address}");
+    shell.run(&format!("tidewater meta restore --backup rebuilt --servers 1 {node}"));
+    let _meta = shell.start(&format!("tidewater meta run {node}"));
+    site.cluster.launch(server).expect("started");
+    shell.await_code("tidewater cluster info | grep '1 of 1, key slots damaged'", 0);
+    site.refuses("cluster finish-restore --without s9", CONFLICT, "--without-keys");
+    site.run("cluster finish-restore --without-keys").expect_code(0);
 }

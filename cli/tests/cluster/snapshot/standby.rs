@@ -20,7 +20,8 @@ fn fill(cluster: &Cluster, name: &str, byte: u8, len: usize) -> StandbyWriter {
         replicas: 1,
         ..Default::default()
     };
-    let request = rpc::PrepareStandbyRequest { volume: Some(volume), source: Some(source(name)) };
+    let request =
+        rpc::PrepareStandbyRequest { volume: Some(volume), source: Some(source(name)), keys: None };
     cluster.block_on(cluster.control().prepare_standby(request)).unwrap();
     let writer = cluster.block_on(cluster.control().open_standby(name)).unwrap();
     let write = async |volume: &Volume, _: &dyn Fn(u64)| {

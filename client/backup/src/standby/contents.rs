@@ -184,7 +184,21 @@ pub struct Delta<'a> {
 
 impl<'a> Delta<'a> {
     /// Compares `device` with `backup`. Beyond the backup's end, a larger device is compared with zeroes.
+    /// Refuses the backup of an encrypted volume, which needs [`Self::between_stored`].
     pub async fn between(
+        repository: &'a Repository,
+        backup: &'a Backup,
+        device: &impl BlockDevice,
+        known: &Known,
+        watch: Watcher<'_>,
+    ) -> Result<Self, Error> {
+        crate::read::check_plain(backup)?;
+        Self::between_stored(repository, backup, device, known, watch).await
+    }
+
+    /// Like [`Self::between`], for a device that transfers stored bytes. The standby must receive the backup's
+    /// [keys](crate::Source::keys).
+    pub async fn between_stored(
         repository: &'a Repository,
         backup: &'a Backup,
         device: &impl BlockDevice,

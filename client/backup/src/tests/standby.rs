@@ -187,3 +187,28 @@ proptest! {
         }
     }
 }
+
+#[tokio::test]
+async fn ciphertext_passes_only_through_the_functions_for_stored_bytes() {
+    let (f, disk) = (Fixture::new().await, device(&[(0, 1)]).await);
+    let keys = tidewater_client::rpc::KeySlots { master_id: "m".into(), slots: vec!["s".into()] };
+    let source = crate::Source { keys: Some(keys), ..Default::default() };
+    let work = async |lock: &crate::Lock<'_>| {
+        let history = crate::History::read(lock, source.clone()).await?;
+        let refused = crate::create(lock, &disk, history, Base::Objects, QUIET).await;
+        assert_eq!(refused.unwrap_err().kind, ErrorKind::Invalid);
+        let history = crate::History::read(lock, source.clone()).await?;
+        crate::create_stored(lock, &disk, history, Base::Objects, QUIET).await
+    };
+    let held = crate::Lock::hold(&f.repository, crate::Access::Backup, false, work);
+    let backup = Box::pin(held).await.unwrap();
+    let (target, known) = (MemDevice::new(SIZE), Known::default());
+    let refused = crate::restore(&f.repository, &backup, &target, QUIET).await;
+    assert_eq!(refused.unwrap_err().kind, ErrorKind::Invalid);
+    let refused = Delta::between(&f.repository, &backup, &target, &known, QUIET).await;
+    assert!(refused.is_err_and(|error| error.kind == ErrorKind::Invalid));
+
+    let plain = device(&[(0, 2)]).await;
+    let next = f.create(&plain, Base::Backup(Box::new(backup), Vec::new())).await;
+    f.assert_restores(&next, &plain).await;
+}

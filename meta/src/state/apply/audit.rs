@@ -268,6 +268,7 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
             copies,
             fragments: Vec::new(),
             keys: Vec::new(),
+            keys_intact: None,
             servers,
             last: true,
         }));

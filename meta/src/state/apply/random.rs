@@ -8,6 +8,7 @@ use tidewater_proto::{
     erasure::{BASES_MAX, BaseState, Coding, Policy, Scheme},
     ids::{Epoch, ReplicaId, Revision, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{SegmentRecord, SetChange},
+    rpc,
 };
 
 use super::apply;
@@ -15,8 +16,8 @@ use crate::{
     state::{
         State,
         command::{
-            Active, AddLearner, Attach, ChangeSet, Command, CreateSegment, LearnerSource, Proposal,
-            Terms,
+            Active, AddLearner, Attach, ChangeSet, Command, CreateSegment, CreateVolume,
+            LearnerSource, Proposal, Terms,
         },
         erasure::{self, Change},
         handover, migration, quota,
@@ -91,6 +92,16 @@ fn standby_command(name: String, kind: u8) -> Command {
     })
 }
 
+/// Creates an encrypted volume, or sets slots, which may be stale or belong to another master key.
+fn keys_command(name: &str, id: u64, generation: u64, kind: u8) -> Command {
+    let master_id = if kind == 2 { "other" } else { "m" }.to_owned();
+    let keys = (kind != 3).then(|| rpc::KeySlots { master_id, slots: vec![kind.to_string()] });
+    match kind {
+        0 | 1 => Command::CreateVolume(CreateVolume { keys, ..volume(name, 3) }),
+        _ => Command::SetKeys(rpc::VolumeKeys { volume: id, generation, keys }),
+    }
+}
+
 fn backup_command(name: String, kind: u8) -> Command {
     use crate::state::backup::{Coverage, LastBackup, Op, Problem, Report, Stored};
     let location = "far".to_owned();
@@ -154,6 +165,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (name(), prop::option::of(0..640 * MIB)).prop_map(|(prefix, limit_bytes)| Step::Fixed(Command::Quota(quota::Op::Prefix { prefix, limit_bytes }))),
         1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(standby_command(name, kind))),
         1 => (name(), 0_u8..7).prop_map(|(name, kind)| Step::Fixed(backup_command(name, kind))),
+        2 => (name(), 1_u64..4, 1_u64..3, 0_u8..8).prop_map(|(name, id, generation, kind)| Step::Fixed(keys_command(&name, id, generation, kind))),
         3 => attach.prop_map(Step::Fixed),
         4 => (name(), 1_u64..5, 0_u8..10).prop_map(|(name, id, kind)| Step::Fixed(handover_command(name, id, kind))),
         1 => (1_u64..9, 0_u64..9).prop_map(|(s, t)| Step::Fixed(Command::AttachReady { session: SessionId(s), token: Token(t) })),

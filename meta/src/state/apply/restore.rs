@@ -149,6 +149,8 @@ pub(super) fn report(step: &mut Step<'_>, args: &ReportCopies) -> Outcome {
         return Ok(Applied::Unchanged);
     };
     row.named.extend(args.servers.iter().copied());
+    // One intact file suffices, because every server stores all slots.
+    row.keys_intact = row.keys_intact.max(args.keys_intact);
     if args.last {
         row.reported.insert(server, run);
     }

@@ -226,6 +226,7 @@ fn restored(mut backup: World, stored: &[(ServerId, FragmentDescription)]) -> Wo
             copies: member.into_iter().collect(),
             fragments: own.map(|(_, description)| description.clone()).collect(),
             keys: Vec::new(),
+            keys_intact: None,
             servers: Vec::new(),
             last: true,
         };

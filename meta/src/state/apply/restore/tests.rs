@@ -63,6 +63,7 @@ fn report(world: &mut World, server: u64, copies: Vec<CopyReport>) -> Outcome {
         copies,
         fragments: Vec::new(),
         keys: Vec::new(),
+        keys_intact: None,
         servers,
         last: true,
     };
@@ -106,6 +107,34 @@ fn nothing_is_decided_before_every_server_has_reported_what_it_holds() {
     world.run(Command::FinishRestore { without: Vec::new() }).expect("all servers have reported");
     world.run(attach).expect("serves again");
     assert_eq!(world.run(Command::FinishRestore { without: Vec::new() }), Ok(Applied::Unchanged));
+}
+
+#[test]
+fn keys_count_as_damaged_until_one_server_has_an_intact_file() {
+    let mut world = restored();
+    let reports = [
+        (None, false),
+        (Some(false), true),
+        (None, true),
+        (Some(true), false),
+        (Some(false), false),
+    ];
+    for (keys_intact, is_damaged) in reports {
+        let (copies, fragments, keys, servers) = Default::default();
+        let (server, run) = (ServerId(1), RunId(1));
+        let args = ReportCopies {
+            server,
+            run,
+            copies,
+            fragments,
+            keys,
+            keys_intact,
+            servers,
+            last: false,
+        };
+        world.run(Command::ReportCopies(args)).expect("registered");
+        assert_eq!(world.state.restoring().expect("restoring").are_keys_damaged(), is_damaged);
+    }
 }
 
 #[test]

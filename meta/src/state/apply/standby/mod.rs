@@ -155,8 +155,10 @@ fn check_member(state: &State, commit: &Commit) -> Result<(), Rejected> {
         return Err(Rejected::invalid("the backup's id, group or lineage is invalid or too long"));
     }
     let attachment = attachments::find(state, *session)?;
-    // The first backup decides whether a new standby is encrypted.
-    if state.standby(*volume).is_none_or(|row| row.held.is_some()) {
+    // Only a standby that awaits its first backup has no data of its own. An unverified standby may have been promoted.
+    let is_empty =
+        state.standby(*volume).is_some_and(|row| row.phase == Phase::Dirty && row.held.is_none());
+    if !is_empty {
         keys::check_same_master(state, *volume, keys.as_ref())?;
     }
     match attachment.standby_role.filter(|_| attachment.volume == *volume) {

@@ -204,6 +204,22 @@ fn standby_refuses_changes_and_serves_only_complete_backups() {
 }
 
 #[test]
+fn new_standby_has_its_keys_at_once_and_keeps_them_when_unverified() {
+    let keys = tidewater_proto::rpc::KeySlots { master_id: "m".into(), slots: vec!["s".into()] };
+    let volume = CreateVolume { keys: Some(keys), ..volume("c", 1) };
+    let prepare = Command::Standby(Op::Prepare { volume, source: source("c"), may_create: true });
+    let refusal = World::at_level(3, 1).run(prepare.clone()).unwrap_err();
+    assert!(refusal.to_string().contains("feature level 4"), "{refusal}");
+    let mut site = Site::new();
+    site.run(prepare).unwrap();
+    assert_eq!(site.world.state.master_id(site.id("c")), "m");
+    begin_restore(&mut site.world.state);
+    let commit = site.begin("c", Role::Demote, 2).unwrap();
+    let refusal = check_member(&site.world.state, &commit).unwrap_err();
+    assert!(refusal.to_string().contains("become unencrypted"), "{refusal}");
+}
+
+#[test]
 fn reader_keeps_its_backup_until_its_next_process_replaces_it() {
     let mut site = Site::new();
     let read = |site: &Site| -> Vec<_> {
