@@ -11,8 +11,9 @@
 #![doc = include_str!("../examples/clone.rs")]
 //! ```
 //!
-//! [`Open::exclusive`] fails while another writer is attached. [`Open`] also has shared and read-only modes, and
-//! options for reopening a volume after a crash.
+//! [`Open::exclusive`] fails while another writer is attached. Unless it is [expiring](Open::expiring), an attachment
+//! outlasts a process that exits without closing the volume, so that a pause never costs a service its disk. Such a
+//! service reopens the volume with [`Open::program`] and [`Open::take_over_own`].
 //!
 //! # Use a volume like a file
 //!

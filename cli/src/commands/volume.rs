@@ -263,7 +263,13 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Resize { name, size } => resize(context, name, size).await,
         Verb::Rename { name, to } => {
             let request = rpc::RenameVolumeRequest { name, to };
-            show(context, &context.cluster.rename_volume(request).await?)
+            let renamed = context.cluster.rename_volume(request).await?;
+            if !renamed.attachments.is_empty() {
+                eprintln!(
+                    "warning: the volume is attached; a gateway's client that reconnects under the old name loses its disk"
+                );
+            }
+            show(context, &renamed)
         }
         Verb::Delete { name, keep } => delete(context, name, keep).await,
         Verb::Key(verb) => Box::pin(key::run(context, verb)).await,

@@ -177,6 +177,12 @@ async fn serve(
     let (state, one_client) = (state_directory(&file), file.one_client);
     let vhost_user = file.vhost_user_dir.clone().map(VhostUserDirectory::new);
     let key_directory = file.key_dir.clone();
+    if let Some(path) = key_directory.as_ref().filter(|path| !path.is_dir()) {
+        tracing::warn!(
+            ?path,
+            "key-dir is not a directory; encrypted volumes are refused until it exists"
+        );
+    }
     let config = library_config(file, !inherited.is_empty());
     let (lists, reloads) = mpsc::channel(1);
     let mut gateway = match template {

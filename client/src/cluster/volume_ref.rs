@@ -135,7 +135,7 @@ impl VolumeRef {
     ///
     /// # Errors
     ///
-    /// Fails if the snapshot does not exist or has clones.
+    /// Fails if the snapshot does not exist or has clones, including those in the trash.
     pub async fn delete_snapshot(&self, name: &str) -> Result<(), Error> {
         let request = rpc::SnapshotRequest { volume: self.name.clone(), name: name.to_owned() };
         self.cluster.delete_snapshot(request).await?;
@@ -146,7 +146,7 @@ impl VolumeRef {
     ///
     /// # Errors
     ///
-    /// Fails if the volume does not exist, is attached, or has clones.
+    /// Fails if the volume does not exist, is attached, or has clones, including those in the trash.
     pub async fn delete(&self) -> Result<(), Error> {
         let request = rpc::DeleteVolumeRequest { name: self.name.clone(), keep_seconds: 0 };
         self.cluster.delete_volume(request).await?;

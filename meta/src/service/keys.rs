@@ -52,7 +52,7 @@ pub(super) fn labelled(state: &State, name: &str) -> Option<VolumeId> {
 
 fn not_encrypted(state: &State, volume: VolumeId) -> Rejected {
     let name = state.volume_name(volume);
-    Rejected::invalid(format!("a key was given, but volume {name:?} is not encrypted"))
+    Rejected::invalid(format!("volume {name:?} is not encrypted, and has no keys"))
         .because(Reason::WrongKey)
 }
 
@@ -61,9 +61,10 @@ pub(super) fn admit(state: &State, volume: VolumeId, unlocked: &str) -> Result<(
     let (problem, reason) = match (state.master_id(volume), unlocked) {
         (own, _) if own == unlocked => return Ok(()),
         ("", _) => return Err(not_encrypted(state, volume)),
-        (_, "") => {
-            ("and needs its key and a client of release 0.3.0 or later", Reason::KeyRequired)
-        }
+        (_, "") => (
+            "and needs its key, which clients before release 0.3.0 cannot use",
+            Reason::KeyRequired,
+        ),
         _ => ("with another key than the client has", Reason::WrongKey),
     };
     let name = state.volume_name(volume);

@@ -133,10 +133,10 @@ impl From<MetaError> for Failure {
                 "check the current state with `show`, `list` or `attach list`, then retry",
             ),
             MetaCode::Invalid if error.reason() == Reason::KeyRequired => failure.hint(
-                "give --key-file or --passphrase-file; a gateway or an agent takes --key-dir",
+                "give --key-file or --passphrase-file; a gateway or an agent needs VOLUME.key or VOLUME.passphrase in its --key-dir",
             ),
             MetaCode::Invalid if error.reason() == Reason::WrongKey => {
-                failure.hint("`tidewater volume key list` shows the keys of an encrypted volume")
+                failure.hint("`tidewater volume list` shows which volumes are encrypted, and `volume key list` shows their keys")
             }
             MetaCode::Invalid => failure.hint("run the command with --help to see valid arguments"),
             MetaCode::Internal if error.is_denied() => failure

@@ -141,6 +141,17 @@ pub(crate) async fn run(context: &Context, args: DiskArgs) -> Result<(), Failure
         };
         views.push(DiskView { disk, emulator: emulator.clone(), xml, qemu_arguments });
     }
+    if !is_nbd && context.output.format == Format::Table {
+        let setting = match args.format {
+            Syntax::Libvirt => {
+                "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>"
+            }
+            Syntax::Qemu => {
+                "-object memory-backend-memfd,id=ram,size=SIZE,share=on -machine memory-backend=ram"
+            }
+        };
+        eprintln!("note: the guest must share its memory with the gateway: {setting}");
+    }
     match args.format {
         _ if context.output.format != Format::Table => context.output.list(&views),
         Syntax::Libvirt => {

@@ -86,6 +86,11 @@ fn sockets_are_requested_restored_and_subject_to_admission() {
     shell.run(&format!(
         "{options} 9.1 | grep 'reconnect=1'; {options} 9.2 | grep reconnect-ms=1000"
     ));
+
+    // The first client was cut off. It must get a failing disk instead of waiting for a name that is gone.
+    shell.run("tidewater volume rename prod/web other 2>&1 | grep 'loses its disk'");
+    let _gateway = start();
+    assert!(open("prod%2Fweb", false).is_ok());
 }
 
 /// A number of faults, which the environment `variable` can change.

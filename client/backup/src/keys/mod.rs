@@ -17,7 +17,8 @@ pub(crate) const KEYS: &str = "keys";
 
 pub(crate) fn not_encrypted(name: &str) -> Error {
     Error::new(ErrorKind::Conflict, format!("repository {name} is not encrypted")).hint(
-        "only a new repository can be encrypted; if this one was, its files have been replaced",
+        "only a new repository can be encrypted; if this one was, its files have been replaced. \
+         The backups of an encrypted volume need no key",
     )
 }
 

@@ -203,6 +203,10 @@ impl Client<'_> {
             if found.is_ok() || has_hung_up() || !store.read(name, |r| r.reconnects(self.id)) {
                 return found;
             }
+            // QEMU stalls the entire guest while it waits, so a volume that is gone must fail only its own disk.
+            if store.read(name, |record| record.is_missing) {
+                store.update(name, ExportRecord::invalidate);
+            }
             sleep(RETRY_DELAY).await;
         }
     }

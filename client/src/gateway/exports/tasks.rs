@@ -75,6 +75,22 @@ impl Tasks<'_> {
         may_fence_silent: bool,
         others: &[Rc<ExportHandle>],
     ) -> Result<Rc<ExportHandle>, GatewayError> {
+        let attached = self.open(export, may_fence_silent, others).await;
+        if let Err(GatewayError::Open(OpenError::Meta { source, .. })) = &attached
+            && source.code == MetaCode::NotFound
+            && self.store.read(export.name(), ExportRecord::awaits_reconnect)
+        {
+            self.store.update(export.name(), |record| record.is_missing = true);
+        }
+        attached
+    }
+
+    async fn open(
+        self,
+        export: &ExportConfig,
+        may_fence_silent: bool,
+        others: &[Rc<ExportHandle>],
+    ) -> Result<Rc<ExportHandle>, GatewayError> {
         self.check_other(others, export).await?;
         let Self { settings, metrics, loops, store, stop } = self;
         let mut open =

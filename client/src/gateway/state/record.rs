@@ -63,6 +63,9 @@ pub(crate) struct ExportRecord {
     /// The largest size that was reported to a client.
     #[serde(default)]
     pub(crate) size_bytes: u64,
+    /// Whether the last attach for a client that may reconnect found no volume with the export's name.
+    #[serde(skip)]
+    pub(crate) is_missing: bool,
     entries: Vec<Entry>,
     /// The export's request count when its current client connected.
     #[serde(skip)]
@@ -91,7 +94,7 @@ impl ExportRecord {
             self.invalidate();
         }
         self.awaits_first_client |= self.version != version;
-        (self.version, self.is_held) = (version, true);
+        (self.version, self.is_held, self.is_missing) = (version, true, false);
     }
 
     /// Marks every recorded client as stale. Open connections continue until they end.

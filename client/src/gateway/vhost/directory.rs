@@ -83,7 +83,7 @@ impl VhostUserDirectory {
             Ok(_) if reply == CREATED => Ok(path),
             Ok(_) => Err(io::Error::other(reply)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                Err(io::ErrorKind::TimedOut.into())
+                Err(io::Error::new(io::ErrorKind::TimedOut, "the gateway did not answer in time"))
             }
             Err(error) => Err(error),
         }

@@ -4,7 +4,9 @@ use std::io;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Fault {
-    #[error("address {0:#x} is not in shared memory")]
+    #[error(
+        "address {0:#x} is not in shared memory; the guest's memory must be a memfd with share=on"
+    )]
     Unmapped(u64),
     #[error("a shared structure is misaligned or too small")]
     Layout,
