@@ -288,7 +288,10 @@ fn the_postgresql_guide_runs() {
     // The checks and probes must leave nothing in the log of a server that is up.
     let printed = shell.printed();
     let is_noise = |line: &&str| line.contains("FATAL") && !line.contains("the database system is");
-    assert_eq!(printed.lines().filter(is_noise).collect::<Vec<_>>(), [""; 0]);
+    // A shutdown aborts a check that is still authenticating, and logs that under various messages.
+    let runs = printed.split("starting PostgreSQL");
+    let before_shutdown = runs.filter_map(|run| run.split("received fast shutdown").next());
+    assert_eq!(before_shutdown.flat_map(str::lines).filter(is_noise).collect::<Vec<_>>(), [""; 0]);
     let shown = run(&cluster, &["program", "show", "pg"]).expect_code(0).stdout;
     assert!(shown.contains(r#""reason": """#) && !shown.contains(r#""lastChange": """#), "{shown}");
 }
