@@ -43,6 +43,11 @@ fn open(cluster: &Cluster, volume: &str, host: &str) -> blocking::Disk<Volume> {
     blocking::Cluster::connect(cluster.endpoints()).unwrap().open(volume, options).unwrap()
 }
 
+/// The id of the server on the host `hN`. Ids follow the order of registration, which varies.
+fn server_on(cluster: &Cluster, host: usize) -> u64 {
+    cluster.server(Daemon::Chunkserver(host - 1)).unwrap().id
+}
+
 fn table(cluster: &Cluster, command: &str) -> String {
     let flags = ["--endpoint", &cluster.endpoints()[0]];
     tidewater(&command.split(' ').chain(flags).collect::<Vec<_>>()).expect_code(0).stdout
@@ -172,12 +177,13 @@ async fn run_supervised(endpoints: Vec<String>) {
 fn a_secondary_is_copied_to_the_host_of_a_supervised_programs_standby() {
     let mut cluster = start(4);
     run(&cluster, "predict set --probation 500ms").expect_code(0);
-    run(&cluster, "node cordon s4").expect_code(0);
+    let [active, standby] = [1, 4].map(|host| server_on(&cluster, host));
+    run(&cluster, &format!("node cordon s{standby}")).expect_code(0);
     let volume = cluster.create_volume("shop", SEGMENT, 3, rpc::Durability::Sync).unwrap().id;
     let disk = open(&cluster, "shop", "h1");
     disk.write_at(0, vec![7; 4096]).unwrap();
     disk.close().unwrap();
-    run(&cluster, "node uncordon s4").expect_code(0);
+    run(&cluster, &format!("node uncordon s{standby}")).expect_code(0);
     let spec = rpc::ProgramSpec {
         name: "db".to_owned(),
         volumes: vec!["shop".to_owned()],
@@ -202,7 +208,7 @@ fn a_secondary_is_copied_to_the_host_of_a_supervised_programs_standby() {
                 .find(|m| m.server == server)
                 .map(|m| m.replica == segment.primary)
         };
-        (segment.members.len() == 3 && [1, 4].map(role) == [Some(true), Some(false)])
+        (segment.members.len() == 3 && [active, standby].map(role) == [Some(true), Some(false)])
             .then_some(())
             .ok_or(format!("{segment:?}"))
     });
@@ -224,13 +230,13 @@ struct WorkingSet {
 }
 
 impl WorkingSet {
-    fn create(cluster: &Cluster, name: &str, chunks: u64, server: u64) -> Self {
+    fn create(cluster: &Cluster, name: &str, chunks: u64, host: usize) -> Self {
         let id = cluster.create_volume(name, chunks << 20, 3, rpc::Durability::Sync).unwrap().id;
-        let disk = open(cluster, name, &format!("h{server}"));
+        let disk = open(cluster, name, &format!("h{host}"));
         for chunk in 0..chunks {
             disk.write_at(chunk << 20, vec![7; 1 << 20]).unwrap();
         }
-        move_primary(cluster, id, 0, server);
+        move_primary(cluster, id, 0, server_on(cluster, host));
         Self { id, chunks, disk }
     }
 
