@@ -146,7 +146,11 @@ fn rides_out(outage: Duration) {
     let second = stage.redirect("--tcp=kv", None);
     stage.signal(&program.active_instance, Signal::KILL, |line| line.starts_with(REDIS));
     assert!(client.receive().is_err());
+    // The exiting process closes its listener after this connection, so it may accept the next one and then reset it.
     client = Client::connect(second, LIMIT);
+    if client.call("GET n").is_err() {
+        client = Client::connect(second, LIMIT);
+    }
     increment(&mut client, moment);
     stage.cluster.restart(META).expect("restarted");
     stage.serving(0, 1);
