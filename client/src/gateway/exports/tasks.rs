@@ -75,7 +75,7 @@ impl Tasks<'_> {
         may_fence_silent: bool,
         others: &[Rc<ExportHandle>],
     ) -> Result<Rc<ExportHandle>, GatewayError> {
-        let attached = self.open(export, may_fence_silent, others).await;
+        let attached = self.try_attach(export, may_fence_silent, others).await;
         if let Err(GatewayError::Open(OpenError::Meta { source, .. })) = &attached
             && source.code == MetaCode::NotFound
             && self.store.read(export.name(), ExportRecord::awaits_reconnect)
@@ -85,7 +85,7 @@ impl Tasks<'_> {
         attached
     }
 
-    async fn open(
+    async fn try_attach(
         self,
         export: &ExportConfig,
         may_fence_silent: bool,
