@@ -45,7 +45,7 @@ fn open(cluster: &Cluster, volume: &str, host: &str) -> blocking::Disk<Volume> {
 
 /// The id of the server on the host `hN`. Ids follow the order of registration, which varies.
 fn server_on(cluster: &Cluster, host: usize) -> u64 {
-    cluster.server(Daemon::Chunkserver(host - 1)).unwrap().id
+    cluster.server(Daemon::Chunkserver(host - 1)).unwrap().address.unwrap().server
 }
 
 fn table(cluster: &Cluster, command: &str) -> String {
