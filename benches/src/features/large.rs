@@ -38,7 +38,7 @@ use crate::{
 const VOLUME: &str = "large";
 const SERVER: Daemon = Daemon::Chunkserver(0);
 const DEPTH: usize = 32;
-/// The written data is discarded after this many writes, which bounds the disk space.
+/// The benchmark frees its written blocks after this many writes, to bound its use of disk space.
 const WRITES_PER_PASS: u64 = 400_000;
 const PASS_LIMIT: Duration = Duration::from_mins(10);
 const POLL: Duration = Duration::from_millis(50);
@@ -169,7 +169,7 @@ fn discard_data(directory: &Path) -> anyhow::Result<()> {
     Ok(fallocate(&file, hole, CHUNK_BYTES, file.metadata()?.len() - CHUNK_BYTES)?)
 }
 
-/// The running chunkserver and its volume.
+/// The chunkserver under test, and the open volume through which the benchmark sends requests.
 struct Server<'a> {
     runtime: &'a Runtime,
     volume: Volume,

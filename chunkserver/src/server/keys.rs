@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// A volume's slots take up to 32 KiB.
 const VOLUMES_PER_REPORT: usize = 64;
 
-/// By volume id.
+/// The key slots of each encrypted volume, by volume id.
 type Rows = BTreeMap<u64, rpc::VolumeKeys>;
 
 #[derive(Serialize, Deserialize)]

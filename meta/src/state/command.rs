@@ -325,7 +325,8 @@ pub(crate) struct ReportCopies {
     pub(crate) copies: Vec<CopyReport>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) fragments: Vec<FragmentDescription>,
-    /// Accepted at any level, because rebuilt metadata starts at level 0.
+    /// The key slots that the server has stored. They are accepted at any feature level, because rebuilt metadata starts
+    /// at level 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) keys: Vec<rpc::VolumeKeys>,
     /// Whether the server's file of key slots is intact, if this part reports on that file.

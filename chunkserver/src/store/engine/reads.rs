@@ -264,7 +264,8 @@ impl Reads {
         own.unwrap_or(&mut self.reader).give(job);
     }
 
-    /// Looks up an uncached row for a read through the ring, or returns the job if the ring cannot serve it.
+    /// Looks up an uncached chunk row in the catalog, so that the data can then be read with `io_uring`. Returns the job
+    /// if `io_uring` cannot serve the read.
     fn locate(&mut self, contents: &Contents, job: Job, alone: bool) -> Result<(), Job> {
         let mapped = contents.mapped(job.replica, job.chunk);
         let device = mapped.and_then(|mapped| contents.store.device(mapped.device?));

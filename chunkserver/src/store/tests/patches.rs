@@ -43,7 +43,7 @@ fn released(world: &World) -> Driver {
     driver
 }
 
-/// Like [`released`], after the first chunk has been converted and then patched.
+/// Upgrades the store of [`released`], and writes to its first chunk so that the chunk's row has a base and a patched head.
 fn patched(world: &World) -> Driver {
     let mut driver = released(world);
     driver.step(&Op::Upgrade);

@@ -59,7 +59,7 @@ pub(super) enum Command {
 }
 
 impl Command {
-    /// The memory that the command needs while it runs.
+    /// The size of the buffer that the command holds while it is in flight.
     pub(super) fn cost_bytes(&self) -> u64 {
         match self {
             Self::Read { len, .. } => *len,
@@ -102,7 +102,8 @@ pub(super) fn config(size_bytes: u64) -> Vec<u8> {
     config
 }
 
-/// Fails only if the chain is not a request at all. A bad request is refused with a status.
+/// Parses a descriptor chain as a virtio-blk request. A malformed chain is an error, which stops its queue. An invalid
+/// request becomes a refusal, which the guest receives as an error status.
 pub(super) fn parse(chain: &Chain, memory: &Memory, size_bytes: u64) -> Result<Command, Fault> {
     let mut header = [0; HEADER_BYTES];
     chain.readable.read(memory, 0, &mut header)?;
