@@ -57,11 +57,44 @@ impl Entry {
     }
 }
 
+/// Words in a bitmap of the chunks below the snapshot area.
+const WORDS: usize = SNAPSHOT_AREA.start as usize / 64;
+
+/// Computes the position of a chunk below the snapshot area in the sorted index. The indexes of a large server exceed
+/// the processor's caches, so each step of a binary search would wait for memory.
+#[derive(Clone, Debug, Default)]
+struct Ranks {
+    present: [u64; WORDS],
+    /// Number of chunks in all earlier words of `present`.
+    before: [u16; WORDS],
+}
+
+impl Ranks {
+    /// Adds an absent chunk, or removes a present one.
+    fn toggle(&mut self, chunk: u32) {
+        let (index, bit) = (chunk as usize / 64, 1 << (chunk % 64));
+        let Some(word) = self.present.get_mut(index) else { return };
+        *word ^= bit;
+        for count in &mut self.before[index + 1..] {
+            *count = if *word & bit == 0 { *count - 1 } else { *count + 1 };
+        }
+    }
+
+    /// Returns the result of a binary search for `chunk`, or `None` in the snapshot area.
+    fn find(&self, chunk: u32) -> Option<Result<usize, usize>> {
+        let (index, bit) = (chunk as usize / 64, 1 << (chunk % 64));
+        let word = self.present.get(index)?;
+        let at = usize::from(self.before[index]) + (word & (bit - 1)).count_ones() as usize;
+        Some(if word & bit == 0 { Err(at) } else { Ok(at) })
+    }
+}
+
 /// Index of one replica's destaged chunks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ChunkIndex {
     /// Sorted by chunk number.
     all: Vec<Entry>,
+    ranks: Ranks,
     /// Number of chunks that hold data.
     pub(super) stored: u64,
 }
@@ -80,6 +113,7 @@ impl ChunkIndex {
                     self.all.reserve_exact(GROWTH_MIN.max(self.all.len() / 8));
                 }
                 self.all.insert(at, entry);
+                self.ranks.toggle(chunk);
             }
         }
     }
@@ -87,6 +121,7 @@ impl ChunkIndex {
     pub(super) fn remove(&mut self, chunk: u32) {
         if let Ok(at) = self.find(chunk) {
             self.stored -= u64::from(self.all.remove(at).mapped().data);
+            self.ranks.toggle(chunk);
         }
     }
 
@@ -116,7 +151,8 @@ impl ChunkIndex {
 
     /// Returns the index of `chunk`, or its insertion point.
     fn find(&self, chunk: u32) -> Result<usize, usize> {
-        self.all.binary_search_by_key(&chunk, |entry| entry.chunk())
+        let search = || self.all.binary_search_by_key(&chunk, |entry| entry.chunk());
+        self.ranks.find(chunk).unwrap_or_else(search)
     }
 }
 
@@ -133,9 +169,15 @@ mod tests {
         parts.prop_map(|(at, data, device)| Mapped { changed: Sequence(at), data, device })
     }
 
+    /// The narrow ranges make chunks repeat, around the ends of the bitmap's first and last words.
+    fn chunk() -> impl Strategy<Value = u32> {
+        let end = SNAPSHOT_AREA.start;
+        prop_oneof![60..68_u32, end - 4..end + 4, 0..end, 0..CHUNKS]
+    }
+
     proptest! {
         #[test]
-        fn chunks_are_a_map(changes in vec((0..CHUNKS, proptest::option::of(mapped())), 0..200)) {
+        fn chunks_are_a_map(changes in vec((chunk(), proptest::option::of(mapped())), 0..200)) {
             let (mut chunks, mut model) = (ChunkIndex::default(), BTreeMap::new());
             for (chunk, change) in changes {
                 if let Some(mapped) = change {

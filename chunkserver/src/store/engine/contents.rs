@@ -144,7 +144,7 @@ impl Contents {
         let Some(state) = self.replicas.get(&replica) else { return 0 };
         let is_stored = |chunk| state.chunks.get(chunk).is_some_and(|mapped| mapped.data);
         let changed = self.overlay.layers().flat_map(|layer| layer.chunks(replica));
-        let new = changed.filter(|(chunk, over)| over.has_data() && !is_stored(*chunk));
+        let new = changed.filter(|(chunk, over)| !is_stored(*chunk) && over.has_data());
         state.chunks.stored + new.map(|(chunk, _)| chunk).collect::<BTreeSet<_>>().len() as u64
     }
 
