@@ -283,7 +283,7 @@ impl Store {
         let (catalog, survey) = catalog::open_or_salvage(
             &config.dir.join("catalog"),
             config.catalog_tuning(),
-            index::survey,
+            index::survey_concurrently,
         )?;
         let host = HostSpace::new(&config);
         let catalog = catalog.waiting_for_space(&host);

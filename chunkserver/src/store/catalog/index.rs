@@ -17,7 +17,7 @@ use tidewater_proto::ids::{ReplicaId, Sequence};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
-    Batch, Catalog, CatalogError, EachRow,
+    Batch, Catalog, CatalogError, EachRow, RocksCatalog,
     patch::{self, Head},
     rows::{self, BadRow, CHUNK_PREFIX, ChunkRow, INDEX_PREFIX, Marker, Owner, Place, ReplicaRow},
 };
@@ -253,14 +253,37 @@ pub(crate) struct Survey {
 /// while the catalog can still be salvaged. A malformed row's slot counts as free, because its replica is
 /// abandoned.
 pub(crate) fn survey(catalog: &dyn Catalog) -> Result<Survey, CatalogError> {
-    let mut used: BTreeMap<u16, Vec<u32>> = BTreeMap::new();
-    let mut note = |row: &[u8]| {
-        if let Some(Mapping { place: Some(place), mixed, .. }) = Mapping::decode(row) {
-            let used = used.entry(place.device).or_default();
-            used.push(place.slot);
-            used.extend(mixed);
-        }
-    };
+    survey_with(catalog, || {
+        let mut used = SlotLists::new();
+        catalog.scan(INDEX_PREFIX, &mut |_, row| {
+            note_slots(&mut used, row);
+            Ok(())
+        })?;
+        Ok(vec![used])
+    })
+}
+
+/// Like [`survey`], but reads the index on several threads.
+pub(crate) fn survey_concurrently(catalog: &RocksCatalog) -> Result<Survey, CatalogError> {
+    survey_with(catalog, || catalog.scan_concurrently(INDEX_PREFIX, note_slots))
+}
+
+/// Slots by device, unsorted and with repetitions.
+type SlotLists = BTreeMap<u16, Vec<u32>>;
+
+fn note_slots(used: &mut SlotLists, index_row: &[u8]) {
+    if let Some(Mapping { place: Some(place), mixed, .. }) = Mapping::decode(index_row) {
+        let used = used.entry(place.device).or_default();
+        used.push(place.slot);
+        used.extend(mixed);
+    }
+}
+
+fn survey_with(
+    catalog: &dyn Catalog,
+    scan_index: impl FnOnce() -> Result<Vec<SlotLists>, CatalogError>,
+) -> Result<Survey, CatalogError> {
+    let mut used = SlotLists::new();
     let is_maintained = version(catalog)? > rows::FORMAT_VERSION_BASE;
     // The hashes of the expected and the stored index rows cancel out if the two sets are equal.
     let (mut difference, mut is_stale) = (0, false);
@@ -268,10 +291,9 @@ pub(crate) fn survey(catalog: &dyn Catalog) -> Result<Survey, CatalogError> {
         for prefix in [rows::DEVICE_PREFIX, rows::REPLICA_PREFIX] {
             catalog.scan(prefix, &mut |_, _| Ok(()))?;
         }
-        catalog.scan(INDEX_PREFIX, &mut |_, row| {
-            note(row);
-            Ok(())
-        })?;
+        for (device, slots) in scan_index()?.into_iter().flatten() {
+            used.entry(device).or_default().extend(slots);
+        }
     } else {
         try_scan(catalog, &[], |key, row| {
             if let Some(chunk) = key.strip_prefix(CHUNK_PREFIX) {
@@ -279,7 +301,7 @@ pub(crate) fn survey(catalog: &dyn Catalog) -> Result<Survey, CatalogError> {
                     is_stale = true;
                     return Ok(());
                 };
-                note(&row);
+                note_slots(&mut used, &row);
                 difference ^= xxh3_64_with_seed(&row, xxh3_64(chunk));
             } else if let Some(chunk) = key.strip_prefix(INDEX_PREFIX) {
                 difference ^= xxh3_64_with_seed(row, xxh3_64(chunk));

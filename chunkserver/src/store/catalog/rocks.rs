@@ -4,7 +4,10 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
 };
 
 use rocksdb::{
@@ -19,7 +22,7 @@ use super::{
     Batch, Catalog, CatalogError, EachRow, is_no_space, rows::CHUNK_PREFIX,
     salvage::sync_directory_of,
 };
-use crate::store::host_space::HostSpace;
+use crate::store::{Execution, host_space::HostSpace};
 
 /// Largest catalog that is read in full and compacted at start-up.
 const MERGED_BYTES_MAX: usize = 64 << 20;
@@ -35,6 +38,12 @@ const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Read-ahead of the scans that cover all rows of a kind.
 const READAHEAD_BYTES: usize = 1 << 20;
 
+/// Only every Nth look-up of a chunk row fills the block cache. The shards cache these rows themselves, and each would
+/// displace dozens of heads. Some look-ups must fill it, because that also caches their indexes and filters.
+const FILL_INTERVAL: usize = 8;
+/// After a start, one look-up per this many bytes of cache fills it regardless, to load the indexes and filters quickly.
+const CACHE_BYTES_PER_EARLY_FILL: usize = 16 << 10;
+
 /// The settings that grow with a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tuning {
@@ -42,7 +51,7 @@ pub(crate) struct Tuning {
     pub(crate) cache_bytes: usize,
     /// Limit on open tables. A large catalog has thousands and would exhaust the file descriptors.
     pub(crate) open_files: i32,
-    /// Threads for flushes and compactions.
+    /// Threads for flushes and compactions, and for the scan at start-up.
     pub(crate) background_jobs: i32,
 }
 
@@ -81,9 +90,15 @@ pub struct RocksCatalog {
     path: PathBuf,
     host: Arc<HostSpace>,
     is_writable: bool,
+    tuning: Tuning,
+    chunk_lookups: AtomicUsize,
 }
 
 impl RocksCatalog {
+    fn new(db: DB, path: PathBuf, tuning: Tuning) -> Self {
+        Self { db, path, host: Arc::default(), is_writable: true, tuning, chunk_lookups: 0.into() }
+    }
+
     /// Opens the database in `path`, creating it if necessary.
     pub fn open(path: &Path) -> Result<Self, CatalogError> {
         Self::open_tuned(path, Tuning::SMALL)
@@ -96,7 +111,7 @@ impl RocksCatalog {
             return Err(CatalogError::Folder { path, source });
         }
         match DB::open(&options, &path) {
-            Ok(db) => Ok(Self { db, path, host: Arc::default(), is_writable: true }),
+            Ok(db) => Ok(Self::new(db, path, tuning)),
             Err(source) => Err(CatalogError::Rocks { path, source }),
         }
     }
@@ -112,7 +127,7 @@ impl RocksCatalog {
             return Err(CatalogError::Folder { path, source });
         }
         match DB::open_for_read_only(&options, &path, false) {
-            Ok(db) => Ok(Self { db, path, host: Arc::default(), is_writable: false }),
+            Ok(db) => Ok(Self { is_writable: false, ..Self::new(db, path, Tuning::SMALL) }),
             Err(source) => Err(CatalogError::Rocks { path, source }),
         }
     }
@@ -153,11 +168,59 @@ impl RocksCatalog {
         Ok(())
     }
 
+    /// Scans the rows with `prefix` from `start` up to, but excluding, `end`.
+    fn scan_range(
+        &self,
+        prefix: &[u8],
+        (start, end): (&[u8], Option<&[u8]>),
+        each: EachRow<'_>,
+    ) -> Result<(), CatalogError> {
+        let mut options = ReadOptions::default();
+        options.fill_cache(!prefix.starts_with(CHUNK_PREFIX));
+        if prefix.len() <= 1 {
+            options.set_readahead_size(READAHEAD_BYTES);
+        }
+        if let Some(end) = end {
+            options.set_iterate_upper_bound(end);
+        }
+        let mut rows = self.db.raw_iterator_opt(options);
+        rows.seek(start);
+        while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(prefix)) {
+            each(key, value)?;
+            rows.next();
+        }
+        rows.status().map_err(|e| self.failed(e))
+    }
+
+    /// Scans the rows with `prefix` in several key ranges at once. Returns the state that `each` built for each range.
+    pub(super) fn scan_concurrently<T: Default + Send>(
+        &self,
+        prefix: &[u8],
+        each: impl Fn(&mut T, &[u8]) + Sync,
+    ) -> Result<Vec<T>, CatalogError> {
+        // Ranges with equally many tables have roughly equally many rows.
+        let tables = self.db.live_files().map_err(|e| self.failed(e))?;
+        let keys = tables.iter().filter_map(|table| table.start_key.as_deref());
+        let mut keys: Vec<_> = keys.filter(|key| key.starts_with(prefix)).chain([prefix]).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        let step = keys.len().div_ceil(self.tuning.background_jobs as usize);
+        let range = |at: usize| (keys[at], keys.get(at + step).copied());
+        let ranges: Vec<_> = (0..keys.len()).step_by(step).map(range).collect();
+        let scanned = Execution::Threads.concurrently(&ranges, |&range| {
+            let mut state = T::default();
+            self.scan_range(prefix, range, &mut |_, row| {
+                each(&mut state, row);
+                Ok(())
+            })?;
+            Ok(state)
+        });
+        scanned.into_iter().collect()
+    }
+
     /// Returns a raw iterator that does not fill the cache, for salvage.
     pub(super) fn rows(&self) -> DBRawIterator<'_> {
-        let mut options = ReadOptions::default();
-        options.fill_cache(false);
-        self.db.raw_iterator_opt(options)
+        self.db.raw_iterator_opt(uncached())
     }
 
     /// The file that marks the catalog as suspect. A corrupt database may accept no writes, so it is not a row.
@@ -176,24 +239,26 @@ impl RocksCatalog {
     }
 }
 
+fn uncached() -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.fill_cache(false);
+    options
+}
+
 impl Catalog for RocksCatalog {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, CatalogError> {
+        if key.starts_with(CHUNK_PREFIX) {
+            let count = self.chunk_lookups.fetch_add(1, Relaxed);
+            let is_early = count < self.tuning.cache_bytes / CACHE_BYTES_PER_EARLY_FILL;
+            if !is_early && !count.is_multiple_of(FILL_INTERVAL) {
+                return self.db.get_opt(key, &uncached()).map_err(|e| self.failed(e));
+            }
+        }
         self.db.get(key).map_err(|e| self.failed(e))
     }
 
     fn scan(&self, prefix: &[u8], each: EachRow<'_>) -> Result<(), CatalogError> {
-        let mut options = ReadOptions::default();
-        options.fill_cache(!prefix.starts_with(CHUNK_PREFIX));
-        if prefix.len() <= 1 {
-            options.set_readahead_size(READAHEAD_BYTES);
-        }
-        let mut rows = self.db.raw_iterator_opt(options);
-        rows.seek(prefix);
-        while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(prefix)) {
-            each(key, value)?;
-            rows.next();
-        }
-        rows.status().map_err(|e| self.failed(e))
+        self.scan_range(prefix, (prefix, None), each)
     }
 
     fn needs_audit(&self) -> bool {
@@ -231,5 +296,42 @@ impl Catalog for RocksCatalog {
         // After ENOSPC, RocksDB serves reads and refuses writes until it has flushed its memtables and replaced its log.
         let written = self.host.retry(write, |result| result.as_ref().is_err_and(is_no_space));
         written.map_err(|e| self.failed(e))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_concurrent_scan_visits_each_row_once() -> Result<(), CatalogError> {
+        let dir = tempfile::tempdir().expect("a directory");
+        let tuning = Tuning { background_jobs: 3, ..Tuning::SMALL };
+        let catalog = RocksCatalog::open_tuned(&dir.path().join("catalog"), tuning)?;
+        let scan = || catalog.scan_concurrently(b"i", Vec::extend_from_slice);
+        assert_eq!(scan()?, [[0_u8; 0]]);
+        let row = |kind, number| (vec![kind, number], vec![number]);
+        catalog.ingest(&[row(b'h', 9), row(b'i', 0), row(b'j', 9)])?;
+        for last in (2..=16).step_by(2) {
+            catalog.ingest(&[row(b'i', last - 1), row(b'i', last)])?;
+            assert_eq!(scan()?.concat(), (0..=last).collect::<Vec<_>>());
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn chunk_rows_that_are_read_once_leave_most_of_the_cache_free() -> Result<(), CatalogError> {
+        let dir = tempfile::tempdir().expect("a directory");
+        let tuning = Tuning { cache_bytes: 4 << 20, ..Tuning::SMALL };
+        let catalog = RocksCatalog::open_tuned(&dir.path().join("catalog"), tuning)?;
+        let row = |number: u16| ([CHUNK_PREFIX, &number.to_be_bytes()].concat(), vec![7; 4_096]);
+        let rows: Vec<_> = (0..1_024).map(row).collect();
+        catalog.ingest(&rows)?;
+        for (key, row) in rows {
+            assert_eq!(catalog.get(&key)?, Some(row));
+        }
+        let used = catalog.db.property_int_value("rocksdb.block-cache-usage").expect("a property");
+        assert!(used.is_some_and(|bytes| (1 << 20..2 << 20).contains(&bytes)), "{used:?}");
+        Ok(())
     }
 }

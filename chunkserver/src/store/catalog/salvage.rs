@@ -39,7 +39,7 @@ struct Gap {
 pub(crate) fn open_or_salvage<T>(
     path: &Path,
     tuning: Tuning,
-    read: impl Fn(&dyn Catalog) -> Result<T, CatalogError>,
+    read: impl Fn(&RocksCatalog) -> Result<T, CatalogError>,
 ) -> Result<(RocksCatalog, T), CatalogError> {
     install(path)?;
     let catalog = RocksCatalog::open_tuned(path, tuning)?;
