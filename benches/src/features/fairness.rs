@@ -48,6 +48,9 @@ pub(crate) struct Args {
     /// Measure briefly, at the price of a wider error
     #[arg(long)]
     quick: bool,
+    /// Measure only what sharing costs on an unthrottled device
+    #[arg(long)]
+    costs_only: bool,
 }
 
 /// A server with two filled volumes.
@@ -62,6 +65,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         if args.quick { (Duration::from_secs(1), 2) } else { (Duration::from_secs(4), 6) };
     let columns = [Left("measurement"), Right("sharing off"), Right("sharing on"), Right("target")];
     println!("{}", table::header(&columns));
+    if args.costs_only {
+        return costs(samples);
+    }
     let throttled = DeviceSpec {
         iops: Some(IOPS),
         bytes_per_second: Some(BYTES_PER_SECOND),

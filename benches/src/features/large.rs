@@ -7,7 +7,8 @@ use std::{
     collections::BTreeMap,
     ffi::OsString,
     fs::{self, File},
-    os::unix::fs::MetadataExt as _,
+    io::Read as _,
+    os::unix::fs::{MetadataExt as _, symlink},
     path::{Path, PathBuf},
     sync::Arc,
     thread,
@@ -37,6 +38,7 @@ use crate::{
 
 const VOLUME: &str = "large";
 const SERVER: Daemon = Daemon::Chunkserver(0);
+const SLOTS: &str = "d0/slots";
 const DEPTH: usize = 32;
 /// The benchmark frees its written blocks after this many writes, to bound its use of disk space.
 const WRITES_PER_PASS: u64 = 400_000;
@@ -70,6 +72,10 @@ pub(crate) struct Args {
     /// Parent directory of the cluster's data
     #[arg(long)]
     dir: Option<PathBuf>,
+    /// Parent directory of the sparse slot file, such as /dev/shm with 2 GiB free on Linux 6.6 or later. On a disk,
+    /// allocating the scattered blocks takes most of a write's time, which a real slot file does not need
+    #[arg(long)]
+    slots_dir: Option<PathBuf>,
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
@@ -88,8 +94,17 @@ fn measure(args: &Args, runtime: &Runtime, gib: u64) -> anyhow::Result<()> {
         print_row![format!("{gib} GiB"), measurement, result, target];
     };
     let bytes = gib << 30;
+    let slots_dir = args
+        .slots_dir
+        .as_deref()
+        .map(tempfile::tempdir_in)
+        .transpose()
+        .context("cannot use --slots-dir")?;
     let mut cluster = prepare(args, runtime, bytes)?;
     let directory = cluster.directory().join(SERVER.to_string());
+    if let Some(slots_dir) = &slots_dir {
+        move_slots(&directory, &slots_dir.path().join("slots"))?;
+    }
     print("catalog files", format!("{} MiB", evict(&directory.join("catalog"))? >> 20), "");
     let began = Instant::now();
     cluster.restart(SERVER)?;
@@ -161,7 +176,16 @@ fn open(cluster: &Cluster, runtime: &Runtime) -> anyhow::Result<Volume> {
 }
 
 fn slots(directory: &Path) -> std::io::Result<File> {
-    File::options().write(true).open(directory.join("d0/slots"))
+    File::options().write(true).open(directory.join(SLOTS))
+}
+
+/// Replaces the slot file, which must have no data, with a link to a copy at `to`.
+fn move_slots(directory: &Path, to: &Path) -> std::io::Result<()> {
+    let (old, mut new) = (File::open(directory.join(SLOTS))?, File::create(to)?);
+    new.set_len(old.metadata()?.len())?;
+    std::io::copy(&mut old.take(CHUNK_BYTES), &mut new)?;
+    fs::remove_file(directory.join(SLOTS))?;
+    symlink(to.canonicalize()?, directory.join(SLOTS))
 }
 
 fn discard_data(directory: &Path) -> anyhow::Result<()> {

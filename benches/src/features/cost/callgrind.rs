@@ -18,13 +18,14 @@ use seccompiler::{
 /// Instructions, system calls, allocations and KiB copied, all outside the kernel.
 pub(super) type Counts = [f64; 4];
 
-/// Stands in for the `tidewater` binary. The tunable makes `memcpy` use vector stores at every size, so that their
-/// number gives the bytes copied. Only the cache simulation counts stores. A shard's timer tick is left out,
-/// because its work grows with time rather than with requests.
+/// Stands in for the `tidewater` binary. The tunables make `memcpy` and `memset` use vector stores at every size,
+/// because Valgrind counts a `rep` instruction once per byte. The number of stores, which only the cache simulation
+/// counts, then gives the bytes copied. A shard's timer tick is left out, because its work grows with time rather than
+/// with requests.
 const LAUNCHER: &str = r#"#!/bin/sh
 here=${0%/*}
 [ "$1" != meta ] || exec "$here/tidewater" "$@"
-export GLIBC_TUNABLES=glibc.cpu.x86_rep_movsb_threshold=0x40000000
+export GLIBC_TUNABLES=glibc.cpu.x86_rep_movsb_threshold=0x40000000:glibc.cpu.x86_rep_stosb_threshold=0x40000000
 exec valgrind --quiet --tool=callgrind --instr-atstart=no --fair-sched=yes --cache-sim=yes --collect-systime=yes \
   --vgdb-poll=500 --separate-threads=yes --toggle-collect='*::Shard::tick' --collect-atstart=yes \
   --compress-strings=no --vgdb-prefix="$here/vgdb" --callgrind-out-file="$here/%p" "$here/tidewater" "$@"
