@@ -58,7 +58,7 @@ mod tiering;
 mod verify;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{HashMap, VecDeque},
     io,
     rc::Rc,
     sync::Arc,
@@ -76,6 +76,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::{
     clock::Clock,
+    hash::IntegerHash,
     replica::{Reason, Replica, RequestId, Time, Timing},
     store::{Ready, Recovered, ShardStore, Ticket},
 };
@@ -407,7 +408,7 @@ enum Job {
 /// Store operations in progress, by the tag that their completion will carry.
 #[derive(Default)]
 struct Jobs {
-    pending: BTreeMap<u64, Job>,
+    pending: HashMap<u64, Job, IntegerHash>,
     last_tag: u64,
 }
 

@@ -28,7 +28,7 @@ use crate::store::{
     catalog::rows::{ChunkRow, Place},
     executor::Worker,
     read::{
-        reader::{Run, hole, resolve, runs, verified},
+        reader::{Runs, hole, resolve, runs, verified},
         row::CachedRow,
     },
 };
@@ -64,7 +64,7 @@ pub(crate) struct Buffer {
 
 impl Buffer {
     /// Returns the blocks, if the buffer holds the version of the chunk that `changed` identifies.
-    pub(crate) fn read(&self, changed: Sequence, blocks: &[u16]) -> Option<Vec<Run>> {
+    pub(crate) fn read(&self, changed: Sequence, blocks: &[u16]) -> Option<Runs> {
         let read = |blocks: &[u16]| {
             if self.row.spot(blocks[0]).is_none() {
                 return Some(hole(blocks));

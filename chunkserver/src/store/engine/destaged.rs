@@ -79,7 +79,7 @@ impl ShardStore {
             let Changed { replica, chunk, .. } = *change;
             self.accounts.row_written(change);
             if !self.destaging.has_queued_image(replica, chunk) && self.contents.remap(change) {
-                self.reads.set_row(replica, chunk, change.row.clone());
+                self.reads.update_row(change);
             }
         }
     }

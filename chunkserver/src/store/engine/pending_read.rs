@@ -1,6 +1,7 @@
 //! Collects the blocks of one read and builds its result.
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 use tidewater_proto::{
     aligned::AlignedBuf,
     checksum,
@@ -12,7 +13,7 @@ use tidewater_proto::{
 use super::ReadError;
 use crate::store::{
     overlay::{Sectors, patch},
-    read::reader::Run,
+    read::reader::{Runs, Sums},
 };
 
 pub(super) const BLOCK: usize = BLOCK_BYTES as usize;
@@ -28,9 +29,9 @@ pub(super) struct PendingRead {
     pub(super) uses_cache: bool,
     pub(super) attempts: u32,
     /// All blocks of the extent, in order.
-    pub(super) blocks: Vec<Block>,
+    pub(super) blocks: SmallVec<[Block; 1]>,
     /// Data and checksums of all blocks, if a single run supplied them. Avoids a copy.
-    pub(super) together: Option<(Bytes, Vec<u64>)>,
+    pub(super) together: Option<(Bytes, Sums)>,
     pub(super) waiting: usize,
     pub(super) again: bool,
     /// The read will be retried after the destager's next report.
@@ -63,7 +64,7 @@ impl PendingRead {
             mode,
             uses_cache: true,
             attempts: 0,
-            blocks: Vec::new(),
+            blocks: SmallVec::new(),
             together: None,
             waiting: 0,
             again: false,
@@ -72,13 +73,13 @@ impl PendingRead {
         }
     }
 
-    pub(super) fn fill(&mut self, chunk: u32, mut runs: Vec<Run>) {
+    pub(super) fn fill(&mut self, chunk: u32, mut runs: Runs) {
         let below = |block: &Block| matches!(block, Block::Below(None));
         if let [run] = &mut runs[..]
             && run.sums.len() == self.blocks.len()
             && self.blocks.iter().all(below)
         {
-            self.together = Some((run.data.clone(), std::mem::take(&mut run.sums)));
+            self.together = Some((std::mem::take(&mut run.data), std::mem::take(&mut run.sums)));
             return;
         }
         let start = self.extent.blocks().start;

@@ -99,8 +99,8 @@ impl ReadHandler<'_> {
                 let reading = self.reads.pending(job.id);
                 if reading.is_some_and(|read| read.mode == ReadMode::Plain && read.uses_cache) {
                     self.destaging.defragment(&job, &row, runs);
+                    self.reads.set_row(job.replica, job.chunk, Some(row));
                 }
-                self.reads.set_row(job.replica, job.chunk, Some(row));
             }
             (Found::Mismatch, _) => self.reads.set_row(job.replica, job.chunk, None),
             _ => {}

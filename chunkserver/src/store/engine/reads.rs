@@ -1,7 +1,7 @@
 //! A shard's readers, caches and reads in flight. `read_path` takes a read through them.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, HashMap, VecDeque},
     io,
     ops::Range,
     os::fd::OwnedFd,
@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 use tidewater_proto::{
     entry::{Entry, Payload},
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
@@ -19,9 +20,11 @@ use super::{
     Contents, Moves, Ticket,
     pending_read::{BLOCK, Block, PendingRead, ReadMode},
 };
+use crate::hash::IntegerHash;
 use crate::store::{
     Device, Store,
     catalog::Deferred,
+    destage::Changed,
     executor::{Inbox, WorkerPool},
     overlay::{Look, look, patch},
     read::{
@@ -46,7 +49,7 @@ const SHRINK_BLOCKS: usize = 2_048;
 /// The state of a shard's reads.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    pending: BTreeMap<u64, PendingRead>,
+    pending: HashMap<u64, PendingRead, IntegerHash>,
     next_read: u64,
     /// Clients count as reading until this journal record is appended.
     reading_until: Ticket,
@@ -100,7 +103,7 @@ impl Reads {
             locators: store.is_fast().then(locators).transpose()?,
             locator,
             deferred,
-            pending: BTreeMap::new(),
+            pending: HashMap::default(),
             next_read: 0,
             reading_until: Ticket(0),
             inline: Reader::new(store.clone()),
@@ -126,15 +129,20 @@ impl Reads {
     }
 
     /// Resolves blocks from memory and returns read jobs for the rest.
-    pub(super) fn look_up(&mut self, contents: &Contents, reading: &mut PendingRead) -> Vec<Job> {
+    pub(super) fn look_up(
+        &mut self,
+        contents: &Contents,
+        reading: &mut PendingRead,
+    ) -> SmallVec<[Job; 1]> {
         let (replica, extent) = (reading.replica, reading.extent);
-        let mut jobs = Vec::new();
+        let mut jobs = SmallVec::new();
         reading.blocks.reserve(extent.blocks().len());
         for chunk in extent.chunks() {
             let layers = contents.overlay().of_chunk(replica, chunk);
             let mapped = contents.mapped(replica, chunk);
             let lossy = reading.mode == ReadMode::Lossy;
-            let mut job = Job { id: 0, replica, chunk, blocks: Vec::new(), exactly: None, lossy };
+            let mut job =
+                Job { id: 0, replica, chunk, blocks: SmallVec::new(), exactly: None, lossy };
             let blocks = blocks_in(extent, chunk);
             let uses_cache = reading.uses_cache && blocks.len() < LONG_BLOCKS_MIN;
             for block in blocks {
@@ -187,10 +195,12 @@ impl Reads {
         self.pending.remove(&id)
     }
 
-    /// The reads that wait only for the destager's next report.
+    /// The reads that wait only for the destager's next report, oldest first.
     pub(super) fn parked(&self) -> Vec<u64> {
         let parked = self.pending.iter().filter(|(_, r)| r.parked && r.waiting == 0);
-        parked.map(|(&id, _)| id).collect()
+        let mut ids: Vec<_> = parked.map(|(&id, _)| id).collect();
+        ids.sort_unstable();
+        ids
     }
 
     /// Gives each job of a read to the reader that suits its priority and its device.
@@ -199,7 +209,7 @@ impl Reads {
         contents: &Contents,
         moves: &Moves,
         reading: PendingRead,
-        jobs: Vec<Job>,
+        jobs: SmallVec<[Job; 1]>,
     ) {
         let (alone, aside) = (self.pending.is_empty(), reading.mode != ReadMode::Plain);
         let (uses_cache, is_first) = (reading.uses_cache, reading.attempts == 0);
@@ -313,7 +323,15 @@ impl Reads {
     pub(super) fn set_row(&mut self, replica: ReplicaId, chunk: u32, row: Option<Arc<CachedRow>>) {
         match row {
             Some(row) => self.rows.insert((replica, chunk), row),
-            None => self.rows.remove((replica, chunk)),
+            None => _ = self.rows.remove((replica, chunk)),
+        }
+    }
+
+    /// Follows a change to a chunk's row. Only clients' reads add rows to the cache: most writes are to secondaries, whose
+    /// rows would displace those of the primaries.
+    pub(super) fn update_row(&mut self, Changed { replica, chunk, row, .. }: &Changed) {
+        if self.rows.remove((*replica, *chunk)) {
+            self.set_row(*replica, *chunk, row.clone());
         }
     }
 
@@ -362,6 +380,10 @@ impl Reads {
     /// current.
     pub(super) fn keep(&mut self, contents: &Contents, job: &Job, runs: &[Run]) {
         if !job.is_short() || !contents.is_readable(job.replica) {
+            return;
+        }
+        // Caching a block costs little compared with reading it again from a slow device.
+        if contents.store.is_quick() && !self.blocks.admits() {
             return;
         }
         let layers = contents.overlay().of_chunk(job.replica, job.chunk);
@@ -434,11 +456,16 @@ impl Reads {
             id: self.register(reading, 1),
             replica: ReplicaId::default(),
             chunk: 0,
-            blocks: Vec::new(),
+            blocks: SmallVec::new(),
             exactly: None,
             lossy: false,
         };
         self.aside.give(nothing);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn cached_rows(&self) -> usize {
+        self.rows.len()
     }
 
     #[cfg(test)]

@@ -20,10 +20,11 @@
 //! | | | before | summary of the previous batch |
 //!
 //! A record: u8 kind (1 entry, 2 promise), u8 change (0 activate, 1 write, 2 zero, 3 zero
-//! and discard, 4 code), u8 has operation, u8 payload is in a slot, u32 payload bytes here, u64 replica, u64 volume, u32
+//! and discard, 4 code, 5 inherit), u8 has operation, u8 payload is in a slot, u32 payload bytes here, u64 replica, u64 volume, u32
 //! segment index, u32 checksums. Entry: u64 epoch, sequence, token, session, number, lowest open, commit, u32
 //! offset, u32 length, where the payload is in a slot u16 device, u16 first block and u32 slot, then the checksums, u64 each.
-//! A code entry ends with u64 base. Promise: u64 epoch, token.
+//! A code entry ends with u64 base, and an inherit entry with a 128-byte bitmap of chunks.
+//! Promise: u64 epoch, token.
 //!
 //! The previous batch's summary: u32 file offset in 4096-byte blocks, u32 replica count, then per replica u64
 //! id, highest sequence, promised epoch and token. If a batch is corrupt, its successor thus identifies the

@@ -7,6 +7,9 @@ use std::{
 
 use crate::hash::IntegerHash;
 
+/// See [`Cache::admits`].
+const ADMISSION_INTERVAL: usize = 8;
+
 /// A two-generation cache of at most `capacity` entries. A hit moves the entry to the young generation. When
 /// that reaches half the capacity it replaces the old one, so lookups need no recency list.
 #[derive(Debug)]
@@ -16,13 +19,20 @@ pub(crate) struct Cache<K, V> {
     /// Evicted entries. Each insertion frees one, because freeing a large generation at once would stall the shard.
     evicted: hash_map::IntoIter<K, V>,
     half: usize,
+    misses: usize,
 }
 
 impl<K: Hash + Eq + Copy, V> Cache<K, V> {
     pub(crate) fn new(capacity: usize) -> Self {
         let hash = IntegerHash::default();
         let (young, old) = (HashMap::with_hasher(hash), HashMap::with_hasher(hash));
-        Self { young, old, evicted: hash_map::IntoIter::default(), half: capacity.div_ceil(2) }
+        Self {
+            young,
+            old,
+            evicted: hash_map::IntoIter::default(),
+            half: capacity.div_ceil(2),
+            misses: 0,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -35,6 +45,13 @@ impl<K: Hash + Eq + Copy, V> Cache<K, V> {
             self.insert(key, value);
         }
         self.young.get(&key)
+    }
+
+    /// Counts a miss, and returns whether to insert its entry. Once a generation is full, only some misses are admitted:
+    /// a hot entry is soon among them, and most entries that are used only once cost no insertion and no eviction.
+    pub(crate) fn admits(&mut self) -> bool {
+        self.misses += 1;
+        self.old.is_empty() || self.misses.is_multiple_of(ADMISSION_INTERVAL)
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
@@ -64,9 +81,9 @@ impl<K: Hash + Eq + Copy, V> Cache<K, V> {
         self.evicted.by_ref().take(count).for_each(drop);
     }
 
-    pub(crate) fn remove(&mut self, key: K) {
-        self.young.remove(&key);
-        self.old.remove(&key);
+    /// Returns whether the entry was cached.
+    pub(crate) fn remove(&mut self, key: K) -> bool {
+        self.young.remove(&key).or_else(|| self.old.remove(&key)).is_some()
     }
 
     pub(crate) fn retain(&mut self, keep: impl Fn(&K) -> bool) {
@@ -116,6 +133,24 @@ mod tests {
             assert_eq!(recent.old.contains_key(&7), left >= 4);
         }
         assert_eq!(recent.young.capacity() + recent.old.capacity(), 0);
+    }
+
+    #[test]
+    fn admission_keeps_hot_entries_through_a_scan_and_learns_new_ones() {
+        let mut cache = Cache::new(64);
+        let mut hits = |keys: std::ops::Range<u32>| {
+            let is_hit = |key: &u32| {
+                let is_hit = cache.get(*key).is_some();
+                if !is_hit && cache.admits() {
+                    cache.insert(*key, ());
+                }
+                is_hit
+            };
+            keys.filter(is_hit).count()
+        };
+        assert_eq!([hits(0..8), hits(0..8)], [0, 8], "an empty cache admits everything");
+        assert_eq!([hits(100..228), hits(0..8)], [0, 8]);
+        assert!((0..32).any(|_| hits(8..16) == 8));
     }
 
     #[test]

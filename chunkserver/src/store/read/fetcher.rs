@@ -1,17 +1,18 @@
 //! Reads chunks with cached rows through the shard thread's `io_uring`, avoiding a thread hand-off and a
 //! system call per read.
 
-use std::{collections::BTreeMap, io, ops::Range, os::fd::OwnedFd, sync::Arc};
+use std::{collections::HashMap, io, ops::Range, os::fd::OwnedFd, sync::Arc};
 
 use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES};
 
+use crate::hash::IntegerHash;
 use crate::store::{
     deadline::Begun,
     device::{Device, DeviceError, slot_offset},
     directory::Store,
     disk::ReadRing,
     read::{
-        reader::{Found, Job, Report, Run, hole, runs, verified},
+        reader::{Found, Job, Report, Runs, hole, runs, verified},
         row::CachedRow,
     },
 };
@@ -29,7 +30,7 @@ const GAP_BLOCKS: usize = 4;
 pub(crate) struct Fetcher {
     store: Arc<Store>,
     ring: Ring,
-    fetches: BTreeMap<u64, Fetch>,
+    fetches: HashMap<u64, Fetch, IntegerHash>,
     next: u64,
 }
 
@@ -49,7 +50,7 @@ struct Fetch {
     row: Arc<CachedRow>,
     device: u16,
     begun: Begun,
-    runs: Vec<Run>,
+    runs: Runs,
     waiting: usize,
     /// Set if any run failed or had a checksum mismatch.
     bad: Option<Found>,
@@ -61,7 +62,7 @@ impl Fetcher {
             Ok(event) if store.is_fast() => Ring::Later(event),
             _ => Ring::Never,
         };
-        Self { store, ring, fetches: BTreeMap::new(), next: 0 }
+        Self { store, ring, fetches: HashMap::default(), next: 0 }
     }
 
     /// A descriptor that becomes readable when reads complete, or `None` without `io_uring`.
@@ -105,11 +106,12 @@ impl Fetcher {
         let Some(ring) = self.ring() else { return Err(job) };
         let span = span(&row, &job.blocks);
         let is_separate = |blocks: &[u16]| span.is_none() || !is_home(&row, blocks);
-        let separate = runs(&row, &job.blocks).filter(|blocks| is_separate(blocks)).count();
-        if separate + usize::from(span.is_some()) > ring.room() {
+        let separate = || runs(&row, &job.blocks).filter(|blocks| is_separate(blocks)).count();
+        if job.blocks.len() > ring.room() && separate() + usize::from(span.is_some()) > ring.room()
+        {
             return Err(job);
         }
-        let (mut done, mut waiting) = (Vec::new(), 0);
+        let (mut done, mut waiting) = (Runs::new(), 0);
         if let Some(span) = &span {
             let start = slot_offset(place.slot) + u64::from(span.start) * BLOCK_BYTES;
             ring.push(file, start, AlignedBuf::stale(span.len() * BLOCK), tag + SPAN);
@@ -159,7 +161,7 @@ impl Fetcher {
     /// Fails the jobs on failed devices, which may never complete them.
     pub(crate) fn abandon_failed(&mut self, mut out: impl FnMut(Report)) {
         let store = &self.store;
-        for (_, fetch) in self.fetches.extract_if(.., |_, f| !store.is_in_service(f.device)) {
+        for (_, fetch) in self.fetches.extract_if(|_, f| !store.is_in_service(f.device)) {
             let device = store.device(fetch.device).expect("the read started on this device");
             device.read_ended(fetch.begun);
             let error = DeviceError::Failed { device: device.name().to_owned(), source: None };
@@ -262,9 +264,9 @@ mod tests {
     #[test]
     fn only_the_wanted_blocks_of_a_span_must_match_their_checksums() {
         let found = |corrupt: Option<usize>| {
-            let (replica, blocks) = (ReplicaId(1), vec![3, 5]);
+            let (replica, blocks) = (ReplicaId(1), vec![3, 5].into());
             let job = Job { id: 1, replica, chunk: 0, blocks, exactly: None, lossy: false };
-            let (row, runs) = (Arc::new(CachedRow::from(&row())), Vec::new());
+            let (row, runs) = (Arc::new(CachedRow::from(&row())), Runs::new());
             let mut fetch =
                 Fetch { job, row, device: 1, begun: Begun::default(), runs, waiting: 1, bad: None };
             fetch.fill_span(corrupt.map(|block| {

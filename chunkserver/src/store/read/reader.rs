@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
+use smallvec::{SmallVec, smallvec};
 use tidewater_proto::{
     aligned::AlignedBuf,
     checksum,
@@ -22,6 +23,11 @@ use crate::store::{
 const BLOCK: usize = BLOCK_BYTES as usize;
 const SHORT_BLOCKS_MAX: usize = 4;
 
+/// The checksums of consecutive blocks. A read of one block allocates no memory for them.
+pub(crate) type Sums = SmallVec<[u64; 2]>;
+/// The runs of one job, of which a small read has one.
+pub(crate) type Runs = SmallVec<[Run; 1]>;
+
 /// A request for blocks of one chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
@@ -30,7 +36,7 @@ pub(crate) struct Job {
     pub(crate) replica: ReplicaId,
     pub(crate) chunk: u32,
     /// Ascending block numbers within the chunk. An empty list requests a latency probe of every device.
-    pub(crate) blocks: Vec<u16>,
+    pub(crate) blocks: SmallVec<[u16; 8]>,
     /// The chunk version required, if the caller will patch overlay sectors over the result.
     pub(crate) exactly: Option<Sequence>,
     /// Mark corrupt blocks as lost instead of failing the job.
@@ -51,7 +57,7 @@ pub(crate) struct Run {
     pub(crate) first: u16,
     pub(crate) data: Bytes,
     /// Checksum of each block; they match, unless the run is lost.
-    pub(crate) sums: Vec<u64>,
+    pub(crate) sums: Sums,
     /// The stored data is corrupt. `data` is zeroed and `sums` holds the expected checksums.
     pub(crate) lost: bool,
 }
@@ -60,7 +66,7 @@ pub(crate) struct Run {
 #[derive(Debug)]
 pub(crate) enum Found {
     /// All of the blocks.
-    Blocks(Vec<Run>),
+    Blocks(Runs),
     /// The chunk's version differs from `Job::exactly`.
     Moved,
     /// Bytes that do not match this version's checksums.
@@ -136,7 +142,7 @@ impl Reader {
     fn read(&self, job: &Job) -> Result<(Found, Option<Arc<CachedRow>>), Fault> {
         if job.blocks.is_empty() {
             self.store.in_service().try_for_each(Device::probe)?;
-            return Ok((Found::Blocks(Vec::new()), None));
+            return Ok((Found::Blocks(Runs::new()), None));
         }
         let stored = resolve(&self.store, job.replica, job.chunk)?;
         if job.exactly.is_some() && stored.as_ref().map(|row| row.changed) != job.exactly {
@@ -144,7 +150,7 @@ impl Reader {
         }
         let stored = stored.unwrap_or_else(|| ChunkRow::hole(Sequence(0)));
         let row = Arc::new(CachedRow::from(&stored));
-        let mut found = Vec::new();
+        let mut found = Runs::new();
         if job.lossy {
             for blocks in runs(&row, &job.blocks) {
                 self.blocks_or_losses(&row, blocks, &mut found)?;
@@ -187,7 +193,7 @@ impl Reader {
         &self,
         row: &CachedRow,
         blocks: &[u16],
-        found: &mut Vec<Run>,
+        found: &mut Runs,
     ) -> Result<(), DeviceError> {
         let (Some(place), Some(spot)) = (row.place, row.spot(blocks[0])) else {
             found.push(hole(blocks));
@@ -207,7 +213,7 @@ impl Reader {
         let data = data.freeze();
         for (i, ((&first, sum), lost)) in blocks.iter().zip(sums).zip(lost).enumerate() {
             let data = data.slice(i * BLOCK..(i + 1) * BLOCK);
-            found.push(Run { first, data, sums: vec![sum], lost });
+            found.push(Run { first, data, sums: smallvec![sum], lost });
         }
         Ok(())
     }
@@ -227,13 +233,13 @@ pub(crate) fn runs<'a>(row: &'a CachedRow, blocks: &'a [u16]) -> impl Iterator<I
 
 pub(crate) fn hole(blocks: &[u16]) -> Run {
     let data = AlignedBuf::zeroed(blocks.len() * BLOCK).freeze();
-    let sums = vec![checksum::zero_block_sum(); blocks.len()];
+    let sums = smallvec![checksum::zero_block_sum(); blocks.len()];
     Run { first: blocks[0], data, sums, lost: false }
 }
 
 /// Returns the run if `data` matches the row's checksums (INV-SUM).
 pub(crate) fn verified(row: &CachedRow, blocks: &[u16], data: Bytes) -> Option<Run> {
-    let sums: Vec<u64> = blocks.iter().filter_map(|&b| row.sum(b)).collect();
+    let sums: Sums = blocks.iter().filter_map(|&b| row.sum(b)).collect();
     let matches = data.chunks_exact(BLOCK).zip(&sums).all(|(d, sum)| checksum::sum(d) == *sum);
     matches.then(|| Run { first: blocks[0], data, sums, lost: false })
 }

@@ -155,6 +155,7 @@ async fn uncached_reads_see_patched_and_unpatched_rows_from_any_thread() {
         store.freeze(vec![Freeze { replica, at, applied, committed: at.sequence }]);
         wait(&mut store, |c| matches!(c, Completion::Destaged(_)).then_some(())).await;
     }
+    assert_eq!(store.reads.cached_rows(), 0, "writes must not displace the rows that reads need");
     drop(store);
     for is_stalled in [false, true] {
         let mut store = open();
@@ -165,6 +166,7 @@ async fn uncached_reads_see_patched_and_unpatched_rows_from_any_thread() {
             let expected = bytes.map(|byte| [byte; 4096]).concat();
             assert!(read(&mut store, at, 16_384).await == expected, "at {at}, {is_stalled}");
         }
+        assert_eq!(store.reads.cached_rows(), 2);
     }
 }
 
