@@ -35,6 +35,8 @@ const BLOOM_BITS: f64 = 10.0;
 
 /// Size of each of the two memtables. It does not grow with the server, because one step of the ballast must take a flush.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
+/// Size of a memtable's Bloom filter, relative to the memtable. It gives the shortest heads about 10 bits each.
+const MEMTABLE_FILTER_SHARE: f64 = 0.02;
 /// Read-ahead of the scans that cover all rows of a kind.
 const READAHEAD_BYTES: usize = 1 << 20;
 
@@ -73,6 +75,9 @@ impl Tuning {
         options.set_compression_type(DBCompressionType::None);
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(2);
+        // Few look-ups find their row in a memtable, and searching one costs more than searching a cached table.
+        options.set_memtable_whole_key_filtering(true);
+        options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_SHARE);
         options.set_max_background_jobs(self.background_jobs);
         options.set_keep_log_file_num(4);
         options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
