@@ -2,6 +2,9 @@
 //!
 //! A point's key is its tier, time partition, series id and time. Expiry deletes whole partitions, which are
 //! contiguous ranges. A value is a sum and a count, so that means stay exact across roll-ups and restarts.
+//!
+//! Idle volumes produce most samples, and theirs are zero. A zero only adds to a count, so one point holds the counts of
+//! zeroes for a whole group of series. A query adds them to the series' own points.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -19,6 +22,8 @@ const SERIES: u8 = 0;
 const LAST_ID: [u8; 1] = [255];
 /// Series kept at most (INV-BOUND).
 const SERIES_MAX: usize = 100_000;
+/// Consecutive series ids that share a point for their zeroes.
+const GROUP_SERIES: usize = 128;
 
 /// One resolution. Times are in milliseconds.
 struct Tier {
@@ -34,6 +39,23 @@ const TIERS: [Tier; 3] = [
     Tier { tag: 2, resolution: MINUTE, partition: DAY, retention: 30 * DAY },
     Tier { tag: 3, resolution: HOUR, partition: 7 * DAY, retention: u64::MAX },
 ];
+
+impl Tier {
+    /// The key of the point that covers `time`.
+    fn key(&self, id: u64, time: u64) -> Vec<u8> {
+        key(self.tag, &[floor(time, self.partition), id, floor(time, self.resolution)])
+    }
+}
+
+/// The id of a series' group, which no series has, and the series' index in the group.
+fn group_of(id: u64) -> (u64, usize) {
+    ((1 << 63) | (id / GROUP_SERIES as u64), id as usize % GROUP_SERIES)
+}
+
+/// The count at `index` in a group's point. An hour has at most 36,000 frames.
+fn zeroes_at(point: &[u8], index: usize) -> u16 {
+    point.as_chunks().0.get(index).copied().map_or(0, u16::from_le_bytes)
+}
 
 fn key(tag: u8, parts: &[u64]) -> Vec<u8> {
     [tag].into_iter().chain(parts.iter().flat_map(|part| part.to_be_bytes())).collect()
@@ -84,21 +106,49 @@ struct Row {
 
 #[derive(Default)]
 struct Known {
+    metric: String,
     id: u64,
     written_ms: u64,
     /// The open point of each roll-up, with its time.
     open: [Option<(u64, Mean)>; 2],
 }
 
+impl Known {
+    fn append(
+        &mut self,
+        db: &DB,
+        batch: &mut WriteBatch,
+        time_ms: u64,
+        value: f64,
+    ) -> Result<(), rocksdb::Error> {
+        let sample = Mean { sum: value, count: 1 };
+        batch.put(TIERS[0].key(self.id, time_ms), sample.encode());
+        for (tier, open) in TIERS[1..].iter().zip(&mut self.open) {
+            let (time, key) = (floor(time_ms, tier.resolution), tier.key(self.id, time_ms));
+            let mut mean = match *open {
+                Some((start, mean)) if start == time => mean,
+                _ => db.get(&key)?.and_then(|v| Mean::decode(&v)).unwrap_or_default(),
+            };
+            mean.add(sample);
+            *open = Some((time, mean));
+            batch.put(key, mean.encode());
+        }
+        Ok(())
+    }
+}
+
 pub(super) struct Embedded {
     db: DB,
-    series: BTreeMap<(String, Arc<Labels>), Known>,
+    /// By object, because comparing labels is slow and an object has several series.
+    series: BTreeMap<Arc<Labels>, Vec<Known>>,
     series_max: usize,
     last_id: u64,
     bytes_max: u64,
     retention_ms: u64,
     /// While this is false, nothing expires by its age.
     pub(super) trusts_clock: bool,
+    /// Must be false while a downgrade is possible, because earlier releases do not read the points of groups.
+    pub(super) groups_zeroes: bool,
 }
 
 impl Embedded {
@@ -115,22 +165,36 @@ impl Embedded {
         options.set_keep_log_file_num(2);
         options.set_stats_dump_period_sec(0);
         let db = DB::open(&options, dir)?;
-        let mut series = BTreeMap::new();
+        let mut series = BTreeMap::<_, Vec<_>>::new();
         for item in db.iterator(IteratorMode::Start) {
             let (key, value) = item?;
             if key.first() != Some(&SERIES) {
                 break;
             }
             if let (Some(id), Ok(row)) = (part(&key, 0), serde_json::from_slice::<Row>(&value)) {
-                let known = Known { id, written_ms: row.written_ms, ..Known::default() };
-                series.insert((row.metric, row.labels), known);
+                let Row { metric, labels, written_ms } = row;
+                series.entry(labels).or_default().push(Known {
+                    metric,
+                    id,
+                    written_ms,
+                    ..Known::default()
+                });
             }
         }
         let last_id =
             db.get(LAST_ID)?.and_then(|id| id.try_into().ok()).map_or(0, u64::from_be_bytes);
         let retention_ms = u64::try_from(config.retention.as_millis()).unwrap_or(u64::MAX);
         let (series_max, bytes_max) = (SERIES_MAX, config.bytes_max);
-        Ok(Self { db, series, series_max, last_id, bytes_max, retention_ms, trusts_clock: true })
+        Ok(Self {
+            db,
+            series,
+            series_max,
+            last_id,
+            bytes_max,
+            retention_ms,
+            trusts_clock: true,
+            groups_zeroes: true,
+        })
     }
 
     /// Stores the samples of one frame. Returns the number that the series limit excluded. After an error, the
@@ -138,44 +202,52 @@ impl Embedded {
     pub(super) fn append(
         &mut self,
         time_ms: u64,
-        samples: Vec<Sample>,
+        samples: &[Sample],
     ) -> Result<usize, rocksdb::Error> {
         let (mut batch, mut dropped) = (WriteBatch::default(), 0);
         self.evict_series(time_ms, samples.len(), &mut batch);
-        for Sample { metric, labels, value } in samples {
-            let name = (metric, labels);
-            if !self.series.contains_key(&name) {
-                if self.series.len() >= self.series_max {
+        let mut count: usize = self.series.values().map(Vec::len).sum();
+        let (written_ms, mut zeroes) = (floor(time_ms, HOUR), BTreeMap::new());
+        for object in samples.chunk_by(|a, b| a.labels == b.labels) {
+            let series = self.series.entry(Arc::clone(&object[0].labels)).or_default();
+            for Sample { metric, labels, value } in object {
+                let found = series.iter().position(|known| known.metric == *metric);
+                if found.is_none() && count >= self.series_max {
                     dropped += 1;
                     continue;
                 }
-                self.last_id += 1;
-                let known = Known { id: self.last_id, written_ms: u64::MAX, ..Known::default() };
-                self.series.insert(name.clone(), known);
+                let index = found.unwrap_or_else(|| {
+                    count += 1;
+                    self.last_id += 1;
+                    let (metric, id) = (metric.clone(), self.last_id);
+                    series.push(Known { metric, id, written_ms: u64::MAX, ..Known::default() });
+                    series.len() - 1
+                });
+                let known = &mut series[index];
+                if std::mem::replace(&mut known.written_ms, written_ms) != written_ms {
+                    let row =
+                        Row { metric: metric.clone(), labels: Arc::clone(labels), written_ms };
+                    batch.put(
+                        key(SERIES, &[known.id]),
+                        serde_json::to_vec(&row).expect("string keys"),
+                    );
+                }
+                if self.groups_zeroes && *value == 0.0 {
+                    let (group, index) = group_of(known.id);
+                    zeroes.entry(group).or_insert([false; GROUP_SERIES])[index] = true;
+                } else {
+                    known.append(&self.db, &mut batch, time_ms, *value)?;
+                }
             }
-            let known = self.series.get_mut(&name).expect("inserted above");
-            let written_ms = floor(time_ms, HOUR);
-            if std::mem::replace(&mut known.written_ms, written_ms) != written_ms {
-                let row = Row { metric: name.0, labels: name.1, written_ms };
-                batch.put(key(SERIES, &[known.id]), serde_json::to_vec(&row).expect("string keys"));
-            }
-            let id = known.id;
-            let at = |tier: &Tier, time| key(tier.tag, &[floor(time, tier.partition), id, time]);
-            let sample = Mean { sum: value, count: 1 };
-            batch.put(at(&TIERS[0], time_ms), sample.encode());
-            for (tier, open) in TIERS[1..].iter().zip(&mut known.open) {
-                let time = floor(time_ms, tier.resolution);
-                let mut mean = match *open {
-                    Some((start, mean)) if start == time => mean,
-                    _ => self
-                        .db
-                        .get(at(tier, time))?
-                        .and_then(|v| Mean::decode(&v))
-                        .unwrap_or_default(),
-                };
-                mean.add(sample);
-                *open = Some((time, mean));
-                batch.put(at(tier, time), mean.encode());
+        }
+        for (group, are_zero) in zeroes {
+            for key in TIERS.iter().map(|tier| tier.key(group, time_ms)) {
+                let point = self.db.get(&key)?.unwrap_or_default();
+                let count = |index| zeroes_at(&point, index).saturating_add(are_zero[index].into());
+                batch.put(
+                    key,
+                    (0..GROUP_SERIES).map(count).flat_map(u16::to_le_bytes).collect::<Vec<_>>(),
+                );
             }
         }
         batch.put(LAST_ID, self.last_id.to_be_bytes());
@@ -188,17 +260,17 @@ impl Embedded {
     /// expire with their partitions.
     fn evict_series(&mut self, now: u64, wanted: usize, batch: &mut WriteBatch) {
         let age = |known: &Known| now.saturating_sub(known.written_ms + HOUR);
-        let mut ended: Vec<_> = self.series.values().map(age).filter(|&age| age > HOUR).collect();
-        let room = self.series_max.saturating_sub(wanted.max(self.series.len() - ended.len()));
+        let (mut ended, live): (Vec<_>, Vec<_>) =
+            self.series.values().flatten().map(age).partition(|&age| age > HOUR);
+        let room = self.series_max.saturating_sub(wanted.max(live.len()));
         ended.sort_unstable();
         let retention_ms = if self.trusts_clock { self.retention_ms } else { u64::MAX };
         let limit = ended.get(room).map_or(retention_ms, |&age| age.min(retention_ms));
-        self.series.retain(|_, known| {
-            let stays = age(known) < limit;
-            if !stays {
+        self.series.retain(|_, series| {
+            for known in series.extract_if(.., |known| age(known) >= limit) {
                 batch.delete(key(SERIES, &[known.id]));
             }
-            stays
+            !series.is_empty()
         });
     }
 
@@ -272,19 +344,28 @@ impl Embedded {
             to = to.min(self.partition_from(tier, 0)?.unwrap_or(to));
         }
 
-        let named = self.series.range((query.metric.clone(), Arc::default())..);
-        let named = named.take_while(|((metric, _), _)| *metric == query.metric);
+        let named = self.series.iter().filter_map(|(labels, series)| {
+            Some((labels, series.iter().find(|known| known.metric == query.metric)?))
+        });
         let (mut found, mut count, mut cursor) = (Vec::new(), 0, self.db.raw_iterator());
-        for ((_, labels), known) in named {
+        for (labels, known) in named {
             if !query.labels.iter().all(|(name, value)| labels.get(name) == Some(value)) {
                 continue;
             }
             let mut means = BTreeMap::<u64, Mean>::new();
-            for &(tier, start, to) in &spans {
-                let end = key(tier.tag, &[start, known.id, to]);
-                cursor.seek(key(tier.tag, &[start, known.id, query.from_ms]));
+            let (group, index) = group_of(known.id);
+            for (&(tier, start, to), id) in
+                spans.iter().flat_map(|span| [(span, known.id), (span, group)])
+            {
+                let end = key(tier.tag, &[start, id, to]);
+                cursor.seek(key(tier.tag, &[start, id, query.from_ms]));
                 while let Some((key, value)) = cursor.item().filter(|(key, _)| **key < *end) {
-                    if let (Some(time), Some(mean)) = (part(key, 2), Mean::decode(value)) {
+                    let mean = if id == group {
+                        Mean { sum: 0.0, count: zeroes_at(value, index).into() }
+                    } else {
+                        Mean::decode(value).unwrap_or_default()
+                    };
+                    if let Some(time) = part(key, 2).filter(|_| mean.count > 0) {
                         means.entry(floor(time, query.step_ms)).or_default().add(mean);
                     }
                     cursor.next();
@@ -334,12 +415,13 @@ mod tests {
         let (dir, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(1));
         let (mut written, mut time) = (Vec::new(), 0);
         let open = || Embedded::open(dir.path(), &HistoryConfig::default()).unwrap();
-        for _ in 0..4 {
+        for run in 0..4 {
             let mut store = open();
+            store.groups_zeroes = run > 0;
             for _ in 0..200 {
                 time += random.random_range(1..30_000);
-                let value = f64::from(random.random_range(0..1_000));
-                store.append(START + time, vec![sample(1, value), sample(2, -1.0)]).unwrap();
+                let value = f64::from(random.random_range(-1_000..1_000_i32).max(0));
+                store.append(START + time, &[sample(1, value), sample(2, -1.0)]).unwrap();
                 written.push((time, value));
             }
         }
@@ -357,16 +439,30 @@ mod tests {
     }
 
     #[test]
+    fn idle_series_share_their_writes_and_keep_their_gaps() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = Embedded::open(dir.path(), &HistoryConfig::default()).unwrap();
+        let samples: Vec<_> = (0..1_000).map(|volume| sample(volume, 0.0)).collect();
+        store.append(START, &samples).unwrap();
+        let before = store.db.latest_sequence_number();
+        store.append(START + 1, &samples[..999]).unwrap();
+        // Eight groups in three tiers, and the last id.
+        assert_eq!(store.db.latest_sequence_number() - before, 8 * 3 + 1);
+        assert_eq!(read(&store, 998, 1), [(0, 0.0), (1, 0.0)]);
+        assert_eq!(read(&store, 999, 1), [(0, 0.0)]);
+    }
+
+    #[test]
     fn old_samples_survive_as_roll_ups_until_the_retention_ends() {
         let dir = tempfile::tempdir().unwrap();
         let config =
             HistoryConfig { retention: Duration::from_hours(60 * 24), ..HistoryConfig::default() };
         let mut store = Embedded::open(dir.path(), &config).unwrap();
         for (time, value) in [(1_000, 1.0), (2_000, 3.0), (MINUTE, 8.0)] {
-            store.append(START + time, vec![sample(1, value)]).unwrap();
+            store.append(START + time, &[sample(1, value)]).unwrap();
         }
         let mut on_day = |day| {
-            store.append(START + day * DAY, vec![sample(1, 0.0)]).unwrap();
+            store.append(START + day * DAY, &[sample(1, 0.0)]).unwrap();
             read(&store, 1, 1_000).into_iter().filter(|point| point.0 < DAY).collect::<Vec<_>>()
         };
         assert_eq!(on_day(1), [(1_000, 1.0), (2_000, 3.0), (MINUTE, 8.0)]);
@@ -380,10 +476,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut store = Embedded::open(dir.path(), &HistoryConfig::default()).unwrap();
         store.series_max = 2;
-        let samples = |volumes: &[usize]| volumes.iter().map(|&v| sample(v, v as f64)).collect();
-        assert_eq!(store.append(START, samples(&[1, 2, 3])).unwrap(), 1);
-        assert_eq!(store.append(START + 2 * HOUR, samples(&[1])).unwrap(), 0);
-        assert_eq!(store.append(START + 3 * HOUR, samples(&[1, 3])).unwrap(), 0);
+        let samples =
+            |volumes: &[usize]| volumes.iter().map(|&v| sample(v, v as f64)).collect::<Vec<_>>();
+        assert_eq!(store.append(START, &samples(&[1, 2, 3])).unwrap(), 1);
+        assert_eq!(store.append(START + 2 * HOUR, &samples(&[1])).unwrap(), 0);
+        assert_eq!(store.append(START + 3 * HOUR, &samples(&[1, 3])).unwrap(), 0);
         assert_eq!((read(&store, 2, HOUR), read(&store, 3, HOUR)), (vec![], vec![(3 * HOUR, 3.0)]));
         assert_eq!(read(&store, 1, HOUR).len(), 3);
     }
@@ -394,7 +491,7 @@ mod tests {
         let mut store = Embedded::open(dir.path(), &HistoryConfig::default()).unwrap();
         let now = 7 * DAY + HOUR;
         for time in [6 * DAY, 7 * DAY, now] {
-            store.append(START + time, vec![sample(1, 1.0)]).unwrap();
+            store.append(START + time, &[sample(1, 1.0)]).unwrap();
         }
         let mut evicted = Vec::new();
         while let Some((tier, start)) = store.next_to_evict(START + now).unwrap() {
@@ -413,8 +510,8 @@ mod tests {
         let mut store = Embedded::open(dir.path(), &config).unwrap();
         // 1.6 MB of incompressible values.
         for frame in 0..1_000 {
-            let samples = (0..200).map(|volume| sample(volume, random.random())).collect();
-            store.append(START + frame / 100 * HOUR + frame % 100 * 100, samples).unwrap();
+            let samples: Vec<_> = (0..200).map(|volume| sample(volume, random.random())).collect();
+            store.append(START + frame / 100 * HOUR + frame % 100 * 100, &samples).unwrap();
         }
         store.db.flush().unwrap();
         store.expire(START + 9 * HOUR).unwrap();

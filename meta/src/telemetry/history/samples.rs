@@ -86,7 +86,7 @@ impl<'a> Object<'a> {
     fn put<const N: usize>(&mut self, fields: [&str; N], values: [Option<f64>; N]) -> &mut Self {
         for (field, value) in fields.into_iter().zip(values) {
             self.samples.extend(value.filter(|value| value.is_finite()).map(|value| Sample {
-                metric: format!("{}_{field}", self.kind),
+                metric: [self.kind, "_", field].concat(),
                 labels: Arc::clone(&self.labels),
                 value,
             }));
