@@ -63,6 +63,10 @@ fn lateness(state: &State, id: VolumeId, now_ms: u64) -> Option<String> {
 
 /// A subject and a message for each volume outside the trash that is overdue.
 pub(crate) fn overdue(state: &State, now_ms: u64) -> Vec<(String, String)> {
+    let tables = &state.policies.backups;
+    if tables.rows.len() + tables.schedules.len() == 0 {
+        return Vec::new();
+    }
     let names = state.index.names.iter();
     names.filter_map(|(name, &id)| Some((name.clone(), lateness(state, id, now_ms)?))).collect()
 }

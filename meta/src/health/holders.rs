@@ -125,18 +125,26 @@ impl Holders {
             self.listening_since = now;
         }
         self.reviewed = now;
-        self.heard.retain(|session, _| state.attachments.contains(session));
-        self.confirmed.retain(|session| state.attachments.contains(session));
+        // Comparing the keys is much cheaper than a lookup per session.
+        if !self.heard.keys().eq(state.attachments.keys()) {
+            self.heard.retain(|session, _| state.attachments.contains(session));
+            self.confirmed.retain(|session| state.attachments.contains(session));
+            for row in
+                state.attachments.values().filter(|row| row.liveness != Liveness::Unmonitored)
+            {
+                self.heard.entry(row.session).or_insert(now);
+            }
+        }
         self.lost_writes.retain(|session| state.attachments.contains(session));
         let (mut expired, mut dead) = (Vec::new(), Vec::new());
-        for (&session, row) in state.attachments.iter() {
-            if row.liveness != Liveness::Unmonitored {
-                self.heard.entry(session).or_insert(now);
-            }
-            let Some(&heard) = self.heard.get(&session) else { continue };
+        for (&session, &heard) in &self.heard {
             let silent = self.silent_for(heard, now);
+            if silent < EXPIRE_AFTER {
+                continue;
+            }
+            let Some(row) = state.attachments.get(&session) else { continue };
             if row.liveness == Liveness::Expiring {
-                expired.extend((silent >= EXPIRE_AFTER).then_some(session));
+                expired.push(session);
             } else if silent >= DEAD_AFTER {
                 dead.extend(report(state, row, now.saturating_sub(heard)));
             }

@@ -93,11 +93,15 @@ pub(crate) struct Observations<'a> {
 
 /// A volume that is absent has several readers, or has had none since this node started.
 #[derive(Debug, Default)]
-pub(crate) struct Readers(BTreeMap<VolumeId, Reader>);
+pub(crate) struct Readers {
+    volumes: BTreeMap<VolumeId, Reader>,
+    /// The state's hash, the version of the round trips, and the standbys at the last [`Self::refreshed`].
+    inputs: Option<(u64, u64, BTreeMap<VolumeId, Topology>)>,
+}
 
 impl Readers {
     pub(crate) fn get(&self, volume: VolumeId) -> Option<&Reader> {
-        self.0.get(&volume)
+        self.volumes.get(&volume)
     }
 
     /// The volumes that the planner follows, and for which the choice of a server matters.
@@ -105,7 +109,10 @@ impl Readers {
         let matters = |reader: &Reader| {
             reader.is_followed && reader.locations().any(|location| location.has_preference())
         };
-        self.0.iter().filter(move |(_, reader)| matters(reader)).map(|(&id, reader)| (id, reader))
+        self.volumes
+            .iter()
+            .filter(move |(_, reader)| matters(reader))
+            .map(|(&id, reader)| (id, reader))
     }
 
     /// Whether moving the volume's data from `from` to `to` would work against the planner's moves towards a reader.
@@ -122,6 +129,17 @@ impl Readers {
         next.is_some_and(|(_, at)| is_nearer(at.distance(server), at.range[1]))
     }
 
+    /// Like [`Self::updated`], which visits every attachment, but returns `None` if no input has changed.
+    pub(crate) fn refreshed(
+        &self,
+        state: &State,
+        seen: &Observations<'_>,
+        round_trips_version: u64,
+    ) -> Option<Self> {
+        let inputs = Some((state.hash(), round_trips_version, seen.standbys.clone()));
+        (inputs != self.inputs).then(|| Self { inputs, ..self.updated(state, seen) })
+    }
+
     /// The readers after the changes in `state`.
     pub(crate) fn updated(&self, state: &State, seen: &Observations<'_>) -> Self {
         let mut attachments = BTreeMap::<VolumeId, Vec<&AttachmentRow>>::new();
@@ -132,7 +150,7 @@ impl Readers {
                 attachments.entry(volume).or_default().push(row);
             }
         }
-        for &volume in self.0.keys().filter(|id| state.volumes.contains(id)) {
+        for &volume in self.volumes.keys().filter(|id| state.volumes.contains(id)) {
             attachments.entry(volume).or_default();
         }
         let plans =
@@ -179,7 +197,7 @@ impl Readers {
                 plans && [volume, attached].iter().all(|&id| !state.standing(id).stays);
             Some((volume, Reader { location, next, since_ms, changed_ms, is_followed, attached }))
         };
-        Self(attachments.into_iter().filter_map(reader).collect())
+        Self { volumes: attachments.into_iter().filter_map(reader).collect(), inputs: None }
     }
 }
 
@@ -293,5 +311,29 @@ fn implied(a: &Topology, b: &Topology) -> u32 {
         SAME_RACK
     } else {
         SAME_ZONE
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::World;
+
+    #[test]
+    fn readers_are_located_once_per_change_of_an_input() {
+        let (mut state, mut readers) = (World::new(1).state, Readers::default());
+        let mut count = |state: &State, version, standbys: &[VolumeId]| {
+            let standbys = standbys.iter().map(|&id| (id, Topology::default())).collect();
+            let seen = Observations { wall_ms: 0, round_trips: &|_| BTreeMap::new(), standbys };
+            (0..3)
+                .filter_map(|_| readers.refreshed(state, &seen, version).map(|new| readers = new))
+                .count()
+        };
+        assert_eq!(count(&state, 0, &[]), 1);
+        state.drain_changes();
+        assert_eq!(
+            [count(&state, 0, &[]), count(&state, 1, &[]), count(&state, 1, &[VolumeId(1)])],
+            [1; 3]
+        );
     }
 }

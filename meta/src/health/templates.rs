@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Finds the retired templates that nothing uses any longer.
 
-use std::collections::BTreeSet;
+use std::{cell::LazyCell, collections::BTreeSet};
 
 use tidewater_proto::{feature_level::RELEASE_0_2, template::former_name};
 
@@ -16,8 +16,8 @@ pub(crate) fn unused(state: &State) -> Vec<Command> {
     if state.feature_level() < RELEASE_0_2 || state.restoring().is_some() {
         return Vec::new();
     }
-    let parents: BTreeSet<_> =
-        state.snapshots.clones.iter().map(|(_, row)| row.parent.volume).collect();
+    let parents: LazyCell<BTreeSet<_>, _> =
+        LazyCell::new(|| state.snapshots.clones.values().map(|row| row.parent.volume).collect());
     let unused = state.index.names.iter().filter(|&(name, &id)| {
         former_name(name, id).is_some()
             && !parents.contains(&id)

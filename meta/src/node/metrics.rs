@@ -85,7 +85,7 @@ impl MetaMetrics {
         let mut waiting: BTreeSet<_> = detector.as_deref().map(waiting).unwrap_or_default();
         let unsettled = || state.index.unsettled.iter().filter_map(|&s| state.segment(s));
         waiting.extend(unsettled().filter(|r| !r.is_active()).map(|r| r.segment));
-        let trashed = state.volumes.iter().filter(|(_, v)| v.trashed.is_some()).count();
+        let trashed = state.index.trashed.len();
         let is_up = |id| detector.as_ref().is_none_or(|d| !d.judge(id, now).is_dead());
         let (bases_degraded, bases_unreadable) = status::count_degraded(state, is_up);
         Self {

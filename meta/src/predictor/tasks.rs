@@ -188,8 +188,9 @@ fn locate_readers(loops: &Loops) {
         round_trips: &|host| loops.telemetry.round_trips(host),
         standbys: standbys.unwrap_or_default(),
     };
-    let readers = Arc::new(earlier.updated(state, &seen));
-    loops.fleet.detector().readers = readers;
+    if let Some(readers) = earlier.refreshed(state, &seen, loops.telemetry.round_trips_version()) {
+        loops.fleet.detector().readers = Arc::new(readers);
+    }
 }
 
 fn is_pursuing(loops: &Loops) -> bool {

@@ -19,6 +19,10 @@ impl Retention {
     /// A subject and a message for each snapshot that is overdue. The parent of a clone is kept on purpose.
     pub(crate) fn blocked(&mut self, state: &State, now: Millis) -> Vec<(String, String)> {
         let tables = &state.snapshots;
+        if tables.schedules.len() == 0 {
+            self.0.clear();
+            return Vec::new();
+        }
         let readers = state.attachments.values().filter(|row| row.snapshot != 0);
         let read: BTreeSet<_> =
             readers.map(|row| SnapshotKey { volume: row.volume, id: row.snapshot }).collect();

@@ -120,12 +120,14 @@ pub(crate) struct Table<K, V> {
     rows: BTreeMap<K, Row<V>>,
     /// Changed keys, each with the hash of its previously stored row.
     dirty: BTreeMap<K, u64>,
+    /// The XOR of the stored rows' hashes.
+    hash: u64,
 }
 
 impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
     /// Creates an empty table. `tag` is the first byte of every stored key and must be unique to the table.
     pub(crate) fn new(tag: u8) -> Self {
-        Self { tag, rows: BTreeMap::new(), dirty: BTreeMap::new() }
+        Self { tag, rows: BTreeMap::new(), dirty: BTreeMap::new(), hash: 0 }
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
@@ -211,7 +213,7 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
 
     /// Hash of the table's rows. Valid only after changes have been drained.
     pub(crate) fn hash(&self) -> u64 {
-        self.rows.values().fold(0, |hash, row| hash ^ row.hash)
+        self.hash
     }
 
     /// Loads a stored row. `stored` is the full key, and `key` omits the tag. Returns false if the row is
@@ -222,24 +224,27 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         };
         let row_hash = hash_row(stored, value);
         *hash ^= row_hash;
+        self.hash ^= row_hash;
         self.rows.insert(key, Row { value: row, hash: row_hash });
         true
     }
 
     /// Appends the changed rows to `changes` and folds them into the state's hash.
     pub(crate) fn drain(&mut self, changes: &mut Vec<Change>, hash: &mut u64) {
+        let earlier = self.hash;
         for (key, before) in std::mem::take(&mut self.dirty) {
             let mut stored = vec![self.tag];
             key.encode(&mut stored);
             let value = self.rows.get_mut(&key).map(|row| {
                 let bytes = serde_json::to_vec(&row.value).expect("rows have string keys only");
                 row.hash = hash_row(&stored, &bytes);
-                *hash ^= row.hash;
+                self.hash ^= row.hash;
                 bytes
             });
-            *hash ^= before;
+            self.hash ^= before;
             changes.push((stored, value));
         }
+        *hash ^= earlier ^ self.hash;
     }
 }
 
@@ -338,7 +343,7 @@ mod tests {
                 assert!(again.load(key, &key[1..], value, &mut reloaded));
             }
         }
-        assert_eq!(reloaded, hash);
+        assert_eq!([reloaded, again.hash()], [hash; 2]);
         assert!(again.iter().eq(table.iter()));
     }
 

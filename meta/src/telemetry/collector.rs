@@ -67,6 +67,8 @@ pub(super) struct Collector {
     pub(super) sizes: BTreeMap<SegmentId, u64>,
     /// By host and server.
     round_trips: BTreeMap<(String, ServerId), RoundTrips>,
+    /// Increases whenever the measurements may have changed.
+    pub(super) round_trips_version: u64,
     /// Servers that are asked to report at once.
     pub(super) hurried: BTreeSet<ServerId>,
 }
@@ -101,6 +103,7 @@ impl Collector {
             let key = (report.host.clone(), ServerId(trip.server));
             if self.round_trips.len() < ROUND_TRIPS_MAX || self.round_trips.contains_key(&key) {
                 self.round_trips.entry(key).or_default().add(now, trip.micros);
+                self.round_trips_version += 1;
             }
         }
     }
@@ -156,6 +159,7 @@ impl Collector {
         self.sessions.prune(now);
         self.sizes.retain(|segment, _| state.volumes.contains(&segment.volume));
         self.hurried.retain(|server| state.servers.contains(server));
+        self.round_trips_version += 1;
         self.round_trips.retain(|(_, server), times| {
             state.servers.contains(server) && now.saturating_sub(times.at) < 10 * ROUND_TRIP_AGE
         });

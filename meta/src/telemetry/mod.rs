@@ -151,6 +151,10 @@ impl Telemetry {
             .collect()
     }
 
+    pub(crate) fn round_trips_version(&self) -> u64 {
+        lock(&self.collector).round_trips_version
+    }
+
     /// The round-trip times of all hosts, at most `limit` in total.
     pub(crate) fn all_round_trips(&self, limit: usize) -> Vec<rpc::RoundTripReport> {
         let mut hosts = BTreeMap::<String, Vec<_>>::new();
