@@ -1,13 +1,15 @@
 //! Loop devices on the files of the FUSE driver. The process that serves a file must never open its device.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     io,
     os::fd::AsRawFd as _,
     path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
 };
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Mode, OFlags, major, minor};
 
 use crate::sys::ioctl;
 
@@ -65,12 +67,39 @@ pub(crate) fn backing_file(sys: &Path) -> Option<String> {
     Some(path.split_whitespace().next()?.strip_prefix('/')?.to_owned())
 }
 
+/// The sysfs directory of each FUSE file's device at the last scan. Without it, listing the mounts takes quadratic time.
+struct Hints(BTreeMap<String, PathBuf>);
+
+impl Hints {
+    fn find(
+        &mut self,
+        root: &Path,
+        name: &str,
+        file_of: impl Fn(&Path) -> Option<String>,
+    ) -> Option<PathBuf> {
+        // Any process may free a device and use it for another file.
+        if self.0.get(name).and_then(|sys| file_of(sys)).as_deref() != Some(name) {
+            let devices = fs::read_dir(root).ok()?.flatten().map(|device| device.path());
+            self.0 = devices.filter_map(|sys| Some((file_of(&sys)?, sys))).collect();
+        }
+        Some(Path::new("/dev").join(self.0.get(name)?.file_name()?))
+    }
+}
+
 /// The device that is attached to the FUSE file `name`.
 pub(crate) fn find(name: &str) -> Option<PathBuf> {
-    let mut devices = fs::read_dir("/sys/block").ok()?.flatten();
-    let found =
-        devices.find(|device| backing_file(&device.path()).is_some_and(|file| file == name));
-    Some(Path::new("/dev").join(found?.file_name()))
+    static HINTS: Mutex<Hints> = Mutex::new(Hints(BTreeMap::new()));
+    HINTS.lock().unwrap_or_else(PoisonError::into_inner).find(
+        Path::new("/sys/block"),
+        name,
+        backing_file,
+    )
+}
+
+/// Whether the block device with this number is attached to the FUSE file `name`.
+pub(crate) fn is_attached(device: u64, name: &str) -> bool {
+    let sys = format!("/sys/dev/block/{}:{}", major(device), minor(device));
+    backing_file(Path::new(&sys)).as_deref() == Some(name)
 }
 
 /// Creates a read-only loop device on top of `device`.
@@ -99,4 +128,34 @@ pub(crate) fn resize(device: &File) -> io::Result<()> {
 /// Frees the device when it is closed for the last time.
 pub(crate) fn detach(device: &File) -> io::Result<()> {
     ioctl(device, LOOP_CLR_FD, 0).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn a_known_device_costs_one_read_and_a_reused_one_is_noticed() {
+        let (root, reads, mut hints) =
+            (tempfile::tempdir().unwrap(), Cell::new(0), Hints(BTreeMap::new()));
+        let attach =
+            |index, name: &str| fs::write(root.path().join(format!("loop{index}")), name).unwrap();
+        let mut find = |name: &str| {
+            hints.find(root.path(), name, |sys| {
+                reads.set(reads.get() + 1);
+                fs::read_to_string(sys).ok()
+            })
+        };
+        for index in 0..50 {
+            attach(index, &format!("file{index}"));
+        }
+        for index in 0..50 {
+            assert_eq!(find(&format!("file{index}")), Some(format!("/dev/loop{index}").into()));
+        }
+        assert_eq!(reads.get(), 50 + 49);
+        attach(7, "other");
+        assert_eq!([find("file7"), find("other")], [None, Some("/dev/loop7".into())]);
+    }
 }

@@ -236,12 +236,13 @@ impl Entry {
         self.open(name)?.write_all_at(&padded, 0)
     }
 
+    /// The file of `role`, if a process holds its lock.
+    fn held(&self, role: Role) -> Option<File> {
+        File::open(self.path(role.name())).ok().filter(|lock| lock.try_lock_shared().is_err())
+    }
+
     pub(crate) fn process(&self, role: Role) -> Option<Process> {
-        let lock = File::open(self.path(role.name())).ok()?;
-        if lock.try_lock_shared().is_ok() {
-            return None;
-        }
-        let line = io::read_to_string(lock).unwrap_or_default();
+        let line = io::read_to_string(self.held(role)?).unwrap_or_default();
         let words: Vec<_> = line.split_whitespace().collect();
         let pid = match words[..] {
             [pid, namespace, _] if namespace == pid_namespace() => pid.parse().ok(),
@@ -251,7 +252,7 @@ impl Entry {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        Role::BOTH.into_iter().any(|role| self.process(role).is_some())
+        Role::BOTH.into_iter().any(|role| self.held(role).is_some())
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

@@ -38,9 +38,16 @@ impl Source {
 
     /// Opens `directory` if this source is mounted there. Anything else at that path must be left alone.
     pub(crate) fn open_mounted(&self, directory: &Path) -> Result<File> {
-        let device = self.device().and_then(|device| device.metadata().ok());
         let opened = open(directory)?;
-        if device.map(|device| device.rdev()) != Some(opened.metadata()?.dev()) {
+        let number = opened.metadata()?.dev();
+        let is_own = match self.nbd {
+            Some(_) => self
+                .device()
+                .and_then(|path| path.metadata().ok())
+                .is_some_and(|own| own.rdev() == number),
+            None => loop_device::is_attached(number, &self.name),
+        };
+        if !is_own {
             return Err(Error::NotMounted(directory.to_path_buf()));
         }
         Ok(opened)

@@ -149,6 +149,7 @@ pub(super) struct Host<'a> {
     cluster: &'a Cluster,
     name: String,
     pub(super) directory: PathBuf,
+    pub(super) binary: String,
     /// Further arguments and variables of the plugin.
     pub(super) arguments: Vec<String>,
     pub(super) variables: Vec<(&'static str, PathBuf)>,
@@ -179,6 +180,7 @@ impl<'a> Host<'a> {
             cluster,
             name,
             directory,
+            binary: PLUGIN.to_owned(),
             arguments,
             variables: Vec::new(),
             plugin: None,
@@ -205,7 +207,7 @@ impl<'a> Host<'a> {
     }
 
     pub(super) fn start_keeper(&mut self) {
-        self.keeper = Some(self.spawn(tool(PLUGIN).arg("keeper"), "keeper"));
+        self.keeper = Some(self.spawn(tool(&self.binary).arg("keeper"), "keeper"));
     }
 
     pub(super) fn start_plugin(&mut self) {
@@ -213,7 +215,7 @@ impl<'a> Host<'a> {
         command.args([
             "--mount",
             "--propagation=unchanged",
-            PLUGIN,
+            &self.binary,
             "node",
             "--node-name",
             &self.name,

@@ -242,7 +242,7 @@ fn full_cluster_is_reported_for_the_pod_whose_write_failed() {
     process.wait().unwrap();
 }
 
-/// The proportional set size of a process in MiB, and its CPU time.
+/// The proportional set size of a process in MiB, and the CPU time of the process and its helpers.
 fn footprint(process: Option<&Child>) -> (f64, Duration) {
     let read =
         |name| fs::read_to_string(format!("/proc/{}/{name}", process.unwrap().id())).unwrap();
@@ -251,40 +251,60 @@ fn footprint(process: Option<&Child>) -> (f64, Duration) {
     let (memory, stat) = (read("smaps_rollup"), read("stat"));
     let (kib, fields) =
         (number(memory.split_once("Pss:").unwrap().1, 0), stat.rsplit_once(')').unwrap().1);
-    (kib as f64 / 1024.0, Duration::from_millis(10 * (number(fields, 11) + number(fields, 12))))
+    (
+        kib as f64 / 1024.0,
+        Duration::from_millis(10 * (11..15).map(|index| number(fields, index)).sum::<u64>()),
+    )
 }
 
+/// `TIDEWATER_CSI_BINARY` selects another build of the plugin, such as a release build.
 #[test]
-#[ignore = "a measurement that takes a minute"]
+#[ignore = "a measurement that takes three minutes"]
 fn idle_footprint_with_50_volumes() {
-    const IDLE: Duration = Duration::from_secs(30);
+    /// The kubelet asks for the statistics of each volume once a minute.
+    const STATISTICS_GAP: Duration = Duration::from_millis(60_000 / 50);
     let Some(certificates) = certificates() else { return };
     let cluster = cluster().unwrap();
     let mut host = Host::new(&cluster, "a");
+    if let Ok(binary) = env::var("TIDEWATER_CSI_BINARY") {
+        host.binary = binary;
+    }
     use_certificate(&mut host, &certificates);
+    let pod = |index| {
+        let name = format!("p{index}");
+        let path: &str = format!("/api/v1/namespaces/shop/pods/{name}").leak();
+        (path, json!({"metadata": {"name": name, "namespace": "shop", "uid": name}}))
+    };
+    let objects = (0..50).map(pod).chain(objects()).collect();
+    host.variables.push(("KUBECONFIG", serve_api(&host.directory, objects)));
+    host.arguments.push("--kubernetes".to_owned());
     host.start_both();
     let mut process = sandbox();
     let mount = |index| {
         let name = format!("v{index}");
         let mut volume = Volume::create(&cluster, &name, 16 * MIB, Some("ext4"));
-        add_pod(&host, &mut volume, &name, &process);
+        add_pod(&host, &mut volume, &format!("p{index}"), &process);
         write_synced(&host.mount(&volume, &name).join("file"), &vec![1; MIB as usize]).unwrap();
         (volume, name)
     };
     let volumes: Vec<_> = (0..50).map(mount).collect();
-    // The file systems write back their journals first, and the sessions become idle.
-    thread::sleep(IDLE);
     let sample = || [&host.plugin, &host.keeper].map(|process| footprint(process.as_ref()));
-    let (before, began) = (sample(), Instant::now());
-    thread::sleep(IDLE);
-    let after = sample();
-    for (name, ((_, earlier), (mib, cpu))) in
-        ["plugin", "keeper"].into_iter().zip(before.into_iter().zip(after))
-    {
-        let share = 100.0 * cpu.saturating_sub(earlier).div_duration_f64(began.elapsed());
-        eprintln!("{name}: {mib:.0} MiB, {share:.2} % of a core");
+    // In the first minute, the file systems write back their journals and are trimmed.
+    for minute in 1..=2 {
+        let (before, began) = (sample(), Instant::now());
+        for (volume, name) in &volumes {
+            thread::sleep(STATISTICS_GAP);
+            assert_eq!(host.problem(volume, &host.target(name)), None);
+        }
+        let after = sample();
+        for (name, ((_, earlier), (mib, cpu))) in
+            ["plugin", "keeper"].into_iter().zip(before.into_iter().zip(after))
+        {
+            let share = 100.0 * cpu.saturating_sub(earlier).div_duration_f64(began.elapsed());
+            eprintln!("{name}, minute {minute}: {mib:.0} MiB, {share:.2} % of a core");
+        }
+        assert!(after[0].0 + after[1].0 <= 200.0);
     }
-    assert!(after[0].0 + after[1].0 <= 200.0);
     // A volume that has been idle for so long no longer watches its size.
     let (volume, name) = &volumes[0];
     volume.resize(&cluster, 64 * MIB);
