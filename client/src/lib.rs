@@ -101,6 +101,7 @@ extern crate self as tidewater_client;
 #[cfg(feature = "failover")]
 pub mod agent;
 pub mod blocking;
+mod changes;
 mod cluster;
 pub mod device;
 mod error;

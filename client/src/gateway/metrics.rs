@@ -44,10 +44,14 @@ impl ExportCounters {
         self.requests.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn has_clients(&self) -> bool {
+        self.sessions.load(Ordering::Acquire) > 0
+    }
+
     /// Whether the export has neither clients nor requests in flight.
     pub(crate) fn is_idle(&self) -> bool {
         // A session counts its requests before it closes, so `sessions` must be read first.
-        self.sessions.load(Ordering::Acquire) == 0 && self.in_flight.load(Ordering::Acquire) == 0
+        !self.has_clients() && self.in_flight.load(Ordering::Acquire) == 0
     }
 }
 
@@ -81,6 +85,7 @@ impl OpenSession {
 impl Drop for OpenSession {
     fn drop(&mut self) {
         self.0.sessions.fetch_sub(1, Ordering::Release);
+        crate::changes::announce();
     }
 }
 

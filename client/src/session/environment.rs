@@ -7,11 +7,13 @@ use futures::future::LocalBoxFuture;
 use rand::RngCore;
 use rustix::time::{ClockId, clock_gettime};
 use tidewater_proto::{
-    meta_client::{CallTimeouts, MetaClient, MetaError, News},
+    meta_client::{CallTimeouts, MetaError, News},
     rpc,
 };
 
-use super::{absent::BootTime, dial::Dial, reports::Reports, sockets::Sockets};
+use super::{
+    absent::BootTime, dial::Dial, reports::Reports, shared_meta::SharedMeta, sockets::Sockets,
+};
 use crate::offload::Offload;
 
 /// Timeouts for status and detach calls.
@@ -74,7 +76,7 @@ macro_rules! calls {
     };
 }
 
-impl Control for MetaClient {
+impl Control for SharedMeta {
     fn status(&self) -> Answer<'_, rpc::StatusReply> {
         // A node that has not joined yet returns an empty cluster id. Try another node.
         let of_a_cluster = |mut meta: rpc::meta_client::MetaClient<_>| async move {
@@ -99,7 +101,7 @@ impl Control for MetaClient {
     }
 
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News> {
-        Box::pin(self.begin_watch(WATCH, request))
+        Box::pin(self.begin_shared_watch(WATCH, request))
     }
 
     fn node(&self) -> Option<String> {

@@ -183,7 +183,7 @@ async fn run(meta: &MetaClient, target: &Caller) {
         let answer = meta.call_service(CALL, call).await;
         let leader = answer.is_ok().then(|| Arc::<str>::from(meta.current_node()));
         for each in clusters().sessions.get(target).into_iter().flat_map(Sessions::values) {
-            each.reports.leader().clone_from(&leader);
+            each.reports.set_leader(leader.clone());
         }
         match answer {
             Ok(reply) => {

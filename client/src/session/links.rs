@@ -295,6 +295,10 @@ impl<D: Dial> Links<D> {
         });
     }
 
+    pub(super) fn are_all_down(&self) -> bool {
+        self.table.borrow().values().all(|link| matches!(*link.state.borrow(), State::Down))
+    }
+
     pub(crate) fn close_all(&self) {
         self.close_if(|_| true);
     }

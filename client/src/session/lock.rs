@@ -12,7 +12,7 @@ use std::{
 
 use tidewater_proto::{
     ids::{SessionId, Token, VolumeId},
-    meta_client::{CallTimeouts, MetaClient, MetaCode, MetaError},
+    meta_client::{CallTimeouts, MetaCode, MetaError},
     rpc::{self, HandoverStage as Stage, attachments_client::AttachmentsClient},
 };
 use tokio::{
@@ -24,9 +24,9 @@ use super::{
     environment::Control,
     heartbeat::{self, Target},
     hold::{Call, Exit, Hold, Input, Release, State},
-    shared_meta,
+    shared_meta::{self, SharedMeta},
 };
-use crate::{error::Kind, retry::Event};
+use crate::{changes, error::Kind, retry::Event};
 
 /// The leader holds a claim for up to 2.5 s, and 2 s more for its snapshot. A call that times out is repeated.
 const CALL: CallTimeouts =
@@ -88,10 +88,14 @@ impl Lock {
         }
         let output = change(&mut hold);
         self.fenced.fetch_or(hold.state == State::Ended, Ordering::Relaxed);
-        if self.hold.replace(hold).stage != hold.stage {
+        let before = self.hold.replace(hold);
+        if before.stage != hold.stage {
             self.stage.send_replace(hold.stage);
             // The answer may have been overtaken, so each change is checked with the leader.
             self.changed.notify_one();
+        }
+        if (before.state, before.stage) != (hold.state, hold.stage) {
+            changes::announce();
         }
         output
     }
@@ -205,7 +209,7 @@ impl Lock {
         }
     }
 
-    fn meta(&self) -> Result<Rc<MetaClient>, MetaError> {
+    fn meta(&self) -> Result<Rc<SharedMeta>, MetaError> {
         shared_meta::client(self.target.as_ref().map_or(&[], |(_, endpoints)| endpoints))
     }
 }

@@ -22,7 +22,7 @@ use tidewater_proto::{
 use tokio::{
     sync::oneshot,
     task::spawn_local,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -159,9 +159,10 @@ impl Map {
         is_lazy: bool,
     ) {
         let mut revision = 0;
-        let stays_on = |node: &str| !is_lazy && reports.leader().as_deref() == Some(node);
+        // A lazy watch ends when it is quiet, even on the leader.
+        let reports = (!is_lazy).then_some(&*reports);
         loop {
-            if let Err(error) = self.follow_once(&mut revision, &throttle, &stays_on).await {
+            if let Err(error) = self.follow_once(&mut revision, &throttle, reports).await {
                 tracing::debug!(volume = %self.lock.volume, %error, "watch ended");
             }
             sleep(WATCH_PAUSE).await;
@@ -186,7 +187,7 @@ impl Map {
         &self,
         revision: &mut u64,
         throttle: &Throttle,
-        stays_on: &impl Fn(&str) -> bool,
+        reports: Option<&Reports>,
     ) -> Result<(), MetaError> {
         let filter = Some(rpc::watch_request::Filter::Volume(self.lock.volume.0));
         let request = rpc::WatchRequest { from_revision: *revision, filter };
@@ -194,11 +195,10 @@ impl Map {
         let mut updates = self.control.watch(request).await?;
         let node = self.control.node().filter(|node| asked.as_ref() == Some(node));
         loop {
-            let news = match timeout(self.control.watch_quiet_max(), updates.try_next()).await {
-                Ok(news) => news,
-                // The leader is silent only because nothing has changed.
-                Err(_) if node.as_deref().is_some_and(stays_on) => continue,
-                Err(_) => break,
+            let news = tokio::select! {
+                biased;
+                news = updates.try_next() => news,
+                () = await_stale(self.control.watch_quiet_max(), node.as_deref(), reports) => break,
             };
             let Some(news) = news? else { break };
             self.take(&news.segments, &news.servers);
@@ -337,6 +337,22 @@ impl Map {
             return self.look_up(segment, false).await;
         }
         self.found(&[placed], segment)
+    }
+}
+
+/// Resolves at the first multiple of `period` at which a silent watch on `node` may be stale. The leader is silent only
+/// because nothing has changed, so no timer runs while `node` answers the heartbeats.
+async fn await_stale(period: Duration, node: Option<&str>, reports: Option<&Reports>) {
+    let Some((node, reports)) = node.zip(reports) else { return sleep(period).await };
+    let (began, mut leader) = (Instant::now(), reports.leader());
+    let is_other = |leader: &Option<Arc<str>>| leader.as_deref() != Some(node);
+    while leader.wait_for(is_other).await.is_ok() {
+        // Each watch keeps its phase, so that one failed heartbeat does not restart them all.
+        let phase = began.elapsed().as_nanos() % period.as_nanos();
+        sleep(period.saturating_sub(Duration::from_nanos(phase as u64))).await;
+        if is_other(&leader.borrow()) {
+            return;
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 
 use futures::future::{FutureExt as _, ready};
 use tidewater_proto::{
-    meta_client::{MetaClient, MetaCode, MetaError, News, RESPONSE_BYTES_MAX},
+    meta_client::{MetaCode, MetaError, News, RESPONSE_BYTES_MAX},
     rpc::{self, attachments_client::AttachmentsClient},
 };
 
@@ -14,6 +14,7 @@ use super::{
     hold::Exit,
     inherit::Parent,
     resume::ResumeFile,
+    shared_meta::SharedMeta,
     volume::LocalVolume,
 };
 use crate::{
@@ -25,7 +26,7 @@ use crate::{
 };
 
 /// The client of the meta nodes that a clone shares with its ancestors, and their configured addresses.
-type Meta<'a> = (&'a Rc<MetaClient>, &'a [String]);
+type Meta<'a> = (&'a Rc<SharedMeta>, &'a [String]);
 
 impl LocalVolume {
     /// Attaches a volume over the real network. Must run in a `LocalSet` on a `current_thread` runtime.
@@ -39,7 +40,7 @@ impl LocalVolume {
         let meta = super::shared_meta::client(endpoints).map_err(failed)?;
         let offload = Arc::new(Offload::new(options.io.threads));
         let environment =
-            Environment::real(Rc::<MetaClient>::clone(&meta), Some(endpoints.to_vec()), offload);
+            Environment::real(Rc::<SharedMeta>::clone(&meta), Some(endpoints.to_vec()), offload);
         let unusable = |error: std::io::Error| {
             let message = format!("cannot use the state file: {error}");
             failed(MetaError { code: MetaCode::Internal, message })
@@ -119,7 +120,7 @@ impl LocalVolume {
             let reports = Arc::clone(&self.router().reports);
             Environment { reports, ..Environment::real(control, None, offload) }
         } else {
-            Environment::real(Rc::<MetaClient>::clone(meta), Some(endpoints.to_vec()), offload)
+            Environment::real(Rc::<SharedMeta>::clone(meta), Some(endpoints.to_vec()), offload)
         };
         let mut parent = Self::open_in(environment, name, &options, Arc::default()).await?;
         if parent.snapshot().is_none_or(|own| (own.volume_id, own.id) != (link.volume_id, link.id))
@@ -136,7 +137,7 @@ impl LocalVolume {
 
 /// The meta calls of an ancestor under its clone's attachment. Attaching only describes it, and detaching does nothing.
 struct Ancestor {
-    meta: Rc<MetaClient>,
+    meta: Rc<SharedMeta>,
     request: rpc::AncestorRequest,
 }
 
@@ -176,6 +177,10 @@ impl Control for Ancestor {
     /// An image rarely changes, and thousands of clones may watch it. Each restart costs the leader three calls.
     fn watch_quiet_max(&self) -> Duration {
         Duration::from_mins(1)
+    }
+
+    fn node(&self) -> Option<String> {
+        self.meta.node()
     }
 
     forward! {

@@ -12,7 +12,7 @@ use tidewater_proto::{
     ids::{ServerId, SessionId, VolumeId},
     rpc,
 };
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::waits::Stuck;
 
@@ -31,7 +31,7 @@ pub(crate) struct Reports {
     volumes: Mutex<BTreeMap<VolumeId, Report>>,
     is_confirmed: AtomicBool,
     /// The address of the meta node that answered the latest heartbeat.
-    leader: Mutex<Option<Arc<str>>>,
+    leader: watch::Sender<Option<Arc<str>>>,
 }
 
 impl Reports {
@@ -49,8 +49,13 @@ impl Reports {
         self.is_confirmed.swap(false, Ordering::Relaxed)
     }
 
-    pub(super) fn leader(&self) -> MutexGuard<'_, Option<Arc<str>>> {
-        self.leader.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn leader(&self) -> watch::Receiver<Option<Arc<str>>> {
+        self.leader.subscribe()
+    }
+
+    /// Wakes the session only if the leader has changed.
+    pub(super) fn set_leader(&self, leader: Option<Arc<str>>) {
+        self.leader.send_if_modified(|known| std::mem::replace(known, leader) != *known);
     }
 
     pub(super) fn set_stuck(&self, volume: VolumeId, stuck: Stuck) {

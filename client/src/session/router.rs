@@ -46,6 +46,8 @@ use crate::{
 /// Interval between checks for timed-out attempts.
 const TICK: Duration = Duration::from_millis(50);
 const IDLE_CHECK: Duration = Duration::from_mins(1);
+/// Delays the idle check of a session without connections. It can gain one without an attempt if a request is cancelled.
+const UNCONNECTED_PAUSE: Duration = Duration::from_hours(1);
 /// Ticks without an attempt after which the ticker pauses, so that a process with many idle volumes uses no CPU.
 const PAUSE_TICKS: u64 = 40;
 
@@ -143,7 +145,12 @@ impl<D: Dial> Router<D> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if self.attempts.idle_ticks() >= PAUSE_TICKS {
-                ticks.reset_at(pause(&self.attempts, idle_check).await);
+                let limit = if self.links.are_all_down() {
+                    idle_check + UNCONNECTED_PAUSE
+                } else {
+                    idle_check
+                };
+                ticks.reset_at(pause(&self.attempts, limit).await);
             }
             ticks.tick().await;
             for late in self.attempts.tick(TRY_TICKS) {

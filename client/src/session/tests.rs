@@ -15,7 +15,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use tidewater_proto::{
     frame::Frame,
     ids::ServerId,
-    meta_client::{MetaClient, MetaCode, MetaError, News},
+    meta_client::{MetaCode, MetaError, News},
     rpc::{self, meta_server::Meta},
 };
 use tokio::{
@@ -29,6 +29,7 @@ use super::{
     dial::{Dial, FrameSink as _, FrameSource as _},
     environment::{Answer, Control, Environment},
     hold::Exit,
+    shared_meta,
     sim::{SimConnection, SimNet},
     volume::LocalVolume,
 };
@@ -128,8 +129,8 @@ async fn control_keeps_the_contract(control: &dyn Control, fake: &Fake) {
 #[tokio::test(flavor = "local")]
 async fn meta_nodes_over_grpc_keep_the_contract() {
     let fake = Fake::start().await;
-    let client = MetaClient::new(std::slice::from_ref(&fake.meta)).expect("an address");
-    control_keeps_the_contract(&client, &fake).await;
+    let client = shared_meta::client(std::slice::from_ref(&fake.meta)).expect("an address");
+    control_keeps_the_contract(&*client, &fake).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,7 +149,7 @@ async fn time_and_randomness_keep_the_contract(mut environment: Environment<impl
 
 #[tokio::test]
 async fn the_operating_systems_time_and_randomness_keep_the_contract() {
-    let meta = Rc::new(MetaClient::new(&["127.0.0.1:1".to_owned()]).expect("an address"));
+    let meta = shared_meta::client(&["127.0.0.1:1".to_owned()]).expect("an address");
     time_and_randomness_keep_the_contract(Environment::real(meta, None, Arc::default())).await;
 }
 

@@ -38,6 +38,7 @@ use super::{
     unflushed::Unflushed,
 };
 use crate::{
+    changes,
     device::{DeviceInfo, Io, IoDone, LocalBlockDevice},
     error::{BlockError, Kind, Outcome},
     offload::Offload,
@@ -455,6 +456,7 @@ impl<D: Dial> LocalVolume<D> {
         if unreported_loss || !lost.is_empty() {
             if let Some(loss) = &self.session.loss {
                 loss.store(true, Ordering::Relaxed);
+                changes::announce();
                 unflushed.unreported_loss.store(true, Ordering::Release);
             }
             // Data loss takes precedence over other errors.

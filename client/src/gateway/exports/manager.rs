@@ -11,6 +11,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     error::Error,
     future::pending,
+    pin::pin,
     rc::Rc,
     time::Duration,
 };
@@ -33,10 +34,14 @@ use super::{
     tasks::{Done, Tasks, refresh},
     wanted::{RETRY_DELAY, WantedExports},
 };
-use crate::gateway::{config::ExportConfig, error::GatewayError, state::ExportRecord};
+use crate::{
+    changes::ANNOUNCED,
+    gateway::{config::ExportConfig, error::GatewayError, state::ExportRecord},
+};
 
 /// How long startup waits for all volumes. After this, serving begins as soon as one is attached.
 const STARTUP_WAIT: Duration = Duration::from_secs(5);
+/// Interval between reconciliations while an export is changing.
 const TICK: Duration = Duration::from_millis(200);
 /// Interval at which meta is asked about the attachments that no heartbeat has confirmed. It must exceed the
 /// heartbeats' period.
@@ -111,6 +116,7 @@ impl<'a> Manager<'a> {
         }
         // Reloads take effect in order.
         let mut is_reloading = false;
+        let (mut changed, mut is_settled) = (pin!(ANNOUNCED.notified()), false);
         loop {
             tokio::select! {
                 biased;
@@ -125,9 +131,25 @@ impl<'a> Manager<'a> {
                     is_reloading = true;
                     self.check(Some(list));
                 }
-                _ = check.tick() => self.check(None),
-                _ = tick.tick() => if self.wanted.is_settled(&self.attached) { continue },
+                _ = check.tick() => {
+                    self.check(None);
+                    is_settled = false;
+                    continue;
+                }
+                () = &mut changed, if is_settled => {
+                    is_settled = false;
+                    continue;
+                }
+                _ = tick.tick(), if !is_settled => {
+                    // In this order, no change falls between the scan and the subscription.
+                    changed.set(ANNOUNCED.notified());
+                    is_settled = self.wanted.is_settled(&self.attached);
+                    if is_settled {
+                        continue;
+                    }
+                }
             }
+            is_settled = false;
             self.reconcile();
         }
     }

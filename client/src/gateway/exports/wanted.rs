@@ -202,12 +202,13 @@ impl<'a> WantedExports<'a> {
     }
 
     /// Whether exactly the wanted exports are offered, and none awaits a timeout. It makes no lookups.
+    /// Each change of a flag that it reads must be [announced](crate::changes::announce).
     pub(super) fn is_settled(&self, attached: &BTreeMap<String, Attached>) -> bool {
         self.wanted.keys().eq(attached.keys())
             && self.wanted.values().zip(attached.values()).all(|(wanted, attached)| {
                 attached.is_settled()
                     && (wanted.last_used.is_none()
-                        || wanted.was_connected && !attached.export.counters.is_idle())
+                        || wanted.was_connected && attached.export.counters.has_clients())
             })
     }
 

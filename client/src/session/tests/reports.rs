@@ -1,5 +1,7 @@
 //! What a session reports about its waiting requests.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use tidewater_proto::{peer::Refusal, rpc::StuckCause};
 
 use super::*;
@@ -76,9 +78,28 @@ async fn a_quiet_watch_restarts_only_if_its_node_may_not_be_the_leader() {
     let volume = sim.open(1, Open::exclusive()).await;
     sleep(Duration::from_secs(1)).await;
     for (leader, restarts) in [(Some("fake"), false), (Some("other"), true), (None, true)] {
-        *volume.router().reports.leader() = leader.map(Arc::from);
+        volume.router().reports.set_leader(leader.map(Arc::from));
         WATCHES.set(0);
         sleep(Duration::from_secs(25)).await;
         assert_eq!(WATCHES.get() > 0, restarts, "{leader:?}");
     }
+}
+
+#[test]
+fn an_idle_session_does_not_wake_its_thread() {
+    static WAKES: AtomicU32 = AtomicU32::new(0);
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_time().start_paused(true);
+    builder.on_thread_unpark(|| _ = WAKES.fetch_add(1, Ordering::Relaxed));
+    LocalSet::new().block_on(&builder.build().expect("a runtime"), async {
+        let sim = Sim::new();
+        let volume = sim.open_placed(1, Open::exclusive()).await;
+        volume.router().reports.set_leader(Some("fake".into()));
+        sleep(Duration::from_mins(5)).await;
+        WAKES.store(0, Ordering::Relaxed);
+        sleep(Duration::from_mins(30)).await;
+        // This sleep itself wakes the thread once for each level of the timer wheel.
+        let wakes = WAKES.load(Ordering::Relaxed);
+        assert!(wakes <= 6, "{wakes} wake-ups");
+    });
 }
