@@ -64,6 +64,10 @@ pub(crate) struct Args {
     #[arg(long, value_name = "VOLUMES", num_args = 0..=1, default_missing_value = "10000")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000))]
     health: Option<u32>,
+    /// Only measure the CPU use of this many idle clones, attached to 20 gateways
+    #[arg(long, value_name = "CLONES", num_args = 0..=1, default_missing_value = "5000")]
+    #[arg(conflicts_with = "health", value_parser = clap::value_parser!(u32).range(20..=20_000))]
+    idle_clones: Option<u32>,
     /// Parent directory of the cluster's data
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -73,6 +77,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     stop_at_signal()?;
     if let Some(volumes) = args.health {
         return health::measure(volumes, args.dir.clone());
+    }
+    if let Some(clones) = args.idle_clones {
+        return idle::measure_clones(clones as usize, args.dir.clone());
     }
     let runtime = Runtime::new()?;
     println!(
