@@ -3,6 +3,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tidewater_proto::{
     aligned::AlignedBuf,
+    checksum,
     geometry::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES},
 };
 
@@ -150,6 +151,19 @@ pub(super) fn parse(chain: &Chain, memory: &Memory, size_bytes: u64) -> Result<C
     Ok(command.unwrap_or(Command::Refuse(Failure::Io)))
 }
 
+/// The serial number of the export `name`. A name that does not fit ends with its hash, because a guest could otherwise
+/// confuse two disks in `/dev/disk/by-id`. Guests store these paths, so the result must never change.
+pub(super) fn serial(name: &str) -> Bytes {
+    let mut serial = name.as_bytes().to_vec();
+    if serial.len() > ID_BYTES {
+        let suffix = format!("-{:08x}", checksum::sum(&serial) as u32);
+        serial.truncate(ID_BYTES - suffix.len());
+        serial.extend(suffix.bytes());
+    }
+    serial.resize(ID_BYTES, 0);
+    serial.into()
+}
+
 /// Writes the data and the status of a parsed request. Returns the number of bytes written.
 pub(super) fn respond(
     chain: &Chain,
@@ -162,4 +176,16 @@ pub(super) fn respond(
     let status = copied.map_or_else(|failure| failure as u8, |_| 0);
     chain.writable.write(memory, chain.writable.bytes - 1, &[status])?;
     Ok(copied.unwrap_or(0) as u32 + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_names_have_distinct_and_stable_serial_numbers() {
+        assert_eq!(serial("production/database1"), "production/database1");
+        assert_eq!(serial("production/database-01"), "production/-541d18eb");
+        assert_eq!(serial("production/database-02"), "production/-30709296");
+    }
 }

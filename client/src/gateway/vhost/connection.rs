@@ -17,7 +17,7 @@ use rustix::{net::sockopt::socket_peercred, process::geteuid};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::{
-    block::{Command, Failure},
+    block::{Command, Failure, serial},
     device::{Device, Origin, Request},
     fault::Fault,
     message::Socket,
@@ -137,9 +137,7 @@ impl<D: LocalBlockDevice> Backend<D> {
                 Command::Zero { offset, len, may_unmap: false } => {
                     Box::pin(export.fill(offset, len, fua)).await.map(done)
                 }
-                Command::Identify { len } => {
-                    Ok(export.name().bytes().chain(std::iter::repeat(0)).take(len).collect())
-                }
+                Command::Identify { len } => Ok(serial(export.name()).slice(..len)),
                 Command::Refuse(failure) => break Some(Err(failure)),
             };
             let error = match attempt {
