@@ -3,7 +3,7 @@
 mod mounts;
 mod recovery;
 
-use std::{fs, net::SocketAddr, path::Path};
+use std::{fs, net::SocketAddr, os::unix::fs::MetadataExt as _, path::Path};
 
 use serde_json::Value;
 use tidewater_cli::{
@@ -198,6 +198,8 @@ fn the_guide_runs_and_a_program_unlocks_only_its_own_volume() {
     let program = format!("--tls-dir {}", tls_directory("db"));
     site.ok(&format!("volume export prod/db-01 ./out --key-file ./vault.key {program}"));
     assert!(fs::read(site.home.path().join("out")).expect("exported") == data);
+    let mode = fs::metadata(site.home.path().join("out")).expect("exported").mode();
+    assert_eq!(mode & 0o077, 0, "other users can access the plaintext");
     site.refuses(&format!("volume key list vault {program}"), 1, "permission denied");
     site.ok("volume export vault ./out.qcow2 --format raw --passphrase-file ./recovery.txt");
     shell.run("tidewater volume list | grep -E '^vault .* yes$'");

@@ -62,7 +62,7 @@ pub(super) fn admit(state: &State, volume: VolumeId, unlocked: &str) -> Result<(
         (own, _) if own == unlocked => return Ok(()),
         ("", _) => return Err(not_encrypted(state, volume)),
         (_, "") => (
-            "and needs its key, which clients before release 0.3.0 cannot use",
+            "and needs its key, but the client has none (or predates encryption)",
             Reason::KeyRequired,
         ),
         _ => ("with another key than the client has", Reason::WrongKey),

@@ -38,7 +38,8 @@ fn directory_of(path: &Path) -> &Path {
 }
 
 impl Destination {
-    pub(super) fn open(path: &Path, overwrites: bool) -> io::Result<Self> {
+    /// A file that does not exist yet is created with `mode`.
+    pub(super) fn open(path: &Path, mode: u32, overwrites: bool) -> io::Result<Self> {
         let in_place = |file, capacity_bytes| Self { file, capacity_bytes, staging: None };
         if path == Path::new(STDOUT) {
             return Ok(in_place(io::stdout().as_fd().try_clone_to_owned()?.into(), None));
@@ -48,7 +49,7 @@ impl Destination {
         }
         let existing = match fs::metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => {
-                return Self::staged(std::path::absolute(path)?, 0o666, overwrites);
+                return Self::staged(std::path::absolute(path)?, mode, overwrites);
             }
             existing => existing?,
         };

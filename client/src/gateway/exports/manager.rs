@@ -259,6 +259,12 @@ impl<'a> Manager<'a> {
                     attached.is_superseded |=
                         is_superseded && Rc::ptr_eq(&attached.export, &export);
                 }
+                if is_superseded && export.counters.has_clients() {
+                    tracing::warn!(
+                        export = export.name(),
+                        "the name now refers to another volume; a new client waits until the old volume's clients leave"
+                    );
+                }
                 let is_offered = self.attached.get(export.name()).is_some_and(|a| a.is_offered);
                 self.wanted.await_export(export.name().to_owned(), is_offered, reply);
             }
