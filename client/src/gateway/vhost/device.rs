@@ -176,7 +176,7 @@ impl Device {
                 return Ok(None);
             }
             kind::SET_LOG_BASE => {
-                self.memory.log = Some(map_table(&mut body, files.pop())?);
+                self.memory.set_log(map_table(&mut body, files.pop())?)?;
                 return number(0);
             }
             kind::SET_OWNER

@@ -195,15 +195,32 @@ impl Memory {
         self.is_logging && self.log.is_none()
     }
 
+    /// When a connection breaks, QEMU discards its log without reading the last marks. A device that starts during a
+    /// migration cannot know those pages, so it marks all of them.
+    pub(super) fn set_log(&mut self, log: Area) -> Result<(), Fault> {
+        let may_have_lost_marks = self.awaits_log();
+        self.log = Some(log);
+        if may_have_lost_marks {
+            for region in self.regions.iter().filter(|region| region.removed_at.is_none()) {
+                self.mark_dirty(region.guest_address, region.area.len)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Call this after the write. Otherwise QEMU could clear the mark and send the page before it has changed.
     pub(super) fn mark_dirty(&self, address: u64, len: usize) -> Result<(), Fault> {
         if !self.is_logging {
             return Ok(());
         }
         let log = self.log.as_ref().ok_or(Fault::Message("logging is on without a log"))?;
-        let end = address.saturating_add(len as u64);
-        for page in address / LOG_PAGE_BYTES..end.div_ceil(LOG_PAGE_BYTES) {
-            log.atomic::<AtomicU8>(page as usize / 8)?.fetch_or(1 << (page % 8), Ordering::Release);
+        let end = address.saturating_add(len as u64).div_ceil(LOG_PAGE_BYTES);
+        let mut page = address / LOG_PAGE_BYTES;
+        while page < end {
+            let count = (8 - page % 8).min(end - page);
+            let bits = (u8::MAX >> (8 - count)) << (page % 8);
+            log.atomic::<AtomicU8>(page as usize / 8)?.fetch_or(bits, Ordering::Release);
+            page += count;
         }
         Ok(())
     }

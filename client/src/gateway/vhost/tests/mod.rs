@@ -16,13 +16,16 @@ use bytes::Buf as _;
 use futures::FutureExt as _;
 use tokio::{task::LocalSet, time::sleep};
 
-use self::driver::{Driver, FEATURES, USED, disk, pair, settle, shared_file, signals, words};
+use self::driver::{
+    Driver, FEATURES, MEMORY_BYTES, USED, disk, pair, settle, shared_file, signals, words,
+};
 use super::{
     block::{DISCARD, FLUSH, GET_ID, HAS_FLUSH, READ, WRITE, WRITE_ZEROES},
     connection::{Disk, Ended},
     device::{Device, LOGS_WRITES},
     fault::Fault,
     inflight::InflightTable,
+    memory::Area,
     message::{Message, Socket, kind},
 };
 use crate::{
@@ -184,22 +187,42 @@ fn a_held_write_is_not_retried_after_its_front_end_has_left() {
     });
 }
 
+/// The addresses of the pages that are marked in a log of `bytes`.
+fn dirty_pages(log: &Area, bytes: u64) -> Vec<u64> {
+    let is_dirty = |page: &u64| log.load(*page as usize / 16 * 2).unwrap() >> (page % 16) & 1 == 1;
+    (0..8 * bytes).filter(is_dirty).map(|page| page * 4096).collect()
+}
+
 #[test]
 fn a_migration_logs_exactly_the_pages_that_the_device_writes() {
     run(async {
         let mut driver = Driver::start(scripted_disk(&scripted(None)), 0).await;
-        driver.reconnect(scripted_disk(&scripted(None)), FEATURES | LOGS_WRITES).await;
-        driver.submit(0, READ, 0, &[], 4096);
-        driver.submit(1, WRITE, 8, &[1; 512], 0);
-        assert_eq!(driver.answers().await, [], "the log has not arrived");
         let (file, log) = shared_file(32);
         driver.call(kind::SET_LOG_BASE, &[32, 0], Some(file)).await;
+        driver.call(kind::SET_FEATURES, &[FEATURES | LOGS_WRITES], None).await;
+        driver.submit(0, READ, 0, &[], 4096);
+        driver.submit(1, WRITE, 8, &[1; 512], 0);
         assert_eq!(driver.answers().await, [(0, 0), (1, 0)]);
-        let is_dirty =
-            |page: &u64| log.load(*page as usize / 16 * 2).unwrap() >> (page % 16) & 1 == 1;
-        let dirty: Vec<_> = (0..256).filter(is_dirty).map(|page| page * 4096).collect();
         let ([_, data, status], [.., other_status]) = (Driver::pages(0), Driver::pages(1));
-        assert_eq!(dirty, [USED, data, status, other_status]);
+        assert_eq!(dirty_pages(&log, 32), [USED, data, status, other_status]);
+    });
+}
+
+#[test]
+fn a_reconnection_during_a_migration_marks_all_memory() {
+    run(async {
+        let mut driver = Driver::start(scripted_disk(&scripted(None)), 0).await;
+        driver.reconnect(scripted_disk(&scripted(None)), FEATURES | LOGS_WRITES).await;
+        // This region starts and ends within bytes of the log.
+        let (start, bytes) = (MEMORY_BYTES + 3 * 4096, 18 * 4096);
+        driver.call(kind::ADD_MEM_REG, &[0, start, bytes, 0, 0], Some(shared_file(bytes).0)).await;
+        driver.submit(0, READ, 0, &[], 4096);
+        assert_eq!(driver.answers().await, [], "the log has not arrived");
+        let (file, log) = shared_file(64);
+        driver.call(kind::SET_LOG_BASE, &[64, 0], Some(file)).await;
+        assert_eq!(driver.answers().await, [(0, 0)]);
+        let all: Vec<_> = (0..MEMORY_BYTES).chain(start..start + bytes).step_by(4096).collect();
+        assert_eq!(dirty_pages(&log, 64), all);
     });
 }
 
