@@ -19,6 +19,7 @@ tests:
       - { series: 'tidewater_mended_blocks_total', values: 0x20 0+1x20 }
       - { series: 'tidewater_rotten_given_up_total', values: 0x20 0+1x20 }
       - { series: 'tidewater_gateway_failed_total', values: 0x20 0+1x20 }
+      - { series: 'tidewater_gateway_key_failures_total', values: 0x20 0+1x20 }
       - { series: 'tidewater_gateway_rejected_total', values: 0x20 0+1x20 }
       - { series: 'tidewater_health_findings{code="PROGRAM_UNAVAILABLE", severity="error"}', values: 0x20 1x20 }
       - { series: 'tidewater_health_findings{code="PROGRAM_NO_STANDBY", severity="warning"}', values: 0x20 1x20 }
@@ -42,6 +43,7 @@ tests:
           - { labels: '{alertname="TidewaterCorruptionRepaired", severity="warning"}', value: 1 }
           - { labels: '{alertname="TidewaterBlocksLost", severity="critical"}', value: 1 }
           - { labels: '{alertname="TidewaterGatewayErrors", severity="warning"}', value: 1 }
+          - { labels: '{alertname="TidewaterGatewayLacksKey", severity="warning"}', value: 1 }
           - { labels: '{alertname="TidewaterGatewayFull", severity="warning"}', value: 1 }
           - { labels: '{alertname="TidewaterHealthError", severity="critical"}', value: 1 }
           - { labels: '{alertname="TidewaterHealthWarning", severity="warning"}', value: 2 }

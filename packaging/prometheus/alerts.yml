@@ -90,6 +90,11 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations: { summary: 'A gateway returns I/O errors to its clients.' }
+      - alert: TidewaterGatewayLacksKey
+        expr: 'increase(tidewater_gateway_key_failures_total[5m]) > 0'
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: 'A gateway has no valid key for an export; its log names the volume.' }
       - alert: TidewaterGatewayFull
         expr: 'increase(tidewater_gateway_rejected_total[5m]) > 0'
         for: 1m

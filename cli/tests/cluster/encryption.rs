@@ -265,6 +265,40 @@ fn a_missing_or_wrong_key_is_refused_and_keys_change_while_a_gateway_serves() {
 }
 
 #[test]
+fn a_gateway_reports_a_configured_export_without_a_valid_key() {
+    let site = Site::start(three_servers(SEGMENT_BYTES));
+    site.ok("volume create plain --size 1MiB");
+    site.ok("volume create v --size 1MiB --key-file ./a.key");
+    let mut shell = site.shell();
+    let [address, metrics] = [(); 2].map(|()| SocketAddr::from(([127, 0, 0, 1], shell.port())));
+    let _gateway = shell.start(&format!(
+        "tidewater gateway run --export plain --export v --key-dir . --listen {address} --metrics-listen {metrics}"
+    ));
+    let has_failures = || {
+        let text = tidewater_launcher::scrape::metrics(metrics).map_err(|e| e.to_string())?;
+        let mut lines = text.lines();
+        let count = lines.find_map(|l| l.strip_prefix("tidewater_gateway_key_failures_total "));
+        if count.is_some_and(|count| count != "0") { Ok(()) } else { Err(text) }
+    };
+    wait_until("the metric", LIMIT, has_failures).expect("it rises without a client");
+    assert!(shell.printed().contains("cannot attach the volume"), "{}", shell.printed());
+    let await_refusal = |reason: &str| {
+        shell.await_code(
+            &format!("(qemu-img info nbd://{address}/v || true) 2>&1 | grep '{reason}'"),
+            0,
+        );
+    };
+    if have(&["qemu-img"]) {
+        await_refusal("is encrypted");
+        shell.run("cp b.key v.key");
+        await_refusal("wrong key file");
+    }
+    shell.run("cp a.key v.key");
+    let connect = || NbdClient::connect(address, "v", IO_LIMIT).map_err(|e| e.to_string());
+    wait_until("the export", LIMIT, connect).expect("it needs no reload");
+}
+
+#[test]
 fn the_device_contract_holds_and_concurrent_removals_leave_a_key() {
     let site = Site::start(three_servers(SEGMENT_BYTES));
     site.ok("volume create v --size 4MiB --key-file ./a.key");

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tidewater_proto::reason::Reason;
+
 use super::listeners::ListenError;
 use crate::session::{CloseError, OpenError};
 
@@ -44,4 +46,12 @@ pub enum GatewayError {
         #[source]
         source: CloseError,
     },
+}
+
+impl GatewayError {
+    /// Whether an attach failed because the volume's key is missing or wrong.
+    pub(super) fn lacks_key(&self) -> bool {
+        let Self::Open(OpenError::Meta { source, .. }) = self else { return false };
+        matches!(source.reason(), Reason::KeyRequired | Reason::WrongKey)
+    }
 }

@@ -23,6 +23,7 @@ struct Counters {
     connections: AtomicUsize,
     accepted: AtomicU64,
     rejected: AtomicU64,
+    key_failures: AtomicU64,
     /// Wakes [`GatewayMetrics::idle`] when a connection closes or an export's last request completes.
     finished: Notify,
     /// Read by the metrics endpoint, possibly on another thread; written only when the exports change.
@@ -135,6 +136,10 @@ impl GatewayMetrics {
         Some(OpenConnection(self.clone()))
     }
 
+    pub(crate) fn key_failed(&self) {
+        self.0.key_failures.fetch_add(1, Ordering::Relaxed);
+    }
+
     pub(crate) fn request_started(export: &ExportCounters) {
         export.in_flight.fetch_add(1, Ordering::Relaxed);
     }
@@ -181,6 +186,9 @@ impl GatewayMetrics {
         let help = "Connections rejected at the limit.";
         out.counter("tidewater_gateway_rejected_total", help)
             .set(self.0.rejected.load(Ordering::Relaxed));
+        let help = "Attaches that failed because a volume's key is missing or wrong.";
+        out.counter("tidewater_gateway_key_failures_total", help)
+            .set(self.0.key_failures.load(Ordering::Relaxed));
         let (entries, mut exports, mut volumes) = (self.exports().clone(), Vec::new(), Vec::new());
         for Entry { volume, program, counters, stats } in &entries {
             let labels = [("volume", volume.as_str()), ("program", program.as_str())];

@@ -53,10 +53,10 @@ pub(super) fn request(
         match error.kind() {
             ErrorKind::InvalidInput => Failure::new(Code::Usage, message),
             ErrorKind::TimedOut => Failure::new(Code::TimedOut, message),
-            ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
-                Failure::new(Code::Other, message)
-                    .hint("start this host's gateway, with that directory as its vhost-user-dir")
-            }
+            ErrorKind::NotFound => Failure::new(Code::NotFound, message)
+                .hint("check that the volume or snapshot exists, and that the gateway exports it"),
+            ErrorKind::ConnectionRefused => Failure::new(Code::Other, message)
+                .hint("start this host's gateway, with that directory as its vhost-user-dir"),
             _ => Failure::new(Code::Other, message),
         }
     })

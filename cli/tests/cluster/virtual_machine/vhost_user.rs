@@ -15,6 +15,7 @@ use crate::{
 pub(super) const GUIDE: &str = "Using vhost-user-blk";
 const A: &str = HOSTS[0];
 const B: &str = HOSTS[1];
+const NOT_FOUND: i32 = 3;
 
 #[test]
 fn sockets_are_requested_restored_and_subject_to_admission() {
@@ -24,7 +25,7 @@ fn sockets_are_requested_restored_and_subject_to_admission() {
         let gateway = shell.start(
             "tidewater gateway run --export-all --unix nbd.sock --vhost-user-dir v --unix-mode 600",
         );
-        shell.await_code("tidewater vm socket none --vhost-user-dir v", 0);
+        shell.await_code("tidewater vm socket none --vhost-user-dir v", NOT_FOUND);
         gateway
     };
     let open = |file: &str, read_only: bool| {
@@ -91,6 +92,30 @@ fn sockets_are_requested_restored_and_subject_to_admission() {
     shell.run("tidewater volume rename prod/web other 2>&1 | grep 'loses its disk'");
     let _gateway = start();
     assert!(open("prod%2Fweb", false).is_ok());
+}
+
+#[test]
+fn sockets_are_created_only_for_exports() {
+    let (_cluster, shell) = cluster_with(&["web", "db"]);
+    let start = |exports: &str| {
+        shell.start(&format!("tidewater gateway run {exports} --unix nbd.sock --vhost-user-dir v"))
+    };
+    let request = |name: &str| format!("tidewater vm socket {name} --vhost-user-dir v");
+    let assert_refused = |name: &str| {
+        assert_eq!(shell.code_of(&request(name)), Some(NOT_FOUND), "{name}");
+        shell.run(&format!("test ! -e v/{name}.sock"));
+    };
+    let gateway = start("--export web");
+    shell.await_code(&request("web"), 0);
+    assert_refused("db");
+    assert!(gateway.stop().success());
+
+    let _gateway = start("--export-all");
+    shell.run("tidewater snapshot create db@s");
+    shell.await_code(&request("db db@s"), 0);
+    for name in ["none", "db@none", "none@s", "@s"] {
+        assert_refused(name);
+    }
 }
 
 /// A number of faults, which the environment `variable` can change.
@@ -176,18 +201,18 @@ fn a_busy_guest_migrates_and_never_runs_twice() {
     for migration in 0..count("TIDEWATER_VM_MIGRATIONS", 2) {
         let [from, to] = hosts;
         assert!(site.migrate(from, to, |site| {
-            // The new gateway must continue the log of dirty pages.
+            // Only the pages that QEMU has already sent need the log.
+            site.on(from, "virsh migrate-setspeed web 20");
+            let is_repeating = "grep -E 'Iteration: *([2-9]|[0-9]{2})'";
+            site.wait(&format!("{from}/enter virsh domjobinfo web | {is_repeating}"));
+            // QEMU reads the log once per iteration, so a kill now loses marks.
+            site.on(from, "virsh migrate-setspeed web 1");
+            site.assert_progress();
             if migration % 2 == 1 {
                 site.kill_gateway(from, "KILL");
                 site.start_gateway(from);
+                site.assert_progress();
             }
-            site.assert_progress();
-            // At full speed, QEMU would send most pages after it has stopped the guest, and so would need no log.
-            site.on(from, "virsh migrate-setspeed web 20");
-            let is_repeating = "grep -E 'Iteration: *([2-9]|[0-9]{2})'";
-            site.wait(&format!(
-                "test -s migrated || {from}/enter virsh domjobinfo web | {is_repeating}"
-            ));
         }));
         site.assert_runs_on(to);
         // The destination's rings did not start at zero.

@@ -23,6 +23,7 @@ pub(super) type Reply<T> = oneshot::Sender<Result<T, String>>;
 pub(crate) enum Query {
     Export(String, Reply<Rc<ExportHandle>>),
     Names(Reply<Vec<String>>),
+    MayExist(String, Reply<bool>),
 }
 
 pub(crate) struct Catalog {
@@ -63,6 +64,11 @@ impl Catalog {
     /// Lists the names that are attached on demand.
     pub(crate) async fn on_demand_names(&self) -> Result<Vec<String>, String> {
         self.ask(Query::Names).await
+    }
+
+    /// Whether `name` is an export, or the cluster cannot rule that out in time. Attaches nothing.
+    pub(crate) async fn may_exist(&self, name: String) -> Result<bool, String> {
+        self.ask(|reply| Query::MayExist(name, reply)).await
     }
 
     /// Returns a check, for any loop to await later, of whether a new connection would reach `export`. A reload or a

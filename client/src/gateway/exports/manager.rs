@@ -200,6 +200,12 @@ impl<'a> Manager<'a> {
                 drop(reply.send(Ok(self.wanted.dormant_names())));
             }
             Query::Names(reply) => self.start(self.tasks.list_volumes(reply)),
+            Query::MayExist(name, reply) => {
+                match self.wanted.config(&name).cloned().or_else(|| self.wanted.on_demand(&name)) {
+                    Some(config) => self.start(self.tasks.may_exist(config.volume, reply)),
+                    None => drop(reply.send(Ok(false))),
+                }
+            }
             Query::Export(name, reply) => {
                 let default = settings.config.exports.first().filter(|_| name.is_empty());
                 let name = default.map_or(name, |config| config.name().to_owned());
@@ -275,6 +281,9 @@ impl<'a> Manager<'a> {
 
     fn failed(&mut self, config: &ExportConfig, error: &GatewayError) {
         self.busy.remove(config.name());
+        if error.lacks_key() {
+            self.tasks.metrics.key_failed();
+        }
         if self.wanted.failed(config, error) {
             self.resume(config.name().to_owned(), RETRY_DELAY);
         }

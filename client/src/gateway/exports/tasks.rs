@@ -24,7 +24,7 @@ use crate::{
     session::{CloseError, OpenError, shared_meta},
 };
 
-/// Timeout for checking the name of an attached on-demand export. Without an answer, the export is served.
+/// Timeout for checking the name of an export. Without an answer, the export is served.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for asking about a handover that the session may not have noticed yet.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -176,6 +176,31 @@ impl Tasks<'_> {
         Done::Checked
     }
 
+    /// Answers `false` only if the cluster confirms that `name` is neither a volume nor a snapshot.
+    pub(super) async fn may_exist(self, name: String, reply: Reply<bool>) -> Done {
+        let may_exist = match timeout(LOOKUP_TIMEOUT, self.exists(&name)).await {
+            Ok(found) => found.unwrap_or_else(|error| error.code != MetaCode::NotFound),
+            Err(_) => true,
+        };
+        drop(reply.send(Ok(may_exist)));
+        Done::Checked
+    }
+
+    async fn exists(self, name: &str) -> Result<bool, MetaError> {
+        match (self.get_volume(name).await, name.rsplit_once('@')) {
+            (Err(MetaError { code: MetaCode::NotFound, .. }), Some((volume, snapshot))) => {
+                let request = rpc::ListSnapshotsRequest { volume: volume.to_owned() };
+                let all = self.cluster()?.list_snapshots(request).await?.snapshots;
+                Ok(all.iter().any(|found| found.volume == volume && found.name == snapshot))
+            }
+            (found, _) => found.map(|_| true),
+        }
+    }
+
+    fn cluster(self) -> Result<Cluster, MetaError> {
+        Cluster::builder().endpoints(self.settings.config.endpoints.iter()).build()
+    }
+
     /// Checks an attached export before a handshake gets it.
     pub(super) fn look_up(
         self,
@@ -256,9 +281,8 @@ impl Tasks<'_> {
     }
 
     async fn volume_names(self) -> Result<Vec<String>, MetaError> {
-        let cluster =
-            Cluster::builder().endpoints(self.settings.config.endpoints.iter()).build()?;
-        let volumes = cluster.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes;
+        let volumes =
+            self.cluster()?.list_volumes(rpc::ListVolumesRequest::default()).await?.volumes;
         Ok(volumes.into_iter().map(|volume| volume.name).collect())
     }
 

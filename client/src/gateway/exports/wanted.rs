@@ -41,6 +41,8 @@ struct Wanted {
     was_fenced: bool,
     /// The last attempt found another holder.
     is_held_elsewhere: bool,
+    /// The last attempt had no valid key for the volume.
+    lacks_key: bool,
     /// For an on-demand export, the last time that a client asked for it or used it. `None` for a permanent export.
     last_used: Option<Instant>,
     /// Whether the export had a client at the last check, which may be several ticks ago.
@@ -55,6 +57,11 @@ impl Wanted {
     fn on_demand(config: ExportConfig) -> Self {
         let now = Some(Instant::now());
         Self { config, due: now, last_used: now, ..Self::default() }
+    }
+
+    /// A handover may have been announced, or the key installed, since the last attempt.
+    fn retries_for_clients(&self) -> bool {
+        self.is_held_elsewhere || self.lacks_key
     }
 
     fn refuse(&mut self, why: &str) {
@@ -188,14 +195,13 @@ impl<'a> WantedExports<'a> {
         let wanted = match (self.wanted.entry(name), on_demand) {
             (Entry::Vacant(entry), Some(config)) => entry.insert(Wanted::on_demand(config)),
             (Entry::Occupied(entry), config)
-                if config.is_some() || is_offered || entry.get().is_held_elsewhere =>
+                if config.is_some() || is_offered || entry.get().retries_for_clients() =>
             {
                 entry.into_mut()
             }
             _ => return drop(reply.send(Err("no such export".to_owned()))),
         };
-        // A handover may have been announced since the last attempt.
-        if wanted.is_held_elsewhere {
+        if wanted.retries_for_clients() {
             wanted.due = wanted.due.map(|_| now);
         }
         wanted.waiting.push(reply);
@@ -256,7 +262,7 @@ impl<'a> WantedExports<'a> {
     pub(super) fn opened(&mut self, name: &str) {
         let Some(wanted) = self.wanted.get_mut(name) else { return };
         (wanted.was_fenced, wanted.is_held_elsewhere) = (false, false);
-        wanted.is_resuming = false;
+        (wanted.is_resuming, wanted.lacks_key) = (false, false);
         // A later attachment under this name must not fence a client that came in between.
         wanted.config.take_over.limit_to_own();
     }
@@ -271,7 +277,10 @@ impl<'a> WantedExports<'a> {
         let why = causes.join(": ");
         if !wanted.waiting.is_empty() {
             tracing::warn!(export = config.name(), why, "refused a client");
+        } else if error.lacks_key() && !wanted.lacks_key {
+            tracing::warn!(export = config.name(), why, "the export needs a valid key in key-dir");
         }
+        wanted.lacks_key = error.lacks_key();
         wanted.refuse(&why);
         let code = meta_error(error).map(|source| source.code);
         wanted.is_held_elsewhere = code == Some(MetaCode::Conflict);

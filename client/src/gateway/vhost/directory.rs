@@ -1,7 +1,7 @@
 //! The names of the sockets, and the request that creates one. The protocol itself cannot name an export.
 //!
-//! A request is an export's name, sent to the socket `control` and ended by a shutdown. The reply is [`CREATED`], or the
-//! reason for a failure.
+//! A request is an export's name, sent to the socket `control` and ended by a shutdown. The reply is [`CREATED`],
+//! [`UNKNOWN`], or the reason for another failure.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -18,6 +18,7 @@ const SUFFIX: &str = ".sock";
 /// The capacity of `sun_path`, without its terminator.
 pub(super) const PATH_BYTES_MAX: usize = 107;
 pub(super) const CREATED: &str = "ok";
+pub(super) const UNKNOWN: &str = "no such export";
 
 /// The directory in which a gateway has a vhost-user-blk socket for each requested export.
 ///
@@ -71,16 +72,22 @@ impl VhostUserDirectory {
     ///
     /// # Errors
     ///
-    /// Fails if the gateway does not answer within `timeout`, or cannot create the socket.
+    /// Fails if the gateway does not answer within `timeout`, or cannot create the socket. The error's kind is
+    /// `ConnectionRefused` if no gateway uses the directory, and `NotFound` if the gateway has no such export.
     pub fn request(&self, export: &str, timeout: Duration) -> io::Result<PathBuf> {
         let (path, mut reply) = (self.socket(export)?, String::new());
-        let mut control = UnixStream::connect(self.control())?;
+        let mut control =
+            UnixStream::connect(self.control()).map_err(|error| match error.kind() {
+                io::ErrorKind::NotFound => io::Error::new(io::ErrorKind::ConnectionRefused, error),
+                _ => error,
+            })?;
         control.set_read_timeout(Some(timeout))?;
         control.write_all(export.as_bytes())?;
         control.shutdown(Shutdown::Write)?;
         match control.read_to_string(&mut reply) {
             Ok(0) => Err(io::Error::other("the gateway closed the connection")),
             Ok(_) if reply == CREATED => Ok(path),
+            Ok(_) if reply == UNKNOWN => Err(io::Error::new(io::ErrorKind::NotFound, reply)),
             Ok(_) => Err(io::Error::other(reply)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 Err(io::Error::new(io::ErrorKind::TimedOut, "the gateway did not answer in time"))

@@ -22,7 +22,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     connection::{Disk, Ended, serve},
-    directory::{CREATED, PATH_BYTES_MAX, VhostUserDirectory},
+    directory::{CREATED, PATH_BYTES_MAX, UNKNOWN, VhostUserDirectory},
 };
 use crate::{
     gateway::{
@@ -85,8 +85,11 @@ impl Server {
     async fn answer(self: &Rc<Self>, mut socket: UnixStream) -> io::Result<()> {
         let mut name = String::new();
         (&mut socket).take(PATH_BYTES_MAX as u64).read_to_string(&mut name).await?;
-        let reply =
-            self.listen(&name).map_or_else(|error| error.to_string(), |()| CREATED.to_owned());
+        let reply = match self.admission.catalog.may_exist(name.clone()).await {
+            Ok(true) => self.listen(&name).map_or_else(|e| e.to_string(), |()| CREATED.to_owned()),
+            Ok(false) => UNKNOWN.to_owned(),
+            Err(why) => why,
+        };
         socket.write_all(reply.as_bytes()).await
     }
 
