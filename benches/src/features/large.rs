@@ -161,6 +161,8 @@ fn prepare(args: &Args, runtime: &Runtime, bytes: u64) -> anyhow::Result<Cluster
     let volume = Arc::new(open(&cluster, runtime)?);
     runtime.block_on(touch_all(&volume, bytes / SEGMENT_BYTES, u64::MAX))?;
     runtime.block_on(Volume::clone(&volume).close())?;
+    // Otherwise the restart would replay the discards, and leave chunks without slots.
+    cluster.destage()?;
     cluster.stop(SERVER)?;
     let directory = cluster.directory().join(SERVER.to_string());
     catalog::fill(&directory.join("catalog"))?;

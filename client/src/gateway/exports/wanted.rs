@@ -274,7 +274,10 @@ impl<'a> WantedExports<'a> {
         let mut causes: Vec<_> = causes.map(ToString::to_string).collect();
         // Some errors already include the text of their source.
         causes.dedup_by(|cause, outer| outer.ends_with(cause.as_str()));
-        let why = causes.join(": ");
+        let mut why = causes.join(": ");
+        if error.lacks_key() {
+            why.push_str("; check for VOLUME.key or VOLUME.passphrase in the gateway's key-dir");
+        }
         if !wanted.waiting.is_empty() {
             tracing::warn!(export = config.name(), why, "refused a client");
         } else if error.lacks_key() && !wanted.lacks_key {
