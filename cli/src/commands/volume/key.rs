@@ -56,7 +56,7 @@ pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Remove { name, id, key } => {
             let secret = key.required()?;
             context.confirm(&format!("Remove key {id}, so that it no longer opens {name}?"))?;
-            context.cluster.volume(name).remove_key(&secret, &id).await.map_err(failed)?;
+            context.cluster.volume(&name).remove_key(&secret, &id).await.map_err(failed)?;
             eprintln!(
                 "note: existing backups and clones of {name:?} may open only with the removed key, so do not \
                  destroy it yet. Gateways, agents, fstab entries and Secrets need a remaining key for their next attach"
