@@ -9,17 +9,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use blkio::{Blkio, Blkioq, Completion, ReqFlags};
 use bytes::{Buf as _, BufMut as _};
 use hdrhistogram::Histogram;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rustix::event::{PollFd, PollFlags, poll};
 use tidewater_client::nbd::REQUEST_HEADER_BYTES;
 
 use crate::generator::{Generator, Mix, histogram};
 
 const IO_LIMIT: Duration = Duration::from_mins(1);
 const NBD_REQUEST_MAGIC: u32 = 0x2560_9513;
+const NBD_REPLY_MAGIC: u32 = 0x6744_6698;
+const NBD_CHUNK_MAGIC: u32 = 0x668e_33ef;
+/// The flags and the type of a structured reply's only chunk. A data chunk's payload starts with its offset.
+const NBD_LAST_EMPTY_CHUNK: u32 = 0x0001_0000;
+const NBD_LAST_DATA_CHUNK: u32 = 0x0001_0001;
 
 /// A socket of a gateway.
 #[derive(Clone, Debug)]
@@ -80,12 +86,11 @@ impl Frontend {
     }
 }
 
-/// Like QEMU and libnbd, this sends each request by itself, and reads a reply's header apart from its data.
+/// A read makes the same system calls as in fio with libnbd: one to send, a poll, and four for the structured reply.
 struct Nbd {
     socket: UnixStream,
     block_bytes: usize,
     buffers: Vec<u8>,
-    is_read: Vec<bool>,
 }
 
 impl Nbd {
@@ -96,26 +101,21 @@ impl Nbd {
         buffers: Vec<u8>,
     ) -> anyhow::Result<Self> {
         socket.set_read_timeout(Some(IO_LIMIT))?;
-        // The client's flags and `NBD_OPT_EXPORT_NAME`. The server sends its greeting and the export's size and flags.
+        // The client's flags, `NBD_OPT_STRUCTURED_REPLY` and `NBD_OPT_EXPORT_NAME`. The server sends its greeting, an
+        // acknowledgement, and the export's size and flags.
         let option = [
-            &b"\0\0\0\x03IHAVEOPT\0\0\0\x01"[..],
+            &b"\0\0\0\x03IHAVEOPT\0\0\0\x08\0\0\0\0IHAVEOPT\0\0\0\x01"[..],
             &(export.len() as u32).to_be_bytes(),
             export.as_bytes(),
         ];
         socket.write_all(&option.concat())?;
-        socket.read_exact(&mut [0; 18 + 10]).context("the gateway refused the export")?;
-        Ok(Self {
-            socket,
-            block_bytes: mix.block_bytes as usize,
-            buffers,
-            is_read: vec![false; mix.depth],
-        })
+        socket.read_exact(&mut [0; 18 + 20 + 10]).context("the gateway refused the export")?;
+        Ok(Self { socket, block_bytes: mix.block_bytes as usize, buffers })
     }
 }
 
 impl Transport for Nbd {
     fn submit(&mut self, slot: usize, offset: u64, is_read: bool) -> anyhow::Result<()> {
-        self.is_read[slot] = is_read;
         let (command, len) = (u32::from(!is_read), self.block_bytes);
         let mut header = [0; REQUEST_HEADER_BYTES];
         let mut fields = &mut header[..];
@@ -134,13 +134,25 @@ impl Transport for Nbd {
     }
 
     fn reap(&mut self, slots: &mut Vec<usize>) -> anyhow::Result<()> {
+        let ready =
+            poll(&mut [PollFd::new(&self.socket, PollFlags::IN)], Some(&IO_LIMIT.try_into()?))?;
+        ensure!(ready > 0, "an NBD request timed out");
         let mut header = [0; 16];
         self.socket.read_exact(&mut header)?;
-        let (error, slot) = ((&header[4..]).get_u32(), (&header[8..]).get_u64() as usize);
-        ensure!(error == 0, "an NBD request failed with error {error}");
-        if self.is_read[slot] {
-            self.socket
-                .read_exact(&mut self.buffers[slot * self.block_bytes..][..self.block_bytes])?;
+        let mut fields = &header[..];
+        let (magic, status, slot) = (fields.get_u32(), fields.get_u32(), fields.get_u64() as usize);
+        // A chunk's header is longer than a simple reply by the length of its payload.
+        if magic == NBD_CHUNK_MAGIC {
+            self.socket.read_exact(&mut [0; 4])?;
+        }
+        match (magic, status) {
+            (NBD_CHUNK_MAGIC, NBD_LAST_DATA_CHUNK) => {
+                self.socket.read_exact(&mut [0; 8])?;
+                self.socket
+                    .read_exact(&mut self.buffers[slot * self.block_bytes..][..self.block_bytes])?;
+            }
+            (NBD_CHUNK_MAGIC, NBD_LAST_EMPTY_CHUNK) | (NBD_REPLY_MAGIC, 0) => {}
+            _ => bail!("an NBD request failed with status {status:#x}"),
         }
         slots.push(slot);
         Ok(())
