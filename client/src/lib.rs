@@ -87,6 +87,7 @@
 // | `split`, `retry`, `nbd` | protocol logic without I/O, and a blocking NBD client for tests and the demo |
 // | `throttle`, `in_flight`, `stats` | a volume's limits and counters |
 // | `metrics` | the Prometheus text format |
+// | `changes` | the signal with which sessions wake idle gateways |
 // | `offload`, `socket` | I/O threads, and sockets that can be lent to them |
 // | `session` | one attachment, on one thread |
 // | `volume`, `cluster`, `blocking` | the handles that programs use |
