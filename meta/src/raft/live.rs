@@ -25,7 +25,7 @@ pub(crate) struct View {
 /// The current view, with a notification channel for changes.
 pub(crate) struct Live {
     // A lock, because the one writer (the state machine) and the request handlers are different
-    // tasks and a state is too large to replica for each read. Never held across an await.
+    // tasks and a state is too large to copy for each read. Never held across an await.
     view: RwLock<View>,
     moved: watch::Sender<Revision>,
 }

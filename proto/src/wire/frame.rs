@@ -123,5 +123,5 @@ const CHANGE_INHERIT: u32 = 4;
 const FLAG: u16 = 1;
 /// Bit set on a chunk index in `CopyBegin` if the transfer will send that chunk's image.
 const CHUNK_FOLLOWS: u32 = 1 << 31;
-/// Bytes of one lease message in a [`Frame::Leases`] body: kind, volume, segment, from, to, epoch, number.
+/// Bytes of one lease message in a [`Frame::Leases`] body: volume, segment, kind, from, to, epoch, number.
 const LEASE_BYTES: usize = 48;

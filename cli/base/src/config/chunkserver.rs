@@ -54,7 +54,7 @@ pub struct ChunkserverFile {
     /// Rebuild rate per shard guaranteed under client load (default 20MiB)
     #[arg(long)]
     pub rebuild_bytes_per_second_min: Option<ByteSize>,
-    /// Rate per shard of background checksum verification; 0 disables it (default 8MiB)
+    /// Rate per shard of background checksum verification; 0 disables it (default 8MiB, or more for large devices)
     #[arg(long)]
     pub scrub_bytes_per_second: Option<ByteSize>,
     /// Time within which the scrub reads all stored data, also under load (default 14d)
