@@ -1,4 +1,4 @@
-//! A private Ceph cluster with one RBD image: a monitor and three OSDs on files, listening on loopback only.
+//! A private Ceph cluster for RBD: a monitor and three OSDs on files, listening on loopback only.
 //!
 //! The pool's `min_size` equals its `size`, so Ceph serves no request with fewer than three replicas. There is no
 //! manager daemon, because the data path does not use it.
@@ -57,20 +57,48 @@ pub fn check_installed() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The size of RocksDB's write buffers beside a Tidewater journal of `journal_bytes`. The defaults are 256 MiB and
-/// 512 MiB, and both shrink by the same factor.
-pub(super) fn write_buffer_bytes(journal_bytes: u64) -> u64 {
-    journal_bytes / 2
+/// The resources of each OSD.
+#[derive(Clone, Copy)]
+pub(crate) struct CephSizes {
+    pub(crate) image_bytes: u64,
+    /// Further space for snapshots and clones.
+    pub(crate) snapshot_bytes: u64,
+    pub(crate) cache_bytes: u64,
+    /// Size of RocksDB's write buffers.
+    pub(crate) buffer_bytes: u64,
+    /// Number of operation queues.
+    pub(crate) shards: usize,
+}
+
+impl CephSizes {
+    /// The sizes beside a Tidewater journal of `journal_bytes`. By default, a write buffer has 256 MiB and a journal
+    /// 512 MiB, and both shrink by the same factor.
+    pub(crate) fn new(image_bytes: u64, shards: usize, journal_bytes: u64) -> Self {
+        let cache_bytes = (image_bytes / CACHE_SHARE).max(CACHE_BYTES_MIN);
+        Self {
+            image_bytes,
+            snapshot_bytes: 0,
+            cache_bytes,
+            buffer_bytes: journal_bytes / 2,
+            shards,
+        }
+    }
+
+    /// Size of an OSD's file. Ceph allocates new space for a large overwrite before it frees the old.
+    fn file_bytes(self) -> u64 {
+        let data = self.image_bytes + self.image_bytes / 2 + self.snapshot_bytes;
+        let database = OSD_OVERHEAD_BYTES + LOG_BUFFERS * self.buffer_bytes;
+        (data + database).next_multiple_of(ZEROES_BYTES as u64)
+    }
 }
 
 /// A running cluster. Fields are dropped in order: the daemons, then their directory and ports.
-pub(super) struct Ceph {
+pub(crate) struct Ceph {
     daemons: Vec<Child>,
     directory: ScratchDir,
     _ports: Ports,
     version: String,
-    image_bytes: u64,
-    buffer_bytes: u64,
+    sizes: CephSizes,
 }
 
 /// The values that differ between clusters.
@@ -79,38 +107,27 @@ struct Layout<'a> {
     fsid: &'a str,
     monitor_port: u16,
     osd_ports: (u16, u16),
-    image_bytes: u64,
-    buffer_bytes: u64,
-    shards: usize,
+    sizes: CephSizes,
 }
 
 impl Ceph {
-    /// Creates a cluster under `parent`, with `shards` queues per OSD and write buffers of `buffer_bytes`, and fills
-    /// an image of `image_bytes`.
-    pub(super) fn start(
-        parent: &Path,
-        image_bytes: u64,
-        shards: usize,
-        buffer_bytes: u64,
-    ) -> anyhow::Result<Self> {
+    /// Creates a cluster with an empty pool under `parent`.
+    pub(crate) fn start(parent: &Path, sizes: CephSizes) -> anyhow::Result<Self> {
         check_installed()?;
         let (directory, mut ports) = (ScratchDir::create(Some(parent))?, Ports::claim()?);
         let taken = (0..=OSD_PORTS).map(|_| ports.take()).collect::<Result<Vec<_>, _>>()?;
         let (monitor_port, osd_ports, fsid) = (taken[0], (taken[1], taken[OSD_PORTS]), uuid()?);
         let dir = directory.path();
-        let layout =
-            Layout { dir, fsid: &fsid, monitor_port, osd_ports, image_bytes, buffer_bytes, shards };
+        let layout = Layout { dir, fsid: &fsid, monitor_port, osd_ports, sizes };
         fs::write(dir.join("ceph.conf"), layout.configuration())?;
         let (daemons, version) = Default::default();
-        let mut ceph =
-            Self { daemons, directory, _ports: ports, version, image_bytes, buffer_bytes };
+        let mut ceph = Self { daemons, directory, _ports: ports, version, sizes };
         let version = ceph.run("ceph-osd", &["--version"])?;
         version.split(" (").next().unwrap_or_default().trim().clone_into(&mut ceph.version);
         ceph.start_monitor(&fsid, monitor_port)?;
         (0..SERVERS).try_for_each(|id| ceph.start_osd(id))?;
         ceph.await_osds()?;
-        ceph.create_image()?;
-        ceph.device().fill().context("filling the image")?;
+        ceph.create_pool()?;
         Ok(ceph)
     }
 
@@ -119,19 +136,23 @@ impl Ceph {
     }
 
     pub(super) fn buffer_bytes(&self) -> u64 {
-        self.buffer_bytes
+        self.sizes.buffer_bytes
     }
 
-    /// The image, as fio reaches it through librbd.
     pub(super) fn device(&self) -> Device {
+        self.image(IMAGE, self.sizes.image_bytes)
+    }
+
+    /// The first `bytes` of an image, as fio reaches them through librbd.
+    pub(crate) fn image(&self, name: &str, bytes: u64) -> Device {
         Device {
             engine: ["--ioengine=rbd", "--clientname=admin"]
                 .map(str::to_owned)
                 .into_iter()
-                .chain([format!("--pool={POOL}"), format!("--rbdname={IMAGE}")])
+                .chain([format!("--pool={POOL}"), format!("--rbdname={name}")])
                 .collect(),
             variables: self.variables(),
-            bytes: self.image_bytes,
+            bytes,
             servers: self.daemons.iter().map(Child::pid).collect(),
             scratch: self.directory.path().to_path_buf(),
         }
@@ -177,7 +198,7 @@ impl Ceph {
         let (id, uuid) = (id.to_string(), uuid()?);
         let dir = self.directory.path().join(format!("osd.{id}"));
         fs::create_dir(&dir)?;
-        write_zeroes(&dir.join("block"), osd_bytes(self.image_bytes, self.buffer_bytes))?;
+        write_zeroes(&dir.join("block"), self.sizes.file_bytes())?;
         self.check_daemons()?;
         self.run("ceph", &["osd", "new", &uuid, &id])?;
         self.run("ceph-osd", &["--mkfs", "--id", &id, "--osd-uuid", &uuid])?;
@@ -201,33 +222,33 @@ impl Ceph {
         })?
     }
 
-    fn create_image(&self) -> anyhow::Result<()> {
+    fn create_pool(&self) -> anyhow::Result<()> {
         for flag in ["noscrub", "nodeep-scrub"] {
             self.run("ceph", &["osd", "set", flag])?;
         }
         self.run("ceph", &["osd", "pool", "create", POOL, PLACEMENT_GROUPS, PLACEMENT_GROUPS])?;
-        let (size, image) = (format!("{}M", self.image_bytes >> 20), format!("{POOL}/{IMAGE}"));
-        // Without the default features, writes need neither an exclusive lock nor an object map update.
-        self.run("rbd", &["create", "--size", &size, "--image-feature", "layering", &image])?;
         Ok(())
+    }
+
+    /// Creates and fills the image of [`device`](Self::device).
+    pub(super) fn fill_image(&self) -> anyhow::Result<()> {
+        let size = format!("{}M", self.sizes.image_bytes >> 20);
+        // Without the default features, writes need neither an exclusive lock nor an object map update.
+        self.rbd(&["create", "--size", &size, "--image-feature", "layering", IMAGE])?;
+        self.device().fill().context("filling Ceph's image")
+    }
+
+    pub(crate) fn rbd(&self, args: &[&str]) -> anyhow::Result<()> {
+        self.run("rbd", args).map(drop)
     }
 }
 
 impl Layout<'_> {
     fn configuration(&self) -> String {
-        let Self {
-            dir,
-            fsid,
-            monitor_port,
-            osd_ports: (low, high),
-            image_bytes,
-            buffer_bytes,
-            shards,
-        } = *self;
-        let (dir, block_bytes) = (dir.display(), osd_bytes(image_bytes, buffer_bytes));
-        let log_bytes = LOG_BUFFERS * buffer_bytes;
-        let (cache_bytes, messengers) =
-            ((image_bytes / CACHE_SHARE).max(CACHE_BYTES_MIN), shards.min(3));
+        let Self { dir, fsid, monitor_port, osd_ports: (low, high), sizes } = *self;
+        let CephSizes { cache_bytes, buffer_bytes, shards, .. } = sizes;
+        let (dir, block_bytes) = (dir.display(), sizes.file_bytes());
+        let (log_bytes, messengers) = (LOG_BUFFERS * buffer_bytes, shards.min(3));
         let mut text = format!(
             "[global]
 fsid = {fsid}
@@ -258,6 +279,7 @@ osd_crush_chooseleaf_type = 0
 
 # Virtual disks often claim to be rotational.
 bluestore_debug_enforce_settings = ssd
+osd_snap_trim_sleep_hdd = 0
 bluestore_block_size = {block_bytes}
 bluestore_cache_autotune = false
 bluestore_cache_size = {cache_bytes}
@@ -270,6 +292,9 @@ ms_async_op_threads = {messengers}
 osd_enable_op_tracker = false
 # Every acknowledged write must be durable.
 rbd_cache = false
+rbd_default_pool = {POOL}
+# A clone then needs no protected snapshot.
+rbd_default_clone_format = 2
 
 "
         );
@@ -278,12 +303,6 @@ rbd_cache = false
         }
         text + "\n[osd]\npublic_addr = 127.0.0.1\ncluster_addr = 127.0.0.1\n"
     }
-}
-
-/// Size of an OSD's file. Ceph allocates new space for a large overwrite before it frees the old.
-fn osd_bytes(image_bytes: u64, buffer_bytes: u64) -> u64 {
-    let bytes = image_bytes + image_bytes / 2 + OSD_OVERHEAD_BYTES + LOG_BUFFERS * buffer_bytes;
-    bytes.next_multiple_of(ZEROES_BYTES as u64)
 }
 
 /// Writes a file in full. Like the raw device that Ceph normally uses, it then needs no extent updates.

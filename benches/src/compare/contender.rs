@@ -268,12 +268,12 @@ pub(super) fn take_turns(
 }
 
 /// Each round starts one turn later, so that no store always runs first.
-fn order(turns: usize, rounds: usize) -> impl Iterator<Item = usize> {
+pub(crate) fn order(turns: usize, rounds: usize) -> impl Iterator<Item = usize> {
     (0..rounds).flat_map(move |round| (0..turns).map(move |turn| (round + turn) % turns))
 }
 
 /// Waits up to `limit` for the background work of the previous run to finish.
-fn settle(limit: Duration) -> anyhow::Result<()> {
+pub(crate) fn settle(limit: Duration) -> anyhow::Result<()> {
     let start = Instant::now();
     while start.elapsed() < limit {
         ensure!(!is_interrupted(), ClusterError::Interrupted);

@@ -43,6 +43,8 @@ use tidewater_proto::units::ByteSize;
 
 pub use cases::{Case, measure as cases};
 pub use ceph::check_installed as check_ceph;
+pub(crate) use ceph::{Ceph, CephSizes};
+pub(crate) use contender::{order, settle};
 pub(crate) use peer::PeerArgs;
 pub(crate) use stores::Stores;
 pub use stores::stores;

@@ -9,7 +9,7 @@ use tidewater_proto::units::{ByteSize, Span};
 
 use super::{
     Options, SERVERS,
-    ceph::{self, Ceph},
+    ceph::{Ceph, CephSizes},
     contender::{Amount, CEPH, Contender, Length, Load, PEER, finish_idle_work, take_turns},
     details,
     disk::Disk,
@@ -81,10 +81,10 @@ impl Stores<'_> {
         // Ceph comes first, because it outlives the Tidewater clusters.
         let (mut contenders, mut references) = (Vec::new(), Vec::new());
         if self.with_ceph {
-            let buffer_bytes = ceph::write_buffer_bytes(options.journal_bytes);
-            let ceph = Ceph::start(&options.parent, options.prefill_bytes, shards, buffer_bytes);
-            let ceph = ceph.context("starting Ceph")?;
-            let (version, buffer) = (ceph.version(), ByteSize(buffer_bytes));
+            let sizes = CephSizes::new(options.prefill_bytes, shards, options.journal_bytes);
+            let ceph = Ceph::start(&options.parent, sizes).context("starting Ceph")?;
+            ceph.fill_image()?;
+            let (version, buffer) = (ceph.version(), ByteSize(sizes.buffer_bytes));
             references.push((CEPH, format!("{version}, with RocksDB write buffers of {buffer}")));
             contenders.push(Contender::ceph(ceph));
         }

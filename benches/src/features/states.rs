@@ -1,22 +1,18 @@
-//! Random I/O in the states that real volumes are in: just after a snapshot, and as a clone. Another store can take
-//! turns with Tidewater.
+//! I/O in the states that real volumes are in: just after a snapshot, as a clone, and beyond the caches. Other stores
+//! can take turns with Tidewater.
 
 mod database;
+mod store;
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-    process::Command,
-    thread,
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::PathBuf, thread, time::Duration};
 
-use anyhow::{Context as _, ensure};
 use clap::ValueEnum;
-use tidewater_launcher::{Cluster, ClusterSpec, DeviceSpec, ExportSpec};
+use tidewater_chunkserver::store::JOURNAL_BYTES;
+use tidewater_launcher::{Cluster, ClusterSpec, DeviceSpec, ScratchDir};
 
-use super::tidewater;
+use self::store::Store;
 use crate::{
+    compare::{Ceph, CephSizes, order, settle},
     fio::{Device, Job},
     number::median,
     table::{
@@ -29,8 +25,12 @@ use crate::{
 const WRITES: &str = "randwrite-4k-qd32";
 const LARGE_WRITES: &str = "seqwrite-1m-qd8";
 const READS: &str = "randread-4k-qd32";
-/// Time for a store to free the space of a deleted clone or snapshot, which would disturb the next run.
-const SETTLE: Duration = Duration::from_secs(6);
+/// Time until a store starts to free the space of a deleted clone or snapshot, which would disturb the next run.
+const FREEING_DELAY: Duration = Duration::from_secs(3);
+/// Longest wait for an idle machine before each run.
+const SETTLE_MAX: Duration = Duration::from_secs(20);
+/// Data per byte of cache on a server with 4 TB and 64 GiB of memory, of which the caches get about 13 GiB.
+const DATA_PER_CACHE: u64 = 287;
 const ANCESTORS: usize = 4;
 /// The data that each layer of a chain of clones has of its own.
 const LAYER_BYTES: u64 = 16 << 20;
@@ -41,6 +41,8 @@ enum Case {
     Writes,
     /// Reads of a plain volume, and of clones with one and four ancestors
     Reads,
+    /// Reads and writes with caches that cover as little of the data as on a 4 TB server; a peer's stay unchanged
+    Caches,
     /// pgbench on a mount, with and without snapshots; needs root and PostgreSQL
     Database,
 }
@@ -52,12 +54,15 @@ pub(crate) struct Args {
     /// Size of the filled volume, in GiB
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=1_024))]
     gib: u64,
-    /// Length of each fio run; pgbench runs four times as long
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    /// Length of each run; reads take a sixth of it
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
     /// Runs of each job, of which the median counts
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
     repeat: u64,
+    /// Lets a private Ceph cluster take turns with Tidewater
+    #[arg(long)]
+    ceph: bool,
     /// A program that manages another running store, which then takes turns with Tidewater. It is called as
     /// `create VOLUME GIB`, `remove VOLUME`, `snapshot VOLUME`, `unsnapshot VOLUME`, `clone VOLUME NEW`, and `fio VOLUME`,
     /// which prints the fio options that reach the volume. A volume has at most one snapshot
@@ -66,180 +71,168 @@ pub(crate) struct Args {
 }
 
 /// The runs of each job and state, by store.
-type Runs = BTreeMap<(&'static str, &'static str), [Vec<Job>; 2]>;
+type Runs = BTreeMap<(&'static str, &'static str), BTreeMap<&'static str, Vec<Job>>>;
 
-/// Tidewater, or with `peer` the other store.
-struct Store<'a> {
-    cluster: &'a mut Cluster,
-    peer: Option<&'a Path>,
+/// One store's turn on a group of jobs.
+struct Turn<'a, 'b> {
+    store: &'a mut Store<'b>,
     args: &'a Args,
+    results: &'a mut Runs,
 }
 
+type Group = fn(&mut Turn<'_, '_>) -> anyhow::Result<()>;
+
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
-    let device = DeviceSpec { capacity_bytes: (8 * args.gib).max(16) << 30, ..Default::default() };
-    let mut cluster = Cluster::start(ClusterSpec {
-        metas: 1,
-        chunkservers: 3,
-        shards: 1,
-        segment_bytes: 1 << 30,
-        journal_bytes: tidewater_chunkserver::store::JOURNAL_BYTES,
-        devices: vec![device],
-        scrub_bytes_per_second: Some(0),
-        ..Default::default()
-    })?;
     let runs = |case| args.cases.is_empty() || args.cases.contains(&case);
-    if runs(Case::Writes) || runs(Case::Reads) {
-        let mut results = Runs::new();
-        let mut each = |work: &mut dyn FnMut(&mut Store<'_>) -> anyhow::Result<()>| {
-            let mut peers = [None].into_iter().chain(args.peer.as_deref().map(Some));
-            peers.try_for_each(|peer| work(&mut Store { cluster: &mut cluster, peer, args }))
-        };
-        each(&mut |store| {
-            store.manage(&["create", "base", &args.gib.to_string()])?;
-            store.on_device("base", args.gib << 30, Device::fill)
-        })?;
-        for _ in 0..args.repeat {
-            if runs(Case::Reads) {
-                each(&mut |store| store.reads(&mut results))?;
-            }
-        }
-        // Large writes run first, because freeing a clone slows them for longer than `SETTLE`.
-        for job in [LARGE_WRITES, WRITES].into_iter().filter(|_| runs(Case::Writes)) {
-            for _ in 0..args.repeat {
-                each(&mut |store| store.writes(&mut results, job))?;
-            }
-        }
-        each(&mut |store| store.manage(&["remove", "base"]).map(drop))?;
+    let (mut groups, mut results) = (Vec::<Group>::new(), Runs::new());
+    if runs(Case::Reads) {
+        groups.push(|turn| turn.reads());
+    }
+    if runs(Case::Writes) {
+        // Large writes run first, because they stay slow for a while after a clone is freed.
+        groups.push(|turn| turn.writes(LARGE_WRITES));
+        groups.push(|turn| turn.writes(WRITES));
+    }
+    let mut outcome = Ok(());
+    if !groups.is_empty() {
+        outcome = compare(args, None, &groups, &mut results);
+    }
+    if outcome.is_ok() && runs(Case::Caches) {
+        let groups: [Group; 2] = [
+            |turn| turn.measure(READS, "small caches", "base"),
+            |turn| turn.measure(WRITES, "small caches", "base"),
+        ];
+        outcome = compare(args, Some((args.gib << 30) / DATA_PER_CACHE), &groups, &mut results);
+    }
+    if !results.is_empty() {
         print(&results);
     }
+    outcome?;
     // Without arguments, the other cases must still work for an ordinary user.
     if args.cases.contains(&Case::Database) || args.cases.is_empty() && database::is_possible() {
-        database::run(&cluster, 4 * args.seconds, args.repeat)?;
+        database::run(&start_cluster(args, None)?, args.seconds, args.repeat)?;
     }
     Ok(())
 }
 
+fn start_cluster(args: &Args, cache_bytes: Option<u64>) -> anyhow::Result<Cluster> {
+    let device = DeviceSpec { capacity_bytes: (8 * args.gib).max(16) << 30, ..Default::default() };
+    Ok(Cluster::start(ClusterSpec {
+        metas: 1,
+        chunkservers: 3,
+        shards: 1,
+        segment_bytes: 1 << 30,
+        journal_bytes: JOURNAL_BYTES,
+        devices: vec![device],
+        scrub_bytes_per_second: Some(0),
+        cache_bytes,
+        ..Default::default()
+    })?)
+}
+
+/// Starts the stores, fills a volume in each, and lets them take turns on each of `groups`.
+fn compare(
+    args: &Args,
+    cache_bytes: Option<u64>,
+    groups: &[Group],
+    results: &mut Runs,
+) -> anyhow::Result<()> {
+    let (scratch, bytes) = (ScratchDir::create(None)?, args.gib << 30);
+    let mut stores = vec![Store::Tidewater(Box::new(start_cluster(args, cache_bytes)?))];
+    if args.ceph {
+        let usual = CephSizes::new(bytes, 1, JOURNAL_BYTES);
+        let sizes = match cache_bytes {
+            Some(cache_bytes) => CephSizes { cache_bytes, ..usual },
+            None => CephSizes { snapshot_bytes: bytes, ..usual },
+        };
+        stores.push(Store::Ceph(Box::new(Ceph::start(scratch.path(), sizes)?)));
+    }
+    if let Some(program) = &args.peer {
+        stores.push(Store::Peer { program, scratch: scratch.path() });
+    }
+    for store in &mut stores {
+        store.manage(&["create", "base", &args.gib.to_string()])?;
+        store.on_device("base", bytes, Device::fill)?;
+    }
+    for group in groups {
+        for index in order(stores.len(), args.repeat as usize) {
+            group(&mut Turn { store: &mut stores[index], args, results })?;
+        }
+    }
+    stores.iter().try_for_each(|store| store.manage(&["remove", "base"]))
+}
+
 fn print(results: &Runs) {
-    let iops = |runs: &[Job]| median(runs.iter().map(|run| run.iops));
+    let iops = |runs: &Vec<Job>| median(runs.iter().map(|run| run.iops));
     let p99_ms = |runs: &[Job]| median(runs.iter().map(|run| run.latency_us[0][1])) / 1e3;
-    let names = ["IOPS", "of plain", "p99 ms", "of plain", "peer's IOPS", "peer's p99 ms"];
-    let columns: Vec<_> =
-        [Left("job"), Left("state")].into_iter().chain(names.map(Right)).collect();
+    let figures = ["IOPS", "of plain", "Tidewater / store", "p99 ms"].map(Right);
+    let columns: Vec<_> = ["job", "state", "store"].map(Left).into_iter().chain(figures).collect();
     println!("{}", table::header(&columns));
-    for (&(job, state), [own, peer]) in results {
-        let [plain, _] = &results[&(job, "plain")];
-        let of_peer =
-            |cell: &dyn Fn() -> String| if peer.is_empty() { String::new() } else { cell() };
-        print_row![
-            job,
-            state,
-            format!("{:.0}", iops(own)),
-            format!("{:.2}", iops(own) / iops(plain)),
-            format!("{:.1}", p99_ms(own)),
-            format!("{:.2}", p99_ms(own) / p99_ms(plain)),
-            of_peer(&|| format!("{:.0}", iops(peer))),
-            of_peer(&|| format!("{:.1}", p99_ms(peer)))
-        ];
+    for (&(job, state), stores) in results {
+        for (store, runs) in stores {
+            let plain = results.get(&(job, "plain")).and_then(|plain| plain.get(store));
+            let cell = |ratio: Option<f64>| ratio.map_or_else(String::new, |it| format!("{it:.2}"));
+            print_row![
+                job,
+                state,
+                store,
+                format!("{:.0}", iops(runs)),
+                cell(plain.map(|plain| iops(runs) / iops(plain))),
+                cell(stores.get("Tidewater").map(|own| iops(own) / iops(runs))),
+                format!("{:.1}", p99_ms(runs))
+            ];
+        }
     }
 }
 
-impl Store<'_> {
-    fn manage(&self, words: &[&str]) -> anyhow::Result<String> {
-        if let Some(peer) = self.peer {
-            let ran = Command::new(peer).args(words).output().context("cannot run --peer")?;
-            ensure!(
-                ran.status.success(),
-                "--peer {words:?}: {}",
-                String::from_utf8_lossy(&ran.stderr)
-            );
-            return Ok(String::from_utf8(ran.stdout)?);
-        }
-        let run = |args: &[&str]| tidewater(self.cluster, args);
-        let (volume, snapshot) = (words[1], &format!("{}@s", words[1]));
-        match words[0] {
-            "create" => run(&["volume", "create", volume, "--size", &format!("{}GiB", words[2])]),
-            "snapshot" => run(&["snapshot", "create", snapshot]),
-            "unsnapshot" => run(&["snapshot", "delete", snapshot, "--confirm", volume]),
-            "clone" => run(&["snapshot", "clone", snapshot, words[2]]),
-            _ => {
-                let id = run(&["volume", "show", volume])?["id"].to_string();
-                run(&["volume", "delete", volume, "--yes"])?;
-                run(&["volume", "trash", "purge", &id, "--confirm", volume])
-            }
-        }?;
-        Ok(String::new())
-    }
-
-    fn on_device<T>(
-        &mut self,
-        volume: &str,
-        bytes: u64,
-        work: impl FnOnce(&Device) -> anyhow::Result<T>,
-    ) -> anyhow::Result<T> {
-        let exports = [ExportSpec::exclusive(volume)];
-        let gateway =
-            self.peer.is_none().then(|| self.cluster.add_gateway(&exports)).transpose()?;
-        let engine = if let Some(gateway) = gateway {
-            let uri = self.cluster.nbd_unix_uri(gateway, volume);
-            vec![
-                "--ioengine=nbd".to_owned(),
-                format!("--uri={}", uri.context("the socket's path is too long")?),
-            ]
-        } else {
-            self.manage(&["fio", volume])?.split_whitespace().map(str::to_owned).collect()
-        };
-        let (servers, scratch) = (self.cluster.pids(), self.cluster.directory().to_path_buf());
-        let result = work(&Device { engine, variables: Vec::new(), bytes, servers, scratch });
-        if let Some(gateway) = gateway {
-            self.cluster.stop(gateway)?;
-            // The next run must not pay for this one's writes.
-            self.cluster.destage()?;
-        }
-        result
-    }
-
+impl Turn<'_, '_> {
     fn measure(
         &mut self,
-        results: &mut Runs,
-        (job, state): (&'static str, &'static str),
+        job: &'static str,
+        state: &'static str,
         volume: &str,
     ) -> anyhow::Result<()> {
-        // Each large write is a first write only during one pass over the volume.
-        let seconds = if job == WRITES { self.args.seconds } else { self.args.seconds.div_ceil(3) };
-        let run =
-            self.on_device(volume, self.args.gib << 30, |d| d.measure("states", job, seconds))?;
-        results.entry((job, state)).or_default()[usize::from(self.peer.is_some())].push(run);
+        let seconds = if job == READS { self.args.seconds.div_ceil(6) } else { self.args.seconds };
+        let (store, bytes) = (self.store.name(), self.args.gib << 30);
+        let label = format!("{store}, {state}");
+        settle(SETTLE_MAX)?;
+        let run = self.store.on_device(volume, bytes, |it| it.measure(&label, job, seconds))?;
+        self.results.entry((job, state)).or_default().entry(store).or_default().push(run);
         Ok(())
     }
 
-    fn writes(&mut self, results: &mut Runs, job: &'static str) -> anyhow::Result<()> {
-        self.measure(results, (job, "plain"), "base")?;
-        self.manage(&["snapshot", "base"])?;
-        self.measure(results, (job, "just after a snapshot"), "base")?;
+    fn writes(&mut self, job: &'static str) -> anyhow::Result<()> {
+        self.measure(job, "plain", "base")?;
+        self.store.manage(&["snapshot", "base"])?;
+        self.measure(job, "just after a snapshot", "base")?;
+        self.store.manage(&["unsnapshot", "base"])?;
         if job == WRITES {
-            self.manage(&["clone", "base", "child"])?;
-            self.measure(results, (job, "fresh clone"), "child")?;
-            self.manage(&["remove", "child"])?;
+            // With a snapshot of its own, no store needs more than twice the volume's size.
+            self.store.manage(&["snapshot", "base"])?;
+            self.store.manage(&["clone", "base", "child"])?;
+            thread::sleep(FREEING_DELAY);
+            self.measure(job, "fresh clone", "child")?;
+            self.store.manage(&["remove", "child"])?;
+            self.store.manage(&["unsnapshot", "base"])?;
         }
-        self.manage(&["unsnapshot", "base"])?;
-        thread::sleep(SETTLE);
+        thread::sleep(FREEING_DELAY);
         Ok(())
     }
 
-    fn reads(&mut self, results: &mut Runs) -> anyhow::Result<()> {
-        self.measure(results, (READS, "plain"), "base")?;
+    fn reads(&mut self) -> anyhow::Result<()> {
+        self.measure(READS, "plain", "base")?;
         let layers = (1..=ANCESTORS).map(|depth| format!("layer{depth}"));
         let names: Vec<_> = ["base".to_owned()].into_iter().chain(layers).collect();
         for [parent, clone] in names.array_windows() {
-            self.manage(&["snapshot", parent])?;
-            self.manage(&["clone", parent, clone])?;
-            self.on_device(clone, LAYER_BYTES, Device::fill)?;
+            self.store.manage(&["snapshot", parent])?;
+            self.store.manage(&["clone", parent, clone])?;
+            self.store.on_device(clone, LAYER_BYTES, Device::fill)?;
         }
-        self.measure(results, (READS, "clone"), &names[1])?;
-        self.measure(results, (READS, "clone with four ancestors"), &names[ANCESTORS])?;
+        self.measure(READS, "clone", &names[1])?;
+        self.measure(READS, "clone with four ancestors", &names[ANCESTORS])?;
         for [parent, clone] in names.array_windows().rev() {
-            self.manage(&["remove", clone])?;
-            self.manage(&["unsnapshot", parent])?;
+            self.store.manage(&["remove", clone])?;
+            self.store.manage(&["unsnapshot", parent])?;
         }
         Ok(())
     }
