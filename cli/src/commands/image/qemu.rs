@@ -343,7 +343,7 @@ impl Bridge {
             return Ok(());
         }
         Err(Failure::new(Code::Other, format!("qemu-img failed: {}", first_error(&output)))
-            .hint("check the file and its disk's free space, and run `tidewater health`"))
+            .hint("run `tidewater health`, and check the file, its disk's free space, and that `tidewater node list` has a server for each replica"))
     }
 }
 
