@@ -184,6 +184,7 @@ async fn serve(
         );
     }
     let config = library_config(file, !inherited.is_empty());
+    let meta = config.endpoints.clone();
     let (lists, reloads) = mpsc::channel(1);
     let mut gateway = match template {
         Some(template) => Gateway::exporting_all(config, template)?,
@@ -219,8 +220,8 @@ async fn serve(
         metrics::build_info(&mut out, "gateway");
         out.finish() + &figures.prometheus_text()
     });
-    let ready = |listeners: &Listeners| {
-        tracing::info!(tcp = ?listeners.addresses(), "accepting NBD clients");
+    let ready = move |listeners: &Listeners| {
+        tracing::info!(tcp = ?listeners.addresses(), ?meta, "accepting NBD clients");
         warn_of_plaintext(&listeners.addresses());
     };
     // Every request wakes the gateway's future, and would poll these too if they were not a task.
