@@ -6,7 +6,7 @@ SHELL := /bin/bash
 .ONESHELL:
 .SILENT:
 .PHONY: help demo test test-system lint build binary install deb bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
-.PHONY: image csi-binaries test-kubernetes bench-kubernetes test-vm test-only deps-system bench-binaries
+.PHONY: image csi-binaries test-kubernetes bench-kubernetes test-vm test-package test-only deps-system bench-binaries
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
 
@@ -41,6 +41,7 @@ help:
 	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
 	echo "make test-kubernetes  the Helm chart and the CSI driver on three nodes, as root; one part: ARGS=test_volumes"
 	echo "make test-vm guests under QEMU and two libvirt daemons, as root; about 5 minutes"
+	echo "make test-package  install, reboot, upgrade and remove the Debian package under systemd, as root; one part: ARGS=fresh-roles"
 	echo "make jepsen  fresh seeds and the standard fault tests, about 90 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it"
 	echo "make upgrade-test  Rust API compatibility, and a rolling upgrade from each release under load"
@@ -79,6 +80,10 @@ install: binary
 deb: binary
 	scripts/deps.sh package
 	scripts/deb.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/debian"
+
+test-package: binary
+	scripts/deps.sh package container
+	exec scripts/package-test.sh "$(CARGO_TARGET_DIR)/release/tidewater" $(ARGS)
 
 csi-binaries: deps-build
 	$(call release,tidewater-csi)

@@ -113,6 +113,12 @@ python3 python3
 qemu-utils qemu-io
 tzdata /usr/share/zoneinfo/UTC
 '
+container_needs='
+git git
+mmdebstrap mmdebstrap
+procps pgrep
+systemd-container systemd-nspawn
+'
 browser_needs='
 chromium chromium
 chromium-driver chromedriver

@@ -1,0 +1,104 @@
+# shellcheck shell=bash
+# Runs this machine's Debian release under systemd-nspawn, with a private network. Source this file as root.
+# The container sees $work/shared as /shared. Both are removed when the script exits.
+
+cache=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}
+mkdir -p "$cache"
+work=$(mktemp -d "$cache/container.XXXXXX")
+cgroups=()
+nspawn=
+trap remove_container EXIT
+mkdir "$work/shared" "$work/dev"
+
+# systemd manages only these two hierarchies. Each subtree is below the caller's cgroup, so its limits still apply.
+while IFS=: read -r _ controllers path; do
+  case $controllers in
+    '') hierarchy=$(findmnt -fn -o TARGET -t cgroup2) || continue ;;
+    name=systemd) hierarchy=/sys/fs/cgroup/systemd ;;
+    *) continue ;;
+  esac
+  mkdir "$hierarchy${path%/}/tidewater-container-$$"
+  cgroups+=("$_")
+done </proc/self/cgroup
+
+# A container has no devtmpfs, so it needs nodes in advance for the loop devices that the kernel will create.
+cp -a /dev/fuse /dev/loop-control "$work/dev/"
+for minor in $(seq 0 $(($(losetup --all | wc -l) + 31))); do mknod -m 0600 "$work/dev/loop$minor" b 7 "$minor"; done
+
+# create_container PACKAGE,...: replaces the root file system with a new one.
+create_container() {
+  local suite mirror image
+  suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
+  image=$cache/debian-$suite-$(cksum <<<"$1" | cut -d ' ' -f 1).tar
+  if [ ! -e "$image" ]; then
+    mirror=$(apt-get indextargets --format "\$(REPO_URI)" 'Label: Debian' "Codename: $suite" | sed -n 1p)
+    apt-config dump Acquire::http Acquire::https >"$work/apt.conf"
+    echo "installing Debian $suite into $image" >&2
+    unshare --mount mmdebstrap --quiet --variant=apt --include="systemd-sysv,dbus,$1" --aptopt="$work/apt.conf" \
+      "$suite" "$work/image.tar" "${mirror:?apt has no Debian mirror; run apt-get update}"
+    mv "$work/image.tar" "$image"
+  fi
+  rm -rf "$work/root"
+  mkdir -m 0755 "$work/root"
+  tar -xf "$image" --numeric-owner -C "$work/root"
+  echo node1 >"$work/root/etc/hostname"
+}
+
+init_pid() { pgrep --parent "$nspawn" '^systemd'; }
+join_cgroups() { for group in "${cgroups[@]}"; do echo "$BASHPID" >"$group/$1/cgroup.procs"; done; }
+
+# Runs a command in a scope, like a login session: at shutdown, systemd signals the processes that it leaves behind.
+inside() (
+  init=$(init_pid) || exit
+  join_cgroups payload/init.scope
+  exec nsenter --target "$init" --all env -i PATH=/usr/sbin:/usr/bin HOME=/root SYSTEMD_PAGER= \
+    systemd-run --quiet --scope --collect "$@" </dev/null
+)
+
+boot() {
+  local node binds=() deadline=$((SECONDS + 120))
+  for node in "$work"/dev/*; do binds+=("--bind=$node:${node#"$work"}"); done
+  (
+    join_cgroups .
+    # The private /run keeps nspawn's state off the host.
+    exec setsid unshare --mount sh -c 'mount -t tmpfs run /run && exec "$@"' - \
+      systemd-nspawn --boot --directory="$work/root" --private-network --register=no --keep-unit --link-journal=no \
+      --resolv-conf=off --console=read-only --bind-ro="$work/shared:/shared" "${binds[@]}"
+  ) &>"$work/console.log" &
+  nspawn=$!
+  until inside true 2>/dev/null; do
+    if [ ! -e "/proc/$nspawn" ] || ((SECONDS > deadline)); then
+      cat "$work/console.log" >&2
+      echo "error: the container did not boot" >&2
+      return 1
+    fi
+    sleep 0.2
+  done
+}
+
+await_exit() { timeout "$1" tail --pid="$nspawn" --sleep-interval=0.2 -f /dev/null; }
+
+# nspawn turns SIGTERM into an orderly shutdown.
+shut_down() {
+  kill "$nspawn"
+  await_exit 300
+  wait "$nspawn"
+  nspawn=
+  find "${cgroups[@]}" -mindepth 1 -type d -delete
+}
+
+remove_container() {
+  local init
+  set +e
+  trap '' INT TERM HUP
+  if [ -n "$nspawn" ]; then
+    if init=$(init_pid); then
+      # Hold the mount namespace: a mount server that is killed as its last user hangs in the kernel.
+      { kill -KILL "$init" && await_exit 60; } 3<"/proc/$init/ns/mnt"
+    else
+      kill "$nspawn" 2>/dev/null && await_exit 60
+    fi
+  fi
+  for group in "${cgroups[@]}"; do find "$group" -type d -delete; done
+  rm -rf --one-file-system "$work"
+}

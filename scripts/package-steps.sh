@@ -1,0 +1,245 @@
+#!/usr/bin/env bash
+# The steps of package-test.sh, which runs them inside its container. They follow the guides.
+#
+#   package-steps.sh single|roles STEP [ARGUMENT]
+set -Eeuo pipefail
+trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
+
+fail() {
+  echo "error: $*" >&2
+  exit 1
+}
+[ "$0" = /shared/package-steps.sh ] || fail "this script reconfigures its machine; run make test-package instead"
+
+layout=$1
+shift
+cd /root
+export DEBIAN_FRONTEND=noninteractive
+etc=/etc/tidewater
+instance=$(systemd-escape prod/disk-01)
+if [ "$layout" = single ]; then
+  services=(tidewater)
+  replicas=3
+  uri() { echo "nbd://127.0.0.1/$1"; }
+else
+  # In the order of an upgrade.
+  services=(tidewater-{meta,chunkserver,gateway,console,backup-schedule,agent@web,redirector@web})
+  replicas=1
+  uri() { echo "nbd+unix:///$1?socket=/run/tidewater/nbd.sock"; }
+  tidewater() { TIDEWATER_TLS_DIR=/root/admin command tidewater "$@"; }
+fi
+
+await() {
+  local deadline=$((SECONDS + 120))
+  until "$@" &>await.log; do
+    ((SECONDS < deadline)) || fail "timed out waiting for: $*: $(<await.log)"
+    sleep 0.5
+  done
+}
+not() { if "$@"; then fail "unexpected success: $*"; fi; }
+prints() { "${@:2}" | tee -a /dev/stderr | grep -E -- "$1" >/dev/null; }
+get() { timeout 10 busybox wget -qO- "http://127.0.0.1:$1"; }
+create_volume() { await tidewater volume create "$1" --size "$2" --replicas $replicas; }
+# Writes a new file to the mount without syncing it, and keeps a reference outside.
+write_file() {
+  local name=$SRANDOM
+  head -c "$1" /dev/urandom | tee "expected/$name" >"/srv/db/expected/$name"
+}
+
+set_up() {
+  apt-get install -y /shared/"$1"/*.deb
+  not pgrep -a tidewater
+  mkdir expected /srv/db
+  local options=_netdev,nofail,noatime,format
+  if [ "$layout" = single ]; then
+    systemctl enable --now tidewater
+  else
+    set_up_servers
+    options+=,config=$etc/db.env
+  fi
+  create_volume prod/db-01 256MiB
+  create_volume prod/disk-01 1MiB
+  if [ "$layout" = roles ]; then set_up_clients; fi
+  echo "prod/db-01 /srv/db tidewater $options 0 0" >>/etc/fstab
+  systemctl daemon-reload
+  systemctl start /srv/db
+  mkdir /srv/db/expected
+  write_file 4M
+}
+
+issue() {
+  command tidewater cert issue "$@" --ca ca --out "$etc/tls/$1"
+  chown -R tidewater "$etc/tls/$1"
+}
+join_as() { command tidewater join "$(tidewater join-token create "$@" --ca ca | grep ^twjoin)"; }
+
+set_up_servers() {
+  command tidewater cert init --ca ca
+  command tidewater cert issue alice --ca ca --role admin --out admin
+  issue server --role server --host 127.0.0.1
+  sed -i 's/^shards = .*/shards = 1/' $etc/chunkserver.toml
+  printf '[journal]\nsize = "64MiB"\n' >>$etc/chunkserver.toml
+  systemctl enable --now tidewater-{meta,chunkserver}
+  await tidewater cluster init --node 1=127.0.0.1:7400
+  await prints ' up ' tidewater node list
+  join_as console --role viewer
+  join_as db --role program --volume prod/db-01
+}
+
+set_up_clients() {
+  issue backup --role program --volume 'prod/*'
+  install -d -o tidewater /mnt/{timer,schedule}
+  echo TIDEWATER_BACKUP_REPO=/mnt/timer >>$etc/backup.env
+  install -D /dev/stdin $etc/backup/prod/disk-01.env <<<'BACKUP_RETENTION="--keep-last 1"'
+  install -D -m 0644 /dev/stdin /etc/systemd/system/tidewater-backup@.timer.d/override.conf <<<$'[Timer]\nRandomizedDelaySec=0'
+  cat >>$etc/backup-schedule.env <<END
+TIDEWATER_BACKUP_REPO=/mnt/schedule
+SCHEDULE_OPTIONS="--every 10s --prefix prod/disk-"
+END
+
+  issue web --role program --volume 'web/*'
+  create_volume web/data 64MiB
+  tidewater volume mount web/data /srv/web --format
+  echo hello >/srv/web/index.html
+  tidewater volume unmount /srv/web
+  printf '%s\n' 'name = "web"' 'volumes = ["web/data"]' 'tcp = ["http"]' >web.toml
+  tidewater program apply web.toml
+  cat >$etc/programs/web.env <<END
+TIDEWATER_ENDPOINT=127.0.0.1:7400
+TIDEWATER_TLS_DIR=$etc/tls/web
+AGENT_OPTIONS=--mount web/data=/srv/web --tcp http=127.0.0.1:8080 --check 'test -e /srv/web/index.html' -- busybox httpd -f -p 8080 -h /srv/web
+REDIRECTOR_OPTIONS=--tcp http=127.0.0.1:80
+END
+  systemctl enable --now "${services[@]}" "tidewater-backup@$instance.timer"
+}
+
+# The gateway's clients need only its group.
+nbd_copy() { setpriv --reuid nobody --regid tidewater-nbd --clear-groups nbdcopy "$@"; }
+matches_disk() { nbd_copy "$(uri "$1")" - | cmp - disk.raw; }
+write_disk() { nbd_copy --flush - "$(uri prod/disk-01)" <disk.raw; }
+restores_disk() {
+  local name=restored-$SRANDOM
+  tidewater backup restore prod/disk-01 $name --repo "$1" && matches_disk $name
+}
+has_one_backup() { [ "$(tidewater backup list --repo /mnt/timer -o name | wc -l)" = 1 ]; }
+miss_backup() { touch -d '2 days ago' "/var/lib/systemd/timers/stamp-tidewater-backup@$instance.timer"; }
+
+# Each check sees new data on the disk, so that an earlier backup cannot pass it.
+check_units() {
+  local unit
+  head -c 1M /dev/urandom >disk.raw
+  await write_disk
+  # In reverse order, the timer precedes the backup, which precedes the prune.
+  for unit in $(dpkg -L tidewater | sed -n 's|.*/systemd/system/||p' | sort -r); do
+    case $layout:$unit in
+      single:tidewater.service)
+        await matches_disk prod/disk-01
+        await prints prod/db-01 get 7480/api/volumes
+        ;;
+      single:* | roles:tidewater.service) ;;
+      *:tidewater-meta.service) await prints leader tidewater cluster members ;;
+      *:tidewater-chunkserver.service) await prints ' up ' tidewater node list ;;
+      *:tidewater-gateway.service)
+        systemctl reload "$unit"
+        await matches_disk prod/disk-01
+        ;;
+      *:tidewater-console.service) await prints prod/db-01 get 7480/api/volumes ;;
+      *:tidewater-agent@.service) await prints 'active +node1' tidewater program show web ;;
+      *:tidewater-redirector@.service) await prints hello get 80/ ;;
+      *:tidewater-backup-schedule.service) await restores_disk /mnt/schedule ;;
+      *:tidewater-backup@.timer)
+        systemctl is-active "tidewater-backup@$instance.timer"
+        await prints ^inactive systemctl show -P ActiveState "tidewater-backup@$instance"
+        miss_backup
+        systemctl restart "tidewater-backup@$instance.timer"
+        ;;
+      *:tidewater-backup@.service) await restores_disk /mnt/timer ;;
+      *:tidewater-backup-prune@.service) await has_one_backup ;;
+      *) fail "no check covers the unit $unit" ;;
+    esac
+  done
+  for unit in "${services[@]}"; do systemctl is-active "$unit"; done
+  check_journal
+}
+
+# Restart= would otherwise hide a crash, and a shutdown continues after a stop timeout.
+check_journal() {
+  journalctl _PID=1 | grep -E 'tidewater|srv-db|\.scope' >journal.log
+  not grep -E 'Failed with result|Failed unmounting|timed out|Killing process|ordering cycle|Scheduled restart' journal.log
+}
+
+prepare_reboot() {
+  if [ "$layout" = roles ]; then
+    miss_backup
+    # The unmount delays the servers, which would hide a gateway that is not ordered after them.
+    prints tidewater-chunkserver systemctl show -P After tidewater-gateway
+  fi
+  # An application that is slow to stop, and then writes without syncing.
+  head -c 1M /dev/urandom >expected/last
+  systemd-run --remain-after-exit --property=RequiresMountsFor=/srv/db \
+    --property='ExecStop=sh -c "sleep 2; cp /root/expected/last /srv/db/expected/"' true
+  # Like a client on another machine, this one stays connected throughout the shutdown.
+  systemd-run --property=DefaultDependencies=no qemu-io -f raw -c 'read 0 4k' -c 'sleep 600000' "$(uri prod/disk-01)"
+  await prints prod/disk-01 tidewater attach list
+  write_file 32M
+}
+
+check_reboot() {
+  check_journal
+  await systemctl is-active srv-db.mount
+  diff -r expected /srv/db/expected
+  await matches_disk prod/disk-01
+}
+
+upgrade() {
+  local service pids writer
+  tidewater cluster backup meta.backup
+  echo '# edited' >>$etc/chunkserver.toml
+  sha256sum $etc/{chunkserver.toml,*.env} >conffiles
+  pids=$(systemctl show -P MainPID "${services[@]}")
+  (until [ -e upgraded ]; do
+    write_file 4K
+    sync -f /srv/db
+    sleep 0.2
+  done) &
+  writer=$!
+
+  apt-get install -y -o Dpkg::Options::=--force-confold /shared/new/*.deb
+  sha256sum --check conffiles
+  [ "$pids" = "$(systemctl show -P MainPID "${services[@]}")" ]
+  not tidewater cluster upgrade finalize
+  for service in "${services[@]}"; do
+    systemctl restart "$service"
+    await matches_disk prod/disk-01
+  done
+  tidewater volume device restart --all
+  find /proc/[0-9]*/exe -lname '*tidewater (deleted)' >outdated 2>/dev/null || true
+  not grep . outdated
+  await prints '^ready$' tidewater cluster upgrade status -o name
+  tidewater cluster upgrade finalize
+  await prints '^finalized$' tidewater cluster upgrade status -o name
+  touch upgraded
+  wait $writer
+}
+
+remove() {
+  # A refused removal must leave the mount working.
+  not apt-get remove -y tidewater
+  write_file 4K
+  umount /srv/db
+  apt-get remove -y tidewater
+  not pgrep -a tidewater
+  [ -z "$(find /etc/systemd/system -type l -name 'tidewater*')" ]
+  [ -z "$(systemctl list-units --all --state=loaded --type=service,timer --no-legend 'tidewater*')" ]
+
+  apt-get install -y /shared/new/*.deb
+  systemctl start "${services[@]}" srv-db.mount
+  diff -r expected /srv/db/expected
+  systemctl stop srv-db.mount
+  apt-get purge -y tidewater
+  [ ! -e $etc/meta.toml ]
+  [ -n "$(find /var/lib/tidewater -type f)" ]
+  check_journal
+}
+
+"$@"

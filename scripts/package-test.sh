@@ -1,0 +1,64 @@
+#!/usr/bin/env bash
+# Installs, reboots, upgrades and removes the Debian package under systemd, in a container. Needs root.
+#
+#   scripts/package-test.sh NEW_BINARY [SCENARIO...]
+#
+# A scenario is {fresh,upgrade}-{single,roles}. `single` runs tidewater.service, and `roles` runs all other units.
+set -euo pipefail
+
+release=3f1e868b
+binary=${1:?path of the new tidewater binary}
+shift
+[ $# -gt 0 ] || set -- {fresh,upgrade}-{single,roles}
+scripts=$(cd "$(dirname "$0")" && pwd)
+for scenario in "$@"; do
+  if [[ ! $scenario =~ ^(fresh|upgrade)-(single|roles)$ ]]; then
+    echo "error: unknown scenario $scenario; use {fresh,upgrade}-{single,roles}" >&2
+    exit 2
+  fi
+done
+if [ "$(id -u)" != 0 ]; then
+  echo "error: the package test needs root" >&2
+  exit 1
+fi
+# shellcheck source=scripts/container.sh
+. "$scripts/container.sh"
+
+step() {
+  echo "$scenario: $* (at $SECONDS s)"
+  inside timeout 600 /shared/package-steps.sh "${scenario#*-}" "$@" &>"$work/step.log" && return
+  tail -n 40 "$work/step.log"
+  inside journalctl --output=short-precise >"$cache/package-test.log"
+  echo "FAIL: $scenario: $*; the container's journal is in $cache/package-test.log"
+  exit 1
+}
+
+reboot_and_check() {
+  step prepare_reboot
+  shut_down
+  boot
+  step check_reboot
+  step check_units
+}
+
+cp "$scripts/package-steps.sh" "$work/shared/"
+"$scripts/deb.sh" "$binary" "$work/shared/new" -Znone >/dev/null
+if [[ $* = *upgrade* ]]; then
+  released=$("$scripts/build-release.sh" $release)
+  git -C "$scripts/.." archive --prefix=release/ $release | tar -x -C "$work"
+  "$work/release/scripts/deb.sh" "$released" "$work/shared/old" -Znone >/dev/null
+fi
+
+for scenario in "$@"; do
+  create_container adduser,procps,e2fsprogs,libnbd-bin,qemu-utils,busybox
+  boot
+  if [[ $scenario = fresh-* ]]; then step set_up new; else step set_up old; fi
+  step check_units
+  if [[ $scenario = upgrade-* ]]; then step upgrade; fi
+  # The first shutdown stops processes that the steps started, and the second stops those that the boot started.
+  reboot_and_check
+  reboot_and_check
+  step remove
+  shut_down
+done
+echo "PASS: $* in $SECONDS s"
