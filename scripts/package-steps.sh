@@ -59,10 +59,12 @@ set_up() {
   fi
   create_volume prod/db-01 256MiB
   create_volume prod/disk-01 1MiB
+  create_volume manual 128MiB
   if [ "$layout" = roles ]; then set_up_clients; fi
   echo "prod/db-01 /srv/db tidewater $options 0 0" >>/etc/fstab
   systemctl daemon-reload
-  systemctl start /srv/db
+  # The release leaves the server of a manual mount in the login session.
+  if [ "$1" = old ]; then systemctl start /srv/db; else mount /srv/db; fi
   mkdir /srv/db/expected
   write_file 4M
 }
@@ -121,7 +123,8 @@ restores_disk() {
   local name=restored-$SRANDOM
   tidewater backup restore prod/disk-01 $name --repo "$1" && matches_disk $name
 }
-has_one_backup() { [ "$(tidewater backup list --repo /mnt/timer -o name | wc -l)" = 1 ]; }
+backups() { tidewater backup list --repo /mnt/timer -o name; }
+has_only_new_backup() { backups >backups.new && [ "$(wc -l <backups.new)" = 1 ] && ! grep -Ff backups.new backups.old; }
 miss_backup() { touch -d '2 days ago' "/var/lib/systemd/timers/stamp-tidewater-backup@$instance.timer"; }
 
 # Each check sees new data on the disk, so that an earlier backup cannot pass it.
@@ -150,11 +153,15 @@ check_units() {
       *:tidewater-backup@.timer)
         systemctl is-active "tidewater-backup@$instance.timer"
         await prints ^inactive systemctl show -P ActiveState "tidewater-backup@$instance"
+        await prints ^inactive systemctl show -P ActiveState "tidewater-backup-prune@$instance"
+        # The first backup creates the repository.
+        backups >backups.old || true
         miss_backup
         systemctl restart "tidewater-backup@$instance.timer"
         ;;
-      *:tidewater-backup@.service) await restores_disk /mnt/timer ;;
-      *:tidewater-backup-prune@.service) await has_one_backup ;;
+      # A prune spares a backup that is being restored, so the restore comes last.
+      *:tidewater-backup@.service) await has_only_new_backup ;;
+      *:tidewater-backup-prune@.service) await restores_disk /mnt/timer ;;
       *) fail "no check covers the unit $unit" ;;
     esac
   done
@@ -182,12 +189,17 @@ prepare_reboot() {
   systemd-run --property=DefaultDependencies=no qemu-io -f raw -c 'read 0 4k' -c 'sleep 600000' "$(uri prod/disk-01)"
   await prints prod/disk-01 tidewater attach list
   write_file 32M
+  tidewater volume mount manual /srv/manual --format
+  head -c 32M /dev/urandom | tee manual.raw >/srv/manual/file
 }
 
 check_reboot() {
   check_journal
   await systemctl is-active srv-db.mount
   diff -r expected /srv/db/expected
+  tidewater volume mount manual /srv/manual
+  cmp manual.raw /srv/manual/file
+  tidewater volume unmount /srv/manual
   await matches_disk prod/disk-01
 }
 

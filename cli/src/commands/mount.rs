@@ -1,6 +1,8 @@
 //! `tidewater volume mount` and `unmount`, and freezing for `snapshot create`.
 #![allow(unsafe_code, reason = "redirects the standard streams with dup2")]
 
+mod scope;
+
 use std::{
     collections::BTreeMap,
     fs::{self, File},
@@ -223,8 +225,12 @@ pub(super) async fn serve(
     let failed = failed(verb, &volume);
     if std::env::var_os(SERVER_VARIABLE).is_none() {
         let secret = flags.key.secret()?;
-        let served =
-            if flags.foreground { supervise(secret).await } else { start_server(secret).map(drop) };
+        let program = std::env::current_exe().map_err(anyhow::Error::from)?;
+        let served = if flags.foreground {
+            supervise(Command::new(program), secret).await
+        } else {
+            start_server(scope::command(&program, request.directory.as_deref()), secret).map(drop)
+        };
         return served.map_err(failed);
     }
     request.secret = flags.key.inherited()?;
@@ -256,10 +262,10 @@ pub(super) async fn serve(
 }
 
 /// Starts the server, and waits until its mount has ended. SIGTERM and SIGINT are passed on.
-async fn supervise(secret: Option<Secret>) -> Result<(), Error> {
+async fn supervise(command: Command, secret: Option<Secret>) -> Result<(), Error> {
     let (mut terminate, mut interrupt) =
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let mut server = start_server(secret)?;
+    let mut server = start_server(command, secret)?;
     let is_own = |mount: &Mount| mount.server_pid == Some(server.id());
     let mount = tidewater_mount::list()?.into_iter().find(is_own).ok_or(Error::ServerDied)?;
     std::thread::spawn(move || server.wait());
@@ -277,15 +283,17 @@ async fn supervise(secret: Option<Secret>) -> Result<(), Error> {
 
 /// Runs this command again in the background, and waits until it has mounted or failed. The server prints the
 /// result itself.
-fn start_server(secret: Option<Secret>) -> Result<Child, Error> {
+fn start_server(mut command: Command, secret: Option<Secret>) -> Result<Child, Error> {
     let (mut ours, theirs) = UnixStream::pair()?;
-    let mut server = Command::new(std::env::current_exe()?)
+    let mut server = command
         .args(std::env::args_os().skip(1))
         .env(SERVER_VARIABLE, "1")
         .env_remove(PARENT_VARIABLE)
         .stdin(OwnedFd::from(theirs))
         .spawn()
         .map_err(|source| Error::Step { step: "start its server".to_owned(), source })?;
+    // The command holds the server's end of the socket, which would hide the server's exit.
+    drop(command);
     // The server cannot read the file itself if that is a terminal or this process's standard input.
     if let Some(secret) = secret {
         ours.write_all(secret.expose())?;
