@@ -58,12 +58,14 @@ fn write_failure(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> 
     }
 }
 
+/// Whether another membership change is running, or came between the two steps of this one.
 fn is_in_progress(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> bool {
     matches!(
         error,
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(
-            ChangeMembershipError::InProgress(_)
-        ))
+        RaftError::APIError(
+            ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))
+                | ClientWriteError::PreconditionFailed(_)
+        )
     )
 }
 
