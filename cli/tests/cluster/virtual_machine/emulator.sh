@@ -12,4 +12,4 @@ for argument; do
   shift
   set -- "$@" "$argument"
 done
-exec qemu-system-x86_64 "$@"
+exec /usr/bin/qemu-system-x86_64 "$@"

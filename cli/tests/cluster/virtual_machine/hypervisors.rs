@@ -60,6 +60,8 @@ impl Hypervisors {
         for host in HOSTS {
             this.wait(&format!("test -S {host}/libvirt-sock"));
             this.on(host, "cp gateway.toml /etc/tidewater/");
+            // Both libvirt and `tidewater-qemu` search this directory before /usr/bin.
+            this.on(host, "install \"$FILES/emulator.sh\" /usr/sbin/qemu-system-x86_64");
             this.start_gateway(host);
         }
         Some(this)

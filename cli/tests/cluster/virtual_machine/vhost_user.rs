@@ -131,7 +131,6 @@ fn with_guest() -> Option<Hypervisors> {
         r#"cc -O2 -static -o verifier "$FILES/verifier.c"
            echo 'verifier || echo "guest exited with $?"' >script
            GUEST_PROGRAM=verifier GUEST_OUTPUT=images "$FILES/../../../../scripts/nbd-guest.sh" - script
-           install "$FILES/emulator.sh" images/
            for v in web web-data; do tidewater volume create $v --size 64M; done"#,
     );
     let commands = section(GUIDE);
@@ -140,8 +139,7 @@ fn with_guest() -> Option<Hypervisors> {
     assert!(guide.contains(disks.split_inclusive("</disk>").next().expect("a disk")), "{disks}");
     let memory =
         guide.lines().find(|line| line.starts_with("<memoryBacking>")).expect("in the guide");
-    let emulator = "<emulator>/var/lib/libvirt/images/emulator.sh</emulator>";
-    site.shell.run(&format!("sed -i \"s|<devices>|<vcpu>2</vcpu>{memory}&{emulator}|\" web.xml"));
+    site.shell.run(&format!("sed -i \"s|<devices>|<vcpu>2</vcpu>{memory}&|\" web.xml"));
     for host in HOSTS {
         site.on(host, "usermod -aG tidewater-nbd libvirt-qemu");
         site.on(host, "virsh define --validate web.xml");
