@@ -17,7 +17,7 @@ use crate::{
     health::await_finding,
     scene::{HEAL_LIMIT, IO_LIMIT, Scene, VOLUME, export, three_servers},
     small_disk::SmallDisk,
-    telemetry::await_output,
+    telemetry::{await_output, poll_output},
     tool::{file, run},
 };
 
@@ -51,15 +51,31 @@ fn write_until_full(nbd: &mut NbdClient, seed: u64, mut chunks: Vec<u64>) -> Ack
     chunks.shuffle(&mut StdRng::seed_from_u64(seed));
     let mut acknowledged = BTreeSet::new();
     for index in chunks {
-        match nbd.write(index * CHUNK_BYTES, &chunk(seed, index), false) {
-            Ok(()) => acknowledged.insert(index),
-            Err(NbdError::Failed { errno: ENOSPC }) => {
-                return Acknowledged { acknowledged, refused: index };
-            }
-            Err(error) => panic!("seed {seed}, chunk {index}: {error}"),
-        };
+        if !write_if_room(nbd, index * CHUNK_BYTES, &chunk(seed, index)) {
+            return Acknowledged { acknowledged, refused: index };
+        }
+        acknowledged.insert(index);
     }
     panic!("seed {seed}: more was taken than there is room for");
+}
+
+/// Returns false on ENOSPC, and panics on any other error.
+pub(crate) fn write_if_room(nbd: &mut NbdClient, offset: u64, data: &[u8]) -> bool {
+    match nbd.write(offset, data, false) {
+        Ok(()) => true,
+        Err(NbdError::Failed { errno: ENOSPC }) => false,
+        Err(error) => panic!("offset {offset}: {error}"),
+    }
+}
+
+/// Repeats `fill`, which writes until it is refused, until `health` reports a full server. The first refusal may not
+/// last, because a large write can claim a second slot until it is destaged.
+pub(crate) fn fill_until_reported(cluster: &Cluster, mut fill: impl FnMut()) {
+    let reported = wait_until("NODE_FULL", HEAL_LIMIT, || {
+        fill();
+        poll_output(cluster, "health", |health| health.to_string().contains("NODE_FULL"))
+    });
+    reported.unwrap_or_else(|error| panic!("{error}"));
 }
 
 fn check(nbd: &mut NbdClient, seed: u64, reported: &Acknowledged) {
@@ -377,7 +393,14 @@ fn a_chunkserver_with_the_default_capacity_refuses_writes_before_its_file_system
     let seed = 12;
     let reported = write_until_full(&mut nbd, seed, (1..VOLUME_BYTES / CHUNK_BYTES).collect());
     assert!(reported.acknowledged.len() >= 200, "{} chunks fit", reported.acknowledged.len());
-    await_finding(&scene.cluster, "NODE_FULL");
+    let mut unwritten = (1..VOLUME_BYTES / CHUNK_BYTES)
+        .filter(|index| *index != reported.refused && !reported.acknowledged.contains(index))
+        .peekable();
+    fill_until_reported(&scene.cluster, || {
+        while unwritten.next_if(|i| write_if_room(&mut nbd, i * CHUNK_BYTES, &[1; 4096])).is_some()
+        {
+        }
+    });
     scene.cluster.check_alive().expect("the server runs");
     scene.cluster.restart(small).expect("it starts while full");
     scene.await_full_redundancy();

@@ -8,7 +8,7 @@ use tidewater_cli::harness::{ClusterSpec, Daemon, DeviceSpec};
 use tidewater_proto::erasure::Scheme;
 
 use crate::{
-    health::await_finding,
+    full::{fill_until_reported, write_if_room},
     scene::{HEAL_LIMIT, Scene, VOLUME, four_servers},
     telemetry::{await_output, ok},
 };
@@ -76,12 +76,17 @@ fn full_servers_shed_replicas_to_empty_ones() {
     cordon("cordon");
     let mut nbd = scene.nbd();
     (0..DATA_MIB).step_by(8).for_each(|index| nbd.write(index * MIB, &[1; 4096], true).unwrap());
-    let fits = (0..DATA_MIB).take_while(|&i| nbd.write(i * MIB, &chunk(i), true).is_ok()).count();
-    assert!(fits < DATA_MIB as usize);
-    await_finding(&scene.cluster, "NODE_FULL");
+    let mut fits = 0;
+    fill_until_reported(&scene.cluster, || {
+        while write_if_room(&mut nbd, fits * MIB, &chunk(fits)) {
+            fits += 1;
+            assert!(fits < DATA_MIB);
+        }
+        eprintln!("refused after {fits} MiB");
+    });
 
     cordon("uncordon");
-    for index in fits as u64..DATA_MIB {
+    for index in fits..DATA_MIB {
         let write = || nbd.write(index * MIB, &chunk(index), true).map_err(|why| why.to_string());
         tidewater_cli::harness::wait_until("room for a write", HEAL_LIMIT, write).unwrap();
     }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tidewater_cli::{
     harness::{Cluster, ClusterSpec, Daemon, DeviceSpec, ExportSpec, wait_until},
-    nbd_client::{NbdClient, NbdError},
+    nbd_client::NbdClient,
 };
 use tidewater_proto::{
     ids::{SegmentId, VolumeId},
@@ -12,6 +12,7 @@ use tidewater_proto::{
 
 use crate::{
     binary::{Ran, tidewater},
+    full::write_if_room,
     scene::IO_LIMIT,
 };
 
@@ -22,7 +23,6 @@ const DEVICE_CHUNKS: u64 = 256;
 const SEGMENT_BYTES: u64 = 2 * DEVICE_CHUNKS * CHUNK_BYTES;
 /// Chunks that each snapshot preserves.
 const HOT_CHUNKS: u64 = 32;
-const ENOSPC: u32 = 28;
 
 fn run(cluster: &Cluster, args: &[&str]) -> Ran {
     let endpoint = cluster.endpoints().join(",");
@@ -46,15 +46,7 @@ fn await_full(cluster: &Cluster) {
 
 /// Writes the first block of a chunk, and returns false on ENOSPC.
 fn write(nbd: &mut NbdClient, offset: u64, version: u8) -> bool {
-    write_data(nbd, offset, &[version; 4096])
-}
-
-fn write_data(nbd: &mut NbdClient, offset: u64, data: &[u8]) -> bool {
-    match nbd.write(offset, data, false) {
-        Ok(()) => true,
-        Err(NbdError::Failed { errno: ENOSPC }) => false,
-        Err(error) => panic!("offset {offset}: {error}"),
-    }
+    write_if_room(nbd, offset, &[version; 4096])
 }
 
 fn version_at(nbd: &mut NbdClient, offset: u64) -> u8 {
@@ -90,7 +82,7 @@ fn snapshots_of_one_segment_fill_the_device_and_another_shard_reuses_the_space()
     let mut snapshots = Vec::new();
     'fill: for version in 1..=16 {
         for (chunk, known) in (0..).zip(&mut versions) {
-            if !write_data(&mut nbd, chunk * CHUNK_BYTES, &vec![version; CHUNK_BYTES as usize]) {
+            if !write_if_room(&mut nbd, chunk * CHUNK_BYTES, &vec![version; CHUNK_BYTES as usize]) {
                 break 'fill;
             }
             *known = version;
