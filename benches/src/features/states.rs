@@ -86,7 +86,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let runs = |case| args.cases.is_empty() || args.cases.contains(&case);
     let (mut groups, mut results) = (Vec::<Group>::new(), Runs::new());
     if runs(Case::Reads) {
-        groups.push(|turn| turn.reads());
+        groups.push(|turn| turn.reads(READS));
     }
     if runs(Case::Writes) {
         // Large writes run first, because they stay slow for a while after a clone is freed.
@@ -219,8 +219,8 @@ impl Turn<'_, '_> {
         Ok(())
     }
 
-    fn reads(&mut self) -> anyhow::Result<()> {
-        self.measure(READS, "plain", "base")?;
+    fn reads(&mut self, job: &'static str) -> anyhow::Result<()> {
+        self.measure(job, "plain", "base")?;
         let layers = (1..=ANCESTORS).map(|depth| format!("layer{depth}"));
         let names: Vec<_> = ["base".to_owned()].into_iter().chain(layers).collect();
         for [parent, clone] in names.array_windows() {
@@ -228,8 +228,8 @@ impl Turn<'_, '_> {
             self.store.manage(&["clone", parent, clone])?;
             self.store.on_device(clone, LAYER_BYTES, Device::fill)?;
         }
-        self.measure(READS, "clone", &names[1])?;
-        self.measure(READS, "clone with four ancestors", &names[ANCESTORS])?;
+        self.measure(job, "clone", &names[1])?;
+        self.measure(job, "clone with four ancestors", &names[ANCESTORS])?;
         for [parent, clone] in names.array_windows().rev() {
             self.store.manage(&["remove", clone])?;
             self.store.manage(&["unsnapshot", parent])?;
