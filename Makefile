@@ -162,7 +162,7 @@ bench: bench-binaries
 
 # One feature's benchmark, such as `make bench-migration`: benches/src/features/NAME.rs.
 bench-%: bench-binaries
-	scripts/deps.sh build test $(filter cost,$*) $(if $(filter console,$*),browser) $(if $(filter failover,$*),system)
+	scripts/deps.sh build test $(filter cost,$*) $(if $(filter --ceph,$(ARGS)),ceph) $(if $(filter console,$*),browser) $(if $(filter failover,$*),system)
 	exec "$(CARGO_TARGET_DIR)/release/tidewater-bench" $* $(ARGS)
 
 TRACES ?= traces

@@ -25,11 +25,11 @@ use crate::{
 const WRITES: &str = "randwrite-4k-qd32";
 const LARGE_WRITES: &str = "seqwrite-1m-qd8";
 const READS: &str = "randread-4k-qd32";
-/// Time until a store starts to free the space of a deleted clone or snapshot, which would disturb the next run.
+/// Pause after deleting a clone or snapshot, so that space reclamation starts before the check for an idle machine.
 const FREEING_DELAY: Duration = Duration::from_secs(3);
 /// Longest wait for an idle machine before each run.
 const SETTLE_MAX: Duration = Duration::from_secs(20);
-/// Data per byte of cache on a server with 4 TB and 64 GiB of memory, of which the caches get about 13 GiB.
+/// Ratio of stored data to cache size on a 4 TB server whose caches get about 13 GiB of its 64 GiB of memory.
 const DATA_PER_CACHE: u64 = 287;
 const ANCESTORS: usize = 4;
 /// The data that each layer of a chain of clones has of its own.
@@ -207,7 +207,7 @@ impl Turn<'_, '_> {
         self.measure(job, "just after a snapshot", "base")?;
         self.store.manage(&["unsnapshot", "base"])?;
         if job == WRITES {
-            // With a snapshot of its own, no store needs more than twice the volume's size.
+            // Cloning a new snapshot, after the overwritten one is deleted, keeps space use within twice the volume's size.
             self.store.manage(&["snapshot", "base"])?;
             self.store.manage(&["clone", "base", "child"])?;
             thread::sleep(FREEING_DELAY);

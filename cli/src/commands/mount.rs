@@ -292,7 +292,7 @@ fn start_server(mut command: Command, secret: Option<Secret>) -> Result<Child, E
         .stdin(OwnedFd::from(theirs))
         .spawn()
         .map_err(|source| Error::Step { step: "start its server".to_owned(), source })?;
-    // The command holds the server's end of the socket, which would hide the server's exit.
+    // Close our copy of the server's end of the socket, so that the read below sees EOF if the server exits.
     drop(command);
     // The server cannot read the file itself if that is a terminal or this process's standard input.
     if let Some(secret) = secret {
