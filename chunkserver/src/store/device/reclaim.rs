@@ -1,6 +1,6 @@
 //! Returns the space of free slots to the host file system.
 
-use std::{ops::Range, sync::atomic::Ordering};
+use std::{ops::Range, sync::atomic::Ordering, time::Duration};
 
 use super::{Device, DeviceError, slot_offset};
 
@@ -9,13 +9,15 @@ use super::{Device, DeviceError, slot_offset};
 pub(crate) struct Reclaim {
     /// Free slots that stay allocated, because they are faster to write than new ones.
     keep: usize,
-    /// Most holes punched. Each blocks I/O on the file briefly.
+    /// Most holes punched. Each blocks all I/O on the file.
     holes: usize,
+    /// The step begins no further hole after this time.
+    time: Duration,
 }
 
 impl Reclaim {
-    pub(crate) const IDLE: Self = Self { keep: 64, holes: 16 };
-    pub(crate) const BUSY: Self = Self { keep: 1_024, holes: 1 };
+    pub(crate) const IDLE: Self = Self { keep: 64, holes: 256, time: Duration::from_millis(150) };
+    pub(crate) const BUSY: Self = Self { keep: 1_024, holes: 16, time: Duration::from_millis(20) };
 }
 
 pub(super) fn bytes(slots: &Range<u32>) -> Range<u64> {
@@ -31,7 +33,8 @@ impl Device {
 
     /// Punches holes over surplus free slots. All shards must have recovered their reserved slots.
     pub(crate) fn reclaim(&self, step: Reclaim) {
-        for _ in (0..step.holes).take_while(|_| self.can_reclaim(step)) {
+        let end = self.time.now() + step.time;
+        for _ in (0..step.holes).take_while(|_| self.can_reclaim(step) && self.time.now() < end) {
             // Reuse needs this lock too, so no slot is written before its hole is complete.
             let mut growing = self.growing.lock().expect("lock is not poisoned");
             if let Err(DeviceError::Failed { .. }) = self.finish_growth(&mut growing, None) {

@@ -10,6 +10,9 @@ use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
 
 /// Slots a device's file grows by.
 pub const GROW_SLOTS: u32 = 64;
+/// Most slots in one hole. A sparsely written slot has up to 256 extents, which the file system may discard one by one.
+/// A long hole then blocks the file for seconds, and the disk appears to hang.
+const HOLE_SLOTS: usize = 4;
 
 /// The device is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -171,11 +174,11 @@ impl Slots {
     /// Retires the highest run of unused slots that may occupy space, leaving `keep` slots free.
     pub(super) fn retire(&mut self, keep: usize) -> Option<Range<u32>> {
         let surplus = self.free.len().saturating_sub(keep);
-        if let Some(slots) = first_run(self.free.iter().rev().take(surplus)) {
+        if let Some(slots) = first_run(self.free.iter().rev().take(surplus.min(HOLE_SLOTS))) {
             self.retired.extend(self.free.split_off(&slots.start));
             return Some(slots);
         }
-        let slots = first_run(self.retired.range(..self.unchecked).rev());
+        let slots = first_run(self.retired.range(..self.unchecked).rev().take(HOLE_SLOTS));
         self.unchecked = slots.as_ref().map_or(0, |slots| slots.start);
         slots
     }

@@ -119,6 +119,58 @@ fn a_small_read_splits_the_next_writes_on_flash_only() {
     }
 }
 
+/// A file whose holes take 30 ms of simulated time per slot.
+#[derive(Debug)]
+struct Fragmented(Arc<SimClock>);
+
+impl DiskFile for Fragmented {
+    fn read_at(&self, _: u64, _: &mut [u8]) -> Result<(), DiskError> {
+        unreachable!()
+    }
+
+    fn write_pieces_at(&self, _: u64, _: &[IoSlice<'_>]) -> Result<(), DiskError> {
+        unreachable!()
+    }
+
+    fn sync(&self) -> Result<(), DiskError> {
+        unreachable!()
+    }
+
+    fn bytes(&self) -> Result<u64, DiskError> {
+        unreachable!()
+    }
+
+    fn grow(&self, _: u64) -> Result<(), DiskError> {
+        unreachable!()
+    }
+
+    fn punch(&self, range: std::ops::Range<u64>) -> Result<(), DiskError> {
+        self.0.sleep(Duration::from_millis(30 * (range.end - range.start) / MIB));
+        Ok(())
+    }
+}
+
+#[test]
+fn reclaiming_fragmented_slots_blocks_the_file_only_briefly() {
+    for has_restarted in [false, true] {
+        let (clock, mut device) = (SimClock::new(1), device(Limits::default()));
+        (device.file, device.time) = (Arc::new(Fragmented(clock.clone())), clock.clone());
+        *device.slots() = Slots::new(2_048 * MIB, 2_048, &BTreeSet::new());
+        if has_restarted {
+            device.slots().retire_all();
+        }
+        for step in [Reclaim::BUSY, Reclaim::IDLE] {
+            while device.can_reclaim(step) {
+                let before = clock.now();
+                device.reclaim(step);
+                assert!(clock.now() <= before + Duration::from_millis(250), "{step:?}");
+            }
+        }
+        let returned = if has_restarted { 2_048 } else { 2_048 - 64 };
+        assert_eq!(clock.now(), Duration::from_millis(30 * returned));
+    }
+}
+
 fn write(device: &Device, slot: u32, at: usize) {
     let mut piece = AlignedBuf::zeroed(PIECE);
     piece.fill(7);

@@ -147,7 +147,9 @@ fn free_slots_return_to_the_host_and_are_allocated_again_before_reuse() {
     (0..192).filter(|&slot| slot != 100).for_each(|slot| device.release(slot));
     device.reclaim(Reclaim::BUSY);
     assert_eq!(slots_on_host(), 192);
-    device.reclaim(Reclaim::IDLE);
+    while device.can_reclaim(Reclaim::IDLE) {
+        device.reclaim(Reclaim::IDLE);
+    }
     assert_eq!((slots_on_host(), device.room().0), (65, 191));
     let mut found = AlignedBuf::zeroed(1 << 20);
     device.read(100, 0, &mut found).expect("readable");
