@@ -82,6 +82,22 @@ pub(crate) async fn populate(
     stream::iter(0..volumes).map(create).buffer_unordered(DEPTH).try_collect().await
 }
 
+/// Fails if a segment lacks a replica, which would make the preceding run look faster than it is. A server that was marked
+/// slow stays out of its sets for longer than a run lasts.
+pub(crate) fn check_redundancy(cluster: &Cluster) -> anyhow::Result<()> {
+    let groups = match cluster.block_on(cluster.control().get_health(rpc::Empty {})) {
+        // A baseline of the first release has no health report.
+        Err(_) if cluster.spec().binary.is_some() => return Ok(()),
+        report => report?.groups,
+    };
+    let firsts: Vec<_> = groups.iter().map(|group| (&group.code, group.findings.first())).collect();
+    ensure!(
+        groups.iter().all(|group| group.code != "SEGMENT_DEGRADED"),
+        "the run is invalid, because the cluster lost redundancy: {firsts:?}"
+    );
+    Ok(())
+}
+
 /// Waits until exactly `expected` segments are inactive, and with 0 until there is no finding at all.
 fn await_inactive(cluster: &mut Cluster, expected: u64) -> anyhow::Result<()> {
     Ok(cluster.await_condition("the expected findings", SETTLE_LIMIT, |cluster| {

@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     fio::{Device, Writes},
+    health::check_redundancy,
     machine::Probe,
     scene::Scene,
 };
@@ -164,6 +165,9 @@ impl Contender {
         }
         let writer = load.beside.map(|writes| self.start_writer(&device, writes)).transpose()?;
         let turn = self.measure(&device, load, options)?;
+        if let Store::Tidewater { scene, .. } = &self.store {
+            check_redundancy(&scene.cluster)?;
+        }
         writer.map_or(Ok(()), |mut writer| writer.check_running())?;
         self.start_trickle()?;
         Ok(turn)

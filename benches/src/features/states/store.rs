@@ -5,7 +5,7 @@ use std::{path::Path, process::Command};
 use anyhow::{Context as _, ensure};
 use tidewater_launcher::{Cluster, ExportSpec};
 
-use crate::{compare::Ceph, features::tidewater, fio::Device};
+use crate::{compare::Ceph, features::tidewater, fio::Device, health::check_redundancy};
 
 pub(super) enum Store<'a> {
     Tidewater(Box<Cluster>),
@@ -75,6 +75,7 @@ impl Store<'_> {
                 let engine = vec!["--ioengine=nbd".to_owned(), format!("--uri={uri}")];
                 let servers = cluster.pids();
                 let result = work(&Device { servers, ..device(engine, cluster.directory()) });
+                check_redundancy(cluster)?;
                 cluster.stop(gateway)?;
                 // The next run must not pay for this one's writes.
                 cluster.destage()?;
