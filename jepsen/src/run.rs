@@ -6,6 +6,7 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    thread::ScopedJoinHandle,
     time::Duration,
 };
 
@@ -20,9 +21,9 @@ use crate::{
     history::{DecisionsOf, Event, Op, Stage, write_edn},
     memory, meta_load,
     nemesis::{
-        ADDED_LATENCY, Bite, CLOCK_PROBE_FILTER, Clocks, Disks, FaultLayers, Injector, Nemesis,
-        Network, Reach, Users, bites, create_heavy_volume, drive_planner, encode_and_thaw, migrate,
-        move_tiers, plan, unfelt, write_heavily,
+        Bite, CLOCK_PROBE_FILTER, Clocks, Disks, FaultLayers, Injector, Nemesis, Network, Reach,
+        Users, added_latency, bites, create_heavy_volume, drive_planner, encode_and_thaw, migrate,
+        move_tiers, plan, thin_out_after, unfelt, write_heavily,
     },
     net::{Net, Place, Proxies, can_cut},
     primary_history,
@@ -250,8 +251,8 @@ fn start(
         ..DeviceSpec::default()
     };
     let devices = [("d0", Tier::Nvme), ("d1", Tier::Ssd)].map(device);
-    let slow =
-        devices.clone().map(|device| DeviceSpec { added_latency: Some(ADDED_LATENCY), ..device });
+    let added_latency = Some(added_latency(spec.nemesis));
+    let slow = devices.clone().map(|device| DeviceSpec { added_latency, ..device });
     // One to four disks in the upper tier.
     let unequal = |server: usize| {
         let added = (0..server).map(|number| device((&format!("d{}", number + 2), Tier::Nvme)));
@@ -334,7 +335,10 @@ fn work(
         fenced: &fenced,
         has_idle_windows: spec.nemesis.codes(),
     };
-    let faults = plan(spec.nemesis, reach, spec.seed, spec.length + overtime);
+    let mut faults = plan(spec.nemesis, reach, spec.seed, spec.length + overtime);
+    if matches!(spec.nemesis, Nemesis::Migrations | Nemesis::Erasure) {
+        thin_out_after(spec.length, &mut faults);
+    }
     let contested = spec.workload.contests_gateway();
     let users = Users { gateways: &gateways, clients: &clients, contested };
     let mut injector = Injector::new(cluster, layers, users, recorder);
@@ -396,6 +400,7 @@ fn work(
         let worked = load.join();
         // Before the wait for recovery, so that no migration starts after it.
         let planned = planner.join().map_err(|_| anyhow::anyhow!("the planner's driver panicked"));
+        wait(RECOVERY_TIMEOUT, || operator.iter().all(ScopedJoinHandle::is_finished));
         let whole = injector.await_healthy(if lies { LOST_LIMIT } else { RECOVERY_TIMEOUT });
         settled.store(true, Ordering::Relaxed);
         for observer in

@@ -19,7 +19,8 @@ use crate::{history::Op, recorder::Recorder, workload::VOLUME};
 pub(super) const KIND: &str = "migrate";
 const ACTOR: &str = "jepsen";
 const REPLICAS: usize = 3;
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A start waits for fresh telemetry, and may span an election. If it times out, its migration runs unrecorded.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Shorter than the leader's planning interval, so that polling sees most states.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const QUIET_MS: std::ops::Range<u64> = 300..2_000;

@@ -24,6 +24,8 @@ const STUCK: Duration = Duration::from_secs(16);
 const SHORTER: u32 = 3;
 /// Quiet period between faults.
 const QUIET_MS: std::ops::Range<u64> = 300..1500;
+/// In overtime, a quiet period grows by the planned overtime so far, divided by this.
+const OVERTIME_DIVISOR: u32 = 2;
 
 /// One fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +61,19 @@ pub fn plan(nemesis: Nemesis, reach: Reach, seed: u64, length: Duration) -> Vec<
     let plan =
         |(lane, menu): (u64, Vec<_>)| plan_lane(&menu, seed ^ (lane << 56), last.clone(), length);
     (0..).zip(menus).map(plan).collect()
+}
+
+/// Spaces the faults after `length` ever wider. On a slow machine, the usual gaps are too short for jobs that need a
+/// settled cluster, so a run that waits for such a job would depend on luck.
+pub(crate) fn thin_out_after(length: Duration, lanes: &mut [Vec<Fault>]) {
+    for lane in lanes {
+        let mut at = Duration::ZERO;
+        for fault in lane {
+            let added = at.saturating_sub(length) / OVERTIME_DIVISOR;
+            at += fault.after + fault.lasts;
+            fault.after += added;
+        }
+    }
 }
 
 fn plan_lane(
@@ -138,6 +153,15 @@ mod tests {
             assert_eq!(plan(Nemesis::Kills, Reach::ALL, seed, Duration::ZERO)[0].len(), 1);
             assert!(plan(Nemesis::None, Reach::ALL, seed, LENGTH).is_empty());
         }
+    }
+
+    #[test]
+    fn only_the_faults_in_overtime_are_spaced_wider() {
+        let of = |length| plan(Nemesis::Migrations, Reach::ALL, 1, length);
+        let mut lanes = of(LENGTH * 2);
+        thin_out_after(LENGTH, &mut lanes);
+        assert!(lanes[0].starts_with(&of(LENGTH)[0]));
+        assert!(lanes[0].last().expect("a fault").after > Duration::from_secs(10));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! Request rates differ too much between machines to overload a server reliably. Instead, one chunkserver is too
 //! slow for the volume's SLO at any rate. The planner and the operator take turns, because a volume has one migration
 //! at a time. The SLO applies only in the planner's turn, and the operator's moves return replicas to that server.
-//! Each turn starts by making that server a primary, because faults and moves otherwise leave it little to hand over.
+//! Each turn first keeps making that server a primary, because faults and copies otherwise leave it little to hand over.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -12,21 +12,32 @@ use std::{
 
 use tidewater_client::{Cluster, MetaCode, MetaError, rpc};
 
+use super::Nemesis;
 use crate::{
     history::{DecisionsOf, Op},
     recorder::Recorder,
     workload::VOLUME,
 };
 
-/// The time that the slow server's devices add to each operation.
-pub(crate) const ADDED_LATENCY: Duration = Duration::from_millis(5);
 const SLO_P99: Duration = Duration::from_millis(5);
 /// The planner's turn ends with its first copy, or after this long.
 const TURN_MAX: Duration = Duration::from_secs(20);
+/// The SLO and the budget for copies apply from the first handover of a turn, or after this long.
+const HANDOVER_WAIT: Duration = Duration::from_secs(8);
+const BUDGET_BYTES: u64 = 1 << 40;
 const ACTOR: &str = "jepsen";
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STOP_ATTEMPTS: usize = 5;
+
+/// The time that the slow server's devices add to each operation.
+///
+/// A missed SLO causes copies, but a handover needs a busy server. With 5 ms, that takes about 600 requests per second,
+/// which a slow machine does not reach. The runs that must see a handover therefore get slower devices. Still slower
+/// ones would make a copy to that server take minutes.
+pub(crate) fn added_latency(nemesis: Nemesis) -> Duration {
+    Duration::from_millis(if nemesis == Nemesis::Migrations { 15 } else { 5 })
+}
 
 /// Keeps the planner in auto mode until `stop` is set. Clears `planners_turn` when its turn ends.
 pub(crate) fn drive_planner(
@@ -40,16 +51,22 @@ pub(crate) fn drive_planner(
     let cluster = Cluster::builder().endpoints(endpoints).timeout(CALL_TIMEOUT).build()?;
     runtime.block_on(async {
         let (mut turn_began, mut counted) = (Instant::now(), DecisionsOf::default());
-        let (mut is_on, mut has_slo, mut last_id) = (false, false, 0);
-        let mut is_leading = false;
+        let (mut configured, mut has_slo, mut last_id) = (None, false, 0);
+        let mut at_start = counted;
         // Failures are routine under faults. The next poll repeats the call.
         while !stop.load(Ordering::Relaxed) {
-            is_on = is_on || set_mode(&cluster, "auto").await;
-            let wants_slo = planners_turn.load(Ordering::Relaxed);
-            if !wants_slo {
-                (turn_began, is_leading) = (Instant::now(), false);
-            } else if !is_leading {
-                is_leading = lead(&cluster, slow_server).await.is_ok();
+            let is_turn = planners_turn.load(Ordering::Relaxed);
+            if !is_turn {
+                (turn_began, at_start) = (Instant::now(), counted);
+            }
+            let wants_slo =
+                counted.handovers > at_start.handovers || turn_began.elapsed() > HANDOVER_WAIT;
+            let may_copy = wants_slo || !is_turn;
+            if configured != Some(may_copy) {
+                configured = set_mode(&cluster, "auto", may_copy).await.then_some(may_copy);
+            }
+            if !may_copy {
+                drop(lead(&cluster, slow_server).await);
             }
             if wants_slo != has_slo && set_slo(&cluster, wants_slo).await {
                 has_slo = wants_slo;
@@ -61,7 +78,7 @@ pub(crate) fn drive_planner(
                 drop(cluster.unpin_volume(request).await);
             }
             let listed = cluster.list_decisions(rpc::Empty {}).await.unwrap_or_default().decisions;
-            let (before, copies) = (last_id, counted.copies);
+            let before = last_id;
             for decision in listed.iter().filter(|d| d.id > before && d.state == "started") {
                 counted.handovers += usize::from(decision.migration.is_none());
                 counted.copies += usize::from(decision.migration.is_some());
@@ -70,14 +87,14 @@ pub(crate) fn drive_planner(
             if last_id > before {
                 recorder.nemesis(Op::State, counted.to_string());
             }
-            if wants_slo && (counted.copies > copies || turn_began.elapsed() > TURN_MAX) {
+            if wants_slo && (counted.copies > at_start.copies || turn_began.elapsed() > TURN_MAX) {
                 planners_turn.store(false, Ordering::Relaxed);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         // The final reads choose the primaries themselves.
         for _ in 0..STOP_ATTEMPTS {
-            if set_mode(&cluster, "off").await {
+            if set_mode(&cluster, "off", true).await {
                 break;
             }
         }
@@ -100,12 +117,13 @@ async fn lead(cluster: &Cluster, server: u64) -> Result<(), MetaError> {
     Ok(())
 }
 
-async fn set_mode(cluster: &Cluster, mode: &str) -> bool {
+async fn set_mode(cluster: &Cluster, mode: &str, may_copy: bool) -> bool {
     let request = rpc::SetPredictSettingsRequest {
         mode: Some(mode.to_owned()),
         interval_ms: Some(1_000),
         cooldown_ms: Some(0),
         probation_ms: Some(500),
+        budget_bytes_per_day: Some(if may_copy { BUDGET_BYTES } else { 0 }),
         actor: ACTOR.to_owned(),
         ..Default::default()
     };
