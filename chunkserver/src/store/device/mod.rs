@@ -160,6 +160,8 @@ pub struct Device {
     draining: AtomicBool,
     /// Cleared once the file system has refused to punch a hole.
     punches: AtomicBool,
+    /// The time from which holes may be punched again while clients are active.
+    rested_at: Mutex<Duration>,
     /// Whether the file system refused the last attempt to grow.
     is_host_full: AtomicBool,
     busy: BusyTime,
@@ -241,6 +243,7 @@ impl Device {
             condition: Condition::default(),
             draining: AtomicBool::new(false),
             punches: AtomicBool::new(true),
+            rested_at: Mutex::default(),
             is_host_full: AtomicBool::new(false),
             busy: BusyTime::new(Arc::clone(spec.time)),
             read_priority: ReadPriority::default(),

@@ -13,11 +13,15 @@ pub(crate) struct Reclaim {
     holes: usize,
     /// The step begins no further hole after this time.
     time: Duration,
+    /// The next step waits for this multiple of the step's duration, because a single hole can far exceed `time`.
+    rest: u32,
 }
 
 impl Reclaim {
-    pub(crate) const IDLE: Self = Self { keep: 64, holes: 256, time: Duration::from_millis(150) };
-    pub(crate) const BUSY: Self = Self { keep: 1_024, holes: 16, time: Duration::from_millis(20) };
+    pub(crate) const IDLE: Self =
+        Self { keep: 64, holes: 256, time: Duration::from_millis(150), rest: 0 };
+    pub(crate) const BUSY: Self =
+        Self { keep: 1_024, holes: 16, time: Duration::from_millis(20), rest: 9 };
 }
 
 pub(super) fn bytes(slots: &Range<u32>) -> Range<u64> {
@@ -29,11 +33,22 @@ impl Device {
         self.punches.load(Ordering::Relaxed)
             && !self.has_failed()
             && self.slots().has_surplus(step.keep)
+            && (step.rest == 0
+                || self.time.now() >= *self.rested_at.lock().expect("lock is not poisoned"))
     }
 
     /// Punches holes over surplus free slots. All shards must have recovered their reserved slots.
     pub(crate) fn reclaim(&self, step: Reclaim) {
-        let end = self.time.now() + step.time;
+        if self.can_reclaim(step) {
+            let begun = self.time.now();
+            self.punch_until(step, begun + step.time);
+            let now = self.time.now();
+            *self.rested_at.lock().expect("lock is not poisoned") =
+                now + now.saturating_sub(begun) * step.rest;
+        }
+    }
+
+    fn punch_until(&self, step: Reclaim, end: Duration) {
         for _ in (0..step.holes).take_while(|_| self.can_reclaim(step) && self.time.now() < end) {
             // Reuse needs this lock too, so no slot is written before its hole is complete.
             let mut growing = self.growing.lock().expect("lock is not poisoned");

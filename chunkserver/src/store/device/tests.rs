@@ -159,15 +159,22 @@ fn reclaiming_fragmented_slots_blocks_the_file_only_briefly() {
         if has_restarted {
             device.slots().retire_all();
         }
-        for step in [Reclaim::BUSY, Reclaim::IDLE] {
-            while device.can_reclaim(step) {
-                let before = clock.now();
-                device.reclaim(step);
-                assert!(clock.now() <= before + Duration::from_millis(250), "{step:?}");
-            }
+        let blocked_by = |step| {
+            let before = clock.now();
+            device.reclaim(step);
+            let blocked = clock.now().saturating_sub(before);
+            assert!(blocked <= Duration::from_millis(250), "{step:?} took {blocked:?}");
+            clock.sleep(Duration::from_millis(200));
+            blocked
+        };
+        let mut blocked: Duration = (0..120).map(|_| blocked_by(Reclaim::BUSY)).sum();
+        let share = blocked.div_duration_f64(clock.now());
+        assert!((0.05..=0.1).contains(&share), "clients were blocked for {share} of the time");
+        while device.can_reclaim(Reclaim::IDLE) {
+            blocked += blocked_by(Reclaim::IDLE);
         }
         let returned = if has_restarted { 2_048 } else { 2_048 - 64 };
-        assert_eq!(clock.now(), Duration::from_millis(30 * returned));
+        assert_eq!(blocked, Duration::from_millis(30 * returned));
     }
 }
 
