@@ -161,7 +161,7 @@ pub struct Device {
     /// Cleared once the file system has refused to punch a hole.
     punches: AtomicBool,
     /// The time from which holes may be punched again while clients are active.
-    rested_at: Mutex<Duration>,
+    cooldown_end: Mutex<Duration>,
     /// Whether the file system refused the last attempt to grow.
     is_host_full: AtomicBool,
     busy: BusyTime,
@@ -243,7 +243,7 @@ impl Device {
             condition: Condition::default(),
             draining: AtomicBool::new(false),
             punches: AtomicBool::new(true),
-            rested_at: Mutex::default(),
+            cooldown_end: Mutex::default(),
             is_host_full: AtomicBool::new(false),
             busy: BusyTime::new(Arc::clone(spec.time)),
             read_priority: ReadPriority::default(),

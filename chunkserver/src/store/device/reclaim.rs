@@ -14,14 +14,14 @@ pub(crate) struct Reclaim {
     /// The step begins no further hole after this time.
     time: Duration,
     /// The next step waits for this multiple of the step's duration, because a single hole can far exceed `time`.
-    rest: u32,
+    cooldown: u32,
 }
 
 impl Reclaim {
     pub(crate) const IDLE: Self =
-        Self { keep: 64, holes: 256, time: Duration::from_millis(150), rest: 0 };
+        Self { keep: 64, holes: 256, time: Duration::from_millis(150), cooldown: 0 };
     pub(crate) const BUSY: Self =
-        Self { keep: 1_024, holes: 16, time: Duration::from_millis(20), rest: 9 };
+        Self { keep: 1_024, holes: 16, time: Duration::from_millis(20), cooldown: 9 };
 }
 
 pub(super) fn bytes(slots: &Range<u32>) -> Range<u64> {
@@ -33,8 +33,8 @@ impl Device {
         self.punches.load(Ordering::Relaxed)
             && !self.has_failed()
             && self.slots().has_surplus(step.keep)
-            && (step.rest == 0
-                || self.time.now() >= *self.rested_at.lock().expect("lock is not poisoned"))
+            && (step.cooldown == 0
+                || self.time.now() >= *self.cooldown_end.lock().expect("lock is not poisoned"))
     }
 
     /// Punches holes over surplus free slots. All shards must have recovered their reserved slots.
@@ -43,8 +43,8 @@ impl Device {
             let begun = self.time.now();
             self.punch_until(step, begun + step.time);
             let now = self.time.now();
-            *self.rested_at.lock().expect("lock is not poisoned") =
-                now + now.saturating_sub(begun) * step.rest;
+            *self.cooldown_end.lock().expect("lock is not poisoned") =
+                now + now.saturating_sub(begun) * step.cooldown;
         }
     }
 
