@@ -86,7 +86,7 @@ pub(crate) async fn populate(
 /// slow stays out of its sets for longer than a run lasts.
 pub(crate) fn check_redundancy(cluster: &Cluster) -> anyhow::Result<()> {
     let groups = match cluster.block_on(cluster.control().get_health(rpc::Empty {})) {
-        // A baseline of the first release has no health report.
+        // The binary under test may be release a992f4f, which lacks the health RPC.
         Err(_) if cluster.spec().binary.is_some() => return Ok(()),
         report => report?.groups,
     };

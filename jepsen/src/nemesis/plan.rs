@@ -24,7 +24,7 @@ const STUCK: Duration = Duration::from_secs(16);
 const SHORTER: u32 = 3;
 /// Quiet period between faults.
 const QUIET_MS: std::ops::Range<u64> = 300..1500;
-/// In overtime, a quiet period grows by the planned overtime so far, divided by this.
+/// A fault scheduled `t` after the run's nominal end is delayed by a further `t / OVERTIME_DIVISOR`.
 const OVERTIME_DIVISOR: u32 = 2;
 
 /// One fault.

@@ -3,7 +3,7 @@
 //! Request rates differ too much between machines to overload a server reliably. Instead, one chunkserver is too
 //! slow for the volume's SLO at any rate. The planner and the operator take turns, because a volume has one migration
 //! at a time. The SLO applies only in the planner's turn, and the operator's moves return replicas to that server.
-//! Each turn first keeps making that server a primary, because faults and copies otherwise leave it little to hand over.
+//! At the start of the planner's turn, primaries are moved to the slow server, so that the planner has some to hand over.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -22,7 +22,7 @@ use crate::{
 const SLO_P99: Duration = Duration::from_millis(5);
 /// The planner's turn ends with its first copy, or after this long.
 const TURN_MAX: Duration = Duration::from_secs(20);
-/// The SLO and the budget for copies apply from the first handover of a turn, or after this long.
+/// Maximum wait for a handover in each turn, before the SLO is set and copies are allowed.
 const HANDOVER_WAIT: Duration = Duration::from_secs(8);
 const BUDGET_BYTES: u64 = 1 << 40;
 const ACTOR: &str = "jepsen";
@@ -30,7 +30,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STOP_ATTEMPTS: usize = 5;
 
-/// The time that the slow server's devices add to each operation.
+/// The latency injected into each disk operation of the slow server.
 ///
 /// A missed SLO causes copies, but a handover needs a busy server. With 5 ms, that takes about 600 requests per second,
 /// which a slow machine does not reach. The runs that must see a handover therefore get slower devices. Still slower

@@ -160,7 +160,7 @@ pub struct Device {
     draining: AtomicBool,
     /// Cleared once the file system has refused to punch a hole.
     punches: AtomicBool,
-    /// The time from which holes may be punched again while clients are active.
+    /// While clients are active, no hole is punched before this time.
     cooldown_end: Mutex<Duration>,
     /// Whether the file system refused the last attempt to grow.
     is_host_full: AtomicBool,

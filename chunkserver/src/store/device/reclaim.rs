@@ -9,11 +9,11 @@ use super::{Device, DeviceError, slot_offset};
 pub(crate) struct Reclaim {
     /// Free slots that stay allocated, because they are faster to write than new ones.
     keep: usize,
-    /// Most holes punched. Each blocks all I/O on the file.
+    /// Maximum number of holes per step. Punching a hole blocks all I/O on the file.
     holes: usize,
-    /// The step begins no further hole after this time.
+    /// Time budget of the step, checked before each hole is punched.
     time: Duration,
-    /// The next step waits for this multiple of the step's duration, because a single hole can far exceed `time`.
+    /// Pause after the step, as a multiple of its duration. It limits the duty cycle even if one punch exceeds `time`.
     cooldown: u32,
 }
 

@@ -10,8 +10,8 @@ use tidewater_proto::{geometry::CHUNK_BYTES, ids::ReplicaId};
 
 /// Slots a device's file grows by.
 pub const GROW_SLOTS: u32 = 64;
-/// Most slots in one hole. A sparsely written slot has up to 256 extents, which the file system may discard one by one.
-/// A long hole then blocks the file for seconds, and the disk appears to hang.
+/// Maximum slots per hole. A sparsely written slot has up to 256 extents, which the file system may discard one by one.
+/// Punching many such slots in one call blocks I/O for seconds, which the watchdog reports as a hung disk.
 const HOLE_SLOTS: usize = 4;
 
 /// The device is full.

@@ -119,7 +119,7 @@ fn a_small_read_splits_the_next_writes_on_flash_only() {
     }
 }
 
-/// A file whose holes take 30 ms of simulated time per slot.
+/// A file in which punching a hole takes 30 ms of simulated time per slot.
 #[derive(Debug)]
 struct Fragmented(Arc<SimClock>);
 
