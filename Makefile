@@ -174,7 +174,8 @@ eval: eval-traces build
 	exec scripts/eval.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(TRACES)" $(ARGS)
 
 # The tests that a fresh seed changes: unit tests, for their properties, and those that call `testing::seed`.
-seeded_tests = kind(lib) | binary(frames) | test(chosen_seeds_) | test(/^(cluster|crash|database|full|large_writes|snapshot)::/)
+seeded_tests = kind(lib) | binary(frames) | test(chosen_seeds_) | test(saturated_links_) | test(holders_never_write_together) \
+  | test(/^(cluster|crash|database|full|large_writes|snapshot)::/)
 # The ignored tests that `make jepsen` runs.
 long_tests = test(/^(failover|demo|guests|holders|virtual_machine)::/)
 
