@@ -268,12 +268,24 @@ impl Cluster {
     }
 
     /// Carries one packet of a connection between servers, if both ends have bandwidth left. Returns whether it did.
+    ///
+    /// Small frames share a packet, as in TCP. With a turn each, a run of probes would get a fraction of the connection's
+    /// share, and the link would count as broken.
     pub(super) fn carry(&mut self, index: usize) -> bool {
+        let mut room = PACKET_BYTES;
+        while let sent @ 1.. = self.transmit(index, room) {
+            room -= sent;
+        }
+        room < PACKET_BYTES
+    }
+
+    /// Carries up to `bytes_max` of a connection's current frame, and returns the number of bytes.
+    fn transmit(&mut self, index: usize, bytes_max: usize) -> usize {
         let Connection { from, to, lane, number, outlet, receipt } = &mut self.connections[index];
-        let allowed = PACKET_BYTES.min(self.servers[&*from].egress).min(self.servers[&*to].ingress);
+        let allowed = bytes_max.min(self.servers[&*from].egress).min(self.servers[&*to].ingress);
         let (sent, frame) = outlet.transmit(allowed);
         if sent == 0 {
-            return false;
+            return 0;
         }
         self.servers.get_mut(from).expect("connected").egress -= sent;
         let far = self.servers.get_mut(to).expect("connected");
@@ -286,6 +298,6 @@ impl Cluster {
         if let Some(frame) = frame {
             assert!(far.shard.peer_frame(peer, *number, frame), "{to} closed a sound connection");
         }
-        true
+        sent
     }
 }
