@@ -277,6 +277,20 @@ impl SimMeta {
         }
     }
 
+    /// Adds the server's unfinished activations to its latest heartbeat.
+    #[doc(hidden)]
+    pub fn report_activations(
+        &mut self,
+        server: ServerId,
+        activations: Vec<tidewater_proto::rpc::ActivationProgress>,
+        now: Millis,
+    ) {
+        if let Some(mut beat) = self.detector.beat(server).cloned() {
+            beat.health.activations = activations;
+            self.detector.heard(server, now, beat);
+        }
+    }
+
     /// Runs the planner and returns the commands to propose.
     pub fn plan(&mut self, now: Millis) -> Vec<Command> {
         let commands =

@@ -49,6 +49,12 @@ impl Activation {
         self.others.keys().copied()
     }
 
+    /// The members that owe a reply. The others are no longer being queried.
+    fn awaited(&self) -> impl Iterator<Item = ReplicaId> {
+        let fetched = self.fetching.map(|fetching| fetching.from);
+        self.others().filter(move |&m| !self.answers.contains_key(&m) || fetched == Some(m))
+    }
+
     /// After a local stall, extends peer timeouts so that queued replies are read first.
     pub(super) fn extend_timeouts(&mut self, now: Time, timing: &Timing) {
         for heard in self.others.values_mut() {
@@ -103,19 +109,36 @@ impl<P: Clone> Replica<P> {
         self.activation_progress(now, out);
     }
 
-    /// The epoch that this primary has yet to activate, and a positive count that grows as the log tail is transferred.
+    /// While this primary's epoch or token is not active yet: the epoch, and a positive count that grows as the log tail
+    /// is transferred.
     pub(crate) fn activation_steps(&self) -> Option<(Epoch, u64)> {
         match &self.role {
             Role::Activating(a) => {
                 Some((a.epoch, 1 + a.fetching.map_or(self.commit, |f| f.same).0))
             }
-            Role::Serving(s) if !s.is_active(self.commit) => {
+            Role::Serving(s) if self.commit < s.report_at() => {
                 let members = s.peers.values().filter(|peer| peer.part == Part::Member);
-                let stored = members.map(|peer| peer.durable.0).fold(0, u64::saturating_add);
-                Some((s.epoch, stored.saturating_add(self.log.last().sequence.next().0)))
+                let stored = members.map(|peer| peer.durable.min(s.report_at()).0);
+                Some((s.epoch, stored.fold(s.report_at().next().0, u64::saturating_add)))
             }
             Role::Serving(_) | Role::Idle | Role::Following(_) => None,
         }
+    }
+
+    /// Whether the activation waits for other replicas, and each of them has a saturated link that makes progress.
+    pub(crate) fn activation_waits_for_links(&self, now: Time) -> bool {
+        let oldest_progress = match &self.role {
+            Role::Activating(a) => {
+                a.awaited().map(|m| a.link_progress.get(&m).copied().unwrap_or_default()).min()
+            }
+            Role::Serving(s) => {
+                let awaited = s.required().filter(|(_, peer)| peer.durable < s.report_at());
+                awaited.map(|(_, peer)| peer.link_progress_at).min()
+            }
+            Role::Idle | Role::Following(_) => None,
+        };
+        oldest_progress
+            .is_some_and(|at| at > Time::default() && now.since(at) < self.timing.silence)
     }
 
     fn ask_members(&self, out: &mut Vec<Effect<P>>) {
@@ -143,12 +166,10 @@ impl<P: Clone> Replica<P> {
             self.propose_removal_activating(now, self.id, Reason::CopyDamaged, out);
             return;
         }
-        // Only members that owe a reply can time out. The others are no longer being queried.
         let fetched = activation.fetching.map(|fetching| fetching.from);
-        let owes = |replica| !activation.answers.contains_key(&replica) || fetched == Some(replica);
-        let silent = activation.others().find(|&member| {
-            owes(member) && activation.silence(member, &timing, now) >= timing.silence
-        });
+        let silent = activation
+            .awaited()
+            .find(|&member| activation.silence(member, &timing, now) >= timing.silence);
         // While the link makes progress, the next entry of the tail is on its way.
         let is_arriving = |from| activation.silence(from, &timing, now) < timing.silence / 2;
         if !fetched

@@ -200,6 +200,11 @@ impl<P> Serving<P> {
         commit >= self.activation
     }
 
+    /// The sequence that must commit before the epoch and the token are reported as active.
+    pub(super) fn report_at(&self) -> Sequence {
+        self.activation.max(self.token_from)
+    }
+
     fn counts(&self, replica: ReplicaId, peer: &Peer) -> bool {
         matches!(peer.part, Part::Member) || self.adding == Some(replica)
     }
@@ -535,7 +540,7 @@ impl<P: Clone> Replica<P> {
         let shown = self.record.as_ref().and_then(|r| r.active);
         let repeat = self.timing.repeat * 5;
         let Role::Serving(s) = &mut self.role else { return };
-        let ready = s.is_active(commit) && commit >= s.token_from && durable >= s.token;
+        let ready = commit >= s.report_at() && durable >= s.token;
         let lately = s.reported_at.is_some_and(|at| now.since(at) < repeat);
         // The report of a new token lets its holder write, which would make a leased read stale.
         let is_leased = s.inheritance.has_older_lease(now);

@@ -390,7 +390,7 @@ impl Shard {
     pub(super) fn tick_replicas(&mut self) {
         if self.ticks.is_multiple_of(TICKS_PER_SPACE_CHECK) {
             self.refresh_space();
-            self.local.counters.activations.publish(&self.replicas);
+            self.local.counters.activations.publish(&self.replicas, self.local.now());
             self.stats.users.sweep(self.local.now());
             self.return_space();
             self.return_memory();

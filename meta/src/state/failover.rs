@@ -79,7 +79,7 @@ pub(crate) struct Supervised {
     pub(crate) enabled: bool,
     pub(crate) paused: bool,
     pub(crate) phase: Phase,
-    /// The first session id of the latest promotion. Unlike log indexes, session ids keep increasing across a
+    /// The first session id of the latest promotion. Session ids keep increasing across a
     /// metadata restore.
     pub(crate) generation: u64,
     /// Absent in `Stopped` and `Failed`.

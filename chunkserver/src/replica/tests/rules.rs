@@ -691,6 +691,33 @@ fn activation_counts_each_entry_that_it_fetches_or_a_member_stores() {
     }
 }
 
+#[test]
+fn activation_waits_for_links_only_while_those_of_all_awaited_members_progress() {
+    for is_new_token in [false, true] {
+        let mut world = World::serving(&[A, B, C]);
+        world.now = world.now.after(timing().lease);
+        world.write(A, 1, 1);
+        let (primary, other) = if is_new_token {
+            world.commit(|record| record.token = record.token.next());
+            (A, B)
+        } else {
+            world.change_primary(B, false);
+            (B, A)
+        };
+        world.configure_all();
+        assert!(world.replica(primary).activation_steps().is_some());
+        let waits = |world: &World, now| world.replica(primary).activation_waits_for_links(now);
+        world.step(primary, Event::Saturated { peer: C, progress_at: world.now });
+        assert!(!waits(&world, world.now), "the link to {other} is not saturated");
+        world.settle_between(&[A, B]);
+        assert!(waits(&world, world.now));
+        assert!(!waits(&world, world.now.after(timing().silence)), "the link has stalled");
+        world.settle();
+        assert!(!waits(&world, world.now));
+        assert_eq!(world.replica(primary).activation_steps(), None);
+    }
+}
+
 /// Returns the replica whose tail B fetches in epoch 9, given the last positions of A and C.
 fn fetched_from(ends: [(u64, u64); 2]) -> Option<ReplicaId> {
     let mut world = World::serving(&[A, B, C]);

@@ -174,12 +174,19 @@ impl Cluster {
         published.map_err(|violation| format!("{violation}, by {command:?}"))
     }
 
-    /// INV-LOAD: no replica leaves its set while its server has power.
+    /// INV-LOAD: while a server has power, its replicas stay in their sets and its primaries finish their activations.
     fn publish(&mut self, segment: SegmentId) -> Result<(), String> {
         let record = Arc::clone(self.meta.record(segment).expect("no volume is deleted"));
         if let Some(old) = self.records.insert(segment, Arc::clone(&record)) {
             if old.revision == record.revision {
                 return Ok(());
+            }
+            let primary = old.primary_member().server;
+            if old.primary != record.primary
+                && !old.is_active()
+                && self.servers.contains_key(&primary)
+            {
+                return Err(format!("INV-LOAD: {segment} lost its sound primary on {primary}"));
             }
             let members = old.members.iter().filter(|old| record.member(old.replica).is_none());
             let kept = || record.members.iter().chain(&record.learners);
@@ -223,6 +230,7 @@ impl Cluster {
                 self.meta.heartbeat(id, (RUN, false), hears, latencies, ms);
                 // Without this report, meta takes a saturated server for a slow one.
                 self.meta.report_backpressure(id, server.latencies.take_backpressure(), ms);
+                self.meta.report_activations(id, server.shard.activations(), ms);
             }
             while let Ok(report) = server.reports.try_recv() {
                 commands.extend(match report {

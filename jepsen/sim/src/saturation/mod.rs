@@ -40,6 +40,9 @@ struct Scene {
     tenants: Vec<Tenant>,
     /// The longest time for which a volume has completed no request.
     longest_stall: Micros,
+    /// Whether connections get equal shares of a link, as the limit on the light volume's wait assumes. Otherwise they
+    /// keep one cyclic order, in which a connection that follows a busy one gets much less.
+    has_equal_shares: bool,
 }
 
 impl Scene {
@@ -52,7 +55,7 @@ impl Scene {
             _ => [2, 1, 2, 2].map(|factor| factor * FAST_ETHERNET),
         };
         let cluster = Cluster::new(&rates, &mut random);
-        Self { cluster, random, tenants: Vec::new(), longest_stall: 0 }
+        Self { cluster, random, tenants: Vec::new(), longest_stall: 0, has_equal_shares: true }
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -64,11 +67,15 @@ impl Scene {
         let peers = self.cluster.connections();
         let (count, mut idle) = (peers + self.tenants.len(), 0);
         // The connections take turns, from a random one on. Those between servers are numbered first.
+        let mut order: Vec<_> = (0..count).collect();
+        if self.has_equal_shares {
+            (1..count).for_each(|i| order.swap(i, self.random.within(0..i as u64 + 1) as usize));
+        }
         let mut turn = self.random.within(0..count as u64 + 1) as usize;
         while idle < count {
             turn = (turn + 1) % count;
-            let has_sent = match turn.checked_sub(peers) {
-                None => self.cluster.carry(turn),
+            let has_sent = match order[turn].checked_sub(peers) {
+                None => self.cluster.carry(order[turn]),
                 Some(tenant) => self.tenants[tenant].carry(&mut self.cluster),
             };
             idle = if has_sent { 0 } else { idle + 1 };
@@ -170,6 +177,7 @@ impl Scene {
         let victim = self.random.pick(members).expect("a set has members").server;
         let failed_at = self.cluster.now();
         self.cluster.cut_power(victim);
+        self.has_equal_shares = false;
         self.run_until(&format!("rid of {victim}"), REMOVAL_MAX, |cluster| {
             cluster.records.values().flat_map(|record| &record.members).all(|m| m.server != victim)
         })?;
