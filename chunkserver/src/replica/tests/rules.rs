@@ -698,7 +698,7 @@ fn activation_waits_for_links_only_while_those_of_all_awaited_members_progress()
         world.now = world.now.after(timing().lease);
         world.write(A, 1, 1);
         let (primary, other) = if is_new_token {
-            world.commit(|record| record.token = record.token.next());
+            world.commit(|record| record.token.0 += 1);
             (A, B)
         } else {
             world.change_primary(B, false);
