@@ -277,7 +277,7 @@ impl SimMeta {
         }
     }
 
-    /// Adds the server's unfinished activations to its latest heartbeat.
+    /// Adds the progress of the server's activating primaries to its latest heartbeat.
     #[doc(hidden)]
     pub fn report_activations(
         &mut self,

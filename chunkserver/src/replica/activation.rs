@@ -49,7 +49,7 @@ impl Activation {
         self.others.keys().copied()
     }
 
-    /// The members that owe a reply. The others are no longer being queried.
+    /// The members with an outstanding log query or tail fetch. Only these members can time out.
     fn awaited(&self) -> impl Iterator<Item = ReplicaId> {
         let fetched = self.fetching.map(|fetching| fetching.from);
         self.others().filter(move |&m| !self.answers.contains_key(&m) || fetched == Some(m))
@@ -125,7 +125,8 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Whether the activation waits for other replicas, and each of them has a saturated link that makes progress.
+    /// Whether congestion explains the activation's delay: replies are outstanding, and every link on which one is due is
+    /// saturated but still delivering data.
     pub(crate) fn activation_waits_for_links(&self, now: Time) -> bool {
         let oldest_progress = match &self.role {
             Role::Activating(a) => {

@@ -200,7 +200,7 @@ impl<P> Serving<P> {
         commit >= self.activation
     }
 
-    /// The sequence that must commit before the epoch and the token are reported as active.
+    /// The log sequence that must commit before the primary reports its epoch and fencing token to meta as active.
     pub(super) fn report_at(&self) -> Sequence {
         self.activation.max(self.token_from)
     }

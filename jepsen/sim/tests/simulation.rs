@@ -140,7 +140,7 @@ fn saturated_links_remove_only_the_dead() {
     assert!(failed.is_empty(), "seeds {failed:?} failed");
 }
 
-/// With this seed, one log entry of a new primary waits for its link for longer than the activation timeout.
+/// With this seed, a saturated link delays a new primary's log entry beyond the activation timeout.
 #[test]
 fn a_new_primary_is_not_replaced_while_it_waits_for_a_link() {
     tidewater_sim::saturate_links(3_605_720_509).unwrap_or_else(|failure| panic!("{failure}"));

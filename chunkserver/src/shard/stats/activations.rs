@@ -19,7 +19,8 @@ const REPORTED_MAX: usize = 256;
 /// saturated for ever, which must not hide an activation that has stalled for another reason.
 const WAITS_MAX: u64 = 300;
 
-/// The count to report after `previous`, when the replica has made `steps`.
+/// Computes the progress counter for the next report. `steps` grows with each transferred log entry. Between two entries,
+/// the counter rises by one for each report that finds the links congested, up to [`WAITS_MAX`] times.
 fn next_count(previous: u64, steps: u64, waits_for_links: bool) -> u64 {
     let least = steps.saturating_mul(WAITS_MAX + 1);
     previous.saturating_add(waits_for_links.into()).clamp(least, least.saturating_add(WAITS_MAX))
@@ -52,7 +53,7 @@ impl ActivationReport {
 }
 
 impl Shard {
-    /// The unfinished activations, for a simulated heartbeat.
+    /// Returns the progress of this shard's activating primaries. The simulator puts it in its heartbeats.
     #[doc(hidden)]
     pub fn activations(&self) -> Vec<rpc::ActivationProgress> {
         self.local.counters.activations.get()

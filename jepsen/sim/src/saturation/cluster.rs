@@ -174,7 +174,7 @@ impl Cluster {
         published.map_err(|violation| format!("{violation}, by {command:?}"))
     }
 
-    /// INV-LOAD: while a server has power, its replicas stay in their sets and its primaries finish their activations.
+    /// INV-LOAD: fails if a running server's replica is evicted, or its primary is demoted during activation.
     fn publish(&mut self, segment: SegmentId) -> Result<(), String> {
         let record = Arc::clone(self.meta.record(segment).expect("no volume is deleted"));
         if let Some(old) = self.records.insert(segment, Arc::clone(&record)) {
@@ -287,7 +287,7 @@ impl Cluster {
         room < PACKET_BYTES
     }
 
-    /// Carries up to `bytes_max` of a connection's current frame, and returns the number of bytes.
+    /// Sends up to `bytes_max` of the frame at the head of a connection's queue, and returns the bytes sent.
     fn transmit(&mut self, index: usize, bytes_max: usize) -> usize {
         let Connection { from, to, lane, number, outlet, receipt } = &mut self.connections[index];
         let allowed = bytes_max.min(self.servers[&*from].egress).min(self.servers[&*to].ingress);
