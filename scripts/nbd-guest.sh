@@ -74,7 +74,11 @@ fi
 
 export LD_LIBRARY_PATH=$tools/usr/lib/x86_64-linux-gnu:$tools/lib/x86_64-linux-gnu
 export QEMU_MODULE_DIR=$tools/usr/lib/x86_64-linux-gnu/qemu
-timeout --foreground 900 "$tools/usr/bin/qemu-system-x86_64" -L "$tools/usr/share/qemu" -L "$tools/usr/share/seabios" \
+# A test stops its guest by killing this process, so QEMU must die with it, and no clean-up can follow.
+exec 3<"$work/initramfs"
+rm -rf "$work"
+exec timeout --foreground 900 setpriv --pdeathsig KILL \
+  "$tools/usr/bin/qemu-system-x86_64" -L "$tools/usr/share/qemu" -L "$tools/usr/share/seabios" \
   -accel tcg -cpu max -m 1536 -nodefaults -display none -serial stdio -no-reboot \
   -netdev user,id=net -device virtio-net-pci,netdev=net,romfile= \
-  -kernel "$(find "$tools/boot" -name 'vmlinuz-*')" -initrd "$work/initramfs" -append 'console=ttyS0 quiet panic=-1' "$@"
+  -kernel "$(find "$tools/boot" -name 'vmlinuz-*')" -initrd /dev/fd/3 -append 'console=ttyS0 quiet panic=-1' "$@"
