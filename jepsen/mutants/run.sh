@@ -42,8 +42,7 @@ run_tests() {
     tidewater-client | tidewater-jepsen) level=1 targets=(--workspace --test "${1#tidewater-}") ;;
     *) level=0 targets=(-p "$1" --lib) ;;
   esac
-  quick=(--config "profile.dev.package.tidewater-chunkserver.opt-level=$level"
-    --config "profile.dev.package.tidewater-meta.opt-level=$level" --config profile.dev.debug=false)
+  quick=(--config "profile.dev.package.tidewater-chunkserver.opt-level=$level")
   # Cluster tests start the binary.
   if [ "$1" = tidewater-jepsen ]; then cargo build --locked --bin tidewater "${targets[@]}" "${quick[@]}"; fi &&
     cargo nextest run --locked --max-fail 1:immediate -E "$2" "${targets[@]}" "${quick[@]}"
