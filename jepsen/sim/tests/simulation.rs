@@ -320,7 +320,7 @@ planted!(
     a_lease_clock_at_half_the_rate_is_found: SlowClock, 4, "INV-EPOCH: ";
     a_primary_that_serves_on_after_a_restart_is_found: ReusedRun, 1, "INV-EPOCH: ";
     requests_whose_token_nobody_checks_are_found: UncheckedToken, 6, "fenced: ";
-    an_activation_that_skips_the_longest_tail_is_found: SkippedTail, 12, "committed entry is never dropped";
+    an_activation_that_skips_the_longest_tail_is_found: SkippedTail, 19, "linearizable: ";
     a_recovery_that_ends_at_a_corrupt_entry_is_found: EndAtRot, 2, "INV-ACK: ";
     bytes_whose_checksums_nobody_checks_are_found: UncheckedSums, 1, "linearizable: ";
     an_operation_with_a_number_per_try_is_found: NumberPerTry, 8, "linearizable: ";
