@@ -336,9 +336,9 @@ async fn peers(
 ) -> Result<(), LinkError> {
     let peer = PeerShard { server: ServerId(who.server), shard: who.shard as usize };
     let connection = shard.borrow_mut().peer_connected(peer, lane);
-    let progress = |is_first| {
+    let progress = |received, is_first| {
         if lane == Lane::Prompt {
-            shard.borrow_mut().peer_progress(peer, is_first);
+            shard.borrow_mut().peer_progress(peer, received, is_first);
         }
     };
     while let Some(frame) = reader.next_with_progress(progress).await? {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tidewater_chunkserver::shard::{PeerShard, SimOutlet};
-use tidewater_proto::{frame::Frame, ids::ServerId, link::PROGRESS_BYTES};
+use tidewater_proto::{frame::Frame, ids::ServerId};
 
 use crate::{
     net::{LinkKey, Site},
@@ -22,18 +22,13 @@ const BURST: Micros = 5 * MS;
 #[derive(Default)]
 pub(crate) struct Receipt {
     received: usize,
-    reported: usize,
 }
 
 impl Receipt {
-    /// Adds a packet. Returns `None` unless a report of progress is due, and otherwise whether it is the frame's first.
-    pub(crate) fn add(&mut self, bytes: usize, ends_frame: bool) -> Option<bool> {
-        self.received += bytes;
-        if ends_frame {
-            *self = Self::default();
-        }
-        (self.received - self.reported >= PROGRESS_BYTES)
-            .then(|| std::mem::replace(&mut self.reported, self.received) == 0)
+    /// Adds a packet. If the frame remains incomplete, returns its received bytes and whether the packet is its first.
+    pub(crate) fn add(&mut self, bytes: usize, ends_frame: bool) -> Option<(usize, bool)> {
+        self.received = if ends_frame { 0 } else { self.received + bytes };
+        (bytes > 0 && !ends_frame).then_some((self.received, self.received == bytes))
     }
 }
 
@@ -89,8 +84,8 @@ impl World {
             let mut round_bytes = 0;
             for (key, outlet) in outlets {
                 let (sent, frame) = outlet.transmit(PACKET_BYTES);
-                let is_first = uplink.receipts.entry(*key).or_default().add(sent, frame.is_some());
-                progress.extend(is_first.map(|is_first| (*key, is_first)));
+                let report = uplink.receipts.entry(*key).or_default().add(sent, frame.is_some());
+                progress.extend(report.map(|report| (*key, report)));
                 frames.extend(frame.map(|frame| (*key, true, frame)));
                 round_bytes += sent;
             }
@@ -102,13 +97,13 @@ impl World {
         if uplink.allowance == 0 && !std::mem::replace(&mut uplink.is_waiting, true) {
             self.queue.put(BURST, Event::Burst(server));
         }
-        for ((from, to), is_first) in progress {
+        for ((from, to), (received, is_first)) in progress {
             if from == Site::Server(server)
                 && !self.net.is_faulty(from, Site::Server(to))
                 && self.paused_until(to).is_none()
                 && let Some(shard) = self.servers.get_mut(&to).and_then(|s| s.shard())
             {
-                shard.peer_progress(PeerShard { server, shard: 0 }, is_first);
+                shard.peer_progress(PeerShard { server, shard: 0 }, received, is_first);
             }
         }
         frames

@@ -42,8 +42,8 @@ const FEW_SLICES: usize = 8;
 /// Allocation size for encoded headers and bodies. Many frames share one allocation.
 const HEAD_BYTES: usize = 64 << 10;
 
-/// A connection makes progress each time it delivers this many bytes. A connection that delivers fewer within the
-/// silence timeout is faulty rather than saturated.
+/// A connection makes progress each time it delivers this many bytes. A connection that makes no progress for long
+/// is faulty rather than saturated.
 pub const PROGRESS_BYTES: usize = 64 << 10;
 
 /// Why a link ended.
@@ -100,18 +100,18 @@ impl FrameReader {
     ///
     /// Fails on a socket error, or on a truncated or invalid frame.
     pub async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
-        self.next_with_progress(|_| {}).await
+        self.next_with_progress(|_, _| {}).await
     }
 
-    /// Like [`next`](Self::next), and calls `progress` whenever [`PROGRESS_BYTES`] more of an incomplete payload have
-    /// arrived. Its argument is whether this is the first call for the frame.
+    /// Like [`next`](Self::next), and calls `progress` when the header of an incomplete frame arrives, and before each
+    /// read of its payload. Its arguments are the payload bytes so far, and whether this is the first call for the frame.
     ///
     /// # Errors
     ///
     /// Fails on a socket error, or on a truncated or invalid frame.
     pub async fn next_with_progress(
         &mut self,
-        progress: impl FnMut(bool),
+        mut progress: impl FnMut(usize, bool),
     ) -> Result<Option<Frame>, LinkError> {
         if !self.fill(HEADER_BYTES).await? {
             return Ok(None);
@@ -121,12 +121,16 @@ impl FrameReader {
         let header = Header::parse(bytes)?;
         self.buffer.advance(HEADER_BYTES);
         let body_len = header.body_len.get() as usize;
+        let payload_len = header.payload_len.get() as usize;
+        if self.buffer.len() < body_len + payload_len {
+            progress(0, true);
+        }
         if !self.fill(body_len).await? {
             return Err(closed().into());
         }
         let body = Bytes::copy_from_slice(&self.buffer[..body_len]);
         self.buffer.advance(body_len);
-        let payload = self.payload(header.payload_len.get() as usize, progress).await?;
+        let payload = self.payload(payload_len, progress).await?;
         Ok(Some(frame::decode(&header, body, payload)?))
     }
 
@@ -148,7 +152,7 @@ impl FrameReader {
     async fn payload(
         &mut self,
         len: usize,
-        mut progress: impl FnMut(bool),
+        mut progress: impl FnMut(usize, bool),
     ) -> Result<Bytes, LinkError> {
         if len == 0 {
             return Ok(Bytes::new());
@@ -158,11 +162,8 @@ impl FrameReader {
         let mut filled = self.buffer.len().min(len);
         payload[..filled].copy_from_slice(&self.buffer[..filled]);
         self.buffer.advance(filled);
-        let mut reported = 0;
         while filled < len {
-            if filled - reported >= PROGRESS_BYTES {
-                progress(std::mem::replace(&mut reported, filled) == 0);
-            }
+            progress(filled, false);
             match self.socket.read(&mut payload[filled..]).await? {
                 0 => return Err(closed().into()),
                 n => filled += n,

@@ -75,8 +75,10 @@ pub(in crate::shard) struct Peers {
     keepalive_due: Time,
     /// Whether any link limited writes at the last tick. If none did, a request need not look up its links.
     is_limiting: bool,
-    /// The last progress of any saturated link. Unless it is recent, a replica's tick need not look up its links.
+    /// The last progress of any saturated link.
     progress_at: Option<Time>,
+    /// The latest time up to which any link excuses its peer. Unless it is recent, a replica's tick need not look up its links.
+    excused_until: Option<Time>,
     pub(in crate::shard) hearing: Arc<Hearing>,
 }
 
@@ -161,23 +163,24 @@ impl Peers {
             }
             self.is_limiting |= saturation.is_limiting(now, local.timing.silence);
             self.progress_at = self.progress_at.max(saturation.progress_at());
+            self.excused_until = self.excused_until.max(saturation.excused_until());
         }
         self.progress_at > before
     }
 
     /// Whether any link has been saturated within the silence timeout.
     pub(in crate::shard) fn is_saturated(&self, local: &Local) -> bool {
-        self.progress_at.is_some_and(|at| local.now().since(at) < local.timing.silence)
+        self.excused_until.is_some_and(|at| local.now().since(at) < local.timing.silence)
     }
 
-    /// The segment's replicas whose links have been saturated, each with the link's last progress.
+    /// The segment's replicas whose links have been saturated, each with the time from which its silence counts.
     pub(in crate::shard) fn saturated(
         &self,
         record: &SegmentRecord,
     ) -> impl Iterator<Item = (ReplicaId, Time)> {
         record.members.iter().chain(&record.learners).filter_map(|member| {
             let link = self.links.get(&self.shard_of(record, member.replica)?)?;
-            Some((member.replica, link.saturation.progress_at()?))
+            Some((member.replica, link.saturation.excused_until()?))
         })
     }
 
@@ -326,13 +329,13 @@ impl Shard {
         )
     }
 
-    /// Records that [`PROGRESS_BYTES`](tidewater_proto::link::PROGRESS_BYTES) more of an incomplete frame have arrived
-    /// on a peer's prompt lane. `is_first` marks the first call for the frame.
-    pub fn peer_progress(&mut self, peer: PeerShard, is_first: bool) {
+    /// Records that `received` bytes of an incomplete frame have arrived on a peer's prompt lane. `is_first` marks the
+    /// first call for the frame.
+    pub fn peer_progress(&mut self, peer: PeerShard, received: usize, is_first: bool) {
         let now = self.local.now();
         self.peers.hearing.heard(peer.server, now);
         if let Some(link) = self.peers.links.get_mut(&peer) {
-            link.saturation.arriving(now, is_first);
+            link.saturation.arriving(now, received, is_first);
         }
     }
 

@@ -21,6 +21,12 @@ const QUEUE_TICKS: usize = 4;
 const WRITE_BYTES_MIN: u64 = 4 * CHUNK_BYTES;
 /// The queue that transfers may build on the slowest link. It covers the round trip in which an image is offered.
 const TRANSFER_BYTES_MIN: u64 = 3 * CHUNK_BYTES;
+/// How long a connection with waiting data may lack progress before its peer's silence begins to count. When a link
+/// narrows, one connection's window can fill the link's queue. TCP then restarts the other connections from one packet,
+/// and they need several round trips to deliver [`PROGRESS_BYTES`].
+const RECOVERY: Duration = Duration::from_millis(600);
+/// A gap in a peer's data that may be a stall of its connection.
+const STALL: Duration = Duration::from_millis(300);
 /// The missing replicas that are remembered per peer (INV-BOUND). The oldest id is dropped first.
 const ABSENCES_MAX: usize = 1_024;
 
@@ -69,14 +75,28 @@ pub(super) struct Saturation {
     heard_at: Time,
     /// When the peer's own send queue was last known to be standing and making progress.
     reported_at: Option<Time>,
-    /// When the large frame that is arriving was first noticed.
+    /// When the incomplete frame that is arriving was first noticed.
     arriving_since: Time,
+    /// The bytes of that frame that have arrived.
+    received: usize,
+    /// The start and the end of the last period in which data waited in either direction.
+    congested: Option<(Time, Time)>,
 }
 
 impl Saturation {
     /// Samples a connection, and returns whether it is saturated and has just made progress.
     pub(super) fn sample(&mut self, now: Time, lane: Lane, outlet: &dyn Outlet) -> bool {
-        self.lanes[lane as usize].sample(now, outlet)
+        let has_moved = self.lanes[lane as usize].sample(now, outlet);
+        if self.lanes[lane as usize].standing.is_some() {
+            self.note_congestion(now);
+        }
+        has_moved
+    }
+
+    /// Short gaps do not start a new period, or a faulty link would get time to recover with every frame.
+    fn note_congestion(&mut self, now: Time) {
+        let current = self.congested.filter(|&(_, end)| now.since(end) < RECOVERY);
+        self.congested = Some((current.map_or(now, |(start, _)| start), now));
     }
 
     /// Must be called when a lane's connection is replaced or lost.
@@ -93,14 +113,22 @@ impl Saturation {
         self.reported_at = Some(now);
     }
 
-    /// Records progress within a large frame, behind which the peer's answers and notices wait.
-    pub(super) fn arriving(&mut self, now: Time, is_first: bool) {
+    /// Records the first `received` bytes of a frame, behind which the peer's answers and notices wait.
+    pub(super) fn arriving(&mut self, now: Time, received: usize, is_first: bool) {
+        // After a stall, the timeout may expire before the frame's second packet arrives.
+        if now.since(self.heard_at) >= STALL {
+            self.note_congestion(now);
+        }
         self.heard(now);
         if is_first {
             self.arriving_since = now;
         } else if now.since(self.arriving_since) >= TICK {
-            self.reported(now);
+            self.note_congestion(now);
+            if received / PROGRESS_BYTES > self.received / PROGRESS_BYTES {
+                self.reported(now);
+            }
         }
+        self.received = received;
     }
 
     /// The last time at which the peer was running while data delayed the messages in either direction. Sending
@@ -108,6 +136,17 @@ impl Saturation {
     pub(super) fn progress_at(&self) -> Option<Time> {
         let moved_at = self.lanes.iter().filter_map(|gauge| gauge.moved_at).max();
         moved_at.map(|at| at.min(self.heard_at)).max(self.reported_at)
+    }
+
+    /// The time from which the peer's silence counts: the last progress, or up to [`RECOVERY`] later if data was still
+    /// waiting and the peer was still running.
+    pub(super) fn excused_until(&self) -> Option<Time> {
+        let progress_at = self.progress_at();
+        let recovering = self.congested.map(|(start, end)| {
+            let deadline = start.max(progress_at.unwrap_or(start)).after(RECOVERY);
+            end.min(deadline).min(self.heard_at)
+        });
+        progress_at.max(recovering)
     }
 
     /// Whether client writes must wait for the prompt lane. They stop waiting once the lane has stalled for `timeout`,
@@ -156,5 +195,64 @@ impl Absences {
             self.0.pop_first();
         }
         now.since(*self.0.entry(replica).or_insert(now)) >= timeout
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidewater_proto::frame::Frame;
+
+    use super::*;
+    use crate::shard::SimOutlet;
+
+    const PACKET_BYTES: usize = 1_448;
+
+    fn ms(milliseconds: u64) -> Time {
+        Time(milliseconds * 1_000)
+    }
+
+    #[test]
+    fn a_stalled_queue_briefly_excuses_a_peer_that_still_runs() {
+        // The queue is first seen to stand at 1,025 ms.
+        for (peer_stops_at, excused_until) in [(1_000, 1_000), (1_400, 1_400), (5_000, 1_625)] {
+            let (mut link, outlet) = (Saturation::default(), SimOutlet::default());
+            outlet.send(&Frame::Leases(Vec::new()));
+            for now in (1_000..5_000).step_by(25) {
+                link.heard(ms(now.min(peer_stops_at)));
+                link.sample(ms(now), Lane::Prompt, &outlet);
+            }
+            assert_eq!((link.progress_at(), link.excused_until()), (None, Some(ms(excused_until))));
+        }
+    }
+
+    #[test]
+    fn a_frame_that_arrives_in_slow_start_excuses_its_sender() {
+        let mut link = Saturation::default();
+        link.heard(ms(400));
+        link.arriving(ms(500), 0, true);
+        assert_eq!(link.excused_until(), None, "an incomplete frame alone is not congestion");
+        link.arriving(ms(1_000), 0, true);
+        assert_eq!(link.excused_until(), Some(ms(1_000)), "the first packet after a stall counts");
+        for round in 1..=9 {
+            let (now, received) = (ms(1_000 + round * 100), PACKET_BYTES << round);
+            link.arriving(now, received, false);
+            assert_eq!(link.excused_until(), Some(now));
+            assert_eq!(link.progress_at(), (received >= PROGRESS_BYTES).then_some(now));
+        }
+        // Progress renews the time to recover, in case the link narrows again.
+        link.arriving(ms(2_400), (PACKET_BYTES << 9) + 1, false);
+        assert_eq!(link.excused_until(), Some(ms(2_400)));
+    }
+
+    #[test]
+    fn a_link_that_delays_every_small_frame_is_excused_once_per_period() {
+        let mut link = Saturation::default();
+        for start in [1_000, 10_000] {
+            for now in (start..start + 4_000).step_by(200) {
+                link.arriving(ms(now), PACKET_BYTES, true);
+                link.arriving(ms(now + 100), 2 * PACKET_BYTES, false);
+            }
+            assert_eq!((link.progress_at(), link.excused_until()), (None, Some(ms(start + 600))));
+        }
     }
 }

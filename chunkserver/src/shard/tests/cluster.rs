@@ -161,8 +161,9 @@ fn a_saturated_link_does_not_excuse_a_replica_that_its_shard_lacks() {
     net.shard(1).command(ShardCommand::Record(record.clone()));
     net.record = record;
     let spare = PeerShard { server: ServerId(3), shard: 0 };
-    let is_found = |_: &u32| {
-        net.shard(1).peer_progress(spare, false);
+    let is_found = |&tick: &u32| {
+        let received = tick as usize * tidewater_proto::link::PROGRESS_BYTES;
+        net.shard(1).peer_progress(spare, received, false);
         net.run_for(TICK);
         net.proposals.contains(&SetChange::Remove { replica: ReplicaId(3) })
     };

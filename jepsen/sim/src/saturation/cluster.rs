@@ -299,9 +299,10 @@ impl Cluster {
         let far = self.servers.get_mut(to).expect("connected");
         far.ingress -= sent;
         let peer = PeerShard { server: *from, shard: 0 };
-        if let Some(is_first) = receipt.add(sent, frame.is_some()).filter(|_| *lane == Lane::Prompt)
+        if let Some((received, is_first)) =
+            receipt.add(sent, frame.is_some()).filter(|_| *lane == Lane::Prompt)
         {
-            far.shard.peer_progress(peer, is_first);
+            far.shard.peer_progress(peer, received, is_first);
         }
         if let Some(frame) = frame {
             assert!(far.shard.peer_frame(peer, *number, frame), "{to} closed a sound connection");
