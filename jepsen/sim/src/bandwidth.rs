@@ -25,7 +25,7 @@ pub(crate) struct Receipt {
 }
 
 impl Receipt {
-    /// Adds a packet. If the frame remains incomplete, returns its received bytes and whether the packet is its first.
+    /// Counts a packet. For a partial frame, returns the bytes received so far and whether this was the first packet.
     pub(crate) fn add(&mut self, bytes: usize, ends_frame: bool) -> Option<(usize, bool)> {
         self.received = if ends_frame { 0 } else { self.received + bytes };
         (bytes > 0 && !ends_frame).then_some((self.received, self.received == bytes))

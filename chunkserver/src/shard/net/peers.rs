@@ -75,9 +75,9 @@ pub(in crate::shard) struct Peers {
     keepalive_due: Time,
     /// Whether any link limited writes at the last tick. If none did, a request need not look up its links.
     is_limiting: bool,
-    /// The last progress of any saturated link.
+    /// When any saturated link last delivered enough data to count as progress.
     progress_at: Option<Time>,
-    /// The latest time up to which any link excuses its peer. Unless it is recent, a replica's tick need not look up its links.
+    /// When congestion last restarted any peer's failure timeout. Ticks skip the per-link lookup unless this is recent.
     excused_until: Option<Time>,
     pub(in crate::shard) hearing: Arc<Hearing>,
 }
@@ -173,7 +173,7 @@ impl Peers {
         self.excused_until.is_some_and(|at| local.now().since(at) < local.timing.silence)
     }
 
-    /// The segment's replicas whose links have been saturated, each with the time from which its silence counts.
+    /// The segment's replicas whose links have been saturated, each with the start time of its failure timeout.
     pub(in crate::shard) fn saturated(
         &self,
         record: &SegmentRecord,

@@ -75,11 +75,11 @@ pub(super) struct Saturation {
     heard_at: Time,
     /// When the peer's own send queue was last known to be standing and making progress.
     reported_at: Option<Time>,
-    /// When the incomplete frame that is arriving was first noticed.
+    /// When the header of the partially received frame arrived.
     arriving_since: Time,
-    /// The bytes of that frame that have arrived.
+    /// Payload bytes received so far for the partial frame.
     received: usize,
-    /// The start and the end of the last period in which data waited in either direction.
+    /// Start and end of the latest congestion period, in either direction.
     congested: Option<(Time, Time)>,
 }
 
@@ -93,7 +93,7 @@ impl Saturation {
         has_moved
     }
 
-    /// Short gaps do not start a new period, or a faulty link would get time to recover with every frame.
+    /// Merges congestion periods across short gaps. Otherwise each frame on a faulty link would restart the grace period.
     fn note_congestion(&mut self, now: Time) {
         let current = self.congested.filter(|&(_, end)| now.since(end) < RECOVERY);
         self.congested = Some((current.map_or(now, |(start, _)| start), now));
@@ -113,9 +113,9 @@ impl Saturation {
         self.reported_at = Some(now);
     }
 
-    /// Records the first `received` bytes of a frame, behind which the peer's answers and notices wait.
+    /// Records a partially received frame. The peer's replies may be queued behind it (head-of-line blocking).
     pub(super) fn arriving(&mut self, now: Time, received: usize, is_first: bool) {
-        // After a stall, the timeout may expire before the frame's second packet arrives.
+        // Extend the failure timeout on the first packet after a stall, because the second may arrive too late.
         if now.since(self.heard_at) >= STALL {
             self.note_congestion(now);
         }
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_stalled_queue_briefly_excuses_a_peer_that_still_runs() {
-        // The queue is first seen to stand at 1,025 ms.
+        // The second sample, at 1,025 ms, detects the stall and starts the grace period.
         for (peer_stops_at, excused_until) in [(1_000, 1_000), (1_400, 1_400), (5_000, 1_625)] {
             let (mut link, outlet) = (Saturation::default(), SimOutlet::default());
             outlet.send(&Frame::Leases(Vec::new()));
@@ -239,7 +239,7 @@ mod tests {
             assert_eq!(link.excused_until(), Some(now));
             assert_eq!(link.progress_at(), (received >= PROGRESS_BYTES).then_some(now));
         }
-        // Progress renews the time to recover, in case the link narrows again.
+        // Progress restarts the grace period, in case the bandwidth drops again.
         link.arriving(ms(2_400), (PACKET_BYTES << 9) + 1, false);
         assert_eq!(link.excused_until(), Some(ms(2_400)));
     }
