@@ -35,17 +35,17 @@ field() { sed -n "s/^$1: //p" "$here/$2.patch" | head -n 1; }
 
 # Runs the tests of package $1 that filter $2 selects.
 run_tests() {
-  # Builds take longer than the tests, so unit tests get no optimisation. Integration tests select the whole workspace,
-  # so that they have the same features and share one build.
+  # Builds take longer than the tests, so unit tests get no optimisation. Cargo chooses the features of the dependencies
+  # by the selected packages, so all integration tests share one selection, and all unit tests another.
   case $1 in
     tidewater-sim) level=1 targets=(--workspace --test simulation) ;;
     tidewater-client | tidewater-jepsen) level=1 targets=(--workspace --test "${1#tidewater-}") ;;
-    *) level=0 targets=(-p "$1" --lib) ;;
+    *) level=0 targets=(-p tidewater-backup -p tidewater-chunkserver -p tidewater-meta --lib) ;;
   esac
   quick=(--config "profile.dev.package.tidewater-chunkserver.opt-level=$level")
   # Cluster tests start the binary.
   if [ "$1" = tidewater-jepsen ]; then cargo build --locked --bin tidewater "${targets[@]}" "${quick[@]}"; fi &&
-    cargo nextest run --locked --max-fail 1:immediate -E "$2" "${targets[@]}" "${quick[@]}"
+    cargo nextest run --locked --max-fail 1:immediate -E "package($1) & ($2)" "${targets[@]}" "${quick[@]}"
 } >"$cache/mutants.log" 2>&1
 first_failure() { grep -m 1 -E '^ +(FAIL|TIMEOUT) ' "$cache/mutants.log" | awk '{ print $NF }'; }
 first_error() { grep -m 1 -E '^error' "$cache/mutants.log" || tail -n 1 "$cache/mutants.log"; }
