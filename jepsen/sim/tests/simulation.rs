@@ -314,10 +314,10 @@ macro_rules! planted {
 }
 
 planted!(
-    disks_that_acknowledge_syncs_without_doing_them_are_found: LyingDisks, 7, "sound disks";
+    disks_that_acknowledge_syncs_without_doing_them_are_found: LyingDisks, 9, "sound disks";
     leases_that_nobody_gave_are_found: ForgedLease, 4, "INV-EPOCH: ";
-    an_entry_changed_on_its_way_to_one_member_is_found: AlteredEntry, 18, "INV-LOG: ";
-    a_lease_clock_at_half_the_rate_is_found: SlowClock, 4, "INV-EPOCH: ";
+    an_entry_changed_on_its_way_to_one_member_is_found: AlteredEntry, 21, "INV-LOG: ";
+    a_lease_clock_at_half_the_rate_is_found: SlowClock, 7, "INV-EPOCH: ";
     a_primary_that_serves_on_after_a_restart_is_found: ReusedRun, 1, "INV-EPOCH: ";
     requests_whose_token_nobody_checks_are_found: UncheckedToken, 6, "fenced: ";
     an_activation_that_skips_the_longest_tail_is_found: SkippedTail, 19, "linearizable: ";
