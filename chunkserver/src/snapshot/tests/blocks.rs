@@ -192,6 +192,41 @@ fn a_damaged_index_fails_only_reads_of_the_snapshots_that_it_may_cover() {
     }
 }
 
+/// A partly preserved chunk is copied only if the index is full or damaged, and the random histories reach neither state.
+#[test]
+fn a_copy_that_began_before_a_cut_does_not_serve_the_new_snapshot() {
+    let (mut model, old) = with_snapshot();
+    scatter(&mut model, 0, 3, 2);
+    model.ask(write(block(3), 3));
+    model.settle();
+    let delayed_write = std::mem::take(&mut model.replica.log);
+    assert_eq!(delayed_write.len(), 1, "a write to a preserved block passes at once");
+
+    model.replica.chunks.remove(&INDEX_CHUNKS.start);
+    model.keeper.evict_records();
+    model.run(Action::ReadSnapshot { snapshot: old, extent: block(0) });
+    assert_eq!(model.refusals, [Refusal::Corrupt]);
+    model.ask(write(block(1), 4));
+    model.settle();
+    model.sequence();
+    let delayed_copy = std::mem::take(&mut model.replies);
+    assert!(delayed_copy.len() == 1 && model.keeper.copying.contains_key(&0));
+
+    // The new snapshot contains the delayed write, which the copy lacks.
+    model.replica.log = delayed_write;
+    let new = model.begin_cut();
+    for _ in 0..10 {
+        model.commit();
+        model.settle();
+        model.sequence();
+    }
+    assert_eq!(model.snapshots[&new][3 * 8], 3);
+    model.replies = delayed_copy;
+    model.drain();
+    model.delete(old);
+    model.finish();
+}
+
 #[test]
 fn a_repaired_index_is_used_again() {
     let (mut model, snapshot) = with_snapshot();
