@@ -43,7 +43,7 @@ help:
 	echo "make test-vm guests under QEMU and two libvirt daemons, as root; 5 to 10 minutes"
 	echo "make test-package  install, reboot, upgrade and remove the Debian package under systemd, as root; one part: ARGS=fresh-roles"
 	echo "make jepsen  fresh seeds and the standard fault tests, about 90 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
-	echo "make mutants bugs planted on purpose, each with the tests that catch it"
+	echo "make mutants bugs planted on purpose, each with the tests that catch it; about an hour"
 	echo "make upgrade-test  Rust API compatibility, and a rolling upgrade from each release under load"
 	echo "make bench   the tables of docs/results.md, about 90 minutes; all of it short: make bench ARGS=--quick"
 	echo "make bench-NAME  one feature's benchmark; docs/results.md has the names"
