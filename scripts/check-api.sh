@@ -10,7 +10,7 @@
 set -euo pipefail
 
 if [ $# = 0 ]; then
-  for release in 5b81c25 ace16241 3f1e868b; do "$0" $release; done
+  for release in 5b81c25 ace16241 3f1e868b ed793d38; do "$0" $release; done
   exit
 fi
 commit=$1

@@ -6,7 +6,7 @@
 # A scenario is {fresh,upgrade}-{single,roles}. `single` runs tidewater.service, and `roles` runs all other units.
 set -euo pipefail
 
-release=3f1e868b
+release=ed793d38
 binary=${1:?path of the new tidewater binary}
 shift
 [ $# -gt 0 ] || set -- {fresh,upgrade}-{single,roles}

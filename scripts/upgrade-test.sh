@@ -8,7 +8,7 @@ set -euo pipefail
 
 new=${1:?path of the new tidewater binary}
 if [ $# = 1 ]; then
-  for release in a992f4f 5b81c25 ace16241 3f1e868b; do
+  for release in a992f4f 5b81c25 ace16241 3f1e868b ed793d38; do
     echo "from $release"
     "$0" "$new" $release
   done
@@ -69,6 +69,8 @@ has_level_2=false
 if "$old" volume unpin --help >/dev/null 2>&1; then has_level_2=true; fi
 has_encryption=false
 if "$old" backup key --help >/dev/null 2>&1; then has_encryption=true; fi
+has_level_4=false
+if "$old" volume key --help >/dev/null 2>&1; then has_level_4=true; fi
 # If the release already has the current feature level, finalizing does nothing, and a downgrade stays possible.
 raises_level=true
 if $has_level_1 && [ "$("$new" cluster upgrade status -o name)" = finalized ]; then raises_level=false; fi
@@ -99,11 +101,15 @@ $has_level_1 || refused "$new" volume migrate v --to s3,s4,s5
 if $has_level_2; then "$new" volume unpin v >/dev/null; else refused "$new" volume unpin v; fi
 head -c 32 /dev/urandom >"$work/volume.key"
 create_encrypted=("$new" volume create secret --size 1MiB --key-file "$work/volume.key")
-if $raises_level; then refused "${create_encrypted[@]}"; fi
+$has_level_4 || refused "${create_encrypted[@]}"
 "$new" cluster upgrade finalize
 
 "${create_encrypted[@]}" >/dev/null
-if ! "$old" volume key --help >/dev/null 2>&1; then
+if $has_level_4; then
+  "$old" volume export secret "$work/secret.raw" --key-file "$work/volume.key" >/dev/null
+  cmp -n 1M "$work/secret.raw" /dev/zero
+  echo "the release opens an encrypted volume"
+else
   if "$old" volume export --help >/dev/null 2>&1; then refused "$old" volume export secret "$work/secret.raw"; fi
   # A gateway may retry a refused attach instead of exiting.
   timeout -k 2 5 "$old" gateway run --export secret --listen "127.0.0.1:$((base_port + 52))" \
@@ -187,6 +193,16 @@ if $raises_level; then
   start "$new" meta-1
   retry states_agree
   echo "the released meta node refuses the finalized directory"
+  # Earlier releases stop at the directory's format, before they register.
+  if $has_level_4; then
+    halt TERM chunkserver-5
+    start "$old" chunkserver-5
+    retry grep -q 'upgrade it' "$work/chunkserver-5.log"
+    refused wait "${pid_of[chunkserver-5]}"
+    start "$new" chunkserver-5
+    retry "$new" health
+    echo "the finalized cluster refuses the released chunkserver"
+  fi
 else
   replace "$old" meta-1
   retry states_agree

@@ -36,6 +36,9 @@ pub(crate) struct Fleet {
     lost: Mutex<LostReplicas>,
     /// The revision of a few seconds ago. Primaries have had time to report on the records up to it.
     aged: Mutex<Revision>,
+    /// Keeps an older chunkserver from registering between the check of the servers' levels and the commit of a higher
+    /// level. Unlike the other locks, it is taken first and held across awaits.
+    pub(crate) level_change: tokio::sync::RwLock<()>,
 }
 
 impl Fleet {
@@ -46,6 +49,7 @@ impl Fleet {
             registrations: Mutex::default(),
             lost: Mutex::default(),
             aged: Mutex::default(),
+            level_change: tokio::sync::RwLock::default(),
         }
     }
 

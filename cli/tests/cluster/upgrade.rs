@@ -3,6 +3,7 @@
 mod level_1;
 mod level_2;
 mod level_3;
+mod level_4;
 
 use std::{fs, ops::Range, process::Command};
 
@@ -118,7 +119,7 @@ fn released_data_opens_and_new_features_wait_for_finalize() {
     assert_eq!(status["level"], 0, "{status}");
     golden::pin("maintenance", "cluster upgrade status", &status);
     let finalized = run(&cluster, "cluster upgrade finalize").expect_code(0).json();
-    assert_eq!(finalized["level"], 4);
+    assert_eq!(finalized["level"], 5);
     golden::pin("maintenance", "cluster upgrade finalize", &finalized);
     golden::pin("migration", "volume migrate", &run(&cluster, migrate).expect_code(0).json());
     golden::pin("migration", "migration list", &run(&cluster, "migration list").json());

@@ -53,8 +53,10 @@ async fn get_upgrade_status(
     let (mut processes, ()) = tokio::join!(join_all(queries), await_heartbeats(consensus, fleet));
     let (view, now) = (consensus.view(), consensus.now());
     let detector = fleet.detector();
-    for (&id, _) in view.state.servers.iter() {
-        let beat = detector.beat(id).filter(|_| !detector.judge(id, now).is_dead());
+    for (&id, row) in view.state.servers.iter() {
+        // An earlier run may have used another binary.
+        let beat = detector.beat(id).filter(|beat| beat.run == row.run);
+        let beat = beat.filter(|_| !detector.judge(id, now).is_dead());
         let supported_level = beat.map(|beat| beat.older_level.unwrap_or(SUPPORTED));
         processes.push(rpc::ProcessLevel { name: id.to_string(), supported_level });
     }
@@ -67,6 +69,7 @@ async fn finalize_upgrade(
     fleet: &Fleet,
     request: rpc::Empty,
 ) -> Reply<rpc::UpgradeStatus> {
+    let _level = fleet.level_change.write().await;
     let status = get_upgrade_status(consensus, fleet, request).await?;
     if status.level >= SUPPORTED {
         return Ok(status);

@@ -66,7 +66,7 @@ fn snapshots_and_clones_of_level_3_get_single_blocks_after_finalizing() {
     let mut cluster = unpack("3f1e868b", ClusterSpec { metas: 1, ..four_servers(8 << 20) });
     cluster.start_all().unwrap();
     await_output(&cluster, "cluster upgrade status", |status| status["state"] == "ready");
-    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 4);
+    assert_eq!(ok(&cluster, "cluster upgrade finalize")["level"], 5);
     // After a restart, the first heartbeat reply has the new level.
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();
