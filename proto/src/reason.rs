@@ -67,6 +67,8 @@ reasons! {
     StaleDirectory = "stale-directory",
     /// The chunkserver is running from another copy of its data directory.
     DuplicateDirectory = "duplicate-directory",
+    /// Only the chunkserver's own host can use its address, but the cluster spans hosts.
+    LocalAddress = "local-address",
     /// The meta node has lost Raft entries that it had acknowledged.
     LostEntries = "lost-entries",
     /// The volume is encrypted, and the client has no key.

@@ -5,7 +5,7 @@ use tidewater_chunkserver::{
     store::{OpenError, device::DeviceOpenError, disk::DiskError, verify::VerifyError},
 };
 use tidewater_meta::{ImageError, MetaError, StoreError};
-use tidewater_proto::lineage;
+use tidewater_proto::{lineage, reason::Reason};
 
 use crate::failure::{Code, FREE_ADDRESS, Failure};
 
@@ -26,6 +26,10 @@ const REGISTRATION_REJECTED: &str = "point `meta` at the initialised cluster tha
 const STALE_DIRECTORY: &str = "use the server's latest directory, or start as a new server with empty data and \
                                device directories; if this copy is all that is left, see --accept-stale-directory";
 
+const LOCAL_ADDRESS: &str = "set `listen` and `shard-listen` (--listen, --shard-listen) to an address of this \
+                             machine that other hosts can reach, or listen on 0.0.0.0 and set `advertise` \
+                             (--advertise) to that address";
+
 fn refused(error: impl Into<anyhow::Error>, (code, hint): (Code, &str)) -> Failure {
     Failure::new(code, format!("{:#}", error.into())).hint(hint)
 }
@@ -37,6 +41,9 @@ impl From<ServerError> for Failure {
             ServerError::Store(error) => error.into(),
             ServerError::Register(error) if lineage::is_refusal(&error) => {
                 refused(error, (Code::Conflict, STALE_DIRECTORY))
+            }
+            ServerError::Register(error) if error.reason() == Reason::LocalAddress => {
+                Self::new(Code::Usage, format!("registration refused: {error}")).hint(LOCAL_ADDRESS)
             }
             ServerError::Register(error) => {
                 let failure = Self::from(error);
