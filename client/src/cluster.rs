@@ -7,6 +7,7 @@ mod erasure;
 pub(crate) mod error;
 mod failover;
 mod flatten;
+mod force;
 pub(crate) mod handover;
 mod health;
 mod import;

@@ -31,16 +31,26 @@ pub(crate) struct ConfirmArgs {
 impl ConfirmArgs {
     /// Requires the volume name, either from `--confirm` or typed at a terminal.
     pub(crate) fn confirm(&self, question: &str, volume: &str) -> Result<(), Failure> {
-        let hint = format!("--confirm {volume} confirms without a terminal; --yes is not enough");
+        self.confirm_as(question, "volume", volume)
+    }
+
+    /// Like [`Self::confirm`], for the name of another `kind` of object.
+    pub(crate) fn confirm_as(
+        &self,
+        question: &str,
+        kind: &str,
+        object: &str,
+    ) -> Result<(), Failure> {
+        let hint = format!("--confirm {object} confirms without a terminal; --yes is not enough");
         let named = match &self.confirm {
             Some(name) => Some(name.clone()),
-            None => ask(&format!("{question} Type the volume name to confirm: "))?,
+            None => ask(&format!("{question} Type the {kind} name to confirm: "))?,
         };
         match named {
-            Some(name) if name == volume => Ok(()),
+            Some(name) if name == object => Ok(()),
             Some(_) => Err(declined(
                 question,
-                &format!("the name does not match {volume}; nothing was changed"),
+                &format!("the name does not match {object}; nothing was changed"),
             )),
             None => Err(declined(question, &hint)),
         }

@@ -1,5 +1,7 @@
 //! `tidewater segment`: placed segments, their replicas and their primaries.
 
+mod force;
+
 use std::collections::BTreeSet;
 
 use clap::Subcommand;
@@ -7,12 +9,7 @@ use serde::Serialize;
 use tidewater_proto::{record::SegmentRecord, rpc};
 
 use super::{ServerArg, node, volume};
-use crate::{
-    commands::{ConfirmArgs, Context},
-    failure::Failure,
-    output::item,
-    server::host_name,
-};
+use crate::{commands::Context, failure::Failure, output::item, server::host_name};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -31,30 +28,12 @@ pub(crate) enum Verb {
         #[arg(long)]
         to: ServerArg,
     },
-    /// Recover a segment from one replica after the others are permanently lost
+    /// Recover segments from one replica after the others are permanently lost
     ///
-    /// Writes held only by the other replicas are lost, even if their servers return. The kept replica is
-    /// then copied to other servers.
-    Force {
-        /// Volume name
-        volume: String,
-        /// Segment index
-        index: u32,
-        /// Chunkserver whose replica is kept, such as s3
-        #[arg(long)]
-        keep: ServerArg,
-        /// Reason to record in the audit log
-        #[arg(long)]
-        reason: String,
-        /// Accept the loss of writes held only by the other replicas
-        #[arg(long, required = true)]
-        accept_data_loss: bool,
-        /// Allow keeping a partly lost replica if no other member remains
-        #[arg(long)]
-        damaged: bool,
-        #[command(flatten)]
-        confirmation: ConfirmArgs,
-    },
+    /// Takes one segment, or the blocked segments of a volume or of a lost chunkserver, and reports for each whether
+    /// writes may be lost. The other replicas are deleted, even if their servers return. The kept replica is then
+    /// copied to other servers.
+    Force(force::Args),
 }
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
@@ -70,27 +49,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             let segment = context.cluster.move_primary(request).await?;
             context.output.one(&SegmentView::from(&segment))
         }
-        Verb::Force {
-            volume: name,
-            index,
-            keep,
-            reason,
-            accept_data_loss: _,
-            damaged,
-            confirmation,
-        } => {
-            let volume = volume::get(context, &name).await?.id;
-            let question = format!(
-                "Keep only the replica of {name} segment {index} on s{}? Writes it lacks will be lost.",
-                keep.0
-            );
-            confirmation.confirm(&question, &name)?;
-            let (keep_server, actor) = (keep.0, actor());
-            let request =
-                rpc::ForceSegmentRequest { volume, index, keep_server, actor, reason, damaged };
-            let segment = context.cluster.force_segment(request).await?;
-            context.output.one(&SegmentView::from(&segment))
-        }
+        Verb::Force(args) => force::run(context, args).await,
     }
 }
 

@@ -28,6 +28,7 @@ mod failover;
 mod fairness;
 mod fencing;
 mod fio;
+mod force;
 mod fragments;
 mod full;
 mod full_mount;

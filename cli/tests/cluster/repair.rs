@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidewater_cli::{
-    harness::{Cluster, ClusterSpec, Daemon, wait_until},
+    harness::{Cluster, ClusterSpec, Daemon},
     nbd_client::NbdClient,
 };
 use tidewater_proto::rpc;
@@ -14,6 +14,7 @@ use crate::{
     operations::{FORCE, section},
     scene::{HEAL_LIMIT, Scene, VOLUME, four_servers, keep_serving, move_primary, three_servers},
     shell::Shell,
+    telemetry::await_output,
 };
 
 const VOLUME_BYTES: u64 = 64 << 20;
@@ -110,21 +111,17 @@ fn a_segment_whose_other_replicas_are_gone_continues_from_one_by_force() {
     let (mut cluster, volume, mut nbd) = start(three_servers(SEGMENT_BYTES));
     let mut shell = Shell::new(cluster.directory());
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
-    let kept = cluster.server_run(Daemon::Chunkserver(1)).expect("up").server;
-    let commands = section(FORCE).join("\n");
-    let force = |index: u64| {
-        let ours = commands.replace("prod/db-01 0", &format!("prod/db-01 {index}"));
-        shell.code_of(&ours.replace("prod/db-01", VOLUME).replace("s2", &format!("s{kept}")))
-    };
-    assert_ne!(force(0), Some(0), "force must fail while all replicas are alive");
-    let gone = [Daemon::Chunkserver(0), Daemon::Chunkserver(2)];
+    let daemon = |server| cluster.daemon_of(server).expect("answered").expect("of this cluster");
+    let gone = [1, 3].map(daemon);
+    let commands: Vec<_> = section(FORCE).iter().map(|c| c.replace("prod/db-01", VOLUME)).collect();
+    let single = commands.iter().find(|c| c.contains("--keep")).expect("in the guide");
+    assert_eq!(shell.code_of(single), Some(4), "force must fail while all replicas are alive");
     cluster.kill_together(&gone).expect("killed");
-    for index in 0..VOLUME_BYTES / SEGMENT_BYTES {
-        wait_until("the segment to go on", HEAL_LIMIT, || match force(index) {
-            Some(0) => Ok(()),
-            other => Err(format!("exit code {other:?}")),
-        })
-        .unwrap_or_else(|error| panic!("{error}\n{}", shell.printed()));
+    await_output(&cluster, "segment force v --dry-run", |plan| {
+        plan["items"].as_array().is_some_and(|all| all.len() as u64 == VOLUME_BYTES / SEGMENT_BYTES)
+    });
+    for command in &commands {
+        shell.run(command);
     }
     crate::transcript::assert_current(&[FORCE], &shell.printed());
     check(&mut nbd, 1);
@@ -273,7 +270,7 @@ fn a_paused_secondary_and_a_paused_leader_do_not_stop_io() {
     check_replicas(&cluster, volume, server, &mut nbd, 2);
 }
 
-/// One server leaves the set, another dies, and the first comes back: what was written between is on the third alone.
+/// One server leaves the set, and another dies: what was written between is on the third alone.
 #[test]
 fn an_operator_cannot_keep_a_replica_that_is_behind_a_live_one() {
     let spec =
@@ -301,7 +298,7 @@ fn an_operator_cannot_keep_a_replica_that_is_behind_a_live_one() {
         _ => Ok(()),
     };
     cluster.await_condition("another primary", HEAL_LIMIT, is_dead).expect("found dead");
-    cluster.restart(daemons[place(behind)]).expect("back");
+    // If `behind` came back, the set would recover by itself. `meta/tests/cluster/force.rs` covers that case.
 
     let endpoints = cluster.endpoints().join(",");
     let keep = |server: u64| {

@@ -1,6 +1,7 @@
 //! Meta nodes in one process, on loopback, with real directories.
 
 mod fake_server;
+mod force;
 mod nodes;
 
 use std::{
@@ -237,6 +238,32 @@ async fn a_segment_whose_last_member_lives_and_has_lost_its_replica_continues_fr
     let forced = client.force_segment(keep(away.id)).await.expect("the only one").into_inner();
     let members: Vec<_> = forced.members.iter().map(|m| m.server).collect();
     assert_eq!(members, [away.id], "{forced:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_loopback_address_is_refused_once_a_server_runs_on_another_host() {
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(0);
+    let on = |id, host: &str| rpc::RegisterServerRequest {
+        host_addresses: vec!["127.0.0.1".to_owned(), host.to_owned()],
+        ..registration(id, 100 + id)
+    };
+    // The meta node never dials these addresses.
+    let shared = |id, host| rpc::RegisterServerRequest {
+        shards: vec![format!("{host}:7411")],
+        ..on(id, host)
+    };
+    client.register_server(on(1, "198.51.100.1")).await.expect("one machine");
+    client.register_server(shared(2, "198.51.100.2")).await.expect("a usable address");
+    let running = rpc::RegisterServerRequest { server: 2, ..shared(2, "198.51.100.2") };
+    client.register_server(running).await.expect("running");
+
+    let refused = client.register_server(on(3, "198.51.100.3")).await.expect_err("another host");
+    let refused = tidewater_proto::meta_client::MetaError::from(&refused);
+    assert_eq!(refused.reason(), tidewater_proto::reason::Reason::LocalAddress);
+    assert!(refused.message.contains("s2 at 198.51.100.2"), "{refused}");
+    let known = rpc::RegisterServerRequest { server: 1, ..on(1, "198.51.100.1") };
+    client.register_server(known).await.expect("already registered");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -614,9 +641,11 @@ async fn a_cluster_restored_from_a_backup_goes_beyond_all_that_its_servers_know(
             cluster: uuid.clone(),
             ..registration(server, run)
         };
-        let older = rpc::RegisterServerRequest { supported_level: 3, ..again.clone() };
-        let refused = client.register_server(older).await.expect_err("below level 4");
-        assert!(refused.message().contains("upgrade it"), "{refused}");
+        for supported_level in [3, 4] {
+            let older = rpc::RegisterServerRequest { supported_level, ..again.clone() };
+            let refused = client.register_server(older).await.expect_err("below level 5");
+            assert!(refused.message().contains("upgrade it"), "{refused}");
+        }
         let reply = client.register_server(again).await.expect("register").into_inner();
         assert!(reply.report_copies);
         let restoring = cluster.status(1).await.restore.expect("restoring");
