@@ -216,9 +216,10 @@ const SLOW_SERVER: usize = 0;
 /// Maximum shards per server. Odd seeds use two, even seeds one.
 const SHARDS_MAX: u64 = 2;
 
-/// Erasure coding needs one more server, on which a lost fragment is rebuilt.
+/// Erasure coding needs one more server, on which a lost fragment is rebuilt. With lasting faults, the fifth server is
+/// a spare for every segment, even if both ends of a broken link are given up.
 fn chunkservers(nemesis: Nemesis) -> usize {
-    CHUNKSERVERS + usize::from(nemesis.codes())
+    CHUNKSERVERS + usize::from(nemesis.codes() || nemesis == Nemesis::Lasting)
 }
 
 fn servers(nemesis: Nemesis) -> impl Iterator<Item = Daemon> {

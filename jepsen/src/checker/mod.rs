@@ -16,6 +16,7 @@
 //! | [`bounded`] | INV-BOUND: no process exceeds the memory limit |
 //! | [`modelled`] | management commands do what a model predicts, and leave nothing behind |
 //! | [`reported`] | health names the volume and the server of a request that has waited for 10 s |
+//! | `resumed` | I/O resumes within 15 s of a lasting network fault, and then stays steady |
 //! | `steady` | INV-LOAD: load alone changes no replica set |
 //! | [`progress`] | nothing is stuck: operations end, and the cluster heals |
 //!
@@ -35,6 +36,7 @@ mod modelled;
 mod owned;
 mod progress;
 mod reported;
+mod resumed;
 mod search;
 mod shrink;
 mod single_primary;
@@ -265,7 +267,7 @@ impl fmt::Display for Rank {
     }
 }
 
-/// The names under which [`judge`] gives verdicts. Those of [`reported`] and `steady` are part of `progress`.
+/// The names under which [`judge`] gives verdicts. Those of [`reported`], `resumed` and `steady` are part of `progress`.
 pub const CHECKERS: [&str; 14] = [
     "linearizable",
     "durable",
@@ -302,8 +304,8 @@ pub fn judge(events: &[Event], longest: Duration) -> Vec<(&'static str, Verdict)
         }
         (verdict, Verdict::Valid) | (_, verdict) => verdict,
     };
-    let liveness =
-        merge(merge(progress(events, longest), reported(events)), steady::steady(events));
+    let further = [reported(events), resumed::resumed(events), steady::steady(events)];
+    let liveness = further.into_iter().fold(progress(events, longest), merge);
     verdicts.push(("progress", liveness));
     if has(Op::State) {
         verdicts.push(("agreed", agreed(events)));

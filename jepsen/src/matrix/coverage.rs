@@ -42,12 +42,12 @@ pub(super) fn rank(sum: &Tally, decisions: DecisionsOf) -> Rank {
     }
 }
 
-/// Every fault kind that the runs can inject, whether or not they got to it. The faults of `links` and `sick-disks`
-/// last too long to have a minimum.
+/// Every fault kind that the runs can inject, whether or not they got to it. The faults of `links`, `sick-disks` and
+/// `lasting` take too long to have a minimum.
 fn kinds() -> BTreeSet<&'static str> {
-    let runs = RUNS
-        .iter()
-        .filter(|(_, nemesis, _)| !matches!(nemesis, Nemesis::Links | Nemesis::SickDisks));
+    let runs = RUNS.iter().filter(|(_, nemesis, _)| {
+        !matches!(nemesis, Nemesis::Links | Nemesis::SickDisks | Nemesis::Lasting)
+    });
     runs.flat_map(|(_, nemesis, _)| nemesis.kinds(Reach::ALL)).collect()
 }
 

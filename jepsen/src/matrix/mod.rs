@@ -34,24 +34,24 @@ const OUTPUT_FILE: &str = "said.txt";
 const RESULTS_FILE: &str = "results.txt";
 
 /// Each run with its part of the time, per mille.
-const RUNS: [(Workload, Nemesis, u32); 24] = [
-    (Workload::Registers, Nemesis::Everything, 50),
+const RUNS: [(Workload, Nemesis, u32); 25] = [
+    (Workload::Registers, Nemesis::Everything, 45),
     (Workload::Shared, Nemesis::Everything, 35),
-    (Workload::Sectors, Nemesis::Everything, 50),
-    (Workload::Takeover, Nemesis::Everything, 50),
-    (Workload::Append, Nemesis::Everything, 50),
-    (Workload::Flush, Nemesis::Everything, 50),
+    (Workload::Sectors, Nemesis::Everything, 45),
+    (Workload::Takeover, Nemesis::Everything, 45),
+    (Workload::Append, Nemesis::Everything, 45),
+    (Workload::Flush, Nemesis::Everything, 45),
     (Workload::Reshape, Nemesis::Everything, 35),
-    (Workload::Gateway, Nemesis::Everything, 50),
-    (Workload::Gateways, Nemesis::Everything, 50),
-    (Workload::Handover, Nemesis::Everything, 50),
-    (Workload::Database, Nemesis::Everything, 50),
-    (Workload::Filesystem, Nemesis::Everything, 50),
+    (Workload::Gateway, Nemesis::Everything, 45),
+    (Workload::Gateways, Nemesis::Everything, 45),
+    (Workload::Handover, Nemesis::Everything, 45),
+    (Workload::Database, Nemesis::Everything, 45),
+    (Workload::Filesystem, Nemesis::Everything, 45),
     (Workload::Handover, Nemesis::LongPauses, 50),
     (Workload::Flush, Nemesis::PowerCutAll, 20),
     (Workload::Registers, Nemesis::WrongWrites, 25),
     (Workload::Registers, Nemesis::WrongRows, 25),
-    (Workload::Reshape, Nemesis::Rot, 85),
+    (Workload::Reshape, Nemesis::Rot, 80),
     (Workload::Registers, Nemesis::Members, 65),
     (Workload::Shared, Nemesis::CutChunkserver, 20),
     (Workload::Management, Nemesis::Everything, 40),
@@ -59,6 +59,7 @@ const RUNS: [(Workload, Nemesis, u32); 24] = [
     (Workload::Gateways, Nemesis::Links, 25),
     (Workload::Reshape, Nemesis::SickDisks, 30),
     (Workload::Registers, Nemesis::Saturation, 20),
+    (Workload::Gateway, Nemesis::Lasting, 55),
 ];
 
 /// The standard runs.

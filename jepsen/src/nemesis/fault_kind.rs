@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 
 use rustix::io::Errno;
 
-use super::{clocks::Clock, migrations};
+use super::{clocks::Clock, lasting::HostFault, migrations};
 use crate::{
     disk::{Access, Class, Effect, Keep, Rule},
     net::Wire,
@@ -68,6 +68,8 @@ pub enum Harm {
     CutDataLinks,
     /// Drops large packets between the target and one chunkserver, or between a chunkserver and all its peers.
     DropLarge,
+    /// Breaks the network of one host for so long that I/O must resume meanwhile.
+    Lasting(HostFault),
 }
 
 /// A kind of disk fault.
@@ -138,7 +140,7 @@ const WRONG_READS: u32 = 10;
 const WRONG_WRITES: u32 = 10;
 
 /// Names of the fault kinds. A fault's description starts with its name.
-pub(crate) const KINDS: [&str; 43] = [
+pub(crate) const KINDS: [&str; 48] = [
     "kill",
     "pause",
     "cut in two",
@@ -181,6 +183,11 @@ pub(crate) const KINDS: [&str; 43] = [
     "hung device reads",
     "failing device writes",
     "full host disk",
+    "lasting closed ports",
+    "lasting blocked dialling",
+    "lasting cut link",
+    "lasting loss of large packets",
+    "lasting packet loss",
     migrations::KIND,
 ];
 
@@ -219,7 +226,8 @@ impl Harm {
             | Self::Loss(_)
             | Self::Slow(_)
             | Self::Stall
-            | Self::Reset => true,
+            | Self::Reset
+            | Self::Lasting(_) => true,
             _ => self.is_on_links() || self.wire().is_some(),
         }
     }
@@ -245,7 +253,7 @@ impl Harm {
             | Self::Deaf
             | Self::Mute => Some(Self::Stall),
             Self::Loss(_) => Some(Self::Reset),
-            Self::Duplicate(_) | Self::Reorder(_) => None,
+            Self::Duplicate(_) | Self::Reorder(_) | Self::Lasting(_) => None,
             other => (!other.is_on_links()).then_some(other),
         }
     }
@@ -314,6 +322,7 @@ impl Harm {
             | Self::NewDisk
             | Self::Drain
             | Self::Restart
+            | Self::Lasting(_)
             | Self::Disk(
                 DiskHarm::DeviceReadError(_)
                 | DiskHarm::DeviceReadHung(_)
@@ -411,6 +420,7 @@ impl fmt::Display for Harm {
             Self::Drain => f.write_str("drain"),
             Self::Restart => f.write_str("restart"),
             Self::Disk(harm) => harm.fmt(f),
+            Self::Lasting(fault) => fault.fmt(f),
             Self::Rot(class) => write!(f, "rot in {class} at"),
         }
     }

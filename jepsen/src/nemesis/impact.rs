@@ -64,10 +64,10 @@ impl Bite {
 }
 
 /// A client's operation in time.
-struct Span {
-    from: u64,
-    until: u64,
-    good: bool,
+pub(crate) struct Span {
+    pub(crate) from: u64,
+    pub(crate) until: u64,
+    pub(crate) good: bool,
 }
 
 /// Computes the impact of every fault in a history.
@@ -181,7 +181,8 @@ fn slow_ns(spans: &[Span]) -> u64 {
     (median * SLOW_TIMES).max(SLOW_NS_MIN)
 }
 
-fn spans(events: &[Event]) -> Vec<Span> {
+/// The completed operations of the clients, except those that may take long.
+pub(crate) fn spans(events: &[Event]) -> Vec<Span> {
     let mut open: BTreeMap<u64, u64> = BTreeMap::new();
     let mut spans = Vec::new();
     let takes_its_time = |event: &&Event| matches!(event.op, Op::Attach | Op::Audit);

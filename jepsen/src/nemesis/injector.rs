@@ -284,6 +284,10 @@ impl<'c, 'a> Injector<'c, 'a> {
                 *hits = daemons.iter().map(|daemon| self.drain(*daemon)).sum();
             }
             (Harm::Restart, _) => *hits = self.stop_and_start(daemons)?,
+            (Harm::Lasting(broken), Some(net)) => {
+                *hits = self.happened(net, fault.harm)?;
+                broken.inject(self.cluster, net, daemons, fault.pick)?;
+            }
             (harm, Some(net)) => {
                 *hits = self.happened(net, harm)?;
                 self.cut(net, fault, daemons)?;

@@ -20,6 +20,8 @@ const LONG_MS: std::ops::Range<u64> = 12_000..36_000;
 const SICK_MS: std::ops::Range<u64> = 4_000..8_000;
 /// Duration of a fault without a workaround, which must last until health reports stuck requests.
 const STUCK: Duration = Duration::from_secs(16);
+/// Duration of a lasting fault: 15 s in which I/O must resume, and 10 s in which it must stay steady.
+const LASTING_MS: std::ops::Range<u64> = 25_000..26_000;
 /// Divisor for the duration of faults that take effect immediately.
 const SHORTER: u32 = 3;
 /// Quiet period between faults.
@@ -56,6 +58,7 @@ pub fn plan(nemesis: Nemesis, reach: Reach, seed: u64, length: Duration) -> Vec<
         // The sick disks' faults take effect at once, which shortens them.
         Nemesis::LongPauses | Nemesis::SickDisks => LONG_MS,
         Nemesis::Links => SICK_MS,
+        Nemesis::Lasting => LASTING_MS,
         _ => LAST_MS,
     };
     let plan =

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use super::{
     fault_kind::{DiskHarm, Harm, On, kind},
+    lasting::HostFault,
     migrations,
 };
 use crate::disk::{Class, Keep};
@@ -98,6 +99,8 @@ pub enum Nemesis {
     SickDisks,
     /// Heavy writes over narrow links, on servers of unequal size; no replica may leave its set
     Saturation,
+    /// A fault by port, direction, link, packet size or loss that stays on one host of five; I/O must resume meanwhile
+    Lasting,
 }
 
 type Menu = &'static [(Harm, On)];
@@ -192,6 +195,20 @@ const MEMBERS: Menu = &[
     (Harm::NewDisk, On::Meta),
     (Harm::Drain, On::Chunkserver),
     (Harm::Restart, On::Next),
+];
+const LASTING: Menu = &[
+    (Harm::Lasting(HostFault::ClosedPorts), On::Chunkserver),
+    (Harm::Lasting(HostFault::ClosedPorts), On::Rack),
+    (Harm::Lasting(HostFault::ClosedPorts), On::Leader),
+    (Harm::Lasting(HostFault::CannotDial), On::Chunkserver),
+    (Harm::Lasting(HostFault::CannotDial), On::Rack),
+    (Harm::Lasting(HostFault::CannotDial), On::Leader),
+    (Harm::Lasting(HostFault::CutLink), On::Chunkserver),
+    (Harm::Lasting(HostFault::CutLink), On::Leader),
+    (Harm::Lasting(HostFault::LargePackets), On::Rack),
+    (Harm::Lasting(HostFault::LargePackets), On::Chunkserver),
+    (Harm::Lasting(HostFault::Loss), On::Rack),
+    (Harm::Lasting(HostFault::Loss), On::Chunkserver),
 ];
 const MIXED: Menu = &[
     (Harm::Kill, On::Chunkserver),
@@ -460,6 +477,7 @@ impl Nemesis {
                 (Disk(DiskHarm::HostFull), Chunkserver),
             ],
             Self::Saturation => &[(Slow(40_000), On::Chunkservers)],
+            Self::Lasting => LASTING,
             Self::Members => MEMBERS,
             Self::Rolling => &[(Harm::Restart, On::Next)],
             Self::Disks => DISKS,

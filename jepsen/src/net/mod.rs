@@ -238,6 +238,18 @@ impl Net {
         self.change(place.into(), |rules| rules.small_only.extend(others.map(|host| host.address)))
     }
 
+    /// Like [`Net::block`], but only for these TCP ports of `place`. Connections that `place` dials keep working.
+    pub(crate) fn block_ports(
+        &self,
+        place: impl Into<Place>,
+        others: impl IntoIterator<Item = impl Into<Place>>,
+        ports: &[u16],
+    ) -> Result<(), NetError> {
+        let others = others.into_iter().filter_map(|other| self.hosts.get(&other.into()));
+        let closed = others.flat_map(|host| ports.iter().map(|&port| (host.address, port)));
+        self.change(place.into(), |rules| rules.closed.extend(closed))
+    }
+
     /// Drops `percent` of the packets to `place`.
     ///
     /// # Errors

@@ -10,6 +10,8 @@ pub(super) struct Rules {
     pub(super) deaf_to: BTreeSet<Ipv4Addr>,
     /// Source addresses whose large packets are dropped.
     pub(super) small_only: BTreeSet<Ipv4Addr>,
+    /// Source addresses, each with a TCP port to which its packets are dropped.
+    pub(super) closed: BTreeSet<(Ipv4Addr, u16)>,
     /// Percentage of the remaining packets to drop.
     pub(super) loss_percent: u8,
 }
@@ -28,6 +30,10 @@ impl Rules {
         }
         for from in &self.small_only {
             text.extend(["    ip saddr ", &from.to_string(), " meta length > 1200 counter drop\n"]);
+        }
+        for (from, port) in &self.closed {
+            text.extend(["    ip saddr ", &from.to_string(), " tcp dport ", &port.to_string()]);
+            text += " counter drop\n";
         }
         // Use the random comparison only where both outcomes are possible.
         match self.loss_percent {
