@@ -30,6 +30,7 @@ pub(crate) fn record(servers: &[u64]) -> SegmentRecord {
         members,
         learners: Vec::new(),
         aside: Vec::new(),
+        recovery: tidewater_proto::recovery::Recovery::default(),
         former: Vec::new(),
         retired: Vec::new(),
         durability: Durability::Sync,
@@ -43,6 +44,18 @@ pub(crate) fn member(id: u64) -> Member {
     Member { replica: ReplicaId(id), server: ServerId(id), fresh: false }
 }
 
+/// A report of an empty log for each absent replica, which serves for both sides of its comparison.
+pub(crate) fn empty_logs(record: &SegmentRecord) -> Vec<tidewater_proto::rpc::LogReport> {
+    let report = |absent: &tidewater_proto::recovery::Absent| tidewater_proto::rpc::LogReport {
+        volume: record.segment.volume.0,
+        index: record.segment.index,
+        replica: absent.replica.0,
+        epoch: absent.epoch.0,
+        ..Default::default()
+    };
+    record.recovery.absent.iter().map(report).collect()
+}
+
 /// Segment of the first volume.
 pub(crate) fn segment(index: u32) -> SegmentId {
     SegmentId { volume: VolumeId(1), index }
@@ -51,6 +64,7 @@ pub(crate) fn segment(index: u32) -> SegmentId {
 /// A first registration, or a restart with another `run`.
 pub(crate) fn register(id: u64, run: u64) -> RegisterServer {
     RegisterServer {
+        is_unverified: false,
         server: None,
         store: format!("store-{id}"),
         run: RunId(run),

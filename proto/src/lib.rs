@@ -6,6 +6,7 @@
 //! | [`geometry`] | block, chunk and segment sizes; extents |
 //! | [`checksum`] | per-block xxh3-64 checksums |
 //! | [`record`] | a segment's replica-set configuration, as stored in Raft |
+//! | [`recovery`] | the recovery of a replica set from one member |
 //! | [`snapshot`] | the snapshots and the origin of a segment |
 //! | [`erasure`] | the erasure-coded bases of a segment, and reports about them |
 //! | [`limits`] | the ranges and spellings of a volume's limits |
@@ -43,6 +44,7 @@ pub mod net;
 pub mod numeric;
 pub mod reason;
 pub mod record;
+pub mod recovery;
 #[doc(hidden)]
 pub mod resources;
 pub mod rocks_log;

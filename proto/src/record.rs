@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     erasure::Coding,
     ids::{Epoch, Position, ReplicaId, Revision, RunId, SegmentId, ServerId, Token},
+    recovery::Recovery,
     snapshot::SnapshotSet,
 };
 
@@ -60,7 +61,7 @@ pub struct SegmentRecord {
     pub former: Vec<Member>,
     /// Permanently removed replicas and fragments, which their servers must delete.
     pub retired: Vec<Member>,
-    /// The set never shrinks below this many members.
+    /// The set shrinks below this many members only if one is lost, or to recover.
     pub floor: u8,
     /// Replication factor the set should have.
     pub replicas: u8,
@@ -74,6 +75,9 @@ pub struct SegmentRecord {
     /// The segment's erasure-coding policy and bases.
     #[serde(default, skip_serializing_if = "Coding::is_empty")]
     pub coding: Coding,
+    /// The state of recoveries from one member.
+    #[serde(default, skip_serializing_if = "Recovery::is_empty")]
+    pub recovery: Recovery,
 }
 
 impl SegmentRecord {
@@ -114,6 +118,20 @@ impl SegmentRecord {
     /// Returns whether a forced recovery from a damaged replica is pending.
     pub fn is_salvaged(&self) -> bool {
         self.active == Some(SALVAGED)
+    }
+
+    /// Returns whether the set continues from one member, and refuses requests until a learner has been promoted.
+    pub fn is_recovering(&self) -> bool {
+        self.recovery.holds_requests
+    }
+
+    /// Returns whether `replica` is a member that is known to hold every acknowledged write.
+    pub fn is_current(&self, replica: ReplicaId) -> bool {
+        // A restore of the metadata infers the members, and leaves them neither fresh nor active.
+        let is_inferred = |member: &Member| self.active.is_none() && !member.fresh;
+        self.member(replica).is_some_and(|member| !is_inferred(member))
+            && !self.is_forced()
+            && self.recovery.unproven.iter().all(|unproven| unproven.replica != replica)
     }
 
     /// Returns whether the primary has reported the current epoch active, with any token, and so can accept
@@ -243,5 +261,11 @@ pub enum SetChange {
         /// `keep` is the only member and is missing data; recover from the remainder.
         #[serde(default)]
         damaged: bool,
+    },
+    /// Continue from one current member, which refuses requests until the set is back at its floor. The other members
+    /// become absent replicas. Requires feature level 5, and raises the epoch.
+    Recover {
+        /// The member that leads from now on.
+        keep: ReplicaId,
     },
 }

@@ -72,6 +72,12 @@ impl Activation {
         timing.unanswered(self.others[&member], progress_at, now)
     }
 
+    /// The members whose replies are overdue by half the failure timeout.
+    pub(super) fn late_members(&self, timing: &Timing, now: Time) -> Vec<ReplicaId> {
+        let is_late = |&member: &ReplicaId| self.silence(member, timing, now) >= timing.silence / 2;
+        self.awaited().filter(is_late).collect()
+    }
+
     pub(super) fn refused(&mut self, peer: ReplicaId) {
         if let Some(heard) = self.others.get_mut(&peer) {
             *heard = Time::default();

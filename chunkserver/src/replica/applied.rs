@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use tidewater_proto::{
     coded::CodedMap,
     entry::Entry,
-    ids::{OpId, Position, Sequence, SessionId, Token},
+    ids::{Epoch, OpId, Position, Sequence, SessionId, Token},
     inherited::InheritedMap,
     peer::{AppliedSession, Past},
 };
@@ -87,6 +87,12 @@ impl Applied {
     pub(crate) fn contains(&self, at: Position) -> bool {
         let first = self.epochs.iter().rev().find(|first| first.sequence <= at.sequence);
         first.is_some_and(|first| first.epoch == at.epoch)
+    }
+
+    /// The last sequence before `epoch`, once an entry of that epoch or a later one has been applied.
+    pub(crate) fn end_before(&self, epoch: Epoch) -> Option<Sequence> {
+        let first = self.epochs.iter().find(|first| first.epoch >= epoch)?;
+        Some(Sequence(first.sequence.0.saturating_sub(1)))
     }
 
     /// Looks up whether `op` has been applied.

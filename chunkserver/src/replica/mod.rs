@@ -26,6 +26,7 @@ mod inheritance;
 mod lease;
 mod log;
 mod quiescence;
+mod recovery;
 mod requests;
 mod serving;
 mod time;
@@ -214,6 +215,8 @@ struct RecordView {
     replicas: usize,
     durability: Durability,
     active: Option<(Epoch, Token)>,
+    /// The set is below its floor, and refuses requests (rule 11).
+    is_recovering: bool,
     /// The newest snapshot that includes the segment.
     snapshot: Option<u64>,
     /// The segment belongs or belonged to a clone.
@@ -239,6 +242,7 @@ impl From<&SegmentRecord> for RecordView {
             replicas: r.replicas.into(),
             durability: r.durability,
             active: r.active,
+            is_recovering: r.is_recovering(),
             snapshot: r.snapshots.live.last().copied(),
             has_origin: r.snapshots.origin != Origin::Empty,
             ready_bases: ready.map(|base| (base.id, base.epoch)).collect(),
@@ -484,6 +488,15 @@ impl<P: Clone> Replica<P> {
         }
     }
 
+    /// The members for which this primary has been waiting for half the failure timeout.
+    pub(crate) fn late_members(&self, now: Time) -> Vec<ReplicaId> {
+        match &self.role {
+            Role::Serving(s) => s.late_members(&self.timing, now),
+            Role::Activating(a) => a.late_members(&self.timing, now),
+            Role::Idle | Role::Following(_) => Vec::new(),
+        }
+    }
+
     /// Takes a record that differs from the current one only in its snapshots, without the leases and probes of
     /// [`Event::Configure`]. A cut changes every record of a volume while writes are held. Returns false, and
     /// does nothing, if the record has other changes.
@@ -513,6 +526,7 @@ impl<P: Clone> Replica<P> {
         if self.record.as_ref().is_some_and(|known| record.revision < known.revision) {
             return;
         }
+        let was_recovering = self.is_recovering();
         self.take_record(record, out);
         if record.epoch < self.promised {
             return;
@@ -520,6 +534,9 @@ impl<P: Clone> Replica<P> {
         let newer = record.epoch > self.promised;
         if newer {
             self.promise(record.epoch, record.token, out);
+        }
+        if record.is_recovering() && !was_recovering {
+            self.begin_recovery(out);
         }
         let leads = record.primary == self.id && record.primary_run == self.run;
         let takes_part = record.member(self.id).is_some()

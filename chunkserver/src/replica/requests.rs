@@ -159,6 +159,9 @@ impl<P: Clone> Replica<P> {
         let Role::Serving(serving) = &self.role else {
             return Err(if self.leads() { Refusal::Busy } else { route() });
         };
+        if self.is_recovering() {
+            return Err(Refusal::Busy);
+        }
         if !serving.is_active(self.commit) {
             return Err(Refusal::Busy);
         }
@@ -319,11 +322,13 @@ impl<P: Clone> Replica<P> {
 
     fn sequence(&mut self, now: Time, write: PendingWrite<P>, out: &mut Vec<Effect<P>>) {
         let PendingWrite { id, op, lowest_open, epoch, token, change, fresh, .. } = write;
+        let is_recovering = self.is_recovering();
         let sequence = self.log.last().sequence.next();
         let Role::Serving(serving) = &mut self.role else { return };
         // Rule 2: every caller has just validated the write, however long it had waited.
         assert_eq!(epoch, serving.epoch, "INV-EPOCH: a write is sequenced in its own epoch");
         assert_eq!(token, serving.token, "INV-FENCE: a sequenced write has the current token");
+        assert!(!is_recovering, "INV-FLOOR: a recovering set sequences no write");
         serving.new_chunks.sequenced(&fresh, sequence);
         let position = Position { epoch: serving.epoch, sequence };
         let op = Some(op).filter(|op| *op != OpId::INTERNAL);

@@ -230,6 +230,14 @@ impl<P> Serving<P> {
         1 + self.peers.values().filter(|p| matches!(p.part, Part::Member)).count()
     }
 
+    /// The peers that commits need, and whose replies are overdue by half the failure timeout.
+    pub(super) fn late_members(&self, timing: &Timing, now: Time) -> Vec<ReplicaId> {
+        let is_late = |peer: &Peer| {
+            peer.is_late(timing.silence / 2, timing, now) || peer.refused_since.is_some()
+        };
+        self.required().filter(|(_, peer)| is_late(peer)).map(|(replica, _)| replica).collect()
+    }
+
     /// After a local stall, extends peer timeouts so that queued replies are read first.
     pub(super) fn extend_timeouts(&mut self, now: Time, timing: &Timing) {
         let silent = timing.nearly(timing.silence, now);

@@ -305,6 +305,7 @@ fn record(segment: SegmentId, volume: &VolumeRow, copies: &[&CopyLeft]) -> Segme
         members,
         learners: Vec::new(),
         aside: Vec::new(),
+        recovery: tidewater_proto::recovery::Recovery::default(),
         former: Vec::new(),
         retired: Vec::new(),
         floor: crate::state::apply::floor(volume.replicas),

@@ -7,7 +7,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     erasure::FragmentDescription,
-    feature_level::{BASE, DATA_SERVICES, RELEASE_0_2, RELEASE_0_3, SEGMENT_PLANNING, SUPPORTED},
+    feature_level::{
+        BASE, DATA_SERVICES, RELEASE_0_2, RELEASE_0_3, RELEASE_0_4, SEGMENT_PLANNING, SUPPORTED,
+    },
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
     record::{CopyReport, Durability, SegmentRecord, SetChange},
     rpc,
@@ -115,6 +117,11 @@ pub(crate) enum Command {
         server: ServerId,
         reports: Vec<Active>,
     },
+    /// Log positions for the comparison of absent replicas.
+    ReportLogs {
+        server: ServerId,
+        reports: Vec<super::apply::recovery::LogReport>,
+    },
     ReportDeleted {
         server: ServerId,
         copies: Vec<(SegmentId, ReplicaId)>,
@@ -177,6 +184,9 @@ pub(crate) struct RegisterServer {
     /// Data-plane addresses, one per shard. Never empty.
     pub(crate) shards: Vec<std::net::SocketAddr>,
     pub(crate) devices: Vec<Device>,
+    /// The data directory was not checked against the previous run, so it may be an older copy.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_unverified: bool,
 }
 
 /// Updates a registered server. Only the fields that are set are requested to change.
@@ -354,6 +364,9 @@ impl Command {
     /// Neither this match nor those of the `Op` types has a wildcard arm, so a new variant must choose a level.
     pub(crate) fn required_level(&self) -> u32 {
         match self {
+            Self::ChangeSet(ChangeSet { change: SetChange::Recover { .. }, .. })
+            | Self::RegisterServer(RegisterServer { is_unverified: true, .. })
+            | Self::ReportLogs { .. } => RELEASE_0_4,
             Self::InitCluster(_) | Self::RegisterServer(_) | Self::UpdateServer(_) | Self::RemoveServer { .. }
             | Self::ResizeVolume { .. } | Self::RenameVolume { .. } | Self::DeleteVolume { .. }
             | Self::RestoreVolume { .. } | Self::AgeTrash { .. } | Self::PurgeVolume { .. } | Self::RegisterProgram { .. }
@@ -426,6 +439,7 @@ impl Command {
             Self::AddLearner(_) => "add-learner",
             Self::Retire { .. } => "retire",
             Self::ReportActive { .. } => "report-active",
+            Self::ReportLogs { .. } => "report-logs",
             Self::ReportDeleted { .. } => "report-deleted",
             Self::ReportCopies(_) => "report-copies",
             Self::FinishRestore { .. } => "finish-restore",

@@ -328,6 +328,8 @@ named! {
         PrimaryMoved = "primary-moved",
         PrimaryReplaced = "primary-replaced",
         SetForced = "set-forced",
+        SetRecovering = "set-recovering",
+        ReplicaCompared = "replica-compared",
         LearnerAdded = "learner-added",
         CopyRetired = "copy-retired",
         FeatureLevelRaised = "feature-level-raised",

@@ -77,6 +77,24 @@ impl Findings {
             add("SEGMENT_INACTIVE", &|| {
                 format!("{server} is down and holds a required replica; I/O is blocked")
             });
+        } else if record.is_recovering() {
+            add("SEGMENT_INACTIVE", &|| {
+                let primary = record.primary_member().server;
+                format!(
+                    "only {primary} has a usable replica; I/O waits until another server has one"
+                )
+            });
+        }
+        for former in &record.former {
+            if record.recovery.absent(former.replica).is_some_and(|absent| absent.diverged) {
+                add("REPLICA_DIVERGED", &|| {
+                    format!(
+                        "{} has committed writes that the replica set lost when it recovered from another member; \
+                         choose a side with `tidewater segment force`",
+                        former.server
+                    )
+                });
+            }
         }
         let (members, replicas) = (record.members.len(), usize::from(record.replicas));
         if members < replicas {

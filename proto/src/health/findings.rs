@@ -131,10 +131,10 @@ impl Findings {
         Self { groups: self.groups.clone(), ..Self::default() }.into_groups()
     }
 
-    /// The findings by code, errors first.
+    /// The findings by code. A network fault comes first, because it explains the others. Errors follow.
     pub fn into_groups(self) -> Vec<rpc::FindingGroup> {
         let mut groups: Vec<_> = self.groups.into_values().collect();
-        groups.sort_by_key(|group| Reverse(group.severity));
+        groups.sort_by_key(|group| (group.code != "NETWORK_FAULT", Reverse(group.severity)));
         groups
     }
 }
@@ -182,6 +182,16 @@ mod tests {
         let summaries: Vec<_> = group.summaries.iter().map(show).collect();
         assert_eq!(summaries, [("v1#0".to_owned(), 523), ("v2#0".to_owned(), 1)]);
         assert_eq!((group.total, group.findings.len()), (524, LISTED_MAX));
+    }
+
+    #[test]
+    fn a_network_fault_is_listed_above_its_consequences() {
+        let mut findings = Findings::default();
+        for code in ["SEGMENT_DEGRADED", "NETWORK_FAULT", "REQUEST_STUCK"] {
+            findings.add(code, &[], Default::default);
+        }
+        let expected = ["NETWORK_FAULT 1/1", "REQUEST_STUCK 1/1", "SEGMENT_DEGRADED 1/1"];
+        assert_eq!(totals(findings), expected);
     }
 
     #[test]

@@ -120,6 +120,7 @@ impl From<&SegmentRecord> for rpc::Segment {
             active_token: r.active.map(|(_, token)| token.0),
             snapshots: (!r.snapshots.is_empty()).then(|| (&r.snapshots).into()),
             coding: (!r.coding.is_empty()).then(|| (&r.coding).into()),
+            recovery: (!r.recovery.is_empty()).then(|| (&r.recovery).into()),
         }
     }
 }
@@ -148,6 +149,7 @@ impl TryFrom<&rpc::Segment> for SegmentRecord {
             active: r.active_epoch.map(Epoch).zip(r.active_token.map(Token)),
             snapshots: r.snapshots.as_ref().map(Into::into).unwrap_or_default(),
             coding: r.coding.as_ref().map(Coding::try_from).transpose()?.unwrap_or_default(),
+            recovery: r.recovery.as_ref().map(Into::into).unwrap_or_default(),
         };
         if record.member(record.primary).is_none() {
             return Err(Malformed::PrimaryNotMember { segment, primary: record.primary });
@@ -238,6 +240,19 @@ mod tests {
             members: vec![member],
             learners: vec![Member { replica: ReplicaId(8), server: ServerId(3), fresh: false }],
             aside: vec![ReplicaId(8)],
+            recovery: crate::recovery::Recovery {
+                holds_requests: true,
+                absent: vec![crate::recovery::Absent {
+                    replica: ReplicaId(9),
+                    epoch: Epoch(3),
+                    surviving: Some(Sequence(0)),
+                    diverged: true,
+                }],
+                unproven: vec![crate::recovery::Unproven {
+                    replica: ReplicaId(7),
+                    epoch: Epoch(2),
+                }],
+            },
             former: Vec::new(),
             retired: Vec::new(),
             floor: 1,

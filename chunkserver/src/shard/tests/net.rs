@@ -172,6 +172,7 @@ impl Net {
             members: (1..=members as u64).map(member).collect(),
             learners: Vec::new(),
             aside: Vec::new(),
+            recovery: tidewater_proto::recovery::Recovery::default(),
             former: Vec::new(),
             retired: Vec::new(),
             floor: 1,

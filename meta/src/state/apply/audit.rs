@@ -50,9 +50,11 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::PrimaryMoved
         | K::PrimaryReplaced
         | K::SetForced
+        | K::SetRecovering
         | K::LearnerAdded
         | K::CopyRetired => true,
         K::ClusterCreated
+        | K::ReplicaCompared
         | K::FeatureLevelRaised
         | K::ReplicasChanged
         | K::JobChanged
@@ -93,7 +95,7 @@ fn concerns_sets(kind: EventKind) -> bool {
     }
 }
 
-const ALL: [EventKind; 14] = [
+const ALL: [EventKind; 15] = [
     EventKind::ClusterRestored,
     EventKind::ServerRestarted,
     EventKind::VolumePurged,
@@ -106,6 +108,7 @@ const ALL: [EventKind; 14] = [
     EventKind::PrimaryMoved,
     EventKind::PrimaryReplaced,
     EventKind::SetForced,
+    EventKind::SetRecovering,
     EventKind::LearnerAdded,
     EventKind::CopyRetired,
 ];
@@ -200,6 +203,9 @@ impl Audited {
             low,
             sick: low,
             links: &crate::health::clients::Links::default(),
+            picture: &crate::health::paths::Picture::default(),
+            sides: &crate::health::sides::Sides::default(),
+            unreadable: &BTreeSet::new(),
             headroom,
             readers: &crate::health::readers::Readers::default(),
             sizes,
@@ -242,6 +248,9 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
     audited.run(&Command::RegisterServer(register(4, 99)));
     audited.change(SetChange::Force { keep: fourth, damaged: false });
     audited.activate();
+    audited.learn(LearnerSource::Spare(ServerId(5)));
+    audited.change(SetChange::Promote { replica: on(&audited, 5) });
+    audited.change(SetChange::Recover { keep: fourth });
 
     // Purge one volume by operator request and one by expiry.
     for (name, id) in [("asked", 2), ("over", 3)] {

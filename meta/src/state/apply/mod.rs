@@ -20,6 +20,7 @@ mod pins;
 pub(crate) mod predict;
 mod programs;
 mod quota;
+pub(crate) mod recovery;
 pub(crate) mod restore;
 mod revocations;
 pub(crate) mod segments;
@@ -136,6 +137,9 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         }
         Command::ReportActive { server, reports } => {
             Ok(segments::report_active(step, *server, reports))
+        }
+        Command::ReportLogs { server, reports } => {
+            Ok(recovery::report_logs(step, *server, reports))
         }
         Command::ReportDeleted { server, copies } => {
             Ok(segments::report_deleted(step, *server, copies))

@@ -171,7 +171,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (1_u64..9, 0_u64..9).prop_map(|(s, t)| Step::Fixed(Command::AttachReady { session: SessionId(s), token: Token(t) })),
         6 => (any::<Index>(), 0_u32..3).prop_map(|(server, index)| Step::Place { server, index }),
         6 => any::<Index>().prop_map(|segment| Step::Active { segment }),
-        12 => (any::<Index>(), any::<Index>(), 0_u8..8, prop::bool::weighted(0.1))
+        12 => (any::<Index>(), any::<Index>(), 0_u8..9, prop::bool::weighted(0.1))
             .prop_map(|(segment, replica, kind, stale)| Step::Change { segment, replica, kind, stale }),
         6 => (any::<Index>(), any::<Option<Index>>(), server.clone())
             .prop_map(|(segment, former, server)| Step::Learn { segment, former, server }),
@@ -249,6 +249,7 @@ fn resolve(state: &State, step: &Step) -> Option<Command> {
                 4 => SetChange::Handover { to: replica },
                 5 => SetChange::Force { keep: replica, damaged: *stale },
                 6 => SetChange::Damaged { replica },
+                7 => SetChange::Recover { keep: replica },
                 _ => SetChange::Replace { to: replica },
             };
             Command::ChangeSet(ChangeSet {
@@ -311,6 +312,10 @@ fn check_record(state: &State, record: &SegmentRecord) {
         record.members.iter().chain(&record.learners).chain(&record.former).collect();
     let learns = |aside: &ReplicaId| record.learners.iter().any(|l| l.replica == *aside);
     assert!(record.aside.iter().all(learns), "`aside` lists a non-learner: {record:?}");
+    assert!(!record.is_recovering() || record.members.len() == 1, "{record:?}");
+    for absent in &record.recovery.absent {
+        assert!(record.former.iter().any(|former| former.replica == absent.replica), "{record:?}");
+    }
     let distinct: BTreeSet<_> = holders.iter().map(|member| member.server).collect();
     assert_eq!(distinct.len(), holders.len(), "two copies on a server: {record:?}");
     for member in &holders {

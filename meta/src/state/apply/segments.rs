@@ -7,6 +7,7 @@ use tidewater_proto::{
     erasure::Coding,
     ids::{Epoch, ReplicaId, Revision, RunId, SegmentId, ServerId, Token},
     record::{Member, SegmentRecord, SetChange},
+    recovery::Recovery,
     snapshot::SnapshotSet,
 };
 
@@ -100,6 +101,7 @@ pub(super) fn empty_record(volume: &VolumeRow, segment: SegmentId) -> SegmentRec
         active: None,
         snapshots: SnapshotSet::default(),
         coding: Coding::default(),
+        recovery: Recovery::default(),
     }
 }
 
@@ -156,6 +158,12 @@ pub(super) fn add_learner(step: &mut Step<'_>, args: &AddLearner) -> Outcome {
         return Err(Rejected::LimitReached { what: Limit::Learners, limit: LEARNERS_MAX });
     }
     let learner = match args.source {
+        // Catching up would overwrite the entries that only this replica may have.
+        LearnerSource::Former(replica) | LearnerSource::Slow(replica)
+            if record.recovery.absent(replica).is_some() =>
+        {
+            return Err(Rejected::WrongRole { replica });
+        }
         LearnerSource::Former(replica) if record.aside.contains(&replica) => {
             record.aside.retain(|aside| *aside != replica);
             sets::take(&mut record.learners, replica)?

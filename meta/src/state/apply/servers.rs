@@ -3,10 +3,10 @@
 
 use tidewater_proto::{
     ids::{RunId, ServerId},
-    record::ServerAddress,
+    record::{SegmentRecord, ServerAddress},
 };
 
-use super::{Step, events::Note, restore};
+use super::{Step, events::Note, recovery, restore};
 use crate::state::{
     State,
     command::{REPAIR, RegisterServer, UpdateServer},
@@ -53,6 +53,10 @@ pub(super) fn register(step: &mut Step<'_>, args: &RegisterServer) -> Outcome {
     };
     step.state.index.stores.insert(args.store.clone(), id);
     step.state.servers.insert(id, row);
+    // This precedes the new epoch of the server's primaries, whose activation ends the doubt.
+    if before.as_ref().is_some_and(|server| server.run != args.run) && !restoring {
+        recovery::doubt_restarted(step, id, args.is_unverified);
+    }
     match before.map(|server| server.run) {
         None => step.event(EventKind::ServerRegistered, note(id, args.control.to_string())),
         Some(run) if run != args.run && restoring => restore::restarted(step, id),
@@ -139,11 +143,11 @@ pub(super) fn update(step: &mut Step<'_>, args: &UpdateServer) -> Outcome {
     Ok(Applied::Done)
 }
 
-/// Removes a server that holds only retired replicas. It can never rejoin under its id, so they are dropped
+/// Removes a server that holds only retired replicas, and absent replicas of full sets. It can never rejoin under its id, so they are dropped
 /// without a deletion report.
 pub(super) fn remove(step: &mut Step<'_>, server: ServerId) -> Outcome {
     let row = find(step.state, server)?.clone();
-    let copies = step.state.index.load(server).copies;
+    let copies = step.state.index.load(server).copies - dispensable(step.state, server);
     if copies > 0 {
         return Err(Rejected::ServerHoldsCopies { server, copies });
     }
@@ -156,12 +160,23 @@ pub(super) fn remove(step: &mut Step<'_>, server: ServerId) -> Outcome {
     Ok(Applied::Done)
 }
 
+/// The number of absent replicas on `server` that are kept only for a comparison.
+fn dispensable(state: &State, server: ServerId) -> u32 {
+    let records = state.index.on_server(server).filter_map(|segment| state.segment(segment));
+    let full = records.filter(|r| r.is_active() && r.members.len() >= usize::from(r.replicas));
+    let is_absent = |record: &SegmentRecord| {
+        record.copy_on(server).is_some_and(|own| record.recovery.absent(own.replica).is_some())
+    };
+    full.filter(|record| is_absent(record)).count() as u32
+}
+
 fn forget_retired(step: &mut Step<'_>, server: ServerId) {
     let segments: Vec<_> = step.state.index.on_server(server).collect();
     for segment in segments {
         let Some(record) = step.state.segment(segment) else { continue };
         let mut record = record.as_ref().clone();
         record.retired.retain(|member| member.server != server);
+        record.former.retain(|member| member.server != server);
         step.put_segment(record);
     }
     let purged: Vec<RetiredKey> = step.state.retired_on(server).collect();

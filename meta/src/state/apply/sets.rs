@@ -12,11 +12,13 @@
 //! | promote | + | - | | | +1 |
 //! | withdraw, handover | | | | | +1 |
 //! | replace | - primary | | + primary | | +1 |
+//! | recover | one member | | + the other members, as absent replicas | | +1 |
 //! | force | one replica | none | all others, until it is active | + learners never complete | +1 |
 
 use tidewater_proto::{
     ids::ReplicaId,
     record::{FORCED, Member, SALVAGED, SegmentRecord, SetChange},
+    recovery::Recovery,
 };
 
 use crate::state::{outcome::Rejected, rows::EventKind};
@@ -37,6 +39,7 @@ pub(super) fn kind(change: SetChange) -> EventKind {
         SetChange::Handover { .. } => EventKind::PrimaryMoved,
         SetChange::Replace { .. } => EventKind::PrimaryReplaced,
         SetChange::Force { .. } => EventKind::SetForced,
+        SetChange::Recover { .. } => EventKind::SetRecovering,
     }
 }
 
@@ -98,6 +101,7 @@ pub(super) fn change<S: Ord>(
             let left = take(&mut next.members, old)?;
             next.former.push(left);
         }
+        SetChange::Recover { keep } => super::recovery::begin(&mut next, keep)?,
         SetChange::Force { keep, damaged } => {
             // Only the sole member may be salvaged, because another member may have the missing data.
             if damaged && next.members.iter().any(|m| m.replica != keep) {
@@ -110,6 +114,7 @@ pub(super) fn change<S: Ord>(
             next.former = [std::mem::take(&mut next.members), next.former, old].concat();
             next.members.push(take(&mut next.former, keep)?);
             next.primary = keep;
+            next.recovery = Recovery::default();
             // Keep the other replicas until activation, in case the chosen one is lost too.
             next.active = Some(if damaged { SALVAGED } else { FORCED });
         }
