@@ -6,6 +6,7 @@
 mod clients;
 mod erasure;
 mod migration;
+mod paths;
 mod planner;
 mod snapshot;
 
@@ -139,6 +140,7 @@ impl Command {
             control: server.address,
             shards: vec![server.address],
             devices: vec![device(server.capacity_bytes)],
+            is_unverified: false,
         }))
     }
 

@@ -29,6 +29,7 @@ use super::{
     heartbeat::HeartbeatStats,
     keys::KeyStore,
     load::LoadMeter,
+    prober::Prober,
     reports::{self, Batch},
     watch::{self, WatchState},
 };
@@ -107,6 +108,7 @@ impl ControlLoop {
         let leaving = CancellationToken::new();
         let level = Cell::new(BASE);
         let (telemetry, orders) = tokio::sync::watch::channel(rpc::TelemetryOrder::default());
+        let prober = Prober::new(self.registration.cluster.clone());
         let leave = async {
             stop.await;
             leaving.cancel();
@@ -114,7 +116,8 @@ impl ControlLoop {
             tracing::warn!("handover timed out; stopping while segments still need this server");
         };
         tokio::select! {
-            result = self.heartbeats(&leaving, &level, &telemetry) => result,
+            result = self.heartbeats(&leaving, &level, &telemetry, &prober) => result,
+            () = prober.run() => Ok(()),
             () = self.report_telemetry(orders) => Ok(()),
             () = self.follow() => Ok(()),
             () = self.keys.follow(self.control()) => Ok(()),
@@ -135,6 +138,7 @@ impl ControlLoop {
         leaving: &CancellationToken,
         level: &Cell<u32>,
         telemetry: &tokio::sync::watch::Sender<rpc::TelemetryOrder>,
+        prober: &Prober,
     ) -> Result<(), ServerError> {
         let mut interval = interval(HEARTBEAT);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -147,7 +151,7 @@ impl ControlLoop {
                 () = leaving.cancelled(), if !signalled => {}
             }
             let leaving = leaving.is_cancelled();
-            let beat = rpc::HeartbeatRequest {
+            let mut beat = rpc::HeartbeatRequest {
                 server: self.id.0,
                 run: self.environment.run.0,
                 leaving,
@@ -157,6 +161,7 @@ impl ControlLoop {
                 supported_level: self.registration.supported_level,
                 ..self.stats.read(self.id, self.environment.clock.now(), &mut load)
             };
+            beat.paths.get_or_insert_default().results = prober.take_results();
             match self.control().heartbeat(beat).await {
                 Ok(reply) if leaving && reply.may_leave => return Ok(()),
                 Ok(reply) => {
@@ -164,7 +169,9 @@ impl ControlLoop {
                     level.set(reply.feature_level);
                     self.keys.observe(reply.keys_version);
                     telemetry.send_replace(reply.telemetry.clone().unwrap_or_default());
+                    let targets = reply.probe_servers.clone();
                     self.handle_heartbeat_reply(reply, &mut known).await?;
+                    prober.order(&targets, &known.servers);
                 }
                 Err(error) if leaving && answered.elapsed() >= ELECTION_MAX => {
                     tracing::warn!(%error, "metadata cluster unreachable; stopping without handover");

@@ -48,6 +48,8 @@ impl HeartbeatStats {
                 sick_disks: self.store.watched.sick(),
                 ..of_process()
             }),
+            paths: Some(self.paths(now)),
+            logs: self.counters.iter().flat_map(|shard| shard.logs.get()).collect(),
             devices: devices(&self.store),
             hears: hears.iter().map(|server| server.0).collect(),
             load: load.read(now, self.busy()),
@@ -56,6 +58,15 @@ impl HeartbeatStats {
             low_on_space: self.counters.iter().any(|c| c.low_on_space.load(Ordering::Relaxed) > 0),
             ..rpc::HeartbeatRequest::default()
         }
+    }
+
+    /// Combines the shards' observations of their peers. The caller adds the results of probes.
+    fn paths(&self, now: Time) -> rpc::PathReport {
+        let mut report = rpc::PathReport::default();
+        for shard in &self.counters {
+            shard.reachability.add_to(&mut report, now);
+        }
+        report
     }
 
     /// The largest of the scrub passes that are late.

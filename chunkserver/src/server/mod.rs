@@ -7,8 +7,10 @@
 //! | `control_loop` | relaying between the metadata cluster and the shards |
 //! | `environment` | metadata RPCs, clock and run id, replaceable in tests |
 //! | `heartbeat` | statistics sent in heartbeats |
+//! | `interfaces` | the IP addresses of this host |
 //! | `keys` | the copy of the encrypted volumes' key slots |
 //! | `load` | utilisation meter (pure) |
+//! | `prober` | probes of the paths to other servers |
 //! | `telemetry` | periodic load reports |
 //! | `tiering` | tier reports to the metadata cluster, and its rules to the shards |
 //! | `shares` | passing weights and SLOs to the shards |
@@ -18,8 +20,10 @@
 mod control_loop;
 mod environment;
 mod heartbeat;
+mod interfaces;
 mod keys;
 mod load;
+mod prober;
 mod reports;
 mod runs;
 mod shares;
@@ -407,6 +411,7 @@ fn registration(
         devices: config.store.devices.iter().map(heartbeat::configured).collect(),
         store: directory.identity.store.clone(),
         recorded_runs: Vec::new(),
+        host_addresses: interfaces::addresses().iter().map(ToString::to_string).collect(),
         supported_level: tidewater_proto::feature_level::SUPPORTED,
     }
 }

@@ -79,7 +79,10 @@ fn proposal(
         SetChange::Promote { replica } => Change::Promote(replica.0),
         SetChange::Withdraw => Change::Withdraw(true),
         // Only the metadata cluster chooses primaries.
-        SetChange::Handover { .. } | SetChange::Replace { .. } | SetChange::Force { .. } => {
+        SetChange::Handover { .. }
+        | SetChange::Replace { .. }
+        | SetChange::Force { .. }
+        | SetChange::Recover { .. } => {
             return None;
         }
     };

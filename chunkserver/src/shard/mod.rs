@@ -245,6 +245,8 @@ pub struct ShardCounters {
     /// 1 if the shard is so low on space that it takes no new chunks.
     pub low_on_space: std::sync::atomic::AtomicU64,
     pub(crate) activations: stats::activations::ActivationReport,
+    pub(crate) reachability: stats::reachability::Reachability,
+    pub(crate) logs: stats::logs::LogReports,
     pub(crate) unreadable: verify::unreadable::UnreadableReport,
     pub(crate) destage_requests: destage_requests::DestageRequests,
 }

@@ -54,9 +54,11 @@ pub(super) struct Replicas {
     /// Replicas queued for deletion.
     pub(super) retired: BTreeMap<ReplicaId, SegmentId>,
     /// Last known state of each lost replica, kept until its id is retired.
-    lost: BTreeMap<ReplicaId, CopyReport>,
+    pub(super) lost: BTreeMap<ReplicaId, CopyReport>,
     /// Segments whose local member may have lost its data.
     missing: BTreeSet<SegmentId>,
+    /// Segments with an absent replica, about which this shard may have a log to report.
+    pub(super) comparing: BTreeSet<SegmentId>,
     /// When a device last failed.
     failed_at: Time,
 }
@@ -240,6 +242,9 @@ impl Shard {
         self.create_fresh(&record);
         self.peers.connect_to(&record, server);
         self.fragments.observe(&record);
+        if !record.recovery.absent.is_empty() {
+            self.replicas.comparing.insert(segment);
+        }
         if self.lost_member(segment).is_some() {
             self.replicas.missing.insert(segment);
         }
@@ -391,6 +396,8 @@ impl Shard {
         if self.ticks.is_multiple_of(TICKS_PER_SPACE_CHECK) {
             self.refresh_space();
             self.local.counters.activations.publish(&self.replicas, self.local.now());
+            self.publish_reachability();
+            self.publish_log_reports();
             self.stats.users.sweep(self.local.now());
             self.return_space();
             self.return_memory();

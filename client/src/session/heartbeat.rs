@@ -15,21 +15,26 @@ use std::{
 };
 
 use tidewater_proto::{
-    ids::SessionId,
+    ids::{SessionId, VolumeId},
     meta_client::{CallTimeouts, MetaClient},
+    record::ServerAddress,
     rpc::{self, attachments_client::AttachmentsClient},
     tls,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
-use super::reports::{CHANGED, Reports};
+use super::reports::{CHANGED, Reports, WAITING};
 use crate::throttle::Meter;
 
 const PERIOD: Duration = Duration::from_secs(2);
 /// The least time between a heartbeat and an early one.
 const EARLY_GAP: Duration = Duration::from_millis(200);
+/// The interval between heartbeats while a request waits.
+const WAITING_GAP: Duration = Duration::from_millis(500);
 /// A hung node must leave time to reach another one well before an attachment expires.
 const CALL: CallTimeouts = CallTimeouts { per_try: PERIOD, total: Duration::from_secs(4) };
+/// An unanswered heartbeat is also sent through the followers after this time, because it may report a broken link.
+const HEDGE: Duration = Duration::from_millis(500);
 /// Heartbeats between refreshes of the list of meta nodes.
 const REFRESH_PERIODS: u64 = 15;
 /// Failed detaches kept per cluster. The holders of any others are reported as dead.
@@ -169,6 +174,7 @@ async fn run(meta: &MetaClient, target: &Caller) {
             biased;
             _ = periods.tick() => false,
             _ = futures::future::join(changed, sleep_until(earliest)) => true,
+            _ = futures::future::join(WAITING.notified(), sleep_until(earliest + WAITING_GAP.saturating_sub(EARLY_GAP))) => true,
         };
         (changed, earliest) = (CHANGED.notified(), Instant::now() + EARLY_GAP);
         let Some(mut request) = request_or_exit(target, is_early) else { return };
@@ -180,8 +186,10 @@ async fn run(meta: &MetaClient, target: &Caller) {
             let request = request.clone();
             async move { AttachmentsClient::new(channel).send_heartbeats(request).await }
         };
-        let answer = meta.call_service(CALL, call).await;
-        let leader = answer.is_ok().then(|| Arc::<str>::from(meta.current_node()));
+        let answer = meta.call_hedged(CALL, HEDGE, call).await;
+        // A follower can forward heartbeats even while its own state, and so its watches, fall behind.
+        let is_from_leader = answer.is_ok() && !meta.is_forwarded();
+        let leader = is_from_leader.then(|| Arc::<str>::from(meta.current_node()));
         for each in clusters().sessions.get(target).into_iter().flat_map(Sessions::values) {
             each.reports.set_leader(leader.clone());
         }
@@ -241,13 +249,20 @@ fn request_or_exit(target: &Caller, is_early: bool) -> Option<rpc::SessionHeartb
         sessions,
         usage,
         lost_writes,
+        takes_probe_orders: true,
         ..Default::default()
     })
 }
 
-/// Passes on the sessions' shares, and forgets the sessions that have ended.
+/// Passes on the sessions' shares and orders, and forgets the sessions that have ended.
 fn take_reply(target: &Caller, reply: rpc::SessionHeartbeatsReply) {
-    let rpc::SessionHeartbeatsReply { mut ended, shares } = reply;
+    let rpc::SessionHeartbeatsReply { mut ended, shares, probes } = reply;
+    let mut orders = BTreeMap::<_, Vec<_>>::new();
+    for order in probes {
+        if let Some(Ok(server)) = order.server.as_ref().map(ServerAddress::try_from) {
+            orders.entry(order.session).or_default().push((VolumeId(order.volume), server));
+        }
+    }
     let shares: BTreeMap<_, _> =
         shares.iter().map(|s| (s.session, [s.iops, s.bandwidth])).collect();
     ended.sort_unstable();
@@ -255,6 +270,9 @@ fn take_reply(target: &Caller, reply: rpc::SessionHeartbeatsReply) {
         sessions.retain(|_, Registered { session, ended: flag, meter, reports, .. }| {
             if let Some(&shares) = shares.get(&session.0) {
                 meter.set_shares(shares);
+            }
+            for (volume, server) in orders.remove(&session.0).unwrap_or_default() {
+                reports.order_probe(volume, server);
             }
             let has_ended = ended.binary_search(&session.0).is_ok();
             reports.set_confirmed(!has_ended);
@@ -286,7 +304,7 @@ mod tests {
         for ended in [vec![], vec![2]] {
             take_reply(
                 &caller(target.clone()),
-                rpc::SessionHeartbeatsReply { ended, shares: Vec::new() },
+                rpc::SessionHeartbeatsReply { ended, ..Default::default() },
             );
         }
         assert_eq!(confirmed(), [true, false]);

@@ -10,6 +10,7 @@ use std::{
 
 use tidewater_proto::{
     ids::{ServerId, SessionId, VolumeId},
+    record::ServerAddress,
     rpc,
 };
 use tokio::sync::{Notify, watch};
@@ -19,10 +20,17 @@ use super::waits::Stuck;
 /// Notified when a server enters or leaves a report, which the leader should learn before the next heartbeat.
 pub(super) static CHANGED: Notify = Notify::const_new();
 
+/// Notified while a request is waiting, because the leader may need the session to probe before it can decide.
+pub(super) static WAITING: Notify = Notify::const_new();
+
 #[derive(Default)]
 struct Report {
     stuck: Stuck,
     unreachable: BTreeSet<ServerId>,
+    /// The servers that the leader wants probed.
+    ordered: BTreeMap<ServerId, ServerAddress>,
+    /// Whether those probes have reached their servers, until a heartbeat takes the results.
+    probed: BTreeMap<ServerId, bool>,
 }
 
 /// The reports about an attached volume and its ancestors.
@@ -30,6 +38,8 @@ struct Report {
 pub(crate) struct Reports {
     volumes: Mutex<BTreeMap<VolumeId, Report>>,
     is_confirmed: AtomicBool,
+    /// Wakes the watchdogs when there are orders.
+    orders: Notify,
     /// The address of the meta node that answered the latest heartbeat.
     leader: watch::Sender<Option<Arc<str>>>,
 }
@@ -76,6 +86,32 @@ impl Reports {
         }
     }
 
+    pub(super) fn order_probe(&self, volume: VolumeId, server: ServerAddress) {
+        self.lock().entry(volume).or_default().ordered.insert(server.server, server);
+        self.orders.notify_waiters();
+    }
+
+    /// Waits until the leader has ordered probes for `volume`, and returns their targets.
+    pub(super) async fn ordered_probes(&self, volume: VolumeId) -> Vec<ServerAddress> {
+        loop {
+            let ordered = self.orders.notified();
+            let targets = self.lock().get(&volume).map(|report| report.ordered.clone());
+            if let Some(targets) = targets.filter(|targets| !targets.is_empty()) {
+                return targets.into_values().collect();
+            }
+            ordered.await;
+        }
+    }
+
+    /// Records a result. It also answers any order that arrived while the probe ran.
+    pub(super) fn set_probed(&self, volume: VolumeId, server: ServerId, is_reached: bool) {
+        let mut reports = self.lock();
+        let report = reports.entry(volume).or_default();
+        report.ordered.remove(&server);
+        report.probed.insert(server, is_reached);
+        CHANGED.notify_waiters();
+    }
+
     pub(super) fn clear(&self, volume: VolumeId) {
         self.lock().remove(&volume);
     }
@@ -85,7 +121,10 @@ impl Reports {
         request: &mut rpc::SessionHeartbeats,
         SessionId(session): SessionId,
     ) {
-        for (&VolumeId(volume), Report { stuck, unreachable }) in &*self.lock() {
+        for (&VolumeId(volume), Report { stuck, unreachable, probed, .. }) in &mut *self.lock() {
+            for (ServerId(server), reached) in std::mem::take(probed) {
+                request.probed.push(rpc::SessionProbeResult { session, volume, server, reached });
+            }
             request.stuck.extend(stuck.iter().map(|(server, &(oldest, requests))| {
                 let is_cut = server.is_some_and(|server| unreachable.contains(&server));
                 let cause = if is_cut { rpc::StuckCause::Unreachable } else { oldest.cause };

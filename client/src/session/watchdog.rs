@@ -15,7 +15,7 @@ use tidewater_proto::{
 };
 use tokio::time::sleep;
 
-use super::{dial::Dial, router::Router};
+use super::{dial::Dial, reports::WAITING, router::Router};
 
 /// Interval between checks while requests wait.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,7 +35,7 @@ pub(super) struct Watchdog<D: Dial> {
 impl<D: Dial> Watchdog<D> {
     /// Runs until dropped. It has no timer while all requests succeed at once.
     pub(super) async fn run(self) {
-        futures::join!(self.watch_requests(), self.watch_links());
+        futures::join!(self.watch_requests(), self.watch_links(), self.follow_orders());
     }
 
     async fn watch_requests(&self) {
@@ -43,6 +43,9 @@ impl<D: Dial> Watchdog<D> {
         loop {
             sleep(CHECK_INTERVAL).await;
             let primary = |index| Some(self.router.map.route(index)?.primary);
+            if !self.router.waits.stuck(PROBE_AFTER, primary).is_empty() {
+                WAITING.notify_waiters();
+            }
             let stuck = self.router.waits.stuck(REPORT_AFTER, primary);
             for (server, (oldest, requests)) in
                 stuck.iter().filter(|(server, _)| logged.insert(**server))
@@ -94,6 +97,22 @@ impl<D: Dial> Watchdog<D> {
             unreachable = failed;
             reports.set_unreachable(lock.volume, &unreachable.keys().copied().collect());
             sleep(PROBE_AFTER).await;
+        }
+    }
+
+    /// Probes the servers that the leader asks about, to find the session's side of a partition.
+    async fn follow_orders(&self) {
+        let Router { links, lock, reports, .. } = &*self.router;
+        loop {
+            let targets = reports.ordered_probes(lock.volume).await;
+            let probes = targets.iter().map(|target| async move {
+                let shards = target.shards.iter().enumerate();
+                let shards =
+                    shards.map(|(shard, &address)| links.probe((target.server, shard), address));
+                let is_reached = join_all(shards).await.iter().all(Result::is_ok);
+                reports.set_probed(lock.volume, target.server, is_reached);
+            });
+            join_all(probes).await;
         }
     }
 

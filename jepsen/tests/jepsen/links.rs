@@ -152,10 +152,10 @@ fn a_server_whose_peer_links_drop_large_packets_is_named() {
             .expect("cut");
     }
     stage.write_and_read();
-    stage.await_finding(&[&format!("NODE_NOT_REJOINING {id}:")], true);
+    stage.await_finding(&[&format!("NETWORK_FAULT {id}:"), "MTU"], true);
     stage.write_and_read();
     net.heal().expect("healed");
-    stage.await_finding(&["NODE_NOT_REJOINING"], false);
+    stage.await_finding(&["NETWORK_FAULT"], false);
 }
 
 #[test]
@@ -212,7 +212,9 @@ fn saturated_slow_disks_are_not_taken_for_broken_links() {
     });
     while !writers.iter().all(thread::JoinHandle::is_finished) {
         let findings = stage.findings();
-        assert!(!findings.iter().any(|line| line.contains("NODE_UNREACHABLE")), "{findings:?}");
+        let blames_links =
+            |line: &String| line.contains("NODE_UNREACHABLE") || line.contains("NETWORK_FAULT");
+        assert!(!findings.iter().any(blames_links), "{findings:?}");
         thread::sleep(Duration::from_millis(100));
     }
     for writer in writers {

@@ -188,8 +188,13 @@ impl ClientReports {
         let mut found = BTreeSet::new();
         for (report, name, holder) in self.described(state) {
             for (_, server) in report.unreachable.intersection(&self.links.broken) {
+                let shards =
+                    state.servers.get(server).into_iter().flat_map(|row| &row.address.shards);
+                let addresses: Vec<_> = shards.map(ToString::to_string).collect();
                 let message = format!(
-                    "{holder} cannot reach {server}, which is up; check firewalls, routes and the MTU"
+                    "{holder} cannot reach {server}, which is up; check firewalls, routes and the MTU from that host \
+                     to {}",
+                    addresses.join(", ")
                 );
                 found.insert((name.to_owned(), message));
             }

@@ -19,8 +19,10 @@ use crate::{
         instability::{Gap, Instability},
         latencies::{Latencies, Sample},
         load_map::LoadMap,
+        paths::Paths,
         readers::Readers,
         restarts::Restarts,
+        sides::Sides,
         slowness::Edge,
         space::SpaceMap,
     },
@@ -89,6 +91,10 @@ pub(crate) struct Detector {
     restarts: Restarts,
     instability: Instability,
     pub(crate) clients: ClientReports,
+    pub(crate) paths: Paths,
+    pub(crate) sides: Sides,
+    /// The servers chosen for segments whose placement is being committed, the primary first.
+    pub(crate) placing: BTreeMap<SegmentId, Vec<ServerId>>,
     /// The highest server id before the first join of this term. A server with a higher id is new, and counts as dead
     /// until its first heartbeat.
     joined_after: Option<ServerId>,
@@ -118,6 +124,9 @@ impl Detector {
             restarts: Restarts::default(),
             instability: Instability::default(),
             clients: ClientReports::default(),
+            paths: Paths::default(),
+            sides: Sides::default(),
+            placing: BTreeMap::new(),
             joined_after: None,
             older_levels: BTreeMap::new(),
             latencies: Latencies::default(),
@@ -149,6 +158,8 @@ impl Detector {
             self.restarts = Restarts::default();
             self.instability = Instability::default();
             self.clients = ClientReports::default();
+            self.paths = Paths::default();
+            self.sides = Sides::default();
             self.joined_after = None;
             self.older_levels.clear();
             self.latencies = Latencies::default();
@@ -209,6 +220,7 @@ impl Detector {
             Some(_) => Gap::None,
         };
         self.instability.heard(server, now, gap);
+        self.paths.heard(server, is_new_run || gap == Gap::Silence, now);
         self.clients.heard(server, &beat, is_new_run, now);
         self.seen.insert(server, Seen { at: now, beat });
     }
@@ -254,6 +266,7 @@ impl Detector {
         self.restarts.forget(server);
         self.instability.forget(server);
         self.latencies.forget(server);
+        self.paths.forget(server);
         self.older_levels.remove(&server);
     }
 

@@ -116,6 +116,7 @@ fn unequal(world: &World<'_>, returning: &mut BTreeSet<ServerId>) -> Option<(Seg
                 let transfer = handover(record, to);
                 let is_returning = || returning.contains(&to) && headroom.admits_return(transfer);
                 is_there(&to)
+                    && world.may_lead(record, to)
                     && !world.links.avoided.contains_key(&(segment.volume, to))
                     && !world.readers.moves_away(segment.volume, server, to)
                     && is_less(leads(to), leads(server))

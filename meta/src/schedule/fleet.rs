@@ -13,8 +13,10 @@ use crate::{
     health::{
         detector::{Detector, Liveness, Millis},
         headroom::Heat,
+        paths::Verdict,
     },
     schedule::{
+        connected::Connected,
         erasure::status::awaits_rebuild,
         partition,
         placement::{self, Candidate, Needs, NoPlacement},
@@ -44,10 +46,37 @@ pub(crate) fn devices<'a>(row: &'a ServerRow, detector: &'a Detector) -> &'a [De
         .map_or(&row.devices, |b| &b.devices)
 }
 
-/// Servers eligible for a new replica: not cordoned, not dead, and with a heartbeat in this term. Suspect
+/// Servers eligible for a new replica: not cordoned, dead or isolated, and with a heartbeat in this term. Suspect
 /// servers are included, so that a brief overload does not fail a write for lack of servers.
 pub(crate) fn candidates(state: &State, detector: &Detector, now: Millis) -> Vec<Candidate> {
-    among(state, detector, |id| detector.beat(id).is_some() && !detector.judge(id, now).is_dead())
+    among(state, detector, |id| is_usable(detector, id, now))
+}
+
+fn is_usable(detector: &Detector, server: ServerId, now: Millis) -> bool {
+    detector.beat(server).is_some()
+        && !detector.judge(server, now).is_dead()
+        && !detector.paths.picture().is_isolated(server)
+}
+
+/// The placements that have been decided, but that the state does not show yet.
+pub(super) fn placing<'a>(
+    state: &'a State,
+    detector: &'a Detector,
+) -> impl Iterator<Item = (&'a SegmentId, &'a Vec<ServerId>)> {
+    detector.placing.iter().filter(|(segment, _)| state.segment(**segment).is_none())
+}
+
+/// The [`candidates`] for a new segment. They count the placements in flight, and have been reached by a probe.
+fn candidates_to_place(state: &State, detector: &Detector, now: Millis) -> Vec<Candidate> {
+    let mut usable = candidates(state, detector, now);
+    usable.retain(|candidate| !detector.paths.is_unprobed(candidate.server));
+    for (_, servers) in placing(state, detector) {
+        for candidate in usable.iter_mut().filter(|c| servers.contains(&c.server)) {
+            candidate.copies.copies += 1;
+            candidate.copies.primaries += u32::from(servers[0] == candidate.server);
+        }
+    }
+    usable
 }
 
 /// The servers that would be [`candidates`] if all were up.
@@ -117,15 +146,16 @@ pub(crate) fn place(
     let least = if full { replicas } else { floor(replicas) };
     let range = (least.into(), replicas.into());
     let needs = Needs::of(state);
-    let mut up = candidates(state, detector, now);
+    let mut up = candidates_to_place(state, detector, now);
     if !full {
         up.retain(|candidate| detector.judge(candidate.server, now) == Liveness::Alive);
     }
-    steer(state, detector.headroom(), segment, &mut up, by_load);
+    steer(state, detector, segment, &mut up, by_load);
+    let connected = Connected { state, detector, volume: segment.volume };
     let pick = |needs| {
-        let pick = |among: &[_]| placement::pick_enough(among, range, needs);
-        pick(&up).map_err(|none| {
-            let if_all_were_up = pick(&among(state, detector, |_| true));
+        connected.pick(&up, range, needs).map_err(|none| {
+            let if_all_were_up =
+                placement::pick_enough(&if_all_were_up(state, detector), range, needs);
             if_all_were_up.map_or(Unplaced::NoRoom(none), |_| Unplaced::ServersDown(none))
         })
     };
@@ -170,7 +200,22 @@ pub(crate) fn can_do_without(
         && !awaits_rebuild(state, server, |other| !detector.judge(other, now).is_dead())
 }
 
-/// Decides how to handle a replica that does not respond to its primary; see [`partition::judge`].
+/// Has the paths between the primary and a replica that it wants to remove probed. Must precede [`judge`].
+pub(crate) fn note_silence(
+    detector: &mut Detector,
+    now: Millis,
+    record: &SegmentRecord,
+    silent: ReplicaId,
+) {
+    if let Some(other) = record.copies().find(|other| other.replica == silent) {
+        detector.paths.note_wait(record.primary_member().server, other.server, now);
+    }
+}
+
+/// Decides on a primary's request to remove a replica that does not respond. Returns `None` if the member stays for now.
+///
+/// A member that keeps sending heartbeats is removed only once probes have shown that the network is not at fault.
+/// Otherwise the primary may be the one that has to go, which repair decides. Without probes, [`partition::judge`] does.
 pub(crate) fn judge(
     state: &State,
     detector: &Detector,
@@ -181,6 +226,12 @@ pub(crate) fn judge(
     let are_dead = |server| detector.judge(server, now).is_dead();
     let is_kept = |m: &Member| detector.restarts().keeps(record, m.server, now, are_dead);
     if record.member(silent).is_some_and(is_kept) {
+        return None;
+    }
+    let primary = record.primary_member().server;
+    let alive = record.member(silent).filter(|m| detector.judge(m.server, now) == Liveness::Alive);
+    let verdict = alive.map(|member| detector.paths.verdict(primary, member.server, now));
+    if verdict == Some(Verdict::Doubtful) {
         return None;
     }
     let hears = |server| {
@@ -203,13 +254,14 @@ pub(crate) fn place_for(
     let segment = SegmentId { volume: volume.id, index };
     let at_home = state.migrations.home(volume.id).and_then(|home| {
         let is_home = |server| state.servers.get(&server).is_some_and(|row| home.includes(row));
-        let mut usable = candidates(state, detector, now);
+        let mut usable = candidates_to_place(state, detector, now);
         usable.retain(|candidate| is_home(candidate.server) && !candidate.low && !candidate.slow);
-        steer(state, detector.headroom(), segment, &mut usable, by_load);
+        steer(state, detector, segment, &mut usable, by_load);
         placement::pick(&usable, volume.replicas.into(), Needs::of(state)).ok()
     });
     let preferred = at_home.or_else(|| place_despite_drain(state, detector, now, volume.replicas));
     preferred
+        .filter(|servers| Connected { state, detector, volume: volume.id }.accepts(servers))
         .map_or_else(|| place(state, detector, now, segment, volume.replicas, full, by_load), Ok)
 }
 
@@ -221,13 +273,12 @@ fn place_despite_drain(
     now: Millis,
     replicas: u8,
 ) -> Option<Vec<ServerId>> {
-    let is_up = |id| detector.beat(id).is_some() && !detector.judge(id, now).is_dead();
-    let draining = select(state, detector, |row| row.draining && is_up(row.id));
+    let draining = select(state, detector, |row| row.draining && is_usable(detector, row.id, now));
     let pick = |among: &[_]| placement::pick(among, replicas.into(), Needs::of(state)).ok();
     if draining.is_empty() || pick(&among(state, detector, |_| true)).is_some() {
         return None;
     }
-    let mut usable = candidates(state, detector, now);
+    let mut usable = candidates_to_place(state, detector, now);
     // Placement ranks slow servers last.
     usable.extend(draining.into_iter().map(|server| Candidate { slow: true, ..server }));
     pick(&usable)

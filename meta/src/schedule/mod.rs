@@ -6,6 +6,7 @@
 //! restore the only command planned is `FinishRestore`, once every server has reported its replicas.
 
 mod balance;
+pub(crate) mod connected;
 pub(crate) mod erasure;
 pub(crate) mod failover;
 pub(crate) mod fleet;
@@ -16,7 +17,6 @@ pub(crate) mod placement;
 pub(crate) mod plan;
 pub(crate) mod rebalance;
 pub(crate) mod repair;
-mod reroute;
 pub(crate) mod retention;
 pub(crate) mod snapshot;
 pub(crate) mod steering;
@@ -33,9 +33,7 @@ use tidewater_proto::{
 };
 
 pub(crate) use self::world::{Timeouts, World};
-use self::{
-    balance::Balance, migration::Reconciler, repair::Repair, reroute::Reroute, trash::TrashExpiry,
-};
+use self::{balance::Balance, migration::Reconciler, repair::Repair, trash::TrashExpiry};
 use crate::{
     health::{
         headroom::{Part, Transfer},
@@ -59,7 +57,6 @@ const TRASH_COMMANDS_MAX: usize = 64;
 pub(crate) struct Planner {
     slowness: BTreeMap<Option<Tier>, Slowness>,
     repair: Repair,
-    reroute: Reroute,
     fragments: erasure::FragmentRepair,
     migrations: Reconciler,
     trash: TrashExpiry,
@@ -84,7 +81,6 @@ impl Planner {
         let mut commands = ready_attachments(world.state);
         commands.extend(self.slowness(world));
         self.repair.plan(world, &mut commands);
-        commands.extend(self.reroute.plan(world));
         let migrations = self.migrations.plan(world, &commands);
         commands.extend(migrations);
         commands.extend(self.fragments.plan(world));

@@ -1,6 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Decides which side is at fault when a primary reports an unresponsive member (docs/internals/protocol.md,
-//! rule 7).
+//! Decides on a primary's request to remove an unresponsive member, where probes do not (docs/internals/protocol.md,
+//! rule 7). That includes every request of a chunkserver of an earlier release.
 
 use std::collections::BTreeSet;
 

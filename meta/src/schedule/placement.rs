@@ -57,6 +57,12 @@ impl Candidate {
         self.load_percent / QUARTER_PERCENT
     }
 
+    /// Orders servers as the primary of a new segment, best first.
+    pub(super) fn primary_rank(&self) -> (bool, u32, u32) {
+        let load = self.load_quarter().max(self.primary_heat as u32);
+        (self.slow || self.unstable, load, self.copies.primaries)
+    }
+
     pub(crate) fn used_bytes(&self) -> u64 {
         self.capacity_bytes.saturating_sub(self.free_bytes)
     }
@@ -216,10 +222,27 @@ pub(crate) fn pick(
             None => return Err(NoPlacement { wanted, found: picked.len(), need_bytes }),
         }
     }
-    picked.sort_by_key(|c| {
-        (c.slow || c.unstable, c.load_quarter().max(c.primary_heat as u32), c.copies.primaries)
-    });
+    picked.sort_by_key(Candidate::primary_rank);
     Ok(picked.into_iter().map(|c| c.server).collect())
+}
+
+/// Picks `primary`, if it has room, and as many `allowed` servers as possible, up to `wanted` in all.
+pub(super) fn pick_around(
+    primary: &Candidate,
+    candidates: &[Candidate],
+    wanted: usize,
+    needs: Needs,
+    allowed: &dyn Fn(&Candidate) -> bool,
+) -> Vec<ServerId> {
+    let mut picked = Vec::from_iter((primary.free_bytes >= needs.bytes).then_some(primary));
+    while (1..wanted).contains(&picked.len()) {
+        let taken: Vec<_> = picked.iter().map(|c| &c.topology).collect();
+        let is_free = |c: &Candidate| allowed(c) && picked.iter().all(|p| p.server != c.server);
+        let best = pick_where(candidates, &taken, needs, &is_free);
+        let Some(best) = candidates.iter().find(|c| Some(c.server) == best) else { break };
+        picked.push(best);
+    }
+    picked.into_iter().map(|c| c.server).collect()
 }
 
 /// Like [`pick`], but accepts as few as `floor` servers. Repair adds the missing replicas later.

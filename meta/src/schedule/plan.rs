@@ -1,7 +1,9 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Collects the planner's inputs from the state and the failure detector.
 
-use std::{ops::DerefMut, sync::Arc};
+use std::{collections::BTreeSet, ops::DerefMut, sync::Arc};
+
+use tidewater_proto::ids::{SegmentId, VolumeId};
 
 use crate::{
     health::detector::{Detector, Millis},
@@ -21,12 +23,21 @@ pub(crate) fn plan(
 ) -> Vec<Command> {
     detector.tick(now);
     let servers = fleet::liveness(state, &detector, now);
+    let live = servers.iter().filter(|(_, liveness)| !liveness.is_dead()).map(|(&id, _)| id);
+    detector.paths.review(state, &live.collect(), now);
+    let picture = &Arc::clone(detector.paths.picture());
+    for link in planner.repair.questions.drain(..) {
+        detector.sides.ask(link, now);
+    }
+    detector.sides.review(!picture.is_clear(), now);
+    let sides = &detector.sides.clone();
     // This runs ten times per second, so skip building candidates when nothing needs repair.
     let gives_away = || state.servers.iter().any(|(_, row)| row.gives_away());
     let coded = &state.index.erasure;
     let is_down = |server| servers.get(&server).is_some_and(|liveness| liveness.is_dead());
     let lacks_fragments = || !coded.unsettled.is_empty() || coded.servers().any(is_down);
-    let spares = if !state.index.unsettled.is_empty() || gives_away() || lacks_fragments() {
+    let is_unsettled = !state.index.unsettled.is_empty() || !picture.is_clear();
+    let spares = if is_unsettled || gives_away() || lacks_fragments() {
         fleet::candidates(state, &detector, now)
     } else {
         Vec::new()
@@ -40,9 +51,13 @@ pub(crate) fn plan(
     let sick = servers.keys().copied().filter(is_sick).collect();
     let unstable = &detector.unstable();
     let mut activations = Vec::new();
+    let mut unreadable = BTreeSet::new();
     for &id in servers.keys() {
-        let reported = detector.beat(id).into_iter().flat_map(|beat| &beat.health.activations);
-        activations.extend(reported.map(|&progress| (id, progress)));
+        let Some(health) = detector.beat(id).map(|beat| &beat.health) else { continue };
+        activations.extend(health.activations.iter().map(|&progress| (id, progress)));
+        let chunks = health.unreadable.iter().filter(|_| !is_down(id));
+        unreadable
+            .extend(chunks.map(|at| SegmentId { volume: VolumeId(at.volume), index: at.index }));
     }
     for transfer in planner.transfers.drain(..) {
         detector.headroom_mut().record(transfer);
@@ -59,6 +74,9 @@ pub(crate) fn plan(
         servers,
         restarts,
         links,
+        picture,
+        sides,
+        unreadable: &unreadable,
         spares,
         now,
         timeouts,

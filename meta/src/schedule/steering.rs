@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::ids::{SegmentId, ServerId};
 
-use super::placement::Candidate;
+use super::{fleet::placing, placement::Candidate};
 use crate::{
-    health::headroom::{Headroom, Heat, Part},
+    health::{
+        detector::Detector,
+        headroom::{Heat, Part},
+    },
     state::State,
 };
 
@@ -20,7 +23,7 @@ const PRIMARIES_PERCENT_MAX: u32 = 40;
 /// Sets the heat of `candidates` for the new `segment`. Without `by_load`, clears their present load instead.
 pub(crate) fn steer(
     state: &State,
-    headroom: &Headroom,
+    detector: &Detector,
     segment: SegmentId,
     candidates: &mut [Candidate],
     by_load: bool,
@@ -31,6 +34,7 @@ pub(crate) fn steer(
         }
         return;
     }
+    let headroom = detector.headroom();
     for candidate in candidates.iter_mut() {
         candidate.heat = headroom.heat_with(segment, Part::Writes, candidate.server);
         candidate.primary_heat = headroom.heat_with(segment, Part::Both, candidate.server);
@@ -56,6 +60,15 @@ pub(crate) fn steer(
             let [sets, primaries] = held.entry(member.server).or_default();
             *sets += 1;
             *primaries += u32::from(member.replica == record.primary);
+        }
+    }
+    for (_, servers) in placing(state, detector).filter(|(other, _)| other.volume == segment.volume)
+    {
+        neighbours += 1;
+        for (position, &server) in servers.iter().enumerate() {
+            let [sets, primaries] = held.entry(server).or_default();
+            *sets += 1;
+            *primaries += u32::from(position == 0);
         }
     }
     for candidate in candidates {

@@ -5,6 +5,7 @@ mod convergence;
 mod links;
 mod load;
 mod marked;
+mod partitions;
 mod restarts;
 mod scale;
 mod sizes;
@@ -18,7 +19,7 @@ use std::{
 };
 
 use tidewater_proto::{
-    ids::{Epoch, ReplicaId, RunId, Token, VolumeId},
+    ids::{Epoch, ReplicaId, RunId, SegmentId, Token, VolumeId},
     record::Member,
 };
 
@@ -36,8 +37,10 @@ use crate::{
         clients::Links,
         detector::{Liveness, Millis},
         headroom::{Headroom, Heat},
+        paths::Picture,
         readers::Readers,
         restarts::Restarts,
+        sides::Sides,
         slowness::{Edge, Limits},
     },
     state::{
@@ -57,6 +60,9 @@ const SLOW: Limits = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 
 const NOW: Millis = 100_000;
 static NONE: BTreeSet<ServerId> = BTreeSet::new();
 static NO_LINKS: LazyLock<Links> = LazyLock::new(Links::default);
+static NO_SEGMENTS: BTreeSet<SegmentId> = BTreeSet::new();
+static NO_FAULTS: LazyLock<Picture> = LazyLock::new(Picture::default);
+static NO_SIDES: LazyLock<Sides> = LazyLock::new(Sides::default);
 static NO_RESTARTS: LazyLock<Restarts> = LazyLock::new(Restarts::default);
 static NO_READERS: LazyLock<Readers> = LazyLock::new(Readers::default);
 static NO_FORECAST: LazyLock<Headroom> = LazyLock::new(Headroom::default);
@@ -101,6 +107,9 @@ fn world<'a>(
         servers,
         restarts: &NO_RESTARTS,
         links: &NO_LINKS,
+        picture: &NO_FAULTS,
+        sides: &NO_SIDES,
+        unreadable: &NO_SEGMENTS,
         spares,
         now,
         timeouts: TIMEOUTS,

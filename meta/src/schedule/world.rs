@@ -3,7 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidewater_proto::{ids::ServerId, record::SegmentRecord, rpc};
+use tidewater_proto::{
+    ids::{SegmentId, ServerId},
+    record::SegmentRecord,
+    rpc,
+};
 
 use super::placement::Candidate;
 use crate::{
@@ -11,12 +15,18 @@ use crate::{
         clients::Links,
         detector::{Liveness, Millis},
         headroom::Headroom,
+        paths::Picture,
         readers::Readers,
         restarts::Restarts,
+        sides::Sides,
         slowness::{Edge, Limits},
     },
     state::{State, rows::ServerRow, size::Sizes},
 };
+
+/// Failure timeouts to wait before continuing without a dead member. Removal by its primary is preferred, because that
+/// needs no new activation.
+const DEAD_MEMBER_TIMEOUTS: u64 = 3;
 
 /// Timeouts and thresholds used by the planner.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +50,12 @@ pub(crate) struct World<'a> {
     pub(crate) restarts: &'a Restarts,
     /// The links that clients have reported.
     pub(crate) links: &'a Links,
+    /// The paths between servers that do not work.
+    pub(crate) picture: &'a Picture,
+    /// What clients have answered about the ends of those paths.
+    pub(crate) sides: &'a Sides,
+    /// Segments with blocks that no replica in reach can supply.
+    pub(crate) unreadable: &'a BTreeSet<SegmentId>,
     /// Servers eligible for a new replica. May be empty when no segment needs repair.
     pub(crate) spares: &'a [Candidate],
     /// The current time on the failure detector's clock.
@@ -81,6 +97,14 @@ impl World<'_> {
             || self.restarts.keeps(record, server, self.now, |other| self.is_dead(other))
     }
 
+    /// Whether a primary on `server` could work with every live member.
+    pub(super) fn may_lead(&self, record: &SegmentRecord, server: ServerId) -> bool {
+        record
+            .members
+            .iter()
+            .all(|m| self.is_dead(m.server) || self.picture.works(server, m.server))
+    }
+
     pub(super) fn is_slow(&self, server: ServerId) -> bool {
         self.state.servers.get(&server).is_some_and(|row| row.slow)
     }
@@ -99,6 +123,19 @@ impl World<'_> {
             Liveness::Dead { since } => self.now.saturating_sub(since),
             Liveness::Alive | Liveness::Suspect | Liveness::Leaving => 0,
         }
+    }
+
+    /// Whether `server` has been dead for so long that its sets stop waiting for it.
+    pub(super) fn is_gone(&self, server: ServerId) -> bool {
+        self.dead_for(server) >= self.timeouts.dead_after * DEAD_MEMBER_TIMEOUTS
+    }
+
+    /// Whether a member that is gone or cut off blocks the set, and cannot leave before another has joined.
+    pub(super) fn is_blocked_at_floor(&self, record: &SegmentRecord) -> bool {
+        let primary = record.primary_member().server;
+        let blocks = |server| self.is_gone(server) || self.picture.is_cut(primary, server);
+        record.members.len() <= usize::from(record.floor)
+            && record.members.iter().any(|member| blocks(member.server))
     }
 
     pub(super) fn live_members(&self, record: &SegmentRecord) -> usize {

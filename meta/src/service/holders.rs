@@ -62,7 +62,7 @@ async fn send_heartbeats(
     // A deposed leader must not keep heartbeats from its successor, or report a new session as ended.
     let term = consensus.authoritative().await?;
     let ended = hear(consensus, clients, term, request.cluster.clone(), &request.sessions)?;
-    record_reports(consensus, fleet, term, &request);
+    let probes = record_reports(consensus, fleet, term, &request);
     let rpc::SessionHeartbeats { mut sessions, mut usage, mut lost_writes, .. } = request;
     clients.record_resources(
         &consensus.view().state,
@@ -76,18 +76,20 @@ async fn send_heartbeats(
     lost_writes.retain(|session| sessions.binary_search(session).is_ok());
     clients.holders().lost_writes.extend(lost_writes.into_iter().map(SessionId));
     let shares = telemetry::accept_usage(consensus, telemetry, usage);
-    Ok(rpc::SessionHeartbeatsReply { ended, shares })
+    Ok(rpc::SessionHeartbeatsReply { ended, shares, probes })
 }
 
+/// Returns the probes that the sessions must make.
 fn record_reports(
     consensus: &Consensus,
     fleet: &Fleet,
     term: u64,
     request: &rpc::SessionHeartbeats,
-) {
+) -> Vec<rpc::SessionProbeOrder> {
     let (view, mut detector, now) = (consensus.view(), fleet.detector(), consensus.now());
     detector.lead(term, now);
     detector.clients.record(&view.state, request, now);
+    detector.sides.exchange(&view.state, request, now)
 }
 
 /// Records the heartbeats of `sessions`, and returns those that have ended.

@@ -112,13 +112,13 @@ fn decide(
         return None;
     }
     let change = match asked {
-        SetChange::Remove { replica } => fleet::judge(
-            &consensus.view().state,
-            &fleet.detector(),
-            consensus.now(),
-            current,
-            replica,
-        )?,
+        SetChange::Remove { replica } => {
+            let view = consensus.view();
+            let mut detector = fleet.detector();
+            let now = consensus.now();
+            fleet::note_silence(&mut detector, now, current, replica);
+            fleet::judge(&view.state, &detector, now, current, replica)?
+        }
         other => other,
     };
     let proposer = ServerId(request.proposer);

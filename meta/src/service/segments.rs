@@ -7,20 +7,18 @@ use std::{
 
 use tidewater_proto::{
     ids::{Epoch, ReplicaId, SegmentId, ServerId, SessionId, Token, VolumeId},
-    record::{Member, SegmentRecord, SetChange},
+    record::{SegmentRecord, SetChange},
     rpc,
 };
-use tokio::time::timeout;
 
 use super::{run_to_completion, wire};
 use crate::{
     config::MetaConfig,
     consensus::{Consensus, Failure, Reply},
-    health::detector::Liveness,
     leader::absence::AbsenceLeases,
     raft::live::View,
     reports::Fleet,
-    schedule::fleet,
+    schedule::{connected, fleet},
     state::{
         apply::segments::is_news,
         command::{Active, ChangeSet, Command, CreateSegment},
@@ -31,18 +29,19 @@ use crate::{
 
 /// Time allowed for a primary to activate.
 const ACTIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a force request waits for the segment to activate. Well below the client's RPC timeout.
-const FORCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Placement attempts before failing, which gives newly registered servers time to start.
 const PLACE_TRIES: u32 = 20;
 /// Initial attempts that require a full replica set. Later attempts accept fewer servers.
 const FULL_SET_TRIES: u32 = 5;
 const PLACE_PAUSE: Duration = Duration::from_millis(100);
+/// A placement waits for probes for at most this many pauses, a little longer than clients have to answer.
+const PROBE_CHECKS: u32 = 90;
+const PROBE_PAUSE: Duration = Duration::from_millis(50);
 const LIST_DEFAULT: u32 = 4_096;
 /// Maximum number of segments per reply.
 const LIST_MAX: u32 = 16_384;
 
-fn id(volume: u64, index: u32) -> SegmentId {
+pub(super) fn id(volume: u64, index: u32) -> SegmentId {
     SegmentId { volume: VolumeId(volume), index }
 }
 
@@ -77,11 +76,38 @@ async fn ensure(
     let segment = id(request.volume, request.index);
     let placed = consensus.view().state.segment(segment).is_some();
     if !placed {
+        await_probes(consensus, fleet, segment.volume).await;
         let servers = place_soon(consensus, config, fleet, segment).await?;
+        let _in_flight = InFlight { fleet, segment };
         create(consensus, absence, CreateSegment { segment, servers }, SessionId(request.session))
             .await?;
     }
     active(consensus, segment).await
+}
+
+/// Waits for the first probes of new servers, and in a partition for the volume's clients to show their side.
+async fn await_probes(consensus: &Consensus, fleet: &Fleet, volume: VolumeId) {
+    let is_ready = || {
+        connected::prepare(&consensus.view().state, &mut fleet.detector(), volume, consensus.now())
+    };
+    for _ in 0..PROBE_CHECKS {
+        if is_ready() {
+            return;
+        }
+        tokio::time::sleep(PROBE_PAUSE).await;
+    }
+}
+
+/// A guard that ends the accounting of a placement that [`place`] has decided.
+struct InFlight<'a> {
+    fleet: &'a Fleet,
+    segment: SegmentId,
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.fleet.detector().placing.remove(&self.segment);
+    }
 }
 
 /// A guard that blocks absence leases on a volume during a placement.
@@ -196,6 +222,10 @@ fn place(
     let volume = view.state.volumes.get(&segment.volume);
     let volume = volume.ok_or(Rejected::UnknownVolumeId { id: segment.volume })?;
     let mut detector = fleet.detector();
+    // A repeated request must not count the segment twice.
+    if let Some(servers) = detector.placing.get(&segment) {
+        return Ok(servers.clone());
+    }
     let servers = fleet::place_for(
         &view.state,
         &detector,
@@ -206,10 +236,11 @@ fn place(
         config.place_by_load,
     )?;
     detector.headroom_mut().record_placement(segment, &servers);
+    detector.placing.insert(segment, servers.clone());
     Ok(servers)
 }
 
-async fn active(consensus: &Consensus, segment: SegmentId) -> Reply<rpc::Segment> {
+pub(super) async fn active(consensus: &Consensus, segment: SegmentId) -> Reply<rpc::Segment> {
     let ready = |view: &View| match record(view, segment) {
         Ok(record) => record.is_active().then(|| Ok(record.as_ref().into())),
         Err(gone) => Some(Err(gone)),
@@ -277,7 +308,7 @@ pub(super) async fn report_deleted(
 }
 
 /// Proposes an operator's replica set change. An empty `actor` defaults to "operator".
-async fn change_as_asked(
+pub(super) async fn change_as_asked(
     consensus: &Consensus,
     (segment, expected_epoch): (SegmentId, Epoch),
     change: SetChange,
@@ -289,106 +320,6 @@ async fn change_as_asked(
     let args = ChangeSet { segment, expected_epoch, change, proposer, actor, reason };
     consensus.propose(Command::ChangeSet(args)).await?;
     Ok(())
-}
-
-/// Forces an unavailable segment to continue from the replica on one server.
-pub(super) async fn force_segment(
-    consensus: &Consensus,
-    fleet: &Fleet,
-    request: rpc::ForceSegmentRequest,
-) -> Reply<rpc::Segment> {
-    consensus.authoritative().await?;
-    let segment = id(request.volume, request.index);
-    let server = ServerId(request.keep_server);
-    let current = record(&consensus.view(), segment)?;
-    let was_alone = matches!(&current.members[..], [last] if last.server == server);
-    if !was_alone {
-        give_up_others(consensus, fleet, &current, &request).await?;
-    }
-    // The kept server may still be down, but one that is merely suspect is expected to activate.
-    if request.damaged || was_alone && !is_dead(consensus, fleet, server) {
-        await_last(consensus, fleet, segment, &request).await?;
-    }
-    Ok(record(&consensus.view(), segment)?.as_ref().into())
-}
-
-fn is_alive(consensus: &Consensus, fleet: &Fleet, server: ServerId) -> bool {
-    fleet.detector().judge(server, consensus.now()) == Liveness::Alive
-}
-
-fn is_dead(consensus: &Consensus, fleet: &Fleet, server: ServerId) -> bool {
-    fleet.detector().judge(server, consensus.now()).is_dead()
-}
-
-/// Waits briefly for activation, which fails if a live server has lost its replica.
-async fn becomes_active(consensus: &Consensus, segment: SegmentId) -> bool {
-    matches!(timeout(FORCE_TIMEOUT, active(consensus, segment)).await, Ok(Ok(_)))
-}
-
-/// Waits for the only member to activate. If it does not and `damaged` is set, salvages its remaining data.
-async fn await_last(
-    consensus: &Consensus,
-    fleet: &Fleet,
-    segment: SegmentId,
-    request: &rpc::ForceSegmentRequest,
-) -> Reply<()> {
-    let kept = ServerId(request.keep_server);
-    if becomes_active(consensus, segment).await
-        || !request.damaged && is_dead(consensus, fleet, kept)
-    {
-        return Ok(());
-    }
-    if request.damaged {
-        let current = record(&consensus.view(), segment)?;
-        let change = SetChange::Force { keep: current.primary, damaged: true };
-        let (at, actor) = ((segment, current.epoch), request.actor.clone());
-        change_as_asked(consensus, at, change, actor, &request.reason).await?;
-        // Salvage can fail too, if no data remains.
-        if !is_alive(consensus, fleet, kept) || becomes_active(consensus, segment).await {
-            return Ok(());
-        }
-    }
-    Err(Failure::KeptIsLost { kept })
-}
-
-/// Reduces the replica set to the replica that the operator chose to keep.
-async fn give_up_others(
-    consensus: &Consensus,
-    fleet: &Fleet,
-    before: &SegmentRecord,
-    request: &rpc::ForceSegmentRequest,
-) -> Reply<()> {
-    let (segment, server) = (before.segment, ServerId(request.keep_server));
-    let is_there = |m: &Member| m.server == server || is_alive(consensus, fleet, m.server);
-    if before.members.iter().all(is_there) && becomes_active(consensus, segment).await {
-        return Err(Failure::AllAlive);
-    }
-    let current = record(&consensus.view(), segment)?;
-    let learners = current.learners.iter().filter(|learner| !learner.fresh);
-    let mut copies = current.members.iter().chain(&current.former).chain(learners);
-    let kept = copies.find(|member| member.server == server);
-    let keep = kept.ok_or(Rejected::UnknownServer { server })?.replica;
-    // Every member holds all acknowledged writes, because a member that loses data is removed. The last
-    // member cannot be removed, so check whether it has reported a loss.
-    let is_lost = match &current.members[..] {
-        [last] => !current.is_active() && fleet.lost().contains(segment, last.replica),
-        _ => false,
-    };
-    let is_better = |m: &&Member| match current.member(keep) {
-        Some(kept) => {
-            m.replica != keep
-                && is_alive(consensus, fleet, m.server)
-                && !is_alive(consensus, fleet, kept.server)
-        }
-        // A suspect member may only be late, and is still better than a non-member.
-        None => !is_dead(consensus, fleet, m.server),
-    };
-    if let Some(better) = current.members.iter().find(is_better).filter(|_| !is_lost) {
-        return Err(Failure::BetterReplica { better: better.server });
-    }
-    let change = SetChange::Force { keep, damaged: false };
-    let (at, actor) = ((segment, current.epoch), request.actor.clone());
-    change_as_asked(consensus, at, change, actor, &request.reason).await
 }
 
 pub(super) async fn move_primary(

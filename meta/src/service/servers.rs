@@ -2,13 +2,13 @@
 
 use tidewater_proto::{
     erasure::FragmentDescription,
-    feature_level::{DATA_SERVICES, RELEASE_0_3, SUPPORTED},
+    feature_level::{DATA_SERVICES, RELEASE_0_3, RELEASE_0_4, SUPPORTED},
     ids::{RunId, ServerId, VolumeId},
     record::{CopyReport, ServerAddress},
     rpc,
 };
 
-use super::{lineage, shares::ShareCache, wire};
+use super::{lineage, local_address, shares::ShareCache, wire};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     health::{detector::Heartbeat, latencies::Sample},
@@ -24,7 +24,7 @@ use crate::{
         migration::{self, verification},
     },
     state::{
-        apply::restore::is_awaited,
+        apply::{recovery, restore::is_awaited},
         command::{Command, RegisterServer, ReportCopies, UpdateServer},
         outcome::{Applied, Rejected},
         rows::Device,
@@ -48,14 +48,9 @@ pub(super) async fn register_server(
         let (claimed, actual) = (request.cluster, cluster.uuid);
         return Err(Failure::OtherCluster { claimed, actual });
     }
-    // Such a server would drop the inherited map of a replica that it receives, and then serve zeroes.
-    let (level, supported) = (consensus.view().state.feature_level(), request.supported_level);
-    if level >= RELEASE_0_3 && supported < RELEASE_0_3 {
-        return Err(Rejected::conflict(format!(
-            "the chunkserver supports feature level {supported}, but the cluster is at level {level}; upgrade it"
-        ))
-        .into());
-    }
+    let is_older = request.supported_level < SUPPORTED;
+    let _level = if is_older { Some(fleet.level_change.read().await) } else { None };
+    check_level(consensus, request.supported_level)?;
     let address = ServerAddress::try_from(&rpc::ServerAddress {
         server: request.server,
         control: request.control,
@@ -69,7 +64,11 @@ pub(super) async fn register_server(
         control: address.control,
         shards: address.shards,
         devices: wire::devices(request.devices)?,
+        is_unverified: request.server != 0
+            && request.recorded_runs.is_empty()
+            && consensus.view().state.feature_level() >= RELEASE_0_4,
     };
+    local_address::check(consensus, fleet, &args, &request.host_addresses).await?;
     let (run, devices) = (args.run, args.devices.clone());
     let _admitted = lineage::admit(consensus, fleet, term, &args, &request.recorded_runs).await?;
     let previous_run = consensus.view().state.servers.get(&ServerId(request.server)).map(|r| r.run);
@@ -82,6 +81,8 @@ pub(super) async fn register_server(
     }
     let applied = consensus.propose(Command::RegisterServer(args)).await?;
     let Applied::Server(server) = applied else { return Err(Failure::Unexpected { applied }) };
+    // A finalization whose caller has disconnected releases its lock, and may still commit.
+    check_level(consensus, request.supported_level)?;
     if !is_new {
         let older_level = older_level(request.supported_level);
         let (mut detector, now) = (fleet.detector(), consensus.now());
@@ -98,6 +99,21 @@ pub(super) async fn register_server(
     let (cluster, segment_bytes) = (cluster.uuid, cluster.segment_bytes);
     let report_copies = is_awaited(&consensus.view().state, server, run);
     Ok(rpc::RegisterServerReply { cluster, server: server.0, segment_bytes, report_copies })
+}
+
+/// Refuses a chunkserver that could lose data at the cluster's feature level.
+///
+/// A server below level 4 would drop the inherited map of a replica that it receives, and then serve zeroes. A server
+/// below level 5 would ignore that a set is recovering, and acknowledge writes on one disk.
+fn check_level(consensus: &Consensus, supported: u32) -> Reply<()> {
+    let level = consensus.view().state.feature_level();
+    if level >= RELEASE_0_3 && supported < level {
+        return Err(Rejected::conflict(format!(
+            "the chunkserver supports feature level {supported}, but the cluster is at level {level}; upgrade it"
+        ))
+        .into());
+    }
+    Ok(())
 }
 
 fn older_level(supported_level: u32) -> Option<u32> {
@@ -156,12 +172,14 @@ pub(super) async fn heartbeat(
         let probe = view.state.servers.iter().any(|(&id, row)| row.slow && lives(id));
         (changed.then(|| beat.devices.clone()), hash, servers, probe)
     };
-    {
+    let probe_servers = {
         // The leader loop may not have observed this term yet.
         let (mut detector, now) = (fleet.detector(), consensus.now());
         detector.lead(term, now);
         detector.heard(server, now, beat);
-    }
+        let targets = request.paths.map(|report| detector.paths.exchange(server, &report, now));
+        targets.into_iter().flatten().map(|target| target.0).collect()
+    };
     consensus.check_lease().await?;
     let may_leave = request.leaving
         && fleet::can_do_without(
@@ -175,6 +193,7 @@ pub(super) async fn heartbeat(
         consensus.propose(Command::UpdateServer(update)).await?;
     }
     commit_certificates(consensus, server, &request.verified).await;
+    commit_log_reports(consensus, server, &request.logs).await;
     let state = &consensus.view().state;
     let feature_level = fleet.detector().common_level(state.feature_level());
     let verify = if feature_level >= DATA_SERVICES {
@@ -193,6 +212,7 @@ pub(super) async fn heartbeat(
         servers,
         servers_hash,
         probe,
+        probe_servers,
         may_leave,
         feature_level,
         verify,
@@ -213,6 +233,15 @@ async fn commit_certificates(
         results.iter().filter_map(certify).map(|c| consensus.propose(c)).collect();
     for error in futures::future::join_all(proposals).await.into_iter().filter_map(Result::err) {
         tracing::debug!(%error, %server, "verification result was not committed");
+    }
+}
+
+/// Commits the log positions that a comparison is waiting for. The server repeats them until its records show them.
+async fn commit_log_reports(consensus: &Consensus, server: ServerId, logs: &[rpc::LogReport]) {
+    let reports = recovery::news(&consensus.view().state, server, logs);
+    if !reports.is_empty() {
+        let command = Command::ReportLogs { server, reports };
+        consensus.attempt(command, "log positions were not committed").await;
     }
 }
 

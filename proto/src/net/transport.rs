@@ -36,7 +36,19 @@ pub async fn connect(
     address: SocketAddr,
     credentials: Option<&Credentials>,
 ) -> io::Result<(Input, Output)> {
-    let socket = Socket::connect(address).await?;
+    start(Socket::connect(address).await?, credentials).await
+}
+
+/// Like [`connect`], on a socket that the caller has connected.
+///
+/// # Errors
+///
+/// Fails if the TLS handshake fails.
+#[doc(hidden)]
+pub async fn start(
+    socket: Socket,
+    credentials: Option<&Credentials>,
+) -> io::Result<(Input, Output)> {
     socket.limit_unsent();
     let (input, output) = plaintext(socket)?;
     match credentials.filter(|tls| tls.mode() != Mode::Allow) {

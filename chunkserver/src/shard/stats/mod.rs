@@ -2,6 +2,8 @@
 
 pub(super) mod activations;
 pub(super) mod latency;
+pub(super) mod logs;
+pub(super) mod reachability;
 pub(super) mod telemetry;
 pub(super) mod usage;
 

@@ -55,6 +55,11 @@ impl Mover<'_> {
             } else {
                 ("destination", DESTINATION_GRACE)
             };
+            let primary = record.primary_member().server;
+            let broken_since = self.world.picture.broken_since(primary, server);
+            if broken_since.is_some_and(|since| self.world.now >= since + grace) {
+                return Some(format!("{role} {server} cannot work with primary {primary}"));
+            }
             let fault = self.world.fault(server, grace);
             if let Some(fault) = fault.or(is_full.then_some("is out of space")) {
                 return Some(format!("{role} {server} {fault}"));
@@ -67,6 +72,12 @@ impl Mover<'_> {
             Some(format!("segment {segment} has no source replica left to verify against"))
         } else if self.is_cut_off(record, intent.target[0]) {
             Some(format!("a client cannot reach destination {}", intent.target[0]))
+        } else if record
+            .members
+            .iter()
+            .any(|m| self.world.picture.is_cut(intent.target[0], m.server))
+        {
+            Some(format!("destination {} cannot reach every member", intent.target[0]))
         } else if self.is_exhausted(record, Direction::Forward) {
             Some(format!("destination replicas of segment {segment} keep leaving the replica set"))
         } else {
@@ -138,6 +149,7 @@ impl Mover<'_> {
 
         // Restore the original primary, or else any source.
         let sources = record.members.iter().filter(|m| !is_incoming(m)).filter(is_usable);
+        let sources = sources.filter(|m| world.may_lead(record, m.server));
         let primary = sources.min_by_key(|m| {
             (
                 self.is_cut_off(record, m.server),
@@ -186,7 +198,8 @@ impl Mover<'_> {
         let learners = self.world.state.index.load(server).learners + *added;
         let is_deleting = record.retired.iter().any(|replica| replica.server == server);
         let is_busy = record.joining().next().is_some() || learners >= LEARNERS_PER_SERVER_MAX;
-        if is_busy || is_deleting || !self.world.is_alive(server) {
+        let is_reachable = self.world.picture.works(record.primary_member().server, server);
+        if is_busy || is_deleting || !self.world.is_alive(server) || !is_reachable {
             return None;
         }
         *added += 1;
@@ -199,7 +212,8 @@ impl Mover<'_> {
     }
 
     fn hand_over(&self, record: &SegmentRecord, to: &Member) -> Option<Command> {
-        self.world.is_alive(to.server).then(|| {
+        let may_lead = self.world.is_alive(to.server) && self.world.may_lead(record, to.server);
+        may_lead.then(|| {
             let (change, reason) = (SetChange::Handover { to: to.replica }, self.reason());
             Command::ChangeSet(ChangeSet::of(record, change, ACTOR, &reason))
         })

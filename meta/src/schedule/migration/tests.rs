@@ -19,11 +19,12 @@ use crate::{
     health::detector::{Detector, Heartbeat},
     schedule::{Planner, plan::plan},
     state::{
+        apply::recovery,
         command::{Active, ChangeSet, Command, CreateSegment},
         migration::{MigrationRow, Op, Phase, Reason, Release, Spec, Start, placement_of},
         outcome::{Outcome, Rejected},
     },
-    testing::{MIB, World, segment, volume},
+    testing::{MIB, World, empty_logs, segment, volume},
 };
 
 const VOLUME: VolumeId = VolumeId(1);
@@ -173,6 +174,12 @@ impl Model {
                 copies: vec![(segment, r.replica)],
             })
             .collect();
+        for reporter in record.copies().map(|replica| replica.server).filter(|&id| is_up(id)) {
+            let reports = recovery::news(&self.log.state, reporter, &empty_logs(record));
+            if !reports.is_empty() {
+                commands.push(Command::ReportLogs { server: reporter, reports });
+            }
+        }
         if !record.members.iter().all(|member| is_up(member.server)) {
             return commands;
         }

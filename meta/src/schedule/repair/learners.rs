@@ -93,7 +93,7 @@ impl<'a> LearnerPlanner<'a> {
             .iter()
             .copied()
             .filter(|m| !self.spares.holds_out(record, m))
-            .partition(|m| !self.world.is_dead(m.server) && self.world.may_stay(m.server));
+            .partition(|m| self.away_for(record, m).is_none() && self.world.may_stay(m.server));
         let (unsteady, mut back): (Vec<_>, Vec<_>) =
             here.into_iter().partition(|m| self.is_flapping(m));
         // Prefer a migration's sources, because its destination may be full or have failed verification.
@@ -107,10 +107,20 @@ impl<'a> LearnerPlanner<'a> {
             room.saturating_sub(lacking),
         ));
         let delay = self.world.timeouts.repair_delay;
-        let away =
-            |m: &&Member| self.world.is_dead(m.server) && self.world.dead_for(m.server) < delay;
+        let away = |m: &&Member| self.away_for(record, m).is_some_and(|time| time < delay);
         let awaited = gone.iter().filter(away).count();
-        let wanted = lacking.saturating_sub(back.len() + awaited);
+        // Requests that wait for a learner cannot also wait for the repair delay.
+        let first =
+            usize::from(record.joining().next().is_none() && commands.is_empty()).min(lacking);
+        let due = lacking.saturating_sub(back.len() + awaited);
+        let wanted = if record.is_recovering() {
+            // The other slot stays free for a member that returns, and has less to fetch.
+            first
+        } else if self.world.is_blocked_at_floor(record) {
+            due.max(first)
+        } else {
+            due
+        };
         let spares = self.spares.allocate(record, wanted);
         let lacking = wanted - spares.len();
         commands.extend(spares);
@@ -118,6 +128,8 @@ impl<'a> LearnerPlanner<'a> {
         let copies = record.members.len() + record.learners.len() + commands.len();
         let lacks = usize::from(record.replicas).saturating_sub(copies).min(lacking);
         let may = lacks > 0 && !self.spares.all_are_busy();
+        let gone: Vec<_> =
+            gone.into_iter().filter(|m| self.away_for(record, m).is_none()).collect();
         let last_resort = |m: &&Member| may && self.spares.is_last_resort(record, m);
         let last_resort: Vec<_> = gone.iter().filter(last_resort).take(lacks).collect();
         let others = unsteady.iter().chain(last_resort).take(lacking);
@@ -129,6 +141,23 @@ impl<'a> LearnerPlanner<'a> {
         commands.extend(aside.map(follow));
         commands.extend(woken);
         commands
+    }
+
+    /// For how long a former member has been unable to rejoin, or `None` if it can.
+    fn away_for(&self, record: &SegmentRecord, former: &Member) -> Option<Millis> {
+        let World { picture, now, .. } = *self.world;
+        let absent = record.recovery.absent(former.replica);
+        if absent.is_some_and(|absent| absent.diverged) {
+            return Some(Millis::MAX);
+        }
+        if self.world.is_dead(former.server) {
+            return Some(self.world.dead_for(former.server));
+        }
+        if let Some(since) = picture.broken_since(record.primary_member().server, former.server) {
+            return Some(now.saturating_sub(since));
+        }
+        // Its comparison and its first probes each take a few heartbeats.
+        (absent.is_some() || picture.is_unprobed(former.server)).then_some(0)
     }
 
     /// Lets passive learners resume joining once their servers are fast or too few members remain.

@@ -18,10 +18,6 @@ use crate::{
     state::command::{ChangeSet, Command},
 };
 
-/// Failure timeouts to wait before removing a dead member. Removal by its primary is preferred, because that
-/// needs no new activation.
-const DEAD_MEMBER_TIMEOUTS: u64 = 3;
-
 /// Plans the failovers and removals of one repair round.
 pub(super) struct MemberPlanner<'a> {
     world: &'a World<'a>,
@@ -51,7 +47,7 @@ impl<'a> MemberPlanner<'a> {
 
     /// Ranks a successor, best first: by forecast load, then by primaries, including those assigned by this plan.
     /// Small differences in load do not count for a cold segment, so that cold primaries spread evenly.
-    fn rank(&self, record: &SegmentRecord, server: ServerId) -> (u32, u32) {
+    pub(super) fn rank(&self, record: &SegmentRecord, server: ServerId) -> (u32, u32) {
         let (segment, headroom) = (record.segment, &self.headroom);
         let is_cold = |m: &Member| headroom.is_negligible(segment, Part::Reads, m.server);
         let load = if record.members.iter().all(is_cold) {
@@ -76,8 +72,11 @@ impl<'a> MemberPlanner<'a> {
         if !record.is_active() || record.members.len() <= usize::from(record.replicas) {
             return None;
         }
-        let successor =
-            |m: &&Member| self.world.may_stay(m.server) && !self.world.is_dead(m.server);
+        let successor = |m: &&Member| {
+            self.world.may_stay(m.server)
+                && !self.world.is_dead(m.server)
+                && self.world.may_lead(record, m.server)
+        };
         let rank = |m: &&Member| self.rank(record, m.server);
         let leads = self.world.is_draining(record.primary_member().server);
         let to = record.members.iter().filter(successor).min_by_key(rank).filter(|_| leads);
@@ -101,11 +100,15 @@ impl<'a> MemberPlanner<'a> {
             let late = self.world.liveness(m.server) != Liveness::Alive;
             let is_unfit =
                 !self.world.may_stay(m.server) || self.world.unstable.contains(&m.server);
-            (late, is_unfit, self.rank(record, m.server), m.server)
+            let is_cut_off = !self.world.may_lead(record, m.server)
+                || self.world.links.broken.contains(&(record.segment.volume, m.server));
+            (late, is_cut_off, is_unfit, self.rank(record, m.server), m.server)
         };
         let live = |m: &&Member| m.replica != record.primary && !self.world.is_dead(m.server);
-        let to = record.members.iter().filter(live).min_by_key(rank)?.replica;
         let dead = self.world.is_dead(record.primary_member().server);
+        // Members that cannot reach each other would pass the primary back and forth.
+        let may_help = |m: &&Member| dead || self.world.may_lead(record, m.server);
+        let to = record.members.iter().filter(live).filter(may_help).min_by_key(rank)?.replica;
         // A live primary may not be at fault, so it remains a member.
         let change = if dead && self.can_do_without(record, record.primary) {
             SetChange::Replace { to }
@@ -141,7 +144,11 @@ impl<'a> MemberPlanner<'a> {
             // A server that is merely slow is still better than a sick one.
             let is_better =
                 |id| !self.world.is_slow(id) || sick.contains(&primary) && !sick.contains(&id);
-            let successor = |m: &&Member| is_better(m.server) && !self.world.is_dead(m.server);
+            let successor = |m: &&Member| {
+                is_better(m.server)
+                    && !self.world.is_dead(m.server)
+                    && self.world.may_lead(record, m.server)
+            };
             let rank = |m: &&Member| (slow(m), self.rank(record, m.server));
             let to = record.members.iter().filter(successor).min_by_key(rank)?.replica;
             let change = if may_leave(primary) {
@@ -170,9 +177,8 @@ impl<'a> MemberPlanner<'a> {
             let change = SetChange::Remove { replica: learner.replica };
             return Some(change_set(record, change, "learner is dead"));
         }
-        let grace = self.world.timeouts.dead_after * DEAD_MEMBER_TIMEOUTS;
         let leaves = |m: &Member| self.world.liveness(m.server) == Liveness::Leaving;
-        let gone = |m: &&Member| leaves(m) || self.world.dead_for(m.server) >= grace;
+        let gone = |m: &&Member| leaves(m) || self.world.is_gone(m.server);
         let gone = record.members.iter().find(gone);
         gone.filter(|member| self.can_do_without(record, member.replica)).map(|member| {
             let change = SetChange::Remove { replica: member.replica };

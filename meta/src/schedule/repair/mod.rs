@@ -3,6 +3,7 @@
 //!
 //! | condition | command |
 //! | --- | --- |
+//! | members that cannot work together, too few live ones, or a primary that clients cannot reach | see [`connectivity`] |
 //! | dead primary, and a live member | `Replace`, or `Handover` if the set cannot shrink |
 //! | live primary whose activation has stalled | `Handover` |
 //! | primary on a slow server | `Replace`, or `Handover` if too few members would remain |
@@ -15,11 +16,12 @@
 //! | former member on an unstable server, and a stable spare | `AddLearner` on the spare |
 //! | former member on a slow server, and no spare | `AddLearner` as a passive (`Slow`) learner |
 //! | learner low on space for the repair delay, and a spare exists | `Remove` |
-//! | full set with extra former members or learners | `Retire` |
+//! | full set with extra former members or learners that hold nothing of use | `Retire` |
 //!
 //! A set that stops or starts as a whole keeps its members; see [`crate::health::restarts`].
 
 mod activation;
+pub(super) mod connectivity;
 mod failed_rejoins;
 mod incoming;
 pub(super) mod learners;
@@ -38,6 +40,7 @@ use tidewater_proto::{
 
 use self::{
     activation::ActivationTimers,
+    connectivity::Connectivity,
     failed_rejoins::FailedRejoins,
     incoming::Incoming,
     learners::{LearnerHistory, LearnerPlanner},
@@ -46,7 +49,10 @@ use self::{
     spares::SparePool,
 };
 use super::{COMMANDS_MAX, World};
-use crate::{health::detector::Liveness, state::command::Command};
+use crate::{
+    health::{clients::Link, detector::Liveness},
+    state::command::Command,
+};
 
 /// Maximum segments examined per plan, which holds the state lock. The next plan continues the pass.
 pub(super) const SCAN_MAX: usize = 2_048;
@@ -64,6 +70,8 @@ pub(super) struct Repair {
     resume_at: Option<SegmentId>,
     /// Segments examined in the current pass.
     examined: Vec<SegmentId>,
+    /// What the previous plan needs to know from clients, until the detector has recorded it.
+    pub(super) questions: Vec<Link>,
 }
 
 impl Repair {
@@ -90,7 +98,7 @@ impl Repair {
             self.examined.push(segment);
             if let Some(record) = world.state.segment(segment) {
                 let stuck = self.activation.is_stuck(record, world);
-                let planned = round.segment(record, stuck);
+                let planned = round.segment(record, stuck, &mut self.questions);
                 round.members.record_successors(record, &planned);
                 commands.extend(planned);
             }
@@ -109,17 +117,23 @@ impl Repair {
     }
 }
 
-/// Segments that may need repair: unsettled ones, and those with a replica on a dead, slow or draining
-/// server. Returns them in order from `first`, up to one more than [`SCAN_MAX`].
+/// Segments that may need repair: unsettled ones, those with a replica on a dead, slow or draining server or at the end
+/// of a broken path, and those of a volume whose client cannot reach a server. Returns them in order from `first`, up to one more than [`SCAN_MAX`].
 pub(super) fn suspects(world: &World<'_>, first: SegmentId) -> Vec<SegmentId> {
     let (index, limit) = (&world.state.index, SCAN_MAX + 1);
     // Skip servers with only retired replicas, which stay listed if the server never returns.
     let dead = world.servers.keys().filter(|&&id| world.is_dead(id) && index.load(id).copies > 0);
     let leaving = world.state.servers.iter().filter(|(_, row)| row.gives_away()).map(|(id, _)| id);
     let mut segments: Vec<_> = index.unsettled.range(first..).take(limit).copied().collect();
-    for &server in dead.chain(leaving) {
+    for &server in dead.chain(leaving).chain(&world.picture.affected()) {
         segments.extend(index.on_server_from(server, first).take(limit));
     }
+    let cut_off =
+        world.links.broken.range((first.volume, ServerId(0))..).map(|&(volume, _)| volume);
+    let records = cut_off.collect::<BTreeSet<_>>().into_iter().flat_map(|volume| {
+        world.state.segments_of(volume, if volume == first.volume { first.index } else { 0 })
+    });
+    segments.extend(records.map(|record| record.segment).take(limit));
     segments.sort();
     segments.dedup();
     segments.truncate(limit);
@@ -136,10 +150,24 @@ struct Round<'a> {
 impl Round<'_> {
     /// Plans the most urgent repair for a segment. A set change is returned alone, because raising the epoch
     /// would make other commands stale.
-    fn segment(&mut self, record: &SegmentRecord, stuck: bool) -> Vec<Command> {
+    fn segment(
+        &mut self,
+        record: &SegmentRecord,
+        stuck: bool,
+        questions: &mut Vec<Link>,
+    ) -> Vec<Command> {
         let primary = record.primary_member().server;
         if self.world.began_to_stop(primary) {
             return Vec::new();
+        }
+        let connectivity = Connectivity {
+            world: self.world,
+            members: &self.members,
+            spares: self.learners.spares(),
+            record,
+        };
+        if let Some(change) = connectivity.plan(questions) {
+            return vec![change];
         }
         if self.world.is_dead(primary) || stuck {
             let reason = match self.world.liveness(primary) {
@@ -178,7 +206,7 @@ impl Round<'_> {
             return change
                 .map_or_else(|| self.learners.add_learners(record), |change| vec![change]);
         }
-        surplus(record)
+        surplus(self.world, record)
     }
 }
 
@@ -204,7 +232,14 @@ fn kept(world: &World<'_>, record: &SegmentRecord, server: ServerId) -> usize {
 }
 
 /// Retires the former members and learners of a fully replicated segment.
-fn surplus(record: &SegmentRecord) -> Vec<Command> {
+fn surplus(world: &World<'_>, record: &SegmentRecord) -> Vec<Command> {
+    // A former member may have entries or intact blocks that the members lack.
+    let is_of_use = |former: &Member| {
+        let may_supply =
+            world.unreadable.contains(&record.segment) && !world.is_dead(former.server);
+        (record.recovery.absent(former.replica).is_some() || may_supply)
+            && !world.is_draining(former.server)
+    };
     let retire = |copy: &Member| Command::Retire {
         segment: record.segment,
         replica: copy.replica,
@@ -213,7 +248,8 @@ fn surplus(record: &SegmentRecord) -> Vec<Command> {
     };
     // Wait for activation, because until then the extra replicas may still be needed.
     if record.is_active() {
-        record.former.iter().chain(&record.learners).map(retire).collect()
+        let useless = record.former.iter().filter(|former| !is_of_use(former));
+        useless.chain(&record.learners).map(retire).collect()
     } else {
         Vec::new()
     }

@@ -80,6 +80,11 @@ impl<'a> SparePool<'a> {
         self.spares_of(record, When::Now).pick().is_some()
     }
 
+    /// Whether a primary on `server` could fill a spare, once that has a slot for a learner.
+    pub(super) fn has_spare_for(&self, record: &SegmentRecord, server: ServerId) -> bool {
+        self.spares_around(record, server, When::Eventually).pick().is_some()
+    }
+
     /// Whether a former member stays out because its server is unstable and a stable spare can replace it. A set that
     /// accepts no writes takes the member back, which is quicker.
     pub(super) fn holds_out(&self, record: &SegmentRecord, former: &Member) -> bool {
@@ -125,6 +130,16 @@ impl<'a> SparePool<'a> {
     /// Servers that can take another replica of the segment. The host of a departing replica may be
     /// reused, but not that of a member that may return soon.
     fn spares_of(&self, record: &SegmentRecord, when: When) -> FreeServers<'_> {
+        self.spares_around(record, record.primary_member().server, when)
+    }
+
+    /// Like [`Self::spares_of`], with the primary on `primary`.
+    fn spares_around(
+        &self,
+        record: &SegmentRecord,
+        primary: ServerId,
+        when: When,
+    ) -> FreeServers<'_> {
         let busy = if when == When::Now { LEARNERS_PER_SERVER_MAX } else { u32::MAX };
         let bytes = size::at_least(self.world.sizes, record);
         let live = self.world.live_members(record);
@@ -136,7 +151,9 @@ impl<'a> SparePool<'a> {
             let key = (record.segment, candidate.server);
             let is_filled = record.joining().next().is_some();
             let avoided = self.backoff.holds(key, is_filled, self.world.now);
-            if !holds && !avoided && learners < busy {
+            let is_reachable = self.world.picture.works(primary, candidate.server)
+                && !(when == When::Now && self.world.picture.is_unprobed(candidate.server));
+            if !holds && !avoided && is_reachable && learners < busy {
                 let copies = ReplicaCount { learners, ..candidate.copies };
                 let heat = self.headroom.heat_with(record.segment, Part::Writes, candidate.server);
                 let incoming =

@@ -9,7 +9,7 @@ use tidewater_proto::{
 };
 
 use crate::{
-    schedule::reroute::RECOVERED_AFTER,
+    schedule::repair::connectivity::RECOVERED_AFTER,
     sim::{Command, Done, Registration, SimMeta, Waits},
     testing::MIB,
 };

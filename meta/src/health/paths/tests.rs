@@ -1,0 +1,105 @@
+//! Which results of probes count as faults. `schedule/tests/partitions` tests the decisions that follow.
+
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use tidewater_proto::rpc::PathFault;
+
+use super::*;
+use crate::testing::World;
+
+/// Three servers, which report the results of their probes in the next heartbeat.
+struct Servers {
+    world: World,
+    paths: Paths,
+    now: Millis,
+    ordered: BTreeMap<ServerId, Vec<ServerId>>,
+}
+
+const FAULTY: ServerId = ServerId(1);
+
+impl Servers {
+    fn new() -> Self {
+        let mut servers = Self {
+            world: World::new(3),
+            paths: Paths::default(),
+            now: 0,
+            ordered: BTreeMap::new(),
+        };
+        servers.run(10, &rpc::PathReport::default(), || false);
+        servers
+    }
+
+    /// Runs `rounds` of heartbeats, in which [`FAULTY`] sends `own`, and `fails` decides each probe of it.
+    fn run(&mut self, rounds: usize, own: &rpc::PathReport, mut fails: impl FnMut() -> bool) {
+        let live: BTreeSet<_> = self.world.state.servers.keys().copied().collect();
+        for _ in 0..rounds {
+            self.now += 200;
+            for &server in &live {
+                let mut report =
+                    if server == FAULTY { own.clone() } else { rpc::PathReport::default() };
+                for target in self.ordered.remove(&server).unwrap_or_default() {
+                    let is_failed = target == FAULTY && fails();
+                    let fault = if is_failed { PathFault::NoReply } else { PathFault::None };
+                    report.results.push(rpc::ProbeResult {
+                        server: target.0,
+                        fault: fault.into(),
+                        port: 1,
+                    });
+                }
+                self.paths.heard(server, false, self.now);
+                self.ordered.insert(server, self.paths.exchange(server, &report, self.now));
+            }
+            self.paths.review(&self.world.state, &live, self.now);
+        }
+    }
+}
+
+#[test]
+fn a_server_loses_the_blame_when_its_probes_succeed_again() {
+    let mut servers = Servers::new();
+    servers.run(25, &rpc::PathReport::default(), || true);
+    assert_eq!(servers.paths.picture().affected(), [FAULTY].into());
+    assert!(servers.paths.picture().is_cut(FAULTY, ServerId(2)));
+    servers.run(10, &rpc::PathReport::default(), || false);
+    assert!(servers.paths.picture().is_clear());
+}
+
+#[test]
+fn probes_of_a_stalled_or_saturated_server_are_not_held_against_the_network() {
+    let stalled = rpc::PathReport { stalled: true, ..Default::default() };
+    let saturated = rpc::PathReport { saturated: true, ..Default::default() };
+    for own in [stalled, saturated] {
+        let mut servers = Servers::new();
+        servers.run(1, &own, || false);
+        for _ in 0..50 {
+            servers.run(1, &own, || true);
+            assert!(servers.paths.picture().is_clear(), "{own:?}");
+        }
+    }
+}
+
+#[test]
+fn a_lossy_server_is_blamed_although_most_probes_reach_it() {
+    for seed in 0..20 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut servers = Servers::new();
+        servers.run(200, &rpc::PathReport::default(), || random.random_bool(0.22));
+        let mut blamed = 0;
+        for _ in 0..200 {
+            servers.run(1, &rpc::PathReport::default(), || random.random_bool(0.22));
+            blamed += usize::from(servers.paths.picture().affected().contains(&FAULTY));
+        }
+        assert!(blamed >= 180, "seed {seed}: a fault was known in {blamed} of 200 rounds");
+        servers.run(40, &rpc::PathReport::default(), || false);
+        assert!(servers.paths.picture().is_clear(), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_waiting_primary_gets_a_verdict_only_from_probes_that_follow_its_report() {
+    let mut servers = Servers::new();
+    let (primary, member) = (ServerId(2), ServerId(3));
+    servers.paths.note_wait(primary, member, servers.now + 1);
+    assert_eq!(servers.paths.verdict(primary, member, servers.now), Verdict::Doubtful);
+    servers.run(2, &rpc::PathReport::default(), || false);
+    assert_eq!(servers.paths.verdict(primary, member, servers.now), Verdict::Works);
+}

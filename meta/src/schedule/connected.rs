@@ -1,0 +1,96 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Places a new segment on servers that can work together, with a primary that the volume's clients can reach.
+
+use tidewater_proto::ids::{ServerId, VolumeId};
+
+use super::placement::{self, Candidate, Needs, NoPlacement};
+use crate::{
+    health::{
+        detector::{Detector, Liveness, Millis},
+        sides::Reach,
+    },
+    state::State,
+};
+
+/// The servers that one placement asks a volume's clients about.
+const QUESTIONS_MAX: usize = 16;
+
+/// Asks for what a placement needs to know. Returns false while probes or answers are outstanding.
+pub(crate) fn prepare(
+    state: &State,
+    detector: &mut Detector,
+    volume: VolumeId,
+    now: Millis,
+) -> bool {
+    let mut is_ready = !state.servers.keys().any(|&server| {
+        detector.paths.is_unprobed(server) && detector.judge(server, now) == Liveness::Alive
+    });
+    for server in detector.paths.picture().divided().into_iter().take(QUESTIONS_MAX) {
+        if detector.sides.reach(state, (volume, server)).is_none() {
+            detector.sides.ask((volume, server), now);
+            is_ready = false;
+        }
+    }
+    is_ready
+}
+
+/// The paths as they concern one volume.
+pub(super) struct Connected<'a> {
+    pub(super) state: &'a State,
+    pub(super) detector: &'a Detector,
+    pub(super) volume: VolumeId,
+}
+
+impl Connected<'_> {
+    fn reach(&self, server: ServerId) -> Reach {
+        let link = (self.volume, server);
+        if self.detector.clients.links().broken.contains(&link) {
+            return Reach::Unreached;
+        }
+        self.detector.sides.reach(self.state, link).unwrap_or(Reach::Unknown)
+    }
+
+    /// Whether the first of `servers` can be the primary of the others.
+    pub(super) fn accepts(&self, servers: &[ServerId]) -> bool {
+        let picture = self.detector.paths.picture();
+        servers.first().is_some_and(|&primary| {
+            self.reach(primary) != Reach::Unreached
+                && servers.iter().all(|&server| picture.works(primary, server))
+        })
+    }
+
+    /// Like [`placement::pick_enough`]. If faults rule out its choice, tries each server as the primary.
+    pub(super) fn pick(
+        &self,
+        candidates: &[Candidate],
+        (least, wanted): (usize, usize),
+        needs: Needs,
+    ) -> Result<Vec<ServerId>, NoPlacement> {
+        let unconstrained = placement::pick_enough(candidates, (least, wanted), needs)?;
+        if self.accepts(&unconstrained) {
+            return Ok(unconstrained);
+        }
+        let mut primaries: Vec<_> = candidates.iter().collect();
+        // A larger set beyond the clients' reach would serve nobody.
+        if primaries.iter().any(|primary| self.reach(primary.server) != Reach::Unreached) {
+            primaries.retain(|primary| self.reach(primary.server) != Reach::Unreached);
+        }
+        primaries.sort_by_key(|primary| (primary.low, primary.primary_rank()));
+        let picture = self.detector.paths.picture();
+        let mut largest = Vec::new();
+        for primary in primaries {
+            let works = |other: &Candidate| picture.works(primary.server, other.server);
+            let servers = placement::pick_around(primary, candidates, wanted, needs, &works);
+            if servers.len() == unconstrained.len() {
+                return Ok(servers);
+            }
+            if servers.len() > largest.len() {
+                largest = servers;
+            }
+        }
+        if largest.len() < least {
+            return Err(NoPlacement { wanted, found: largest.len(), need_bytes: needs.bytes });
+        }
+        Ok(largest)
+    }
+}

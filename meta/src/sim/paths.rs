@@ -1,0 +1,78 @@
+//! Probes between servers, the sides of clients, and the comparison of absent replicas.
+
+use tidewater_proto::{
+    ids::{ReplicaId, SegmentId, ServerId, VolumeId},
+    record::SetChange,
+    rpc,
+};
+
+use super::{Command, Entry, Millis, Registration, SimMeta};
+use crate::{
+    health::paths::findings,
+    schedule::{connected, fleet},
+    state::apply::recovery,
+};
+
+#[doc(hidden)]
+impl Command {
+    /// Registers a server whose directory may be an older copy, which an operator has accepted.
+    pub fn register_unverified(server: &Registration) -> Self {
+        let mut command = Self::register(server);
+        if let Entry::RegisterServer(args) = &mut command.0 {
+            args.is_unverified = true;
+        }
+        command
+    }
+}
+
+#[doc(hidden)]
+impl SimMeta {
+    /// The server from which a set would recover, if `command` begins a recovery.
+    pub fn survivor(&self, command: &Command) -> Option<ServerId> {
+        let Entry::ChangeSet(args) = &command.0 else { return None };
+        let SetChange::Recover { keep } = args.change else { return None };
+        Some(self.state.segment(args.segment)?.member(keep)?.server)
+    }
+
+    /// Takes the report that came with the server's latest heartbeat, and returns the servers that it must probe.
+    pub fn exchange_probes(
+        &mut self,
+        server: ServerId,
+        report: &rpc::PathReport,
+        now: Millis,
+    ) -> Vec<ServerId> {
+        self.detector.paths.exchange(server, report, now)
+    }
+
+    /// Takes the results in a client's heartbeat, and returns the probes that its sessions must make.
+    pub fn exchange_client_probes(
+        &mut self,
+        request: &rpc::SessionHeartbeats,
+        now: Millis,
+    ) -> Vec<rpc::SessionProbeOrder> {
+        self.detector.sides.exchange(&self.state, request, now)
+    }
+
+    /// Records that a primary wants to remove `replica`. Must precede [`change_set`](Self::change_set).
+    pub fn note_silence(&mut self, segment: SegmentId, replica: ReplicaId, now: Millis) {
+        if let Some(record) = self.state.segment(segment) {
+            fleet::note_silence(&mut self.detector, now, record, replica);
+        }
+    }
+
+    /// Returns whether [`place`](Self::place) has all it needs to know. Production waits up to 4.5 s for that.
+    pub fn prepare_placement(&mut self, volume: VolumeId, now: Millis) -> bool {
+        connected::prepare(&self.state, &mut self.detector, volume, now)
+    }
+
+    /// Builds the command for the log positions in a heartbeat, if a comparison is waiting for any.
+    pub fn report_logs(&self, server: ServerId, logs: &[rpc::LogReport]) -> Option<Command> {
+        let reports = recovery::news(&self.state, server, logs);
+        (!reports.is_empty()).then_some(Command(Entry::ReportLogs { server, reports }))
+    }
+
+    /// The subjects and messages of `NETWORK_FAULT` about chunkservers.
+    pub fn network_faults(&self, now: Millis) -> Vec<(String, String)> {
+        findings::describe(&self.state, &self.detector, now)
+    }
+}
