@@ -15,6 +15,8 @@ struct Budget {
     epoch_changes: u8,
     /// Whether the old primary leaves the set with the epoch change.
     leaves: bool,
+    /// The member from which the set may recover.
+    survivor: Option<ReplicaId>,
     crashes: u8,
     restarts: u8,
     lost: u8,
@@ -38,6 +40,7 @@ enum Step {
     Lose((ReplicaId, ReplicaId)),
     Write(u8, ReplicaId),
     ChangeEpoch(ReplicaId, bool),
+    Recover(ReplicaId),
     Notify(ReplicaId),
     Crash(ReplicaId),
     Restart(ReplicaId),
@@ -78,6 +81,7 @@ impl Walked for State {
         if self.budget.epoch_changes > 0 {
             steps.push(Step::ChangeEpoch(B, self.budget.leaves));
         }
+        steps.extend(self.budget.survivor.map(Step::Recover));
         if self.budget.restarts > 0 {
             steps.extend(ALL.iter().filter(|id| !running(id)).map(|&id| Step::Restart(id)));
         }
@@ -109,6 +113,11 @@ impl Walked for State {
             Step::ChangeEpoch(to, leaves) => {
                 self.budget.epoch_changes -= 1;
                 self.world.change_primary(to, leaves);
+                self.notified.clear();
+            }
+            Step::Recover(keep) => {
+                self.budget.survivor = None;
+                self.world.recover(keep);
                 self.notified.clear();
             }
             Step::Notify(id) => {
@@ -149,6 +158,7 @@ const NONE: Budget = Budget {
     writes: 1,
     epoch_changes: 1,
     leaves: true,
+    survivor: None,
     crashes: 0,
     restarts: 0,
     lost: 0,
@@ -190,4 +200,15 @@ fn every_history_with_one_fault_keeps_the_invariants() {
 #[test]
 fn every_history_of_two_writes_a_crash_and_a_hand_over_keeps_the_invariants() {
     walk_all(&[Budget { writes: 2, crashes: 1, leaves: false, ..NONE }], 900_000);
+}
+
+#[test]
+fn every_history_of_a_recovery_from_one_member_keeps_the_invariants() {
+    let recovery = |keep| Budget { survivor: Some(keep), epoch_changes: 0, ..NONE };
+    let budgets = [
+        Budget { writes: 2, ..recovery(A) },
+        Budget { writes: 2, lapses: 1, ..recovery(B) },
+        Budget { crashes: 1, lapses: 1, ..recovery(B) },
+    ];
+    walk_all(&budgets, 10_000);
 }

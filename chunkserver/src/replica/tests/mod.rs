@@ -9,6 +9,7 @@ mod histories;
 mod inheritance;
 mod invalid;
 mod model;
+mod recovery;
 mod retries;
 mod rules;
 mod shared;

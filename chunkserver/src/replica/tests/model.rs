@@ -56,6 +56,8 @@ enum Op {
     Restart(u8),
     /// Raft makes another member primary; the old one stays or leaves.
     Lead { to: u8, leaves: bool },
+    /// Raft lets the set recover from one member.
+    Recover(u8),
     /// Raft decides the pending proposals.
     Decide,
     /// Raft adds a removed replica as a learner.
@@ -101,6 +103,8 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
         1 => any::<u8>().prop_map(Op::Crash),
         2 => any::<u8>().prop_map(Op::Restart),
         1 => (any::<u8>(), any::<bool>()).prop_map(|(to, leaves)| Op::Lead { to, leaves }),
+        // A recovery stops all requests for many steps, so it is the rarest.
+        1 => prop_oneof![1 => any::<u8>().prop_map(Op::Recover), 3 => Just(Op::Settle)],
         3 => Just(Op::Decide),
         2 => any::<u8>().prop_map(Op::Learn),
         4 => any::<u8>().prop_map(Op::Notify),
@@ -233,6 +237,7 @@ struct Run {
     model: Model,
     /// Number of replies already processed.
     seen: usize,
+    recoveries: usize,
 }
 
 fn pick<T: Copy>(from: &[T], n: u8) -> Option<T> {
@@ -253,7 +258,7 @@ impl Run {
         world.run_for(timing().renew);
         world.holds_turns = true;
         let seen = world.replies.len();
-        Self { world, model: Model::default(), seen }
+        Self { world, model: Model::default(), seen, recoveries: 0 }
     }
 
     fn running(&self) -> Vec<ReplicaId> {
@@ -408,6 +413,7 @@ impl Run {
             }
             Op::Restart(id) => self.restart(pick(&ALL, id).expect("four")),
             Op::Lead { to, leaves } => self.lead(to, leaves),
+            Op::Recover(keep) => self.recover(keep),
             Op::Decide => self.world.decide_all(),
             Op::Attach => self.world.commit(|r| r.token = Token(r.token.0 + 1)),
             Op::Learn(id) => self.learn(pick(&ALL, id).expect("four")),
@@ -462,6 +468,14 @@ impl Run {
         let Some(to) = pick(&others, to) else { return };
         let leaves = leaves && record.members.len() > usize::from(record.floor);
         self.world.change_primary(to, leaves);
+    }
+
+    fn recover(&mut self, keep: u8) {
+        let members = &self.world.record().members;
+        if let Some(survivor) = pick(members, keep).filter(|_| members.len() > 1) {
+            self.world.recover(survivor.replica);
+            self.recoveries += 1;
+        }
     }
 
     fn learn(&mut self, id: ReplicaId) {
@@ -544,6 +558,7 @@ struct Tally {
     refused: usize,
     /// Completed attaches.
     fenced: u64,
+    recoveries: usize,
 }
 
 fn run(ops: &[Op]) -> Tally {
@@ -563,6 +578,7 @@ fn run(ops: &[Op]) -> Tally {
         epochs: run.world.record().epoch.0,
         fenced: run.world.fence.token.0,
         images: run.world.images(),
+        recoveries: run.recoveries,
     }
 }
 
@@ -580,13 +596,14 @@ fn clients_read_what_the_model_allows_through_every_random_history() {
         sum.epochs += one.epochs;
         sum.images += one.images;
         sum.fenced += one.fenced;
+        sum.recoveries += one.recoveries;
         Ok(())
     });
     result.unwrap_or_else(|failure| panic!("{failure}\n{runner}"));
-    let Tally { acked, reads, refused, epochs, images, fenced } = sum.into_inner();
+    let Tally { acked, reads, refused, epochs, images, fenced, recoveries } = sum.into_inner();
     println!(
         "{acked} acknowledged, {reads} reads, {refused} refused, {epochs} epochs, {images} images, \
-         {fenced} attaches"
+         {fenced} attaches, {recoveries} recoveries"
     );
     let cases = CASES as usize;
     assert!(
@@ -598,4 +615,5 @@ fn clients_read_what_the_model_allows_through_every_random_history() {
         "the histories exercise too few replica changes"
     );
     assert!(fenced > u64::from(CASES), "nobody is fenced off");
+    assert!(recoveries > cases / 5, "too few sets recover from one member");
 }

@@ -131,7 +131,7 @@ impl std::hash::Hash for RecordHash {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         let r = &self.0;
         (r.revision, r.epoch, r.token, r.primary, r.primary_run).hash(state);
-        (&r.members, &r.learners, &r.former, r.active).hash(state);
+        (&r.members, &r.learners, &r.former, r.active, r.is_recovering()).hash(state);
     }
 }
 
@@ -220,6 +220,7 @@ impl World {
             members: members.iter().map(|m| member(*m)).collect(),
             learners: Vec::new(),
             aside: Vec::new(),
+            recovery: tidewater_proto::recovery::Recovery::default(),
             former: Vec::new(),
             retired: Vec::new(),
             floor: if members.len() >= 3 { 2 } else { 1 },
@@ -351,6 +352,7 @@ impl World {
     }
 
     fn effect(&mut self, id: ReplicaId, effect: Effect<Value>) {
+        self.check_floor(id, &effect);
         let node = known(&mut self.nodes, id);
         match effect {
             Effect::Persist(record) => {
@@ -563,6 +565,7 @@ impl World {
         let record = &mut self.record.change().0;
         record.revision = Revision(record.revision.0 + 1);
         change(record);
+        record.recovery.holds_requests &= record.members.len() < usize::from(record.floor);
         let run = self.nodes[&record.primary].run;
         record.primary_run = run;
     }
@@ -575,6 +578,16 @@ impl World {
                 r.members.retain(|m| m.replica != r.primary);
             }
             r.primary = to;
+        });
+    }
+
+    /// Commits a recovery from the member `keep`.
+    pub(super) fn recover(&mut self, keep: ReplicaId) {
+        self.commit(|r| {
+            r.epoch = r.epoch.next();
+            r.members.retain(|m| m.replica == keep);
+            r.primary = keep;
+            r.recovery.holds_requests = true;
         });
     }
 
@@ -605,6 +618,7 @@ impl World {
                 r.members.push(learner);
             }),
             SetChange::Withdraw => self.commit(|r| r.epoch = r.epoch.next()),
+            SetChange::Recover { keep } => self.recover(keep),
             SetChange::Handover { .. } | SetChange::Replace { .. } | SetChange::Force { .. } => {
                 return false;
             }
@@ -679,6 +693,26 @@ impl World {
         self.check_logs_agree();
         self.check_acked_is_everywhere();
         self.check_fence();
+    }
+
+    /// INV-FLOOR: a replica that knows of a recovery answers no request, and an absent primary that does not know of it
+    /// acknowledges only writes that are on enough disks.
+    fn check_floor(&self, id: ReplicaId, effect: &Effect<Value>) {
+        let answers = matches!(
+            effect,
+            Effect::Reply(_, Reply::Done(_) | Reply::Differs)
+                | Effect::Read(..)
+                | Effect::Extents(..)
+        );
+        let knows = answers && self.replica(id).is_recovering();
+        assert!(!knows, "INV-FLOOR: {id} answers during a recovery: {effect:?}\n{self:?}");
+        if let Effect::Reply(_, Reply::Done(at)) = effect
+            && self.record().is_recovering()
+        {
+            let disks = self.nodes.values().filter(|node| node.disk.has(*at)).count();
+            let floor = usize::from(self.record().floor);
+            assert!(disks >= floor, "INV-FLOOR: {id} acknowledges {at} on {disks} disks\n{self:?}");
+        }
     }
 
     fn may_serve_reads(&self, replica: &Replica<Value>) -> bool {

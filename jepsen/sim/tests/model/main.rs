@@ -4,6 +4,7 @@
 
 mod migration;
 mod quiescence;
+mod recovery;
 mod state;
 
 use std::time::Instant;
@@ -21,6 +22,7 @@ enum Step {
     Write(ReplicaId),
     HandOver(ReplicaId),
     RaiseToken,
+    Recover,
     AddLearner,
     Decide(usize),
     Notify(ReplicaId),
@@ -90,7 +92,11 @@ impl Model for Histories {
         if budget.tokens > 0 {
             steps.push(Step::RaiseToken);
         }
-        if budget.additions > 0 {
+        if budget.survivor.is_some() {
+            steps.push(Step::Recover);
+        }
+        // In a history with a recovery, the learner is the one that the survivor fills.
+        if budget.additions > 0 && budget.survivor.is_none() {
             steps.push(Step::AddLearner);
         }
         if budget.restarts > 0 {
@@ -126,6 +132,10 @@ impl Model for Histories {
             Step::RaiseToken => {
                 budget.tokens -= 1;
                 state.raise_token();
+            }
+            Step::Recover => {
+                let keep = budget.survivor.take()?;
+                state.recover(keep);
             }
             Step::AddLearner => {
                 budget.additions -= 1;
@@ -184,6 +194,9 @@ impl Model for Histories {
         ];
         if self.budget.idle {
             properties.extend(quiescence::properties());
+        }
+        if self.budget.survivor.is_some() {
+            properties.extend(recovery::properties());
         }
         if !self.budget.moves.is_empty() {
             properties.extend(migration::properties());
@@ -244,6 +257,7 @@ const NONE: Budget = Budget {
     restarts: 0,
     lapses: 0,
     tokens: 0,
+    survivor: None,
     additions: 0,
     lost: 0,
     reads: 0,

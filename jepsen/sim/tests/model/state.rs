@@ -43,6 +43,8 @@ pub(crate) enum Broken {
     SameRun,
     /// A token counts as active on commit, before the primary has acknowledged it.
     EarlyFence,
+    /// The records that replicas receive never show that the set is recovering.
+    UnflaggedRecovery,
 }
 
 /// Remaining number of each action. Deliveries and disk writes are unlimited.
@@ -56,6 +58,8 @@ pub(crate) struct Budget {
     pub(crate) restarts: u8,
     pub(crate) lapses: u8,
     pub(crate) tokens: u8,
+    /// The member from which the set may recover. The floor is then two.
+    pub(crate) survivor: Option<ReplicaId>,
     pub(crate) additions: u8,
     pub(crate) lost: u8,
     pub(crate) reads: u8,
@@ -99,7 +103,7 @@ impl Hash for Record {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let r = &self.0;
         (r.revision, r.epoch, r.token, r.primary, r.primary_run).hash(state);
-        (&r.members, &r.learners, r.active).hash(state);
+        (&r.members, &r.learners, r.active, r.is_recovering()).hash(state);
     }
 }
 
@@ -125,6 +129,8 @@ pub(crate) struct State {
     pub(crate) read_a_write: bool,
     /// A read was served from a state that lacks an acknowledged write.
     pub(crate) read_stale: bool,
+    /// A client has learned of a write that was on fewer disks than the floor.
+    pub(crate) revealed_below_floor: bool,
     /// The highest token that an attachment may rely on.
     fenced: Token,
     /// Writes sent with a token that was already fenced.
@@ -163,9 +169,10 @@ impl State {
             members: members.iter().map(|m| member(*m)).collect(),
             learners: Vec::new(),
             aside: Vec::new(),
+            recovery: tidewater_proto::recovery::Recovery::default(),
             former: Vec::new(),
             retired: Vec::new(),
-            floor: 1,
+            floor: if budget.survivor.is_some() { 2 } else { 1 },
             replicas: members.len() as u8,
             durability: Durability::Sync,
             active: None,
@@ -186,6 +193,7 @@ impl State {
             refused: false,
             read_a_write: false,
             read_stale: false,
+            revealed_below_floor: false,
             fenced: Token(0),
             late: BTreeSet::new(),
             served: BTreeMap::new(),
@@ -357,13 +365,20 @@ impl State {
             Effect::Reply(request, reply) => {
                 self.open.remove(&request);
                 match reply {
-                    Reply::Done(at) => self.acked.push((request.0, at)),
+                    Reply::Done(at) => {
+                        self.acked.push((request.0, at));
+                        self.revealed_below_floor |= self.is_below_floor(at);
+                    }
                     _ => self.refused |= self.budget.idle,
                 }
             }
             Effect::Read(request, _) => {
                 self.open.remove(&request);
                 self.read_stale |= !self.is_current(id);
+                let applied = &self.nodes[&id].applied;
+                let written = applied.iter().rfind(|(.., value)| value.is_some());
+                self.revealed_below_floor |=
+                    written.is_some_and(|&(at, ..)| self.is_below_floor(at));
                 self.read_a_write |=
                     self.nodes[&id].applied.iter().any(|(.., value)| value.is_some());
             }
@@ -435,7 +450,8 @@ impl State {
     }
 
     pub(crate) fn notify(&mut self, id: ReplicaId) {
-        let record = self.record.0.clone();
+        let mut record = self.record.0.clone();
+        record.recovery.holds_requests &= self.broken != Some(Broken::UnflaggedRecovery);
         self.notified.insert(id);
         self.step(id, Event::Configure(record));
     }
@@ -475,6 +491,7 @@ impl State {
         let record = &mut self.record.0;
         record.revision.0 += 1;
         change(record);
+        record.recovery.holds_requests &= record.members.len() < usize::from(record.floor);
         record.primary_run = self.nodes[&record.primary].run;
         self.notified.clear();
     }
@@ -488,6 +505,16 @@ impl State {
                 r.members.retain(|m| m.replica != r.primary);
             }
             r.primary = to;
+        });
+    }
+
+    /// Raft commits a recovery from the member `keep`.
+    pub(crate) fn recover(&mut self, keep: ReplicaId) {
+        self.commit(|r| {
+            r.epoch = r.epoch.next();
+            r.members.retain(|m| m.replica == keep);
+            r.primary = keep;
+            r.recovery.holds_requests = true;
         });
     }
 
@@ -514,7 +541,7 @@ impl State {
             SetChange::Remove { replica }
             | SetChange::Lost { replica }
             | SetChange::Damaged { replica } => {
-                if replica != record.primary && record.members.len() > 1 {
+                if replica != record.primary && record.members.len() > usize::from(record.floor) {
                     self.commit(|r| {
                         r.epoch = r.epoch.next();
                         r.members.retain(|m| m.replica != replica);
@@ -527,6 +554,7 @@ impl State {
                 r.members.push(member(replica));
             }),
             SetChange::Withdraw => self.commit(|r| r.epoch = r.epoch.next()),
+            SetChange::Recover { keep } => self.recover(keep),
             SetChange::Handover { .. } | SetChange::Replace { .. } | SetChange::Force { .. } => {}
         }
     }
@@ -546,6 +574,10 @@ impl State {
     /// Whether the replica has persisted the entry at `at`.
     pub(crate) fn keeps(&self, id: ReplicaId, at: Position) -> bool {
         self.nodes[&id].entries.iter().any(|entry| entry.position == at)
+    }
+
+    fn is_below_floor(&self, at: Position) -> bool {
+        self.ids().filter(|&id| self.keeps(id, at)).count() < usize::from(self.record.0.floor)
     }
 
     /// Whether the replica would answer a read now, tested by stepping a clone of it.
