@@ -177,7 +177,7 @@ eval: eval-traces build
 seeded_tests = kind(lib) | binary(frames) | test(chosen_seeds_) | test(saturated_links_) | test(holders_never_write_together) \
   | test(/^(cluster|crash|database|full|large_writes|snapshot)::/)
 # The ignored tests that `make jepsen` runs.
-long_tests = test(/^(failover|demo|guests|holders|virtual_machine)::/)
+long_tests = test(/^(failover|demo|guests|holders|virtual_machine)::/) | test(fresh_seeds_)
 
 jepsen: deps-system
 	$(call release,tidewater-jepsen)
@@ -196,5 +196,5 @@ upgrade-test: build
 # The simulator's ignored tests are its own planted bugs.
 mutants: deps-system
 	$(rocksdb)
-	$(if $(ARGS),,scripts/test.sh --run-ignored only -E 'package(tidewater-sim)')
+	$(if $(ARGS),,scripts/test.sh --run-ignored only -E 'package(tidewater-sim) & not test(fresh_seeds_)')
 	exec jepsen/mutants/run.sh $(ARGS)

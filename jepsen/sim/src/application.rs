@@ -19,6 +19,7 @@ use crate::{
     client::{PartDone, Session},
     content::SEGMENT_BYTES,
     history::Operation,
+    lasting::CANARY,
     meta::Call,
     net::Site,
     queue::{MS, Micros, SECOND},
@@ -206,6 +207,9 @@ impl World {
 
     /// Records the result of one request, and completes the operation after its last request.
     pub(crate) fn part_done(&mut self, client: u32, process: usize, part: Part, done: PartDone) {
+        if process == CANARY {
+            return self.canary_done(part, done);
+        }
         if [WRITER, READER].contains(&process) {
             return self.link_done(process, done);
         }

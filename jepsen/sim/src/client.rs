@@ -24,6 +24,7 @@ use crate::{
     mutant::Mutant,
     net::Site,
     queue::{MS, Micros, SECOND},
+    watchdog::Watchdog,
     world::{Event, World},
 };
 
@@ -97,6 +98,7 @@ pub(crate) struct Session {
     pub(crate) id: SessionId,
     pub(crate) token: Token,
     pub(crate) fenced: bool,
+    pub(crate) watchdog: Watchdog,
     window: Window,
     routes: BTreeMap<u32, Rc<Route>>,
     runs: BTreeMap<u64, Run>,
@@ -157,6 +159,7 @@ impl Session {
             id,
             token,
             fenced: false,
+            watchdog: Watchdog::default(),
             window: Window::new(),
             routes: records.iter().map(route).collect(),
             runs: BTreeMap::new(),
@@ -188,6 +191,25 @@ impl Session {
         })
     }
 
+    /// The segment of the attempt `id`, unless its request has ended or was sent again.
+    pub(crate) fn segment_of(&self, id: u64) -> Option<u32> {
+        Some(self.runs.get(&self.tries.get(&id)?.run)?.part.segment)
+    }
+
+    /// The number of frames that the present connection to `server` has delivered.
+    pub(crate) fn frames_from(&self, server: ServerId) -> u64 {
+        self.heard.get(&server).map_or(0, |heard| heard.frames)
+    }
+
+    /// The servers in the known route of a segment.
+    pub(crate) fn servers_of(&self, index: u32) -> Vec<ServerId> {
+        self.route(index).map(|route| route.servers.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn uses(&self, server: ServerId) -> bool {
+        self.routes.values().any(|route| route.servers.contains(&server))
+    }
+
     fn route(&self, index: u32) -> Option<Rc<Route>> {
         self.routes.get(&index).cloned()
     }
@@ -210,7 +232,7 @@ impl Client {
 }
 
 impl World {
-    fn session(&mut self, client: u32) -> Option<&mut Session> {
+    pub(crate) fn session(&mut self, client: u32) -> Option<&mut Session> {
         self.clients[client as usize].session.as_mut()
     }
 
@@ -273,7 +295,7 @@ impl World {
             }
             Action::Place => {
                 let ask = self.ask(client, run, PLACE_TIMEOUT);
-                self.call(Site::Client(client), Call::Ensure { client, ask, segment });
+                self.call(Site::Client(client), Call::Ensure { client, ask, segment, checks: 0 });
             }
             Action::CheckToken(wanted) => self.check_token(client, run, wanted),
             Action::Pause { ms } => self.queue.put(ms * MS, Event::Paused { client, run }),

@@ -11,12 +11,16 @@
 //! | `random`, `queue`, `clock` | seeded random numbers, virtual time, drifting lease clocks |
 //! | `disk` | disks with fault injection |
 //! | `net` | connections, partitions, and lost, duplicated or delayed frames |
+//! | `filters` | firewalls and packet loss |
 //! | `bandwidth` | links of finite bandwidth |
 //! | `server`, `meta`, `client` | drivers for the production code of each role |
+//! | `probes`, `watchdog` | models of the servers' probes, and of the clients' probes and heartbeats |
 //! | `application` | the client workload |
 //! | `nemesis` | random faults |
+//! | `lasting` | faults that stay, and the INV-REACH checker |
+//! | `recovery` | the checks of recoveries from one member, including INV-FLOOR |
 //! | `full_disk` | host file systems that another program fills |
-//! | `links` | links that fail for one client or for large frames, clients' reports, and the check of stuck requests |
+//! | `links` | links that fail for one client or for large frames, and the check of stuck requests |
 //! | `migration` | migrations, faults aimed at their states, and the INV-MIG checker |
 //! | `planner` | a skewed load on which the production planner hands over and copies segments |
 //! | `snapshot` | snapshots under a chain of dependent writes, and the INV-SNAP checker |
@@ -49,8 +53,10 @@ mod clone;
 mod content;
 mod disk;
 mod erasure;
+mod filters;
 mod full_disk;
 mod history;
+mod lasting;
 mod links;
 mod meta;
 mod migration;
@@ -58,8 +64,10 @@ mod mutant;
 mod nemesis;
 mod net;
 mod planner;
+mod probes;
 mod queue;
 mod random;
+mod recovery;
 mod saturation;
 mod server;
 mod settings;
@@ -68,6 +76,7 @@ mod sick_disks;
 mod snapshot;
 mod tiering;
 mod trace;
+mod watchdog;
 mod world;
 
 use std::{
@@ -80,6 +89,7 @@ use std::{
 pub use background::saturate_budgets;
 pub use content::Layout;
 pub use erasure::CodingCoverage;
+pub use lasting::Stalls;
 pub use migration::Coverage;
 pub use mutant::Mutant;
 pub use planner::Decisions;
@@ -204,11 +214,21 @@ impl Plan {
     /// The command line that replays this run.
     pub fn command(&self) -> String {
         let minutes = self.simulated.as_secs_f64() / 60.0;
-        let mutant = self.mutant.map(|mutant| {
-            let value = clap::ValueEnum::to_possible_value(&mutant);
-            format!(" --mutant {}", value.map_or_else(String::new, |v| v.get_name().to_owned()))
-        });
-        let mutant = mutant.unwrap_or_default();
+        let mutant = self.mutant_flag();
         format!("cargo run -p tidewater-sim -- --seed {} --minutes {minutes}{mutant}", self.seed)
+    }
+
+    /// The command line that replays this seed with lasting faults.
+    pub fn lasting_command(&self) -> String {
+        format!(
+            "cargo run -p tidewater-sim -- --seed {} --lasting{}",
+            self.seed,
+            self.mutant_flag()
+        )
+    }
+
+    fn mutant_flag(&self) -> String {
+        let value = self.mutant.and_then(|mutant| clap::ValueEnum::to_possible_value(&mutant));
+        value.map_or_else(String::new, |value| format!(" --mutant {}", value.get_name()))
     }
 }

@@ -1,13 +1,11 @@
 //! Links that fail for one client or only for large frames, and the rule that health names stuck requests.
-//!
-//! The leader's side is production code. The clients' probes and heartbeats are modelled.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use tidewater_proto::{ids::ServerId, rpc};
 
 use crate::{
-    meta::{Call, VOLUME, VOLUME_ID},
+    meta::VOLUME,
     nemesis::Ending,
     net::Site,
     queue::{MS, Micros, SECOND},
@@ -16,35 +14,30 @@ use crate::{
 
 /// Mean interval between link faults.
 const BETWEEN: Micros = 25 * SECOND;
-const REPORT_INTERVAL: Micros = 500 * MS;
-/// The age of a request at which the probe of its primary has failed.
-const PROBED_AFTER: Micros = 1_500 * MS;
-const REPORT_AFTER: Micros = 5 * SECOND;
 /// Ten seconds, and the rounding and the transit time of a report.
 const STUCK_AFTER: Micros = 10 * SECOND + 5 * MS;
 /// TCP gives up on unacknowledged data within this time.
-const TCP_TIMEOUT: Micros = 5 * SECOND;
+pub(crate) const TCP_TIMEOUT: Micros = 5 * SECOND;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
     Fault,
-    Report,
     CloseStalled,
 }
 
 #[derive(Default)]
 pub(crate) struct Links {
-    /// The servers that failed each client's probes.
-    unreachable: BTreeMap<u32, BTreeSet<ServerId>>,
+    enabled: bool,
     /// The requests in each client's last heartbeat, and the leader's term, if the heartbeat was sure to arrive.
     sent: BTreeMap<u32, (u64, Vec<rpc::StuckRequests>)>,
     verified: u64,
 }
 
 impl World {
-    /// Adds link faults and the clients' reports to the run.
+    /// Adds link faults and the check of stuck requests to the run.
     pub fn break_links(&mut self) {
-        for step in [Step::Fault, Step::Report, Step::CloseStalled] {
+        self.links.enabled = true;
+        for step in [Step::Fault, Step::CloseStalled] {
             self.queue.put(5 * SECOND, Event::Links(step));
         }
     }
@@ -61,13 +54,6 @@ impl World {
                     self.inject_link_fault();
                 }
                 self.random.until_next(BETWEEN)
-            }
-            Step::Report => {
-                for client in 0..self.clients.len() as u32 {
-                    self.check_reported(client);
-                    self.report_waits(client);
-                }
-                REPORT_INTERVAL
             }
             Step::CloseStalled => {
                 for key in self.net.stalled() {
@@ -106,45 +92,20 @@ impl World {
         self.queue.put(lasts, Event::Ends(Ending::Heal(number)));
     }
 
-    fn report_waits(&mut self, client: u32) {
-        let Some(own) = &self.clients[client as usize].session else { return };
-        let (now, site, session, volume) =
-            (self.queue.now(), Site::Client(client), own.id.0, VOLUME_ID.0);
-        let fails_probe = |id: &ServerId| {
-            let server = Site::Server(*id);
-            self.net.is_faulty(site, server)
-                || self.net.is_faulty(server, site)
-                || !self.servers[id].is_up()
-        };
-        let older = |age| own.waits().filter(move |&(since, ..)| now >= since + age);
-        let unreachable = self.links.unreachable.entry(client).or_default();
-        if older(PROBED_AFTER).any(|(.., primary)| primary.as_ref().is_some_and(fails_probe)) {
-            unreachable.extend(self.servers.keys());
-        }
-        unreachable.retain(fails_probe);
-        let stuck = older(REPORT_AFTER).map(|(since, index, primary)| rpc::StuckRequests {
-            session,
-            volume,
-            index,
-            server: primary.map_or(0, |server| server.0),
-            waited_ms: (now - since) / MS,
-            requests: 1,
-            cause: rpc::StuckCause::Unanswered.into(),
-        });
-        let entry = |&ServerId(server)| rpc::UnreachableServer { session, volume, server };
-        let request = rpc::SessionHeartbeats {
-            sessions: vec![session],
-            stuck: stuck.collect(),
-            unreachable: unreachable.iter().map(entry).collect(),
-            ..Default::default()
-        };
-        if self.meta.down_until < now
+    /// Checks what health made of a client's previous heartbeat, and remembers the one that it sends now.
+    pub(crate) fn observe_client_heartbeat(
+        &mut self,
+        client: u32,
+        request: &rpc::SessionHeartbeats,
+    ) {
+        self.check_reported(client);
+        if self.links.enabled
+            && self.meta.down_until < self.queue.now()
             && self.net.frame_faults.lost == 0
-            && !self.net.is_cut(site, Site::Meta)
+            && !self.net.is_cut(Site::Client(client), Site::Meta)
         {
             self.links.sent.insert(client, (self.meta.term, request.stuck.clone()));
         }
-        self.call(site, Call::ClientHeartbeat(request.into()));
     }
 
     /// Requires a finding for each overdue request of an attached client whose last heartbeat reached this leader.

@@ -3,13 +3,16 @@
 use std::{
     path::PathBuf,
     process::ExitCode,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
 
 use clap::Parser;
-use tidewater_sim::{Mutant, Plan, World, run_world};
+use tidewater_sim::{Mutant, Plan, Stalls, World, run_world};
 
 /// Simulates a Tidewater cluster under faults; one seed decides everything.
 #[derive(Debug, Parser)]
@@ -55,6 +58,11 @@ struct Args {
     /// Also limit each server's link to between 20 and 100 Mbit/s.
     #[arg(long)]
     narrow_links: bool,
+    /// Run one phase in which faults stay and progress is required, instead of rounds of faults that heal.
+    #[arg(long, conflicts_with_all = [
+        "hours", "minutes", "sick_disks", "snapshots", "clone", "erasure", "full_disks", "links", "narrow_links",
+    ])]
+    lasting: bool,
     /// Write every event to this file (single seed only).
     #[arg(long, conflicts_with = "seeds")]
     trace: Option<PathBuf>,
@@ -70,9 +78,13 @@ struct Sum {
 }
 
 /// Runs one seed and prints its result.
-fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
+fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<Sum> {
     let (snapshots, trace) = (args.snapshots, args.trace.as_deref());
-    let build = if args.erasure { World::with_coding } else { World::new };
+    let build = match (args.erasure, args.lasting) {
+        (true, _) => World::with_coding,
+        (false, true) => World::with_lasting_faults,
+        (false, false) => World::new,
+    };
     let begun = Instant::now();
     let mut world = build(plan.seed, plan.mutant, trace.is_some());
     if args.sick_disks {
@@ -104,6 +116,8 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
     let why = outcome.err().map_or("undecided".to_owned(), |failure| failure.to_string());
     let verdict = if failed == 0 {
         String::new()
+    } else if args.lasting {
+        format!("\n  FAILED {why}\n  again: {}", plan.lasting_command())
     } else {
         let sick = if args.sick_disks { " --sick-disks" } else { "" };
         let flag = if snapshots { " --snapshots" } else { "" };
@@ -117,13 +131,28 @@ fn run_seed(plan: &Plan, args: &Args) -> anyhow::Result<Sum> {
             plan.command()
         )
     };
+    let sum = Sum { hours, operations: tally.operations, faults: tally.faults, failed };
+    if args.lasting {
+        let stall = world.longest_stall();
+        stalls.lock().expect("no worker panics").add(stall);
+        let stall =
+            stall.map_or("no working majority".to_owned(), |stall| format!("stall {stall:.1?}"));
+        println!(
+            "seed {}: {}: {stall}, {} recoveries{verdict}",
+            plan.seed,
+            world.lasting_faults(),
+            world.recoveries()
+        );
+        return Ok(sum);
+    }
     let (seed, coverage, decisions) = (plan.seed, world.coverage(), world.decisions());
     let coding =
         if args.erasure { format!("\n  {}", world.coding_coverage()) } else { String::new() };
     println!(
-        "seed {seed}: {hours:.3} h in {took:.1?}\n  {world:?}\n  {tally}\n  {coverage}; {decisions}{coding}{verdict}"
+        "seed {seed}: {hours:.3} h in {took:.1?}\n  {world:?}\n  {tally}, {} recoveries\n  {coverage}; {decisions}{coding}{verdict}",
+        world.recoveries()
     );
-    Ok(Sum { hours, operations: tally.operations, faults: tally.faults, failed })
+    Ok(sum)
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -132,6 +161,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let simulated = Duration::try_from_secs_f64(seconds)?;
     let end = args.seed.saturating_add(args.seeds);
     let next = AtomicU64::new(args.seed);
+    let stalls = Mutex::default();
     let work = || -> anyhow::Result<Sum> {
         let mut sum = Sum::default();
         loop {
@@ -140,7 +170,7 @@ fn main() -> anyhow::Result<ExitCode> {
                 return Ok(sum);
             }
             let plan = Plan { seed, simulated, mutant: args.mutant };
-            let one = run_seed(&plan, &args)?;
+            let one = run_seed(&plan, &args, &stalls)?;
             sum = sum.and(one);
         }
     };
@@ -154,6 +184,9 @@ fn main() -> anyhow::Result<ExitCode> {
         all = all.and(sum?);
     }
     println!("{}", all.line(begun.elapsed()));
+    if args.lasting {
+        println!("{}", stalls.into_inner().expect("no worker panics"));
+    }
     Ok(if all.failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 

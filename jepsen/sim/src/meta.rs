@@ -31,13 +31,19 @@ pub(crate) const VOLUME: &str = "v";
 /// Id of the only volume.
 pub(crate) const VOLUME_ID: VolumeId = VolumeId(1);
 /// Leader timeouts. The repair delay is shorter than in production so that spares are used often.
-const WAITS: Waits = Waits {
+pub(crate) const WAITS: Waits = Waits {
     server_dead_after_ms: 1_000,
     repair_delay_ms: 12_000,
     activation_ms: 5_000,
     slow_after_ms: 1_500,
     slow_hold_ms: 3_000,
 };
+/// The default timeouts, under which a wait for the repair delay shows as a stall.
+pub(crate) const PRODUCTION_WAITS: Waits =
+    Waits { repair_delay_ms: 30_000, slow_hold_ms: 30_000, ..WAITS };
+/// A placement waits for probes and for servers for this many pauses, as in production.
+const PLACE_CHECKS: u32 = 90;
+const PLACE_PAUSE: Micros = 50 * MS;
 /// Interval between the leader's planning passes, as in production.
 const PLAN: Micros = 100 * MS;
 /// Commit latency of a command.
@@ -52,6 +58,7 @@ pub(crate) enum Call {
         server: ServerId,
         life: u64,
         registration: Registration,
+        is_unverified: bool,
     },
     Heartbeat {
         server: ServerId,
@@ -62,6 +69,8 @@ pub(crate) enum Call {
         hears: BTreeSet<ServerId>,
         latencies: Vec<(ServerId, u64)>,
         verified: Vec<rpc::VerifyResult>,
+        paths: rpc::PathReport,
+        logs: Vec<rpc::LogReport>,
     },
     ChangeSet {
         server: ServerId,
@@ -82,7 +91,7 @@ pub(crate) enum Call {
         replica: ReplicaId,
     },
     Snapshots(rpc::SnapshotReport),
-    ClientHeartbeat(Box<rpc::SessionHeartbeats>),
+    ClientHeartbeat(u32, Box<rpc::SessionHeartbeats>),
     Coding(ServerId, CodingReport),
     /// A client's segment lookup. The reply echoes `ask`.
     Find {
@@ -99,6 +108,8 @@ pub(crate) enum Call {
         client: u32,
         ask: u64,
         segment: u32,
+        /// How often the leader has postponed the placement.
+        checks: u32,
     },
     Attachment {
         client: u32,
@@ -158,8 +169,8 @@ pub(crate) fn segment(index: u32) -> SegmentId {
 
 impl Meta {
     /// Creates a cluster with the given servers registered and one volume.
-    pub(crate) fn new(registrations: impl IntoIterator<Item = Registration>) -> Self {
-        let mut core = SimMeta::new(CLUSTER, SEGMENT_BYTES, WAITS, 0);
+    pub(crate) fn new(registrations: impl IntoIterator<Item = Registration>, waits: Waits) -> Self {
+        let mut core = SimMeta::new(CLUSTER, SEGMENT_BYTES, waits, 0);
         let mut must = |command: Command| core.apply(0, &command).expect("a new cluster");
         for registration in registrations {
             must(Command::register(&registration));
@@ -203,7 +214,8 @@ impl World {
         if self.net.is_cut(from, Site::Meta) || self.random.chance(self.net.frame_faults.lost) {
             return;
         }
-        let way = self.net.delay(from, &mut self.random);
+        let way = self.net.delay(from, &mut self.random)
+            + self.net.filters.retransmissions((from, Site::Meta), || 0, &mut self.random);
         self.queue.put(way, Event::Call(call));
     }
 
@@ -220,19 +232,37 @@ impl World {
         let now = self.ms();
         let core = &mut self.meta.core;
         match call {
-            Call::Register { server, life, registration } => {
+            Call::Register { server, life, registration, is_unverified } => {
                 let run = registration.run;
-                let command = Command::register(&registration);
+                let command = if is_unverified {
+                    Command::register_unverified(&registration)
+                } else {
+                    Command::register(&registration)
+                };
                 self.propose(command, Then::Registered { server, life, run });
             }
-            Call::Heartbeat { server, life, run, leaving, is_sick, hears, latencies, verified } => {
+            Call::Heartbeat {
+                server,
+                life,
+                run,
+                leaving,
+                is_sick,
+                hears,
+                latencies,
+                verified,
+                paths,
+                logs,
+            } => {
                 if core.heartbeat(server, (run, leaving), hears, latencies, now) {
                     if is_sick {
                         core.report_sick_disk(server, now);
                     }
+                    let comparison = core.report_logs(server, &logs);
                     if core.is_slow(server) {
                         self.probe_journal(server, life);
                     }
+                    self.maybe(comparison, Then::Nothing);
+                    self.exchange_probes(server, life, &paths);
                     self.exchange_verifications(server, life, verified);
                     self.catch_up(server);
                 } else if !self.net.is_cut(Site::Meta, Site::Server(server)) {
@@ -240,6 +270,10 @@ impl World {
                 }
             }
             Call::ChangeSet { server, life, segment, epoch, change } => {
+                let is_fresh = core.record(segment).is_some_and(|record| record.epoch == epoch);
+                if is_fresh && let SetChange::Remove { replica } = change {
+                    core.note_silence(segment, replica, now);
+                }
                 let command = core.change_set(segment, epoch, change, server, now);
                 self.maybe(command, Then::Notify { server, life, segment });
             }
@@ -257,16 +291,25 @@ impl World {
             }
             Call::Snapshots(report) => self.snapshots_reported(&report),
             Call::Coding(server, report) => self.coding_reported(server, report),
-            Call::ClientHeartbeat(request) => core.client_heartbeat(&request, now),
+            Call::ClientHeartbeat(client, request) => self.hear_client(client, &request),
             Call::List { .. } => {}
-            Call::Ensure { client, ask, segment: index } => {
+            Call::Ensure { client, ask, segment: index, checks } => {
                 let waiter = Waiter::Active { client, ask, segment: index };
                 if core.record(segment(index)).is_some() {
                     self.meta.waiters.push(waiter);
                     self.look_for_waiters();
-                } else {
-                    let command = core.place(segment(index), now);
-                    self.maybe(command, Then::Await(waiter));
+                    return;
+                }
+                let is_last = checks == PLACE_CHECKS;
+                let is_ready = core.prepare_placement(VOLUME_ID, now) || is_last;
+                match core.place(segment(index), now).filter(|_| is_ready) {
+                    Some(command) => self.propose(command, Then::Await(waiter)),
+                    None if is_last => {}
+                    None => {
+                        let again =
+                            Call::Ensure { client, ask, segment: index, checks: checks + 1 };
+                        self.queue.put(PLACE_PAUSE, Event::Call(again));
+                    }
                 }
             }
             Call::Attachment { client, ask, session } => {
@@ -305,7 +348,7 @@ impl World {
     /// and the caller gets no reply.
     pub(crate) fn commit(&mut self, term: u64, command: &Command, then: Then) {
         let stale = term != self.meta.term;
-        if stale && self.random.chance(500) {
+        if stale && self.random.chance(500) || self.recovers_from_silent_damage(command) {
             return;
         }
         let now = self.ms();
@@ -315,6 +358,7 @@ impl World {
         if outcome.is_ok() && !self.erasure.purged {
             self.decisions.observe(command);
             self.observe_migration(command);
+            self.observe_sets();
             if self.erasure.enabled {
                 self.observe_bases();
             }

@@ -39,11 +39,17 @@ pub enum Mutant {
     EarlySwap,
     /// A purge orders the servers to delete their replicas, but not their fragments.
     UnpurgedFragments,
+    /// Servers take no orders to probe, like those of release 0.3.
+    NoProbes,
+    /// The records that servers receive never show that a set is recovering.
+    UnflaggedRecovery,
+    /// A server registers an older directory as if it were current.
+    UnreportedStaleness,
 }
 
 impl Mutant {
     /// Every mutant.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 20] = [
         Self::LyingDisks,
         Self::ForgedLease,
         Self::AlteredEntry,
@@ -61,7 +67,15 @@ impl Mutant {
         Self::EarlyRetirement,
         Self::EarlySwap,
         Self::UnpurgedFragments,
+        Self::NoProbes,
+        Self::UnflaggedRecovery,
+        Self::UnreportedStaleness,
     ];
+
+    /// Whether the bug shows only under lasting faults.
+    pub(crate) fn needs_lasting_faults(self) -> bool {
+        matches!(self, Self::NoProbes | Self::UnflaggedRecovery | Self::UnreportedStaleness)
+    }
 
     /// Whether the bug shows only with erasure coding.
     pub(crate) fn needs_coding(self) -> bool {

@@ -12,11 +12,12 @@ use tidewater_proto::{
     geometry::{CHUNK_BYTES, Extent},
     ids::{Position, ServerId},
     peer::{FromPrimary, PeerMessage, ToPrimary},
-    rpc,
+    rpc::{self, PathFault},
 };
 
 use crate::{
     bandwidth::Uplink,
+    filters::{Filters, Rule},
     mutant::Mutant,
     queue::{MS, Micros},
     random::Random,
@@ -103,6 +104,7 @@ pub(crate) struct Net {
     cuts: BTreeMap<(Site, Site), BTreeSet<u64>>,
     /// The (source, destination) pairs on which a large frame stalls its connection, with the id of the fault.
     pub(crate) small_only: BTreeMap<(Site, Site), u64>,
+    pub(crate) filters: Filters,
     pub(crate) frame_faults: FrameFaults,
     /// Maximum extra delay for traffic from each site.
     pub(crate) slow: BTreeMap<Site, Micros>,
@@ -126,10 +128,11 @@ impl Net {
         });
     }
 
-    /// Removes all partitions and extra delays.
+    /// Removes all partitions, filters and extra delays.
     pub(crate) fn heal(&mut self) {
         self.cuts.clear();
         self.small_only.clear();
+        self.filters = Filters::default();
         self.slow.clear();
     }
 
@@ -146,6 +149,22 @@ impl Net {
     pub(crate) fn stalled(&self) -> Vec<LinkKey> {
         let keys = self.links.keys().copied();
         keys.filter(|&key| self.is_stalled(key, true) || self.is_stalled(key, false)).collect()
+    }
+
+    /// The open connections on which TCP would receive no acknowledgement.
+    pub(crate) fn unacknowledged(&self) -> Vec<LinkKey> {
+        let is_stuck = |&(&key, link): &(&LinkKey, &Link)| {
+            let (near, far) = ends(key, true);
+            let is_held = link.ways.iter().any(|way| !way.held.is_empty());
+            link.ends.is_some() && (link.dead || is_held || self.is_cut(far, near))
+        };
+        self.links.iter().filter(is_stuck).map(|(&key, _)| key).collect()
+    }
+
+    /// Whether a firewall drops the packets of an established connection, in both directions.
+    fn is_filtered(&self, key: LinkKey) -> bool {
+        let (dialler, dialled) = ends(key, true);
+        self.filters.rule(dialler, dialled) == Some(Rule::Drop)
     }
 
     fn is_stalled(&self, key: LinkKey, forward: bool) -> bool {
@@ -180,10 +199,10 @@ fn ends((site, server): LinkKey, forward: bool) -> (Site, Site) {
     if forward { (site, server) } else { (server, site) }
 }
 
-fn is_large(frame: &Frame) -> bool {
+fn size(frame: &Frame) -> usize {
     let mut head = bytes::BytesMut::new();
     let payload = tidewater_proto::frame::encode(frame, &mut head);
-    head.len() + payload.map_or(0, |payload| payload.len()) > SMALL_BYTES_MAX
+    head.len() + payload.map_or(0, |payload| payload.len())
 }
 
 /// Flips one payload bit without updating the checksums.
@@ -271,7 +290,9 @@ impl World {
             let frame = frame.clone();
             self.queue.put(later, Event::Frame { key, generation, forward, frame });
         }
-        let mut at = self.queue.now() + self.net.delay(ends(key, forward).0, &mut self.random);
+        let way = ends(key, forward);
+        let mut at = self.queue.now() + self.net.delay(way.0, &mut self.random);
+        at += self.net.filters.retransmissions(way, || size(&frame), &mut self.random);
         if self.random.chance(frame_faults.late) {
             at += self.random.within(MS..50 * MS);
         } else if let Some(link) = self.net.links.get_mut(&key) {
@@ -321,9 +342,12 @@ impl World {
         let (from, to) = ends(key, forward);
         // Forged grants cross partitions.
         let forged = self.mutant == Some(Mutant::ForgedLease) && matches!(frame, Frame::Leases(_));
-        let stalls = self.net.small_only.contains_key(&(from, to)) && is_large(&frame);
-        let cut =
-            self.net.is_cut(from, to) && !forged || stalls || self.net.is_stalled(key, forward);
+        let stalls =
+            self.net.small_only.contains_key(&(from, to)) && size(&frame) > SMALL_BYTES_MAX;
+        let cut = self.net.is_cut(from, to) && !forged
+            || stalls
+            || self.net.is_stalled(key, forward)
+            || self.net.is_filtered(key);
         let paused = self.paused_until(key.1).filter(|_| forward);
         if let (Some(&(_, connection)), Site::Bulk(from)) = (self.net.ended.get(&generation), key.0)
         {
@@ -400,6 +424,9 @@ impl World {
             }
         }
         for (key, forward, frame) in out {
+            if let Site::Client(client) = key.0 {
+                self.check_reply(server, client, &frame);
+            }
             self.send(key, forward, frame);
         }
         for key in closed {
@@ -498,18 +525,29 @@ impl World {
         }
     }
 
+    /// Draws the result of TCP's handshake, which needs no running process to complete.
+    pub(crate) fn dial(&mut self, from: Site, to: ServerId) -> Result<(), PathFault> {
+        let there = Site::Server(to);
+        let server = &self.servers[&to];
+        let is_lost = self.net.is_cut(from, there)
+            || self.net.is_cut(there, from)
+            || server.is_powered_off()
+            || self.net.filters.loses_handshake(from, there, &mut self.random);
+        match self.net.filters.rule(from, there) {
+            _ if is_lost => Err(PathFault::NoConnection),
+            Some(Rule::Drop | Rule::DropNew) => Err(PathFault::NoConnection),
+            None if server.is_up() => Ok(()),
+            Some(Rule::Reject) | None => Err(PathFault::Refused),
+        }
+    }
+
     /// Checks whether `from` can connect to `to`. The error holds the time until the attempt fails and
     /// whether it was refused.
-    fn reach(&self, from: Site, to: ServerId) -> Result<(), (Micros, bool)> {
-        let there = Site::Server(to);
-        let cut = self.net.is_cut(from, there) || self.net.is_cut(there, from);
-        let server = &self.servers[&to];
-        if cut || server.is_powered_off() || server.paused_until(self.queue.now()).is_some() {
-            Err((CONNECT_TIMEOUT, false))
-        } else if server.is_up() {
-            Ok(())
-        } else {
-            Err((0, true))
+    fn reach(&mut self, from: Site, to: ServerId) -> Result<(), (Micros, bool)> {
+        match self.dial(from, to) {
+            Ok(()) if self.paused_until(to).is_none() => Ok(()),
+            Err(PathFault::Refused) => Err((0, true)),
+            Ok(()) | Err(_) => Err((CONNECT_TIMEOUT, false)),
         }
     }
 
@@ -538,7 +576,10 @@ impl World {
         if !alive || !self.net.is_up(prompt) || self.net.is_up(key) {
             return;
         }
-        match self.reach(prompt.0, to) {
+        // The handshake of a bulk connection is padded.
+        let (near, far) = ends(key, true);
+        let is_stalled = self.net.is_faulty(near, far) || self.net.is_faulty(far, near);
+        match if is_stalled { Err((CONNECT_TIMEOUT, false)) } else { self.reach(near, to) } {
             Ok(()) => self.open_peer(key, from, Lane::Bulk),
             Err((after, _)) => {
                 self.queue.put(after + RECONNECT, Event::ConnectBulk { from, life, to });

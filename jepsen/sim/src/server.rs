@@ -34,6 +34,7 @@ use crate::{
     meta::Call,
     mutant::Mutant,
     net::Site,
+    probes::Prober,
     queue::{MS, Micros, SECOND},
     sick_disks::DiskWatch,
     world::{Event, World},
@@ -77,8 +78,12 @@ struct Running {
     deleted: BTreeSet<(SegmentId, ReplicaId)>,
     /// Verification results for the next heartbeat, by segment index.
     verified: BTreeMap<u32, rpc::VerifyResult>,
+    prober: Prober,
+    /// The segments whose latest delivered record shows a recovery.
+    recovering: BTreeSet<SegmentId>,
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "independent faults")]
 pub(crate) struct Server {
     id: ServerId,
     disks: Disks,
@@ -97,6 +102,8 @@ pub(crate) struct Server {
     pub(crate) damaged: bool,
     /// The last journal batch is corrupt, which recovery cannot distinguish from an unfinished write.
     pub(crate) tail_corrupt: bool,
+    /// The directory may be an older copy, which the next registration must report.
+    pub(crate) is_unverified: bool,
     /// Time until which peers may not have detected the journal corruption.
     pub(crate) undetected_until: Micros,
     /// Each member's commit point when the process last exited. Everything up to it was durable.
@@ -118,6 +125,7 @@ impl Server {
             slow_disk: 0,
             damaged: false,
             tail_corrupt: false,
+            is_unverified: false,
             undetected_until: 0,
             committed: BTreeMap::new(),
         }
@@ -139,6 +147,29 @@ impl Server {
 
     pub(crate) fn shard_ref(&self) -> Option<&Shard> {
         self.running.as_ref().map(|running| &running.shard)
+    }
+
+    pub(crate) fn prober(&mut self) -> Option<&mut Prober> {
+        self.running.as_mut().map(|running| &mut running.prober)
+    }
+
+    /// Excuses the next restart from keeping the entries that were committed.
+    pub(crate) fn forget_commit_points(&mut self) {
+        self.committed.clear();
+    }
+
+    /// Whether the shard's latest record of `segment` shows a recovery.
+    pub(crate) fn knows_recovery(&self, segment: SegmentId) -> bool {
+        self.running.as_ref().is_some_and(|running| running.recovering.contains(&segment))
+    }
+
+    fn register_call(&self) -> Call {
+        Call::Register {
+            server: self.id,
+            life: self.life,
+            registration: self.registration(true),
+            is_unverified: self.is_unverified,
+        }
     }
 
     pub(crate) fn life(&self) -> u64 {
@@ -299,6 +330,8 @@ impl World {
             notified: BTreeMap::new(),
             deleted: BTreeSet::new(),
             verified: BTreeMap::new(),
+            prober: Prober::default(),
+            recovering: BTreeSet::new(),
         }));
         let life = server.life;
         self.trace.line(self.queue.now(), || format!("{id} starts, life {life}"));
@@ -477,20 +510,17 @@ impl World {
         if server.is_registered() || self.is_away(id, life, Event::Register(id, life)) {
             return;
         }
-        let registration = self.servers[&id].registration(true);
-        self.call(Site::Server(id), Call::Register { server: id, life, registration });
+        self.call(Site::Server(id), self.servers[&id].register_call());
         self.queue.put(REGISTER_AGAIN, Event::Register(id, life));
     }
 
     /// The metadata cluster has registered this run.
     pub(crate) fn registered(&mut self, id: ServerId, life: u64) {
-        let Some(running) = self
-            .servers
-            .get_mut(&id)
-            .and_then(|server| server.is_life(life).then_some(server.running.as_mut()).flatten())
-        else {
+        let Some(server) = self.servers.get_mut(&id).filter(|server| server.is_life(life)) else {
             return;
         };
+        server.is_unverified = false;
+        let running = server.running.as_mut().expect("alive");
         if !std::mem::replace(&mut running.registered, true) {
             self.queue.put(MS, Event::Heartbeat(id, life));
         }
@@ -512,8 +542,21 @@ impl World {
         let latencies = running.latencies.take(id, server.clock.now()).into_iter();
         let latencies = latencies.map(|l| (l.server, l.median.as_micros() as u64)).collect();
         let (run, leaving) = (server.run, running.leaving);
-        let beat =
-            Call::Heartbeat { server: id, life, run, leaving, is_sick, hears, latencies, verified };
+        let results = std::mem::take(&mut running.prober.results);
+        let paths = rpc::PathReport { results, ..running.shard.path_report() };
+        let logs = running.shard.log_reports();
+        let beat = Call::Heartbeat {
+            server: id,
+            life,
+            run,
+            leaving,
+            is_sick,
+            hears,
+            latencies,
+            verified,
+            paths,
+            logs,
+        };
         let records = self.meta.records();
         let retired = records.iter().flat_map(|r| r.retired.iter().map(|m| (r.segment, m.replica)));
         let again: Vec<_> = retired.filter(|stored| running.deleted.contains(stored)).collect();
@@ -557,8 +600,7 @@ impl World {
     /// Registers again after the metadata cluster rejected a heartbeat from this run.
     pub(crate) fn register_again(&mut self, id: ServerId, life: u64) {
         if self.servers[&id].is_life(life) {
-            let registration = self.servers[&id].registration(true);
-            self.call(Site::Server(id), Call::Register { server: id, life, registration });
+            self.call(Site::Server(id), self.servers[&id].register_call());
         }
     }
 
@@ -581,7 +623,11 @@ impl World {
             // A watch never delivers an older revision.
             return;
         }
-        *notified = record.revision.max(*notified);
+        if record.revision >= *notified {
+            *notified = record.revision;
+            running.recovering.remove(&record.segment);
+            running.recovering.extend(record.is_recovering().then_some(record.segment));
+        }
         let named = record.copies().any(|replica| replica.server == id)
             || record.coding.locations().any(|fragment| fragment.server == id);
         running.shard.command(if named {
@@ -590,6 +636,9 @@ impl World {
                 && let Some(cut) = &mut record.snapshots.cut
             {
                 cut.hold_ms = cut.hold_ms.min(1);
+            }
+            if self.mutant == Some(Mutant::UnflaggedRecovery) {
+                record.recovery.holds_requests = false;
             }
             if self.cloned.enabled {
                 record.snapshots.origin = crate::clone::ORIGIN;

@@ -181,6 +181,7 @@ fn record(segment: SegmentId) -> SegmentRecord {
         members: vec![Member { replica, server: SERVER, fresh: true }],
         learners: Vec::new(),
         aside: Vec::new(),
+        recovery: tidewater_proto::recovery::Recovery::default(),
         former: Vec::new(),
         retired: Vec::new(),
         floor: 1,

@@ -23,19 +23,23 @@ use crate::{
     clone::Cloned,
     erasure::{self, Erasure},
     history::History,
+    lasting::Lasting,
     links::{self, Links},
-    meta::{Call, Meta, Then},
+    meta::{Call, Meta, PRODUCTION_WAITS, Then, WAITS},
     migration::{Coverage, Migrations, Step},
     mutant::Mutant,
     nemesis::Ending,
     net::{LinkKey, Net},
     planner::Decisions,
+    probes,
     queue::{MS, Micros, Queue, SECOND},
     random::Random,
+    recovery::Recoveries,
     server::Server,
     settings::Settings,
     snapshot::{self, Snapshots},
     trace::{self, Trace},
+    watchdog,
 };
 
 /// Length of a round's fault phase. Healing and checking follow.
@@ -85,8 +89,19 @@ pub(crate) enum Event {
     Snapshot(snapshot::Step),
     Erasure(erasure::Step),
     Links(links::Step),
+    Probes { server: ServerId, life: u64, step: probes::Step },
+    Watchdog { client: u32, step: watchdog::Step },
+    Canary(u32),
     Ends(Ending),
     CheckLogs,
+}
+
+/// The kinds of run that need a cluster of their own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scenario {
+    Ordinary,
+    Coding,
+    LastingFaults,
 }
 
 /// A simulated cluster with its clients.
@@ -103,6 +118,8 @@ pub struct World {
     pub(crate) snapshots: Snapshots,
     pub(crate) cloned: Cloned,
     pub(crate) links: Links,
+    pub(crate) lasting: Lasting,
+    pub(crate) recoveries: Recoveries,
     pub(crate) erasure: Erasure,
     pub(crate) clients: Vec<Client>,
     pub(crate) history: History,
@@ -128,19 +145,32 @@ impl fmt::Debug for World {
 impl World {
     /// Builds the cluster for `seed`, optionally with a deliberate bug and with tracing.
     pub fn new(seed: u64, mutant: Option<Mutant>, traces: bool) -> Self {
-        Self::build(seed, mutant, traces, mutant.is_some_and(Mutant::needs_coding))
+        let scenario = match mutant {
+            Some(mutant) if mutant.needs_coding() => Scenario::Coding,
+            Some(mutant) if mutant.needs_lasting_faults() => Scenario::LastingFaults,
+            Some(_) | None => Scenario::Ordinary,
+        };
+        Self::build(seed, mutant, traces, scenario)
     }
 
     /// Like [`new`](Self::new), with five to seven servers and a volume that is encoded and thawed throughout.
     /// The run ends with a purge of the volume.
     pub fn with_coding(seed: u64, mutant: Option<Mutant>, traces: bool) -> Self {
-        Self::build(seed, mutant, traces, true)
+        Self::build(seed, mutant, traces, Scenario::Coding)
     }
 
-    fn build(seed: u64, mutant: Option<Mutant>, traces: bool, codes: bool) -> Self {
+    /// Like [`new`](Self::new), with three to six servers and one client. The run is a single phase of about two
+    /// minutes in which faults stay, whatever duration is asked for.
+    pub fn with_lasting_faults(seed: u64, mutant: Option<Mutant>, traces: bool) -> Self {
+        Self::build(seed, mutant, traces, Scenario::LastingFaults)
+    }
+
+    fn build(seed: u64, mutant: Option<Mutant>, traces: bool, scenario: Scenario) -> Self {
+        let codes = scenario == Scenario::Coding;
+        let lasts = scenario == Scenario::LastingFaults;
         let mut random = Random::new(seed);
         let mut settings = Settings::draw(&mut random);
-        let migrates = mutant.is_none_or(Mutant::needs_migrations);
+        let migrates = !lasts && mutant.is_none_or(Mutant::needs_migrations);
         if migrates && random.chance(400) {
             // With six servers, a migration can replace all three replicas.
             settings.servers = 6;
@@ -149,6 +179,11 @@ impl World {
         if codes {
             settings.servers = erasure::servers(seed);
             settings.drift_ppm.resize(settings.servers as usize, 0);
+        }
+        if lasts {
+            settings.servers = random.within(3..7);
+            settings.drift_ppm.resize(settings.servers as usize, 0);
+            settings.processes = vec![2];
         }
         let queue = Queue::default();
         let mut servers = BTreeMap::new();
@@ -162,7 +197,8 @@ impl World {
             }
             servers.insert(id, server);
         }
-        let meta = Meta::new(servers.values().map(|server| server.registration(false)));
+        let waits = if lasts { PRODUCTION_WAITS } else { WAITS };
+        let meta = Meta::new(servers.values().map(|server| server.registration(false)), waits);
         let mut history = History::new(settings.exclusive);
         let mut clients = Vec::new();
         for &processes in &settings.processes {
@@ -182,6 +218,8 @@ impl World {
             snapshots: Snapshots::default(),
             cloned: Cloned::default(),
             links: Links::default(),
+            lasting: Lasting::default(),
+            recoveries: Recoveries::default(),
             erasure: Erasure::default(),
             clients,
             history,
@@ -193,6 +231,7 @@ impl World {
             unrepaired: false,
             failure: None,
         };
+        world.lasting.enabled = lasts;
         world.switch_on();
         if mutant == Some(Mutant::UnheldWrites) {
             world.take_snapshots();
@@ -201,7 +240,7 @@ impl World {
             world.start_coding();
         }
         // Planted bugs and coding scenarios are found at known seeds, which a change of the planner would shift.
-        if mutant.is_none() && !codes {
+        if mutant.is_none() && scenario == Scenario::Ordinary {
             world.start_planner();
         }
         if migrates {
@@ -215,8 +254,12 @@ impl World {
             let after = self.random.within(0..100 * MS);
             self.queue.put(after, Event::Start(id));
         }
-        if self.settings.exclusive {
-            self.clients[1].takes_over_at = 20 * SECOND;
+        if let Some(second) = self.clients.get_mut(1).filter(|_| self.settings.exclusive) {
+            second.takes_over_at = 20 * SECOND;
+        }
+        for client in 0..self.clients.len() as u32 {
+            let after = self.random.within(0..100 * MS);
+            self.queue.put(after, Event::Watchdog { client, step: watchdog::Step::Check });
         }
         self.queue.put(MS, Event::Plan);
         self.queue.put(SECOND, Event::CheckLogs);
@@ -281,6 +324,7 @@ impl World {
                 self.trace.line(now, || format!("{site:?} {arrow} {server}: {what}"));
             }
             Event::Tick(..) | Event::Plan | Event::CheckLogs => {}
+            Event::Watchdog { step: watchdog::Step::Check, .. } => {}
             other => self.trace.line(now, || format!("{other:?}")),
         }
     }
@@ -333,6 +377,9 @@ impl World {
             Event::FillDisks => self.change_full_disks(),
             Event::InjectFault => self.inject_fault(),
             Event::Links(step) => self.links_step(step),
+            Event::Probes { server, life, step } => self.probes_step(server, life, step),
+            Event::Watchdog { client, step } => self.watchdog_step(client, step),
+            Event::Canary(segment) => self.canary_writes(segment),
             Event::Kill(id) => self.kill(id),
             Event::Ends(ending) => self.ends(ending),
             Event::CheckLogs => {
@@ -364,6 +411,9 @@ impl World {
     ///
     /// The first [`Failure`].
     pub fn run(&mut self, simulated: Duration) -> Result<(), Failure> {
+        if self.lasting.enabled {
+            return self.run_lasting();
+        }
         let until = simulated.as_micros() as Micros;
         while self.queue.now() < until {
             let faults = ROUND.min(until - self.queue.now());
@@ -380,6 +430,11 @@ impl World {
         let first = self.random.within(SECOND..20 * SECOND);
         self.queue.put(first, Event::InjectFault);
         self.run_until(self.queue.now() + faults)?;
+        self.heal_and_check()
+    }
+
+    /// Ends all faults, waits for full redundancy, and checks the replicas and the history.
+    pub(crate) fn heal_and_check(&mut self) -> Result<(), Failure> {
         self.heal();
         self.history.stage(self.queue.now(), Stage::Healed);
         let attached = |world: &Self| world.clients.iter().any(Client::is_attached);
@@ -423,7 +478,7 @@ impl World {
         Ok(())
     }
 
-    fn wake_all(&mut self) {
+    pub(crate) fn wake_all(&mut self) {
         for client in 0..self.clients.len() {
             for process in 0..self.clients[client].processes.len() {
                 let after = self.random.within(0..SECOND);

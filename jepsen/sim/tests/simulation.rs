@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use tidewater_chunkserver::budget::Work;
-use tidewater_sim::{CodingCoverage, Coverage, Decisions, Mutant, Plan, World, run, run_world};
+use tidewater_sim::{
+    CodingCoverage, Coverage, Decisions, Mutant, Plan, Stalls, World, run, run_world,
+};
 
 fn minutes(minutes: u64) -> Duration {
     Duration::from_mins(minutes)
@@ -69,6 +71,46 @@ fn chosen_seeds_keep_every_promise() {
     for seed in first..first + 4 {
         must_pass(seed, minutes(15));
     }
+}
+
+/// Adds the seed's stall to `stalls`, and returns its number of recoveries from one member.
+fn must_pass_with_lasting_faults(seed: u64, stalls: &mut Stalls) -> u64 {
+    let plan = Plan { seed, simulated: Duration::ZERO, mutant: None };
+    let mut world = World::with_lasting_faults(seed, None, false);
+    let outcome = run_world(&mut world, plan.simulated);
+    let faults = world.lasting_faults();
+    let tally =
+        outcome.unwrap_or_else(|e| panic!("{faults}: {e}\nagain: {}", plan.lasting_command()));
+    assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+    stalls.add(world.longest_stall());
+    world.recoveries()
+}
+
+/// Any change of timing gives a seed other faults, so the test continues until it has covered enough.
+#[test]
+fn the_volume_is_served_while_faults_last() {
+    let mut stalls = Stalls::default();
+    let mut recoveries = 0;
+    for seed in 1..=SEEDS {
+        recoveries += must_pass_with_lasting_faults(seed, &mut stalls);
+        if stalls.count() >= 6 && recoveries > 0 {
+            return;
+        }
+    }
+    panic!("too little is exercised: {recoveries} recoveries; {stalls}");
+}
+
+#[test]
+#[ignore = "a long search; `make jepsen` runs it"]
+fn fresh_seeds_are_served_while_faults_last() {
+    let first = tidewater_proto::testing::seed() % (1 << 48) + 100;
+    let mut stalls = Stalls::default();
+    for seed in first..first + 200 {
+        must_pass_with_lasting_faults(seed, &mut stalls);
+    }
+    println!("{stalls}");
+    // The time is simulated, so this bound does not depend on the machine.
+    assert!(stalls.percentile(90) <= Duration::from_secs(5), "{stalls}");
 }
 
 #[test]
@@ -330,4 +372,8 @@ planted!(
     a_cut_that_holds_no_writes_is_found: UnheldWrites, 1, "INV-SNAP: ";
     a_base_retired_while_chunks_refer_to_it_is_found: EarlyRetirement, 1, "is retired while";
     a_replacement_swapped_in_before_it_is_built_is_found: EarlySwap, 1, "is lost without a fault";
+    a_stall_for_lack_of_probes_is_found: NoProbes, 1, "stalls for";
+    an_eviction_for_lack_of_probes_is_found: NoProbes, 1, "evicts the sound";
+    a_write_acknowledged_during_a_recovery_is_found: UnflaggedRecovery, 1, "INV-FLOOR: ";
+    a_recovery_from_an_older_directory_is_found: UnreportedStaleness, 1, "is not current";
 );

@@ -1,0 +1,67 @@
+//! For each segment, a process of the writer that writes and reads one block in turn, and measures how long that stalls.
+
+use tidewater_client::split::Part;
+use tidewater_proto::{
+    entry::Payload,
+    geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent},
+    peer::{Action as Ask, Reply},
+};
+
+use super::WRITER;
+use crate::{
+    client::PartDone,
+    content::SEGMENT_BYTES,
+    queue::{MS, Micros},
+    world::{Event, World},
+};
+
+/// The process number of the canaries' requests.
+pub(crate) const CANARY: usize = usize::MAX - 2;
+/// The pause after a read or a failure. A measured stall includes it.
+const PAUSE: Micros = 250 * MS;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Canary {
+    /// When a write and the read after it last succeeded, or else when the measurement began.
+    pub(super) served_at: Micros,
+    /// For how long since then the recovering set has been filling a learner.
+    pub(super) copying: Micros,
+}
+
+/// A block in the middle of a chunk, away from the registers.
+fn part(segment: u32) -> Part {
+    let extent = Extent::new(CHUNK_BYTES / 2, BLOCK_BYTES, SEGMENT_BYTES).expect("a block");
+    Part { segment, extent, at: 0 }
+}
+
+impl World {
+    pub(crate) fn canary_writes(&mut self, segment: u32) {
+        if self.lasting.canaries.is_empty() {
+            return;
+        }
+        let part = part(segment);
+        let data = Payload::new(part.extent, vec![1; BLOCK_BYTES as usize].into());
+        if !self.start_run(WRITER, CANARY, part, Ask::Write { extent: part.extent, data }) {
+            self.queue.put(PAUSE, Event::Canary(segment));
+        }
+    }
+
+    pub(crate) fn canary_done(&mut self, part: Part, done: PartDone) {
+        let now = self.queue.now();
+        let Some(canary) = self.lasting.canaries.get_mut(part.segment as usize) else { return };
+        match done {
+            PartDone::Reply(Reply::Done(_)) => {
+                if self.start_run(WRITER, CANARY, part, Ask::Read { extent: part.extent }) {
+                    return;
+                }
+            }
+            PartDone::Reply(Reply::Data(_)) => {
+                let stall = now - canary.served_at;
+                *canary = Canary { served_at: now, copying: 0 };
+                self.lasting.longest_stall = self.lasting.longest_stall.max(stall);
+            }
+            PartDone::Reply(_) | PartDone::Hole | PartDone::Failed(..) => {}
+        }
+        self.queue.put(PAUSE, Event::Canary(part.segment));
+    }
+}

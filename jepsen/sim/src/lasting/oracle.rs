@@ -1,0 +1,130 @@
+//! Judges from the true state of the network and the servers, and never from what the leader has found.
+
+use std::collections::BTreeSet;
+
+use tidewater_proto::{ids::ServerId, record::SegmentRecord};
+
+use super::WRITER;
+use crate::{content::SEGMENTS, meta::segment, net::Site, queue::MS, world::World};
+
+/// Two servers, the lower id first.
+pub(super) type Pair = (ServerId, ServerId);
+
+/// Whether the subject of a finding includes `server`.
+fn includes(subject: &str, server: ServerId) -> bool {
+    subject.split([' ', ',']).any(|word| word == server.to_string())
+}
+
+impl World {
+    /// Whether a connection that `from` dials now would carry every packet.
+    fn is_sound(&self, from: Site, to: Site) -> bool {
+        !self.net.is_faulty(from, to)
+            && !self.net.is_faulty(to, from)
+            && self.net.filters.rule(from, to).is_none()
+            && !self.net.filters.is_lossy(from, to)
+    }
+
+    /// Whether one server can be the primary of a replica on the other. Each dials the other.
+    fn work_together(&self, a: ServerId, b: ServerId) -> bool {
+        let (a, b) = (Site::Server(a), Site::Server(b));
+        a != b && self.is_sound(a, b) && self.is_sound(b, a)
+    }
+
+    /// The servers that run or are about to restart.
+    fn living(&self) -> impl Iterator<Item = ServerId> {
+        self.servers.keys().copied().filter(|server| !self.lasting.dead.contains(server))
+    }
+
+    /// The living servers that the leader hears without fail.
+    fn usable(&self) -> impl Iterator<Item = ServerId> {
+        self.living().filter(|&server| self.is_sound(Site::Server(server), Site::Meta))
+    }
+
+    fn is_unreachable(&self, server: ServerId) -> bool {
+        !self.living().any(|other| self.work_together(server, other))
+    }
+
+    /// Whether `server` can lead a set at the floor of two for the writer.
+    fn can_serve(&self, server: ServerId) -> bool {
+        self.usable().any(|usable| usable == server)
+            && self.is_sound(Site::Client(WRITER), Site::Server(server))
+            && self.usable().any(|other| self.work_together(server, other))
+    }
+
+    /// Whether the volume must be served: each segment has a current member that can serve, or can be placed on one.
+    pub(super) fn is_promised(&self) -> bool {
+        let can_be_served = |index| {
+            let Some(record) = self.meta.core.record(segment(index)) else {
+                return self.living().any(|server| self.can_serve(server));
+            };
+            let mut members = record.members.iter().map(|member| member.server);
+            members.any(|server| self.lasting.stale != Some(server) && self.can_serve(server))
+        };
+        self.is_sound(Site::Client(WRITER), Site::Meta) && (0..SEGMENTS as u32).all(can_be_served)
+    }
+
+    /// INV-REACH: a primary that works with no other server never has a sound member removed.
+    pub(crate) fn check_evictions(&mut self, before: &SegmentRecord, after: &SegmentRecord) {
+        let primary = after.primary_member().server;
+        if !self.lasting.is_faulty || !self.is_unreachable(primary) {
+            return;
+        }
+        let mut removed = before.members.iter().filter(|m| after.member(m.replica).is_none());
+        let is_sound = |server| self.servers[&server].is_registered() && self.can_serve(server);
+        if let Some(member) = removed.find(|member| is_sound(member.server)) {
+            self.fail(format!(
+                "INV-REACH: {primary}, which no server can reach, evicts the sound {} from {}",
+                member.server, after.segment
+            ));
+        }
+    }
+
+    /// The pairs of servers that send heartbeats, but cannot work together.
+    pub(super) fn broken_pairs(&self) -> Vec<Pair> {
+        let is_heard = |&server: &ServerId| !self.net.is_cut(Site::Server(server), Site::Meta);
+        let heard: Vec<_> = self.living().filter(is_heard).collect();
+        let pairs = heard.iter().flat_map(|&a| heard.iter().map(move |&b| (a, b)));
+        pairs.filter(|&(a, b)| a < b && !self.work_together(a, b)).collect()
+    }
+
+    /// Whether packets are lost between the pair or on their way to the leader, so that probes pass at times.
+    pub(super) fn is_intermittent(&self, (a, b): Pair) -> bool {
+        let (a, b) = (Site::Server(a), Site::Server(b));
+        [(a, b), (a, Site::Meta), (b, Site::Meta)]
+            .iter()
+            .any(|&(x, y)| self.net.filters.is_lossy(x, y))
+    }
+
+    /// The broken pairs that `NETWORK_FAULT` explains now. Fails if it names a server that has no fault.
+    pub(super) fn named_pairs(&self) -> Result<BTreeSet<Pair>, String> {
+        let findings = self.meta.core.network_faults(self.queue.now() / MS);
+        let subjects: Vec<_> = findings.iter().map(|(subject, _)| subject.as_str()).collect();
+        let broken = self.broken_pairs();
+        let is_sound = |&server: &ServerId| {
+            self.usable().any(|usable| usable == server)
+                && broken.iter().all(|&(a, b)| a != server && b != server)
+        };
+        let mut sound = self.living().filter(is_sound);
+        if let Some(server) = sound.find(|&id| subjects.iter().any(|subject| includes(subject, id)))
+        {
+            return Err(format!("NETWORK_FAULT names the sound {server}: {findings:?}"));
+        }
+        // One host that explains all the faults must be a subject by itself.
+        let explains_all = |&server: &ServerId| {
+            broken.len() > 1
+                && self.is_unreachable(server)
+                && broken.iter().all(|&(a, b)| a == server || b == server)
+        };
+        let culprit = self.living().find(explains_all);
+        let is_named = |&(a, b): &Pair| {
+            subjects.iter().any(|subject| match culprit {
+                Some(culprit) => *subject == culprit.to_string(),
+                None => {
+                    [a, b].iter().any(|end| *subject == end.to_string())
+                        || includes(subject, a) && includes(subject, b)
+                }
+            })
+        };
+        Ok(broken.iter().copied().filter(is_named).collect())
+    }
+}

@@ -1,0 +1,118 @@
+//! Probes of network paths, and the model of a chunkserver's prober, which carries out the leader's orders.
+
+use std::collections::BTreeSet;
+
+use tidewater_proto::{
+    ids::ServerId,
+    rpc::{self, PathFault},
+};
+
+use crate::{
+    NOWHERE,
+    mutant::Mutant,
+    net::Site,
+    queue::{MS, Micros},
+    world::{Event, World},
+};
+
+/// The timeout of a chunkserver's probe, as in production.
+const TIMEOUT: Micros = 900 * MS;
+/// The size of a padded handshake.
+const PADDED_BYTES: usize = 9 << 10;
+
+#[derive(Debug)]
+pub(crate) enum Step {
+    /// A heartbeat reply names the servers to probe.
+    Ordered(Vec<ServerId>),
+    Finished(ServerId, PathFault),
+}
+
+/// The probes of one server process.
+#[derive(Default)]
+pub(crate) struct Prober {
+    running: BTreeSet<ServerId>,
+    /// For the next heartbeat.
+    pub(crate) results: Vec<rpc::ProbeResult>,
+}
+
+impl World {
+    /// Draws the duration and the result of a probe that starts now: a new connection, and a large frame each way.
+    pub(crate) fn probe(
+        &mut self,
+        from: Site,
+        to: ServerId,
+        timeout: Micros,
+    ) -> (Micros, PathFault) {
+        let there = Site::Server(to);
+        let ways = [(from, there), (there, from)];
+        let mut took = 0;
+        for (sender, _) in ways {
+            took += self.net.delay(sender, &mut self.random);
+        }
+        match self.dial(from, to) {
+            Err(PathFault::Refused) if took < timeout => return (took, PathFault::Refused),
+            Ok(()) if took < timeout => {}
+            Ok(()) | Err(_) => return (timeout, PathFault::NoConnection),
+        }
+        // The kernel accepts the connection for a paused process, which answers when it resumes.
+        let now = self.queue.now();
+        took = took.max(self.paused_until(to).map_or(0, |until| until - now));
+        for way in ways {
+            if self.net.is_faulty(way.0, way.1) || self.random.chance(self.net.frame_faults.lost) {
+                return (timeout, PathFault::NoReply);
+            }
+            took += self.net.delay(way.0, &mut self.random);
+            took += self.net.filters.retransmissions(way, || PADDED_BYTES, &mut self.random);
+        }
+        if took < timeout { (took, PathFault::None) } else { (timeout, PathFault::NoReply) }
+    }
+
+    /// Gives the leader the path report of a heartbeat, and sends the orders of its reply.
+    pub(crate) fn exchange_probes(
+        &mut self,
+        server: ServerId,
+        life: u64,
+        report: &rpc::PathReport,
+    ) {
+        if self.mutant == Some(Mutant::NoProbes) {
+            return;
+        }
+        let targets = self.meta.core.exchange_probes(server, report, self.queue.now() / MS);
+        if !targets.is_empty() && !self.net.is_cut(Site::Meta, Site::Server(server)) {
+            self.queue.put(MS, Event::Probes { server, life, step: Step::Ordered(targets) });
+        }
+    }
+
+    pub(crate) fn probes_step(&mut self, server: ServerId, life: u64, step: Step) {
+        if !self.servers[&server].is_life(life) {
+            return;
+        }
+        if let Some(until) = self.paused_until(server) {
+            return self.queue.put_at(until, Event::Probes { server, life, step });
+        }
+        match step {
+            Step::Ordered(targets) => {
+                for target in targets {
+                    if self.prober(server).running.insert(target) {
+                        let (took, fault) = self.probe(Site::Server(server), target, TIMEOUT);
+                        let step = Step::Finished(target, fault);
+                        self.queue.put(took, Event::Probes { server, life, step });
+                    }
+                }
+            }
+            Step::Finished(target, fault) => {
+                let prober = self.prober(server);
+                prober.running.remove(&target);
+                prober.results.push(rpc::ProbeResult {
+                    server: target.0,
+                    fault: fault.into(),
+                    port: NOWHERE.port().into(),
+                });
+            }
+        }
+    }
+
+    fn prober(&mut self, server: ServerId) -> &mut Prober {
+        self.servers.get_mut(&server).and_then(|server| server.prober()).expect("alive")
+    }
+}

@@ -1,0 +1,87 @@
+//! Checks recoveries from one member: INV-FLOOR, and that the survivor has every acknowledged write (INV-ACK).
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tidewater_meta::sim::Command;
+use tidewater_proto::{
+    frame::Frame,
+    ids::{SegmentId, Sequence, ServerId},
+    peer::Reply,
+    record::SegmentRecord,
+};
+
+use crate::{meta::segment, world::World};
+
+#[derive(Default)]
+pub(crate) struct Recoveries {
+    /// The records after the previous commit.
+    records: BTreeMap<SegmentId, Arc<SegmentRecord>>,
+    /// The highest sequence that a server has acknowledged.
+    acknowledged: BTreeMap<SegmentId, Sequence>,
+    begun: u64,
+}
+
+impl World {
+    /// How often a replica set has begun to recover from one member.
+    pub fn recoveries(&self) -> u64 {
+        self.recoveries.begun
+    }
+
+    /// Whether `command` would recover from a server that has lost data without knowing it.
+    ///
+    /// The product then loses those writes by design, and reports the loss when an absent replica returns. That is a
+    /// second storage fault, as far as the history checkers are concerned, so the simulator loses the proposal instead.
+    pub(crate) fn recovers_from_silent_damage(&self, command: &Command) -> bool {
+        let survivor = self.meta.core.survivor(command).map(|server| &self.servers[&server]);
+        survivor.is_some_and(|server| server.damaged || server.tail_corrupt)
+    }
+
+    /// INV-FLOOR: a server acknowledges no write while its latest record shows a recovery.
+    pub(crate) fn check_reply(&mut self, server: ServerId, client: u32, frame: &Frame) {
+        let Frame::Reply { id, reply: Reply::Done(at) } = frame else { return };
+        let session = self.clients[client as usize].session.as_ref();
+        let Some(segment) = session.and_then(|session| session.segment_of(*id)).map(segment) else {
+            return;
+        };
+        let acknowledged = self.recoveries.acknowledged.entry(segment).or_default();
+        *acknowledged = at.sequence.max(*acknowledged);
+        if self.servers[&server].knows_recovery(segment) {
+            self.fail(format!("INV-FLOOR: {server} acknowledges {at} while {segment} recovers"));
+        }
+    }
+
+    /// Checks the changes of replica sets that a commit has made.
+    pub(crate) fn observe_sets(&mut self) {
+        for after in self.meta.records() {
+            let before = self.recoveries.records.insert(after.segment, Arc::clone(&after));
+            let Some(before) = before.filter(|before| before.revision != after.revision) else {
+                continue;
+            };
+            if after.is_recovering() && !before.is_recovering() {
+                self.recoveries.begun += 1;
+                self.check_survivor(&before, &after);
+            }
+            if after.recovery.absent.iter().any(|absent| absent.diverged) {
+                self.fail(format!("INV-ACK: a recovery has lost committed entries: {after:?}"));
+            }
+            self.check_evictions(&before, &after);
+        }
+    }
+
+    fn check_survivor(&mut self, before: &SegmentRecord, after: &SegmentRecord) {
+        let segment = after.segment;
+        let survivor = after.primary_member();
+        let acknowledged = self.recoveries.acknowledged.get(&segment).copied().unwrap_or_default();
+        let log = self.copies().find(|(_, replica)| replica.id() == survivor.replica);
+        let last = log.map(|(_, replica)| replica.last().sequence);
+        // The log of a server that has just stopped is checked when it restarts.
+        let is_short =
+            self.servers[&survivor.server].is_up() && last.unwrap_or_default() < acknowledged;
+        if is_short || !before.is_current(survivor.replica) {
+            self.fail(format!(
+                "INV-ACK: {segment} recovers from {survivor:?}, which is not current: its log ends at {last:?}, and \
+                 {acknowledged} was acknowledged; {before:?}"
+            ));
+        }
+    }
+}
