@@ -7,7 +7,7 @@ use futures::future::LocalBoxFuture;
 use tidewater_proto::{
     ids::RunId,
     lineage::recorded_run,
-    meta_client::{CallTimeouts, MetaClient, MetaError, News},
+    meta_client::{CallTimeouts, MetaClient, MetaError, News, RESPONSE_BYTES_MAX},
     rpc,
 };
 
@@ -16,6 +16,9 @@ use crate::clock::{BootClock, Clock};
 /// Heartbeat timeouts. Short, because the next heartbeat follows soon.
 const HEARTBEAT: CallTimeouts =
     CallTimeouts { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
+/// An unanswered heartbeat is also sent through the followers after this time. It then still arrives before the leader
+/// suspects this server, 500 ms after the previous heartbeat.
+const HEARTBEAT_HEDGE: Duration = Duration::from_millis(200);
 /// Registration timeouts. Each attempt waits for a commit, so a short limit would starve it on a slow cluster.
 const REGISTER: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(5), total: Duration::from_secs(5) };
@@ -88,7 +91,6 @@ macro_rules! service_calls {
 impl Control for MetaClient {
     calls! {
         register: register_server(RegisterServerRequest) -> RegisterServerReply within REGISTER;
-        heartbeat: heartbeat(HeartbeatRequest) -> HeartbeatReply within HEARTBEAT;
         report_copies: report_copies(ReportCopiesRequest) -> Empty within CALL;
         report_active: report_active(ReportActiveRequest) -> Empty within CALL;
         report_deleted: report_deleted(ReportDeletedRequest) -> Empty within CALL;
@@ -102,6 +104,15 @@ impl Control for MetaClient {
         erasure_client::ErasureClient::report_coding(ReportCodingRequest) -> ReportCodingReply;
         tiering_client::TieringClient::report_tiers(TierReport) -> TierOrders;
         keys_client::KeysClient::sync_keys(SyncKeysRequest) -> SyncKeysReply;
+    }
+
+    fn heartbeat(&self, request: rpc::HeartbeatRequest) -> Answer<'_, rpc::HeartbeatReply> {
+        Box::pin(self.call_hedged(HEARTBEAT, HEARTBEAT_HEDGE, move |channel| {
+            let mut meta = rpc::meta_client::MetaClient::new(channel)
+                .max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let request = request.clone();
+            async move { meta.heartbeat(request).await }
+        }))
     }
 
     fn watch(&self, request: rpc::WatchRequest) -> Answer<'_, News> {

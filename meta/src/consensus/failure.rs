@@ -10,7 +10,7 @@ use crate::{
 
 /// Metadata key set when a follower rejects a request without effect. Holds the leader's address, or is empty
 /// if unknown.
-const LEADER: &str = "tidewater-leader";
+pub(crate) const LEADER: &str = "tidewater-leader";
 
 /// The result of a request, or of one of its steps.
 pub(crate) type Reply<T> = Result<T, Failure>;

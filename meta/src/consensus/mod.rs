@@ -3,6 +3,7 @@
 pub(crate) mod caller;
 mod failure;
 pub(crate) mod group;
+mod links;
 mod text;
 
 use std::{
@@ -38,7 +39,7 @@ use crate::{
     },
 };
 
-pub(crate) use self::failure::{Failure, Reply};
+pub(crate) use self::failure::{Failure, LEADER, Reply};
 
 /// Time allowed for a command to be committed and applied.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,13 +6,15 @@ mod file_reserve;
 mod join;
 mod membership;
 pub(crate) mod metrics;
+mod prober;
 mod revocations;
+mod succession;
 mod tasks;
 mod watchdog;
 
 use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
-use futures::future::BoxFuture;
+use futures::{TryStreamExt as _, future::BoxFuture};
 use openraft::async_runtime::watch::WatchReceiver;
 use tidewater_proto::{
     rpc::{self, raft_server::RaftServer},
@@ -39,7 +41,11 @@ use crate::{
         service::RaftService,
         store::{Store, StoreError},
     },
-    service::{self, access::Authorized, handles::Handles},
+    service::{
+        self,
+        access::{Accepted, Forwarder},
+        handles::Handles,
+    },
     state::quota,
     telemetry::{Telemetry, TelemetryConfig},
 };
@@ -140,7 +146,7 @@ impl MetaNode {
         store: Store,
     ) -> Result<Self, MetaError> {
         let closed = store.closed();
-        let peers = Arc::new(Peers::default());
+        let peers = Arc::new(Peers::new(Duration::from_millis(config.election_max_ms)));
         peers.acknowledged.load(&store)?;
         let log = LogStore::new(store.clone())?;
         let (machine, live) = Machine::open(store.clone())?;
@@ -383,9 +389,10 @@ async fn serve(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let sockets =
         join::divert(Arc::clone(&node.consensus), accept::incoming(listener), credentials.clone());
-    let incoming = tls::grpc::incoming(sockets, credentials);
-    let guarded = Arc::clone(&node.consensus);
-    let access = move |inner| Authorized { consensus: Arc::clone(&guarded), inner };
+    let incoming = tls::grpc::incoming(sockets, credentials.clone()).map_ok(Accepted);
+    let forwarder =
+        Forwarder::new(Arc::clone(&node.consensus), Arc::clone(&node.probed), credentials);
+    let access = move |routes| forwarder.wrap(routes);
     Server::builder()
         .layer(tower::layer::layer_fn(access))
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::task::JoinHandle;
 
-use super::{change_log, membership, revocations, watchdog};
+use super::{change_log, membership, prober, revocations, succession, watchdog};
 use crate::{
     config::MetaConfig,
     consensus::Consensus,
@@ -81,6 +81,8 @@ pub(super) fn spawn_all(
         (until_closing!(failover::run(consensus, warnings, failover)), "failover"),
         (until_closing!(revocations::run(consensus)), "revocation lists"),
         (until_closing!(health::run(consensus, fleet, warnings, probed)), "health"),
+        (until_closing!(prober::run(consensus)), "link probes"),
+        (until_closing!(succession::run(consensus)), "leader succession"),
         (until_closing!(watchdog::run(consensus; probed_store)), "disk watchdog"),
         // These have work to finish at shutdown, so they watch for it themselves.
         (tokio::spawn(membership), "membership"),

@@ -5,6 +5,7 @@ pub(crate) mod backup;
 pub(crate) mod disk;
 pub(crate) mod feed;
 pub(crate) mod image;
+pub(crate) mod links;
 pub(crate) mod live;
 pub(crate) mod log;
 pub(crate) mod machine;

@@ -148,6 +148,9 @@ impl Connection {
             }
             unreachable(&status)
         })?;
+        if action == RPCTypes::AppendEntries {
+            self.local.peers.links.followed_by(self.target, response.metadata());
+        }
         serde_json::from_slice(&response.into_inner().data).map_err(|error| malformed(&error))
     }
 }

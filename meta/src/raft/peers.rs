@@ -1,11 +1,11 @@
 //! Addresses of the other meta nodes, and the connections used for elections.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use tidewater_proto::{meta_client::endpoint, rpc::raft_client::RaftClient, tls};
 use tonic::transport::Channel;
 
-use super::{acknowledged::Acknowledged, network::MESSAGE_BYTES_MAX};
+use super::{acknowledged::Acknowledged, links::Links, network::MESSAGE_BYTES_MAX};
 use crate::sync::lock;
 
 pub(super) type Client = RaftClient<Channel>;
@@ -14,6 +14,7 @@ pub(super) type Client = RaftClient<Channel>;
 #[derive(Default)]
 pub(crate) struct Peers {
     pub(crate) acknowledged: Acknowledged,
+    pub(crate) links: Links,
     /// New addresses by node id and former address. They apply before the membership can record them, which
     /// needs a leader.
     moved: Mutex<BTreeMap<(u64, String), String>>,
@@ -31,6 +32,11 @@ pub(super) fn connect(address: &str) -> Option<Client> {
 }
 
 impl Peers {
+    /// `lease` is the duration of the leader lease.
+    pub(crate) fn new(lease: Duration) -> Self {
+        Self { links: Links::new(lease), ..Self::default() }
+    }
+
     /// Redirects messages for `node`, which the membership lists at `listed`, to `address`.
     pub(crate) fn set_address(&self, node: u64, listed: &str, address: &str) {
         let mut moved = lock(&self.moved);
@@ -61,6 +67,7 @@ impl Peers {
     pub(crate) fn retain(&self, is_member: impl Fn(u64) -> bool) {
         lock(&self.moved).retain(|(node, _), _| is_member(*node));
         lock(&self.ballots).retain(|node, _| is_member(*node));
+        self.links.retain(&is_member);
         self.acknowledged.retain(is_member);
     }
 }

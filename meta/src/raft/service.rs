@@ -155,6 +155,7 @@ impl raft_server::Raft for RaftService {
     async fn append(&self, request: Request<RaftBytes>) -> Answer {
         let floors = self.check_target(&request)?;
         let message: AppendEntriesRequest<TypeConfig> = parse(&request.get_ref().data)?;
+        self.peers.links.led_by(message.vote.leader_id.voted_for);
         // An older copy can be long enough, but end in entries that were never committed.
         let previous = message.prev_log_id.map(|log_id| log_id.index);
         let floor = floors.get(&self.node).filter(|&&floor| previous.is_some_and(|p| p <= floor));
@@ -163,7 +164,9 @@ impl raft_server::Raft for RaftService {
             return Err(self.give_up(floor));
         }
         self.peers.acknowledged.merge(&floors);
-        answer(&response)
+        let mut reply = answer(&response)?;
+        self.peers.links.sign(reply.metadata_mut());
+        Ok(reply)
     }
 
     async fn vote(&self, request: Request<RaftBytes>) -> Answer {
@@ -173,6 +176,9 @@ impl raft_server::Raft for RaftService {
 
     async fn pre_vote(&self, request: Request<RaftBytes>) -> Answer {
         let message = self.ballot(&request)?;
+        if self.peers.links.opposes(message.vote.leader_id.voted_for) {
+            return Err(Status::failed_precondition("this node cannot dial the candidate"));
+        }
         answer(&self.raft.pre_vote(message).await.map_err(|error| failed(&error))?)
     }
 

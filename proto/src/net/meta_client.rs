@@ -1,15 +1,20 @@
-//! A metadata cluster client that follows the leader and retries until a deadline.
+//! A metadata cluster client that follows the leader and retries until a deadline. If it cannot reach the leader, it
+//! asks a follower to forward its calls.
+
+mod detour;
+#[doc(hidden)]
+pub mod forwarding;
+mod nodes;
 
 use std::{
-    collections::BTreeMap,
     error::Error as _,
     fmt,
-    future::Future,
-    iter,
-    sync::{Arc, Mutex, PoisonError},
+    future::{Future, pending},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use self::nodes::{Miss, Nodes, Route};
 use crate::{
     compat::reasons,
     reason::Reason,
@@ -18,11 +23,11 @@ use crate::{
 };
 use futures::{
     StreamExt as _,
-    stream::{self, LocalBoxStream},
+    stream::{self, FuturesUnordered, LocalBoxStream},
 };
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{
-    Code, ConnectError, Response, Status, Streaming,
+    Code, Response, Status, Streaming,
     transport::{Channel, Endpoint},
 };
 
@@ -44,8 +49,6 @@ const WATCH_MAX: Duration = Duration::from_mins(1);
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum response size, enough for the segment records of a 64 TiB volume.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// Limit on the number of addresses learned from redirects and membership lists.
-const ADDRESSES_MAX: usize = 64;
 
 /// A call that the metadata cluster refused, or that did not reach it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -202,17 +205,8 @@ pub type News = LocalBoxStream<'static, Result<rpc::WatchReply, MetaError>>;
 /// A client for the metadata cluster, bound to the runtime that first uses it.
 pub struct MetaClient {
     /// Shared by concurrent calls. The lock is never held across an await.
-    nodes: Mutex<Nodes>,
+    nodes: Arc<Mutex<Nodes>>,
     _subscription: Option<Arc<Subscription>>,
-}
-
-struct Nodes {
-    /// The `given` configured addresses, followed by discovered ones.
-    addresses: Vec<String>,
-    given: usize,
-    current: usize,
-    channels: BTreeMap<String, Channel>,
-    credentials: Option<Credentials>,
 }
 
 /// Builds the gRPC endpoint for a meta node, with the connection settings used by clients and Raft peers.
@@ -237,52 +231,8 @@ pub fn endpoint(address: &str) -> Result<Endpoint, MetaError> {
         .keep_alive_timeout(KEEPALIVE))
 }
 
-impl Nodes {
-    fn channel(&mut self) -> Result<(usize, Channel), MetaError> {
-        let address = self.addresses[self.current].clone();
-        let channel = if let Some(channel) = self.channels.get(&address) {
-            channel.clone()
-        } else {
-            let channel = tls::grpc::channel(&endpoint(&address)?, self.credentials.as_ref());
-            self.channels.insert(address, channel.clone());
-            channel
-        };
-        Ok((self.current, channel))
-    }
-
-    /// Switches from the `failed` node to the hinted leader, or else to the next node, unless a concurrent
-    /// call has already switched. Returns true when the rotation wraps around.
-    fn fail_over(&mut self, failed: usize, leader: Option<&str>) -> bool {
-        if self.current != failed {
-            return false;
-        }
-        let leader = leader.filter(|leader| endpoint(leader).is_ok());
-        let known = leader.and_then(|l| self.addresses.iter().position(|a| a == l));
-        self.current = match (known, leader) {
-            (Some(at), _) if at != failed => at,
-            (None, Some(leader)) if self.addresses.len() < ADDRESSES_MAX => {
-                self.addresses.push(leader.to_owned());
-                self.addresses.len() - 1
-            }
-            (_, _) => (failed + 1) % self.addresses.len(),
-        };
-        leader.is_none() && self.current == 0
-    }
-
-    /// Replaces the discovered addresses with the current membership. Keeps the node in use and skips invalid
-    /// addresses.
-    fn learned(&mut self, nodes: impl Iterator<Item = String>) {
-        let nodes = nodes.filter(|address| endpoint(address).is_ok());
-        let current = self.addresses[self.current].clone();
-        self.addresses.truncate(self.given);
-        for address in nodes.take(ADDRESSES_MAX).chain([current.clone()]) {
-            if !self.addresses.contains(&address) {
-                self.addresses.push(address);
-            }
-        }
-        self.current = self.addresses.iter().position(|a| *a == current).unwrap_or_default();
-        self.channels.retain(|address, _| self.addresses.contains(address));
-    }
+fn lock(nodes: &Mutex<Nodes>) -> MutexGuard<'_, Nodes> {
+    nodes.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl MetaClient {
@@ -322,20 +272,24 @@ impl MetaClient {
         for address in &addresses {
             endpoint(address)?;
         }
-        let given = addresses.len();
-        let nodes = Nodes { addresses, given, current: 0, channels: BTreeMap::new(), credentials };
-        Ok(Self { nodes: Mutex::new(nodes), _subscription: None })
+        let nodes = Nodes::new(addresses, credentials);
+        Ok(Self { nodes: Arc::new(Mutex::new(nodes)), _subscription: None })
     }
 
-    fn nodes(&self) -> std::sync::MutexGuard<'_, Nodes> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn nodes(&self) -> MutexGuard<'_, Nodes> {
+        lock(&self.nodes)
     }
 
     /// The address of the node that the next call tries first.
     #[doc(hidden)]
     pub fn current_node(&self) -> String {
-        let nodes = self.nodes();
-        nodes.addresses[nodes.current].clone()
+        self.nodes().route().address
+    }
+
+    /// Whether the [current node](Self::current_node) is a follower that forwards this client's calls.
+    #[doc(hidden)]
+    pub fn is_forwarded(&self) -> bool {
+        self.nodes().detour.as_ref().is_some_and(|detour| detour.leader().is_some())
     }
 
     /// Starts a watch and refreshes the list of meta nodes. `timeouts` applies only to starting the watch.
@@ -412,6 +366,50 @@ impl MetaClient {
         self.run(timeouts, &[MetaCode::Exists, MetaCode::NotFound], on_meta(call)).await
     }
 
+    /// Like [`call_service`](Self::call_service), for an urgent request to the leader that may be duplicated. If it is
+    /// unanswered after `delay`, it is also sent through every other node. Later calls use the node that answers first.
+    #[doc(hidden)]
+    pub async fn call_hedged<R, F, Fut>(
+        &self,
+        timeouts: CallTimeouts,
+        delay: Duration,
+        call: F,
+    ) -> Result<R, MetaError>
+    where
+        F: Fn(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
+        let first = self.current_node();
+        let hedge = async {
+            sleep(delay).await;
+            let mut attempts = FuturesUnordered::new();
+            for (route, channel) in self.routes_around(&first) {
+                let attempt = call(channel);
+                attempts.push(async move { (route, attempt.await) });
+            }
+            while let Some((route, answer)) = attempts.next().await {
+                if let Ok(response) = answer {
+                    detour::overtaken(&self.nodes, &first, &route, response.metadata());
+                    return response.into_inner();
+                }
+            }
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            answer = self.call_service(timeouts, &call) => answer,
+            reply = hedge => Ok(reply),
+        }
+    }
+
+    /// The forwarding routes through all nodes but the one at `avoided`.
+    fn routes_around(&self, avoided: &str) -> Vec<(Route, Channel)> {
+        let mut nodes = self.nodes();
+        let others = nodes.addresses().to_vec().into_iter().filter(|address| address != avoided);
+        let routes = others.map(|address| Route { address, asks_to_forward: true });
+        routes.filter_map(|route| nodes.channel(&route).ok().map(|to| (route, to))).collect()
+    }
+
     /// The retry loop. `own` lists errors that an earlier, unanswered attempt could have caused by
     /// succeeding.
     async fn run<R, F, Fut>(
@@ -429,20 +427,22 @@ impl MetaClient {
             timeouts,
             own,
             deadline: Instant::now() + timeouts.total,
-            node: 0,
             unanswered: false,
             tries: 0,
             rejections: 0,
             awaited: None,
         };
         loop {
-            let (channel, limit) = retries.begin_attempt()?;
-            let status = match timeout(limit, call(channel)).await {
-                Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) => retries.answered(status),
-                Err(_) => retries.timed_out(limit),
+            let (route, channel, limit) = retries.begin_attempt()?;
+            let (status, is_silent) = match timeout(limit, call(channel)).await {
+                Ok(Ok(response)) => {
+                    detour::answered(&self.nodes, &route, response.metadata());
+                    return Ok(response.into_inner());
+                }
+                Ok(Err(status)) => (retries.answered(status), false),
+                Err(_) => (retries.timed_out(limit)?, true),
             };
-            retries.back_off(status).await?;
+            retries.back_off(&route, status, is_silent).await?;
         }
     }
 }
@@ -453,8 +453,6 @@ struct Retries<'a> {
     timeouts: CallTimeouts,
     own: &'a [MetaCode],
     deadline: Instant,
-    /// The node of the latest attempt.
-    node: usize,
     /// Whether a failed attempt may have taken effect.
     unanswered: bool,
     tries: usize,
@@ -472,49 +470,62 @@ impl Retries<'_> {
         status
     }
 
-    /// An attempt that the call's deadline has cut short is no evidence against the meta nodes.
-    fn timed_out(&mut self, limit: Duration) -> Status {
-        let awaited = self.awaited.take().filter(|_| limit < self.timeouts.per_try);
-        Status::deadline_exceeded(
+    /// A retry that the call's deadline has cut short is no evidence against its node, and ends the call.
+    fn timed_out(&mut self, limit: Duration) -> Result<Status, MetaError> {
+        let is_cut_short = self.tries > 1 && limit < self.timeouts.per_try;
+        let awaited = self.awaited.take().filter(|_| is_cut_short);
+        let status = Status::deadline_exceeded(
             awaited.as_deref().unwrap_or("timed out waiting for the metadata cluster"),
-        )
+        );
+        if is_cut_short { Err(MetaError::from(&status)) } else { Ok(status) }
     }
 
     fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Returns the channel and the timeout for the next attempt.
-    fn begin_attempt(&mut self) -> Result<(Channel, Duration), MetaError> {
-        let (node, channel) = self.client.nodes().channel()?;
-        self.node = node;
+    /// Returns the route, the channel and the timeout for the next attempt.
+    fn begin_attempt(&mut self) -> Result<(Route, Channel, Duration), MetaError> {
+        let mut nodes = self.client.nodes();
+        let route = nodes.route();
+        let channel = nodes.channel(&route)?;
         self.tries += 1;
-        Ok((channel, self.timeouts.per_try.min(self.time_left())))
+        Ok((route, channel, self.timeouts.per_try.min(self.time_left())))
     }
 
     /// Waits before the next retry. Returns the error instead if it is permanent or the deadline is too close.
-    async fn back_off(&mut self, status: Status) -> Result<(), MetaError> {
-        let (client, node) = (self.client, self.node);
+    /// `is_silent` is set if the attempt timed out.
+    async fn back_off(
+        &mut self,
+        route: &Route,
+        status: Status,
+        is_silent: bool,
+    ) -> Result<(), MetaError> {
+        let client = self.client;
         let mut error = MetaError::from(&status);
         if self.unanswered && self.own.contains(&error.code) {
             error.code = MetaCode::Unknown;
         }
-        if !error.is_transient() || self.time_left().is_zero() {
+        if !error.is_transient() {
+            detour::answered(&client.nodes, route, status.metadata());
+            return Err(error);
+        }
+        // This precedes the check of the deadline, so that the next call continues the rotation.
+        let miss = if is_silent { Miss::Unreached } else { miss_of(&status) };
+        let round_over = client.nodes().fail_over(route, miss);
+        if self.time_left().is_zero() {
             return Err(error);
         }
         self.unanswered |= !had_no_effect(&status);
-        let leader = status.metadata().get(LEADER_KEY).and_then(|v| v.to_str().ok());
-        let leader = leader.filter(|l| !l.is_empty());
-        let round_over = client.nodes().fail_over(node, leader);
         // Followers may redirect to a dead leader until the next election, so also pause after as many attempts
         // as there are nodes.
-        let all_tried = self.tries.is_multiple_of(client.nodes().addresses.len());
-        if round_over || all_tried || leader.is_some() && redirects_to_self(node, &client.nodes()) {
+        let known = client.nodes().addresses().len();
+        if round_over || self.tries.is_multiple_of(known) {
             sleep(ROUND_PAUSE.min(self.time_left())).await;
         }
         // Retrying cannot help once every node has failed the TLS handshake.
         self.rejections = HandshakeError::behind(&status).map_or(0, |_| self.rejections + 1);
-        if self.rejections >= client.nodes().addresses.len() {
+        if self.rejections >= known {
             return Err(error);
         }
         // An attempt with too little time left would only replace this error with a timeout.
@@ -525,19 +536,21 @@ impl Retries<'_> {
     }
 }
 
-/// Returns whether the attempt certainly had no effect: it failed to connect, or reached a follower.
-fn had_no_effect(status: &Status) -> bool {
-    if status.metadata().contains_key(LEADER_KEY) {
-        return true;
+fn miss_of(status: &Status) -> Miss<'_> {
+    if is_transport_failure(status) {
+        return Miss::Unreached;
     }
-    let first = status.source();
-    iter::successors(first, |&error| error.source())
-        .any(|error| error.downcast_ref::<ConnectError>().is_some())
+    match status.metadata().get(LEADER_KEY) {
+        Some(leader) if !status.metadata().contains_key(forwarding::NO_ROUTE) => {
+            Miss::Redirected(leader.to_str().ok().filter(|leader| !leader.is_empty()))
+        }
+        _ => Miss::Unavailable,
+    }
 }
 
-/// Returns whether `node` redirected to itself, which happens briefly during a leadership change.
-fn redirects_to_self(node: usize, nodes: &Nodes) -> bool {
-    nodes.current == node
+/// Returns whether the attempt certainly had no effect: it failed to connect, or a follower redirected it.
+fn had_no_effect(status: &Status) -> bool {
+    status.metadata().contains_key(LEADER_KEY) || forwarding::is_connect_failure(status)
 }
 
 /// Adapts a call on the `Meta` service to a bare channel.
@@ -547,45 +560,19 @@ fn on_meta<Fut>(mut call: impl FnMut(Grpc<Channel>) -> Fut) -> impl FnMut(Channe
 
 #[cfg(test)]
 mod tests {
+    use tonic::ConnectError;
+
     use super::*;
 
-    fn nodes() -> Nodes {
-        let addresses = ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec();
-        Nodes { addresses, given: 3, current: 0, channels: BTreeMap::new(), credentials: None }
-    }
-
-    /// Every configured node may eventually be replaced, leaving none to redirect to the leader.
-    #[test]
-    fn nodes_that_are_there_now_are_known_besides_those_that_were_given() {
-        let mut nodes = nodes();
-        assert!(!nodes.fail_over(0, Some("d:1")));
-        nodes.learned(["d:1", "a:1", "e:1"].map(str::to_owned).into_iter());
-        assert_eq!(nodes.addresses, ["a:1", "b:1", "c:1", "d:1", "e:1"]);
-        nodes.learned(["e:1", "f:1"].map(str::to_owned).into_iter());
-        assert_eq!(nodes.addresses, ["a:1", "b:1", "c:1", "e:1", "f:1", "d:1"]);
-        assert_eq!(nodes.addresses[nodes.current], "d:1", "the node in use is kept");
-    }
-
-    #[test]
-    fn an_address_that_leads_nowhere_is_refused_and_never_learned() {
-        for address in ["fd00::2:7404", "a", "", "a b:1"] {
-            let given = MetaClient::new(&["a:1".to_owned(), address.to_owned()]);
-            assert_eq!(given.err().map(|error| error.code), Some(MetaCode::Invalid), "{address}");
-            let mut nodes = nodes();
-            nodes.learned(["d:1", address].map(str::to_owned).into_iter());
-            nodes.fail_over(0, Some(address));
-            assert_eq!(nodes.addresses, ["a:1", "b:1", "c:1", "d:1"]);
-        }
-        assert!(MetaClient::new(&["[fd00::2]:7404".to_owned()]).is_ok());
-    }
-
-    #[test]
-    fn a_named_leader_is_followed_even_if_it_was_unknown() {
-        let mut nodes = nodes();
-        assert!(!nodes.fail_over(0, Some("c:1")));
-        assert_eq!(nodes.current, 2);
-        assert!(!nodes.fail_over(2, Some("d:1")));
-        assert_eq!(nodes.addresses[nodes.current], "d:1");
+    #[tokio::test(start_paused = true)]
+    async fn the_next_call_avoids_a_node_that_used_up_a_whole_call() {
+        let meta = MetaClient::new(&["a:1".to_owned(), "b:1".to_owned()]).expect("addresses");
+        let limit = Duration::from_millis(200);
+        let call = meta.call(CallTimeouts { per_try: limit, total: limit }, |_| {
+            pending::<Result<Response<()>, Status>>()
+        });
+        assert_eq!(call.await.expect_err("unanswered").code, MetaCode::TimedOut);
+        assert_eq!(meta.current_node(), "b:1");
     }
 
     /// Returns the error code of a call whose attempts receive `answers` in order.
@@ -672,14 +659,5 @@ mod tests {
         }
         let full = Status::resource_exhausted("no server has room");
         assert_eq!(MetaError::from(&full).code, MetaCode::NoRoom);
-    }
-
-    #[test]
-    fn without_a_leader_every_node_has_its_turn() {
-        let mut nodes = nodes();
-        assert!(!nodes.fail_over(0, None));
-        assert!(!nodes.fail_over(0, None), "another call already switched nodes");
-        assert!(!nodes.fail_over(1, None));
-        assert!(nodes.fail_over(2, None), "the round is over");
     }
 }

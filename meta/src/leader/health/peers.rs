@@ -10,6 +10,7 @@ use tidewater_proto::{
     tls,
 };
 
+use super::meta_paths::MetaPaths;
 use crate::{consensus::Consensus, sync::lock};
 
 /// Below the three seconds for which a client waits for the leader's answer.
@@ -20,17 +21,21 @@ const BRIEF_TIMEOUT: Duration = Duration::from_millis(100);
 /// A node's report about itself, or the reason why the node counts as down.
 type Answer = Result<rpc::ProcessHealth, String>;
 
-/// The latest answer of each other meta node.
+/// What probes have shown about the meta nodes.
 #[derive(Default)]
-pub(crate) struct Probed(Mutex<BTreeMap<MetaId, Answer>>);
+pub(crate) struct Probed {
+    /// The latest answer of each other meta node.
+    answers: Mutex<BTreeMap<MetaId, Answer>>,
+    pub(crate) paths: MetaPaths,
+}
 
 impl Probed {
     pub(super) fn clear(&self) {
-        lock(&self.0).clear();
+        lock(&self.answers).clear();
     }
 
     pub(super) fn down(&self) -> Vec<(String, String)> {
-        let answers = lock(&self.0);
+        let answers = lock(&self.answers);
         answers.iter().filter_map(|(id, got)| Some((id.to_string(), got.clone().err()?))).collect()
     }
 
@@ -42,7 +47,7 @@ impl Probed {
     }
 
     pub(crate) fn reports(&self) -> Vec<(MetaId, rpc::ProcessHealth)> {
-        lock(&self.0).iter().filter_map(|(&id, got)| Some((id, got.clone().ok()?))).collect()
+        lock(&self.answers).iter().filter_map(|(&id, got)| Some((id, got.clone().ok()?))).collect()
     }
 }
 
@@ -59,7 +64,7 @@ pub(crate) async fn probe(consensus: &Consensus, probed: &Probed, wait: Wait) {
     let mut probes = Vec::new();
     for (&id, member) in members.membership().nodes().filter(|(id, _)| **id != consensus.id) {
         let address = consensus.peers.address(id, &member.addr);
-        let was_down = lock(&probed.0).get(&MetaId(id)).is_some_and(Result::is_err);
+        let was_down = lock(&probed.answers).get(&MetaId(id)).is_some_and(Result::is_err);
         let limit = if was_down && wait == Wait::ForNodesLastUp { BRIEF_TIMEOUT } else { TIMEOUT };
         probes.push(async move {
             let answer = match tokio::time::timeout(limit, status(&address)).await {
@@ -72,7 +77,7 @@ pub(crate) async fn probe(consensus: &Consensus, probed: &Probed, wait: Wait) {
         });
     }
     let answers = join_all(probes).await.into_iter().collect();
-    *lock(&probed.0) = answers;
+    *lock(&probed.answers) = answers;
 }
 
 /// Makes one attempt, so that a refused connection is reported at once.

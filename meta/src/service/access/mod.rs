@@ -1,7 +1,10 @@
 //! Authorisation: one layer in front of all gRPC services applies the table in [`rules`].
 
+mod forwarding;
 mod rules;
 mod scope;
+mod sender;
+mod uplink;
 
 use std::{
     sync::Arc,
@@ -16,13 +19,17 @@ use tidewater_proto::{
 };
 use tonic::{Status, body::Body, codegen::http};
 
-use self::scope::{Denial, Scope};
+use self::{
+    scope::{Denial, Scope},
+    sender::Sender,
+};
 use crate::consensus::{
     Consensus, Failure,
     caller::{CALLER, caller},
 };
 
 pub(super) use self::scope::check_grants;
+pub(crate) use self::{forwarding::Forwarder, sender::Accepted};
 
 /// The largest request of a program. It equals tonic's default message limit.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -37,11 +44,11 @@ pub(super) fn owner() -> String {
     program().map(|program| program.name.clone()).unwrap_or_default()
 }
 
-/// Wraps the services of a node.
+/// Passes a request to `inner` if its [`Sender`] may make it.
 #[derive(Clone)]
-pub(crate) struct Authorized<S> {
-    pub(crate) consensus: Arc<Consensus>,
-    pub(crate) inner: S,
+struct Authorized<S> {
+    consensus: Arc<Consensus>,
+    inner: S,
 }
 
 impl<S> tower::Service<http::Request<Body>> for Authorized<S>
@@ -67,7 +74,7 @@ where
             let status = Status::from(Failure::NotLeader { leader });
             return Box::pin(async move { Ok(status.into_http()) });
         }
-        let identity = match request.extensions().get::<Caller>() {
+        let identity = match request.extensions().get::<Sender>().map(|sender| &sender.caller) {
             Some(Caller::Trusted) => return Box::pin(self.inner.call(request)),
             Some(Caller::Certified(identity)) => Arc::clone(identity),
             Some(Caller::Anonymous) | None => {

@@ -69,6 +69,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Sizes", "GrowVolume" | "CreateSizedClone") => only(ADMIN),
         ("Meta", "DeleteVolume" | "RestoreVolume" | "PurgeVolume") => only(ADMIN),
         ("Meta", "MovePrimary" | "ForceSegment") => only(ADMIN),
+        ("Force", "PlanForce" | "ForceSegments") => only(ADMIN),
         ("Meta", "RemoveProgram") => {
             or_program!(ADMIN, |s, r: RemoveProgramRequest| s.remove_program(&r))
         }
@@ -142,6 +143,10 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Failovers", "AgentHeartbeat") => {
             or_program!(USE, |s, r: AgentHeartbeatRequest| s.program(&r.program))
         }
+
+        // A server vouches that the client of a forwarded call has the key of the certificate.
+        ("Forwarding", "Forward") => only(SERVER),
+        ("MetaProbes", "ProbeMeta") => only(ANY),
 
         ("Health", "GetHealth") => only(READ),
         ("Health", "ListVolumeHealth") => {

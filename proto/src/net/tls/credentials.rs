@@ -247,6 +247,20 @@ impl Credentials {
         self.material().chain.clone()
     }
 
+    /// Checks a chain that another server received in a handshake, as a handshake with this process would. The caller
+    /// must trust that server: a chain alone does not prove that its sender has the key.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the chain is malformed, foreign, expired or revoked.
+    #[doc(hidden)]
+    pub fn identify(&self, chain: &[bytes::Bytes]) -> Result<Identity, String> {
+        let chain: Option<Vec<_>> = chain.iter().map(|der| Certificate::parse(der)).collect();
+        let chain = chain.ok_or("a certificate is malformed")?;
+        self.material().verifier.verify(&chain).map_err(|error| error.to_string())?;
+        Ok(Identity::of_certificate(&chain[0].der)?)
+    }
+
     /// Keeps the lists that a trusted CA or one of its intermediates signed, and returns the issuers of the others.
     #[doc(hidden)]
     pub fn trusted(&self, lists: Revocations) -> (Revocations, Vec<String>) {
