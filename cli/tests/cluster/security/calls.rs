@@ -25,7 +25,7 @@ use crate::markdown::{files, root};
 
 /// The roles that may make any request to a method. Programs also have the methods in [`scoped`].
 const EXPECTED: &[(&[Role], &str)] = &[
-    (&Role::ALL, "Meta/Status"),
+    (&Role::ALL, "Meta/Status MetaProbes/ProbeMeta"),
     (&Role::ALL, "Standbys/ListStandbys Standbys/ListProtection Backups/ListStandbyProblems"),
     (&[Role::Admin, Role::Program], "Backups/ReportSchedule Backups/ForgetRepository"),
     (&Role::ALL, "Revocations/SyncRevocations"),
@@ -33,7 +33,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
     (&[Role::Admin, Role::Server, Role::Program], "Telemetry/ReportRoundTrips Security/GetVolumeNames"),
     (
         &[Role::Server],
-        "Raft/Append Raft/Vote Raft/PreVote Raft/TransferLeader Raft/Snapshot
+        "Raft/Append Raft/Vote Raft/PreVote Raft/TransferLeader Raft/Snapshot Forwarding/Forward
          Meta/RegisterServer Meta/Heartbeat Meta/ChangeSet Meta/ReportActive Meta/ReportDeleted Meta/ReportCopies
          ReplicaSets/ChangeSets Telemetry/ReportServer Telemetry/RelayReport
          Snapshots/ReportSnapshots Tiering/ReportTiers Erasure/ReportCoding Keys/SyncKeys",
@@ -43,6 +43,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         "Meta/InitCluster Meta/AddMetaNode Meta/RemoveMetaNode Meta/TransferLeader Meta/SetServer Meta/RemoveServer
          Meta/FinishRestore Meta/CreateVolume Meta/ResizeVolume Meta/RenameVolume Meta/DeleteVolume
          Meta/RestoreVolume Meta/PurgeVolume Meta/RemoveProgram Meta/MovePrimary Meta/ForceSegment
+         Force/PlanForce Force/ForceSegments
          Jobs/CancelJob Jobs/BeginImport Jobs/FinishImport Jobs/CheckImportSpace
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Outages/CheckOutage Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration

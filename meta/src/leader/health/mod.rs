@@ -1,5 +1,6 @@
 //! Gathers the leader's health findings, for the `Health` service and the metrics.
 
+mod meta_paths;
 pub(crate) mod peers;
 mod resources;
 pub(crate) mod servers;
@@ -22,7 +23,7 @@ use crate::{
         backups,
         credentials::{self, Reporter},
         detector::{Detector, Liveness, Millis},
-        standbys,
+        paths, standbys,
         warnings::{Raised, Warnings, listed},
     },
     reports::{Clients, Fleet},
@@ -63,7 +64,8 @@ pub(crate) async fn run(
             *fleet.aged() = revision;
         }
     };
-    tokio::join!(probe, age, report_incomplete_snapshots(consensus, warnings));
+    let paths = probed.paths.run(consensus);
+    tokio::join!(probe, age, paths, report_incomplete_snapshots(consensus, warnings));
 }
 
 async fn report_incomplete_snapshots(consensus: &Consensus, warnings: &Warnings) {
@@ -183,6 +185,9 @@ impl Reviewer {
             detector.clients.stuck(&view.state, self.consensus.now()).into(),
         );
         raised.insert("NODE_UNREACHABLE", detector.clients.unreachable(&view.state).into());
+        let network = paths::findings::describe(&view.state, &detector, self.consensus.now());
+        let to_meta = self.probed.paths.findings(&self.consensus);
+        raised.insert("NETWORK_FAULT", network.into_iter().chain(to_meta).collect());
         raised.insert("NODE_UNSTABLE", detector.unstable_findings().into());
         let late =
             reports(self.consensus.now(), &view.state, &detector).filter_map(|(server, health)| {
@@ -243,7 +248,9 @@ impl Reviewer {
             let down: BTreeSet<_> =
                 servers.filter(|&id| detector.judge(id, now) != Liveness::Alive).collect();
             let mut spares = fleet::if_all_were_up(state, &detector);
-            spares.retain(|spare| !down.contains(&spare.server));
+            spares.retain(|spare| {
+                !down.contains(&spare.server) && !detector.paths.picture().is_isolated(spare.server)
+            });
             let reports = reports(self.consensus.now(), state, &detector);
             let unreadable: Vec<_> =
                 reports.flat_map(|(_, health)| &health.unreadable).copied().collect();

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tidewater_proto::{
     feature_level::RELEASE_0_4,
     ids::{Epoch, ReplicaId, SegmentId, Sequence, ServerId, VolumeId},
-    record::{Durability, SegmentRecord},
+    record::{Durability, Member, SegmentRecord},
     recovery::{Absent, Unproven},
     rpc,
 };
@@ -61,12 +61,14 @@ pub(crate) fn prune(record: &mut SegmentRecord) {
     recovery.holds_requests &= members.len() < usize::from(*floor);
     recovery.absent.retain(|absent| former.iter().any(|other| other.replica == absent.replica));
     recovery.unproven.retain(|unproven| {
-        members.iter().any(|member| member.replica == unproven.replica)
-            && active.is_none_or(|(epoch, _)| epoch <= unproven.epoch)
+        let is_member = members.iter().any(|member| member.replica == unproven.replica);
+        // An absent replica takes part in no activation.
+        let is_absent = recovery.absent.iter().any(|absent| absent.replica == unproven.replica);
+        is_absent || is_member && active.is_none_or(|(epoch, _)| epoch <= unproven.epoch)
     });
 }
 
-/// Marks the members on a restarted server that may have lost acknowledged writes: those that acknowledge writes from
+/// Marks the replicas on a restarted server that may have lost acknowledged writes: those that acknowledge writes from
 /// memory, and all of them if the server's directory `is_unverified`.
 pub(super) fn doubt_restarted(step: &mut Step<'_>, server: ServerId, is_unverified: bool) {
     if step.state.check_level(RELEASE_0_4).is_err() {
@@ -75,9 +77,10 @@ pub(super) fn doubt_restarted(step: &mut Step<'_>, server: ServerId, is_unverifi
     let records = step.state.index.on_server(server).filter_map(|id| step.state.segment(id));
     let exposed = records.filter(|record| is_unverified || record.durability == Durability::Flush);
     for record in exposed.cloned().collect::<Vec<_>>() {
-        let Some(member) = record.members.iter().find(|member| member.server == server) else {
-            continue;
+        let is_trusted = |own: &&Member| {
+            record.member(own.replica).is_some() || record.recovery.absent(own.replica).is_some()
         };
+        let Some(member) = record.copy_on(server).filter(is_trusted) else { continue };
         let unproven = Unproven { replica: member.replica, epoch: record.epoch };
         let mut record = record.as_ref().clone();
         record.recovery.unproven.retain(|known| known.replica != unproven.replica);
@@ -148,10 +151,10 @@ mod tests {
     use super::*;
     use crate::{
         state::{
-            command::{Active, AddLearner, ChangeSet, Command, LearnerSource},
+            command::{Active, AddLearner, ChangeSet, Command, LearnerSource, RegisterServer},
             outcome::Outcome,
         },
-        testing::{World, record, segment},
+        testing::{World, record, register, segment},
     };
 
     fn change(world: &mut World, change: SetChange) -> Outcome {
@@ -228,6 +231,18 @@ mod tests {
             let compared = events.find(|event| event.kind == EventKind::ReplicaCompared);
             assert_eq!(compared.expect("an event").detail.contains("sequences 11 to"), last > 10);
         }
+    }
+
+    #[test]
+    fn an_absent_replica_from_a_stale_directory_stays_in_doubt() {
+        let mut world = recovering();
+        let restart = RegisterServer { is_unverified: true, ..register(1, 11) };
+        world.run(Command::RegisterServer(restart)).expect("registered");
+        add_member(&mut world, 3);
+        let SegmentRecord { segment, epoch, token, .. } = world.record(0);
+        let reports = vec![Active { segment, epoch, token }];
+        world.run(Command::ReportActive { server: ServerId(2), reports }).expect("active");
+        assert_eq!(world.record(0).recovery.unproven[0].replica, ABSENT);
     }
 
     #[test]
