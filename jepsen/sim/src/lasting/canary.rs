@@ -36,7 +36,7 @@ fn part(segment: u32) -> Part {
 
 impl World {
     pub(crate) fn canary_writes(&mut self, segment: u32) {
-        if self.lasting.canaries.is_empty() {
+        if !self.working {
             return;
         }
         let part = part(segment);
@@ -58,7 +58,9 @@ impl World {
             PartDone::Reply(Reply::Data(_)) => {
                 let stall = now - canary.served_at;
                 *canary = Canary { served_at: now, copying: 0 };
-                self.lasting.longest_stall = self.lasting.longest_stall.max(stall);
+                if self.lasting.is_faulty {
+                    self.lasting.longest_stall = self.lasting.longest_stall.max(stall);
+                }
             }
             PartDone::Reply(_) | PartDone::Hole | PartDone::Failed(..) => {}
         }

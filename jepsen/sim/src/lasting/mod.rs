@@ -104,8 +104,8 @@ impl World {
         self.endure(SETTLED_AFTER)?;
         self.check_settled()?;
 
+        // The canaries continue, because they may have segments to place.
         self.lasting.is_faulty = false;
-        self.lasting.canaries.clear();
         self.heal_and_check()?;
         let findings = |world: &Self| world.meta.core.network_faults(world.queue.now() / MS);
         if !self.run_until_reached(TIMEOUT, |world| findings(world).is_empty())? {
