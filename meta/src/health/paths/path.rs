@@ -7,9 +7,11 @@ use crate::health::detector::Millis;
 
 /// A path that has begun to fail this many times, without a clean run in between, is lossy.
 const LOSSY_EPISODES: u8 = 3;
-/// Consecutive successes that end a path's record of failures. A path that loses a fifth of its packets passes that
-/// many in under 1 % of attempts.
+/// Consecutive successes that end a path's record of failures.
 const CLEAN_RUN: u8 = 20;
+/// The same for a lossy path, whose server gets data again afterwards. A path that loses 15 % of its packets passes that
+/// many in 0.03 % of attempts.
+const LOSSY_CLEAN_RUN: u8 = 50;
 /// The pause between the probes of a path whose fault is established.
 const BROKEN_PAUSE: Millis = 1_000;
 /// An order without a result is given up after this time. A heartbeat or its reply was lost.
@@ -94,7 +96,10 @@ impl Path {
             trouble.failures = 0;
             trouble.successes += 1;
         }
-        self.trouble.take_if(|trouble| trouble.successes >= CLEAN_RUN);
+        self.trouble.take_if(|trouble| {
+            let is_lossy = trouble.episodes >= LOSSY_EPISODES;
+            trouble.successes >= if is_lossy { LOSSY_CLEAN_RUN } else { CLEAN_RUN }
+        });
     }
 
     /// Counts a failure. Returns whether the path was considered to work before.

@@ -89,7 +89,7 @@ fn a_lossy_server_is_blamed_although_most_probes_reach_it() {
             blamed += usize::from(servers.paths.picture().affected().contains(&FAULTY));
         }
         assert!(blamed >= 180, "seed {seed}: a fault was known in {blamed} of 200 rounds");
-        servers.run(40, &rpc::PathReport::default(), || false);
+        servers.run(60, &rpc::PathReport::default(), || false);
         assert!(servers.paths.picture().is_clear(), "seed {seed}");
     }
 }
