@@ -161,7 +161,7 @@ fn a_set_recovers_from_its_last_current_member_and_acknowledges_nothing_before()
     let absent_id = stage.id(absent);
     stage.cluster.kill(stale).expect("killed");
     stage.write(SEGMENTS, 2);
-    // A primary that survives keeps serving its epoch, and needs no recovery to promote a learner.
+    // Only the segments that lose their primary need a recovery. A surviving primary can promote a learner without one.
     let is_led_by_absent = |segment: &&rpc::Segment| {
         segment.members.iter().any(|m| m.replica == segment.primary && m.server == absent_id)
     };

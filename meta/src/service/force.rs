@@ -285,7 +285,7 @@ impl Forcing<'_> {
         Ok(decision)
     }
 
-    /// Waits for the only member to activate. If it does not and `damaged` is set, salvages its remaining data.
+    /// Waits for the set's only member to activate. If activation fails and the request sets `damaged`, salvages that replica.
     async fn await_last(&self, segment: SegmentId, kept: ServerId) -> Reply<()> {
         if self.becomes_active(segment).await || !self.damaged && self.liveness(kept).is_dead() {
             return Ok(());

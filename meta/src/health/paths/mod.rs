@@ -353,7 +353,7 @@ impl Paths {
         let new = self.nodes.iter().filter(|(_, node)| node.is_new && node.survey.is_none());
         for server in new.map(|(&id, _)| id).collect::<Vec<_>>() {
             let witnesses = self.witnesses(state, server, FIRST_WITNESSES);
-            // After an election, the first server to be heard waits for a second.
+            // After an election, the first server to send a heartbeat has no witness until another server has sent one.
             if !witnesses.is_empty() || live.len() == self.nodes.len() {
                 self.begin_survey(server, witnesses, now);
             }

@@ -61,7 +61,7 @@ impl Path {
         self.is_wanted = true;
     }
 
-    /// Asks for a probe, unless one has been ordered since `time` and may still give a result.
+    /// Requests a probe, unless a probe that was ordered at `time` or later is running or has a result.
     pub(super) fn want_since(&mut self, time: Millis) {
         let unconfirmed = self.unconfirmed.map(|unconfirmed| unconfirmed.ordered_at);
         let latest = self.measured_at.max(self.ordered_at).max(unconfirmed);

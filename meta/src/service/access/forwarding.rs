@@ -116,7 +116,7 @@ impl Forwarder {
         }
     }
 
-    /// Names the sender of a heartbeat. Other calls are too brief or too rare for a finding.
+    /// The chunkserver or client that sent a forwarded heartbeat. Only heartbeats recur often enough to keep a finding current.
     fn heartbeat_sender(&self, call: &rpc::ForwardRequest) -> Option<String> {
         match call.path.as_str() {
             SERVER_HEARTBEAT => {
