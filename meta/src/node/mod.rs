@@ -350,6 +350,10 @@ impl MetaNode {
     }
 }
 
+/// How long a stale node keeps refusing messages before it fails. Only a refusal shows the leader why the node is gone,
+/// and the first one waits for the marker's sync, which can outlast the timeout of a heartbeat.
+const STALE_LINGER: Duration = Duration::from_secs(3);
+
 async fn raft_failed(node: &Handles) -> MetaError {
     let raft = &node.consensus.raft;
     // This is the least frequently updated Raft channel, and it closes when the core exits.
@@ -357,6 +361,7 @@ async fn raft_failed(node: &Handles) -> MetaError {
     while role.changed().await.is_ok() {}
     if let Err(stale @ StoreError::RolledBack { .. }) = acknowledged::check_marker(&node.config.dir)
     {
+        tokio::time::sleep(STALE_LINGER).await;
         return stale.into();
     }
     let ended = raft.metrics().borrow_watched().running_state.clone();
@@ -422,6 +427,33 @@ mod tests {
     use super::*;
 
     const DEADLINE: Duration = Duration::from_mins(1);
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stale_node_repeats_its_refusal_before_it_fails() {
+        use tidewater_proto::{meta_client, reason::Reason, rpc::raft_client::RaftClient};
+
+        let dir = tempfile::tempdir().expect("tempdir");
+        let config = MetaConfig::new(1, ([127, 0, 0, 1], 0).into(), dir.path().to_owned());
+        let mut node = MetaNode::start(config).await.expect("starts");
+        let endpoint = meta_client::endpoint(&node.address().to_string()).expect("an address");
+        let mut leader = RaftClient::new(endpoint.connect_lazy());
+        let mut append = async || {
+            let mut request = tonic::Request::new(rpc::RaftBytes::default());
+            request.metadata_mut().insert(crate::raft::network::TO_NODE, 1.into());
+            request.metadata_mut().insert("tidewater-floors", "1=7".parse().expect("ASCII"));
+            let refusal = leader.append(request).await.expect_err("the log is empty");
+            meta_client::MetaError::from(&refusal).reason()
+        };
+        assert_eq!(append().await, Reason::LostEntries);
+        let mut role = node.node.consensus.raft.server_metrics();
+        while role.changed().await.is_ok() {}
+
+        assert!(futures::FutureExt::now_or_never(Box::pin(node.failed())).is_none());
+        assert_eq!(append().await, Reason::LostEntries);
+        let failed = tokio::time::timeout(DEADLINE, node.failed()).await.expect("fails");
+        assert!(format!("{failed:?}").contains("RolledBack"), "{failed:?}");
+        node.stop().await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_fails_when_its_raft_core_ends_and_not_before() {
