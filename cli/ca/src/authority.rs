@@ -212,7 +212,7 @@ impl Authority {
             return Err(Failure::new(Code::Conflict, format!("{} exists", path.display()))
                 .hint("use the existing CA, or choose another directory"));
         }
-        let key = KeyPair::generate().map_err(anyhow::Error::from)?;
+        let key = generate_key()?;
         let certificate = parameters.self_signed(&key).map_err(anyhow::Error::from)?;
         write(&files[0], &key.serialize_pem(), PRIVATE)?;
         write(&files[1], &certificate.pem(), PUBLIC)?;
@@ -285,7 +285,7 @@ impl Authority {
         out: &Path,
     ) -> Result<Certificate, Failure> {
         check_replaceable(out, identity)?;
-        let key = KeyPair::generate().map_err(anyhow::Error::from)?;
+        let key = generate_key()?;
         let (described, certificate) = self.sign(identity, hosts, lifetime, &key)?;
         let trusted: String = self.trusted.iter().map(pki::Certificate::pem).collect();
         write(&out.join(CA_FILE), &trusted, PUBLIC)?;
@@ -516,4 +516,10 @@ fn check_replaceable(out: &Path, identity: &Identity) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Generates a P-256 key, which is as strong as the preferred cipher suite. rcgen's default, P-384, makes a handshake
+/// several times as expensive, and every probe needs one.
+fn generate_key() -> anyhow::Result<KeyPair> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }

@@ -19,6 +19,8 @@ const RETRANSMISSION: Duration = Duration::from_millis(150);
 /// Connections opened to measure loss. At 20 % loss, [`LOST_MIN`] of them fail in 97 % of all bursts.
 const BURST: usize = 32;
 const LOST_MIN: usize = 3;
+/// How long a burst without losses stays valid. Load delays every exchange, and further bursts would add to it.
+const CLEAN_FOR: Duration = Duration::from_secs(6);
 /// Below the second after which TCP repeats a lost SYN.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(800);
 
@@ -48,6 +50,7 @@ pub(super) async fn run(consensus: &Consensus) {
 async fn probe_while_member(consensus: &Consensus, node: u64) {
     let links = &consensus.peers.links;
     let mut fastest = None;
+    let mut loss = LossTest::default();
     while let Some(address) = consensus.address_of(node) {
         let began = Instant::now();
         let exchanged = exchange(consensus, &address).await;
@@ -59,7 +62,7 @@ async fn probe_while_member(consensus: &Consensus, node: u64) {
             }
             Err(fault) => fault == MetaLinkFault::NoAnswer,
         };
-        let is_lossy = may_lose_packets && loses_packets(&address).await;
+        let is_lossy = may_lose_packets && loss.loses_packets(&address).await;
         links.probed(node, began, if is_lossy { Err(MetaLinkFault::Lossy) } else { exchanged });
         sleep(if links.is_in_doubt(node) { DOUBT_PAUSE } else { PAUSE }).await;
     }
@@ -76,11 +79,44 @@ async fn exchange(consensus: &Consensus, address: &str) -> Result<(), MetaLinkFa
 
 /// Tells packet loss from load, which both delay an exchange. The peer's kernel completes a TCP handshake however busy
 /// the process is, so only a lost packet delays one by a second.
-async fn loses_packets(address: &str) -> bool {
-    let Ok(Ok(resolved)) = timeout(DIAL_TIMEOUT, lookup_host(address)).await else { return false };
-    let resolved: Vec<_> = resolved.collect();
-    let dial = || async { timeout(DIAL_TIMEOUT, TcpStream::connect(&resolved[..])).await.is_err() };
-    let timed_out = join_all((0..BURST).map(|_| dial())).await;
-    // If none succeeds, the link is down, which the next exchange shows.
-    (LOST_MIN..BURST).contains(&timed_out.into_iter().filter(|&is_lost| is_lost).count())
+#[derive(Default)]
+struct LossTest {
+    /// When a burst last lost no connection.
+    clean_at: Option<Instant>,
+}
+
+impl LossTest {
+    async fn loses_packets(&mut self, address: &str) -> bool {
+        if self.clean_at.is_some_and(|at| at.elapsed() < CLEAN_FOR) {
+            return false;
+        }
+        let Ok(Ok(resolved)) = timeout(DIAL_TIMEOUT, lookup_host(address)).await else {
+            return false;
+        };
+        let resolved: Vec<_> = resolved.collect();
+        let dial =
+            || async { timeout(DIAL_TIMEOUT, TcpStream::connect(&resolved[..])).await.is_err() };
+        let timed_out = join_all((0..BURST).map(|_| dial())).await;
+        let lost = timed_out.into_iter().filter(|&is_lost| is_lost).count();
+        self.clean_at = (lost == 0).then(Instant::now);
+        // If none succeeds, the link is down, which the next exchange shows.
+        (LOST_MIN..BURST).contains(&lost)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_clean_burst_spares_a_busy_peer_the_next_ones() {
+        let peer = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        peer.set_nonblocking(true).expect("a socket");
+        let address = peer.local_addr().expect("bound").to_string();
+        let mut test = LossTest::default();
+        for _ in 0..3 {
+            assert!(!test.loses_packets(&address).await);
+        }
+        assert!((1..=BURST).contains(&peer.incoming().map_while(Result::ok).count()));
+    }
 }

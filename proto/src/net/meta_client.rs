@@ -5,6 +5,7 @@ mod detour;
 #[doc(hidden)]
 pub mod forwarding;
 mod nodes;
+mod pace;
 
 use std::{
     error::Error as _,
@@ -368,6 +369,7 @@ impl MetaClient {
 
     /// Like [`call_service`](Self::call_service), for an urgent request to the leader that may be duplicated. If it is
     /// unanswered after `delay`, it is also sent through every other node. Later calls use the node that answers first.
+    /// The delay grows while the leader answers every call slowly.
     #[doc(hidden)]
     pub async fn call_hedged<R, F, Fut>(
         &self,
@@ -380,6 +382,8 @@ impl MetaClient {
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let first = self.current_node();
+        let delay = self.nodes().pace.hedge_delay(delay);
+        let began = Instant::now();
         let hedge = async {
             sleep(delay).await;
             let mut attempts = FuturesUnordered::new();
@@ -390,6 +394,7 @@ impl MetaClient {
             while let Some((route, answer)) = attempts.next().await {
                 if let Ok(response) = answer {
                     detour::overtaken(&self.nodes, &first, &route, response.metadata());
+                    self.nodes().pace.record(began.elapsed().saturating_sub(delay));
                     return response.into_inner();
                 }
             }
@@ -397,7 +402,7 @@ impl MetaClient {
         };
         tokio::select! {
             biased;
-            answer = self.call_service(timeouts, &call) => answer,
+            answer = self.call_service(timeouts, &call) => answer.inspect(|_| self.nodes().pace.record(began.elapsed())),
             reply = hedge => Ok(reply),
         }
     }

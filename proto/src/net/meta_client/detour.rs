@@ -40,6 +40,11 @@ impl Detour {
     pub(super) fn unreachable(&self) -> Option<&str> {
         self.leader().filter(|_| self.failures >= FAILURES_REPORTED)
     }
+
+    /// Whether calls are being forwarded to `leader`, although no probe of it has failed.
+    pub(super) fn is_for_stall_of(&self, leader: &str) -> bool {
+        self.leader() == Some(leader) && self.failures == 0
+    }
 }
 
 impl Drop for Detour {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::{MetaError, detour::Detour, endpoint, forwarding};
+use super::{MetaError, detour::Detour, endpoint, forwarding, pace::Pace};
 use crate::tls::{self, Credentials};
 
 /// Limit on the number of addresses learned from redirects and membership lists.
@@ -44,6 +44,7 @@ pub(super) struct Nodes {
     unreached: BTreeMap<String, Instant>,
     /// Set while calls ask for forwarding.
     pub(super) detour: Option<Detour>,
+    pub(super) pace: Pace,
 }
 
 impl Nodes {
@@ -56,6 +57,7 @@ impl Nodes {
             credentials,
             unreached: BTreeMap::new(),
             detour: None,
+            pace: Pace::default(),
         }
     }
 
@@ -109,11 +111,13 @@ impl Nodes {
 
     /// Sends the next calls straight to `leader`.
     pub(super) fn go_direct(&mut self, leader: &str) {
-        if self.unreached.remove(leader).is_some() {
+        // A leader that was only stalled would get a TLS handshake from every client at once, and stall again.
+        let was_stalled = self.detour.as_ref().is_some_and(|detour| detour.is_for_stall_of(leader));
+        if self.unreached.remove(leader).is_some() && !was_stalled {
             // After an outage, the old connection may wait a minute for its next retransmission.
             self.channels.remove(&(leader.to_owned(), None));
         }
-        if self.select(leader) && self.detour.take().is_some() {
+        if self.select(leader) && self.detour.take().is_some() && !was_stalled {
             self.channels.retain(|(_, agent), _| agent.is_none());
         }
     }
