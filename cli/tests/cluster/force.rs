@@ -95,6 +95,24 @@ fn a_volume_or_a_server_is_forced_as_a_whole_and_a_second_run_finds_nothing() {
 }
 
 #[test]
+fn forcing_a_clone_warns_while_its_parent_is_blocked() {
+    let mut cluster = Cluster::start(three_servers(MIB)).unwrap();
+    place(&mut cluster, "image", 1, Durability::Sync);
+    cluster.block_on(async {
+        let image = cluster.control().volume("image");
+        image.snapshot("base").await.unwrap();
+        image.clone_to("base", "guest").await.unwrap();
+    });
+    cluster.kill_together(&[1, 2].map(Daemon::Chunkserver)).unwrap();
+    let is_possible = |plan: &Value| all_have(plan, 1, &json!({"action": "keep"}));
+    await_output(&cluster, "segment force image --dry-run", is_possible);
+
+    let forced =
+        run(&cluster, &format!("segment force guest --confirm guest {SURE}")).expect_code(0);
+    assert!(forced.stderr.contains("guest also needs data of image#0"), "{}", forced.stderr);
+}
+
+#[test]
 fn a_restarted_member_of_a_flush_volume_may_have_lost_writes() {
     let mut cluster = Cluster::start(three_servers(MIB)).unwrap();
     place(&mut cluster, "cached", 1, Durability::Flush);

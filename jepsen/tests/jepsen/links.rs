@@ -107,6 +107,10 @@ fn assert_rerouted(fault: impl Fn(&Net, Daemon)) {
     stage.write_and_read();
     assert_ne!(stage.primary().0, primary);
     stage.await_finding(&["NODE_UNREACHABLE v:", &format!("reach {id}")], true);
+    stage.await_finding(
+        &["NETWORK_FAULT", "from the clients on host", &format!("to {id}"), "on port"],
+        true,
+    );
     stage.assert_logged("cannot reach a chunkserver");
     net.heal().expect("healed");
     stage.await_finding(&["NODE_UNREACHABLE"], false);

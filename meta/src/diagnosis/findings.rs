@@ -84,11 +84,21 @@ impl SegmentCheck {
         for record in batch.iter().filter_map(|&segment| state.segment(segment)) {
             let name = name_of(state, record.segment.volume);
             findings.check_changed_segment(record, name, &self.down, record.revision > self.aged);
-            if record.members.len() + record.learners.len() < record.replicas.into() {
+            if record.members.len() + record.learners.len() < record.replicas.into()
+                || self.awaits_recovery(record)
+            {
                 self.without_spare +=
                     usize::from(!self.has_spare(state, record, size::at_least(sizes, record)));
             }
         }
+    }
+
+    /// Whether a blocked set has a member from which it could recover, given a server for another replica.
+    fn awaits_recovery(&self, record: &SegmentRecord) -> bool {
+        let is_down = |server| self.down.contains(&server);
+        record.awaited(is_down).is_some()
+            && record.learners.is_empty()
+            && record.members.iter().any(|m| !is_down(m.server) && record.is_current(m.replica))
     }
 
     fn has_spare(&mut self, state: &State, record: &SegmentRecord, bytes: u64) -> bool {
@@ -270,6 +280,18 @@ mod tests {
             let groups = check(&world.state, &[ServerId(3)].into(), &[segment(0)]);
             assert_eq!(groups.iter().any(|group| group.code == "REPAIR_BLOCKED"), is_blocked);
             assert_eq!(volumes_on(&world.state, ServerId(2)), [VolumeId(1)]);
+        }
+    }
+
+    #[test]
+    fn a_stranded_set_names_a_missing_member_and_the_lack_of_a_spare() {
+        for (servers, is_blocked) in [(3, true), (4, false)] {
+            let mut world = world(servers, &["v"]);
+            let record = record(&[1, 2, 3]);
+            world.state.put_segment(SegmentRecord { epoch: record.epoch.next(), ..record });
+            let groups = check(&world.state, &[ServerId(2), ServerId(3)].into(), &[segment(0)]);
+            assert!(groups[0].findings[0].message.contains("s2 is down"), "{groups:?}");
+            assert_eq!(groups.iter().any(|group| group.code == "REPAIR_BLOCKED"), is_blocked);
         }
     }
 

@@ -183,6 +183,21 @@ impl ClientReports {
         found
     }
 
+    /// The responsive servers that the clients on each host cannot reach.
+    pub(super) fn broken_by_host<'a>(
+        &self,
+        state: &'a State,
+    ) -> BTreeMap<&'a str, BTreeSet<ServerId>> {
+        let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
+        for (session, report) in &self.sessions {
+            let Some(row) = state.attachments.get(session) else { continue };
+            for &(_, server) in report.unreachable.intersection(&self.links.broken) {
+                hosts.entry(row.holder.host.as_str()).or_default().insert(server);
+            }
+        }
+        hosts
+    }
+
     /// The subjects and messages of `NODE_UNREACHABLE`.
     pub(crate) fn unreachable(&self, state: &State) -> Vec<(String, String)> {
         let mut found = BTreeSet::new();

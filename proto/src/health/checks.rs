@@ -18,7 +18,11 @@ impl Findings {
             self.add(code, volumes, || (id.to_string(), message.to_owned()));
         };
         if !server.alive {
-            add("NODE_DOWN", &[], "the server is not sending heartbeats");
+            add(
+                "NODE_DOWN",
+                &[],
+                "the server is not sending heartbeats; it has stopped, or cannot reach the meta nodes",
+            );
         }
         if server.slow {
             let message =
@@ -68,18 +72,25 @@ impl Findings {
         let is_activating = is_recent
             && record.epoch.0 <= record.active.map_or(0, |(epoch, _)| epoch.0).saturating_add(1)
             && !down.contains(&record.primary_member().server);
-        if !record.is_served() && !is_activating {
-            let epoch = record.epoch.0;
+        let primary = record.primary_member().server;
+        if record.is_forced() && down.contains(&primary) && !record.former.is_empty() {
             add("SEGMENT_INACTIVE", &|| {
-                format!("no primary has activated epoch {epoch}; I/O is blocked")
+                format!(
+                    "the segment was forced onto {primary}, which is down; starting {primary} deletes the other \
+                     replicas, unless `tidewater segment force --keep` first chooses one of them"
+                )
             });
         } else if let Some(server) = record.awaited(|server| down.contains(&server)) {
             add("SEGMENT_INACTIVE", &|| {
                 format!("{server} is down and holds a required replica; I/O is blocked")
             });
+        } else if !record.is_served() && !is_activating {
+            let epoch = record.epoch.0;
+            add("SEGMENT_INACTIVE", &|| {
+                format!("no primary has activated epoch {epoch}; I/O is blocked")
+            });
         } else if record.is_recovering() {
             add("SEGMENT_INACTIVE", &|| {
-                let primary = record.primary_member().server;
                 format!(
                     "only {primary} has a usable replica; I/O waits until another server has one"
                 )

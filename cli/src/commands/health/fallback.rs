@@ -17,8 +17,17 @@ const LISTINGS_MAX: usize = 16;
 
 pub(super) async fn without_leader(status: &rpc::StatusReply) -> Vec<rpc::FindingGroup> {
     let mut findings = check_meta_nodes(status).await;
-    let message = "no meta leader; attached volumes keep working, but metadata cannot change";
-    findings.add("META_NO_LEADER", &[], || ("cluster".to_owned(), message.to_owned()));
+    let message = match status.leader {
+        None => {
+            "no meta leader; attached volumes keep working, but metadata cannot change".to_owned()
+        }
+        Some(leader) => format!(
+            "the last known leader, m{leader} at {}, does not answer; it has lost its majority or is overloaded, or \
+             this host's path to it is broken",
+            status.leader_address
+        ),
+    };
+    findings.add("META_NO_LEADER", &[], || ("cluster".to_owned(), message));
     findings.into_groups()
 }
 

@@ -10,7 +10,7 @@ use super::{SegmentView, actor};
 use crate::{
     commands::{ConfirmArgs, Context, ServerArg, volume},
     failure::{Code, Failure},
-    output::{Item, Sizes, item, or_dash},
+    output::{Item, Sizes, escaped, item, or_dash},
 };
 
 /// The most segments that the leader accepts in one call.
@@ -69,9 +69,34 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         damaged: args.damaged,
         ..Default::default()
     };
-    match args.index {
+    let result = match args.index {
         Some(index) => force_one(context, &args, selection, index).await,
         None => force_blocked(context, &args, selection).await,
+    };
+    if let (Ok(()), Some(name)) = (&result, &args.volume) {
+        warn_of_other_outages(context, name, volume).await;
+    }
+    result
+}
+
+/// Names the data that forcing this volume does not bring back: its ancestors' segments, and coded bases.
+async fn warn_of_other_outages(context: &Context, name: &str, id: u64) {
+    let request = rpc::ListVolumeHealthRequest { volume: name.to_owned() };
+    // The command has succeeded, whatever becomes of this call.
+    let health = context.cluster.list_volume_health(request).await.unwrap_or_default();
+    let own = health.volumes.iter().filter(|volume| volume.id == id);
+    for group in own.flat_map(|volume| &volume.groups) {
+        let remains = |finding: &&rpc::Finding| match group.code.as_str() {
+            "SEGMENT_INACTIVE" => {
+                finding.subject.rsplit_once('#').is_some_and(|(owner, _)| owner != name)
+            }
+            code => code == "BASE_UNREADABLE",
+        };
+        if let Some(rpc::Finding { subject, message }) = group.findings.iter().find(remains) {
+            let warning =
+                format!("{name} also needs data of {subject}, which stays unavailable: {message}");
+            eprintln!("warning: {}", escaped(&warning));
+        }
     }
 }
 
@@ -154,6 +179,9 @@ async fn force_blocked(
     selection: rpc::PlanForceRequest,
 ) -> Result<(), Failure> {
     let planned = plan(context, selection).await?;
+    if planned.is_empty() {
+        eprintln!("note: none of the selected segments is blocked");
+    }
     if args.dry_run || planned.iter().all(ForcedView::is_refused) {
         context.output.list(&planned)?;
         return check_refusals(&planned);
@@ -208,11 +236,11 @@ fn check_refusals(results: &[ForcedView]) -> Result<(), Failure> {
     let Some(first) = refused.next() else { return Ok(()) };
     let others = match refused.count() {
         0 => String::new(),
-        more => format!(" and {more} more"),
+        more => format!("; {more} more are refused too"),
     };
-    let message = format!("cannot force segment {}{others}: {}", first.name(), first.detail);
+    let message = format!("cannot force segment {}: {}{others}", first.name(), first.detail);
     Err(Failure::new(Code::Conflict, message)
-        .hint("`tidewater segment list` shows the replicas of each segment"))
+        .hint("`tidewater segment list VOLUME` shows the replicas of each segment"))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -29,6 +29,28 @@ pub(crate) fn describe(state: &State, detector: &Detector, now: Millis) -> Vec<(
     found
 }
 
+/// One finding per host whose clients cannot reach servers, apart from the servers that [`describe`] already names.
+pub(crate) fn of_clients(state: &State, detector: &Detector) -> Vec<(String, String)> {
+    let explained = detector.paths.picture().affected();
+    let mut found = Vec::new();
+    for (host, unreached) in detector.clients.broken_by_host(state) {
+        let servers = &unreached - &explained;
+        if servers.is_empty() {
+            continue;
+        }
+        let rows = servers.iter().filter_map(|server| state.servers.get(server));
+        let ports: BTreeSet<_> =
+            rows.flat_map(|row| &row.address.shards).map(std::net::SocketAddr::port).collect();
+        let message = format!(
+            "from the clients on host {host:?} to {} on port {}, probes fail; check the firewalls, the routes and the MTU",
+            located(state, &servers),
+            list(ports)
+        );
+        found.push((host.to_owned(), message));
+    }
+    found
+}
+
 fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     let mut names: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     let omitted = names.split_off(names.len().min(NAMED_MAX)).len();

@@ -187,7 +187,11 @@ impl Reviewer {
         raised.insert("NODE_UNREACHABLE", detector.clients.unreachable(&view.state).into());
         let network = paths::findings::describe(&view.state, &detector, self.consensus.now());
         let to_meta = self.probed.paths.findings(&self.consensus);
-        raised.insert("NETWORK_FAULT", network.into_iter().chain(to_meta).collect());
+        let of_clients = paths::findings::of_clients(&view.state, &detector);
+        raised.insert(
+            "NETWORK_FAULT",
+            network.into_iter().chain(to_meta).chain(of_clients).collect(),
+        );
         raised.insert("NODE_UNSTABLE", detector.unstable_findings().into());
         let late =
             reports(self.consensus.now(), &view.state, &detector).filter_map(|(server, health)| {

@@ -168,6 +168,9 @@ impl Case<'_> {
         best.map(|copy| copy.server).ok_or_else(|| {
             let message = if self.is_lost {
                 "the last member is lost or damaged; name a former member with --keep, or use --damaged"
+            } else if record.is_forced() {
+                "the segment was forced onto a server that is down; starting that server deletes the other replicas, \
+                 unless --keep first names one of them"
             } else {
                 "no member is up; start one, or name a replica with --keep"
             };

@@ -72,6 +72,18 @@ fn only_a_set_that_waits_for_a_server_or_a_replica_is_blocked() {
 }
 
 #[test]
+fn the_advice_after_forcing_onto_a_down_server_warns_of_starting_it() {
+    let forced = SegmentRecord { active: Some(FORCED), members: vec![member(1)], ..at_floor() };
+    let refusal = case(&forced, &servers(&[1])).best_server(false).unwrap_err();
+    assert!(format!("{refusal:?}").contains("deletes the other replicas"), "{refusal:?}");
+
+    let mut findings = tidewater_proto::health::Findings::default();
+    findings.check_segment(&forced, Some("v"), &[ServerId(1)].into());
+    let message = &findings.into_groups()[0].findings[0].message;
+    assert!(message.contains("starting s1 deletes the other replicas"), "{message}");
+}
+
+#[test]
 fn a_current_member_and_the_absent_replica_of_a_recovering_set_lose_nothing() {
     assert_eq!(loss(&at_floor(), &[2], 1), Loss::CurrentMember);
     assert_eq!(loss(&recovering(), &[2, 3], 1), Loss::CurrentMember);
