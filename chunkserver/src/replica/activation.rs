@@ -300,13 +300,14 @@ impl<P: Clone> Replica<P> {
         let epoch = activation.epoch;
         let record = self.record.as_ref().expect("a primary has a record");
         let token = record.token;
-        let others: Vec<_> = activation.others().collect();
         let (learners, aside) = (record.learners.clone(), record.aside.clone());
-        let behind = self.commit;
         let first = Position { epoch, sequence: self.log.last().sequence.next() };
         let mut serving = Serving::new(epoch, token, first.sequence, self.lease_numbers);
-        for member in others {
-            serving.add_member(member, behind);
+        for (&member, answer) in &activation.answers {
+            // Sending a member the part of the tail that it already has would take seconds on a saturated link.
+            let matched =
+                if self.log.agrees(answer.last) { answer.last.sequence } else { self.commit };
+            serving.add_member(member, matched.max(self.commit));
         }
         for learner in learners {
             serving.add_learner(learner);

@@ -329,7 +329,11 @@ impl<P: Clone> Replica<P> {
         let number = s.leases.ask(now);
         let mut granters = Vec::with_capacity(s.peers.len());
         for (&replica, peer) in &mut s.peers {
-            if matches!(peer.part, Part::Member | Part::Follows) {
+            // On a saturated link, a learner's probes can wait behind its data for longer than any timeout. A lease
+            // request passes that data, and its reply shows that the learner exists.
+            let is_delayed =
+                peer.asked.is_some_and(|at| peer.link_progress_at > at.after(self.timing.silence));
+            if is_delayed || matches!(peer.part, Part::Member | Part::Follows) {
                 peer.asked.get_or_insert(now);
                 granters.push(replica);
             }

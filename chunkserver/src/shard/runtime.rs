@@ -302,7 +302,12 @@ async fn clients(
     (client, released): (&Client, Option<Rc<ReleasedClient>>),
     mut permit: Permit,
 ) -> Result<(), LinkError> {
-    while let Some(frame) = reader.next().await? {
+    let progress = |received, is_first| {
+        if let Some(notice) = shard.borrow().client_progress(client, received, is_first) {
+            sender.send(&notice);
+        }
+    };
+    while let Some(frame) = reader.next_with_progress(progress).await? {
         if let Frame::Request { id, request } = &frame
             && !permit.allows(request.segment.volume)
         {

@@ -205,7 +205,8 @@ impl<D: Dial> Router<D> {
         loop {
             let event = match &action {
                 Action::Send { server, epoch } => {
-                    let is_resend = target.replace((*server, *epoch)) == Some((*server, *epoch));
+                    // A new epoch alone is no reason to resend: the server takes or redirects the queued attempt.
+                    let is_resend = target.replace(*server) == Some(*server);
                     if is_resend && sent.as_ref().is_some_and(|sent| self.links.is_queued(sent)) {
                         skipped += 1;
                     } else {
@@ -390,7 +391,7 @@ async fn pause(attempts: &Attempts, limit: Instant) -> Instant {
     Instant::now() + TICK.saturating_sub(Duration::from_nanos(phase as u64))
 }
 
-fn class(ask: &Ask<Payload>) -> Class {
+pub(super) fn class(ask: &Ask<Payload>) -> Class {
     match ask {
         Ask::Read { .. }
         | Ask::Extents { .. }

@@ -310,6 +310,24 @@ fn run_saturated(world: &mut World, duration: Duration, answers: bool) {
 }
 
 #[test]
+fn rule_8_a_learner_whose_probes_wait_behind_data_is_not_silent() {
+    let (mut world, _) = with_copy_begun();
+    let passes_data = |e: &Envelope<Value>| {
+        matches!(e.message, PeerMessage::Primary(FromPrimary::LeaseAsk { .. }))
+    };
+    // This outlasts the time for which the link's progress alone excuses a peer.
+    for _ in 0..30 {
+        run_saturated(&mut world, timing().silence, false);
+        while let Some(place) =
+            world.links.get(&(A, D)).and_then(|link| link.iter().position(passes_data))
+        {
+            assert!(world.deliver((A, D), place));
+        }
+    }
+    assert!(world.proposals.is_empty(), "{:?}", world.proposals);
+}
+
+#[test]
 fn rule_8_a_saturated_link_excuses_a_learner_only_until_it_refuses_entries() {
     let (mut world, mut number) = with_copy_begun();
     world.full = vec![D];

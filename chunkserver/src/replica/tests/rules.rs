@@ -633,6 +633,33 @@ fn rule_7_a_tail_is_sent_once_per_connection() {
 }
 
 #[test]
+fn rule_7_a_new_primary_sends_a_member_only_the_entries_that_it_lacks() {
+    let mut world = World::serving(&[A, B, C]);
+    for number in 1..=8 {
+        world.write(A, number, 1);
+    }
+    for _ in 0..5 {
+        assert!(world.deliver((A, C), 0));
+    }
+    world.settle_between(&[A, B]);
+    world.crash(A);
+    world.links.clear();
+    world.change_primary(B, true);
+    world.lapse(timing().lease);
+    world.configure_all();
+    let appends = |world: &World| {
+        let queued = world.links.get(&(B, C)).into_iter().flatten();
+        queued
+            .filter(|e| matches!(e.message, PeerMessage::Primary(FromPrimary::Append { .. })))
+            .count()
+    };
+    world.settle_until(|world| appends(world) > 0);
+    assert_eq!(appends(&world), 4, "three writes and the epoch's first entry");
+    world.settle();
+    assert_eq!(world.serves(B), Some(Epoch(2)));
+}
+
+#[test]
 fn rule_7_a_set_never_shrinks_below_its_floor() {
     let mut world = World::serving(&[A, B, C]);
     world.crash(C);

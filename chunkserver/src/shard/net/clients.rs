@@ -1,9 +1,11 @@
 //! Client connections, request validation and replies.
 
 use std::{
+    cell::Cell,
     collections::HashMap,
     rc::Rc,
     sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
 
 use tidewater_proto::{
@@ -11,7 +13,8 @@ use tidewater_proto::{
     frame::Frame,
     geometry::Extent,
     ids::{ReplicaId, SegmentId, SessionId, VolumeId},
-    peer::{Action, Refusal, Reply, Request, USES_RESERVE},
+    link::PROGRESS_BYTES,
+    peer::{Action, HELD_NOTICE, Refusal, Reply, Request, USES_RESERVE},
     record::Route,
     rpc,
 };
@@ -36,6 +39,8 @@ use crate::{
 const OPEN_MAX: usize = 8_192;
 /// Bytes of replies queued to one client before its requests are refused as busy.
 const REPLY_BYTES_MAX: usize = 64 << 20;
+/// Interval between the notices to a client whose request is arriving slowly, well below its timeout.
+const NOTICE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Bytes that a request writes or reads.
 fn moved_bytes(request: &Request<Payload>) -> u64 {
@@ -96,6 +101,8 @@ pub struct Client {
     user: User,
     usage: Arc<Usage>,
     has_block_maps: bool,
+    /// The time and the received bytes at the start of an incomplete frame, or at the last notice about it.
+    arriving: Cell<(Time, usize)>,
 }
 
 impl Shard {
@@ -112,7 +119,16 @@ impl Shard {
         self.open.sessions.entry(session).or_default().open += 1;
         let (program, instance) = (who.program.clone(), who.instance.clone());
         let origin = Rc::new(Origin { session: session.1, program, instance });
-        Client { session, connection, outlet, origin, user, usage, has_block_maps: who.block_maps }
+        Client {
+            session,
+            connection,
+            outlet,
+            origin,
+            user,
+            usage,
+            has_block_maps: who.block_maps,
+            arriving: Cell::default(),
+        }
     }
 
     /// Drops the open requests of a closed connection, so that they no longer count towards the limit.
@@ -125,6 +141,26 @@ impl Shard {
                 self.open.sessions.remove(&client.session);
             }
         }
+    }
+
+    /// Records that `received` bytes of a client's incomplete frame have arrived. `is_first` marks the first call for
+    /// the frame. Returns a notice for the client while the frame makes slow progress, because the client would
+    /// otherwise close the connection as silent and start the frame again.
+    #[doc(hidden)]
+    pub fn client_progress(
+        &self,
+        client: &Client,
+        received: usize,
+        is_first: bool,
+    ) -> Option<Frame> {
+        let now = self.local.now();
+        let (since, before) = client.arriving.get();
+        let is_due =
+            !is_first && now.since(since) >= NOTICE_INTERVAL && received >= before + PROGRESS_BYTES;
+        if is_first || is_due {
+            client.arriving.set((now, received));
+        }
+        is_due.then_some(Frame::Reply { id: HELD_NOTICE, reply: Reply::Refused(Refusal::Busy) })
     }
 
     /// Handles a client frame. Returns false if the connection must be closed.
@@ -210,10 +246,11 @@ impl Shard {
         }
     }
 
-    pub(in crate::shard) fn serve(&mut self, id: RequestId, request: Request<Payload>) {
+    pub(in crate::shard) fn serve(&mut self, id: RequestId, mut request: Request<Payload>) {
         let segment = request.segment;
         if let Some(&replica) = self.replicas.by_segment.get(&segment) {
             if !Snapshots::is_internal(id) {
+                self.renew_epoch(replica, &mut request);
                 self.with_tiering(|tiering, cx| tiering.requested(cx, segment, &request.action));
                 if self.with_snapshots(|snapshots, cx| snapshots.is_gated(cx, replica, &request)) {
                     return self.with_snapshots(|snapshots, cx| snapshots.gate(cx, id, request));
@@ -227,6 +264,20 @@ impl Shard {
             None => Refusal::NotPrimary,
         };
         self.reply(id, Reply::Refused(refusal));
+    }
+
+    /// Gives a write the current epoch, if this primary has served without interruption since the write's own (rule 1).
+    ///
+    /// A refusal would make the client do the same, but each queued payload would cross its link twice. Other requests
+    /// are cheap to repeat, and their redirect keeps the client's route current.
+    fn renew_epoch(&self, replica: ReplicaId, request: &mut Request<Payload>) {
+        if matches!(request.action, Action::Write { .. } | Action::CopyUp { .. })
+            && let Some(replica) = self.replicas.get(replica)
+            && let Some((first, current)) = replica.term().zip(replica.serves())
+            && (first..current).contains(&request.epoch)
+        {
+            request.epoch = current;
+        }
     }
 
     /// Validates a request's bounds and payload checksums (INV-SUM).

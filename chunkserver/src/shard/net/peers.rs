@@ -73,7 +73,7 @@ pub(in crate::shard) struct Peers {
     incoming: BTreeMap<(PeerShard, Lane), u64>,
     connections: u64,
     keepalive_due: Time,
-    /// Whether any link limited writes at the last tick. If none did, a request need not look up its links.
+    /// Whether any link could limit writes at the last tick. If none could, a request need not look up its links.
     is_limiting: bool,
     /// When any saturated link last delivered enough data to count as progress.
     progress_at: Option<Time>,
@@ -165,6 +165,7 @@ impl Peers {
             self.progress_at = self.progress_at.max(saturation.progress_at());
             self.excused_until = self.excused_until.max(saturation.excused_until());
         }
+        self.is_limiting |= self.is_saturated(local);
         self.progress_at > before
     }
 
@@ -308,12 +309,22 @@ impl Hearing {
 
 impl Shard {
     /// Whether the driver must keep a client's frame, and read no further ones, because a member's link is saturated
-    /// and the volume has its share of the queue. The driver asks again after a [`TICK`](crate::shard::TICK).
+    /// and either the volume has its share of the queue or the primary is still activating. The driver asks again
+    /// after a [`TICK`](crate::shard::TICK).
     #[inline]
     pub fn holds_back(&self, frame: &Frame) -> bool {
+        let Frame::Request { request, .. } = frame else { return false };
         self.peers.is_limiting
-            && matches!(frame, Frame::Request { request, .. }
-                if payload_bytes(request) > 0 && self.has_full_link(request.segment))
+            && payload_bytes(request) > 0
+            && (self.has_full_link(request.segment) || self.activates_slowly(request.segment))
+    }
+
+    /// Whether the segment's activation waits for saturated links. Refused writes would return at once, and compete
+    /// with the log tail for those links.
+    fn activates_slowly(&self, segment: SegmentId) -> bool {
+        self.replicas.of_segment(segment).is_some_and(|replica| {
+            replica.serves().is_none() && replica.activation_waits_for_links(self.local.now())
+        })
     }
 
     fn has_full_link(&self, segment: SegmentId) -> bool {

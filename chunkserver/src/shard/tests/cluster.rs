@@ -1,6 +1,6 @@
 //! Replication between shards.
 
-use std::time::Duration;
+use std::{rc::Rc, time::Duration};
 
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
@@ -9,11 +9,12 @@ use tidewater_proto::{
     ids::{CopyId, Position, ReplicaId, Sequence, ServerId, Token},
     peer::{Action, Envelope, FromPrimary, Refusal, Reply},
     record::SetChange,
+    rpc,
 };
 
 use super::net::{Net, SEGMENT, SEGMENT_BYTES, damaged, extent, member};
 use crate::{
-    shard::{Lane, PeerShard, ShardCommand, TICK},
+    shard::{Lane, PeerShard, ShardCommand, SimOutlet, TICK},
     store::ChunkImage,
 };
 
@@ -108,6 +109,55 @@ fn rule_1_a_request_that_is_damaged_or_out_of_bounds_is_refused_and_changes_noth
 
 /// Accepting the message would create catalog rows for impossible chunks, and reading those would crash the
 /// shard.
+#[test]
+fn rule_1_a_write_of_an_older_epoch_is_served_only_within_the_primarys_term() {
+    let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
+    let block = extent(0, 4096);
+    assert!(done(&net.write(block, 1)));
+    let first = net.record.epoch;
+    let ask_in_first_epoch = |net: &mut Net, action| {
+        let current = std::mem::replace(&mut net.record.epoch, first);
+        let number = net.post(action);
+        net.record.epoch = current;
+        net.answer(number)
+    };
+    let write =
+        |byte| Action::Write { extent: block, data: Payload::new(block, vec![byte; 4096].into()) };
+    let is_redirect = |reply| matches!(reply, Reply::Refused(Refusal::WrongEpoch(_)));
+
+    net.commit(|record| {
+        record.epoch = record.epoch.next();
+        record.members.pop();
+    });
+    assert!(done(&ask_in_first_epoch(&mut net, write(2))));
+    assert!(is_redirect(ask_in_first_epoch(&mut net, Action::Read { extent: block })));
+
+    // The other primary could have answered a retry of the write, so the original must not run afterwards.
+    for primary in [2, 1] {
+        net.commit(|record| {
+            record.epoch = record.epoch.next();
+            record.primary = ReplicaId(primary);
+        });
+        net.run_for(Duration::from_secs(2));
+    }
+    assert!(is_redirect(ask_in_first_epoch(&mut net, write(3))));
+    assert_eq!(net.read(block), [2; 4096]);
+}
+
+#[test]
+fn a_client_gets_notices_only_while_its_frame_makes_slow_progress() {
+    let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
+    let outlet = Rc::new(SimOutlet::default());
+    let client = net.shard(1).client_connected(&rpc::HelloClient::default(), outlet);
+    for (after_ms, received_kib, is_noticed) in
+        [(500, 0, false), (50, 128, false), (200, 256, true), (500, 260, false), (50, 320, true)]
+    {
+        net.run_for(Duration::from_millis(after_ms));
+        let notice = net.shard(1).client_progress(&client, received_kib << 10, received_kib == 0);
+        assert_eq!(notice.is_some(), is_noticed, "at {received_kib} KiB");
+    }
+}
+
 #[test]
 fn a_peer_that_names_what_lies_outside_of_the_segment_is_cut_off() {
     let mut net = Net::new(&[LARGE, LARGE], 0);

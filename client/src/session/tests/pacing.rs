@@ -97,6 +97,25 @@ async fn a_queue_of_many_seconds_causes_no_resend() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
+async fn a_new_epoch_of_the_same_primary_resends_no_queued_request() {
+    let sim = Sim::new();
+    let volume = sim.open_placed(8, Open::exclusive()).await;
+    sim.work.set(Duration::from_millis(100));
+    let change_epochs = async {
+        for _ in 0..4 {
+            sleep(SECOND).await;
+            let primary = sim.fake.world().route(0).expect("placed").primary;
+            sim.fake.world().move_primaries(primary);
+            sim.fake.announce();
+        }
+    };
+    let (results, ()) = futures::join!(flood(&volume, 128), change_epochs);
+    assert!(results.iter().all(Result::is_ok));
+    // This server redirects older epochs, like those before 0.4.0. Only 30 redirects precede the last change.
+    assert!(volume.stats().retries() <= 128 + 30, "{}", volume.stats().retries());
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn a_server_that_answers_nothing_within_seconds_still_makes_progress() {
     let sim = Sim::new();
     let volume = sim.open_placed(8, Open::exclusive()).await;
