@@ -16,6 +16,7 @@ mod limits;
 mod migration;
 mod mount;
 mod predict;
+mod probes;
 mod scale;
 mod sick;
 mod snapshots;
@@ -66,6 +67,8 @@ pub(crate) enum Feature {
     Mount(mount::Args),
     /// Prediction: early moves, SLO violations, and the cost of forecasts
     Predict(predict::Args),
+    /// The CPU time that idle chunkservers spend on probing each other
+    Probes(probes::Args),
     /// Three chunkservers that each hold every segment of a large volume
     Scale(scale::Args),
     /// Sick disks: the longest request, and false alarms under load
@@ -107,6 +110,7 @@ impl Feature {
             Self::Migration(args) => migration::run(args),
             Self::Mount(args) => mount::run(args),
             Self::Predict(args) => predict::run(args),
+            Self::Probes(args) => probes::run(args),
             Self::Scale(args) => scale::run(args),
             Self::Sick(args) => sick::run(args),
             Self::Snapshots(args) => snapshots::run(args),

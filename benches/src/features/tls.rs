@@ -89,27 +89,41 @@ fn cert(directory: &Path, args: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// One meta node, and chunkservers that are reached over TCP although they are local.
+pub(super) fn tcp_only(chunkservers: usize) -> ClusterSpec {
+    // A shard's Unix socket is named after its listen address. Another spelling of loopback therefore forces TCP.
+    let listens = Some(IpAddr::V6(Ipv4Addr::LOCALHOST.to_ipv6_mapped()));
+    let host = Host { address: Ipv4Addr::LOCALHOST.into(), listens, namespace: None };
+    let hosts = (0..chunkservers).map(|index| (Daemon::Chunkserver(index), host.clone())).collect();
+    ClusterSpec { metas: 1, chunkservers, hosts, ..Default::default() }
+}
+
+/// Creates a CA in `directory`, and gives the servers of `spec` a certificate. Returns an administrator's credentials.
+pub(super) fn secure_servers(
+    spec: &mut ClusterSpec,
+    directory: &Path,
+) -> anyhow::Result<Credentials> {
+    cert(directory, "init --ca ca")?;
+    for role in ["server", "admin"] {
+        cert(directory, &format!("issue {role} --ca ca --role {role} --out {role}"))?;
+    }
+    let server = directory.join("server").display().to_string();
+    let variables = vec![(tls::DIR_VARIABLE.to_owned(), server)];
+    let metas = (0..spec.metas).map(Daemon::Meta);
+    let daemons = (0..spec.chunkservers).map(Daemon::Chunkserver).chain(metas);
+    spec.variables.extend(daemons.map(|daemon| (daemon, variables.clone())));
+    Ok(Credentials::load(directory.join("admin"), Mode::Require)?)
+}
+
 impl Side {
     /// Starts a cluster, with TLS if `certificates` names a directory for them.
     fn start(certificates: Option<&Path>) -> anyhow::Result<Self> {
-        let mut spec = ClusterSpec { metas: 1, chunkservers: CHUNKSERVERS, ..Default::default() };
-        // A shard's Unix socket is named after its listen address. Another spelling of loopback therefore forces TCP.
-        let listens = Some(IpAddr::V6(Ipv4Addr::LOCALHOST.to_ipv6_mapped()));
-        let host = Host { address: Ipv4Addr::LOCALHOST.into(), listens, namespace: None };
-        let chunkservers = (0..CHUNKSERVERS).map(Daemon::Chunkserver);
-        spec.hosts.extend(chunkservers.clone().map(|daemon| (daemon, host.clone())));
-        let (mut admin, mut program) = (None, None);
+        let mut spec = tcp_only(CHUNKSERVERS);
+        let mut admin = None;
+        let mut program = None;
         if let Some(directory) = certificates {
-            cert(directory, "init --ca ca")?;
-            for role in ["server", "admin"] {
-                cert(directory, &format!("issue {role} --ca ca --role {role} --out {role}"))?;
-            }
+            admin = Some(secure_servers(&mut spec, directory)?);
             cert(directory, &format!("issue p --ca ca --role program --volume {VOLUME} --out p"))?;
-            let server = directory.join("server").display().to_string();
-            let variables = vec![(tls::DIR_VARIABLE.to_owned(), server)];
-            let daemons = chunkservers.chain([Daemon::Meta(0)]);
-            spec.variables.extend(daemons.map(|daemon| (daemon, variables.clone())));
-            admin = Some(Credentials::load(directory.join("admin"), Mode::Require)?);
             program = Some(Credentials::load(directory.join("p"), Mode::Require)?);
         }
         tls::install(admin);
