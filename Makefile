@@ -21,7 +21,8 @@ endif
 rocksdb = rocksdb="$$(scripts/rocksdb.sh)"; eval "$$rocksdb"
 
 # Builds `tidewater` and the given programs. Selecting the workspace gives every target the same features, and so one build.
-release = $(rocksdb); cargo build --release --workspace --locked $(addprefix --bin ,tidewater $(1))
+# The simulator is excluded, because it would compile tokio's test clock into the product.
+release = $(rocksdb); cargo build --release --workspace --exclude tidewater-sim --locked $(addprefix --bin ,tidewater $(1))
 
 # The sets of scripts/deps.sh that the quick gate uses.
 test_tools = build test package nextest
@@ -64,12 +65,12 @@ deps-lint:
 build binary: deps-build
 	$(call release)
 
-# The tests turn on this feature. With the same features and profile, they reuse all that the demo has compiled.
+# The tests have the same features and profile, so they reuse all that the demo has compiled.
 demo:
 	scripts/announce.sh "On two cores, the first build takes 6 to 12 minutes, and the demo 3." build
 	scripts/deps.sh build
 	$(rocksdb)
-	cargo build --workspace --locked --features tokio/test-util --bin tidewater
+	cargo build --workspace --locked --bin tidewater
 	exec "$(CARGO_TARGET_DIR)/debug/tidewater" demo $(ARGS)
 
 install: binary

@@ -145,6 +145,9 @@ pub use device::{
 };
 pub use error::{BlockError, Kind, Outcome, RetryHint};
 pub use open::{Mode, Open};
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use session::simulation;
 pub use session::{CloseError, OpenError, Window};
 pub use stats::{Op, OpSnapshot, VolumeStats};
 pub use tidewater_proto::{

@@ -28,6 +28,7 @@ use super::{
     heartbeat::Heartbeat,
     hold::{Exit, Release},
     lock::{Lock, detach},
+    roster::Registered,
     router::Router,
     watchdog::Watchdog,
 };
@@ -168,8 +169,14 @@ impl<D: Dial> Session<D> {
         let heartbeat = lock.target.clone().map(|target| {
             // A heartbeat ends only an expiring session. Other sessions detect their end at the next call to the leader.
             let ended = options.expiring.then(|| Arc::clone(&lock.fenced));
-            let (meter, reports) = (Arc::clone(&stats.meter), Arc::clone(&environment.reports));
-            Heartbeat::start(target, lock.session, ended, loss.clone(), meter, reports)
+            let session = Registered {
+                session: lock.session,
+                ended,
+                loss: loss.clone(),
+                meter: Arc::clone(&stats.meter),
+                reports: Arc::clone(&environment.reports),
+            };
+            Heartbeat::start(target, session)
         });
         let (fenced, meter) = (Arc::clone(&lock.fenced), Arc::clone(&stats.meter));
         let throttle = Rc::new(Throttle::new(&record, options, fenced, meter));
@@ -275,6 +282,7 @@ async fn attach(
         Err(timed_out("attach was cancelled"))
     });
     tokio::select! {
+        biased;
         attached = &mut attached => return attached,
         () = given_up.cancelled() => {}
     }

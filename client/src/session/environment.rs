@@ -26,10 +26,10 @@ pub(super) const ATTACH: CallTimeouts =
 pub(super) const CHECK: CallTimeouts =
     CallTimeouts { per_try: Duration::from_millis(500), total: Duration::from_secs(1) };
 /// Lookups time out quickly, so that requests fall back to cached routes while meta is down.
-const LOOKUP: CallTimeouts =
+pub(super) const LOOKUP: CallTimeouts =
     CallTimeouts { per_try: Duration::from_millis(250), total: Duration::from_millis(600) };
 /// Placing a segment takes a Raft commit, an activation, and maybe the removal of a dead server.
-const PLACE: CallTimeouts =
+pub(super) const PLACE: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(3), total: Duration::from_secs(5) };
 /// Timeouts for starting a watch.
 const WATCH: CallTimeouts =

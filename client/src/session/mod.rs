@@ -30,10 +30,13 @@ mod process;
 mod reader;
 mod reports;
 mod resume;
+mod roster;
 mod router;
 pub(crate) mod shared_meta;
 #[cfg(test)]
 mod sim;
+#[cfg(feature = "simulation")]
+pub mod simulation;
 mod sockets;
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -17,11 +17,14 @@ use tokio::sync::{Notify, watch};
 
 use super::waits::Stuck;
 
-/// Notified when a server enters or leaves a report, which the leader should learn before the next heartbeat.
-pub(super) static CHANGED: Notify = Notify::const_new();
-
-/// Notified while a request is waiting, because the leader may need the session to probe before it can decide.
-pub(super) static WAITING: Notify = Notify::const_new();
+/// Asks the sender of heartbeats for an early one.
+#[derive(Default)]
+pub(super) struct Signals {
+    /// Notified when a server enters or leaves a report, which the leader should learn before the next heartbeat.
+    pub(super) changed: Notify,
+    /// Notified while a request is waiting, because the leader may need the session to probe before it can decide.
+    pub(super) waiting: Notify,
+}
 
 #[derive(Default)]
 struct Report {
@@ -37,6 +40,8 @@ struct Report {
 #[derive(Default)]
 pub(crate) struct Reports {
     volumes: Mutex<BTreeMap<VolumeId, Report>>,
+    /// Set once the attachment has heartbeats.
+    signals: OnceLock<Arc<Signals>>,
     is_confirmed: AtomicBool,
     /// Wakes the watchdogs when there are orders.
     orders: Notify,
@@ -47,6 +52,22 @@ pub(crate) struct Reports {
 impl Reports {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Report>> {
         self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn connect(&self, signals: &Arc<Signals>) {
+        self.signals.get_or_init(|| Arc::clone(signals));
+    }
+
+    fn signal_change(&self) {
+        if let Some(signals) = self.signals.get() {
+            signals.changed.notify_waiters();
+        }
+    }
+
+    pub(super) fn signal_wait(&self) {
+        if let Some(signals) = self.signals.get() {
+            signals.waiting.notify_waiters();
+        }
     }
 
     /// Records whether the latest heartbeat has found the attachment.
@@ -72,7 +93,7 @@ impl Reports {
         let mut reports = self.lock();
         let report = reports.entry(volume).or_default();
         if !report.stuck.keys().eq(stuck.keys()) {
-            CHANGED.notify_waiters();
+            self.signal_change();
         }
         report.stuck = stuck;
     }
@@ -82,7 +103,7 @@ impl Reports {
         let report = reports.entry(volume).or_default();
         if report.unreachable != *servers {
             report.unreachable.clone_from(servers);
-            CHANGED.notify_waiters();
+            self.signal_change();
         }
     }
 
@@ -109,7 +130,7 @@ impl Reports {
         let report = reports.entry(volume).or_default();
         report.ordered.remove(&server);
         report.probed.insert(server, is_reached);
-        CHANGED.notify_waiters();
+        self.signal_change();
     }
 
     pub(super) fn clear(&self, volume: VolumeId) {

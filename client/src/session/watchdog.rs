@@ -15,7 +15,7 @@ use tidewater_proto::{
 };
 use tokio::time::sleep;
 
-use super::{dial::Dial, reports::WAITING, router::Router};
+use super::{dial::Dial, router::Router};
 
 /// Interval between checks while requests wait.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,7 +44,7 @@ impl<D: Dial> Watchdog<D> {
             sleep(CHECK_INTERVAL).await;
             let primary = |index| Some(self.router.map.route(index)?.primary);
             if !self.router.waits.stuck(PROBE_AFTER, primary).is_empty() {
-                WAITING.notify_waiters();
+                self.router.reports.signal_wait();
             }
             let stuck = self.router.waits.stuck(REPORT_AFTER, primary);
             for (server, (oldest, requests)) in

@@ -1,26 +1,25 @@
 //! The simulated workload: logical processes that attach the volume and then read, write and
 //! compare-and-write registers, one operation at a time.
 
-use std::sync::Arc;
+use std::{rc::Rc, time::Duration};
 
 use tidewater_client::{
-    Kind as Why, Outcome,
+    Kind as Why, Open as Options, Outcome,
+    simulation::HostedSession,
     split::{Cut, Part, parts},
 };
 use tidewater_jepsen::history::{Event as Line, Kind, Op, RegisterValue, UNWRITTEN, Value};
 use tidewater_proto::{
     entry::Payload,
-    ids::{SessionId, Token},
     peer::{Action as Ask, Reply},
-    record::SegmentRecord,
 };
 
 use crate::{
-    client::{PartDone, Session},
+    client::{IO_TIMEOUT, PartDone},
     content::SEGMENT_BYTES,
     history::Operation,
     lasting::CANARY,
-    meta::Call,
+    meta::{Call, VOLUME},
     net::Site,
     queue::{MS, Micros, SECOND},
     snapshot::{READER, WRITER},
@@ -29,10 +28,6 @@ use crate::{
 
 /// Mean time between two operations of a process.
 const THINK: Micros = 380 * MS;
-/// Interval between retries of an attach request.
-const ATTACH_AGAIN: Micros = 3 * SECOND;
-/// Time after which an unanswered attach is abandoned.
-const ATTACH_TIMEOUT: Micros = 60 * SECOND;
 /// Polling interval of a process whose client is not attached.
 const LOOK_AGAIN: Micros = 100 * MS;
 
@@ -111,7 +106,7 @@ impl World {
             Op::Write => Value::One(self.history.value()),
             _ => Value::One(UNWRITTEN),
         };
-        let session = self.clients[client as usize].session.as_ref().map(|s| s.id.0);
+        let session = self.clients[client as usize].session.as_ref().map(|s| s.id().0);
         Operation { op, register: start + first, span, value, session }
     }
 
@@ -125,7 +120,7 @@ impl World {
         let first = self.random.within(0..layout.window());
         let span = 1 + self.random.within(0..layout.window() - first);
         let register = window * layout.window() + first;
-        let session = self.clients[client as usize].session.as_ref().map(|s| s.id.0);
+        let session = self.clients[client as usize].session.as_ref().map(|s| s.id().0);
         let seen = self.clients[client as usize].processes[process].seen;
         let (op, value) = match self.random.within(0..100) {
             0..45 => (Op::Read, Value::None),
@@ -141,7 +136,7 @@ impl World {
 
     /// Starts the final read of the window that begins at `register`.
     pub(crate) fn read_finally(&mut self, client: u32, process: usize, register: u64) {
-        let session = self.clients[client as usize].session.as_ref().map(|s| s.id.0);
+        let session = self.clients[client as usize].session.as_ref().map(|s| s.id().0);
         let span = self.settings.layout.window();
         let read = Operation { op: Op::Read, register, span, value: Value::None, session };
         self.start_operation(client, process, read);
@@ -297,69 +292,42 @@ impl World {
     /// Starts an attach, unless the client is busy or its takeover is not due yet.
     pub(crate) fn attach(&mut self, client: u32) {
         let now = self.queue.now();
-        let own = &mut self.clients[client as usize];
-        let busy = own.attaching.is_some() || own.session.as_ref().is_some_and(Session::is_busy);
-        if busy || now < own.takes_over_at {
+        let own = &self.clients[client as usize];
+        let is_busy = own.attaching.is_some() || own.waits().next().is_some();
+        if is_busy || now < own.takes_over_at {
             return;
         }
-        let request = format!("{client}-{}", own.number());
+        self.drop_session(client);
         let process = self.history.process();
         self.history.attach(now, process, Kind::Invoke, None, None);
-        self.clients[client as usize].attaching = Some((request.clone(), process, now));
-        self.ask_to_attach(client, &request);
+        self.clients[client as usize].attaching = Some(process);
+        let options = if self.settings.exclusive {
+            Options::exclusive().take_over()
+        } else {
+            Options::shared()
+        };
+        let options = options.io_timeout(Duration::from_micros(IO_TIMEOUT));
+        self.machines.attach(client, VOLUME, options, self.random.bits());
     }
 
-    /// Sends the attach request and schedules a retry. The request id makes retries idempotent.
-    pub(crate) fn ask_to_attach(&mut self, client: u32, request: &str) {
+    /// Records the result of an attach. It fails if it times out, or another client takes over before it is ready.
+    pub(crate) fn attach_ended(&mut self, client: u32, session: Option<Rc<HostedSession>>) {
         let now = self.queue.now();
         let own = &mut self.clients[client as usize];
-        let Some((asked, process, since)) = &own.attaching else { return };
-        if asked != request {
-            return;
-        }
-        if now > since + ATTACH_TIMEOUT {
-            self.history.attach(now, *process, Kind::Info, None, None);
-            own.attaching = None;
-            return;
-        }
-        let (exclusive, request) = (own.exclusive, request.to_owned());
-        self.call(
-            Site::Client(client),
-            Call::Attach { client, exclusive, request: request.clone() },
-        );
-        self.queue.put(ATTACH_AGAIN, Event::AttachAgain { client, request });
-    }
-
-    /// Handles an attach that another client took over before it became ready.
-    pub(crate) fn not_attached(&mut self, client: u32, request: &str) {
-        let now = self.queue.now();
-        let own = &mut self.clients[client as usize];
-        if let Some((_, process, _)) = own.attaching.take_if(|(asked, ..)| asked == request) {
-            self.history.attach(now, process, Kind::Info, None, None);
-        }
-    }
-
-    /// Starts a session for an attachment that has become ready.
-    pub(crate) fn attached(
-        &mut self,
-        client: u32,
-        request: &str,
-        session: SessionId,
-        token: Token,
-        records: &[Arc<SegmentRecord>],
-    ) {
-        let now = self.queue.now();
-        let own = &mut self.clients[client as usize];
-        let asked = own.attaching.take_if(|(asked, ..)| asked == request);
-        let Some((_, process, _)) = asked else { return };
-        self.history.attach(now, process, Kind::Ok, Some(session.0), Some(token.0 as i64));
-        own.session = Some(Session::new(session, token, records));
+        let process = own.attaching.take().expect("an attach ends once");
+        let Some(session) = session else {
+            // Two clients that try again at once would keep taking the volume from each other.
+            own.takes_over_at = now + self.random.within(SECOND..5 * SECOND);
+            return self.history.attach(now, process, Kind::Info, None, None);
+        };
+        let token = session.token().0 as i64;
+        self.history.attach(now, process, Kind::Ok, Some(session.id().0), Some(token));
+        own.session = Some(session);
         // Earliest time at which this client takes the volume back after being fenced.
         let lasts = self.random.within(10 * SECOND..60 * SECOND);
-        if own.exclusive {
+        if self.settings.exclusive {
             own.takes_over_at = now + lasts;
         }
-        self.close_links(client);
         self.tally.attached += 1;
     }
 
@@ -367,7 +335,7 @@ impl World {
     pub(crate) fn crash_client(&mut self, client: u32) {
         let now = self.queue.now();
         let own = &mut self.clients[client as usize];
-        let session = own.session.take().map(|session| session.id);
+        let Some(session) = own.session.as_ref().map(|session| session.id()) else { return };
         let mut open = Vec::new();
         for process in 0..own.processes.len() {
             let state = &mut own.processes[process];
@@ -380,21 +348,13 @@ impl World {
                 open.push(process);
             }
         }
-        self.close_links(client);
+        self.drop_session(client);
         for process in open {
             self.queue.put(SECOND, Event::Wake { client, process });
         }
         // An operator usually detaches the dead client, which raises the fencing token.
-        if let Some(session) = session.filter(|_| self.random.chance(700)) {
+        if self.random.chance(700) {
             self.call(Site::Meta, Call::Detach { session });
-        }
-    }
-
-    fn close_links(&mut self, client: u32) {
-        for server in self.servers.keys().copied().collect::<Vec<_>>() {
-            if self.net.is_up((Site::Client(client), server)) {
-                self.break_link((Site::Client(client), server), false);
-            }
         }
     }
 }

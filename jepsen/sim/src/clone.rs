@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidewater_client::{Outcome, split::Part};
+use tidewater_client::Outcome;
 use tidewater_jepsen::history::{Op, RegisterValue, UNWRITTEN, Value};
 use tidewater_proto::{
     entry::Payload,
@@ -17,24 +17,15 @@ use tidewater_proto::{
 };
 
 use crate::{
-    client::PartDone,
+    client::{PartDone, Run},
     content::SEGMENT_BYTES,
     history::Operation,
-    queue::{MS, Micros},
+    queue::MS,
     world::{Event, World},
 };
 
 /// The origin that the servers find in their segment records.
 pub(crate) const ORIGIN: Origin = Origin::Clone { volume: VolumeId(2), snapshot: 2 };
-
-/// A request that has ended, with the time by which its follow-up requests must end.
-pub(crate) struct Ended {
-    pub(crate) client: u32,
-    pub(crate) process: usize,
-    pub(crate) part: Part,
-    pub(crate) ask: Ask<Payload>,
-    pub(crate) deadline: Micros,
-}
 
 #[derive(Default)]
 pub(crate) struct Cloned {
@@ -139,8 +130,13 @@ impl World {
     }
 
     /// Acts as the client library does for a clone. Returns the request's result unless it continues.
-    pub(crate) fn follow_inheritance(&mut self, ended: Ended, done: PartDone) -> Option<PartDone> {
-        let Ended { client, process, part, ask, deadline } = ended;
+    pub(crate) fn follow_inheritance(
+        &mut self,
+        client: u32,
+        ended: Run,
+        done: PartDone,
+    ) -> Option<PartDone> {
+        let Run { process, part, ask, began } = ended;
         let key = (client, process, part.at);
         let copy_up = |world: &Self, chunk| {
             let extent = chunk_extent(chunk);
@@ -190,7 +186,7 @@ impl World {
             }
             (_, done) => return Some(done),
         };
-        let started = self.start_run_until(client, process, part, next, deadline);
+        let started = self.submit(client, Run { process, part, ask: next, began });
         (!started).then_some(PartDone::Failed(tidewater_client::Kind::Busy, Outcome::Unknown))
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! The production code under test is [`Shard`](tidewater_chunkserver::shard::Shard) with its replicas,
 //! journal, catalog, destaging and recovery; the metadata state machine, placement, failure detection and
-//! repair ([`tidewater_meta::sim`]); and the client's [retry logic](tidewater_client::retry), window and
-//! request splitter. Everything around them is simulated.
+//! repair ([`tidewater_meta::sim`]); and the client's session, with its routes, retries, connections, probes
+//! and heartbeats. Everything around them is simulated.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -14,7 +14,9 @@
 //! | `filters` | firewalls and packet loss |
 //! | `bandwidth` | links of finite bandwidth |
 //! | `server`, `meta`, `client` | drivers for the production code of each role |
-//! | `probes`, `watchdog` | models of the servers' probes, and of the clients' probes and heartbeats |
+//! | `machines` | the runtime of the clients' sessions |
+//! | `client_links`, `client_calls` | the sessions' connections to servers, and their calls to meta |
+//! | `probes` | a model of the servers' probes |
 //! | `application` | the client workload |
 //! | `nemesis` | random faults |
 //! | `lasting` | faults that stay, and the INV-REACH checker |
@@ -48,6 +50,8 @@ mod background;
 mod bandwidth;
 mod check;
 mod client;
+mod client_calls;
+mod client_links;
 mod clock;
 mod clone;
 mod content;
@@ -58,6 +62,7 @@ mod full_disk;
 mod history;
 mod lasting;
 mod links;
+mod machines;
 mod meta;
 mod migration;
 mod mutant;
@@ -76,12 +81,11 @@ mod sick_disks;
 mod snapshot;
 mod tiering;
 mod trace;
-mod watchdog;
 mod world;
 
 use std::{
     fmt,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::SocketAddr,
     panic::{AssertUnwindSafe, catch_unwind},
     time::Duration,
 };
@@ -96,13 +100,23 @@ pub use planner::Decisions;
 pub use saturation::saturate_links;
 pub use settings::Settings;
 pub use sharing::compete;
+use tidewater_proto::ids::ServerId;
 pub use trace::Trace;
 pub use world::World;
 
 /// Id of the simulated cluster.
 const CLUSTER: &str = "simulated";
-/// Placeholder address. The simulated network routes by server id.
-const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+
+/// The address of a server, which encodes its id.
+fn address_of(server: ServerId) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, server.0 as u8], 7411))
+}
+
+/// The inverse of [`address_of`].
+fn server_at(address: SocketAddr) -> ServerId {
+    let SocketAddr::V4(address) = address else { unreachable!("servers have IPv4 addresses") };
+    ServerId(address.ip().octets()[3].into())
+}
 
 /// A violation found by the simulation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -97,9 +97,12 @@ impl World {
         &mut self,
         client: u32,
         request: &rpc::SessionHeartbeats,
+        is_repeated: bool,
     ) {
         self.check_reported(client);
+        // A repeated call carries the ages that the requests had at its first attempt.
         if self.links.enabled
+            && !is_repeated
             && self.meta.down_until < self.queue.now()
             && self.net.frame_faults.lost == 0
             && !self.net.is_cut(Site::Client(client), Site::Meta)
@@ -108,31 +111,33 @@ impl World {
         }
     }
 
-    /// Requires a finding for each overdue request of an attached client whose last heartbeat reached this leader.
+    /// Requires the findings to count each overdue request of an attached client whose last heartbeat reached this
+    /// leader. A finding names the oldest request to a server, and the number that wait for that server.
     fn check_reported(&mut self, client: u32) {
         let (now, meta) = (self.queue.now(), &self.meta);
         let Some((term, sent)) = self.links.sent.remove(&client) else { return };
-        let Some(own) = &self.clients[client as usize].session else { return };
-        if term != meta.term || meta.core.attachment(own.id).is_none() {
+        let own = &self.clients[client as usize];
+        let Some(session) = &own.session else { return };
+        if term != meta.term || meta.core.attachment(session.id()).is_none() {
             return;
         }
         let findings = meta.core.stuck_requests(now / MS);
-        let overdue: Vec<_> =
-            own.waits().filter(|&(since, ..)| now >= since + STUCK_AFTER).collect();
-        for (since, index, _) in overdue {
-            let server = sent.iter().find(|entry| entry.index == index && entry.server != 0);
-            let place =
-                server.map(|entry| format!("on {}", ServerId(entry.server))).unwrap_or_default();
-            let named = format!("{VOLUME}#{index} {place}");
-            if findings
-                .iter()
-                .any(|(subject, message)| subject == VOLUME && message.contains(&named))
-            {
-                self.links.verified += 1;
-            } else {
-                let waited = (now - since) / MS;
-                self.fail(format!("client {client} has waited {waited} ms for {named}, but health has {findings:?}"));
-            }
+        let is_named = |entry: &&rpc::StuckRequests| {
+            let place = match entry.server {
+                0 => "without a known server".to_owned(),
+                server => format!("on {}", ServerId(server)),
+            };
+            let named = format!("{VOLUME}#{} {place} ({} waiting)", entry.index, entry.requests);
+            findings.iter().any(|(subject, message)| subject == VOLUME && message.contains(&named))
+        };
+        let counted: u64 =
+            sent.iter().filter(is_named).map(|entry| u64::from(entry.requests)).sum();
+        let overdue = own.waits().filter(|&since| now >= since + STUCK_AFTER).count() as u64;
+        if counted < overdue {
+            self.fail(format!(
+                "client {client} has {overdue} overdue requests and reported {sent:?}, but health has {findings:?}"
+            ));
         }
+        self.links.verified += overdue;
     }
 }

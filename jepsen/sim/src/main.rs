@@ -12,7 +12,7 @@ use std::{
 };
 
 use clap::Parser;
-use tidewater_sim::{Mutant, Plan, Stalls, World, run_world};
+use tidewater_sim::{Mutant, Plan, Stalls, World, run_world, saturate_links};
 
 /// Simulates a Tidewater cluster under faults; one seed decides everything.
 #[derive(Debug, Parser)]
@@ -63,6 +63,12 @@ struct Args {
         "hours", "minutes", "sick_disks", "snapshots", "clone", "erasure", "full_disks", "links", "narrow_links",
     ])]
     lasting: bool,
+    /// Saturate the links of four servers and cut the power of one, instead of any other faults.
+    #[arg(long, conflicts_with_all = [
+        "hours", "minutes", "sick_disks", "snapshots", "clone", "erasure", "full_disks", "links", "narrow_links",
+        "lasting", "mutant", "trace",
+    ])]
+    saturation: bool,
     /// Write every event to this file (single seed only).
     #[arg(long, conflicts_with = "seeds")]
     trace: Option<PathBuf>,
@@ -75,6 +81,14 @@ struct Sum {
     operations: u64,
     faults: u64,
     failed: u64,
+}
+
+/// Runs one seed with saturated links, and prints its result.
+fn run_saturated(seed: u64) -> Sum {
+    let outcome = saturate_links(seed);
+    let failed = u64::from(outcome.is_err());
+    println!("seed {seed}: {}", outcome.unwrap_or_else(|failure| format!("FAILED {failure}")));
+    Sum { failed, ..Sum::default() }
 }
 
 /// Runs one seed and prints its result.
@@ -170,7 +184,11 @@ fn main() -> anyhow::Result<ExitCode> {
                 return Ok(sum);
             }
             let plan = Plan { seed, simulated, mutant: args.mutant };
-            let one = run_seed(&plan, &args, &stalls)?;
+            let one = if args.saturation {
+                run_saturated(seed)
+            } else {
+                run_seed(&plan, &args, &stalls)?
+            };
             sum = sum.and(one);
         }
     };
@@ -183,7 +201,11 @@ fn main() -> anyhow::Result<ExitCode> {
     for sum in sums {
         all = all.and(sum?);
     }
-    println!("{}", all.line(begun.elapsed()));
+    if args.saturation {
+        println!("{} failed", all.failed);
+    } else {
+        println!("{}", all.line(begun.elapsed()));
+    }
     if args.lasting {
         println!("{}", stalls.into_inner().expect("no worker panics"));
     }

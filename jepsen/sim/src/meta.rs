@@ -8,17 +8,18 @@ use std::{
     sync::Arc,
 };
 
+use tidewater_client::simulation::MetaRequest;
 use tidewater_meta::sim::{Command, Done, Registration, SimMeta, Waits};
 use tidewater_proto::{
     erasure::CodingReport,
     ids::{Epoch, ReplicaId, RunId, SegmentId, ServerId, SessionId, Token, VolumeId},
-    record::{Route, SegmentRecord, ServerAddress, SetChange},
+    record::{SegmentRecord, SetChange},
     rpc,
 };
 
 use crate::{
-    CLUSTER, NOWHERE,
-    client::Answer,
+    CLUSTER,
+    client_calls::{Awaited, Caller, attachment_ended, list_reply},
     content::{SEGMENT_BYTES, SEGMENTS},
     mutant::Mutant,
     net::Site,
@@ -41,9 +42,6 @@ pub(crate) const WAITS: Waits = Waits {
 /// The default timeouts, under which a wait for the repair delay shows as a stall.
 pub(crate) const PRODUCTION_WAITS: Waits =
     Waits { repair_delay_ms: 30_000, slow_hold_ms: 30_000, ..WAITS };
-/// A placement waits for probes and for servers for this many pauses, as in production.
-const PLACE_CHECKS: u32 = 90;
-const PLACE_PAUSE: Micros = 50 * MS;
 /// Interval between the leader's planning passes, as in production.
 const PLAN: Micros = 100 * MS;
 /// Commit latency of a command.
@@ -91,35 +89,13 @@ pub(crate) enum Call {
         replica: ReplicaId,
     },
     Snapshots(rpc::SnapshotReport),
-    ClientHeartbeat(u32, Box<rpc::SessionHeartbeats>),
     Coding(ServerId, CodingReport),
-    /// A client's segment lookup. The reply echoes `ask`.
-    Find {
-        client: u32,
-        ask: u64,
-        segment: u32,
-    },
-    List {
-        client: u32,
-        ask: u64,
-        segment: u32,
-    },
-    Ensure {
-        client: u32,
-        ask: u64,
-        segment: u32,
-        /// How often the leader has postponed the placement.
+    Client(Caller, MetaRequest),
+    /// A placement that the leader has postponed `checks` times.
+    Place {
+        caller: Caller,
+        index: u32,
         checks: u32,
-    },
-    Attachment {
-        client: u32,
-        ask: u64,
-        session: SessionId,
-    },
-    Attach {
-        client: u32,
-        exclusive: bool,
-        request: String,
     },
     Detach {
         session: SessionId,
@@ -136,17 +112,8 @@ pub(crate) enum Then {
     Nothing,
     Registered { server: ServerId, life: u64, run: RunId },
     Notify { server: ServerId, life: u64, segment: SegmentId },
-    Await(Waiter),
-    Attached { client: u32, request: String },
-}
-
-/// A request whose reply waits for a condition on the metadata state.
-#[derive(Clone, Debug)]
-pub(crate) enum Waiter {
-    /// The segment's primary is active.
-    Active { client: u32, ask: u64, segment: u32 },
-    /// All primaries have acknowledged the token.
-    Ready { client: u32, request: String, session: SessionId },
+    Placed(Caller, u32),
+    Attached(Caller),
 }
 
 pub(crate) struct Meta {
@@ -155,7 +122,7 @@ pub(crate) struct Meta {
     pub(crate) term: u64,
     pub(crate) down_until: Micros,
     last_commit: Micros,
-    waiters: Vec<Waiter>,
+    pub(crate) waiters: Vec<(Caller, Awaited)>,
     /// Segment records as seen by a lagging follower.
     lagging: BTreeMap<u32, Arc<SegmentRecord>>,
     /// Arrival time of each server's latest watch update, used to keep updates in order.
@@ -200,11 +167,6 @@ impl Meta {
 }
 
 impl World {
-    pub(crate) fn addresses(&self) -> Vec<ServerAddress> {
-        let address = |&server| ServerAddress { server, control: NOWHERE, shards: vec![NOWHERE] };
-        self.servers.keys().map(address).collect()
-    }
-
     fn ms(&self) -> u64 {
         self.queue.now() / MS
     }
@@ -221,10 +183,10 @@ impl World {
 
     /// Handles a request that has reached the metadata cluster.
     pub(crate) fn called(&mut self, call: Call) {
-        if let Call::List { client, ask, segment } = call {
-            let known = self.meta.lagging.get(&segment).cloned();
-            self.answer(client, ask, Answer::Segment(known));
-            return;
+        if let Call::Client(caller, MetaRequest::ListSegments(list)) = &call
+            && !list.linearizable
+        {
+            return self.answer(*caller, Ok(list_reply(self.meta.lagging.get(&list.first))));
         }
         if self.meta.down_until > self.queue.now() {
             return;
@@ -285,41 +247,10 @@ impl World {
                 let copies = vec![(segment, replica)];
                 self.propose(Command::report_deleted(server, copies), Then::Nothing);
             }
-            Call::Find { client, ask, segment: index } => {
-                let found = core.record(segment(index)).cloned();
-                self.answer(client, ask, Answer::Segment(found));
-            }
             Call::Snapshots(report) => self.snapshots_reported(&report),
             Call::Coding(server, report) => self.coding_reported(server, report),
-            Call::ClientHeartbeat(client, request) => self.hear_client(client, &request),
-            Call::List { .. } => {}
-            Call::Ensure { client, ask, segment: index, checks } => {
-                let waiter = Waiter::Active { client, ask, segment: index };
-                if core.record(segment(index)).is_some() {
-                    self.meta.waiters.push(waiter);
-                    self.look_for_waiters();
-                    return;
-                }
-                let is_last = checks == PLACE_CHECKS;
-                let is_ready = core.prepare_placement(VOLUME_ID, now) || is_last;
-                match core.place(segment(index), now).filter(|_| is_ready) {
-                    Some(command) => self.propose(command, Then::Await(waiter)),
-                    None if is_last => {}
-                    None => {
-                        let again =
-                            Call::Ensure { client, ask, segment: index, checks: checks + 1 };
-                        self.queue.put(PLACE_PAUSE, Event::Call(again));
-                    }
-                }
-            }
-            Call::Attachment { client, ask, session } => {
-                let token = core.attachment(session).map(|(token, _)| token);
-                self.answer(client, ask, Answer::Attachment(token));
-            }
-            Call::Attach { client, exclusive, request } => {
-                let command = Command::attach(VOLUME, exclusive, request.clone());
-                self.propose(command, Then::Attached { client, request });
-            }
+            Call::Client(caller, request) => self.serve_client(caller, request),
+            Call::Place { caller, index, checks } => self.place(caller, index, checks),
             Call::Detach { session } => {
                 self.propose(Command::detach(session, true), Then::Nothing);
             }
@@ -380,53 +311,16 @@ impl World {
                     self.send_record(server, life, record, false);
                 }
             }
-            (Then::Await(waiter), _) => self.meta.waiters.push(waiter),
-            (Then::Attached { client, request }, Ok(Done::Session(session))) => {
-                self.meta.waiters.push(Waiter::Ready { client, request, session });
+            (Then::Placed(caller, index), _) => {
+                self.meta.waiters.push((caller, Awaited::Active(index)));
             }
-            (Then::Attached { client, request }, Err(_)) => {
-                self.answer(client, 0, Answer::NotAttached { request });
+            (Then::Attached(caller), Ok(Done::Session(session))) => {
+                self.meta.waiters.push((caller, Awaited::Ready(session)));
             }
+            (Then::Attached(caller), Err(_)) => self.answer(caller, Err(attachment_ended())),
             _ => {}
         }
-        self.look_for_waiters();
-    }
-
-    /// Replies to the waiters whose condition now holds.
-    fn look_for_waiters(&mut self) {
-        for waiter in std::mem::take(&mut self.meta.waiters) {
-            match &waiter {
-                Waiter::Active { client, ask, segment: index } => {
-                    let record = self.meta.core.record(segment(*index)).cloned();
-                    match record {
-                        Some(record) if record.is_active() => {
-                            self.answer(*client, *ask, Answer::Segment(Some(record)));
-                        }
-                        _ => self.meta.waiters.push(waiter),
-                    }
-                }
-                Waiter::Ready { client, request, session } => {
-                    match self.meta.core.attachment(*session) {
-                        None => {}
-                        Some((_, false)) => self.meta.waiters.push(waiter),
-                        Some((token, true)) => {
-                            let records = self.meta.records();
-                            let (request, session) = (request.clone(), *session);
-                            let attached = Answer::Attached { request, session, token, records };
-                            self.answer(*client, 0, attached);
-                        }
-                    }
-                }
-            }
-        }
-    }
-
-    fn answer(&mut self, client: u32, ask: u64, answer: Answer) {
-        if self.net.is_cut(Site::Meta, Site::Client(client)) {
-            return;
-        }
-        let way = self.net.delay(Site::Meta, &mut self.random);
-        self.queue.put(way, Event::Answer { client, ask, answer });
+        self.answer_waiters();
     }
 
     /// Publishes changed records to followers, clients and servers.
@@ -441,9 +335,9 @@ impl World {
             self.queue.put(lag, Event::Follow(Arc::clone(&record)));
             for client in 0..self.clients.len() as u32 {
                 if self.random.chance(500) && !self.net.is_cut(Site::Meta, Site::Client(client)) {
-                    let route = Route::from(record.as_ref());
+                    let record = Arc::clone(&record);
                     let way = self.random.within(MS..200 * MS);
-                    self.queue.put(way, Event::Route { client, route });
+                    self.queue.put(way, Event::Route { client, record });
                 }
             }
         }

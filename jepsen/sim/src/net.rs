@@ -145,6 +145,11 @@ impl Net {
         self.is_cut(from, to) || self.small_only.contains_key(&(from, to))
     }
 
+    /// Whether a frame of `bytes` can pass from `from` to `to`.
+    pub(crate) fn passes(&self, (from, to): (Site, Site), bytes: usize) -> bool {
+        if bytes > SMALL_BYTES_MAX { !self.is_faulty(from, to) } else { !self.is_cut(from, to) }
+    }
+
     /// The connections that a large frame has stalled.
     pub(crate) fn stalled(&self) -> Vec<LinkKey> {
         let keys = self.links.keys().copied();
@@ -199,7 +204,7 @@ fn ends((site, server): LinkKey, forward: bool) -> (Site, Site) {
     if forward { (site, server) } else { (server, site) }
 }
 
-fn size(frame: &Frame) -> usize {
+pub(crate) fn size(frame: &Frame) -> usize {
     let mut head = bytes::BytesMut::new();
     let payload = tidewater_proto::frame::encode(frame, &mut head);
     head.len() + payload.map_or(0, |payload| payload.len())
@@ -612,20 +617,13 @@ impl World {
         self.net.links.insert(key, link);
     }
 
-    /// Connects a client to a server. The error is the time until the attempt fails.
-    pub(crate) fn client_connect(
-        &mut self,
-        client: u32,
-        to: ServerId,
-        hello: &rpc::HelloClient,
-    ) -> Result<(), Micros> {
+    /// Connects a client to a running server.
+    pub(crate) fn open_client(&mut self, client: u32, to: ServerId, hello: &rpc::HelloClient) {
         let key = (Site::Client(client), to);
-        self.reach(key.0, to).map_err(|(after, _)| after)?;
         let shard = self.servers.get_mut(&to).and_then(|s| s.shard()).expect("reached");
         let replies = SimOutlet::default();
         let client = shard.client_connected(hello, Rc::new(replies.clone()));
         self.open_link(key, Ends::Client { client, replies });
-        Ok(())
     }
 
     /// Ends frame faults and breaks every connection that lost a frame.

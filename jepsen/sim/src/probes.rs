@@ -8,7 +8,7 @@ use tidewater_proto::{
 };
 
 use crate::{
-    NOWHERE,
+    address_of,
     mutant::Mutant,
     net::Site,
     queue::{MS, Micros},
@@ -37,34 +37,34 @@ pub(crate) struct Prober {
 
 impl World {
     /// Draws the duration and the result of a probe that starts now: a new connection, and a large frame each way.
-    pub(crate) fn probe(
-        &mut self,
-        from: Site,
-        to: ServerId,
-        timeout: Micros,
-    ) -> (Micros, PathFault) {
-        let there = Site::Server(to);
-        let ways = [(from, there), (there, from)];
-        let mut took = 0;
-        for (sender, _) in ways {
-            took += self.net.delay(sender, &mut self.random);
-        }
+    fn probe(&mut self, from: Site, to: ServerId) -> (Micros, PathFault) {
+        let connecting = self.net.delay(from, &mut self.random)
+            + self.net.delay(Site::Server(to), &mut self.random);
         match self.dial(from, to) {
-            Err(PathFault::Refused) if took < timeout => return (took, PathFault::Refused),
-            Ok(()) if took < timeout => {}
-            Ok(()) | Err(_) => return (timeout, PathFault::NoConnection),
+            Err(PathFault::Refused) if connecting < TIMEOUT => {
+                return (connecting, PathFault::Refused);
+            }
+            Ok(()) if connecting < TIMEOUT => {}
+            Ok(()) | Err(_) => return (TIMEOUT, PathFault::NoConnection),
         }
+        match self.exchange(from, to, PADDED_BYTES) {
+            Some(took) if connecting + took < TIMEOUT => (connecting + took, PathFault::None),
+            Some(_) | None => (TIMEOUT, PathFault::NoReply),
+        }
+    }
+
+    /// Draws the duration of a `Hello` and its reply, of `bytes` each. Returns `None` if either is lost.
+    pub(crate) fn exchange(&mut self, from: Site, to: ServerId, bytes: usize) -> Option<Micros> {
         // The kernel accepts the connection for a paused process, which answers when it resumes.
-        let now = self.queue.now();
-        took = took.max(self.paused_until(to).map_or(0, |until| until - now));
-        for way in ways {
-            if self.net.is_faulty(way.0, way.1) || self.random.chance(self.net.frame_faults.lost) {
-                return (timeout, PathFault::NoReply);
+        let mut took = self.paused_until(to).map_or(0, |until| until - self.queue.now());
+        for way in [(from, Site::Server(to)), (Site::Server(to), from)] {
+            if !self.net.passes(way, bytes) || self.random.chance(self.net.frame_faults.lost) {
+                return None;
             }
             took += self.net.delay(way.0, &mut self.random);
-            took += self.net.filters.retransmissions(way, || PADDED_BYTES, &mut self.random);
+            took += self.net.filters.retransmissions(way, || bytes, &mut self.random);
         }
-        if took < timeout { (took, PathFault::None) } else { (timeout, PathFault::NoReply) }
+        Some(took)
     }
 
     /// Gives the leader the path report of a heartbeat, and sends the orders of its reply.
@@ -94,7 +94,7 @@ impl World {
             Step::Ordered(targets) => {
                 for target in targets {
                     if self.prober(server).running.insert(target) {
-                        let (took, fault) = self.probe(Site::Server(server), target, TIMEOUT);
+                        let (took, fault) = self.probe(Site::Server(server), target);
                         let step = Step::Finished(target, fault);
                         self.queue.put(took, Event::Probes { server, life, step });
                     }
@@ -106,7 +106,7 @@ impl World {
                 prober.results.push(rpc::ProbeResult {
                     server: target.0,
                     fault: fault.into(),
-                    port: NOWHERE.port().into(),
+                    port: address_of(target).port().into(),
                 });
             }
         }

@@ -82,10 +82,21 @@ impl<E> Queue<E> {
         self.put_at(self.now() + after, event);
     }
 
+    /// When the next event is due.
+    pub(crate) fn next_at(&self) -> Micros {
+        self.slots.peek().map_or(Micros::MAX, |slot| slot.at)
+    }
+
+    /// Advances time to `at`, unless that has passed.
+    pub(crate) fn advance(&mut self, at: Micros) {
+        assert!(at <= self.next_at(), "time must not pass an event");
+        self.time.set(at.max(self.now()));
+    }
+
     /// Takes the next event due by `until` and advances time to it. If there is none, advances to `until`.
     pub(crate) fn take(&mut self, until: Micros) -> Option<E> {
         if self.slots.peek().is_none_or(|slot| slot.at > until) {
-            self.time.set(until.max(self.now()));
+            self.advance(until);
             return None;
         }
         let Slot { at, event, .. } = self.slots.pop()?;

@@ -10,7 +10,7 @@ use tidewater_proto::{
     record::SegmentRecord,
 };
 
-use crate::{meta::segment, world::World};
+use crate::world::World;
 
 #[derive(Default)]
 pub(crate) struct Recoveries {
@@ -39,8 +39,7 @@ impl World {
     /// INV-FLOOR: a server acknowledges no write while its latest record shows a recovery.
     pub(crate) fn check_reply(&mut self, server: ServerId, client: u32, frame: &Frame) {
         let Frame::Reply { id, reply: Reply::Done(at) } = frame else { return };
-        let session = self.clients[client as usize].session.as_ref();
-        let Some(segment) = session.and_then(|session| session.segment_of(*id)).map(segment) else {
+        let Some(segment) = self.clients[client as usize].links.segment_of(server, *id) else {
             return;
         };
         let acknowledged = self.recoveries.acknowledged.entry(segment).or_default();

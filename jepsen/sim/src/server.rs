@@ -27,7 +27,7 @@ use tidewater_proto::{
 use tokio::sync::{Notify, mpsc};
 
 use crate::{
-    CLUSTER, NOWHERE,
+    CLUSTER, address_of,
     clock::DriftingClock,
     content::SEGMENT_BYTES,
     disk::{CAPACITY_BYTES, Disks},
@@ -136,7 +136,7 @@ impl Server {
             server: known.then_some(self.id),
             store: format!("store-{}", self.id.0),
             run: self.run,
-            address: NOWHERE,
+            address: address_of(self.id),
             capacity_bytes: CAPACITY_BYTES,
         }
     }
@@ -259,7 +259,7 @@ impl World {
 
     /// Starts a server process, recovering from its disks.
     pub(crate) fn start(&mut self, id: ServerId) {
-        let addresses = self.addresses();
+        let addresses = self.meta.core.addresses();
         let reuse = self.mutant == Some(Mutant::ReusedRun);
         let run = RunId(self.random.bits() >> 1);
         let server = self.servers.get_mut(&id).expect("known");

@@ -7,24 +7,21 @@ use tidewater_jepsen::{
     history::{RegisterValue, Stage},
 };
 use tidewater_meta::sim::Command;
-use tidewater_proto::{
-    frame::Frame,
-    ids::{ServerId, SessionId},
-    record::{Route, SegmentRecord},
-    rpc,
-};
+use tidewater_proto::{frame::Frame, ids::ServerId, record::SegmentRecord, rpc};
 
 use crate::{
     Failure, Tally,
     application::Process,
     check::Served,
-    client::{Answer, Client, IO_TIMEOUT},
+    client::{Client, IO_TIMEOUT},
+    client_links,
     clock::DriftingClock,
     clone::Cloned,
     erasure::{self, Erasure},
     history::History,
     lasting::Lasting,
     links::{self, Links},
+    machines::{Answer, Connection, Machines},
     meta::{Call, Meta, PRODUCTION_WAITS, Then, WAITS},
     migration::{Coverage, Migrations, Step},
     mutant::Mutant,
@@ -39,7 +36,6 @@ use crate::{
     settings::Settings,
     snapshot::{self, Snapshots},
     trace::{self, Trace},
-    watchdog,
 };
 
 /// Length of a round's fault phase. Healing and checking follow.
@@ -73,15 +69,10 @@ pub(crate) enum Event {
     Plan,
     Telemetry,
     Elected(u64),
-    Answer { client: u32, ask: u64, answer: Answer },
-    Route { client: u32, route: Route },
+    Answer { ask: u64, answer: Box<Answer> },
+    Route { client: u32, record: Arc<SegmentRecord> },
     Wake { client: u32, process: usize },
-    AttachAgain { client: u32, request: String },
-    Paused { client: u32, run: u64 },
-    ClientConnect { client: u32, session: SessionId, server: ServerId },
-    ClientUnconnected { client: u32, server: ServerId },
-    TryTimedOut { client: u32, id: u64 },
-    AskTimedOut { client: u32, ask: u64 },
+    Handshake { client: u32, connection: Connection, step: client_links::Step },
     InjectFault,
     Kill(ServerId),
     FillDisks,
@@ -90,7 +81,6 @@ pub(crate) enum Event {
     Erasure(erasure::Step),
     Links(links::Step),
     Probes { server: ServerId, life: u64, step: probes::Step },
-    Watchdog { client: u32, step: watchdog::Step },
     Canary(u32),
     Ends(Ending),
     CheckLogs,
@@ -122,6 +112,7 @@ pub struct World {
     pub(crate) recoveries: Recoveries,
     pub(crate) erasure: Erasure,
     pub(crate) clients: Vec<Client>,
+    pub(crate) machines: Machines,
     pub(crate) history: History,
     pub(crate) trace: Trace,
     pub(crate) tally: Tally,
@@ -203,7 +194,7 @@ impl World {
         let mut clients = Vec::new();
         for &processes in &settings.processes {
             let processes = (0..processes).map(|_| Process::new(history.process())).collect();
-            clients.push(Client::new(settings.exclusive, processes));
+            clients.push(Client::new(processes));
         }
         let mut world = Self {
             settings,
@@ -222,6 +213,7 @@ impl World {
             recoveries: Recoveries::default(),
             erasure: Erasure::default(),
             clients,
+            machines: Machines::new(),
             history,
             trace: Trace::new(traces),
             tally: Tally::default(),
@@ -256,10 +248,6 @@ impl World {
         }
         if let Some(second) = self.clients.get_mut(1).filter(|_| self.settings.exclusive) {
             second.takes_over_at = 20 * SECOND;
-        }
-        for client in 0..self.clients.len() as u32 {
-            let after = self.random.within(0..100 * MS);
-            self.queue.put(after, Event::Watchdog { client, step: watchdog::Step::Check });
         }
         self.queue.put(MS, Event::Plan);
         self.queue.put(SECOND, Event::CheckLogs);
@@ -304,15 +292,22 @@ impl World {
     }
 
     pub(crate) fn run_until(&mut self, until: Micros) -> Result<(), Failure> {
-        while let Some(event) = self.queue.take(until) {
-            self.tally.events += 1;
-            if self.trace.keeps() {
-                self.trace_event(&event);
+        loop {
+            // The sessions run first, because their timers and their reactions can precede the next event.
+            if let Some((client, output)) = self.machines.next(self.queue.next_at().min(until)) {
+                self.queue.advance(self.machines.now());
+                self.take_output(client, output);
+            } else if let Some(event) = self.queue.take(until) {
+                self.tally.events += 1;
+                if self.trace.keeps() {
+                    self.trace_event(&event);
+                }
+                self.handle(event);
+            } else {
+                return Ok(());
             }
-            self.handle(event);
             self.failed()?;
         }
-        Ok(())
     }
 
     fn trace_event(&mut self, event: &Event) {
@@ -324,7 +319,6 @@ impl World {
                 self.trace.line(now, || format!("{site:?} {arrow} {server}: {what}"));
             }
             Event::Tick(..) | Event::Plan | Event::CheckLogs => {}
-            Event::Watchdog { step: watchdog::Step::Check, .. } => {}
             other => self.trace.line(now, || format!("{other:?}")),
         }
     }
@@ -358,19 +352,12 @@ impl World {
             Event::Plan => self.plan(),
             Event::Telemetry => self.report_load(),
             Event::Elected(term) => self.elected(term),
-            Event::Answer { client, ask, answer } => self.answered(client, ask, answer),
-            Event::Route { client, route } => self.routed(client, route),
+            Event::Answer { ask, answer } => self.machines.answer(ask, *answer),
+            Event::Route { client, record } => self.machines.announce(client, &record),
             Event::Wake { client, process } => self.wake(client, process),
-            Event::AttachAgain { client, request } => self.ask_to_attach(client, &request),
-            Event::Paused { client, run } => {
-                self.happened(client, run, tidewater_client::retry::Event::Paused);
+            Event::Handshake { client, connection, step } => {
+                self.handshake_step(client, connection, step);
             }
-            Event::ClientConnect { client, session, server } => {
-                self.client_connects(client, session, server);
-            }
-            Event::ClientUnconnected { client, server } => self.client_unconnected(client, server),
-            Event::TryTimedOut { client, id } => self.try_timed_out(client, id),
-            Event::AskTimedOut { client, ask } => self.ask_timed_out(client, ask),
             Event::Migration(step) => self.migration_step(step),
             Event::Snapshot(step) => self.snapshot_step(step),
             Event::Erasure(step) => self.erasure_step(step),
@@ -378,7 +365,6 @@ impl World {
             Event::InjectFault => self.inject_fault(),
             Event::Links(step) => self.links_step(step),
             Event::Probes { server, life, step } => self.probes_step(server, life, step),
-            Event::Watchdog { client, step } => self.watchdog_step(client, step),
             Event::Canary(segment) => self.canary_writes(segment),
             Event::Kill(id) => self.kill(id),
             Event::Ends(ending) => self.ends(ending),
@@ -471,7 +457,7 @@ impl World {
         self.judge()?;
         self.tally.rounds += 1;
         let session = |client: &Client| {
-            client.session.as_ref().map(|session| (session.id.0, session.token.0 as i64))
+            client.session.as_ref().map(|session| (session.id().0, session.token().0 as i64))
         };
         let sessions: Vec<_> = self.clients.iter().filter_map(session).collect();
         self.history.begin(self.queue.now(), &last, &sessions);
@@ -495,7 +481,7 @@ impl World {
         // Use the newest attachment: older ones may be fenced without knowing it yet.
         let newest = |client: &&usize| {
             let session = self.clients[**client].session.as_ref();
-            session.map(|session| (session.token, session.id))
+            session.map(|session| (session.token(), session.id()))
         };
         let clients: Vec<usize> = (0..self.clients.len()).collect();
         let client = *clients.iter().max_by_key(newest).expect("there are clients");

@@ -27,7 +27,7 @@ use tidewater_proto::{
 use tokio::sync::mpsc;
 
 use crate::{
-    CLUSTER, NOWHERE,
+    CLUSTER, address_of,
     bandwidth::{PACKET_BYTES, Receipt},
     clock::DriftingClock,
     queue::{MS, Micros, TrueTime},
@@ -125,7 +125,7 @@ impl Cluster {
     fn add_server(&mut self, id: ServerId, rate: usize, disks: u64, disk_bytes: u64) {
         let (store, capacity_bytes) = (format!("store-{}", id.0), disks * disk_bytes);
         let registration =
-            Registration { server: None, store, run: RUN, address: NOWHERE, capacity_bytes };
+            Registration { server: None, store, run: RUN, address: address_of(id), capacity_bytes };
         self.meta.apply(0, &Command::register(&registration)).expect("a new server registers");
         self.meta.registered(id, RUN, 0);
         let (to_server, reports) = mpsc::channel(REPORTS_MAX);

@@ -17,6 +17,7 @@ use self::{
 use crate::{
     Failure,
     bandwidth::FAST_ETHERNET,
+    machines::Machines,
     queue::{MS, Micros, SECOND},
     random::Random,
 };
@@ -27,6 +28,8 @@ const WARM_UP: Micros = 3 * SECOND;
 const MEASURED: Micros = 8 * SECOND;
 /// The light volume's longest wait at 100 Mbit/s. A request waits for the frames that are being sent, so the limit grows on a slower link.
 const LIGHT_WAIT_MAX: Micros = SECOND;
+/// The longest stall of any volume at 100 Mbit/s, also during the failover and the rebuild.
+const STALL_MAX: Micros = 10 * SECOND;
 /// The share of the busiest link that must carry acknowledged writes.
 const UTILISATION_MIN: f64 = 0.8;
 /// Time for a server without power to leave all its sets.
@@ -36,6 +39,7 @@ const REBUILD_MAX: Micros = 120 * SECOND;
 struct Scene {
     random: Random,
     cluster: Cluster,
+    machines: Machines,
     /// The first tenant has the light volume.
     tenants: Vec<Tenant>,
     /// The longest time for which a volume has completed no request.
@@ -55,14 +59,24 @@ impl Scene {
             _ => [2, 1, 2, 2].map(|factor| factor * FAST_ETHERNET),
         };
         let cluster = Cluster::new(&rates, &mut random);
-        Self { cluster, random, tenants: Vec::new(), longest_stall: 0, has_equal_shares: true }
+        Self {
+            cluster,
+            machines: Machines::new(),
+            random,
+            tenants: Vec::new(),
+            longest_stall: 0,
+            has_equal_shares: true,
+        }
     }
 
     fn step(&mut self) -> Result<(), String> {
         self.cluster.step()?;
         for tenant in &mut self.tenants {
-            tenant.step(&mut self.cluster);
+            tenant.step(&self.cluster, &mut self.machines);
             self.longest_stall = self.longest_stall.max(tenant.stalled(self.cluster.now()));
+        }
+        while let Some((tenant, output)) = self.machines.next(self.cluster.now()) {
+            self.tenants[tenant as usize].take_output(output, &mut self.cluster, &self.machines)?;
         }
         let peers = self.cluster.connections();
         let (count, mut idle) = (peers + self.tenants.len(), 0);
@@ -154,11 +168,12 @@ impl Scene {
             handover.map_or(Ok(()), |command| self.cluster.commit(&command))?;
         }
         self.run_until("active", 5 * SECOND, |cluster| cluster.meta.is_settled())?;
-        for segment in segments {
+        for (number, segment) in (0..).zip(segments) {
             let bytes = self.random.pick(&[CHUNK_BYTES, CHUNK_BYTES, 64 << 10]).expect("three");
             let heavy = (bytes, (self.random.within(8..33) * CHUNK_BYTES / bytes) as usize, 0);
             let load = if self.tenants.is_empty() { LIGHT } else { heavy };
-            self.tenants.push(Tenant::new(segment, load, &mut self.random));
+            let tenant = Tenant::new(number, segment, load, &mut self.machines, &mut self.random);
+            self.tenants.push(tenant);
         }
         Ok(())
     }
@@ -188,6 +203,9 @@ impl Scene {
         self.run_until("rebuilt", REBUILD_MAX, |cluster| {
             cluster.records.values().all(|record| record.members.len() == 3)
         })?;
+        if self.longest_stall >= STALL_MAX * FAST_ETHERNET / rate {
+            return Err(format!("INV-LOAD: a volume stalled for {} ms", self.longest_stall / MS));
+        }
         let [waited, stall, removal, rebuild] =
             [waited, self.longest_stall, removed_at - failed_at, self.cluster.now() - removed_at]
                 .map(Duration::from_micros);
@@ -202,7 +220,7 @@ impl Scene {
 ///
 /// # Errors
 ///
-/// [`Failure`] if a sound replica leaves its set, a volume is treated unfairly, the links stay idle, or the dead server
+/// [`Failure`] if a sound replica leaves its set, a volume stalls or is treated unfairly, the links stay idle, or the dead server
 /// is found late.
 pub fn saturate_links(seed: u64) -> Result<String, Failure> {
     let mut scene = Scene::new(seed);
