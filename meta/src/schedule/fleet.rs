@@ -29,6 +29,10 @@ use crate::{
     },
 };
 
+/// How long a heartbeat shows which peers its server hears. It is shorter than a primary's wait when all its members are
+/// silent, so that members that have died together cannot depose the survivor, however long `server-dead-after` is.
+const HEARING_TTL: Millis = 1_000;
+
 /// Every registered server, and whether it is alive.
 pub(crate) fn liveness(
     state: &State,
@@ -236,7 +240,8 @@ pub(crate) fn judge(
     }
     let hears = |server| {
         let alive = state.servers.contains(&server) && !are_dead(server);
-        detector.beat(server).filter(|_| alive).map(|beat| &beat.hears)
+        let (_, silent_for) = detector.last_heard(server, now);
+        detector.beat(server).filter(|_| alive && silent_for < HEARING_TTL).map(|beat| &beat.hears)
     };
     partition::judge(record, silent, hears, are_dead)
 }
@@ -340,6 +345,19 @@ mod tests {
         assert!(place(&detector, 5_515, false).is_err(), "two servers are suspect");
         detector.heard(ServerId(1), 5_515, Heartbeat::default());
         assert_eq!(place(&detector, 5_515, false), Ok(vec![1, 3]));
+    }
+
+    #[test]
+    fn the_last_heartbeats_of_killed_members_do_not_depose_their_primary() {
+        let world = World::new(3);
+        let mut detector = Detector::new(10_000, 0);
+        for id in 1..=3 {
+            detector.heard(ServerId(id), 20_000, Heartbeat::default());
+        }
+        let replica = ReplicaId(2);
+        let change = |now| judge(&world.state, &detector, now, &record(&[1, 2, 3]), replica);
+        assert_eq!(change(20_200), Some(SetChange::Replace { to: ReplicaId(3) }));
+        assert_eq!(change(21_500), Some(SetChange::Remove { replica }));
     }
 
     #[test]
