@@ -21,10 +21,10 @@ const FIRST_PORT: u16 = 20_000;
 const BLOCK_PORTS: u16 = 160;
 const BLOCKS: u16 = 75;
 
-/// A block of ports, owned until it is dropped.
+/// Blocks of ports, owned until they are dropped.
 #[derive(Debug)]
 pub struct Ports {
-    _owned: UnixListener,
+    blocks: Vec<UnixListener>,
     next: u16,
     end: u16,
 }
@@ -43,7 +43,7 @@ impl Ports {
             match address.and_then(|address| UnixListener::bind_addr(&address)) {
                 Ok(owned) => {
                     let next = FIRST_PORT + block * BLOCK_PORTS;
-                    return Ok(Self { _owned: owned, next, end: next + BLOCK_PORTS });
+                    return Ok(Self { blocks: vec![owned], next, end: next + BLOCK_PORTS });
                 }
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
                 Err(error) => return Err(ClusterError::file(Path::new(&name))(error)),
@@ -52,20 +52,23 @@ impl Ports {
         Err(ClusterError::NoPorts)
     }
 
-    /// The next port of the block on which nothing listens.
+    /// The next port on which nothing listens. Reserves another block if necessary.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::NoPorts`] if the block is exhausted.
+    /// [`ClusterError::NoPorts`] if all blocks are reserved.
     pub fn take(&mut self) -> Result<u16, ClusterError> {
-        while self.next < self.end {
+        loop {
+            if self.next == self.end {
+                let full = std::mem::replace(self, Self::claim()?);
+                self.blocks.extend(full.blocks);
+            }
             let port = self.next;
             self.next += 1;
             if TcpListener::bind(("127.0.0.1", port)).is_ok() {
                 return Ok(port);
             }
         }
-        Err(ClusterError::NoPorts)
     }
 }
 
@@ -77,7 +80,7 @@ mod tests {
     fn two_owners_never_get_the_same_port() {
         let mut a = Ports::claim().expect("a block");
         let mut b = Ports::claim().expect("another block");
-        let ports_a: Vec<_> = (0..5).map(|_| a.take().expect("a port")).collect();
+        let ports_a: Vec<_> = (0..=BLOCK_PORTS).map(|_| a.take().expect("a port")).collect();
         let ports_b: Vec<_> = (0..5).map(|_| b.take().expect("a port")).collect();
         assert!(ports_a.iter().all(|p| !ports_b.contains(p)), "{ports_a:?} {ports_b:?}");
     }
