@@ -55,6 +55,8 @@ const WAIT_PROBE_INTERVAL: Millis = 1_000;
 const VERDICT_TIMEOUT: Millis = 3_000;
 /// A server with a longer gap between heartbeats may have been too stalled to run or to answer a probe.
 const STALL: Millis = 800;
+/// Packet loss can make a server appear dead for a moment, which discards its probes. New ones show the loss within this time.
+const LOSS_REMEMBERED_FOR: Millis = 15_000;
 /// Entries of each kind that are read from one report.
 const ENTRIES_MAX: usize = 256;
 
@@ -114,6 +116,8 @@ pub(crate) struct Paths {
     /// By the server that dials and the server that it dials.
     probes: BTreeMap<(ServerId, ServerId), Path>,
     waits: BTreeMap<Pair, Wait>,
+    /// Until when `health` names the servers that were losing packets when their paths were forgotten.
+    lossy_until: BTreeMap<ServerId, Millis>,
     reviewed_at: Option<Millis>,
     picture: Arc<Picture>,
 }
@@ -139,7 +143,10 @@ impl Paths {
     }
 
     pub(super) fn forget(&mut self, server: ServerId) {
-        if self.nodes.remove(&server).is_some() {
+        if let Some(node) = self.nodes.remove(&server) {
+            if self.picture.loses_packets(server) {
+                self.lossy_until.insert(server, node.heard_at + LOSS_REMEMBERED_FOR);
+            }
             self.probes.retain(|&(from, to), _| from != server && to != server);
             self.waits.retain(|&(a, b), _| a != server && b != server);
         }
@@ -242,6 +249,12 @@ impl Paths {
         self.has_probers && self.nodes.get(&server).is_some_and(|node| node.is_new)
     }
 
+    /// The servers that were losing packets before a short silence, and whose new probes have yet to show a lasting fault.
+    fn recently_lossy(&self) -> impl Iterator<Item = ServerId> {
+        let servers = self.lossy_until.keys().copied();
+        servers.filter(|&server| !self.picture.faults_of(server).any(|fault| fault.is_lasting))
+    }
+
     /// Schedules probes and updates the picture. `live` holds the servers that are not dead.
     pub(crate) fn review(&mut self, state: &State, live: &BTreeSet<ServerId>, now: Millis) {
         if self.reviewed_at.is_some_and(|at| now < at + REVIEW_INTERVAL) {
@@ -256,6 +269,7 @@ impl Paths {
             return;
         }
         self.waits.retain(|_, wait| now < wait.reported_at + WAIT_TTL);
+        self.lossy_until.retain(|_, until| now < *until);
         self.probes.retain(|_, path| !path.is_obsolete(now));
 
         // Surveys start before the picture is drawn, so that it never shows a first failure as examined.

@@ -95,6 +95,20 @@ fn a_lossy_server_is_blamed_although_most_probes_reach_it() {
 }
 
 #[test]
+fn a_lossy_server_stays_named_when_it_returns_from_a_short_silence() {
+    let mut random = StdRng::seed_from_u64(1);
+    let mut servers = Servers::new();
+    servers.run(200, &rpc::PathReport::default(), || random.random_bool(0.4));
+    assert_eq!(servers.paths.recently_lossy().count(), 0);
+    servers.paths.heard(FAULTY, true, servers.now);
+    servers.run(5, &rpc::PathReport::default(), || false);
+    assert!(servers.paths.picture().is_clear());
+    assert!(servers.paths.recently_lossy().eq([FAULTY]));
+    servers.run(75, &rpc::PathReport::default(), || false);
+    assert_eq!(servers.paths.recently_lossy().count(), 0);
+}
+
+#[test]
 fn a_waiting_primary_gets_a_verdict_only_from_probes_that_follow_its_report() {
     let mut servers = Servers::new();
     let (primary, member) = (ServerId(2), ServerId(3));
