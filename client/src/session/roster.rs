@@ -27,7 +27,7 @@ use crate::throttle::Meter;
 pub(super) const PERIOD: Duration = Duration::from_secs(2);
 /// The least time between a heartbeat and an early one.
 const EARLY_GAP: Duration = Duration::from_millis(200);
-/// The interval between heartbeats while a request waits.
+/// The shorter heartbeat interval while an I/O request is overdue, so that probe orders reach the session promptly.
 const WAITING_GAP: Duration = Duration::from_millis(500);
 
 /// Why a heartbeat is due.
@@ -37,7 +37,7 @@ pub(super) enum Occasion {
     Early,
 }
 
-/// Times the heartbeats of a [`Roster`].
+/// Decides when a [`Roster`] sends its next heartbeat.
 pub(super) struct Schedule<'a> {
     signals: &'a Signals,
     periods: Interval,

@@ -205,7 +205,7 @@ impl<D: Dial> Router<D> {
         loop {
             let event = match &action {
                 Action::Send { server, epoch } => {
-                    // A new epoch alone is no reason to resend: the server takes or redirects the queued attempt.
+                    // Ignore the epoch: the server accepts or redirects a queued request that has an older one.
                     let is_resend = target.replace(*server) == Some(*server);
                     if is_resend && sent.as_ref().is_some_and(|sent| self.links.is_queued(sent)) {
                         skipped += 1;

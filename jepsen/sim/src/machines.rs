@@ -224,7 +224,7 @@ impl Machines {
         self.now
     }
 
-    /// Runs the sessions until one has an output, or until they are idle at `until`.
+    /// Returns the next [`Output`] with its client, or `None` if no session produces one by the time `until`.
     pub(crate) fn next(&mut self, until: Micros) -> Option<(u32, Output)> {
         loop {
             if let Some(output) = self.ports.borrow_mut().outputs.pop_front() {

@@ -73,7 +73,7 @@ pub(in crate::shard) struct Peers {
     incoming: BTreeMap<(PeerShard, Lane), u64>,
     connections: u64,
     keepalive_due: Time,
-    /// Whether any link could limit writes at the last tick. If none could, a request need not look up its links.
+    /// Whether any peer link was congested at the last tick. If none was, writes skip the backpressure check.
     is_limiting: bool,
     /// When any saturated link last delivered enough data to count as progress.
     progress_at: Option<Time>,

@@ -28,7 +28,7 @@ const WARM_UP: Micros = 3 * SECOND;
 const MEASURED: Micros = 8 * SECOND;
 /// The light volume's longest wait at 100 Mbit/s. A request waits for the frames that are being sent, so the limit grows on a slower link.
 const LIGHT_WAIT_MAX: Micros = SECOND;
-/// The longest stall of any volume at 100 Mbit/s, also during the failover and the rebuild.
+/// How long a volume may complete no write at 100 Mbit/s. The limit grows in proportion on a slower link.
 const STALL_MAX: Micros = 10 * SECOND;
 /// The share of the busiest link that must carry acknowledged writes.
 const UTILISATION_MIN: f64 = 0.8;

@@ -110,7 +110,7 @@ impl Tenant {
         self.waited(now).min(now - self.served_at)
     }
 
-    /// Passes records and replies to the session, and gives it new requests.
+    /// Delivers route updates and server replies to the session, and submits writes up to the queue depth.
     pub(super) fn step(&mut self, cluster: &Cluster, machines: &mut Machines) {
         let now = cluster.now();
         let record = &cluster.records[&self.segment];

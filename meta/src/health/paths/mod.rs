@@ -55,7 +55,7 @@ const WAIT_PROBE_INTERVAL: Millis = 1_000;
 const VERDICT_TIMEOUT: Millis = 3_000;
 /// A server with a longer gap between heartbeats may have been too stalled to run or to answer a probe.
 const STALL: Millis = 800;
-/// Packet loss can make a server appear dead for a moment, which discards its probes. New ones show the loss within this time.
+/// How long `health` keeps reporting packet loss after missed heartbeats have reset the probe history of a server.
 const LOSS_REMEMBERED_FOR: Millis = 15_000;
 /// Entries of each kind that are read from one report.
 const ENTRIES_MAX: usize = 256;
