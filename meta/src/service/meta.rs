@@ -18,7 +18,7 @@ unary_service! {
     remove_meta_node(consensus; RemoveMetaNodeRequest) -> Empty in cluster;
     transfer_leader(consensus; TransferLeaderRequest) -> Empty in cluster;
     register_server(consensus, fleet; RegisterServerRequest) -> RegisterServerReply in servers;
-    heartbeat(consensus, fleet, telemetry, predictor, shares; HeartbeatRequest) -> HeartbeatReply in servers;
+    heartbeat(config, consensus, fleet, telemetry, predictor, shares; HeartbeatRequest) -> HeartbeatReply in servers;
     list_servers(consensus, fleet; Empty) -> ListServersReply in servers;
     set_server(consensus, jobs; SetServerRequest) -> Empty in servers;
     remove_server(consensus, fleet; RemoveServerRequest) -> Empty in servers;

@@ -10,6 +10,7 @@ use tidewater_proto::{
 
 use super::{lineage, local_address, shares::ShareCache, wire};
 use crate::{
+    config::MetaConfig,
     consensus::{Consensus, Failure, Reply},
     health::{detector::Heartbeat, latencies::Sample},
     leader::{
@@ -126,6 +127,7 @@ fn essentials(devices: &[Device]) -> Vec<(&str, u64, bool)> {
 }
 
 pub(super) async fn heartbeat(
+    config: &MetaConfig,
     consensus: &Consensus,
     fleet: &Fleet,
     telemetry: &Telemetry,
@@ -213,6 +215,7 @@ pub(super) async fn heartbeat(
         servers_hash,
         probe,
         probe_servers,
+        pause_limit_ms: config.repair_delay_ms,
         may_leave,
         feature_level,
         verify,
