@@ -26,16 +26,6 @@ pub(crate) fn describe(state: &State, detector: &Detector, now: Millis) -> Vec<(
     let mut found = isolated_hosts(state, picture);
     found.extend(broken_links(state, picture));
     found.extend(cut_from_meta(state, detector, now));
-    for server in detector.paths.recently_lossy() {
-        let subject = server.to_string();
-        if found.iter().all(|(named, _)| *named != subject) {
-            let message = format!(
-                "{} was losing packets, and has since missed heartbeats; check its interface, cable and switch port",
-                located(state, &[server].into())
-            );
-            found.push((subject, message));
-        }
-    }
     found
 }
 

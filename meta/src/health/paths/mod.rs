@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | every second, per shard of the target | each server dials the next one in turn |
 //! | a server is new, has restarted or was dead | both directions between it and two witnesses |
-//! | a primary waits for a member | both directions between the two |
+//! | a primary waits for a member | both directions between the two, six times |
 //! | a path fails, or the probes for a waiting primary are slow | a *survey* of each end: both directions between it and six witnesses |
 //! | a path has failed lately | that path again, and the surveys every 2 s |
 
@@ -55,7 +55,9 @@ const WAIT_PROBE_INTERVAL: Millis = 1_000;
 const VERDICT_TIMEOUT: Millis = 3_000;
 /// A server with a longer gap between heartbeats may have been too stalled to run or to answer a probe.
 const STALL: Millis = 800;
-/// How long `health` keeps reporting packet loss after missed heartbeats have reset the probe history of a server.
+/// Consecutive probes in each direction that clear the network of a primary's wait. Most single probes survive packet loss.
+const VERDICT_PROBES: u8 = 6;
+/// How long the failures of a silent server's paths are kept. A host that loses packets also misses heartbeats.
 const LOSS_REMEMBERED_FOR: Millis = 15_000;
 /// Entries of each kind that are read from one report.
 const ENTRIES_MAX: usize = 256;
@@ -63,7 +65,7 @@ const ENTRIES_MAX: usize = 256;
 /// What the probes show about a primary's server and a member's server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Both directions have worked since the primary began to wait, so the fault is not the network's.
+    /// Both directions have kept working since the primary began to wait, so the fault is not the network's.
     Works,
     /// A direction is broken, or a result is outstanding.
     Doubtful,
@@ -116,8 +118,8 @@ pub(crate) struct Paths {
     /// By the server that dials and the server that it dials.
     probes: BTreeMap<(ServerId, ServerId), Path>,
     waits: BTreeMap<Pair, Wait>,
-    /// Until when `health` names the servers that were losing packets when their paths were forgotten.
-    lossy_until: BTreeMap<ServerId, Millis>,
+    /// The paths that had failures when one of their ends fell silent, each with its expiry.
+    suspended: BTreeMap<(ServerId, ServerId), (Path, Millis)>,
     reviewed_at: Option<Millis>,
     picture: Arc<Picture>,
 }
@@ -140,14 +142,18 @@ impl Paths {
             node.responsive_from = now;
         }
         node.heard_at = now;
+        if node.is_new {
+            let are_live = |(from, to): &Pair| self.nodes.contains_key(from) && self.nodes.contains_key(to);
+            let resumed = self.suspended.extract_if(.., |key, _| are_live(key));
+            self.probes.extend(resumed.map(|(key, (path, _))| (key, path)));
+        }
     }
 
     pub(super) fn forget(&mut self, server: ServerId) {
         if let Some(node) = self.nodes.remove(&server) {
-            if self.picture.loses_packets(server) {
-                self.lossy_until.insert(server, node.heard_at + LOSS_REMEMBERED_FOR);
-            }
-            self.probes.retain(|&(from, to), _| from != server && to != server);
+            let expiry = node.heard_at + LOSS_REMEMBERED_FOR;
+            let own = self.probes.extract_if(.., |&(from, to), _| from == server || to == server);
+            self.suspended.extend(own.filter_map(|(key, path)| Some((key, (path.history()?, expiry)))));
             self.waits.retain(|&(a, b), _| a != server && b != server);
         }
     }
@@ -193,6 +199,13 @@ impl Paths {
         {
             return;
         }
+        if !self.waits.contains_key(&pair(server, other)) {
+            for (from, to) in [(server, other), (other, server)] {
+                if self.takes_orders(from) {
+                    self.probes.entry((from, to)).or_default().want_run(VERDICT_PROBES);
+                }
+            }
+        }
         let first = Wait { since: now, reported_at: now, is_surveyed: false };
         let wait = self.waits.entry(pair(server, other)).or_insert(first);
         wait.reported_at = now;
@@ -230,12 +243,28 @@ impl Paths {
         if self.has_fault(server, other) || !self.picture.works(server, other) {
             return Verdict::Doubtful;
         }
+        let Some(primary) = self.nodes.get(&server) else {
+            // The primary's own heartbeats are missing, which makes it the likelier culprit.
+            return if self.takes_orders(other) { Verdict::Doubtful } else { Verdict::Unmeasurable };
+        };
         let can_probe = |id| self.nodes.get(&id).is_some_and(|n| n.takes_orders && !n.is_stalled);
         let wait = self.waits.get(&pair(server, other));
-        match wait.filter(|_| can_probe(server) && can_probe(other)) {
-            Some(wait) if self.is_measured_since(server, other, wait.since) => Verdict::Works,
-            Some(wait) if now < wait.since + VERDICT_TIMEOUT => Verdict::Doubtful,
-            Some(_) | None => Verdict::Unmeasurable,
+        let Some(wait) = wait.filter(|_| can_probe(server) && can_probe(other)) else {
+            return Verdict::Unmeasurable;
+        };
+        let paths = [(server, other), (other, server)].map(|key| self.probes.get(&key));
+        // Further probes will either clear such a path or show that it is lossy.
+        let has_failed = paths.iter().flatten().any(|path| path.has_failed_lately());
+        // A gap in the primary's heartbeats delays the probes, and may have the same cause as the wait.
+        let deadline = wait.since.max(primary.responsive_from) + VERDICT_TIMEOUT;
+        if has_failed || now > primary.heard_at + STALL {
+            Verdict::Doubtful
+        } else if paths.iter().all(|path| path.is_some_and(Path::has_finished_run)) {
+            Verdict::Works
+        } else if now < deadline {
+            Verdict::Doubtful
+        } else {
+            Verdict::Unmeasurable
         }
     }
 
@@ -247,12 +276,6 @@ impl Paths {
     /// Whether the first probes of `server` are outstanding. Unlike the picture, this is true from its first heartbeat.
     pub(crate) fn is_unprobed(&self, server: ServerId) -> bool {
         self.has_probers && self.nodes.get(&server).is_some_and(|node| node.is_new)
-    }
-
-    /// The servers that were losing packets before a short silence, and whose new probes have yet to show a lasting fault.
-    fn recently_lossy(&self) -> impl Iterator<Item = ServerId> {
-        let servers = self.lossy_until.keys().copied();
-        servers.filter(|&server| !self.picture.faults_of(server).any(|fault| fault.is_lasting))
     }
 
     /// Schedules probes and updates the picture. `live` holds the servers that are not dead.
@@ -269,7 +292,7 @@ impl Paths {
             return;
         }
         self.waits.retain(|_, wait| now < wait.reported_at + WAIT_TTL);
-        self.lossy_until.retain(|_, until| now < *until);
+        self.suspended.retain(|_, (_, expiry)| now < *expiry);
         self.probes.retain(|_, path| !path.is_obsolete(now));
 
         // Surveys start before the picture is drawn, so that it never shows a first failure as examined.

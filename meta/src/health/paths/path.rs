@@ -48,6 +48,9 @@ struct Trouble {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Path {
     is_wanted: bool,
+    /// The consecutive successes that have been asked for, and those since then.
+    run_wanted: u8,
+    run: u8,
     ordered_at: Option<Millis>,
     pub(super) unconfirmed: Option<Unconfirmed>,
     /// When the latest probe with a result was ordered.
@@ -59,6 +62,27 @@ impl Path {
     /// Asks for one more probe.
     pub(super) fn want(&mut self) {
         self.is_wanted = true;
+    }
+
+    /// Lets each success order another probe, until `length` of them have succeeded in a row.
+    pub(super) fn want_run(&mut self, length: u8) {
+        self.run_wanted = length;
+        self.run = 0;
+    }
+
+    pub(super) fn has_finished_run(&self) -> bool {
+        self.run >= self.run_wanted
+    }
+
+    /// Whether a probe has failed since the last clean run.
+    pub(super) fn has_failed_lately(&self) -> bool {
+        self.trouble.is_some()
+    }
+
+    /// A path that has only this one's count of episodes, if there are any.
+    pub(super) fn history(&self) -> Option<Self> {
+        let trouble = Trouble { failures: 0, ..self.trouble? };
+        Some(Self { trouble: Some(trouble), ..Self::default() })
     }
 
     /// Requests a probe, unless a probe that was ordered at `time` or later is running or has a result.
@@ -89,8 +113,11 @@ impl Path {
         let Some(ordered_at) = self.ordered_at.take() else { return };
         if let Some(failure) = failure {
             self.unconfirmed = Some(Unconfirmed { failure, ordered_at, reported_at: now });
+            self.run = 0;
             return;
         }
+        self.run = self.run.saturating_add(1);
+        self.is_wanted |= !self.has_finished_run();
         self.measured_at = Some(ordered_at);
         if let Some(trouble) = &mut self.trouble {
             trouble.failures = 0;

@@ -61,12 +61,6 @@ impl Picture {
         own.map(|(_, fault)| fault)
     }
 
-    /// Whether several of the server's paths are lossy, and no other server is to blame for that.
-    pub(super) fn loses_packets(&self, server: ServerId) -> bool {
-        (self.is_isolated(server) || self.isolated.is_empty())
-            && self.faults_of(server).filter(|fault| fault.is_lossy).count() > 1
-    }
-
     /// The faults that keep two servers from working together. A primary and a member each dial the other.
     fn between(&self, a: ServerId, b: ServerId) -> impl Iterator<Item = &Fault> {
         let faults = [

@@ -95,25 +95,35 @@ fn a_lossy_server_is_blamed_although_most_probes_reach_it() {
 }
 
 #[test]
-fn a_lossy_server_stays_named_when_it_returns_from_a_short_silence() {
+fn a_lossy_server_stays_blamed_when_it_returns_from_a_short_silence() {
     let mut random = StdRng::seed_from_u64(1);
     let mut servers = Servers::new();
     servers.run(200, &rpc::PathReport::default(), || random.random_bool(0.4));
-    assert_eq!(servers.paths.recently_lossy().count(), 0);
     servers.paths.heard(FAULTY, true, servers.now);
     servers.run(5, &rpc::PathReport::default(), || false);
-    assert!(servers.paths.picture().is_clear());
-    assert!(servers.paths.recently_lossy().eq([FAULTY]));
+    assert!(servers.paths.picture().is_isolated(FAULTY));
     servers.run(75, &rpc::PathReport::default(), || false);
-    assert_eq!(servers.paths.recently_lossy().count(), 0);
+    assert!(servers.paths.picture().is_clear());
+}
+
+/// The rounds of heartbeats until a waiting primary may have its member removed.
+fn rounds_until_verdict(servers: &mut Servers, mut fails: impl FnMut() -> bool) -> Option<usize> {
+    let member = ServerId(2);
+    let waiting = rpc::PathReport { silent: vec![member.0], ..Default::default() };
+    (0..50).find(|_| {
+        servers.run(1, &waiting, &mut fails);
+        servers.paths.verdict(FAULTY, member, servers.now) != Verdict::Doubtful
+    })
 }
 
 #[test]
-fn a_waiting_primary_gets_a_verdict_only_from_probes_that_follow_its_report() {
-    let mut servers = Servers::new();
-    let (primary, member) = (ServerId(2), ServerId(3));
-    servers.paths.note_wait(primary, member, servers.now + 1);
-    assert_eq!(servers.paths.verdict(primary, member, servers.now), Verdict::Doubtful);
-    servers.run(2, &rpc::PathReport::default(), || false);
-    assert_eq!(servers.paths.verdict(primary, member, servers.now), Verdict::Works);
+fn a_waiting_primary_gets_a_verdict_only_from_a_run_of_probes_that_follow_its_report() {
+    let rounds = rounds_until_verdict(&mut Servers::new(), || false);
+    assert_eq!(rounds, Some(VERDICT_PROBES.into()));
+}
+
+#[test]
+fn a_primary_that_fails_every_third_probe_gets_no_verdict() {
+    let mut outcomes = [false, false, true].into_iter().cycle();
+    assert_eq!(rounds_until_verdict(&mut Servers::new(), || outcomes.next() == Some(true)), None);
 }
