@@ -267,6 +267,14 @@ impl SimMeta {
         }
     }
 
+    /// Adds the replicas that wait for a device to the server's latest heartbeat.
+    pub fn report_paused(&mut self, server: ServerId, paused: &[ReplicaId], now: Millis) {
+        if let Some(mut beat) = self.detector.beat(server).cloned() {
+            beat.health.paused_replicas = paused.iter().map(|replica| replica.0).collect();
+            self.detector.heard(server, now, beat);
+        }
+    }
+
     /// Adds the server's backpressure to its latest heartbeat.
     pub fn report_backpressure(
         &mut self,

@@ -278,6 +278,8 @@ pub enum Reason {
     CopyDamaged,
     /// The learner has caught up.
     CaughtUp,
+    /// The primary's device has returned to service, so the primary needs a new epoch.
+    Resumed,
 }
 
 impl Reason {
@@ -293,6 +295,7 @@ impl Reason {
             Self::CopyLost => SetChange::Lost { replica },
             Self::CopyDamaged => SetChange::Damaged { replica },
             Self::CaughtUp => SetChange::Promote { replica },
+            Self::Resumed => SetChange::Withdraw,
         }
     }
 
@@ -303,6 +306,7 @@ impl Reason {
             Self::NoSpace => "no-space",
             Self::CopyLost => "copy-lost",
             Self::CopyDamaged => "copy-damaged",
+            Self::Resumed => "device-resumed",
             Self::CaughtUp => "caught-up",
         }
     }

@@ -206,6 +206,9 @@ impl ControlLoop {
             // full channel is busy enough to produce samples anyway.
             self.broadcast(|| ShardCommand::Probe);
         }
+        if !reply.register {
+            self.stats.store.watched.set_pause_limit(Duration::from_millis(reply.pause_limit_ms));
+        }
         let level = reply.feature_level;
         if !reply.register && known.feature_level != Some(level) {
             let send = |shard: &Commands| shard.try_send(ShardCommand::FeatureLevel(level));

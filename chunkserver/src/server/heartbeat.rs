@@ -46,6 +46,13 @@ impl HeartbeatStats {
                 late_scrub: self.late_scrub(),
                 low_file_systems: self.store.in_service().filter_map(low_file_system).collect(),
                 sick_disks: self.store.watched.sick(),
+                paused_devices: self.store.watched.paused(),
+                paused_replicas: self
+                    .counters
+                    .iter()
+                    .flat_map(|shard| shard.paused.get())
+                    .map(|replica| replica.0)
+                    .collect(),
                 ..of_process()
             }),
             paths: Some(self.paths(now)),

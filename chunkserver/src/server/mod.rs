@@ -103,7 +103,7 @@ pub enum ServerError {
     /// The journal, the catalog or every device failed. The process exits so that its replicas are replaced.
     #[error("storage failed")]
     Failed,
-    /// The failed devices have passed their probation. Run the server again to return them to service.
+    /// Not returned since 0.4.0, in which devices return to service without a restart.
     #[error("a failed device works again")]
     Recovered,
 }
@@ -191,7 +191,6 @@ pub async fn run(
     let _devices = identity::lock_devices(config.store.devices.iter().map(|d| d.path.as_path()))?;
     let environment = Environment::real(&config.meta).map_err(ServerError::Register)?;
     let (cancel, mut threads) = (CancellationToken::new(), Vec::new());
-    let probation = config.store.probation;
     tokio::pin!(shutdown);
     let started = tokio::select! {
         started = start(config, &mut directory, environment, cancel.clone(), &mut threads) => {
@@ -208,14 +207,14 @@ pub async fn run(
                 store: Some(Arc::clone(&stats.store)),
                 tiering: Arc::clone(&control_loop.tiering),
             });
-            let (mut watchdog, mut stopped) = (Watchdog::new(Arc::clone(&stats.store)), Ok(()));
+            let mut watchdog = Watchdog::new(Arc::clone(&stats.store));
             let stop = async {
                 tokio::select! {
                     () = shutdown => {}
-                    () = watch_disks(&mut watchdog, probation) => stopped = Err(ServerError::Recovered),
+                    () = watch_disks(&mut watchdog) => {}
                 }
             };
-            control_loop.run(&mut reports, stop).await.and(stopped)
+            control_loop.run(&mut reports, stop).await
         }
         Ok(None) => Ok(()),
         Err(error) => Err(error),
@@ -225,10 +224,10 @@ pub async fn run(
     result
 }
 
-/// Runs the watchdog until the failed devices have passed their probation.
-async fn watch_disks(watchdog: &mut Watchdog, probation: Option<Duration>) {
+/// Runs the watchdog for ever.
+async fn watch_disks(watchdog: &mut Watchdog) {
     const TICK: Duration = Duration::from_millis(200);
-    while !probation.is_some_and(|probation| watchdog.has_recovered(probation)) {
+    loop {
         tokio::time::sleep(TICK).await;
         watchdog.tick(TICK);
     }

@@ -172,8 +172,12 @@ impl Shard {
         self.store.poll(&mut done);
         // Handle lost replicas first: the store has dropped them, so reading one would return zeroes.
         done.sort_by_key(|completion| !matches!(completion, Completion::Lost { .. }));
+        let has_lost = matches!(done.first(), Some(Completion::Lost { .. }));
         for completion in done.drain(..) {
             self.complete(completion);
+        }
+        if has_lost {
+            self.review_holds();
         }
         done.shrink_to(RETAINED_CAPACITY);
         self.buffers.completions = done;

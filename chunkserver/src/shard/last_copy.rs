@@ -1,4 +1,4 @@
-//! Decides when a replica on a failed device may be abandoned (INV-HELD).
+//! Decides when a replica whose device is out of service may be rewound or abandoned (INV-HELD).
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::time::Duration;

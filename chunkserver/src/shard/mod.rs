@@ -10,6 +10,7 @@
 //! | `local` | identity, settings, clock and handshakes |
 //! | `channels` | commands from and reports to the control loop |
 //! | `replicas` | creating, configuring and deleting replicas |
+//! | `outage` | the replicas of paused and failed devices |
 //! | `activity` | timer ticks for the replicas that are not quiescent |
 //! | `events` | the queue through which features reach the replicas |
 //! | `effects` | executing replica effects and store completions |
@@ -46,6 +47,7 @@ mod inspect;
 mod last_copy;
 mod local;
 mod net;
+mod outage;
 mod replicas;
 mod runtime;
 mod sharing;
@@ -246,6 +248,7 @@ pub struct ShardCounters {
     pub low_on_space: std::sync::atomic::AtomicU64,
     pub(crate) activations: stats::activations::ActivationReport,
     pub(crate) reachability: stats::reachability::Reachability,
+    pub(crate) paused: outage::PausedReport,
     pub(crate) logs: stats::logs::LogReports,
     pub(crate) unreadable: verify::unreadable::UnreadableReport,
     pub(crate) destage_requests: destage_requests::DestageRequests,

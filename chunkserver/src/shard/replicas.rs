@@ -16,11 +16,11 @@ use tidewater_proto::{
 
 use super::{
     Owned, Shard, ShardCommand, ShardReport, TICK, activity::Activity, capacity::unallocated,
-    last_copy, stats::telemetry::Recorder,
+    stats::telemetry::Recorder,
 };
 use crate::{
     replica::{Event, FreezePoint, Reason, Replica, Restored, Time},
-    store::{Freeze, Recovered, Salvage, ShardStore},
+    store::{Freeze, Recovered, Salvage},
 };
 
 /// Ticks between free-space checks.
@@ -56,11 +56,13 @@ pub(super) struct Replicas {
     /// Last known state of each lost replica, kept until its id is retired.
     pub(super) lost: BTreeMap<ReplicaId, CopyReport>,
     /// Segments whose local member may have lost its data.
-    missing: BTreeSet<SegmentId>,
+    pub(super) missing: BTreeSet<SegmentId>,
     /// Segments with an absent replica, about which this shard may have a log to report.
     pub(super) comparing: BTreeSet<SegmentId>,
-    /// When a device last failed.
-    failed_at: Time,
+    /// Those of the `lost` replicas that will return with their device.
+    pub(super) paused: BTreeSet<ReplicaId>,
+    /// When a device last left service.
+    pub(super) outage_at: Time,
 }
 
 impl Index<ReplicaId> for Replicas {
@@ -123,21 +125,6 @@ impl Replicas {
 
     pub(super) fn record_of(&self, id: ReplicaId) -> Option<&SegmentRecord> {
         self.records.get(&self.get(id)?.segment())
-    }
-
-    /// Lets the store abandon the replicas on a failed device that are no longer needed.
-    fn release_spares(&self, store: &mut ShardStore, now: Time) {
-        let waited = now.since(self.failed_at);
-        store.release_held(|id| {
-            // Retired replicas are not needed, and fragments survive being abandoned.
-            let Some(held) = self.lost.get(&id).filter(|_| !self.retired.contains_key(&id)) else {
-                return true;
-            };
-            match self.records.get(&held.segment) {
-                Some(record) => last_copy::is_spare(held, record, waited),
-                None => waited >= last_copy::GRACE && !self.records.is_empty(),
-            }
-        });
     }
 
     /// Describes all replicas, including lost ones, for a restored metadata cluster.
@@ -221,7 +208,7 @@ impl Shard {
         self.drain();
     }
 
-    fn record(&mut self, record: SegmentRecord) {
+    pub(super) fn record(&mut self, record: SegmentRecord) {
         let segment = record.segment;
         let known = self.replicas.records.get(&segment);
         if known.is_some_and(|known| known.revision > record.revision) {
@@ -323,24 +310,8 @@ impl Shard {
         self.delete_next();
     }
 
-    /// Marks a replica as lost after a device failure. Peers that address it receive `Lost`.
-    pub(super) fn lose(&mut self, id: ReplicaId) {
-        self.fragments.lose(id);
-        self.replicas.failed_at = self.local.now();
-        if let Some(replica) = self.replicas.get(id) {
-            let lost =
-                CopyReport { lost: true, last: replica.freeze_point().at, ..replica.report(None) };
-            self.store.carry_held(id, (lost.epoch, lost.token), replica.entries());
-            self.store.note_lost(id, (lost.epoch, lost.token), lost.last);
-            self.replicas.lost.insert(id, lost);
-        }
-        let Some(segment) = self.disown(id) else { return };
-        tracing::error!(replica = %id, %segment, "replica is out of service after a device failure");
-        self.report_lost(segment);
-    }
-
     /// Stops a replica and fails its pending requests.
-    fn disown(&mut self, id: ReplicaId) -> Option<SegmentId> {
+    pub(super) fn disown(&mut self, id: ReplicaId) -> Option<SegmentId> {
         let Owned { replica, .. } = self.replicas.owned.remove(&id)?;
         self.replicas.activity.primaries.remove(&(replica.segment(), id));
         self.transfers.forget(id);
@@ -370,11 +341,12 @@ impl Shard {
         let local = named.filter(|m| m.server == self.local.server);
         local.is_some_and(|m| !m.fresh || self.store.damaged.has_given_up(id))
             && !self.replicas.has(id)
+            && !self.replicas.paused.contains(&id)
     }
 
     /// Reports a lost primary to the metadata cluster, and any other lost member to its primary. Followers do
     /// not poll their primary, and a quiescent primary rarely polls its members.
-    fn report_lost(&mut self, segment: SegmentId) {
+    pub(super) fn report_lost(&mut self, segment: SegmentId) {
         let Some(replica) = self.lost_member(segment) else {
             self.replicas.missing.remove(&segment);
             return;
@@ -401,10 +373,7 @@ impl Shard {
             self.stats.users.sweep(self.local.now());
             self.return_space();
             self.return_memory();
-            if self.store.is_holding() {
-                self.replicas.release_spares(&mut self.store, self.local.now());
-                self.local.wake();
-            }
+            self.review_holds();
         }
         if self.ticks.is_multiple_of(TICKS_PER_LOSS_REPORT) {
             for segment in self.replicas.missing.clone() {

@@ -49,11 +49,23 @@ impl Operations {
         result
     }
 
-    /// Runs an operation that writes `bytes` to a number of separate `places`.
-    pub(crate) fn run_large<T>(&self, bytes: usize, places: usize, write: impl FnOnce() -> T) -> T {
+    pub(crate) fn is_idle(&self) -> bool {
+        self.pending.iter().all(|pending| pending.load(Relaxed) == 0)
+    }
+
+    /// Runs an operation that writes `bytes` to a number of separate `places`. Its deadline starts again whenever it calls
+    /// its argument, which it does after completions.
+    pub(crate) fn run_large<T>(
+        &self,
+        bytes: usize,
+        places: usize,
+        write: impl FnOnce(&mut dyn FnMut()) -> T,
+    ) -> T {
         let ms = (bytes / BYTES_PER_MS + places * MS_PER_SEEK) as u64;
         self.allowance_ms.fetch_add(ms, Relaxed);
-        let result = self.run(write);
+        let mut begun = self.begin();
+        let result = write(&mut || self.end(std::mem::replace(&mut begun, self.begin())));
+        self.end(begun);
         self.allowance_ms.fetch_sub(ms, Relaxed);
         result
     }
@@ -136,6 +148,22 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_long_batch_is_overdue_only_once_its_completions_stop() {
+        let operations = Operations::default();
+        let mut timer = Timer::default();
+        let mut tick =
+            || timer.overdue(&operations, Duration::from_secs(1), Duration::from_secs(3));
+        operations.run_large(16 << 20, 4_096, |completed| {
+            for _ in 0..100 {
+                assert_eq!([tick(), tick()], [None, None]);
+                completed();
+            }
+            assert!((0..4).any(|_| tick().is_some()));
+        });
+        assert!(operations.is_idle());
     }
 
     #[test]

@@ -115,8 +115,7 @@ pub struct StoreConfig {
     pub warm_secondaries: bool,
     /// Time within which each shard should scrub all its chunks.
     pub scrub_interval: std::time::Duration,
-    /// If set, the server stops with [`Recovered`](crate::ServerError::Recovered) once its failed devices have worked
-    /// for this long.
+    /// If set, a failed device returns to service once it has worked for this long, doubled for each relapse.
     pub probation: Option<Duration>,
 }
 
@@ -375,11 +374,11 @@ impl Store {
 
     /// Devices that have not failed.
     pub(crate) fn in_service(&self) -> impl Iterator<Item = &Device> {
-        self.devices.iter().filter(|device| !device.has_failed())
+        self.devices.iter().filter(|device| device.is_in_service())
     }
 
     pub(crate) fn is_in_service(&self, id: u16) -> bool {
-        self.device(id).is_some_and(|device| !device.has_failed())
+        self.device(id).is_some_and(Device::is_in_service)
     }
 
     /// The working devices' capacity, in chunks, as far as their file systems can provide it.
@@ -424,8 +423,13 @@ impl Store {
     }
 
     /// Numbers of the devices that are out of service.
-    pub(crate) fn failed_devices(&self) -> BTreeSet<u16> {
-        self.devices.iter().filter(|d| d.has_failed()).map(|d| d.id).collect()
+    pub(crate) fn out_of_service(&self) -> BTreeSet<u16> {
+        self.devices.iter().filter(|d| !d.is_in_service()).map(|d| d.id).collect()
+    }
+
+    /// Grows whenever a device leaves service or returns.
+    pub(super) fn service_changes(&self) -> u64 {
+        self.devices.iter().map(|device| device.service.changes()).sum()
     }
 
     pub(crate) fn release_mixed(&self, place: rows::Place) {

@@ -391,15 +391,6 @@ impl ExtentSlots {
     pub(crate) fn forget(&self, place: Place) {
         self.state().remove(place);
     }
-
-    /// Forgets the slots of devices that are out of service.
-    pub(crate) fn forget_devices(&self, failed: &BTreeSet<u16>) {
-        let mut state = self.state();
-        let lost = state.slots.keys().filter(|place| failed.contains(&place.device));
-        for place in lost.copied().collect::<Vec<_>>() {
-            state.remove(place);
-        }
-    }
 }
 
 #[cfg(test)]

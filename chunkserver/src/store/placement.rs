@@ -115,7 +115,7 @@ impl Store {
         let usable = tiers.flat_map(move |&tier| self.tier_candidates(replica, tier));
         let stays = current.filter(|device| device.is_usable());
         let draining = current.into_iter().chain(&self.devices);
-        stays.into_iter().chain(usable).chain(draining.filter(|device| !device.has_failed()))
+        stays.into_iter().chain(usable).chain(draining.filter(|device| device.is_in_service()))
     }
 
     /// Takes a slot on the first [candidate](Self::candidates) with room. Cancels tier moves if their slots are

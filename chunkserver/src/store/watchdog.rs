@@ -1,9 +1,9 @@
-//! Finds the disks of a store that hang or keep failing, and tests whether failed devices work again.
+//! Finds the disks of a store that hang or keep failing, pauses them, and returns those that work again to service.
 
 use std::{
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     thread::{self, JoinHandle},
     time::Duration,
@@ -14,6 +14,7 @@ use tidewater_proto::rpc::SickDisk;
 use super::{
     Device, Execution, Store, Tier,
     deadline::{Operations, Timer},
+    device::State,
 };
 
 /// The time within which some read, or some write or sync, must complete.
@@ -21,7 +22,7 @@ const READ_DEADLINE: Duration = Duration::from_millis(1_500);
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
 /// A rotating disk may have to spin up.
 const HDD_READ_DEADLINE: Duration = Duration::from_secs(5);
-/// The time for which a failed device may keep the journal from being reused.
+/// The time for which a device that is out of service may keep the journal from being reused.
 const HOLD_DEADLINE: Duration = Duration::from_secs(10);
 /// If the journal or the catalog has stalled for this long, a hung device may share the cause.
 const SHARED_STALL: Duration = Duration::from_secs(1);
@@ -31,6 +32,9 @@ const DEVICE_STALL: Duration = Duration::from_millis(400);
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a device stays sick after a repaired block could not be read back.
 const UNREPAIRABLE_FOR: Duration = Duration::from_secs(10);
+/// The probation of a failed device doubles with each relapse within [`RELAPSE`], up to this time.
+const PROBATION_MAX: Duration = Duration::from_hours(1);
+const RELAPSE: Duration = Duration::from_hours(24);
 
 /// The operations on a store's data directory, and the watchdog's latest result.
 #[derive(Debug, Default)]
@@ -41,13 +45,24 @@ pub(crate) struct Watched {
     pub(super) holds: Operations,
     has_stalled_device: AtomicBool,
     sick: Mutex<Vec<SickDisk>>,
+    paused: Mutex<Vec<SickDisk>>,
+    pause_limit_ms: AtomicU64,
 }
 
 impl Watched {
-    /// Whether a device has stalled that will be taken out of service if it stays so. The operations that wait for it
+    /// Whether a device has stalled that will be paused if it stays so. The operations that wait for it
     /// are no evidence of a slow server.
     pub(crate) fn has_stalled_device(&self) -> bool {
         self.has_stalled_device.load(Relaxed)
+    }
+
+    pub(crate) fn paused(&self) -> Vec<SickDisk> {
+        self.paused.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Sets the time after which a paused device has failed. It is zero until the meta leader has named one.
+    pub(crate) fn set_pause_limit(&self, limit: Duration) {
+        self.pause_limit_ms.store(limit.as_millis() as u64, Relaxed);
     }
 
     pub(crate) fn sick(&self) -> Vec<SickDisk> {
@@ -72,6 +87,10 @@ struct DeviceWatch {
     unrepairable_for: Duration,
     next_test_in: Duration,
     test: Option<JoinHandle<()>>,
+    paused_for: Duration,
+    /// The time in service since the last failure, and the probation that ended it.
+    sound_for: Duration,
+    last_probation: Duration,
 }
 
 impl Watchdog {
@@ -82,12 +101,18 @@ impl Watchdog {
         Self { store, journal, catalog, holds, devices }
     }
 
+    /// Sets the time after which a paused device has failed. The simulator has no control loop to do so.
+    #[doc(hidden)]
+    pub fn set_pause_limit(&self, limit: Duration) {
+        self.store.watched.set_pause_limit(limit);
+    }
+
     /// Advances the deadlines by `elapsed`, and returns whether any disk is sick.
     pub fn tick(&mut self, elapsed: Duration) -> bool {
         let watched = &self.store.watched;
         let deadline = WRITE_DEADLINE + watched.journal.allowance();
         let held = |_| {
-            "the server waits for a failed device, which may hold the last replica of a segment"
+            "the server waits for this device, which may hold the last replica of a segment"
                 .to_owned()
         };
         let mut found = vec![
@@ -104,15 +129,20 @@ impl Watchdog {
         for (index, (device, watch)) in
             self.store.devices().iter().zip(&mut self.devices).enumerate()
         {
+            watch.resume_if_sound(device, self.store.config.probation);
             watch.start_test(&self.store, index, elapsed);
             let reason =
-                if device.has_failed() { hold.clone() } else { watch.judge(device, elapsed) };
+                if device.is_in_service() { watch.judge(device, elapsed) } else { hold.clone() };
             found.push((device.name(), reason));
         }
         let may_isolate = self.journal.stalled().max(self.catalog.stalled()) < SHARED_STALL;
         if may_isolate {
             self.isolate(&mut found[2..]);
         }
+        let limit = Duration::from_millis(watched.pause_limit_ms.load(Relaxed));
+        let devices = self.store.devices().iter().zip(&mut self.devices);
+        let paused = devices.filter_map(|(device, watch)| watch.time_pause(device, elapsed, limit));
+        *watched.paused.lock().unwrap_or_else(PoisonError::into_inner) = paused.collect();
         watched.has_stalled_device.store(may_isolate && self.has_stalled_device(), Relaxed);
         let sick = found.into_iter().filter_map(|(name, reason)| {
             reason.map(|reason| SickDisk { name: name.to_owned(), reason })
@@ -128,7 +158,7 @@ impl Watchdog {
 
     fn has_stalled_device(&self) -> bool {
         let devices = self.store.devices().iter().zip(&self.devices);
-        let devices = devices.filter(|(device, _)| device.is_isolated() && !device.has_failed());
+        let devices = devices.filter(|(device, _)| device.is_isolated() && device.is_in_service());
         let (stalled, sound): (Vec<_>, Vec<_>) = devices.partition(|(_, watch)| {
             watch.reads.stalled().max(watch.writes.stalled()) >= DEVICE_STALL
         });
@@ -137,31 +167,30 @@ impl Watchdog {
             .any(|(device, _)| sound.iter().any(|(other, _)| other.tier() == device.tier()))
     }
 
-    /// Takes each sick device out of service whose tier has a sound one. That costs the device's replicas, whereas a sick
+    /// Pauses each sick device whose tier has a sound one. That stops only the device's replicas, whereas a sick
     /// disk makes all of the server's replicas leave their sets. `found` has the finding for each device.
     fn isolate(&self, found: &mut [(&str, Option<String>)]) {
         let devices = self.store.devices();
         for (index, (device, watch)) in devices.iter().zip(&self.devices).enumerate() {
             let is_sound = |(other, (_, reason)): (&Device, &(_, Option<_>))| {
-                other.tier() == device.tier() && !other.has_failed() && reason.is_none()
+                other.tier() == device.tier() && other.is_in_service() && reason.is_none()
             };
-            // A few bad blocks are no reason to give up the rest.
+            // A few bad blocks are no reason to stop using the rest.
             if device.is_isolated()
-                && !device.has_failed()
+                && device.is_in_service()
                 && watch.unrepairable_for.is_zero()
                 && devices.iter().zip(&*found).any(is_sound)
                 && let Some(reason) = found[index].1.take()
             {
-                device.abandon(&reason);
+                device.service.pause(&reason);
             }
         }
     }
 
-    /// Whether there are failed devices, and all have passed their tests for `probation`. They return to service when
-    /// the store is reopened, because only recovery rewrites what a failed sync may have lost.
+    /// Whether there are failed devices, and all have passed their tests for `probation`.
     pub fn has_recovered(&self, probation: Duration) -> bool {
         let failed = self.store.devices().iter().filter(|device| device.has_failed());
-        let passed = failed.map(|device| device.condition.passed_tests()).min();
+        let passed = failed.map(|device| device.service.passed_tests()).min();
         passed.is_some_and(|passed| TEST_INTERVAL * passed > probation)
     }
 }
@@ -172,6 +201,7 @@ fn hung(what: &str) -> impl Fn(Duration) -> String {
 
 impl DeviceWatch {
     fn judge(&mut self, device: &Device, elapsed: Duration) -> Option<String> {
+        self.sound_for += elapsed;
         let condition = &device.condition;
         // Reads queue behind writes.
         let allowance = condition.writes.allowance();
@@ -192,10 +222,61 @@ impl DeviceWatch {
         }
     }
 
+    /// Fails a device whose pause has reached `limit`. Describes a device that stays paused.
+    fn time_pause(
+        &mut self,
+        device: &Device,
+        elapsed: Duration,
+        limit: Duration,
+    ) -> Option<SickDisk> {
+        if device.service.state() != State::Paused {
+            self.paused_for = Duration::ZERO;
+            return None;
+        }
+        let paused_for = self.paused_for;
+        self.paused_for += elapsed;
+        let fault =
+            if device.fails_reads() { "every read fails" } else { "the disk does not respond" };
+        if paused_for >= limit {
+            device.service.fail(fault);
+            return None;
+        }
+        let reason = format!(
+            "{fault}; the device is paused and keeps its replicas, which are rebuilt if the pause lasts {} s",
+            limit.as_secs()
+        );
+        Some(SickDisk { name: device.name().to_owned(), reason })
+    }
+
+    /// Returns a paused device to service after one test, and a failed one after its probation.
+    fn resume_if_sound(&mut self, device: &Device, first_probation: Option<Duration>) {
+        let state = device.service.state();
+        let probation = match (state, first_probation) {
+            (State::InService, _) | (State::Failed, None) => return,
+            (State::Paused, _) => Duration::ZERO,
+            (State::Failed, Some(first)) if self.sound_for >= RELAPSE => first,
+            (State::Failed, Some(first)) => (2 * self.last_probation).min(PROBATION_MAX).max(first),
+        };
+        // The result of a running test would count for the next outage.
+        if self.is_testing() || TEST_INTERVAL * device.service.passed_tests() <= probation {
+            return;
+        }
+        if state == State::Failed {
+            self.last_probation = probation;
+            self.sound_for = Duration::ZERO;
+        }
+        self.reads = Timer::default();
+        self.writes = Timer::default();
+        device.service.resume(state);
+    }
+
+    fn is_testing(&self) -> bool {
+        self.test.as_ref().is_some_and(|test| !test.is_finished())
+    }
+
     fn start_test(&mut self, store: &Arc<Store>, index: usize, elapsed: Duration) {
         self.next_test_in = self.next_test_in.saturating_sub(elapsed);
-        let is_due =
-            self.next_test_in.is_zero() && self.test.as_ref().is_none_or(JoinHandle::is_finished);
+        let is_due = self.next_test_in.is_zero() && !self.is_testing();
         if !is_due || !store.devices()[index].needs_test() {
             return;
         }

@@ -42,10 +42,8 @@ use crate::{
 const DEFAULT_LISTEN: ([u8; 4], u16) = ([127, 0, 0, 1], 7410);
 const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7491);
 const DEFAULT_META: &str = "127.0.0.1:7400";
-/// How long a failed device must work before it returns. The time doubles with each relapse within `RELAPSE`.
+/// How long a failed device must work before it returns.
 const PROBATION: Duration = Duration::from_secs(5);
-const PROBATION_MAX: Duration = Duration::from_hours(1);
-const RELAPSE: Duration = Duration::from_hours(24);
 
 pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     let ChunkserverVerb::Run { config, flags, give_up_device, accept_stale_directory } = verb;
@@ -101,32 +99,18 @@ async fn serve(
     }
 }
 
-/// Runs the server, and reopens its store whenever a failed device has recovered.
+/// Runs the server, and publishes its metrics once it serves.
 async fn run_until(
     stop: impl Future<Output = ()>,
     mut config: ChunkserverConfig,
     figures: &watch::Sender<Option<ServerMetrics>>,
 ) -> Result<(), ServerError> {
-    let (mut stop, mut probation) = (std::pin::pin!(stop), PROBATION);
     let ready = |metrics| {
         tracing::info!("registered and serving");
         figures.send_replace(Some(metrics));
     };
-    loop {
-        let started = Instant::now();
-        config.store.probation = Some(probation);
-        match tidewater_chunkserver::run(config.clone(), ready, &mut stop).await {
-            Err(ServerError::Recovered) => {
-                tracing::warn!("a failed device works again; reopening the store");
-            }
-            ended => return ended,
-        }
-        // The metrics keep the store, and so its lock, alive.
-        figures.send_replace(None);
-        config.store.given_up.clear();
-        probation =
-            PROBATION_MAX.min(2 * if started.elapsed() < RELAPSE { probation } else { PROBATION });
-    }
+    config.store.probation = Some(PROBATION);
+    tidewater_chunkserver::run(config, ready, stop).await
 }
 
 fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {

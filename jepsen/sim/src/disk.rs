@@ -19,7 +19,11 @@ use tidewater_proto::{
     ids::ServerId,
 };
 
-use crate::{CLUSTER, random::Random, sick_disks::Sickness};
+use crate::{
+    CLUSTER,
+    random::Random,
+    sick_disks::{PROBATION, Sickness},
+};
 
 /// Size in bytes of a server's device.
 pub(crate) const CAPACITY_BYTES: u64 = 32 << 20;
@@ -55,6 +59,8 @@ struct Faults {
     written: VecDeque<Place>,
     next_write: Option<WriteFault>,
     sickness: Option<Sickness>,
+    /// The writes that a paused disk has accepted, each with its file and offset.
+    late: Vec<(Arc<dyn DiskFile>, u64, AlignedBuf)>,
     /// The file system has no space for growth or for filling holes.
     is_host_full: bool,
     /// Syncs are acknowledged and not done.
@@ -96,6 +102,7 @@ impl FaultyDisk {
     }
 
     fn after_crash(&self, keep: Keep, power: &Arc<SimClock>) -> Self {
+        lock(&self.faults).late.clear();
         Self { disk: self.disk.after_crash(keep, power), faults: Arc::clone(&self.faults) }
     }
 
@@ -119,7 +126,12 @@ impl FaultyDisk {
     }
 
     pub(crate) fn set_sickness(&self, sickness: Option<Sickness>) {
-        lock(&self.faults).sickness = sickness;
+        let mut faults = lock(&self.faults);
+        faults.sickness = sickness;
+        for (file, offset, data) in faults.late.drain(..) {
+            // The write is lost if the power has failed meanwhile.
+            file.write_at(offset, &data).ok();
+        }
     }
 
     /// Flips one bit.
@@ -187,6 +199,7 @@ impl FaultyFile {
                     source: std::io::Error::other("sick"),
                 });
             }
+            (Some(Sickness::Paused), _) => return Err(DiskError::Abandoned),
             (Some(Sickness::HangsReads), true) => *sickness = Some(Sickness::Hung),
             _ => {}
         }
@@ -210,9 +223,17 @@ impl DiskFile for FaultyFile {
     }
 
     fn write_pieces_at(&self, offset: u64, pieces: &[IoSlice<'_>]) -> Result<(), DiskError> {
-        self.check_sickness(DiskOp::Write)?;
-        let harm = lock(&self.faults).next_write.take();
         let len: usize = pieces.iter().map(|piece| piece.len()).sum();
+        let accepted = self.check_sickness(DiskOp::Write);
+        if matches!(accepted, Err(DiskError::Abandoned)) {
+            let mut data = AlignedBuf::zeroed(len);
+            data.copy_from_slice(
+                &pieces.iter().map(|piece| &piece[..]).collect::<Vec<_>>().concat(),
+            );
+            lock(&self.faults).late.push((Arc::clone(&self.file), offset, data));
+        }
+        accepted?;
+        let harm = lock(&self.faults).next_write.take();
         if offset > 0 {
             let mut faults = lock(&self.faults);
             if faults.written.len() >= REMEMBERED {
@@ -366,6 +387,7 @@ impl Disks {
     ) -> Result<Arc<Store>, OpenError> {
         let mut config = StoreConfig::new("simulated", 1);
         config.overlay_bytes = OVERLAY_BYTES;
+        config.probation = Some(PROBATION);
         config.devices.extend([("d1", Tier::Nvme), ("d2", Tier::Ssd)].map(|(name, tier)| {
             DeviceConfig {
                 name: name.to_owned(),

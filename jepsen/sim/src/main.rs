@@ -58,9 +58,10 @@ struct Args {
     /// Also limit each server's link to between 20 and 100 Mbit/s.
     #[arg(long)]
     narrow_links: bool,
-    /// Run one phase in which faults stay and progress is required, instead of rounds of faults that heal.
+    /// Run one phase in which faults stay and progress is required, instead of rounds of faults that heal. They are
+    /// faults of the network, or with --sick-disks of a disk.
     #[arg(long, conflicts_with_all = [
-        "hours", "minutes", "sick_disks", "snapshots", "clone", "erasure", "full_disks", "links", "narrow_links",
+        "hours", "minutes", "snapshots", "clone", "erasure", "full_disks", "links", "narrow_links",
     ])]
     lasting: bool,
     /// Saturate the links of four servers and cut the power of one, instead of any other faults.
@@ -128,12 +129,12 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
     // An inconclusive verdict counts as a failure.
     let failed = u64::from(outcome.is_err() || tally.undecided > 0);
     let why = outcome.err().map_or("undecided".to_owned(), |failure| failure.to_string());
+    let sick = if args.sick_disks { " --sick-disks" } else { "" };
     let verdict = if failed == 0 {
         String::new()
     } else if args.lasting {
-        format!("\n  FAILED {why}\n  again: {}", plan.lasting_command())
+        format!("\n  FAILED {why}\n  again: {}{sick}", plan.lasting_command())
     } else {
-        let sick = if args.sick_disks { " --sick-disks" } else { "" };
         let flag = if snapshots { " --snapshots" } else { "" };
         let erasure = if args.erasure { " --erasure" } else { "" };
         let clone = if args.clone { " --clone" } else { "" };

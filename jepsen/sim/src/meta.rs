@@ -64,6 +64,7 @@ pub(crate) enum Call {
         run: RunId,
         leaving: bool,
         is_sick: bool,
+        paused: Vec<ReplicaId>,
         hears: BTreeSet<ServerId>,
         latencies: Vec<(ServerId, u64)>,
         verified: Vec<rpc::VerifyResult>,
@@ -209,6 +210,7 @@ impl World {
                 run,
                 leaving,
                 is_sick,
+                paused,
                 hears,
                 latencies,
                 verified,
@@ -216,6 +218,9 @@ impl World {
                 logs,
             } => {
                 if core.heartbeat(server, (run, leaving), hears, latencies, now) {
+                    if !paused.is_empty() {
+                        core.report_paused(server, &paused, now);
+                    }
                     if is_sick {
                         core.report_sick_disk(server, now);
                     }

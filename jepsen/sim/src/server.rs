@@ -275,7 +275,7 @@ impl World {
         let opened = server
             .disks
             .open(id, self.snapshots.enabled || self.erasure.enabled || self.cloned.enabled)
-            .inspect(|store| server.watch.watchdog = Some(Watchdog::new(Arc::clone(store))))
+            .inspect(|store| server.watch.start(store))
             .and_then(|store| ShardStore::open(&store, 0));
         if server.disks.are_off() {
             self.end(id, End::Power(Keep::All));
@@ -551,6 +551,7 @@ impl World {
             run,
             leaving,
             is_sick,
+            paused: running.shard.paused_replicas(),
             hears,
             latencies,
             verified,

@@ -1,22 +1,25 @@
-//! Devices that fail or hang for a while, on one server or on all at once. They lose nothing, so every acknowledged
+//! Devices that fail, pause or hang for a while, on one server or on all at once. They lose nothing, so every acknowledged
 //! write must survive, and the cluster must recover without an operator (INV-HELD).
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use tidewater_chunkserver::{
     server::HEARTBEAT,
-    store::{Watchdog, disk::Keep},
+    store::{Store, Watchdog},
 };
 use tidewater_proto::ids::ServerId;
 
 use crate::{
+    meta::{PRODUCTION_WAITS, WAITS},
     nemesis::Ending,
     queue::{MS, Micros, SECOND},
-    server::End,
     world::{Event, World},
 };
 
-const PROBATION: Duration = Duration::from_secs(5);
+pub(crate) const PROBATION: Duration = Duration::from_secs(5);
 /// A simulated read cannot block, so the watchdog's deadline for it is modelled.
 const HANG_NOTICED: Micros = 1_500 * MS;
 
@@ -24,6 +27,8 @@ const HANG_NOTICED: Micros = 1_500 * MS;
 pub(crate) enum Sickness {
     FailsReads,
     FailsWrites,
+    /// No operation completes, and the store gives up waiting at once. The writes land when the pause ends.
+    Paused,
     /// The next read blocks the shard's thread, while heartbeats continue.
     HangsReads,
     /// A read has met `HangsReads`.
@@ -35,9 +40,17 @@ pub(crate) enum Sickness {
 pub(crate) struct DiskWatch {
     is_enabled: bool,
     pub(crate) watchdog: Option<Watchdog>,
+    store: Weak<Store>,
     /// The end of the fault in progress.
     pub(crate) until: Option<Micros>,
     pub(crate) hung_since: Option<Micros>,
+}
+
+impl DiskWatch {
+    pub(crate) fn start(&mut self, store: &Arc<Store>) {
+        self.watchdog = Some(Watchdog::new(Arc::clone(store)));
+        self.store = Arc::downgrade(store);
+    }
 }
 
 impl World {
@@ -46,14 +59,19 @@ impl World {
         self.servers.values_mut().for_each(|server| server.watch.is_enabled = true);
     }
 
+    pub(crate) fn has_sick_disks(&self) -> bool {
+        self.servers.values().any(|server| server.watch.is_enabled)
+    }
+
     /// Injects a fault on `id` or on all servers. Returns false if the run has other faults.
     pub(crate) fn inject_sickness(&mut self, id: ServerId) -> bool {
-        if !self.servers[&id].watch.is_enabled {
+        if !self.has_sick_disks() {
             return false;
         }
-        let sickness = match self.random.within(0..8) {
+        let sickness = match self.random.within(0..12) {
             0..4 => Sickness::FailsWrites,
             4..6 => Sickness::FailsReads,
+            6..10 => Sickness::Paused,
             _ => Sickness::HangsReads,
         };
         let (is_everywhere, is_lower) = (self.random.chance(500), self.random.chance(400));
@@ -85,7 +103,7 @@ impl World {
         server.disks().lower.set_sickness(None);
     }
 
-    /// Runs the watchdog before a heartbeat, and returns whether a disk is sick. May restart the server.
+    /// Runs the watchdog before a heartbeat, and returns whether a disk is sick.
     pub(crate) fn watch_disks(&mut self, id: ServerId) -> bool {
         let (now, server) = (self.queue.now(), self.servers.get_mut(&id).expect("known"));
         let found = [server.disks().device.sickness(), server.disks().lower.sickness()];
@@ -93,15 +111,20 @@ impl World {
             server.pause(until);
             return now - *server.watch.hung_since.get_or_insert(now) >= HANG_NOTICED;
         }
-        let DiskWatch { is_enabled: true, watchdog: Some(watchdog), .. } = &mut server.watch else {
+        let DiskWatch { is_enabled: true, watchdog: Some(watchdog), store, .. } = &mut server.watch
+        else {
             return false;
         };
+        let failed = || {
+            store
+                .upgrade()
+                .map_or(0, |store| store.devices().iter().filter(|d| d.has_failed()).count())
+        };
+        let failed_before = failed();
+        let waits = if self.lasting.enabled { PRODUCTION_WAITS } else { WAITS };
+        watchdog.set_pause_limit(Duration::from_millis(waits.repair_delay_ms));
         let is_sick = watchdog.tick(HEARTBEAT);
-        if watchdog.has_recovered(PROBATION) {
-            self.tally.recovered_devices += 1;
-            self.end(id, End::Power(Keep::None));
-            self.queue.put(100 * MS, Event::Start(id));
-        }
+        self.tally.recovered_devices += failed_before.saturating_sub(failed()) as u64;
         is_sick
     }
 }

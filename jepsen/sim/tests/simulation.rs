@@ -113,6 +113,39 @@ fn fresh_seeds_are_served_while_faults_last() {
     assert!(stalls.percentile(90) <= Duration::from_secs(5), "{stalls}");
 }
 
+fn must_pass_with_lasting_disk_faults(seed: u64) -> String {
+    let mut world = World::with_lasting_faults(seed, None, false);
+    world.sicken_disks();
+    let outcome = run_world(&mut world, Duration::ZERO);
+    let faults = world.lasting_faults();
+    let tally = outcome
+        .unwrap_or_else(|e| panic!("{faults}: {e}\nagain: --seed {seed} --lasting --sick-disks"));
+    assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+    faults
+}
+
+#[test]
+fn the_volume_is_served_while_a_disk_is_slow_paused_or_dead() {
+    let mut untried = vec!["DevicePauses", "DeviceStaysSick", "SlowDisks"];
+    for seed in 1..=SEEDS {
+        let faults = must_pass_with_lasting_disk_faults(seed);
+        untried.retain(|kind| !faults.contains(kind));
+        if untried.is_empty() {
+            return;
+        }
+    }
+    panic!("no seed has drawn {untried:?}");
+}
+
+#[test]
+#[ignore = "a long search; `make jepsen` runs it"]
+fn fresh_seeds_are_served_while_disk_faults_last() {
+    let first = tidewater_proto::testing::seed() % (1 << 48) + 100;
+    for seed in first..first + 50 {
+        must_pass_with_lasting_disk_faults(seed);
+    }
+}
+
 #[test]
 fn full_host_disks_lose_no_write() {
     for seed in 1..=6 {

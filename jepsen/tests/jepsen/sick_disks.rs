@@ -11,6 +11,8 @@ const MIB: usize = 1 << 20;
 const CHUNKS: usize = 8;
 const EIO: Effect = Effect::Fail(5);
 const LIMIT: Duration = Duration::from_mins(2);
+/// A repair delay that no test reaches.
+const NEVER: Duration = Duration::from_hours(1);
 
 /// One filled volume on servers whose first device is a faulty disk. The field order is the required drop order.
 struct Scene {
@@ -38,6 +40,7 @@ impl Scene {
             (servers, replicas),
             1,
             vec![DeviceSpec { tier, ..DeviceSpec::default() }, second],
+            NEVER,
         )
     }
 
@@ -45,6 +48,7 @@ impl Scene {
         (servers, replicas): (usize, u32),
         segments: usize,
         devices: Vec<DeviceSpec>,
+        repair_delay: Duration,
     ) -> Option<Self> {
         if let Err(why) = can_mount() {
             tidewater_proto::testing::skip(&why);
@@ -62,6 +66,7 @@ impl Scene {
             segment_bytes: (CHUNKS / segments * MIB) as u64,
             journal_bytes: 32 << 20,
             devices,
+            repair_delay,
             // With one segment, only a sick disk marks a server. With several, so does a journal that waits for the
             // deadline of a hung device.
             slow_after: Some(Duration::from_secs(if segments == 1 { 3_600 } else { 3 })),
@@ -113,18 +118,11 @@ impl Scene {
         }
     }
 
-    /// Waits until `wanted` accepts the findings, each given as its code and subject.
+    /// Waits until `wanted` accepts the findings.
     fn await_findings(&mut self, wanted: impl Fn(&[String]) -> bool) {
         let check = |cluster: &Cluster| {
-            let health = cluster
-                .block_on(cluster.control().get_health(rpc::Empty {}))
-                .map_err(|e| e.to_string())?;
-            let all = health
-                .groups
-                .iter()
-                .flat_map(|g| g.findings.iter().map(|f| format!("{} {}", g.code, f.subject)));
-            let all: Vec<_> = all.collect();
-            if wanted(&all) { Ok(()) } else { Err(format!("{health:?}")) }
+            let all = findings(cluster)?;
+            if wanted(&all) { Ok(()) } else { Err(format!("{all:?}")) }
         };
         self.cluster.await_condition("findings", LIMIT, check).expect("reported");
     }
@@ -165,6 +163,16 @@ impl Scene {
         self.cluster.destage().expect("destaged");
         self.check();
     }
+}
+
+/// The code and subject of each finding.
+fn findings(cluster: &Cluster) -> Result<Vec<String>, String> {
+    let health =
+        cluster.block_on(cluster.control().get_health(rpc::Empty {})).map_err(|e| e.to_string())?;
+    let groups = health.groups.iter();
+    Ok(groups
+        .flat_map(|g| g.findings.iter().map(|f| format!("{} {}", g.code, f.subject)))
+        .collect())
 }
 
 fn second() -> DeviceSpec {
@@ -234,66 +242,130 @@ fn failing_reads_are_answered_by_another_replica() {
 #[test]
 fn reads_from_a_hung_hdd_are_answered_by_another_replica() {
     let hdd = DeviceSpec { tier: rpc::Tier::Hdd, ..DeviceSpec::default() };
-    another_replica_answers(Scene::with_devices((2, 2), 1, vec![hdd]), Effect::Hang);
+    another_replica_answers(Scene::with_devices((2, 2), 1, vec![hdd], NEVER), Effect::Hang);
 }
 
-/// Injects a fault into one of a server's two equal devices. `provoke` must then use that device.
-fn costs_only_its_own_replicas(accesses: &[Access], effect: Effect, provoke: fn(&mut Scene)) {
+/// The replicas on a server that are members of their sets.
+fn members_on(cluster: &Cluster, volume: u64, server: u64) -> Vec<u64> {
+    let members = cluster.segments(volume).expect("listed").into_iter().flat_map(|s| s.members);
+    members.filter(|member| member.server == server).map(|member| member.replica).collect()
+}
+
+/// Injects a fault into one of a server's two equal devices. `provoke` must then use that device. The device pauses, and
+/// fails only if the repair delay is short.
+fn stops_only_its_own_replicas(
+    repair_delay: Duration,
+    accesses: &[Access],
+    effect: Effect,
+    provoke: fn(&mut Scene),
+) {
     let devices = vec![DeviceSpec::default(), second()];
-    let Some(mut scene) = Scene::with_devices((3, 3), CHUNKS, devices) else { return };
-    let server = scene.cluster.server_run(Daemon::Chunkserver(0)).expect("up").server;
+    let Some(mut scene) = Scene::with_devices((3, 3), CHUNKS, devices, repair_delay) else {
+        return;
+    };
+    let run = scene.cluster.server_run(Daemon::Chunkserver(0)).expect("up");
+    let server = run.server;
     let volume = scene.volume;
     for index in 0..CHUNKS as u32 {
         let request =
             rpc::MovePrimaryRequest { volume, index, to_server: server, actor: "test".to_owned() };
         scene.cluster.block_on(scene.cluster.control().move_primary(request)).expect("moved");
     }
-    let replicas = |cluster: &Cluster| -> Vec<u64> {
-        let members = cluster.segments(volume).expect("listed").into_iter().flat_map(|s| s.members);
-        members.filter(|member| member.server == server).map(|member| member.replica).collect()
+    let before = members_on(&scene.cluster, volume, server);
+    let kept = |cluster: &Cluster| {
+        members_on(cluster, volume, server).iter().filter(|id| before.contains(id)).count()
     };
-    let before = replicas(&scene.cluster);
     for &access in accesses {
         scene.disks[0].add(rule(access, effect));
     }
     provoke(&mut scene);
-    scene.await_count(&format!("DEVICE_FAILED s{server}"), 1);
-    let has_half = |cluster: &Cluster| {
-        let now = replicas(cluster);
-        let kept = now.iter().filter(|id| before.contains(id)).count();
-        if kept == CHUNKS / 2 { Ok(()) } else { Err(format!("{before:?} became {now:?}")) }
+    let is_pause = repair_delay == NEVER;
+    let finding = if is_pause { "DEVICE_SICK" } else { "DEVICE_FAILED" };
+    scene.await_count(&format!("{finding} s{server}"), 1);
+    let has_half = |cluster: &Cluster| match kept(cluster) {
+        count if count == CHUNKS / 2 => Ok(()),
+        count => Err(format!("{count} of {before:?} are members")),
     };
     scene.cluster.await_condition("the other device's replicas", LIMIT, has_half).expect("kept");
     // The destager and the journal work although the device has not answered.
     scene.write(0, MIB, 3);
     scene.cluster.destage().expect("destaged");
     scene.check();
-    assert_eq!(scene.listed_as_sick(), [""; 0]);
+    assert_eq!(scene.listed_as_sick(), is_pause.then(|| format!("s{server}/d0")).as_slice());
     assert_eq!(crate::slow::reported(&scene.cluster), [""; 0]);
+    if !is_pause {
+        scene.cluster.await_full_redundancy(volume, LIMIT).expect("rebuilt on the other device");
+    }
+    scene.heal_and_check();
+    assert_eq!(kept(&scene.cluster), if is_pause { CHUNKS } else { CHUNKS / 2 });
+    assert_eq!(scene.cluster.server_run(Daemon::Chunkserver(0)).expect("up").run, run.run);
+}
+
+#[test]
+fn a_pause_that_outlasts_the_repair_delay_has_its_replicas_rebuilt() {
+    stops_only_its_own_replicas(Duration::from_secs(2), &[Access::Read], Effect::Hang, |scene| {
+        scene.check()
+    });
+}
+
+/// Pauses one device of every server under a read, which must wait and then succeed.
+fn waits_for_paused_devices(mut scene: Scene, effect: Effect, paused: usize) {
+    for disk in &scene.disks {
+        disk.add(rule(Access::Read, effect));
+    }
+    let Scene { disk, cluster, disks, model, .. } = &mut scene;
+    let found = std::thread::scope(|scope| {
+        let reader = scope.spawn(|| disk.read_at(0, model.len() as u32));
+        let reported = cluster.await_condition("paused devices", LIMIT, |cluster| {
+            let all = findings(cluster)?;
+            let sick = all.iter().filter(|found| found.starts_with("DEVICE_SICK")).count();
+            if sick >= paused || reader.is_finished() { Ok(()) } else { Err(format!("{all:?}")) }
+        });
+        disks.iter().for_each(FaultyDisk::heal);
+        reported.expect("reported");
+        reader.join().expect("no panic")
+    });
+    assert!(found.expect("the read waits") == scene.model);
     scene.heal_and_check();
 }
 
 #[test]
-fn a_disk_whose_reads_hang_costs_only_its_own_replicas() {
-    costs_only_its_own_replicas(&[Access::Read], Effect::Hang, |scene| scene.check());
+fn the_only_replica_resumes_after_a_pause_with_the_writes_in_its_log() {
+    let devices = vec![DeviceSpec::default(), second()];
+    let Some(mut scene) = Scene::with_devices((1, 1), CHUNKS, devices, NEVER) else { return };
+    scene.write(512, 8_192, 2);
+    waits_for_paused_devices(scene, Effect::Hang, 1);
 }
 
 #[test]
-fn an_unreadable_disk_costs_only_its_own_replicas() {
-    costs_only_its_own_replicas(&[Access::Read], EIO, |scene| scene.check());
+fn reads_of_coded_data_wait_while_too_many_fragments_are_unreadable() {
+    let Some(mut scene) = Scene::start(4, 3, rpc::Tier::Hdd) else { return };
+    scene.cluster.encode("v", Scheme { data: 2, parity: 2 }, LIMIT).expect("encoded");
+    scene.cluster.destage().expect("destaged");
+    waits_for_paused_devices(scene, EIO, 3);
 }
 
 #[test]
-fn a_disk_whose_writes_hang_costs_only_its_own_replicas() {
-    costs_only_its_own_replicas(&[Access::Write, Access::Sync], Effect::Hang, |scene| {
+fn a_disk_whose_reads_hang_stops_only_its_own_replicas() {
+    stops_only_its_own_replicas(NEVER, &[Access::Read], Effect::Hang, |scene| scene.check());
+}
+
+#[test]
+fn an_unreadable_disk_stops_only_its_own_replicas() {
+    stops_only_its_own_replicas(NEVER, &[Access::Read], EIO, |scene| scene.check());
+}
+
+#[test]
+fn a_disk_whose_writes_hang_stops_only_its_own_replicas() {
+    stops_only_its_own_replicas(NEVER, &[Access::Write, Access::Sync], Effect::Hang, |scene| {
         scene.write(0, 4_096, 2);
         scene.request_destage();
     });
 }
 
 #[test]
-fn a_disk_that_hangs_under_large_writes_costs_only_its_own_replicas() {
-    costs_only_its_own_replicas(&[Access::Write, Access::Sync], Effect::Hang, |scene| {
+fn a_disk_that_hangs_under_large_writes_stops_only_its_own_replicas() {
+    stops_only_its_own_replicas(NEVER, &[Access::Write, Access::Sync], Effect::Hang, |scene| {
         scene.write(0, MIB, 2);
     });
 }

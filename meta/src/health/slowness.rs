@@ -76,6 +76,8 @@ impl Edge {
 #[derive(Clone, Copy, Debug)]
 struct Recovery {
     fast: Millis,
+    /// The total time in which the server was not known to be fast.
+    slow: Millis,
     /// Time of the last update.
     at: Millis,
 }
@@ -123,6 +125,11 @@ impl Slowness {
         changes
     }
 
+    /// How long a server has been slow since it was marked.
+    pub(crate) fn slow_for(&self, server: ServerId) -> Millis {
+        self.recoveries.get(&server).map_or(0, |recovery| recovery.slow)
+    }
+
     /// Records a new mark, which lengthens the server's next recovery.
     pub(crate) fn count_mark(&mut self, server: ServerId, now: Millis) {
         let (count, last) = self.marks.entry(server).or_default();
@@ -140,10 +147,14 @@ impl Slowness {
         self.recoveries.retain(|server, _| marked.contains(server));
         let mut changes = Vec::new();
         for &server in marked {
-            let recovery = self.recoveries.entry(server).or_insert(Recovery { fast: 0, at: now });
+            let recovery =
+                self.recoveries.entry(server).or_insert(Recovery { fast: 0, slow: 0, at: now });
             let passed = now.saturating_sub(recovery.at);
             recovery.at = now;
             let is_well = is_well(edges, limits, server);
+            if is_well != Some(true) {
+                recovery.slow += passed;
+            }
             recovery.fast = match is_well {
                 Some(true) => recovery.fast + passed,
                 Some(false) => recovery.fast.saturating_sub(passed * SLOW_COST),

@@ -13,6 +13,7 @@ pub(crate) mod fleet;
 pub(crate) mod jobs;
 pub(crate) mod migration;
 mod partition;
+pub(crate) mod pauses;
 pub(crate) mod placement;
 pub(crate) mod plan;
 pub(crate) mod rebalance;
@@ -56,6 +57,7 @@ const TRASH_COMMANDS_MAX: usize = 64;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Planner {
     slowness: BTreeMap<Option<Tier>, Slowness>,
+    pauses: pauses::Pauses,
     repair: Repair,
     fragments: erasure::FragmentRepair,
     migrations: Reconciler,

@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeSet, ops::DerefMut, sync::Arc};
 
-use tidewater_proto::ids::{SegmentId, VolumeId};
+use tidewater_proto::ids::{ReplicaId, SegmentId, VolumeId};
 
 use crate::{
     health::detector::{Detector, Millis},
-    schedule::{Planner, Timeouts, World, fleet},
+    schedule::{Planner, Timeouts, World, fleet, pauses::Pauses},
     state::{State, apply::batch, command::Command, size::Sizes},
 };
 
@@ -36,7 +36,9 @@ pub(crate) fn plan(
     let coded = &state.index.erasure;
     let is_down = |server| servers.get(&server).is_some_and(|liveness| liveness.is_dead());
     let lacks_fragments = || !coded.unsettled.is_empty() || coded.servers().any(is_down);
-    let is_unsettled = !state.index.unsettled.is_empty() || !picture.is_clear();
+    let pauses = &time_pauses(planner, state, &detector, now);
+    let is_unsettled =
+        !state.index.unsettled.is_empty() || !picture.is_clear() || !pauses.servers.is_empty();
     let spares = if is_unsettled || gives_away() || lacks_fragments() {
         fleet::candidates(state, &detector, now)
     } else {
@@ -83,6 +85,7 @@ pub(crate) fn plan(
         edges,
         low: &low,
         sick: &sick,
+        pauses,
         unstable,
         activations: &activations,
         headroom,
@@ -92,6 +95,22 @@ pub(crate) fn plan(
     batch::pack(state, planner.plan(&world))
 }
 
+fn time_pauses(planner: &mut Planner, state: &State, detector: &Detector, now: Millis) -> Pauses {
+    let live = state.servers.keys().filter(|&&id| !detector.judge(id, now).is_dead());
+    let paused = live.flat_map(|&server| {
+        let replicas =
+            detector.beat(server).into_iter().flat_map(|beat| &beat.health.paused_replicas);
+        replicas.map(move |&replica| (server, ReplicaId(replica)))
+    });
+    planner.pauses.update(paused, now);
+    let marked = state.servers.iter().filter(|(_, row)| row.slow);
+    let slow_for = marked.map(|(&id, row)| {
+        (id, planner.slowness.get(&row.tier()).map_or(0, |slowness| slowness.slow_for(id)))
+    });
+    planner.pauses.slow_for = slow_for.collect();
+    planner.pauses.clone()
+}
+
 #[cfg(test)]
 mod tests {
     use tidewater_proto::ids::ServerId;
@@ -99,23 +118,23 @@ mod tests {
     use super::*;
     use crate::{
         health::{detector::Heartbeat, slowness::Limits},
+        schedule::pauses::BLOCKING_PAUSE_MAX,
         state::command::{LearnerSource, UpdateServer},
         testing::{World as Log, record},
     };
 
     #[test]
-    fn what_a_drained_or_slow_server_holds_gets_a_place_though_nothing_else_is_to_be_done() {
+    fn a_draining_member_is_replaced_at_once_and_a_slow_one_only_if_it_stays_slow() {
         let of = || UpdateServer::of(ServerId(2));
         for (update, wanted) in [
-            (of(), false),
-            (UpdateServer { draining: Some(true), ..of() }, true),
-            (UpdateServer { slow: Some(true), ..of() }, true),
+            (of(), None),
+            (UpdateServer { draining: Some(true), ..of() }, Some(0)),
+            (UpdateServer { slow: Some(true), ..of() }, Some(BLOCKING_PAUSE_MAX + 100)),
         ] {
             let mut log = Log::new(3);
             log.state.put_segment(record(&[1, 2]));
             log.run(Command::UpdateServer(update.clone())).expect("accepted");
             let mut detector = Detector::new(1_000, 0);
-            (1..=3).for_each(|id| detector.heard(ServerId(id), 10, Heartbeat::default()));
             let slow = Limits { factor: 10, floor_us: 20_000, after: 1_500, hold: 30_000 };
             let timeouts = Timeouts {
                 dead_after: 1_000,
@@ -124,10 +143,15 @@ mod tests {
                 prefers_redundancy: false,
                 slow,
             };
-            let plan =
-                plan(&mut Planner::default(), &log.state, &mut detector, 20, timeouts, &|_| None);
+            let mut planner = Planner::default();
             let to_third = |command: &Command| matches!(command, Command::AddLearner(args) if args.source == LearnerSource::Spare(ServerId(3)));
-            assert_eq!(plan.iter().any(to_third), wanted, "{update:?}: {plan:?}");
+            let copies_at = (0..10_000).step_by(100).find(|&now| {
+                (1..=3).for_each(|id| detector.heard(ServerId(id), now, Heartbeat::default()));
+                plan(&mut planner, &log.state, &mut detector, now, timeouts, &|_| None)
+                    .iter()
+                    .any(to_third)
+            });
+            assert_eq!(copies_at, wanted, "{update:?}");
         }
     }
 }

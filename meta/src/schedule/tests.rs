@@ -6,6 +6,7 @@ mod links;
 mod load;
 mod marked;
 mod partitions;
+mod paused;
 mod restarts;
 mod scale;
 mod sizes;
@@ -24,6 +25,7 @@ use tidewater_proto::{
 };
 
 use super::{
+    pauses::Pauses,
     placement::Candidate,
     repair::{
         learners::LOW_SPACE_DELAYS, rejoin_backoff::RejoinBackoff, spares::LEARNERS_PER_SERVER_MAX,
@@ -116,6 +118,7 @@ fn world<'a>(
         edges: &[],
         low: &NONE,
         sick: &NONE,
+        pauses: Pauses::NONE,
         unstable: &NONE,
         activations: &[],
         headroom: &NO_FORECAST,

@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
     ids::{SegmentId, ServerId},
-    record::SegmentRecord,
+    record::{Member, SegmentRecord},
     rpc,
 };
 
-use super::placement::Candidate;
+use super::{
+    pauses::{BLOCKING_PAUSE_MAX, Pauses},
+    placement::Candidate,
+};
 use crate::{
     health::{
         clients::Links,
@@ -67,6 +70,7 @@ pub(crate) struct World<'a> {
     pub(crate) low: &'a BTreeSet<ServerId>,
     /// Servers that report a disk that hangs or keeps failing.
     pub(crate) sick: &'a BTreeSet<ServerId>,
+    pub(crate) pauses: &'a Pauses,
     /// Servers that keep crashing or falling silent.
     pub(crate) unstable: &'a BTreeSet<ServerId>,
     /// The unfinished activations that live primaries report, each with its server.
@@ -99,10 +103,40 @@ impl World<'_> {
 
     /// Whether a primary on `server` could work with every live member.
     pub(super) fn may_lead(&self, record: &SegmentRecord, server: ServerId) -> bool {
-        record
-            .members
-            .iter()
-            .all(|m| self.is_dead(m.server) || self.picture.works(server, m.server))
+        let is_paused = record.members.iter().any(|m| m.server == server && self.is_paused(m));
+        !is_paused
+            && record
+                .members
+                .iter()
+                .all(|m| self.is_down(m) || self.picture.works(server, m.server))
+    }
+
+    /// Whether a replica is waiting for its device.
+    pub(super) fn is_paused(&self, replica: &Member) -> bool {
+        self.pauses.replicas.contains_key(&replica.replica)
+    }
+
+    /// Whether a replica does not respond, because it is paused or its server is dead.
+    pub(super) fn is_down(&self, replica: &Member) -> bool {
+        self.is_dead(replica.server) || self.is_paused(replica)
+    }
+
+    /// Whether a replica has been down for so long that a set that it blocks fills another.
+    pub(super) fn stays_down(&self, replica: &Member) -> bool {
+        let paused_at = self.pauses.replicas.get(&replica.replica);
+        self.is_gone(replica.server)
+            || paused_at.is_some_and(|at| self.now >= at + BLOCKING_PAUSE_MAX)
+    }
+
+    /// Whether a replica's server is marked as slow, but has not been so for long enough to replace the replica.
+    pub(super) fn is_briefly_slow(&self, record: &SegmentRecord, replica: &Member) -> bool {
+        let mut limit = self.timeouts.repair_delay;
+        if record.member(replica.replica).is_some() {
+            limit = limit.min(BLOCKING_PAUSE_MAX);
+        }
+        self.pauses.slow_for.get(&replica.server).is_some_and(|&time| time < limit)
+            && !self.is_down(replica)
+            && !self.is_draining(replica.server)
     }
 
     pub(super) fn is_slow(&self, server: ServerId) -> bool {
@@ -133,12 +167,11 @@ impl World<'_> {
     /// Whether a member that is gone or cut off blocks the set, and cannot leave before another has joined.
     pub(super) fn is_blocked_at_floor(&self, record: &SegmentRecord) -> bool {
         let primary = record.primary_member().server;
-        let blocks = |server| self.is_gone(server) || self.picture.is_cut(primary, server);
-        record.members.len() <= usize::from(record.floor)
-            && record.members.iter().any(|member| blocks(member.server))
+        let blocks = |m: &Member| self.stays_down(m) || self.picture.is_cut(primary, m.server);
+        record.members.len() <= usize::from(record.floor) && record.members.iter().any(blocks)
     }
 
     pub(super) fn live_members(&self, record: &SegmentRecord) -> usize {
-        record.members.iter().filter(|m| !self.is_dead(m.server)).count()
+        record.members.iter().filter(|m| !self.is_down(m)).count()
     }
 }

@@ -144,7 +144,8 @@ async fn get_tier_status(
     let detector = fleet.detector();
     for usage in &mut status.devices {
         if let (Some(beat), Some(device)) = (detector.beat(ServerId(usage.server)), &usage.device) {
-            usage.sick = beat.health.sick_disks.iter().any(|disk| disk.name == device.name);
+            let mut sick = beat.health.sick_disks.iter().chain(&beat.health.paused_devices);
+            usage.sick = sick.any(|disk| disk.name == device.name);
         }
     }
     Ok(status)

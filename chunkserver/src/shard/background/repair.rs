@@ -70,6 +70,12 @@ pub(in crate::shard) struct BlockRepair {
     answers: usize,
 }
 
+impl BlockRepair {
+    pub(in crate::shard) fn involves(&self, replica: ReplicaId) -> bool {
+        self.open.iter().any(|repair| repair.replica == replica)
+    }
+}
+
 /// Handles one repair event, borrowing the parts of the shard that it needs.
 pub(in crate::shard) struct RepairHandler<'a> {
     state: &'a mut BlockRepair,
@@ -308,6 +314,10 @@ impl RepairHandler<'_> {
 
     fn serve_request(&mut self, back: RepairMessage) {
         let (replica, extent) = (back.from, back.extent);
+        // A paused replica may have the blocks, so it must not deny that.
+        if self.replicas.paused.contains(&replica) {
+            return;
+        }
         // The store sees a coded chunk as a hole, but the chunk is not zeroes.
         let stored = self.replicas.complete(replica).filter(|r| !r.coded().overlaps(extent));
         let Some(stored) = stored.filter(|_| extent.is_stored(self.local.segment_bytes)) else {

@@ -11,7 +11,7 @@ use std::{
 use tidewater_proto::{
     entry::Payload,
     erasure::{Base, BaseId, BaseState, ChunkSet, FragmentDescription},
-    geometry::{CHUNK_BLOCKS, CHUNK_BYTES},
+    geometry::{CHUNK_BLOCKS, CHUNK_BYTES, Extent},
     ids::{ReplicaId, SegmentId, ServerId},
     peer::Room,
     rpc::fragment_body::Kind,
@@ -26,7 +26,7 @@ use crate::{
     budget::Class,
     fragment::{Hash, Piece, blocks_extent, fragment_hash},
     shard::background::pace::charge,
-    store::{Contents, ReadError, Recovered, Tier},
+    store::{Contents, ReadError, Recovered, Tier, device::State},
 };
 
 /// Maximum blocks that a shard reads for clients at once: 32 MiB.
@@ -61,6 +61,8 @@ struct Pending {
     /// The request without its data.
     request: Message,
     task: Task,
+    /// The read has failed once, and is being repeated block by block.
+    is_repeated: bool,
     _permit: Option<Permit>,
 }
 
@@ -74,6 +76,8 @@ enum Task {
 #[derive(Default)]
 pub(super) struct Holder {
     held: BTreeMap<ReplicaId, Held>,
+    /// The fragments that wait for a device, each with the state of that device.
+    outages: BTreeMap<ReplicaId, State>,
     pending: BTreeMap<u64, Pending>,
     last_tag: u64,
     reading_blocks: u32,
@@ -105,6 +109,9 @@ impl Holder {
     }
 
     pub(super) fn health(&self, id: ReplicaId) -> Health {
+        if self.outages.get(&id) == Some(&State::Failed) {
+            return Health::Lost;
+        }
         self.held.get(&id).map_or(Health::Incomplete, |held| held.health)
     }
 
@@ -121,6 +128,7 @@ impl Holder {
     /// Forgets an id that is being deleted, whether or not it is a local fragment.
     pub(super) fn delete(&mut self, id: ReplicaId) {
         self.held.remove(&id);
+        self.outages.remove(&id);
         if self.deleted.len() == DELETED_MAX {
             self.deleted.pop_front();
         }
@@ -132,12 +140,22 @@ impl Holder {
         self.deleted.clear();
     }
 
-    pub(super) fn lose(&mut self, id: ReplicaId) {
-        if let Some(held) = self.held.get_mut(&id) {
-            tracing::error!(fragment = %id, segment = %held.segment, "fragment lost in a device failure");
-            held.health = Health::Lost;
+    /// Records the state of the devices of a fragment that the store holds. Returns false if `id` is no local fragment.
+    pub(super) fn set_outage(&mut self, id: ReplicaId, state: Option<State>) -> bool {
+        let Some(held) = self.held.get(&id) else { return false };
+        let state = state.unwrap_or(State::Failed);
+        if self.outages.insert(id, state) != Some(state) && state == State::Failed {
+            tracing::error!(fragment = %id, segment = %held.segment, "fragment is on a failed device");
             self.changed.insert(held.segment);
         }
+        true
+    }
+
+    /// Returns a fragment to service with its device.
+    pub(super) fn resume(&mut self, contents: &Contents, found: &Recovered) {
+        self.outages.remove(&found.replica);
+        self.changed.insert(found.segment);
+        contents.set_home_tier(found.replica, Some(Tier::Hdd));
     }
 
     /// Records that a piece is corrupt. Does nothing unless `id` is a local fragment.
@@ -176,7 +194,13 @@ impl Holder {
     }
 
     pub(super) fn serve(&mut self, context: &mut Context<'_>, from: ServerId, request: &Message) {
+        let outage = self.outages.get(&request.fragment());
         let reply = match request.body.kind() {
+            Kind::Put | Kind::Seal if outage == Some(&State::Failed) => {
+                Some(request.reply(Kind::Failed))
+            }
+            // Even a failed device may return, so its fragments are unavailable rather than lost.
+            _ if outage.is_some() => Some(request.reply(Kind::Busy)),
             Kind::Put => self.put(context, from, request),
             Kind::Seal => self.seal(context, from, request),
             _ => self.read(context, from, request),
@@ -195,7 +219,8 @@ impl Holder {
     ) -> u64 {
         self.last_tag += 1;
         let (tag, request) = (TAGS + self.last_tag, request.reply(request.body.kind()));
-        self.pending.insert(tag, Pending { from, request, task, _permit: permit });
+        self.pending
+            .insert(tag, Pending { from, request, task, is_repeated: false, _permit: permit });
         context.turn.notify_one();
         tag
     }
@@ -355,6 +380,10 @@ impl Holder {
     pub(super) fn written(&mut self, context: &mut Context<'_>, tag: u64) {
         let Some(Pending { request, task, .. }) = self.pending.get(&tag) else { return };
         let (id, stripe) = (request.fragment(), request.body.stripe);
+        // The store skips the pieces of a fragment that it holds.
+        if self.outages.contains_key(&id) {
+            return self.finish(context, tag, |request| request.reply(Kind::Busy));
+        }
         let held = self.held.get_mut(&id).filter(|held| held.health == Health::Incomplete);
         let Some(held) = held else { return self.finish(context, tag, |r| r.reply(Kind::Failed)) };
         if let Task::Seal(sealed) = task {
@@ -377,11 +406,18 @@ impl Holder {
         tag: u64,
         result: Result<Payload, ReadError>,
     ) {
-        let Some(Pending { request, task, .. }) = self.pending.get(&tag) else { return };
+        let Some(Pending { request, task, is_repeated, .. }) = self.pending.get(&tag) else {
+            return;
+        };
         let (id, stripe, is_put) =
             (request.fragment(), request.body.stripe, matches!(task, Task::Put));
         let first = if is_put { 0 } else { request.body.first_block as usize * 8 };
+        let blocks =
+            request.body.first_block..request.body.first_block.saturating_add(request.body.blocks);
         match result {
+            Ok(image) if *is_repeated && (0..blocks.len()).any(|block| image.is_lost(block)) => {
+                self.piece_read(context, tag, None);
+            }
             Ok(image) if self.is_parity(id) => {
                 let wanted = first..first + image.sums.len();
                 let checks = context.store.contents.checks_reader(id, stripe);
@@ -393,8 +429,26 @@ impl Holder {
                 context.turn.notify_one();
             }
             Ok(image) => self.piece_read(context, tag, Some(Piece::data(image))),
-            Err(error) if error.is_of_these_bytes() => self.piece_read(context, tag, None),
+            Err(ReadError::Corrupt) => self.piece_read(context, tag, None),
+            Err(error) if error.is_of_these_bytes() && is_put => {
+                self.piece_read(context, tag, None)
+            }
+            // A lossy read marks bad blocks, but fails if the whole device is unreadable, which may pass.
+            Err(error)
+                if error.is_of_these_bytes() && !is_repeated && !self.outages.contains_key(&id) =>
+            {
+                let extent = blocks_extent(stripe, blocks).expect("checked on arrival");
+                self.repeat_read(context, tag, id, extent);
+            }
             Err(_) => self.finish(context, tag, |request| request.reply(Kind::Busy)),
+        }
+    }
+
+    fn repeat_read(&mut self, context: &mut Context<'_>, tag: u64, id: ReplicaId, extent: Extent) {
+        self.pending.entry(tag).and_modify(|pending| pending.is_repeated = true);
+        context.turn.notify_one();
+        if let Some(found) = context.store.reader().read_lossy(id, extent, tag) {
+            self.read_done(context, tag, Ok(found));
         }
     }
 

@@ -51,7 +51,7 @@ use self::{
     writer::{Build, BuildError},
 };
 use super::{Local, Pace, Peers, Replicas, Shard, Space};
-use crate::store::{Contents, FragmentStore, ReadError, Recovered};
+use crate::store::{Contents, FragmentStore, ReadError, Recovered, device::State};
 
 /// The first store tag of the fragment service. The shard's other tags count up from 1.
 pub(super) const TAGS: u64 = 1 << 63;
@@ -153,9 +153,13 @@ impl Fragments {
         self.parts.holder.delete(id);
     }
 
-    /// Notes that the store has abandoned `id`, which may not be a fragment.
-    pub(super) fn lose(&mut self, id: ReplicaId) {
-        self.parts.holder.lose(id);
+    /// Records the state of the devices for which the store holds `id`. Returns whether `id` is a fragment.
+    pub(super) fn set_outage(&mut self, id: ReplicaId, state: Option<State>) -> bool {
+        self.parts.holder.set_outage(id, state)
+    }
+
+    pub(super) fn resume(&mut self, contents: &Contents, found: &Recovered) {
+        self.parts.holder.resume(contents, found);
     }
 
     /// Describes all fragments for a restored metadata cluster.

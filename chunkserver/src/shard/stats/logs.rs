@@ -32,13 +32,15 @@ fn is_due(record: &SegmentRecord, absent: &Absent, server: ServerId) -> bool {
     !absent.diverged && record.copy_on(server).is_some_and(|own| own.replica == absent.replica)
 }
 
-/// The report that is due, or `None` while the primary is still activating.
+/// The report that is due, or `None` while the primary is still activating or the absent replica is paused.
 fn report(replicas: &Replicas, record: &SegmentRecord, absent: &Absent) -> Option<rpc::LogReport> {
     let (last, commit) = if absent.surviving.is_none() {
         (replicas.get(record.primary)?.surviving_log_end(absent.epoch)?, Sequence(0))
     } else if let Some(replica) = replicas.get(absent.replica) {
         // The replica has received the record, so its log no longer changes.
         (replica.last().sequence, replica.commit_point())
+    } else if replicas.paused.contains(&absent.replica) {
+        return None;
     } else {
         let damaged = replicas.lost.get(&absent.replica);
         let committed = damaged.map_or(Sequence(0), |damaged| damaged.last.sequence);

@@ -86,7 +86,7 @@ pub(super) fn rooms(
 ) -> [Option<Room>; TIERS] {
     let mut tiers = [None::<Slots>; TIERS];
     for (index, device) in store.devices().iter().enumerate() {
-        if !device.has_failed() && !device.is_draining() {
+        if device.is_usable() {
             let (free, capacity) = device.room();
             let slots = tiers[device.tier() as usize].get_or_insert_default();
             slots.capacity += u64::from(capacity);

@@ -69,6 +69,7 @@ impl BlockRepair {
         let mut outcome = RepairOutcome::default();
         let Some(place) = row.place else { return Ok((outcome, Vec::new())) };
         let device = store.named_device(place.device)?;
+        let _writing = device.begin_writes()?;
         let same = same && row.references == 1;
         let (mut sums_changed, mut unreadable) = (false, None);
         for (i, block) in image.data.chunks_exact(BLOCK).enumerate() {

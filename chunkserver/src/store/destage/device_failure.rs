@@ -1,93 +1,153 @@
-//! Abandons the replicas with chunks on a failed device, so that the others can continue.
+//! Holds the replicas with chunks on a paused or failed device, so that the others can continue.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidewater_proto::ids::{Epoch, Position, ReplicaId, Token};
+use tidewater_proto::ids::{Epoch, Position, ReplicaId, Sequence, Token};
 
 use super::{
     Batch, CatalogError, Destager, DeviceError, Fault, ReplicaRow, Report, parse_chunk_key,
     replica_key,
 };
-use crate::store::catalog::{index::Mapping, rows::INDEX_PREFIX};
+use crate::store::{
+    Device,
+    catalog::{
+        index::{self, Mapping},
+        rows::INDEX_PREFIX,
+    },
+};
 
-/// An abandoned replica and its number of chunks on working devices.
-pub(crate) type Lost = (ReplicaId, u64);
+/// The number of a replica's chunks on each device.
+pub(crate) type ChunkCounts = BTreeMap<u16, u64>;
 
-/// Whether a replica has chunks on failed devices, and how many it has on working ones.
-#[derive(Default)]
-struct Chunks {
-    gone: bool,
-    left: u64,
+/// A replica as the catalog has it.
+#[derive(Debug)]
+pub(crate) struct Checkpoint {
+    pub(crate) row: ReplicaRow,
+    /// Each chunk with its last change and, if it has data, its device.
+    pub(crate) chunks: Vec<(u32, Sequence, Option<u16>)>,
 }
 
 /// The device faults that the destager has met.
 #[derive(Debug, Default)]
 pub(super) struct Outage {
-    /// Failed devices whose replicas have been reported.
-    given_up: BTreeSet<u16>,
-    /// The reported replicas whose rows are not yet marked as lost.
+    /// The devices' count of changes, and those that were out of service, when their replicas were last reported.
+    known: (u64, BTreeSet<u16>),
+    /// The reported replicas that have been neither abandoned nor reloaded.
     pub(super) held: BTreeSet<ReplicaId>,
-    /// The next job must read from a device that fails every read.
-    pub(super) is_unreadable: bool,
+    /// The next job needs a device that is paused, or fails every read.
+    pub(super) is_waiting: bool,
 }
 
 impl Destager {
-    /// Prepares to retry a job after a device has newly failed or was unreadable. Returns `fault` for other errors or
-    /// if no device remains.
+    /// Prepares to retry a job after a device has left service or was unreadable. Returns `fault` for other errors or
+    /// if all devices have failed.
     pub(super) fn recover_from(&mut self, fault: Fault) -> Result<Report, Fault> {
-        let failed = self.store.failed_devices();
-        let new = failed.iter().any(|device| !self.outage.given_up.contains(device));
-        let left = failed.len() < self.store.devices().len();
-        match fault {
-            Fault::Device(DeviceError::Failed { .. }) if new && left => self.give_up(),
-            Fault::Device(DeviceError::Unreadable { .. }) => {
-                self.outage.is_unreadable = true;
-                Ok(Report::Starved)
+        let may_pass = match fault {
+            Fault::Device(DeviceError::Failed { .. } | DeviceError::NoSpace(_))
+                if !self.have_all_failed() =>
+            {
+                if self.outage.known != self.device_states() {
+                    return self.hold_replicas();
+                }
+                self.has_paused_device()
             }
-            other => Err(other),
-        }
+            Fault::Device(DeviceError::Unreadable { .. }) => true,
+            _ => false,
+        };
+        self.outage.is_waiting = may_pass;
+        if may_pass { Ok(Report::Starved) } else { Err(fault) }
     }
 
-    /// Reports this shard's replicas on failed devices, and holds them until the shard abandons them. Their content is
-    /// unknown after a failed write or sync, and only the journal can restore it.
-    pub(super) fn give_up(&mut self) -> Result<Report, Fault> {
-        let failed = self.store.failed_devices();
-        if let [.., last] = self.store.devices()
-            && failed.len() == self.store.devices().len()
-        {
+    fn device_states(&self) -> (u64, BTreeSet<u16>) {
+        (self.store.service_changes(), self.store.out_of_service())
+    }
+
+    fn have_all_failed(&self) -> bool {
+        self.store.devices().iter().all(Device::has_failed)
+    }
+
+    /// Whether a device that was out of service at the last report has not failed. It may just have returned.
+    fn has_paused_device(&self) -> bool {
+        let mut devices = self.outage.known.1.iter().filter_map(|&id| self.store.device(id));
+        devices.any(|device| !device.has_failed())
+    }
+
+    /// Reports this shard's replicas on devices that are out of service, and holds them. Their content is unknown after an
+    /// interrupted write, and only their logs can restore it.
+    pub(super) fn hold_replicas(&mut self) -> Result<Report, Fault> {
+        if let Some(last) = self.store.devices().last().filter(|_| self.have_all_failed()) {
             let device = last.name().to_owned();
             return Err(DeviceError::Failed { device, source: None }.into());
         }
-        let mut copies: BTreeMap<ReplicaId, Chunks> = BTreeMap::new();
-        self.store.catalog.scan(INDEX_PREFIX, &mut |key, row| {
-            let (replica, ..) = parse_chunk_key(key)?;
-            let place = Mapping::decode(row).and_then(|row| row.place);
-            if let Some(place) = place {
-                let chunks = copies.entry(replica).or_default();
-                let gone = failed.contains(&place.device);
-                chunks.gone |= gone;
-                chunks.left += u64::from(!gone);
-            }
-            Ok(())
-        })?;
+        let states = self.device_states();
+        let out_of_service = states.1.clone();
+        let is_new = self.outage.known != states;
+        self.outage.known = states;
+        let mut replicas: BTreeMap<ReplicaId, ChunkCounts> = BTreeMap::new();
+        if is_new && !out_of_service.is_empty() {
+            self.store.catalog.scan(INDEX_PREFIX, &mut |key, row| {
+                let (replica, ..) = parse_chunk_key(key)?;
+                if let Some(place) = Mapping::decode(row).and_then(|row| row.place) {
+                    *replicas.entry(replica).or_default().entry(place.device).or_default() += 1;
+                }
+                Ok(())
+            })?;
+        }
+        replicas.retain(|_, chunks| chunks.keys().any(|device| out_of_service.contains(device)));
         let mut lost = Vec::new();
-        for (replica, Chunks { left, .. }) in copies.into_iter().filter(|(_, chunks)| chunks.gone) {
+        for (replica, chunks) in replicas {
             let is_own =
                 |row: ReplicaRow| row.segment.shard(self.store.config.shards) == self.shard;
             if self.lost_row(replica)?.is_some_and(is_own) && self.outage.held.insert(replica) {
-                lost.push((replica, left));
+                lost.push((replica, chunks));
             }
         }
-        self.mixed.forget(&failed);
-        self.outage.given_up = failed;
+        self.mixed.set_out_of_service(out_of_service);
         Ok(Report::Lost(lost))
+    }
+
+    /// Reads a held replica from the catalog and stops skipping it, if all its devices are in service.
+    pub(super) fn reload(&mut self, replica: ReplicaId) -> Result<Report, Fault> {
+        let mut chunks = Vec::new();
+        let mut is_usable = true;
+        self.store.catalog.scan(&index::prefix(replica), &mut |key, row| {
+            let (_, chunk, _) = parse_chunk_key(key)?;
+            let row = Mapping::decode(row);
+            let device = row.as_ref().and_then(|row| Some(row.place?.device));
+            is_usable &= row.is_some() && device.is_none_or(|id| self.store.is_in_service(id));
+            chunks.extend(row.map(|row| (chunk, row.changed, device)));
+            Ok(())
+        })?;
+        let row = self.any_row(replica)?.filter(|_| is_usable);
+        if row.is_some() {
+            self.outage.held.remove(&replica);
+        }
+        Ok(Report::Reloaded(replica, row.map(|row| Box::new(Checkpoint { row, chunks }))))
+    }
+
+    /// Marks replicas as intact only up to their checkpoints, as after damage to the journal.
+    pub(super) fn rewind(&self, replicas: &[ReplicaId]) -> Result<Report, Fault> {
+        let mut batch = Batch::new();
+        for &replica in replicas {
+            if let Some(mut row) = self.any_row(replica)? {
+                row.lose_rows(Vec::new());
+                batch.push((replica_key(replica), Some(row.encode())));
+            }
+        }
+        self.store.catalog.write(batch)?;
+        Ok(Report::Written)
+    }
+
+    /// The row of a replica, even if it is held or lost.
+    fn any_row(&self, replica: ReplicaId) -> Result<Option<ReplicaRow>, Fault> {
+        // A malformed row was abandoned when the store was opened.
+        let row = self.store.catalog.get(&replica_key(replica))?;
+        Ok(row.and_then(|row| ReplicaRow::decode(&row).ok()))
     }
 
     /// The row that would mark a replica as entirely lost, unless it already is.
     fn lost_row(&self, replica: ReplicaId) -> Result<Option<ReplicaRow>, Fault> {
-        // A malformed row was abandoned when the store was opened.
-        let row = self.store.catalog.get(&replica_key(replica))?;
-        Ok(row.and_then(|row| ReplicaRow::decode(&row).ok()?.all_lost()))
+        Ok(self.any_row(replica)?.and_then(ReplicaRow::all_lost))
     }
 
     pub(super) fn abandon(&mut self, replicas: &[ReplicaId]) -> Result<Report, Fault> {

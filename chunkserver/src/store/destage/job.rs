@@ -12,7 +12,7 @@ use tidewater_proto::{
     peer::Past,
 };
 
-use super::{BlockRepair, Census, RepairOutcome, Staged, device_failure};
+use super::{BlockRepair, Census, Checkpoint, ChunkCounts, RepairOutcome, Staged};
 use crate::store::{
     catalog::{Batch, CatalogError},
     device::{DeviceError, Reclaim},
@@ -102,8 +102,12 @@ pub(crate) enum Job {
         pass: u64,
         from: u64,
     },
-    /// Report the replicas on failed devices as `Lost`.
-    GiveUp,
+    /// Report the replicas on devices that are out of service as `Lost`.
+    Hold,
+    /// Durably mark these held replicas as lacking their logs.
+    Rewind(Vec<ReplicaId>),
+    /// Read the checkpoint of a held replica, whose devices have returned.
+    Reload(ReplicaId),
     /// Durably mark these replicas, which were reported as `Lost`.
     Abandon(Vec<ReplicaId>),
     /// Retry the job that reported `Starved`. This job is not queued.
@@ -202,8 +206,10 @@ pub(crate) enum Report {
     },
     /// Passes of the journal below this one may be overwritten.
     Released(u64),
-    /// These replicas had chunks on a device that failed. Later jobs skip them.
-    Lost(Vec<device_failure::Lost>),
+    /// These replicas have chunks on a device that is out of service. Later jobs skip them.
+    Lost(Vec<(ReplicaId, ChunkCounts)>),
+    /// The checkpoint of a held replica, unless it has to stay held.
+    Reloaded(ReplicaId, Option<Box<Checkpoint>>),
     Written,
     /// The next job found no free slot, or an unreadable device. No job runs until `Resume`.
     Starved,

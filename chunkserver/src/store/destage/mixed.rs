@@ -80,6 +80,9 @@ pub(crate) struct Mixed {
     emptied: BTreeSet<Place>,
     /// Could not be emptied; tried again after the next round.
     spared: BTreeSet<Place>,
+    /// The devices that are out of service, and how many of `slots` are on them.
+    out_of_service: BTreeSet<u16>,
+    unreachable: usize,
     /// Current limit on the number of mixed slots.
     max: usize,
 }
@@ -106,6 +109,9 @@ impl Mixed {
     fn remove(&mut self, place: Place) {
         self.change(place, |slot| slot.takes_extents = false);
         self.slots.remove(&place);
+        if self.out_of_service.contains(&place.device) {
+            self.unreachable = self.unreachable.saturating_sub(1);
+        }
     }
 
     /// Registers the mixed-slot blocks of a recovered row.
@@ -148,7 +154,7 @@ impl Mixed {
     }
 
     pub(crate) fn census(&self) -> Census {
-        Census { slots: self.slots.len(), loose: self.slots.len() - self.dense }
+        Census { slots: self.reachable(), loose: self.reachable().saturating_sub(self.dense) }
     }
 
     /// Marks held blocks of an extent slot as live. The caller must then [`enter`](Self::enter) each.
@@ -229,10 +235,10 @@ impl Mixed {
 
     fn begin(&mut self, store: &Store, device: &Device) -> Option<u32> {
         let spared = MIXED_UNITS * store.reserve_unit(device);
-        let fits = self.slots.len() < self.max
+        let fits = self.reachable() < self.max
             && self.slots.len() - self.extent_slots < MIXED_MAX
             && device.room().0 > spared;
-        if !fits || device.tier() == Tier::Hdd || device.has_failed() {
+        if !fits || device.tier() == Tier::Hdd || !device.is_in_service() {
             return None;
         }
         let slot = device.allocate().ok()?;
@@ -295,8 +301,8 @@ impl Mixed {
     /// Selects up to `most` slots to empty: those over the limit, and at most half-full ones to make room for
     /// `coming` more.
     pub(super) fn surplus(&mut self, coming: usize, most: usize) -> Emptying {
-        let too_many = self.slots.len().saturating_sub(self.max);
-        let for_space = (self.slots.len() + coming).saturating_sub(self.max);
+        let too_many = self.reachable().saturating_sub(self.max);
+        let for_space = (self.reachable() + coming).saturating_sub(self.max);
         let for_memory = (self.slots.len() - self.extent_slots + coming).saturating_sub(MIXED_MAX);
         let wanted = for_space.max(for_memory);
         if wanted == 0 {
@@ -326,6 +332,7 @@ impl Mixed {
     /// Lists the `most` compaction candidates with the fewest live blocks, in ascending order.
     fn by_blocks(&self, most: usize, wanted: impl Fn(&Slot) -> bool) -> Vec<(usize, Place)> {
         let slots = self.slots.iter().filter(|(p, slot)| wanted(slot) && !self.spared.contains(p));
+        let slots = slots.filter(|(place, _)| !self.out_of_service.contains(&place.device));
         let mut all: Vec<(usize, Place)> =
             slots.map(|(&place, slot)| (slot.blocks, place)).collect();
         if most < all.len() {
@@ -348,14 +355,16 @@ impl Mixed {
         (places, chunks)
     }
 
-    /// Forgets the slots of devices that are out of service.
-    pub(super) fn forget(&mut self, failed: &BTreeSet<u16>) {
-        let lost = self.slots.keys().filter(|place| failed.contains(&place.device));
-        for place in lost.copied().collect::<Vec<_>>() {
-            self.remove(place);
-        }
-        self.extents.forget_devices(failed);
-        self.filling.retain(|device, _| !failed.contains(device));
+    /// Excludes the slots of exactly these devices from compaction, and from the limit on space.
+    pub(super) fn set_out_of_service(&mut self, devices: BTreeSet<u16>) {
+        self.unreachable =
+            self.slots.keys().filter(|place| devices.contains(&place.device)).count();
+        self.out_of_service = devices;
+    }
+
+    /// The number of slots on devices that are in service.
+    fn reachable(&self) -> usize {
+        self.slots.len().saturating_sub(self.unreachable)
     }
 }
 

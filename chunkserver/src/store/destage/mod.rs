@@ -46,6 +46,7 @@ pub(crate) use block_repair::BlockRepair;
 pub use block_repair::RepairOutcome;
 use chunk::Pending;
 use device_failure::Outage;
+pub(crate) use device_failure::{Checkpoint, ChunkCounts};
 pub(crate) use job::{Changed, End, Fragmented, Job, Put, Report, Round};
 pub use job::{Fault, Freeze};
 pub(crate) use mixed::{Census, Mixed};
@@ -128,14 +129,14 @@ impl Worker for Destager {
             (Some(Job::Write(rows)), Job::Write(more)) if joins => rows.extend(more),
             (_, Job::Resume) => {
                 self.shortage.resume();
-                self.outage.is_unreadable = false;
+                self.outage.is_waiting = false;
             }
             (_, job) => self.jobs.push_back(job),
         }
     }
 
     fn step(&mut self) -> Option<Report> {
-        if self.shortage.is_waiting() || self.outage.is_unreadable {
+        if self.shortage.is_waiting() || self.outage.is_waiting {
             return None;
         }
         if self.broken {
@@ -234,7 +235,9 @@ impl Destager {
             }
             Job::Resume => unreachable!("`take` does not queue this job"),
             Job::Abandon(replicas) => self.abandon(replicas),
-            Job::GiveUp => self.give_up(),
+            Job::Hold => self.hold_replicas(),
+            Job::Rewind(replicas) => self.rewind(replicas),
+            Job::Reload(replica) => self.reload(*replica),
             Job::NoteLost { replica, promised, last } => {
                 self.note_lost(*replica, *promised, *last)?;
                 Ok(Report::Written)

@@ -187,6 +187,7 @@ impl Mover {
             store.staging.buffers().insert(key, Arc::new(buffer));
         }
         let _holding = store.staging.hold();
+        let _writing = device.begin_writes()?;
         let slot = device.allocate()?;
         let written = device.write_background(slot, offset, &[data]).and_then(|()| device.sync());
         written.inspect_err(|_| device.release(slot))?;

@@ -13,7 +13,7 @@ use tidewater_proto::{aligned::AlignedBuf, geometry::BLOCK_BYTES};
 
 use crate::store::{
     catalog::rows::Place,
-    device::{Device, DeviceError, Tier},
+    device::{Device, DeviceError, InFlight, Tier},
     directory::Store,
 };
 
@@ -43,6 +43,8 @@ pub(super) struct Writes<'a> {
     store: &'a Store,
     /// Has an entry for each device that needs a sync.
     devices: BTreeMap<u16, Gathered>,
+    /// The devices to which writes have been issued since the last sync.
+    unsynced: BTreeMap<u16, InFlight>,
     /// Size of the gathered writes.
     bytes: usize,
     /// Write at background priority.
@@ -53,7 +55,14 @@ pub(super) struct Writes<'a> {
 
 impl<'a> Writes<'a> {
     pub(super) fn new(store: &'a Store) -> Self {
-        Self { store, devices: BTreeMap::new(), bytes: 0, aside: false, urgent: Arc::default() }
+        Self {
+            store,
+            devices: BTreeMap::new(),
+            unsynced: BTreeMap::new(),
+            bytes: 0,
+            aside: false,
+            urgent: Arc::default(),
+        }
     }
 
     /// Gathers one write for each run of adjacent blocks.
@@ -99,6 +108,7 @@ impl<'a> Writes<'a> {
     pub(super) fn sync(&mut self) -> Result<(), DeviceError> {
         self.flush(Device::sync)?;
         self.devices.clear();
+        self.unsynced.clear();
         Ok(())
     }
 
@@ -113,7 +123,9 @@ impl<'a> Writes<'a> {
         let mut all = Vec::new();
         for (&id, gathered) in &mut self.devices {
             gathered.chunks.sort_by_key(|(slot, offset, _)| (*slot, *offset));
-            all.push((self.store.named_device(id)?, std::mem::take(gathered)));
+            let device = self.store.named_device(id)?;
+            self.unsynced.insert(id, device.begin_writes()?);
+            all.push((device, std::mem::take(gathered)));
         }
         let results = self.store.execution.concurrently(&all, |(device, gathered)| {
             self.issue(device, &gathered.chunks)?;

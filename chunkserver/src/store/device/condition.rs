@@ -2,7 +2,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use tidewater_proto::aligned::{ALIGN_BYTES, AlignedBuf};
@@ -26,18 +26,12 @@ pub(crate) struct Condition {
     pub(super) is_suspect: AtomicBool,
     fails_reads: AtomicBool,
     is_unrepairable: AtomicBool,
-    passed_tests: AtomicU32,
 }
 
 impl Condition {
     /// Whether a [read-back](Device::read_back) has failed since the last call.
     pub(crate) fn take_unrepairable(&self) -> bool {
         self.is_unrepairable.swap(false, Relaxed)
-    }
-
-    /// The consecutive tests that a failed device has passed.
-    pub(crate) fn passed_tests(&self) -> u32 {
-        self.passed_tests.load(Relaxed)
     }
 }
 
@@ -64,22 +58,32 @@ impl Device {
     }
 
     pub(crate) fn needs_test(&self) -> bool {
-        self.has_failed() || self.fails_reads() || self.condition.is_suspect.load(Relaxed)
+        !self.is_in_service() || self.fails_reads() || self.condition.is_suspect.load(Relaxed)
     }
 
-    /// Tests reads and, on a failed device, writes and syncs.
+    /// Tests reads and, on a device that is out of service, writes and syncs.
     pub(crate) fn test(&self) {
-        if !self.has_failed() {
+        if self.is_in_service() {
             self.is_readable();
+            return;
+        }
+        // INV-LATE: the test's sync must follow every earlier operation. No further ones are admitted.
+        if !self.service.is_drained() || !self.condition.reads.is_idle() {
             return;
         }
         // These calls wait for a hung disk, so that only one test at a time is stuck on it.
         let read = || self.file.read_at(0, &mut AlignedBuf::stale(ALIGN_BYTES));
-        let write = || self.file.write_at(SCRATCH_OFFSET, &AlignedBuf::zeroed(ALIGN_BYTES));
-        if (0..TRIES).any(|_| read().is_ok()) && write().is_ok() && self.file.sync().is_ok() {
-            self.condition.passed_tests.fetch_add(1, Relaxed);
+        let write = || {
+            self.file.write_at(SCRATCH_OFFSET, &AlignedBuf::zeroed(ALIGN_BYTES))?;
+            self.file.sync()
+        };
+        let is_readable = (0..TRIES).any(|_| read().is_ok());
+        let is_writable = write().inspect_err(|error| self.service.write_failed(error)).is_ok();
+        self.condition.fails_reads.store(!is_readable, Relaxed);
+        if is_readable && is_writable {
+            self.service.passed_tests.fetch_add(1, Relaxed);
         } else {
-            self.condition.passed_tests.store(0, Relaxed);
+            self.service.passed_tests.store(0, Relaxed);
         }
     }
 }

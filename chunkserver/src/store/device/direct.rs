@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Device, DeviceError, abandoned, mark_failed};
+use super::{Device, DeviceError};
 
 /// The longest wait for a batch's writes and their sync. It is well below the default of `slow-after`.
 const DIRECT_WAIT: Duration = Duration::from_millis(400);
@@ -21,6 +21,7 @@ impl Device {
     /// [overdue](Self::has_overdue_writes) or were never started.
     pub(crate) fn write_direct(&self, parts: &[(u32, u64, &[Bytes])]) -> Result<bool, DeviceError> {
         if !self.is_isolated {
+            let _writing = self.begin_writes()?;
             return self.write(parts).and_then(|()| self.sync()).map(|()| true);
         }
         if self.has_overdue_writes() {
@@ -29,16 +30,17 @@ impl Device {
         let _busy = self.busy.begin();
         let write = self.prepare_write(parts)?;
         self.enter(0, 0)?;
-        let (file, watched) = (Arc::clone(&self.file), Arc::clone(&self.condition.writes));
-        let (failed, name) = (Arc::clone(&self.failed), self.name.clone());
-        let result = self.threads.start(move || {
+        let watched = Arc::clone(&self.condition.writes);
+        let service = Arc::clone(&self.service);
+        let result = self.start(move |file| {
             // The kernel reports a failed sync only once, so the device must fail even if no caller is waiting.
-            let synced = write(&*file).and_then(|()| watched.run(|| file.sync()));
-            synced.inspect_err(|error| mark_failed(&failed, &name, error))
+            let synced = write(file).and_then(|()| watched.run(|| file.sync()));
+            synced.inspect_err(|error| service.write_failed(error))
         });
+        let result = result.map_err(|error| self.out_of_service(error))?;
         match result.recv_timeout(DIRECT_WAIT) {
-            Ok(synced) => synced.map(|()| true).map_err(|error| self.fail(error)),
-            Err(RecvTimeoutError::Disconnected) => Err(self.fail(abandoned())),
+            Ok(synced) => synced.map(|()| true).map_err(|error| self.out_of_service(error)),
+            Err(RecvTimeoutError::Disconnected) => Ok(false),
             Err(RecvTimeoutError::Timeout) => {
                 self.overdue.lock().expect("lock is not poisoned").push(result);
                 Ok(false)
@@ -47,10 +49,10 @@ impl Device {
     }
 
     /// Whether direct writes that missed their time may still reach their slots, which must not be reused until then.
-    /// A failed device has none, because it reuses no slot.
+    /// A device that is out of service has none, because it accepts no write before they have ended.
     pub(crate) fn has_overdue_writes(&self) -> bool {
         let mut overdue = self.overdue.lock().expect("lock is not poisoned");
         overdue.retain(|result| matches!(result.try_recv(), Err(TryRecvError::Empty)));
-        !overdue.is_empty() && !self.has_failed()
+        !overdue.is_empty() && self.is_in_service()
     }
 }

@@ -111,11 +111,13 @@ impl Device {
             Some(slots) => slots,
             None => grown..next?,
         });
-        let (file, watched, range) =
-            (Arc::clone(&self.file), self.condition.writes.clone(), bytes(&slots));
+        let watched = Arc::clone(&self.condition.writes);
+        let range = bytes(&slots);
         // A hole is allocated before reuse, so that writing its slots cannot fail for lack of space.
-        let take = move || if is_hole { file.reserve(range) } else { file.grow(range.end) };
-        let result = self.threads.start(move || watched.run(take));
+        let result = self.start(move |file| {
+            watched.run(|| if is_hole { file.reserve(range) } else { file.grow(range.end) })
+        });
+        let result = result.map_err(|error| self.out_of_service(error))?;
         *growing = Some(Growth { slots, is_hole, result });
         self.finish_growth(growing, limit)
     }
@@ -149,7 +151,11 @@ impl Device {
                 }
                 Err(NoSpace { capacity: self.slots().grown() }.into())
             }
-            Err(error) => Err(self.fail(error)),
+            // Growth is idempotent, so a device that returns simply repeats it.
+            Err(error) => {
+                self.service.write_failed(&error);
+                Err(self.out_of_service(error))
+            }
         }
     }
 

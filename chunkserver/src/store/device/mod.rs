@@ -10,6 +10,7 @@ mod kept;
 pub mod limits;
 mod read_priority;
 mod reclaim;
+mod service;
 mod sharing;
 mod slot_file;
 pub mod slots;
@@ -54,6 +55,8 @@ use io_threads::IoThreads;
 use limits::{Bucket, Limits};
 use read_priority::ReadPriority;
 pub(crate) use reclaim::Reclaim;
+use service::Service;
+pub(crate) use service::{InFlight, State};
 use sharing::SharedScheduler;
 use slot_file::{SLOTS_FILE, check_header};
 pub(crate) use slot_file::{SlotFile, slot_offset};
@@ -75,7 +78,7 @@ impl Tier {
     pub(crate) const ALL: [Self; 3] = [Self::Nvme, Self::Ssd, Self::Hdd];
 }
 
-/// Interval at which a caller that waits for a system call checks whether the device has failed.
+/// Interval at which a caller that waits for a system call checks whether the device has left service.
 const ABANDON_CHECK: Duration = Duration::from_millis(50);
 
 /// Maximum size of one background I/O. Larger ones delay clients' synchronous writes; smaller ones cost more
@@ -97,8 +100,7 @@ pub enum DeviceError {
         #[source]
         source: DiskError,
     },
-    /// A write or sync of the device failed, now or before: it is out of service.
-
+    /// The device is out of service, because it is paused, or a write or sync has failed.
     #[error("device {device} failed")]
     Failed {
         /// Name of the device.
@@ -155,7 +157,7 @@ pub struct Device {
     arm: Mutex<Arm>,
     budget: Mutex<DeviceBudget>,
     pub(super) time: Arc<dyn HostTime>,
-    failed: Arc<AtomicBool>,
+    pub(super) service: Arc<Service>,
     pub(super) condition: Condition,
     draining: AtomicBool,
     /// Cleared once the file system has refused to punch a hole.
@@ -166,21 +168,6 @@ pub struct Device {
     is_host_full: AtomicBool,
     busy: BusyTime,
     read_priority: ReadPriority,
-}
-
-/// The result of an operation that a failed device has not completed.
-fn abandoned() -> DiskError {
-    DiskError::Io {
-        op: DiskOp::Sync,
-        path: SLOTS_FILE.into(),
-        source: io::ErrorKind::TimedOut.into(),
-    }
-}
-
-fn mark_failed(failed: &AtomicBool, device: &str, error: &DiskError) {
-    if !failed.swap(true, Ordering::AcqRel) {
-        tracing::error!(%device, error = error as &dyn std::error::Error, "device is out of service");
-    }
 }
 
 /// Whether a disk has been used as a device.
@@ -239,7 +226,7 @@ impl Device {
             arm: Mutex::default(),
             budget: Mutex::default(),
             time: Arc::clone(spec.time),
-            failed: Arc::default(),
+            service: Service::new(spec.name),
             condition: Condition::default(),
             draining: AtomicBool::new(false),
             punches: AtomicBool::new(true),
@@ -277,10 +264,10 @@ impl Device {
 
     /// Whether the device accepts new chunks while others have room.
     pub(crate) fn is_usable(&self) -> bool {
-        !self.has_failed() && !self.is_draining()
+        self.is_in_service() && !self.is_draining()
     }
 
-    /// Whether the callers of a device that hangs continue once it is [taken out of service](Self::abandon).
+    /// Whether the callers of a device that hangs continue once it is paused.
     pub(super) fn is_isolated(&self) -> bool {
         self.is_isolated
     }
@@ -364,14 +351,25 @@ impl Device {
         self.limits.is_unlimited()
     }
 
-    /// Whether a failed write or sync, or the watchdog, has taken the device out of service.
+    /// Whether a write or sync has failed, or a pause has lasted too long, and the device has not recovered since.
     pub fn has_failed(&self) -> bool {
-        self.failed.load(Ordering::Acquire)
+        self.service.state() == State::Failed
     }
 
-    /// The slot file's descriptor for `io_uring` reads. `None` if the device is rate-limited or failed.
+    /// Whether the device is neither paused nor failed.
+    pub(crate) fn is_in_service(&self) -> bool {
+        self.service.state() == State::InService
+    }
+
+    /// Must be held from a write until its sync, so that the sync fails if the device has left service in between. The kernel
+    /// reports a lost write only to the first sync.
+    pub(crate) fn begin_writes(&self) -> Result<InFlight, DeviceError> {
+        self.service.admit().map_err(|error| self.out_of_service(error))
+    }
+
+    /// The slot file's descriptor for `io_uring` reads. `None` if the device is rate-limited or out of service.
     pub(crate) fn direct(&self) -> Option<RawFd> {
-        let usable = self.limits.is_unlimited() && !self.has_failed();
+        let usable = self.limits.is_unlimited() && self.is_in_service();
         let file = self.file.direct().filter(|_| usable)?;
         Some(file.as_raw_fd())
     }
@@ -382,8 +380,11 @@ impl Device {
     }
 
     fn read_failed(&self, source: DiskError) -> DeviceError {
-        if self.has_failed() {
-            return self.fail(source);
+        if matches!(source, DiskError::Abandoned) {
+            self.service.pause("a read has not returned");
+        }
+        if !self.is_in_service() {
+            return self.out_of_service(source);
         }
         self.condition.is_suspect.store(true, Ordering::Relaxed);
         DeviceError::Unreadable { device: self.name.clone(), source }
@@ -486,8 +487,8 @@ impl Device {
         for data in data {
             for piece in data.chunks(self.piece_bytes()).map(|piece| data.slice_ref(piece)) {
                 let len = piece.len() as u64;
-                let write = || self.call(move |file| file.write_at(at, &piece));
-                self.condition.writes.run(write).map_err(|e| self.fail(e))?;
+                let write = || self.call_write(move |file| file.write_at(at, &piece));
+                self.condition.writes.run(write)?;
                 at += len;
             }
         }
@@ -504,7 +505,7 @@ impl Device {
     /// Writes parts given by slot and offset within it.
     pub(crate) fn write(&self, parts: &[(u32, u64, &[Bytes])]) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
-        self.call(self.prepare_write(parts)?).map_err(|e| self.fail(e))
+        self.call_write(self.prepare_write(parts)?)
     }
 
     /// Waits for the rate limits, and returns the operation that writes `parts` to the slot file.
@@ -532,7 +533,9 @@ impl Device {
                 .map(|(at, pieces)| (*at, pieces.iter().map(|p| IoSlice::new(p)).collect()));
             let writes: Vec<Part<'_>> = writes.collect();
             let write = |parts: &[Part<'_>]| {
-                watched.run_large(total, parts.len(), || file.write_all_at(parts))
+                watched.run_large(total, parts.len(), |completed| {
+                    file.write_all_with_progress(parts, completed)
+                })
             };
             if in_windows {
                 let windows = read_priority::windows(&writes, read_priority::WINDOW_BYTES);
@@ -547,35 +550,55 @@ impl Device {
     pub(crate) fn sync(&self) -> Result<(), DeviceError> {
         let _busy = self.busy.begin();
         self.enter(0, 0)?;
-        self.condition.writes.run(|| self.call(|file| file.sync())).map_err(|e| self.fail(e))
+        self.condition.writes.run(|| self.call_write(|file| file.sync()))
     }
 
-    /// Runs an operation on the slot file. If the device is isolated, the wait ends when it fails.
+    /// Runs an operation whose error fails the device, even if the caller has stopped waiting.
+    fn call_write(
+        &self,
+        operation: impl FnOnce(&dyn DiskFile) -> Result<(), DiskError> + Send + 'static,
+    ) -> Result<(), DeviceError> {
+        let service = Arc::clone(&self.service);
+        self.call(move |file| operation(file).inspect_err(|error| service.write_failed(error)))
+            .map_err(|error| self.out_of_service(error))
+    }
+
+    /// Runs an operation on the slot file. If the device is isolated, the wait ends when it leaves service.
     fn call<T: Send + 'static>(
         &self,
         operation: impl FnOnce(&dyn DiskFile) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
-        if !self.is_isolated {
-            return operation(&*self.file);
+        if self.is_isolated {
+            return self.wait(&self.start(operation)?);
         }
+        let _in_flight = self.service.admit()?;
+        operation(&*self.file)
+    }
+
+    /// Starts an operation on another thread.
+    fn start<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&dyn DiskFile) -> T + Send + 'static,
+    ) -> Result<Receiver<T>, DiskError> {
+        let in_flight = self.service.admit()?;
         let file = Arc::clone(&self.file);
-        self.wait(&self.threads.start(move || operation(&*file)))
+        Ok(self.threads.start(move || {
+            let _in_flight = in_flight;
+            operation(&*file)
+        }))
     }
 
     fn wait<T>(&self, result: &Receiver<Result<T, DiskError>>) -> Result<T, DiskError> {
         loop {
             match result.recv_timeout(ABANDON_CHECK) {
                 Ok(result) => return result,
-                Err(RecvTimeoutError::Timeout) if !self.has_failed() => {}
-                Err(_) => return Err(abandoned()),
+                Err(RecvTimeoutError::Timeout) if self.is_in_service() => {}
+                Err(RecvTimeoutError::Timeout) => return Err(DiskError::Abandoned),
+                Err(RecvTimeoutError::Disconnected) => {
+                    self.service.fail("an I/O thread has panicked");
+                    return Err(DiskError::Abandoned);
+                }
             }
-        }
-    }
-
-    /// Takes a sick device out of service.
-    pub(super) fn abandon(&self, reason: &str) {
-        if !self.failed.swap(true, Ordering::AcqRel) {
-            tracing::error!(device = %self.name, reason, "device is out of service");
         }
     }
 
@@ -585,7 +608,7 @@ impl Device {
 
     /// Waits for the limits before an operation at the offset `at` of the slot file.
     fn enter_as(&self, has_priority: bool, at: u64, bytes: usize) -> Result<(), DeviceError> {
-        if self.has_failed() {
+        if !self.is_in_service() {
             return Err(DeviceError::Failed { device: self.name.clone(), source: None });
         }
         self.busy.count(bytes);
@@ -606,8 +629,7 @@ impl Device {
         Ok(())
     }
 
-    fn fail(&self, error: DiskError) -> DeviceError {
-        mark_failed(&self.failed, &self.name, &error);
+    fn out_of_service(&self, error: DiskError) -> DeviceError {
         DeviceError::Failed { device: self.name.clone(), source: Some(error) }
     }
 

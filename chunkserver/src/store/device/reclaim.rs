@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::atomic::Ordering, time::Duration};
 
-use super::{Device, DeviceError, slot_offset};
+use super::{Device, DeviceError, DiskError, slot_offset};
 
 /// How much space one step returns.
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +31,7 @@ pub(super) fn bytes(slots: &Range<u32>) -> Range<u64> {
 impl Device {
     pub(crate) fn can_reclaim(&self, step: Reclaim) -> bool {
         self.punches.load(Ordering::Relaxed)
-            && !self.has_failed()
+            && self.is_in_service()
             && self.slots().has_surplus(step.keep)
             && (step.cooldown == 0
                 || self.time.now() >= *self.cooldown_end.lock().expect("lock is not poisoned"))
@@ -57,7 +57,9 @@ impl Device {
             }
             let Some(slots) = self.slots().retire(step.keep) else { return };
             let punch = || self.call(move |file| file.punch(bytes(&slots)));
-            if let Err(error) = self.condition.writes.run(punch) {
+            if let Err(error) = self.condition.writes.run(punch)
+                && !matches!(error, DiskError::Abandoned)
+            {
                 tracing::warn!(device = %self.name, ?error, "cannot return free space to the file system");
                 self.punches.store(false, Ordering::Relaxed);
             }

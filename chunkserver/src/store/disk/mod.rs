@@ -57,6 +57,9 @@ impl fmt::Display for DiskOp {
 /// must not be used again.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
+    /// The disk has not responded. The operation may still take effect.
+    #[error("the disk does not respond")]
+    Abandoned,
     /// The file system under the directory cannot bypass the page cache.
     #[error("{path}: the file system cannot do direct I/O (is it tmpfs?)")]
     NoDirect {
@@ -135,6 +138,15 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// Writes several ranges, in any order.
     fn write_all_at(&self, parts: &[Part<'_>]) -> Result<(), DiskError> {
         parts.iter().try_for_each(|(offset, pieces)| self.write_pieces_at(*offset, pieces))
+    }
+
+    /// Like [`write_all_at`](Self::write_all_at), and calls `completed` whenever some of the ranges have been written.
+    fn write_all_with_progress(
+        &self,
+        parts: &[Part<'_>],
+        completed: &mut dyn FnMut(),
+    ) -> Result<(), DiskError> {
+        self.write_all_at(parts).inspect(|()| completed())
     }
 
     /// Makes all earlier writes durable.

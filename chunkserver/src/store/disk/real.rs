@@ -124,9 +124,19 @@ impl DiskFile for RealFile {
 
     /// Issues the writes concurrently to keep the drive busy.
     fn write_all_at(&self, parts: &[Part<'_>]) -> Result<(), DiskError> {
-        match uring_write::write_all(&self.file, parts) {
+        self.write_all_with_progress(parts, &mut || ())
+    }
+
+    fn write_all_with_progress(
+        &self,
+        parts: &[Part<'_>],
+        completed: &mut dyn FnMut(),
+    ) -> Result<(), DiskError> {
+        match uring_write::write_all(&self.file, parts, completed) {
             Some(written) => written.map_err(|e| failed(DiskOp::Write, &self.path, e)),
-            None => parts.iter().try_for_each(|(at, pieces)| self.write_pieces_at(*at, pieces)),
+            None => parts.iter().try_for_each(|(at, pieces)| {
+                self.write_pieces_at(*at, pieces).inspect(|()| completed())
+            }),
         }
     }
 

@@ -18,11 +18,20 @@ thread_local! {
 }
 
 /// Writes all parts. Returns when every one has ended. `None` if this thread has no ring, and nothing was written.
-pub(super) fn write_all(file: &impl AsRawFd, parts: &[Part<'_>]) -> Option<io::Result<()>> {
-    RING.with_borrow_mut(|ring| ring.as_mut().map(|ring| run(ring, file, parts)))
+pub(super) fn write_all(
+    file: &impl AsRawFd,
+    parts: &[Part<'_>],
+    completed: &mut dyn FnMut(),
+) -> Option<io::Result<()>> {
+    RING.with_borrow_mut(|ring| ring.as_mut().map(|ring| run(ring, file, parts, completed)))
 }
 
-fn run(ring: &mut IoUring, file: &impl AsRawFd, parts: &[Part<'_>]) -> io::Result<()> {
+fn run(
+    ring: &mut IoUring,
+    file: &impl AsRawFd,
+    parts: &[Part<'_>],
+    completed: &mut dyn FnMut(),
+) -> io::Result<()> {
     let fd = types::Fd(file.as_raw_fd());
     let mut result = Ok(());
     let (mut next, mut in_flight) = (0, 0);
@@ -43,6 +52,7 @@ fn run(ring: &mut IoUring, file: &impl AsRawFd, parts: &[Part<'_>]) -> io::Resul
             break;
         }
         wait(ring, GROUP.min(in_flight));
+        completed();
         for done in ring.completion() {
             in_flight -= 1;
             let want: usize = parts[done.user_data() as usize].1.iter().map(|p| p.len()).sum();
@@ -87,11 +97,13 @@ mod tests {
             let pieces = vec![IoSlice::new(first), IoSlice::new(second)];
             parts.push(((i as u64 * 7 % 300) * 512, pieces));
         }
-        let Some(written) = write_all(&file, &parts) else {
+        let mut reports = 0;
+        let Some(written) = write_all(&file, &parts, &mut || reports += 1) else {
             tidewater_proto::testing::skip_on_this_kernel("this kernel has no io_uring");
             return;
         };
         written.expect("written");
+        assert!(reports >= parts.len() / DEPTH, "progress was reported {reports} times");
         for ((offset, _), data) in parts.iter().zip(&blocks) {
             let mut found = vec![0; 512];
             file.read_exact_at(&mut found, *offset).expect("read");
@@ -105,7 +117,7 @@ mod tests {
         let read_only = std::fs::File::open(path.path()).expect("opened");
         let data = [0; 512];
         let part = |offset| (offset, vec![IoSlice::new(&data)]);
-        if let Some(result) = write_all(&read_only, &[part(0), part(512)]) {
+        if let Some(result) = write_all(&read_only, &[part(0), part(512)], &mut || ()) {
             assert!(result.is_err());
         }
     }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::store::{
     Execution, Store,
-    destage::Changed,
+    destage::{Changed, ChunkCounts},
     overlay::Generation,
     placement::spared_from_mixing,
     pool::{Account, Claim},
@@ -56,17 +56,16 @@ pub(super) struct SlotCounts {
     pub(super) reserved: u64,
     pub(super) stored: u64,
     pub(super) orphaned: u64,
-    pub(super) quarantined: u64,
 }
 
 impl SlotCounts {
     pub(super) fn total(self) -> u64 {
-        let Self { promised, reserved, stored, orphaned, quarantined } = self;
-        promised + reserved + stored + orphaned + quarantined
+        let Self { promised, reserved, stored, orphaned } = self;
+        promised + reserved + stored + orphaned
     }
 }
 
-/// A shard's claim on the pool, and its reserved, orphaned and quarantined slots.
+/// A shard's claim on the pool, and its reserved and orphaned slots.
 #[derive(Debug)]
 pub(crate) struct Accounts {
     store: Arc<Store>,
@@ -80,6 +79,8 @@ pub(crate) struct Accounts {
     reserved: Reservations,
     /// Number of orphaned slots of each replica.
     orphaned: BTreeMap<ReplicaId, u64>,
+    /// The same for the replicas that are or were held.
+    held: BTreeMap<ReplicaId, ChunkCounts>,
     extent_slots_max: usize,
 }
 
@@ -98,6 +99,7 @@ impl Accounts {
             overwrites: 0,
             reserved,
             orphaned,
+            held: BTreeMap::new(),
             extent_slots_max: 0,
         }
     }
@@ -225,12 +227,12 @@ impl Accounts {
             .receiving()
             .flat_map(|(id, r)| r.transfer.flushing().map(move |c| (id, c)));
         new.extend(waiting.filter(|&(replica, chunk)| !contents.is_stored(replica, chunk)));
+        let held = self.held.values().flatten().filter(|(id, _)| self.store.is_in_service(**id));
         SlotCounts {
             promised: new.len() as u64,
             reserved: self.reserved.len() as u64,
             stored: contents.replicas().stored_chunks(),
-            orphaned: self.orphaned.values().sum(),
-            quarantined: self.reserved.quarantined() as u64,
+            orphaned: self.orphaned.values().chain(held.map(|(_, slots)| slots)).sum(),
         }
     }
 
@@ -269,12 +271,11 @@ impl Accounts {
                 || self.free_chunks(contents) <= spared_from_mixing(self.limit().0))
     }
 
-    /// Whether an applied entry's payload is on a failed device. A destage round rewrites it elsewhere.
-    pub(super) fn has_payload_on_failed_device(&self, contents: &Contents) -> bool {
-        let failed = self.store.failed_devices();
+    /// Whether an applied entry's payload is on a device that is out of service. A destage round rewrites it elsewhere.
+    pub(super) fn has_unreachable_payload(&self, contents: &Contents) -> bool {
         self.reserved
             .applied(contents.replicas())
-            .any(|target| failed.contains(&target.place().device))
+            .any(|target| !self.store.is_in_service(target.place().device))
     }
 
     #[cfg(test)]
@@ -333,16 +334,21 @@ impl Accounts {
         self.orphaned.insert(replica, stored);
     }
 
-    /// Discounts a replica's slots on failed devices, which leaves it `left` orphaned ones. Catalog rows may refer to its
-    /// reserved slots, so those are quarantined.
-    pub(super) fn quarantine(&mut self, replica: ReplicaId, left: u64) {
-        self.orphaned.entry(replica).and_modify(|slots| *slots = left);
-        self.reserved.quarantine(replica, |device| self.store.is_in_service(device));
+    /// Counts the stored slots of a held replica as orphaned, but only while their device adds to the capacity.
+    pub(super) fn hold(&mut self, replica: ReplicaId, chunks: ChunkCounts) {
+        self.orphaned.remove(&replica);
+        self.held.insert(replica, chunks);
+    }
+
+    /// Stops counting the slots of a replica that returns to the [`Contents`] with its log, and so with its reservations.
+    pub(super) fn end_hold(&mut self, replica: ReplicaId) {
+        self.held.remove(&replica);
     }
 
     /// Releases the reserved slots of a deleted or reinstated replica, and stops counting its orphaned ones.
     pub(super) fn release_replica(&mut self, journal: &Journal, replica: ReplicaId) {
         self.orphaned.remove(&replica);
+        self.held.remove(&replica);
         self.reserved.release(replica, Sequence(u64::MAX));
         self.free_slots(journal);
     }
@@ -351,7 +357,7 @@ impl Accounts {
     fn free_slots(&mut self, journal: &Journal) {
         self.reserved.free(&self.store, journal);
         // Each overwrite in progress has a reserved slot, so any further ones must have ended.
-        let reserved = (self.reserved.len() + self.reserved.quarantined()) as u64;
+        let reserved = self.reserved.len() as u64;
         if self.overwrites > reserved {
             self.account.refund(self.overwrites - reserved);
             self.overwrites = reserved;

@@ -52,8 +52,8 @@ pub enum Completion {
         /// Replica id.
         replica: ReplicaId,
     },
-    /// A replica's chunks are on a failed device or cannot be located. The replica has been removed from
-    /// memory and its id must be retired.
+    /// A replica's chunks are on a device that is out of service, or cannot be located. The replica has been removed from
+    /// memory.
     Lost {
         /// Replica id.
         replica: ReplicaId,

@@ -56,6 +56,7 @@ impl ShardStore {
                 out.push(Completion::Mended { tag, outcome });
             }
             Report::Lost(lost) => self.hold(lost, out),
+            Report::Reloaded(replica, checkpoint) => self.holds.reloaded(replica, checkpoint),
             Report::Deleted { replica } => {
                 self.accounts.release_replica(&self.journal, replica);
                 out.push(Completion::Deleted { replica });

@@ -66,7 +66,7 @@ struct RunningRound {
     pacer: Pacer,
     /// Half of the overlay or of the journal was in use at the start, so the duration is comparable between servers.
     is_full: bool,
-    /// A device failed during the round, so its duration says nothing about the remaining devices.
+    /// A device left service during the round, so its duration says nothing about the remaining devices.
     is_interrupted: bool,
 }
 
@@ -88,7 +88,8 @@ pub(crate) struct Destaging {
     deferred: Arc<Deferred>,
     /// Format version of the directory, including a queued upgrade.
     version: u32,
-    failed_devices: usize,
+    /// The devices' count of changes at the last poll.
+    service_changes: u64,
     /// The destager waits for other shards or the file system to provide slots.
     is_starved: bool,
     /// Set at the store's first fatal failure, after which nothing becomes durable.
@@ -139,7 +140,7 @@ impl Destaging {
             compaction,
             deferred,
             version: store.marker.version,
-            failed_devices: 0,
+            service_changes: 0,
             is_starved: false,
             has_failed: false,
         })
@@ -187,6 +188,7 @@ impl Destaging {
             | Report::Deleted { .. }
             | Report::Released(_)
             | Report::Lost(_)
+            | Report::Reloaded(..)
             | Report::Written
             | Report::Failed(_) => {}
         }
@@ -511,20 +513,21 @@ impl Destaging {
         self.has_failed
     }
 
-    pub(super) fn has_failed_device(&self) -> bool {
-        self.failed_devices > 0
+    pub(super) fn lacks_a_device(&self) -> bool {
+        !self.store.devices().iter().all(Device::is_in_service)
     }
 
-    /// Abandons the replicas on newly failed devices, whichever shard saw the failure. The store fails if no
-    /// device remains. Returns whether there are such devices.
+    /// Holds the replicas on devices that have left service, whichever shard saw that. The store fails if all devices have
+    /// failed. Returns whether any device has changed its state.
     pub(super) fn look_at_devices(&mut self) -> bool {
-        let failed = self.store.devices().iter().filter(|d| d.has_failed()).count();
-        if failed > self.failed_devices && !self.has_failed {
-            self.give(Job::GiveUp);
+        let changes = self.store.service_changes();
+        let has_changed = changes != std::mem::replace(&mut self.service_changes, changes);
+        if has_changed && !self.has_failed {
+            self.give(Job::Hold);
             if let Some(round) = &mut self.round {
                 round.is_interrupted = true;
             }
         }
-        failed > std::mem::replace(&mut self.failed_devices, failed)
+        has_changed
     }
 }

@@ -16,7 +16,7 @@ use tidewater_proto::{
 
 use super::{
     Accounts, Contents, Destaging, Replica, Report,
-    retention::{Retention, record_bytes},
+    retention::{Retention, entry_bytes, record_bytes},
     write_totals::WriteTotals,
 };
 use crate::store::{
@@ -146,22 +146,36 @@ impl Journal {
         self.retention.lost.extend(state.map(|state| (replica, state)));
     }
 
-    /// Prepares to re-append a held replica's `log`. Returns false if its entries must stay in their files.
-    pub(super) fn carry_held<'a>(
+    /// Moves the promise of a held replica to the catalog.
+    pub(super) fn save_held_promise(
         &mut self,
         destaging: &mut Destaging,
         replica: ReplicaId,
         promised: (Epoch, Token),
-        log: impl Iterator<Item = &'a Entry<Payload>>,
-    ) -> bool {
-        let Some(state) = self.retention.lost.get_mut(&replica) else { return true };
+    ) {
+        let Some(state) = self.retention.lost.get_mut(&replica) else { return };
         let promised = promised.max(state.promised);
         if promised > state.saved {
             // The destager saves the promise before it runs any later release of the journal.
             destaging.give(destage::Job::NoteLost { replica, promised, last: Position::default() });
             state.saved = promised;
         }
-        self.retention.carry_lost(replica, log)
+    }
+
+    /// Prepares to re-append a held replica's `entries`. Returns false if they are too large, and must stay in their files.
+    pub(super) fn carry_held(&mut self, replica: ReplicaId, entries: &[Entry<Payload>]) -> bool {
+        let fits = entries.is_empty() || self.retention.can_carry_held(entries);
+        if fits {
+            self.restore_tail(replica, entries);
+        }
+        fits
+    }
+
+    /// Makes `entries`, which the journal already has, a replica's tail.
+    pub(super) fn restore_tail(&mut self, replica: ReplicaId, entries: &[Entry<Payload>]) {
+        for entry in entries {
+            self.retention.tails.push(replica, entry.clone(), entry_bytes(entry, false));
+        }
     }
 
     /// Measures journal latency with an empty batch and reports `Probed`. Returns false if the journal is

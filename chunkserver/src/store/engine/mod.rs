@@ -12,6 +12,7 @@
 //! | [`Accounts`] | the claim on the devices, and the reserved slots |
 //! | [`Moves`] | the moves between devices |
 //! | [`Damaged`] | the replicas that are out of service |
+//! | [`Holds`] | the logs of those that wait for a device |
 //!
 //! **To follow a write**, start in `write_path.rs`. `append` queues a record in `journal.rs`, and `apply` adds the
 //! committed entry to the overlay. `freeze` starts a background *destage round* in `destaging.rs`, which writes the
@@ -84,6 +85,7 @@ pub(crate) use contents::Contents;
 pub(crate) use damaged::Damaged;
 pub(crate) use destaging::Destaging;
 pub(crate) use fragments::FragmentStore;
+use holds::Holds;
 pub(crate) use journal::Journal;
 pub use journal::Ticket;
 pub use moves::MOVES_MAX;
@@ -165,6 +167,7 @@ impl From<Located> for Report {
 pub struct ShardStore {
     pub(crate) contents: Contents,
     pub(crate) damaged: Damaged,
+    holds: Holds,
     pub(crate) accounts: Accounts,
     pub(crate) journal: Journal,
     pub(crate) destaging: Destaging,
@@ -236,6 +239,7 @@ impl ShardStore {
         if self.destaging.look_at_devices() {
             self.reads.abandon_failed();
         }
+        self.watch_holds();
         if self.destaging.is_running() && self.backpressure().is_pressed() {
             self.destaging.hurry();
         }

@@ -1,7 +1,7 @@
 //! A shard's readers, caches and reads in flight. `read_path` takes a read through them.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     io,
     ops::Range,
     os::fd::OwnedFd,
@@ -432,6 +432,19 @@ impl Reads {
         for block in chunk * CHUNK_BLOCKS as u32..(chunk + 1) * CHUNK_BLOCKS as u32 {
             self.blocks.remove((replica, block));
         }
+    }
+
+    /// Invalidates the cached rows and blocks of these replicas.
+    pub(super) fn forget_replicas(&mut self, replicas: &BTreeSet<ReplicaId>) {
+        if !replicas.is_empty() {
+            self.rows.retain(|(replica, _)| !replicas.contains(replica));
+            self.blocks.retain(|(replica, _)| !replicas.contains(replica));
+        }
+    }
+
+    /// Whether a read of the replica is in flight.
+    pub(super) fn involves(&self, replica: ReplicaId) -> bool {
+        self.pending.values().any(|reading| reading.replica == replica)
     }
 
     /// Forces in-flight reads of a chunk to retry.

@@ -14,8 +14,8 @@ use tidewater_proto::{
 };
 
 use super::{
-    Accounts, Contents, Damaged, Destaging, Journal, Mapped, Moves, Reads, Recovered, Replica,
-    ShardStore, Ticket, abandoned,
+    Accounts, Contents, Damaged, Destaging, Holds, Journal, Mapped, Moves, Reads, Recovered,
+    Replica, ShardStore, Ticket, abandoned,
     chunk_index::CHUNKS,
     reservations::{Reservations, Target},
     retention::{self, Retention},
@@ -155,6 +155,7 @@ impl ShardStore {
             Ok(Self {
                 contents,
                 damaged,
+                holds: Holds::default(),
                 accounts,
                 journal,
                 destaging,

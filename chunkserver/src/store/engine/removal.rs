@@ -81,7 +81,7 @@ impl ShardStore {
 
     /// Whether a damaged replica has surviving data from which it can catch up, now or after a restart.
     pub fn has_left(&self, replica: ReplicaId) -> bool {
-        self.damaged.has_left(replica)
+        self.damaged.has_left(replica) || self.holds.contains(replica)
     }
 
     /// Reinstates a damaged replica, or returns `None` if no data survives. Blocks until the catalog update
@@ -107,14 +107,15 @@ impl ShardStore {
             return None;
         }
         let (mut state, mut found) = self.damaged.take_left(replica)?;
-        // A device that fails after this check is handled as for any replica.
+        // A device that leaves service after this check is handled as for any replica.
         let is_there = |(_, mapped): (u32, Mapped)| {
             mapped.device.is_none_or(|device| self.contents.store.is_in_service(device))
         };
         if !state.chunks.iter().all(is_there) {
+            self.damaged.keep_left(state, found, self.damaged.since());
             return None;
         }
-        let (base, since) = (found.base, self.damaged.opened_at());
+        let (base, since) = (found.base, self.damaged.since());
         let copying = found.left.take().filter(|_| rest == Salvage::IsFilled);
         match rest {
             Salvage::IsFilled => {

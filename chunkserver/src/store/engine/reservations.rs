@@ -71,7 +71,6 @@ pub(super) struct Reservations {
     obsolete: Vec<Reserved>,
     /// Number of full-chunk targets in `by_entry` and `obsolete`.
     chunks: usize,
-    quarantined: usize,
     #[cfg(test)]
     pub(super) adopted: u64,
 }
@@ -84,11 +83,6 @@ impl Reservations {
     /// Number of reserved slots.
     pub(super) fn len(&self) -> usize {
         self.chunks + self.extents.held()
-    }
-
-    /// Number of quarantined slots.
-    pub(super) fn quarantined(&self) -> usize {
-        self.quarantined
     }
 
     /// Compares the running count of reserved slots with the reservations. Takes linear time.
@@ -160,15 +154,6 @@ impl Reservations {
     pub(super) fn release(&mut self, replica: ReplicaId, last: Sequence) {
         let mut taken = self.take(replica, last, |_| true).collect();
         self.obsolete.append(&mut taken);
-    }
-
-    /// Quarantines a replica's full-chunk reservations on working devices, and drops the others. Its parts of extent
-    /// slots stay reserved until it is deleted.
-    pub(super) fn quarantine(&mut self, replica: ReplicaId, is_in_service: impl Fn(u16) -> bool) {
-        let taken = self.take(replica, Sequence(u64::MAX), |reserved| reserved.target.is_chunk());
-        let devices: Vec<u16> = taken.map(|reserved| reserved.target.place().device).collect();
-        self.chunks -= devices.len();
-        self.quarantined += devices.into_iter().filter(|&device| is_in_service(device)).count();
     }
 
     /// Returns an entry's target if the payload is durable there.

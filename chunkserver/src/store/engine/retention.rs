@@ -85,6 +85,7 @@ pub(super) struct Retention {
     bytes_in_flight: u64,
     last: Ticket,
     durable: Ticket,
+    next_batch: u64,
     /// The pass being written.
     newest: u64,
     /// Size of the records that this run has written to the newest pass.
@@ -115,6 +116,7 @@ impl Retention {
             last: Ticket(0),
             durable: Ticket(0),
             carried_until: Ticket(0),
+            next_batch: next.number,
             newest: next.pass,
             newest_bytes: 0,
             released: 0,
@@ -184,7 +186,7 @@ impl Retention {
             let span = (first.position.sequence, last.position.sequence);
             for entry in tail {
                 let position = entry.position;
-                // The slots of a held replica may be on the failed device.
+                // The slots of a held replica may be on the device that is out of service.
                 let target = accounts
                     .reserved()
                     .target(replica, position)
@@ -198,28 +200,32 @@ impl Retention {
         }
     }
 
-    /// Makes the entries of `log` above a held replica's base its tail. Returns false, and does nothing, if any are
-    /// missing or they do not fit.
-    pub(super) fn carry_lost<'a>(
-        &mut self,
+    /// The entries of `log` above a held replica's base, or `None` if recovery would find others.
+    pub(super) fn held_log<'a>(
+        &self,
         replica: ReplicaId,
         log: impl Iterator<Item = &'a Entry<Payload>>,
-    ) -> bool {
-        let Some(state) = self.lost.get(&replica) else { return false };
+    ) -> Option<Vec<Entry<Payload>>> {
+        let state = self.lost.get(&replica)?;
         let base = state.base.sequence;
-        let tail: Vec<_> = log.filter(|entry| entry.position.sequence > base).collect();
+        let tail: Vec<_> = log.filter(|entry| entry.position.sequence > base).cloned().collect();
         let is_complete = !state.transfer.is_active()
             && state.transfer.origin().is_none()
             && tail.first().map_or(state.applied <= base, |e| e.position.sequence == base.next());
-        let bytes = tail.iter().map(|entry| entry_bytes(entry, false));
-        let bytes: u64 = bytes.chain(self.lost.keys().map(|&id| self.tails.bytes_of(id))).sum();
-        if !is_complete || bytes > self.shape.files * self.shape.file_bytes / LOST_SHARE {
-            return false;
-        }
-        for entry in tail {
-            self.tails.push(replica, entry.clone(), entry_bytes(entry, false));
-        }
-        true
+        is_complete.then_some(tail)
+    }
+
+    /// Whether the tails of the held replicas have room for `entries`.
+    pub(super) fn can_carry_held(&self, entries: &[Entry<Payload>]) -> bool {
+        let bytes = entries.iter().map(|entry| entry_bytes(entry, false));
+        let held = self.tails.holders().filter(|id| self.lost.contains_key(id));
+        let bytes: u64 = bytes.chain(held.map(|id| self.tails.bytes_of(id))).sum();
+        bytes <= self.shape.files * self.shape.file_bytes / LOST_SHARE
+    }
+
+    /// The number that follows those of all durable batches.
+    pub(super) fn next_batch(&self) -> u64 {
+        self.next_batch
     }
 
     fn track(&mut self, summary: Summary, bytes: u64) -> Ticket {
@@ -241,6 +247,7 @@ impl Retention {
         if self.newest != written.pass {
             (self.newest, self.newest_bytes) = (written.pass, 0);
         }
+        self.next_batch = written.number + 1;
         self.firsts.entry(written.pass).or_insert(written.number);
         for _ in 0..written.records {
             let queued = self.in_flight.pop_front();

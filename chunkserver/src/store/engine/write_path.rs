@@ -83,8 +83,7 @@ impl ShardStore {
             || contents.has_slow_backlog()
             || accounts.reserved().has_slots_to_adopt(&contents.overlay().active);
         let filling = || journal.retention().is_filling() && journal.can_free(contents);
-        let rewrites =
-            || destaging.has_failed_device() && accounts.has_payload_on_failed_device(contents);
+        let rewrites = || destaging.lacks_a_device() && accounts.has_unreachable_payload(contents);
         destaging.can_start_round() && (full || filling() || ending() || rewrites())
     }
 

@@ -203,7 +203,10 @@ impl Writer {
         let (file, bytes) =
             (&self.files[self.shape.file(pass)], pieces.iter().map(|piece| piece.len()).sum());
         let began = self.store.time.now();
-        self.store.watched.journal.run_large(bytes, 1, || file.write_pieces_at(offset, &pieces))?;
+        self.store
+            .watched
+            .journal
+            .run_large(bytes, 1, |_| file.write_pieces_at(offset, &pieces))?;
         let record =
             if bytes <= LIGHT_BYTES { Promptness::record } else { Promptness::record_large };
         record(&self.promptness, began, self.store.time.now());

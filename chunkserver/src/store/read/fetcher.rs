@@ -31,7 +31,16 @@ pub(crate) struct Fetcher {
     store: Arc<Store>,
     ring: Ring,
     fetches: HashMap<u64, Fetch, IntegerHash>,
+    /// Reads that have been reported as failed, but keep their device from returning until the kernel completes them.
+    abandoned: HashMap<u64, Abandoned, IntegerHash>,
     next: u64,
+}
+
+#[derive(Debug)]
+struct Abandoned {
+    device: u16,
+    begun: Begun,
+    waiting: usize,
 }
 
 #[derive(Debug)]
@@ -62,7 +71,7 @@ impl Fetcher {
             Ok(event) if store.is_fast() => Ring::Later(event),
             _ => Ring::Never,
         };
-        Self { store, ring, fetches: HashMap::default(), next: 0 }
+        Self { store, ring, fetches: HashMap::default(), abandoned: HashMap::default(), next: 0 }
     }
 
     /// A descriptor that becomes readable when reads complete, or `None` without `io_uring`.
@@ -158,12 +167,15 @@ impl Fetcher {
         waits
     }
 
-    /// Fails the jobs on failed devices, which may never complete them.
+    /// Fails the jobs on devices that are out of service, which may never complete them.
     pub(crate) fn abandon_failed(&mut self, mut out: impl FnMut(Report)) {
         let store = &self.store;
-        for (_, fetch) in self.fetches.extract_if(|_, f| !store.is_in_service(f.device)) {
+        for (id, fetch) in self.fetches.extract_if(|_, f| !store.is_in_service(f.device)) {
             let device = store.device(fetch.device).expect("the read started on this device");
-            device.read_ended(fetch.begun);
+            self.abandoned.insert(
+                id,
+                Abandoned { device: device.id, begun: fetch.begun, waiting: fetch.waiting },
+            );
             let error = DeviceError::Failed { device: device.name().to_owned(), source: None };
             out(Fetch { bad: Some(Found::Failed(error.into())), ..fetch }.report());
         }
@@ -174,7 +186,15 @@ impl Fetcher {
         let Ring::Here(ring) = &mut self.ring else { return };
         while let Some((tag, read)) = ring.take() {
             let id = tag / TAGS_PER_JOB;
-            let Some(fetch) = self.fetches.get_mut(&id) else { continue };
+            let Some(fetch) = self.fetches.get_mut(&id) else {
+                let Some(read) = self.abandoned.get_mut(&id) else { continue };
+                read.waiting -= 1;
+                if let Some(device) = self.store.device(read.device).filter(|_| read.waiting == 0) {
+                    device.read_ended(read.begun);
+                    self.abandoned.remove(&id);
+                }
+                continue;
+            };
             let device = self.store.device(fetch.device).expect("the read started on this device");
             match tag % TAGS_PER_JOB {
                 SPAN => fetch.fill_span(read.ok()),

@@ -23,7 +23,7 @@ pub(super) const KEEPS: [Keep; 4] = [Keep::None, Keep::Half, Keep::FirstHalf, Ke
 const AGAIN: u64 = 24;
 
 /// Every kind of change, replaced tails, lagging commits, and enough of all to go round the ring.
-fn workload() -> Vec<Op> {
+pub(super) fn workload() -> Vec<Op> {
     let mut ops = Vec::new();
     for i in 0..44_u64 {
         let byte = (i + 1) as u8;
@@ -92,7 +92,7 @@ fn run(world: &World, ops: &[Op]) -> Option<Driver> {
     Some(driver)
 }
 
-fn check(before: &Driver, world: &World, when: &str) {
+pub(super) fn check(before: &Driver, world: &World, when: &str) {
     let (found, after) = recover(before, world, when);
     go_on(before, &found, after, when);
 }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use tidewater_proto::{
+    aligned::AlignedBuf,
     entry::{Change, Entry, Payload},
     geometry::{CHUNK_BYTES, Extent},
     ids::{Epoch, ReplicaId, Sequence, Token},
@@ -470,4 +471,71 @@ async fn a_promise_or_an_activation_ends_the_delay_of_the_journal() {
         let ticket = store.append(urgent);
         durable(&mut store, ticket).await;
     }
+}
+
+#[test]
+fn a_paused_device_returns_only_after_its_late_write_also_beside_a_dead_one() {
+    const SECOND: Duration = Duration::from_secs(1);
+    for fails_late in [false, true] {
+        let server = Server::new(&[Tier::Nvme; 3], 64);
+        let gate = Arc::<Mutex<_>>::default();
+        let shard = server.open_with(|_, backends| {
+            backends.crew = Execution::Threads;
+            let inner = backends.devices[0].clone();
+            backends.devices[0] = Arc::new(Hanging { inner, gate: Arc::clone(&gate) });
+        });
+        let store = &shard.contents.store;
+        let mut watchdog = Watchdog::new(Arc::clone(store));
+        watchdog.set_pause_limit(Duration::from_hours(1_000));
+        let mut tick_until = |is_reached: &dyn Fn() -> bool| {
+            let reached = (0..DEADLINE.as_millis()).any(|_| {
+                thread::sleep(Duration::from_millis(1));
+                watchdog.tick(SECOND);
+                is_reached()
+            });
+            assert!(reached);
+        };
+        server.devices[2].2.fail(5);
+        assert!(store.devices()[2].sync().is_err());
+        let device = &store.devices()[0];
+        let slot = device.allocate().expect("room");
+        let write = || device.write(&[(slot, 0, &[AlignedBuf::zeroed(4096).freeze()])]);
+        let (resume, hang) = mpsc::channel();
+        *gate.lock().unwrap() = Some(hang);
+        thread::scope(|scope| {
+            let writer = scope.spawn(write);
+            while gate.lock().unwrap().is_some() {
+                thread::yield_now();
+            }
+            tick_until(&|| !device.is_in_service());
+            device.test();
+            let passed = device.service.passed_tests();
+            assert!(writer.join().expect("no panic").is_err());
+            assert_eq!(passed, 0, "INV-LATE: the write is outstanding");
+        });
+        assert!(write().is_err() && !device.has_failed());
+
+        if fails_late {
+            server.devices[0].2.fail(5);
+        }
+        drop(resume);
+        tick_until(&|| device.is_in_service() || device.has_failed());
+        assert_eq!(write().is_err(), fails_late);
+    }
+}
+
+#[test]
+fn a_pause_becomes_a_failure_at_its_limit() {
+    let server = Server::new(&[Tier::Nvme; 2], 64);
+    let shard = server.open();
+    let device = &shard.contents.devices()[0];
+    let mut watchdog = Watchdog::new(Arc::clone(&shard.contents.store));
+    watchdog.set_pause_limit(Duration::from_secs(30));
+    let _outstanding = device.begin_writes().expect("in service");
+    device.service.pause("test");
+    let failed_after = (0..60).find(|_| {
+        assert!(!watchdog.tick(Duration::from_secs(1)), "the whole server counts as sick");
+        device.has_failed()
+    });
+    assert_eq!(failed_after, Some(30));
 }

@@ -9,6 +9,7 @@ mod faults;
 mod mixed;
 mod model;
 mod patches;
+mod pauses;
 mod real;
 mod rows;
 mod startup;

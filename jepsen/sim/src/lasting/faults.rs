@@ -9,9 +9,11 @@ use super::WRITER;
 use crate::{
     filters::Rule,
     mutant::Mutant,
+    nemesis::Ending,
     net::Site,
-    queue::{MS, SECOND},
+    queue::{MS, Micros, SECOND},
     server::End,
+    sick_disks::Sickness,
     world::{Event, World},
 };
 
@@ -52,6 +54,11 @@ pub(super) enum Fault {
     /// No packet passes between the writer's site, which has these servers, and the other site.
     Split(BTreeSet<ServerId>, MetaSide),
     WriterCutFrom(BTreeSet<ServerId>),
+    /// The faster device of a server responds again after this time, which is below the repair delay.
+    DevicePauses(ServerId, Micros),
+    DeviceStaysSick(ServerId, Sickness),
+    /// Each operation on a server's disks takes up to this long.
+    SlowDisks(ServerId, Micros),
     Killed(ServerId),
     PoweredOff(BTreeSet<ServerId>),
     /// Everything loses its power, and these servers stay off.
@@ -126,6 +133,16 @@ impl World {
         }
     }
 
+    pub(super) fn draw_disk_fault(&mut self) -> Fault {
+        let host = self.victims()[0];
+        match self.random.within(0..8) {
+            0..4 => Fault::DevicePauses(host, self.random.within(3 * SECOND..25 * SECOND)),
+            4 => Fault::DeviceStaysSick(host, Sickness::Paused),
+            5 => Fault::DeviceStaysSick(host, Sickness::FailsWrites),
+            _ => Fault::SlowDisks(host, self.random.within(50 * MS..400 * MS)),
+        }
+    }
+
     /// Draws a fault in which servers stay dead.
     pub(super) fn draw_outage(&mut self) -> Fault {
         let victims = self.victims();
@@ -192,6 +209,27 @@ impl World {
                 for host in hosts {
                     self.filter(writer, host, Rule::Drop);
                 }
+            }
+            Fault::DevicePauses(host, duration) => {
+                self.lasting.is_pause = true;
+                self.servers
+                    .get_mut(&host)
+                    .expect("known")
+                    .disks()
+                    .device
+                    .set_sickness(Some(Sickness::Paused));
+                self.queue.put(duration, Event::Ends(Ending::Cure(host)));
+            }
+            Fault::DeviceStaysSick(host, sickness) => {
+                self.servers
+                    .get_mut(&host)
+                    .expect("known")
+                    .disks()
+                    .device
+                    .set_sickness(Some(sickness));
+            }
+            Fault::SlowDisks(host, latency) => {
+                self.servers.get_mut(&host).expect("known").slow_disk = latency
             }
             Fault::Killed(host) => self.stop_for_good(host, End::Killed),
             Fault::PoweredOff(hosts) => {

@@ -63,6 +63,8 @@ pub(crate) struct Lasting {
     /// Set from the first fault until the repair.
     is_faulty: bool,
     is_promised: bool,
+    /// The only fault is a pause, which must cause no rebuild.
+    is_pause: bool,
     dead: BTreeSet<ServerId>,
     /// A server that may lack acknowledged writes.
     stale: Option<ServerId>,
@@ -154,6 +156,11 @@ impl World {
         // Too few seeds would draw the only fault that shows this bug.
         if self.mutant == Some(Mutant::UnreportedStaleness) {
             let fault = self.draw_stale_survivor();
+            self.begin_fault(fault);
+            return Ok(());
+        }
+        if self.has_sick_disks() {
+            let fault = self.draw_disk_fault();
             self.begin_fault(fault);
             return Ok(());
         }

@@ -63,8 +63,12 @@ impl World {
         self.is_sound(Site::Client(WRITER), Site::Meta) && (0..SEGMENTS as u32).all(can_be_served)
     }
 
-    /// INV-REACH: a primary that works with no other server never has a sound member removed.
+    /// INV-REACH: a primary that works with no other server never has a sound member removed. INV-HELD: a pause
+    /// causes no rebuild.
     pub(crate) fn check_evictions(&mut self, before: &SegmentRecord, after: &SegmentRecord) {
+        if self.lasting.is_pause && after.learners.iter().any(|learner| learner.fresh) {
+            self.fail(format!("INV-HELD: a pause causes a rebuild: {after:?}"));
+        }
         let primary = after.primary_member().server;
         if !self.lasting.is_faulty || !self.is_unreachable(primary) {
             return;

@@ -143,7 +143,8 @@ impl Paths {
         }
         node.heard_at = now;
         if node.is_new {
-            let are_live = |(from, to): &Pair| self.nodes.contains_key(from) && self.nodes.contains_key(to);
+            let are_live =
+                |(from, to): &Pair| self.nodes.contains_key(from) && self.nodes.contains_key(to);
             let resumed = self.suspended.extract_if(.., |key, _| are_live(key));
             self.probes.extend(resumed.map(|(key, (path, _))| (key, path)));
         }
@@ -153,7 +154,8 @@ impl Paths {
         if let Some(node) = self.nodes.remove(&server) {
             let expiry = node.heard_at + LOSS_REMEMBERED_FOR;
             let own = self.probes.extract_if(.., |&(from, to), _| from == server || to == server);
-            self.suspended.extend(own.filter_map(|(key, path)| Some((key, (path.history()?, expiry)))));
+            self.suspended
+                .extend(own.filter_map(|(key, path)| Some((key, (path.history()?, expiry)))));
             self.waits.retain(|&(a, b), _| a != server && b != server);
         }
     }
@@ -245,7 +247,11 @@ impl Paths {
         }
         let Some(primary) = self.nodes.get(&server) else {
             // The primary's own heartbeats are missing, which makes it the likelier culprit.
-            return if self.takes_orders(other) { Verdict::Doubtful } else { Verdict::Unmeasurable };
+            return if self.takes_orders(other) {
+                Verdict::Doubtful
+            } else {
+                Verdict::Unmeasurable
+            };
         };
         let can_probe = |id| self.nodes.get(&id).is_some_and(|n| n.takes_orders && !n.is_stalled);
         let wait = self.waits.get(&pair(server, other));

@@ -54,13 +54,6 @@ impl Picture {
         self.unprobed.contains(&server)
     }
 
-    /// The faults of the paths to and from `server`.
-    pub(super) fn faults_of(&self, server: ServerId) -> impl Iterator<Item = &Fault> {
-        let own =
-            self.faults.iter().filter(move |((from, to), _)| *from == server || *to == server);
-        own.map(|(_, fault)| fault)
-    }
-
     /// The faults that keep two servers from working together. A primary and a member each dial the other.
     fn between(&self, a: ServerId, b: ServerId) -> impl Iterator<Item = &Fault> {
         let faults = [

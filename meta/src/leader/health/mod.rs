@@ -177,6 +177,9 @@ impl Reviewer {
                 health
                     .sick_disks
                     .iter()
+                    .chain(health.paused_devices.iter().filter(|paused| {
+                        health.sick_disks.iter().all(|sick| sick.name != paused.name)
+                    }))
                     .map(move |disk| (format!("{server}/{}", disk.name), disk.reason.clone()))
             });
         raised.insert("DEVICE_SICK", sick.collect());

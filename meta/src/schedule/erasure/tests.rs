@@ -61,6 +61,7 @@ fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis
         edges: &[],
         low,
         sick: low,
+        pauses: crate::schedule::pauses::Pauses::NONE,
         unstable: low,
         activations: &[],
         headroom: detector.headroom(),

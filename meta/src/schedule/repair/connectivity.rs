@@ -88,7 +88,7 @@ impl Connectivity<'_> {
         let anchor = self.anchor();
         let best = self.live().min_by_key(|member| self.rank(member, anchor))?;
         let left_out: Vec<_> =
-            record.members.iter().filter(|m| !self.works(best.server, m.server)).collect();
+            record.members.iter().filter(|m| !self.works(best.server, m)).collect();
         if left_out.iter().any(|member| world.keeps(record, member.server)) {
             return None;
         }
@@ -133,7 +133,7 @@ impl Connectivity<'_> {
     }
 
     fn live(&self) -> impl Iterator<Item = &Member> {
-        self.record.members.iter().filter(|member| !self.world.is_dead(member.server))
+        self.record.members.iter().filter(|member| !self.world.is_down(member))
     }
 
     /// The members that the set needs to serve. It may be below its floor, because a lost member leaves regardless.
@@ -141,13 +141,13 @@ impl Connectivity<'_> {
         self.record.members.len().min(self.record.floor.into())
     }
 
-    fn works(&self, primary: ServerId, other: ServerId) -> bool {
-        !self.world.is_dead(other) && self.world.picture.works(primary, other)
+    fn works(&self, primary: ServerId, other: &Member) -> bool {
+        !self.world.is_down(other) && self.world.picture.works(primary, other.server)
     }
 
     /// The members that would remain under `primary`, including itself.
     fn working_members(&self, primary: &Member) -> usize {
-        self.record.members.iter().filter(|m| self.works(primary.server, m.server)).count()
+        self.record.members.iter().filter(|m| self.works(primary.server, m)).count()
     }
 
     /// Whether the member is not a migration's destination that awaits verification.
@@ -162,7 +162,7 @@ impl Connectivity<'_> {
             return Prospect::Serves;
         }
         let may_join = |other: &Member| {
-            self.works(member.server, other.server)
+            self.works(member.server, other)
                 && world.may_stay(other.server)
                 && record.recovery.absent(other.replica).is_none()
         };
@@ -188,7 +188,7 @@ impl Connectivity<'_> {
         let World { picture, now, .. } = *self.world;
         let primary = self.record.primary_member().server;
         let (dead, live): (Vec<&Member>, Vec<&Member>) =
-            left_out.iter().copied().partition(|member| self.world.is_dead(member.server));
+            left_out.iter().copied().partition(|member| self.world.is_down(member));
         let blocks = |m: &Member| {
             let since = picture.waiting_since(primary, m.server);
             since.is_some_and(|since| now >= since + BLOCKED_AFTER)
@@ -198,7 +198,7 @@ impl Connectivity<'_> {
             self.world.links.broken.contains(&(self.record.segment.volume, primary))
                 && !self.is_cut_from_clients(survivor);
         self.world.liveness(survivor.server) == Liveness::Alive
-            && dead.iter().all(|member| self.world.is_gone(member.server))
+            && dead.iter().all(|member| self.world.stays_down(member))
             && (live.is_empty() || blocks_clients || self.live().any(blocks))
     }
 

@@ -121,7 +121,9 @@ impl<'a> LearnerPlanner<'a> {
         } else {
             due
         };
-        let spares = self.spares.allocate(record, wanted);
+        let briefly_slow = record.members.iter().chain(&record.learners).chain(&gone);
+        let briefly_slow = briefly_slow.filter(|m| self.spares.waits_for_slow(record, m)).count();
+        let spares = self.spares.allocate(record, wanted.saturating_sub(briefly_slow));
         let lacking = wanted - spares.len();
         commands.extend(spares);
         // Do not exceed the replication factor, or the extra replica would be removed again.
@@ -156,8 +158,9 @@ impl<'a> LearnerPlanner<'a> {
         if let Some(since) = picture.broken_since(record.primary_member().server, former.server) {
             return Some(now.saturating_sub(since));
         }
-        // Its comparison and its first probes each take a few heartbeats.
-        (absent.is_some() || picture.is_unprobed(former.server)).then_some(0)
+        // Its comparison and its first probes each take a few heartbeats. Its own server ends a pause after the repair delay.
+        (absent.is_some() || self.world.is_paused(former) || picture.is_unprobed(former.server))
+            .then_some(0)
     }
 
     /// Lets passive learners resume joining once their servers are fast or too few members remain.

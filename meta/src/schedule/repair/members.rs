@@ -62,9 +62,13 @@ impl<'a> MemberPlanner<'a> {
     /// Whether the set can drop `leaving`. Suspect members do not count as alive, because they may have lost
     /// power at the same time.
     fn can_do_without(&self, record: &SegmentRecord, leaving: ReplicaId) -> bool {
+        let is_alive = |server| {
+            self.world.liveness(server) == Liveness::Alive
+                && !record.members.iter().any(|m| m.server == server && self.world.is_paused(m))
+        };
         record.members.len() > usize::from(record.floor)
             && !record.member(leaving).is_some_and(|m| self.world.keeps(record, m.server))
-            && may_shrink(record, leaving, |server| self.world.liveness(server) == Liveness::Alive)
+            && may_shrink(record, leaving, is_alive)
     }
 
     /// Removes one member from an oversized set, preferring a draining server.
@@ -87,7 +91,7 @@ impl<'a> MemberPlanner<'a> {
             let others = || record.members.iter().filter(|m| m.replica != record.primary);
             let leaves = others()
                 .find(|m| self.world.is_draining(m.server))
-                .or_else(|| others().find(|m| self.world.is_dead(m.server)))
+                .or_else(|| others().find(|m| self.world.is_down(m)))
                 .or_else(|| others().next_back());
             SetChange::Remove { replica: leaves?.replica }
         };
@@ -104,8 +108,8 @@ impl<'a> MemberPlanner<'a> {
                 || self.world.links.broken.contains(&(record.segment.volume, m.server));
             (late, is_cut_off, is_unfit, self.rank(record, m.server), m.server)
         };
-        let live = |m: &&Member| m.replica != record.primary && !self.world.is_dead(m.server);
-        let dead = self.world.is_dead(record.primary_member().server);
+        let live = |m: &&Member| m.replica != record.primary && !self.world.is_down(m);
+        let dead = self.world.is_down(&record.primary_member());
         // Members that cannot reach each other would pass the primary back and forth.
         let may_help = |m: &&Member| dead || self.world.may_lead(record, m.server);
         let to = record.members.iter().filter(live).filter(may_help).min_by_key(rank)?.replica;
@@ -165,8 +169,16 @@ impl<'a> MemberPlanner<'a> {
         Some(change_set(record, change, "member's server is slow"))
     }
 
-    /// Removes one learner or member whose server is dead or shutting down.
+    /// Removes one learner or member that is paused, or whose server is dead or shutting down.
     pub(super) fn remove_dead(&self, record: &SegmentRecord) -> Option<Command> {
+        let members = record
+            .members
+            .iter()
+            .filter(|m| self.world.is_paused(m) && self.can_do_without(record, m.replica));
+        if let Some(paused) = members.chain(&record.learners).find(|m| self.world.is_paused(m)) {
+            let change = SetChange::Remove { replica: paused.replica };
+            return Some(change_set(record, change, "replica's device is paused"));
+        }
         // A dead passive learner blocks nothing, so give it the repair delay to return.
         let delay = |m: &Member| {
             if record.aside.contains(&m.replica) { self.world.timeouts.repair_delay } else { 0 }

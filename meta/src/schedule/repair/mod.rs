@@ -4,17 +4,17 @@
 //! | condition | command |
 //! | --- | --- |
 //! | members that cannot work together, too few live ones, or a primary that clients cannot reach | see [`connectivity`] |
-//! | dead primary, and a live member | `Replace`, or `Handover` if the set cannot shrink |
+//! | dead or paused primary, and a live member | `Replace`, or `Handover` if the set cannot shrink |
 //! | live primary whose activation has stalled | `Handover` |
 //! | primary on a slow server | `Replace`, or `Handover` if too few members would remain |
 //! | learner on a dead, slow or draining server, unless it is passive or the last resort | `Remove` |
-//! | member that is shutting down, or is dead and was not removed by its primary | `Remove` |
+//! | member that is paused or shutting down, or is dead and was not removed by its primary | `Remove` |
 //! | member on a slow server, and two other members | `Remove` |
 //! | member on a draining server whose replacement has joined | `Remove`, or `Replace` for the primary |
 //! | too few members, and a former member is back | `AddLearner`, with backoff if it flaps |
-//! | member missing for the repair delay, or on a slow or draining server | `AddLearner` on a spare |
+//! | member missing or slow for the repair delay, or on a draining server | `AddLearner` on a spare |
 //! | former member on an unstable server, and a stable spare | `AddLearner` on the spare |
-//! | former member on a slow server, and no spare | `AddLearner` as a passive (`Slow`) learner |
+//! | former member on a slow server, and no spare is due | `AddLearner` as a passive (`Slow`) learner |
 //! | learner low on space for the repair delay, and a spare exists | `Remove` |
 //! | full set with extra former members or learners that hold nothing of use | `Retire` |
 //!
@@ -125,7 +125,8 @@ pub(super) fn suspects(world: &World<'_>, first: SegmentId) -> Vec<SegmentId> {
     let dead = world.servers.keys().filter(|&&id| world.is_dead(id) && index.load(id).copies > 0);
     let leaving = world.state.servers.iter().filter(|(_, row)| row.gives_away()).map(|(id, _)| id);
     let mut segments: Vec<_> = index.unsettled.range(first..).take(limit).copied().collect();
-    for &server in dead.chain(leaving).chain(&world.picture.affected()) {
+    for &server in dead.chain(leaving).chain(&world.pauses.servers).chain(&world.picture.affected())
+    {
         segments.extend(index.on_server_from(server, first).take(limit));
     }
     let cut_off =
@@ -169,15 +170,17 @@ impl Round<'_> {
         if let Some(change) = connectivity.plan(questions) {
             return vec![change];
         }
-        if self.world.is_dead(primary) || stuck {
+        let is_down = self.world.is_down(&record.primary_member());
+        if is_down || stuck {
             let reason = match self.world.liveness(primary) {
                 Liveness::Leaving => "primary's server is shutting down",
                 Liveness::Dead { .. } => "primary is dead",
+                Liveness::Alive | Liveness::Suspect if is_down => "primary's device is paused",
                 Liveness::Alive | Liveness::Suspect => "primary did not activate in time",
             };
             let change = self.members.replace_primary(record, reason);
             // A serving primary that only awaits a token acknowledgement can still take learners.
-            if change.is_some() || !record.is_served() || self.world.is_dead(primary) {
+            if change.is_some() || !record.is_served() || is_down {
                 return change.into_iter().collect();
             }
         }

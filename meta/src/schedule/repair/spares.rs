@@ -114,12 +114,18 @@ impl<'a> SparePool<'a> {
     }
 
     /// Whether a former member on a slow server should become a passive learner, which commits do not wait
-    /// for. Requires enough other members and no available spare.
+    /// for. Requires enough other members, and that no spare is due or available.
     pub(super) fn may_follow(&self, record: &SegmentRecord, copy: &Member) -> bool {
         self.world.is_slow(copy.server)
             && !self.world.is_draining(copy.server)
             && self.world.live_members(record) >= kept(self.world, record, copy.server)
-            && self.is_irreplaceable(record, copy)
+            && (self.waits_for_slow(record, copy) || self.is_irreplaceable(record, copy))
+    }
+
+    /// Whether the set can afford to wait for a slow server to recover, instead of replacing its replica.
+    pub(super) fn waits_for_slow(&self, record: &SegmentRecord, replica: &Member) -> bool {
+        self.world.is_briefly_slow(record, replica)
+            && self.world.live_members(record) >= kept(self.world, record, replica.server)
     }
 
     fn is_irreplaceable(&self, record: &SegmentRecord, copy: &Member) -> bool {

@@ -65,7 +65,7 @@ fn what_a_slow_or_dead_server_led_is_shared_among_the_others() {
 }
 
 #[test]
-fn what_a_slow_server_held_goes_to_a_spare_at_once() {
+fn the_replicas_of_a_server_that_stays_slow_go_to_spares() {
     let spares = |record: &SegmentRecord, slow: &[u64]| learners(&plan_with_slow(record, slow));
     // Replica 3 was removed. Its server is alive, so it rejoins once it is no longer slow.
     assert_eq!(spares(&short(), &[3]), [LearnerSource::Spare(ServerId(4))]);

@@ -202,6 +202,7 @@ impl Audited {
             edges,
             low,
             sick: low,
+            pauses: crate::schedule::pauses::Pauses::NONE,
             links: &crate::health::clients::Links::default(),
             picture: &crate::health::paths::Picture::default(),
             sides: &crate::health::sides::Sides::default(),

@@ -1,0 +1,158 @@
+//! Takes the replicas of a paused or failed device out of service, and brings them back with it (INV-HELD).
+//!
+//! A paused replica is silent, as if its server were down, and heartbeats list it. Its set therefore keeps its floor. A
+//! replica on a failed device reports itself as damaged, and leaves its set in any case.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, PoisonError},
+};
+
+use tidewater_proto::{
+    ids::ReplicaId,
+    record::{CopyReport, SetChange},
+};
+
+use super::{Replicas, Shard, ShardReport, last_copy};
+use crate::{
+    replica::{Reason, Time},
+    store::device::State,
+};
+
+/// The holds that may end in one turn of the event loop (INV-BOUND). Each rebuilds the index of one replica.
+const RETURNS_MAX: usize = 128;
+
+/// A shard's paused replicas, shared with the control loop.
+#[derive(Debug, Default)]
+pub(crate) struct PausedReport(Mutex<Vec<ReplicaId>>);
+
+impl PausedReport {
+    pub(crate) fn get(&self) -> Vec<ReplicaId> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set(&self, paused: &BTreeSet<ReplicaId>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = paused.iter().copied().collect();
+    }
+}
+
+impl Replicas {
+    /// Whether the segment of a held replica does without it.
+    fn is_spare(&self, id: ReplicaId, now: Time) -> bool {
+        let Some(held) = self.lost.get(&id) else { return false };
+        // An incomplete replica could not stand in for the members.
+        let waited = if held.copying { last_copy::GRACE } else { now.since(self.outage_at) };
+        match self.records.get(&held.segment) {
+            Some(record) => last_copy::is_spare(held, record, waited),
+            None => waited >= last_copy::GRACE && !self.records.is_empty(),
+        }
+    }
+
+    /// Whether a held replica is a learner, whose promotion may be on its way.
+    fn is_held_learner(&self, id: ReplicaId) -> bool {
+        let record = self.lost.get(&id).and_then(|held| self.records.get(&held.segment));
+        record.is_some_and(|record| record.learners.iter().any(|learner| learner.replica == id))
+    }
+}
+
+impl Shard {
+    /// Stops a replica that the store has begun to hold. [`Self::review_holds`] must follow.
+    pub(super) fn lose(&mut self, id: ReplicaId) {
+        self.replicas.outage_at = self.local.now();
+        self.fragments.set_outage(id, self.store.held_state(id));
+        if let Some(replica) = self.replicas.get(id) {
+            let lost =
+                CopyReport { lost: true, last: replica.freeze_point().at, ..replica.report(None) };
+            self.store.carry_held(id, (lost.epoch, lost.token), replica.entries());
+            self.store.note_lost(id, (lost.epoch, lost.token), lost.last);
+            self.replicas.lost.insert(id, lost);
+        }
+        self.transfers.discard_chunks(id);
+        if let Some(segment) = self.disown(id) {
+            tracing::warn!(replica = %id, %segment, "replica is out of service with its device");
+        }
+    }
+
+    /// Advances every hold according to the state of its devices.
+    pub(super) fn review_holds(&mut self) {
+        let held: Vec<_> = self.store.held().collect();
+        if held.is_empty() && self.replicas.paused.is_empty() {
+            return;
+        }
+        let now = self.local.now();
+        let mut released = BTreeSet::new();
+        let mut returned = 0;
+        self.replicas.paused.clear();
+        for id in held {
+            let state = self.store.held_state(id);
+            let is_fragment = self.fragments.set_outage(id, state);
+            let segment = self.replicas.lost.get(&id).map(|held| held.segment);
+            if self.replicas.retired.contains_key(&id) || segment.is_none() && !is_fragment {
+                released.insert(id);
+            } else if state == Some(State::Failed) {
+                released.extend(self.replicas.is_spare(id, now).then_some(id));
+                if let Some(segment) = segment.filter(|s| !self.replicas.missing.contains(s)) {
+                    self.report_lost(segment);
+                }
+            } else if state == Some(State::InService)
+                && returned < RETURNS_MAX
+                && self.try_return(id)
+            {
+                returned += 1;
+            } else if !is_fragment {
+                self.replicas.paused.insert(id);
+            }
+        }
+        let replicas = &self.replicas;
+        self.store.release_held(|id| released.contains(&id));
+        self.store.rewind_held(|id| replicas.is_spare(id, now) && !replicas.is_held_learner(id));
+        self.local.counters.paused.set(&replicas.paused);
+        self.local.wake();
+    }
+
+    /// Takes the next step to bring back a replica whose devices are in service. Returns whether its hold has ended.
+    fn try_return(&mut self, id: ReplicaId) -> bool {
+        let held = self.replicas.lost.get(&id);
+        let record = held.and_then(|held| self.replicas.records.get(&held.segment));
+        if let Some((held, record)) = held.zip(record)
+            && record.epoch <= held.epoch
+        {
+            // The replica restarts within its server's run, so only a new epoch separates its two lives (rule 7).
+            if record.primary == id {
+                self.reports.send(ShardReport::Propose {
+                    segment: record.segment,
+                    epoch: record.epoch,
+                    change: SetChange::Withdraw,
+                    reason: Reason::Resumed,
+                });
+                return false;
+            }
+            if self.replicas.is_held_learner(id) {
+                return false;
+            }
+        }
+        // The reads that wait for a repair were admitted in the replica's previous life.
+        if self.repair.involves(id) {
+            return false;
+        }
+        let Some(found) = self.store.return_held(id) else { return false };
+        let record = record.cloned();
+        if found.is_fragment() {
+            self.fragments.resume(&self.store.contents, &found);
+        } else if !found.damaged {
+            self.replicas.lost.remove(&id);
+            self.recover(found);
+        }
+        if let Some(record) = record {
+            self.record(record);
+        }
+        true
+    }
+
+    /// Returns the replicas that wait for a paused device. The simulator puts them in its heartbeats.
+    #[doc(hidden)]
+    pub fn paused_replicas(&self) -> Vec<ReplicaId> {
+        self.local.counters.paused.get()
+    }
+}
