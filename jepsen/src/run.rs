@@ -23,7 +23,7 @@ use crate::{
     nemesis::{
         Bite, CLOCK_PROBE_FILTER, Clocks, Disks, FaultLayers, Injector, Nemesis, Network, Reach,
         Users, added_latency, bites, create_heavy_volume, drive_planner, encode_and_thaw, migrate,
-        move_tiers, plan, thin_out_after, unfelt, write_heavily,
+        move_tiers, plan, saturate, thin_out_after, unfelt, write_unreplicated,
     },
     net::{Net, Place, Proxies, can_cut},
     primary_history,
@@ -261,6 +261,8 @@ fn start(
     };
     let devices_of = match spec.nemesis {
         Nemesis::Saturation => (0..CHUNKSERVERS).map(unequal).collect(),
+        // A device pauses alone only if its tier has another.
+        Nemesis::LastingDisks => (0..CHUNKSERVERS).map(|server| (server, unequal(1).1)).collect(),
         nemesis => nemesis.migrates().then(|| (SLOW_SERVER, slow.to_vec())).into_iter().collect(),
     };
     let rest = ClusterSpec::default();
@@ -269,7 +271,11 @@ fn start(
         chunkservers: chunkservers(spec.nemesis),
         shards: 1 + (spec.seed % SHARDS_MAX) as usize,
         segment_bytes: spec.workload.segment_bytes(),
-        repair_delay: REPAIR_DELAY,
+        repair_delay: if spec.nemesis == Nemesis::LastingDisks {
+            rest.repair_delay
+        } else {
+            REPAIR_DELAY
+        },
         // The detector would relieve the slow server before the planner could.
         slow_after: (spec.nemesis == Nemesis::Migrations).then_some(Duration::ZERO),
         slow_hold: Some(SLOW_HOLD),
@@ -287,8 +293,10 @@ fn start(
     })?;
     let size = spec.workload.volume_bytes();
     cluster.create_volume(VOLUME, size, COPIES, spec.workload.durability())?;
-    if spec.nemesis == Nemesis::Saturation {
-        create_heavy_volume(&cluster)?;
+    match spec.nemesis {
+        Nemesis::Saturation => create_heavy_volume(&cluster, COPIES)?,
+        Nemesis::LastingDisks => create_heavy_volume(&cluster, 1)?,
+        _ => {}
     }
     Ok(cluster)
 }
@@ -369,8 +377,10 @@ fn work(
             scope.spawn(|| drive_planner(recorder, &endpoints, slow_server, &planners_turn, &stop));
         let coder = || encode_and_thaw(recorder, &endpoints, &stop);
         let coder = spec.nemesis.codes().then(|| scope.spawn(coder));
-        let heavy = || write_heavily(recorder, &endpoints, &stop);
+        let heavy = || saturate(recorder, &endpoints, &stop);
         let heavy = (spec.nemesis == Nemesis::Saturation).then(|| scope.spawn(heavy));
+        let stuck = || write_unreplicated(&endpoints, &stop);
+        let stuck = (spec.nemesis == Nemesis::LastingDisks).then(|| scope.spawn(stuck));
         let managers = || manage(&context, spec.nemesis, &settled);
         let managers = (spec.workload == Workload::Management).then(|| scope.spawn(managers));
         let now = || Duration::from_nanos(recorder.now());
@@ -404,8 +414,13 @@ fn work(
         wait(RECOVERY_TIMEOUT, || operator.iter().all(ScopedJoinHandle::is_finished));
         let whole = injector.await_healthy(if lies { LOST_LIMIT } else { RECOVERY_TIMEOUT });
         settled.store(true, Ordering::Relaxed);
-        for observer in
-            observers.into_iter().chain(operator).chain(coder).chain(managers).chain(heavy)
+        for observer in observers
+            .into_iter()
+            .chain(operator)
+            .chain(coder)
+            .chain(managers)
+            .chain(heavy)
+            .chain(stuck)
         {
             let seen = observer.join().map_err(|_| anyhow::anyhow!("an observer panicked"))?;
             trouble.extend(seen.err().map(|error| format!("observer failed: {error:#}")));

@@ -97,7 +97,7 @@ pub use lasting::Stalls;
 pub use migration::Coverage;
 pub use mutant::Mutant;
 pub use planner::Decisions;
-pub use saturation::saturate_links;
+pub use saturation::{block_volumes, saturate_links};
 pub use settings::Settings;
 pub use sharing::compete;
 use tidewater_proto::ids::ServerId;

@@ -215,6 +215,18 @@ fn saturated_links_remove_only_the_dead() {
     assert!(failed.is_empty(), "seeds {failed:?} failed");
 }
 
+#[test]
+fn stuck_volumes_do_not_stall_a_sound_one() {
+    let first = tidewater_proto::testing::seed() % (1 << 48);
+    for seed in first..first + 4 {
+        let outcome = tidewater_sim::block_volumes(seed);
+        println!(
+            "seed {seed}: {}",
+            outcome.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"))
+        );
+    }
+}
+
 /// With this seed, a saturated link delays a new primary's log entry beyond the activation timeout.
 #[test]
 fn a_new_primary_is_not_replaced_while_it_waits_for_a_link() {

@@ -1,4 +1,4 @@
-//! Checks that I/O resumes, and then stays steady, while a network fault of one host lasts.
+//! Checks that I/O resumes, and then stays steady, while a fault of one host lasts.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::{Claim, Verdict, Violation};

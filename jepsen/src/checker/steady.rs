@@ -4,7 +4,7 @@
 use super::{Claim, Verdict, Violation};
 use crate::history::{Event, Op, Value};
 
-/// Fails on any recorded eviction. Only runs whose servers all stay sound record them.
+/// Fails on any recorded eviction. They are recorded only while no fault justifies them.
 pub(super) fn steady(events: &[Event]) -> Verdict {
     let evictions = events.iter().filter_map(|event| match (event.op, &event.value) {
         (Op::Evict, Value::Text(text)) => Some(Violation::noted(Claim::Evicted, [text])),

@@ -20,6 +20,8 @@ pub enum Access {
     Grow,
     /// A read of a file of the chunkserver's device `dN`.
     ReadDevice(u8),
+    /// A write to a file of the chunkserver's device `dN`.
+    WriteDevice(u8),
 }
 
 /// The fault applied to a matching operation.

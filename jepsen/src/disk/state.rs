@@ -293,11 +293,13 @@ impl State {
         data: &[u8],
         durable: bool,
     ) -> Timed<u32> {
-        let class = match self.handle(handle) {
-            Ok(at) => at.class,
+        let (class, device) = match self.handle(handle) {
+            Ok(at) => (at.class, at.device),
             Err(error) => return (Err(error), When::Now),
         };
-        let effect = self.judge(Access::Write, class);
+        let effect = self
+            .judge(Access::Write, class)
+            .or_else(|| self.judge(Access::WriteDevice(device?), class));
         let sync = if durable { self.judge(Access::Sync, class) } else { None };
         let when = match self.when(effect) {
             When::Now => self.when(sync),

@@ -42,11 +42,14 @@ pub(super) fn rank(sum: &Tally, decisions: DecisionsOf) -> Rank {
     }
 }
 
-/// Every fault kind that the runs can inject, whether or not they got to it. The faults of `links`, `sick-disks` and
-/// `lasting` take too long to have a minimum.
+/// Every fault kind that the runs can inject, whether or not they got to it. The faults of `links`, `sick-disks`,
+/// `lasting` and `lasting-disks` take too long to have a minimum.
 fn kinds() -> BTreeSet<&'static str> {
     let runs = RUNS.iter().filter(|(_, nemesis, _)| {
-        !matches!(nemesis, Nemesis::Links | Nemesis::SickDisks | Nemesis::Lasting)
+        !matches!(
+            nemesis,
+            Nemesis::Links | Nemesis::SickDisks | Nemesis::Lasting | Nemesis::LastingDisks
+        )
     });
     runs.flat_map(|(_, nemesis, _)| nemesis.kinds(Reach::ALL)).collect()
 }

@@ -34,18 +34,18 @@ const OUTPUT_FILE: &str = "said.txt";
 const RESULTS_FILE: &str = "results.txt";
 
 /// Each run with its part of the time, per mille.
-const RUNS: [(Workload, Nemesis, u32); 25] = [
-    (Workload::Registers, Nemesis::Everything, 45),
+const RUNS: [(Workload, Nemesis, u32); 26] = [
+    (Workload::Registers, Nemesis::Everything, 40),
     (Workload::Shared, Nemesis::Everything, 35),
-    (Workload::Sectors, Nemesis::Everything, 45),
-    (Workload::Takeover, Nemesis::Everything, 45),
-    (Workload::Append, Nemesis::Everything, 45),
-    (Workload::Flush, Nemesis::Everything, 45),
+    (Workload::Sectors, Nemesis::Everything, 40),
+    (Workload::Takeover, Nemesis::Everything, 40),
+    (Workload::Append, Nemesis::Everything, 40),
+    (Workload::Flush, Nemesis::Everything, 40),
     (Workload::Reshape, Nemesis::Everything, 35),
-    (Workload::Gateway, Nemesis::Everything, 45),
-    (Workload::Gateways, Nemesis::Everything, 45),
-    (Workload::Handover, Nemesis::Everything, 45),
-    (Workload::Database, Nemesis::Everything, 45),
+    (Workload::Gateway, Nemesis::Everything, 40),
+    (Workload::Gateways, Nemesis::Everything, 40),
+    (Workload::Handover, Nemesis::Everything, 40),
+    (Workload::Database, Nemesis::Everything, 40),
     (Workload::Filesystem, Nemesis::Everything, 45),
     (Workload::Handover, Nemesis::LongPauses, 50),
     (Workload::Flush, Nemesis::PowerCutAll, 20),
@@ -60,6 +60,7 @@ const RUNS: [(Workload, Nemesis, u32); 25] = [
     (Workload::Reshape, Nemesis::SickDisks, 30),
     (Workload::Registers, Nemesis::Saturation, 20),
     (Workload::Gateway, Nemesis::Lasting, 55),
+    (Workload::Reshape, Nemesis::LastingDisks, 45),
 ];
 
 /// The standard runs.

@@ -103,6 +103,12 @@ pub enum DiskHarm {
     DeviceWriteError,
     /// Another program fills the file system: files can be overwritten, but cannot grow.
     HostFull,
+    /// Like [`Slow`](Self::Slow), for so long that I/O must resume meanwhile.
+    LastingSlow,
+    /// The first device answers neither reads nor writes, for as long.
+    LastingPause,
+    /// The first device fails all reads and writes, for as long.
+    LastingFailure,
 }
 
 /// The target of a fault.
@@ -140,7 +146,7 @@ const WRONG_READS: u32 = 10;
 const WRONG_WRITES: u32 = 10;
 
 /// Names of the fault kinds. A fault's description starts with its name.
-pub(crate) const KINDS: [&str; 48] = [
+pub(crate) const KINDS: [&str; 51] = [
     "kill",
     "pause",
     "cut in two",
@@ -188,6 +194,9 @@ pub(crate) const KINDS: [&str; 48] = [
     "lasting cut link",
     "lasting loss of large packets",
     "lasting packet loss",
+    "lasting slow disk",
+    "lasting device pause",
+    "lasting device failure",
     migrations::KIND,
 ];
 
@@ -291,7 +300,7 @@ impl Harm {
         match self {
             Self::PowerCut(_) | Self::NewDisk | Self::Restart => true,
             Self::Rot(class) => class != Class::Slots,
-            Self::Disk(harm) => !matches!(harm, DiskHarm::Slow | DiskHarm::Hung),
+            Self::Disk(harm) => !matches!(harm, DiskHarm::Slow | DiskHarm::Hung) && !harm.lasts(),
             _ => false,
         }
     }
@@ -328,7 +337,7 @@ impl Harm {
                 | DiskHarm::DeviceReadHung(_)
                 | DiskHarm::DeviceWriteError,
             ) => true,
-            Self::Disk(harm) => harm.breaks(),
+            Self::Disk(harm) => harm.breaks() || harm.lasts(),
             _ => false,
         }
     }
@@ -340,6 +349,8 @@ impl DiskHarm {
         let (eio, full) =
             (Effect::Fail(Errno::IO.raw_os_error()), Effect::Fail(Errno::NOSPC.raw_os_error()));
         let all = |access, effect| Rule { access, class: None, effect, one_in: 1 };
+        let first_device =
+            |effect| vec![all(Access::ReadDevice(0), effect), all(Access::WriteDevice(0), effect)];
         let some = |class, effect| Rule {
             access: Access::Write,
             class: Some(class),
@@ -364,7 +375,9 @@ impl DiskHarm {
             Self::Lost(class) => vec![some(class, Effect::Lose)],
             Self::Torn(class) => vec![some(class, Effect::Tear)],
             Self::Misdirected(class) => vec![some(class, Effect::Misdirect)],
-            Self::Slow => [Access::Read, Access::Write, Access::Sync]
+            Self::LastingPause => first_device(Effect::Hang),
+            Self::LastingFailure => first_device(eio),
+            Self::Slow | Self::LastingSlow => [Access::Read, Access::Write, Access::Sync]
                 .map(|access| all(access, Effect::Delay(SLOW)))
                 .to_vec(),
             Self::Hung => {
@@ -385,7 +398,11 @@ impl DiskHarm {
                 | Self::DeviceReadHung(_)
                 | Self::DeviceWriteError
                 | Self::HostFull
-        )
+        ) && !self.lasts()
+    }
+
+    fn lasts(self) -> bool {
+        matches!(self, Self::LastingSlow | Self::LastingPause | Self::LastingFailure)
     }
 }
 
@@ -443,6 +460,9 @@ impl fmt::Display for DiskHarm {
             Self::HostFull => f.write_str("full host disk at"),
             Self::Slow => f.write_str("slow disk at"),
             Self::Hung => f.write_str("hung disk at"),
+            Self::LastingSlow => f.write_str("lasting slow disk at"),
+            Self::LastingPause => f.write_str("lasting device pause at"),
+            Self::LastingFailure => f.write_str("lasting device failure at"),
         }
     }
 }

@@ -17,6 +17,7 @@ use super::{
     fault_kind::{DiskHarm, Harm, On},
     impact::END,
     lane::{Lane, State},
+    lasting,
     partition::partition,
     plan::Fault,
     processes::is_suspended,
@@ -65,6 +66,8 @@ struct Active {
     text: String,
     /// The meta leader's term before the fault.
     term: Option<u64>,
+    /// The revision of the last event before a fault that must cause no rebuild.
+    steady_from: Option<u64>,
     /// The disk rules that the fault installed.
     rules: Vec<(Daemon, RuleId)>,
     /// Process id of the paused client.
@@ -231,7 +234,10 @@ impl<'c, 'a> Injector<'c, 'a> {
         self.starts.retain(|daemon, _| !daemons.contains(daemon));
         let (rules, client, hits) = Default::default();
         let until = Instant::now() + fault.lasts + HIT_TIMEOUT;
-        let mut active = Active { fault, daemons, text, term, rules, client, hits, until };
+        let is_pause = fault.harm == Harm::Disk(DiskHarm::LastingPause);
+        let steady_from = is_pause.then(|| lasting::last_revision(self.cluster)).transpose()?;
+        let mut active =
+            Active { fault, daemons, text, term, steady_from, rules, client, hits, until };
         self.harm(&mut active)?;
         Ok(Some(active))
     }
@@ -304,6 +310,9 @@ impl<'c, 'a> Injector<'c, 'a> {
     }
 
     fn end(&mut self, active: Active, wait: bool) -> Result<(), InjectError> {
+        if let Some(revision) = active.steady_from {
+            lasting::record_rebuilds(self.cluster, self.recorder, revision)?;
+        }
         let Active { fault, daemons, text, term, rules, client, mut hits, .. } = active;
         self.harmed.retain(|daemon| !daemons.contains(daemon));
         // A client fault may end while a cluster-wide fault is still active.

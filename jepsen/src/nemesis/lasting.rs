@@ -1,11 +1,16 @@
-//! Network faults of one host that stay until the cluster has had to work around them.
+//! Faults of one host that stay until the cluster has had to work around them.
 
 use std::{fmt, net::SocketAddr};
 
+use tidewater_client::rpc;
 use tidewater_launcher::{Cluster, Daemon};
 
 use super::injector::InjectError;
-use crate::net::{Net, Place};
+use crate::{
+    history::Op,
+    net::{Net, Place},
+    recorder::Recorder,
+};
 
 /// The start of the description of every lasting fault.
 pub(crate) const LASTING: &str = "lasting";
@@ -82,6 +87,37 @@ fn ports_of(cluster: &Cluster, daemons: &[Daemon]) -> Result<Vec<(Daemon, Vec<u1
         found.push((daemon, ports));
     }
     Ok(found)
+}
+
+fn events_after(cluster: &Cluster, revision: u64) -> Result<Vec<rpc::Event>, InjectError> {
+    let mut events: Vec<rpc::Event> = Vec::new();
+    loop {
+        let after_revision = events.last().map_or(revision, |last| last.revision);
+        let request = rpc::ListEventsRequest { after_revision, limit: 0 };
+        let page = cluster.block_on(cluster.control().list_events(request))?.events;
+        if page.is_empty() {
+            return Ok(events);
+        }
+        events.extend(page);
+    }
+}
+
+pub(super) fn last_revision(cluster: &Cluster) -> Result<u64, InjectError> {
+    Ok(events_after(cluster, 0)?.last().map_or(0, |last| last.revision))
+}
+
+/// Records every replica that has been discarded or replaced after `revision`, which fails the run.
+pub(super) fn record_rebuilds(
+    cluster: &Cluster,
+    recorder: &Recorder,
+    revision: u64,
+) -> Result<(), InjectError> {
+    for rpc::Event { kind, reason, subject, .. } in events_after(cluster, revision)? {
+        if reason == "member is gone" || matches!(kind.as_str(), "member-lost" | "member-damaged") {
+            recorder.nemesis(Op::Evict, format!("a pause causes {kind} {subject} ({reason})"));
+        }
+    }
+    Ok(())
 }
 
 impl fmt::Display for HostFault {

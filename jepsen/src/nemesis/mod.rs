@@ -38,5 +38,5 @@ pub(crate) use plan::thin_out_after;
 pub use plan::{Fault, plan};
 pub(crate) use planner::{added_latency, drive_planner};
 pub use profiles::{Nemesis, Network, Reach};
-pub(crate) use saturation::{create_heavy_volume, write_heavily};
+pub(crate) use saturation::{create_heavy_volume, saturate, write_unreplicated};
 pub(crate) use tier_moves::move_tiers;

@@ -58,7 +58,7 @@ pub fn plan(nemesis: Nemesis, reach: Reach, seed: u64, length: Duration) -> Vec<
         // The sick disks' faults take effect at once, which shortens them.
         Nemesis::LongPauses | Nemesis::SickDisks => LONG_MS,
         Nemesis::Links => SICK_MS,
-        Nemesis::Lasting => LASTING_MS,
+        Nemesis::Lasting | Nemesis::LastingDisks => LASTING_MS,
         _ => LAST_MS,
     };
     let plan =

@@ -101,6 +101,8 @@ pub enum Nemesis {
     Saturation,
     /// A fault by port, direction, link, packet size or loss that stays on one host of five; I/O must resume meanwhile
     Lasting,
+    /// A disk that stays slow, paused or dead, and blocks an unreplicated volume; other I/O must resume meanwhile
+    LastingDisks,
 }
 
 type Menu = &'static [(Harm, On)];
@@ -209,6 +211,11 @@ const LASTING: Menu = &[
     (Harm::Lasting(HostFault::LargePackets), On::Chunkserver),
     (Harm::Lasting(HostFault::Loss), On::Rack),
     (Harm::Lasting(HostFault::Loss), On::Chunkserver),
+];
+const LASTING_DISKS: Menu = &[
+    (Harm::Disk(DiskHarm::LastingSlow), On::Chunkserver),
+    (Harm::Disk(DiskHarm::LastingPause), On::Chunkserver),
+    (Harm::Disk(DiskHarm::LastingFailure), On::Chunkserver),
 ];
 const MIXED: Menu = &[
     (Harm::Kill, On::Chunkserver),
@@ -478,6 +485,7 @@ impl Nemesis {
             ],
             Self::Saturation => &[(Slow(40_000), On::Chunkservers)],
             Self::Lasting => LASTING,
+            Self::LastingDisks => LASTING_DISKS,
             Self::Members => MEMBERS,
             Self::Rolling => &[(Harm::Restart, On::Next)],
             Self::Disks => DISKS,

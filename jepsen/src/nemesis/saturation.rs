@@ -17,22 +17,22 @@ const WRITERS: u64 = 16;
 const WRITE_BYTES: u64 = 1 << 20;
 /// Together the writers offer 16 MiB/s. That is more than the limited links carry, and spares the disks in between.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// An unreplicated volume is stuck until its disk returns.
+const IO_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Creates the volume for [`write_heavily`].
-pub(crate) fn create_heavy_volume(cluster: &Cluster) -> anyhow::Result<()> {
-    cluster.create_volume(VOLUME, WRITERS * WRITE_BYTES, 3, rpc::Durability::Sync)?;
+pub(crate) fn create_heavy_volume(cluster: &Cluster, replicas: u32) -> anyhow::Result<()> {
+    cluster.create_volume(VOLUME, WRITERS * WRITE_BYTES, replicas, rpc::Durability::Sync)?;
     Ok(())
 }
 
-/// Writes until `stop` is set, then records every server that was taken for silent, dead or slow.
-pub(crate) fn write_heavily(
-    recorder: &Recorder,
-    endpoints: &[String],
-    stop: &AtomicBool,
-) -> anyhow::Result<()> {
-    let control = tidewater_client::Cluster::builder().endpoints(endpoints).build()?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let disk = blocking::Cluster::connect(endpoints)?.open(VOLUME, Open::exclusive())?;
+/// Writes to an unreplicated volume until `stop` is set, and waits while it is stuck.
+pub(crate) fn write_unreplicated(endpoints: &[String], stop: &AtomicBool) -> anyhow::Result<()> {
+    write_heavily(endpoints, Open::exclusive().io_timeout(IO_TIMEOUT), stop)
+}
+
+fn write_heavily(endpoints: &[String], options: Open, stop: &AtomicBool) -> anyhow::Result<()> {
+    let disk = blocking::Cluster::connect(endpoints)?.open(VOLUME, options)?;
     let write = |writer: u64| {
         let mut random = StdRng::seed_from_u64(writer);
         while !stop.load(Ordering::Relaxed) {
@@ -43,11 +43,22 @@ pub(crate) fn write_heavily(
         }
         anyhow::Ok(())
     };
-    let written = thread::scope(|scope| {
+    thread::scope(|scope| {
         let writers: Vec<_> =
             (0..WRITERS).map(|writer| scope.spawn(move || write(writer))).collect();
         writers.into_iter().try_for_each(|writer| writer.join().expect("a writer does not panic"))
-    });
+    })
+}
+
+/// Writes until `stop` is set, then records every server that was taken for silent, dead or slow.
+pub(crate) fn saturate(
+    recorder: &Recorder,
+    endpoints: &[String],
+    stop: &AtomicBool,
+) -> anyhow::Result<()> {
+    let control = tidewater_client::Cluster::builder().endpoints(endpoints).build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let written = write_heavily(endpoints, Open::exclusive(), stop);
     let mut request = rpc::ListEventsRequest::default();
     loop {
         let events = runtime.block_on(control.list_events(request))?.events;

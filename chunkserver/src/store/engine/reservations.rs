@@ -280,12 +280,12 @@ mod tests {
         check(&shard, SlotCounts { stored: 2, ..none });
 
         append(&mut shard, Entry { position: position(3), ..whole_chunk() });
-        shard.hold(vec![(ONE, 2)], &mut Vec::new());
-        check(&shard, SlotCounts { orphaned: 2, quarantined: 1, ..none });
+        shard.hold(vec![(ONE, [(store.devices()[0].id, 2)].into())], &mut Vec::new());
+        check(&shard, SlotCounts { orphaned: 2, reserved: 1, ..none });
 
         shard.delete(ONE);
         shard.poll(&mut Vec::new());
-        check(&shard, SlotCounts { quarantined: 1, ..none });
+        check(&shard, none);
     }
 
     #[test]
@@ -312,11 +312,11 @@ mod tests {
         world.device.fail(5);
         assert!(shard.fail_a_device());
         assert!(
-            !shard.accounts.has_payload_on_failed_device(&shard.contents),
+            !shard.accounts.has_unreachable_payload(&shard.contents),
             "the entry is not applied yet"
         );
         shard.apply(ONE, &whole_chunk());
-        assert!(shard.accounts.has_payload_on_failed_device(&shard.contents));
+        assert!(shard.accounts.has_unreachable_payload(&shard.contents));
     }
 
     #[test]

@@ -135,7 +135,7 @@ fn replicas_keep_to_one_device_per_tier_and_a_failure_costs_only_its_share() {
     assert_eq!(regroup(&mut driver), 0);
     assert_intact(&mut driver);
 
-    driver.store.devices()[5].abandon("test");
+    driver.store.devices()[5].service.fail("test");
     let mut out = Vec::new();
     driver.store.poll(&mut out);
     assert_eq!(out.iter().filter(|done| matches!(done, Completion::Lost { .. })).count(), 2);

@@ -71,6 +71,8 @@ pub(super) struct Cluster {
     time: TrueTime,
     clock: DriftingClock,
     pub(super) meta: SimMeta,
+    /// No command commits.
+    pub(super) is_meta_down: bool,
     /// The servers that have power.
     pub(super) servers: BTreeMap<ServerId, Server>,
     connections: Vec<Connection>,
@@ -110,7 +112,8 @@ impl Cluster {
         let clock = DriftingClock::new(Rc::clone(&time), 0, 0);
         let meta = SimMeta::new(CLUSTER, SEGMENT_BYTES, WAITS, 0);
         let (servers, connections, records) = Default::default();
-        let mut cluster = Self { time, clock, meta, servers, connections, records };
+        let mut cluster =
+            Self { time, clock, meta, is_meta_down: false, servers, connections, records };
         for (id, rate) in (1..).map(ServerId).zip(rates) {
             let (disks, disk_bytes) = (random.within(1..4), random.within(1..5) << 30);
             cluster.add_server(id, (rate * STEP / 1_000_000) as usize, disks, disk_bytes);
@@ -150,6 +153,13 @@ impl Cluster {
             .insert(id, Server { shard, reports, hearing, latencies, rate, egress: 0, ingress: 0 });
     }
 
+    /// Lets the servers use the cluster's feature level instead of level 1.
+    pub(super) fn announce_feature_level(&mut self) {
+        for server in self.servers.values_mut() {
+            server.shard.command(ShardCommand::FeatureLevel(self.meta.feature_level()));
+        }
+    }
+
     pub(super) fn now(&self) -> Micros {
         self.time.get()
     }
@@ -168,6 +178,9 @@ impl Cluster {
 
     /// Commits a command, unless it is stale, and delivers the records that it changes.
     pub(super) fn commit(&mut self, command: &Command) -> Result<(), String> {
+        if self.is_meta_down {
+            return Ok(());
+        }
         drop(self.meta.apply(self.now() / MS, command));
         let segments: Vec<_> = self.records.keys().copied().collect();
         let published = segments.into_iter().try_for_each(|segment| self.publish(segment));
@@ -240,6 +253,7 @@ impl Cluster {
                     ShardReport::Active { segment, epoch, token } => {
                         self.meta.report_active(id, segment, epoch, token)
                     }
+                    ShardReport::Snapshots(report) => self.meta.report_snapshots(&report),
                     ShardReport::Failed => return Err(format!("the store of {id} failed")),
                     _ => None,
                 });

@@ -1,6 +1,7 @@
 //! Volumes that saturate the servers' links, a power failure and a rebuild under that load, and the INV-LOAD checker.
 
 mod cluster;
+mod stuck;
 mod tenant;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -10,6 +11,7 @@ use tidewater_proto::{
     ids::ServerId,
 };
 
+pub use self::stuck::block_volumes;
 use self::{
     cluster::{Cluster, STEP},
     tenant::{Tenant, primary},
@@ -52,12 +54,16 @@ struct Scene {
 impl Scene {
     /// Creates four servers. The seed gives them links of 100 Mbit/s, of 40 Mbit/s, or three of 200 and one of 100.
     fn new(seed: u64) -> Self {
-        let mut random = Random::new(seed);
         let rates = match seed % 3 {
             0 => [FAST_ETHERNET; 4],
             1 => [FAST_ETHERNET * 2 / 5; 4],
             _ => [2, 1, 2, 2].map(|factor| factor * FAST_ETHERNET),
         };
+        Self::with_rates(seed, rates)
+    }
+
+    fn with_rates(seed: u64, rates: [u64; 4]) -> Self {
+        let mut random = Random::new(seed);
         let cluster = Cluster::new(&rates, &mut random);
         Self {
             cluster,

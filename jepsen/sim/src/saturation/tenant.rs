@@ -100,6 +100,13 @@ impl Tenant {
         }
     }
 
+    /// Changes the load. Requests can only become smaller.
+    pub(super) fn set_load(&mut self, (bytes, depth, pause): (u64, usize, Micros)) {
+        self.data.truncate(bytes as usize);
+        self.depth = depth;
+        self.pause = pause;
+    }
+
     /// How long the oldest open request has waited.
     pub(super) fn waited(&self, now: Micros) -> Micros {
         self.open.values().next().map_or(0, |since| now - since)
