@@ -1,10 +1,11 @@
-//! Measures how long requests wait for a sick disk, and whether saturated but sound disks are blamed.
+//! Measures how long requests wait for a sick or slow disk, what a pause costs, and whether saturated but sound disks are blamed.
 
 use std::{collections::BTreeSet, time::Duration};
 
+use anyhow::Context as _;
 use tidewater_client::{Open, Volume};
 use tidewater_jepsen::disk::{Access, Class, Effect, FaultyDisk, Rule};
-use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, DeviceSpec, ScratchDir, scrape};
 use tidewater_proto::rpc::{self, Tier};
 
 use crate::{
@@ -32,7 +33,7 @@ struct Scene {
 }
 
 impl Scene {
-    fn start(device: DeviceSpec) -> anyhow::Result<Self> {
+    fn start(devices: Vec<DeviceSpec>) -> anyhow::Result<Self> {
         let directory = ScratchDir::create(None)?;
         let mount = |server| FaultyDisk::mount_below(directory.path(), server, 1);
         let disks = (0..SERVERS).map(mount).collect::<Result<Vec<_>, _>>()?;
@@ -40,7 +41,7 @@ impl Scene {
             chunkservers: SERVERS,
             segment_bytes: 16 << 20,
             cache_bytes: Some(4 << 20),
-            devices: vec![device],
+            devices,
             folders: (0..)
                 .map(Daemon::Chunkserver)
                 .zip(disks.iter().map(|disk| disk.path().to_path_buf()))
@@ -76,6 +77,15 @@ impl Scene {
         Ok((latency_us.max() as f64 / 1e6, codes))
     }
 
+    /// The bytes that all servers have read for learners.
+    fn copied_bytes(&self) -> anyhow::Result<f64> {
+        let copied = |server| {
+            let text = scrape::metrics(self.cluster.metrics_address(Daemon::Chunkserver(server)))?;
+            scrape::total(&text, "tidewater_rebuild_bytes_total").context("no metric of rebuilds")
+        };
+        (0..SERVERS).map(copied).sum()
+    }
+
     fn epochs(&self) -> anyhow::Result<u64> {
         Ok(self.cluster.segments(self.id)?.iter().map(|segment| segment.epoch).sum())
     }
@@ -93,7 +103,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         ("the device and the journal hang", Tier::Nvme, all, None, Effect::Hang),
         ("an HDD hangs", Tier::Hdd, all, Some(Class::Slots), Effect::Hang),
     ] {
-        let scene = Scene::start(DeviceSpec { tier, ..DeviceSpec::default() })?;
+        let scene = Scene::start(vec![DeviceSpec { tier, ..DeviceSpec::default() }])?;
         for &access in accesses {
             scene.disks[0].add(Rule { access, class, effect, one_in: 1 });
         }
@@ -106,16 +116,77 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             format!("at most {most} s")
         ];
     }
+    pause()?;
+    beside_a_stream()
+}
+
+/// Pauses one of a server's two devices under reads.
+fn pause() -> anyhow::Result<()> {
+    let second = DeviceSpec { name: "d1".to_owned(), ..DeviceSpec::default() };
+    let scene = Scene::start(vec![DeviceSpec::default(), second])?;
+    for access in [Access::ReadDevice(0), Access::WriteDevice(0)] {
+        scene.disks[0].add(Rule { access, class: None, effect: Effect::Hang, one_in: 1 });
+    }
+    let found = scene.load(Mix::blocks(4, 1.0), Duration::from_secs(20));
+    scene.disks[0].heal();
+    let (longest, codes) = found?;
+    anyhow::ensure!(codes.contains("DEVICE_SICK"), "no read has reached the paused device");
+    scene.cluster.await_full_redundancy(scene.id, Duration::from_mins(2))?;
+    print_row![
+        "longest request when one of two devices pauses for 20 s",
+        format!("{longest:.1} s, {codes:?}"),
+        "at most 3 s"
+    ];
+    let share = scene.copied_bytes()? / (VOLUME_BYTES / 2) as f64;
+    print_row![
+        "share of that device's data that is copied",
+        format!("{:.1} %", 100.0 * share),
+        "under 1 %"
+    ];
+    Ok(())
+}
+
+/// Measures one volume's small writes while another saturates the disks, which also hold the journals.
+fn beside_a_stream() -> anyhow::Result<()> {
+    const SPAN_BYTES: u64 = 16 << 20;
+    const TIME: Duration = Duration::from_secs(20);
+    let scene = Scene::start(vec![DeviceSpec::default()])?;
+    scene.cluster.create_volume("stream", SPAN_BYTES, 3, rpc::Durability::Sync)?;
+    for disk in &scene.disks {
+        disk.add(Rule {
+            access: Access::Write,
+            class: None,
+            effect: Effect::Throttle(40 << 20),
+            one_in: 1,
+        });
+    }
+    let large = Mix { sequential: true, ..Mix::random("", 1 << 20, 16, 0.0) };
+    let (small, large) = scene.cluster.block_on(async {
+        let stream = scene.cluster.control().volume("stream").open(Open::exclusive()).await?;
+        tokio::try_join!(
+            saturate(&scene.volume, Mix::blocks(1, 0.0), VOLUME_BYTES, TIME, 1),
+            saturate(&stream, large, SPAN_BYTES, TIME, 2),
+        )
+    })?;
+    print_row![
+        "p99 of 4 KiB writes beside a stream, on disks of 40 MiB/s",
+        format!(
+            "{} ms, at {} MiB/s",
+            small.value_at_quantile(0.99) / 1_000,
+            large.len() / TIME.as_secs()
+        ),
+        "under 100 ms"
+    ];
     Ok(())
 }
 
 fn soak(minutes: u64) -> anyhow::Result<()> {
-    let scene = Scene::start(DeviceSpec {
+    let scene = Scene::start(vec![DeviceSpec {
         tier: Tier::Hdd,
         iops: Some(100),
         bytes_per_second: Some(20 << 20),
         ..DeviceSpec::default()
-    })?;
+    }])?;
     let effect = Effect::Delay(Duration::from_millis(8));
     for disk in &scene.disks {
         for access in [Access::Read, Access::Write] {

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     replica::{RequestId, Time},
-    sharing::{self, Arrival, Demand, Direction, Grant, Objective, Verdict},
+    sharing::{self, Arrival, Demand, Direction, Grant, JournalQueue, Objective, Verdict},
     store::{Backpressure, Contents, Destaging, Journal, Reads, Ticket},
 };
 
@@ -61,12 +61,6 @@ pub struct SharingCounters {
 struct QueueId {
     device: usize,
     direction: Direction,
-}
-
-impl QueueId {
-    fn is_blocked(self, pressure: &Backpressure<'_>) -> bool {
-        self.direction == Direction::Write && pressure.is_nearly_full(self.device)
-    }
 }
 
 /// The continuation after a request has been served.
@@ -151,6 +145,7 @@ pub(super) struct Sharing {
     reading: BTreeMap<u64, (usize, Grant)>,
     /// Writes in the window, in journal order, with their device.
     writing: VecDeque<(Ticket, usize, Grant)>,
+    journal_queue: JournalQueue,
 }
 
 context!(with_sharing(sharing: Sharing) {
@@ -235,6 +230,13 @@ impl Sharing {
         Demand { volume, weight, cost }
     }
 
+    /// Whether only light volumes may start a request.
+    fn is_blocked(&self, cx: &Context<'_>, queue: QueueId) -> bool {
+        queue.direction == Direction::Write
+            && (cx.backpressure().is_nearly_full(queue.device)
+                || self.journal_queue.is_full(|| cx.local.now()))
+    }
+
     /// Takes a valid client request, or returns it if it needs no scheduling.
     pub(super) fn submit(
         &mut self,
@@ -267,7 +269,7 @@ impl Sharing {
             shard: cx.local.index,
             id,
             demand: self.demand(volume, cost),
-            is_blocked: queue.is_blocked(&cx.backpressure()),
+            is_blocked: self.is_blocked(cx, queue),
             may_wait: self.waiting.has_room_for(&request),
         };
         match cx.schedule(device, |scheduler| scheduler.submit(direction, arrival)) {
@@ -293,7 +295,8 @@ impl Sharing {
         if !self.waiting.by_queue.contains_key(&queue) {
             return false;
         }
-        let (shard, is_blocked) = (cx.local.index, queue.is_blocked(&cx.backpressure()));
+        let shard = cx.local.index;
+        let is_blocked = self.is_blocked(cx, queue);
         let next = cx.schedule(queue.device, |s| s.queue(queue.direction).next(shard, is_blocked));
         let Some(grant) = next else { return false };
         let (request, since) = self.waiting.remove(queue, grant.id);
@@ -324,6 +327,7 @@ impl Sharing {
                 cx.schedule(device, |scheduler| scheduler.queue(direction).cancel(grant));
             }
             Direction::Write if !cx.journal.is_durable(ticket) => {
+                self.journal_queue.start(grant.demand, cx.local.now());
                 self.writing.push_back((ticket, device, grant));
             }
             Direction::Read | Direction::Write => {
@@ -354,6 +358,7 @@ impl Sharing {
         while let Some((_, device, grant)) =
             self.writing.pop_front_if(|(ticket, ..)| cx.journal.is_durable(*ticket))
         {
+            self.journal_queue.finish(cx.local.now());
             cx.schedule(device, |scheduler| scheduler.queue(Direction::Write).finish(grant));
         }
         self.start_any(cx);
@@ -362,7 +367,7 @@ impl Sharing {
     /// Charges a write from another server's primary. It cannot wait here without stalling its segment, but it
     /// takes its share from the volumes whose primaries are here.
     pub(super) fn replicated(
-        &self,
+        &mut self,
         cx: &Context<'_>,
         replica: ReplicaId,
         extent: Extent,
@@ -372,6 +377,7 @@ impl Sharing {
         let device = cx.contents.serving_device(replica, extent.chunks().start);
         if cx.contents.store.config.fair_sharing && !cx.is_alone(device, volume) {
             let demand = self.demand(volume, sharing::cost(bytes));
+            self.journal_queue.observe(demand, cx.local.now());
             cx.schedule(device, |scheduler| scheduler.charge_replicated(demand));
         }
     }

@@ -5,9 +5,11 @@
 //! | `scheduler` | one device: detects contention, and owns a queue for reads and one for writes |
 //! | `queue` | start-time fair queuing across volumes and shards |
 //! | `window` | the number of requests that keeps a device busy |
+//! | `journal_queue` | the large writes that may be ahead of a small one |
 //! | `objective` | the extra weight of a volume that misses its SLO |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod journal_queue;
 mod objective;
 mod queue;
 mod scheduler;
@@ -17,6 +19,7 @@ mod window;
 
 use tidewater_proto::geometry::BLOCK_BYTES;
 
+pub(crate) use journal_queue::JournalQueue;
 pub(crate) use objective::Objective;
 pub(crate) use queue::{Arrival, Demand, Grant, Verdict};
 pub(crate) use scheduler::{Direction, Scheduler};

@@ -44,6 +44,8 @@ pub enum Effect {
     Delay(Duration),
     /// Done at once, answered when the rule is lifted.
     Hang,
+    /// A write is done at once, and answered when a disk of this many bytes per second would have finished it.
+    Throttle(u64),
 }
 
 /// One fault of a disk, until it is lifted.

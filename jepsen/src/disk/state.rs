@@ -9,6 +9,7 @@ use std::{
         fd::{AsFd as _, OwnedFd},
         unix::fs::{FileExt as _, MetadataExt as _},
     },
+    time::{Duration, Instant},
 };
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
@@ -66,6 +67,8 @@ pub(super) struct State {
     /// The space that deletions have freed while the file system is full.
     freed_bytes: u64,
     pub(super) power: Power,
+    /// When the throttled writes so far will have finished.
+    busy_until: Instant,
 }
 
 /// The sync that `O_DSYNC` adds to a write, and any fault that applies to it.
@@ -92,6 +95,7 @@ impl State {
             corrupt_reads: 0,
             freed_bytes: 0,
             power: Power::On,
+            busy_until: Instant::now(),
         })
     }
 
@@ -300,6 +304,7 @@ impl State {
         let effect = self
             .judge(Access::Write, class)
             .or_else(|| self.judge(Access::WriteDevice(device?), class));
+        let effect = effect.map(|effect| self.throttle(effect, data.len()));
         let sync = if durable { self.judge(Access::Sync, class) } else { None };
         let when = match self.when(effect) {
             When::Now => self.when(sync),
@@ -313,6 +318,15 @@ impl State {
             Durability { wanted: durable, effect: sync },
         );
         (done.map(|()| data.len() as u32), when)
+    }
+
+    /// Turns a throttle into the delay of one write, which queues behind the earlier ones.
+    fn throttle(&mut self, effect: Effect, bytes: usize) -> Effect {
+        let Effect::Throttle(bytes_per_second) = effect else { return effect };
+        let now = Instant::now();
+        let needed = Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
+        self.busy_until = self.busy_until.max(now) + needed;
+        Effect::Delay(self.busy_until - now)
     }
 
     fn write_bytes(
