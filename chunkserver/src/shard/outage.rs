@@ -1,7 +1,7 @@
 //! Takes the replicas of a paused or failed device out of service, and brings them back with it (INV-HELD).
 //!
-//! A paused replica is silent, as if its server were down, and heartbeats list it. Its set therefore keeps its floor. A
-//! replica on a failed device reports itself as damaged, and leaves its set in any case.
+//! A paused replica is silent, as if its server were down, so its set keeps its floor. A replica on a failed device reports
+//! itself as damaged, and leaves its set in any case. Heartbeats list both, so that meta relies on neither.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::{
@@ -23,7 +23,7 @@ use crate::{
 /// The holds that may end in one turn of the event loop (INV-BOUND). Each rebuilds the index of one replica.
 const RETURNS_MAX: usize = 128;
 
-/// A shard's paused replicas, shared with the control loop.
+/// A shard's held replicas, shared with the control loop.
 #[derive(Debug, Default)]
 pub(crate) struct PausedReport(Mutex<Vec<ReplicaId>>);
 
@@ -32,8 +32,8 @@ impl PausedReport {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set(&self, paused: &BTreeSet<ReplicaId>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = paused.iter().copied().collect();
+    fn set(&self, held: Vec<ReplicaId>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = held;
     }
 }
 
@@ -60,7 +60,8 @@ impl Shard {
     /// Stops a replica that the store has begun to hold. [`Self::review_holds`] must follow.
     pub(super) fn lose(&mut self, id: ReplicaId) {
         self.replicas.outage_at = self.local.now();
-        self.fragments.set_outage(id, self.store.held_state(id));
+        let state = self.store.held_state(id);
+        self.fragments.set_outage(id, state);
         if let Some(replica) = self.replicas.get(id) {
             let lost =
                 CopyReport { lost: true, last: replica.freeze_point().at, ..replica.report(None) };
@@ -71,19 +72,23 @@ impl Shard {
         self.transfers.discard_chunks(id);
         if let Some(segment) = self.disown(id) {
             tracing::warn!(replica = %id, %segment, "replica is out of service with its device");
+            if state.is_none_or(|state| state == State::Failed) {
+                self.report_lost(segment);
+            }
         }
     }
 
     /// Advances every hold according to the state of its devices.
     pub(super) fn review_holds(&mut self) {
         let held: Vec<_> = self.store.held().collect();
-        if held.is_empty() && self.replicas.paused.is_empty() {
+        self.replicas.paused.clear();
+        if held.is_empty() {
+            self.local.counters.paused.set(held);
             return;
         }
         let now = self.local.now();
         let mut released = BTreeSet::new();
         let mut returned = 0;
-        self.replicas.paused.clear();
         for id in held {
             let state = self.store.held_state(id);
             let is_fragment = self.fragments.set_outage(id, state);
@@ -107,7 +112,8 @@ impl Shard {
         let replicas = &self.replicas;
         self.store.release_held(|id| released.contains(&id));
         self.store.rewind_held(|id| replicas.is_spare(id, now) && !replicas.is_held_learner(id));
-        self.local.counters.paused.set(&replicas.paused);
+        let remaining = self.store.held().filter(|id| replicas.lost.contains_key(id));
+        self.local.counters.paused.set(remaining.collect());
         self.local.wake();
     }
 
@@ -150,7 +156,7 @@ impl Shard {
         true
     }
 
-    /// Returns the replicas that wait for a paused device. The simulator puts them in its heartbeats.
+    /// Returns the replicas that wait for a device. The simulator puts them in its heartbeats.
     #[doc(hidden)]
     pub fn paused_replicas(&self) -> Vec<ReplicaId> {
         self.local.counters.paused.get()

@@ -4,7 +4,7 @@ use std::{
     net::SocketAddr,
     path::Path,
     sync::atomic::{AtomicU64, Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use tidewater_base::{

@@ -16,7 +16,7 @@ use tidewater_chunkserver::{
         self, Hearing, Latencies, PeerShard, REPORTS_MAX, RebuildRate, Shard, ShardCommand,
         ShardCounters, ShardParts, ShardReport,
     },
-    store::{ShardStore, Watchdog, disk::Keep},
+    store::{ShardStore, disk::Keep},
 };
 use tidewater_meta::sim::Registration;
 use tidewater_proto::{

@@ -152,7 +152,9 @@ fn rules_break_their_class_of_files_and_count() {
             Access::Write => file.write_all_at(&[1; SECTOR], 0),
             Access::Read => file.read_exact_at(&mut [0; 1], 0),
             Access::Sync => file.sync_all(),
-            Access::Grow | Access::ReadDevice(_) => unreachable!("not among the cases"),
+            Access::Grow | Access::ReadDevice(_) | Access::WriteDevice(_) => {
+                unreachable!("not among the cases")
+            }
         };
         assert_eq!(error(result), Some(Errno::IO.raw_os_error()), "{access:?}");
         other.write_all_at(&[1], 0).and_then(|()| other.sync_all()).expect("another class");

@@ -431,7 +431,7 @@ impl Holder {
             Ok(image) => self.piece_read(context, tag, Some(Piece::data(image))),
             Err(ReadError::Corrupt) => self.piece_read(context, tag, None),
             Err(error) if error.is_of_these_bytes() && is_put => {
-                self.piece_read(context, tag, None)
+                self.piece_read(context, tag, None);
             }
             // A lossy read marks bad blocks, but fails if the whole device is unreadable, which may pass.
             Err(error)
