@@ -17,6 +17,8 @@ const WRITERS: u64 = 16;
 const WRITE_BYTES: u64 = 1 << 20;
 /// Together the writers offer 16 MiB/s. That is more than the limited links carry, and spares the disks in between.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// A higher rate would get sound servers marked as slow.
+const UNREPLICATED_INTERVAL: Duration = Duration::from_secs(8);
 /// An unreplicated volume is stuck until its disk returns.
 const IO_TIMEOUT: Duration = Duration::from_mins(2);
 
@@ -28,10 +30,15 @@ pub(crate) fn create_heavy_volume(cluster: &Cluster, replicas: u32) -> anyhow::R
 
 /// Writes to an unreplicated volume until `stop` is set, and waits while it is stuck.
 pub(crate) fn write_unreplicated(endpoints: &[String], stop: &AtomicBool) -> anyhow::Result<()> {
-    write_heavily(endpoints, Open::exclusive().io_timeout(IO_TIMEOUT), stop)
+    write_heavily(endpoints, Open::exclusive().io_timeout(IO_TIMEOUT), UNREPLICATED_INTERVAL, stop)
 }
 
-fn write_heavily(endpoints: &[String], options: Open, stop: &AtomicBool) -> anyhow::Result<()> {
+fn write_heavily(
+    endpoints: &[String],
+    options: Open,
+    interval: Duration,
+    stop: &AtomicBool,
+) -> anyhow::Result<()> {
     let disk = blocking::Cluster::connect(endpoints)?.open(VOLUME, options)?;
     let write = |writer: u64| {
         let mut random = StdRng::seed_from_u64(writer);
@@ -39,7 +46,7 @@ fn write_heavily(endpoints: &[String], options: Open, stop: &AtomicBool) -> anyh
             let (began, mut data) = (Instant::now(), vec![0; WRITE_BYTES as usize]);
             random.fill_bytes(&mut data);
             disk.write_at(writer * WRITE_BYTES, data)?;
-            thread::sleep(WRITE_INTERVAL.saturating_sub(began.elapsed()));
+            thread::sleep(interval.saturating_sub(began.elapsed()));
         }
         anyhow::Ok(())
     };
@@ -58,7 +65,7 @@ pub(crate) fn saturate(
 ) -> anyhow::Result<()> {
     let control = tidewater_client::Cluster::builder().endpoints(endpoints).build()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let written = write_heavily(endpoints, Open::exclusive(), stop);
+    let written = write_heavily(endpoints, Open::exclusive(), WRITE_INTERVAL, stop);
     let mut request = rpc::ListEventsRequest::default();
     loop {
         let events = runtime.block_on(control.list_events(request))?.events;

@@ -31,7 +31,6 @@ use crate::{
     bandwidth::{PACKET_BYTES, Receipt},
     clock::DriftingClock,
     queue::{MS, Micros, TrueTime},
-    random::Random,
 };
 
 pub(super) const SEGMENT_BYTES: u64 = 16 * CHUNK_BYTES;
@@ -106,8 +105,8 @@ fn open_store(server: ServerId, disks: u64, disk_bytes: u64) -> ShardStore {
 }
 
 impl Cluster {
-    /// Starts a server for each of the `rates`, in bytes per second, with one to three disks of a random size.
-    pub(super) fn new(rates: &[u64], random: &mut Random) -> Self {
+    /// Starts a server for each of the `rates`, in bytes per second. `disks` gives the number and size of its disks.
+    pub(super) fn new(rates: &[u64], mut disks: impl FnMut() -> (u64, u64)) -> Self {
         let time = TrueTime::default();
         let clock = DriftingClock::new(Rc::clone(&time), 0, 0);
         let meta = SimMeta::new(CLUSTER, SEGMENT_BYTES, WAITS, 0);
@@ -115,7 +114,7 @@ impl Cluster {
         let mut cluster =
             Self { time, clock, meta, is_meta_down: false, servers, connections, records };
         for (id, rate) in (1..).map(ServerId).zip(rates) {
-            let (disks, disk_bytes) = (random.within(1..4), random.within(1..5) << 30);
+            let (disks, disk_bytes) = disks();
             cluster.add_server(id, (rate * STEP / 1_000_000) as usize, disks, disk_bytes);
         }
         for server in cluster.servers.values_mut() {

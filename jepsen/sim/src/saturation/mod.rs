@@ -59,12 +59,12 @@ impl Scene {
             1 => [FAST_ETHERNET * 2 / 5; 4],
             _ => [2, 1, 2, 2].map(|factor| factor * FAST_ETHERNET),
         };
-        Self::with_rates(seed, rates)
+        let mut random = Random::new(seed);
+        let cluster = Cluster::new(&rates, || (random.within(1..4), random.within(1..5) << 30));
+        Self::around(cluster, random)
     }
 
-    fn with_rates(seed: u64, rates: [u64; 4]) -> Self {
-        let mut random = Random::new(seed);
-        let cluster = Cluster::new(&rates, &mut random);
+    fn around(cluster: Cluster, random: Random) -> Self {
         Self {
             cluster,
             machines: Machines::new(),

@@ -11,11 +11,16 @@ use tidewater_proto::{
     ids::{SegmentId, ServerId},
 };
 
-use super::{LIGHT, Scene, cluster::SEGMENT_BYTES, tenant::Tenant};
+use super::{
+    LIGHT, Scene,
+    cluster::{Cluster, SEGMENT_BYTES},
+    tenant::Tenant,
+};
 use crate::{
     Failure,
     bandwidth::FAST_ETHERNET,
     queue::{MS, Micros, SECOND},
+    random::Random,
 };
 
 const PRIMARY: ServerId = ServerId(1);
@@ -91,7 +96,7 @@ impl Scene {
         let choice =
             choices.max_by_key(|(.., stuck)| stuck.len()).filter(|(.., stuck)| !stuck.is_empty());
         let (sound, victim, mut stuck) = choice.ok_or("no two sets differ")?;
-        stuck.truncate(self.random.within(1..5) as usize);
+        stuck.truncate(self.random.within(3..7) as usize);
         stuck.iter().chain([&sound]).try_for_each(|&number| self.prepare(number))?;
 
         self.cluster.is_meta_down = true;
@@ -125,13 +130,15 @@ impl Scene {
     }
 }
 
-/// Blocks one to four volumes under heavy writes, and writes to a sound volume on the same shard. Returns a line of figures.
+/// Blocks three to six volumes under heavy writes, and writes to a sound volume on the same shard. Returns a line of figures.
 ///
 /// # Errors
 ///
 /// [`Failure`] if the sound volume stalls.
 pub fn block_volumes(seed: u64) -> Result<String, Failure> {
-    let mut scene = Scene::with_rates(seed, [20 * FAST_ETHERNET; 4]);
+    // Equal servers get different combinations of replicas.
+    let cluster = Cluster::new(&[20 * FAST_ETHERNET; 4], || (1, 1 << 30));
+    let mut scene = Scene::around(cluster, Random::new(seed));
     scene.cluster.announce_feature_level();
     scene
         .run_stuck()

@@ -124,8 +124,9 @@ impl<'a> SparePool<'a> {
 
     /// Whether the set can afford to wait for a slow server to recover, instead of replacing its replica.
     pub(super) fn waits_for_slow(&self, record: &SegmentRecord, replica: &Member) -> bool {
+        let remaining = record.members.iter().filter(|member| !self.world.stays_down(member));
         self.world.is_briefly_slow(record, replica)
-            && self.world.live_members(record) >= kept(self.world, record, replica.server)
+            && remaining.count() >= kept(self.world, record, replica.server)
     }
 
     fn is_irreplaceable(&self, record: &SegmentRecord, copy: &Member) -> bool {
