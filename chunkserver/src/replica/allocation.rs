@@ -6,17 +6,20 @@
 //! A set with more members than its replication factor is about to shrink, and a migration to a full server
 //! is rolled back. Such a set therefore holds the writes for a limited time before it refuses them.
 //!
+//! If the other members have ample room, the primary asks meta to evict the full replica, and answers `Busy` meanwhile.
+//! Meta may instead make room by evicting other segments' replicas, which is all that it can do for a set of two.
+//!
 //! A learner's allowance is ignored until its promotion begins. A learner without space falls behind.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::{BTreeMap, VecDeque};
 
 use tidewater_proto::{
-    ids::Sequence,
+    ids::{ReplicaId, Sequence},
     peer::{Refusal, Reply, Room},
 };
 
-use super::{Effect, Mark, Replica, Role, Time, requests::PendingWrite};
+use super::{Effect, Mark, Reason, Replica, Role, Time, requests::PendingWrite, room};
 
 /// Maximum writes waiting for an allocation allowance.
 const CROWDED_MAX: usize = 256;
@@ -29,6 +32,9 @@ pub(super) struct NewChunks<P> {
     /// Writes waiting for an allowance, oldest first.
     crowded: VecDeque<PendingWrite<P>>,
     shortage: Shortage,
+    /// When a write first asked for an eviction, since every member last had room.
+    eviction_asked_at: Option<Time>,
+    eviction_repeated_at: Option<Time>,
 }
 
 /// How long an oversized set has had a member without space.
@@ -42,7 +48,13 @@ enum Shortage {
 
 impl<P> Default for NewChunks<P> {
     fn default() -> Self {
-        Self { under_way: BTreeMap::new(), crowded: VecDeque::new(), shortage: Shortage::None }
+        Self {
+            under_way: BTreeMap::new(),
+            crowded: VecDeque::new(),
+            shortage: Shortage::None,
+            eviction_asked_at: None,
+            eviction_repeated_at: None,
+        }
     }
 }
 
@@ -86,8 +98,45 @@ impl<P: Clone> Replica<P> {
     }
 
     fn any_room(&self, matches: impl Fn(Room) -> bool) -> bool {
-        let Role::Serving(s) = &self.role else { return false };
-        matches(self.room) || s.required().any(|(_, p)| matches(p.room))
+        self.rooms().any(|(_, room)| matches(room))
+    }
+
+    /// The room of each replica that commits require, including this one. Empty unless this replica serves.
+    fn rooms(&self) -> impl Iterator<Item = (ReplicaId, Room)> {
+        let serving = if let Role::Serving(s) = &self.role { Some(s) } else { None };
+        serving.into_iter().flat_map(|s| {
+            s.required().map(|(replica, peer)| (replica, peer.room)).chain([(self.id, self.room)])
+        })
+    }
+
+    /// Returns the refusal of a write for which a member has no space. It is `Busy` while an eviction may make room.
+    fn refuse_or_evict(&mut self, now: Time, out: &mut Vec<Effect<P>>) -> Refusal {
+        let ample = self.rooms().filter(|&(_, room)| room::is_ample(room)).count();
+        let is_another_filling = self.any_room(|room| !room.is_low() && !room::is_ample(room));
+        let timeout = match ample {
+            2.. if !is_another_filling => self.timing.crowded(),
+            // The server may have nothing else to evict, so the refusal must not take long.
+            1 if self.rooms().count() == 2 => self.timing.shortage_hold(),
+            _ => return Refusal::NoSpace,
+        };
+        let full = self.rooms().find(|(_, room)| room.is_low());
+        let (Some((full, _)), Role::Serving(s)) = (full, &mut self.role) else {
+            return Refusal::NoSpace;
+        };
+        let asked_at = &mut s.new_chunks.eviction_asked_at;
+        // After a request that had no effect, writes fail at once for a while. Then it is worth another.
+        asked_at.take_if(|at| now.since(*at) >= timeout + self.timing.crowded());
+        if now.since(*asked_at.get_or_insert(now)) >= timeout {
+            return Refusal::NoSpace;
+        }
+        // This rate limit is separate, so that a stream of writes cannot delay the removal of a silent member.
+        let repeated_at = &mut s.new_chunks.eviction_repeated_at;
+        if repeated_at.is_none_or(|at| now.since(at) >= self.timing.repeat) {
+            *repeated_at = Some(now);
+            let reason = Reason::Full;
+            out.push(Effect::Propose { epoch: s.epoch, change: reason.change(full), reason });
+        }
+        Refusal::Busy
     }
 
     /// Whether commits require more replicas than the replication factor.
@@ -130,10 +179,8 @@ impl<P: Clone> Replica<P> {
             let may_pass = self.is_oversized() && s.new_chunks.shortage != Shortage::Lasting;
             return if may_pass { Verdict::Wait } else { Verdict::Refuse };
         }
-        let crowds = |room: Room, under_way: usize| {
-            let room = if room == Room::RESERVE { Room(1) } else { room };
-            under_way > 0 && under_way + new > usize::try_from(room.0).unwrap_or(usize::MAX)
-        };
+        let crowds =
+            |room: Room, under_way: usize| under_way > 0 && under_way + new > room::window(room);
         let crowded = s.required().any(|(_, p)| crowds(p.room, s.new_chunks.behind(p.received)));
         if crowded { Verdict::Wait } else { Verdict::Go }
     }
@@ -141,12 +188,13 @@ impl<P: Clone> Replica<P> {
     /// Returns the write if there is room for it. Otherwise queues or refuses it.
     pub(super) fn find_room(
         &mut self,
+        now: Time,
         write: PendingWrite<P>,
         out: &mut Vec<Effect<P>>,
     ) -> Option<PendingWrite<P>> {
         let refusal = match self.room_for(&write.fresh, write.id.has(Mark::UsesReserve)) {
             Verdict::Go => return Some(write),
-            Verdict::Refuse => Refusal::NoSpace,
+            Verdict::Refuse => self.refuse_or_evict(now, out),
             Verdict::Wait => {
                 let Role::Serving(s) = &mut self.role else { return None };
                 if s.new_chunks.crowded.len() < CROWDED_MAX {
@@ -162,11 +210,16 @@ impl<P: Clone> Replica<P> {
 
     /// Returns the refusal for a compare-and-write that cannot allocate `fresh` now. These requests are never
     /// queued.
-    pub(super) fn no_room(&self, fresh: &[u32]) -> Option<Refusal> {
+    pub(super) fn no_room(
+        &mut self,
+        now: Time,
+        fresh: &[u32],
+        out: &mut Vec<Effect<P>>,
+    ) -> Option<Refusal> {
         match self.room_for(fresh, false) {
             Verdict::Go => None,
             Verdict::Wait => Some(Refusal::Busy),
-            Verdict::Refuse => Some(Refusal::NoSpace),
+            Verdict::Refuse => Some(self.refuse_or_evict(now, out)),
         }
     }
 
@@ -184,6 +237,11 @@ impl<P: Clone> Replica<P> {
 
     /// Resumes writes that were waiting for an allowance, in arrival order.
     pub(super) fn resume_allocations(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
+        if !self.has_full_member()
+            && let Role::Serving(s) = &mut self.role
+        {
+            s.new_chunks.eviction_asked_at = None;
+        }
         loop {
             let Role::Serving(s) = &self.role else { return };
             let Some(first) = s.new_chunks.crowded.front() else { return };

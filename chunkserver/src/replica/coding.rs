@@ -216,8 +216,14 @@ impl<P: Clone> Replica<P> {
     }
 
     /// Makes a request wait until `chunk` is no longer coded.
-    pub(super) fn freeze(&mut self, chunk: u32, request: Frozen<P>, out: &mut Vec<Effect<P>>) {
-        let is_full = self.no_room(&[chunk]) == Some(Refusal::NoSpace);
+    pub(super) fn freeze(
+        &mut self,
+        now: Time,
+        chunk: u32,
+        request: Frozen<P>,
+        out: &mut Vec<Effect<P>>,
+    ) {
+        let is_full = self.no_room(now, &[chunk], out) == Some(Refusal::NoSpace);
         let Role::Serving(s) = &mut self.role else { return };
         let frozen = &mut s.coding.frozen;
         let bytes: u64 = frozen.iter().map(|(_, other)| other.payload_bytes()).sum();

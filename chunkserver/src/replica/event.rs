@@ -280,6 +280,9 @@ pub enum Reason {
     CaughtUp,
     /// The primary's device has returned to service, so the primary needs a new epoch.
     Resumed,
+    /// A write waits for space on the replica's server, and the other members have ample room. The replica may be the
+    /// primary's own.
+    Full,
 }
 
 impl Reason {
@@ -291,7 +294,7 @@ impl Reason {
     /// Returns the set change to propose for `replica`.
     pub fn change(self, replica: ReplicaId) -> SetChange {
         match self {
-            Self::Silent | Self::NoSpace => SetChange::Remove { replica },
+            Self::Silent | Self::NoSpace | Self::Full => SetChange::Remove { replica },
             Self::CopyLost => SetChange::Lost { replica },
             Self::CopyDamaged => SetChange::Damaged { replica },
             Self::CaughtUp => SetChange::Promote { replica },
@@ -308,6 +311,7 @@ impl Reason {
             Self::CopyDamaged => "copy-damaged",
             Self::Resumed => "device-resumed",
             Self::CaughtUp => "caught-up",
+            Self::Full => "full",
         }
     }
 }

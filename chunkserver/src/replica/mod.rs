@@ -28,6 +28,7 @@ mod log;
 mod quiescence;
 mod recovery;
 mod requests;
+pub(crate) mod room;
 mod serving;
 mod time;
 

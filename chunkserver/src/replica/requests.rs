@@ -263,7 +263,7 @@ impl<P: Clone> Replica<P> {
         if write.id.has(Mark::CopiesUp) && !write.change.extent().is_some_and(is_inherited) {
             return out.push(Effect::Reply(write.id, Reply::Differs));
         }
-        let Some(write) = self.check_coded(write, out) else { return };
+        let Some(write) = self.check_coded(now, write, out) else { return };
         let waiting = self.waiters.len();
         let Role::Serving(serving) = &mut self.role else { return };
         let extent = write.change.extent();
@@ -277,7 +277,7 @@ impl<P: Clone> Replica<P> {
             serving.held.push(write);
             return;
         }
-        if let Some(write) = self.find_room(write, out) {
+        if let Some(write) = self.find_room(now, write, out) {
             self.sequence(now, write, out);
         }
     }
@@ -285,6 +285,7 @@ impl<P: Clone> Replica<P> {
     /// Returns the write unless it must wait for a thaw, or is a thaw that would undo a newer change.
     fn check_coded(
         &mut self,
+        now: Time,
         mut write: PendingWrite<P>,
         out: &mut Vec<Effect<P>>,
     ) -> Option<PendingWrite<P>> {
@@ -297,7 +298,7 @@ impl<P: Clone> Replica<P> {
             return Some(write);
         }
         if let Some(chunk) = tail.partly_covered(extent) {
-            self.freeze(chunk, Frozen::Write(write), out);
+            self.freeze(now, chunk, Frozen::Write(write), out);
             return None;
         }
         // The write needs a new slot, even if the store has not yet freed the old one.
@@ -393,14 +394,14 @@ impl<P: Clone> Replica<P> {
         let Role::Serving(serving) = &mut self.role else { return };
         if let Some(chunk) = serving.coding.tail.partly_covered(hold.extent) {
             let request = Frozen::Compare(hold, serving.epoch);
-            return self.freeze(chunk, request, out);
+            return self.freeze(now, chunk, request, out);
         }
         let blocked = serving.holds.iter().any(|h| h.extent.shares_block(hold.extent));
         if blocked || serving.holds.len() >= HOLDS_MAX {
             out.push(Effect::Reply(hold.id, Reply::Refused(Refusal::Busy)));
             return;
         }
-        if let Some(refusal) = self.no_room(&hold.fresh) {
+        if let Some(refusal) = self.no_room(now, &hold.fresh, out) {
             out.push(Effect::Reply(hold.id, Reply::Refused(refusal)));
             return;
         }
@@ -439,7 +440,7 @@ impl<P: Clone> Replica<P> {
         let hold = serving.holds.remove(place);
         let held = std::mem::take(&mut serving.held);
         let (epoch, token) = (serving.epoch, serving.token);
-        match (equal, self.no_room(&hold.fresh)) {
+        match (equal, self.no_room(now, &hold.fresh, out)) {
             (true, _) if hold.token < token => {
                 out.push(Effect::Reply(id, Reply::Refused(Refusal::Fenced(token))));
             }

@@ -18,6 +18,7 @@ use super::{
     inheritance::Inheritance,
     lease::Holder,
     requests::{ParkedRead, PendingCompare, PendingWrite},
+    room,
 };
 
 /// A learner this close to the end of the log is proposed as a member.
@@ -708,9 +709,7 @@ impl<P: Clone> Replica<P> {
                 let Some(known) = s.peers.get_mut(&peer) else { return };
                 known.refused_since = None;
                 // The peer may have restarted, so its space allowance may be stale.
-                if !known.room.is_low() {
-                    known.room = Room(1);
-                }
+                known.room = room::narrowed(known.room);
                 known.sent = known.durable.max(self.commit.min(known.sent));
                 known.flow.broken();
                 if let Part::Copies(_) = known.part {

@@ -84,7 +84,8 @@ impl Timing {
         self.repeat * 4
     }
 
-    /// How long writes to new chunks wait for an oversized set to drop a member that is out of space.
+    /// How long writes to new chunks wait for an oversized set to drop a member that is out of space, or for
+    /// other sets to make room on it.
     pub(super) fn shortage_hold(&self) -> Duration {
         self.lease * 5
     }

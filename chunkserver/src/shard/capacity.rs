@@ -7,12 +7,16 @@ use std::collections::BTreeSet;
 
 use tidewater_proto::{
     entry::{Change, Payload},
+    feature_level::RELEASE_0_4,
     geometry::{CHUNK_BYTES, PAYLOAD_BYTES_MAX},
     ids::ReplicaId,
     peer::Room,
 };
 
-use crate::store::{Budget, Contents, pool::Account, spare_chunks};
+use crate::{
+    replica::room,
+    store::{Budget, Contents, pool::Account, spare_chunks},
+};
 
 /// About `1 / KEPT_SHARE` of the capacity is reserved for in-flight writes, on top of the destage reserve.
 const KEPT_SHARE: u64 = 32;
@@ -24,6 +28,8 @@ const ENTRY_CHUNKS_MAX: u64 = PAYLOAD_BYTES_MAX / CHUNK_BYTES + 1;
 /// [`PROMISED_MIN`].
 const PROMISED_SHARE: u64 = 64;
 const PROMISED_MIN: u64 = 64;
+/// Room is ample while new data may take `1 / AMPLE_SHARE` of the capacity. Servers that fill together differ by less.
+const AMPLE_SHARE: u64 = 16;
 
 /// Free space at the last measurement, and the chunks claimed against it.
 #[derive(Debug, Default)]
@@ -43,6 +49,8 @@ pub(super) struct Space {
     low: u64,
     /// At or above this level every replica could fill its segment, so no limit applies.
     plenty: u64,
+    /// From this level on, sets may continue here without a member that is full.
+    ample: u64,
     window: u32,
 }
 
@@ -76,6 +84,7 @@ impl Space {
         (self.reserve_end, self.slack) =
             if budget.has_reserve { (slack(2), slack(4)) } else { (self.low, slack(1)) };
         self.plenty = self.low + copies * segment_chunks;
+        self.ample = self.low + (capacity / AMPLE_SHARE).max(WINDOW_MAX);
         self.window = window as u32;
     }
 
@@ -115,6 +124,13 @@ impl Space {
             Room::NONE if self.left() > self.reserve_end => Room::RESERVE,
             room => room,
         }
+    }
+
+    /// The [room for clients](Self::client_room), marked if it is ample and every server understands the mark.
+    pub(super) fn announcement(&self, feature_level: u32) -> Room {
+        let room = self.client_room();
+        let is_ample = feature_level >= RELEASE_0_4 && !room.is_low() && self.left() >= self.ample;
+        if is_ample { room::ample(room) } else { room }
     }
 
     /// Whether new chunks should get their slots now. Until then the devices report too little use, which misleads
@@ -214,6 +230,19 @@ mod tests {
                 assert!(fits, "{share} {copies}: {space:?}");
             }
         }
+    }
+
+    #[test]
+    fn room_is_ample_only_well_above_the_reserve_and_from_level_5() {
+        let mut space = Space::default();
+        let mut is_ample = |free, level| {
+            space.look(look(free), 1_024, BTreeSet::new());
+            room::is_ample(space.announcement(level))
+        };
+        assert!(is_ample(16_384, RELEASE_0_4));
+        assert!(!is_ample(16_384, RELEASE_0_4 - 1));
+        assert!(is_ample(256 + 160 + 1_024, RELEASE_0_4));
+        assert!(!is_ample(256 + 160 + 1_023, RELEASE_0_4));
     }
 
     #[test]

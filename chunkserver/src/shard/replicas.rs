@@ -466,7 +466,7 @@ impl Shard {
         self.store.destaging.resume();
         self.announce_room();
         self.drain();
-        let short = self.announced_room != Room::ANY;
+        let short = self.space.room() != Room::ANY;
         let frees =
             short && (self.zeroed || self.store.accounts.has_slots_to_settle(&self.store.contents));
         let is_due = frees || budget.has_surplus || self.space.hides_use(budget);
@@ -478,7 +478,7 @@ impl Shard {
 
     /// Queues the new-chunk allowance for all replicas if it has changed.
     pub(super) fn announce_room(&mut self) {
-        let room = self.space.client_room();
+        let room = self.space.announcement(self.local.feature_level);
         if std::mem::replace(&mut self.announced_room, room) == room {
             return;
         }

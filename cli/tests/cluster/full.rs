@@ -119,6 +119,12 @@ fn full_devices_refuse_writes_keep_what_they_acknowledged_and_take_more_when_the
         check(&mut nbd, seed, reported);
     }
 
+    let segments = scene.cluster.segments(scene.volume).expect("listed");
+    let is_kept = |segment: &rpc::Segment| {
+        segment.members.len() + segment.learners.len() + segment.former.len() == 3
+    };
+    assert!(segments.iter().all(is_kept), "seed {seed}: servers that fill together evict nothing");
+
     // Free more space than the rejected write needs.
     for index in &reported[0].acknowledged {
         nbd.trim(index * CHUNK_BYTES, CHUNK_BYTES as u32).expect("trimmed");
@@ -274,7 +280,11 @@ pub(crate) fn use_default_capacity(directory: &Path) {
     let path = directory.with_extension("toml");
     let config = fs::read_to_string(&path).expect("readable");
     let others: Vec<_> = config.lines().filter(|line| !line.starts_with("capacity")).collect();
-    assert_eq!(others.len() + 1, config.lines().count(), "{config}");
+    assert_eq!(
+        others.len() + config.matches("[[device]]").count(),
+        config.lines().count(),
+        "{config}"
+    );
     fs::write(&path, others.join("\n")).expect("written");
 }
 
@@ -378,8 +388,17 @@ fn a_chunkserver_with_the_default_capacity_refuses_writes_before_its_file_system
     if !SmallDisk::can_be_had() {
         return;
     }
-    let spec = ClusterSpec { journal_bytes: JOURNAL_BYTES, ..three_servers(VOLUME_BYTES) };
-    let mut scene = Scene::start(spec, VOLUME_BYTES);
+    // A set of two cannot continue without its full member.
+    let spec = ClusterSpec {
+        chunkservers: 2,
+        journal_bytes: JOURNAL_BYTES,
+        ..three_servers(VOLUME_BYTES)
+    };
+    let mut cluster = Cluster::start(spec).expect("the cluster starts");
+    let volume =
+        cluster.create_volume(VOLUME, VOLUME_BYTES, 2, rpc::Durability::Sync).expect("created").id;
+    let gateway = cluster.add_gateway(&[export()]).expect("a gateway");
+    let mut scene = Scene { cluster, gateway, volume };
     let small = Daemon::Chunkserver(1);
     scene.cluster.stop(small).expect("stopped");
     let directory = scene.cluster.directory().join(small.to_string());

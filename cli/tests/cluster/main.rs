@@ -31,6 +31,7 @@ mod fio;
 mod force;
 mod fragments;
 mod full;
+mod full_member;
 mod full_mount;
 mod golden;
 mod guests;

@@ -60,6 +60,10 @@ pub(crate) struct SegmentCheck {
     room: BTreeMap<(Vec<ServerId>, bool), Option<u64>>,
     prefers_redundancy: bool,
     without_spare: usize,
+    /// The servers that could take some of those segments' replicas if they had the space.
+    without_room: BTreeSet<ServerId>,
+    /// The replica sets for which `without_room` is complete.
+    explained: BTreeSet<Vec<ServerId>>,
 }
 
 impl SegmentCheck {
@@ -67,11 +71,19 @@ impl SegmentCheck {
     pub(crate) fn new(
         down: BTreeSet<ServerId>,
         aged: Revision,
-        mut spares: Vec<Candidate>,
+        spares: Vec<Candidate>,
         prefers_redundancy: bool,
     ) -> Self {
-        spares.retain(|spare| !spare.low);
-        Self { down, aged, spares, room: BTreeMap::new(), prefers_redundancy, without_spare: 0 }
+        Self {
+            down,
+            aged,
+            spares,
+            room: BTreeMap::new(),
+            prefers_redundancy,
+            without_spare: 0,
+            without_room: BTreeSet::new(),
+            explained: BTreeSet::new(),
+        }
     }
 
     pub(crate) fn check(
@@ -84,13 +96,29 @@ impl SegmentCheck {
         for record in batch.iter().filter_map(|&segment| state.segment(segment)) {
             let name = name_of(state, record.segment.volume);
             findings.check_changed_segment(record, name, &self.down, record.revision > self.aged);
-            if record.members.len() + record.learners.len() < record.replicas.into()
-                || self.awaits_recovery(record)
-            {
-                self.without_spare +=
-                    usize::from(!self.has_spare(state, record, size::at_least(sizes, record)));
+            let is_short = record.members.len() + record.learners.len() < record.replicas.into()
+                || self.awaits_recovery(record);
+            if is_short && !self.has_spare(state, record, size::at_least(sizes, record)) {
+                self.without_spare += 1;
+                self.note_full_servers(state, record);
             }
         }
+    }
+
+    /// Records the servers that are in the right place for a segment that has no spare.
+    fn note_full_servers(&mut self, state: &State, record: &SegmentRecord) {
+        let holders: Vec<_> =
+            record.members.iter().chain(&record.learners).map(|m| m.server).collect();
+        if !self.explained.insert(holders.clone()) {
+            return;
+        }
+        let rows = holders.iter().filter_map(|server| state.servers.get(server));
+        let taken: Vec<_> = rows.map(|row| &row.topology).collect();
+        let needs = Needs { bytes: 0, ..Needs::of(state) };
+        let others = self.spares.iter().filter(|spare| !holders.contains(&spare.server));
+        self.without_room.extend(
+            others.filter_map(|spare| pick_one(std::slice::from_ref(spare), &taken, needs)),
+        );
     }
 
     /// Whether a blocked set has a member from which it could recover, given a server for another replica.
@@ -111,24 +139,33 @@ impl SegmentCheck {
                 let (taken, needs): (Vec<_>, _) =
                     (rows.map(|row| &row.topology).collect(), Needs::of(state));
                 let free = self.spares.iter().filter(|spare| {
-                    !holders.contains(&spare.server)
+                    !spare.low
+                        && !holders.contains(&spare.server)
                         && pick_one(std::slice::from_ref(spare), &taken, needs).is_some()
                 });
                 let kept = |spare| if leaves_room { write_room::bytes(spare) } else { 0 };
                 free.filter_map(|spare| spare.free_bytes.checked_sub(kept(spare))).max()
             });
         // A former member that is up rejoins with the data that it already has.
-        let may_rejoin = |server| self.spares.iter().any(|spare| spare.server == server);
+        let may_rejoin =
+            |server| self.spares.iter().any(|spare| spare.server == server && !spare.low);
         room.is_some_and(|room| room >= bytes) || record.former.iter().any(|m| may_rejoin(m.server))
     }
 
     pub(crate) fn finish(self, findings: &mut Findings) {
         if let count @ 1.. = self.without_spare {
-            let message = format!(
+            let mut message = format!(
                 "no server can take the missing replicas of {}; restart, uncordon or add a \
                  chunkserver, or free space",
                 counted(count, "segment")
             );
+            if let Some(first) = self.without_room.first() {
+                let servers = match self.without_room.len() - 1 {
+                    0 => format!("{first} is"),
+                    more => format!("{first} and {} are", counted(more, "other server")),
+                };
+                message = format!("{servers} too full, so {message}");
+            }
             findings.add("REPAIR_BLOCKED", &[], || ("cluster".to_owned(), message));
         }
     }

@@ -93,6 +93,8 @@ pub(crate) struct Detector {
     pub(crate) clients: ClientReports,
     pub(crate) paths: Paths,
     pub(crate) sides: Sides,
+    /// The full server for which a write to each segment waits, until the planner has taken the request.
+    pub(crate) awaited_space: BTreeMap<SegmentId, ServerId>,
     /// The servers chosen for segments whose placement is being committed, the primary first.
     pub(crate) placing: BTreeMap<SegmentId, Vec<ServerId>>,
     /// The highest server id before the first join of this term. A server with a higher id is new, and counts as dead
@@ -126,6 +128,7 @@ impl Detector {
             clients: ClientReports::default(),
             paths: Paths::default(),
             sides: Sides::default(),
+            awaited_space: BTreeMap::new(),
             placing: BTreeMap::new(),
             joined_after: None,
             older_levels: BTreeMap::new(),

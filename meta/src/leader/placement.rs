@@ -222,7 +222,7 @@ impl Rebalancer {
         self.scanned = Some((view.revision(), now));
 
         let detector = fleet.detector().clone();
-        let candidates = fleet::candidates(state, &detector, now);
+        let candidates = fleet::spares(state, &detector, now);
         let stored_bytes = |segment| telemetry.stored_bytes(segment);
         let mut drains = rebalance::blocked_drains(state, &candidates, &stored_bytes);
         drains.extend(erasure::status::blocked_drains(state, &candidates));

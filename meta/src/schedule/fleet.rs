@@ -1,7 +1,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Queries that combine the registered chunkservers with their latest heartbeats.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
     geometry::CHUNK_BYTES,
@@ -20,6 +20,7 @@ use crate::{
         erasure::status::awaits_rebuild,
         partition,
         placement::{self, Candidate, Needs, NoPlacement},
+        repair::write_room,
         steering::steer,
     },
     state::{
@@ -32,6 +33,8 @@ use crate::{
 /// How long a heartbeat shows which peers its server hears. It is shorter than a primary's wait when all its members are
 /// silent, so that members that have died together cannot depose the survivor, however long `server-dead-after` is.
 const HEARING_TTL: Millis = 1_000;
+/// The space that a server leaves on a file system for its catalog.
+const CATALOG_BYTES: u64 = 64 << 20;
 
 /// Every registered server, and whether it is alive.
 pub(crate) fn liveness(
@@ -54,6 +57,35 @@ pub(crate) fn devices<'a>(row: &'a ServerRow, detector: &'a Detector) -> &'a [De
 /// servers are included, so that a brief overload does not fail a write for lack of servers.
 pub(crate) fn candidates(state: &State, detector: &Detector, now: Millis) -> Vec<Candidate> {
     among(state, detector, |id| is_usable(detector, id, now))
+}
+
+/// The [`candidates`] for a repair or a drain, which must not count on space that other programs have taken.
+pub(crate) fn spares(state: &State, detector: &Detector, now: Millis) -> Vec<Candidate> {
+    within_file_systems(candidates(state, detector, now), detector)
+}
+
+/// The servers that have ample room for their replicas to grow, even if they are cordoned.
+pub(super) fn with_ample_room(state: &State, detector: &Detector) -> BTreeSet<ServerId> {
+    let all = within_file_systems(select(state, detector, |_| true), detector);
+    all.into_iter().filter(write_room::is_ample).map(|candidate| candidate.server).collect()
+}
+
+/// Deducts the capacity that nearly full file systems cannot provide.
+pub(crate) fn within_file_systems(
+    mut spares: Vec<Candidate>,
+    detector: &Detector,
+) -> Vec<Candidate> {
+    for spare in &mut spares {
+        let Some(beat) = detector.beat(spare.server) else { continue };
+        for low in &beat.health.low_file_systems {
+            let Some(device) = beat.devices.iter().find(|d| d.name == low.device) else { continue };
+            let unused = device.capacity_bytes.saturating_sub(device.used_bytes);
+            let missing = unused.saturating_sub(low.free_bytes.saturating_sub(CATALOG_BYTES));
+            spare.free_bytes = spare.free_bytes.saturating_sub(missing);
+            spare.capacity_bytes = spare.capacity_bytes.saturating_sub(missing);
+        }
+    }
+    spares
 }
 
 fn is_usable(detector: &Detector, server: ServerId, now: Millis) -> bool {
@@ -358,6 +390,21 @@ mod tests {
         let change = |now| judge(&world.state, &detector, now, &record(&[1, 2, 3]), replica);
         assert_eq!(change(20_200), Some(SetChange::Replace { to: ReplicaId(3) }));
         assert_eq!(change(21_500), Some(SetChange::Remove { replica }));
+    }
+
+    #[test]
+    fn a_spare_has_no_more_room_than_its_file_system() {
+        let world = World::new(1);
+        let devices = world.state.servers.get(&ServerId(1)).expect("registered").devices.clone();
+        let low = tidewater_proto::rpc::LowFileSystem {
+            device: devices[0].name.clone(),
+            free_bytes: CATALOG_BYTES + 7,
+        };
+        let mut beat = Heartbeat { devices, ..Heartbeat::default() };
+        beat.health.low_file_systems.push(low);
+        let mut detector = Detector::new(1_000, 0);
+        detector.heard(ServerId(1), 10, beat);
+        assert_eq!(spares(&world.state, &detector, 20)[0].free_bytes, 7);
     }
 
     #[test]

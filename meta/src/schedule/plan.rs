@@ -31,6 +31,12 @@ pub(crate) fn plan(
     }
     detector.sides.review(!picture.is_clear(), now);
     let sides = &detector.sides.clone();
+    if !detector.awaited_space.is_empty() {
+        planner.repair.evictions.ample = fleet::with_ample_room(state, &detector);
+    }
+    for (segment, server) in std::mem::take(&mut detector.awaited_space) {
+        planner.repair.evictions.request(segment, server, now);
+    }
     // This runs ten times per second, so skip building candidates when nothing needs repair.
     let gives_away = || state.servers.iter().any(|(_, row)| row.gives_away());
     let coded = &state.index.erasure;
@@ -40,7 +46,7 @@ pub(crate) fn plan(
     let is_unsettled =
         !state.index.unsettled.is_empty() || !picture.is_clear() || !pauses.servers.is_empty();
     let spares = if is_unsettled || gives_away() || lacks_fragments() {
-        fleet::candidates(state, &detector, now)
+        fleet::spares(state, &detector, now)
     } else {
         Vec::new()
     };

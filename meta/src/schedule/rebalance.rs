@@ -417,7 +417,7 @@ pub(crate) fn blocked_drains(
         let taken: Vec<_> = staying.iter().map(|row| &row.topology).collect();
         let fits = |spare: &Candidate| {
             !(spare.slow || spare.low || staying.iter().any(|row| row.id == spare.server))
-                && spare.free_bytes >= bytes + write_room::of_job(spare)
+                && write_room::fits_drain(spare, bytes, record.replicas.into(), needs)
                 && pick_one(std::slice::from_ref(spare), &taken, needs).is_some()
         };
         staying.len() < record.replicas.into() && !candidates.iter().any(fits)

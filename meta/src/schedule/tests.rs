@@ -2,6 +2,7 @@
 
 mod capacity;
 mod convergence;
+mod eviction;
 mod links;
 mod load;
 mod marked;

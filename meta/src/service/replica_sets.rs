@@ -10,7 +10,7 @@ use super::{segments::record, unary_service};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     reports::Fleet,
-    schedule::fleet,
+    schedule::{fleet, repair::eviction},
     state::{
         apply::batch::BATCH_MAX,
         command::{ChangeSet, Command},
@@ -112,6 +112,12 @@ fn decide(
         return None;
     }
     let change = match asked {
+        // The planner decides, because one eviction makes room for many segments.
+        SetChange::Remove { replica } if request.reason == eviction::REQUEST_REASON => {
+            let full = current.copies().find(|member| member.replica == replica)?;
+            fleet.detector().awaited_space.insert(current.segment, full.server);
+            return None;
+        }
         SetChange::Remove { replica } => {
             let view = consensus.view();
             let mut detector = fleet.detector();

@@ -8,7 +8,7 @@ use tidewater_proto::{
 };
 
 use super::world::{A, Answer, B, C, D, Refused, World, timing};
-use crate::replica::Event;
+use crate::replica::{Event, room};
 
 /// The first block of a chunk.
 fn first_block(chunk: u64) -> Extent {
@@ -247,4 +247,51 @@ fn space_an_oversized_set_that_stays_full_refuses_new_chunks() {
     announce(&mut world, D, Room::NONE);
     write(&mut world, 3, 3);
     assert_eq!(world.answer(3), None, "a new shortage starts a new wait");
+}
+
+const BUSY: Option<&Answer> = Some(&Answer::Refused(Refused::Busy));
+
+/// A set in which `full` has no room, and every other member has ample room.
+fn one_full(members: &[ReplicaId], full: ReplicaId) -> World {
+    let mut world = World::serving(members);
+    for &id in members {
+        announce(&mut world, id, if id == full { Room::NONE } else { room::ample(Room(2)) });
+    }
+    world
+}
+
+#[test]
+fn space_a_write_asks_to_evict_a_full_member_if_the_others_have_ample_room() {
+    for full in [A, B] {
+        let mut world = one_full(&[A, B, C], full);
+        world.run_for(timing().shortage_hold() * 2);
+        assert!(world.proposals.is_empty(), "an idle set keeps its members");
+        write(&mut world, 1, 1);
+        assert_eq!(world.answer(1), BUSY);
+        let eviction = (world.record().epoch, SetChange::Remove { replica: full });
+        assert!(world.proposals.contains(&eviction));
+    }
+}
+
+#[test]
+fn space_members_that_fill_together_refuse_at_once() {
+    for room in [Room(2), Room::RESERVE, Room::NONE] {
+        let mut world = one_full(&[A, B, C], B);
+        announce(&mut world, C, room);
+        write(&mut world, 1, 1);
+        assert_eq!(world.answer(1), REFUSED);
+        assert!(world.proposals.is_empty());
+    }
+}
+
+#[test]
+fn space_a_pair_waits_briefly_for_other_sets_to_make_room() {
+    let mut world = one_full(&[A, B], B);
+    write(&mut world, 1, 1);
+    world.run_for(timing().shortage_hold());
+    write(&mut world, 2, 1);
+    announce(&mut world, B, Room(1));
+    announce(&mut world, B, Room::NONE);
+    write(&mut world, 3, 1);
+    assert_eq!([1, 2, 3].map(|id| world.answer(id)), [BUSY, REFUSED, BUSY]);
 }

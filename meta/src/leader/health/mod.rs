@@ -254,7 +254,8 @@ impl Reviewer {
             let servers = state.servers.iter().map(|(&id, _)| id);
             let down: BTreeSet<_> =
                 servers.filter(|&id| detector.judge(id, now) != Liveness::Alive).collect();
-            let mut spares = fleet::if_all_were_up(state, &detector);
+            let mut spares =
+                fleet::within_file_systems(fleet::if_all_were_up(state, &detector), &detector);
             spares.retain(|spare| {
                 !down.contains(&spare.server) && !detector.paths.picture().is_isolated(spare.server)
             });

@@ -27,9 +27,14 @@ use crate::{
 /// A job with more segments than this is predicted in as many groups of segments.
 const GROUPS_MAX: usize = 2_048;
 
-/// The bytes that a server must keep free when it takes a replica, or `None` for a new segment, whose size placement
-/// does not know.
-type Kept = Option<fn(&Candidate) -> u64>;
+/// The rule for the space that a server must keep free when it takes a replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kept {
+    /// Placement does not know the size of a new segment.
+    Nothing,
+    ByRepair,
+    ByDrain,
+}
 
 /// A segment or a base that needs more servers.
 struct Piece {
@@ -64,8 +69,10 @@ impl Trial<'_> {
                 let rows = holders.iter().filter_map(|id| state.servers.get(id));
                 let taken: Vec<_> = rows.map(|row| &row.topology).collect();
                 let is_new = |c: &Candidate| !holders.contains(&c.server);
-                let has_room = |c: &Candidate| {
-                    kept.is_none_or(|kept| c.free_bytes >= bytes.saturating_add(kept(c)))
+                let has_room = |c: &Candidate| match kept {
+                    Kept::Nothing => true,
+                    Kept::ByRepair => c.free_bytes >= bytes.saturating_add(write_room::bytes(c)),
+                    Kept::ByDrain => write_room::fits_drain(c, bytes, holders.len() + 1, needs),
                 };
                 let fitting =
                     pick_where(&self.servers, &taken, needs, &|c| is_new(c) && has_room(c));
@@ -78,7 +85,7 @@ impl Trial<'_> {
                     }
                     continue;
                 };
-                if fitting.is_none() && kept.is_some() {
+                if fitting.is_none() && kept != Kept::Nothing {
                     self.demand.excess = self.demand.excess.saturating_add(bytes);
                 } else {
                     self.fill(server, group.len() as u32, bytes);
@@ -91,7 +98,7 @@ impl Trial<'_> {
 
     fn place_new(self, sizes: &[u64], replicas: u8) -> Demand {
         let piece = |&bytes| Piece { bytes, holders: Vec::new(), wanted: replicas.into() };
-        self.place(&sizes.iter().map(piece).collect::<Vec<_>>(), None)
+        self.place(&sizes.iter().map(piece).collect::<Vec<_>>(), Kept::Nothing)
     }
 }
 
@@ -175,7 +182,7 @@ impl Sources<'_> {
             wanted: replicas.saturating_sub(volume.replicas).into(),
         });
         let pieces: Vec<_> = pieces.filter(|piece| piece.bytes > 0).collect();
-        self.trial(others).place(&pieces, Some(write_room::bytes))
+        self.trial(others).place(&pieces, Kept::ByRepair)
     }
 
     /// The space needed to move the replicas and fragments off `row`.
@@ -218,6 +225,6 @@ impl Sources<'_> {
             }
         }
         pieces.retain(|piece| piece.bytes > 0);
-        trial.place(&pieces, Some(write_room::of_job))
+        trial.place(&pieces, Kept::ByDrain)
     }
 }

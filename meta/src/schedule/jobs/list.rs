@@ -236,7 +236,7 @@ impl Sources<'_> {
         if remaining == 0 {
             return None;
         }
-        let candidates = fleet::candidates(state, self.detector, self.now);
+        let candidates = fleet::spares(state, self.detector, self.now);
         let mut blocked = rebalance::blocked_drains(state, &candidates, self.sizes);
         blocked.extend(status::blocked_drains(state, &candidates));
         let subject = server.to_string();

@@ -98,8 +98,26 @@ impl<'a> MemberPlanner<'a> {
         Some(change_set(record, change, "a replacement replica has joined"))
     }
 
-    /// Moves the primary to a live member, preferring healthy servers with headroom and few primaries.
-    pub(super) fn replace_primary(&self, record: &SegmentRecord, reason: &str) -> Option<Command> {
+    /// Takes a member or a learner out of its set. Returns `None` for a former member, and for a primary without a
+    /// successor.
+    pub(super) fn remove(
+        &self,
+        record: &SegmentRecord,
+        replica: ReplicaId,
+        reason: &str,
+    ) -> Option<Command> {
+        let change = if replica == record.primary {
+            SetChange::Replace { to: self.successor(record)? }
+        } else if record.former.iter().any(|former| former.replica == replica) {
+            return None;
+        } else {
+            SetChange::Remove { replica }
+        };
+        Some(change_set(record, change, reason))
+    }
+
+    /// The live member that should follow the primary. Prefers healthy servers with headroom and few primaries.
+    fn successor(&self, record: &SegmentRecord) -> Option<ReplicaId> {
         let rank = |m: &&Member| {
             let late = self.world.liveness(m.server) != Liveness::Alive;
             let is_unfit =
@@ -112,7 +130,13 @@ impl<'a> MemberPlanner<'a> {
         let dead = self.world.is_down(&record.primary_member());
         // Members that cannot reach each other would pass the primary back and forth.
         let may_help = |m: &&Member| dead || self.world.may_lead(record, m.server);
-        let to = record.members.iter().filter(live).filter(may_help).min_by_key(rank)?.replica;
+        record.members.iter().filter(live).filter(may_help).min_by_key(rank).map(|m| m.replica)
+    }
+
+    /// Moves the primary to its [successor](Self::successor).
+    pub(super) fn replace_primary(&self, record: &SegmentRecord, reason: &str) -> Option<Command> {
+        let to = self.successor(record)?;
+        let dead = self.world.is_dead(record.primary_member().server);
         // A live primary may not be at fault, so it remains a member.
         let change = if dead && self.can_do_without(record, record.primary) {
             SetChange::Replace { to }

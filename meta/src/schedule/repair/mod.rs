@@ -16,12 +16,14 @@
 //! | former member on an unstable server, and a stable spare | `AddLearner` on the spare |
 //! | former member on a slow server, and no spare is due | `AddLearner` as a passive (`Slow`) learner |
 //! | learner low on space for the repair delay, and a spare exists | `Remove` |
+//! | write that waits for a full server | see [`eviction`] |
 //! | full set with extra former members or learners that hold nothing of use | `Retire` |
 //!
 //! A set that stops or starts as a whole keeps its members; see [`crate::health::restarts`].
 
 mod activation;
 pub(super) mod connectivity;
+pub(crate) mod eviction;
 mod failed_rejoins;
 mod incoming;
 pub(super) mod learners;
@@ -41,6 +43,7 @@ use tidewater_proto::{
 use self::{
     activation::ActivationTimers,
     connectivity::Connectivity,
+    eviction::Evictions,
     failed_rejoins::FailedRejoins,
     incoming::Incoming,
     learners::{LearnerHistory, LearnerPlanner},
@@ -66,6 +69,7 @@ pub(super) struct Repair {
     learners: LearnerHistory,
     spare_backoff: SpareBackoff,
     incoming: Incoming,
+    pub(super) evictions: Evictions,
     /// The next segment of an unfinished pass.
     resume_at: Option<SegmentId>,
     /// Segments examined in the current pass.
@@ -87,9 +91,12 @@ impl Repair {
     /// Appends repairs to `commands`, stopping once it holds at least [`COMMANDS_MAX`].
     pub(super) fn plan(&mut self, world: &World<'_>, commands: &mut Vec<Command>) {
         let first = self.resume_at.take().unwrap_or_else(|| self.begin_pass(world));
-        let spares = SparePool::new(world, &mut self.spare_backoff, &mut self.incoming);
+        let mut members = MemberPlanner::new(world);
+        commands.extend(self.evictions.plan(world, &mut members));
+        let evictions = &self.evictions;
+        let spares = SparePool::new(world, evictions, &mut self.spare_backoff, &mut self.incoming);
         let learners = LearnerPlanner::new(world, spares, &mut self.learners);
-        let mut round = Round { world, members: MemberPlanner::new(world), learners };
+        let mut round = Round { world, evictions, members, learners };
         for (scanned, segment) in suspects(world, first).into_iter().enumerate() {
             if commands.len() >= COMMANDS_MAX || scanned == SCAN_MAX {
                 self.resume_at = Some(segment);
@@ -144,6 +151,7 @@ pub(super) fn suspects(world: &World<'_>, first: SegmentId) -> Vec<SegmentId> {
 /// One plan's share of the segments that may need repair.
 struct Round<'a> {
     world: &'a World<'a>,
+    evictions: &'a Evictions,
     members: MemberPlanner<'a>,
     learners: LearnerPlanner<'a>,
 }
@@ -192,7 +200,7 @@ impl Round<'_> {
             return vec![change];
         }
         // Learners can only catch up from a serving primary.
-        if !record.is_served() {
+        if !record.is_served() || self.evictions.is_leaving(record.segment) {
             return Vec::new();
         }
         // A migration owns the extra replicas of its segments. Repair only restores lost redundancy.

@@ -8,7 +8,9 @@ use tidewater_proto::{
     record::{Member, SegmentRecord},
 };
 
-use super::{incoming::Incoming, kept, spare_backoff::SpareBackoff, write_room};
+use super::{
+    eviction::Evictions, incoming::Incoming, kept, spare_backoff::SpareBackoff, write_room,
+};
 use crate::{
     health::headroom::{Headroom, Part, Transfer},
     schedule::{
@@ -37,6 +39,7 @@ enum When {
 /// The spare servers and learner slots available in one repair round.
 pub(super) struct SparePool<'a> {
     world: &'a World<'a>,
+    evictions: &'a Evictions,
     /// Candidates that are neither slow nor low on space.
     spares: Vec<&'a Candidate>,
     /// Learners added to each server in this round.
@@ -54,6 +57,7 @@ pub(super) struct SparePool<'a> {
 impl<'a> SparePool<'a> {
     pub(super) fn new(
         world: &'a World<'a>,
+        evictions: &'a Evictions,
         backoff: &'a mut SpareBackoff,
         incoming: &'a mut Incoming,
     ) -> Self {
@@ -61,6 +65,7 @@ impl<'a> SparePool<'a> {
         let spares = world.spares.iter().filter(|spare| !spare.slow && !spare.low).collect();
         Self {
             world,
+            evictions,
             spares,
             learners: BTreeMap::new(),
             incoming_bytes: incoming.review(world),
@@ -151,6 +156,7 @@ impl<'a> SparePool<'a> {
         let bytes = size::at_least(self.world.sizes, record);
         let live = self.world.live_members(record);
         let leaves_room = write_room::applies(record, live, self.world.timeouts.prefers_redundancy);
+        let needs = Needs::of(self.world.state);
         let mut free: Vec<Candidate> = Vec::new();
         for &candidate in &self.spares {
             let holds = record.copies().any(|member| member.server == candidate.server);
@@ -165,16 +171,21 @@ impl<'a> SparePool<'a> {
                 let heat = self.headroom.heat_with(record.segment, Part::Writes, candidate.server);
                 let incoming =
                     self.incoming_bytes.get(&candidate.server).filter(|_| when == When::Now);
-                let free_bytes = candidate.free_bytes.saturating_sub(*incoming.unwrap_or(&0));
-                if leaves_room && free_bytes < bytes + write_room::bytes(candidate)
-                    || live >= record.replicas.into()
-                        && free_bytes < bytes + write_room::of_job(candidate)
-                {
+                // Each replica raises the server's reserve, so those that this plan has added count too.
+                let mut spare = candidate.clone();
+                spare.take(learners - candidate.copies.learners, *incoming.unwrap_or(&0));
+                let free_bytes = spare.free_bytes;
+                let fits = if live >= record.replicas.into() {
+                    write_room::fits_drain(&spare, bytes, record.replicas.into(), needs)
+                } else {
+                    !leaves_room || free_bytes >= bytes + write_room::bytes(&spare)
+                };
+                if !fits || live > 1 && self.evictions.was_recently_full(spare.server) {
                     continue;
                 }
                 // A server that the replica would leave low on space is the last resort.
                 let low = bytes > 0 && free_bytes < bytes + write_room::reserve_of(candidate);
-                free.push(Candidate { free_bytes, copies, heat, low, ..candidate.clone() });
+                free.push(Candidate { copies, heat, low, ..spare });
             }
         }
         let holders = record.members.iter().chain(&record.learners);
@@ -184,7 +195,7 @@ impl<'a> SparePool<'a> {
         let staying = holders.filter(|m| self.world.may_stay(m.server) && may_be_back(m));
         let rows = staying.filter_map(|m| self.world.state.servers.get(&m.server));
         let taken = rows.map(|row| &row.topology).collect();
-        FreeServers { free, taken, needs: Needs::of(self.world.state).with_room_for(bytes) }
+        FreeServers { free, taken, needs: needs.with_room_for(bytes) }
     }
 
     /// Adds up to `wanted` learners on the best available spares.

@@ -104,3 +104,19 @@ fn a_drain_is_blocked_by_a_replica_that_fits_nowhere() {
     };
     assert_eq!([added(10), added(11)], [1, 0]);
 }
+
+#[test]
+fn a_drain_leaves_room_above_the_reserve_and_lets_a_pair_grow() {
+    let needs = placement::Needs { bytes: 0, own_host: true, segment_bytes: GIB };
+    let fits = |free_gib: u64, held, replicas| {
+        let mut spare = spares(&servers(&[])).remove(0);
+        spare.take(held, (1_024 - free_gib) * GIB);
+        repair::write_room::fits_drain(&spare, GIB, replicas, needs)
+    };
+    assert!(!fits(135, 102_400, 3), "so many replicas have a reserve of 132 GiB");
+    assert!(fits(170, 102_400, 3));
+    assert!(fits(200, 1_000, 3), "a third replica can be evicted");
+    assert!(!fits(200, 1_000, 2));
+    assert!(fits(200, 900, 2), "every replica can fill its segment");
+    assert!(fits(330, 9_000, 2), "an overcommitted cluster can still drain");
+}
