@@ -199,14 +199,15 @@ item! {
         let failed = if d.failed { " failed" } else { "" };
         format!("{}:{}{failed}", d.name, d.tier)
     });
+    let working = || self.devices.iter().filter(|d| !d.failed);
     "ID" => self.name(),
     "STATE" => std::iter::once(self.state).chain(marks).collect::<Vec<_>>().join(","),
     "ADDRESS" => self.control,
     "LOCATION" => self.topology.text(),
     "SEGMENTS" => self.segments,
     "PRIMARIES" => self.primaries,
-    "USED" => sizes.show(self.devices.iter().map(|d| d.used_bytes).sum()),
-    "CAPACITY" => sizes.show(self.devices.iter().map(|d| d.capacity_bytes).sum()),
+    "USED" => sizes.show(working().map(|d| d.used_bytes).sum()),
+    "CAPACITY" => sizes.show(working().map(|d| d.capacity_bytes).sum()),
     "DEVICES" => devices.collect::<Vec<_>>().join(","),
     "FRAGMENTS" => self.fragments,
 }

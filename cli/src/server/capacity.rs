@@ -28,22 +28,71 @@ pub(super) struct Reserved {
     pub(super) bytes: u64,
 }
 
-/// Free space plus the device's current usage, minus outstanding reservations on the same disk and
-/// some headroom. The result stays constant as the device fills.
-///
-/// If other files have filled the file system, an existing device may grow to the file system's size instead. The
-/// server then follows the free space, and needs no restart once those files are gone.
+/// A device's directory, and its capacity if one is configured.
+pub(super) struct Claim {
+    pub(super) directory: PathBuf,
+    pub(super) capacity_bytes: Option<u64>,
+}
+
+/// The capacity of `device`, which is one of `all`. Devices without a configured capacity share what the others leave
+/// of their file system.
 ///
 /// # Errors
 ///
 /// Fails if the file system cannot be queried.
-pub(super) fn default_bytes(directory: &Path, reserved: &Reserved) -> io::Result<u64> {
+pub(super) fn bytes(device: &Claim, all: &[Claim], reserved: &Reserved) -> io::Result<u64> {
+    if let Some(configured) = device.capacity_bytes {
+        return Ok(configured);
+    }
+    let file_system = |claim: &Claim| fs::metadata(existing(&claim.directory)?).map(|m| m.dev());
+    let own = file_system(device)?;
+    let mut configured = 0_u64;
+    let mut taken_by_all = Vec::new();
+    let mut taken_by_defaults = Vec::new();
+    for other in all.iter().filter(|other| file_system(other).is_ok_and(|id| id == own)) {
+        let taken = taken_bytes(&other.directory)?;
+        taken_by_all.push(taken);
+        match other.capacity_bytes {
+            Some(capacity) => configured = configured.saturating_add(capacity.max(taken)),
+            None => taken_by_defaults.push(taken),
+        }
+    }
+    let space = usable_bytes(&device.directory, taken_by_all.iter().sum(), reserved)?;
+    let taken = taken_bytes(&device.directory)?;
+    Ok(if configured < space {
+        share(space - configured, taken, taken_by_defaults)
+    } else {
+        // The configured capacities overcommit the file system, which must not leave this device without any.
+        share(space, taken, taken_by_all)
+    })
+}
+
+/// The part of `space` for a device that has taken `own` bytes. Parts are equal, except that a device keeps what it has
+/// taken, as far as the space allows.
+fn share(mut space: u64, own: u64, mut taken: Vec<u64>) -> u64 {
+    let kept = own.min(space);
+    taken.sort_unstable();
+    while let [_, .., largest] = taken[..]
+        && largest > space / taken.len() as u64
+    {
+        space = space.saturating_sub(largest);
+        taken.pop();
+    }
+    kept.max(space / taken.len().max(1) as u64)
+}
+
+/// Free space plus the `taken` bytes of the devices, minus outstanding reservations on the same disk and
+/// some headroom. The result stays constant as the devices fill.
+///
+/// If other files have filled the file system, an existing device may grow to the file system's size instead. The
+/// server then follows the free space, and needs no restart once those files are gone.
+fn usable_bytes(directory: &Path, taken: u64, reserved: &Reserved) -> io::Result<u64> {
     let there = existing(directory)?;
     let found = rustix::fs::statvfs(there)?;
     let reserved_there = existing(&reserved.directory)?;
     let shares_disk = fs::metadata(there)?.dev() == fs::metadata(reserved_there)?.dev();
     let missing = reserved.bytes.saturating_sub(taken_bytes(&reserved.directory)?);
-    let (free, taken) = (found.f_bavail * found.f_frsize, taken_bytes(directory)?);
+    let free = found.f_bavail * found.f_frsize;
     if taken > 0 && free < FULL_BYTES {
         return Ok(sum(
             found.f_blocks * found.f_frsize,
@@ -95,6 +144,15 @@ mod tests {
     fn the_default_capacity_leaves_room_for_the_catalog() {
         let left_mib = |mib: u64| mib - (sum(mib << 20, 0, 0) >> 20);
         assert_eq!([320, 64 << 10, 1 << 20].map(left_mib), [45, 1_280, 16_640]);
+    }
+
+    #[test]
+    fn devices_share_equally_and_keep_what_they_have_taken() {
+        let shares = |taken: [u64; 3]| taken.map(|own| share(90, own, taken.to_vec()));
+        assert_eq!(shares([0, 10, 30]), [30, 30, 30]);
+        assert_eq!(shares([0, 10, 50]), [20, 20, 50]);
+        assert_eq!(shares([0, 25, 50]), [15, 25, 50]);
+        assert_eq!(share(90, 95, vec![95]), 90);
     }
 
     #[test]

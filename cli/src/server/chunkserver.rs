@@ -2,7 +2,7 @@
 
 use std::{
     net::SocketAddr,
-    path::Path,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
@@ -26,8 +26,8 @@ use tokio::{
 
 use super::{
     ChunkserverVerb, abort_on_panic,
-    capacity::{self, Reserved},
-    file_or_default, host_name, memory,
+    capacity::{self, Claim, Reserved},
+    file_or_default, host_name, memory, mount_points,
     resources::Resources,
     rotation, set_up_process,
     sizing::{self, Disks},
@@ -50,6 +50,7 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     let file = file_or_default::<ChunkserverFile>(config.as_deref())?.overridden(flags);
     file.tls.install(&[Role::Server])?;
     let metrics_listen = file.metrics_listen;
+    check_mounted(config.as_deref(), &file, &give_up_device)?;
     let mut config = library_config(file)?;
     config.store.given_up = give_up_device;
     set_up_process();
@@ -111,6 +112,24 @@ async fn run_until(
     };
     config.store.probation = Some(PROBATION);
     tidewater_chunkserver::run(config, ready, stop).await
+}
+
+fn check_mounted(
+    config: Option<&Path>,
+    file: &ChunkserverFile,
+    given_up: &[String],
+) -> Result<(), Failure> {
+    let data_dir = required(file.data_dir.clone(), "data-dir")?;
+    let mut directories = vec![data_dir.clone()];
+    let mut exempt = Vec::new();
+    for (position, device) in file.device.iter().enumerate() {
+        let (name, path) = locate(device, position, &data_dir);
+        if given_up.contains(&name) {
+            exempt.push(path.clone());
+        }
+        directories.push(path);
+    }
+    mount_points::check(config, &directories, &exempt)
 }
 
 fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
@@ -186,8 +205,19 @@ fn library_devices(
     };
     let devices =
         if file.device.is_empty() { vec![DeviceFile::default()] } else { file.device.clone() };
-    let device = |(position, device)| library_device(device, position, &store.dir, &journal);
-    devices.into_iter().enumerate().map(device).collect()
+    let mut configs = Vec::new();
+    let mut claims = Vec::new();
+    for (position, device) in devices.iter().enumerate() {
+        let config = library_device(device, position, &store.dir)?;
+        let capacity_bytes = device.capacity.map(|capacity| capacity.0);
+        claims.push(Claim { directory: config.path.clone(), capacity_bytes });
+        configs.push(config);
+    }
+    for (config, claim) in configs.iter_mut().zip(&claims) {
+        config.capacity_bytes = capacity::bytes(claim, &claims, &journal)
+            .map_err(|e| unusable("device", &config.path, &e))?;
+    }
+    Ok(configs)
 }
 
 fn unusable(what: &str, path: &Path, error: &std::io::Error) -> Failure {
@@ -195,27 +225,30 @@ fn unusable(what: &str, path: &Path, error: &std::io::Error) -> Failure {
         .hint("choose a writable directory on a disk")
 }
 
+/// The name and the directory of a device.
+fn locate(file: &DeviceFile, position: usize, data_dir: &Path) -> (String, PathBuf) {
+    let name = file.name.clone().unwrap_or_else(|| format!("d{position}"));
+    let path = if file.path.as_os_str().is_empty() {
+        data_dir.join(&name)
+    } else {
+        data_dir.join(&file.path)
+    };
+    (name, path)
+}
+
+/// The caller must set the capacity, which depends on the other devices.
 fn library_device(
-    file: DeviceFile,
+    file: &DeviceFile,
     position: usize,
-    directory: &Path,
-    journal: &Reserved,
+    data_dir: &Path,
 ) -> Result<DeviceConfig, Failure> {
-    let name = file.name.unwrap_or_else(|| format!("d{position}"));
-    let path = if file.path.as_os_str().is_empty() { name.clone().into() } else { file.path };
-    let path = directory.join(path);
+    let (name, path) = locate(file, position, data_dir);
     let seek_us = file.limits.seek_time.map_or(0, |span| span.0.as_micros() as u64);
     if seek_us > 0 && file.limits.iops.is_some() {
         let message = format!("device {name}: seek-time and iops cannot be combined");
         return Err(Failure::new(Code::Usage, message).hint("remove iops; the seek time limits it"));
     }
     check_on_disk(&path)?;
-    let capacity_bytes = match file.capacity {
-        Some(capacity) => capacity.0,
-        None => {
-            capacity::default_bytes(&path, journal).map_err(|e| unusable("device", &path, &e))?
-        }
-    };
     Ok(DeviceConfig {
         name,
         path,
@@ -224,7 +257,7 @@ fn library_device(
             TierName::Ssd => Tier::Ssd,
             TierName::Hdd => Tier::Hdd,
         },
-        capacity_bytes,
+        capacity_bytes: 0,
         limits: LimitsConfig {
             iops: file.limits.iops.map(u64::from),
             bytes_per_second: file.limits.bytes_per_second.map(|rate| rate.0),

@@ -14,7 +14,7 @@ use tidewater_proto::{
     units::counted,
 };
 
-use super::{MetaVerb, abort_on_panic, file_or_default, memory, set_up_process};
+use super::{MetaVerb, abort_on_panic, file_or_default, memory, mount_points, set_up_process};
 use crate::{
     failure::{Code, Failure},
     metrics::{self, Exposition},
@@ -26,7 +26,8 @@ const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7490);
 pub(crate) fn run(verb: MetaVerb) -> Result<(), Failure> {
     match verb {
         MetaVerb::Run { config, flags } => {
-            run_node(file_or_default::<MetaFile>(config.as_deref())?.overridden(flags))
+            let file = file_or_default::<MetaFile>(config.as_deref())?.overridden(flags);
+            run_node(file, config.as_deref())
         }
         MetaVerb::Restore { backup, servers, config, flags } => {
             let file = file_or_default::<MetaFile>(config.as_deref())?.overridden(flags);
@@ -60,12 +61,13 @@ fn restore(file: MetaFile, backup: &Path, servers: u32) -> Result<(), Failure> {
     Ok(())
 }
 
-fn run_node(file: MetaFile) -> Result<(), Failure> {
+fn run_node(file: MetaFile, path: Option<&Path>) -> Result<(), Failure> {
     file.tls.install(&[Role::Server])?;
     let metrics_listen = file.metrics_listen;
     let telemetry = file.telemetry_config()?;
     let config = file.config()?;
     config.validate().map_err(|e| Failure::config(e.to_string()))?;
+    mount_points::check(path, std::slice::from_ref(&config.dir), &[])?;
     check_on_disk(&config.dir)?;
     set_up_process();
     memory::disable_huge_pages();

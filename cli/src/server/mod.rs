@@ -9,6 +9,7 @@ mod gateway;
 pub(crate) mod log;
 mod memory;
 mod meta;
+mod mount_points;
 mod resources;
 mod rotation;
 mod sharing_metrics;

@@ -428,3 +428,26 @@ fn a_chunkserver_with_the_default_capacity_refuses_writes_before_its_file_system
     scene.cluster.kill_all().expect("killed");
     drop(disk);
 }
+
+#[test]
+fn devices_on_one_file_system_share_its_space() {
+    if !SmallDisk::can_be_had() {
+        return;
+    }
+    let device = |name: &str| DeviceSpec { name: name.to_owned(), ..DeviceSpec::default() };
+    let spec = ClusterSpec {
+        chunkservers: 1,
+        journal_bytes: JOURNAL_BYTES,
+        devices: vec![device("a"), device("b")],
+        ..three_servers(SEGMENT_BYTES)
+    };
+    let mut cluster = Cluster::start(spec).expect("the cluster starts");
+    cluster.stop(ONLY).expect("stopped");
+    let directory = cluster.directory().join(ONLY.to_string());
+    use_default_capacity(&directory);
+    let _disk = SmallDisk::under(directory, "400M");
+    cluster.restart(ONLY).expect("it runs on the small disk");
+    let devices = cluster.server(ONLY).expect("registered").devices;
+    assert!(devices.iter().all(|d| (100..200).contains(&(d.capacity_bytes >> 20))), "{devices:?}");
+    cluster.kill_all().expect("killed");
+}

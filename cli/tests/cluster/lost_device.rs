@@ -9,6 +9,7 @@ use tidewater_cli::{
 use tidewater_proto::rpc::{self, Tier};
 
 use crate::{
+    binary::tidewater,
     scene::{HEAL_LIMIT, Scene, four_servers, move_primary},
     small_disk::SmallDisk,
 };
@@ -121,6 +122,13 @@ fn replicas_on_a_lost_device_are_rebuilt_and_the_other_devices_keep_serving() {
     scene.cluster.await_condition("a new copy", HEAL_LIMIT, is_replaced).expect("on the spare");
     scene.await_full_redundancy();
     check(&mut nbd, 0, 2);
+
+    let endpoint = &scene.cluster.endpoints()[0];
+    let listed =
+        tidewater(&["node", "list", "--bytes", "--endpoint", endpoint]).expect_code(0).stdout;
+    let row = listed.lines().find(|row| row.contains(" failed")).expect("the device is listed");
+    let capacity = DeviceSpec::default().capacity_bytes.to_string();
+    assert!(row.contains(&capacity), "only the other device counts: {row}");
 
     // The server has not restarted and can be primary for its remaining replicas.
     assert_eq!(scene.cluster.server_run(HURT).expect("up"), run);

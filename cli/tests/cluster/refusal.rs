@@ -6,7 +6,7 @@ use tidewater_cli::harness::{Cluster, ClusterSpec, Daemon, ExportSpec, binary};
 use tidewater_client::MetaCode;
 use tidewater_proto::rpc;
 
-use crate::tool::finish;
+use crate::{small_disk::SmallDisk, tool::finish};
 
 /// Timeout for a misconfigured server to exit.
 const REFUSE_LIMIT: Duration = Duration::from_secs(30);
@@ -167,4 +167,28 @@ fn a_size_that_is_no_multiple_of_a_block_is_refused_by_the_command_and_by_meta()
     cluster.create_volume("v", 4096, 1, rpc::Durability::Sync).expect("the name is free");
     let output = refused(2, &["volume", "resize", "v", "5000", "--endpoint", meta]);
     assert_mentions(&output, "multiple of 4KiB");
+}
+
+#[test]
+fn a_directory_whose_disk_is_unmounted_is_not_created_anew() {
+    if !SmallDisk::can_be_had() {
+        return;
+    }
+    for (server, daemon, below) in
+        [("chunkserver", SERVER, ""), ("chunkserver", SERVER, "/d0"), ("meta", Daemon::Meta(0), "")]
+    {
+        let mut cluster = start();
+        cluster.stop(daemon).expect("stopped");
+        let directory = cluster.directory().join(format!("{daemon}{below}"));
+        let disk = SmallDisk::under(directory.clone(), "1G");
+        cluster.restart(daemon).expect("it runs on the disk");
+        cluster.kill(daemon).expect("killed");
+        drop(disk);
+        fs::remove_dir_all(&directory).expect("removed");
+        fs::create_dir(&directory).expect("an empty mount point");
+
+        let output = refused(4, &[server, "run", "--config", &config(&cluster, daemon)]);
+        assert_mentions(&output, "is not mounted");
+        assert_eq!(fs::read_dir(&directory).expect("listed").count(), 0);
+    }
 }
