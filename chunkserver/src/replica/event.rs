@@ -34,6 +34,10 @@ impl RequestId {
         Self(self.0 | u64::from(is_set) << mark as u32)
     }
 
+    pub(crate) fn without(self, mark: Mark) -> Self {
+        Self(self.0 & !(1 << mark as u32))
+    }
+
     pub(crate) fn has(self, mark: Mark) -> bool {
         self.0 >> mark as u32 & 1 == 1
     }

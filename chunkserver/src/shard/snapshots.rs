@@ -174,7 +174,7 @@ impl Snapshots {
     }
 
     pub(super) fn replied(&mut self, id: RequestId, reply: Reply) {
-        self.replies.push_back((id, reply));
+        self.replies.push_back((id.without(Mark::UsesReserve), reply));
     }
 
     /// Ends a step early if its write has been sequenced. The reply that follows the commit is then ignored.
@@ -460,7 +460,7 @@ impl Snapshots {
             }
             Verdict::Answer(reply) => cx.events.reply(id, reply),
             Verdict::Probe(probe, action) => {
-                self.submit(cx, replica, kept.term, Purpose::Client(probe, (id, request)), action);
+                self.submit(cx, replica, kept, Purpose::Client(probe, (id, request)), action);
             }
             Verdict::Substitute(step, action) => {
                 if step == Step::Clear {
@@ -502,7 +502,7 @@ impl Snapshots {
         }
         for (step, action) in requests {
             self.held_blocks += step.blocks();
-            self.submit(cx, replica, kept.term, Purpose::Keeper(step), action);
+            self.submit(cx, replica, kept, Purpose::Keeper(step), action);
         }
         if let Some(report) = report {
             if self.reports.insert(segment, report).is_none() {
@@ -518,14 +518,18 @@ impl Snapshots {
         &mut self,
         cx: &mut Context<'_>,
         replica: ReplicaId,
-        term: Epoch,
+        kept: &Kept,
         purpose: Purpose,
         action: Action<Payload>,
     ) {
         let owned = &cx.replicas[replica];
         let (segment, (epoch, token)) = (owned.segment(), owned.credentials().unwrap_or_default());
         let ends_early = matches!(purpose, Purpose::Keeper(step) if step.ends_when_sequenced());
-        let id = self.start_request(segment, term, purpose);
+        // File system metadata waits for space, so its copies need the reserve too. Other requests must not use it up.
+        let uses_reserve = !kept.waiting.is_empty()
+            && kept.waiting.iter().all(|(id, _)| id.has(Mark::UsesReserve));
+        let id =
+            self.start_request(segment, kept.term, purpose).marked(Mark::UsesReserve, uses_reserve);
         let is_write = matches!(action, Action::Write { .. } | Action::Zero { .. });
         let request = Request { segment, epoch, token, op: OpId::INTERNAL, lowest_open: 0, action };
         if is_write {

@@ -21,13 +21,31 @@ fn store(path: &str, data: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-fn fill_delete_and_trim(kind: &str, mib: u64, is_encrypted: bool) {
-    let host = Host::with(ClusterSpec {
+fn small_cluster() -> Host {
+    Host::with(ClusterSpec {
         chunkservers: 2,
         segment_bytes: 64 << 20,
         devices: vec![DeviceSpec { capacity_bytes: 512 << 20, ..DeviceSpec::default() }],
         ..Host::spec()
-    });
+    })
+}
+
+/// Writes `m/large` until the cluster is full.
+fn fill(host: &Host) {
+    // One block in each MiB of a preallocated file fills the cluster with little I/O.
+    let large = File::create(host.path("m/large")).expect("created");
+    rustix::fs::fallocate(&large, rustix::fs::FallocateFlags::empty(), 0, 600 << 20)
+        .expect("allocated");
+    let write =
+        |mib: u64| large.write_all_at(&[7; 4096], mib << 20).and_then(|()| large.sync_data());
+    let refusal = (0..600).find_map(|mib| write(mib).err()).expect("the cluster fills");
+    assert_eq!(refusal.kind(), io::ErrorKind::StorageFull, "{refusal}");
+    drop(large);
+    await_finding(&host.cluster, "NODE_FULL");
+}
+
+fn fill_delete_and_trim(kind: &str, mib: u64, is_encrypted: bool) {
+    let host = small_cluster();
     fs::write(host.path("key"), [b'k'; 32]).expect("written");
     let key = if is_encrypted { " --key-file ./key" } else { "" };
     let mount = format!("volume mount v ./m{key}");
@@ -35,16 +53,7 @@ fn fill_delete_and_trim(kind: &str, mib: u64, is_encrypted: bool) {
     host.ok(&format!("{mount} --format --fs-type {kind}"));
     let (root, data) = (host.path("m"), vec![7; 4 << 20]);
     store(&host.path("m/kept"), &data).expect("stored");
-    // One block in each MiB of a preallocated file fills the cluster with little I/O.
-    let large = File::create(host.path("m/large")).expect("created");
-    rustix::fs::fallocate(&large, rustix::fs::FallocateFlags::empty(), 0, 600 << 20)
-        .expect("allocated");
-    let write =
-        |mib: u64| large.write_all_at(&data[..4096], mib << 20).and_then(|()| large.sync_data());
-    let refusal = (0..600).find_map(|mib| write(mib).err()).expect("the cluster fills");
-    assert_eq!(refusal.kind(), io::ErrorKind::StorageFull, "{refusal}");
-    drop(large);
-    await_finding(&host.cluster, "NODE_FULL");
+    fill(&host);
 
     // These need new chunks in the journal and in place, before and after a new mount.
     for round in ["a", "b"] {
@@ -97,5 +106,41 @@ fn xfs_on_a_full_cluster_stays_writable_and_frees_space() {
 fn encrypted_xfs_on_a_full_cluster_stays_writable_and_frees_space() {
     if is_possible(&["fstrim", "fsfreeze", "mkfs.xfs"]) {
         fill_delete_and_trim("xfs", 2 << 10, true);
+    }
+}
+
+#[test]
+fn trimming_a_volume_with_a_snapshot_finishes_on_a_full_cluster() {
+    if !is_possible(&["fstrim", "fsfreeze", "mkfs.xfs"]) {
+        return;
+    }
+    for kind in ["ext4", "xfs"] {
+        let host = small_cluster();
+        host.ok("volume create v --size 2GiB --replicas 2");
+        host.ok(&format!("volume mount v ./m --format --fs-type {kind}"));
+        let root = host.path("m");
+        for number in 0..300 {
+            fs::create_dir_all(format!("{root}/tree/{number}")).expect("created");
+        }
+        store(&host.path("m/tree/old"), &vec![7; 32 << 20]).expect("stored");
+        let checkpoint = "fsfreeze -f \"$0\" && fsfreeze -u \"$0\"";
+        run("sh", &["-c", checkpoint, &root]);
+        host.ok("snapshot create v@s");
+        fill(&host);
+
+        // The snapshot shares this metadata. It also keeps the file's data, so those discards may fail.
+        fs::remove_dir_all(host.path("m/tree")).expect("deleted");
+        run("sh", &["-c", checkpoint, &root]);
+        run("sh", &["-c", "fstrim \"$0\" || true", &root]);
+        fs::remove_file(host.path("m/large")).expect("deleted");
+        wait_until("room", IO_LIMIT, || {
+            run("sh", &["-c", "sync -f \"$0\"; fstrim \"$0\" || true", &root]);
+            let health = host.run("health").stdout;
+            if health.contains("NODE_FULL") { Err(health) } else { Ok(()) }
+        })
+        .expect("trimming frees the space that the snapshot does not hold");
+        store(&host.path("m/again"), &[7; 4096]).expect("a new file fits");
+        // The unmount reports the refused writes.
+        host.run("volume unmount ./m").expect_code(1);
     }
 }
