@@ -204,6 +204,7 @@ fn can_serve_without(world: &World<'_>, record: &SegmentRecord, server: ServerId
             && world.liveness(member.server) == Liveness::Alive
             && !world.low.contains(&member.server)
             && !world.sick.contains(&member.server)
+            && !world.is_paused(member)
     };
     record.members.iter().filter(is_sound).count() >= MEMBERS_MIN
 }
@@ -211,6 +212,7 @@ fn can_serve_without(world: &World<'_>, record: &SegmentRecord, server: ServerId
 /// Whether `replica` may be deleted. It may be the only one with some blocks or entries, or serve a migration's rollback.
 fn is_dispensable(world: &World<'_>, record: &SegmentRecord, replica: &Member) -> bool {
     can_serve_without(world, record, replica.server)
+        && !world.is_paused(replica)
         && !world.unreadable.contains(&record.segment)
         && record.recovery.absent(replica.replica).is_none()
         && world.state.migrations.intent(record.segment).is_none()

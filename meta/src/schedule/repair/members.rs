@@ -136,7 +136,7 @@ impl<'a> MemberPlanner<'a> {
     /// Moves the primary to its [successor](Self::successor).
     pub(super) fn replace_primary(&self, record: &SegmentRecord, reason: &str) -> Option<Command> {
         let to = self.successor(record)?;
-        let dead = self.world.is_dead(record.primary_member().server);
+        let dead = self.world.is_down(&record.primary_member());
         // A live primary may not be at fault, so it remains a member.
         let change = if dead && self.can_do_without(record, record.primary) {
             SetChange::Replace { to }
