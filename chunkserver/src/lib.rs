@@ -8,7 +8,7 @@
 //! | `clock` | the real and the simulated [`Clock`] |
 //! | `hash` | a fast hash for integer keys |
 //! | `arm` | the timing of a disk with one arm, for emulation and estimates |
-//! | `sharing` | fair sharing of a device among volumes, as pure state machines |
+//! | `sharing` | fair sharing of devices and bounded resources among volumes, as pure state machines |
 //! | `budget` | when background work may use a device |
 //! | `snapshot` | copy-on-write for snapshots and clones, as a pure state machine |
 //! | `fragment` | Reed-Solomon coding and the choice of fragments to read |

@@ -472,6 +472,19 @@ impl<P: Clone> Replica<P> {
         out.extend(ids.into_iter().map(|id| Effect::Reply(id, Reply::Refused(Refusal::Busy))));
     }
 
+    /// Whether this primary's commits and leases wait for a member that does not answer.
+    pub(crate) fn is_stalled(&self, now: Time) -> bool {
+        matches!(&self.role, Role::Serving(s) if !s.late_members(&self.timing, now).is_empty())
+    }
+
+    /// Refuses the reads and flushes that wait for a commit or a lease.
+    pub(crate) fn refuse_parked(&mut self, out: &mut Vec<Effect<P>>) {
+        if let Role::Serving(serving) = &mut self.role {
+            let ids = serving.reads.drain(..).map(|read| read.id);
+            out.extend(ids.map(|id| Effect::Reply(id, Reply::Refused(Refusal::Busy))));
+        }
+    }
+
     /// Refuses everything that was not sequenced.
     pub(super) fn refuse_all(&mut self, mut serving: Serving<P>, out: &mut Vec<Effect<P>>) {
         let reads = serving.reads.into_iter().map(|r| r.id);

@@ -14,12 +14,15 @@ use tidewater_proto::{
 use super::Local;
 use crate::{
     replica::{Replica, RequestId, Time},
+    sharing::{Claimant, Holdings, SharedBudget},
     store::Backpressure,
 };
 
-/// Limits on the number and total size of queued writes (INV-BOUND).
-const QUEUED_MAX: usize = 1_024;
-const QUEUED_BYTES_MAX: usize = 32 << 20;
+/// Limit on the size of each queue (INV-BOUND).
+const QUEUED_BYTES: SharedBudget =
+    SharedBudget { common: 32 << 20, reserve: 8 << 20, modest: 512 << 10 };
+/// The least that a queued write counts, which bounds their number.
+const WRITE_BYTES_MIN: usize = 32 << 10;
 /// A replica that commits nothing for this long may not use the remaining journal space.
 const STUCK_AFTER: Duration = Duration::from_millis(250);
 
@@ -37,23 +40,23 @@ pub(super) struct Admission {
 #[derive(Default)]
 struct Queue {
     writes: VecDeque<(RequestId, Request<Payload>)>,
-    bytes: usize,
+    bytes: Holdings,
 }
 
 impl Queue {
     fn push(&mut self, id: RequestId, request: Request<Payload>) -> Result<(), Refusal> {
-        let bytes = payload_bytes(&request);
-        if self.bytes + bytes > QUEUED_BYTES_MAX || self.writes.len() >= QUEUED_MAX {
+        let bytes = payload_bytes(&request).max(WRITE_BYTES_MIN);
+        if !QUEUED_BYTES.admits(&self.bytes, request.segment.volume, bytes) {
             return Err(Refusal::Busy);
         }
-        self.bytes += bytes;
+        self.bytes.take(request.segment.volume, bytes);
         self.writes.push_back((id, request));
         Ok(())
     }
 
     fn pop_if(&mut self, ready: impl FnOnce() -> bool) -> Option<(RequestId, Request<Payload>)> {
         let (id, request) = self.writes.pop_front_if(|_| ready())?;
-        self.bytes -= payload_bytes(&request);
+        self.bytes.release(request.segment.volume, payload_bytes(&request).max(WRITE_BYTES_MIN));
         Some((id, request))
     }
 }
@@ -76,6 +79,7 @@ impl Admission {
         let oldest = unchanged.or(first.map(|first| (first, now)));
         self.oldest_uncommitted.extend(oldest.map(|oldest| (id, oldest)));
         oldest.is_some_and(|(_, since)| now.since(since) >= STUCK_AFTER)
+            || claimant(replica, local).is_stalled
             || pressure.has_more_than_its_share(id)
     }
 
@@ -108,6 +112,11 @@ impl Admission {
     pub(super) fn forget(&mut self, id: ReplicaId) {
         self.oldest_uncommitted.remove(&id);
     }
+}
+
+/// Describes a replica to the shard's budgets.
+pub(super) fn claimant(replica: &Replica<Payload>, local: &Local) -> Claimant {
+    Claimant { volume: replica.segment().volume, is_stalled: replica.is_stalled(local.now()) }
 }
 
 pub(super) fn payload_bytes(request: &Request<Payload>) -> usize {

@@ -72,6 +72,7 @@ pub(super) enum ShardEvent {
     Serve(RequestId, Request<Payload>),
     Sharing(sharing::Started),
     RefuseUnsequenced(ReplicaId),
+    RefuseParked(ReplicaId),
     /// Follows the [`Write`](Self::Write) of a keeper that need not wait for its commit.
     CheckSequenced(ReplicaId, RequestId),
     Snapshots(snapshots::Pass),
@@ -187,6 +188,13 @@ impl Shard {
                 let mut effects = Vec::new();
                 if let Some(owned) = self.replicas.owned.get_mut(&replica) {
                     owned.replica.refuse_unsequenced(&mut effects);
+                }
+                self.perform(replica, effects);
+            }
+            ShardEvent::RefuseParked(replica) => {
+                let mut effects = Vec::new();
+                if let Some(owned) = self.replicas.owned.get_mut(&replica) {
+                    owned.replica.refuse_parked(&mut effects);
                 }
                 self.perform(replica, effects);
             }

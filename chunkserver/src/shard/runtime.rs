@@ -15,7 +15,7 @@ use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use tidewater_proto::{
     frame::Frame,
     header,
-    ids::ServerId,
+    ids::{ServerId, VolumeId},
     link::{self, FrameReader, FrameSender, LinkError},
     peer::{HELD_NOTICE, Refusal, Reply},
     rpc,
@@ -39,6 +39,7 @@ use super::{
 };
 use crate::{
     clock::BootClock,
+    sharing::{Holdings, SharedBudget},
     store::{Ready, Recovered},
 };
 
@@ -49,9 +50,9 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between the notices to a client whose connection is not being read, well below its timeout.
 const HELD_NOTICE_TICKS: u32 = 8;
 /// Client connections per shard. Every open clone of an image connects to the primaries of the image's segments.
-const CLIENTS_MAX: usize = 8_192;
+const CLIENTS: SharedBudget = SharedBudget { common: 8_192, reserve: 512, modest: 2 };
 /// Connections per shard, including those of peers and those in a handshake.
-const CONNECTIONS_MAX: usize = CLIENTS_MAX + 1_024;
+const CONNECTIONS_MAX: usize = CLIENTS.limit() + 1_024;
 
 /// Everything a shard's thread starts with.
 pub(crate) struct ShardStart {
@@ -211,7 +212,7 @@ async fn tick(shard: &Rc<RefCell<Shard>>, counters: &ShardCounters) {
 #[derive(Default)]
 struct ConnectionCounts {
     all: Cell<usize>,
-    clients: Cell<usize>,
+    clients: RefCell<Holdings>,
 }
 
 async fn accept(shard: &Rc<RefCell<Shard>>, listener: &Listener, access: &Access) {
@@ -243,7 +244,7 @@ async fn serve(
     shard: &Rc<RefCell<Shard>>,
     socket: Socket,
     access: &Access,
-    served: &Cell<usize>,
+    served: &RefCell<Holdings>,
 ) -> Result<(), LinkError> {
     let (input, output, caller) = transport::accept(socket, access.credentials.as_ref()).await?;
     let (mut reader, sender, writer) = link::over(input, output);
@@ -252,8 +253,12 @@ async fn serve(
     let result = match hello {
         Ok(Ok(Some(Frame::Hello(hello)))) => {
             let permit = access.admit(&caller, &hello).await;
-            let is_client = matches!(hello.who, Some(rpc::hello::Who::Client(_)));
-            let is_full = is_client && served.get() >= CLIENTS_MAX;
+            let is_full = match &hello.who {
+                Some(rpc::hello::Who::Client(who)) => {
+                    !CLIENTS.admits(&served.borrow(), VolumeId(who.volume), 1)
+                }
+                _ => false,
+            };
             let refused =
                 is_full.then_some("too many clients").or(shard.borrow().local.refusal(&hello));
             let refused = permit.as_ref().err().copied().or(refused);
@@ -271,10 +276,10 @@ async fn serve(
                         None => Rc::new(sender.clone()),
                     };
                     let client = shard.borrow_mut().client_connected(&who, outlet);
-                    served.update(|clients| clients + 1);
+                    served.borrow_mut().take(VolumeId(who.volume), 1);
                     let ended =
                         clients(shard, &mut reader, &sender, (&client, released), permit).await;
-                    served.update(|clients| clients - 1);
+                    served.borrow_mut().release(VolumeId(who.volume), 1);
                     shard.borrow_mut().client_gone(&client);
                     ended
                 }

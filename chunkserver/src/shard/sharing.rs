@@ -28,15 +28,16 @@ use super::{
 };
 use crate::{
     replica::{RequestId, Time},
-    sharing::{self, Arrival, Demand, Direction, Grant, JournalQueue, Objective, Verdict},
+    sharing::{
+        self, Arrival, Demand, Direction, Grant, Holdings, JournalQueue, Objective, SharedBudget, Verdict,
+    },
     store::{Backpressure, Contents, Destaging, Journal, Reads, Ticket},
 };
 
 /// Limit on the size of a shard's waiting requests (INV-BOUND). Each counts [`REQUEST_BYTES`] plus its payload.
-const WAITING_BYTES_MAX: usize = 64 << 20;
+const WAITING_BYTES: SharedBudget =
+    SharedBudget { common: 48 << 20, reserve: 16 << 20, modest: 2 << 20 };
 const REQUEST_BYTES: usize = 8 << 10;
-/// The last quarter of the limit is kept for volumes that hold less than this.
-const MODEST_BYTES: usize = 2 << 20;
 /// Interval at which each volume's service is compared with its SLO.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -76,8 +77,7 @@ pub(super) struct Started {
 struct Waiting {
     requests: BTreeMap<RequestId, (Request<Payload>, Time)>,
     by_queue: BTreeMap<QueueId, usize>,
-    bytes: usize,
-    bytes_by_volume: BTreeMap<VolumeId, usize>,
+    bytes: Holdings,
     /// The device of each waiting write, and its number of tries. A retry must queue behind its original, even if the
     /// chunk has moved meanwhile.
     writes: BTreeMap<OpId, (usize, usize)>,
@@ -99,16 +99,12 @@ fn subtract<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K, amount: usize) {
 
 impl Waiting {
     fn has_room_for(&self, request: &Request<Payload>) -> bool {
-        let own = self.bytes_by_volume.get(&request.segment.volume);
-        let is_modest = own.is_none_or(|&bytes| bytes < MODEST_BYTES);
-        let limit = if is_modest { WAITING_BYTES_MAX } else { WAITING_BYTES_MAX / 4 * 3 };
-        self.bytes + held_bytes(request) <= limit
+        WAITING_BYTES.admits(&self.bytes, request.segment.volume, held_bytes(request))
     }
 
     fn insert(&mut self, queue: QueueId, id: RequestId, request: Request<Payload>, now: Time) {
         *self.by_queue.entry(queue).or_default() += 1;
-        self.bytes += held_bytes(&request);
-        *self.bytes_by_volume.entry(request.segment.volume).or_default() += held_bytes(&request);
+        self.bytes.take(request.segment.volume, held_bytes(&request));
         if queue.direction == Direction::Write {
             self.writes.entry(request.op).or_insert((queue.device, 0)).1 += 1;
         }
@@ -119,8 +115,7 @@ impl Waiting {
         let (request, since) =
             self.requests.remove(&id).expect("only waiting requests are granted");
         subtract(&mut self.by_queue, queue, 1);
-        self.bytes -= held_bytes(&request);
-        subtract(&mut self.bytes_by_volume, request.segment.volume, held_bytes(&request));
+        self.bytes.release(request.segment.volume, held_bytes(&request));
         if queue.direction == Direction::Write
             && let Entry::Occupied(mut write) = self.writes.entry(request.op)
         {
@@ -404,7 +399,7 @@ impl Sharing {
         self.reviewed_at = now;
         self.objectives.retain(|volume, objective| {
             let Some(share) = share_of(&self.shares, *volume) else { return false };
-            if self.waiting.bytes_by_volume.contains_key(volume) {
+            if self.waiting.bytes.of(*volume) > 0 {
                 objective.delayed();
             }
             objective.review(share, elapsed)

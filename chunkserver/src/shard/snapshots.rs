@@ -17,34 +17,82 @@ use tidewater_proto::{
 };
 
 use super::{
-    Events, Local, Replicas, Reports, ShardEvent, ShardReport, admission::payload_bytes, context,
+    Events, Local, Replicas, Reports, ShardEvent, ShardReport,
+    admission::{claimant, payload_bytes},
+    context,
 };
 use crate::{
     replica::{self, Event, Mark, RequestId, Time},
+    sharing::{Claimant, Holdings, Rotation, SharedBudget},
     snapshot::{self, Keeper, Probe, Step, Stored, TABLE_CHUNK, Verdict},
     store::{Backpressure, Contents, Destaging, Journal, Tier},
 };
 
-/// Limits on the number and total size of a shard's waiting requests (INV-BOUND).
-const WAITING_MAX: usize = 8_192;
-const WAITING_BYTES_MAX: usize = 64 << 20;
+/// Limit on the size of a shard's waiting requests (INV-BOUND).
+const WAITING_BYTES: SharedBudget =
+    SharedBudget { common: 64 << 20, reserve: 16 << 20, modest: 512 << 10 };
+/// The least that a waiting request counts, which bounds their number.
+const REQUEST_BYTES_MIN: usize = 8 << 10;
 /// Blocks that the steps of a shard's keepers hold in memory at a time.
-const HELD_BLOCKS_MAX: usize = 32 * CHUNK_BLOCKS;
+const HELD_BLOCKS: SharedBudget =
+    SharedBudget { common: 32 * CHUNK_BLOCKS, reserve: 16 * CHUNK_BLOCKS, modest: CHUNK_BLOCKS };
 /// Records of block indexes that a shard keeps in memory, apart from those used within [`EVICTION_INTERVAL`]. Each
 /// takes about 32 bytes.
 const CACHED_RECORDS_MAX: usize = 2 << 20;
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 /// Segments of a shard that prepare a cut at a time. Client writes share the journal with their headers.
-const PREPARING_MAX: usize = 32;
+const PREPARING: SharedBudget = SharedBudget { common: 32, reserve: 32, modest: 2 };
 /// Set in the ids of requests that the shard makes to its own replicas.
 const INTERNAL: u64 = 1 << 63;
 
 type Queued = (RequestId, Request<Payload>);
 
+fn waiting_bytes(request: &Request<Payload>) -> usize {
+    payload_bytes(request).max(REQUEST_BYTES_MIN)
+}
+
+/// The steps that count against [`HELD_BLOCKS`].
+#[derive(Default)]
+struct ChargedSteps {
+    blocks: BTreeMap<(SegmentId, RequestId), usize>,
+    held: Holdings,
+}
+
+impl ChargedSteps {
+    fn charge(&mut self, segment: SegmentId, id: RequestId, blocks: usize) {
+        if blocks > 0 {
+            self.blocks.insert((segment, id), blocks);
+            self.held.take(segment.volume, blocks);
+        }
+    }
+
+    fn release(&mut self, segment: SegmentId, id: RequestId) {
+        if let Some(blocks) = self.blocks.remove(&(segment, id)) {
+            self.held.release(segment.volume, blocks);
+        }
+    }
+
+    /// Takes back what a stalled replica holds. Its sequenced writes count against the journal's limits instead, and its
+    /// other steps are refused, so that the keeper repeats them later.
+    fn reclaim(&mut self, replica: &replica::Replica<Payload>, events: &mut Events) {
+        let segment = replica.segment();
+        let all = (segment, RequestId(0))..=(segment, RequestId(u64::MAX));
+        let sequenced =
+            self.blocks.extract_if(all.clone(), |&(_, id), _| replica.position_of(id).is_some());
+        self.held.release(segment.volume, sequenced.map(|(_, blocks)| blocks).sum());
+        if self.blocks.range(all).next().is_some() {
+            events.push(ShardEvent::RefuseParked(replica.id()));
+            events.push(ShardEvent::RefuseUnsequenced(replica.id()));
+        }
+    }
+}
+
 struct Kept {
     /// First epoch of the primary's term.
     term: Epoch,
     keeper: Keeper,
+    /// As of the last pass.
+    claimant: Claimant,
     /// In arrival order, so that a retry never overtakes its original.
     waiting: VecDeque<Queued>,
     /// When a client last asked about a snapshot, which needs the block index in memory.
@@ -67,25 +115,26 @@ pub(super) struct Snapshots {
     /// Internal requests in progress, with the term in which they started.
     running: BTreeMap<RequestId, (SegmentId, Epoch, Purpose)>,
     last_request: u64,
-    held_blocks: usize,
+    steps: ChargedSteps,
     evicted: Time,
     /// Replies to internal requests. They are handled later, because a reply arrives in the middle of a step.
     replies: VecDeque<(RequestId, Reply)>,
     /// Segments to settle at the end of this turn.
-    due: BTreeSet<SegmentId>,
+    due: Rotation,
     /// Segments to settle on the next tick.
     awake: BTreeSet<SegmentId>,
-    /// Segments to settle when a step frees some of the budget, oldest first.
-    starved: VecDeque<SegmentId>,
+    /// Segments to settle when a step frees some of the budget.
+    starved: Rotation,
+    /// The segments that count against [`PREPARING`].
     preparing: BTreeSet<SegmentId>,
+    preparations: Holdings,
     /// Segments to settle when another has prepared its cut.
-    unprepared: BTreeSet<SegmentId>,
+    unprepared: Rotation,
     /// Each segment's latest unsent report. A dropped report would prolong the hold until it is repeated.
     reports: BTreeMap<SegmentId, rpc::SnapshotReport>,
     /// The keys of `reports`, oldest first.
     reporting: VecDeque<SegmentId>,
-    waiting: usize,
-    waiting_bytes: usize,
+    waiting_bytes: Holdings,
 }
 
 struct Replica<'a>(&'a Contents, &'a replica::Replica<Payload>);
@@ -186,8 +235,9 @@ impl Snapshots {
     }
 
     pub(super) fn tick(&mut self, now: Time) {
-        self.due.append(&mut self.awake);
-        self.starved.clear();
+        for segment in std::mem::take(&mut self.awake) {
+            self.due.insert(segment);
+        }
         if now.since(self.evicted) >= EVICTION_INTERVAL {
             self.evict_records();
             self.evicted = now;
@@ -217,12 +267,11 @@ impl Snapshots {
         let id = RequestId(INTERNAL | self.last_request)
             .marked(Mark::CopiesUp, matches!(purpose, Purpose::Keeper(Step::Fill { .. })))
             .marked(Mark::GrantsLease, matches!(purpose, Purpose::Client(Probe::Lease, _)));
+        if let Purpose::Keeper(step) = purpose {
+            self.steps.charge(segment, id, step.blocks());
+        }
         self.running.insert(id, (segment, term, purpose));
         id
-    }
-
-    fn may_prepare(&self) -> bool {
-        self.preparing.len() < PREPARING_MAX
     }
 
     /// The table counts even if the record has no snapshots, because a restored record may have forgotten them.
@@ -292,9 +341,12 @@ impl Snapshots {
     }
 
     fn next_due(&mut self) -> Option<SegmentId> {
-        let (has_budget, may_prepare) = (self.held_blocks < HELD_BLOCKS_MAX, self.may_prepare());
-        let next = self.due.pop_first().or_else(|| self.starved.pop_front_if(|_| has_budget));
-        next.or_else(|| may_prepare.then(|| self.unprepared.pop_first()).flatten())
+        let has_budget = |of: SegmentId| HELD_BLOCKS.admits(&self.steps.held, of.volume, 1);
+        let may_prepare = |of: SegmentId| PREPARING.admits(&self.preparations, of.volume, 1);
+        self.due
+            .pop()
+            .or_else(|| self.starved.pop_if(has_budget))
+            .or_else(|| self.unprepared.pop_if(may_prepare))
     }
 
     /// Gives a reply to its keeper. The segment is settled only after all replies, so that the blocks that have been
@@ -302,7 +354,7 @@ impl Snapshots {
     fn internal_reply(&mut self, cx: &mut Context<'_>, id: RequestId, reply: Reply) {
         let Some((segment, term, purpose)) = self.running.remove(&id) else { return };
         match &purpose {
-            Purpose::Keeper(step) => self.held_blocks -= step.blocks(),
+            Purpose::Keeper(_) => self.steps.release(segment, id),
             Purpose::Substitute(_, id) => cx.events.reply(*id, reply.clone()),
             Purpose::Client(..) => {}
         }
@@ -346,7 +398,9 @@ impl Snapshots {
     fn settle(&mut self, cx: &mut Context<'_>, segment: SegmentId, new: Option<Queued>) {
         let (now, serving) = (cx.local.now(), cx.term_of(segment));
         let mut kept = self.kept.remove(&segment);
-        self.preparing.remove(&segment);
+        if self.preparing.remove(&segment) {
+            self.preparations.release(segment.volume, 1);
+        }
         let is_current = |kept: &Kept| serving.is_some_and(|(_, term)| term == kept.term);
         if let Some(mut ended) = kept.take_if(|kept| !is_current(kept)) {
             for (id, request) in self.take_waiting(&mut ended) {
@@ -356,13 +410,19 @@ impl Snapshots {
         let Some((replica, term)) = serving else {
             return new.into_iter().for_each(|(id, request)| cx.refuse(id, &request));
         };
+        let claimant = claimant(&cx.replicas[replica], cx.local);
+        if claimant.is_stalled && HELD_BLOCKS.is_short(&self.steps.held) {
+            self.steps.reclaim(&cx.replicas[replica], cx.events);
+        }
         let fresh = || Kept {
             term,
+            claimant,
             keeper: Keeper::new(segment),
             waiting: VecDeque::new(),
             viewed: Time::default(),
         };
         let mut kept = kept.unwrap_or_else(|| Box::new(fresh()));
+        kept.claimant = claimant;
         if let Some(record) = cx.replicas.records.get(&segment) {
             kept.keeper.configure(now, record);
         }
@@ -384,15 +444,19 @@ impl Snapshots {
             self.with_keeper(cx, replica, &mut kept, |keeper, cx| keeper.advance(now, cx));
         }
         if kept.keeper.is_preparing() {
-            self.preparing.insert(segment);
-        } else if kept.keeper.wants_to_prepare() && !self.may_prepare() {
+            // A stalled header has long been written, and no longer competes with client writes.
+            if !kept.claimant.is_stalled && self.preparing.insert(segment) {
+                self.preparations.take(segment.volume, 1);
+            }
+        } else if kept.keeper.wants_to_prepare()
+            && !PREPARING.admits(&self.preparations, segment.volume, 1)
+        {
             self.unprepared.insert(segment);
         }
         let is_idle = kept.waiting.is_empty() && kept.keeper.is_idle();
         if !is_idle {
-            let is_starved = self.held_blocks >= HELD_BLOCKS_MAX;
-            if is_starved && !self.starved.contains(&segment) {
-                self.starved.push_back(segment);
+            if !HELD_BLOCKS.admits(&self.steps.held, segment.volume, 1) {
+                self.starved.insert(segment);
             }
             self.awake.insert(segment);
         }
@@ -403,9 +467,8 @@ impl Snapshots {
     }
 
     fn take_waiting(&mut self, kept: &mut Kept) -> VecDeque<Queued> {
-        let bytes = kept.waiting.iter().map(|(_, request)| payload_bytes(request));
-        self.waiting_bytes -= bytes.sum::<usize>();
-        self.waiting -= kept.waiting.len();
+        let bytes = kept.waiting.iter().map(|(_, request)| waiting_bytes(request));
+        self.waiting_bytes.release(kept.claimant.volume, bytes.sum());
         std::mem::take(&mut kept.waiting)
     }
 
@@ -450,12 +513,12 @@ impl Snapshots {
                 cx.events.pass(replica, id, request);
             }
             Verdict::Pass | Verdict::Wait => {
-                let bytes = payload_bytes(&request);
-                if self.waiting >= WAITING_MAX || self.waiting_bytes + bytes > WAITING_BYTES_MAX {
+                // Each pass admits a request anew, so a segment that stalls loses its place.
+                let bytes = waiting_bytes(&request);
+                if !WAITING_BYTES.admits(&self.waiting_bytes, kept.claimant, bytes) {
                     return cx.events.reply(id, Reply::Refused(Refusal::Busy));
                 }
-                self.waiting += 1;
-                self.waiting_bytes += bytes;
+                self.waiting_bytes.take(kept.claimant.volume, bytes);
                 kept.waiting.push_back((id, request));
             }
             Verdict::Answer(reply) => cx.events.reply(id, reply),
@@ -483,10 +546,10 @@ impl Snapshots {
     ) -> T {
         let stored = Replica(cx.contents, &cx.replicas[replica]);
         let segment = stored.1.segment();
-        let budget = HELD_BLOCKS_MAX.saturating_sub(self.held_blocks);
+        let budget = HELD_BLOCKS.room(&self.steps.held, kept.claimant);
         let mut context = snapshot::Context {
             has_room: cx.backpressure().room(),
-            may_prepare: self.may_prepare(),
+            may_prepare: PREPARING.admits(&self.preparations, kept.claimant, 1),
             may_replace: cx.local.feature_level >= SEGMENT_PLANNING,
             // A restarted shard is at level 0 until its first heartbeat.
             may_use_blocks: cx.local.feature_level >= RELEASE_0_3
@@ -501,7 +564,6 @@ impl Snapshots {
             cx.local.wake();
         }
         for (step, action) in requests {
-            self.held_blocks += step.blocks();
             self.submit(cx, replica, kept, Purpose::Keeper(step), action);
         }
         if let Some(report) = report {

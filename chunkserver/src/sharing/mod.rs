@@ -1,4 +1,4 @@
-//! Fair sharing of a device among volumes, as pure state machines. See docs/internals/scheduling.md.
+//! Fair sharing of a device and of a shard's budgets among volumes, as pure state machines. See docs/internals/scheduling.md.
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -7,11 +7,15 @@
 //! | `window` | the number of requests that keeps a device busy |
 //! | `journal_queue` | the large writes that may be ahead of a small one |
 //! | `objective` | the extra weight of a volume that misses its SLO |
+//! | `budget` | how much of a bounded resource a volume may hold |
+//! | `rotation` | the order in which waiting segments are served |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod journal_queue;
+mod budget;
 mod objective;
 mod queue;
+mod rotation;
 mod scheduler;
 #[cfg(test)]
 mod tests;
@@ -20,8 +24,10 @@ mod window;
 use tidewater_proto::geometry::BLOCK_BYTES;
 
 pub(crate) use journal_queue::JournalQueue;
+pub(crate) use budget::{Claimant, Holdings, SharedBudget};
 pub(crate) use objective::Objective;
 pub(crate) use queue::{Arrival, Demand, Grant, Verdict};
+pub(crate) use rotation::Rotation;
 pub(crate) use scheduler::{Direction, Scheduler};
 
 /// Fixed cost of a request, in bytes. Flash takes about as long to start an operation as to move this much.

@@ -25,11 +25,12 @@ use crate::{
         Events, Job, Jobs, Local, Peers, Purpose, ReadJob, Replicas, Shard, ShardEvent,
         effects::ReadFailure, verify::unreadable::Unreadable,
     },
+    sharing::{Holdings, SharedBudget},
     store::{Contents, Destaging, ReadError, Reads, RepairOutcome, ShardStore},
 };
 
 /// Maximum concurrent repairs. Reads that need another fail as busy.
-const REPAIRS_MAX: usize = 32;
+const REPAIRS: SharedBudget = SharedBudget { common: 32, reserve: 16, modest: 1 };
 /// Maximum reads waiting for one repair.
 const WAITING_MAX: usize = 256;
 /// Maximum concurrent reads for other replicas' repairs. Further requests are dropped and time out.
@@ -115,7 +116,7 @@ impl RepairHandler<'_> {
             self.unreadable.suspect(read.replica, read.extent);
             return self.fail(read, ReadFailure::Store(error));
         }
-        if self.state.open.len() >= REPAIRS_MAX {
+        if !self.may_start(read.replica) {
             return self.fail(read, ReadFailure::Busy);
         }
         let (replica, waiting) = (read.replica, vec![read]);
@@ -134,6 +135,15 @@ impl RepairHandler<'_> {
             waiting,
         });
         self.ask_next(self.state.open.len() - 1);
+    }
+
+    fn may_start(&self, replica: ReplicaId) -> bool {
+        let volume_of = |id| self.replicas.get(id).map(|replica| replica.segment().volume);
+        let mut held = Holdings::default();
+        for volume in self.state.open.iter().filter_map(|repair| volume_of(repair.replica)) {
+            held.take(volume, 1);
+        }
+        volume_of(replica).is_some_and(|volume| REPAIRS.admits(&held, volume, 1))
     }
 
     /// The segment's other replicas in the order to ask them: members, learners, former members.

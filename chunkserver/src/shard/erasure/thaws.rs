@@ -9,7 +9,7 @@ use tidewater_proto::{
     entry::Payload,
     erasure::{BaseState, ChunkSet},
     geometry::Extent,
-    ids::{BaseId, ReplicaId},
+    ids::{BaseId, ReplicaId, VolumeId},
     peer::{Refusal, Reply},
 };
 
@@ -17,16 +17,17 @@ use super::{Context, Erasure, Fetch, Task};
 use crate::{
     budget::Work,
     replica::{CodingEvent, Event, RequestId},
-    shard::{Events, ShardEvent},
+    shard::{Events, ShardEvent, admission::claimant},
+    sharing::{Claimant, Holdings, SharedBudget},
     store::{Backpressure, chunk_extent},
 };
 
 /// Thaws in progress per shard (INV-BOUND). Each holds one chunk from its fetch until its write is acknowledged.
-const THAWS_MAX: usize = 16;
+const THAWS: SharedBudget = SharedBudget { common: 16, reserve: 16, modest: 1 };
 /// A drain starts a thaw only while fewer than this many are in progress, which leaves the rest to clients.
 const DRAIN_THAWS_MAX: usize = 8;
 /// The shares of those limits that one segment may use, so that a base whose fetches time out delays no other.
-const SEGMENT_THAWS_MAX: usize = THAWS_MAX / 2;
+const SEGMENT_THAWS_MAX: usize = THAWS.common / 2;
 const SEGMENT_DRAIN_THAWS_MAX: usize = DRAIN_THAWS_MAX / 2;
 /// Set in the request ids of thaws. The higher bit marks any request that the shard makes to its own replicas.
 const THAW_ID: u64 = 0b11 << 62;
@@ -85,8 +86,16 @@ impl Thaws {
         self.drains.insert(replica, chunks);
     }
 
-    fn in_progress(&self) -> usize {
-        self.known.len() - self.wanted.len()
+    /// The thaws in progress. A stalled replica's writes do not count, because the journal's limits cover them.
+    fn holdings(&self, claimant: impl Fn(ReplicaId) -> Claimant) -> Holdings {
+        let mut held = Holdings::default();
+        for (&replica, &started) in &self.started {
+            held.take(claimant(replica).volume, started);
+        }
+        for writer in self.writing.values().map(|&(replica, _)| claimant(replica)) {
+            held.release(writer.volume, usize::from(writer.is_stalled));
+        }
+        held
     }
 
     fn started_by(&self, replica: ReplicaId) -> usize {
@@ -105,11 +114,12 @@ impl Thaws {
     }
 
     /// Begins the oldest wanted thaw that the limits allow.
-    fn next_wanted(&mut self) -> Option<Target> {
-        if self.in_progress() >= THAWS_MAX {
-            return None;
-        }
-        let may_start = |(replica, _): &Target| self.started_by(*replica) < SEGMENT_THAWS_MAX;
+    fn next_wanted(&mut self, claimant: impl Fn(ReplicaId) -> Claimant) -> Option<Target> {
+        let held = self.holdings(&claimant);
+        let may_start = |&(replica, _): &Target| {
+            self.started_by(replica) < SEGMENT_THAWS_MAX
+                && THAWS.admits(&held, claimant(replica), 1)
+        };
         let place = self.wanted.iter().position(may_start)?;
         let target = self.wanted.remove(place)?;
         self.begin(target);
@@ -117,8 +127,8 @@ impl Thaws {
     }
 
     /// The next chunk of a draining base, if the limits allow another thaw.
-    fn next_drained(&self) -> Option<Target> {
-        if self.in_progress() >= DRAIN_THAWS_MAX {
+    fn next_drained(&self, claimant: impl Fn(ReplicaId) -> Claimant) -> Option<Target> {
+        if self.holdings(claimant).total() >= DRAIN_THAWS_MAX {
             return None;
         }
         let mut drains = self.drains.iter();
@@ -137,6 +147,11 @@ impl Thaws {
 }
 
 impl Context<'_> {
+    /// The thaws of a removed replica count for volume 0 until they end. No volume has that id.
+    fn claimant(&self, replica: ReplicaId) -> Claimant {
+        self.replicas.get(replica).map_or(VolumeId(0).into(), |owned| claimant(owned, self.local))
+    }
+
     fn base_at_tail(&self, (replica, chunk): Target) -> Option<BaseId> {
         self.replicas.get(replica)?.coded_tail()?.base_of(chunk)
     }
@@ -159,7 +174,7 @@ impl Erasure {
             if let Some(target) = self.thaws.writing.remove(&id) {
                 self.end_thaw(cx, target, refusal);
             }
-        } else if let Some(target) = self.thaws.next_wanted() {
+        } else if let Some(target) = self.thaws.next_wanted(|id| cx.claimant(id)) {
             match cx.base_at_tail(target) {
                 Some(base) => self.start_thaw(cx, target, base),
                 None => self.end_thaw(cx, target, None),
@@ -171,7 +186,7 @@ impl Erasure {
     }
 
     fn advance_drains(&mut self, cx: &mut Context<'_>) {
-        while let Some(target @ (replica, chunk)) = self.thaws.next_drained() {
+        while let Some(target @ (replica, chunk)) = self.thaws.next_drained(|id| cx.claimant(id)) {
             let base = cx.base_at_tail(target).filter(|base| cx.is_draining(replica, *base));
             if let Some(base) = base.filter(|_| !self.thaws.known.contains(&target)) {
                 if !cx.pace.admit(
@@ -250,6 +265,24 @@ impl Erasure {
 mod tests {
     use super::*;
 
+    fn one_volume(_: ReplicaId) -> Claimant {
+        VolumeId(1).into()
+    }
+
+    #[test]
+    fn thaws_that_cannot_commit_leave_room_for_another_volume() {
+        let sound = ReplicaId(100);
+        let claimant = |id: ReplicaId| Claimant { volume: VolumeId(id.0), is_stalled: id != sound };
+        let mut thaws = Thaws::default();
+        for id in 1..=THAWS.limit() as u64 {
+            thaws.begin((ReplicaId(id), 0));
+        }
+        thaws.want(sound, 0);
+        assert_eq!(thaws.next_wanted(claimant), None);
+        thaws.writing.insert(RequestId(1), (ReplicaId(1), 0));
+        assert_eq!(thaws.next_wanted(claimant), Some((sound, 0)));
+    }
+
     /// INV-BOUND.
     #[test]
     fn thaws_are_bounded_and_one_segment_cannot_take_them_all() {
@@ -258,13 +291,16 @@ mod tests {
             (0..100).chain(0..100).for_each(|chunk| thaws.want(replica, chunk));
         }
         thaws.drain(ReplicaId(4), (0..100).collect());
-        assert_eq!(thaws.next_drained(), Some((ReplicaId(4), 0)));
-        let started: Vec<_> = std::iter::from_fn(|| thaws.next_wanted()).collect();
+        assert_eq!(thaws.next_drained(one_volume), Some((ReplicaId(4), 0)));
+        let started: Vec<_> = std::iter::from_fn(|| thaws.next_wanted(one_volume)).collect();
         let first_of =
             |replica| (0..SEGMENT_THAWS_MAX as u32).map(move |c| (ReplicaId(replica), c));
         assert_eq!(started, first_of(1).chain(first_of(2)).collect::<Vec<_>>());
-        assert_eq!(thaws.next_drained(), None, "clients come first");
+        assert_eq!(thaws.next_drained(one_volume), None, "clients come first");
         thaws.end((ReplicaId(2), 0));
-        assert_eq!([thaws.next_wanted(), thaws.next_wanted()], [Some((ReplicaId(2), 8)), None]);
+        assert_eq!(
+            [thaws.next_wanted(one_volume), thaws.next_wanted(one_volume)],
+            [Some((ReplicaId(2), 8)), None]
+        );
     }
 }

@@ -24,6 +24,7 @@ use super::{
 use crate::{
     fragment::{Gather, Layout, Next, Piece, Source, codec},
     replica::Time,
+    sharing::{Holdings, SharedBudget},
 };
 
 /// How long a client read waits for a fragment before it turns to others: a fixed part, and a part per block.
@@ -35,9 +36,10 @@ const DEADLINE: Duration = Duration::from_secs(4);
 const BACKGROUND_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a slow server or a failed fragment is not waited for, unless it answers in time again.
 const SUSPICION: Duration = Duration::from_secs(30);
-/// Maximum blocks that a shard fetches for clients at once: 8 MiB. Further reads queue.
-const FETCHING_BLOCKS_MAX: usize = 2_048;
-const QUEUED_MAX: usize = 4_096;
+/// Blocks that a shard fetches for clients at once. Further reads queue.
+const FETCHING_BLOCKS: SharedBudget =
+    SharedBudget { common: 8 * CHUNK_BLOCKS, reserve: 16 * CHUNK_BLOCKS, modest: 32 };
+const QUEUED: SharedBudget = SharedBudget { common: 4_096, reserve: 1_024, modest: 8 };
 /// Up to this many blocks are decoded on the shard's thread, which takes less time than waking a worker.
 const INLINE_BLOCKS_MAX: usize = 4;
 
@@ -112,7 +114,8 @@ impl Fetch {
 pub(super) struct Fetches {
     open: BTreeMap<u64, Fetch>,
     queued: VecDeque<ClientRead>,
-    fetching_blocks: usize,
+    queued_reads: Holdings,
+    fetching_blocks: Holdings,
     /// Slow servers and failed fragments, each with the end of the suspicion.
     suspects: BTreeMap<(ServerId, Option<ReplicaId>), Time>,
     /// Results for the build and the rebuild.
@@ -121,18 +124,26 @@ pub(super) struct Fetches {
 
 impl Fetches {
     pub(super) fn read(&mut self, context: &mut Context<'_>, read: ClientRead) {
-        if self.queued.len() >= QUEUED_MAX {
+        if !QUEUED.admits(&self.queued_reads, read.segment.volume, 1) {
             return refuse(context, read.ticket, Refusal::Busy);
         }
+        self.queued_reads.take(read.segment.volume, 1);
         self.queued.push_back(read);
         self.start_queued(context);
     }
 
+    /// Takes the oldest read whose volume may fetch.
+    fn dequeue(&mut self) -> Option<ClientRead> {
+        let has_room = |read: &ClientRead| {
+            FETCHING_BLOCKS.room(&self.fetching_blocks, read.segment.volume) > 0
+        };
+        let read = self.queued.remove(self.queued.iter().position(has_room)?)?;
+        self.queued_reads.release(read.segment.volume, 1);
+        Some(read)
+    }
+
     pub(super) fn start_queued(&mut self, context: &mut Context<'_>) {
-        while self.fetching_blocks < FETCHING_BLOCKS_MAX
-            && let Some(ClientRead { ticket, segment, base, extent, since }) =
-                self.queued.pop_front()
-        {
+        while let Some(ClientRead { ticket, segment, base, extent, since }) = self.dequeue() {
             let (chunk, deadline) = (extent.chunks().start, since.after(DEADLINE));
             let base = context.base(segment, base).filter(|_| context.now < deadline);
             let Some((base, (stripe, column))) = base.and_then(|b| Some((b, b.locate(chunk)?)))
@@ -146,7 +157,7 @@ impl Fetches {
             }
             let first = chunk * CHUNK_BLOCKS as u32;
             let blocks = extent.blocks().start - first..extent.blocks().end - first;
-            self.fetching_blocks += blocks.len();
+            self.fetching_blocks.take(segment.volume, blocks.len());
             let target = Target { segment, base, stripe, column, avoid: 0..0 };
             self.start(context, Purpose::Client { ticket, extent }, &target, blocks, deadline);
         }
@@ -298,7 +309,7 @@ impl Fetches {
             self.done.push_back((fetch.purpose, result));
             return context.turn.notify_one();
         };
-        self.fetching_blocks -= fetch.blocks.len();
+        self.fetching_blocks.release(fetch.base.0.volume, fetch.blocks.len());
         let counter = match result {
             Ok(_) if fetch.is_decoding => &context.counters.decoded_reads,
             Ok(_) => &context.counters.direct_reads,

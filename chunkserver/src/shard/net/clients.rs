@@ -24,7 +24,7 @@ use crate::{
     replica::{Mark, RequestId, Time},
     shard::{
         Outlet, Shard, ShardEvent, User,
-        admission::payload_bytes,
+        admission::{claimant, payload_bytes},
         erasure::Thaws,
         snapshots::Snapshots,
         stats::{
@@ -32,11 +32,12 @@ use crate::{
             usage::{Kind, Usage},
         },
     },
+    sharing::{Holdings, SharedBudget},
     store::Contents,
 };
 
 /// Limit on unanswered requests per shard. Further requests are refused as busy.
-const OPEN_MAX: usize = 8_192;
+const OPEN: SharedBudget = SharedBudget { common: 8_192, reserve: 2_048, modest: 8 };
 /// Bytes of replies queued to one client before its requests are refused as busy.
 const REPLY_BYTES_MAX: usize = 64 << 20;
 /// Interval between the notices to a client whose request is arriving slowly, well below its timeout.
@@ -55,6 +56,7 @@ fn moved_bytes(request: &Request<Payload>) -> u64 {
 pub(in crate::shard) struct OpenRequests {
     last: u64,
     open: HashMap<RequestId, Open, IntegerHash>,
+    held: Holdings,
     connections: u64,
     /// Keyed by volume too, so that a client cannot supersede the connections of another volume's session.
     sessions: HashMap<(VolumeId, SessionId), Connections, IntegerHash>,
@@ -133,7 +135,11 @@ impl Shard {
 
     /// Drops the open requests of a closed connection, so that they no longer count towards the limit.
     pub fn client_gone(&mut self, client: &Client) {
-        self.open.open.retain(|_, open| !Rc::ptr_eq(&open.outlet, &client.outlet));
+        for (_, open) in
+            self.open.open.extract_if(|_, open| Rc::ptr_eq(&open.outlet, &client.outlet))
+        {
+            self.open.held.release(open.segment.volume, 1);
+        }
         self.stats.users.gone(&client.user, self.local.now());
         if let Some(session) = self.open.sessions.get_mut(&client.session) {
             session.open -= 1;
@@ -176,9 +182,19 @@ impl Shard {
         true
     }
 
+    fn may_open(&self, segment: SegmentId) -> bool {
+        let held = &self.open.held;
+        // A request without a replica is refused at once, and the client needs the redirect.
+        OPEN.admits_anyone(held, 1)
+            || self
+                .replicas
+                .of_segment(segment)
+                .is_none_or(|replica| OPEN.admits(held, claimant(replica, &self.local), 1))
+    }
+
     fn client_request(&mut self, client: &Client, id: u64, request: Request<Payload>) {
         let outlet = &client.outlet;
-        if self.open.open.len() >= OPEN_MAX || outlet.queued_bytes() > REPLY_BYTES_MAX {
+        if !self.may_open(request.segment) || outlet.queued_bytes() > REPLY_BYTES_MAX {
             self.count_refused(&client.usage);
             outlet.send(&Frame::Reply { id, reply: Reply::Refused(Refusal::Busy) });
             return;
@@ -202,6 +218,7 @@ impl Shard {
         let (outlet, usage) = (Rc::clone(outlet), Arc::clone(&client.usage));
         let (origin, segment) = (Rc::clone(&client.origin), request.segment);
         self.open.open.insert(ours, Open { outlet, usage, origin, segment, id, kind, bytes, came });
+        self.open.held.take(segment.volume, 1);
         self.pace.serve(came);
         if let Err(refusal) = self.check(&request) {
             self.reply(ours, Reply::Refused(refusal));
@@ -326,6 +343,7 @@ impl Shard {
             return self.local.wake();
         }
         let Some(open) = self.open.open.remove(&id) else { return };
+        self.open.held.release(open.segment.volume, 1);
         if let Reply::Refused(_) = reply {
             self.count_refused(&open.usage);
         } else {

@@ -1,5 +1,6 @@
 //! Tests of manually stepped shards with real stores on simulated disks.
 
+mod budgets;
 mod cluster;
 mod erasure;
 mod fragments;

@@ -82,6 +82,8 @@ pub(super) struct Net {
     pub(super) record: SegmentRecord,
     pub(super) proposals: Vec<SetChange>,
     pub(super) coding: Vec<tidewater_proto::erasure::Report>,
+    /// The snapshot reports of segments other than [`SEGMENT`].
+    pub(super) snapshots: Vec<rpc::SnapshotReport>,
     /// Replicas reported as deleted.
     pub(super) deleted: Vec<(SegmentId, ReplicaId)>,
     client: SimOutlet,
@@ -189,6 +191,7 @@ impl Net {
             record,
             proposals: Vec::new(),
             coding: Vec::new(),
+            snapshots: Vec::new(),
             deleted: Vec::new(),
             client: SimOutlet::default(),
             requests: 0,
@@ -489,6 +492,9 @@ impl Net {
                         self.deleted.push((segment, replica));
                     }
                     ShardReport::Verified(_) => panic!("no verification was ordered"),
+                    ShardReport::Snapshots(report) if report.volume != SEGMENT.volume.0 => {
+                        self.snapshots.push(report);
+                    }
                     ShardReport::Snapshots(_) => {
                         assert!(!self.record.snapshots.is_empty(), "no snapshot was taken");
                     }

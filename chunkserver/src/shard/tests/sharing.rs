@@ -22,21 +22,22 @@ const NEIGHBOUR: SegmentId = SegmentId { volume: VolumeId(2), index: 0 };
 const BURST: u64 = 1_500;
 
 /// A connection to server 1.
-struct Session {
+pub(super) struct Session {
     segment: SegmentId,
     client: Client,
     outlet: SimOutlet,
 }
 
 impl Session {
-    fn connect(net: &mut Net, segment: SegmentId) -> Self {
+    pub(super) fn connect(net: &mut Net, segment: SegmentId) -> Self {
         let (volume, outlet) = (segment.volume.0, SimOutlet::default());
-        let hello = rpc::HelloClient { volume, session: volume, ..rpc::HelloClient::default() };
+        let session = segment.index.into();
+        let hello = rpc::HelloClient { volume, session, ..rpc::HelloClient::default() };
         let client = net.shard(1).client_connected(&hello, Rc::new(outlet.clone()));
         Self { segment, client, outlet }
     }
 
-    fn send(&self, net: &mut Net, number: u64, action: Action<Payload>) {
+    pub(super) fn send(&self, net: &mut Net, number: u64, action: Action<Payload>) {
         let (segment, op) = (self.segment, OpId { session: SessionId(1), number });
         let request =
             Request { segment, epoch: Epoch(1), token: Token(1), op, lowest_open: 1, action };
@@ -48,7 +49,7 @@ impl Session {
         (1..=BURST).for_each(|number| self.send(net, number, filler()));
     }
 
-    fn replies(&self, net: &mut Net) -> Vec<Reply> {
+    pub(super) fn replies(&self, net: &mut Net) -> Vec<Reply> {
         net.run_for(Duration::from_millis(500));
         let reply = |frame| match frame {
             Frame::Reply { reply, .. } => reply,
@@ -63,7 +64,7 @@ fn filler() -> Action<Payload> {
     Action::Zero { extent: extent(4096, 512), discard: false }
 }
 
-fn write(offset: u64, len: u64, byte: u8) -> Action<Payload> {
+pub(super) fn write(offset: u64, len: u64, byte: u8) -> Action<Payload> {
     let extent = extent(offset, len);
     Action::Write { extent, data: Payload::new(extent, vec![byte; len as usize].into()) }
 }

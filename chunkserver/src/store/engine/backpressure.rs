@@ -84,11 +84,18 @@ impl<'a> Backpressure<'a> {
             && journal.can_reappend(Reserve::Quarter)
     }
 
-    /// Whether a replica's uncommitted entries exceed its share of the journal.
+    /// Whether a replica's uncommitted entries exceed its share of the journal. Once two shares are in use, the replicas
+    /// of a volume count together.
     pub(crate) fn has_more_than_its_share(&self, replica: ReplicaId) -> bool {
         let shape = self.contents.store.shape;
-        self.journal.retention().tails.bytes_of(replica)
-            > shape.files * shape.file_bytes / TAIL_SHARE
+        let share = shape.files * shape.file_bytes / TAIL_SHARE;
+        let tails = &self.journal.retention().tails;
+        if tails.bytes() <= 2 * share {
+            return tails.bytes_of(replica) > share;
+        }
+        let volume = |id| self.contents.replicas().get(&id).map(|state| state.segment.volume);
+        let siblings = tails.holders().filter(|&other| volume(other) == volume(replica));
+        siblings.map(|sibling| tails.bytes_of(sibling)).sum::<u64>() > share
     }
 
     /// Whether the journal can also take entries that may stay uncommitted for a long time.

@@ -1,0 +1,145 @@
+//! Volumes that have lost their quorum must leave a shard's budgets to a sound volume.
+
+use std::time::Duration;
+
+use tidewater_proto::{
+    geometry::CHUNK_BYTES,
+    ids::{ReplicaId, SegmentId, ServerId, VolumeId},
+    peer::{Action, Reply},
+    record::{Member, SegmentRecord},
+    snapshot::Cut,
+};
+
+use super::{
+    net::{Net, extent},
+    sharing::{Session, write},
+};
+use crate::shard::ShardCommand;
+
+const SNAPSHOT: u64 = 7;
+
+/// A segment whose primary is on server 1, and its client.
+struct Segment {
+    record: SegmentRecord,
+    session: Session,
+}
+
+impl Segment {
+    fn place(net: &mut Net, volume: u64, index: u32, replicas: u8) -> Self {
+        let segment = SegmentId { volume: VolumeId(volume), index };
+        let member = |server| Member {
+            replica: ReplicaId(volume * 10_000 + u64::from(index) * 10 + server),
+            server: ServerId(server),
+            fresh: true,
+        };
+        let members: Vec<_> = (1..=replicas.into()).map(member).collect();
+        let primary = members[0].replica;
+        let record = SegmentRecord {
+            segment,
+            primary,
+            members,
+            replicas,
+            floor: replicas,
+            active: None,
+            ..net.record.clone()
+        };
+        for server in 1..=replicas.into() {
+            net.shard(server).command(ShardCommand::Record(record.clone()));
+        }
+        Self { record, session: Session::connect(net, segment) }
+    }
+
+    /// Announces a cut, which is only prepared if `hold_ms` is 0.
+    fn cut(&mut self, net: &mut Net, hold_ms: u32) {
+        self.record.revision.0 += 1;
+        self.record.snapshots.cut = Some(Cut { id: SNAPSHOT, segments: 1, hold_ms });
+        self.record.snapshots.live.extend((hold_ms > 0).then_some(SNAPSHOT));
+        net.shard(1).command(ShardCommand::Record(self.record.clone()));
+    }
+
+    fn assert_writes(&self, net: &mut Net, number: u64) {
+        self.session.send(net, number, write(0, 4096, number as u8));
+        let replies = self.session.replies(net);
+        assert!(matches!(replies[..], [Reply::Done(_)]), "{replies:?}");
+    }
+}
+
+/// Returns the segments of `volumes` that need server 2, and a segment of another volume that does not.
+fn cluster(volumes: u64, segments: u32) -> (Net, Vec<Segment>, Segment) {
+    let mut net = Net::new(&[4 << 30; 2], 0);
+    let ids = (2..2 + volumes).flat_map(|volume| (0..segments).map(move |index| (volume, index)));
+    let stuck = ids.map(|(volume, index)| Segment::place(&mut net, volume, index, 2)).collect();
+    let sound = Segment::place(&mut net, 2 + volumes, 0, 1);
+    net.run_for(Duration::from_secs(1));
+    (net, stuck, sound)
+}
+
+#[test]
+fn stuck_volumes_leave_room_for_copies_and_resume_with_exact_snapshots() {
+    for (volumes, segments) in [(1, 50), (50, 1)] {
+        let (mut net, mut stuck, mut sound) = cluster(volumes, segments);
+        for segment in stuck.iter_mut().chain([&mut sound]) {
+            segment.assert_writes(&mut net, 1);
+            segment.cut(&mut net, 1);
+        }
+        net.run_for(Duration::from_secs(1));
+        net.cut_off(ServerId(2));
+        // The leases expire, and the primaries have yet to notice the silence.
+        net.stall(Duration::from_secs(2));
+        for segment in &mut stuck {
+            segment.session.send(&mut net, 2, write(0, CHUNK_BYTES, 2));
+        }
+        net.run_for(Duration::from_secs(2));
+        sound.assert_writes(&mut net, 2);
+
+        net.reconnect();
+        net.run_for(Duration::from_secs(5));
+        for segment in stuck.iter_mut().chain([&mut sound]) {
+            segment.assert_writes(&mut net, 3);
+            let read = Action::ReadSnapshot { snapshot: SNAPSHOT, extent: extent(0, 4096) };
+            segment.session.send(&mut net, 4, read);
+            let replies = segment.session.replies(&mut net);
+            assert!(matches!(&replies[..], [Reply::Data(old)] if old.data[..] == [1; 4096]));
+        }
+    }
+}
+
+#[test]
+fn stuck_volumes_leave_room_to_prepare_a_cut() {
+    for (volumes, segments) in [(1, 80), (80, 1)] {
+        let (mut net, mut stuck, mut sound) = cluster(volumes, segments);
+        net.cut_off(ServerId(2));
+        for segment in &mut stuck {
+            segment.cut(&mut net, 0);
+        }
+        net.settle();
+        sound.cut(&mut net, 0);
+        net.run_for(Duration::from_secs(2));
+        let volume = sound.record.segment.volume.0;
+        assert!(net.snapshots.iter().any(|report| report.volume == volume && report.prepared));
+    }
+}
+
+#[test]
+fn stuck_volumes_leave_room_for_open_requests() {
+    let (mut net, stuck, sound) = cluster(12, 1);
+    net.cut_off(ServerId(2));
+    net.run_for(Duration::from_secs(2));
+    for segment in &stuck {
+        for number in 1..=1_024 {
+            segment.session.send(&mut net, number, Action::Extents { extent: extent(0, 512) });
+        }
+    }
+    sound.assert_writes(&mut net, 1);
+}
+
+#[test]
+fn a_stuck_volume_of_many_segments_leaves_room_in_the_journal() {
+    let (mut net, stuck, sound) = cluster(1, 60);
+    net.cut_off(ServerId(2));
+    for segment in &stuck {
+        segment.session.send(&mut net, 1, write(0, CHUNK_BYTES / 2, 1));
+        net.settle();
+    }
+    sound.assert_writes(&mut net, 1);
+}
