@@ -47,8 +47,8 @@ pub(crate) enum BlockStep {
     Load,
     /// Writes empty blocks at the end of the index.
     Extend,
-    /// Reads live blocks for the snapshots in `(after, upto]`.
-    Read { first: u32, after: u64, upto: u64 },
+    /// Reads live blocks for the snapshots in `(after, upto]`, before a write or a change that `zeroes` them.
+    Read { first: u32, after: u64, upto: u64, zeroes: bool },
     /// Reads a sparse pack.
     Evacuate,
     /// Writes consecutive blocks of a pack.
@@ -78,6 +78,8 @@ pub(super) struct Overwrite {
     pub(super) blocks: BlockSet,
     /// The chunk's blocks that a clone inherits.
     pub(super) inherited: BlockSet,
+    /// The change is a discard or another zeroing.
+    pub(super) zeroes: bool,
     /// The previous chunk has been copied as a whole.
     pub(super) follows_copy: bool,
     pub(super) may_start: bool,
@@ -151,6 +153,9 @@ pub(super) struct Blocks {
     packs: Packs,
     /// A snapshot, and by chunk the blocks whose records cover it and are sequenced.
     preserved: (u64, BTreeMap<u32, BlockSet>),
+    /// By chunk, blocks that were read as zeroes for that snapshot and got no record. Zeroing them takes nothing from a
+    /// snapshot, and any other change preserves them first.
+    known_zero: BTreeMap<u32, BlockSet>,
     /// By chunk, the blocks that are being preserved. No change to them may pass.
     pending: BTreeMap<u32, BlockSet>,
     queue: VecDeque<Item>,
@@ -266,7 +271,7 @@ impl Blocks {
         table: &Table,
         context: &mut Context<'_>,
     ) -> Need {
-        let (Overwrite { chunk, inherited, .. }, header) = (change, table.index());
+        let (Overwrite { chunk, inherited, zeroes, .. }, header) = (change, table.index());
         if header.is_damaged() || header.blocks == 0 && !context.may_use_blocks {
             return Need::Version;
         }
@@ -277,8 +282,10 @@ impl Blocks {
                 return Need::Wait;
             };
             self.preserved = (upto, preserved);
+            self.known_zero.clear();
         }
-        let missing = change.blocks - self.taken(chunk);
+        let unchanged = self.known_zero.get(&chunk).copied().filter(|_| zeroes).unwrap_or_default();
+        let missing = change.blocks - self.taken(chunk) - unchanged;
         if missing.is_empty() {
             return Need::Nothing;
         }
@@ -286,7 +293,9 @@ impl Blocks {
         if let Some((_, refusal)) = self.refused.iter().find(|(at, _)| is_missing(at.clone())) {
             return Need::Refusal(refusal.clone());
         }
-        let wanted = self.widen(change, missing, context) - self.taken(chunk);
+        // A repeated trim of free space would otherwise preserve the data around it for every snapshot.
+        let wanted =
+            if zeroes { missing } else { self.widen(change, missing, context) - self.taken(chunk) };
         let pending: u32 = self.pending.values().map(|blocks| blocks.len()).sum();
         let records = self.index.as_ref().map_or(0, Index::len) + pending + wanted.len();
         if wanted == BlockSet::ALL && inherited.is_empty() || records > RECORDS_MAX {
@@ -303,7 +312,7 @@ impl Blocks {
             for run in (wanted - inherited).runs() {
                 let (first, end) = (base + run.start, base + run.end);
                 let read = Action::Read { extent: Extent::of_blocks(first..end) };
-                context.submit_blocks(BlockStep::Read { first, after, upto }, read);
+                context.submit_blocks(BlockStep::Read { first, after, upto, zeroes }, read);
             }
         }
         Need::Wait
@@ -616,13 +625,12 @@ impl Blocks {
         let refusal = refusal_of(reply);
         let is_final = matches!(refusal, None | Some(Refusal::NoSpace | Refusal::Corrupt));
         match step {
-            BlockStep::Read { first, after, upto } => {
+            BlockStep::Read { first, after, upto, zeroes } => {
                 if let Some(data) = data {
-                    let records = (first..first + count).map(|b| Record::new(b, after, upto));
-                    self.queue.extend((0..).zip(records).map(|(offset, record)| {
-                        let data = Some(block_of(&data, offset)).filter(|data| !is_zero(data));
-                        Item { record, data, origin: None }
-                    }));
+                    for offset in 0..count {
+                        let record = Record::new(first + offset, after, upto);
+                        self.block_read(record, block_of(&data, offset), zeroes);
+                    }
                 } else {
                     self.refused
                         .extend(refusal.filter(|_| is_final).map(|r| (first..first + count, r)));
@@ -654,6 +662,18 @@ impl Blocks {
             }
         }
         is_final
+    }
+
+    /// Queues a live block for the next round, unless the change that waits for it leaves it as it is.
+    fn block_read(&mut self, record: Record, data: Payload, zeroes: bool) {
+        let data = Some(data).filter(|data| !is_zero(data));
+        if data.is_some() || !zeroes {
+            return self.queue.push_back(Item { record, data, origin: None });
+        }
+        if record.upto == self.preserved.0 {
+            self.known_zero.entry(record.block / BLOCKS).or_default().insert(record.block % BLOCKS);
+        }
+        self.end_pending(record.block..record.block + 1);
     }
 
     /// Queues the blocks of a sparse pack. An unreadable pack stays as it is until the next deletion.

@@ -125,7 +125,7 @@ impl Keeper {
             }
             let follows_copy = chunk.checked_sub(1).is_some_and(|before| self.is_copied(before));
             let may_start = self.may_start(context);
-            let change = Overwrite { chunk, blocks, inherited, follows_copy, may_start };
+            let change = Overwrite { chunk, blocks, inherited, zeroes, follows_copy, may_start };
             match self.blocks.require(change, &self.table, context) {
                 Need::Nothing => continue,
                 Need::Wait => {}

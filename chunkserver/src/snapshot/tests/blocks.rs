@@ -80,6 +80,28 @@ fn a_hard_disk_preserves_larger_units() {
 }
 
 #[test]
+fn a_trim_preserves_only_the_blocks_that_it_changes() {
+    for is_hard_disk in [false, true] {
+        let mut model = Model::without_faults(0);
+        model.replica.is_hard_disk = is_hard_disk;
+        let trim = Action::Zero { extent: Extent::of_blocks(1..BLOCKS), discard: true };
+        model.run(write(block(0), 1));
+        let first = model.take_snapshot();
+        model.run(trim.clone());
+        assert_eq!(model.usage().held, 0);
+        assert!(!model.map(LIVE, Some(first), true).contains(&true));
+
+        // The block is known to be zero only for the first snapshot.
+        model.run(write(block(100), 2));
+        let second = model.take_snapshot();
+        model.run(trim);
+        let changed = model.map(LIVE, Some(second), true).into_iter().step_by(8);
+        assert!((0..).zip(changed).filter(|(_, is)| *is).map(|(at, _)| at).eq([100]));
+        model.finish();
+    }
+}
+
+#[test]
 fn a_full_disk_allows_deletion_and_writes_to_preserved_blocks() {
     let (mut model, first) = with_snapshot();
     scatter(&mut model, 0, 3, 2);
@@ -142,7 +164,7 @@ fn an_index_of_several_chunks_is_evicted_loaded_and_shortened() {
         // The blocks are holes, so they take records but no packs.
         for chunk in 0..CHUNKS {
             let extent = Extent::of_blocks(chunk * BLOCKS + 1..(chunk + 1) * BLOCKS);
-            model.run(Action::Zero { extent, discard: true });
+            model.run(write(extent, 0));
         }
         model.keeper.evict_records();
         assert!(model.keeper.cached_records() < 170);
