@@ -19,6 +19,7 @@
 //! | `sharing` | holding client requests until it is their volume's turn |
 //! | `capacity` | free-space accounting |
 //! | `snapshots` | copy-on-write in front of the primaries of segments with snapshots |
+//! | `index_cache` | which block indexes of snapshots stay in memory |
 //! | `fragments` | storing, reading and rebuilding the fragments of erasure-coded data |
 //! | `erasure` | reads, thaws and coding of erasure-coded chunks at their primaries |
 //! | `net` | client and peer connections |
@@ -43,6 +44,7 @@ mod effects;
 mod erasure;
 mod events;
 mod fragments;
+mod index_cache;
 mod inspect;
 mod last_copy;
 mod local;
@@ -522,7 +524,7 @@ impl Shard {
     pub fn tick(&mut self) {
         self.detect_stall();
         self.tick_replicas();
-        self.snapshots.tick(self.local.now());
+        self.snapshots.tick();
         self.with_sharing(Sharing::tick);
         self.with_erasure(Erasure::tick);
         self.drain();

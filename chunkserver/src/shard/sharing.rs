@@ -29,7 +29,8 @@ use super::{
 use crate::{
     replica::{RequestId, Time},
     sharing::{
-        self, Arrival, Demand, Direction, Grant, Holdings, JournalQueue, Objective, SharedBudget, Verdict,
+        self, Arrival, Demand, Direction, Grant, Holdings, JournalQueue, Objective, SharedBudget,
+        Verdict,
     },
     store::{Backpressure, Contents, Destaging, Journal, Reads, Ticket},
 };

@@ -1,10 +1,7 @@
 //! Drives the [`Keeper`] of each segment that has snapshots or belongs to a clone, and queues the client requests
 //! that wait for it. Other segments bypass this module.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tidewater_proto::{
     entry::{Change, Payload},
@@ -20,6 +17,7 @@ use super::{
     Events, Local, Replicas, Reports, ShardEvent, ShardReport,
     admission::{claimant, payload_bytes},
     context,
+    index_cache::{self, IndexCache, Observation},
 };
 use crate::{
     replica::{self, Event, Mark, RequestId, Time},
@@ -36,10 +34,8 @@ const REQUEST_BYTES_MIN: usize = 8 << 10;
 /// Blocks that the steps of a shard's keepers hold in memory at a time.
 const HELD_BLOCKS: SharedBudget =
     SharedBudget { common: 32 * CHUNK_BLOCKS, reserve: 16 * CHUNK_BLOCKS, modest: CHUNK_BLOCKS };
-/// Records of block indexes that a shard keeps in memory, apart from those used within [`EVICTION_INTERVAL`]. Each
-/// takes about 32 bytes.
-const CACHED_RECORDS_MAX: usize = 2 << 20;
-const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
+/// The [work](snapshot::Context::work) after which a turn of the event loop leaves the remainder to the next one.
+const TURN_WORK_MAX: usize = 2 * CHUNK_BLOCKS;
 /// Segments of a shard that prepare a cut at a time. Client writes share the journal with their headers.
 const PREPARING: SharedBudget = SharedBudget { common: 32, reserve: 32, modest: 2 };
 /// Set in the ids of requests that the shard makes to its own replicas.
@@ -95,8 +91,8 @@ struct Kept {
     claimant: Claimant,
     /// In arrival order, so that a retry never overtakes its original.
     waiting: VecDeque<Queued>,
-    /// When a client last asked about a snapshot, which needs the block index in memory.
-    viewed: Time,
+    /// Unanswered probes. Evicting the block index would restart their requests.
+    probes: usize,
 }
 
 #[allow(clippy::large_enum_variant)] // boxing would add an allocation to every snapshot read
@@ -116,7 +112,9 @@ pub(super) struct Snapshots {
     running: BTreeMap<RequestId, (SegmentId, Epoch, Purpose)>,
     last_request: u64,
     steps: ChargedSteps,
-    evicted: Time,
+    indexes: IndexCache,
+    /// The work done in this turn. Settling a segment counts as one block.
+    work: usize,
     /// Replies to internal requests. They are handled later, because a reply arrives in the middle of a step.
     replies: VecDeque<(RequestId, Reply)>,
     /// Segments to settle at the end of this turn.
@@ -196,6 +194,10 @@ impl Context<'_> {
         Backpressure::new(self.contents, self.journal, self.destaging)
     }
 
+    fn index_budget(&self) -> SharedBudget {
+        index_cache::budget(self.contents.store.config.cache_bytes)
+    }
+
     /// The segment's replica and the first epoch of its term, if it is the active primary.
     fn term_of(&self, segment: SegmentId) -> Option<(ReplicaId, Epoch)> {
         let replica = self.replicas.of_segment(segment)?;
@@ -234,32 +236,45 @@ impl Snapshots {
         }
     }
 
-    pub(super) fn tick(&mut self, now: Time) {
+    pub(super) fn tick(&mut self) {
         for segment in std::mem::take(&mut self.awake) {
             self.due.insert(segment);
         }
-        if now.since(self.evicted) >= EVICTION_INTERVAL {
-            self.evict_records();
-            self.evicted = now;
+        self.indexes.tick();
+    }
+
+    /// Evicts a segment's block index if the cache asks for that, and reports its state to the cache.
+    fn account_index(&mut self, cx: &Context<'_>, now: Time, segment: SegmentId, kept: &mut Kept) {
+        let is_stalled = kept.claimant.is_stalled;
+        let was_leaving = self.indexes.is_leaving(segment);
+        if was_leaving && is_stalled {
+            kept.keeper.abandon_records();
+        } else if was_leaving && kept.probes == 0 {
+            kept.keeper.evict_records();
+        }
+        let index = kept.keeper.index_state();
+        let has_requests = kept.probes > 0 || !kept.waiting.is_empty();
+        self.indexes.observe(
+            cx.index_budget(),
+            now,
+            segment,
+            Observation { index, has_requests, is_stalled },
+        );
+        if was_leaving != self.indexes.is_leaving(segment) || kept.keeper.wants_to_prune() {
+            self.due.insert(segment);
+            cx.local.wake();
+        } else if was_leaving {
+            self.awake.insert(segment);
+        }
+        if self.indexes.has_decision_due() {
+            cx.local.wake();
         }
     }
 
-    /// Shrinks the cached block indexes to their limit, starting with those whose snapshots were read least recently.
-    fn evict_records(&mut self) {
-        let mut cached: usize = self.kept.values().map(|kept| kept.keeper.cached_records()).sum();
-        if cached <= CACHED_RECORDS_MAX {
-            return;
-        }
-        let mut unread: Vec<_> =
-            self.kept.values_mut().filter(|k| k.viewed < self.evicted).collect();
-        unread.sort_by_key(|kept| kept.viewed);
-        for kept in unread {
-            if cached > CACHED_RECORDS_MAX {
-                cached -= kept.keeper.cached_records();
-                kept.keeper.evict_records();
-                cached += kept.keeper.cached_records();
-            }
-        }
+    /// The records of block indexes that are in memory.
+    #[cfg(test)]
+    pub(super) fn cached_records(&self) -> usize {
+        self.kept.values().map(|kept| kept.keeper.index_state().cached).sum()
     }
 
     fn start_request(&mut self, segment: SegmentId, term: Epoch, purpose: Purpose) -> RequestId {
@@ -321,14 +336,20 @@ impl Snapshots {
         self.settle(cx, request.segment, Some((id, request)));
     }
 
-    /// Handles one reply to an internal request, or settles one segment. If neither is due, sends the reports and
-    /// returns false.
+    /// Handles one reply to an internal request, or settles one segment. If neither is due or the turn has done
+    /// enough work, sends the reports and returns false.
     pub(super) fn advance(&mut self, cx: &mut Context<'_>) -> bool {
-        if let Some((id, reply)) = self.replies.pop_front() {
+        let has_time = self.work < TURN_WORK_MAX;
+        if has_time && let Some((id, reply)) = self.replies.pop_front() {
             self.internal_reply(cx, id, reply);
-        } else if let Some(segment) = self.next_due() {
+        } else if has_time && let Some(segment) = self.next_due(cx) {
+            self.work += 1;
             self.settle(cx, segment, None);
         } else {
+            self.work = 0;
+            if !has_time {
+                cx.local.wake();
+            }
             while cx.reports.has_room_to_spare()
                 && let Some(segment) = self.reporting.pop_front()
                 && let Some(report) = self.reports.remove(&segment)
@@ -340,7 +361,12 @@ impl Snapshots {
         true
     }
 
-    fn next_due(&mut self) -> Option<SegmentId> {
+    fn next_due(&mut self, cx: &Context<'_>) -> Option<SegmentId> {
+        if self.indexes.has_decision_due()
+            && let Some(segment) = self.indexes.arbitrate(cx.index_budget(), cx.local.now())
+        {
+            return Some(segment);
+        }
         let has_budget = |of: SegmentId| HELD_BLOCKS.admits(&self.steps.held, of.volume, 1);
         let may_prepare = |of: SegmentId| PREPARING.admits(&self.preparations, of.volume, 1);
         self.due
@@ -381,6 +407,7 @@ impl Snapshots {
                 self.due.insert(segment);
             }
             Purpose::Client(probe, (id, request)) => {
+                kept.probes = kept.probes.saturating_sub(1);
                 let verdict = self.with_keeper(cx, replica, &mut kept, |keeper, context| {
                     context.has_block_maps = id.has(Mark::BlockMaps);
                     keeper.probed(&request.action, probe, reply, context)
@@ -389,6 +416,7 @@ impl Snapshots {
                     self.due.insert(segment);
                 }
                 self.execute(cx, replica, &mut kept, (id, request), verdict);
+                self.account_index(cx, now, segment, &mut kept);
             }
         }
         self.kept.insert(segment, kept);
@@ -403,6 +431,7 @@ impl Snapshots {
         }
         let is_current = |kept: &Kept| serving.is_some_and(|(_, term)| term == kept.term);
         if let Some(mut ended) = kept.take_if(|kept| !is_current(kept)) {
+            self.indexes.observe(cx.index_budget(), now, segment, Observation::default());
             for (id, request) in self.take_waiting(&mut ended) {
                 cx.refuse(id, &request);
             }
@@ -411,7 +440,10 @@ impl Snapshots {
             return new.into_iter().for_each(|(id, request)| cx.refuse(id, &request));
         };
         let claimant = claimant(&cx.replicas[replica], cx.local);
-        if claimant.is_stalled && HELD_BLOCKS.is_short(&self.steps.held) {
+        // A load that waits for a lease holds on to its index.
+        if claimant.is_stalled
+            && (HELD_BLOCKS.is_short(&self.steps.held) || self.indexes.is_leaving(segment))
+        {
             self.steps.reclaim(&cx.replicas[replica], cx.events);
         }
         let fresh = || Kept {
@@ -419,14 +451,18 @@ impl Snapshots {
             claimant,
             keeper: Keeper::new(segment),
             waiting: VecDeque::new(),
-            viewed: Time::default(),
+            probes: 0,
         };
         let mut kept = kept.unwrap_or_else(|| Box::new(fresh()));
         kept.claimant = claimant;
         if let Some(record) = cx.replicas.records.get(&segment) {
             kept.keeper.configure(now, record);
         }
-        self.with_keeper(cx, replica, &mut kept, |keeper, context| keeper.advance(now, context));
+        self.with_keeper(cx, replica, &mut kept, |keeper, context| {
+            // Requests arrive outside the turn's limit on work.
+            context.may_prune = new.is_none();
+            keeper.advance(now, context);
+        });
         let earlier = self.take_waiting(&mut kept);
         cx.events.push(ShardEvent::Snapshots(Pass { replica, now, kept, earlier, new }));
     }
@@ -443,6 +479,7 @@ impl Snapshots {
         if !kept.waiting.is_empty() {
             self.with_keeper(cx, replica, &mut kept, |keeper, cx| keeper.advance(now, cx));
         }
+        self.account_index(cx, now, segment, &mut kept);
         if kept.keeper.is_preparing() {
             // A stalled header has long been written, and no longer competes with client writes.
             if !kept.claimant.is_stalled && self.preparing.insert(segment) {
@@ -483,8 +520,11 @@ impl Snapshots {
         if let Some(refusal) = cx.refusal_of(&request) {
             return cx.events.reply(id, Reply::Refused(refusal));
         }
-        if let Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } = request.action {
-            kept.viewed = self.evicted;
+        // A steady stream of readers would otherwise keep the index in memory for ever.
+        if let Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } = request.action
+            && self.indexes.is_leaving(request.segment)
+        {
+            return self.execute(cx, replica, kept, (id, request), Verdict::Wait);
         }
         let verdict = self.with_keeper(cx, replica, kept, |keeper, context| {
             context.has_block_maps = id.has(Mark::BlockMaps);
@@ -523,6 +563,7 @@ impl Snapshots {
             }
             Verdict::Answer(reply) => cx.events.reply(id, reply),
             Verdict::Probe(probe, action) => {
+                kept.probes += 1;
                 self.submit(cx, replica, kept, Purpose::Client(probe, (id, request)), action);
             }
             Verdict::Substitute(step, action) => {
@@ -548,6 +589,9 @@ impl Snapshots {
         let segment = stored.1.segment();
         let budget = HELD_BLOCKS.room(&self.steps.held, kept.claimant);
         let mut context = snapshot::Context {
+            granted_records: self.indexes.granted(segment),
+            is_evicting: self.indexes.is_leaving(segment),
+            may_prune: false,
             has_room: cx.backpressure().room(),
             may_prepare: PREPARING.admits(&self.preparations, kept.claimant, 1),
             may_replace: cx.local.feature_level >= SEGMENT_PLANNING,
@@ -557,7 +601,8 @@ impl Snapshots {
             ..snapshot::Context::new(&stored, budget)
         };
         let result = call(&mut kept.keeper, &mut context);
-        let snapshot::Context { requests, report, inherit, .. } = context;
+        let snapshot::Context { requests, report, inherit, work, .. } = context;
+        self.work += work;
         if let Some(chunks) = inherit {
             cx.events.step(replica, Event::Inherit(Box::new(chunks)));
             self.due.insert(segment);

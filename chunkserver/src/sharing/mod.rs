@@ -11,8 +11,8 @@
 //! | `rotation` | the order in which waiting segments are served |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod journal_queue;
 mod budget;
+mod journal_queue;
 mod objective;
 mod queue;
 mod rotation;
@@ -23,8 +23,8 @@ mod window;
 
 use tidewater_proto::geometry::BLOCK_BYTES;
 
-pub(crate) use journal_queue::JournalQueue;
 pub(crate) use budget::{Claimant, Holdings, SharedBudget};
+pub(crate) use journal_queue::JournalQueue;
 pub(crate) use objective::Objective;
 pub(crate) use queue::{Arrival, Demand, Grant, Verdict};
 pub(crate) use rotation::Rotation;

@@ -22,9 +22,9 @@ use tidewater_proto::{
 
 use super::{
     BLOCKS, Context, Step,
-    index::{INDEX_CHUNKS, Index, Place, RECORDS_MAX, RECORDS_PER_BLOCK, Record},
+    index::{INDEX_CHUNKS, Index, Place, Pruning, RECORDS_MAX, RECORDS_PER_BLOCK, Record},
     is_zero,
-    packs::Packs,
+    packs::{Packs, References},
     table::{IndexHeader, Table},
 };
 use crate::replica::Time;
@@ -95,6 +95,19 @@ pub(super) enum Need {
     Refusal(Refusal),
 }
 
+/// The memory that a segment's block index has and needs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct IndexState {
+    /// The records in memory. Those that appends need are not counted, since they are never evicted.
+    pub(crate) cached: usize,
+    /// The records that wait for [`Context::granted_records`].
+    pub(crate) wanted: usize,
+    /// Reads of snapshots can use the index.
+    pub(crate) is_readable: bool,
+    /// The space of deleted snapshots has yet to be freed.
+    pub(crate) is_freeing: bool,
+}
+
 /// A block that waits for a round, or takes part in one.
 #[derive(Debug)]
 struct Item {
@@ -111,6 +124,7 @@ enum Round {
     Idle,
     /// The index so far, and the number of its blocks that have been read.
     Loading(Index, u32),
+    Pruning(Box<Pruning>, References),
     /// The size of the index afterwards, in blocks.
     Extending(u32),
     Packing {
@@ -148,7 +162,7 @@ struct Upkeep {
 /// The preserved blocks of a segment, during one term of its primary.
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
-    /// `None` until a request needs the index, and while it is damaged.
+    /// `None` until a request needs the index, and while it is damaged or being pruned.
     index: Option<Index>,
     packs: Packs,
     /// A snapshot, and by chunk the blocks whose records cover it and are sequenced.
@@ -170,6 +184,10 @@ pub(super) struct Blocks {
     reread_at: Option<Time>,
     /// Blocks that could not be preserved. The changes that wait for them get the refusal.
     refused: Vec<(Range<u32>, Refusal)>,
+}
+
+fn capacity(header: IndexHeader) -> usize {
+    (header.blocks * RECORDS_PER_BLOCK) as usize
 }
 
 fn index_extent(blocks: Range<u32>) -> Extent {
@@ -220,17 +238,62 @@ impl Blocks {
         self.generation
     }
 
-    /// Number of records in memory.
-    pub(super) fn cached(&self) -> usize {
-        self.index.as_ref().map_or(0, Index::cached)
+    pub(super) fn state(&self, header: IndexHeader) -> IndexState {
+        let is_wanted = self.upkeep.load || self.upkeep.prune;
+        let (cached, wanted) = match (&self.round, self.complete()) {
+            (Round::Loading(index, _), _) => (index.cached(), 0),
+            (Round::Pruning(pruning, _), _) => (pruning.cached(), 0),
+            (_, Some(index)) if index.is_evictable() => (index.cached(), 0),
+            (_, None) if is_wanted => (0, capacity(header)),
+            _ => (0, 0),
+        };
+        let is_readable = self.complete().is_some() && !self.upkeep.prune;
+        IndexState { cached, wanted, is_readable, is_freeing: !self.is_pruned() }
+    }
+
+    pub(super) fn is_pruning(&self) -> bool {
+        matches!(self.round, Round::Pruning(..))
     }
 
     /// Drops the records that writes do not need, unless they are being rewritten or moved.
     pub(super) fn evict(&mut self) {
-        let is_unused = self.is_pruned() && matches!(self.round, Round::Idle);
-        if let Some(index) = self.index.as_mut().filter(|_| is_unused) {
+        let is_needed = self.upkeep.prune
+            || self.upkeep.trim
+            || self.evacuation.is_some()
+            || matches!(self.round, Round::Indexing { .. });
+        if let Some(index) = self.index.as_mut().filter(|index| !is_needed && index.is_evictable())
+        {
             index.evict();
+            // The next pruning finds the sparse packs again.
+            while let Some((pack, _)) = self.packs.take_sparse() {
+                self.packs.reopen(pack);
+                self.upkeep.prune = true;
+            }
         }
+    }
+
+    /// Drops the index in the middle of its pruning or writing. The stored index is valid after every write, so the work
+    /// restarts from there, as it does after a failover.
+    pub(super) fn abandon(&mut self) {
+        self.evict();
+        let has_records = self.is_pruning() || self.complete().is_some_and(Index::is_evictable);
+        if !has_records || self.evacuation.is_some() {
+            return;
+        }
+        match &mut self.round {
+            Round::Loading(..) | Round::Extending(_) | Round::Packing { .. } => return,
+            Round::Idle | Round::Pruning(..) => self.round = Round::Idle,
+            // The round lasts until its write is answered, so that the next load sees that write.
+            Round::Indexing { items, dirty, .. } => {
+                dirty.clear();
+                for item in std::mem::take(items) {
+                    self.end(&item);
+                }
+            }
+        }
+        self.index = None;
+        self.packs = Packs::default();
+        self.upkeep.prune = true;
     }
 
     /// Must follow the deletion of a snapshot.
@@ -297,7 +360,11 @@ impl Blocks {
         let wanted =
             if zeroes { missing } else { self.widen(change, missing, context) - self.taken(chunk) };
         let pending: u32 = self.pending.values().map(|blocks| blocks.len()).sum();
-        let records = self.index.as_ref().map_or(0, Index::len) + pending + wanted.len();
+        let Some(index) = &self.index else {
+            self.upkeep.load = true;
+            return Need::Wait;
+        };
+        let records = index.len() + pending + wanted.len();
         if wanted == BlockSet::ALL && inherited.is_empty() || records > RECORDS_MAX {
             return Need::Version;
         }
@@ -355,7 +422,13 @@ impl Blocks {
         if may_start(self, area) && self.evacuation.is_none() {
             self.maintain(area, context);
         }
-        if may_start(self, area) && (!self.upkeep.prune || self.evacuation.is_some()) {
+        if is_saved && context.may_prune && area.table.index() == header {
+            self.prune_slice(area, context);
+        }
+        // An evicted index may wait long for memory, and its packs are known, so writes continue until it is loaded.
+        let is_evicted = self.index.as_ref().is_some_and(|index| !index.is_complete());
+        if may_start(self, area) && (!self.upkeep.prune || is_evicted || self.evacuation.is_some())
+        {
             self.start_round(area, context);
         }
     }
@@ -372,13 +445,13 @@ impl Blocks {
         if self.complete().is_some() {
             self.upkeep.load = false;
         } else if self.upkeep.load || self.upkeep.prune {
-            if context.budget > 0 {
-                self.load(Index::default(), 0, header, context);
+            if context.budget > 0 && context.granted_records >= capacity(header) {
+                self.load(Index::with_capacity(capacity(header)), 0, header, context);
             }
             return;
         }
         if self.upkeep.prune {
-            self.prune(area, context);
+            self.start_pruning(area);
         }
         if !matches!(self.round, Round::Idle) || area.table.index() != header {
             return;
@@ -387,6 +460,7 @@ impl Blocks {
             self.trim(area, context);
         }
         if context.budget > 0
+            && !context.is_evicting
             && let Some((pack, positions)) = self.packs.take_sparse()
         {
             self.evacuation = Some(Evacuation { pack, positions: positions.into_iter().collect() });
@@ -409,16 +483,32 @@ impl Blocks {
         context.submit_blocks(BlockStep::Load, Action::Read { extent });
     }
 
-    fn prune(&mut self, area: &mut Area<'_>, context: &mut Context<'_>) {
-        let Some(index) = &mut self.index else { return };
-        let snapshots: Vec<u64> = area.table.snapshots().keys().copied().collect();
-        let dirty = index.prune(&snapshots).collect();
+    fn start_pruning(&mut self, area: &Area<'_>) {
+        let Some(index) = self.index.take() else { return };
+        // No record covers a later snapshot, and a later deletion schedules another pruning.
+        let snapshots = area.table.snapshots().keys().copied().collect();
+        self.round =
+            Round::Pruning(Box::new(Pruning::new(index, snapshots)), References::default());
+        self.upkeep.prune = false;
+        self.upkeep.trim = true;
+    }
+
+    /// Continues a pruning. After its last slice, starts to rewrite the index.
+    fn prune_slice(&mut self, area: &mut Area<'_>, context: &mut Context<'_>) {
+        let Round::Pruning(pruning, references) = &mut self.round else { return };
+        context.work += pruning.advance(|position, block| references.insert(position, block));
+        if !pruning.is_done() {
+            return;
+        }
+        let Round::Pruning(pruning, references) = std::mem::take(&mut self.round) else { return };
+        let (index, changed) = pruning.finish();
         if index.len() == 0 {
             return self.clear(area);
         }
-        self.packs = Packs::new(index);
+        self.index = Some(index);
+        self.packs = Packs::new(references);
         self.generation += 1;
-        (self.upkeep.prune, self.upkeep.trim) = (false, true);
+        let dirty = changed.collect();
         self.round = Round::Indexing { items: Vec::new(), dirty, is_writing: false };
         self.write_index(area, context);
     }
@@ -561,11 +651,16 @@ impl Blocks {
             let end = (first + 1..=first + BLOCKS).find(is_end).expect("a chunk ends");
             let extent = index_extent(first..end);
             let data = Payload::new(extent, index.encode(first..end).into());
+            context.work += extent.blocks().len();
             *is_writing = true;
             return context.submit_blocks(BlockStep::Index, Action::Write { extent, data });
         }
         let items = std::mem::take(items);
         self.round = Round::Idle;
+        // An evicted index is not charged, so it must not grow.
+        if let Some(index) = self.index.as_mut().filter(|index| !index.is_complete()) {
+            index.evict();
+        }
         for item @ Item { record, origin, .. } in &items {
             if let Some((_, block)) = origin {
                 area.garbage.extend(self.packs.release(*block));
@@ -700,6 +795,7 @@ impl Blocks {
     ) {
         let Round::Loading(mut index, first) = std::mem::take(&mut self.round) else { return };
         let header = area.table.index();
+        context.work += count as usize;
         if data.and_then(|data| index.decode(first, &data.data)).is_none() {
             (self.index, self.packs) = (None, Packs::default());
             (self.upkeep, self.preserved) = Default::default();

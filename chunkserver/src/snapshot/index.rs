@@ -22,7 +22,9 @@ pub(crate) const INDEX_CHUNKS: Range<u32> = 53_248..53_280;
 pub(crate) const PACK_CHUNKS: Range<u32> = INDEX_CHUNKS.end..SNAPSHOT_AREA.end;
 pub(super) const RECORDS_PER_BLOCK: u32 = 170;
 pub(super) const INDEX_BLOCKS_MAX: u32 = (INDEX_CHUNKS.end - INDEX_CHUNKS.start) * BLOCKS;
-pub(super) const RECORDS_MAX: u32 = INDEX_BLOCKS_MAX * RECORDS_PER_BLOCK;
+pub(crate) const RECORDS_MAX: u32 = INDEX_BLOCKS_MAX * RECORDS_PER_BLOCK;
+/// The records of one chunk of the index. No step decodes, prunes or allocates more.
+const SLICE_RECORDS: usize = CHUNK_BLOCKS * RECORDS_PER_BLOCK as usize;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 const MAGIC: &[u8; 8] = b"TWINDEX1";
@@ -85,6 +87,15 @@ impl Record {
         self.after < snapshot && snapshot <= self.upto
     }
 
+    /// The snapshots that resolve to this record. `covered` is the highest `upto` of the block's earlier records, and is
+    /// raised to include this one.
+    fn seen_by<'a>(self, covered: &mut u64, snapshots: &'a [u64]) -> &'a [u64] {
+        let above = |id: u64| snapshots.partition_point(|&snapshot| snapshot <= id);
+        let seen_by = above(self.after.max(*covered))..above(self.upto);
+        *covered = self.upto.max(*covered);
+        snapshots.get(seen_by).unwrap_or_default()
+    }
+
     fn is_valid(self) -> bool {
         self.block < TABLE_CHUNK * BLOCKS
             && self.after < self.upto
@@ -105,6 +116,10 @@ pub(crate) struct Index {
 }
 
 impl Index {
+    pub(super) fn with_capacity(records: usize) -> Self {
+        Self { records: Vec::with_capacity(records), ..Self::default() }
+    }
+
     pub(super) fn len(&self) -> u32 {
         self.first + self.records.len() as u32
     }
@@ -113,9 +128,14 @@ impl Index {
         self.first == 0
     }
 
-    /// Number of records in memory.
+    /// Number of records for which memory is allocated.
     pub(super) fn cached(&self) -> usize {
-        self.records.len()
+        self.records.capacity()
+    }
+
+    /// Whether the index is complete, and longer than what [`evict`](Self::evict) keeps.
+    pub(super) fn is_evictable(&self) -> bool {
+        self.is_complete() && self.len() >= RECORDS_PER_BLOCK
     }
 
     /// Keeps only the records of the last block.
@@ -134,6 +154,10 @@ impl Index {
             self.by_chunk.entry(record.block / BLOCKS).or_default().push(position);
         }
         self.upto = self.upto.max(record.upto);
+        if self.records.len() == self.records.capacity() {
+            // Doubling a large index would take far more memory than it has been granted.
+            self.records.reserve_exact(self.records.len().clamp(1, SLICE_RECORDS));
+        }
         self.records.push(record);
         position
     }
@@ -155,14 +179,16 @@ impl Index {
 
     /// The blocks that are preserved for `snapshot`, by chunk. Returns `None` if that needs evicted records.
     pub(super) fn preserved(&self, snapshot: u64) -> Option<BTreeMap<u32, BlockSet>> {
-        let blocks = |&chunk: &u32| {
-            let covering = self.of_chunk(chunk).filter(|record| record.covers(snapshot));
-            (chunk, covering.map(|record| record.block % BLOCKS).collect())
-        };
         if snapshot > self.upto {
             return Some(BTreeMap::new());
         }
-        self.is_complete().then(|| self.by_chunk.keys().map(blocks).collect())
+        self.is_complete().then(|| {
+            let mut preserved = BTreeMap::<u32, BlockSet>::new();
+            for record in self.records.iter().filter(|record| record.covers(snapshot)) {
+                preserved.entry(record.block / BLOCKS).or_default().insert(record.block % BLOCKS);
+            }
+            preserved
+        })
     }
 
     /// Calls `visit` for each record that some snapshot resolves to, with its position and those snapshots.
@@ -171,28 +197,23 @@ impl Index {
         for positions in self.by_chunk.values() {
             let mut covered = [0; CHUNK_BLOCKS];
             for &position in positions {
-                let Record { block, after, upto, .. } = self.get(position);
-                let covered = &mut covered[(block % BLOCKS) as usize];
-                let above = |id: u64| snapshots.partition_point(|&snapshot| snapshot <= id);
-                let seen_by = above(after.max(*covered))..above(upto);
-                *covered = upto.max(*covered);
+                let record = self.get(position);
+                let seen_by =
+                    record.seen_by(&mut covered[(record.block % BLOCKS) as usize], snapshots);
                 if !seen_by.is_empty() {
-                    visit(position, &snapshots[seen_by]);
+                    visit(position, seen_by);
                 }
             }
         }
     }
 
-    /// Removes the records that no snapshot resolves to. Returns the blocks of the index that have changed.
-    pub(crate) fn prune(&mut self, snapshots: &[u64]) -> Range<u32> {
-        let mut is_seen = vec![false; self.records.len()];
-        self.for_each_seen(snapshots, |position, _| is_seen[position as usize] = true);
-        let Some(first) = is_seen.iter().position(|is_seen| !is_seen) else { return 0..0 };
-        let changed = first as u32 / RECORDS_PER_BLOCK..self.len().div_ceil(RECORDS_PER_BLOCK);
-        for (record, _) in std::mem::take(self).records.into_iter().zip(is_seen).filter(|r| r.1) {
-            self.push(record);
+    /// Runs a whole [`Pruning`] at once, which takes too long for a shard's thread.
+    pub(crate) fn prune(&mut self, snapshots: &[u64]) {
+        let mut pruning = Pruning::new(std::mem::take(self), snapshots.to_vec());
+        while !pruning.is_done() {
+            pruning.advance(|_, _| ());
         }
-        changed
+        *self = pruning.finish().0;
     }
 
     /// The position of each record that has data, with its block in a pack.
@@ -238,5 +259,77 @@ impl Index {
             }
         }
         Some(())
+    }
+}
+
+/// Removes the records that no snapshot resolves to, in place and a slice at a time.
+#[derive(Debug)]
+pub(super) struct Pruning {
+    /// Only its first `kept` records are valid.
+    index: Index,
+    snapshots: Vec<u64>,
+    examined: usize,
+    kept: u32,
+    first_removed: Option<u32>,
+    /// By chunk and block, the highest `upto` of the examined records.
+    covered: BTreeMap<u32, Box<[u64; CHUNK_BLOCKS]>>,
+}
+
+impl Pruning {
+    pub(super) fn new(mut index: Index, snapshots: Vec<u64>) -> Self {
+        assert!(index.is_complete(), "INV-SNAP: nothing is freed before all records are read");
+        index.by_chunk.clear();
+        index.upto = 0;
+        Self {
+            index,
+            snapshots,
+            examined: 0,
+            kept: 0,
+            first_removed: None,
+            covered: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn cached(&self) -> usize {
+        self.index.cached()
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.examined == self.index.records.len()
+    }
+
+    /// Examines the next slice, and returns its size in blocks. Calls `packed` for each remaining record that has data,
+    /// with its new position and its block in a pack.
+    pub(super) fn advance(&mut self, mut packed: impl FnMut(u32, u32)) -> usize {
+        let slice = self.examined..self.index.records.len().min(self.examined + SLICE_RECORDS);
+        self.examined = slice.end;
+        for position in slice.clone() {
+            let record = self.index.records[position];
+            let chunk = record.block / BLOCKS;
+            let covered = self.covered.entry(chunk).or_insert_with(|| Box::new([0; CHUNK_BLOCKS]));
+            let covered = &mut covered[(record.block % BLOCKS) as usize];
+            if record.seen_by(covered, &self.snapshots).is_empty() {
+                self.first_removed.get_or_insert(position as u32);
+                continue;
+            }
+            self.index.records[self.kept as usize] = record;
+            self.index.by_chunk.entry(chunk).or_default().push(self.kept);
+            self.index.upto = self.index.upto.max(record.upto);
+            if let Some(block) = record.packed() {
+                packed(self.kept, block);
+            }
+            self.kept += 1;
+        }
+        slice.len().div_ceil(RECORDS_PER_BLOCK as usize)
+    }
+
+    /// Returns the index, and those of its blocks that have changed.
+    pub(super) fn finish(mut self) -> (Index, Range<u32>) {
+        assert!(self.is_done(), "INV-SNAP: an unexamined record may be needed");
+        let end = self.index.len().div_ceil(RECORDS_PER_BLOCK);
+        let changed = self.first_removed.map_or(0..0, |first| first / RECORDS_PER_BLOCK..end);
+        self.index.records.truncate(self.kept as usize);
+        self.index.records.shrink_to_fit();
+        (self.index, changed)
     }
 }

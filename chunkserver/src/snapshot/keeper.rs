@@ -19,7 +19,7 @@ use tidewater_proto::{
 
 use super::{
     Context, Step,
-    blocks::{Area, Blocks},
+    blocks::{Area, Blocks, IndexState},
     chunks_extent,
     index::INDEX_CHUNKS,
     replace::Clearing,
@@ -164,7 +164,7 @@ impl Keeper {
         }
         self.advance_map(context);
         if self.paused.is_none() {
-            let is_saved = self.is_synced() && !self.is_saving(INDEX);
+            let is_saved = self.is_header_saved();
             self.with_blocks(|blocks, area| blocks.advance(now, is_saved, area, context));
             self.start_save(context);
             self.start_sweep(context);
@@ -175,7 +175,10 @@ impl Keeper {
     /// Handles the reply to a request from [`Context::requests`].
     pub(crate) fn done(&mut self, now: Time, step: Step, reply: Reply, context: &mut Context<'_>) {
         match step {
-            Step::Load => self.loaded(now, &reply, context),
+            Step::Load => {
+                context.work += step.blocks();
+                self.loaded(now, &reply, context);
+            }
             Step::Save | Step::Flush => self.block_saved(now, step, reply, context),
             Step::Clear => {
                 if matches!(reply, Reply::Done(_)) {
@@ -220,9 +223,22 @@ impl Keeper {
         result
     }
 
-    /// Number of records of the block index in memory.
-    pub(crate) fn cached_records(&self) -> usize {
-        self.blocks.cached()
+    fn is_header_saved(&self) -> bool {
+        self.is_synced() && !self.is_saving(INDEX)
+    }
+
+    pub(crate) fn index_state(&self) -> IndexState {
+        self.blocks.state(self.table.index())
+    }
+
+    /// Whether the block index waits for [`Context::may_prune`].
+    pub(crate) fn wants_to_prune(&self) -> bool {
+        self.blocks.is_pruning() && self.is_header_saved() && self.paused.is_none()
+    }
+
+    /// Like [`evict_records`](Self::evict_records), but also gives up work on the index, which is then repeated.
+    pub(crate) fn abandon_records(&mut self) {
+        self.blocks.abandon();
     }
 
     /// Drops the records of the block index, if possible. The next read of a snapshot loads them again.

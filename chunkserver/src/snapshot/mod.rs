@@ -28,7 +28,7 @@ mod packs;
 mod replace;
 mod table;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod view;
 
 use tidewater_proto::{
@@ -41,8 +41,9 @@ use tidewater_proto::{
 };
 
 use blocks::BlockStep;
+pub(crate) use blocks::IndexState;
 pub(crate) use gate::Verdict;
-pub(crate) use index::{INDEX_CHUNKS, Index, PACK_CHUNKS};
+pub(crate) use index::{INDEX_CHUNKS, Index, PACK_CHUNKS, RECORDS_MAX};
 pub(crate) use keeper::Keeper;
 pub(crate) use table::{TABLE_CHUNK, Table};
 pub(crate) use view::Probe;
@@ -109,7 +110,11 @@ impl Step {
     /// Whether a write is done as soon as it has its place in the log. What depends on it follows it there, and a
     /// failover keeps a prefix of the log.
     pub(crate) fn ends_when_sequenced(self) -> bool {
-        matches!(self, Self::Blocks(..) | Self::Fill { .. })
+        match self {
+            // The rewrite of a large index waits for each chunk, so that it does not flood the journal.
+            Self::Blocks(BlockStep::Index, BLOCKS) => false,
+            step => matches!(step, Self::Blocks(..) | Self::Fill { .. }),
+        }
     }
 }
 
@@ -119,6 +124,14 @@ pub(crate) struct Context<'a> {
     pub(crate) stored: &'a dyn Stored,
     /// The [blocks](Step::blocks) that further steps may hold. The last step to start may exceed it.
     pub(crate) budget: usize,
+    /// The records of the block index that may be loaded.
+    pub(crate) granted_records: usize,
+    /// The shard waits to evict the block index, so no further pack may be emptied.
+    pub(crate) is_evicting: bool,
+    /// The call may prune a slice of the block index.
+    pub(crate) may_prune: bool,
+    /// The blocks of the table and the index that the call has decoded, pruned or encoded.
+    pub(crate) work: usize,
     /// The store can take a client's write now.
     pub(crate) has_room: bool,
     /// The shard allows another segment to prepare a cut.
@@ -141,6 +154,10 @@ impl<'a> Context<'a> {
         Self {
             stored,
             budget,
+            granted_records: usize::MAX,
+            is_evicting: false,
+            may_prune: true,
+            work: 0,
             has_room: true,
             may_prepare: true,
             may_replace: true,

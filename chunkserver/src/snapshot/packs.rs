@@ -8,10 +8,24 @@ use std::{
 
 use tidewater_proto::inherited::BlockSet;
 
-use super::{
-    BLOCKS,
-    index::{Index, PACK_CHUNKS},
-};
+use super::{BLOCKS, index::PACK_CHUNKS};
+
+/// For each pack, the blocks that records refer to, and the positions of those records in the index.
+#[derive(Debug, Default)]
+pub(super) struct References(BTreeMap<u32, (BlockSet, Vec<u32>)>);
+
+impl References {
+    pub(super) fn insert(&mut self, position: u32, block: u32) {
+        let (used, positions) = self.0.entry(block / BLOCKS).or_default();
+        used.insert(block % BLOCKS);
+        // Only a pack that is under half full is ever emptied.
+        if used.len() < BLOCKS / 2 {
+            positions.push(position);
+        } else {
+            *positions = Vec::new();
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Packs {
@@ -25,24 +39,20 @@ pub(super) struct Packs {
 
 impl Packs {
     /// Finds the gaps, and chooses the packs to empty: those under half full, as far as the others have room.
-    pub(super) fn new(index: &Index) -> Self {
-        let mut packs = Self::default();
-        for (_, block) in index.packed() {
-            packs.used.entry(block / BLOCKS).or_default().insert(block % BLOCKS);
-        }
+    pub(super) fn new(References(mut references): References) -> Self {
+        let used = references.iter().map(|(&pack, &(used, _))| (pack, used)).collect();
+        let mut packs = Self { used, ..Self::default() };
         let mut by_use: Vec<_> = packs.used.iter().map(|(&p, used)| (used.len(), p)).collect();
         by_use.sort_unstable();
         let gaps: u32 = by_use.iter().map(|(used, _)| BLOCKS - used).sum();
         for (rank, (used, pack)) in (1..).zip(by_use) {
             // Emptying a pack takes its own gaps, and as many others as it has blocks.
             if used < BLOCKS / 2 && rank * BLOCKS <= gaps {
-                packs.sparse.insert(pack, Vec::new());
+                let (_, positions) = references.remove(&pack).expect("the pack is in use");
+                packs.sparse.insert(pack, positions);
             } else {
                 packs.reopen(pack);
             }
-        }
-        for (position, block) in index.packed() {
-            packs.sparse.entry(block / BLOCKS).and_modify(|positions| positions.push(position));
         }
         packs
     }

@@ -76,8 +76,12 @@ impl Keeper {
         action: &Action<Payload>,
         probe: Probe,
         reply: Reply,
-        context: &Context<'_>,
+        context: &mut Context<'_>,
     ) -> Verdict {
+        // A map of a snapshot and the usage may visit every record.
+        if probe == Probe::Barrier && !matches!(action, Action::CopyUp { .. }) {
+            context.work += self.table.index().blocks as usize;
+        }
         let stored = context.stored;
         match (action, probe, reply) {
             (&Action::ReadSnapshot { snapshot, extent }, Probe::Snapshot(gather), reply) => {
@@ -90,7 +94,7 @@ impl Keeper {
                 _ => Verdict::Answer(Reply::Inherited),
             },
             (&Action::ReadSnapshot { snapshot, extent }, ..) => {
-                self.usage(snapshot, extent, stored)
+                self.check_usage(extent).unwrap_or_else(|| self.usage(snapshot, extent, stored))
             }
             (&Action::MapSnapshot { snapshot, since, extent }, ..) => {
                 let verdict = self.check_map(snapshot, since, extent, context);
@@ -169,12 +173,9 @@ impl Keeper {
         stored: &dyn Stored,
     ) -> Verdict {
         if let USAGE | BLOCK_USAGE = snapshot {
-            return match self.usage(snapshot, extent, stored) {
-                Verdict::Answer(Reply::Data(_)) => {
-                    barrier(Probe::Barrier, chunks_extent(0, TABLE_CHUNK))
-                }
-                verdict => verdict,
-            };
+            return self
+                .check_usage(extent)
+                .unwrap_or_else(|| barrier(Probe::Barrier, chunks_extent(0, TABLE_CHUNK)));
         }
         if extent.chunks().len() > 1 {
             return refuse(Refusal::Invalid);
@@ -263,17 +264,20 @@ impl Keeper {
         self.gather(extent, &places, gather)
     }
 
-    /// The usage in blocks, or for [`USAGE`] rounded up to chunks.
-    fn usage(&mut self, kind: u64, extent: Extent, stored: &dyn Stored) -> Verdict {
+    /// The verdict on a request for the usage, unless it can be computed now.
+    fn check_usage(&mut self, extent: Extent) -> Option<Verdict> {
         if (extent.offset(), extent.len()) != (0, BLOCK_BYTES) {
-            return refuse(Refusal::Invalid);
+            return Some(refuse(Refusal::Invalid));
         }
         let oldest = self.table.snapshots().keys().next().copied().unwrap_or(UNPLACED);
         // A damaged index leaves only the exclusive blocks unknown.
         let is_loading = self.blocks.can_resolve(oldest, &self.table) == Ok(false);
-        if is_loading || !self.is_synced() || !self.clearing.chunks.is_empty() {
-            return Verdict::Wait;
-        }
+        (is_loading || !self.is_synced() || !self.clearing.chunks.is_empty())
+            .then_some(Verdict::Wait)
+    }
+
+    /// The usage in blocks, or for [`USAGE`] rounded up to chunks.
+    fn usage(&self, kind: u64, extent: Extent, stored: &dyn Stored) -> Verdict {
         let (mut usage, chunks) = (self.table.usage(), BTreeSet::from_iter(stored.chunks()));
         usage.live = chunks.range(..TABLE_CHUNK).count() as u32 * BLOCKS;
         usage.held += chunks.range(INDEX_CHUNKS.start..).count() as u32 * BLOCKS;

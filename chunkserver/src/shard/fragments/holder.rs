@@ -26,11 +26,13 @@ use crate::{
     budget::Class,
     fragment::{Hash, Piece, blocks_extent, fragment_hash},
     shard::background::pace::charge,
+    sharing::{Holdings, SharedBudget},
     store::{Contents, ReadError, Recovered, Tier, device::State},
 };
 
-/// Maximum blocks that a shard reads for clients at once: 32 MiB.
-const READING_BLOCKS_MAX: u32 = 8_192;
+/// Blocks that a shard reads for clients at once.
+const READING_BLOCKS: SharedBudget =
+    SharedBudget { common: 32 * CHUNK_BLOCKS, reserve: 8 * CHUNK_BLOCKS, modest: 32 };
 /// Number of deleted ids that are remembered, so that a late request cannot create their fragments again.
 const DELETED_MAX: usize = 1_024;
 
@@ -80,7 +82,7 @@ pub(super) struct Holder {
     outages: BTreeMap<ReplicaId, State>,
     pending: BTreeMap<u64, Pending>,
     last_tag: u64,
-    reading_blocks: u32,
+    reading_blocks: Holdings,
     deleted: VecDeque<ReplicaId>,
     /// Segments whose record may differ from the state of the local fragments.
     pub(super) changed: BTreeSet<SegmentId>,
@@ -122,7 +124,7 @@ impl Holder {
 
     /// Whether exactly one request is open, and a client waits for it.
     pub(super) fn has_lone_read(&self) -> bool {
-        self.pending.len() == 1 && self.reading_blocks > 0
+        self.pending.len() == 1 && self.reading_blocks.total() > 0
     }
 
     /// Forgets an id that is being deleted, whether or not it is a local fragment.
@@ -244,7 +246,9 @@ impl Holder {
             .filter(|_| context.store.contents.holds(id, body.stripe));
         let Some(extent) = extent else { return Some(request.reply(Kind::Failed)) };
         let permit = if body.background { context.shared.budget.pieces.take() } else { None };
-        if permit.is_none() && (body.background || self.reading_blocks >= READING_BLOCKS_MAX) {
+        let volume = request.segment().volume;
+        let fits = READING_BLOCKS.admits(&self.reading_blocks, volume, body.blocks as usize);
+        if permit.is_none() && (body.background || !fits) {
             return Some(request.reply(Kind::Busy));
         }
         if body.background {
@@ -254,7 +258,7 @@ impl Holder {
             let class = if is_repair { Class::Repair } else { Class::Coding };
             charge(context.store.contents, context.now, class, (id, body.stripe));
         } else {
-            self.reading_blocks += body.blocks;
+            self.reading_blocks.take(volume, body.blocks as usize);
             context.pace.serve(context.now);
         }
         let tag = self.begin(context, (from, request), Task::Read, permit);
@@ -493,7 +497,7 @@ impl Holder {
     ) {
         let Some(Pending { from, request, task, .. }) = self.pending.remove(&tag) else { return };
         if matches!(task, Task::Read) && !request.body.background {
-            self.reading_blocks -= request.body.blocks;
+            self.reading_blocks.release(request.segment().volume, request.body.blocks as usize);
         }
         context.reply(from, reply(&request));
     }

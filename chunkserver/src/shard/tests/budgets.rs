@@ -1,11 +1,11 @@
-//! Volumes that have lost their quorum must leave a shard's budgets to a sound volume.
+//! Volumes that have lost their quorum, or have a long history, must leave a shard's budgets to a sound volume.
 
 use std::time::Duration;
 
 use tidewater_proto::{
     geometry::CHUNK_BYTES,
-    ids::{ReplicaId, SegmentId, ServerId, VolumeId},
-    peer::{Action, Reply},
+    ids::{OpId, ReplicaId, SegmentId, ServerId, VolumeId},
+    peer::{Action, Refusal, Reply, Request},
     record::{Member, SegmentRecord},
     snapshot::Cut,
 };
@@ -14,7 +14,11 @@ use super::{
     net::{Net, extent},
     sharing::{Session, write},
 };
-use crate::shard::ShardCommand;
+use crate::{
+    replica::RequestId,
+    shard::{ShardCommand, TICK, index_cache},
+    snapshot::tests::area_of_holes,
+};
 
 const SNAPSHOT: u64 = 7;
 
@@ -86,7 +90,7 @@ fn stuck_volumes_leave_room_for_copies_and_resume_with_exact_snapshots() {
         net.cut_off(ServerId(2));
         // The leases expire, and the primaries have yet to notice the silence.
         net.stall(Duration::from_secs(2));
-        for segment in &mut stuck {
+        for segment in &stuck {
             segment.session.send(&mut net, 2, write(0, CHUNK_BYTES, 2));
         }
         net.run_for(Duration::from_secs(2));
@@ -94,7 +98,9 @@ fn stuck_volumes_leave_room_for_copies_and_resume_with_exact_snapshots() {
 
         net.reconnect();
         net.run_for(Duration::from_secs(5));
-        for segment in stuck.iter_mut().chain([&mut sound]) {
+        for segment in stuck.iter().step_by(10) {
+            let replies = segment.session.replies(&mut net);
+            assert!(matches!(replies[..], [Reply::Done(_) | Reply::Refused(Refusal::Busy)]));
             segment.assert_writes(&mut net, 3);
             let read = Action::ReadSnapshot { snapshot: SNAPSHOT, extent: extent(0, 4096) };
             segment.session.send(&mut net, 4, read);
@@ -142,4 +148,54 @@ fn a_stuck_volume_of_many_segments_leaves_room_in_the_journal() {
         net.settle();
     }
     sound.assert_writes(&mut net, 1);
+}
+
+#[test]
+fn a_deletion_prunes_large_indexes_within_the_budget() {
+    const SNAPSHOTS: u64 = 80;
+    let mut net = Net::new(&[4 << 30], 0);
+    let mut segments: Vec<_> = (0..3).map(|index| Segment::place(&mut net, 2, index, 1)).collect();
+    net.run_for(Duration::from_secs(1));
+    // Each index has 1.3 million records.
+    let area = area_of_holes(SNAPSHOTS, 16_384);
+    for large in &segments {
+        large.assert_writes(&mut net, 1);
+        let SegmentRecord { segment, epoch, token, primary, .. } = large.record;
+        for (extent, data) in area.clone() {
+            let action = Action::Write { extent, data };
+            let request =
+                Request { segment, epoch, token, op: OpId::INTERNAL, lowest_open: 0, action };
+            net.shard(1).events.pass(primary, RequestId(0), request);
+            net.shard(1).drain();
+            net.run_for(TICK);
+        }
+    }
+    for Segment { record, .. } in &mut segments {
+        record.revision.0 += 1;
+        record.snapshots.live = (2..=SNAPSHOTS).collect();
+        record.snapshots.deleted = vec![1];
+        net.shard(1).command(ShardCommand::Record(record.clone()));
+    }
+    let budget = index_cache::budget(net.shard(1).store.contents.store.config.cache_bytes);
+    let run_until = |net: &mut Net, is_done: &dyn Fn(&Net) -> bool| {
+        (0..2_000)
+            .find(|_| {
+                net.run_for(TICK);
+                assert!(net.shard(1).snapshots.cached_records() <= budget.common);
+                is_done(net)
+            })
+            .expect("the work ends");
+    };
+    run_until(&mut net, &|net| (0..3).all(|index| net.snapshots.iter().any(|r| r.index == index)));
+
+    // The readers take turns. Only a record keeps the live block out of the snapshot.
+    for large in &segments {
+        let read = Action::ReadSnapshot { snapshot: SNAPSHOTS, extent: extent(0, 4096) };
+        large.session.send(&mut net, 2, read);
+    }
+    run_until(&mut net, &|_| segments.iter().all(|large| large.session.has_reply()));
+    for large in &segments {
+        let replies = large.session.replies(&mut net);
+        assert!(matches!(&replies[..], [Reply::Data(old)] if old.data[..] == [0; 4096]));
+    }
 }

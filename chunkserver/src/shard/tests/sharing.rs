@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::net::{Net, SEGMENT, extent};
-use crate::shard::{Client, ShardCommand, SimOutlet};
+use crate::shard::{Client, Outlet as _, ShardCommand, SimOutlet};
 
 const LARGE: u64 = 256 << 20;
 /// A segment of another volume, whose only replica is on server 1.
@@ -47,6 +47,10 @@ impl Session {
     /// Sends operations 1 to [`BURST`], after which further writes wait.
     fn send_burst(&self, net: &mut Net) {
         (1..=BURST).for_each(|number| self.send(net, number, filler()));
+    }
+
+    pub(super) fn has_reply(&self) -> bool {
+        self.outlet.queued_bytes() > 0
     }
 
     pub(super) fn replies(&self, net: &mut Net) -> Vec<Reply> {

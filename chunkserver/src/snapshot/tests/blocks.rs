@@ -126,6 +126,15 @@ fn a_full_disk_allows_deletion_and_writes_to_preserved_blocks() {
 
 #[test]
 fn a_deletion_empties_sparse_packs_whenever_the_primary_fails() {
+    interrupt_deletion(Model::fail_over);
+}
+
+#[test]
+fn a_deletion_empties_sparse_packs_whenever_its_index_is_dropped() {
+    interrupt_deletion(|model| model.keeper.abandon_records());
+}
+
+fn interrupt_deletion(interrupt: fn(&mut Model)) {
     for failure in 0..40 {
         let (mut model, first) = with_snapshot();
         scatter(&mut model, 0, 2, 2);
@@ -146,7 +155,7 @@ fn a_deletion_empties_sparse_packs_whenever_the_primary_fails() {
                 model.commit();
             }
         }
-        model.fail_over();
+        interrupt(&mut model);
         model.drain();
         assert_eq!((model.packs(), model.usage().exclusive[&first]), (3, 576), "step {failure}");
         model.finish();
@@ -167,15 +176,34 @@ fn an_index_of_several_chunks_is_evicted_loaded_and_shortened() {
             model.run(write(extent, 0));
         }
         model.keeper.evict_records();
-        assert!(model.keeper.cached_records() < 170);
+        assert!(model.keeper.index_state().cached < 170);
     }
     assert!(model.replica.holds(INDEX_CHUNKS.start + 1));
     model.check_contents();
-    assert!(model.keeper.cached_records() > 45_000);
+    assert!(model.keeper.index_state().cached > 45_000);
     taken.drain(10..50).for_each(|snapshot| model.delete(snapshot));
     model.drain();
     assert!(!model.replica.holds(INDEX_CHUNKS.start + 1));
     model.finish();
+}
+
+#[test]
+fn no_call_prunes_more_than_a_chunk_of_the_index() {
+    let mut model = Model::without_faults(0);
+    for (extent, payload) in super::area_of_holes(10, 16_384) {
+        model.replica.chunks.insert(extent.chunks().start, payload.data.to_vec());
+    }
+    model.record.snapshots.live = (1..=10).collect();
+    model.delete(1);
+    let mut unfinished = 0;
+    for _ in 0..100 {
+        model.sequence();
+        model.commit();
+        model.settle();
+        unfinished += usize::from(model.keeper.wants_to_prune());
+    }
+    assert_eq!(unfinished, 3, "the index has four chunks");
+    assert_eq!(model.keeper.index_state().cached, 9 * 16_384);
 }
 
 #[test]

@@ -15,6 +15,29 @@ use super::{
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
+/// The chunks of a snapshot area whose index lists the first `blocks` blocks as holes, once for each of the snapshots
+/// from 1 to `snapshots`.
+pub(crate) fn area_of_holes(snapshots: u64, blocks: u32) -> Vec<(Extent, Payload)> {
+    let mut index = Index::default();
+    let mut table = Table::default();
+    for snapshot in 1..=snapshots {
+        table.add_snapshot(snapshot, 1);
+        for block in 0..blocks {
+            index.push(Record::new(block, 0, snapshot));
+        }
+    }
+    let chunks = index.len().div_ceil(index::RECORDS_PER_BLOCK * BLOCKS);
+    table.set_index(IndexHeader { blocks: chunks * BLOCKS, damaged_upto: 0 });
+    let table: Vec<u8> = (0..CHUNK_BLOCKS).flat_map(|block| table.encode_block(block)).collect();
+    let index =
+        (0..chunks).map(|n| (INDEX_CHUNKS.start + n, index.encode(n * BLOCKS..(n + 1) * BLOCKS)));
+    let area = index.chain([(TABLE_CHUNK, table)]).map(|(chunk, data)| {
+        let extent = chunks_extent(chunk, 1);
+        (extent, Payload::new(extent, data.into()))
+    });
+    area.collect()
+}
+
 /// A quarter of the runs stay below feature level 4, and a quarter reach it midway.
 #[test]
 fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing() {

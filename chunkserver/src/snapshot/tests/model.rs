@@ -256,6 +256,11 @@ impl Model {
         self.keeper.configure(self.now, &self.record);
         let may_use_blocks = self.may_use_blocks || self.replica.tail.is_installed();
         let mut context = Context { may_use_blocks, ..Context::new(&self.replica, 512) };
+        if self.space == Space::Faulty {
+            context.granted_records *= usize::from(self.random.random_ratio(1, 2));
+            context.may_prune = self.random.random_ratio(1, 2);
+            context.is_evicting = self.random.random_ratio(1, 2);
+        }
         let result = call(&mut self.keeper, &mut context);
         let Context { requests, report, inherit, .. } = context;
         if let Some(chunks) = inherit {
@@ -571,8 +576,9 @@ impl Model {
             (38..40, Some(snapshot)) => self.delete(snapshot),
             (40, _) => self.fail_over(),
             (41, _) => self.keeper.evict_records(),
+            (48..50, _) => self.keeper.abandon_records(),
             (42..48, _) => self.ask(Action::Read { extent }),
-            (48..160, _) => (0..3).for_each(|_| self.sequence()),
+            (50..160, _) => (0..3).for_each(|_| self.sequence()),
             _ => (0..2).for_each(|_| self.commit()),
         }
         self.settle();
