@@ -175,7 +175,7 @@ eval: eval-traces build
 	exec scripts/eval.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(TRACES)" $(ARGS)
 
 # The tests that a fresh seed changes: unit tests, for their properties, and those that call `testing::seed`.
-seeded_tests = kind(lib) | binary(frames) | test(chosen_seeds_) | test(saturated_links_) | test(holders_never_write_together) \
+seeded_tests = kind(lib) | binary(frames) | test(chosen_seeds_) | test(saturated_links_) | test(stuck_volumes_) | test(holders_never_write_together) \
   | test(/^(cluster|crash|database|full|large_writes|snapshot)::/)
 # The ignored tests that `make jepsen` runs.
 long_tests = test(/^(failover|demo|guests|holders|virtual_machine)::/) | test(fresh_seeds_)

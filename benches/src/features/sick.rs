@@ -123,7 +123,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
 /// Pauses one of a server's two devices under reads.
 fn pause() -> anyhow::Result<()> {
     let second = DeviceSpec { name: "d1".to_owned(), ..DeviceSpec::default() };
-    let scene = Scene::start(vec![DeviceSpec::default(), second])?;
+    let mut scene = Scene::start(vec![DeviceSpec::default(), second])?;
     for access in [Access::ReadDevice(0), Access::WriteDevice(0)] {
         scene.disks[0].add(Rule { access, class: None, effect: Effect::Hang, one_in: 1 });
     }

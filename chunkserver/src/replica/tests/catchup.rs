@@ -315,7 +315,7 @@ fn rule_8_a_learner_whose_probes_wait_behind_data_is_not_silent() {
     let passes_data = |e: &Envelope<Value>| {
         matches!(e.message, PeerMessage::Primary(FromPrimary::LeaseAsk { .. }))
     };
-    // This outlasts the time for which the link's progress alone excuses a peer.
+    // This exceeds the grace period that a peer gets while only its link makes progress.
     for _ in 0..30 {
         run_saturated(&mut world, timing().silence, false);
         while let Some(place) =
