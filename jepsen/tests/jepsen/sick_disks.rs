@@ -304,7 +304,7 @@ fn stops_only_its_own_replicas(
 #[test]
 fn a_pause_that_outlasts_the_repair_delay_has_its_replicas_rebuilt() {
     stops_only_its_own_replicas(Duration::from_secs(2), &[Access::Read], Effect::Hang, |scene| {
-        scene.check()
+        scene.check();
     });
 }
 

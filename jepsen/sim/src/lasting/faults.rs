@@ -211,7 +211,7 @@ impl World {
                 }
             }
             Fault::DevicePauses(host, duration) => {
-                self.lasting.is_pause = true;
+                self.lasting.pausing = Some(host);
                 self.servers
                     .get_mut(&host)
                     .expect("known")
@@ -229,7 +229,7 @@ impl World {
                     .set_sickness(Some(sickness));
             }
             Fault::SlowDisks(host, latency) => {
-                self.servers.get_mut(&host).expect("known").slow_disk = latency
+                self.servers.get_mut(&host).expect("known").slow_disk = latency;
             }
             Fault::Killed(host) => self.stop_for_good(host, End::Killed),
             Fault::PoweredOff(hosts) => {

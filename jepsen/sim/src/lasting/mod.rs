@@ -63,8 +63,8 @@ pub(crate) struct Lasting {
     /// Set from the first fault until the repair.
     is_faulty: bool,
     is_promised: bool,
-    /// The only fault is a pause, which must cause no rebuild.
-    is_pause: bool,
+    /// The server whose device pauses. That is then the only fault, and must cause no rebuild.
+    pausing: Option<ServerId>,
     dead: BTreeSet<ServerId>,
     /// A server that may lack acknowledged writes.
     stale: Option<ServerId>,

@@ -66,8 +66,10 @@ impl World {
     /// INV-REACH: a primary that works with no other server never has a sound member removed. INV-HELD: a pause
     /// causes no rebuild.
     pub(crate) fn check_evictions(&mut self, before: &SegmentRecord, after: &SegmentRecord) {
-        if self.lasting.is_pause && after.learners.iter().any(|learner| learner.fresh) {
-            self.fail(format!("INV-HELD: a pause causes a rebuild: {after:?}"));
+        if let Some(server) = self.lasting.pausing
+            && after.learners.iter().any(|learner| learner.fresh)
+        {
+            self.fail(format!("INV-HELD: a pause on {server} causes a rebuild: {after:?}"));
         }
         let primary = after.primary_member().server;
         if !self.lasting.is_faulty || !self.is_unreachable(primary) {
