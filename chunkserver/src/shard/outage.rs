@@ -38,7 +38,7 @@ impl PausedReport {
 }
 
 impl Replicas {
-    /// Whether the segment of a held replica does without it.
+    /// Whether other members serve a held replica's segment, so that the replica may be rewound or abandoned.
     fn is_spare(&self, id: ReplicaId, now: Time) -> bool {
         let Some(held) = self.lost.get(&id) else { return false };
         // An incomplete replica could not stand in for the members.

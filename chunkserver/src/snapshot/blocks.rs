@@ -100,7 +100,7 @@ pub(super) enum Need {
 pub(crate) struct IndexState {
     /// The records in memory. Those that appends need are not counted, since they are never evicted.
     pub(crate) cached: usize,
-    /// The records that wait for [`Context::granted_records`].
+    /// The number of index records to load once [`Context::granted_records`] allows it.
     pub(crate) wanted: usize,
     /// Reads of snapshots can use the index.
     pub(crate) is_readable: bool,

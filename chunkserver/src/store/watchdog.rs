@@ -222,7 +222,7 @@ impl DeviceWatch {
         }
     }
 
-    /// Fails a device whose pause has reached `limit`. Describes a device that stays paused.
+    /// Marks the device as failed once it has been paused for `limit`. Until then, returns its report for `health`.
     fn time_pause(
         &mut self,
         device: &Device,

@@ -71,7 +71,7 @@ fn writes_continue_without_a_full_primary_and_redundancy_returns_with_room() {
     let mut scene = start();
     let mut nbd = scene.nbd();
     lead_all(&scene, SMALL);
-    // All segments grow at the same pace.
+    // Writes go to the segments in turn, so that they fill evenly.
     write(&mut nbd, CHUNKS.map(|n| n % SEGMENTS * SEGMENT_MIB + n / SEGMENTS));
     let small = scene.cluster.server_run(SMALL).expect("up").server;
     let finding = await_finding(&scene.cluster, "REPAIR_BLOCKED");

@@ -51,7 +51,8 @@ fn fill_delete_and_trim(kind: &str, mib: u64, is_encrypted: bool) {
     let mount = format!("volume mount v ./m{key}");
     host.ok(&format!("volume create v --size {mib}MiB --replicas 2{key}"));
     host.ok(&format!("{mount} --format --fs-type {kind}"));
-    let (root, data) = (host.path("m"), vec![7; 4 << 20]);
+    let root = host.path("m");
+    let data = vec![7; 4 << 20];
     store(&host.path("m/kept"), &data).expect("stored");
     fill(&host);
 

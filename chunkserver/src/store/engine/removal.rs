@@ -115,7 +115,8 @@ impl ShardStore {
             self.damaged.keep_left(state, found, self.damaged.since());
             return None;
         }
-        let (base, since) = (found.base, self.damaged.since());
+        let base = found.base;
+        let since = self.damaged.since();
         let copying = found.left.take().filter(|_| rest == Salvage::IsFilled);
         match rest {
             Salvage::IsFilled => {

@@ -189,7 +189,7 @@ fn replicas_return_intact_after_an_outage_at_any_operation() {
     }
 }
 
-/// Pauses the device of replica 1 while the journal has too much of its log to re-append it.
+/// Pauses the device of replica 1 with an undestaged log that is too large for the journal to re-append.
 fn pause_under_writes(world: &mut World) -> Driver {
     let mut driver = on_two_devices(world);
     driver.store.enable_holds();

@@ -40,7 +40,8 @@ const BATCH_SHARE: u64 = 64;
 const BATCH_REPLICAS_MAX: usize = 128;
 /// Clients repeat a waiting write several times within this period.
 const REQUEST_TTL: Millis = 1_000;
-/// How long after a batch the server takes only urgent repairs. Its reported use and the sizes of segments lag.
+/// For this long after an eviction, the server receives only replicas of segments with one live member, because reports
+/// of used space and segment sizes are delayed.
 const REFILL_DELAY: Millis = 10_000;
 
 /// A full server for which writes are waiting.
