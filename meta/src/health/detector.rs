@@ -275,7 +275,10 @@ impl Detector {
 
     /// See [`Latencies::edges`].
     pub(crate) fn edges(&mut self, now: Millis, factor: u64) -> Vec<Edge> {
-        self.latencies.edges(now, factor)
+        let mut edges = self.latencies.edges(now, factor);
+        // Lost packets look like latency, but only the probes can show which end loses them.
+        edges.retain(|edge| !self.paths.has_failed_lately(edge.observer, edge.subject));
+        edges
     }
 
     pub(crate) fn judge(&self, server: ServerId, now: Millis) -> Liveness {

@@ -199,12 +199,12 @@ fn blame(edges: &[Edge], limits: &Limits) -> Vec<ServerId> {
 }
 
 /// Whether all latency samples of a marked server are fast. `None` if none is slow but its journal has no
-/// sample.
+/// sample. An excused sample proves nothing: a slow disk that follows its sets is soon under backpressure.
 fn is_well(edges: &[Edge], limits: &Limits, server: ServerId) -> Option<bool> {
     let others = edges.iter().filter(|e| !e.touches(server)).copied();
     let bar =
         quick(others).unwrap_or_default().saturating_mul(WELL_FACTOR).max(limits.floor_us / 2);
-    let mut seen = edges.iter().filter(|e| e.subject == server);
+    let mut seen = edges.iter().filter(|e| e.subject == server && e.measured_us.is_some());
     let is_slow = seen.clone().any(|e| e.micros >= bar);
     (is_slow || seen.any(Edge::is_own)).then_some(!is_slow)
 }
@@ -328,6 +328,15 @@ mod tests {
         for slow in [4, 5, 10] {
             assert_eq!(recovered(slow), None, "slow {slow} times of ten");
         }
+    }
+
+    #[test]
+    fn excused_samples_do_not_clear_a_mark() {
+        let mut slowness = Slowness::default();
+        let excused = Edge { measured_us: None, ..Edge::new(ServerId(3), ServerId(3), 0) };
+        let at = |_| [edges(&[(1, 1, 900), (1, 2, 1_500)]), vec![excused]].concat();
+        assert_eq!(run(&mut slowness, &[1, 2, 3], &mut servers(&[3]), 0..60_001, at), []);
+        assert_eq!(slowness.slow_for(ServerId(3)), 60_000, "the time counts towards a repair");
     }
 
     #[test]

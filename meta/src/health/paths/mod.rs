@@ -240,6 +240,11 @@ impl Paths {
         [(a, b), (b, a)].iter().any(|key| self.probes.get(key).and_then(Path::fault).is_some())
     }
 
+    /// Whether a probe between two servers has failed since the last clean run.
+    pub(super) fn has_failed_lately(&self, a: ServerId, b: ServerId) -> bool {
+        [(a, b), (b, a)].iter().any(|key| self.probes.get(key).is_some_and(Path::has_failed_lately))
+    }
+
     /// Judges the paths between a primary on `server` and the member on `other` for which it is waiting.
     pub(crate) fn verdict(&self, server: ServerId, other: ServerId, now: Millis) -> Verdict {
         if self.has_fault(server, other) || !self.picture.works(server, other) {
@@ -260,7 +265,7 @@ impl Paths {
         };
         let paths = [(server, other), (other, server)].map(|key| self.probes.get(&key));
         // Further probes will either clear such a path or show that it is lossy.
-        let has_failed = paths.iter().flatten().any(|path| path.has_failed_lately());
+        let has_failed = self.has_failed_lately(server, other);
         // A gap in the primary's heartbeats delays the probes, and may have the same cause as the wait.
         let deadline = wait.since.max(primary.responsive_from) + VERDICT_TIMEOUT;
         if has_failed || now > primary.heard_at + STALL {

@@ -4,7 +4,13 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tidewater_proto::rpc::PathFault;
 
 use super::*;
-use crate::testing::World;
+use crate::{
+    health::{
+        detector::{Detector, Heartbeat},
+        latencies::Sample,
+    },
+    testing::World,
+};
 
 /// Three servers, which report the results of their probes in the next heartbeat.
 struct Servers {
@@ -61,6 +67,23 @@ fn a_server_loses_the_blame_when_its_probes_succeed_again() {
     assert!(servers.paths.picture().is_cut(FAULTY, ServerId(2)));
     servers.run(10, &rpc::PathReport::default(), || false);
     assert!(servers.paths.picture().is_clear());
+}
+
+#[test]
+fn latency_on_a_path_with_failed_probes_is_not_evidence_of_a_slow_server() {
+    let mut servers = Servers::new();
+    servers.run(25, &rpc::PathReport::default(), || true);
+    servers.run(10, &rpc::PathReport::default(), || false);
+    assert!(servers.paths.picture().is_clear(), "the paths work again, but have had no clean run");
+
+    let mut detector = Detector::new(1_000, 0);
+    let sample = Sample { subject: ServerId(2), micros: 400_000, deducted_us: 0 };
+    for observer in [FAULTY, ServerId(3)] {
+        detector.heard(observer, 0, Heartbeat { latencies: vec![sample], ..Heartbeat::default() });
+    }
+    detector.paths = servers.paths;
+    let observers: Vec<_> = detector.edges(0, 10).iter().map(|edge| edge.observer).collect();
+    assert_eq!(observers, [ServerId(3)]);
 }
 
 #[test]
