@@ -262,6 +262,8 @@ impl<P: Clone> Replica<P> {
         let mut probes: Vec<(ReplicaId, Position, Sequence, CopyId)> = Vec::new();
         for (&peer, known) in &mut s.peers {
             known.asked.get_or_insert(now);
+            // A peer that is still being sent the log is asked only about the entries sent so far. Naming the end of the log
+            // would always produce a mismatch.
             let (advertised, copy) = match &known.part {
                 Part::Member if known.refused.is_some() => (commit, CopyId::NONE),
                 Part::Member | Part::Probed => {
@@ -280,6 +282,7 @@ impl<P: Clone> Replica<P> {
         for (peer, last, commit, copy) in probes {
             self.send(peer, FromPrimary::Commit { last, commit, copy }, out);
         }
+        // The log no longer reaches back to these learners' positions.
         for learner in beyond {
             self.probe_again(learner, out);
         }

@@ -266,6 +266,7 @@ impl<P: Clone> Replica<P> {
         let log = Log::new(found.base, found.entries);
         // An entry proves that its epoch has begun, even if a damaged journal has lost the promise.
         let promised = found.promised.max(log.last().epoch);
+        // Grants are not stored. One from before the restart may still be valid, so new ones wait for a whole lease.
         let never_promised = promised == Epoch(0);
         let blocked_until = if never_promised { now } else { now.after(timing.lease) };
         let mut replica = Self {
@@ -299,6 +300,7 @@ impl<P: Clone> Replica<P> {
             lease_numbers: 0,
         };
         let mut out = Vec::new();
+        // Salvaged entries count as durable only once they have been written again.
         if found.salvaged {
             replica.durable = found.base.sequence;
             for entry in replica.entries().cloned().collect::<Vec<_>>() {
@@ -307,6 +309,7 @@ impl<P: Clone> Replica<P> {
         } else {
             replica.durable = replica.log.last().sequence;
         }
+        // Committing comes last, because it applies entries of the log that has just been restored.
         replica.advance_commit(found.commit, &mut out);
         (replica, out)
     }
@@ -342,6 +345,7 @@ impl<P: Clone> Replica<P> {
             Event::Coding(event) => self.coding_event(now, event, out),
             Event::Inherit(chunks) => self.inherit(now, chunks, out),
         }
+        // Any event can activate an epoch or pass a deadline, so early requests are examined after each.
         self.release_early(now, out);
         self.assert_invariants();
     }

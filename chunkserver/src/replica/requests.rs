@@ -92,10 +92,12 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Effect<P>>,
     ) {
         let Request { epoch, token, op, lowest_open, action, .. } = request;
+        // The epoch and the fencing token are checked first, so that a refused request has no effect.
         if let Err(refusal) = self.admit(epoch, token) {
             out.push(Effect::Reply(id, Reply::Refused(refusal)));
             return;
         }
+        // The lease is recorded before the read, because the client relies on it from the moment of the reply.
         if id.has(Mark::GrantsLease)
             && let Role::Serving(serving) = &mut self.role
         {
@@ -129,6 +131,7 @@ impl<P: Clone> Replica<P> {
                 );
             }
             Action::Compare { extent, expect, data } => {
+                // The comparison reads committed data, so it must wait for the overlapping writes that are already in the log.
                 let after = self.last_overlapping(extent);
                 let comparing = false;
                 let hold = PendingCompare {
@@ -223,6 +226,7 @@ impl<P: Clone> Replica<P> {
         if serving.reads.is_empty() && serving.holds.is_empty() {
             return;
         }
+        // Without a lease, a newer primary may have committed writes that this one lacks. A flush returns no data, and needs none.
         let leased = serving.has_lease(now);
         serving.reads.retain(|read| {
             let ready = read.after <= commit && (leased || read.kind == ReadKind::Flush);
@@ -245,6 +249,7 @@ impl<P: Clone> Replica<P> {
             }
             !ready
         });
+        // A comparison is a read too. It stays listed until its result arrives, which keeps overlapping writes waiting.
         for hold in &mut serving.holds {
             if leased && !hold.comparing && hold.after <= commit {
                 hold.comparing = true;
@@ -440,6 +445,7 @@ impl<P: Clone> Replica<P> {
         let hold = serving.holds.remove(place);
         let held = std::mem::take(&mut serving.held);
         let (epoch, token) = (serving.epoch, serving.token);
+        // The token and the free space are checked again, because both may have changed while the store was reading.
         match (equal, self.no_room(now, &hold.fresh, out)) {
             (true, _) if hold.token < token => {
                 out.push(Effect::Reply(id, Reply::Refused(Refusal::Fenced(token))));
@@ -454,6 +460,7 @@ impl<P: Clone> Replica<P> {
             (true, Some(refusal)) => out.push(Effect::Reply(id, Reply::Refused(refusal))),
             (false, _) => out.push(Effect::Reply(id, Reply::Differs)),
         }
+        // Blocked writes resume only now, so that none gets between the comparison and its write.
         for write in held {
             self.write_again(now, write, out);
         }

@@ -384,6 +384,7 @@ impl<P: Clone> Replica<P> {
     ) {
         match *message {
             ToPrimary::Appended { received, durable, room, filling } => {
+                // The peer's room is recorded first, because the acknowledgement can release writes that need new chunks.
                 if let Role::Serving(s) = &mut self.role
                     && let Some(peer) = s.peers.get_mut(&from)
                 {
@@ -405,6 +406,7 @@ impl<P: Clone> Replica<P> {
                 if let Role::Serving(s) = &mut self.role {
                     s.leases.granted(from, number, &timing);
                 }
+                // Reads and the promotion of a learner may both have been waiting for this grant.
                 self.serve_reads(now, out);
                 self.propose_promotion(now, out);
             }
@@ -483,6 +485,7 @@ impl<P: Clone> Replica<P> {
         let end = self.log.last().sequence;
         let Role::Serving(s) = &mut self.role else { return };
         let Some(peer) = s.peers.get_mut(&from) else { return };
+        // A member that lacks entries that it has acknowledged has lost data, so resending is not enough.
         let forgot = last.sequence < peer.durable || last.sequence < base;
         let joins = matches!(peer.part, Part::Probed);
         peer.flow.broken();
@@ -500,6 +503,8 @@ impl<P: Clone> Replica<P> {
                 // If no entries are missing, the member was only reporting its position.
                 peer.refused = (peer.sent != end).then_some(refused);
             }
+            // A learner takes the cheapest way that the retained log allows: from its last entry, from its commit point, or
+            // by copying chunks.
             Part::Probed | Part::Follows if agrees => {
                 (peer.part, peer.sent) = (Part::Follows, last.sequence);
             }
@@ -515,6 +520,7 @@ impl<P: Clone> Replica<P> {
             peer.stall();
         }
         self.push(from, out);
+        // A learner's promotion needs its grant, so the request goes out before it has caught up.
         if joins {
             self.ask_leases(now, out);
         }

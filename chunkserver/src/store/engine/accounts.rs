@@ -166,6 +166,7 @@ impl Accounts {
         let surplus = self.mixed_surplus(destaging, free);
         self.limit_extent_slots(free);
         self.overwrites = 0;
+        // Shards share the devices, so each publishes its claim for the others' next measurement.
         self.account.publish(Claim { slots: used + uncommitted, replicas, surplus });
         let (capacity, shards) = self.limit();
         let (free, replicas) = if shards > 1 {

@@ -11,10 +11,12 @@ impl ShardStore {
                 self.remap(&changed);
             }
             Report::Round { changed, points, promises, ended, .. } => {
+                // The chunks point to their new slots before the frozen generation is dropped, so a read always finds one of the two.
                 self.remap(&changed);
                 for (replica, promise) in promises {
                     self.contents.promise_saved(replica, promise);
                 }
+                // The checkpoints advance before the journal is released, because they decide which entries recovery still needs.
                 for &(replica, base) in &points {
                     self.contents.set_base(replica, base);
                 }
@@ -65,6 +67,7 @@ impl ShardStore {
             Report::Failed(fault) => self.fail(Failure::Destage(fault), out),
             Report::Reclaimed | Report::Starved | Report::Written => {}
         }
+        // Parked reads retry last, when the chunk map includes this report.
         self.reader().retry_parked(out);
     }
 

@@ -119,6 +119,7 @@ impl DirectWrites<'_> {
         }
         let (slots, len) = (self.accounts.reserved().extents(), blocks.len());
         let has_dedicated = slots.has_dedicated(chunk);
+        // The current shared slot is tried before the check of free space, because using it takes no further slot.
         if !has_dedicated
             && !is_stream
             && let Some(hold) = slots.hold_next(device.id, len)
@@ -137,6 +138,7 @@ impl DirectWrites<'_> {
         } else if is_stream {
             return Some(slots.open_dedicated(open()?, chunk, blocks));
         }
+        // Gaps in other shared slots are used before a new slot is opened, so that overwrites do not grow their number.
         slots.hold_reused(device.id, len).or_else(|| {
             let place = (slots.len() < self.accounts.extent_slots_max()).then(open)??;
             Some(slots.open_shared(place, len))

@@ -233,6 +233,7 @@ impl ShardStore {
         }
         let follows = |first: &Entry<Payload>| first.position.sequence == row.base.sequence.next();
         assert!(entries.first().is_none_or(follows), "INV-HELD: the checkpoint of {replica} stays");
+        // The applied position is read before the journal forgets the replica. It can be ahead of the stored commit point.
         let applied = self.journal.retention().lost.get(&replica).map(|held| held.applied);
         let found = Recovered {
             replica,
@@ -249,6 +250,7 @@ impl ShardStore {
             left: row.left,
         };
         self.journal.forget(replica);
+        // A damaged replica keeps only its checkpoint, from which it catches up as a learner.
         if found.damaged {
             self.journal.forget_above(replica, row.base.sequence);
             self.damaged.keep_left(state, found.clone(), self.journal.retention().next_batch());

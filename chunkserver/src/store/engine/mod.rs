@@ -236,6 +236,7 @@ impl ShardStore {
     /// Submits queued work and appends completions to `out`.
     pub fn poll(&mut self, out: &mut Vec<Completion>) {
         self.submit();
+        // Devices are examined before reports are collected, because a read on a hung device never reports.
         if self.destaging.look_at_devices() {
             self.reads.abandon_failed();
         }
@@ -243,6 +244,7 @@ impl ShardStore {
         if self.destaging.is_running() && self.backpressure().is_pressed() {
             self.destaging.hurry();
         }
+        // Handling a report can start work that completes at once, so the loop runs until a pass finds nothing.
         loop {
             self.journal.turn(self.reads.reading_until());
             self.destaging.turn();

@@ -90,6 +90,7 @@ impl Reads {
             let readers = (0..threads).map(|_| new(store.clone())).collect();
             WorkerPool::start(store.execution, &name, readers, inbox)
         };
+        // Each slow device gets its own threads, so that its queue does not delay reads of the others.
         let own = |id| Ok((id, pool(format!("read-{shard}-{id}"), threads, Reader::new)?));
         let slow = store.devices().iter().filter(|d| !d.is_quick() && store.devices().len() > 1);
         let priority = || pool(format!("priority-{shard}"), threads, Reader::with_priority);
@@ -147,6 +148,7 @@ impl Reads {
             let uses_cache = reading.uses_cache && blocks.len() < LONG_BLOCKS_MIN;
             for block in blocks {
                 let within = (block % CHUNK_BLOCKS as u32) as u16;
+                // The overlay is newer than both the cache and the device, so it is consulted first.
                 let found = match look(layers, within) {
                     Look::Known(data, sum) => Block::Known(data, sum),
                     Look::Below(sectors) if mapped.is_some_and(|m| m.data) => {
@@ -157,6 +159,7 @@ impl Reads {
                             Block::Known(data.clone(), Some(*sum))
                         } else {
                             job.blocks.push(within);
+                            // Partial sectors will be laid over the stored block, which must therefore be of exactly this version.
                             if sectors.is_some() {
                                 job.exactly = mapped.map(|mapped| mapped.changed);
                             }
@@ -220,6 +223,7 @@ impl Reads {
                 self.aside.give(job);
                 continue;
             }
+            // The sources follow in order of cost. A chunk that is moving between tiers is already in memory.
             let buffer = moves.buffer(job.replica, job.chunk).filter(|_| uses_cache);
             if let Some(buffer) = buffer
                 && let Some(changed) = contents.changed(job.replica, job.chunk)
@@ -229,6 +233,7 @@ impl Reads {
                 continue;
             }
             let device = contents.device_id(job.replica, job.chunk);
+            // On a throttled device, a priority read must not queue behind ordinary ones.
             if self.has_priority
                 && device
                     .and_then(|id| contents.store.device(id))

@@ -72,6 +72,7 @@ impl ShardStore {
 
     /// Opens a shard's storage and returns the recovered replicas.
     pub fn open(store: &Arc<Store>, shard: usize) -> Result<(Self, Vec<Recovered>), OpenError> {
+        // The catalog is read before the journal, because its checkpoints decide which records still matter.
         let (mut rows, mut given_up) = replica_rows(store, shard)?;
         abandoned::reinstate_fragments(store, &mut rows)?;
         let files = journal_files(store, shard)?;
@@ -87,6 +88,7 @@ impl ShardStore {
                 retention.found(batch);
             }
         }
+        // All records are replayed before any replica is rebuilt, because a later record can replace an earlier entry.
         for (batch, record, row) in journal.records(&rows) {
             let found = found.entry(record.replica()).or_default();
             found.add(record, row);
@@ -131,11 +133,13 @@ impl ShardStore {
         let news = (noted != Some(from)).then(|| rows::journal_row(shard, from));
         let orphaned = given_up.iter().map(|&id| Ok((id, stored_chunks(store, id)?)));
         let orphaned = orphaned.collect::<Result<_, CatalogError>>()?;
+        // The findings are stored before the writer starts, because it may overwrite the part of the journal that shows them.
         note_opened(store, &recovered, news.into_iter().collect())?;
         let damaged = Damaged::new(given_up, left, journal.next.number);
         let deferred = Arc::<Deferred>::default();
         let writer =
             Writer::new(Arc::clone(store), files, tag, journal.next, released, deferred.clone());
+        // A mixed slot is known to be unused only after every replica has claimed its blocks.
         mixed.finish_recovery(store);
         let mixed = (mixed, Arc::clone(reserved.extents()));
         let contents = Contents::new(store, replicas.into());
@@ -166,6 +170,7 @@ impl ShardStore {
             })
         };
         let mut opened = start_workers().map_err(OpenError::Thread)?;
+        // Space is published before the first request, so that no other shard promises the slots of recovered entries.
         opened.accounts.publish_recovered(&mut opened.contents, &opened.destaging, &recovered);
         Ok((opened, recovered))
     }
@@ -265,6 +270,7 @@ pub(super) fn revive(
 ) -> Result<(Replica, Recovered), OpenError> {
     let mut replica = Replica::new(&row);
     let (mut places, mut malformed) = (Vec::new(), false);
+    // The chunk rows come first, because they show which slots of the journal's entries a round has already adopted.
     store.catalog.scan(&index::prefix(id), &mut |key, row| {
         let (Ok((_, chunk @ 0..CHUNKS, _)), Some(row)) =
             (rows::parse_chunk_key(key), Mapping::decode(row))

@@ -80,18 +80,22 @@ impl Connectivity<'_> {
         if !is_split && !is_stranded {
             return self.reroute();
         }
+        // The clients answer first, because the set must continue on the side that its writer reaches.
         let unanswered = self.unanswered();
         if !unanswered.is_empty() {
             questions.extend(unanswered);
             return None;
         }
+        // All segments of a volume rank their members by one anchor, so that they choose the same side.
         let anchor = self.anchor();
         let best = self.live().min_by_key(|member| self.rank(member, anchor))?;
         let left_out: Vec<_> =
             record.members.iter().filter(|m| !self.works(best.server, m)).collect();
+        // A set whose servers are restarting together is not partitioned.
         if left_out.iter().any(|member| world.keeps(record, member.server)) {
             return None;
         }
+        // One change is proposed per plan. At the floor no member may leave, so only the primary can move.
         let is_above_floor = record.members.len() > usize::from(record.floor);
         let (change, reason) = match self.prospect(best) {
             Prospect::Blocked => return None,

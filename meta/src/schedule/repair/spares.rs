@@ -175,11 +175,13 @@ impl<'a> SparePool<'a> {
                 let mut spare = candidate.clone();
                 spare.take(learners - candidate.copies.learners, *incoming.unwrap_or(&0));
                 let free_bytes = spare.free_bytes;
+                // A set that has all its replicas is moving one, which is less urgent than a repair and must leave more space.
                 let fits = if live >= record.replicas.into() {
                     write_room::fits_drain(&spare, bytes, record.replicas.into(), needs)
                 } else {
                     !leaves_room || free_bytes >= bytes + write_room::bytes(&spare)
                 };
+                // A server that has just evicted replicas would fill again, so only a last replica is copied to it.
                 if !fits || live > 1 && self.evictions.was_recently_full(spare.server) {
                     continue;
                 }
@@ -188,6 +190,7 @@ impl<'a> SparePool<'a> {
                 free.push(Candidate { copies, heat, low, ..spare });
             }
         }
+        // Replicas that are about to leave do not occupy their failure domains, so a spare may share a host with one.
         let holders = record.members.iter().chain(&record.learners);
         let delay = self.world.timeouts.repair_delay;
         let may_be_back =
