@@ -198,11 +198,12 @@ impl<P: Clone> Replica<P> {
             return;
         }
         // A compare-and-write that has been accepted is sequenced without another look at the map.
-        let is_held = |chunk: u32| s.holds.iter().any(|hold| hold.extent.chunks().contains(&chunk));
+        let is_compared =
+            |chunk: u32| s.compares.iter().any(|compare| compare.extent.chunks().contains(&chunk));
         // A thaw writes every block, and so would replace the inherited ones with zeroes.
         let chunks = chunks.filter(|&chunk| s.inheritance.tail.blocks(chunk).is_empty());
         let mut runs: Vec<Range<u32>> = Vec::new();
-        for chunk in chunks.filter(|&chunk| !changed.contains(chunk) && !is_held(chunk)) {
+        for chunk in chunks.filter(|&chunk| !changed.contains(chunk) && !is_compared(chunk)) {
             match runs.last_mut() {
                 Some(run) if run.end == chunk => run.end += 1,
                 _ => runs.push(chunk..chunk + 1),

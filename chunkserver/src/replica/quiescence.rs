@@ -38,7 +38,7 @@ impl<P: Clone> Replica<P> {
         // Followers cannot destage an entry until they learn that it is committed.
         s.announced == self.commit
             && s.reads.is_empty()
-            && s.holds.is_empty()
+            && s.compares.is_empty()
             && s.adding.is_none()
             && s.peers.values().all(is_settled)
             && !self.awaits_room()

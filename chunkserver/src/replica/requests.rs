@@ -19,7 +19,7 @@ const WAITERS_MAX: usize = 4_096;
 /// Maximum reads waiting for earlier writes or a lease.
 const READS_MAX: usize = 1_024;
 /// Limit on pending compare-and-writes, and separately on the writes that they block.
-const HOLDS_MAX: usize = 256;
+const COMPARE_QUEUE_MAX: usize = 256;
 
 /// A read that waits for `after` to be committed, or for a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -134,7 +134,7 @@ impl<P: Clone> Replica<P> {
                 // The comparison reads committed data, so it must wait for the overlapping writes that are already in the log.
                 let after = self.last_overlapping(extent);
                 let comparing = false;
-                let hold = PendingCompare {
+                let compare = PendingCompare {
                     id,
                     op,
                     token,
@@ -146,7 +146,7 @@ impl<P: Clone> Replica<P> {
                     after,
                     comparing,
                 };
-                self.compare(now, hold, out);
+                self.compare(now, compare, out);
             }
         }
     }
@@ -223,7 +223,7 @@ impl<P: Clone> Replica<P> {
     pub(super) fn serve_reads(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
         let (commit, coded) = (self.commit, &self.applied.coded);
         let Role::Serving(serving) = &mut self.role else { return };
-        if serving.reads.is_empty() && serving.holds.is_empty() {
+        if serving.reads.is_empty() && serving.compares.is_empty() {
             return;
         }
         // Without a lease, a newer primary may have committed writes that this one lacks. A flush returns no data, and needs none.
@@ -250,10 +250,10 @@ impl<P: Clone> Replica<P> {
             !ready
         });
         // A comparison is a read too. It stays listed until its result arrives, which keeps overlapping writes waiting.
-        for hold in &mut serving.holds {
-            if leased && !hold.comparing && hold.after <= commit {
-                hold.comparing = true;
-                let (id, extent, expect) = (hold.id, hold.extent, hold.expect.clone());
+        for compare in &mut serving.compares {
+            if leased && !compare.comparing && compare.after <= commit {
+                compare.comparing = true;
+                let (id, extent, expect) = (compare.id, compare.extent, compare.expect.clone());
                 out.push(Effect::Compare { id, extent, expect });
             }
         }
@@ -272,14 +272,15 @@ impl<P: Clone> Replica<P> {
         let waiting = self.waiters.len();
         let Role::Serving(serving) = &mut self.role else { return };
         let extent = write.change.extent();
-        let blocked =
-            extent.is_some_and(|x| serving.holds.iter().any(|h| h.extent.shares_block(x)));
-        if waiting >= WAITERS_MAX || (blocked && serving.held.len() >= HOLDS_MAX) {
+        let blocked = extent
+            .is_some_and(|x| serving.compares.iter().any(|other| other.extent.shares_block(x)));
+        if waiting >= WAITERS_MAX || (blocked && serving.blocked_writes.len() >= COMPARE_QUEUE_MAX)
+        {
             out.push(Effect::Reply(write.id, Reply::Refused(Refusal::Busy)));
             return;
         }
         if blocked {
-            serving.held.push(write);
+            serving.blocked_writes.push(write);
             return;
         }
         if let Some(write) = self.find_room(now, write, out) {
@@ -392,26 +393,27 @@ impl<P: Clone> Replica<P> {
         true
     }
 
-    fn compare(&mut self, now: Time, hold: PendingCompare<P>, out: &mut Vec<Effect<P>>) {
-        if self.is_duplicate(hold.op, hold.id, out) {
+    fn compare(&mut self, now: Time, compare: PendingCompare<P>, out: &mut Vec<Effect<P>>) {
+        if self.is_duplicate(compare.op, compare.id, out) {
             return;
         }
         let Role::Serving(serving) = &mut self.role else { return };
-        if let Some(chunk) = serving.coding.tail.partly_covered(hold.extent) {
-            let request = Frozen::Compare(hold, serving.epoch);
+        if let Some(chunk) = serving.coding.tail.partly_covered(compare.extent) {
+            let request = Frozen::Compare(compare, serving.epoch);
             return self.freeze(now, chunk, request, out);
         }
-        let blocked = serving.holds.iter().any(|h| h.extent.shares_block(hold.extent));
-        if blocked || serving.holds.len() >= HOLDS_MAX {
-            out.push(Effect::Reply(hold.id, Reply::Refused(Refusal::Busy)));
+        let blocked =
+            serving.compares.iter().any(|other| other.extent.shares_block(compare.extent));
+        if blocked || serving.compares.len() >= COMPARE_QUEUE_MAX {
+            out.push(Effect::Reply(compare.id, Reply::Refused(Refusal::Busy)));
             return;
         }
-        if let Some(refusal) = self.no_room(now, &hold.fresh, out) {
-            out.push(Effect::Reply(hold.id, Reply::Refused(refusal)));
+        if let Some(refusal) = self.no_room(now, &compare.fresh, out) {
+            out.push(Effect::Reply(compare.id, Reply::Refused(refusal)));
             return;
         }
         let Role::Serving(serving) = &mut self.role else { return };
-        serving.holds.push(hold);
+        serving.compares.push(compare);
         self.renew_leases(now, out);
         self.serve_reads(now, out);
     }
@@ -420,14 +422,14 @@ impl<P: Clone> Replica<P> {
     pub(super) fn compare_again(
         &mut self,
         now: Time,
-        hold: PendingCompare<P>,
+        compare: PendingCompare<P>,
         epoch: Epoch,
         out: &mut Vec<Effect<P>>,
     ) {
-        let after = self.last_overlapping(hold.extent);
-        match self.admit(epoch, hold.token) {
-            Ok(()) => self.compare(now, PendingCompare { after, ..hold }, out),
-            Err(refusal) => out.push(Effect::Reply(hold.id, Reply::Refused(refusal))),
+        let after = self.last_overlapping(compare.extent);
+        match self.admit(epoch, compare.token) {
+            Ok(()) => self.compare(now, PendingCompare { after, ..compare }, out),
+            Err(refusal) => out.push(Effect::Reply(compare.id, Reply::Refused(refusal))),
         }
     }
 
@@ -439,19 +441,21 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Effect<P>>,
     ) {
         let Role::Serving(serving) = &mut self.role else { return };
-        let Some(place) = serving.holds.iter().position(|h| h.id == id && h.comparing) else {
+        let Some(place) =
+            serving.compares.iter().position(|other| other.id == id && other.comparing)
+        else {
             return;
         };
-        let hold = serving.holds.remove(place);
-        let held = std::mem::take(&mut serving.held);
+        let compare = serving.compares.remove(place);
+        let blocked = std::mem::take(&mut serving.blocked_writes);
         let (epoch, token) = (serving.epoch, serving.token);
         // The token and the free space are checked again, because both may have changed while the store was reading.
-        match (equal, self.no_room(now, &hold.fresh, out)) {
-            (true, _) if hold.token < token => {
+        match (equal, self.no_room(now, &compare.fresh, out)) {
+            (true, _) if compare.token < token => {
                 out.push(Effect::Reply(id, Reply::Refused(Refusal::Fenced(token))));
             }
             (true, None) => {
-                let PendingCompare { id, op, lowest_open, extent, data, fresh, .. } = hold;
+                let PendingCompare { id, op, lowest_open, extent, data, fresh, .. } = compare;
                 let change = Change::Write { extent, data };
                 let write =
                     PendingWrite { id, op, lowest_open, epoch, token, change, fresh, thaws: None };
@@ -461,7 +465,7 @@ impl<P: Clone> Replica<P> {
             (false, _) => out.push(Effect::Reply(id, Reply::Differs)),
         }
         // Blocked writes resume only now, so that none gets between the comparison and its write.
-        for write in held {
+        for write in blocked {
             self.write_again(now, write, out);
         }
     }
@@ -469,11 +473,11 @@ impl<P: Clone> Replica<P> {
     /// Refuses the writes that wait to be sequenced. They were admitted without preserving their chunks for a new
     /// snapshot (INV-SNAP), or would fall between the entries of a clone's clear.
     pub(crate) fn refuse_unsequenced(&mut self, out: &mut Vec<Effect<P>>) {
-        let mut ids: Vec<_> = self.early.drain(..).map(|held| held.id).collect();
+        let mut ids: Vec<_> = self.early.drain(..).map(|early| early.id).collect();
         if let Role::Serving(serving) = &mut self.role {
-            ids.extend(serving.holds.drain(..).map(|hold| hold.id));
+            ids.extend(serving.compares.drain(..).map(|compare| compare.id));
             let crowded = serving.new_chunks.drain_crowded();
-            ids.extend(serving.held.drain(..).chain(crowded).map(|write| write.id));
+            ids.extend(serving.blocked_writes.drain(..).chain(crowded).map(|write| write.id));
             ids.extend(serving.coding.drain_frozen());
         }
         out.extend(ids.into_iter().map(|id| Effect::Reply(id, Reply::Refused(Refusal::Busy))));
@@ -495,13 +499,17 @@ impl<P: Clone> Replica<P> {
     /// Refuses everything that was not sequenced.
     pub(super) fn refuse_all(&mut self, mut serving: Serving<P>, out: &mut Vec<Effect<P>>) {
         let reads = serving.reads.into_iter().map(|r| r.id);
-        let holds = serving.holds.into_iter().map(|h| h.id);
-        let held = serving.held.into_iter().chain(serving.new_chunks.drain_crowded()).map(|h| h.id);
+        let compares = serving.compares.into_iter().map(|other| other.id);
+        let blocked = serving
+            .blocked_writes
+            .into_iter()
+            .chain(serving.new_chunks.drain_crowded())
+            .map(|write| write.id);
         let refusal = match &self.record {
             Some(r) if r.epoch > serving.epoch => Refusal::WrongEpoch(r.route.clone()),
             Some(_) | None => Refusal::NotPrimary,
         };
-        for id in reads.chain(holds).chain(held).chain(serving.coding.drain_frozen()) {
+        for id in reads.chain(compares).chain(blocked).chain(serving.coding.drain_frozen()) {
             out.push(Effect::Reply(id, Reply::Refused(refusal.clone())));
         }
     }

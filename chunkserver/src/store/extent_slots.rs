@@ -1,13 +1,13 @@
 //! Extent slots: mixed slots into which large writes go directly, so that their data reaches the disk once.
 //!
-//! The shard takes a [`Hold`] on free blocks before it appends the entry, and releases it once recovery no longer
+//! The shard takes a [`Pin`] on free blocks before it appends the entry, and releases it once recovery no longer
 //! needs the entry. In between, a destage round *adopts* the blocks: it points the chunk's row at them, and they
-//! become *live*. A block is reused when it is neither held nor live, so overwrites need no compaction.
+//! become *live*. A block is reused when it is neither pinned nor live, so overwrites need no compaction.
 //!
 //! A new chunk, or one that is being overwritten in order, gets a *dedicated* slot, in which each block has the same
 //! position as in the chunk. That slot later replaces the chunk's own.
 //!
-//! Nothing here is stored. Recovery takes the holds from the journal. The start-up index does not say which blocks
+//! Nothing here is stored. Recovery takes the pins from the journal. The start-up index does not say which blocks
 //! of a slot are live, so a recovered slot is closed to new writes.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -23,11 +23,11 @@ use super::catalog::rows::Place;
 
 /// Blocks of the smallest direct write. Below this, a second sync costs more than a second write.
 pub(crate) const EXTENT_BLOCKS_MIN: usize = 16;
-/// Free blocks at which a slot takes writes again. A lower value would spread the holds over more slots.
+/// Free blocks at which a slot takes writes again. A lower value would spread the pins over more slots.
 const REUSED_BLOCKS_MIN: usize = CHUNK_BLOCKS / 4;
 /// Slots that one write searches for a gap.
 const SEARCHED_MAX: usize = 8;
-/// Unfinished dedicated slots without holds that wait for their stream to continue.
+/// Unfinished dedicated slots without pins that wait for their stream to continue.
 const WAITING_MAX: usize = 64;
 
 /// A chunk of a replica.
@@ -35,7 +35,7 @@ pub(crate) type ChunkId = (ReplicaId, u32);
 
 /// Consecutive blocks of an extent slot that a journal record refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Hold {
+pub(crate) struct Pin {
     /// Never reused, unlike the place.
     id: u64,
     pub(crate) place: Place,
@@ -99,19 +99,19 @@ enum Role {
 #[derive(Debug)]
 struct Slot {
     role: Role,
-    holds: Vec<(u64, Blocks)>,
+    pins: Vec<(u64, Blocks)>,
     live: Blocks,
-    /// Id of the latest hold.
+    /// Id of the latest pin.
     latest: u64,
 }
 
 impl Slot {
-    fn held(&self) -> Blocks {
-        self.holds.iter().fold(Blocks::default(), |all, (_, blocks)| all.union(*blocks))
+    fn pinned(&self) -> Blocks {
+        self.pins.iter().fold(Blocks::default(), |all, (_, blocks)| all.union(*blocks))
     }
 
     fn used(&self) -> Blocks {
-        self.held().union(self.live)
+        self.pinned().union(self.live)
     }
 
     /// The slot's entry in [`State::reusable`].
@@ -130,14 +130,14 @@ struct State {
     dedicated: BTreeMap<ChunkId, Place>,
     /// By device: the shared slot that took the last write.
     filling: BTreeMap<u16, u32>,
-    /// Number of slots with holds.
-    held: usize,
+    /// Number of slots with pins.
+    pinned: usize,
     last_id: u64,
 }
 
 impl State {
     fn insert(&mut self, place: Place, slot: Slot) {
-        self.held += usize::from(!slot.holds.is_empty());
+        self.pinned += usize::from(!slot.pins.is_empty());
         self.reusable.extend(slot.reusable(place));
         if let Role::Dedicated(chunk) = slot.role {
             self.dedicated.insert(chunk, place);
@@ -147,7 +147,7 @@ impl State {
 
     fn remove(&mut self, place: Place) -> Option<Slot> {
         let slot = self.slots.remove(&place)?;
-        self.held -= usize::from(!slot.holds.is_empty());
+        self.pinned -= usize::from(!slot.pins.is_empty());
         if let Some(entry) = slot.reusable(place) {
             self.reusable.remove(&entry);
         }
@@ -165,18 +165,18 @@ impl State {
         Some(result)
     }
 
-    fn hold(&mut self, place: Place, blocks: Range<usize>) -> Hold {
+    fn pin(&mut self, place: Place, blocks: Range<usize>) -> Pin {
         self.last_id += 1;
-        let hold = Hold { id: self.last_id, place, block: blocks.start as u8 };
+        let pin = Pin { id: self.last_id, place, block: blocks.start as u8 };
         self.change(place, |slot| {
-            slot.holds.push((hold.id, Blocks::of(blocks)));
-            slot.latest = hold.id;
+            slot.pins.push((pin.id, Blocks::of(blocks)));
+            slot.latest = pin.id;
         });
-        hold
+        pin
     }
 
     fn open(&mut self, place: Place, role: Role) {
-        self.insert(place, Slot { role, holds: Vec::new(), live: Blocks::default(), latest: 0 });
+        self.insert(place, Slot { role, pins: Vec::new(), live: Blocks::default(), latest: 0 });
     }
 
     /// The chunk's dedicated slot, if it is on `device` and `blocks` are free in it.
@@ -207,9 +207,9 @@ impl ExtentSlots {
         self.state().slots.len()
     }
 
-    /// Number of slots with holds. Compaction cannot free them.
-    pub(crate) fn held(&self) -> usize {
-        self.state().held
+    /// Number of slots with pins. Compaction cannot free them.
+    pub(crate) fn pinned(&self) -> usize {
+        self.state().pinned
     }
 
     pub(crate) fn contains(&self, place: Place) -> bool {
@@ -220,29 +220,29 @@ impl ExtentSlots {
         self.state().dedicated.contains_key(&chunk)
     }
 
-    /// Holds `blocks` of the chunk's dedicated slot.
-    pub(crate) fn hold_dedicated(
+    /// Pins `blocks` of the chunk's dedicated slot.
+    pub(crate) fn pin_dedicated(
         &self,
         chunk: ChunkId,
         device: u16,
         blocks: Range<usize>,
-    ) -> Option<Hold> {
+    ) -> Option<Pin> {
         let mut state = self.state();
         let place = state.dedicated_with_room(chunk, device, Blocks::of(blocks.clone()))?;
-        Some(state.hold(place, blocks))
+        Some(state.pin(place, blocks))
     }
 
-    /// Holds `len` blocks of the shared slot that took the last write, if that slot still has holds.
-    pub(crate) fn hold_next(&self, device: u16, len: usize) -> Option<Hold> {
+    /// Pins `len` blocks of the shared slot that took the last write, if that slot still has pins.
+    pub(crate) fn pin_next(&self, device: u16, len: usize) -> Option<Pin> {
         let mut state = self.state();
         let place = Place { device, slot: *state.filling.get(&device)? };
-        let is_open = |slot: &&Slot| slot.role == Role::Shared && !slot.holds.is_empty();
+        let is_open = |slot: &&Slot| slot.role == Role::Shared && !slot.pins.is_empty();
         let gap = state.slots.get(&place).filter(is_open)?.used().gap(len)?;
-        Some(state.hold(place, gap))
+        Some(state.pin(place, gap))
     }
 
-    /// Holds `len` blocks in one of the emptiest shared slots.
-    pub(crate) fn hold_reused(&self, device: u16, len: usize) -> Option<Hold> {
+    /// Pins `len` blocks in one of the emptiest shared slots.
+    pub(crate) fn pin_reused(&self, device: u16, len: usize) -> Option<Pin> {
         let mut state = self.state();
         let emptiest = state.reusable.range((device, 0, 0)..=(device, CHUNK_BLOCKS, u32::MAX));
         let (place, gap) = emptiest.take(SEARCHED_MAX).find_map(|&(device, _, slot)| {
@@ -250,37 +250,32 @@ impl ExtentSlots {
             Some((place, state.slots[&place].used().gap(len)?))
         })?;
         state.filling.insert(device, place.slot);
-        Some(state.hold(place, gap))
+        Some(state.pin(place, gap))
     }
 
-    /// Holds the first `len` blocks of a new shared slot.
-    pub(crate) fn open_shared(&self, place: Place, len: usize) -> Hold {
+    /// Pins the first `len` blocks of a new shared slot.
+    pub(crate) fn open_shared(&self, place: Place, len: usize) -> Pin {
         let mut state = self.state();
         state.open(place, Role::Shared);
         state.filling.insert(place.device, place.slot);
-        state.hold(place, 0..len)
+        state.pin(place, 0..len)
     }
 
-    /// Holds `blocks` of a new slot for a chunk that has no dedicated slot.
-    pub(crate) fn open_dedicated(
-        &self,
-        place: Place,
-        chunk: ChunkId,
-        blocks: Range<usize>,
-    ) -> Hold {
+    /// Pins `blocks` of a new slot for a chunk that has no dedicated slot.
+    pub(crate) fn open_dedicated(&self, place: Place, chunk: ChunkId, blocks: Range<usize>) -> Pin {
         let mut state = self.state();
         debug_assert!(!state.dedicated.contains_key(&chunk), "{chunk:?} has a dedicated slot");
         state.open(place, Role::Dedicated(chunk));
-        state.hold(place, blocks)
+        state.pin(place, blocks)
     }
 
-    /// Restores the hold of a recovered journal record.
-    pub(crate) fn recover_hold(&self, place: Place, blocks: Range<usize>) -> Hold {
+    /// Restores the pin of a recovered journal record.
+    pub(crate) fn recover_pin(&self, place: Place, blocks: Range<usize>) -> Pin {
         let mut state = self.state();
         if !state.slots.contains_key(&place) {
             state.open(place, Role::Closed);
         }
-        state.hold(place, blocks)
+        state.pin(place, blocks)
     }
 
     /// Registers a slot to which recovered rows refer.
@@ -292,24 +287,24 @@ impl ExtentSlots {
         state.change(place, |slot| slot.live = Blocks::ALL);
     }
 
-    /// Ends a hold, and returns its slot if that is now unused.
-    pub(crate) fn release(&self, hold: Hold) -> Option<Place> {
+    /// Ends a pin, and returns its slot if that is now unused.
+    pub(crate) fn release(&self, pin: Pin) -> Option<Place> {
         let mut state = self.state();
-        let remove = |slot: &mut Slot| slot.holds.extract_if(.., |(id, _)| *id == hold.id).count();
-        state.change(hold.place, remove).filter(|&removed| removed > 0)?;
-        state.remove_if_unused(hold.place)
+        let remove = |slot: &mut Slot| slot.pins.extract_if(.., |(id, _)| *id == pin.id).count();
+        state.change(pin.place, remove).filter(|&removed| removed > 0)?;
+        state.remove_if_unused(pin.place)
     }
 
-    /// Whether the hold has not been released, so that its blocks still contain its payload.
-    pub(crate) fn is_current(&self, hold: Hold) -> bool {
+    /// Whether the pin has not been released, so that its blocks still contain its payload.
+    pub(crate) fn is_current(&self, pin: Pin) -> bool {
         let state = self.state();
-        let slot = state.slots.get(&hold.place);
-        slot.is_some_and(|slot| slot.holds.iter().any(|(id, _)| *id == hold.id))
+        let slot = state.slots.get(&pin.place);
+        slot.is_some_and(|slot| slot.pins.iter().any(|(id, _)| *id == pin.id))
     }
 
     /// Whether a live block may be overwritten in place, because it is in an extent slot and recovery will not read it.
     pub(crate) fn is_overwritable(&self, place: Place, block: u8) -> bool {
-        self.state().slots.get(&place).is_some_and(|slot| !slot.held().contains(block.into()))
+        self.state().slots.get(&place).is_some_and(|slot| !slot.pinned().contains(block.into()))
     }
 
     /// Marks blocks as live.
@@ -357,20 +352,20 @@ impl ExtentSlots {
         self.state().change(place, |slot| slot.role = Role::Closed);
     }
 
-    /// Whether any dedicated slot has no holds.
+    /// Whether any dedicated slot has no pins.
     pub(crate) fn has_waiting(&self) -> bool {
         let state = self.state();
-        state.dedicated.values().any(|place| state.slots[place].holds.is_empty())
+        state.dedicated.values().any(|place| state.slots[place].pins.is_empty())
     }
 
-    /// Closes and returns the dedicated slots without holds that are full or have waited longest, or `all` of them.
+    /// Closes and returns the dedicated slots without pins that are full or have waited longest, or `all` of them.
     /// The caller must [`share`](Self::share) or [`forget`](Self::forget) each.
     pub(crate) fn take_finished(&self, all: bool) -> Vec<(Place, ChunkId)> {
         let mut state = self.state();
         let slots =
             state.dedicated.iter().map(|(&chunk, place)| (&state.slots[place], *place, chunk));
         let (mut finished, mut waiting): (Vec<_>, Vec<_>) = slots
-            .filter(|(slot, ..)| slot.holds.is_empty())
+            .filter(|(slot, ..)| slot.pins.is_empty())
             .partition(|(slot, ..)| all || slot.live == Blocks::ALL);
         waiting.sort_unstable_by_key(|(slot, ..)| slot.latest);
         finished.extend(waiting.drain(..waiting.len().saturating_sub(WAITING_MAX)));
@@ -405,69 +400,69 @@ mod tests {
         Place { device: 1, slot }
     }
 
-    fn spots(hold: Hold, len: usize) -> Vec<(Place, u8)> {
-        (0..len).map(|n| (hold.place, hold.block + n as u8)).collect()
+    fn spots(pin: Pin, len: usize) -> Vec<(Place, u8)> {
+        (0..len).map(|n| (pin.place, pin.block + n as u8)).collect()
     }
 
     proptest! {
-        /// Each extent is held, live or both. No block is given out twice, and each slot is returned exactly once.
+        /// Each extent is pinned, live or both. No block is given out twice, and each slot is returned exactly once.
         #[test]
         fn blocks_are_reused_only_when_neither_held_nor_live(
             steps in prop::collection::vec((0..6_u8, any::<prop::sample::Index>(), 16..200_usize), 0..200),
         ) {
             let (slots, mut allocated, mut next) = (ExtentSlots::default(), BTreeSet::new(), 0);
-            let mut extents: Vec<(Hold, usize, bool, bool)> = Vec::new();
+            let mut extents: Vec<(Pin, usize, bool, bool)> = Vec::new();
             for (step, index, len) in steps {
                 if step < 2 || extents.is_empty() {
-                    let reused = slots.hold_next(1, len).or_else(|| slots.hold_reused(1, len));
-                    let hold = reused.unwrap_or_else(|| {
+                    let reused = slots.pin_next(1, len).or_else(|| slots.pin_reused(1, len));
+                    let pin = reused.unwrap_or_else(|| {
                         next += 1;
                         allocated.insert(place(next));
                         slots.open_shared(place(next), len)
                     });
                     let used: BTreeSet<_> = extents.iter().flat_map(|e| spots(e.0, e.1)).collect();
-                    prop_assert!(spots(hold, len).iter().all(|spot| !used.contains(spot)));
-                    extents.push((hold, len, true, false));
+                    prop_assert!(spots(pin, len).iter().all(|spot| !used.contains(spot)));
+                    extents.push((pin, len, true, false));
                     continue;
                 }
                 let index = index.index(extents.len());
-                let (hold, len, is_held, is_live) = extents[index];
+                let (pin, len, is_pinned, is_live) = extents[index];
                 let mut unused = None;
                 match step {
-                    2 if is_held => {
-                        slots.adopt(hold.place, hold.block.into()..usize::from(hold.block) + len);
+                    2 if is_pinned => {
+                        slots.adopt(pin.place, pin.block.into()..usize::from(pin.block) + len);
                         extents[index].3 = true;
                     }
-                    3 => (unused, extents[index].2) = (slots.release(hold), false),
+                    3 => (unused, extents[index].2) = (slots.release(pin), false),
                     4 if is_live => {
-                        slots.vacate(&spots(hold, len));
+                        slots.vacate(&spots(pin, len));
                         extents[index].3 = false;
-                        if !extents.iter().any(|e| e.3 && e.0.place == hold.place) {
-                            unused = slots.vacate_all(hold.place);
+                        if !extents.iter().any(|e| e.3 && e.0.place == pin.place) {
+                            unused = slots.vacate_all(pin.place);
                         }
                     }
-                    5 if len % 8 == 0 => slots.close(hold.place),
+                    5 if len % 8 == 0 => slots.close(pin.place),
                     _ => {}
                 }
-                prop_assert_eq!(slots.is_current(hold), extents[index].2);
+                prop_assert_eq!(slots.is_current(pin), extents[index].2);
                 prop_assert!(unused.is_none_or(|place| allocated.remove(&place)));
                 extents.retain(|e| e.2 || e.3);
                 prop_assert_eq!(&allocated, &extents.iter().map(|e| e.0.place).collect());
-                let held: BTreeSet<_> = extents.iter().filter(|e| e.2).map(|e| e.0.place).collect();
-                prop_assert_eq!((slots.len(), slots.held()), (allocated.len(), held.len()));
+                let pinned: BTreeSet<_> = extents.iter().filter(|e| e.2).map(|e| e.0.place).collect();
+                prop_assert_eq!((slots.len(), slots.pinned()), (allocated.len(), pinned.len()));
             }
         }
     }
 
     #[test]
-    fn a_dedicated_slot_finishes_when_it_is_full_and_has_no_holds() {
+    fn a_dedicated_slot_finishes_when_it_is_full_and_has_no_pins() {
         let slots = ExtentSlots::default();
         let first = slots.open_dedicated(place(1), CHUNK, 0..128);
-        assert_eq!(slots.hold_dedicated(CHUNK, 1, 127..200), None, "one block is taken");
-        assert_eq!(slots.hold_reused(1, 16), None, "other chunks stay out");
+        assert_eq!(slots.pin_dedicated(CHUNK, 1, 127..200), None, "one block is taken");
+        assert_eq!(slots.pin_reused(1, 16), None, "other chunks stay out");
         slots.adopt(place(1), 0..128);
         assert_eq!((slots.release(first), slots.take_finished(false)), (None, Vec::new()));
-        let second = slots.hold_dedicated(CHUNK, 1, 128..256).expect("free");
+        let second = slots.pin_dedicated(CHUNK, 1, 128..256).expect("free");
         slots.adopt(place(1), 128..256);
         assert!(slots.take_finished(true).is_empty(), "recovery still needs the slot");
         slots.release(second);
@@ -478,9 +473,9 @@ mod tests {
     fn the_oldest_unfinished_dedicated_slots_give_way() {
         let slots = ExtentSlots::default();
         for n in 0..WAITING_MAX as u32 + 2 {
-            let hold = slots.open_dedicated(place(n), (ReplicaId(1), 100 - n), 0..16);
-            slots.adopt(hold.place, 0..16);
-            slots.release(hold);
+            let pin = slots.open_dedicated(place(n), (ReplicaId(1), 100 - n), 0..16);
+            slots.adopt(pin.place, 0..16);
+            slots.release(pin);
         }
         assert!(slots.take_finished(false).iter().map(|(place, _)| place.slot).eq([0, 1]));
         assert_eq!(slots.take_finished(true).len(), WAITING_MAX);

@@ -16,7 +16,7 @@ use tidewater_proto::{
 
 use super::{
     catalog::rows::Place,
-    extent_slots::{EXTENT_BLOCKS_MIN, Hold},
+    extent_slots::{EXTENT_BLOCKS_MIN, Pin},
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -62,8 +62,8 @@ pub(crate) struct ChunkOverlay {
 pub(crate) struct StoredExtent {
     /// Numbered within the chunk.
     pub(crate) blocks: Range<u16>,
-    pub(crate) hold: Hold,
-    /// Number of the hold's blocks that precede `blocks`.
+    pub(crate) pin: Pin,
+    /// Number of the pin's blocks that precede `blocks`.
     pub(crate) skipped: u16,
 }
 
@@ -157,12 +157,12 @@ impl Generation {
         (replica, chunk): (ReplicaId, u32),
         changed: Sequence,
         blocks: Range<u16>,
-        hold: Hold,
+        pin: Pin,
     ) {
         let over = self.replicas.get_mut(&replica).and_then(|chunks| chunks.get_mut(&chunk));
         if let Some(over) = over.filter(|over| over.changed == changed) {
             self.stored += blocks.len() as u64;
-            over.extents.push(StoredExtent { blocks, hold, skipped: 0 });
+            over.extents.push(StoredExtent { blocks, pin, skipped: 0 });
         }
     }
 

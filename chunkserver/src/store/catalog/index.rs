@@ -129,8 +129,8 @@ impl Indexed {
     ) -> Result<Option<ChunkRow>, CatalogError> {
         let key = rows::chunk_key(replica, chunk, Owner::Volume);
         let stored = self.0.get(&key)?;
-        let base = stored.as_deref().zip(changed);
-        if let Some(row) = base.and_then(|(base, changed)| patch::unpatched(base, changed)) {
+        let body = stored.as_deref().zip(changed);
+        if let Some(row) = body.and_then(|(body, changed)| patch::unpatched(body, changed)) {
             return Ok(Some(row));
         }
         Ok(match self.complete(&key, stored)? {
@@ -143,14 +143,14 @@ impl Indexed {
     fn complete(&self, key: &[u8], mut stored: Option<Vec<u8>>) -> Result<Stored, CatalogError> {
         let mut previous = None;
         loop {
-            if stored.as_deref().is_some_and(|row| !patch::is_base(row)) {
+            if stored.as_deref().is_some_and(|row| !patch::is_body(row)) {
                 return Ok(Stored::Unsplit(stored));
             }
             let head = self.0.get(&index_key(key))?.filter(|row| patch::is_head(row));
             match (&stored, &head) {
                 (None, None) => return Ok(Stored::Unsplit(None)),
-                (Some(base), Some(head)) => {
-                    if let Some(row) = patch::join(base, head) {
+                (Some(body), Some(head)) => {
+                    if let Some(row) = patch::join(body, head) {
                         return Ok(Stored::Joined(row));
                     }
                 }
@@ -206,19 +206,19 @@ impl Catalog for Indexed {
         let may_split = batch.iter().any(|(key, _)| key.starts_with(CHUNK_PREFIX))
             && version(&*self.0)? >= rows::FORMAT_VERSION_SPLIT;
         let mut out = Batch::with_capacity(2 * batch.len());
-        // The stored bases of these chunks do not survive the batch, so no head may refer to them.
+        // The stored bodies of these chunks do not survive the batch, so no head may refer to them.
         let mut replaced = BTreeSet::new();
         for (key, mut row) in batch {
             if key.starts_with(CHUNK_PREFIX) {
                 let splittable = row.as_deref().filter(|_| may_split).map(ChunkRow::decode);
                 if let Some(Ok(decoded)) = splittable {
                     let stored = if replaced.contains(&key) { None } else { self.0.get(&key)? };
-                    let (head, base) = patch::split(&decoded, stored.as_deref());
+                    let (head, body) = patch::split(&decoded, stored.as_deref());
                     out.push((index_key(&key), Some(head)));
-                    if base.is_none() {
+                    if body.is_none() {
                         continue;
                     }
-                    row = base;
+                    row = body;
                 } else {
                     out.push((index_key(&key), row.as_deref().map(Mapping::derive)));
                 }
@@ -313,20 +313,20 @@ fn survey_with(
     Ok(Survey { used: used.collect(), is_stale: is_stale || difference != 0 })
 }
 
-/// The index row that belongs to a stored chunk row, or `None` for a base without its head.
+/// The index row that belongs to a stored chunk row, or `None` for a body without its head.
 fn index_row(
     catalog: &dyn Catalog,
     key: &[u8],
     row: &[u8],
 ) -> Result<Option<Vec<u8>>, CatalogError> {
-    if !patch::is_base(row) {
+    if !patch::is_body(row) {
         return Ok(Some(Mapping::derive(row)));
     }
     Ok(catalog.get(&index_key(key))?.filter(|head| patch::join(row, head).is_some()))
 }
 
-/// The key of the base that a stored index row needs, if that base is missing.
-pub(crate) fn missing_base(
+/// The key of the body that a stored index row needs, if that body is missing.
+pub(crate) fn missing_body(
     catalog: &dyn Catalog,
     key: &[u8],
     row: &[u8],
@@ -345,8 +345,8 @@ pub(crate) fn rebuild(catalog: &dyn Catalog) -> Result<bool, CatalogError> {
     for prefix in [INDEX_PREFIX, CHUNK_PREFIX] {
         let mut batch = Batch::new();
         try_scan(catalog, prefix, |key, row| {
-            match (prefix, patch::is_head(row), patch::is_base(row)) {
-                (INDEX_PREFIX, true, _) => broken.extend(missing_base(catalog, key, row)?),
+            match (prefix, patch::is_head(row), patch::is_body(row)) {
+                (INDEX_PREFIX, true, _) => broken.extend(missing_body(catalog, key, row)?),
                 (INDEX_PREFIX, false, _) => batch.push((key.to_vec(), None)),
                 (_, _, true) if index_row(catalog, key, row)?.is_some() => {}
                 (_, _, true) => drop(broken.insert(key.to_vec())),

@@ -45,7 +45,7 @@ use crate::store::fields::Fields;
 
 /// Version of the whole data directory's format.
 pub const FORMAT_VERSION: u32 = 8;
-/// First version whose chunk rows may be split into a base and a head.
+/// First version whose chunk rows may be split into a body and a head.
 pub(super) const FORMAT_VERSION_SPLIT: u32 = 8;
 /// Version of a directory while the cluster is at feature level 2 or 3.
 pub(crate) const FORMAT_VERSION_EXTENTS: u32 = 7;
@@ -59,7 +59,7 @@ const ROW_VERSION: u8 = 1;
 /// Version of a chunk row that lists blocks in mixed slots.
 const ROW_VERSION_AWAY: u8 = 2;
 /// Version of a chunk row that is incomplete without its [head](super::patch).
-pub(super) const ROW_VERSION_BASE: u8 = 3;
+pub(super) const ROW_VERSION_BODY: u8 = 3;
 /// Version of a replica row that includes `since` and `lacks`.
 const ROW_VERSION_DAMAGED: u8 = 2;
 /// Version of a replica row that has coded chunks.
@@ -560,16 +560,16 @@ impl ChunkRow {
         decoded.ok_or(BadRow { kind: 'c' })
     }
 
-    /// Encodes a row without blocks in mixed slots as a base.
-    pub(super) fn encode_base(&self) -> Vec<u8> {
+    /// Encodes a row without blocks in mixed slots as a body.
+    pub(super) fn encode_body(&self) -> Vec<u8> {
         assert!(self.away.is_empty(), "only the head lists the blocks in mixed slots");
         let mut out = self.encode();
-        out[0] = ROW_VERSION_BASE;
+        out[0] = ROW_VERSION_BODY;
         out
     }
 
-    pub(super) fn decode_base(row: &[u8]) -> Option<Self> {
-        decode_chunk(&mut Fields(row.strip_prefix(&[ROW_VERSION_BASE])?), false)
+    pub(super) fn decode_body(row: &[u8]) -> Option<Self> {
+        decode_chunk(&mut Fields(row.strip_prefix(&[ROW_VERSION_BODY])?), false)
     }
 }
 

@@ -24,7 +24,7 @@ use crate::store::{
     catalog::rows::{ChunkRow, FORMAT_VERSION_EXTENTS, Place, Spot},
     device::{Device, Tier},
     directory::Store,
-    extent_slots::{ChunkId, EXTENT_BLOCKS_MIN, ExtentSlots, Hold},
+    extent_slots::{ChunkId, EXTENT_BLOCKS_MIN, ExtentSlots, Pin},
     placement::MIXED_UNITS,
 };
 
@@ -122,11 +122,11 @@ impl Mixed {
     }
 
     /// Reserves the blocks that contain a recovered journal record's payload, so that they are not reused.
-    pub(crate) fn found_hold(&mut self, store: &Store, place: Place, blocks: Range<usize>) -> Hold {
+    pub(crate) fn found_pin(&mut self, store: &Store, place: Place, blocks: Range<usize>) -> Pin {
         let take =
             || store.device(place.device).is_some_and(|device| device.slots().take(place.slot));
         self.recovered.entry(place).or_insert_with(take);
-        self.extents.recover_hold(place, blocks)
+        self.extents.recover_pin(place, blocks)
     }
 
     /// Classifies the recovered slots and adds them to their devices' counts. Call this once, after all replicas.
@@ -157,7 +157,7 @@ impl Mixed {
         Census { slots: self.reachable(), loose: self.reachable().saturating_sub(self.dense) }
     }
 
-    /// Marks held blocks of an extent slot as live. The caller must then [`enter`](Self::enter) each.
+    /// Marks pinned blocks of an extent slot as live. The caller must then [`enter`](Self::enter) each.
     pub(super) fn adopt(&mut self, place: Place, blocks: Range<usize>) {
         self.change(place, |slot| slot.takes_extents = true);
         self.extents.adopt(place, blocks);
@@ -288,7 +288,7 @@ impl Mixed {
             let Some(slot) = self.slots.get(&place).filter(|slot| slot.blocks == 0) else {
                 continue;
             };
-            // An extent slot with holds is freed by the shard, when it releases the last one.
+            // An extent slot with pins is freed by the shard, when it releases the last one.
             if !slot.takes_extents || self.extents.vacate_all(place).is_some() {
                 store.release_mixed(place);
             }

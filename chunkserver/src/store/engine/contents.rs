@@ -280,7 +280,7 @@ impl Contents {
         let active = &mut self.overlay.active;
         match target {
             Target::Chunk(place) => active.store(replica, chunk, changed, place),
-            Target::Extent(hold) => active.store_extent((replica, chunk), changed, blocks, hold),
+            Target::Extent(pin) => active.store_extent((replica, chunk), changed, blocks, pin),
         }
     }
 

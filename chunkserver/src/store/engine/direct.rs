@@ -16,7 +16,7 @@ use crate::store::{
     Device, Record, Store,
     catalog::rows::{FORMAT_VERSION_EXTENTS, Place},
     destage::spare_chunks,
-    extent_slots::{ChunkId, EXTENT_BLOCKS_MIN, Hold},
+    extent_slots::{ChunkId, EXTENT_BLOCKS_MIN, Pin},
     placement::{DIRECT_UNITS, sole_unit},
 };
 
@@ -80,7 +80,7 @@ impl DirectWrites<'_> {
             self.may_reserve(device).then(|| allocate(device)).flatten().map(Target::Chunk)
         } else {
             let is_stream = mapped.is_none() || self.starts_chunk(*replica, *extent, follows);
-            self.hold_extent(device, (*replica, chunk), blocks, is_stream).map(Target::Extent)
+            self.pin_extent(device, (*replica, chunk), blocks, is_stream).map(Target::Extent)
         };
         let Some(target) = target else { return };
         (*slot, *block) = (Some(target.place()), target.block());
@@ -103,14 +103,14 @@ impl DirectWrites<'_> {
                     .is_none_or(|c| self.accounts.reserved().extents().has_dedicated((replica, c))))
     }
 
-    /// Holds blocks of an extent slot. `is_stream` asks for a dedicated one.
-    fn hold_extent(
+    /// Pins blocks of an extent slot. `is_stream` asks for a dedicated one.
+    fn pin_extent(
         &self,
         device: &Device,
         chunk: ChunkId,
         blocks: Range<usize>,
         is_stream: bool,
-    ) -> Option<Hold> {
+    ) -> Option<Pin> {
         if self.contents.store.version() < FORMAT_VERSION_EXTENTS
             || !device.is_quick()
             || device.is_draining()
@@ -122,24 +122,24 @@ impl DirectWrites<'_> {
         // The current shared slot is tried before the check of free space, because using it takes no further slot.
         if !has_dedicated
             && !is_stream
-            && let Some(hold) = slots.hold_next(device.id, len)
+            && let Some(pin) = slots.pin_next(device.id, len)
         {
-            return Some(hold);
+            return Some(pin);
         }
         if !self.may_reserve(device) {
             return None;
         }
         let open = || allocate(device).inspect(|_| device.count_mixed());
         if has_dedicated {
-            let hold = slots.hold_dedicated(chunk, device.id, blocks);
-            if let Some(hold) = hold.or_else(|| slots.hold_next(device.id, len)) {
-                return Some(hold);
+            let pin = slots.pin_dedicated(chunk, device.id, blocks);
+            if let Some(pin) = pin.or_else(|| slots.pin_next(device.id, len)) {
+                return Some(pin);
             }
         } else if is_stream {
             return Some(slots.open_dedicated(open()?, chunk, blocks));
         }
         // Gaps in other shared slots are used before a new slot is opened, so that overwrites do not grow their number.
-        slots.hold_reused(device.id, len).or_else(|| {
+        slots.pin_reused(device.id, len).or_else(|| {
             let place = (slots.len() < self.accounts.extent_slots_max()).then(open)??;
             Some(slots.open_shared(place, len))
         })

@@ -302,8 +302,8 @@ pub(super) fn revive(
             if blocks.end > CHUNK_BLOCKS {
                 corrupted = true;
             } else if blocks.len() < CHUNK_BLOCKS {
-                let hold = mixed.found_hold(store, place, blocks);
-                reserved.add(id, entry.position, Target::Extent(hold), Ticket(0));
+                let pin = mixed.found_pin(store, place, blocks);
+                reserved.add(id, entry.position, Target::Extent(pin), Ticket(0));
             } else if !places.contains(&place) {
                 if store.device(place.device).is_some_and(|device| device.slots().take(place.slot))
                 {

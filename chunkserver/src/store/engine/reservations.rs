@@ -5,7 +5,7 @@
 //! because until then recovery reads the payload from the slot. A slot that is not adopted is freed once the
 //! base covers its entry and no in-flight journal record refers to it.
 //!
-//! A smaller write holds part of an [extent slot](crate::store::extent_slots) until the same point, adopted or not.
+//! A smaller write pins part of an [extent slot](crate::store::extent_slots) until the same point, adopted or not.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,7 +15,7 @@ use super::{Journal, Replicas, Ticket};
 use crate::store::{
     Device, Store,
     catalog::rows::Place,
-    extent_slots::{ExtentSlots, Hold},
+    extent_slots::{ExtentSlots, Pin},
     overlay::Generation,
 };
 
@@ -23,7 +23,7 @@ use crate::store::{
 pub(super) const RESERVED_MAX: usize = 256;
 /// Reserved slots are adopted once their payloads take this much memory.
 const ADOPTED_BYTES: u64 = 16 << 20;
-/// Held extent slots at which a round starts. Later writes need room while it runs.
+/// Pinned extent slots at which a round starts. Later writes need room while it runs.
 const ADOPTED_EXTENT_SLOTS: usize = RESERVED_MAX / 4;
 
 /// Where the payload of an entry is stored.
@@ -31,13 +31,13 @@ const ADOPTED_EXTENT_SLOTS: usize = RESERVED_MAX / 4;
 pub(super) enum Target {
     /// A slot that no catalog row refers to yet.
     Chunk(Place),
-    Extent(Hold),
+    Extent(Pin),
 }
 
 impl Target {
     pub(super) fn place(self) -> Place {
         match self {
-            Self::Chunk(place) | Self::Extent(Hold { place, .. }) => place,
+            Self::Chunk(place) | Self::Extent(Pin { place, .. }) => place,
         }
     }
 
@@ -45,7 +45,7 @@ impl Target {
     pub(super) fn block(self) -> u8 {
         match self {
             Self::Chunk(_) => 0,
-            Self::Extent(hold) => hold.block,
+            Self::Extent(pin) => pin.block,
         }
     }
 
@@ -82,7 +82,7 @@ impl Reservations {
 
     /// Number of reserved slots.
     pub(super) fn len(&self) -> usize {
-        self.chunks + self.extents.held()
+        self.chunks + self.extents.pinned()
     }
 
     /// Compares the running count of reserved slots with the reservations. Takes linear time.
@@ -172,7 +172,7 @@ impl Reservations {
     pub(super) fn has_slots_to_adopt(&self, active: &Generation) -> bool {
         let (large, stored) = (active.large_bytes(), active.stored_bytes());
         stored >= ADOPTED_BYTES && active.bytes() <= large + large / 8
-            || stored >= ADOPTED_BYTES / 8 && self.extents.held() >= ADOPTED_EXTENT_SLOTS
+            || stored >= ADOPTED_BYTES / 8 && self.extents.pinned() >= ADOPTED_EXTENT_SLOTS
     }
 
     /// The targets of the applied entries that the next destage round would cover.
@@ -205,8 +205,8 @@ impl Reservations {
                     self.chunks -= 1;
                     store.release(place);
                 }
-                Target::Extent(hold) => {
-                    if let Some(unused) = self.extents.release(hold) {
+                Target::Extent(pin) => {
+                    if let Some(unused) = self.extents.release(pin) {
                         store.release_mixed(unused);
                     }
                 }

@@ -1,4 +1,4 @@
-//! Chunk rows that are split into a base and a head: the gate, the conversion, and the loss of a half.
+//! Chunk rows that are split into a body and a head: the gate, the conversion, and the loss of a half.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +43,7 @@ fn released(world: &World) -> Driver {
     driver
 }
 
-/// Upgrades the store of [`released`], and writes to its first chunk so that the chunk's row has a base and a patched head.
+/// Upgrades the store of [`released`], and writes to its first chunk so that the chunk's row has a body and a patched head.
 fn patched(world: &World) -> Driver {
     let mut driver = released(world);
     driver.step(&Op::Upgrade);
@@ -52,11 +52,11 @@ fn patched(world: &World) -> Driver {
     driver
 }
 
-/// The keys of a chunk's base and head.
+/// The keys of a chunk's body and head.
 fn keys(chunk: u32) -> [Vec<u8>; 2] {
-    let base = chunk_key(ONE, chunk, Owner::Volume);
-    let head = [b"x", &base[1..]].concat();
-    [base, head]
+    let body = chunk_key(ONE, chunk, Owner::Volume);
+    let head = [b"x", &body[1..]].concat();
+    [body, head]
 }
 
 fn halves(world: &World, chunk: u32) -> [Vec<u8>; 2] {
@@ -82,7 +82,7 @@ fn below_feature_level_4_the_catalog_has_only_rows_of_directory_version_7() {
 }
 
 #[test]
-fn a_chunk_converts_at_its_next_change_and_then_keeps_its_base_until_the_patch_is_full() {
+fn a_chunk_converts_at_its_next_change_and_then_keeps_its_body_until_the_patch_is_full() {
     let world = World::new();
     let mut driver = released(&world);
     driver.step(&Op::Upgrade);
@@ -90,10 +90,10 @@ fn a_chunk_converts_at_its_next_change_and_then_keeps_its_base_until_the_patch_i
     assert_eq!([versions(&world, 0), versions(&world, 1)], [[2, 1], [1, 1]]);
     write(&mut driver, 8, 4);
     assert_eq!([versions(&world, 0), versions(&world, 1)], [[3, 2], [1, 1]]);
-    let [base, _] = halves(&world, 0);
+    let [body, _] = halves(&world, 0);
     for block in 0..4 {
         write(&mut driver, block * 8, 9);
-        assert_eq!(halves(&world, 0)[0] == base, block < 3, "after block {block}");
+        assert_eq!(halves(&world, 0)[0] == body, block < 3, "after block {block}");
         let mut restarted = Driver::new(world.after_crash(Keep::None, 1).open().expect("opens").0);
         assert!(restarted.read_hot(ONE) == *driver.known[&ONE].contents.last().expect("written"));
     }
@@ -102,7 +102,7 @@ fn a_chunk_converts_at_its_next_change_and_then_keeps_its_base_until_the_patch_i
 }
 
 #[test]
-fn a_batch_may_replace_a_base_and_then_write_the_chunk_again() {
+fn a_batch_may_replace_a_body_and_then_write_the_chunk_again() {
     let world = World::new();
     drop(patched(&world));
     let (catalog, [key, _]) = (Indexed(world.catalog.clone()), keys(0));
@@ -118,12 +118,12 @@ fn a_batch_may_replace_a_base_and_then_write_the_chunk_again() {
 
 #[test]
 fn a_missing_or_foreign_half_is_damage_and_never_a_hole() {
-    let [base, head] = keys(0);
+    let [body, head] = keys(0);
     let donor = World::new();
     let mut driver = patched(&donor);
     (0..4).for_each(|block| write(&mut driver, block * 8, 9));
-    let [other_base, other_head] = halves(&donor, 0).map(Some);
-    for damage in [(&base, None), (&head, None), (&base, other_base), (&head, other_head)] {
+    let [other_body, other_head] = halves(&donor, 0).map(Some);
+    for damage in [(&body, None), (&head, None), (&body, other_body), (&head, other_head)] {
         let world = World::new();
         drop(patched(&world));
         let (mut store, _) = world.open().expect("opens");

@@ -224,14 +224,14 @@ impl StoreView {
         blocks::verify(self, &survey, &slots, report);
         versions::verify(self, &survey, &slots, report);
         coded::verify(self, &survey, report);
-        self.find_missing_bases(&mut report.findings);
+        self.find_missing_bodies(&mut report.findings);
     }
 
     /// A scan of the chunk rows cannot find a chunk of which only the head is left.
-    fn find_missing_bases(&self, findings: &mut Findings) {
+    fn find_missing_bodies(&self, findings: &mut Findings) {
         self.scan(rows::INDEX_PREFIX, findings, &mut |key, row, findings| {
             // The scan of the chunk rows has reported any unreadable row.
-            if let Ok(Some(key)) = index::missing_base(&*self.catalog.0, key, row) {
+            if let Ok(Some(key)) = index::missing_body(&*self.catalog.0, key, row) {
                 findings.add(Finding::Row { key });
             }
         });

@@ -23,9 +23,9 @@ impl Pending<'_> {
         let Some(first) = over.extents.first().filter(|_| !self.is_cramped) else { return false };
         let kept = old.filter(|old| !over.zeroed && old.place.is_some());
         // The chunk may have moved to another device since the write.
-        let device = kept.and_then(|row| row.place).unwrap_or(first.hold.place).device;
+        let device = kept.and_then(|row| row.place).unwrap_or(first.pin.place).device;
         let is_usable = |extent: &&StoredExtent| {
-            extent.hold.place.device == device && self.mixed.extents().is_current(extent.hold)
+            extent.pin.place.device == device && self.mixed.extents().is_current(extent.pin)
         };
         let extents: Vec<&StoredExtent> = over.extents.iter().filter(is_usable).collect();
         let is_stored = |block: &u16| extents.iter().any(|extent| extent.blocks.contains(block));
@@ -47,7 +47,7 @@ impl Pending<'_> {
         let mut row = self.write_rest(replica, chunk, row, &rest);
         self.detach_mixed(replica, chunk, &mut row, |block, _| is_stored(&block.into()));
         for extent in extents {
-            let place = extent.hold.place;
+            let place = extent.pin.place;
             self.mixed.adopt(place, spots(extent));
             for (block, there) in extent.blocks.clone().zip(spots(extent)) {
                 let Some(BlockOverlay::Whole(_, sum)) = over.blocks.get(&block) else {
@@ -136,6 +136,6 @@ impl Pending<'_> {
 
 /// The extent's blocks, numbered within its slot.
 fn spots(extent: &StoredExtent) -> Range<usize> {
-    let first = usize::from(extent.hold.block) + usize::from(extent.skipped);
+    let first = usize::from(extent.pin.block) + usize::from(extent.skipped);
     first..first + extent.blocks.len()
 }
