@@ -353,10 +353,13 @@ impl<P: Clone> Replica<P> {
         chunk: u32,
         out: &mut Vec<Effect<P>>,
     ) {
-        if let Some(copy) = self.copy_mut(learner, id) {
-            copy.untaken.remove(&chunk);
-            self.copy_progress(learner, out);
+        let Some(copy) = self.copy_mut(learner, id) else { return };
+        if copy.untaken.remove(&chunk)
+            && let Some(peer) = self.peer_mut(learner)
+        {
+            peer.image_stored();
         }
+        self.copy_progress(learner, out);
     }
 
     /// Switches a learner to log replication after it reports its transfer complete as of `at`.

@@ -134,6 +134,14 @@ impl Peer {
         self.flow.stalled_at = Some(self.acknowledged());
     }
 
+    /// Counts a stored image as progress. Entries queue behind images, so on a slow link the writer would otherwise
+    /// overtake the learner, and restart its transfer for ever.
+    pub(super) fn image_stored(&mut self) {
+        if !self.is_stalled() {
+            self.flow.awaited = None;
+        }
+    }
+
     fn is_stalled(&self) -> bool {
         self.flow.stalled_at == Some(self.acknowledged())
     }
@@ -331,9 +339,7 @@ impl<P: Clone> Replica<P> {
         let waited_for = |p: &&mut Peer| p.part.streams() && p.flow.near && !p.room.is_low();
         for peer in s.peers.values_mut().filter(waited_for) {
             let (from, mut bytes) = (peer.acknowledged(), 0);
-            let progress_at = peer.link_progress_at;
-            let is_saturated =
-                progress_at > Time::default() && now.since(progress_at) < timing.silence;
+            let is_saturated = peer.is_saturated(&timing, now);
             let bytes_max = if is_saturated { SATURATED_LAG_BYTES } else { HELD_BYTES_MAX };
             // Small entries count for more, to keep the learner close enough for its promotion.
             let is_promoted_next = is_saturated && matches!(peer.part, Part::Follows);

@@ -53,6 +53,10 @@ pub(super) struct Peer {
 }
 
 impl Peer {
+    pub(super) fn is_saturated(&self, timing: &Timing, now: Time) -> bool {
+        self.link_progress_at > Time::default() && now.since(self.link_progress_at) < timing.silence
+    }
+
     /// Whether a request has been unanswered for `limit`, apart from its wait for a saturated link.
     fn is_late(&self, limit: Duration, timing: &Timing, now: Time) -> bool {
         self.asked.is_some_and(|at| timing.unanswered(at, self.link_progress_at, now) >= limit)
@@ -665,7 +669,12 @@ impl<P: Clone> Replica<P> {
         if !s.is_active(commit) {
             return;
         }
-        let answers = |p: &Peer| !p.is_late(timing.repeat * 2, &timing, now);
+        // A slow link reports its progress at long intervals. Each cancellation lets commits overtake the learner again.
+        let answers = |p: &Peer| {
+            let limit =
+                if p.is_saturated(&timing, now) { timing.silence } else { timing.repeat * 2 };
+            !p.is_late(limit, &timing, now)
+        };
         // A learner without space qualifies only if its outstanding entries allocate no chunks.
         let takes_all = |p: &Peer| {
             !p.room.is_low() || p.durable >= commit && s.new_chunks.behind(p.durable) == 0

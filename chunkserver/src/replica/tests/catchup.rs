@@ -353,6 +353,41 @@ fn rule_8_a_saturated_link_does_not_excuse_a_learner_whose_disk_stalls_before_it
 }
 
 #[test]
+fn rule_8_a_promotion_survives_gaps_in_the_progress_of_a_saturated_link() {
+    let mut world = with_promotion_begun();
+    for _ in 0..4 {
+        world.step(A, Event::Saturated { peer: D, progress_at: world.now });
+        world.advance(timing().repeat * 3);
+        world.settle_between(&[A, B, C]);
+        let Role::Serving(serving) = &world.replica(A).role else { panic!("A serves") };
+        assert_eq!(serving.adding, Some(D));
+    }
+}
+
+#[test]
+fn rule_8_commits_wait_for_a_learner_whose_entries_queue_behind_images() {
+    let (mut world, mut number) = with_copy_begun();
+    assert!(world.give_turn());
+    world.settle_between(&[A, B, C]);
+    write_until_it_waits(&mut world, &mut number);
+    let image = world.links[&(A, D)].iter().find_map(|envelope| match envelope.message {
+        PeerMessage::Primary(FromPrimary::CopyChunk { copy, chunk, .. }) => Some((copy, chunk)),
+        _ => None,
+    });
+    let (copy, chunk) = image.expect("the turn has sent an image");
+
+    world.advance(timing().silence * 2 / 3);
+    world.settle_between(&[A, B, C]);
+    world.step(D, Event::ChunkTaken { copy, chunk });
+    while world.deliver((D, A), 0) {}
+    for is_abandoned in [false, true] {
+        world.advance(timing().silence * 2 / 3);
+        world.settle_between(&[A, B, C]);
+        assert_eq!(world.answer(number).is_some(), is_abandoned);
+    }
+}
+
+#[test]
 fn rule_8_commits_do_not_wait_for_a_learner_without_space() {
     let (mut world, number) = with_copy_begun();
     world.step(D, Event::Room(Room::NONE));
