@@ -34,8 +34,9 @@ const HELD_BYTES_MAX: u64 = 16 << 20;
 /// A learner is nearly caught up when its committed backlog is at most this size.
 const NEAR_BYTES: u64 = HELD_BYTES_MAX / 2;
 /// How far commits may run ahead of a learner on a saturated link. Such a learner stays at the limit, and an image is
-/// sent only after all committed entries, so the limit must be smaller than the send window.
-const SATURATED_LAG_BYTES: u64 = FLIGHT_BYTES_MAX / 2;
+/// sent only after all committed entries, so the limit must be smaller than the send window. Each image, and the end of the
+/// transfer, queues behind this much data.
+const SATURATED_LAG_BYTES: u64 = 3 << 20;
 
 /// Payload size of an entry, as an estimate of its journal size.
 pub(crate) fn entry_bytes<P>(entry: &Entry<P>) -> u64 {
