@@ -1,6 +1,6 @@
 //! Extent slots: mixed slots into which large writes go directly, so that their data reaches the disk once.
 //!
-//! The shard takes a [`Pin`] on free blocks before it appends the entry, and releases it once recovery no longer
+//! The shard takes a [`BlockPin`] on free blocks before it appends the entry, and releases it once recovery no longer
 //! needs the entry. In between, a destage round *adopts* the blocks: it points the chunk's row at them, and they
 //! become *live*. A block is reused when it is neither pinned nor live, so overwrites need no compaction.
 //!
@@ -35,7 +35,7 @@ pub(crate) type ChunkId = (ReplicaId, u32);
 
 /// Consecutive blocks of an extent slot that a journal record refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Pin {
+pub(crate) struct BlockPin {
     /// Never reused, unlike the place.
     id: u64,
     pub(crate) place: Place,
@@ -165,9 +165,9 @@ impl State {
         Some(result)
     }
 
-    fn pin(&mut self, place: Place, blocks: Range<usize>) -> Pin {
+    fn pin(&mut self, place: Place, blocks: Range<usize>) -> BlockPin {
         self.last_id += 1;
-        let pin = Pin { id: self.last_id, place, block: blocks.start as u8 };
+        let pin = BlockPin { id: self.last_id, place, block: blocks.start as u8 };
         self.change(place, |slot| {
             slot.pins.push((pin.id, Blocks::of(blocks)));
             slot.latest = pin.id;
@@ -226,14 +226,14 @@ impl ExtentSlots {
         chunk: ChunkId,
         device: u16,
         blocks: Range<usize>,
-    ) -> Option<Pin> {
+    ) -> Option<BlockPin> {
         let mut state = self.state();
         let place = state.dedicated_with_room(chunk, device, Blocks::of(blocks.clone()))?;
         Some(state.pin(place, blocks))
     }
 
     /// Pins `len` blocks of the shared slot that took the last write, if that slot still has pins.
-    pub(crate) fn pin_next(&self, device: u16, len: usize) -> Option<Pin> {
+    pub(crate) fn pin_next(&self, device: u16, len: usize) -> Option<BlockPin> {
         let mut state = self.state();
         let place = Place { device, slot: *state.filling.get(&device)? };
         let is_open = |slot: &&Slot| slot.role == Role::Shared && !slot.pins.is_empty();
@@ -242,7 +242,7 @@ impl ExtentSlots {
     }
 
     /// Pins `len` blocks in one of the emptiest shared slots.
-    pub(crate) fn pin_reused(&self, device: u16, len: usize) -> Option<Pin> {
+    pub(crate) fn pin_reused(&self, device: u16, len: usize) -> Option<BlockPin> {
         let mut state = self.state();
         let emptiest = state.reusable.range((device, 0, 0)..=(device, CHUNK_BLOCKS, u32::MAX));
         let (place, gap) = emptiest.take(SEARCHED_MAX).find_map(|&(device, _, slot)| {
@@ -254,7 +254,7 @@ impl ExtentSlots {
     }
 
     /// Pins the first `len` blocks of a new shared slot.
-    pub(crate) fn open_shared(&self, place: Place, len: usize) -> Pin {
+    pub(crate) fn open_shared(&self, place: Place, len: usize) -> BlockPin {
         let mut state = self.state();
         state.open(place, Role::Shared);
         state.filling.insert(place.device, place.slot);
@@ -262,7 +262,12 @@ impl ExtentSlots {
     }
 
     /// Pins `blocks` of a new slot for a chunk that has no dedicated slot.
-    pub(crate) fn open_dedicated(&self, place: Place, chunk: ChunkId, blocks: Range<usize>) -> Pin {
+    pub(crate) fn open_dedicated(
+        &self,
+        place: Place,
+        chunk: ChunkId,
+        blocks: Range<usize>,
+    ) -> BlockPin {
         let mut state = self.state();
         debug_assert!(!state.dedicated.contains_key(&chunk), "{chunk:?} has a dedicated slot");
         state.open(place, Role::Dedicated(chunk));
@@ -270,7 +275,7 @@ impl ExtentSlots {
     }
 
     /// Restores the pin of a recovered journal record.
-    pub(crate) fn recover_pin(&self, place: Place, blocks: Range<usize>) -> Pin {
+    pub(crate) fn recover_pin(&self, place: Place, blocks: Range<usize>) -> BlockPin {
         let mut state = self.state();
         if !state.slots.contains_key(&place) {
             state.open(place, Role::Closed);
@@ -288,7 +293,7 @@ impl ExtentSlots {
     }
 
     /// Ends a pin, and returns its slot if that is now unused.
-    pub(crate) fn release(&self, pin: Pin) -> Option<Place> {
+    pub(crate) fn release(&self, pin: BlockPin) -> Option<Place> {
         let mut state = self.state();
         let remove = |slot: &mut Slot| slot.pins.extract_if(.., |(id, _)| *id == pin.id).count();
         state.change(pin.place, remove).filter(|&removed| removed > 0)?;
@@ -296,7 +301,7 @@ impl ExtentSlots {
     }
 
     /// Whether the pin has not been released, so that its blocks still contain its payload.
-    pub(crate) fn is_current(&self, pin: Pin) -> bool {
+    pub(crate) fn is_current(&self, pin: BlockPin) -> bool {
         let state = self.state();
         let slot = state.slots.get(&pin.place);
         slot.is_some_and(|slot| slot.pins.iter().any(|(id, _)| *id == pin.id))
@@ -400,7 +405,7 @@ mod tests {
         Place { device: 1, slot }
     }
 
-    fn spots(pin: Pin, len: usize) -> Vec<(Place, u8)> {
+    fn spots(pin: BlockPin, len: usize) -> Vec<(Place, u8)> {
         (0..len).map(|n| (pin.place, pin.block + n as u8)).collect()
     }
 
@@ -411,7 +416,7 @@ mod tests {
             steps in prop::collection::vec((0..6_u8, any::<prop::sample::Index>(), 16..200_usize), 0..200),
         ) {
             let (slots, mut allocated, mut next) = (ExtentSlots::default(), BTreeSet::new(), 0);
-            let mut extents: Vec<(Pin, usize, bool, bool)> = Vec::new();
+            let mut extents: Vec<(BlockPin, usize, bool, bool)> = Vec::new();
             for (step, index, len) in steps {
                 if step < 2 || extents.is_empty() {
                     let reused = slots.pin_next(1, len).or_else(|| slots.pin_reused(1, len));

@@ -16,7 +16,7 @@ use tidewater_proto::{
 
 use super::{
     catalog::rows::Place,
-    extent_slots::{EXTENT_BLOCKS_MIN, Pin},
+    extent_slots::{BlockPin, EXTENT_BLOCKS_MIN},
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -62,7 +62,7 @@ pub(crate) struct ChunkOverlay {
 pub(crate) struct StoredExtent {
     /// Numbered within the chunk.
     pub(crate) blocks: Range<u16>,
-    pub(crate) pin: Pin,
+    pub(crate) pin: BlockPin,
     /// Number of the pin's blocks that precede `blocks`.
     pub(crate) skipped: u16,
 }
@@ -157,7 +157,7 @@ impl Generation {
         (replica, chunk): (ReplicaId, u32),
         changed: Sequence,
         blocks: Range<u16>,
-        pin: Pin,
+        pin: BlockPin,
     ) {
         let over = self.replicas.get_mut(&replica).and_then(|chunks| chunks.get_mut(&chunk));
         if let Some(over) = over.filter(|over| over.changed == changed) {

@@ -24,7 +24,7 @@ use crate::store::{
     catalog::rows::{ChunkRow, FORMAT_VERSION_EXTENTS, Place, Spot},
     device::{Device, Tier},
     directory::Store,
-    extent_slots::{ChunkId, EXTENT_BLOCKS_MIN, ExtentSlots, Pin},
+    extent_slots::{BlockPin, ChunkId, EXTENT_BLOCKS_MIN, ExtentSlots},
     placement::MIXED_UNITS,
 };
 
@@ -122,7 +122,12 @@ impl Mixed {
     }
 
     /// Reserves the blocks that contain a recovered journal record's payload, so that they are not reused.
-    pub(crate) fn found_pin(&mut self, store: &Store, place: Place, blocks: Range<usize>) -> Pin {
+    pub(crate) fn found_pin(
+        &mut self,
+        store: &Store,
+        place: Place,
+        blocks: Range<usize>,
+    ) -> BlockPin {
         let take =
             || store.device(place.device).is_some_and(|device| device.slots().take(place.slot));
         self.recovered.entry(place).or_insert_with(take);

@@ -16,7 +16,7 @@ use crate::store::{
     Device, Record, Store,
     catalog::rows::{FORMAT_VERSION_EXTENTS, Place},
     destage::spare_chunks,
-    extent_slots::{ChunkId, EXTENT_BLOCKS_MIN, Pin},
+    extent_slots::{BlockPin, ChunkId, EXTENT_BLOCKS_MIN},
     placement::{DIRECT_UNITS, sole_unit},
 };
 
@@ -110,7 +110,7 @@ impl DirectWrites<'_> {
         chunk: ChunkId,
         blocks: Range<usize>,
         is_stream: bool,
-    ) -> Option<Pin> {
+    ) -> Option<BlockPin> {
         if self.contents.store.version() < FORMAT_VERSION_EXTENTS
             || !device.is_quick()
             || device.is_draining()

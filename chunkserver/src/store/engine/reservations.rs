@@ -15,7 +15,7 @@ use super::{Journal, Replicas, Ticket};
 use crate::store::{
     Device, Store,
     catalog::rows::Place,
-    extent_slots::{ExtentSlots, Pin},
+    extent_slots::{BlockPin, ExtentSlots},
     overlay::Generation,
 };
 
@@ -31,13 +31,13 @@ const ADOPTED_EXTENT_SLOTS: usize = RESERVED_MAX / 4;
 pub(super) enum Target {
     /// A slot that no catalog row refers to yet.
     Chunk(Place),
-    Extent(Pin),
+    Extent(BlockPin),
 }
 
 impl Target {
     pub(super) fn place(self) -> Place {
         match self {
-            Self::Chunk(place) | Self::Extent(Pin { place, .. }) => place,
+            Self::Chunk(place) | Self::Extent(BlockPin { place, .. }) => place,
         }
     }
 
