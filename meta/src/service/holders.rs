@@ -15,26 +15,17 @@ use super::{
 };
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    health::{
-        detector::Millis,
-        succession::{Claim, Fate},
-    },
     leader::snapshot::Snapshotter,
     reports::{Clients, Fleet},
     state::{
-        State,
-        apply::{attachments::conflict, snapshot::ancestor_attachment},
-        command::{Attach, Command},
-        outcome::Rejected,
-        rows::AttachmentRow,
-        snapshot::Op,
+        State, apply::snapshot::ancestor_attachment, command::Command, outcome::Rejected,
+        rows::AttachmentRow, snapshot::Op,
     },
     telemetry::{self, Telemetry},
 };
 
 /// Interval at which a waiting attach call counts as a heartbeat.
 const WAITING_INTERVAL: Duration = Duration::from_secs(1);
-const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 
 unary_service! {
     attachments_server::Attachments, attachments_server::AttachmentsServer<Service>;
@@ -145,83 +136,6 @@ pub(super) async fn keep_alive(
             clients.holders().heard(term, session, consensus.now());
         }
         tokio::time::sleep(WAITING_INTERVAL).await;
-    }
-}
-
-/// The outcome of judging the attachments that a client asks to replace.
-pub(super) enum Predecessors {
-    /// The client may replace its `own` earlier runs, and `silent` holders.
-    Gone { own: Vec<SessionId>, silent: Vec<SessionId> },
-    /// The client must first probe the processes with these keys.
-    Unknown(Vec<String>),
-    /// A holder in the way has not been heard since the client began to wait, and may soon count as silent.
-    Undecided,
-}
-
-/// Judges the attachments that `args` could replace. A client that says how long it has `waited` does its own waiting,
-/// so that it can give up without leaving a request behind that would fence the holder.
-pub(super) async fn predecessors(
-    consensus: &Consensus,
-    clients: &Clients,
-    args: &Attach,
-    never_waits: bool,
-    claim: &Claim,
-    waited: Option<Millis>,
-) -> Reply<Predecessors> {
-    let since = consensus.now().saturating_sub(waited.unwrap_or(0));
-    loop {
-        let term = consensus.linearized().await?;
-        match judge(consensus, clients, term, args, claim, (!never_waits).then_some(since)) {
-            Predecessors::Undecided if waited.is_none() => tokio::time::sleep(WATCH_INTERVAL).await,
-            judged => return Ok(judged),
-        }
-    }
-}
-
-fn judge(
-    consensus: &Consensus,
-    clients: &Clients,
-    term: u64,
-    args: &Attach,
-    claim: &Claim,
-    waiting_since: Option<Millis>,
-) -> Predecessors {
-    let state = &consensus.view().state;
-    let (holders, now) = (clients.holders(), consensus.now());
-    let live = state.volume_named(&args.volume);
-    let volume = live.or_else(|| state.volume_named(args.volume.rsplit_once('@')?.0));
-    let volume = volume.filter(|_| !state.index.requests.contains_key(&args.request));
-    let held = || volume.into_iter().flat_map(|v| state.attachments_of(v.id));
-    // The two sides of a handover are not in each other's way.
-    let is_party = live.is_some_and(|v| {
-        v.expects(args, consensus.wall_ms()) || held().any(|row| v.is_continued(row, args))
-    });
-    let (mut own, mut silent, mut unknown, mut is_undecided) =
-        (Vec::new(), Vec::new(), Vec::new(), false);
-    for row in held() {
-        let silence = holders.silence(term, row, now);
-        let is_own = args.take_over_own && row.holder.is_same(&args.holder);
-        let by_name =
-            if is_own { claim.judge(row.process.as_deref(), silence) } else { Fate::Kept };
-        let conflicts = live.filter(|_| conflict(row, args.mode, args.terms.excludes_writers));
-        match (by_name, claim.judge_silence(conflicts.and(silence))) {
-            (Fate::Gone, _) => own.push(row.session),
-            (Fate::Ask(key), _) => unknown.push(key),
-            (_, Fate::Gone) => silent.push(row.session),
-            (Fate::Watch, _) | (_, Fate::Watch) => {
-                is_undecided |= conflicts.is_some_and(|v| !is_party || v.is_continued(row, args))
-                    && waiting_since
-                        .is_some_and(|since| !holders.is_heard_since(term, row.session, since));
-            }
-            (Fate::Kept, _) => {}
-        }
-    }
-    if !unknown.is_empty() {
-        Predecessors::Unknown(unknown)
-    } else if is_undecided {
-        Predecessors::Undecided
-    } else {
-        Predecessors::Gone { own, silent }
     }
 }
 

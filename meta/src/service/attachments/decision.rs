@@ -1,0 +1,156 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Decides the leader's response to an attach request: a command, a wait, a probe or a refusal.
+
+#[cfg(test)]
+mod tests;
+
+use tidewater_proto::{
+    feature_level::{DATA_SERVICES, RELEASE_0_2, SEGMENT_PLANNING},
+    ids::SessionId,
+};
+
+use super::request::{Intent, Request};
+use crate::{
+    health::{detector::Millis, holders::Holders, succession::Fate},
+    service::keys,
+    state::{
+        State,
+        apply::attachments::conflict,
+        command::{Attach, Command, Terms},
+        outcome::Rejected,
+        rows::Liveness,
+        snapshot::Op,
+    },
+};
+
+/// The leader's knowledge at one instant, after a quorum has confirmed `term`.
+pub(super) struct Facts<'a> {
+    pub(super) state: &'a State,
+    pub(super) holders: &'a Holders,
+    pub(super) term: u64,
+    pub(super) now: Millis,
+    pub(super) wall_ms: u64,
+    /// When the client began to wait. A later heartbeat proves that its sender is alive.
+    pub(super) waiting_since: Millis,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Decision {
+    /// Applying the command checks for conflicts, and may still reject it.
+    Propose { command: Box<Command>, liveness: Liveness },
+    /// A conflicting holder has not been heard since the client began to wait, and may soon count as silent.
+    Wait,
+    /// The client must first check whether the processes with these keys are running.
+    Probe(Vec<String>),
+}
+
+pub(super) fn decide(request: &Request, facts: &Facts<'_>) -> Result<Decision, Rejected> {
+    let state = facts.state;
+    // Refusing before the proposal keeps a client without the key from fencing the holder.
+    if let Some(volume) = keys::labelled(state, &request.attach.volume) {
+        request.access.check(state, volume)?;
+    }
+    let level = state.feature_level();
+    let mut attach = restrict_to_level(request.attach.clone(), level);
+    if level >= RELEASE_0_2 && request.replaces_predecessors() {
+        let predecessors = judge_predecessors(request, facts);
+        // Probes come first, because they take no time and a wait takes seconds.
+        if !predecessors.to_probe.is_empty() {
+            return Ok(Decision::Probe(predecessors.to_probe));
+        }
+        if predecessors.is_undecided && !request.never_waits() {
+            return Ok(Decision::Wait);
+        }
+        attach.terms.replaces = Some(predecessors.own);
+        attach.terms.silent = predecessors.silent;
+    }
+    let liveness = attach.liveness;
+    let command = Box::new(command(state, &request.intent, attach)?);
+    Ok(Decision::Propose { command, liveness })
+}
+
+/// Drops the parts of a request that the protocol ignores at this feature level.
+fn restrict_to_level(mut attach: Attach, level: u32) -> Attach {
+    if level < SEGMENT_PLANNING {
+        attach.liveness = Liveness::Unmonitored;
+    }
+    // A standby role stays, because it must be refused below its feature level, not ignored.
+    if level < RELEASE_0_2 && attach.terms.standby_role.is_none() {
+        attach.terms = Terms::default();
+    }
+    attach
+}
+
+fn command(state: &State, intent: &Intent, attach: Attach) -> Result<Command, Rejected> {
+    let snapshot_aware = |attach, snapshot: &str, roll_back_to: &str| {
+        Command::Snapshot(Op::Attach {
+            attach: Box::new(attach),
+            snapshot: snapshot.to_owned(),
+            roll_back_to: roll_back_to.to_owned(),
+        })
+    };
+    Ok(match intent {
+        Intent::Open { reads_snapshots: true } if state.feature_level() >= DATA_SERVICES => {
+            snapshot_aware(attach, "", "")
+        }
+        Intent::Open { .. } => Command::Attach(attach),
+        Intent::ReadSnapshot(snapshot) => snapshot_aware(attach, snapshot, ""),
+        Intent::RollBack(snapshot) => snapshot_aware(attach, "", snapshot),
+        Intent::Resume => {
+            state.check_level(SEGMENT_PLANNING)?;
+            Command::ResumeAttachment { request: attach.request, process: attach.terms.process }
+        }
+    })
+}
+
+/// The attachments that a client could replace.
+#[derive(Default)]
+struct Predecessors {
+    /// The client's earlier runs whose processes are gone.
+    own: Vec<SessionId>,
+    /// Conflicting holders that have been silent for as long as the client requires.
+    silent: Vec<SessionId>,
+    /// The keys of the processes that the client can probe, but has not yet.
+    to_probe: Vec<String>,
+    /// Whether waiting could turn a conflicting holder into a replaceable one.
+    is_undecided: bool,
+}
+
+fn judge_predecessors(request: &Request, facts: &Facts<'_>) -> Predecessors {
+    let Request { attach, claim, .. } = request;
+    let Facts { state, holders, term, now, wall_ms, waiting_since } = *facts;
+    let mut found = Predecessors::default();
+    // A retry receives the attachment that its first attempt created.
+    if state.index.requests.contains_key(&attach.request) {
+        return found;
+    }
+    let Some(id) = keys::labelled(state, &attach.volume) else { return found };
+    // This is `None` for `VOLUME@SNAPSHOT`, whose reader conflicts with no holder.
+    let live = state.volume_named(&attach.volume);
+    let is_in_handover = live.is_some_and(|volume| {
+        volume.expects(attach, wall_ms)
+            || state.attachments_of(id).any(|row| volume.is_continued(row, attach))
+    });
+    for row in state.attachments_of(id) {
+        let silence = holders.silence(term, row, now);
+        let is_own = attach.take_over_own && row.holder.is_same(&attach.holder);
+        let by_name =
+            if is_own { claim.judge(row.process.as_deref(), silence) } else { Fate::Kept };
+        let contested = live.filter(|_| conflict(row, attach.mode, attach.terms.excludes_writers));
+        let by_silence = claim.judge_silence(contested.and(silence));
+        match (by_name, by_silence) {
+            (Fate::Gone, _) => found.own.push(row.session),
+            (Fate::Ask(key), _) => found.to_probe.push(key),
+            (_, Fate::Gone) => found.silent.push(row.session),
+            (Fate::Watch, _) | (_, Fate::Watch) => {
+                // The two sides of a handover do not block each other.
+                let blocks = contested
+                    .is_some_and(|volume| !is_in_handover || volume.is_continued(row, attach));
+                let is_alive = holders.is_heard_since(term, row.session, waiting_since);
+                found.is_undecided |= blocks && !is_alive;
+            }
+            (Fate::Kept, _) => {}
+        }
+    }
+    found
+}

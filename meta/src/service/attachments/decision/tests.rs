@@ -1,0 +1,165 @@
+use tidewater_proto::{
+    feature_level::{BASE, SUPPORTED},
+    reason::Reason,
+    rpc::{self, AttachRequest},
+};
+
+use super::*;
+use crate::{
+    state::outcome::{Applied, Outcome},
+    testing::{World, volume},
+};
+
+const TERM: u64 = 1;
+
+/// A leader with the volume "v", whose clients have all waited since time 0.
+struct Leader {
+    world: World,
+    holders: Holders,
+    now: Millis,
+}
+
+impl Leader {
+    fn at_level(level: u32) -> Self {
+        let mut world = World::at_level(level, 1);
+        world.run(Command::CreateVolume(volume("v", 1))).unwrap();
+        Self { world, holders: Holders::default(), now: 0 }
+    }
+
+    fn decide(&self, request: &AttachRequest) -> Result<Decision, Rejected> {
+        let facts = Facts {
+            state: &self.world.state,
+            holders: &self.holders,
+            term: TERM,
+            now: self.now,
+            wall_ms: self.now,
+            waiting_since: 0,
+        };
+        decide(&Request::parse(request.clone()).unwrap(), &facts)
+    }
+
+    fn command(&self, request: &AttachRequest) -> Command {
+        match self.decide(request) {
+            Ok(Decision::Propose { command, .. }) => *command,
+            other => panic!("expected a command, got {other:?}"),
+        }
+    }
+
+    fn run(&mut self, request: &AttachRequest) -> Outcome {
+        let command = self.command(request);
+        self.world.run(command)
+    }
+
+    fn attach(&mut self, request: &AttachRequest) -> SessionId {
+        let Applied::Session(session) = self.run(request).unwrap() else { panic!("no session") };
+        self.holders.heard(TERM, session, self.now);
+        session
+    }
+
+    fn advance(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.now += 1_000;
+            self.holders.review(&self.world.state, TERM, self.now);
+        }
+    }
+}
+
+/// An exclusive attach by the process `key`. All such processes have the same names, and can probe each other.
+fn writer(key: &str) -> AttachRequest {
+    AttachRequest {
+        volume: "v".into(),
+        mode: rpc::AttachMode::Exclusive.into(),
+        program: "db".into(),
+        instance: "a".into(),
+        host: "h".into(),
+        request: key.into(),
+        process: Some(rpc::ProcessId {
+            machine: "m".into(),
+            scope: "boot".into(),
+            key: key.into(),
+        }),
+        reads_snapshots: true,
+        sends_heartbeats: true,
+        ..AttachRequest::default()
+    }
+}
+
+#[test]
+fn a_current_client_attaches_with_the_terms_of_each_feature_level() {
+    for level in BASE..=SUPPORTED {
+        let mut leader = Leader::at_level(level);
+        let session = leader.attach(&AttachRequest { take_over_own: true, ..writer("first") });
+        let row = leader.world.state.attachments.get(&session).unwrap();
+        assert_eq!(row.liveness == Liveness::Monitored, level >= SEGMENT_PLANNING, "{level}");
+        assert_eq!(row.process.is_some(), level >= RELEASE_0_2, "{level}");
+    }
+}
+
+#[test]
+fn resumption_and_standby_roles_are_refused_below_their_feature_levels() {
+    let mut leader = Leader::at_level(DATA_SERVICES);
+    let resume = AttachRequest { resume: true, ..AttachRequest::default() };
+    assert!(leader.decide(&resume).unwrap_err().to_string().contains("feature level 2"));
+    let standby = AttachRequest { standby_role: rpc::StandbyRole::Follow.into(), ..writer("a") };
+    assert!(leader.run(&standby).unwrap_err().to_string().contains("feature level 3"));
+}
+
+#[test]
+fn the_intent_selects_the_command() {
+    let leader = Leader::at_level(SUPPORTED);
+    let snapshots = |request| match leader.command(&request) {
+        Command::Snapshot(Op::Attach { snapshot, roll_back_to, .. }) => [snapshot, roll_back_to],
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(snapshots(writer("a")), ["", ""]);
+    assert_eq!(snapshots(AttachRequest { snapshot: "s".into(), ..writer("a") }), ["s", ""]);
+    assert_eq!(snapshots(AttachRequest { roll_back_to: "s".into(), ..writer("a") }), ["", "s"]);
+    let old_client = AttachRequest { reads_snapshots: false, ..writer("a") };
+    assert!(matches!(leader.command(&old_client), Command::Attach(_)));
+    let resume = AttachRequest { resume: true, ..AttachRequest::default() };
+    assert!(matches!(leader.command(&resume), Command::ResumeAttachment { .. }));
+}
+
+#[test]
+fn a_wrong_key_is_refused_before_any_proposal() {
+    let leader = Leader::at_level(SUPPORTED);
+    let keyed = AttachRequest { master_id: "other".into(), take_over: true, ..writer("a") };
+    assert_eq!(leader.decide(&keyed).unwrap_err().reason(), Reason::WrongKey);
+    assert!(leader.decide(&AttachRequest { ciphertext: true, ..keyed }).is_ok());
+}
+
+#[test]
+fn an_earlier_run_is_replaced_only_after_a_probe_finds_it_dead() {
+    let mut leader = Leader::at_level(SUPPORTED);
+    let first = leader.attach(&writer("first"));
+    let second = AttachRequest { take_over_own: true, ..writer("second") };
+    let keys = vec!["first".to_owned()];
+    assert_eq!(leader.decide(&second).unwrap(), Decision::Probe(keys.clone()));
+
+    let running = AttachRequest { running_processes: keys.clone(), ..second.clone() };
+    assert_eq!(leader.run(&running).unwrap_err().reason(), Reason::Attached);
+    leader.attach(&AttachRequest { ended_processes: keys, ..second });
+    assert!(!leader.world.state.attachments.contains(&first));
+}
+
+#[test]
+fn a_take_over_waits_until_the_holder_is_heard_or_counts_as_silent() {
+    let mut leader = Leader::at_level(SUPPORTED);
+    let first = leader.attach(&writer("first"));
+    let second = AttachRequest { take_over_after_ms: Some(8_000), ..writer("second") };
+    leader.advance(7);
+    assert_eq!(leader.decide(&second).unwrap(), Decision::Wait);
+    for exempt in [
+        AttachRequest { take_over: true, ..second.clone() },
+        AttachRequest { snapshot: "s".into(), ..second.clone() },
+        AttachRequest { request: "first".into(), ..second.clone() },
+    ] {
+        assert!(matches!(leader.decide(&exempt), Ok(Decision::Propose { .. })), "{exempt:?}");
+    }
+
+    leader.holders.heard(TERM, first, leader.now);
+    assert_eq!(leader.run(&second).unwrap_err().reason(), Reason::Attached);
+    leader.advance(8);
+    leader.attach(&second);
+    assert!(!leader.world.state.attachments.contains(&first));
+}
