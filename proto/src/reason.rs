@@ -98,7 +98,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::meta_client::{MetaCode, MetaError};
+    use crate::meta_client::{CallError, MetaCode, MetaError};
 
     /// Passes `status` through its HTTP encoding.
     fn received(status: Status) -> MetaError {
@@ -115,6 +115,24 @@ mod tests {
         let mut misleading = Status::failed_precondition("volume \"attached\" is a standby");
         misleading.metadata_mut().insert(KEY, MetadataValue::from_static("of-a-later-release"));
         assert_eq!(received(misleading).reason(), Reason::Other);
+    }
+
+    #[test]
+    fn a_kept_error_keeps_its_reason_after_many_other_refusals() {
+        let wrong_key = |volume: u32| {
+            received(Reason::WrongKey.attach_to(Status::invalid_argument(format!("v{volume}"))))
+        };
+        let errors: Vec<_> = (0..1_000).map(wrong_key).collect();
+        assert!(errors.iter().all(|error| error.reason() == Reason::WrongKey));
+    }
+
+    #[test]
+    fn a_call_error_keeps_its_reason_when_its_message_changes() {
+        let status = Reason::KeysChanged.attach_to(Status::failed_precondition("outdated"));
+        let mut error = CallError::from(received(status));
+        error.message.insert_str(0, "cannot add a key: ");
+        assert_eq!(error.reason, Reason::KeysChanged);
+        assert_eq!(MetaError::from(error).reason(), Reason::KeysChanged);
     }
 
     #[test]

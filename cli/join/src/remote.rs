@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, io, net::IpAddr, time::Duration};
 
 use tidewater_base::failure::{Code, Failure};
-use tidewater_client::{MetaCode, MetaError, Reason};
+use tidewater_client::{CallError, MetaCode, MetaError, Reason};
 use tidewater_proto::{
     rpc::{self, join_request::Step},
     tls::join,
@@ -56,7 +56,7 @@ impl Remote<'_> {
                         if !reply.reason.is_empty() {
                             status = Reason::from_name(&reply.reason).attach_to(status);
                         }
-                        let error = MetaError::from(&status);
+                        let error = CallError::from(&status);
                         if !error.is_transient() {
                             return Err(refused(error, step));
                         }
@@ -120,10 +120,10 @@ fn describe(error: &io::Error) -> String {
     }
 }
 
-fn refused(error: MetaError, step: Step) -> Failure {
+fn refused(error: CallError, step: Step) -> Failure {
     let is_final = matches!(error.code, MetaCode::NotFound | MetaCode::Conflict)
-        && (step != Step::AddMetaNode || error.reason() == Reason::UnusableJoinToken);
-    Failure::from(error).hint(if is_final {
+        && (step != Step::AddMetaNode || error.reason == Reason::UnusableJoinToken);
+    Failure::from(MetaError::from(error)).hint(if is_final {
         "ask an administrator for a new token from `tidewater join-token create`"
     } else {
         "correct the cause, then run this command again; --address chooses this machine's address"

@@ -3,11 +3,10 @@
 use std::{fmt, path::PathBuf};
 
 use tidewater_proto::{
-    meta_client::{CallTimeouts, MetaClient, MetaError},
+    meta_client::{CallError, CallTimeouts, MetaClient, MetaCode, MetaError},
     reason::Reason,
     rpc::{self, keys_client::KeysClient},
 };
-use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::{
@@ -141,7 +140,7 @@ impl Access {
 
 /// An [`Invalid`](crate::MetaCode::Invalid) error that has a reason, as if the leader had sent it.
 pub(crate) fn refusal(reason: Reason, message: String) -> MetaError {
-    MetaError::from(&reason.attach_to(Status::invalid_argument(message)))
+    CallError::new(MetaCode::Invalid, reason, message).into()
 }
 
 /// One generation of a volume's slots.

@@ -15,7 +15,7 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tidewater_proto::{
-    meta_client::MetaError,
+    meta_client::CallError,
     reason::Reason,
     rpc::{RaftBytes, SnapshotPart},
 };
@@ -143,7 +143,7 @@ impl Connection {
         let answer = tokio::time::timeout(limit, send(request)).await;
         let answer = answer.map_err(|_| RPCError::Timeout(self.timeout(action, limit)))?;
         let response = answer.map_err(|status| {
-            if MetaError::from(&status).reason() == Reason::LostEntries {
+            if CallError::from(&status).reason == Reason::LostEntries {
                 self.local.peers.acknowledged.mark_stale(self.target);
             }
             unreachable(&status)

@@ -2,23 +2,23 @@
 //! asks a follower to forward its calls.
 
 mod detour;
+mod error;
 #[doc(hidden)]
 pub mod forwarding;
 mod nodes;
 mod pace;
 
 use std::{
-    error::Error as _,
-    fmt,
     future::{Future, pending},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use self::nodes::{Miss, Nodes, Route};
+use self::{
+    error::is_transport_failure,
+    nodes::{Miss, Nodes, Route},
+};
 use crate::{
-    compat::reasons,
-    reason::Reason,
     rpc::{self, meta_client::MetaClient as Grpc},
     tls::{self, Credentials, Subscriber, Subscription, grpc::HandshakeError},
 };
@@ -32,14 +32,14 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
+pub(crate) use self::error::DENIED;
+pub use self::error::{CallError, MetaCode, MetaError};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::compat::Patience;
 
 /// gRPC metadata key in which a follower returns the leader's address. The value is empty if unknown.
 const LEADER_KEY: &str = "tidewater-leader";
-/// Prefix of the message of a call that the caller's certificate does not allow.
-pub(crate) const DENIED: &str = "permission denied: ";
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// HTTP/2 keepalive interval and timeout. Without keepalives, a watch on a hung or partitioned node would
 /// wait indefinitely.
@@ -50,146 +50,6 @@ const WATCH_MAX: Duration = Duration::from_mins(1);
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum response size, enough for the segment records of a 64 TiB volume.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
-
-/// A call that the metadata cluster refused, or that did not reach it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MetaError {
-    /// The error category.
-    pub code: MetaCode,
-    /// Human-readable description.
-    pub message: String,
-}
-
-/// The category of a [`MetaError`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum MetaCode {
-    /// No such volume, program, server or segment.
-    NotFound,
-    /// The name is taken.
-    Exists,
-    /// The current state forbids the call, for example because the volume is attached or the epoch is stale.
-    Conflict,
-    /// The request is malformed.
-    Invalid,
-    /// Too few servers have free space for the placement.
-    NoRoom,
-    /// No leader could be reached. The call may have taken effect.
-    Unreachable,
-    /// The call timed out and may still take effect.
-    TimedOut,
-    /// A retry returned "already exists" or "not found" after an unanswered attempt. Either that attempt or
-    /// another client made the change.
-    Unknown,
-    /// The server does not implement the call.
-    Unsupported,
-    /// The server failed.
-    Internal,
-}
-
-impl fmt::Display for MetaError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.code {
-            MetaCode::Unreachable => write!(f, "metadata cluster unreachable: {}", self.message),
-            MetaCode::TimedOut => write!(f, "{}; the request may still take effect", self.message),
-            MetaCode::NotFound
-            | MetaCode::Exists
-            | MetaCode::Conflict
-            | MetaCode::Invalid
-            | MetaCode::NoRoom
-            | MetaCode::Unsupported
-            | MetaCode::Internal => f.write_str(&self.message),
-            MetaCode::Unknown => {
-                write!(
-                    f,
-                    "{}; an earlier, unanswered attempt of this request may have succeeded",
-                    self.message
-                )
-            }
-        }
-    }
-}
-
-impl std::error::Error for MetaError {}
-
-impl MetaError {
-    /// Returns whether a retry may succeed without intervention.
-    pub fn is_transient(&self) -> bool {
-        matches!(self.code, MetaCode::Unreachable | MetaCode::TimedOut)
-    }
-
-    /// Returns whether the call was refused because the caller has no certificate, or one that does not allow it.
-    /// The [`code`](Self::code) is then [`Internal`](MetaCode::Internal), and the call had no effect.
-    pub fn is_denied(&self) -> bool {
-        self.reason() == Reason::Denied
-    }
-
-    /// Returns why the request was refused. Branch on this and on the [`code`](Self::code), never on the message.
-    ///
-    /// Call it before changing the message. The process remembers the reasons of its last 256 distinct refusals, and
-    /// infers those of older ones from their messages.
-    pub fn reason(&self) -> Reason {
-        reasons::of(self)
-    }
-}
-
-impl From<tls::LoadError> for MetaError {
-    fn from(error: tls::LoadError) -> Self {
-        Self { code: MetaCode::Invalid, message: error.to_string() }
-    }
-}
-
-impl From<&Status> for MetaError {
-    fn from(status: &Status) -> Self {
-        let code = match status.code() {
-            _ if is_transport_failure(status) => MetaCode::Unreachable,
-            Code::NotFound => MetaCode::NotFound,
-            Code::AlreadyExists => MetaCode::Exists,
-            Code::FailedPrecondition => MetaCode::Conflict,
-            Code::InvalidArgument | Code::OutOfRange => MetaCode::Invalid,
-            Code::ResourceExhausted => MetaCode::NoRoom,
-            Code::Unimplemented => MetaCode::Unsupported,
-            Code::DeadlineExceeded => MetaCode::TimedOut,
-            Code::Unavailable | Code::Cancelled | Code::Aborted | Code::Unknown => {
-                MetaCode::Unreachable
-            }
-            Code::Ok
-            | Code::PermissionDenied
-            | Code::Unauthenticated
-            | Code::Internal
-            | Code::DataLoss => MetaCode::Internal,
-        };
-        let text = status.message();
-        let reason = Reason::sent_with(status).unwrap_or_else(|| reasons::from_text(code, text));
-        let is_denial = code == MetaCode::Internal
-            && matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated);
-        let (code, message, reason) = match HandshakeError::behind(status) {
-            Some(error) => (code, error.to_string(), reason),
-            // Under TLS, a meta node denies a method of a later release before it looks for the handler.
-            None if is_denial && reason == Reason::UnknownMethod => {
-                (MetaCode::Unsupported, text.to_owned(), reason)
-            }
-            None if is_denial => (code, format!("{DENIED}{text}"), Reason::Denied),
-            None => (code, text.to_owned(), reason),
-        };
-        let error = Self { code, message };
-        // Transient errors have no reason, and those of an outage would displace the others.
-        if !error.is_transient() {
-            reasons::record(&error, reason);
-        }
-        error
-    }
-}
-
-/// Returns whether tonic produced `status` for a broken connection or stream. Its code then says nothing about the
-/// request: HTTP/2's `ENHANCE_YOUR_CALM`, for example, becomes `ResourceExhausted`.
-///
-/// A status sent by a meta node of any release has no source error. Neither have tonic's statuses for a truncated
-/// stream or for a failure on the server's side of the connection, so those are recognised by their text.
-fn is_transport_failure(status: &Status) -> bool {
-    const PREFIXES: [&str; 3] =
-        ["h2 protocol error", "Unexpected EOF decoding stream", "Missing response message"];
-    status.source().is_some() || PREFIXES.iter().any(|text| status.message().starts_with(text))
-}
 
 /// Timeouts for a call to the metadata cluster.
 #[derive(Clone, Copy, Debug)]
@@ -476,13 +336,13 @@ impl Retries<'_> {
     }
 
     /// A retry that the call's deadline has cut short is no evidence against its node, and ends the call.
-    fn timed_out(&mut self, limit: Duration) -> Result<Status, MetaError> {
+    fn timed_out(&mut self, limit: Duration) -> Result<Status, CallError> {
         let is_cut_short = self.tries > 1 && limit < self.timeouts.per_try;
         let awaited = self.awaited.take().filter(|_| is_cut_short);
         let status = Status::deadline_exceeded(
             awaited.as_deref().unwrap_or("timed out waiting for the metadata cluster"),
         );
-        if is_cut_short { Err(MetaError::from(&status)) } else { Ok(status) }
+        if is_cut_short { Err(CallError::from(&status)) } else { Ok(status) }
     }
 
     fn time_left(&self) -> Duration {
@@ -505,9 +365,9 @@ impl Retries<'_> {
         route: &Route,
         status: Status,
         is_silent: bool,
-    ) -> Result<(), MetaError> {
+    ) -> Result<(), CallError> {
         let client = self.client;
-        let mut error = MetaError::from(&status);
+        let mut error = CallError::from(&status);
         if self.unanswered && self.own.contains(&error.code) {
             error.code = MetaCode::Unknown;
         }
