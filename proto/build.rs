@@ -8,8 +8,17 @@ use syn::{Arm, ExprLit, Ident, ImplItemFn, Lit, Pat, parse_quote, visit_mut::Vis
 /// cannot be listed, because default methods change the type of the stream.
 const EXTENDED: [&str; 4] = ["Attachments", "Backups", "Jobs", "Predictions"];
 
-/// Messages that are also stored as JSON.
-const STORED: [&str; 2] = [".tidewater.v1.KeySlots", ".tidewater.v1.VolumeKeys"];
+const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)]";
+
+/// Types that are also stored as JSON, and their attributes.
+const STORED: [(&str, &str); 5] = [
+    (".tidewater.v1.KeySlots", SERDE),
+    (".tidewater.v1.VolumeKeys", SERDE),
+    (".tidewater.v1.LimitSetting", SERDE),
+    (".tidewater.v1.LimitSetting", r#"#[serde(rename_all = "kebab-case")]"#),
+    // The meta node has its own serializer, which omits some unset fields.
+    (".tidewater.v1.VolumeLimits", "#[derive(serde::Deserialize)]"),
+];
 
 struct Services;
 
@@ -82,8 +91,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     sources.sort();
     let files = protox::compile(sources, ["proto"])?;
     let mut config = Config::new();
-    for name in STORED {
-        config.type_attribute(name, "#[derive(serde::Serialize, serde::Deserialize)]");
+    for (name, attribute) in STORED {
+        config.type_attribute(name, attribute);
     }
     config.bytes(["."]).service_generator(Box::new(Services)).compile_fds(files)?;
     println!("cargo:rerun-if-changed=proto");

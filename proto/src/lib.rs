@@ -48,6 +48,8 @@ pub mod recovery;
 #[doc(hidden)]
 pub mod resources;
 pub mod rocks_log;
+#[doc(hidden)]
+pub mod settings;
 pub mod snapshot;
 #[doc(hidden)]
 pub mod template;

@@ -1,7 +1,5 @@
-//! The ranges, defaults and spellings of a volume's limits and weight.
+//! Parses and checks changes to a volume's settings, such as its limits and its weight.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-
-use std::ops::RangeInclusive;
 
 use crate::rpc::{LimitChange, LimitSetting, VolumeLimits};
 
@@ -12,26 +10,18 @@ pub const WEIGHT_MAX: u32 = 10_000;
 /// The burst of a volume that has none set. It is long enough to make up for late timers.
 pub const BURST_DEFAULT_MS: u64 = 100;
 
-/// Words that remove a setting.
-const REMOVALS: [&str; 4] = ["none", "unlimited", "off", "default"];
-
 /// A value that a setting cannot have.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {}: {reason}", .setting.name())]
 pub struct BadLimit {
     setting: LimitSetting,
-    reason: &'static str,
+    reason: String,
 }
 
 impl LimitSetting {
     /// The setting's name in messages.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Iops => "IOPS limit",
-            Self::Bandwidth => "bandwidth limit",
-            Self::Burst => "burst",
-            Self::Weight => "weight",
-        }
+        self.definition().name
     }
 
     /// The change that sets `value`, or removes the setting.
@@ -45,18 +35,8 @@ impl LimitSetting {
     ///
     /// Fails if the text is malformed or the value is out of range.
     pub fn parse(self, text: &str) -> Result<LimitChange, BadLimit> {
-        let text = text.trim();
-        if REMOVALS.iter().any(|word| word.eq_ignore_ascii_case(text)) {
-            return Ok(self.change(None));
-        }
-        let exact = split(text)
-            .and_then(|(number, unit)| Some(number * self.unit(&unit.replace(' ', ""))?));
-        let is_whole =
-            |exact: &f64| self == Self::Bandwidth || (exact - exact.round()).abs() < 1e-6;
-        let exact = exact.filter(is_whole).ok_or_else(|| self.bad(self.expectation()))?;
-        // The cast saturates, so a huge number is refused as out of range.
-        let value = exact.round() as u64;
-        self.check(value).map(|()| self.change(Some(value)))
+        let parsed = self.definition().kind.parse(text);
+        parsed.map(|value| self.change(value)).map_err(|reason| BadLimit { setting: self, reason })
     }
 
     /// Checks the range of a value in the unit of [`VolumeLimits`].
@@ -65,105 +45,8 @@ impl LimitSetting {
     ///
     /// Fails if the value is out of range.
     pub fn check(self, value: u64) -> Result<(), BadLimit> {
-        let (range, reason): (RangeInclusive<u64>, _) = match self {
-            Self::Iops | Self::Bandwidth if value == 0 => {
-                return Err(self.bad("0 would stop all I/O; use \"none\" to remove the limit"));
-            }
-            Self::Iops => {
-                (1..=100_000_000, "it must be at most 100,000,000; use \"none\" for no limit")
-            }
-            Self::Bandwidth => (
-                64 << 10..=1 << 40,
-                "it must be from 64KiB/s to 1TiB/s, and a number without a unit means bytes; use \"none\" for no limit",
-            ),
-            Self::Burst => {
-                (10..=3_600_000, "it must be from 10ms to 1h; use \"default\" for 100ms")
-            }
-            Self::Weight => {
-                (1..=WEIGHT_MAX.into(), "it must be from 1 to 10,000; use \"default\" for 100")
-            }
-        };
-        if range.contains(&value) { Ok(()) } else { Err(self.bad(reason)) }
+        self.definition().kind.check(value).map_err(|reason| BadLimit { setting: self, reason })
     }
-
-    fn bad(self, reason: &'static str) -> BadLimit {
-        BadLimit { setting: self, reason }
-    }
-
-    fn expectation(self) -> &'static str {
-        match self {
-            Self::Iops => {
-                "expected a whole number of requests per second, such as 5000 or 5k, or \"none\""
-            }
-            Self::Bandwidth => "expected a rate, such as 100MiB/s, 100MB/s or 1Gbit/s, or \"none\"",
-            Self::Burst => {
-                "expected the duration of unused allowance that the volume may save, such as 500ms or 10s"
-            }
-            Self::Weight => "expected a whole number from 1 to 10,000",
-        }
-    }
-
-    /// The value of one `unit`.
-    fn unit(self, unit: &str) -> Option<f64> {
-        let lower = unit.to_ascii_lowercase();
-        match self {
-            Self::Iops => {
-                let count = per_second(&lower);
-                match count.strip_suffix("iops").unwrap_or(count) {
-                    "" => Some(1.0),
-                    "k" => Some(1e3),
-                    "m" => Some(1e6),
-                    _ => None,
-                }
-            }
-            // Only its letter case tells "Mbps" and "Mb/s" from "MBps" and "MB/s".
-            Self::Bandwidth => match unit.as_bytes() {
-                [b'K' | b'M' | b'G' | b'T', b'b', b'/', b's'] | [_, b'b', b'p', b's'] => {
-                    bytes(&format!("{}bit", lower.get(..1)?))
-                }
-                _ => bytes(lower.strip_suffix("ps").unwrap_or_else(|| per_second(&lower))),
-            },
-            Self::Burst => match lower.as_str() {
-                "ms" => Some(1.0),
-                "s" | "sec" | "second" | "seconds" => Some(1e3),
-                "m" | "min" | "minute" | "minutes" => Some(6e4),
-                "h" | "hour" => Some(3.6e6),
-                _ => None,
-            },
-            Self::Weight => unit.is_empty().then_some(1.0),
-        }
-    }
-}
-
-fn per_second(unit: &str) -> &str {
-    let bare = ["/s", "/sec", "/second"].iter().find_map(|suffix| unit.strip_suffix(suffix));
-    bare.unwrap_or(unit)
-}
-
-/// The bytes in a lower-case unit. As in sizes, `m` and `mi` abbreviate `mib`, and `mb` is decimal.
-fn bytes(unit: &str) -> Option<f64> {
-    let power = unit.chars().next().and_then(|prefix| "kmgt".find(prefix)).map_or(0, |at| at + 1);
-    let (binary, decimal) = (1024_f64.powf(power as f64), 1000_f64.powf(power as f64));
-    match &unit[power.min(1)..] {
-        "" => Some(binary),
-        "i" | "ib" if power > 0 => Some(binary),
-        "b" => Some(decimal),
-        "bit" => Some(decimal / 8.0),
-        _ => None,
-    }
-}
-
-/// Splits "1,500.5 MiB" into its number and its unit. Separators must group thousands, because "1,5" may mean 1.5.
-fn split(text: &str) -> Option<(f64, &str)> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && !".,_".contains(c)).unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let mut groups = whole.split([',', '_']);
-    if groups.next()?.is_empty() || groups.any(|group| group.len() != 3) {
-        return None;
-    }
-    let digits = format!("{}.{fraction}", whole.replace([',', '_'], ""));
-    Some((digits.parse().ok()?, unit))
 }
 
 impl VolumeLimits {
@@ -240,7 +123,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_text_gives_an_error_or_a_value_in_range(text in "[0-9.,_]{0,12} ?[kKmMgGiBbpst/é]{0,5}") {
-            for setting in [Iops, Bandwidth, Burst, Weight] {
+            for setting in LimitSetting::ALL {
                 if let Ok(LimitChange { value: Some(value), .. }) = setting.parse(&text) {
                     prop_assert_eq!(setting.check(value), Ok(()));
                 }

@@ -1,47 +1,72 @@
-//! The flags that set a volume's limits and weight, and their output.
+//! The flags for the table of per-volume settings, and the output of those settings.
 
 use std::{fmt, time::Duration};
 
-use serde::Serialize;
+use clap::{Arg, ArgMatches, Command};
+use serde::{Serialize, Serializer};
 use tidewater_proto::{
-    limits::{BURST_DEFAULT_MS, WEIGHT_DEFAULT},
+    limits::BURST_DEFAULT_MS,
     rpc::{self, LimitChange, LimitSetting},
+    settings::{Definition, Value},
 };
 
 use crate::units::{ByteSize, Span};
 
-// Negative numbers reach the parsers, which explain the range.
-#[derive(Debug, clap::Args)]
+/// The settings that the output combines into one phrase. It lists every other setting separately.
+const RATE_LIMITS: [LimitSetting; 3] =
+    [LimitSetting::Iops, LimitSetting::Bandwidth, LimitSetting::Burst];
+
+/// One flag for each setting. The command must define the group "setting".
+#[derive(Debug)]
 pub(crate) struct LimitArgs {
-    /// Requests per second, such as 5000 or 5k; "none" removes the limit
-    #[arg(long, value_name = "IOPS", group = "setting", allow_negative_numbers = true)]
-    #[arg(value_parser = |text: &str| LimitSetting::Iops.parse(text))]
-    iops_limit: Option<LimitChange>,
-    /// Bytes read and written per second, such as 100MiB/s; "none" removes the limit
-    #[arg(long, value_name = "RATE", group = "setting", allow_negative_numbers = true)]
-    #[arg(value_parser = |text: &str| LimitSetting::Bandwidth.parse(text))]
-    bandwidth_limit: Option<LimitChange>,
-    /// How much unused time under its limits the volume may save; "default" is 100ms
-    #[arg(long, value_name = "DURATION", group = "setting", allow_negative_numbers = true)]
-    #[arg(value_parser = |text: &str| LimitSetting::Burst.parse(text))]
-    burst: Option<LimitChange>,
-    /// The volume's relative share of a busy server, from 1 to 10000; "default" is 100
-    #[arg(long, group = "setting", allow_negative_numbers = true)]
-    #[arg(value_parser = |text: &str| LimitSetting::Weight.parse(text))]
-    weight: Option<LimitChange>,
+    changes: Vec<LimitChange>,
+}
+
+impl clap::Args for LimitArgs {
+    fn augment_args(command: Command) -> Command {
+        command.args(LimitSetting::ALL.iter().map(|&setting| {
+            let definition = setting.definition();
+            Arg::new(definition.flag)
+                .long(definition.flag)
+                .value_name(definition.value_name)
+                .help(definition.help)
+                .group("setting")
+                // Negative numbers reach the parser, which explains the range.
+                .allow_negative_numbers(true)
+                .value_parser(move |text: &str| setting.parse(text))
+        }))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for LimitArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let given =
+            |setting: &LimitSetting| matches.get_one::<LimitChange>(setting.definition().flag);
+        Ok(Self { changes: LimitSetting::ALL.iter().filter_map(given).copied().collect() })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        for change in Self::from_arg_matches(matches)?.changes {
+            self.changes.retain(|earlier| earlier.setting != change.setting);
+            self.changes.push(change);
+        }
+        Ok(())
+    }
 }
 
 impl LimitArgs {
     pub(super) fn changes(&self) -> Vec<LimitChange> {
-        [self.iops_limit, self.bandwidth_limit, self.burst, self.weight]
-            .into_iter()
-            .flatten()
-            .collect()
+        self.changes.clone()
     }
 
     /// Warns if these flags gave `volume` a burst that has no effect.
     pub(super) fn warn_of_idle_burst(&self, volume: &rpc::Volume) {
-        let sets_burst = self.burst.is_some_and(|burst| burst.value.is_some());
+        let burst = self.changes.iter().find(|change| change.setting() == LimitSetting::Burst);
+        let sets_burst = burst.is_some_and(|burst| burst.value.is_some());
         if sets_burst && !volume.limits.is_some_and(|limits| limits.is_limited()) {
             eprintln!("warning: --burst has no effect without --iops-limit or --bandwidth-limit");
         }
@@ -55,7 +80,8 @@ pub(super) struct LimitsView {
     iops: Option<u64>,
     bytes_per_second: Option<u64>,
     burst_seconds: f64,
-    weight: u64,
+    #[serde(flatten)]
+    others: OtherSettings,
     /// The part of the last two seconds in which requests waited for a limit.
     throttled_ratio: Option<f64>,
     /// The total over the open attachments.
@@ -65,12 +91,13 @@ pub(super) struct LimitsView {
 impl LimitsView {
     /// Returns `None` if the volume has no setting.
     pub(super) fn of(volume: &rpc::Volume) -> Option<Self> {
-        let rpc::VolumeLimits { iops, bytes_per_second, burst_ms, weight } = volume.limits?;
+        let limits = volume.limits?;
+        let rpc::VolumeLimits { iops, bytes_per_second, burst_ms, .. } = limits;
         Some(Self {
             iops,
             bytes_per_second,
             burst_seconds: burst_ms.unwrap_or(BURST_DEFAULT_MS) as f64 / 1e3,
-            weight: weight.unwrap_or(WEIGHT_DEFAULT.into()),
+            others: OtherSettings(limits),
             throttled_ratio: volume.throttling.map(|throttling| throttling.ratio),
             throttled_seconds: volume.throttling.map(|throttling| throttling.total_ms as f64 / 1e3),
         })
@@ -85,15 +112,10 @@ impl fmt::Display for LimitsView {
         ];
         let limits: Vec<_> = limits.into_iter().flatten().collect();
         if limits.is_empty() {
-            return write!(f, "no limits; weight {}", self.weight);
+            return write!(f, "no limits{}", self.others);
         }
         let burst = Span(Duration::from_millis((self.burst_seconds * 1e3).round() as u64));
-        write!(
-            f,
-            "limited to {}, with a burst of {burst}; weight {}",
-            limits.join(" and "),
-            self.weight
-        )?;
+        write!(f, "limited to {}, with a burst of {burst}{}", limits.join(" and "), self.others)?;
         if let Some((ratio, seconds)) = self.throttled_ratio.zip(self.throttled_seconds) {
             let percent = ratio * 100.0;
             write!(
@@ -102,5 +124,59 @@ impl fmt::Display for LimitsView {
             )?;
         }
         Ok(())
+    }
+}
+
+/// The settings outside [`RATE_LIMITS`]. As text, each follows a semicolon.
+struct OtherSettings(rpc::VolumeLimits);
+
+impl OtherSettings {
+    fn values(&self) -> impl Iterator<Item = (&'static Definition, Option<Value>)> {
+        let others = LimitSetting::ALL.iter().filter(|setting| !RATE_LIMITS.contains(setting));
+        others.map(|&setting| (setting.definition(), self.0.effective(setting)))
+    }
+}
+
+impl Serialize for OtherSettings {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer
+            .collect_map(self.values().map(|(definition, value)| (definition.parameter, value)))
+    }
+}
+
+impl fmt::Display for OtherSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.values()
+            .filter_map(|(definition, value)| Some(definition.summarize(value?)))
+            .try_for_each(|summary| write!(f, "; {summary}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{ArgGroup, Args as _, FromArgMatches as _};
+
+    use super::*;
+
+    #[test]
+    fn only_the_given_flags_become_changes() {
+        let command = Command::new("set").group(ArgGroup::new("setting").multiple(true));
+        let words = ["set", "--weight", "default", "--iops-limit", "5k"];
+        let matches = LimitArgs::augment_args(command).try_get_matches_from(words).unwrap();
+        assert_eq!(
+            LimitArgs::from_arg_matches(&matches).unwrap().changes(),
+            [LimitSetting::Iops.change(Some(5_000)), LimitSetting::Weight.change(None)]
+        );
+    }
+
+    #[test]
+    fn the_output_includes_the_defaults() {
+        let limits = Some(rpc::VolumeLimits { iops: Some(5), ..Default::default() });
+        let view = LimitsView::of(&rpc::Volume { limits, ..Default::default() }).unwrap();
+        let text = view.to_string();
+        assert!(text.starts_with("limited to 5 IOPS, with a burst of 100ms; weight 100"), "{text}");
+        let json = serde_json::to_string(&view).unwrap();
+        let released = r#"{"iops":5,"bytesPerSecond":null,"burstSeconds":0.1,"weight":100,"#;
+        assert!(json.starts_with(released), "{json}");
     }
 }

@@ -170,6 +170,8 @@ interface Attachment {
   mode: string;
 }
 
+type SettingValue = number | boolean | string | null;
+
 interface Limits {
   iops: number | null;
   bytesPerSecond: number | null;

@@ -30,7 +30,8 @@ const ERASURE_COLD_AFTER_DEFAULT_MS: u64 = 24 * 60 * 60 * 1_000;
 
 type Setter = fn(&mut Parameters, &str) -> Result<(), String>;
 
-const SETTERS: [(&str, Setter); 16] = [
+/// The parameters that are not in the table of per-volume settings.
+const SETTERS: [(&str, Setter); 12] = [
     ("replicas", |p, text| replicas(text).map(|count| p.replicas = count)),
     (FS_TYPE, |p, text| choice(text, &FILE_SYSTEMS).map(|name| p.file_system = Some(name))),
     ("tier", |p, text| tier(text).map(|tier| p.tiering.set_pin(tier))),
@@ -41,15 +42,25 @@ const SETTERS: [(&str, Setter); 16] = [
     ("sloP99", |p, text| micros(text).map(|us| p.slo.p99_us = Some(us))),
     ("sloIops", |p, text| count(text).map(|iops| p.slo.iops = Some(iops))),
     ("sloBandwidth", |p, text| rate(text).map(|rate| p.slo.bytes_per_second = Some(rate))),
-    ("iopsLimit", |p, text| p.limit(LimitSetting::Iops, text)),
-    ("bandwidthLimit", |p, text| p.limit(LimitSetting::Bandwidth, text)),
-    ("burst", |p, text| p.limit(LimitSetting::Burst, text)),
-    ("weight", |p, text| p.limit(LimitSetting::Weight, text)),
     (ENCRYPTED, |p, text| {
         choice(text, &["true", "false"]).map(|on| p.encrypted = Some(on == "true"))
     }),
     (ON_NODE_LOSS, |p, text| choice(text, &["wait", EVICT]).map(|what| p.node_loss = Some(what))),
 ];
+
+enum Parameter {
+    Own(Setter),
+    Setting(LimitSetting),
+}
+
+/// Every parameter, with its name.
+fn known() -> impl Iterator<Item = (&'static str, Parameter)> {
+    let own = SETTERS.into_iter().map(|(name, set)| (name, Parameter::Own(set)));
+    let settings = LimitSetting::ALL
+        .iter()
+        .map(|&setting| (setting.definition().parameter, Parameter::Setting(setting)));
+    own.chain(settings)
+}
 
 /// The settings of a new volume. A policy that equals its default is not set.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -77,16 +88,19 @@ impl Parameters {
                 Some("fstype") => FS_TYPE.to_owned(),
                 _ => key.trim().replace(['-', '_'], ""),
             };
-            let known = SETTERS.iter().find(|(name, _)| name.eq_ignore_ascii_case(&spelling));
-            let Some(&(name, set)) = known else {
-                let names = SETTERS.map(|(name, _)| name).join(", ");
+            let found = known().find(|(name, _)| name.eq_ignore_ascii_case(&spelling));
+            let Some((name, parameter)) = found else {
+                let names = known().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
                 return Err(format!("unknown parameter {key:?}; the parameters are {names}"));
             };
             if let Some((other, _)) = seen.insert(name, (key, value)).filter(|old| old.1 != value) {
                 return Err(format!("the parameters {other:?} and {key:?} disagree; remove one"));
             }
-            set(&mut parameters, value.trim())
-                .map_err(|reason| format!("invalid parameter {key:?} = {value:?}: {reason}"))?;
+            let applied = match parameter {
+                Parameter::Own(set) => set(&mut parameters, value.trim()),
+                Parameter::Setting(setting) => parameters.limit(setting, value),
+            };
+            applied.map_err(|reason| format!("invalid parameter {key:?} = {value:?}: {reason}"))?;
         }
         parameters.check_combination()?;
         Ok(parameters)
@@ -235,10 +249,10 @@ mod tests {
     proptest! {
         #[test]
         fn any_value_is_accepted_or_refused_by_name(
-            index in 0..SETTERS.len(),
+            index in 0..known().count(),
             value in "[0-9]{0,22}[.+]?[0-9]{0,2}(ms|s|d|Mi|TB|/s|é|)",
         ) {
-            let name = SETTERS[index].0;
+            let (name, _) = known().nth(index).unwrap();
             let refusal = parse(&[(name, &value)]).err();
             prop_assert!(refusal.is_none_or(|refusal| refusal.contains(name)));
         }

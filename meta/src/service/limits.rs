@@ -36,16 +36,16 @@ async fn create_limited_volume(
 }
 
 pub(super) fn checked(changes: &[rpc::LimitChange]) -> Result<Vec<Change>, Rejected> {
-    if changes.len() > Setting::COUNT {
+    if changes.len() > Setting::ALL.len() {
         return Err(Rejected::invalid("a request may change each limit only once"));
     }
     let check = |&rpc::LimitChange { setting, value }: &rpc::LimitChange| {
-        let setting = rpc::LimitSetting::try_from(setting)
+        let setting = Setting::try_from(setting)
             .map_err(|_| Rejected::invalid(format!("unknown limit setting {setting}")))?;
         if let Some(Err(error)) = value.map(|value| setting.check(value)) {
             return Err(Rejected::invalid(error.to_string()));
         }
-        Ok((setting.into(), value))
+        Ok((setting, value))
     };
     changes.iter().map(check).collect()
 }

@@ -1,9 +1,10 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! The limits and the weight of each volume. Table tags 140 to 144 are reserved for them.
+//! The settings of each volume, such as its limits and its weight. Table tags 140 to 144 are reserved for them.
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
+pub(crate) use tidewater_proto::rpc::LimitSetting as Setting;
 use tidewater_proto::{feature_level, ids::VolumeId, limits::WEIGHT_DEFAULT, rpc};
 
 use super::{State, command::CreateVolume, table::tables};
@@ -13,45 +14,20 @@ tables! {
 }
 
 /// At least one field of a stored row is set.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Limits {
-    pub(crate) iops: Option<u64>,
-    pub(crate) bytes_per_second: Option<u64>,
-    pub(crate) burst_ms: Option<u64>,
-    pub(crate) weight: Option<u64>,
-}
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Limits(rpc::VolumeLimits);
 
-/// A field of [`Limits`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Setting {
-    Iops,
-    Bandwidth,
-    Burst,
-    Weight,
-}
-
-impl Setting {
-    /// The number of settings.
-    pub(crate) const COUNT: usize = 4;
-
-    fn required_level(self) -> u32 {
-        match self {
-            Self::Iops | Self::Bandwidth | Self::Burst | Self::Weight => {
-                feature_level::SEGMENT_PLANNING
-            }
-        }
-    }
-}
-
-impl From<rpc::LimitSetting> for Setting {
-    fn from(setting: rpc::LimitSetting) -> Self {
-        match setting {
-            rpc::LimitSetting::Iops => Self::Iops,
-            rpc::LimitSetting::Bandwidth => Self::Bandwidth,
-            rpc::LimitSetting::Burst => Self::Burst,
-            rpc::LimitSetting::Weight => Self::Weight,
-        }
+impl Serialize for Limits {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // A row must have the same bytes in every release that can write it. So the first settings are stored even if
+        // they are unset, and later ones only if they are set.
+        let fields = Setting::ALL.iter().filter_map(|&setting| {
+            let value = self.0.get(setting);
+            let is_always_stored = setting.definition().level == feature_level::SEGMENT_PLANNING;
+            (is_always_stored || value.is_some()).then_some((setting.field(), value))
+        });
+        serializer.collect_map(fields)
     }
 }
 
@@ -69,7 +45,7 @@ pub(crate) enum Op {
 impl Op {
     pub(super) fn required_level(&self) -> u32 {
         let (Self::Set { changes, .. } | Self::Create { changes, .. }) = self;
-        let levels = changes.iter().map(|(setting, _)| setting.required_level());
+        let levels = changes.iter().map(|(setting, _)| setting.definition().level);
         let created = match self {
             Self::Set { .. } => None,
             Self::Create { volume, .. } => Some(volume.required_level()),
@@ -79,31 +55,25 @@ impl Op {
 }
 
 impl Limits {
-    pub(super) fn with(self, &(setting, value): &Change) -> Self {
-        match setting {
-            Setting::Iops => Self { iops: value, ..self },
-            Setting::Bandwidth => Self { bytes_per_second: value, ..self },
-            Setting::Burst => Self { burst_ms: value, ..self },
-            Setting::Weight => Self { weight: value, ..self },
-        }
+    pub(super) fn with(mut self, &(setting, value): &Change) -> Self {
+        self.0.set(setting, value);
+        self
     }
 }
 
 impl From<Limits> for rpc::VolumeLimits {
-    fn from(Limits { iops, bytes_per_second, burst_ms, weight }: Limits) -> Self {
-        Self { iops, bytes_per_second, burst_ms, weight }
+    fn from(limits: Limits) -> Self {
+        limits.0
     }
 }
 
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let settings = [
-            self.iops.map(|iops| format!("{iops} IOPS")),
-            self.bytes_per_second.map(|bytes| format!("{bytes} B/s")),
-            self.burst_ms.map(|ms| format!("burst {ms} ms")),
-            self.weight.map(|weight| format!("weight {weight}")),
-        ];
-        let set: Vec<_> = settings.into_iter().flatten().collect();
+        let summarize = |&setting: &Setting| {
+            let definition = setting.definition();
+            Some(definition.summarize(definition.kind.decode(self.0.get(setting)?)))
+        };
+        let set: Vec<_> = Setting::ALL.iter().filter_map(summarize).collect();
         if set.is_empty() { f.write_str("none") } else { f.write_str(&set.join(", ")) }
     }
 }
@@ -115,7 +85,7 @@ impl State {
     }
 
     pub(crate) fn weight_of(&self, volume: VolumeId) -> u32 {
-        let weight = self.policies.limits.rows.get(&volume).and_then(|limits| limits.weight);
+        let weight = self.policies.limits.rows.get(&volume).and_then(|limits| limits.0.weight);
         weight.map_or(WEIGHT_DEFAULT, |weight| weight as u32)
     }
 
@@ -125,6 +95,34 @@ impl State {
             .limits
             .rows
             .iter()
-            .filter_map(|(&id, limits)| Some((id, limits.weight? as u32)))
+            .filter_map(|(&id, limits)| Some((id, limits.0.weight? as u32)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_commands_and_events_keep_their_released_bytes() {
+        let row = r#"{"iops":5,"bytes_per_second":null,"burst_ms":null,"weight":null}"#;
+        let limits = Limits::default().with(&(Setting::Iops, Some(5)));
+        assert_eq!(serde_json::to_string(&limits).unwrap(), row);
+        assert_eq!(serde_json::from_str::<Limits>(row).unwrap(), limits);
+
+        let logged = r#"[["iops",1],["bandwidth",2],["burst",3],["weight",4]]"#;
+        let changes: Vec<Change> = serde_json::from_str(logged).unwrap();
+        assert_eq!(serde_json::to_string(&changes).unwrap(), logged);
+        let event = changes.iter().fold(limits, Limits::with).to_string();
+        assert_eq!(event, "1 IOPS, 2 B/s, burst 3 ms, weight 4");
+    }
+
+    #[test]
+    fn every_setting_survives_storage() {
+        for &setting in Setting::ALL {
+            let limits = Limits::default().with(&(setting, Some(1)));
+            let row = serde_json::to_string(&limits).unwrap();
+            assert_eq!(serde_json::from_str::<Limits>(&row).unwrap(), limits, "{row}");
+        }
     }
 }

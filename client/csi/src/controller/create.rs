@@ -261,8 +261,11 @@ async fn configure(
     if !parameters.limits.is_empty() {
         let changes = parameters.limits.clone();
         let request = rpc::SetVolumeLimitsRequest { volume: name(), changes };
-        let which = r#"the parameter "iopsLimit", "bandwidthLimit", "burst" or "weight""#;
-        cluster.set_volume_limits(request).await.map_err(refused(which))?;
+        let quoted = |setting: &rpc::LimitSetting| format!("{:?}", setting.definition().parameter);
+        let mut names: Vec<_> = rpc::LimitSetting::ALL.iter().map(quoted).collect();
+        let last = names.pop().unwrap_or_default();
+        let action = format!("apply the parameter {} or {last}", names.join(", "));
+        cluster.set_volume_limits(request).await.map_err(|error| of_meta(&action, &error))?;
     }
     Ok(())
 }

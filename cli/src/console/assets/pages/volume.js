@@ -31,6 +31,8 @@ import { objective } from "./programs.js";
 import { lastBackup, replicas } from "./volumes.js";
 
 const HEAT_LEVELS = 5;
+/** The fields of a volume's `limits` that the rows "Limits" and "Throttled" cover. */
+const RATE_LIMIT_FIELDS = ["iops", "bytesPerSecond", "burstSeconds", "throttledRatio", "throttledSeconds"];
 
 /** @type {(share: Share) => Content} */
 function shareState({ alive, members, learners, fragments }) {
@@ -72,6 +74,26 @@ function placement({ servers, volume }) {
   ];
 }
 
+/** @type {(value: SettingValue) => string} */
+function settingText(value) {
+  if (typeof value === "number") return number(value);
+  if (typeof value === "boolean") return value ? "on" : "off";
+  return value ?? "none";
+}
+
+/**
+ * Gives each remaining setting a row, and derives the label from its field: `readAhead` becomes "Read ahead".
+ * @type {(limits: Limits | undefined) => Record<string, string>}
+ */
+function otherSettings(limits) {
+  const others = Object.entries(limits ?? {}).filter(([field]) => !RATE_LIMIT_FIELDS.includes(field));
+  const rows = others.map(([field, value]) => {
+    const words = field.replace(/[A-Z]/g, " $&").toLowerCase();
+    return [words[0].toUpperCase() + words.slice(1), settingText(value)];
+  });
+  return Object.fromEntries(rows);
+}
+
 /** @type {(detail: VolumeDetail) => HTMLElement} */
 function settings({ volume, slo }) {
   const { limits, erasure, parent, attachments } = volume;
@@ -94,7 +116,7 @@ function settings({ volume, slo }) {
       (limits?.throttledSeconds == null
         ? MISSING
         : `${duration(limits.throttledSeconds * 1000)} in the open attachments`),
-    Weight: limits && number(limits.weight),
+    ...otherSettings(limits),
     SLO: slo === undefined ? MISSING : slo ? objective(slo) : "none",
     Durability: volume.durability,
     Encryption: volume.encrypted && "AES-256-XTS, in the client",
