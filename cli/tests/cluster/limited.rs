@@ -14,13 +14,12 @@ use crate::{
 };
 
 const CHUNK_BYTES: u64 = 1 << 20;
-/// More than the journal and the memory in front of the device hold.
-const CHUNKS: u64 = 192;
+/// A round reads each chunk once, which costs one device operation.
+const CHUNKS: u64 = 12;
 const JOURNAL_BYTES: u64 = 32 << 20;
 const BLOCK: usize = 4096;
-const IOPS: u32 = 100;
-/// Reads per round. Each hits a different chunk and so costs one device operation.
-const READS: u64 = 64;
+/// Far below the rate that even a busy machine reaches without a limit.
+const IOPS: u32 = 10;
 /// Burst allowance that an idle rate limiter accumulates.
 const BURST: Duration = Duration::from_millis(50);
 /// Size of the rebuilt segment and the rebuild rate, in chunks.
@@ -31,12 +30,12 @@ fn byte(chunk: u64) -> u8 {
     chunk as u8 + 1
 }
 
-/// Times reading one previously unread block from each of the oldest chunks.
+/// Times reading one previously unread block from each chunk.
 fn read_round(nbd: &mut NbdClient, round: u64) -> Duration {
     let begun = Instant::now();
-    for chunk in 0..READS {
+    for chunk in 0..CHUNKS {
         let mut back = [0; BLOCK];
-        let offset = chunk * CHUNK_BYTES + round * BLOCK as u64 % CHUNK_BYTES;
+        let offset = chunk * CHUNK_BYTES + round * CHUNK_BYTES / 4;
         nbd.read(offset, &mut back).expect("read");
         assert_eq!(back, [byte(chunk); BLOCK], "chunk {chunk}, round {round}");
     }
@@ -64,18 +63,16 @@ fn reads_from_a_limited_device_come_no_faster_than_it_may() {
         let data = vec![byte(chunk); CHUNK_BYTES as usize];
         nbd.write(chunk * CHUNK_BYTES, &data, false).expect("written");
     }
-    // Restart to empty the caches, so that reads reach the device.
+    // Empty the journal and then the caches, so that reads reach the device.
+    cluster.destage().expect("destaged");
     cluster.restart(Daemon::Chunkserver(0)).expect("restarted");
-    let least = (Duration::from_secs(1) * READS as u32 / IOPS).saturating_sub(BURST);
+    let least = (Duration::from_secs(1) * CHUNKS as u32 / IOPS).saturating_sub(BURST);
     // Discard the first round, which includes waiting for the primary to activate.
     read_round(&mut nbd, 0);
-    let mut round = 0;
-    let took = cluster.await_condition("reads at the device's pace", HEAL_LIMIT, |_| {
-        round += 1;
+    for round in 1..4 {
         let took = read_round(&mut nbd, round);
-        if took >= least { Ok(took) } else { Err(format!("{took:?} for {READS} reads")) }
-    });
-    println!("{READS} reads took {:?}, at least {least:?}", took.expect("the limit is kept"));
+        assert!(took >= least, "round {round}: {CHUNKS} reads took {took:?}, less than {least:?}");
+    }
 }
 
 #[test]
