@@ -1,5 +1,6 @@
 //! Data directories written by released commits open intact. `scripts/write-fixture.sh` created a992f4f's archive.
 
+mod formats;
 mod level_1;
 mod level_2;
 mod level_3;
@@ -56,6 +57,7 @@ fn unpack(commit: &str, spec: ClusterSpec) -> Cluster {
     let archive = format!("{}/tests/fixtures/{commit}.tar.gz", env!("CARGO_MANIFEST_DIR"));
     let tar = Command::new("tar").args(["-xzf", &archive, "-C"]).arg(cluster.directory()).status();
     assert!(tar.unwrap().success());
+    formats::assert_released(commit, cluster.directory());
     cluster
 }
 
