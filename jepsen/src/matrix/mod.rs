@@ -2,6 +2,7 @@
 //! crash or memory exhaustion does not affect the others.
 
 mod coverage;
+mod effects;
 
 use std::{
     fmt::Write as _,
@@ -14,7 +15,10 @@ use std::{
 use anyhow::Context as _;
 use tidewater_launcher::{PARENT_VARIABLE, wait_until};
 
-use self::coverage::{extra_run, rank, text};
+use self::{
+    coverage::{extra_run, rank, text},
+    effects::{Effects, ineffective},
+};
 use crate::{
     checker::Rank,
     command::own_program,
@@ -85,21 +89,24 @@ struct Run {
 
 /// Executes all runs, passes progress text to `print`, and returns the overall verdict.
 ///
-/// A slow machine covers less in the same time. While a coverage minimum is missed, runs that aim at it are added, for
-/// at most `spec.length` again. Every run counts towards the verdict.
+/// A slow machine covers less in the same time. While a coverage minimum is missed, or a kind of fault has had no effect
+/// under its nemesis, runs are added for at most `spec.length` again. Every run counts towards the verdict.
 pub fn matrix(spec: &MatrixSpec, mut print: impl FnMut(&str)) -> Rank {
     let begun = Instant::now();
     let (mut sum, mut table, mut details) = (Tally::default(), HEAD.to_owned(), String::new());
     let mut decisions = DecisionsOf::default();
+    let mut effects = Effects::default();
     print(&table);
     let extra_runs_max = spec.length.div_duration_f64(EXTRA_RUN_LENGTH) as usize;
     for number in 0..RUNS.len() + extra_runs_max {
         let (workload, nemesis, length) = match RUNS.get(number) {
             Some(&(workload, nemesis, part)) => (workload, nemesis, spec.length * part / 1000),
-            None => match extra_run(&sum, decisions, number) {
-                Some((workload, nemesis)) => (workload, nemesis, EXTRA_RUN_LENGTH),
-                None => break,
-            },
+            None => {
+                match extra_run(&sum, decisions, number).or_else(|| repeated_run(&sum, &effects)) {
+                    Some((workload, nemesis)) => (workload, nemesis, EXTRA_RUN_LENGTH),
+                    None => break,
+                }
+            }
         };
         let run = Run {
             workload,
@@ -114,6 +121,7 @@ pub fn matrix(spec: &MatrixSpec, mut print: impl FnMut(&str)) -> Rank {
                 if tally.rank != Some(Rank::Valid) {
                     details += &run.captured();
                 }
+                effects.add(workload, nemesis, &tally);
                 sum.add(tally);
                 let DecisionsOf { handovers, copies } = run.decisions();
                 decisions.handovers += handovers;
@@ -129,6 +137,11 @@ pub fn matrix(spec: &MatrixSpec, mut print: impl FnMut(&str)) -> Rank {
         print(&row);
         table += &row;
     }
+    for fault in effects.missing() {
+        sum.rank = sum.rank.max(Some(Rank::Unknown));
+        writeln!(details, "no effect    {} under {}", fault.kind, name(&fault.nemesis))
+            .expect("a string");
+    }
     let mut results = details + &text(&sum, decisions);
     let took = begun.elapsed().as_secs();
     writeln!(results, "took         {took} s, version {}", version()).expect("a string");
@@ -137,6 +150,12 @@ pub fn matrix(spec: &MatrixSpec, mut print: impl FnMut(&str)) -> Rank {
         print(&format!("{RESULTS_FILE}: {error}\n"));
     }
     rank(&sum, decisions)
+}
+
+/// A run whose faults have yet to have an effect, or `None` if repeating it cannot change the verdict.
+fn repeated_run(sum: &Tally, effects: &Effects) -> Option<(Workload, Nemesis)> {
+    let fault = effects.missing().next()?;
+    (sum.rank == Some(Rank::Valid)).then_some((fault.workload, fault.nemesis))
 }
 
 /// Header of the results table.
@@ -204,8 +223,14 @@ impl Run {
 
     fn row(&self, tally: &Tally) -> String {
         let Faults { all, felt, .. } = tally.all_faults();
-        let rank = tally.rank.unwrap_or(Rank::Unknown);
-        format!("| {self} | {} | {all} | {felt} | {rank} |\n", tally.operations)
+        let ineffective = ineffective(tally);
+        let verdict = match tally.rank.unwrap_or(Rank::Unknown) {
+            Rank::Valid if !ineffective.is_empty() => {
+                format!("unknown: no effect of {}", ineffective.join(", "))
+            }
+            rank => rank.to_string(),
+        };
+        format!("| {self} | {} | {all} | {felt} | {verdict} |\n", tally.operations)
     }
 }
 

@@ -71,7 +71,7 @@ impl Tally {
             faults,
             left_out: left_out.collect(),
             judged: judged.map(|(checker, _)| ((*checker).to_owned(), 1)).collect(),
-            // Fault coverage is checked over all runs, not per run.
+            // The matrix checks the effects of the faults itself, because another run can make up for them.
             rank: Some(outcome.judged()),
         }
     }
