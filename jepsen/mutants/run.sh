@@ -45,9 +45,10 @@ run_tests() {
   quick=(--config "profile.dev.package.tidewater-chunkserver.opt-level=$level")
   # Cluster tests start the binary.
   if [ "$1" = tidewater-jepsen ]; then cargo build --locked --bin tidewater "${targets[@]}" "${quick[@]}"; fi &&
-    cargo nextest run --locked --max-fail 1:immediate -E "package($1) & ($2)" "${targets[@]}" "${quick[@]}"
+    cargo nextest run --locked --color never --max-fail 1:immediate -E "package($1) & ($2)" "${targets[@]}" "${quick[@]}"
 } >"$cache/mutants.log" 2>&1
-first_failure() { grep -m 1 -E '^ +(FAIL|TIMEOUT) ' "$cache/mutants.log" | awk '{ print $NF }'; }
+first_result() { grep -m 1 -E '^ +(FAIL|TIMEOUT|SIG[A-Z]+) ' "$cache/mutants.log"; }
+first_failure() { first_result | awk '{ print $NF }'; }
 first_error() { grep -m 1 -E '^error' "$cache/mutants.log" || tail -n 1 "$cache/mutants.log"; }
 
 for package in $(for name in "${names[@]}"; do field package "$name"; done | sort -u); do
@@ -73,9 +74,16 @@ for name in "${names[@]}"; do
   git apply -R "$here/$name.patch"
   case $status in
     100)
-      verdict=caught
-      caught=$((caught + 1))
-      by="by $(first_failure)"
+      # A test that ran out of time or was killed has not detected anything. A panic may abort.
+      result=$(first_result | awk '{ print $1 }') || result='no failed test'
+      if [[ $result = FAIL || $result = SIGABRT ]]; then
+        verdict=caught
+        caught=$((caught + 1))
+        by="by $(first_failure)"
+      else
+        verdict='NOT CAUGHT'
+        by="$result $(first_failure || true)"
+      fi
       ;;
     0) verdict='NOT CAUGHT' ;;
     *) verdict="failed with $status: $(first_error)" ;;
