@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the `tidewater` binary of a release from git history, once, and prints its path. The default is the first one.
 # The build is unoptimised, which suits the compatibility tests. With --optimised it suits benchmarks.
+# With --csi, `tidewater-csi` is built into the same directory.
 set -euo pipefail
 
 commit=a992f4f
@@ -10,6 +11,14 @@ if [[ ${1:-} =~ ^[0-9a-f]{7,40}$ ]]; then
 fi
 root=$(cd "$(dirname "$0")/.." && pwd)
 home=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}/release-$commit
+
+programs=(tidewater)
+if [ "${1:-}" = --csi ]; then
+  # `tidewater` comes last, because its presence marks a complete build.
+  programs=(tidewater-csi tidewater)
+  home=$home-csi
+  shift
+fi
 
 case "$*" in
   '')
@@ -25,7 +34,7 @@ case "$*" in
     home=$home-optimised
     ;;
   *)
-    echo "usage: $0 [COMMIT] [--optimised]" >&2
+    echo "usage: $0 [COMMIT] [--csi] [--optimised]" >&2
     exit 2
     ;;
 esac
@@ -37,8 +46,8 @@ if [ ! -x "$home/tidewater" ]; then
   rocksdb=$("$root/scripts/rocksdb.sh")
   eval "$rocksdb"
   CARGO_TARGET_DIR=$home/target cargo build --quiet --locked "${profile[@]}" \
-    --manifest-path "$home/src/Cargo.toml" --bin tidewater
-  mv "$home/target/$output/tidewater" "$home/tidewater"
+    --manifest-path "$home/src/Cargo.toml" "${programs[@]/#/--bin=}"
+  for program in "${programs[@]}"; do mv "$home/target/$output/$program" "$home/"; done
   rm -rf "$home/src" "$home/target"
 fi
 echo "$home/tidewater"

@@ -1,14 +1,15 @@
-"""The first released chart. It runs the binaries in KUBERNETES_PREVIOUS_BINARIES, or else the current ones."""
+"""The first released chart, with the binaries of its release."""
 
 import os
 import subprocess
 from pathlib import Path
 
 import release
-from cluster import NODES, ROOT, ctr, scratch_directory, script
+from cluster import ROOT, scratch_directory, script
 
 COMMIT = "ace16241"
 PREVIOUS_IMAGE = "localhost/tidewater:0.1.0"
+PREVIOUS_LEVEL = 2
 
 
 def previous_chart() -> Path:
@@ -18,15 +19,17 @@ def previous_chart() -> Path:
     return directory / "tidewater"
 
 
+def previous_binaries() -> Path:
+    """The directory that KUBERNETES_PREVIOUS_BINARIES names, or else a cached build from git history."""
+    if directory := os.environ.get("KUBERNETES_PREVIOUS_BINARIES"):
+        return ROOT / directory
+    return Path(subprocess.check_output([ROOT / "scripts/build-release.sh", COMMIT, "--csi"], text=True).strip()).parent
+
+
 def install_previous_chart() -> None:
     """Replaces the release and its cluster."""
-    directory = scratch_directory()
-    if binaries := os.environ.get("KUBERNETES_PREVIOUS_BINARIES"):
-        subprocess.check_output([ROOT / "scripts/image.sh", ROOT / binaries, directory / "image.tar", PREVIOUS_IMAGE])
-        script("import", directory / "image.tar")
-    else:
-        image = release.ready_pod("node")["spec"]["containers"][0]["image"]
-        for node in NODES:
-            ctr(node, "images", "tag", "--force", image, PREVIOUS_IMAGE)
+    archive = scratch_directory() / "image.tar"
+    subprocess.check_output([ROOT / "scripts/image.sh", previous_binaries(), archive, PREVIOUS_IMAGE])
+    script("import", archive)
     release.destroy()
     release.install(chart=previous_chart())

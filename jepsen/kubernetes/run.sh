@@ -48,6 +48,8 @@ run_unclaimed() {
 
 if [ "$action" = test ] && [ $# = 0 ]; then
   "$cluster" fetch
+  # A build during the tests would starve the clusters.
+  python3 -c 'import previous; previous.previous_binaries()'
   claims=$(mktemp -d)
   trap 'rm -r "$claims"' EXIT
   result=0

@@ -58,7 +58,7 @@ class Driver(TestCase):
     def test_unrecognised_data_is_not_formatted(self):
         read = "dd if=/dev/data bs=4k skip=5000 count=1 | head -n 1"
         self.space.claim("raw", volumeMode="Block")
-        self.space.start("raw", "raw", block=True)
+        self.space.start("raw", "raw", node="node1", block=True)
         self.space.shell("raw", "echo precious | dd of=/dev/data bs=4k seek=5000 conv=sync,fsync")
         self.space.remove("pods", "raw")
 
@@ -70,11 +70,12 @@ class Driver(TestCase):
         }
         API.create("persistentvolumes", alias, spec=spec)
         self.space.claim("files", storage_class="", volumeName=alias)
-        self.space.pod("files", "files")
+        # A kubelet confuses two persistent volumes that share a handle, and would never unstage the first.
+        self.space.pod("files", "files", node="node2")
         self.space.await_event("files", "FailedMount", "a volume with data is never formatted")
         self.space.remove("pods", "files")
 
-        self.space.start("raw", "raw", block=True)
+        self.space.start("raw", "raw", node="node1", block=True)
         self.assertEqual(self.space.shell("raw", read), "precious")
 
     def test_interrupted_format_is_repeated(self):

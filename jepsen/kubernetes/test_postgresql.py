@@ -6,7 +6,7 @@ from pathlib import Path
 import release
 from cluster import NODES, Daemon, eventually, on, scratch_directory, script
 from drains import cordon, drain, uncordon_all
-from previous import PREVIOUS_IMAGE, install_previous_chart
+from previous import PREVIOUS_IMAGE, PREVIOUS_LEVEL, install_previous_chart
 from workspace import TestCase, fault, pod_spec
 
 SERVER = """
@@ -159,7 +159,11 @@ class PostgreSql(TestCase):
         self.assertLessEqual(int(backup.stat().st_mtime), min(times("meta")).timestamp())
         self.assertLess(max(times("meta")), min(times("chunkserver")))
         self.assertEqual(len(release.tidewater("node", "list")["items"]), len(NODES))
-        release.tidewater("cluster", "upgrade", "finalize", "--yes")
+        # Current binaries in the previous image would have created the cluster at the current level.
+        status = ("cluster", "upgrade", "status")
+        self.assertEqual(release.tidewater(*status)["level"], PREVIOUS_LEVEL)
+        eventually("every server to report the new version", lambda: release.tidewater(*status)["state"] == "ready")
+        self.assertGreater(release.tidewater("cluster", "upgrade", "finalize", "--yes")["level"], PREVIOUS_LEVEL)
 
     def test_commits_survive_an_upgrade_and_a_node_loss(self):
         install_previous_chart()

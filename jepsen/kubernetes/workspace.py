@@ -126,9 +126,9 @@ class Workspace(Api):
 class Writer:
     """A pod that writes to its own claim until an error occurs."""
 
-    def __init__(self, workspace, name="writer", node=None):
+    def __init__(self, workspace, name="writer", node=None, storage_class="tidewater"):
         self.workspace, self.name = workspace, name
-        workspace.claim(name)
+        workspace.claim(name, storage_class=storage_class)
         self.node = workspace.start(name, name, command=WRITER, node=node)["spec"]["nodeName"]
         self.await_progress()
 
