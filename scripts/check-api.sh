@@ -4,9 +4,11 @@
 #   scripts/check-api.sh [COMMIT]
 #
 # Without COMMIT, each release but the first is checked in turn. Each crate of the release becomes a user of the
-# current crates: its library, binaries, tests and examples are type-checked, with one more example that imports
-# every item that the crate exported. The only errors allowed come from new fields and variants, where
-# docs/reference/compatibility.md permits them.
+# current crates: its library, binaries, tests and examples are type-checked. The only errors allowed come from new
+# fields and variants, where docs/reference/compatibility.md permits them.
+#
+# scripts/api/check.py compares every signature. This check adds what signatures omit, such as type inference and
+# whether a future is `Send`.
 set -euo pipefail
 
 if [ $# = 0 ]; then
@@ -22,23 +24,6 @@ trap 'rm -rf "$work"' EXIT
 git -C "$root" archive "$commit" | tar -x -C "$work"
 cd "$work"
 
-# Prints an import of each public item of the module in file $1, whose path is $2. Relies on rustfmt's layout.
-imports() {
-  local directory=${1%.rs} name
-  [[ $1 != */lib.rs && $1 != */mod.rs ]] || directory=${1%/*}
-  {
-    sed -nE 's/^pub ((const |async |unsafe )*fn|const|enum|mod|static|struct|trait|type) (\w+).*/\3/p' "$1"
-    awk '/^pub use /, /;/' "$1" | { grep -oP '\b(?!self\b|_\b)\w+(?=[,;}])' || true; }
-  } | sed "s/.*/use $2::& as _;/"
-  sed -nE 's/^pub mod (\w+);/\1/p' "$1" | while read -r name; do
-    if [ -e "$directory/$name.rs" ]; then
-      imports "$directory/$name.rs" "$2::$name"
-    else
-      imports "$directory/$name/mod.rs" "$2::$name"
-    fi
-  done
-}
-
 # Turns the released crate in directory $1 into a package without a library that depends on its successor. No
 # released target then depends on another, so an error in one does not hide the errors of the rest.
 convert() {
@@ -47,30 +32,9 @@ convert() {
   sed -i -e "0,/^name = .*/s//name = \"released-$package\"\nautolib = false\nbuild = false/" \
     -e '/^\[lints\]/,/^$/d' -e '/^\[lib\]/,/^$/d' \
     -e "/^\[dependencies\]/a $package = { path = \"$root/$1\" }" "$1/Cargo.toml"
-  imports "$1/src/lib.rs" "${package//-/_}" >"$1/imports.rs"
-  for source in imports src/lib; do
-    # A library with generated code cannot be checked without its build script.
-    [ "$source" != src/lib ] || [ ! -e "$1/build.rs" ] || continue
-    printf '\n[[example]]\nname = "%s"\npath = "%s.rs"\ncrate-type = ["lib"]\n' "${source#*/}" $source
-  done >>"$1/Cargo.toml"
+  # A library with generated code cannot be checked without its build script.
+  [ -e "$1/build.rs" ] || printf '\n[[example]]\nname = "lib"\npath = "src/lib.rs"\ncrate-type = ["lib"]\n' >>"$1/Cargo.toml"
 }
-
-# Prints the fields and variants of each type below directory $1 that users can build or match exhaustively.
-shapes() {
-  find "$1" -name '*.rs' -exec awk '
-    /^#\[non_exhaustive/ { open = 1 }
-    /^pub (struct|enum) .*\{$/ { shape = $2 " " $3; next }
-    /^}/ { if (shape != "" && !open) print shape; shape = ""; open = 0 }
-    shape == "" || /^ *(\/\/|#\[|\)\]|")/ { next }
-    shape ~ /^struct/ && /^    (pub\(.*\) )?[a-z_0-9]+:/ { open = 1 }
-    match($0, /^ +(pub [a-z_0-9]+:|[a-z_0-9]+:|[A-Z][A-Za-z0-9]*)/) { $0 = substr($0, 1, RLENGTH); shape = shape " " $NF }
-  ' {} +
-}
-
-if grown=$(shapes client/src | grep -vxFf <(shapes "$root/client/src")); then
-  printf 'these exhaustive types of the client library have changed since %s:\n%s\n' "$commit" "$grown" >&2
-  exit 1
-fi
 
 members=$(sed -n 's/^members = //p' Cargo.toml | tr -d '[]",')
 # A procedural macro exports nothing to users of the libraries.
@@ -94,5 +58,5 @@ elif [ $status != 0 ] && [ -z "$errors" ]; then
   grep -v ': warning: ' cargo.log >&2
   exit 1
 fi
-echo "PASS: the $(find . -name imports.rs -exec cat {} + | wc -l) exports of $commit and its code compile," \
+echo "PASS: the code of $commit compiles," \
   "except for $(printf %s "$errors" | grep -c . || true) exhaustive uses of types that may grow"
