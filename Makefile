@@ -35,7 +35,7 @@ help:
 	echo "make test    the quick gate: in-process tests, and an end-to-end test of each feature; 3 to 5 minutes once built"
 	echo "make test-only TEST=NAME  the tests whose names contain NAME, on the same build; one crate: CRATE=meta"
 	echo "make test-system  the other cluster tests and the long searches; 20 to 30 minutes, best as root"
-	echo "make lint    formatting, clippy, unused dependencies, licences and advisories"
+	echo "make lint    formatting, clippy, Rust API compatibility, unused dependencies, licences and advisories"
 	echo "make build   release build of the tidewater binary"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
 	echo "make deb     build a Debian package with systemd units"
@@ -45,7 +45,7 @@ help:
 	echo "make test-package  install, reboot, upgrade and remove the Debian package under systemd, as root; one part: ARGS=fresh-roles"
 	echo "make jepsen  fresh seeds and the standard fault tests, about 90 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it; about an hour"
-	echo "make upgrade-test  Rust API compatibility, and a rolling upgrade from each release under load"
+	echo "make upgrade-test  the code of each release against today's crates, and a rolling upgrade from it under load"
 	echo "make bench   the tables of docs/results.md, about 90 minutes; all of it short: make bench ARGS=--quick"
 	echo "make bench-NAME  one feature's benchmark; docs/results.md has the names"
 	echo "make eval    forecast accuracy on the traces in ./traces or TRACES; docs/guides/replay.md has their sources"
@@ -60,7 +60,7 @@ deps-system:
 	scripts/deps.sh $(test_tools) system browser
 
 deps-lint:
-	scripts/deps.sh build lint deny machete helm ruff
+	scripts/deps.sh build lint deny machete helm ruff mypy
 
 build binary: deps-build
 	$(call release)
@@ -104,6 +104,8 @@ test:
 	scripts/deps.sh $(test_tools)
 	$(rocksdb)
 	cargo test --workspace --locked --no-run
+	cargo nextest list --workspace --locked --run-ignored all --color never |
+	  scripts/check_filters.py .config/nextest.toml Makefile jepsen/mutants/*.patch
 	cargo test --workspace --locked --quiet -- .rs | grep -vE '^(running 0 tests|test result: ok. 0 passed|$$)'
 	exec scripts/test.sh --profile quick $(ARGS)
 
@@ -118,6 +120,7 @@ searches = test(every_history_) | test(through_every_random_history) | binary(mo
 test-system: deps-system
 	$(rocksdb)
 	$(if $(ARGS),,scripts/searches.sh '$(searches)')
+	$(if $(ARGS),,cargo test --workspace --locked --no-run --quiet; scripts/upgrade-gate.sh "$(CARGO_TARGET_DIR)/debug/tidewater")
 	exec scripts/test.sh --profile quick --ignore-default-filter -E 'not (default() | $(searches) | test(chosen_seeds_))' $(ARGS)
 
 # The tests unpack QEMU, libvirt and a kernel into the cache. `make jepsen` runs them too.
@@ -132,6 +135,8 @@ lint: deps-lint
 	scripts/lint-kubernetes.sh
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
+	python3 -m unittest discover --quiet --start-directory scripts/api
+	scripts/api/check.py
 	if cargo machete --version >/dev/null 2>&1; then
 	  cargo machete --with-metadata
 	else

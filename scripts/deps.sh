@@ -13,7 +13,7 @@
 # Debian packages are installed as root or with a sudo that asks nothing; otherwise the line to run is
 # printed. A missing test tool is an error only with TIDEWATER_REQUIRE_TOOLS=1: elsewhere its tests are
 # skipped. The cargo tools come from conda-forge or are compiled; where they cannot be had, as without a
-# network, `make test` stops, and `make lint` leaves those checks out.
+# network, `make test` stops, and `make lint` leaves those checks out unless that variable is set.
 set -euo pipefail
 
 list=no
@@ -92,6 +92,7 @@ valgrind valgrind
 lint_needs='
 shellcheck shellcheck
 npm npx
+python3 python3
 '
 package_needs='
 binutils strip
@@ -132,17 +133,23 @@ is_there() {
   esac
 }
 
-declare -A conda_specs=([helm]='kubernetes-helm=4' [ruff]='ruff=0.16')
+unavailable() {
+  [ "${TIDEWATER_REQUIRE_TOOLS:-}" = 1 ] || return 0
+  echo "error: $1 could not be installed, and TIDEWATER_REQUIRE_TOOLS is set" >&2
+  exit 1
+}
+
+declare -A conda_specs=([helm]='kubernetes-helm=4' [ruff]='ruff=0.16' [mypy]='mypy=2')
 missing=()
 required=no
 for set in "$@"; do
   case $set in
     nextest | deny | machete)
-      cargo_tool "$set" || true
+      cargo_tool "$set" || unavailable "cargo-$set"
       continue
       ;;
-    helm | ruff)
-      [ $list = yes ] || is_there "$set" || "$(dirname "$0")/conda-package.sh" "$set" "${conda_specs[$set]}" >/dev/null || true
+    helm | ruff | mypy)
+      [ $list = yes ] || is_there "$set" || "$(dirname "$0")/conda-package.sh" "$set" "${conda_specs[$set]}" >/dev/null || unavailable "$set"
       continue
       ;;
   esac

@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cache=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}
-PATH=$cache/helm/bin:$cache/ruff/bin:$PATH
+PATH=$cache/helm/bin:$cache/ruff/bin:$PATH:$cache/mypy/bin
 chart=packaging/helm/tidewater
 
 scripts/chart-version.sh --check
@@ -23,4 +23,10 @@ if command -v ruff >/dev/null; then
   ruff format --quiet --no-cache --diff
 else
   echo "ruff is not installed: the Python files are not checked"
+fi
+
+if command -v mypy >/dev/null; then
+  mypy --strict --no-error-summary --python-version 3.11 --cache-dir "$cache/mypy-cache" scripts
+else
+  echo "mypy is not installed: the types of the Python scripts are not checked"
 fi

@@ -36,6 +36,15 @@ refused() {
     return 1
   fi
 }
+# Like `refused`, for a command that must wait for the upgrade. A crash or a usage error has another exit code.
+premature() {
+  local status=0
+  "$@" >"$work/premature.log" 2>&1 || status=$?
+  if [ $status != 4 ]; then
+    echo "expected exit code 4, not $status: $*: $(cat "$work/premature.log")" >&2
+    return 1
+  fi
+}
 is_led_by() {
   "$new" cluster transfer-leader "$1"
   [[ $("$new" cluster info -o json) = *"\"leader\": $1"* ]]
@@ -97,8 +106,8 @@ for name in chunkserver-{1,2,3} meta-{1,2,3} chunkserver-{4,5}; do
     retry states_agree
   fi
 done
-$has_level_1 || refused "$new" volume migrate v --to s3,s4,s5
-if $has_level_2; then "$new" volume unpin v >/dev/null; else refused "$new" volume unpin v; fi
+$has_level_1 || premature "$new" volume migrate v --to s3,s4,s5
+if $has_level_2; then "$new" volume unpin v >/dev/null; else premature "$new" volume unpin v; fi
 head -c 32 /dev/urandom >"$work/volume.key"
 create_encrypted=("$new" volume create secret --size 1MiB --key-file "$work/volume.key")
 $has_level_4 || refused "${create_encrypted[@]}"
