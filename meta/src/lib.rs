@@ -11,7 +11,7 @@
 //! | `raft` | storage and network for openraft, the applied state, backup and restore | yes |
 //! | `health` | failure and slowness detection | no |
 //! | `schedule` | placement, repair, primary balancing and trash expiry | no |
-//! | `diagnosis` | findings about the data, and the safety of an outage | no |
+//! | `diagnosis` | health findings, and the safety of an outage | no |
 //! | `reports` | what chunkservers and clients have reported to this node | no |
 //! | `consensus` | proposals, linearizable reads and their errors | yes |
 //! | `telemetry` | load reports, their history and the probation verdict | yes |
@@ -19,6 +19,7 @@
 //! | `leader` | the leader's loops | yes |
 //! | `service` | the gRPC services | yes |
 //! | `node` | start-up ([`MetaNode`], [`run`]), shutdown and metrics | yes |
+//! | `findings` | the part of `diagnosis` that the CLI uses | no |
 //! | [`sim`] | the pure modules behind one interface, for simulators | no |
 
 mod config;
@@ -39,6 +40,19 @@ mod sync;
 mod telemetry;
 #[cfg(test)]
 mod testing;
+
+#[doc(hidden)]
+pub mod findings {
+    //! Health findings, and the checks that the CLI runs itself if the leader has no `Health` service.
+
+    pub use crate::diagnosis::{
+        Finding, Findings,
+        checks::{
+            segments::{check_restore, check_segment},
+            servers::check_server,
+        },
+    };
+}
 
 pub mod predict {
     //! Load forecasting and trace replay, from the `tidewater-predict` crate.

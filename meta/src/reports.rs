@@ -12,6 +12,7 @@ use tidewater_proto::{
 };
 
 use crate::{
+    diagnosis::checks::resources::has_shortage,
     health::{
         detector::{Detector, Millis},
         holders::Holders,
@@ -19,7 +20,6 @@ use crate::{
         lost::LostReplicas,
         mounts::MountReports,
         processes::Processes,
-        resources::shortages,
     },
     state::State,
     sync::lock,
@@ -114,7 +114,7 @@ impl Clients {
         let Some((session, report)) = held.min().zip(report) else { return };
         let mut reports = self.shortages(now);
         reports.remove(&session);
-        if !shortages(&report).is_empty() && reports.len() < CLIENTS_MAX {
+        if has_shortage(&report) && reports.len() < CLIENTS_MAX {
             reports.insert(session, (report, now));
         }
     }

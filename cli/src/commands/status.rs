@@ -1,6 +1,7 @@
 //! `tidewater status`: a summary of the cluster.
 
 use serde::Serialize;
+use tidewater_meta::findings::Finding;
 use tidewater_proto::rpc;
 
 use super::{cluster, health, node};
@@ -41,7 +42,9 @@ struct TierView {
 impl Status {
     fn new(status: &rpc::StatusReply, servers: &[rpc::Server], found: &rpc::HealthReport) -> Self {
         let groups = || found.groups.iter();
-        let count = |code| groups().find(|group| group.code == code).map_or(0, |group| group.total);
+        let count = |finding: Finding| {
+            groups().find(|group| group.code == finding.code()).map_or(0, |group| group.total)
+        };
         Self {
             cluster: status.cluster.clone(),
             findings: groups().map(|group| group.total).sum(),
@@ -52,8 +55,8 @@ impl Status {
             tiers: tiers(servers),
             volumes: found.volumes,
             segments: found.segments,
-            segments_degraded: count("SEGMENT_DEGRADED"),
-            segments_inactive: count("SEGMENT_INACTIVE"),
+            segments_degraded: count(Finding::SegmentDegraded),
+            segments_inactive: count(Finding::SegmentInactive),
         }
     }
 }

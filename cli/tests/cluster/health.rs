@@ -1,7 +1,5 @@
 //! Tests that failures show in `tidewater health`, in the health of each volume, and in the metrics.
 
-use std::fs;
-
 use serde_json::{Value, json};
 use tidewater_cli::harness::{
     Cluster, ClusterSpec, Daemon, DeviceSpec,
@@ -9,15 +7,13 @@ use tidewater_cli::harness::{
     wait_until,
 };
 use tidewater_client::{BlockDeviceExt as _, Open, Volume};
-use tidewater_proto::{
-    health::CODES,
-    rpc::{self, Durability},
-};
+use tidewater_meta::findings::Finding;
+use tidewater_proto::rpc::{self, Durability};
 
 use crate::{
     binary::tidewater,
     corruption::damage,
-    markdown::{files, page, root},
+    markdown::page,
     migration::run,
     observe::metric,
     telemetry::{LIMIT, await_output, ok, small, start},
@@ -56,6 +52,16 @@ fn table_rows(text: &str) -> Vec<Vec<&str>> {
     rows.map(|row| row.trim_matches('|').split('|').map(str::trim).collect()).collect()
 }
 
+/// Replaces each `[text](target)` with its text.
+fn without_links(markdown: &str) -> String {
+    let mut text = markdown.replace('[', "");
+    while let Some(start) = text.find("](") {
+        let length = text[start..].find(')').expect("the link ends");
+        text.replace_range(start..=start + length, "");
+    }
+    text
+}
+
 #[test]
 fn guide_lists_every_code_with_its_severity_and_remedy() {
     let guide = page("docs/guides/troubleshooting.md");
@@ -63,26 +69,15 @@ fn guide_lists_every_code_with_its_severity_and_remedy() {
     for cells in table_rows(&guide) {
         let [code, severity @ ("warning" | "error"), meaning, remedy] = cells[..] else { continue };
         assert!(!meaning.is_empty() && !remedy.is_empty(), "{code} lacks a meaning or a remedy");
-        documented.push((code.trim_matches('`'), severity));
+        let code = code.trim_matches('`');
+        let finding = Finding::from_code(code).expect(code);
+        assert_eq!(severity, finding.severity().label(), "{code}");
+        assert_eq!(without_links(remedy), finding.remedy(), "{code}");
+        documented.push(code);
     }
     documented.sort_unstable();
-    let codes: Vec<_> = CODES.iter().map(|code| (code.name, code.severity.label())).collect();
+    let codes: Vec<_> = Finding::ALL.iter().map(|finding| finding.code()).collect();
     assert_eq!(documented, codes);
-
-    // A code that is missing from the table would have no metric.
-    for file in files(&root().join("meta/src"), "rs") {
-        let source = fs::read_to_string(&file).expect("readable");
-        let calls = source.split("warnings.set(").skip(1);
-        for raised in
-            calls.filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').next())
-        {
-            assert!(
-                codes.iter().any(|(code, _)| *code == raised),
-                "{raised} in {}",
-                file.display()
-            );
-        }
-    }
 }
 
 #[test]

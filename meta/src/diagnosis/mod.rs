@@ -1,4 +1,23 @@
-//! Pure judgements for operators: what is wrong with the data, and whether a host may go down.
+//! Pure judgements for operators: the cluster's health findings, and whether a host may go down.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `finding` | the table of findings, each with its severity, subject, source and remedy |
+//! | `observations` | the input of the checks, besides the replicated state |
+//! | `checks` | the functions that detect problems and describe them |
+//! | `warnings` | the latest results of the checks that background tasks run |
+//! | `collector` | counts, ranks and truncates findings for a reply |
+//! | `outage` | the safety of a planned outage |
 
-pub(crate) mod findings;
+pub(crate) mod checks;
+mod collector;
+mod finding;
+pub(crate) mod observations;
 pub(crate) mod outage;
+pub(crate) mod warnings;
+
+pub use self::{collector::Findings, finding::Finding};
+pub(crate) use self::{finding::Source, observations::Observations, warnings::Warnings};
+
+/// One occurrence of a finding: the name of its subject, and a message.
+pub(crate) type Problem = (String, String);

@@ -5,14 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{
     ids::{ServerId, SessionId, VolumeId},
-    rpc::{self, StuckCause},
+    rpc,
 };
 
 use super::detector::{Heartbeat, Millis};
 use crate::state::State;
 
-/// The age of a request at which health reports it.
-const STUCK_AFTER: Millis = 10_000;
 /// A report outlasts one failed heartbeat.
 const REPORT_TTL: Millis = 6_000;
 /// Entries of each kind that are kept per session.
@@ -29,11 +27,12 @@ const REPROBED_AFTER: Millis = 3_000;
 /// The path from any client of a volume to a server.
 pub(crate) type Link = (VolumeId, ServerId);
 
+/// The problems in a session's latest heartbeat.
 #[derive(Clone, Debug, Default)]
-struct Report {
-    at: Millis,
-    stuck: Vec<rpc::StuckRequests>,
-    unreachable: BTreeSet<Link>,
+pub(crate) struct Report {
+    pub(crate) at: Millis,
+    pub(crate) stuck: Vec<rpc::StuckRequests>,
+    pub(crate) unreachable: BTreeSet<Link>,
 }
 
 /// The links that scheduling must take into account.
@@ -140,7 +139,7 @@ impl ClientReports {
     }
 
     /// Each report with the name of the attached volume and a description of its holder.
-    fn described<'a>(
+    pub(crate) fn described<'a>(
         &'a self,
         state: &'a State,
     ) -> impl Iterator<Item = (&'a Report, &'a str, String)> {
@@ -151,40 +150,8 @@ impl ClientReports {
         })
     }
 
-    /// The subjects and messages of `REQUEST_STUCK`. A request ages until its client withdraws it.
-    pub(crate) fn stuck(&self, state: &State, now: Millis) -> Vec<(String, String)> {
-        let mut found = Vec::new();
-        for (report, name, holder) in self.described(state) {
-            for entry in &report.stuck {
-                let waited = entry.waited_ms.saturating_add(now.saturating_sub(report.at));
-                let owner = state.volumes.get(&VolumeId(entry.volume));
-                let Some(owner) = owner.filter(|_| waited >= STUCK_AFTER) else { continue };
-                let place = match entry.server {
-                    0 => "without a known server".to_owned(),
-                    server => format!("on {}", ServerId(server)),
-                };
-                let cause = match entry.cause() {
-                    StuckCause::Unreachable => "the client cannot reach the server",
-                    StuckCause::Unanswered => "the server does not answer",
-                    StuckCause::Refused => "the server keeps refusing the request",
-                    StuckCause::NoSpace => {
-                        "there is no space; delete or trim data, or add capacity"
-                    }
-                    StuckCause::Unspecified => "the client cannot look up or place the segment",
-                };
-                let (seconds, index, count) = (waited / 1_000, entry.index, entry.requests);
-                let message = format!(
-                    "{holder} has waited {seconds} s for {}#{index} {place} ({count} waiting): {cause}",
-                    owner.name
-                );
-                found.push((name.to_owned(), message));
-            }
-        }
-        found
-    }
-
     /// The responsive servers that the clients on each host cannot reach.
-    pub(super) fn broken_by_host<'a>(
+    pub(crate) fn broken_by_host<'a>(
         &self,
         state: &'a State,
     ) -> BTreeMap<&'a str, BTreeSet<ServerId>> {
@@ -196,24 +163,5 @@ impl ClientReports {
             }
         }
         hosts
-    }
-
-    /// The subjects and messages of `NODE_UNREACHABLE`.
-    pub(crate) fn unreachable(&self, state: &State) -> Vec<(String, String)> {
-        let mut found = BTreeSet::new();
-        for (report, name, holder) in self.described(state) {
-            for (_, server) in report.unreachable.intersection(&self.links.broken) {
-                let shards =
-                    state.servers.get(server).into_iter().flat_map(|row| &row.address.shards);
-                let addresses: Vec<_> = shards.map(ToString::to_string).collect();
-                let message = format!(
-                    "{holder} cannot reach {server}, which is up; check firewalls, routes and the MTU from that host \
-                     to {}",
-                    addresses.join(", ")
-                );
-                found.insert((name.to_owned(), message));
-            }
-        }
-        found.into_iter().collect()
     }
 }

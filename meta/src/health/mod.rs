@@ -1,9 +1,7 @@
 //! The cluster's health as seen by the leader: liveness, slowness, lost replicas, forecast load and space, and the
-//! findings about processes and clients.
+//! reports of processes and clients. `diagnosis` turns these into findings.
 
-pub(crate) mod backups;
 pub(crate) mod clients;
-pub(crate) mod credentials;
 pub(crate) mod detector;
 pub(crate) mod headroom;
 pub(crate) mod holders;
@@ -16,7 +14,6 @@ pub(crate) mod mounts;
 pub(crate) mod paths;
 pub(crate) mod processes;
 pub(crate) mod readers;
-pub(crate) mod resources;
 pub(crate) mod restarts;
 pub(crate) mod sides;
 pub(crate) mod slowness;
@@ -24,4 +21,3 @@ pub(crate) mod space;
 pub(crate) mod standbys;
 pub(crate) mod succession;
 mod templates;
-pub(crate) mod warnings;

@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 
 use tidewater_proto::rpc::{ProcessReport, TlsHealth};
 
-use super::{
-    credentials::{Kind, Reporter},
-    detector::Millis,
-};
+use super::detector::Millis;
 
 /// Silence after which a process may have exited, so that only its revocation lists are still checked.
 const SILENT_MS: Millis = 5_000;
@@ -17,6 +14,24 @@ const FORGOTTEN_MS: Millis = 30_000;
 const PROCESSES_MAX: usize = 20_000;
 const EXPIRING_MAX: usize = 16;
 const TEXT_BYTES_MAX: usize = 512;
+
+/// A process and its latest TLS report.
+pub(crate) struct Reporter {
+    pub(crate) name: String,
+    pub(crate) kind: Kind,
+    pub(crate) tls: TlsHealth,
+}
+
+/// Decides which checks apply to a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A meta node, a chunkserver or a gateway.
+    Server,
+    /// A process that accepts no TLS connections.
+    Client,
+    /// A gateway or client that has stalled or exited.
+    Silent,
+}
 
 /// The part of a process's identity that survives a restart.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,9 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Describes standbys, and finds those that have fallen behind, are blocked or are missing.
+//! Describes standbys: their state, their lag and the problems that their schedules report.
 
-use std::collections::BTreeMap;
-
-use jiff::SignedDuration;
 use tidewater_proto::{ids::VolumeId, rpc};
 
 use crate::state::{
@@ -21,12 +18,12 @@ pub(crate) fn data_ms(row: &StandbyRow) -> u64 {
     taken.map_or(row.changed_ms, |ms| ms.min(row.changed_ms))
 }
 
-fn lag_ms(row: &StandbyRow, now_ms: u64) -> u64 {
+pub(crate) fn lag_ms(row: &StandbyRow, now_ms: u64) -> u64 {
     if row.phase == Phase::Promoted { 0 } else { now_ms.abs_diff(data_ms(row)) }
 }
 
 /// A schedule also covers the standbys that it has not seen yet.
-fn is_overdue(state: &State, id: VolumeId, row: &StandbyRow, now_ms: u64) -> bool {
+pub(crate) fn is_overdue(state: &State, id: VolumeId, row: &StandbyRow, now_ms: u64) -> bool {
     let scheduled = state.schedules_of(state.volume_name(id), true).map(|(_, own)| own.every_ms);
     let every_ms = row.every_ms.or_else(|| scheduled.min());
     row.phase == Phase::Unverified
@@ -40,54 +37,10 @@ pub(crate) fn problems(state: &State) -> impl Iterator<Item = (&ScheduleRow, &Re
         .filter(move |(_, known)| known.binding == state.binding(&known.problem))
 }
 
-/// The health findings for standby problems, as messages by code and subject. A problem that a schedule has reported
-/// becomes a finding only after one interval of that schedule.
-pub(crate) fn lasting_problems(
-    state: &State,
-    now_ms: u64,
-) -> BTreeMap<&'static str, BTreeMap<String, String>> {
-    let mut found = BTreeMap::<_, BTreeMap<_, _>>::new();
-    for (row, RecordedProblem { problem, since_ms, .. }) in problems(state) {
-        if row.expected.is_some_and(|expected| now_ms.abs_diff(*since_ms) < expected.every_ms) {
-            continue;
-        }
-        let code = match rpc::StandbyProblemKind::try_from(problem.kind) {
-            Ok(rpc::StandbyProblemKind::Missing) => "STANDBY_MISSING",
-            Ok(rpc::StandbyProblemKind::BothWritable) => "BOTH_SITES_WRITABLE",
-            _ => "STANDBY_BLOCKED",
-        };
-        let subject = match problem.volume.as_str() {
-            "" => format!("{}*", row.coverage.prefix),
-            volume => volume.to_owned(),
-        };
-        found.entry(code).or_default().insert(subject, problem.message.clone());
-    }
-    found
-}
-
 /// The standbys outside the trash.
-fn rows(state: &State) -> impl Iterator<Item = (VolumeId, &StandbyRow)> {
+pub(crate) fn rows(state: &State) -> impl Iterator<Item = (VolumeId, &StandbyRow)> {
     let rows = state.policies.standbys.rows.iter().map(|(&id, row)| (id, row));
     rows.filter(|(id, row)| row.phase != Phase::Promoted && !state.index.trashed.contains(id))
-}
-
-/// A subject and a message for each standby that is overdue.
-pub(crate) fn behind(state: &State, now_ms: u64) -> Vec<(String, String)> {
-    let finding = |(id, row): (VolumeId, &StandbyRow)| {
-        let lag = SignedDuration::from_secs((lag_ms(row, now_ms) / 1_000).cast_signed());
-        let advice = "check the source's backups and the job that updates the standby";
-        let message = if row.phase == Phase::Unverified {
-            "the standby stopped following when the metadata was restored; run `tidewater standby demote`, or \
-             `tidewater standby promote --force`"
-                .to_owned()
-        } else if row.held.is_some() {
-            format!("the standby is {lag:#} behind {:?}; {advice}", row.source.volume)
-        } else {
-            format!("the standby holds no complete backup after {lag:#}; {advice}")
-        };
-        (state.volume_name(id).to_owned(), message)
-    };
-    rows(state).filter(|&(id, row)| is_overdue(state, id, row, now_ms)).map(finding).collect()
 }
 
 pub(crate) fn statuses(state: &State, now_ms: u64) -> Vec<rpc::Standby> {

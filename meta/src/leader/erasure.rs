@@ -6,11 +6,11 @@ use tidewater_proto::{erasure::Usage, ids::SegmentId};
 
 use crate::{
     consensus::{Consensus, group::Group},
-    health::warnings::Warnings,
+    diagnosis::{Finding, Warnings, checks},
     predictor::Predictor,
     reports::Fleet,
     schedule::{
-        erasure::{forecast, placement::Pool, status},
+        erasure::{forecast, placement::Pool},
         fleet,
     },
     state::{apply::batch, command::Proposal},
@@ -73,13 +73,9 @@ fn plan(
         lock(coding).retain(|&segment, _| is_coded(segment));
         // A server that is down has its own finding, so only lasting causes are reported.
         let pool = Pool::idle(state, &fleet::if_all_were_up(state, &fleet.detector()));
-        let volumes = state.erasure.policies.iter().filter_map(|(id, _)| state.volumes.get(id));
-        let blocked = volumes.filter(|volume| volume.trashed.is_none()).filter_map(|volume| {
-            let why = status::blocked(state, &|id| telemetry.stored_bytes(id), &pool, volume)?;
-            Some((volume.name.clone(), format!("no more data can be coded: {why}")))
-        });
-        warnings.set("ERASURE_POLICY_UNMET", blocked);
-        warnings.set("ERASURE_UNDERPROTECTED", status::underprotected(state));
+        let blocked = checks::erasure::policy_unmet(state, &pool, &|id| telemetry.stored_bytes(id));
+        warnings.set(Finding::ErasurePolicyUnmet, blocked);
+        warnings.set(Finding::ErasureUnderprotected, checks::erasure::underprotected(state));
     }
     let commands = forecast::plan(state, &candidates, &predictor.coming_peaks(), now_ms);
     batch::pack(state, commands).into_iter().map(|command| Proposal { now_ms, command }).collect()

@@ -11,14 +11,10 @@ use tidewater_proto::ids::VolumeId;
 
 use crate::{
     consensus::Consensus,
-    health::{detector::Millis, warnings::Warnings},
+    diagnosis::{Finding, Warnings, checks},
+    health::detector::Millis,
     schedule::failover::{Decision, Supervisor},
-    state::{
-        State,
-        command::Command,
-        failover::{Op, Phase},
-        rows::Topology,
-    },
+    state::{State, command::Command, failover::Op, rows::Topology},
     sync::lock,
 };
 
@@ -84,36 +80,22 @@ fn decide(consensus: &Consensus, warnings: &Warnings, failover: &Failover, term:
     let (state, mut term) = (&view.state, failover.lead(term));
     term.supervisors.retain(|name, _| state.failover.programs.contains(name));
     let (mut ops, mut unavailable) = (Vec::new(), Vec::new());
-    let (mut alone, mut paused) = (Vec::new(), Vec::new());
+    let (mut without_standby, mut paused) = (Vec::new(), Vec::new());
     for (name, row) in state.failover.programs.iter().filter(|_| state.restoring().is_none()) {
         let supervisor = term.supervisors.entry(name.clone()).or_default();
         if supervisor.lacks_standby(row, consensus.now()) {
-            let message = "no standby can take over; start an agent on another host";
-            alone.push((name.clone(), message.to_owned()));
+            without_standby.push(checks::programs::no_standby(name));
         }
-        if row.paused && row.holder.is_some() {
-            let message = "failover is paused; `tidewater program resume` enables it";
-            paused.push((name.clone(), message.to_owned()));
-        }
-        match supervisor.decide(state, row, consensus.now()) {
-            Decision::Propose(transition) => {
-                tracing::info!(program = name, row.generation, ?transition, "program transition");
-                ops.push(Op::Advance {
-                    name: name.clone(),
-                    generation: row.generation,
-                    transition,
-                });
-            }
-            Decision::Wait(why) => unavailable.push((name.clone(), why)),
-            Decision::Idle if row.phase == Phase::Failed => {
-                let advice = "fix the cause and run `tidewater program start`";
-                unavailable.push((name.clone(), format!("{}; {advice}", row.reason)));
-            }
-            Decision::Idle => {}
+        paused.extend(checks::programs::paused(name, row));
+        let decision = supervisor.decide(state, row, consensus.now());
+        unavailable.extend(checks::programs::unavailable(name, row, &decision));
+        if let Decision::Propose(transition) = decision {
+            tracing::info!(program = name, row.generation, ?transition, "program transition");
+            ops.push(Op::Advance { name: name.clone(), generation: row.generation, transition });
         }
     }
-    warnings.set("PROGRAM_UNAVAILABLE", unavailable);
-    warnings.set("PROGRAM_NO_STANDBY", alone);
-    warnings.set("PROGRAM_PAUSED", paused);
+    warnings.set(Finding::ProgramUnavailable, unavailable);
+    warnings.set(Finding::ProgramNoStandby, without_standby);
+    warnings.set(Finding::ProgramPaused, paused);
     ops
 }

@@ -7,7 +7,8 @@ use tidewater_proto::rpc::MountProblem;
 
 use crate::{
     consensus::Consensus,
-    health::{holders::Verdict, warnings::Warnings},
+    diagnosis::{Finding, Warnings},
+    health::holders::Verdict,
     reports::Clients,
     state::{command::Command, handover::Op},
 };
@@ -19,11 +20,12 @@ pub(crate) async fn run(consensus: &Consensus, clients: &Clients, warnings: &War
     loop {
         tokio::time::sleep(TICK).await;
         let Verdict { commands, dead } = review(consensus, clients).await.unwrap_or_default();
-        warnings.set("HOLDER_DEAD", dead);
-        warnings.set("WRITES_LOST", lost_writes(consensus, clients));
-        warnings.set("MOUNT_LOST", failed_mounts(consensus, clients, MountProblem::Lost));
-        warnings.set("MOUNT_NOT_GROWN", failed_mounts(consensus, clients, MountProblem::NotGrown));
-        warnings.set("CERT_EXPIRED", locked_out(consensus, clients));
+        warnings.set(Finding::HolderDead, dead);
+        warnings.set(Finding::WritesLost, lost_writes(consensus, clients));
+        warnings.set(Finding::MountLost, failed_mounts(consensus, clients, MountProblem::Lost));
+        warnings
+            .set(Finding::MountNotGrown, failed_mounts(consensus, clients, MountProblem::NotGrown));
+        warnings.set(Finding::CertExpired, locked_out(consensus, clients));
         let attempt =
             |command| consensus.attempt(command, "cannot release what a dead command holds");
         futures::future::join_all(commands.into_iter().map(attempt)).await;

@@ -11,10 +11,11 @@ use tidewater_proto::ids::VolumeId;
 use super::erasure::Usages;
 use crate::{
     consensus::{Consensus, Reply},
-    health::{detector::Millis, warnings::Warnings},
+    diagnosis::{Finding, Warnings, checks},
+    health::detector::Millis,
     reports::Fleet,
     schedule::jobs::{
-        Job, JobId, Sources, Status,
+        Job, JobId, Sources,
         progress::Tracker,
         space::{self, Growth},
     },
@@ -136,28 +137,9 @@ fn abandoned(state: &State, unclaimed: &mut BTreeMap<VolumeId, Millis>, now: Mil
 }
 
 fn report(consensus: &Consensus, warnings: &Warnings, jobs: &[Job]) {
-    let with = |status| jobs.iter().filter(move |job| job.status == status);
-    let stuck = with(Status::Stuck).map(|Job { id, subject, detail, .. }| {
-        (
-            subject.clone(),
-            format!("job {id} has made {detail}; `tidewater job cancel {id}` ends it"),
-        )
-    });
-    warnings.set("JOB_STUCK", stuck);
-    let interrupted = with(Status::Interrupted).map(|Job { id, subject, volume, .. }| {
-        let can_undo = volume.is_some_and(|id| consensus.view().state.jobs.undo(id).is_some());
-        let undo = if can_undo {
-            format!(", or undo it with `tidewater job cancel {id}`")
-        } else {
-            String::new()
-        };
-        let message = format!(
-            "a rollback was interrupted, and the volume cannot be attached; repeat \
-             `tidewater snapshot rollback`{undo}"
-        );
-        (subject.clone(), message)
-    });
-    warnings.set("ROLLBACK_UNFINISHED", interrupted.collect::<Vec<_>>());
+    warnings.set(Finding::JobStuck, checks::jobs::stuck(jobs));
+    let unfinished = checks::jobs::unfinished_rollbacks(&consensus.view().state, jobs);
+    warnings.set(Finding::RollbackUnfinished, unfinished);
 }
 
 /// Waits until every chunkserver has either reported to this leader or been declared dead.

@@ -10,7 +10,8 @@ use tidewater_proto::{
 use crate::{
     config::MetaConfig,
     consensus::{Consensus, Reply},
-    health::{detector::Millis, warnings::Warnings},
+    diagnosis::{Finding, Warnings},
+    health::detector::Millis,
     predictor::Predictor,
     reports::Fleet,
     schedule::{
@@ -226,12 +227,12 @@ impl Rebalancer {
         let stored_bytes = |segment| telemetry.stored_bytes(segment);
         let mut drains = rebalance::blocked_drains(state, &candidates, &stored_bytes);
         drains.extend(erasure::status::blocked_drains(state, &candidates));
-        warnings.set("DRAIN_BLOCKED", drains);
-        warnings.set("REPLICAS_SHARE_HOST", rebalance::shared_hosts(state));
-        warnings.set("FAILURE_DOMAIN_SHARED", spread::findings(state));
+        warnings.set(Finding::DrainBlocked, drains);
+        warnings.set(Finding::ReplicasShareHost, rebalance::shared_hosts(state));
+        warnings.set(Finding::FailureDomainShared, spread::findings(state));
         let blocked = rebalance::filling::blocked(state, &detector, now, &stored_bytes);
         self.wants_space = blocked.len() < space.filling.len();
-        warnings.set("NODE_FILLING", blocked);
+        warnings.set(Finding::NodeFilling, blocked);
         if self.is_paused(state, now, BACKOFF) {
             return None;
         }

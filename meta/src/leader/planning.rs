@@ -9,7 +9,8 @@ use super::absence::AbsenceLeases;
 use crate::{
     config::MetaConfig,
     consensus::{Consensus, group::Group},
-    health::{slowness::Limits, warnings::Warnings},
+    diagnosis::{Finding, Warnings},
+    health::slowness::Limits,
     reports::Fleet,
     schedule::{Planner, Timeouts, plan::plan},
     sync::lock,
@@ -62,7 +63,7 @@ pub(crate) async fn run(
             let failing = planner.not_rejoining(&consensus.view().state);
             if has_warned || !failing.is_empty() {
                 has_warned = !failing.is_empty();
-                warnings.set("NODE_NOT_REJOINING", failing);
+                warnings.set(Finding::NodeNotRejoining, failing);
             }
             // The next plan must see the result of this one.
             for rejected in consensus.propose_batch(commands).await {
@@ -149,15 +150,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn warnings_of_a_former_term_are_dropped() {
         let led = lead(&Arc::new(Live::new(View::default())), 1, 0);
-        let codes = || led.warnings.all().into_keys().collect::<Vec<_>>();
-        for code in ["JOB_STUCK", "PLANNER_FAILED"] {
-            led.warnings.set(code, [Default::default()]);
+        let raised = || led.warnings.all().into_keys().collect::<Vec<_>>();
+        for finding in [Finding::JobStuck, Finding::PlannerFailed] {
+            led.warnings.set(finding, [Default::default()]);
         }
         sleep(10 * TICK).await;
-        assert_eq!(codes(), ["JOB_STUCK", "PLANNER_FAILED"]);
+        assert_eq!(raised(), [Finding::JobStuck, Finding::PlannerFailed]);
         led.consensus.raft.lead(3);
         sleep(10 * TICK).await;
-        assert_eq!(codes(), ["PLANNER_FAILED"]);
+        assert_eq!(raised(), [Finding::PlannerFailed]);
         stop(led).await;
     }
 

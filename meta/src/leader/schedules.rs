@@ -12,7 +12,8 @@ use tokio::time::sleep;
 use super::snapshot::{Snapshotter, create};
 use crate::{
     consensus::Consensus,
-    health::{detector::Millis, warnings::Warnings},
+    diagnosis::{Finding, Warnings},
+    health::detector::Millis,
     schedule::{
         retention::Retention,
         snapshot::{Due, due},
@@ -48,7 +49,7 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, snapshotter:
             continue;
         }
         let blocked = retention.blocked(&consensus.view().state, consensus.now());
-        warnings.set("SNAPSHOT_RETENTION_BLOCKED", blocked);
+        warnings.set(Finding::SnapshotRetentionBlocked, blocked);
         let mut runs = due(&consensus.view().state, consensus.wall_ms());
         let ids: BTreeSet<_> = runs.iter().map(|due| due.id).collect();
         failed.retain(|id, _| ids.contains(id));
@@ -77,7 +78,7 @@ fn report(consensus: &Consensus, warnings: &Warnings, failed: &BTreeMap<VolumeId
     let found = failed.iter().filter_map(|(id, failed)| {
         Some((view.state.volumes.get(id)?.name.clone(), failed.message.clone()))
     });
-    warnings.set("SNAPSHOT_SCHEDULE_FAILING", found);
+    warnings.set(Finding::SnapshotScheduleFailing, found);
 }
 
 /// Deletes the expired snapshots and creates the next. A failed deletion does not prevent the snapshot.

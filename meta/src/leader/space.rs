@@ -6,13 +6,11 @@ use tidewater_proto::ids::ServerId;
 
 use crate::{
     consensus::Consensus,
-    health::{
-        space::{
-            hour_ms,
-            tracker::{Level, Tracker},
-            trend::{DAY, WINDOW},
-        },
-        warnings::Warnings,
+    diagnosis::{Finding, Warnings, checks},
+    health::space::{
+        hour_ms,
+        tracker::{Level, Tracker},
+        trend::{DAY, WINDOW},
     },
     reports::Fleet,
     state::State,
@@ -84,8 +82,8 @@ async fn step(
             let stored_bytes = |segment| telemetry.stored_bytes(segment);
             tracker.observe(state, frame.time_ms, &levels(state, &frame), &stored_bytes)
         };
-        warnings.set("CLUSTER_FILLING", map.cluster_warning());
-        warnings.set("TIER_FILLING", map.tier_warnings());
+        warnings.set(Finding::ClusterFilling, checks::space::cluster_filling(&map));
+        warnings.set(Finding::TierFilling, checks::space::filling_tiers(&map));
         fleet.detector().set_space_map(map);
         tracker
     };

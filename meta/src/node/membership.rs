@@ -4,18 +4,15 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use openraft::ChangeMembers;
-use tidewater_proto::ids::MetaId;
 
 use crate::{
     consensus::Consensus,
-    health::warnings::Warnings,
+    diagnosis::{Finding, Warnings, checks},
     raft::{LogId, acknowledged, store::Store},
 };
 
 const TICK: Duration = Duration::from_millis(500);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-const STALE: &str = "its data directory is empty or an older copy, so it may have forgotten a vote; mount the \
-                     right disk, or replace the node with one that has a new id";
 
 pub(super) async fn run(consensus: &Consensus, warnings: &Warnings, store: Store) {
     let (mut saved, mut joint) = (consensus.peers.acknowledged.floors(), None);
@@ -34,7 +31,7 @@ pub(super) async fn run(consensus: &Consensus, warnings: &Warnings, store: Store
             return;
         }
         let stale = consensus.peers.acknowledged.stale().into_iter();
-        warnings.set("META_NODE_STALE", stale.map(|id| (MetaId(id).to_string(), STALE.into())));
+        warnings.set(Finding::MetaNodeStale, stale.map(checks::meta_nodes::stale));
         // A change that is still running proposes its second step as soon as the first is committed.
         let before = std::mem::replace(&mut joint, committed_joint(consensus));
         if joint.is_some() && joint == before {

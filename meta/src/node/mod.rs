@@ -28,8 +28,9 @@ use self::metrics::MetaMetrics;
 use crate::{
     config::{ConfigError, MetaConfig},
     consensus::Consensus,
+    diagnosis::checks::backups,
     environment::System,
-    health::{backups, standbys},
+    health::standbys,
     raft::{
         Raft, acknowledged, backup,
         live::Live,

@@ -26,7 +26,8 @@ use super::{
 };
 use crate::{
     consensus::Consensus,
-    health::{load_map::LoadMap, readers::Observations, warnings::Warnings},
+    diagnosis::{Finding, Warnings},
+    health::{load_map::LoadMap, readers::Observations},
     reports::Fleet,
     state::{State, command::Command, predict::Op, rows::Topology},
     sync::lock,
@@ -71,13 +72,13 @@ pub(crate) async fn run(loops: Arc<Loops>) {
     };
     drop(isolated(restore).await);
     tokio::join!(
-        supervise(&loops, "PLANNER_FAILED", "planning loop", || plan_at_one_interval(&loops)),
-        supervise(&loops, "MONITOR_FAILED", "fast loop", || monitor(&loops)),
+        supervise(&loops, Finding::PlannerFailed, "planning loop", || plan_at_one_interval(&loops)),
+        supervise(&loops, Finding::MonitorFailed, "fast loop", || monitor(&loops)),
     );
 }
 
 /// Runs a loop again whenever it returns, and reports its failures.
-async fn supervise<F>(loops: &Loops, code: &'static str, name: &str, work: impl Fn() -> F)
+async fn supervise<F>(loops: &Loops, finding: Finding, name: &str, work: impl Fn() -> F)
 where
     F: Future<Output = Result<(), JoinError>>,
 {
@@ -86,14 +87,14 @@ where
         let result = tokio::select! {
             result = &mut running => result,
             () = tokio::time::sleep(WARNING_TIME) => {
-                loops.warnings.set(code, []);
+                loops.warnings.set(finding, []);
                 running.await
             }
         };
         if let Err(error) = result {
             tracing::error!(%error, "the planner's {name} failed and starts afresh");
             let message = format!("the planner's {name} failed and started afresh: {error}");
-            loops.warnings.set(code, [(format!("meta node {}", loops.consensus.id), message)]);
+            loops.warnings.set(finding, [(format!("meta node {}", loops.consensus.id), message)]);
             loops.consensus.closing.run_until_cancelled(tokio::time::sleep(RESTART_DELAY)).await;
         }
     }
@@ -235,8 +236,10 @@ fn observe(loops: &Loops, frame: &Frame, leads: bool) -> Vec<Op> {
     let readers = Arc::clone(&loops.fleet.detector().readers);
     let local = frame.volumes.keys().filter_map(|&id| Some((id, frame.local_reads(&readers, id)?)));
     *lock(&predictor.estimates) = Estimates { utilisations, local_reads: local.collect() };
-    loops.warnings.set("NODE_SATURATED", monitor.strain.saturated());
-    loops.warnings.set("SLO_VIOLATED", monitor.strain.violated(&loops.consensus.view().state));
+    loops.warnings.set(Finding::NodeSaturated, monitor.strain.saturated());
+    loops
+        .warnings
+        .set(Finding::SloViolated, monitor.strain.violated(&loops.consensus.view().state));
     if let Some(map) = reaction.load_map {
         loops.fleet.detector().set_load_map(map);
     }
@@ -350,7 +353,7 @@ async fn rebuild(
         let message = format!("forecasts use only the load seen since the start: {}", unread.error);
         (format!("meta node {}", loops.consensus.id), message)
     });
-    loops.warnings.set("HISTORY_NOT_LOADED", problem);
+    loops.warnings.set(Finding::HistoryNotLoaded, problem);
     let shared = Arc::clone(loops);
     let is_incomplete = loaded.unread.is_some() || loaded.end_ms.is_none();
     if let Some(previous) = previous.filter(|_| is_incomplete) {

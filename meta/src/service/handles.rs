@@ -9,7 +9,7 @@ use super::{
 use crate::{
     config::MetaConfig,
     consensus::Consensus,
-    health::warnings::Warnings,
+    diagnosis::Warnings,
     leader::{
         absence::AbsenceLeases,
         erasure::Usages,

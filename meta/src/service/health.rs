@@ -10,7 +10,8 @@ use tidewater_proto::{
 use super::{unary_service, wire::find_volume};
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    health::{backups, standbys},
+    diagnosis::checks::backups,
+    health::standbys,
     leader::health::{
         Reviewer, VOLUME_BATCH,
         peers::{self, Probed},
@@ -41,7 +42,7 @@ async fn get_health(
 ) -> Reply<rpc::HealthReport> {
     consensus.linearized().await?;
     peers::probe(consensus, probed, peers::Wait::ForNodesLastUp).await;
-    let groups = blocking(reviewer, |reviewer| reviewer.review(None).into_groups()).await?;
+    let groups = blocking(reviewer, |reviewer| reviewer.review(None).groups()).await?;
     let view = consensus.view();
     let (volumes, segments) = (view.state.index.names.len(), view.state.segment_count());
     Ok(rpc::HealthReport { groups, volumes: volumes as u64, segments: segments as u64 })
@@ -96,7 +97,7 @@ fn describe(
         }));
     }
     if let (Some(_), [volume]) = (only, &mut volumes[..]) {
-        volume.groups = findings.into_groups();
+        volume.groups = findings.groups();
     }
     volumes
 }

@@ -10,7 +10,10 @@ use tidewater_proto::{
 use super::{cluster, unary_service};
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    diagnosis::outage::{Voter, quorum_obstacle, segment_obstacle},
+    diagnosis::{
+        Finding,
+        outage::{Voter, quorum_obstacle, segment_obstacle},
+    },
     health::detector::Liveness,
     leader::health::{
         BATCH, Reviewer,
@@ -51,8 +54,9 @@ async fn check_outage(
 fn voters(consensus: &Consensus, probed: &Probed, reviewer: &Reviewer) -> Vec<Voter> {
     let (findings, answers) = (reviewer.raised(), probed.reports());
     let is_healthy = |id: MetaId| {
-        let faults =
-            ["META_DISK_HUNG", "META_NODE_STALE"].into_iter().filter_map(|code| findings.get(code));
+        let faults = [Finding::MetaDiskHung, Finding::MetaNodeStale]
+            .into_iter()
+            .filter_map(|finding| findings.get(&finding));
         (id.0 == consensus.id || answers.iter().any(|(other, _)| *other == id))
             && faults.flat_map(|all| all.iter()).all(|(subject, _)| *subject != id.to_string())
     };

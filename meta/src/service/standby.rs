@@ -11,7 +11,8 @@ use tidewater_proto::{
 use super::{access, jobs::plan, run_to_completion, unary_service, volumes};
 use crate::{
     consensus::{Consensus, Reply},
-    health::{backups, standbys},
+    diagnosis::checks::backups,
+    health::standbys,
     leader::{
         jobs::Jobs,
         snapshot::{self, Snapshotter},

@@ -3,6 +3,7 @@
 use tidewater_proto::rpc;
 
 use super::{Millis, SimMeta};
+use crate::diagnosis::checks;
 
 impl SimMeta {
     /// Records the reports in a client's heartbeat.
@@ -12,6 +13,6 @@ impl SimMeta {
 
     /// The subjects and messages of `REQUEST_STUCK`.
     pub fn stuck_requests(&self, now: Millis) -> Vec<(String, String)> {
-        self.detector.clients.stuck(&self.state, now)
+        checks::clients::stuck(&self.state, &self.detector, now)
     }
 }

@@ -8,7 +8,7 @@ use tidewater_proto::{
 
 use super::{Command, Entry, Millis, Registration, SimMeta};
 use crate::{
-    health::paths::findings,
+    diagnosis::checks::network,
     schedule::{connected, fleet},
     state::apply::recovery,
 };
@@ -73,6 +73,6 @@ impl SimMeta {
 
     /// The subjects and messages of `NETWORK_FAULT` about chunkservers.
     pub fn network_faults(&self, now: Millis) -> Vec<(String, String)> {
-        findings::describe(&self.state, &self.detector, now)
+        network::of_chunkservers(&self.state, &self.detector, now)
     }
 }

@@ -38,7 +38,7 @@ use tokio::{
 use self::{collector::Collector, probation::Probation, relay::Relay, window::Window};
 use crate::{
     consensus::Consensus,
-    health::warnings::Warnings,
+    diagnosis::Warnings,
     state::{State, apply::migration::ACTOR, command::Command, migration},
     sync::lock,
 };

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use tidewater_base::status_of;
 use tidewater_client::MetaCode;
-use tidewater_proto::{health::Findings, ids::ServerId, record::SegmentRecord, rpc};
+use tidewater_meta::findings::{Finding, Findings, check_restore, check_segment, check_server};
+use tidewater_proto::{ids::ServerId, record::SegmentRecord, rpc};
 
 use crate::{
     commands::{Context, node, segment, volume},
@@ -27,8 +28,8 @@ pub(super) async fn without_leader(status: &rpc::StatusReply) -> Vec<rpc::Findin
             status.leader_address
         ),
     };
-    findings.add("META_NO_LEADER", &[], || ("cluster".to_owned(), message));
-    findings.into_groups()
+    findings.add(Finding::MetaNoLeader, &[], || ("cluster".to_owned(), message));
+    findings.groups()
 }
 
 /// Lists every segment, which is slow in a large cluster.
@@ -39,20 +40,20 @@ pub(super) async fn with_older_leader(
     let servers = node::list(context).await?;
     let mut findings = check_meta_nodes(status).await;
     for server in &servers {
-        findings.check_server(server, &[]);
+        check_server(&mut findings, server, &[]);
     }
     let warnings = match context.cluster.list_warnings(rpc::Empty {}).await {
         Err(error) if error.code == MetaCode::Unsupported => Vec::new(),
         reply => reply?.warnings,
     };
-    for rpc::Warning { code, subject, message } in warnings {
-        findings.add(&code, &[], || (subject, message));
+    for warning in warnings {
+        findings.add_received(warning);
     }
     let mut volumes = volume::list(context, false).await?;
     let mut report = rpc::HealthReport { volumes: volumes.len() as u64, ..Default::default() };
     if let Some(restore) = &status.restore {
-        findings.add_restore(restore.reported.len(), restore.servers, &[]);
-        return Ok(rpc::HealthReport { groups: findings.into_groups(), ..report });
+        check_restore(&mut findings, restore.reported.len(), restore.servers, &[]);
+        return Ok(rpc::HealthReport { groups: findings.groups(), ..report });
     }
     volumes.extend(volume::list(context, true).await?);
     let down = servers.iter().filter(|server| !server.alive);
@@ -63,11 +64,11 @@ pub(super) async fn with_older_leader(
         let name = volume.deleted_ms.is_none().then_some(volume.name.as_str());
         for segment in listings.try_next().await?.unwrap_or_default() {
             let record = SegmentRecord::try_from(&segment).map_err(anyhow::Error::from)?;
-            findings.check_segment(&record, name, &down);
+            check_segment(&mut findings, &record, name, &down);
             report.segments += 1;
         }
     }
-    Ok(rpc::HealthReport { groups: findings.into_groups(), ..report })
+    Ok(rpc::HealthReport { groups: findings.groups(), ..report })
 }
 
 /// Probes each meta node and reports those that are unreachable, have the wrong id or have a hung disk.
@@ -78,7 +79,8 @@ async fn check_meta_nodes(status: &rpc::StatusReply) -> Findings {
         let why = match answer {
             Ok(status) if status.node == node.id => {
                 for disk in status.health.unwrap_or_default().sick_disks {
-                    findings.add("META_DISK_HUNG", &[], || (format!("m{}", node.id), disk.reason));
+                    findings
+                        .add(Finding::MetaDiskHung, &[], || (format!("m{}", node.id), disk.reason));
                 }
                 continue;
             }
@@ -86,7 +88,7 @@ async fn check_meta_nodes(status: &rpc::StatusReply) -> Findings {
             Err(error) => format!("no response: {error}"),
         };
         let (subject, message) = (format!("m{}", node.id), format!("at {}: {why}", node.address));
-        findings.add("META_NODE_DOWN", &[], || (subject, message));
+        findings.add(Finding::MetaNodeDown, &[], || (subject, message));
     }
     findings
 }

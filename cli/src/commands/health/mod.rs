@@ -19,7 +19,8 @@ const TABLE_ROWS_MAX: usize = 20;
 
 /// A problem, or a count of the problems of one code that are not listed.
 #[derive(Serialize)]
-struct Finding {
+struct FindingRow {
+    /// The code and the severity are shown as received, because the leader may be of a later release.
     code: String,
     severity: &'static str,
     subject: String,
@@ -72,12 +73,12 @@ fn summarise(rpc::Finding { subject, message }: &rpc::Finding, count: u64) -> (S
     }
 }
 
-fn rows(groups: &[rpc::FindingGroup], format: Format) -> Vec<Finding> {
+fn rows(groups: &[rpc::FindingGroup], format: Format) -> Vec<FindingRow> {
     let limit = if format == Format::Table { TABLE_ROWS_MAX } else { usize::MAX };
     let mut rows = Vec::new();
     for group in groups {
         let (severity, total) = (group.severity().label(), group.total);
-        let row = |subject, message, omitted| Finding {
+        let row = |subject, message, omitted| FindingRow {
             code: group.code.clone(),
             severity,
             subject,
@@ -108,7 +109,7 @@ fn rows(groups: &[rpc::FindingGroup], format: Format) -> Vec<Finding> {
 }
 
 item! {
-    "Finding" for Finding, |self, _|
+    "Finding" for FindingRow, |self, _|
     name: self.code;
     "CODE" => self.code,
     "SEVERITY" => self.severity,

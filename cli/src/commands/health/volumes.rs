@@ -6,7 +6,7 @@ use serde::Serialize;
 use tidewater_client::MetaCode;
 use tidewater_proto::rpc;
 
-use super::{Finding, rows};
+use super::{FindingRow, rows};
 use crate::{
     commands::{
         Context,
@@ -34,7 +34,7 @@ struct View<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     snapshot_names: Option<&'a [String]>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    findings: Option<Vec<Finding>>,
+    findings: Option<Vec<FindingRow>>,
 }
 
 impl<'a> View<'a> {

@@ -1,6 +1,7 @@
 //! `tidewater segment force`: continues blocked segments from one replica, and reports what may be lost.
 
 use serde::Serialize;
+use tidewater_meta::findings::Finding;
 use tidewater_proto::{
     meta_client::{MetaCode, MetaError},
     rpc::{self, ForceAction},
@@ -86,11 +87,12 @@ async fn warn_of_other_outages(context: &Context, name: &str, id: u64) {
     let health = context.cluster.list_volume_health(request).await.unwrap_or_default();
     let own = health.volumes.iter().filter(|volume| volume.id == id);
     for group in own.flat_map(|volume| &volume.groups) {
-        let remains = |finding: &&rpc::Finding| match group.code.as_str() {
-            "SEGMENT_INACTIVE" => {
+        let remains = |finding: &&rpc::Finding| match Finding::from_code(&group.code) {
+            Some(Finding::SegmentInactive) => {
                 finding.subject.rsplit_once('#').is_some_and(|(owner, _)| owner != name)
             }
-            code => code == "BASE_UNREADABLE",
+            Some(Finding::BaseUnreadable) => true,
+            _ => false,
         };
         if let Some(rpc::Finding { subject, message }) = group.findings.iter().find(remains) {
             let warning =

@@ -12,9 +12,8 @@
 //! | a path fails, or the probes for a waiting primary are slow | a *survey* of each end: both directions between it and six witnesses |
 //! | a path has failed lately | that path again, and the surveys every 2 s |
 
-pub(crate) mod findings;
 mod path;
-mod picture;
+pub(crate) mod picture;
 #[cfg(test)]
 mod tests;
 

@@ -7,7 +7,7 @@ use tidewater_proto::{ids::ServerId, rpc::PathFault};
 use crate::health::detector::Millis;
 
 /// Two servers, the lower id first.
-pub(super) type Pair = (ServerId, ServerId);
+pub(crate) type Pair = (ServerId, ServerId);
 
 pub(super) fn pair(a: ServerId, b: ServerId) -> Pair {
     (a.min(b), a.max(b))
@@ -16,22 +16,22 @@ pub(super) fn pair(a: ServerId, b: ServerId) -> Pair {
 /// Why a path does not work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
-    pub(super) kind: PathFault,
-    pub(super) port: u32,
+    pub(crate) kind: PathFault,
+    pub(crate) port: u32,
     pub(super) since: Millis,
     /// More than one probe has failed.
-    pub(super) is_lasting: bool,
+    pub(crate) is_lasting: bool,
     /// Probes fail and succeed in turn.
-    pub(super) is_lossy: bool,
+    pub(crate) is_lossy: bool,
 }
 
 /// The paths that do not work. Every other path is presumed to work, so an empty picture changes no decision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Picture {
     /// By the server that dials and the server that it dials.
-    pub(super) faults: BTreeMap<(ServerId, ServerId), Fault>,
+    pub(crate) faults: BTreeMap<(ServerId, ServerId), Fault>,
     /// The servers that work with no server on another host, each with its most established fault.
-    pub(super) isolated: BTreeMap<ServerId, Fault>,
+    pub(crate) isolated: BTreeMap<ServerId, Fault>,
     /// The servers whose other paths are still being probed after a failure, so that the blame is open.
     pub(super) examined: BTreeSet<ServerId>,
     /// The new and returning servers whose first probes are outstanding.

@@ -161,30 +161,4 @@ impl SpaceMap {
         };
         format!("is {:.0}% used and will be full in about {time}", 100.0 * usage.used_fraction())
     }
-
-    /// The subject and message of the warning that the cluster will be full, if it will.
-    pub(crate) fn cluster_warning(&self) -> Option<(String, String)> {
-        let usage =
-            Some(self.usage(Scope::Cluster)).filter(|u| u.hours_left() < CLUSTER_HORIZON)?;
-        let message = format!(
-            "the cluster {}; add chunkservers, or delete volumes or snapshots",
-            self.describe(usage)
-        );
-        Some(("cluster".to_owned(), message))
-    }
-
-    /// The same for each tier, unless it is the only one.
-    pub(crate) fn tier_warnings(&self) -> Vec<(String, String)> {
-        let is_tier = |(scope, _): &(&Scope, &Usage)| matches!(scope, Scope::Tier(_));
-        let tiers: Vec<_> = self.usages.iter().filter(is_tier).collect();
-        let warning = |&(scope, &usage): &(&Scope, &Usage)| {
-            let message = format!(
-                "the tier {}; add chunkservers to it, or move volumes with `tidewater volume migrate`",
-                self.describe(usage)
-            );
-            (scope.labels().1, message)
-        };
-        let filling = tiers.iter().filter(|(_, usage)| usage.hours_left() < CLUSTER_HORIZON);
-        filling.filter(|_| tiers.len() > 1).map(warning).collect()
-    }
 }

@@ -7,6 +7,7 @@ use super::{
     *,
 };
 use crate::{
+    diagnosis::checks::space::{cluster_filling, filling_tiers},
     health::headroom::tests::load_map,
     schedule::{
         migration::{request, tests::Model},
@@ -109,7 +110,7 @@ fn growing_replica_leaves_a_filling_server_and_does_not_return() {
     let left = cluster.map().usage(Scope::Server(SMALL)).hours_left();
     assert!((left - (93_750.0 - 66_400.0) / 200.0).abs() < 0.1, "{left}");
     assert_eq!(cluster.map().filling, BTreeSet::from([SMALL]));
-    assert_eq!((cluster.blocked(), cluster.map().cluster_warning()), (Vec::new(), None));
+    assert_eq!((cluster.blocked(), cluster_filling(cluster.map())), (Vec::new(), None));
 
     cluster.rebalance(Goal::FreeSpace);
     assert_eq!(cluster.moves, [(0, ServerId(4))], "one move is enough");
@@ -174,15 +175,15 @@ fn filling_server_is_reported_if_nothing_can_move() {
 fn cluster_and_tier_are_reported_if_all_their_servers_fill() {
     let mut cluster = Cluster::new(&[100_000; 3], &[(60_000, 100)]);
     cluster.pass(32);
-    assert_eq!((cluster.map().filling.len(), cluster.map().tier_warnings()), (0, Vec::new()));
-    let (_, message) = cluster.map().cluster_warning().unwrap();
+    assert_eq!((cluster.map().filling.len(), filling_tiers(cluster.map())), (0, Vec::new()));
+    let (_, message) = cluster_filling(cluster.map()).unwrap();
     assert!(message.contains("full in about 12 days"), "{message}");
 
     let mut cluster = Cluster::new(&[100_000, 100_000, 100_000, 900_000], &[(60_000, 100)]);
     cluster.model.log.state.servers.get_mut(&ServerId(4)).unwrap().devices[0].tier = Tier::Hdd;
     cluster.pass(32);
-    let tiers: Vec<_> = cluster.map().tier_warnings().into_iter().map(|(tier, _)| tier).collect();
-    assert_eq!((tiers, cluster.map().cluster_warning()), (vec!["ssd".to_owned()], None));
+    let tiers: Vec<_> = filling_tiers(cluster.map()).into_iter().map(|(tier, _)| tier).collect();
+    assert_eq!((tiers, cluster_filling(cluster.map())), (vec!["ssd".to_owned()], None));
 }
 
 #[test]

@@ -11,21 +11,18 @@ use tidewater_proto::{
 };
 
 use super::meta_paths::MetaPaths;
-use crate::{consensus::Consensus, sync::lock};
+use crate::{consensus::Consensus, diagnosis::observations::ProbeResult, sync::lock};
 
 /// Below the three seconds for which a client waits for the leader's answer.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Replaces the timeout for a node that was down at the last probe, if a client is waiting.
 const BRIEF_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A node's report about itself, or the reason why the node counts as down.
-type Answer = Result<rpc::ProcessHealth, String>;
-
-/// What probes have shown about the meta nodes.
+/// The results of probing the meta nodes.
 #[derive(Default)]
 pub(crate) struct Probed {
     /// The latest answer of each other meta node.
-    answers: Mutex<BTreeMap<MetaId, Answer>>,
+    answers: Mutex<BTreeMap<MetaId, ProbeResult>>,
     pub(crate) paths: MetaPaths,
 }
 
@@ -34,16 +31,8 @@ impl Probed {
         lock(&self.answers).clear();
     }
 
-    pub(super) fn down(&self) -> Vec<(String, String)> {
-        let answers = lock(&self.answers);
-        answers.iter().filter_map(|(id, got)| Some((id.to_string(), got.clone().err()?))).collect()
-    }
-
-    pub(super) fn credentials(&self) -> Vec<(String, rpc::TlsHealth)> {
-        self.reports()
-            .into_iter()
-            .filter_map(|(id, own)| Some((id.to_string(), own.tls?)))
-            .collect()
+    pub(super) fn results(&self) -> BTreeMap<MetaId, ProbeResult> {
+        lock(&self.answers).clone()
     }
 
     pub(crate) fn reports(&self) -> Vec<(MetaId, rpc::ProcessHealth)> {

@@ -6,7 +6,6 @@ mod orders;
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use tidewater_proto::{
-    geometry::CHUNK_BYTES,
     ids::{ServerId, VolumeId},
     rpc,
     tiering::sum_volumes,
@@ -15,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::{
     consensus::Consensus,
-    health::warnings::Warnings,
+    diagnosis::{Finding, Warnings, checks},
     state::{State, command::Command, tiering::Op},
     sync::lock,
 };
@@ -27,10 +26,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 const REPORT_LIFETIME: Duration = Duration::from_secs(20);
 /// Servers keep sending a heat map for this long after it was last requested.
 const MAP_LIFETIME: Duration = Duration::from_secs(15);
-/// Heat maps that servers send at a time. The one requested longest ago gives way.
+/// Heat maps that servers send at a time. The least recently requested map is dropped first.
 const MAPS_MAX: usize = 8;
-/// Consecutive checks that must find a volume blocked before `health` reports it.
-const BLOCKED_CHECKS: u32 = 3;
 /// Owners recorded per Raft command.
 const OWNERS_PER_COMMAND: usize = 256;
 
@@ -136,25 +133,11 @@ fn review(
     let blocked =
         volumes.values().filter(|heat| heat.blocked_chunks > 0).map(|h| VolumeId(h.volume));
     *blocked_for = blocked.map(|id| (id, blocked_for.get(&id).map_or(1, |n| n + 1))).collect();
-    let lasting = blocked_for.iter().filter(|(_, checks)| **checks >= BLOCKED_CHECKS);
-    let unmet = lasting.filter_map(|(id, _)| {
-        let mib = volumes[&id.0].blocked_chunks.saturating_mul(CHUNK_BYTES >> 20);
-        let message = format!(
-            "{mib} MiB of replicas cannot move where the tier policy requires, because the tier is full or \
-             missing; add capacity or change the policy"
-        );
-        let volume = state.volumes.get(id).filter(|volume| volume.trashed.is_none())?;
-        Some((volume.name.clone(), message))
-    });
-    warnings.set("TIER_POLICY_UNMET", unmet);
+    let unmet = checks::tiering::policy_unmet(state, &volumes, blocked_for);
+    warnings.set(Finding::TierPolicyUnmet, unmet);
 
-    let drains = state.policies.tiering.drains.iter();
-    let drains = drains.flat_map(|(&id, all)| all.iter().map(move |d| (id, d)));
-    let stuck = drains.filter_map(|(server, device)| {
-        let (used, free) = reports.drain_space(state, server, device);
-        let message =
-            format!("device {device:?} cannot drain, because the other devices lack space");
-        (used > free).then(|| (server.to_string(), message))
+    let stuck = checks::tiering::blocked_drains(state, |server, device| {
+        reports.drain_space(state, server, device)
     });
-    warnings.set("DEVICE_DRAIN_BLOCKED", stuck);
+    warnings.set(Finding::DeviceDrainBlocked, stuck);
 }

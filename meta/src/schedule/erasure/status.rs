@@ -69,23 +69,6 @@ pub(crate) fn blocked(
     })
 }
 
-/// The name and a message for each volume whose replicas survive fewer losses than its scheme. Coded data is
-/// read through the replica set, so the extra parity protects nothing.
-pub(crate) fn underprotected(state: &State) -> impl Iterator<Item = (String, String)> {
-    state.erasure.policies.iter().filter_map(|(id, policy)| {
-        let volume = state.volumes.get(id).filter(|volume| volume.trashed.is_none())?;
-        let (name, scheme, needed) = (&volume.name, policy.scheme, policy.scheme.parity + 1);
-        (volume.replicas < needed).then(|| {
-            let message = format!(
-                "{scheme} needs {needed} replicas to survive as many losses as its fragments, and the volume \
-                 has {}; run `tidewater volume set {name} --replicas {needed}`",
-                volume.replicas
-            );
-            (name.clone(), message)
-        })
-    })
-}
-
 /// Sums up the segments of a volume. `usage` holds the latest report of each primary.
 pub(crate) fn of_volume(
     state: &State,

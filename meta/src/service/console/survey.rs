@@ -7,13 +7,11 @@ use std::{
 };
 
 use rustix::time::{ClockId, clock_gettime};
-use tidewater_proto::{
-    health::Findings,
-    ids::{ServerId, VolumeId},
-};
+use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::Console;
 use crate::{
+    diagnosis::Findings,
     health::detector::{Liveness, Millis},
     leader::health::VOLUME_BATCH,
     state::State,

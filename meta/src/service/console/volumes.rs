@@ -6,7 +6,6 @@ use std::{
 };
 
 use tidewater_proto::{
-    health::Findings,
     ids::{ServerId, VolumeId},
     rpc,
 };
@@ -14,8 +13,11 @@ use tidewater_proto::{
 use super::{Console, load_key, page::Page, targets};
 use crate::{
     consensus::Reply,
-    diagnosis::findings::volumes_on,
-    health::{backups, standbys},
+    diagnosis::{
+        Finding, Findings,
+        checks::{backups, servers::volumes_on},
+    },
+    health::standbys,
     service::{
         console::survey::{self, Stored},
         health::blocking,
@@ -80,7 +82,7 @@ impl Sources<'_> {
         rpc::VolumeSummary {
             volume: Some(wire::volume(state, row)),
             severity: self.findings.severity_of(id).into(),
-            code: self.findings.code_of(id).unwrap_or_default().to_owned(),
+            code: self.findings.worst_of(id).map_or("", Finding::code).to_owned(),
             used_bytes,
             replicas_up,
             snapshots: state.snapshots.of(id).count() as u32,

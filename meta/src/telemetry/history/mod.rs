@@ -32,7 +32,11 @@ use self::{
     samples::Sampler,
 };
 use super::{Estimator, Telemetry};
-use crate::{consensus::Consensus, health::warnings::Warnings, sync::lock};
+use crate::{
+    consensus::Consensus,
+    diagnosis::{Finding, Warnings},
+    sync::lock,
+};
 
 pub use self::config::{HistoryBackend, HistoryConfig};
 
@@ -174,8 +178,8 @@ pub(crate) async fn query(
     Ok(series)
 }
 
-fn warn(consensus: &Consensus, warnings: &Warnings, code: &'static str, message: Option<String>) {
-    warnings.set(code, message.map(|message| (format!("meta node {}", consensus.id), message)));
+fn warn(consensus: &Consensus, warnings: &Warnings, finding: Finding, message: Option<String>) {
+    warnings.set(finding, message.map(|message| (format!("meta node {}", consensus.id), message)));
 }
 
 /// Writes each frame to the database. Never returns.
@@ -236,7 +240,7 @@ async fn sample(
             Err(error) => Some(error.to_string()),
         };
         if is_local {
-            warn(consensus, warnings, "HISTORY_INCOMPLETE", problem);
+            warn(consensus, warnings, Finding::HistoryIncomplete, problem);
         } else {
             queued.notify_one();
         }
@@ -256,7 +260,7 @@ async fn send(
     };
     let (name, sender) = (external.name(), Arc::new(Mutex::new(Sender::default())));
     let mut last_loss: Option<(Instant, String)> = None;
-    let warn = |code, message| warn(consensus, warnings, code, message);
+    let warn = |finding, message| warn(consensus, warnings, finding, message);
     loop {
         let database = Arc::clone(&telemetry.history.database);
         let (sender, shared) = (Arc::clone(&sender), Arc::clone(backlog));
@@ -276,18 +280,18 @@ async fn send(
             last_loss = Some((Instant::now(), message));
         }
         last_loss.take_if(|(at, _)| at.elapsed() > LOSS_WARNING_TIME);
-        warn("HISTORY_INCOMPLETE", last_loss.as_ref().map(|(_, message)| message.clone()));
+        warn(Finding::HistoryIncomplete, last_loss.as_ref().map(|(_, message)| message.clone()));
         match sent {
             Sent::Nothing => queued.notified().await,
-            Sent::Accepted => warn("HISTORY_UNREACHABLE", None),
+            Sent::Accepted => warn(Finding::HistoryUnreachable, None),
             Sent::Refused(error) => {
-                warn("HISTORY_UNREACHABLE", Some(format!("{name} refused samples: {error}")));
+                warn(Finding::HistoryUnreachable, Some(format!("{name} refused samples: {error}")));
             }
             Sent::Failed(error) => {
                 let message = format!(
                     "cannot write to {name}: {error}; {kib} KiB buffered, {dropped} batches dropped"
                 );
-                warn("HISTORY_UNREACHABLE", Some(message));
+                warn(Finding::HistoryUnreachable, Some(message));
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }

@@ -10,10 +10,8 @@ use tidewater_proto::{
 
 use super::super::TIMEOUTS;
 use crate::{
-    health::{
-        detector::{Detector, Heartbeat, Millis},
-        paths::findings,
-    },
+    diagnosis::checks::network,
+    health::detector::{Detector, Heartbeat, Millis},
     schedule::{Planner, connected, fleet, plan::plan},
     state::{
         apply::recovery,
@@ -142,7 +140,7 @@ impl Cluster {
     }
 
     pub(super) fn findings(&self) -> Vec<String> {
-        let found = findings::describe(&self.log.state, &self.detector, self.now);
+        let found = network::of_chunkservers(&self.log.state, &self.detector, self.now);
         found.into_iter().map(|(subject, message)| format!("{subject}: {message}")).collect()
     }
 

@@ -5,7 +5,10 @@ use tidewater_proto::{
 };
 
 use super::*;
-use crate::testing::{member, record};
+use crate::{
+    diagnosis::{Findings, checks::segments::check_segment},
+    testing::{member, record},
+};
 
 /// Servers 1 to 4, of which `down` are dead.
 fn servers(down: &[u64]) -> Servers {
@@ -77,9 +80,9 @@ fn the_advice_after_forcing_onto_a_down_server_warns_of_starting_it() {
     let refusal = case(&forced, &servers(&[1])).best_server(false).unwrap_err();
     assert!(format!("{refusal:?}").contains("deletes the other replicas"), "{refusal:?}");
 
-    let mut findings = tidewater_proto::health::Findings::default();
-    findings.check_segment(&forced, Some("v"), &[ServerId(1)].into());
-    let message = &findings.into_groups()[0].findings[0].message;
+    let mut findings = Findings::default();
+    check_segment(&mut findings, &forced, Some("v"), &[ServerId(1)].into());
+    let message = &findings.groups()[0].findings[0].message;
     assert!(message.contains("starting s1 deletes the other replicas"), "{message}");
 }
 

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    health::standbys,
+    diagnosis::checks::standbys,
     state::{
         command::{Attach, Command, Terms},
         limits::{self, Setting},

@@ -1,13 +1,15 @@
-#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Finds the volumes whose expected backup is overdue.
+//! Finds the volumes whose expected backup is overdue, and describes their backup status.
 
 use jiff::Timestamp;
 use tidewater_proto::{ids::VolumeId, rpc, template::former_name};
 
-use crate::state::{
-    State,
-    backup::{Expectation, LastBackup},
-    job::Task,
+use crate::{
+    diagnosis::Problem,
+    state::{
+        State,
+        backup::{Expectation, LastBackup},
+        job::Task,
+    },
 };
 
 /// Describes the gap if the next backup is late. It has half an interval to finish. A backup is as old as its snapshot,
@@ -61,8 +63,8 @@ fn lateness(state: &State, id: VolumeId, now_ms: u64) -> Option<String> {
     })
 }
 
-/// A subject and a message for each volume outside the trash that is overdue.
-pub(crate) fn overdue(state: &State, now_ms: u64) -> Vec<(String, String)> {
+/// The volumes outside the trash whose backup is overdue.
+pub(crate) fn overdue(state: &State, now_ms: u64) -> Vec<Problem> {
     let tables = &state.policies.backups;
     if tables.rows.len() + tables.schedules.len() == 0 {
         return Vec::new();

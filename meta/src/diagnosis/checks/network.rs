@@ -1,15 +1,19 @@
-//! Describes the lasting faults of the picture for `health`, with one finding per cause.
+//! Describes lasting network faults, with one finding per cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{ids::ServerId, rpc::PathFault};
 
-use super::{
-    Picture,
-    picture::{Fault, Pair},
-};
+use super::meta_paths;
 use crate::{
-    health::detector::{Detector, Liveness, Millis},
+    diagnosis::{Observations, Problem},
+    health::{
+        detector::{Detector, Liveness, Millis},
+        paths::{
+            Picture,
+            picture::{Fault, Pair},
+        },
+    },
     state::State,
 };
 
@@ -20,8 +24,15 @@ const STILL_HEARD_AFTER: Millis = 3_000;
 
 type Servers = BTreeSet<ServerId>;
 
-/// The subjects and messages of `NETWORK_FAULT` about chunkservers.
-pub(crate) fn describe(state: &State, detector: &Detector, now: Millis) -> Vec<(String, String)> {
+pub(crate) fn faults(state: &State, observed: &Observations) -> Vec<Problem> {
+    let mut found = of_chunkservers(state, &observed.detector, observed.now);
+    found.extend(meta_paths::describe(&observed.meta_paths, observed.leader));
+    found.extend(of_clients(state, &observed.detector));
+    found
+}
+
+/// The faults between chunkservers, and from chunkservers to the meta nodes.
+pub(crate) fn of_chunkservers(state: &State, detector: &Detector, now: Millis) -> Vec<Problem> {
     let picture = detector.paths.picture();
     let mut found = isolated_hosts(state, picture);
     found.extend(broken_links(state, picture));
@@ -29,8 +40,8 @@ pub(crate) fn describe(state: &State, detector: &Detector, now: Millis) -> Vec<(
     found
 }
 
-/// One finding per host whose clients cannot reach servers, apart from the servers that [`describe`] already names.
-pub(crate) fn of_clients(state: &State, detector: &Detector) -> Vec<(String, String)> {
+/// One finding per host whose clients cannot reach servers, apart from those that [`of_chunkservers`] names.
+fn of_clients(state: &State, detector: &Detector) -> Vec<Problem> {
     let explained = detector.paths.picture().affected();
     let mut found = Vec::new();
     for (host, unreached) in detector.clients.broken_by_host(state) {
@@ -43,7 +54,7 @@ pub(crate) fn of_clients(state: &State, detector: &Detector) -> Vec<(String, Str
             rows.flat_map(|row| &row.address.shards).map(std::net::SocketAddr::port).collect();
         let message = format!(
             "from the clients on host {host:?} to {} on port {}, probes fail; check the firewalls, the routes and the MTU",
-            located(state, &servers),
+            with_hosts(state, &servers),
             list(ports)
         );
         found.push((host.to_owned(), message));
@@ -62,8 +73,8 @@ fn host(state: &State, server: ServerId) -> &str {
     state.servers.get(&server).map_or("", |row| &row.topology.host)
 }
 
-/// Such as `s1, s2 (host a)`.
-fn located(state: &State, servers: &Servers) -> String {
+/// Lists servers with their hosts, such as `s1, s2 (host a)`.
+fn with_hosts(state: &State, servers: &Servers) -> String {
     let hosts: BTreeSet<_> =
         servers.iter().map(|&id| host(state, id)).filter(|host| !host.is_empty()).collect();
     match hosts.len() {
@@ -86,7 +97,7 @@ fn direction(state: &State, faults: &[(Pair, Fault)]) -> Option<String> {
         PathFault::OtherServer => "another server answers",
         PathFault::NoConnection | PathFault::None => "connections time out",
     };
-    let (from, to) = (located(state, &from), located(state, &to));
+    let (from, to) = (with_hosts(state, &from), with_hosts(state, &to));
     Some(format!("from {from} to {to} on port {}, {symptom}", list(ports)))
 }
 
@@ -115,7 +126,7 @@ fn both_directions(
     (!parts.is_empty()).then(|| format!("{}; check {check}", parts.join("; ")))
 }
 
-fn isolated_hosts(state: &State, picture: &Picture) -> Vec<(String, String)> {
+fn isolated_hosts(state: &State, picture: &Picture) -> Vec<Problem> {
     let mut hosts = BTreeMap::<_, Servers>::new();
     for &server in picture.isolated.keys() {
         let label = host(state, server);
@@ -128,8 +139,8 @@ fn isolated_hosts(state: &State, picture: &Picture) -> Vec<(String, String)> {
     hosts.into_values().filter_map(describe).collect()
 }
 
-/// Combines the servers that fail with the same others, so that a split between two sites is one finding.
-fn broken_links(state: &State, picture: &Picture) -> Vec<(String, String)> {
+/// Combines the servers that cannot reach the same peers, so that a split between two sites is one finding.
+fn broken_links(state: &State, picture: &Picture) -> Vec<Problem> {
     let mut unreachable = BTreeMap::<ServerId, Servers>::new();
     for (&(from, to), fault) in &picture.faults {
         if fault.is_lasting && !picture.is_isolated(from) && !picture.is_isolated(to) {
@@ -138,7 +149,7 @@ fn broken_links(state: &State, picture: &Picture) -> Vec<(String, String)> {
         }
     }
     let mut found = Vec::new();
-    // The server with the most broken links explains the most.
+    // Start with the server that has the most broken links, so that few findings cover all links.
     while let Some(others) = unreachable.values().rev().max_by_key(|others| others.len()).cloned() {
         let side: Servers =
             unreachable.extract_if(.., |_, own| *own == others).map(|(id, _)| id).collect();
@@ -154,7 +165,7 @@ fn broken_links(state: &State, picture: &Picture) -> Vec<(String, String)> {
 }
 
 /// The servers that send no heartbeats, although other servers receive their frames.
-fn cut_from_meta(state: &State, detector: &Detector, now: Millis) -> Vec<(String, String)> {
+fn cut_from_meta(state: &State, detector: &Detector, now: Millis) -> Vec<Problem> {
     let is_silent = |server| matches!(detector.judge(server, now), Liveness::Dead { since } if now >= since + STILL_HEARD_AFTER);
     let live = state.servers.keys().filter(|&&id| detector.judge(id, now) == Liveness::Alive);
     let heard = live.filter_map(|&id| detector.beat(id)).flat_map(|beat| &beat.hears);
@@ -164,7 +175,7 @@ fn cut_from_meta(state: &State, detector: &Detector, now: Millis) -> Vec<(String
         let message = format!(
             "{} exchanges data with other servers, but its heartbeats reach no meta node; check the firewalls and \
              routes from it to the meta nodes' port",
-            located(state, &Servers::from([server]))
+            with_hosts(state, &Servers::from([server]))
         );
         (server.to_string(), message)
     };

@@ -1,0 +1,83 @@
+//! Checks chunkservers and their devices.
+
+use tidewater_proto::{
+    ids::{SegmentId, ServerId, VolumeId},
+    rpc,
+};
+
+use crate::{
+    diagnosis::{Finding, Findings, Observations, Problem},
+    state::State,
+};
+
+/// Checks a chunkserver. `volumes` are affected if it is full.
+pub fn check_server(findings: &mut Findings, server: &rpc::Server, volumes: &[VolumeId]) {
+    let id = ServerId(server.address.as_ref().map_or(0, |address| address.server));
+    let mut add = |finding, volumes: &[VolumeId], message: &str| {
+        findings.add(finding, volumes, || (id.to_string(), message.to_owned()));
+    };
+    if !server.alive {
+        add(
+            Finding::NodeDown,
+            &[],
+            "the server is not sending heartbeats; it has stopped, or cannot reach the meta nodes",
+        );
+    }
+    if server.slow {
+        let message = "the server is much slower than its peers; its work moves to other servers";
+        add(Finding::NodeSlow, &[], message);
+    }
+    if server.low_on_space {
+        let message = "the server is low on space; writes that need a new chunk on it fail";
+        add(Finding::NodeFull, volumes, message);
+    }
+    for device in server.devices.iter().filter(|device| device.failed) {
+        let message = "the device has failed and is out of service";
+        findings
+            .add(Finding::DeviceFailed, &[], || (format!("{id}/{}", device.name), message.into()));
+    }
+}
+
+/// The volumes that have a replica on `server`.
+pub(crate) fn volumes_on(state: &State, server: ServerId) -> Vec<VolumeId> {
+    let from = |volume| {
+        let mut segments = state.index.on_server_from(server, SegmentId { volume, index: 0 });
+        segments.next().map(|segment| segment.volume)
+    };
+    std::iter::successors(from(VolumeId(0)), |last| from(VolumeId(last.0 + 1))).collect()
+}
+
+pub(crate) fn outdated(state: &State, observed: &Observations) -> Vec<Problem> {
+    let level = state.feature_level();
+    let message = format!("does not support feature level {level}; upgrade or remove it");
+    observed.detector.below_level(level).map(|id| (id.to_string(), message.clone())).collect()
+}
+
+/// A device that is both sick and paused is listed once.
+pub(crate) fn sick_devices(state: &State, observed: &Observations) -> Vec<Problem> {
+    let mut found = Vec::new();
+    for (server, health) in observed.server_reports(state) {
+        let is_sick = |name: &str| health.sick_disks.iter().any(|disk| disk.name == name);
+        let paused = health.paused_devices.iter().filter(|disk| !is_sick(&disk.name));
+        for disk in health.sick_disks.iter().chain(paused) {
+            found.push((format!("{server}/{}", disk.name), disk.reason.clone()));
+        }
+    }
+    found
+}
+
+pub(crate) fn overdue_scrubs(state: &State, observed: &Observations) -> Vec<Problem> {
+    let mut found = Vec::new();
+    for (server, health) in observed.server_reports(state) {
+        let Some(scrub) = &health.late_scrub else { continue };
+        let percent = scrub.age_ms.saturating_mul(100) / scrub.interval_ms.max(1);
+        let left = scrub.remaining_bytes >> 20;
+        let rate = scrub.bytes_per_second >> 10;
+        let message = format!(
+            "a scrub pass has used {percent} % of its interval, and has {left} MiB left at up to {rate} KiB/s; \
+             raise scrub-bytes-per-second or scrub-interval"
+        );
+        found.push((server.to_string(), message));
+    }
+    found
+}

@@ -1,0 +1,659 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! The table of health findings. CONTRIBUTING.md explains how to add an entry.
+
+use tidewater_proto::rpc::Severity;
+
+use super::{Observations, Problem, checks};
+use crate::state::State;
+
+/// The kind of object that a finding is about. A name alone is ambiguous, because a program or a server can have the
+/// same name as a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Subject {
+    Certificate,
+    Chunkserver,
+    Cluster,
+    /// `SERVER/DEVICE`, or a meta node's name for its only disk.
+    Disk,
+    MetaNode,
+    /// One or both ends of a broken path.
+    Network,
+    /// A meta node, a chunkserver, a gateway or a client.
+    Process,
+    Program,
+    Tier,
+    /// `VOLUME`, `VOLUME#SEGMENT` or `VOLUME@SNAPSHOT`. The finding counts toward the health of that volume.
+    Volume,
+    /// Like `Volume`, but the finding also counts toward the volume's clones, which read its stored data.
+    VolumeData,
+}
+
+impl Subject {
+    pub(crate) fn names_volume(self) -> bool {
+        matches!(self, Self::Volume | Self::VolumeData)
+    }
+}
+
+/// How a finding is raised.
+#[derive(Clone, Copy)]
+pub(crate) enum Source {
+    /// The leader calls this function for every health request and once a second, under the state's read lock.
+    Check(fn(&State, &Observations) -> Vec<Problem>),
+    /// The scan in `checks::servers` or `checks::segments` raises it. An outage can affect every segment, so the scan
+    /// runs in batches and formats only the messages that are listed.
+    Scan,
+    /// A background task passes it to [`Warnings::set`](super::Warnings::set), because the check needs the task's
+    /// history or is too slow for every request. The finding is cleared when the leader's term ends.
+    LeaderTask,
+    /// Like `LeaderTask`, but followers also run the task, so the finding outlasts a term.
+    NodeTask,
+    /// Only the CLI raises it.
+    Cli,
+}
+
+/// Generates the enum and its properties from one table, so that an incomplete entry does not compile.
+macro_rules! findings {
+    ($(
+        $(#[$doc:meta])+
+        $variant:ident = $code:literal {
+            severity: $severity:ident,
+            subject: $subject:ident,
+            source: $source:ident $(($check:expr))?,
+            remedy: $remedy:literal,
+        }
+    )+) => {
+        /// A kind of problem that `tidewater health` reports.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        #[non_exhaustive]
+        pub enum Finding {
+            $($(#[$doc])+ $variant,)+
+        }
+
+        impl Finding {
+            /// Every finding, sorted by code.
+            pub const ALL: &[Self] = &[$(Self::$variant),+];
+
+            /// Returns `None` for a code that only another release knows.
+            pub fn from_code(code: &str) -> Option<Self> {
+                match code {
+                    $($code => Some(Self::$variant),)+
+                    _ => None,
+                }
+            }
+
+            /// The stable identifier in RPCs, JSON and metrics.
+            pub fn code(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $code,)+
+                }
+            }
+
+            /// `Error` if data or a program is unavailable, and otherwise `Warning`.
+            pub fn severity(self) -> Severity {
+                match self {
+                    $(Self::$variant => Severity::$severity,)+
+                }
+            }
+
+            /// The advice to operators, as in docs/guides/troubleshooting.md but without links.
+            pub fn remedy(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $remedy,)+
+                }
+            }
+
+            pub(crate) fn subject(self) -> Subject {
+                match self {
+                    $(Self::$variant => Subject::$subject,)+
+                }
+            }
+
+            pub(crate) fn source(self) -> Source {
+                match self {
+                    $(Self::$variant => Source::$source $(($check))?,)+
+                }
+            }
+        }
+    };
+}
+
+findings! {
+    /// A volume's expected backup is more than half an interval late in any of its repositories.
+    BackupOverdue = "BACKUP_OVERDUE" {
+        severity: Warning,
+        subject: Volume,
+        source: Check(|state, observed| checks::backups::overdue(state, observed.wall_ms)),
+        remedy: "Read the log of the backup schedule. If the volume needs no more backups, run `tidewater backup \
+                 expect VOLUME --clear`; if the repository is retired, `tidewater backup forget`.",
+    }
+    /// Erasure-coded data lacks a fragment.
+    BaseDegraded = "BASE_DEGRADED" {
+        severity: Warning,
+        subject: VolumeData,
+        source: Scan,
+        remedy: "Proceed as for `SEGMENT_DEGRADED`.",
+    }
+    /// Erasure-coded data has too few fragments to be read.
+    BaseUnreadable = "BASE_UNREADABLE" {
+        severity: Error,
+        subject: VolumeData,
+        source: Scan,
+        remedy: "Start the servers that hold the fragments. If they are lost, restore or discard the data.",
+    }
+    /// A volume is written both here and at the other site.
+    BothSitesWritable = "BOTH_SITES_WRITABLE" {
+        severity: Warning,
+        subject: Volume,
+        source: Check(checks::standbys::both_writable),
+        remedy: "Stop the application at one site, and demote that site.",
+    }
+    /// A gateway or client on a host with attachments stopped reporting when its certificate expired.
+    CertExpired = "CERT_EXPIRED" {
+        severity: Warning,
+        subject: Process,
+        source: LeaderTask,
+        remedy: "Issue it again, and I/O continues. Do not detach the volumes, although `HOLDER_DEAD` is reported \
+                 too.",
+    }
+    /// A certificate or one of its CAs expires soon.
+    CertExpiring = "CERT_EXPIRING" {
+        severity: Warning,
+        subject: Certificate,
+        source: Check(checks::credentials::expiring),
+        remedy: "Issue it again into the same directory; no restart is needed. On Kubernetes, check the CronJob \
+                 `tidewater-certificates`.",
+    }
+    /// A process cannot use the new files in its TLS directory.
+    CertReloadFailed = "CERT_RELOAD_FAILED" {
+        severity: Warning,
+        subject: Process,
+        source: Check(checks::credentials::reload_failed),
+        remedy: "Correct the files or their permissions before the process restarts. Until then it uses the previous \
+                 ones.",
+    }
+    /// The cluster will be full within 14 days.
+    ClusterFilling = "CLUSTER_FILLING" {
+        severity: Warning,
+        subject: Cluster,
+        source: NodeTask,
+        remedy: "Make room before the time to full in `tidewater predict space` has passed.",
+    }
+    /// A metadata restore is waiting for chunkservers.
+    ClusterRestoring = "CLUSTER_RESTORING" {
+        severity: Error,
+        subject: Cluster,
+        source: Scan,
+        remedy: "Start the remaining chunkservers, or finish the restore without them.",
+    }
+    /// A read or the scrub found corrupt blocks that no replica could repair.
+    DataUnreadable = "DATA_UNREADABLE" {
+        severity: Error,
+        subject: VolumeData,
+        source: Scan,
+        remedy: "Overwrite or discard the blocks, and delete the snapshots that hold them; or restore a backup.",
+    }
+    /// The server's other devices have no room for the chunks of a draining device.
+    DeviceDrainBlocked = "DEVICE_DRAIN_BLOCKED" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: LeaderTask,
+        remedy: "Free space on the server's other devices, add a device, or cancel the job.",
+    }
+    /// A device failed a write or sync, or was sick for `repair-delay`, and is out of service until it works again.
+    DeviceFailed = "DEVICE_FAILED" {
+        severity: Warning,
+        subject: Disk,
+        source: Scan,
+        remedy: "Wait until this is the only finding, then replace the disk. If only its file system has turned \
+                 read-only, as ext4 often does, stop the server, run `fsck`, mount it again and restart.",
+    }
+    /// A device, the journal or the catalog hangs or keeps failing, so its work moves away.
+    DeviceSick = "DEVICE_SICK" {
+        severity: Warning,
+        subject: Disk,
+        source: Check(checks::servers::sick_devices),
+        remedy: "Replace the disk if the fault lasts.",
+    }
+    /// A copy of a chunkserver's directory tried to register in the last 10 minutes.
+    DirectoryRefused = "DIRECTORY_REFUSED" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: Check(|_, observed| observed.refused_directories.clone()),
+        remedy: "Use the latest directory, or start as a new server with empty directories.",
+    }
+    /// No server can take the replicas or fragments of a draining server.
+    DrainBlocked = "DRAIN_BLOCKED" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: LeaderTask,
+        remedy: "Free space, or add a chunkserver on another host. `tidewater node uncordon SERVER` cancels the \
+                 drain.",
+    }
+    /// The cluster lacks the hosts or the space for a volume's erasure scheme.
+    ErasurePolicyUnmet = "ERASURE_POLICY_UNMET" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Add hosts or space, or choose a narrower scheme.",
+    }
+    /// A volume's replicas tolerate fewer losses than its erasure scheme.
+    ErasureUnderprotected = "ERASURE_UNDERPROTECTED" {
+        severity: Warning,
+        subject: VolumeData,
+        source: LeaderTask,
+        remedy: "A K+M scheme needs M+1 replicas. Run `tidewater volume set VOLUME --replicas N`, or lower M.",
+    }
+    /// The loss of the named region, zone or rack would block I/O or lose data, and the cluster allows a better spread.
+    FailureDomainShared = "FAILURE_DOMAIN_SHARED" {
+        severity: Warning,
+        subject: VolumeData,
+        source: LeaderTask,
+        remedy: "Start or uncordon the servers of the other domains, or add space there. The leader then spreads the \
+                 data.",
+    }
+    /// The file system of a device or a meta node is nearly full.
+    FileSystemLow = "FILE_SYSTEM_LOW" {
+        severity: Warning,
+        subject: Disk,
+        source: Check(checks::resources::low_file_systems),
+        remedy: "Delete other files from the server's own file system, or enlarge it. A chunkserver recovers without \
+                 a restart. A meta node exits when its disk is full; restart it.",
+    }
+    /// The leader's history is dropping samples.
+    HistoryIncomplete = "HISTORY_INCOMPLETE" {
+        severity: Warning,
+        subject: MetaNode,
+        source: NodeTask,
+        remedy: "If the embedded store has too many series, use Prometheus or InfluxDB. Otherwise repair the disk or \
+                 the database; dropped samples do not return.",
+    }
+    /// The leader could not read the history, so forecasts lack earlier load.
+    HistoryNotLoaded = "HISTORY_NOT_LOADED" {
+        severity: Warning,
+        subject: MetaNode,
+        source: NodeTask,
+        remedy: "Proceed as for `HISTORY_UNREACHABLE`.",
+    }
+    /// The external history database is down or refuses samples.
+    HistoryUnreachable = "HISTORY_UNREACHABLE" {
+        severity: Warning,
+        subject: MetaNode,
+        source: LeaderTask,
+        remedy: "Check the database and the meta nodes' `history-url`. The leader keeps trying.",
+    }
+    /// The holder of an attachment has stopped sending heartbeats.
+    HolderDead = "HOLDER_DEAD" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Check the holder's host, since it may only be cut off, or have an invalid certificate. Otherwise \
+                 restart the holder, or run `tidewater attach detach SESSION`, which loses its unsynced writes.",
+    }
+    /// A long operation makes no progress.
+    JobStuck = "JOB_STUCK" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Remove the cause under `DETAIL` in `tidewater job list`; the job keeps trying. Or cancel it.",
+    }
+    /// A process's cgroup or machine is nearly out of memory.
+    MemoryLow = "MEMORY_LOW" {
+        severity: Warning,
+        subject: Process,
+        source: Check(checks::resources::low_memory),
+        remedy: "Add memory, raise the cgroup's limit, or lower a chunkserver's `memory`.",
+    }
+    /// A meta node's disk has not completed an operation in 5 s, or a snapshot in 60 s.
+    MetaDiskHung = "META_DISK_HUNG" {
+        severity: Warning,
+        subject: MetaNode,
+        source: Check(checks::meta_nodes::hung_disks),
+        remedy: "Repair the disk, or replace the meta node.",
+    }
+    /// The leader cannot reach a meta node.
+    MetaNodeDown = "META_NODE_DOWN" {
+        severity: Warning,
+        subject: MetaNode,
+        source: Check(checks::meta_nodes::down),
+        remedy: "Restart the node. If its database is corrupt or lost, replace it under a new id, since it may have \
+                 forgotten a vote.",
+    }
+    /// A meta node started from an older or empty directory.
+    MetaNodeStale = "META_NODE_STALE" {
+        severity: Warning,
+        subject: MetaNode,
+        source: NodeTask,
+        remedy: "Mount the right disk, or replace the node.",
+    }
+    /// No meta leader answers.
+    MetaNoLeader = "META_NO_LEADER" {
+        severity: Error,
+        subject: Cluster,
+        source: Cli,
+        remedy: "On a new cluster, run `cluster init`. Otherwise start a majority of the meta nodes, and check the \
+                 network between them. If they have moved, set their addresses. If most are lost, restore the \
+                 metadata.",
+    }
+    /// The predictor's fast loop failed and restarted in the last hour.
+    MonitorFailed = "MONITOR_FAILED" {
+        severity: Warning,
+        subject: MetaNode,
+        source: NodeTask,
+        remedy: "Proceed as for `PLANNER_FAILED`.",
+    }
+    /// The I/O of a mount or block device fails, because its attachment has ended.
+    MountLost = "MOUNT_LOST" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Check `tidewater attach list` for a new holder, then unmount and mount again.",
+    }
+    /// A block device or its file system has not grown with its volume.
+    MountNotGrown = "MOUNT_NOT_GROWN" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Remove the cause in the message; the mount retries every 30 s. Without `CAP_SYS_RESOURCE`, ext4 \
+                 grows at the next mount.",
+    }
+    /// Running processes cannot reach each other.
+    NetworkFault = "NETWORK_FAULT" {
+        severity: Warning,
+        subject: Network,
+        source: Check(checks::network::faults),
+        remedy: "Check what the message names: firewalls and routes, the MTU, or the cabling. Meanwhile the cluster \
+                 works around the fault where it can, and it heals by itself afterwards.",
+    }
+    /// A chunkserver has stopped sending heartbeats.
+    NodeDown = "NODE_DOWN" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: Scan,
+        remedy: "Restart the chunkserver, or if it is running, check its path to the meta nodes. If it is gone for \
+                 good, let other servers rebuild its replicas, then remove it.",
+    }
+    /// A chunkserver will be full within 7 days, much sooner than its peers, and none of its replicas can move.
+    NodeFilling = "NODE_FILLING" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: LeaderTask,
+        remedy: "Add a chunkserver to its tier, or move a volume.",
+    }
+    /// A chunkserver is out of space for new data.
+    NodeFull = "NODE_FULL" {
+        severity: Error,
+        subject: Chunkserver,
+        source: Scan,
+        remedy: "Make room, then repeat the writes that failed. The next `volume unmount` still reports them, with \
+                 exit code 1.",
+    }
+    /// A chunkserver is up, but has failed three times in a row to rejoin a replica set.
+    NodeNotRejoining = "NODE_NOT_REJOINING" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: LeaderTask,
+        remedy: "Check the server's disks and its log.",
+    }
+    /// A chunkserver with client load has had a device or its shard threads saturated for 30 s.
+    NodeSaturated = "NODE_SATURATED" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: NodeTask,
+        remedy: "Check that the planner's mode lets it act, and that no decision awaits approval. If all servers are \
+                 busy, limit other volumes or add servers.",
+    }
+    /// A chunkserver is much slower than its peers.
+    NodeSlow = "NODE_SLOW" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: Scan,
+        remedy: "Check the server's disks and network. Its work has moved away, and returns once it has been fast for \
+                 `slow-hold`.",
+    }
+    /// A client of the volume cannot reach a chunkserver that is up.
+    NodeUnreachable = "NODE_UNREACHABLE" {
+        severity: Warning,
+        subject: Volume,
+        source: Check(checks::clients::unreachable_servers),
+        remedy: "Check firewalls, routes and the MTU between the client and every shard's port. A link may drop only \
+                 large packets. Meanwhile, primaries move to members that the client can reach.",
+    }
+    /// A chunkserver keeps crashing or falling silent, so spares replace its replicas.
+    NodeUnstable = "NODE_UNSTABLE" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: Check(|_, observed| observed.detector.unstable_findings()),
+        remedy: "Find the cause in its log and the kernel's, and check its link to the meta nodes. The finding ends \
+                 by itself once the server stays up.",
+    }
+    /// A process is near its limit on open files.
+    OpenFilesLow = "OPEN_FILES_LOW" {
+        severity: Warning,
+        subject: Process,
+        source: Check(checks::resources::low_open_files),
+        remedy: "Raise `LimitNOFILE` or `ulimit -n`, and restart the process.",
+    }
+    /// The predictor's planning loop failed and restarted in the last hour.
+    PlannerFailed = "PLANNER_FAILED" {
+        severity: Warning,
+        subject: MetaNode,
+        source: NodeTask,
+        remedy: "Report the failure as a bug, with the meta leader's log.",
+    }
+    /// A program is serving, but no standby could take over.
+    ProgramNoStandby = "PROGRAM_NO_STANDBY" {
+        severity: Warning,
+        subject: Program,
+        source: LeaderTask,
+        remedy: "Run an agent on another host that can reach the storage.",
+    }
+    /// Automatic failover of a running program is paused.
+    ProgramPaused = "PROGRAM_PAUSED" {
+        severity: Warning,
+        subject: Program,
+        source: LeaderTask,
+        remedy: "Run `tidewater program resume NAME`.",
+    }
+    /// A supervised program has failed, or is down and cannot be failed over.
+    ProgramUnavailable = "PROGRAM_UNAVAILABLE" {
+        severity: Error,
+        subject: Program,
+        source: LeaderTask,
+        remedy: "Read its agents' logs, and start those that are down. If the program is `failed`, remove the cause \
+                 and run `tidewater program start NAME`.",
+    }
+    /// No server can take the missing replicas of degraded segments and still keep room for writes.
+    RepairBlocked = "REPAIR_BLOCKED" {
+        severity: Warning,
+        subject: Cluster,
+        source: Scan,
+        remedy: "Make room, or add a chunkserver on another host.",
+    }
+    /// One host failure would take several replicas of a segment.
+    ReplicasShareHost = "REPLICAS_SHARE_HOST" {
+        severity: Warning,
+        subject: VolumeData,
+        source: LeaderTask,
+        remedy: "Check each server's `LOCATION` in `tidewater node list`. With enough hosts, the leader separates the \
+                 replicas.",
+    }
+    /// A replica set recovered from one member whose disk had lost its last writes.
+    ReplicaDiverged = "REPLICA_DIVERGED" {
+        severity: Warning,
+        subject: Volume,
+        source: Scan,
+        remedy: "Check the volume's data. Then choose a replica: keeping a member gives up those writes, and keeping \
+                 the returned replica gives up all later ones.",
+    }
+    /// A client's request has waited for 10 s.
+    RequestStuck = "REQUEST_STUCK" {
+        severity: Error,
+        subject: Volume,
+        source: Check(|state, observed| checks::clients::stuck(state, &observed.detector, observed.now)),
+        remedy: "The primary may be waiting for another member, so check the findings of each server in `tidewater \
+                 volume map VOLUME`. If the cause is `no space`, make room.",
+    }
+    /// A process lacks the published revocations, or a server lacks those in another's files.
+    RevocationsDiffer = "REVOCATIONS_DIFFER" {
+        severity: Warning,
+        subject: Process,
+        source: Check(checks::credentials::revocations_differ),
+        remedy: "Publish the revocation list with `tidewater cert publish`. Upgrade a process that does not fetch it, \
+                 or copy the list to its TLS directory.",
+    }
+    /// A volume is partly rolled back and cannot be attached.
+    RollbackUnfinished = "ROLLBACK_UNFINISHED" {
+        severity: Error,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Repeat or cancel the rollback.",
+    }
+    /// A scrub pass has exceeded `scrub-interval`, or will even at its full rate.
+    ScrubOverdue = "SCRUB_OVERDUE" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: Check(checks::servers::overdue_scrubs),
+        remedy: "Raise `scrub-bytes-per-second` or `scrub-interval` on the chunkserver.",
+    }
+    /// A segment has fewer replicas than configured.
+    SegmentDegraded = "SEGMENT_DEGRADED" {
+        severity: Warning,
+        subject: VolumeData,
+        source: Scan,
+        remedy: "Start the missing server, or wait for the rebuild, which begins after `repair-delay` (30 s). It \
+                 needs a host without a replica or fragment of that data, so add one if there is none.",
+    }
+    /// A segment has no active primary, too many of its members are down, or its last member is filling another
+    /// replica.
+    SegmentInactive = "SEGMENT_INACTIVE" {
+        severity: Error,
+        subject: VolumeData,
+        source: Scan,
+        remedy: "Start the segment's servers, add a chunkserver for the last member to fill, or repair their disks. \
+                 Only if they are gone for good, recover from one replica, which can lose writes.",
+    }
+    /// A chunkserver runs a release that is too old for the cluster.
+    ServerOutdated = "SERVER_OUTDATED" {
+        severity: Warning,
+        subject: Chunkserver,
+        source: Check(checks::servers::outdated),
+        remedy: "Restart the chunkserver with the current release.",
+    }
+    /// A volume has missed its SLO for 30 s.
+    SloViolated = "SLO_VIOLATED" {
+        severity: Warning,
+        subject: Volume,
+        source: NodeTask,
+        remedy: "Proceed as for `NODE_SATURATED`.",
+    }
+    /// Some segments lack a snapshot after a metadata restore or a forced recovery.
+    SnapshotIncomplete = "SNAPSHOT_INCOMPLETE" {
+        severity: Warning,
+        subject: VolumeData,
+        source: LeaderTask,
+        remedy: "Delete the snapshot, and take a new one.",
+    }
+    /// A reader has kept an expired snapshot for one interval of its schedule, and at least 30 s.
+    SnapshotRetentionBlocked = "SNAPSHOT_RETENTION_BLOCKED" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Find the snapshot's reader in `tidewater attach list`, and stop or detach it.",
+    }
+    /// A schedule could not create its snapshot or delete an expired one.
+    SnapshotScheduleFailing = "SNAPSHOT_SCHEDULE_FAILING" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Remove the cause in the message, such as a full server or the limit of 256 snapshots. The schedule \
+                 retries.",
+    }
+    /// The data of a standby volume is more than three intervals old, or the standby stopped following after a metadata
+    /// restore.
+    StandbyBehind = "STANDBY_BEHIND" {
+        severity: Warning,
+        subject: Volume,
+        source: Check(|state, observed| checks::standbys::behind(state, observed.wall_ms)),
+        remedy: "Check the source's backups, and the schedule that updates the standby. After a metadata restore, \
+                 `tidewater standby demote` makes it follow again.",
+    }
+    /// A standby cannot reach its newest backup, or another volume has replaced its source.
+    StandbyBlocked = "STANDBY_BLOCKED" {
+        severity: Warning,
+        subject: Volume,
+        source: Check(checks::standbys::blocked),
+        remedy: "The message names the cause, and the command that resolves it.",
+    }
+    /// A backed-up volume under a followed prefix has no standby, or the repository cannot be read.
+    StandbyMissing = "STANDBY_MISSING" {
+        severity: Warning,
+        subject: Volume,
+        source: Check(checks::standbys::missing),
+        remedy: "Remove the cause in the message, such as a quota or a taken name, and run `tidewater standby update \
+                 --prefix` as an admin.",
+    }
+    /// A tier will be full within 14 days.
+    TierFilling = "TIER_FILLING" {
+        severity: Warning,
+        subject: Tier,
+        source: NodeTask,
+        remedy: "Proceed as for `CLUSTER_FILLING`, in that tier.",
+    }
+    /// A volume's chunks cannot go where its tier policy requires.
+    TierPolicyUnmet = "TIER_POLICY_UNMET" {
+        severity: Warning,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "`tidewater tier status` shows the tiers. Add space to the one that is full or missing, or relax the \
+                 policy.",
+    }
+    /// A meta node or chunkserver has a certificate but still accepts plaintext.
+    TlsNotRequired = "TLS_NOT_REQUIRED" {
+        severity: Warning,
+        subject: Process,
+        source: Check(checks::credentials::plaintext_accepted),
+        remedy: "Finish the move to TLS. Until then, plaintext clients have every right.",
+    }
+    /// Unflushed writes of a mount or an export were lost, so all its flushes fail.
+    WritesLost = "WRITES_LOST" {
+        severity: Error,
+        subject: Volume,
+        source: LeaderTask,
+        remedy: "Mount the volume again, or restart its gateway and client. Then check the latest data.",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidewater_proto::{health, ids::VolumeId};
+
+    use super::*;
+
+    /// Warnings are listed in the order of the variants.
+    #[test]
+    fn table_is_sorted_by_code_and_variants_match_their_codes() {
+        assert!(Finding::ALL.is_sorted_by_key(|finding| finding.code()));
+        for finding in Finding::ALL {
+            assert_eq!(format!("{finding:?}").to_uppercase(), finding.code().replace('_', ""));
+        }
+    }
+
+    #[test]
+    fn released_codes_keep_their_severity_and_their_effect_on_volumes_and_clones() {
+        let parent = VolumeId(1);
+        let clone = VolumeId(2);
+        for code in health::CODES {
+            let finding = Finding::from_code(code.name).expect(code.name);
+            assert_eq!(finding.severity(), code.severity, "{finding:?}");
+            assert_eq!(finding.subject().names_volume(), code.names_volume, "{finding:?}");
+
+            let mut released = health::Findings::default();
+            released.add(code.name, &[parent], Default::default);
+            released.inherit(clone, parent);
+            let mut current = crate::diagnosis::Findings::default();
+            current.add(finding, &[parent], Default::default);
+            current.inherit(clone, parent);
+            assert_eq!(current.severity_of(clone), released.severity_of(clone), "{finding:?}");
+        }
+    }
+}
