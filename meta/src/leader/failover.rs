@@ -47,7 +47,8 @@ impl Failover {
         term: u64,
         now: Millis,
     ) -> BTreeMap<VolumeId, Topology> {
-        let (term, mut found) = (self.lead(term), BTreeMap::new());
+        let term = self.lead(term);
+        let mut found = BTreeMap::new();
         for (name, row) in state.failover.programs.iter() {
             let Some((holder, supervisor)) = row.holder.as_ref().zip(term.supervisors.get(name))
             else {
@@ -77,10 +78,13 @@ pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, failover: &F
 
 fn decide(consensus: &Consensus, warnings: &Warnings, failover: &Failover, term: u64) -> Vec<Op> {
     let view = consensus.view();
-    let (state, mut term) = (&view.state, failover.lead(term));
+    let state = &view.state;
+    let mut term = failover.lead(term);
     term.supervisors.retain(|name, _| state.failover.programs.contains(name));
-    let (mut ops, mut unavailable) = (Vec::new(), Vec::new());
-    let (mut without_standby, mut paused) = (Vec::new(), Vec::new());
+    let mut ops = Vec::new();
+    let mut unavailable = Vec::new();
+    let mut without_standby = Vec::new();
+    let mut paused = Vec::new();
     for (name, row) in state.failover.programs.iter().filter(|_| state.restoring().is_none()) {
         let supervisor = term.supervisors.entry(name.clone()).or_default();
         if supervisor.lacks_standby(row, consensus.now()) {

@@ -87,7 +87,8 @@ async fn check_meta_nodes(status: &rpc::StatusReply) -> Findings {
             Ok(status) => format!("a different meta node (m{}) responded", status.node),
             Err(error) => format!("no response: {error}"),
         };
-        let (subject, message) = (format!("m{}", node.id), format!("at {}: {why}", node.address));
+        let subject = format!("m{}", node.id);
+        let message = format!("at {}: {why}", node.address);
         findings.add(Finding::MetaNodeDown, &[], || (subject, message));
     }
     findings

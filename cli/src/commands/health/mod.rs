@@ -77,7 +77,8 @@ fn rows(groups: &[rpc::FindingGroup], format: Format) -> Vec<FindingRow> {
     let limit = if format == Format::Table { TABLE_ROWS_MAX } else { usize::MAX };
     let mut rows = Vec::new();
     for group in groups {
-        let (severity, total) = (group.severity().label(), group.total);
+        let severity = group.severity().label();
+        let total = group.total;
         let row = |subject, message, omitted| FindingRow {
             code: group.code.clone(),
             severity,

@@ -114,7 +114,8 @@ pub(in crate::commands) async fn show(
     context: &Context,
     volume: &VolumeView,
 ) -> Result<(), Failure> {
-    let (output, health) = (context.output, fetch(context, &volume.name()).await?);
+    let output = context.output;
+    let health = fetch(context, &volume.name()).await?;
     let health = health.get(&volume.id);
     let view = View {
         snapshot_names: health.map(|health| health.snapshot_names.as_slice()),

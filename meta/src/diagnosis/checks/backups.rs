@@ -40,7 +40,8 @@ fn is_eligible(state: &State, id: VolumeId, name: &str) -> bool {
 /// The message for a volume whose backup is overdue in any repository. The cluster knows the schedules' prefixes, so
 /// this includes a volume that its schedule has never seen.
 fn lateness(state: &State, id: VolumeId, now_ms: u64) -> Option<String> {
-    let (volume, row) = (state.volumes.get(&id)?, state.policies.backups.rows.get(&id));
+    let volume = state.volumes.get(&id)?;
+    let row = state.policies.backups.rows.get(&id);
     let own = row.and_then(|row| row.expected);
     let promoted_ms = state.policies.standbys.rows.get(&id).map_or(0, |row| row.changed_ms);
     let began_ms = volume.created_ms.max(promoted_ms).max(own.map_or(0, |own| own.since_ms));
@@ -133,7 +134,8 @@ mod tests {
     }
 
     fn record(world: &mut World, snapshot_ms: u64) -> Outcome {
-        let (backup, snapshot_id) = (format!("b{snapshot_ms}"), snapshot_ms);
+        let backup = format!("b{snapshot_ms}");
+        let snapshot_id = snapshot_ms;
         world.run(Command::Backup(Op::Record { volume: ID, backup, snapshot_id, snapshot_ms }))
     }
 
@@ -159,7 +161,8 @@ mod tests {
         let program = grant.map(|grant| Grantee { name: "p".into(), volumes: vec![grant.into()] });
         let coverage =
             Coverage { location: location.into(), prefix: "v".into(), follows: false, program };
-        let (every_ms, problems) = (Some(1_000), Vec::new());
+        let every_ms = Some(1_000);
+        let problems = Vec::new();
         let report =
             Report { coverage, every_ms, replaces_interval: true, problems, is_partial: false };
         world.run(Command::Backup(Op::Report(Box::new(report)))).unwrap();
@@ -173,7 +176,8 @@ mod tests {
         world.revision = 5_000;
         let last =
             LastBackup { id: "b".into(), snapshot_id: 1, snapshot_ms: 5_000, finished_ms: 0 };
-        let (location, stored) = ("near".into(), Stored { repository: "r".into(), last });
+        let location = "near".into();
+        let stored = Stored { repository: "r".into(), last };
         world.run(Command::Backup(Op::RecordIn { volume: ID, location, stored })).unwrap();
         assert!(overdue(&world.state, 5_100)[0].1.starts_with("in repository far, no backup"));
 

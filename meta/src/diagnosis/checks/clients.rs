@@ -35,7 +35,9 @@ pub(crate) fn stuck(state: &State, detector: &Detector, now: Millis) -> Vec<Prob
                 StuckCause::NoSpace => "there is no space; delete or trim data, or add capacity",
                 StuckCause::Unspecified => "the client cannot look up or place the segment",
             };
-            let (seconds, index, count) = (waited / 1_000, entry.index, entry.requests);
+            let seconds = waited / 1_000;
+            let index = entry.index;
+            let count = entry.requests;
             let message = format!(
                 "{holder} has waited {seconds} s for {}#{index} {place} ({count} waiting): {cause}",
                 owner.name

@@ -21,7 +21,9 @@ pub(crate) fn policy_unmet(state: &State, pool: &Pool<'_>, sizes: Sizes<'_>) -> 
 pub(crate) fn underprotected(state: &State) -> impl Iterator<Item = Problem> {
     state.erasure.policies.iter().filter_map(|(id, policy)| {
         let volume = state.volumes.get(id).filter(|volume| volume.trashed.is_none())?;
-        let (name, scheme, needed) = (&volume.name, policy.scheme, policy.scheme.parity + 1);
+        let name = &volume.name;
+let scheme =  policy.scheme;
+let needed =  policy.scheme.parity + 1;
         (volume.replicas < needed).then(|| {
             let message = format!(
                 "{scheme} needs {needed} replicas to survive as many losses as its fragments, and the volume \

@@ -97,7 +97,8 @@ fn direction(state: &State, faults: &[(Pair, Fault)]) -> Option<String> {
         PathFault::OtherServer => "another server answers",
         PathFault::NoConnection | PathFault::None => "connections time out",
     };
-    let (from, to) = (with_hosts(state, &from), with_hosts(state, &to));
+    let from = with_hosts(state, &from);
+    let to = with_hosts(state, &to);
     Some(format!("from {from} to {to} on port {}, {symptom}", list(ports)))
 }
 

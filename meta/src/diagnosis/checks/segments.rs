@@ -140,14 +140,17 @@ pub(super) fn check_changed_segment(
             });
         }
     }
-    let (members, replicas) = (record.members.len(), usize::from(record.replicas));
+    let members = record.members.len();
+    let replicas = usize::from(record.replicas);
     if members < replicas {
         add(Finding::SegmentDegraded, &|| format!("{members} of {replicas} replicas"));
     }
     for base in record.coding.bases.iter().filter(|base| base.is_built()) {
         let fragments = base.fragments.iter();
         let intact = fragments.filter(|f| !f.damaged && !down.contains(&f.server)).count();
-        let (id, width, data) = (base.id, base.scheme.width(), usize::from(base.scheme.data));
+        let id = base.id;
+        let width = base.scheme.width();
+        let data = usize::from(base.scheme.data);
         if intact < width {
             let finding =
                 if intact < data { Finding::BaseUnreadable } else { Finding::BaseDegraded };

@@ -39,8 +39,8 @@ fn world(servers: u64, volumes: &[&str]) -> World {
 fn check(state: &State, down: &BTreeSet<ServerId>, ids: &[SegmentId]) -> Vec<rpc::FindingGroup> {
     let mut spares = fleet::if_all_were_up(state, &Detector::new(1_000, 0));
     spares.retain(|spare| !down.contains(&spare.server));
-    let (mut findings, mut check) =
-        (Findings::default(), SegmentCheck::new(down.clone(), Revision(u64::MAX), spares, false));
+    let mut findings = Findings::default();
+    let mut check = SegmentCheck::new(down.clone(), Revision(u64::MAX), spares, false);
     check.check(&mut findings, state, ids, &|_| None);
     check.finish(&mut findings);
     findings.groups()
@@ -49,7 +49,8 @@ fn check(state: &State, down: &BTreeSet<ServerId>, ids: &[SegmentId]) -> Vec<rpc
 #[test]
 fn indexes_yield_the_findings_of_a_full_scan() {
     for seed in 0..100 {
-        let (mut random, mut world) = (StdRng::seed_from_u64(seed), world(5, &["v"]));
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut world = world(5, &["v"]);
         let all: Vec<_> = (0..30).map(segment).collect();
         for &segment in &all {
             let mut servers = [1, 2, 3, 4, 5];
@@ -91,7 +92,8 @@ fn blocked_segment_reports_its_down_member_and_the_lack_of_a_spare() {
 
 #[test]
 fn snapshot_that_lacks_a_segment_is_incomplete() {
-    let (mut world, volume) = (world(0, &["v"]), VolumeId(1));
+    let mut world = world(0, &["v"]);
+    let volume = VolumeId(1);
     for (id, segments) in [(1, 2), (2, 1)] {
         let row = SnapshotRow {
             name: format!("s{id}"),
@@ -136,7 +138,8 @@ fn of_changed_segment(
         active_token: active_epoch.map(|_| 0),
         ..rpc::Segment::default()
     };
-    let (record, mut findings) = ((&segment).try_into().expect("valid"), Findings::default());
+    let record = (&segment).try_into().expect("valid");
+    let mut findings = Findings::default();
     let down = down.iter().copied().map(ServerId).collect();
     check_changed_segment(&mut findings, &record, Some("v"), &down, is_recent);
     codes(&findings)

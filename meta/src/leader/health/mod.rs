@@ -65,7 +65,8 @@ pub(crate) async fn run(
 }
 
 async fn report_incomplete_snapshots(consensus: &Consensus, warnings: &Warnings) {
-    let (mut scanned, mut found) = (None, Vec::new());
+    let mut scanned = None;
+    let mut found = Vec::new();
     loop {
         sleep(TICK).await;
         if consensus.led_term().is_none() {
@@ -185,7 +186,8 @@ impl Reviewer {
         found: &mut Findings,
     ) {
         let (mut check, mut segments) = {
-            let (view, now) = (self.consensus.view(), self.consensus.now());
+            let view = self.consensus.view();
+            let now = self.consensus.now();
             let state = &view.state;
             if let Some(restore) = state.restoring() {
                 let volumes: Vec<_> = state.index.names.values().copied().collect();
