@@ -19,7 +19,7 @@ const ENTRIES_MAX: usize = 64;
 const AVOIDED_FOR: Millis = 60_000;
 /// A server with a longer gap between heartbeats may have been too stalled to answer a probe.
 const STALL: Millis = 800;
-/// The same for its own disk latency, because a shard writes small journal batches on its event loop.
+/// A higher disk latency also counts as a stall, because a shard writes small journal batches on its event loop.
 const STALL_LATENCY_US: u64 = 150_000;
 /// The time after a stall in which clients repeat their probes and withdraw their reports.
 const REPROBED_AFTER: Millis = 3_000;
@@ -139,7 +139,7 @@ impl ClientReports {
     }
 
     /// Each report with the name of the attached volume and a description of its holder.
-    pub(crate) fn described<'a>(
+    pub(crate) fn with_holders<'a>(
         &'a self,
         state: &'a State,
     ) -> impl Iterator<Item = (&'a Report, &'a str, String)> {

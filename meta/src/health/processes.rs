@@ -41,7 +41,7 @@ struct Service {
     is_gateway: bool,
 }
 
-struct Heard {
+struct LatestReport {
     first: Millis,
     last: Millis,
     tls: TlsHealth,
@@ -50,7 +50,7 @@ struct Heard {
 /// Reports by service and process id.
 #[derive(Default)]
 pub(crate) struct Processes {
-    reports: BTreeMap<(Service, u32), Heard>,
+    reports: BTreeMap<(Service, u32), LatestReport>,
     pruned: Millis,
     /// The services that fell silent when a certificate expired, each with that certificate's subject.
     expired: BTreeMap<Service, String>,
@@ -75,7 +75,7 @@ impl Processes {
         self.expired.remove(&key.0);
         let first = self.reports.get(&key).map(|heard| heard.first);
         if first.is_some() || self.reports.len() < PROCESSES_MAX {
-            self.reports.insert(key, Heard { first: first.unwrap_or(now), last: now, tls });
+            self.reports.insert(key, LatestReport { first: first.unwrap_or(now), last: now, tls });
         }
     }
 

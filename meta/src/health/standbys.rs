@@ -9,7 +9,8 @@ use crate::state::{
     standby::{Backup, Phase, Source, StandbyRow},
 };
 
-/// The source and the follower may each wait for one interval. The transfers have the third.
+/// The lag allowed, in schedule intervals: one until the source's next backup, one until the standby's next update,
+/// and one for the transfers.
 const INTERVALS_MAX: u64 = 3;
 
 /// The time of a standby's data. A source whose clock is ahead must not hide the lag.

@@ -1,5 +1,5 @@
-//! The leader's task that expires unused announcements and the attachments of dead commands, and reports other dead
-//! holders and failed mounts.
+//! The leader's task that expires unused handover announcements, and the attachments of CLI commands that have died.
+//! It also reports the other holders that have stopped sending heartbeats, and failed mounts.
 
 use std::time::Duration;
 
@@ -25,14 +25,14 @@ pub(crate) async fn run(consensus: &Consensus, clients: &Clients, warnings: &War
         warnings.set(Finding::MountLost, failed_mounts(consensus, clients, MountProblem::Lost));
         warnings
             .set(Finding::MountNotGrown, failed_mounts(consensus, clients, MountProblem::NotGrown));
-        warnings.set(Finding::CertExpired, locked_out(consensus, clients));
+        warnings.set(Finding::CertExpired, expired_certificates(consensus, clients));
         let attempt =
             |command| consensus.attempt(command, "cannot release what a dead command holds");
         futures::future::join_all(commands.into_iter().map(attempt)).await;
     }
 }
 
-fn locked_out(consensus: &Consensus, clients: &Clients) -> Vec<(String, String)> {
+fn expired_certificates(consensus: &Consensus, clients: &Clients) -> Vec<(String, String)> {
     let view = consensus.view();
     let holds = |host: &str| view.state.attachments.values().any(|row| row.holder.host == host);
     clients.processes().locked_out((consensus.now(), consensus.wall_ms()), holds)
@@ -57,7 +57,8 @@ fn failed_mounts(
         .collect()
 }
 
-/// Returns `None` unless a quorum confirms this leader. Without one, heartbeats are refused.
+/// Returns `None` unless a quorum confirms this leader. Without a quorum the leader refuses heartbeats, so every
+/// holder would appear dead.
 async fn review(consensus: &Consensus, clients: &Clients) -> Option<Verdict> {
     consensus.led_term()?;
     let term = consensus.authoritative().await.ok()?;

@@ -58,13 +58,13 @@ impl Jobs {
         Ok(Admission { jobs: self, running: self.list(), _turn: turn })
     }
 
-    /// Calls `look` with the state, the coding reports and a snapshot of the heartbeats.
-    pub(crate) fn with_sources<T>(&self, look: impl FnOnce(&Sources<'_>) -> T) -> T {
+    /// Calls `inspect` with the state, the coding reports and a snapshot of the heartbeats.
+    pub(crate) fn with_sources<T>(&self, inspect: impl FnOnce(&Sources<'_>) -> T) -> T {
         let view = self.consensus.view();
         let detector = self.fleet.detector().clone();
         let usage = lock(&self.coding);
         let sizes = &|segment| self.telemetry.stored_bytes(segment);
-        look(&Sources {
+        inspect(&Sources {
             state: &view.state,
             detector: &detector,
             usage: &usage,

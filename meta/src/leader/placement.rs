@@ -48,7 +48,7 @@ const FRAMES_TO_SETTLE: u64 = 2;
 struct Rebalancer {
     /// The revision and time of the last scan.
     scanned: Option<(Revision, Millis)>,
-    /// The first generation of the forecast of space that includes the last migration.
+    /// The first generation of the space forecast that includes the last migration.
     space_generation: u64,
     /// Whether a server was filling at the last scan.
     was_filling: bool,
@@ -66,7 +66,7 @@ struct Rebalancer {
     unrelieved: (Vec<ServerId>, Millis),
     /// The first fragment move of the last batch, and the earliest time of the next batch.
     fragments: (Option<Command>, Millis),
-    /// Since when evening out has been waiting for forecast troughs.
+    /// When [`Goal::EvenOut`] began to wait for a period of low forecast load.
     deferred_since: Option<Millis>,
 }
 
@@ -205,7 +205,7 @@ impl Rebalancer {
         let steady = self.servers.1 + config.repair_delay_ms;
         let calm = self.servers.1.max(self.degraded.1) + CALM;
         let goals = [(Goal::Spread, steady), (Goal::FreeSpace, steady), (Goal::EvenOut, calm)];
-        // The generation starts again with a new interval.
+        // The forecast's generation restarts when the planner's interval changes.
         self.space_generation = self.space_generation.min(space.generation + FRAMES_TO_SETTLE);
         let is_filling = !space.filling.is_empty();
         let due_at = |time: Millis| goals.iter().filter(move |(_, from)| time >= *from);
@@ -257,7 +257,7 @@ impl Rebalancer {
             return None;
         }
         let commands = fragments::plan(state, &candidates);
-        // The same move comes up again only if its replacement was given up.
+        // The planner repeats a move only if the previous attempt was abandoned.
         if Some(commands.first()?) == self.fragments.0.as_ref() {
             self.fragments = (None, now + SHORT_BACKOFF);
             return None;
@@ -265,7 +265,8 @@ impl Rebalancer {
         Some(Work::Fragments(commands))
     }
 
-    /// Whether evening out waits. The troughs of its servers may never coincide, so the wait is bounded.
+    /// Whether [`Goal::EvenOut`] waits for lower load. The wait is bounded, because the servers involved may never be
+    /// lightly loaded at the same time.
     fn defers(&mut self, meets_peak: bool, now: Millis) -> bool {
         self.deferred_since = meets_peak.then(|| self.deferred_since.unwrap_or(now));
         self.deferred_since.is_some_and(|since| Duration::from_millis(now - since) < DEFERRAL_MAX)

@@ -28,9 +28,9 @@ use crate::{
 const TICK: Duration = Duration::from_millis(250);
 /// Scheduled snapshots taken at a time.
 const CONCURRENT_MAX: usize = 8;
-/// Pause after a failed cut, because each attempt holds writes.
+/// Backoff after a snapshot failed midway. It is long because each attempt pauses the volume's writes.
 const CUT_BACKOFF: Millis = 60_000;
-/// Pause after a failure that held no writes.
+/// Backoff after a failure that did not pause writes.
 const REFUSAL_BACKOFF: Millis = 2_000;
 
 /// The latest run of a schedule, which failed.

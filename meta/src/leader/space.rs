@@ -31,7 +31,7 @@ pub(crate) async fn run(
     warnings: &Arc<Warnings>,
 ) {
     let mut frames = telemetry.subscribe();
-    // The tracker, and the length of its hours.
+    // The tracker, and the `hour_ms` for which it was built.
     let mut current: Option<(Tracker, u64)> = None;
     let (mut recovery, mut has_recovered) =
         (Box::pin(reload::await_recovery(consensus, telemetry, None)), false);
@@ -123,7 +123,7 @@ async fn restore(
         match reload::read(consensus, telemetry, query).await {
             Ok(series) => {
                 let state = &consensus.view().state;
-                // The mean of an hour stands for the level at its end.
+                // An hour's mean usage approximates the usage at the end of that hour.
                 for (start_ms, used) in by_time(state, series) {
                     tracker.sample(state, start_ms / hour_ms + 1, used);
                 }

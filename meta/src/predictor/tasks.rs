@@ -254,7 +254,7 @@ struct Worker {
     retrains: Option<u64>,
     tenure: Tenure,
     saved: Option<Instant>,
-    /// Whether the history is still to be loaded. The saved [`Memory`] then knows more than the models.
+    /// Whether the history is still to be loaded. The saved [`Memory`] is then more complete than the models.
     awaits_history: bool,
 }
 

@@ -63,7 +63,7 @@ fn voters(consensus: &Consensus, probed: &Probed, reviewer: &Reviewer) -> Vec<Vo
     Voter::among(&cluster::status(consensus).nodes, is_healthy)
 }
 
-/// The servers that this leader hears, that have no sick disk, and whose hosts are not absent.
+/// The servers that send heartbeats, that have no sick disk, and whose hosts are not absent.
 fn reliable_servers(
     consensus: &Consensus,
     fleet: &Fleet,
@@ -95,7 +95,7 @@ fn data_obstacle(consensus: &Consensus, host: &str, up: &BTreeSet<ServerId>) -> 
         batch.iter().find_map(|&id| {
             let obstacle = segment_obstacle(state.segment(id)?, &leaving, up)?;
             let volume = state.volumes.get(&id.volume)?;
-            // A deleted volume without redundancy would otherwise hold its host until the trash expires.
+            // A deleted volume without redundancy would otherwise block maintenance of its host until the trash expires.
             (volume.trashed.is_none() || volume.replicas > 1)
                 .then(|| format!("segment {} of volume {:?} {obstacle}", id.index, volume.name))
         })

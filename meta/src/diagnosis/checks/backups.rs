@@ -12,9 +12,9 @@ use crate::{
     },
 };
 
-/// Describes the gap if the next backup is late. It has half an interval to finish. A backup is as old as its snapshot,
-/// however recently it was copied.
-fn gap(last: Option<&LastBackup>, expected: Expectation, now_ms: u64) -> Option<String> {
+/// Returns a message if the next backup is more than half an interval late. A backup's age counts from its snapshot,
+/// not from its upload.
+fn describe_gap(last: Option<&LastBackup>, expected: Expectation, now_ms: u64) -> Option<String> {
     let Expectation { every_ms, since_ms } = expected;
     let since_ms = last.map_or(since_ms, |last| last.snapshot_ms);
     // A time far in the future comes from a wrong clock, and must not silence the warning until then.
@@ -39,7 +39,7 @@ fn is_eligible(state: &State, id: VolumeId, name: &str) -> bool {
 
 /// The message for a volume whose backup is overdue in any repository. The cluster knows the schedules' prefixes, so
 /// this includes a volume that its schedule has never seen.
-fn lateness(state: &State, id: VolumeId, now_ms: u64) -> Option<String> {
+fn overdue_message(state: &State, id: VolumeId, now_ms: u64) -> Option<String> {
     let volume = state.volumes.get(&id)?;
     let row = state.policies.backups.rows.get(&id);
     let own = row.and_then(|row| row.expected);
@@ -52,14 +52,14 @@ fn lateness(state: &State, id: VolumeId, now_ms: u64) -> Option<String> {
         let location = &coverage.location;
         let last = row.and_then(|row| row.repositories.get(location)).map(|stored| &stored.last);
         let since_ms = expected.since_ms.max(began_ms);
-        let gap = gap(last, Expectation { since_ms, ..expected }, now_ms)?;
+        let gap = describe_gap(last, Expectation { since_ms, ..expected }, now_ms)?;
         Some(format!(
             "in repository {location}, {gap}; check its schedule, or run `tidewater backup forget` if it is no \
              longer used"
         ))
     });
     scheduled.or_else(|| {
-        let gap = gap(row?.last.as_ref(), own?, now_ms)?;
+        let gap = describe_gap(row?.last.as_ref(), own?, now_ms)?;
         Some(format!("{gap}; check the backup job, or run `tidewater backup expect --clear`"))
     })
 }
@@ -71,7 +71,9 @@ pub(crate) fn overdue(state: &State, now_ms: u64) -> Vec<Problem> {
         return Vec::new();
     }
     let names = state.index.names.iter();
-    names.filter_map(|(name, &id)| Some((name.clone(), lateness(state, id, now_ms)?))).collect()
+    names
+        .filter_map(|(name, &id)| Some((name.clone(), overdue_message(state, id, now_ms)?)))
+        .collect()
 }
 
 /// The name and status of each volume outside the trash that has a recorded or an expected backup.
@@ -82,7 +84,7 @@ pub(crate) fn statuses(state: &State, now_ms: u64) -> Vec<(String, rpc::BackupSt
 
 /// The status of a volume that has a recorded or an expected backup.
 pub(crate) fn of(state: &State, volume: VolumeId, now_ms: u64) -> Option<rpc::BackupStatus> {
-    let overdue = lateness(state, volume, now_ms).is_some();
+    let overdue = overdue_message(state, volume, now_ms).is_some();
     let Some(row) = state.policies.backups.rows.get(&volume) else {
         return overdue.then(|| rpc::BackupStatus { overdue, ..rpc::BackupStatus::default() });
     };
@@ -182,13 +184,13 @@ mod tests {
         assert!(overdue(&world.state, 5_100)[0].1.starts_with("in repository far, no backup"));
 
         let forget = |program| Command::Backup(Op::Forget { location: "far".into(), program });
-        let stranger = Grantee { name: "p".into(), volumes: vec!["*".into()] };
-        assert!(world.run(forget(Some(stranger))).is_err(), "the schedule is an admin's");
+        let other_program = Grantee { name: "p".into(), volumes: vec!["*".into()] };
+        assert!(world.run(forget(Some(other_program))).is_err(), "the schedule is an admin's");
         world.run(forget(None)).unwrap();
         assert!(late(&world, 5_100).is_empty());
         assert_eq!(late(&world, 9_000), ["v"]);
         world.run(Command::Backup(Op::Forget { location: "near".into(), program: None })).unwrap();
-        assert!(late(&world, 9_000).is_empty(), "the last schedule takes its interval with it");
+        assert!(late(&world, 9_000).is_empty(), "forgetting the last schedule clears the interval");
     }
 
     #[test]
@@ -206,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn backup_is_as_old_as_its_snapshot() {
+    fn backup_age_counts_from_its_snapshot() {
         let mut world = expecting_at(100);
         world.revision = 5_000;
         record(&mut world, 4_000).unwrap();

@@ -19,7 +19,7 @@ const STUCK_AFTER: Millis = 10_000;
 /// A request's wait includes the time since its last report, because the client has not reported its completion.
 pub(crate) fn stuck(state: &State, detector: &Detector, now: Millis) -> Vec<Problem> {
     let mut found = Vec::new();
-    for (report, name, holder) in detector.clients.described(state) {
+    for (report, name, holder) in detector.clients.with_holders(state) {
         for entry in &report.stuck {
             let waited = entry.waited_ms.saturating_add(now.saturating_sub(report.at));
             let owner = state.volumes.get(&VolumeId(entry.volume));
@@ -51,7 +51,7 @@ pub(crate) fn stuck(state: &State, detector: &Detector, now: Millis) -> Vec<Prob
 pub(crate) fn unreachable_servers(state: &State, observed: &Observations) -> Vec<Problem> {
     let clients = &observed.detector.clients;
     let mut found = BTreeSet::new();
-    for (report, name, holder) in clients.described(state) {
+    for (report, name, holder) in clients.with_holders(state) {
         for (_, server) in report.unreachable.intersection(&clients.links().broken) {
             let shards = state.servers.get(server).into_iter().flat_map(|row| &row.address.shards);
             let addresses: Vec<_> = shards.map(ToString::to_string).collect();

@@ -27,7 +27,7 @@ fn of_links(
     let mut found = Vec::new();
     loop {
         let involving = |node| faults.keys().filter(|l| l.0 == node || l.1 == node).count();
-        // Of a single link's ends, the one that is dialled comes last and is blamed.
+        // `max_by_key` returns the last of equals, so a single broken link is attributed to the dialled node.
         let ends = faults.keys().flat_map(|&(from, to)| [from, to]);
         let Some(blamed) = ends.max_by_key(|&node| involving(node)) else { return found };
         let mut diallers = BTreeMap::<_, Vec<_>>::new();

@@ -36,7 +36,7 @@ pub(crate) fn of_chunkservers(state: &State, detector: &Detector, now: Millis) -
     let picture = detector.paths.picture();
     let mut found = isolated_hosts(state, picture);
     found.extend(broken_links(state, picture));
-    found.extend(cut_from_meta(state, detector, now));
+    found.extend(unable_to_reach_meta(state, detector, now));
     found
 }
 
@@ -85,7 +85,7 @@ fn with_hosts(state: &State, servers: &Servers) -> String {
 }
 
 /// Describes the paths of `faults`, all of which lead in one direction.
-fn direction(state: &State, faults: &[(Pair, Fault)]) -> Option<String> {
+fn describe_direction(state: &State, faults: &[(Pair, Fault)]) -> Option<String> {
     let (_, first) = faults.first()?;
     let from = faults.iter().map(|((from, _), _)| *from).collect();
     let to = faults.iter().map(|((_, to), _)| *to).collect();
@@ -122,8 +122,10 @@ fn both_directions(
     } else {
         "the firewalls, the routes and the advertised addresses"
     };
-    let parts: Vec<_> =
-        [&inbound, &outbound].into_iter().filter_map(|faults| direction(state, faults)).collect();
+    let parts: Vec<_> = [&inbound, &outbound]
+        .into_iter()
+        .filter_map(|faults| describe_direction(state, faults))
+        .collect();
     (!parts.is_empty()).then(|| format!("{}; check {check}", parts.join("; ")))
 }
 
@@ -166,7 +168,7 @@ fn broken_links(state: &State, picture: &Picture) -> Vec<Problem> {
 }
 
 /// The servers that send no heartbeats, although other servers receive their frames.
-fn cut_from_meta(state: &State, detector: &Detector, now: Millis) -> Vec<Problem> {
+fn unable_to_reach_meta(state: &State, detector: &Detector, now: Millis) -> Vec<Problem> {
     let is_silent = |server| matches!(detector.judge(server, now), Liveness::Dead { since } if now >= since + STILL_HEARD_AFTER);
     let live = state.servers.keys().filter(|&&id| detector.judge(id, now) == Liveness::Alive);
     let heard = live.filter_map(|&id| detector.beat(id)).flat_map(|beat| &beat.hears);

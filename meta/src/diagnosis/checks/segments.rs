@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The segments that can have findings, unsorted and with duplicates.
-pub(crate) fn suspects(state: &State, down: &BTreeSet<ServerId>) -> Vec<SegmentId> {
+pub(crate) fn possibly_unhealthy(state: &State, down: &BTreeSet<ServerId>) -> Vec<SegmentId> {
     let index = &state.index;
     let mut segments: Vec<_> =
         index.unsettled.iter().chain(&index.erasure.unsettled).copied().collect();

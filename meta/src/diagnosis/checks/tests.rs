@@ -8,7 +8,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    segments::{SegmentCheck, check_changed_segment, suspects},
+    segments::{SegmentCheck, check_changed_segment, possibly_unhealthy},
     servers::{check_server, volumes_on},
     snapshots,
 };
@@ -61,7 +61,7 @@ fn indexes_yield_the_findings_of_a_full_scan() {
             world.state.put_segment(record);
         }
         let down = (1..=5).filter(|_| random.random_bool(0.3)).map(ServerId).collect();
-        let indexed = Vec::from_iter(BTreeSet::from_iter(suspects(&world.state, &down)));
+        let indexed = Vec::from_iter(BTreeSet::from_iter(possibly_unhealthy(&world.state, &down)));
         let [found, scanned] = [&indexed, &all].map(|ids| check(&world.state, &down, ids));
         assert_eq!(found, scanned, "seed {seed}");
     }

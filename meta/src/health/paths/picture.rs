@@ -32,7 +32,7 @@ pub(crate) struct Picture {
     pub(crate) faults: BTreeMap<(ServerId, ServerId), Fault>,
     /// The servers that work with no server on another host, each with its most established fault.
     pub(crate) isolated: BTreeMap<ServerId, Fault>,
-    /// The servers whose other paths are still being probed after a failure, so that the blame is open.
+    /// The servers whose other paths are still being probed after a failure, so the faulty end is not yet known.
     pub(super) examined: BTreeSet<ServerId>,
     /// The new and returning servers whose first probes are outstanding.
     pub(super) unprobed: BTreeSet<ServerId>,

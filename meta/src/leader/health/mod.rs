@@ -218,7 +218,7 @@ impl Reviewer {
                         .map(|record| record.segment)
                         .collect()
                 }
-                None => checks::segments::suspects(state, &down),
+                None => checks::segments::possibly_unhealthy(state, &down),
             };
             (SegmentCheck::new(down, *self.fleet.aged(), spares, self.prefers_redundancy), segments)
         };

@@ -1,4 +1,4 @@
-//! Passes over the whole cluster whose results all callers of the `Console` service share.
+//! Surveys are scans of the whole cluster. Their results are cached for all callers of the `Console` service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -61,7 +61,7 @@ impl<T> Shared<T> {
     }
 }
 
-/// What a volume's segments add up to.
+/// Statistics over all segments of a volume.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stored {
     pub(crate) used_bytes: Option<u64>,
