@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_result_is_refused() {
+    fn invalid_fio_output_is_refused() {
         assert!(parse("{}").is_err());
         assert!(parse(r#"{"runs":[{"job":"x"}]}"#).is_err());
     }

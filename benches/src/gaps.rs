@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn io_has_resumed_when_each_lane_completes_what_was_issued_after_the_death() {
+    fn io_resumes_when_each_lane_completes_a_request_issued_after_the_kill() {
         let death = Death { killed_us: 1_000, gone_us: 1_200 };
         let lanes = BTreeSet::from([READS, WRITES]);
         let mut seen = vec![
@@ -147,14 +147,14 @@ mod tests {
     }
 
     #[test]
-    fn lanes_that_are_not_asked_about_do_not_count() {
+    fn resume_time_ignores_unselected_lanes() {
         let death = Death { killed_us: 0, gone_us: 0 };
         let seen = [done(READS, 0, 5), done(WRITES, 0, 900)];
         assert_eq!(resumed(&seen, &BTreeSet::from([READS]), death), Ok(vec![5]));
     }
 
     #[test]
-    fn the_longest_gap_is_between_completions_in_whatever_order_they_are_given() {
+    fn the_longest_completion_gap_is_independent_of_input_order() {
         let seen =
             [done(READS, 0, 40), done(WRITES, 0, 10), done(READS, 0, 100), done(READS, 0, 0)];
         assert_eq!(longest_gap(&seen, 0, 100), 60);
@@ -163,14 +163,14 @@ mod tests {
     }
 
     #[test]
-    fn silence_up_to_the_end_is_a_gap() {
+    fn time_after_the_last_completion_counts_as_a_gap() {
         let seen = [done(READS, 0, 10)];
         assert_eq!(longest_gap(&seen, 0, 500), 490);
         assert_eq!(longest_gap(&[], 100, 500), 400);
     }
 
     #[test]
-    fn the_slowest_operation_counts_if_it_was_open_in_the_time() {
+    fn the_slowest_operation_is_chosen_among_those_overlapping_the_interval() {
         let seen = [done(READS, 0, 90), done(READS, 95, 105), done(WRITES, 300, 900)];
         assert_eq!(slowest(&seen, 100, 200), Some(seen[1]));
         assert_eq!(slowest(&seen, 80, 200), Some(seen[0]));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_of_a_hundred_times_are_those_times() {
+    fn percentiles_of_a_hundred_samples_equal_the_samples() {
         let spread = Spread::of((1..=100).map(|i| i * 1_000));
         let near = |got: u64, want: u64| got.abs_diff(want) <= want / 500;
         assert!(near(spread.at(0.5), 50_000), "{spread}");

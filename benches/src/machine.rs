@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_is_found_behind_any_name() {
+    fn cpu_time_is_parsed_whatever_the_process_name() {
         let stat = "42 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 250 50 7 3 20 0 1";
         let ticks = [cpu, cpu_of_ended]
             .map(|of| (of(stat).expect("valid") * TICKS_PER_SECOND).round() as u64);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_is_busy_with_all_but_idling_waiting_and_steal() {
+    fn busy_cpu_time_excludes_idle_iowait_and_steal() {
         let found = total("cpu  1 2 3 400 50 6 7 8 9 10\ncpu0 1\n").expect("valid");
         let ticks =
             [found.busy, found.steal, found.all].map(|s| (s * TICKS_PER_SECOND).round() as u64);
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_child_used_is_not_the_work_of_others() {
+    fn cpu_time_of_a_killed_child_is_not_attributed_to_other_processes() {
         let mut child = Command::new("sh").args(["-c", "while :; do :; done"]).spawn().expect("sh");
         let pid = child.id();
         let probe = Probe::now(&[pid]).expect("procfs");
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_seen_at_work() {
+    fn cpu_use_of_the_current_process_is_measured() {
         let own = std::process::id();
         let probe = Probe::now(&[own]).expect("procfs");
         let mut work = 0_u64;

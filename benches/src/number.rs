@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_have_separators_and_no_more_digits_than_they_deserve() {
+    fn numbers_are_printed_with_separators_and_limited_precision() {
         let cases = [
             (0.249, "0.25"),
             (9.999, "10.0"),

@@ -132,7 +132,7 @@ mod tests {
     const DEPTHS: [usize; 2] = [1, 4];
 
     #[test]
-    fn a_copy_has_every_byte_whatever_the_depth() {
+    fn a_plain_copy_is_complete_at_any_queue_depth() {
         let directory = ScratchDir::create(None).expect("made");
         let plain = Plain::lay(directory.path(), 5 * PIECE_BYTES).expect("written");
         let read = |path| fs::read(path).expect("read");
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_multiple_of_a_piece_is_refused() {
+    fn a_plain_copy_refuses_a_size_that_is_not_a_multiple_of_the_piece_size() {
         assert!(Plain::lay(Path::new("/nowhere"), PIECE_BYTES + 1).is_err());
         assert!(Plain::lay(Path::new("/nowhere"), 0).is_err());
     }

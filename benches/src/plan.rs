@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_alone_needs_neither_the_limits_nor_a_full_volume() {
+    fn a_fault_only_plan_skips_the_limits_and_the_prefilled_volume() {
         let one = plan(&["kills-primary"], false);
         assert_eq!(one.faults, [Scenario::KillsPrimary]);
         assert!(!one.limits && !one.needs_scene() && !one.rebuild());
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_that_of_every_job_that_writes() {
+    fn the_memory_benchmark_selects_every_write_job() {
         let jobs = plan(&["memory"], false).nbd;
         assert!(jobs.contains(&"seqwrite-1m-qd8") && jobs.contains(&"mixed7030-4k-qd32"));
         assert!(!jobs.contains(&"seqread-1m-qd8"));

@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rebuild_is_measured_by_the_faster_plain_copy_and_a_miss_is_called_one() {
+    fn rebuild_rate_is_compared_with_the_faster_plain_copy_and_misses_are_flagged() {
         let slow = idle(1 << 30, [[100e6, 200e6], [300e6, 400e6]]);
         let text = printed(slow.rows());
         let want = "| 200 MB/s (15 copies, 2,000 MB in 10.0 s), 0.67 of a plain copy of 300 MB/s \
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_binds_whose_busiest_server_sent_all_it_may() {
+    fn the_rebuild_limit_is_binding_when_the_busiest_server_reaches_it() {
         let plain = [[1e9; 2]; 2];
         let words = idle(160_000_000, plain).servers_in_words();
         let want = "2 servers sent 1,500 + 500 MB, 2 took 8 + 7 copies; the busiest sent 0.94 of its \
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_and_writes_are_judged_apart_and_so_is_what_is_left_to_the_rebuild() {
+    fn read_latency_write_latency_and_rebuild_rate_get_separate_verdicts() {
         let mut load = load();
         let samples: Vec<_> = (0..5)
             .map(|i| sample(f64::from(i), [f64::from(i) * 30e6, 0.0, 0.0], f64::from(i)))
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_without_a_window_has_reached_nothing() {
+    fn a_load_without_a_measurement_window_misses_its_target() {
         let text = printed(load().rows(200e6, &used()));
         assert!(text.contains("0.20 of the idle rate | missed (NaN) |"), "{text}");
     }

@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_stands_beside_the_mean_of_the_limit_before_and_after() {
+    fn a_result_is_shown_with_the_mean_of_the_limits_measured_before_and_after() {
         let text = report().to_string();
         let row = text.lines().find(|l| l.starts_with("| randwrite-4k-qd32 ")).expect("there");
         let end = "| 0.30 | io_uring-4k-randwrite-qd32 |";
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missed_is_listed_with_the_share_that_was_reached() {
+    fn missed_targets_are_listed_with_the_fraction_achieved() {
         let text = report().to_string();
         let (_, missed) = text.split_once("## Where a target is missed").expect("there");
         for row in [
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_measured_is_left_out() {
+    fn the_report_omits_unmeasured_results() {
         let text = Report::default().to_string();
         assert!(!text.contains("NBD") && !text.contains("Limits") && !text.contains("missed"));
     }

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_number_reaches_nothing() {
+    fn a_nan_result_misses_every_target() {
         assert_eq!(at_least(0.6, 0.6), Verdict::Met);
         assert_eq!(at_least(0.3, 0.6), Verdict::Missed(0.5));
         for verdict in [at_least(f64::NAN, 0.6), at_most(f64::NAN, 1.5)] {

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_of_servers_that_ran_all_the_time() {
+    fn the_send_rate_counts_only_servers_present_in_both_samples() {
         let before = sample(1.0, &[(0, 5.0 * MIB), (1, MIB), (2, 900.0 * MIB)], 0.0);
         let after = sample(3.0, &[(0, 9.0 * MIB), (1, 3.0 * MIB), (3, 700.0 * MIB)], 0.0);
         let sent: Vec<_> = after.sent_since(&before).into_iter().collect();
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_wholly_under_load_counts() {
+    fn only_windows_entirely_under_load_are_counted() {
         let served = [0.0, 0.0, 10.0, 20.0, 20.0, 30.0, 35.0, 35.0];
         let samples: Vec<_> =
             served.iter().zip(0u8..).map(|(served, at)| sample(at.into(), &[], *served)).collect();
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_is_taken_by_who_has_one_that_is_new() {
+    fn new_replicas_are_counted_per_receiving_server() {
         let member = |(replica, server)| rpc::Member { replica, server, fresh: false };
         let segment = |members: [(u64, u64); 2]| rpc::Segment {
             members: members.map(member).to_vec(),
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_shared_by_reads_and_writes() {
+    fn the_iops_rate_is_split_between_reads_and_writes() {
         assert_eq!(rate_option(5_000.0, 0.7), "--rate_iops=3500,1500");
         assert_eq!(rate_option(5_000.0, 0.0), "--rate_iops=1,5000");
     }

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operations_queue_and_only_a_jump_costs_a_seek() {
+    fn operations_queue_and_only_nonsequential_access_costs_a_seek() {
         let ms = Duration::from_millis;
         let (speed, mut arm) =
             (Speed { seek: ms(8), bytes_per_second: Some(1_000) }, Arm::default());

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn torn_misplaced_damaged_and_strange_content_is_foreign() {
+    fn torn_misplaced_corrupt_and_unknown_content_is_classified_as_foreign() {
         let whole = BLOCKS.fill(4, 1, 99);
         let mut torn = whole.clone();
         torn[7 * SECTOR..].copy_from_slice(&BLOCKS.fill(4, 1, 98)[7 * SECTOR..]);

@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_is_aligned_and_becomes_bytes_in_place() {
+    fn a_buffer_is_aligned_and_converts_to_bytes_without_copying() {
         for len in [0, 1, 4096, 5000, 1 << 20, (1 << 20) + 1] {
             let mut buf = AlignedBuf::zeroed(len);
             assert_eq!(buf.len(), len);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_kept_is_bounded() {
+    fn buffer_pool_memory_is_bounded() {
         let mut pool = Pool::new();
         for _ in 0..(KEPT_BYTES >> 20) + 2 {
             pool.keep(&mut Memory::allocate(1 << 20));

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_not_there_has_no_logs() {
+    fn a_missing_directory_has_no_logs() {
         let dir = tempfile::tempdir().expect("tempdir");
         repair(&dir.path().join("none")).expect("nothing to do");
     }

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_need_a_unit() {
+    fn durations_need_a_unit() {
         assert_eq!("5ms".parse(), Ok(Span(Duration::from_millis(5))));
         assert_eq!("1.5s".parse(), Ok(Span(Duration::from_millis(1500))));
         assert_eq!("24h".parse(), Ok(Span(Duration::from_hours(24))));
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_to_a_config_file_is_read_back_exactly() {
+    fn values_round_trip_exactly_through_a_config_file() {
         for bytes in [0, 1, 511, 4096, 4097, (1 << 30) + 512, 3 << 29, u64::MAX] {
             let text = ByteSize(bytes).exact();
             assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");

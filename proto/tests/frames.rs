@@ -24,7 +24,7 @@ fn decode(bytes: &[u8]) -> Result<Frame, FrameError> {
 
 proptest! {
     #[test]
-    fn what_is_encoded_decodes_to_the_same(offset in 0_u64..4_000, sectors in 1_u64..64) {
+    fn encoded_frames_round_trip(offset in 0_u64..4_000, sectors in 1_u64..64) {
         for frame in one_of_each(extent(offset, sectors)) {
             prop_assert_eq!(decode(&encode(&frame)), Ok(frame));
         }
@@ -49,7 +49,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_the_decoder_panic(bytes in proptest::collection::vec(any::<u8>(), 160..400), kind: u8) {
+    fn arbitrary_bytes_never_panic_the_decoder(bytes in proptest::collection::vec(any::<u8>(), 160..400), kind: u8) {
         let header = Header { kind, body_len: 40.into(), ..Header::default() }.seal();
         let header = Header::parse(&header).expect("sealed");
         let body = Bytes::copy_from_slice(&bytes[..40]);

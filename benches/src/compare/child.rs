@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_returns_its_output_or_its_complaint() {
+    fn a_command_returns_its_output_or_its_error_message() {
         let limit = Duration::from_mins(1);
         assert_eq!(shell("echo out; echo noise >&2", limit).expect("succeeds"), "out\n");
         let error = shell("echo broken >&2; exit 3", limit).expect_err("fails").to_string();
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_child_is_gone() {
+    fn dropping_a_child_kills_its_process() {
         let scratch = tempfile::tempdir().expect("a directory");
         let log = scratch.path().join("log");
         let mut child = Child::start(Command::new("sleep").arg("600"), &log).expect("starts");

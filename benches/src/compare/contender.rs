@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn every_store_runs_once_per_round_and_each_gets_to_start() {
+    fn every_store_runs_once_per_round_and_the_first_store_rotates() {
         assert_eq!(order(3, 3).collect::<Vec<_>>(), [0, 1, 2, 1, 2, 0, 2, 0, 1]);
     }
 }

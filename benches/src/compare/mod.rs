@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn never_idle_reads_bring_the_writes_that_precede_them() {
+    fn selecting_never_idle_reads_also_selects_the_preceding_writes() {
         let options = Options::example(&[SMALL_WRITES, "seqread-never-idle"]);
         let names: Vec<_> = rows::selected(&options).map(|row| row.name).collect();
         assert_eq!(names, ["seqread-after-writes", "seqread-never-idle", SMALL_WRITES]);

@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn stall_empties_a_short_window_and_dents_a_long_one() {
+    fn a_stall_zeroes_a_short_window_and_only_lowers_a_long_window() {
         assert_eq!(worst(0..3_050), [Some(1.0); 2], "the partial window does not count");
         assert_eq!(worst((0..1_200).chain(1_450..3_050)), [Some(0.0), Some(0.75)]);
     }

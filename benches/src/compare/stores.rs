@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_write_job_writes_the_multiple_of_each_buffer() {
+    fn every_write_job_writes_a_multiple_of_each_buffer_size() {
         let options = Options { prefill_bytes: 2 << 30, ..Options::example(&[]) };
         let written = |name: &str| {
             let row = rows::ROWS.into_iter().find(|row| row.name == name).expect("a row");

@@ -83,7 +83,7 @@ fn repair_holds_back_lower_classes_on_an_idle_device() {
 }
 
 #[test]
-fn the_budget_goes_to_the_highest_class_whatever_the_order_of_asking() {
+fn the_budget_goes_to_the_highest_class_in_any_request_order() {
     for works in [[Work::Move, Work::Code], [Work::Code, Work::Move]] {
         let mut model = Model::new(RebuildRate::default());
         model.run(5, [], |_| Some(1_000));

@@ -161,7 +161,7 @@ fn a_base_is_recoded_when_that_saves_enough() {
 }
 
 #[test]
-fn an_order_codes_warm_chunks_once_and_ends_with_the_commit() {
+fn an_encode_order_codes_warm_chunks_once_and_completes_on_commit() {
     let mut segment = Segment::new(0..2, 0..0);
     segment.coding.order = Some(Order::Encode { id: 7 });
     assert_eq!(segment.wanted(), Some(2));

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_waits_for_a_suspect() {
+    fn a_read_does_not_wait_for_a_suspect_fragment() {
         let initial = |column| if column < 2 { Source::Suspect } else { Source::Untried };
         assert_eq!(asked(&mut Gather::new(LAYOUT, (0, 1), 1, initial)), [1, 2, 3, 4, 5]);
     }

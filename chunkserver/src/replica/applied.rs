@@ -172,7 +172,7 @@ mod tests {
 
     /// INV-BOUND: the table sent to a learner at the end of a transfer fits in one frame.
     #[test]
-    fn what_is_remembered_of_many_busy_sessions_fits_into_a_message() {
+    fn the_deduplication_table_of_many_busy_sessions_fits_in_one_message() {
         let mut applied = Applied::default();
         let mut sequence = 0;
         for session in 1..=64 {
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_continues_is_remembered_however_many_come_after_it() {
+    fn an_active_session_is_never_evicted_by_newer_sessions() {
         let mut applied = Applied::default();
         for round in 1..=2 * SESSIONS_MAX as u64 {
             applied.take(&entry(1, 2 * round, 1, round));

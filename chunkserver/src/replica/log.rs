@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_was_long_once_gives_the_room_back() {
+    fn a_log_frees_its_spare_capacity_after_shrinking() {
         let entry = |sequence| Entry::<()> {
             position: at(sequence),
             token: Token(1),

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn the_higher_of_threads_and_devices_counts_each_as_a_mean() {
+    fn load_is_the_higher_of_mean_thread_and_mean_device_utilization() {
         close(load(&mut LoadMeter::default(), 0, 10, &[0.0, 0.0], &[0.0]), 0.0);
         close(load(&mut LoadMeter::default(), 0, 10, &[1.0, 0.2], &[0.1]), 0.6);
         close(load(&mut LoadMeter::default(), 0, 10, &[0.1, 0.1], &[0.9, 0.5]), 0.7);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seconds_ago_does_not_count() {
+    fn load_ignores_old_readings() {
         let mut meter = LoadMeter::default();
         close(load(&mut meter, 0, 10, &[0.8], &[]), 0.8);
         let idle = Busy { threads: vec![Duration::from_secs(8)], devices: Vec::new() };

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_in_a_full_answer_is_gone_once_all_of_it_has_come() {
+    fn records_missing_from_a_full_listing_are_removed_once_it_is_complete() {
         let mut known = WatchState::default();
         assert_eq!(commands(&known.take(&news(5, true, &[1, 2, 3]))), (vec![1, 2, 3], vec![]));
         assert_eq!(commands(&known.take(&news(6, false, &[4]))), (vec![4], vec![]));

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn room_shrinks_with_what_is_left_and_comes_back() {
+    fn advertised_room_shrinks_and_grows_with_free_space() {
         let mut space = Space::default();
         let mut room = |free| {
             space.look(look(free), 1_024, BTreeSet::new());
@@ -214,7 +214,7 @@ mod tests {
 
     /// INV-BOUND: when space runs low, all permitted in-flight writes fit without using the destage reserve.
     #[test]
-    fn what_is_under_way_when_space_runs_out_still_fits() {
+    fn writes_in_flight_still_fit_when_space_runs_out() {
         for share in [4, 64, 200, 1 << 10, 1 << 14, 1 << 22] {
             for copies in [1, 3, 100, 1_000] {
                 let mut space = Space::default();
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_counts_once_and_at_once() {
+    fn a_chunk_claim_reduces_room_immediately_and_only_once() {
         let mut space = Space::default();
         space.look(look(256 + 160 + 2), 1_024, BTreeSet::from([(ReplicaId(1), 7)]));
         assert_eq!(space.room(), Room(16));
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_without_use_takes_its_first_chunks() {
+    fn an_empty_device_accepts_its_first_chunks() {
         let mut space = Space::default();
         for share in [8, 64, 128] {
             space.look(budget(share, share, 2), 1, BTreeSet::new());

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn over_the_bound_the_control_thread_waits_or_is_refused() {
+    fn a_full_channel_blocks_or_refuses_the_control_thread() {
         let (commands, mut receiver) = Commands::channel();
         for _ in 0..COMMANDS_MAX {
             commands.try_send(ShardCommand::Gone(SEGMENT)).expect("below the bound");
@@ -148,7 +148,7 @@ mod tests {
     /// Both channels have capacity 1 and each command causes three reports, so a blocking shard could
     /// deadlock.
     #[test]
-    fn two_threads_that_fill_each_others_queues_both_get_on() {
+    fn two_threads_that_fill_each_others_queues_do_not_deadlock() {
         const COMMANDS: u64 = 2_000;
         let (to_shard, mut commands) = mpsc::channel(1);
         let (to_server, mut reports) = mpsc::channel(1);

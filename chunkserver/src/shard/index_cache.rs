@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_loads_what_fits_and_leaves_the_reserve_to_another_volume() {
+    fn a_deletion_loads_indexes_within_the_budget_and_leaves_the_reserve_free() {
         let mut cache = IndexCache::default();
         (0..8).for_each(|index| cache.observe(BUDGET, Time(0), segment(1, index), wanting(false)));
         cache.observe(BUDGET, Time(0), segment(1, 5), wanting(true));
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_in_use_gives_way_after_its_turn_or_when_its_segment_stalls() {
+    fn an_index_in_use_is_evicted_after_its_time_slice_or_if_its_segment_stalls() {
         for (now, is_stalled) in [(Time(0).after(RESIDENCE), false), (Time(0), true)] {
             let mut cache = IndexCache::default();
             cache.observe(BUDGET, Time(0), segment(1, 0), reading());

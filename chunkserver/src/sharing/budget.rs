@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reserve_serves_only_modest_volumes() {
+    fn the_reserve_serves_only_volumes_with_low_usage() {
         let mut held = Holdings::default();
         assert_eq!([1, 2, 3, 4, 5].map(|volume| fill(&mut held, volume, false)), [16, 2, 2, 1, 0]);
         held.release(VolumeId(1), 3);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn any_number_of_stalled_volumes_leave_half_of_the_common_part() {
+    fn any_number_of_stalled_volumes_leave_half_of_the_shared_budget_free() {
         let mut held = Holdings::default();
         assert_eq!((1..100).map(|volume| fill(&mut held, volume, true)).sum::<usize>(), 8);
         assert!(!BUDGET.is_short(&held));

@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_unfinished_dedicated_slots_give_way() {
+    fn the_oldest_unfinished_dedicated_slots_are_closed_beyond_the_limit() {
         let slots = ExtentSlots::default();
         for n in 0..WAITING_MAX as u32 + 2 {
             let pin = slots.open_dedicated(place(n), (ReplicaId(1), 100 - n), 0..16);

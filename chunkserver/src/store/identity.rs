@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_outlives_the_process_and_admits_one_at_a_time() {
+    fn an_identity_persists_and_is_locked_by_one_process_at_a_time() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut directory = DataDirectory::open(dir.path(), || "one".into()).expect("new");
         let member =

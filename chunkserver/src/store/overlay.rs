@@ -472,7 +472,7 @@ mod tests {
 
         /// Two generations over a disk of 0xff read like a flat array.
         #[test]
-        fn generations_over_a_disk_read_like_an_array(ops in ops()) {
+        fn overlay_generations_over_a_disk_match_an_array_model(ops in ops()) {
             let disk = vec![0xff; SPAN];
             let mut model = disk.clone();
             let [mut active, mut frozen] = [Generation::default(), Generation::default()];

@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_has_longer_turns_and_no_other_has() {
+    fn a_longer_time_slice_applies_only_to_the_calling_thread() {
         let before = slice();
         if before.is_zero() {
             tidewater_proto::testing::skip_on_this_kernel(

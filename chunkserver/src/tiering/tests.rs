@@ -202,7 +202,7 @@ fn a_load_without_reuse_moves_nothing() {
 }
 
 #[test]
-fn affinity_decides_who_gets_a_scarce_tier() {
+fn affinity_decides_which_volume_gets_a_scarce_tier() {
     for favoured in [1, 2] {
         let mut model = Model::new([20, 0, 999], 100);
         let affinity = |volume| Some(if volume == favoured { 80.0 } else { 30.0 });

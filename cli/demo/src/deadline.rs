@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_are_cut_to_what_is_left() {
+    fn waits_are_capped_at_the_remaining_time() {
         let deadline = Deadline::after(Duration::from_secs(10));
         assert_eq!(deadline.within(Duration::from_secs(3)), Duration::from_secs(3));
         assert!(deadline.within(Duration::from_mins(1)) <= Duration::from_secs(10));
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_over_in_time_is_ended_and_what_is_over_is_not() {
+    fn the_watchdog_fires_only_after_its_deadline() {
         let (sender, receiver) = mpsc::channel();
         let watchdog = Watchdog::start(Duration::from_millis(20), {
             let sender = sender.clone();

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_check_passes_only_if_all_was_done_in_time_something_was_read_and_nothing_was_wrong() {
+    fn a_check_passes_only_if_it_finishes_in_time_with_reads_and_no_errors() {
         let read = Tally { reads: 1, bytes_verified: 4096, ..Tally::default() };
         let wrong = Tally { wrong: Some("block 1".to_owned()), ..read.clone() };
         let second = Duration::from_secs(1);

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_that_never_holds_is_reported_with_what_was_seen() {
+    fn a_wait_timeout_reports_the_last_observation() {
         let mut looks = 0;
         let error = wait_until("the tide", Duration::from_millis(30), || -> Result<(), _> {
             looks += 1;

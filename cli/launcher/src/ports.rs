@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_in_use_is_passed_over() {
+    fn a_port_in_use_is_skipped() {
         let mut ports = Ports::claim().expect("a block");
         let taken = ports.next;
         let _listener = TcpListener::bind(("127.0.0.1", taken)).expect("free so far");

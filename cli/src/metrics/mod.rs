@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn metrics_are_at_the_default_or_the_next_of_the_role_and_where_asked_or_not_at_all() {
+    async fn metrics_fall_back_from_a_busy_default_port_but_not_from_an_explicit_port() {
         let default = own_loopback();
         let serving = tokio::spawn(serve(None, default, || "tide 1\n".to_owned()));
         let text = scrape(default).await;

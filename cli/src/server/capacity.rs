@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_share_equally_and_keep_what_they_have_taken() {
+    fn devices_share_free_space_equally_and_keep_their_used_space() {
         let shares = |taken: [u64; 3]| taken.map(|own| share(90, own, taken.to_vec()));
         assert_eq!(shares([0, 10, 30]), [30, 30, 30]);
         assert_eq!(shares([0, 10, 50]), [20, 20, 50]);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_on_the_disk_counts_as_taken() {
+    fn only_allocated_disk_blocks_count_as_used() {
         let directory = tempfile::tempdir().expect("a directory");
         let device = directory.path().join("d0");
         assert_eq!(taken_bytes(&device).expect("answers"), 0, "not made yet");

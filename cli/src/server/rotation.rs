@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_partition_rotates_with_its_disk_unless_that_is_virtual() {
+    fn a_partition_inherits_the_rotational_flag_unless_its_disk_is_virtual() {
         let sysfs = tempfile::tempdir().expect("a directory");
         for (disk, flag, expected) in
             [("sda", "1\n", true), ("sdb", "0\n", false), ("vda", "1\n", false)]

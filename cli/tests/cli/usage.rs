@@ -38,7 +38,7 @@ fn an_unreachable_cluster_gives_exit_code_5_and_a_hint() {
 }
 
 #[test]
-fn values_are_checked_before_anybody_is_asked() {
+fn values_are_validated_before_any_server_is_contacted() {
     for args in [
         ["volume", "create", "v", "--size", "1000"].as_slice(),
         &["volume", "create", "v", "--size", "0"],
@@ -111,7 +111,7 @@ fn metrics_that_were_asked_for_and_cannot_be_served_are_an_error() {
 }
 
 #[test]
-fn the_version_is_data_in_every_form() {
+fn the_version_is_printed_in_every_output_format() {
     let version = env!("CARGO_PKG_VERSION");
     assert!(tidewater(&["version"]).expect_code(0).stdout.contains(version));
     let json = tidewater(&["version", "-o", "json"]).expect_code(0).json();

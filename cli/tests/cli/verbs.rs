@@ -66,7 +66,7 @@ fn cluster_volume_json_follows_the_contract() {
 }
 
 #[test]
-fn cluster_volume_verbs_end_with_typed_codes() {
+fn cluster_volume_commands_return_typed_exit_codes() {
     let admin = Admin::start();
     admin.run(&["volume", "create", "v", "--size", "1GiB"]).expect_code(0);
     admin.run(&["volume", "create", "v", "--size", "1GiB"]).expect_code(4);
@@ -204,7 +204,7 @@ fn cluster_each_export_is_opened_for_its_own_program() {
 }
 
 #[test]
-fn cluster_a_gateway_serves_on_a_unix_socket_and_takes_it_away_at_its_end() {
+fn cluster_a_gateway_serves_on_a_unix_socket_and_removes_it_on_exit() {
     const EXPORT_NAME: u32 = 1;
     const READ: u16 = 0;
     let admin = Admin::start();
@@ -267,7 +267,7 @@ fn deaf_proxy(server: &str) -> String {
 }
 
 #[test]
-fn cluster_a_name_that_an_unanswered_try_may_have_taken_is_exit_code_9() {
+fn cluster_a_name_conflict_after_a_lost_reply_gives_exit_code_9() {
     let admin = Admin::start();
     let meta = admin.cluster.endpoints()[0].clone();
     let endpoints = format!("{},{meta}", deaf_proxy(&meta));

@@ -68,7 +68,7 @@ fn full(spec: ClusterSpec) -> (Scene, NbdClient) {
 }
 
 #[test]
-fn a_member_that_comes_back_catches_up_by_what_it_missed_only() {
+fn a_returning_member_receives_only_the_writes_it_missed() {
     let repair_delay = Duration::from_hours(1);
     let (mut scene, mut nbd) = full(ClusterSpec { repair_delay, ..three_servers(SEGMENT_BYTES) });
     let away = Daemon::Chunkserver(2);

@@ -61,7 +61,7 @@ fn what_was_flushed_on_a_flush_volume_survives_a_kill_of_the_whole_cluster() {
 }
 
 #[test]
-fn what_was_acknowledged_on_a_flush_volume_survives_a_kill_of_a_member_and_of_who_wrote_it() {
+fn acknowledged_writes_on_a_flush_volume_survive_killing_a_member_and_the_writer() {
     let spec = three_servers(SEGMENT_BYTES);
     let mut scene = Scene::with_durability(spec, VOLUME_BYTES, rpc::Durability::Flush);
     let mut nbd = scene.nbd();

@@ -46,7 +46,7 @@ fn read_again(cluster: &Cluster, gateway: Daemon, edit: impl FnOnce(String) -> S
 }
 
 #[test]
-fn a_gateway_serves_what_it_can_and_takes_up_other_volumes_without_a_restart() {
+fn a_gateway_serves_available_volumes_and_adds_others_without_a_restart() {
     let mut cluster = Cluster::start(three_servers(SIZE)).expect("starts");
     create(&cluster, "early");
     let exports = ["late", "early"].map(ExportSpec::exclusive);
@@ -75,7 +75,7 @@ fn a_gateway_serves_what_it_can_and_takes_up_other_volumes_without_a_restart() {
 
 /// Take-over applies at start-up only, not to later holders or to the gateway's own attachments.
 #[test]
-fn a_gateway_fences_neither_who_came_later_nor_itself() {
+fn a_gateway_fences_neither_later_holders_nor_its_own_attachments() {
     let mut cluster = Cluster::start(three_servers(SIZE)).expect("starts");
     create(&cluster, "early");
     let forced = |volume| ExportSpec { take_over: true, ..ExportSpec::exclusive(volume) };

@@ -53,7 +53,7 @@ fn members(cluster: &Cluster, volume: u64) -> Vec<Daemon> {
 }
 
 #[test]
-fn volumes_of_one_to_five_replicas_outlive_as_many_members_as_may_fail() {
+fn volumes_of_one_to_five_replicas_survive_the_tolerated_member_failures() {
     // Disable repair, so that killed members rejoin instead of being replaced.
     let repair_delay = Duration::from_hours(1);
     let (metas, chunkservers) = (1, FACTORS_MAX as usize);

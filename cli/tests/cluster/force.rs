@@ -41,7 +41,7 @@ fn all_have(list: &Value, count: usize, expected: &Value) -> bool {
 }
 
 #[test]
-fn a_volume_or_a_server_is_forced_as_a_whole_and_a_second_run_finds_nothing() {
+fn force_covers_an_entire_volume_or_server_and_is_idempotent() {
     // More than one batch.
     const SEGMENTS: usize = 260;
     let mut cluster = Cluster::start(three_servers(MIB)).unwrap();

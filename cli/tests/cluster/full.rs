@@ -89,7 +89,7 @@ fn check(nbd: &mut NbdClient, seed: u64, reported: &Acknowledged) {
 }
 
 #[test]
-fn full_devices_refuse_writes_keep_what_they_acknowledged_and_take_more_when_there_is_room() {
+fn full_devices_refuse_writes_keep_acknowledged_data_and_resume_with_space() {
     let seed = tidewater_proto::testing::seed() % (1 << 32);
     let spec = ClusterSpec {
         metas: 1,

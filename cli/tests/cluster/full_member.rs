@@ -96,7 +96,7 @@ fn writes_continue_without_a_full_primary_and_redundancy_returns_with_room() {
 }
 
 #[test]
-fn a_third_replica_makes_room_for_a_set_of_two() {
+fn a_third_replica_is_evicted_to_free_space_for_a_two_replica_set() {
     let mut scene = start();
     let server = scene.cluster.server_run(Daemon::Chunkserver(2)).expect("up").server;
     let request = rpc::SetServerRequest { server, cordoned: Some(true), draining: None };

@@ -206,7 +206,7 @@ fn the_last_write_of_the_source_survives_a_destination_that_erases_the_volume() 
 }
 
 #[test]
-fn the_snapshot_of_a_handover_gives_way_before_it_fills_a_server() {
+fn a_handover_snapshot_is_deleted_before_it_fills_a_server() {
     let devices = vec![DeviceSpec { capacity_bytes: 128 << 20, ..DeviceSpec::default() }];
     let spec = ClusterSpec { metas: 1, chunkservers: 1, devices, ..ClusterSpec::for_tests() };
     let cluster = Cluster::start(spec).expect("starts");
@@ -312,7 +312,7 @@ fn a_handover_survives_restarts_of_both_gateways_and_the_death_of_the_leader() {
 }
 
 #[test]
-fn a_restarted_gateway_defends_an_idle_guest_and_releases_one_that_has_exited() {
+fn a_restarted_gateway_keeps_an_idle_guests_lock_and_releases_an_exited_guests() {
     let Some(site) = Site::start(1) else { return };
     let start = |host| site.gateway(host, "--export-all --take-over-after 6s");
     let [first, second] = [A, B].map(start);

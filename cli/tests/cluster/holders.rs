@@ -128,7 +128,7 @@ fn signals_and_dropped_handles_release_expiring_attachments() {
 }
 
 #[test]
-fn dead_commands_expire_and_dead_users_are_reported() {
+fn attachments_of_dead_commands_expire_and_those_of_dead_users_are_reported() {
     let mut cluster = start(&["killed", "stopped", "gateway", "user"]);
     let gateway = cluster.add_gateway(&[ExportSpec::exclusive("gateway")]).unwrap();
     let user = open(&cluster, "user", Open::exclusive());

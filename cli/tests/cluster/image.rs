@@ -62,7 +62,7 @@ fn come_back(scene: &Scene, image: &str) {
 const TOOLS: [&str; 6] = ["mkfs.ext4", "e2fsck", "nbdcopy", "nbdinfo", "qemu-img", "cmp"];
 
 #[test]
-fn an_image_goes_in_with_nbdcopy_and_comes_back_through_kills() {
+fn an_image_written_with_nbdcopy_reads_back_after_kills() {
     if !have(&TOOLS) {
         return;
     }
@@ -78,7 +78,7 @@ fn an_image_goes_in_with_nbdcopy_and_comes_back_through_kills() {
 }
 
 #[test]
-fn an_image_goes_in_with_qemu_img_and_comes_back_through_kills() {
+fn an_image_written_with_qemu_img_reads_back_after_kills() {
     if !have(&TOOLS) {
         return;
     }

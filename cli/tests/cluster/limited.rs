@@ -43,7 +43,7 @@ fn read_round(nbd: &mut NbdClient, round: u64) -> Duration {
 }
 
 #[test]
-fn reads_from_a_limited_device_come_no_faster_than_it_may() {
+fn reads_respect_the_rate_limit_of_a_device() {
     let slow = DeviceSpec { tier: Tier::Hdd, iops: Some(IOPS), ..DeviceSpec::default() };
     let spec = ClusterSpec {
         metas: 1,

@@ -14,7 +14,7 @@ use crate::{
 };
 
 #[test]
-fn a_name_alone_does_not_take_a_volume_from_a_live_mount() {
+fn a_matching_holder_name_cannot_take_over_a_live_mount() {
     if !is_possible(&["unshare"]) {
         return;
     }

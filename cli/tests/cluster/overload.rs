@@ -42,7 +42,7 @@ fn connections_above_the_limit_are_refused_and_those_below_continue() {
 }
 
 #[test]
-fn a_client_with_more_requests_than_are_let_in_is_served_in_full() {
+fn a_client_that_exceeds_the_admission_limit_has_all_requests_served() {
     if !have(&["fio"]) {
         return;
     }
@@ -70,7 +70,7 @@ fn a_client_with_more_requests_than_are_let_in_is_served_in_full() {
 }
 
 #[test]
-fn silent_clients_do_not_keep_others_out_for_good() {
+fn silent_clients_do_not_block_new_clients_indefinitely() {
     let scene = Scene::start(three_servers(SEGMENT_BYTES), SEGMENT_BYTES);
     let silent: Vec<_> = (0..CONNECTIONS_MAX)
         .map(|_| TcpStream::connect(scene.server()).expect("accepted"))
@@ -90,7 +90,7 @@ fn next_file(pid: u32) -> u64 {
 }
 
 #[test]
-fn processes_that_can_open_no_more_files_serve_who_is_there_and_others_later() {
+fn processes_out_of_descriptors_serve_existing_clients_and_new_clients_later() {
     let mut scene = Scene::start(three_servers(SEGMENT_BYTES), SEGMENT_BYTES);
     let mut nbd = scene.nbd();
     nbd.write(0, &[1; 4096], true).expect("served");

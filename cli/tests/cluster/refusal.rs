@@ -58,7 +58,7 @@ fn a_second_server_on_a_data_directory_is_refused_and_the_first_continues() {
 }
 
 #[test]
-fn a_chunkserver_of_another_cluster_is_refused_and_still_welcome_at_home() {
+fn a_chunkserver_of_another_cluster_is_refused_and_can_rejoin_its_own() {
     let mut home = start();
     let other = start();
     let before = home.server_run(SERVER).expect("registered").server;
@@ -92,7 +92,7 @@ fn a_data_directory_of_another_format_is_refused_and_left_as_it_is() {
 }
 
 #[test]
-fn a_configuration_that_does_not_fit_the_data_directory_is_refused_and_what_to_change_is_named() {
+fn a_configuration_that_mismatches_the_data_directory_is_refused_with_a_remedy() {
     let mut cluster = start();
     cluster.stop(SERVER).expect("stopped");
     let path = config(&cluster, SERVER);

@@ -212,7 +212,7 @@ fn a_member_that_comes_back_before_the_delay_is_a_member_again() {
 }
 
 #[test]
-fn a_server_with_an_empty_directory_at_the_address_of_one_that_is_gone_serves() {
+fn an_empty_server_can_reuse_the_address_of_a_lost_server() {
     let repair_delay = Duration::from_secs(1);
     let spec = ClusterSpec { repair_delay, ..three_servers(SEGMENT_BYTES) };
     let (mut cluster, volume, mut nbd) = start(spec);

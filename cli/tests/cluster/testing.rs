@@ -75,7 +75,7 @@ fn quoted(name: &str, title: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_test_that_the_fault_table_names_is_there() {
+fn every_test_in_the_fault_table_exists() {
     let functions = functions();
     let is_test = |name: &&String| name.contains('_') && !name.contains(['/', '.', ' ', '=']);
     let named = quoted("docs/internals/fault-coverage.md", "Faults");
@@ -87,7 +87,7 @@ fn every_test_that_the_fault_table_names_is_there() {
 
 /// Treats any snake-case identifier of five or more words as a test name.
 #[test]
-fn every_test_that_a_page_names_is_there() {
+fn every_test_cited_in_the_docs_exists() {
     let is_name = |word: &&str| {
         let letters = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
         word.matches('_').count() > 3
@@ -129,7 +129,7 @@ fn variants(source: &str, name: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn tables_of_states_have_the_rows_of_the_code() {
+fn documented_tables_of_states_match_the_code() {
     let page = page("docs/internals/protocol.md");
     for (head, source, name) in [
         ("request", "client/src/retry.rs", "Event"),
@@ -143,7 +143,7 @@ fn tables_of_states_have_the_rows_of_the_code() {
 }
 
 #[test]
-fn every_selection_of_tests_that_the_page_shows_selects_some() {
+fn every_documented_test_filter_matches_a_test() {
     let functions = functions();
     let modules: Vec<_> = sources()
         .iter()

@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_after_the_unmount_does_not_deny_the_unmount() {
+    fn an_error_after_an_unmount_does_not_report_the_unmount_as_failed() {
         let text = Error::ServerDied.describe("unmount", "db");
         assert!(text.starts_with("cannot cleanly close volume \"db\": unmounted, but"), "{text}");
     }

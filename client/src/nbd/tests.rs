@@ -197,7 +197,7 @@ fn list_names_every_export() {
 }
 
 #[test]
-fn go_returns_the_requested_information() {
+fn opt_go_returns_the_requested_information() {
     let mut client = Client::new();
     let replies = option_replies(&client.go("ro", &[1, 2, 3]));
     let infos: Vec<_> = replies.iter().map(|(_, data)| data.get(..2).map(|d| d[1])).collect();
@@ -209,7 +209,7 @@ fn go_returns_the_requested_information() {
 }
 
 #[test]
-fn an_unknown_export_is_an_error_reply_for_go_and_the_end_for_export_name() {
+fn an_unknown_export_fails_opt_go_and_disconnects_opt_export_name() {
     let mut client = Client::new();
     assert_eq!(kinds(&client.go("nope", &[])), [reply::ERR_UNKNOWN]);
     assert_eq!(kinds(&client.option(option::GO, b"\0\0")), [reply::ERR_INVALID]);
@@ -317,7 +317,7 @@ fn unaligned_requests_pass_if_the_client_never_asked_for_block_sizes() {
 }
 
 #[test]
-fn over_the_bounds_the_session_waits_for_a_reply() {
+fn a_session_at_its_request_limits_waits_for_a_reply() {
     let mut client = Client::with_limits(Limits { requests: 2, bytes: 4096 });
     client.go("disk", &[]);
     for _ in 0..3 {
@@ -377,7 +377,7 @@ fn structured_replies_carry_offset_data_and_error_text() {
 proptest! {
     /// How the bytes are cut into reads makes no difference.
     #[test]
-    fn requests_do_not_depend_on_how_the_stream_is_cut(
+    fn request_parsing_is_independent_of_stream_fragmentation(
         writes in prop::collection::vec((0..100_u64, 1..40_usize), 1..20),
         cut in 1..50_usize,
     ) {

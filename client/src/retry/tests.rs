@@ -28,7 +28,7 @@ fn failed(kind: Kind, outcome: Outcome) -> Action {
 }
 
 #[test]
-fn each_refusal_of_a_first_try_has_its_answer() {
+fn each_refusal_of_a_first_attempt_maps_to_the_expected_action() {
     use Outcome::{NotApplied, Unknown};
     let refresh = Action::RefreshMap { fresh: false };
     for (refusal, action) in [
@@ -93,7 +93,7 @@ fn without_a_segment_reads_see_a_hole_and_writes_place_it() {
 }
 
 #[test]
-fn an_absent_answer_about_a_known_segment_is_a_stale_one() {
+fn an_absent_reply_for_a_known_segment_is_treated_as_stale() {
     let mut retry = sent(Class::Read);
     retry.step(Event::Refused(Refusal::NotPrimary), 0);
     assert_eq!(retry.step(Event::Absent, 0), Action::Pause { ms: 2 });
@@ -115,7 +115,7 @@ fn with_meta_down_every_server_of_the_set_is_asked() {
 }
 
 #[test]
-fn with_meta_down_the_primary_is_asked_again_once_another_server_has_no_news() {
+fn with_meta_down_the_primary_is_retried_if_no_peer_has_a_newer_route() {
     for refusal in [Refusal::WrongEpoch(route(4, A)), Refusal::NotPrimary] {
         let mut retry = sent(Class::Write);
         assert_eq!(retry.step(Event::TryTimedOut, 0), Action::RefreshMap { fresh: false });
@@ -149,7 +149,7 @@ fn a_late_answer_is_waited_for_while_the_same_server_leads() {
 }
 
 #[test]
-fn after_some_pauses_without_news_the_leader_is_asked() {
+fn the_meta_leader_is_queried_after_several_retries_without_a_new_route() {
     let mut retry = sent(Class::Write);
     let mut asked = Vec::new();
     for _ in 0..=STALE_MAX {
@@ -164,7 +164,7 @@ fn after_some_pauses_without_news_the_leader_is_asked() {
 }
 
 #[test]
-fn time_over_while_a_write_is_out_leaves_its_outcome_open() {
+fn a_timeout_with_a_write_in_flight_has_an_unknown_outcome() {
     let expire = |class| sent(class).step(Event::Expired, 0);
     assert_eq!(expire(Class::Write), failed(Kind::TimedOut, Outcome::Unknown));
     assert_eq!(expire(Class::Read), failed(Kind::TimedOut, Outcome::NotApplied));
@@ -174,7 +174,7 @@ fn time_over_while_a_write_is_out_leaves_its_outcome_open() {
 }
 
 #[test]
-fn damage_on_the_way_is_tried_again_and_given_up_at_last() {
+fn corruption_in_transit_is_retried_a_limited_number_of_times() {
     let mut retry = sent(Class::Read);
     for _ in 1..DAMAGED_MAX {
         assert!(matches!(retry.step(Event::Damaged, 0), Action::Pause { .. }));
@@ -184,7 +184,7 @@ fn damage_on_the_way_is_tried_again_and_given_up_at_last() {
 }
 
 #[test]
-fn pauses_double_up_to_the_limit() {
+fn retry_delays_double_up_to_the_limit() {
     let mut retry = sent(Class::Write);
     let mut longest = Vec::new();
     for _ in 0..8 {
@@ -306,7 +306,7 @@ fn check(action: &Action, history: &History) {
 }
 
 #[test]
-fn no_history_spins_or_reports_an_open_outcome_as_not_applied() {
+fn no_history_busy_loops_or_reports_an_unknown_outcome_as_not_applied() {
     let mut count = 0;
     for class in [Class::Read, Class::Write, Class::Zero, Class::Flush] {
         for (route, newest) in [(Some(known(4)), 4), (None, 0)] {
@@ -321,7 +321,7 @@ fn no_history_spins_or_reports_an_open_outcome_as_not_applied() {
 }
 
 #[test]
-fn who_leads_is_looked_up_when_a_server_stays_busy() {
+fn the_primary_is_looked_up_when_a_server_stays_busy() {
     let mut retry = sent(Class::Write);
     let mut looked = 0;
     for _ in 0..2 * BUSY_MAX {

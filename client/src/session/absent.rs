@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_absence_is_believed_within_its_range_for_less_than_its_lease() {
+    fn segment_absence_is_cached_within_its_range_for_less_than_its_lease() {
         let mut absent = Absent::default();
         absent.learn(5, 9, 1_000_000, 500);
         for (segment, now, expected) in [

@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_reaches_its_try_and_no_later_one_in_the_same_slot() {
+    fn a_reply_never_matches_a_later_attempt_in_the_same_slot() {
         let attempts = Rc::new(Attempts::default());
         let first = attempts.start(1, 0);
         let late = first.id();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_link_ends_its_tries_and_no_others() {
+    fn a_lost_link_fails_only_its_own_attempts() {
         let attempts = Rc::new(Attempts::default());
         let (on_one, on_two) = (attempts.start(1, 0), attempts.start(2, 0));
         attempts.lose(1);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_try_times_out_after_its_ticks_and_names_the_link() {
+    fn an_attempt_times_out_after_its_ticks_and_reports_the_link() {
         let attempts = Rc::new(Attempts::default());
         let waiting = attempts.start(7, 0);
         for _ in 0..3 {
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_reply_still_reaches_its_try() {
+    fn a_late_reply_still_reaches_its_attempt() {
         let attempts = Rc::new(Attempts::default());
         let mut waiting = attempts.start(7, 0);
         for reported in [false, true] {

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_come_as_they_were_sent_however_they_are_cut_up() {
+    async fn frames_are_reassembled_under_any_stream_fragmentation() {
         let (sent, bytes) = replies();
         for piece in [1, 100, 160, 161, 4_300, 1 << 21] {
             let (mut from, to) = tokio::io::duplex(piece);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_together_is_handed_out_in_place() {
+    fn frames_received_together_are_returned_without_copying() {
         let (_, bytes) = replies();
         let frames =
             receive(io::Cursor::new(bytes)).now_or_never().expect("all is there").expect("frames");

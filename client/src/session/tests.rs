@@ -304,7 +304,7 @@ async fn history(seed: u64) -> Vec<Got> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_session_does_and_when_follows_from_its_seed() {
+async fn a_session_is_deterministic_for_a_given_seed() {
     let first = history(1).await;
     assert!(first.len() > 60, "{} requests", first.len());
     assert_eq!(first, history(1).await);
@@ -313,7 +313,7 @@ async fn what_a_session_does_and_when_follows_from_its_seed() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn a_server_that_stays_silent_is_connected_to_anew_until_the_time_is_over() {
+async fn a_session_reconnects_to_a_silent_server_until_the_timeout() {
     let limit = Duration::from_mins(5);
     let sim = Sim::new();
     let volume = sim.open_placed(3, Open::exclusive().io_timeout(limit)).await;
@@ -344,7 +344,7 @@ async fn an_idle_connection_is_closed_and_reopened() {
 
 /// Queued operations must time out without waiting for every stalled operation ahead of them.
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn an_operation_that_waits_for_its_turn_waits_no_longer_than_one_may_take() {
+async fn a_queued_operation_waits_at_most_the_operation_timeout() {
     let limit = Duration::from_secs(10);
     let sim = Sim::new();
     let volume = sim.open_placed(1, Open::exclusive().queue_depth(1).io_timeout(limit)).await;
@@ -358,7 +358,7 @@ async fn an_operation_that_waits_for_its_turn_waits_no_longer_than_one_may_take(
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn a_server_that_has_more_to_do_than_it_can_is_asked_nothing_twice() {
+async fn an_overloaded_server_receives_no_duplicate_requests() {
     let sim = Sim::new();
     let volume = sim.open_placed(8, Open::exclusive()).await;
     sim.work.set(Duration::from_millis(100));
@@ -373,7 +373,7 @@ async fn a_server_that_has_more_to_do_than_it_can_is_asked_nothing_twice() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn an_attachment_that_is_not_ready_in_time_does_not_stay() {
+async fn an_attachment_that_is_not_ready_in_time_is_detached() {
     let sim = Sim::new();
     sim.fake.world().unready = Some(String::new());
     let opened = sim.try_open(9, Open::exclusive()).await;
@@ -433,7 +433,7 @@ async fn reads_of_a_hole_ask_meta_once_for_as_long_as_a_lease_lasts() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn what_others_write_to_a_segment_is_seen_before_its_placement_was_answered() {
+async fn writes_by_other_clients_are_visible_before_the_placement_reply_arrives() {
     let sim = Sim::new();
     (sim.fake.world().absent_ms, sim.fake.world().placed_ms) = (60_000, 400);
     let volume = sim.open(9, Open::shared()).await;
@@ -461,7 +461,7 @@ async fn a_long_silent_watch_restarts_at_the_leader() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn a_resize_is_seen_by_the_handle_and_what_others_place_without_a_refusal() {
+async fn the_watch_delivers_resizes_and_placements_by_other_clients() {
     let sim = Sim::new();
     sim.fake.world().absent_ms = 60_000;
     let volume = sim.open(8, Open::shared()).await;
@@ -526,7 +526,7 @@ async fn a_read_without_an_answer_holds_up_nothing_else() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn what_was_asked_of_a_server_that_leads_no_more_is_asked_of_the_next_at_once() {
+async fn requests_to_a_deposed_primary_are_resent_to_its_successor_at_once() {
     let sim = Sim::new();
     let volume = sim.open_placed(21, Open::exclusive()).await;
     sim.fake.world().faults = vec![Fault::Ignore];

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_of_each_epoch_is_owed_until_it_is_settled() {
+    fn the_highest_position_of_each_epoch_is_tracked_until_synced() {
         let mut unflushed = Unflushed::default();
         for (segment, position) in [(0, at(1, 9)), (0, at(1, 8)), (0, at(2, 5)), (1, at(1, 3))] {
             unflushed.acknowledged(segment, position);

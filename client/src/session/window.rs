@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_open_number_moves_only_over_closed_ones() {
+    fn the_lowest_open_number_advances_only_past_completed_operations() {
         let mut window = Window::new();
         let numbers: Vec<_> = (0..3).map(|_| window.open().expect("room")).collect();
         assert_eq!(numbers, [1, 2, 3]);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn one_stuck_number_bounds_the_span() {
+    fn one_stuck_operation_limits_the_window_of_operation_numbers() {
         let mut window = Window::new();
         let stuck = window.open().expect("room");
         for _ in 1..SPAN_MAX {

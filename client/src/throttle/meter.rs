@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn throttled_time_includes_the_present_wait_and_only_long_waits_hold_a_program() {
+    async fn throttled_time_includes_the_current_wait_and_only_long_waits_count_as_held() {
         let meter = Meter::default();
         let mut seen = Vec::new();
         for (is_waiting, ms) in [(false, 300), (true, 50), (false, 150), (true, 150), (true, 100)] {

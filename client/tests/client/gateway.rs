@@ -140,7 +140,7 @@ async fn a_slow_request_does_not_hold_up_the_next_one() {
 }
 
 #[tokio::test]
-async fn what_a_client_leaves_in_flight_is_done_and_disturbs_nobody() {
+async fn requests_in_flight_at_a_disconnect_complete_without_affecting_other_clients() {
     with_gate(async |device, gateway| {
         let mut leaver = Client::connect(gateway.address).await;
         let mut other = Client::connect(gateway.address).await;
@@ -158,7 +158,7 @@ async fn what_a_client_leaves_in_flight_is_done_and_disturbs_nobody() {
 
 /// A write from a broken connection must not overwrite one sent after reconnecting.
 #[tokio::test]
-async fn what_a_lost_connection_left_in_flight_comes_before_what_follows_it() {
+async fn in_flight_requests_of_a_lost_connection_precede_later_requests() {
     with_gate(async |device, gateway| {
         let mut lost = Client::connect(gateway.address).await;
         lost.send(WRITE, 1, GATED, 512, &[7; 512]).await;
@@ -175,7 +175,7 @@ async fn what_a_lost_connection_left_in_flight_comes_before_what_follows_it() {
 }
 
 #[tokio::test]
-async fn what_was_not_read_yet_of_a_lost_connection_is_not_done() {
+async fn unread_requests_of_a_lost_connection_are_dropped() {
     with_gate(async |device, gateway| {
         let mut lost = Client::connect(gateway.address).await;
         for cookie in 0..REQUESTS_MAX {
@@ -197,7 +197,7 @@ async fn what_was_not_read_yet_of_a_lost_connection_is_not_done() {
 
 /// Unsent data in the client's kernel delays the FIN, hiding the disconnect from the gateway.
 #[tokio::test]
-async fn what_did_not_fit_into_a_lost_connection_is_not_done_later() {
+async fn requests_still_buffered_by_a_disconnected_client_are_never_executed() {
     with_gate(async |device, gateway| {
         let mut lost = Client::connect(gateway.address).await;
         for cookie in 0..REQUESTS_MAX {
@@ -226,7 +226,7 @@ async fn what_did_not_fit_into_a_lost_connection_is_not_done_later() {
 
 /// A write delayed in the network must not overwrite newer data from a later connection.
 #[tokio::test]
-async fn what_comes_late_of_a_connection_that_its_client_gave_up_is_not_done() {
+async fn late_requests_on_an_abandoned_connection_are_dropped() {
     with_gate(async |_, gateway| {
         let mut lost = Client::connect(gateway.address).await;
         // Exceed the stall after which the gateway suspects a reconnect.
@@ -251,7 +251,7 @@ async fn what_comes_late_of_a_connection_that_its_client_gave_up_is_not_done() {
 
 /// Stale-request detection may delay a live client briefly, but not for its entire burst of writes.
 #[tokio::test]
-async fn a_client_that_writes_much_after_a_silence_is_not_held_up() {
+async fn a_write_burst_after_an_idle_period_is_not_delayed() {
     // Enough that a delay for each write would exceed the deadline several times over.
     const WRITES: u64 = 1_024;
     const BYTES: usize = 64 << 10;
@@ -276,7 +276,7 @@ async fn a_client_that_writes_much_after_a_silence_is_not_held_up() {
 }
 
 #[tokio::test]
-async fn a_gateway_that_stops_leaves_the_socket_of_the_next_one() {
+async fn a_stopping_gateway_does_not_remove_its_successors_socket() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("nbd");
     let serve = async |device: &Gated| {
@@ -308,7 +308,7 @@ async fn a_gateway_that_stops_leaves_the_socket_of_the_next_one() {
 
 /// A disconnected client may already have written newer data on another connection.
 #[tokio::test]
-async fn what_a_client_sent_that_had_left_when_it_was_read_is_not_done() {
+async fn requests_read_after_their_client_disconnected_are_dropped() {
     with_gate(async |_, gateway| {
         let _other = Client::connect(gateway.address).await;
         let mut lost = Client::connect(gateway.address).await;
@@ -325,7 +325,7 @@ async fn what_a_client_sent_that_had_left_when_it_was_read_is_not_done() {
 }
 
 #[tokio::test]
-async fn requests_of_clients_that_have_gone_are_as_many_as_connections_may_have() {
+async fn closed_connections_with_pending_requests_count_toward_the_connection_limit() {
     with_gate(async |device, gateway| {
         for _ in 0..8 {
             let mut client = Client::connect(gateway.address).await;
@@ -555,7 +555,7 @@ async fn a_hint_to_cache_is_answered_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_goodbye_is_taken_once_what_is_in_flight_is_answered() {
+async fn a_disconnect_request_waits_for_requests_in_flight() {
     with_gate(async |device, gateway| {
         let mut client = Client::connect(gateway.address).await;
         client.send(WRITE, 4, GATED, 512, &[8; 512]).await;
@@ -574,7 +574,7 @@ async fn a_goodbye_is_taken_once_what_is_in_flight_is_answered() {
 }
 
 #[tokio::test]
-async fn a_client_that_sends_no_more_after_its_goodbye_is_answered_all_the_same() {
+async fn a_client_that_half_closes_after_a_disconnect_request_still_gets_replies() {
     with_gate(async |device, gateway| {
         let mut client = Client::connect(gateway.address).await;
         for cookie in 0..REQUESTS_MAX {
@@ -594,7 +594,7 @@ async fn a_client_that_sends_no_more_after_its_goodbye_is_answered_all_the_same(
 }
 
 #[tokio::test]
-async fn stopping_answers_what_is_in_flight() {
+async fn a_stopping_gateway_completes_requests_in_flight() {
     with_gate(async |device, gateway| {
         let mut client = Client::connect(gateway.address).await;
         client.send(READ, 5, GATED, 512, &[]).await;
@@ -633,7 +633,7 @@ impl LocalBlockDevice for Losing {
 }
 
 #[tokio::test]
-async fn a_loss_is_reported_again_only_where_its_answer_may_not_have_arrived() {
+async fn a_lost_write_is_reported_again_only_if_the_error_reply_may_be_undelivered() {
     let test = async {
         let device = Losing { inner: MemDevice::new(1 << 20), lost: Rc::new(Cell::new(true)) };
         let exports = vec![Export::new("disk", "", device.clone())];

@@ -82,7 +82,7 @@ async fn a_segment_that_was_never_written_reads_as_zeroes_and_is_not_placed() {
 }
 
 #[tokio::test]
-async fn what_another_client_places_is_seen_once_the_lease_is_over() {
+async fn a_segment_placed_by_another_client_is_visible_after_lease_expiry() {
     with_fake(|fake| async move {
         fake.world().absent_ms = 100;
         let volume = fake.open(Open::shared()).await;
@@ -196,7 +196,7 @@ async fn a_handle_that_stays_attached_takes_the_raised_token() {
 }
 
 #[tokio::test]
-async fn time_over_is_an_error_with_an_open_outcome() {
+async fn a_timeout_is_an_error_with_an_unknown_outcome() {
     with_fake(|fake| async move {
         // Place the segment first, so that only the write counts against the timeout.
         fake.world().place(0);
@@ -220,7 +220,7 @@ async fn a_server_that_is_silent_once_is_asked_again() {
 }
 
 #[tokio::test]
-async fn a_dropped_write_runs_on() {
+async fn a_write_continues_after_its_future_is_dropped() {
     with_fake(|fake| async move {
         let volume = fake.open(open()).await;
         volume.write_at(0, vec![1; 512]).await.expect("placed");
@@ -307,7 +307,7 @@ async fn a_loss_returned_to_a_dropped_future_is_reported_by_the_next_flush() {
 
 /// The first flush is abandoned while it still awaits replies.
 #[tokio::test]
-async fn a_flush_beside_one_that_is_given_up_hears_of_the_same_losses() {
+async fn a_flush_concurrent_with_a_cancelled_flush_reports_the_same_lost_writes() {
     with_fake(|fake| async move {
         fake.world().durability = rpc::Durability::Flush;
         let volume = fake.open(open()).await;
@@ -345,7 +345,7 @@ async fn closing_a_fenced_handle_reports_that_writes_were_not_flushed() {
 }
 
 #[tokio::test]
-async fn operations_that_wait_behind_others_without_an_answer_fail_with_them() {
+async fn operations_queued_behind_unanswered_operations_fail_with_them() {
     with_fake(|fake| async move {
         fake.world().place(0);
         let limit = Duration::from_millis(500);
@@ -361,7 +361,7 @@ async fn operations_that_wait_behind_others_without_an_answer_fail_with_them() {
 }
 
 #[tokio::test]
-async fn a_flush_asks_for_what_was_acknowledged_in_every_epoch_since_the_one_before() {
+async fn a_flush_covers_writes_of_every_epoch_since_the_previous_flush() {
     with_fake(|fake| async move {
         fake.world().durability = rpc::Durability::Flush;
         let volume = fake.open(open()).await;
@@ -381,7 +381,7 @@ async fn a_flush_asks_for_what_was_acknowledged_in_every_epoch_since_the_one_bef
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreachable_cluster_is_an_error_in_time() {
+async fn an_unreachable_cluster_returns_an_error_within_the_timeout() {
     let limit = Duration::from_millis(300);
     let cluster = Cluster::builder().endpoints(["127.0.0.1:1"]).timeout(limit).build();
     let (cluster, started) = (cluster.expect("has an endpoint"), Instant::now());
@@ -466,7 +466,7 @@ async fn a_gateway_serves_a_volume_and_detaches_at_the_end() {
 }
 
 #[tokio::test]
-async fn a_request_that_no_server_answers_fails_when_the_gateways_time_is_over() {
+async fn an_unanswered_request_fails_at_the_gateway_timeout() {
     with_fake(|fake| async move {
         let gateway = Running::start(&fake).await;
         let mut client = Client::connect(gateway.address).await;
@@ -486,7 +486,7 @@ async fn a_request_that_no_server_answers_fails_when_the_gateways_time_is_over()
 }
 
 #[tokio::test]
-async fn a_volume_that_grows_is_larger_for_new_connections_and_as_before_for_old_ones() {
+async fn only_new_connections_see_the_size_of_a_grown_volume() {
     with_fake(|fake| async move {
         let gateway = Running::start(&fake).await;
         let mut old = Client::connect(gateway.address).await;
@@ -556,7 +556,7 @@ async fn a_client_that_reconnects_to_another_volume_fails_but_a_new_one_is_serve
 }
 
 #[tokio::test]
-async fn connections_see_each_other_unless_other_gateways_may_serve_the_volume() {
+async fn multi_conn_is_advertised_except_in_shared_mode() {
     const CAN_MULTI_CONN: u16 = 1 << 8;
     for (mode, promised) in [(Mode::Exclusive, true), (Mode::Shared, false), (Mode::ReadOnly, true)]
     {

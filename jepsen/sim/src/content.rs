@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chunk_is_discarded_where_all_its_registers_are() {
+    fn a_discard_of_all_registers_in_a_chunk_covers_the_entire_chunk() {
         let (blocks, half) = (Layout::Blocks, Layout::Blocks.window() / 2);
         assert_eq!(blocks.discarded(0, half), (0, CHUNK_BYTES));
         assert_eq!(blocks.discarded(half, half), (CHUNK_BYTES, CHUNK_BYTES));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_found_where_they_were_put_and_nowhere_else() {
+    fn register_values_read_back_only_at_their_own_offsets() {
         for layout in [Layout::Sectors, Layout::Blocks] {
             let ends: Vec<_> = (0..layout.registers()).map(|r| layout.offset(r)).collect();
             assert!(ends.is_sorted_by(|a, b| a + layout.bytes() <= *b));

@@ -467,7 +467,8 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_lies_loses_with_the_power_what_it_acknowledged() -> Result<(), DiskError> {
+    fn a_disk_that_ignores_syncs_loses_acknowledged_writes_on_power_loss() -> Result<(), DiskError>
+    {
         let (disk, file) = disk()?;
         disk.lie(true);
         file.write_at(4_096, &page(2))?;
@@ -479,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn the_power_goes_at_the_chosen_operation_and_new_disks_are_another_store() {
+    fn power_fails_at_the_chosen_operation_and_new_disks_form_a_new_store() {
         let mut disks = Disks::new(1);
         disks.lose_power_in(3);
         assert!(disks.open(ServerId(1), false).is_err() && disks.are_off());

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_then_in_the_order_they_were_put() {
+    fn events_are_ordered_by_time_and_then_by_insertion() {
         let mut queue = Queue::default();
         for (at, event) in [(5, 'c'), (3, 'a'), (5, 'd'), (4, 'b'), (9, 'e')] {
             queue.put_at(at, event);

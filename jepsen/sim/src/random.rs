@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_decides_the_numbers() {
+    fn random_numbers_are_deterministic_for_a_seed() {
         // The reference implementation's first three for seed 1234567.
         let mut random = Random::new(1_234_567);
         let first =

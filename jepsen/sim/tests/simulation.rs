@@ -48,7 +48,7 @@ fn a_seed_gives_the_same_trace_twice_byte_for_byte() {
 }
 
 #[test]
-fn fixed_seeds_keep_every_promise() {
+fn fixed_seeds_pass_every_checker() {
     let (mut coverage, mut handovers, mut copies) = (Coverage::default(), 0, 0);
     for seed in 1..=8 {
         let (covered, decisions) = must_pass(seed, minutes(15));
@@ -66,7 +66,7 @@ fn fixed_seeds_keep_every_promise() {
 
 /// `make jepsen` chooses a fresh seed. The offset keeps the default apart from the fixed seeds above.
 #[test]
-fn chosen_seeds_keep_every_promise() {
+fn chosen_seeds_pass_every_checker() {
     let first = tidewater_proto::testing::seed() % (1 << 48) + 100;
     for seed in first..first + 4 {
         must_pass(seed, minutes(15));
@@ -188,7 +188,7 @@ fn broken_links_lose_nothing_and_stuck_requests_are_reported() {
 }
 
 #[test]
-fn narrow_links_lose_nothing() {
+fn low_bandwidth_links_lose_no_data() {
     for seed in 1..=2 {
         let plan = Plan { seed, simulated: minutes(3), mutant: None };
         let mut world = World::new(seed, None, false);
@@ -204,7 +204,7 @@ fn narrow_links_lose_nothing() {
 
 /// Six consecutive seeds cover each choice of links, with the primaries spread and on one server.
 #[test]
-fn saturated_links_remove_only_the_dead() {
+fn saturated_links_cause_no_removal_of_live_members() {
     let first = tidewater_proto::testing::seed() % (1 << 48);
     let fails = |&seed: &u64| {
         let outcome = tidewater_sim::saturate_links(seed);
@@ -216,7 +216,7 @@ fn saturated_links_remove_only_the_dead() {
 }
 
 #[test]
-fn stuck_volumes_do_not_stall_a_sound_one() {
+fn stuck_volumes_do_not_stall_a_healthy_volume() {
     let first = tidewater_proto::testing::seed() % (1 << 48);
     for seed in first..first + 4 {
         let outcome = tidewater_sim::block_volumes(seed);
@@ -269,7 +269,7 @@ fn no_volume_starves_or_loses_its_share() {
 }
 
 #[test]
-fn passing_disk_errors_lose_nothing() {
+fn transient_disk_errors_lose_no_data() {
     let mut recovered = 0;
     for seed in 1..=4 {
         let plan = Plan { seed, simulated: minutes(6), mutant: None };

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_may_come_again_and_again_and_must_not_come_back() {
+    fn repeated_zero_writes_are_valid_but_stale_reads_are_not() {
         let sound = [read(1, 0), write(3, 7), read(5, 7), write(7, 0), read(9, 0), write(11, 0)];
         assert_eq!(follow(&sound), Ok(3));
         let lost = [write(3, 7), write(7, 0), write(9, 8), read(11, 0)];
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_have_happened_may_be_seen_at_any_time() {
+    fn a_write_of_unknown_outcome_may_become_visible_at_any_time() {
         let unknown = operation(3, u64::MAX, Action::Write(7));
         for saw in [7, 5] {
             assert_eq!(follow(&[unknown, write(5, 5), read(8, saw)]), Ok(1));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_have_happened_happens_once() {
+    fn a_write_of_unknown_outcome_takes_effect_at_most_once() {
         let unknown = |value| operation(3, u64::MAX, Action::Write(value));
         let zero = [write(1, 5), unknown(0), read(5, 0), write(7, 8), read(9, 0)];
         assert_eq!(follow(&zero), Err(Some(vec![write(7, 8), read(9, 0)])));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_that_meet_are_not_judged() {
+    fn overlapping_operations_get_no_verdict_from_the_single_owner_checker() {
         let long = operation(3, 20, Action::Write(7));
         assert_eq!(follow(&[long, read(8, 7)]), Err(None));
     }

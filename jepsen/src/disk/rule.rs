@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_hits_its_accesses_and_classes_alone_and_counts() {
+    fn a_fault_rule_matches_only_its_accesses_and_file_classes_and_counts_hits() {
         let (mut rules, mut random) = (Rules::default(), StdRng::seed_from_u64(1));
         let (access, class) = (Access::Write, Some(Class::Slots));
         let every = rules.add(Rule { access, class, effect: Effect::Lose, one_in: 1 });

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_takes_back_what_was_not_synced_and_nothing_else() {
+    fn a_power_loss_reverts_only_unsynced_writes() {
         let change = |file: &mut Unsynced| {
             write(file, 0, 7);
             file.sync().expect("synced");
@@ -201,14 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_that_keeps_half_tears_a_write() {
+    fn a_power_loss_that_keeps_half_of_the_unsynced_data_tears_a_write() {
         let kept = after(Keep::Half, |file| (0..64).for_each(|sector| write(file, sector, 9)));
         let new = kept.iter().map(|byte| usize::from(*byte == 9)).sum::<usize>();
         assert!((16..48).contains(&new), "{kept:?}");
     }
 
     #[test]
-    fn a_durable_write_stays_alone() {
+    fn a_range_sync_persists_only_its_own_range() {
         let kept = after(Keep::None, |file| {
             write(file, 0, 7);
             write(file, 3, 9);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_off_comes_back_unless_it_was_synced() {
+    fn a_power_loss_reverts_an_unsynced_truncation() {
         let cut_off = |file: &mut Unsynced| {
             file.before_truncate(SECTOR).expect("kept");
             file.file.set_len(SECTOR).expect("cut off");

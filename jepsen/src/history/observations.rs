@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_noted_is_read_back() {
+    fn recorded_observations_round_trip() {
         let state = StateOf { node: "meta-1".to_owned(), index: 7, hash: "ab: c".to_owned() };
         assert_eq!(StateOf::read(&state.to_string()), Some(state));
         for (damaged, findings, first) in [(false, 0, ""), (true, 2, "BLOCK_CHECKSUM: 3 findings")]

@@ -85,7 +85,7 @@ fn the_edn_of_a_history_is_pinned() {
 }
 
 #[test]
-fn a_line_that_is_no_event_is_named() {
+fn an_unparsable_history_line_is_reported() {
     for (text, line) in [
         ("{}\n", 1),
         ("\n", 1),

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_that_show_too_little_are_not_found_valid() {
+    fn runs_with_insufficient_coverage_are_not_valid() {
         let mut sum = enough();
         let decisions = DecisionsOf { handovers: DECISIONS_MIN, copies: DECISIONS_MIN };
         assert_eq!(rank(&sum, DecisionsOf { copies: 0, ..decisions }), Rank::Unknown);

@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_workload_meets_everything_and_the_parts_make_a_whole() {
+    fn every_workload_runs_under_all_faults_and_time_shares_sum_to_one() {
         for workload in Workload::value_variants() {
             let meets =
                 |run: &(Workload, Nemesis, u32)| (run.0, run.1) == (*workload, Nemesis::Everything);

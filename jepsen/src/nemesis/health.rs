@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_replaced_by_a_later_one_at_its_place_and_by_no_earlier_one() {
+    fn a_server_is_replaced_only_by_a_newer_server_at_the_same_address() {
         let server = |id, control: &str, alive| {
             let address =
                 rpc::ServerAddress { server: id, control: control.to_owned(), ..<_>::default() };

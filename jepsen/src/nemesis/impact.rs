@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_shows_where_it_hit_something_and_operations_were_under_way() {
+    fn a_fault_has_impact_if_it_hits_a_target_while_operations_are_in_flight() {
         let quick = [read(0, 90, 91), read(0, 95, 101), read(0, 110, 111)].concat();
         let found = bites_of(quick.clone(), "; 1 hits");
         assert_eq!((found.len(), found[0].in_flight, found[0].hurt), (1, 1, 0));
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_after_a_fault_waits_until_something_completes() {
+    fn recovery_time_runs_from_the_first_request_after_a_fault_to_a_completion() {
         let back = |reads: &[[Event; 2]]| bites_of(reads.concat(), "; 1 hits")[0].back / 1_000_000;
         assert_eq!(back(&[read(0, 90, 340), read(1, 320, 330)]), 30, "the first began before");
         assert_eq!(back(&[read(0, 310, 350), read(1, 90, 290)]), 40, "nobody asks at first");
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_that_hit_nothing_does_not_show_whatever_was_slow_meanwhile() {
+    fn a_fault_without_hits_has_no_impact_despite_slow_operations() {
         let hurt = [read(0, 90, 91), read(1, 99, 290)].concat();
         for end in ["; 0 hits", "", "; meta term 1 -> 2"] {
             assert!(!bites_of(hurt.clone(), end)[0].bit(), "{end}");
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_is_unfelt_where_none_of_it_showed() {
+    fn a_fault_kind_is_reported_as_ineffective_if_no_instance_had_impact() {
         let quick = read(0, 95, 101).to_vec();
         let (felt, not) = (bites_of(quick.clone(), "; 1 hits"), bites_of(quick, "; 0 hits"));
         assert_eq!(unfelt(&not), ["kill"].into());
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_at_the_same_time_end_each_by_itself() {
+    fn concurrent_faults_end_independently() {
         let at = |time, op, text| Event::nemesis(time, op, text);
         let events = [
             at(1, Op::Fault, "pause meta-1; 1 in flight"),

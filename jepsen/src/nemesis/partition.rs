@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_ring_each_hears_a_majority_and_no_two_the_same() {
+    fn a_ring_partition_gives_each_node_a_different_majority() {
         let heard = heard(Harm::Ring, &[]);
         assert!(
             heard.iter().all(|(daemon, by)| by.contains(daemon) && by.len() * 2 > 7),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_hears_all_and_of_the_others_each_hears_its_half() {
+    fn a_bridge_node_reaches_all_nodes_and_the_others_only_their_half() {
         let bridge = [Daemon::Meta(1), Daemon::Chunkserver(3)];
         for (daemon, by) in heard(Harm::Bridge, &bridge) {
             if bridge.contains(&daemon) {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_cut_off_hears_nobody_who_is_deaf_is_heard_and_who_is_mute_hears() {
+    fn isolation_blocks_both_directions_and_one_way_partitions_only_one() {
         let one = [Daemon::Meta(0)];
         for (harm, hears, is_heard) in
             [(Harm::Isolate, false, false), (Harm::Deaf, false, true), (Harm::Mute, true, false)]

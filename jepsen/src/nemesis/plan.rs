@@ -139,7 +139,7 @@ mod tests {
     const LENGTH: Duration = Duration::from_mins(1);
 
     #[test]
-    fn a_seed_gives_one_schedule_and_another_gives_another() {
+    fn the_fault_schedule_is_determined_by_the_seed() {
         let of = |seed| plan(Nemesis::Everything, Reach::ALL, seed, LENGTH);
         assert_eq!(of(1), of(1));
         assert_ne!(of(1), of(2));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_fits_the_length_and_has_a_fault_where_there_can_be_one() {
+    fn a_schedule_fits_the_run_length_and_has_a_fault_whenever_possible() {
         for seed in 0..100 {
             for lane in plan(Nemesis::Everything, Reach::ALL, seed, LENGTH) {
                 let sum: Duration = lane.iter().map(|fault| fault.after + fault.lasts).sum();
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_of_a_menu_comes_before_any_comes_twice() {
+    fn every_fault_is_scheduled_before_any_fault_repeats() {
         for lane in plan(Nemesis::Everything, Reach::ALL, 3, LENGTH * 4) {
             let firsts: Vec<_> = lane.iter().map(|fault| (fault.harm, fault.on)).collect();
             let mut menus = Nemesis::Everything.within(Reach::ALL).into_iter();
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_comes_before_any_comes_twice() {
+    fn every_fault_kind_is_scheduled_before_any_kind_repeats() {
         let of = |fault: &Fault| kind(&fault.harm.to_string());
         for seed in 0..20 {
             for lane in plan(Nemesis::Everything, Reach::ALL, seed, LENGTH * 4) {
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_spared_what_it_has_nothing_for() {
+    fn a_run_omits_faults_for_which_it_has_no_target() {
         let servers = Reach {
             gateways: false,
             clients: false,

@@ -138,7 +138,7 @@ mod tests {
     };
 
     #[test]
-    fn a_server_that_does_not_start_is_at_fault_where_no_fault_had_damaged_its_disk() {
+    fn a_failed_server_start_is_a_violation_unless_a_fault_damaged_its_disk() {
         let daemon = Daemon::Chunkserver(0);
         let judge = |damaged: BTreeSet<Daemon>| {
             let store = given_up(daemon, &damaged);

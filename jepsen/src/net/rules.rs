@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_replace_those_before_and_none_remove_all() {
+    fn new_rules_replace_old_rules_and_an_empty_list_clears_them() {
         let none = Rules::default().text();
         assert!(none.ends_with("delete table ip tidewater\n"), "{none}");
         let some =

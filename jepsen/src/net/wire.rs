@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_meet_what_their_wire_does_as_often_as_it_does() {
+    fn frames_are_delayed_duplicated_and_reordered_at_the_configured_rates() {
         let mut random = StdRng::seed_from_u64(1);
         let mut count = |wire: Wire| {
             let mut happened = Happened::default();

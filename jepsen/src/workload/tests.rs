@@ -192,20 +192,20 @@ fn memory() -> MemDevice {
 }
 
 #[test]
-fn a_sound_device_is_valid() {
+fn a_correct_device_passes_the_checker() {
     let events = history(&memory(), &AtomicU64::new(WRONGS));
     assert_eq!((linear(&events).rank(), durable(&events).rank()), (Rank::Valid, Rank::Valid));
 }
 
 #[test]
-fn a_device_that_hides_whether_it_did_something_is_never_invalid() {
+fn a_device_that_returns_unknown_outcomes_is_never_judged_invalid() {
     let events = history(&FaultyDevice::new(memory(), 50), &AtomicU64::new(WRONGS));
     assert_eq!(linear(&events).rank(), Rank::Valid);
     assert_ne!(durable(&events).rank(), Rank::Invalid);
 }
 
 #[test]
-fn a_broken_device_is_caught_whatever_it_does_wrong() {
+fn every_kind_of_device_bug_is_caught() {
     for wrong in
         [Wrong::Forgets, Wrong::Tears, Wrong::Misplaces, Wrong::ReadsStale, Wrong::DoesNotCompare]
     {

@@ -153,7 +153,7 @@ fn management_commands_match_the_model_while_they_and_servers_are_killed() {
 }
 
 #[test]
-fn wall_clocks_of_processes_go_wrong_and_harm_nobody() {
+fn wall_clock_faults_cause_no_violation() {
     if !has(can_jump().map(drop)) {
         return;
     }
@@ -162,7 +162,7 @@ fn wall_clocks_of_processes_go_wrong_and_harm_nobody() {
 }
 
 #[test]
-fn connections_stall_where_there_can_be_no_network_to_cut_and_that_is_reported() {
+fn proxied_runs_stall_connections_and_report_partitions_as_not_covered() {
     let (spec, outcome, _directory) =
         run_over(true, Workload::Registers, Nemesis::Partitions, 12, None);
     let summary = report::summary(&spec, &outcome);
@@ -185,7 +185,7 @@ fn what_was_under_way_at_a_take_over_lands_before_it_or_never() {
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_in_power_cuts_of_everything() {
+fn acknowledged_writes_survive_power_cuts_of_all_servers() {
     if !has(can_mount()) {
         return;
     }
@@ -194,7 +194,7 @@ fn nothing_acknowledged_is_lost_in_power_cuts_of_everything() {
 }
 
 #[test]
-fn what_was_flushed_is_there_after_power_cuts_of_everything() {
+fn flushed_writes_survive_power_cuts_of_all_servers() {
     if !has(can_mount()) {
         return;
     }
@@ -204,7 +204,7 @@ fn what_was_flushed_is_there_after_power_cuts_of_everything() {
 }
 
 #[test]
-fn power_cuts_of_disks_that_lie_are_found_out() {
+fn power_cuts_expose_disks_that_ignore_syncs() {
     if !has(can_mount()) {
         return;
     }
@@ -234,7 +234,7 @@ fn two_gateways_that_share_a_volume_serve_one_linearizable_volume_while_they_are
 }
 
 #[test]
-fn what_a_killed_client_had_under_way_happens_once_or_never() {
+fn in_flight_writes_of_a_killed_client_apply_at_most_once() {
     let has_died: Goal = |events| {
         events.iter().filter_map(|event| event.error.as_deref()).any(|e| e.contains("the client"))
     };

@@ -69,7 +69,7 @@ fn is_whole(path: &Path) -> bool {
 }
 
 #[test]
-fn a_program_that_does_not_sync_loses_what_it_wrote_and_one_that_does_keeps_it() {
+fn only_synced_writes_of_a_program_survive_a_power_loss() {
     let Some(scene) = scene() else { return };
     let path = |name: &str| scene.path(name);
     let all: [(&str, &[&str], bool); 4] = [
@@ -91,7 +91,7 @@ fn a_program_that_does_not_sync_loses_what_it_wrote_and_one_that_does_keeps_it()
 }
 
 #[test]
-fn a_cut_that_keeps_half_tears_writes_in_sectors() {
+fn a_partial_power_loss_tears_writes_at_sector_boundaries() {
     let Some(scene) = scene() else { return };
     let file = scene.slots();
     file.write_all_at(&vec![1; 65536], 0).expect("written");
@@ -107,7 +107,7 @@ fn a_cut_that_keeps_half_tears_writes_in_sectors() {
 }
 
 #[test]
-fn names_that_were_not_synced_are_as_before_after_a_cut() {
+fn a_power_loss_reverts_unsynced_directory_entries() {
     let Some(scene) = scene() else { return };
     let path = |name: &str| scene.path(name);
     let put = |name: &str, text: &str| {
@@ -140,7 +140,7 @@ fn names_that_were_not_synced_are_as_before_after_a_cut() {
 }
 
 #[test]
-fn rules_break_their_class_of_files_and_count() {
+fn fault_rules_affect_only_their_file_class_and_count_hits() {
     let Some(scene) = scene() else { return };
     let file = scene.slots();
     let other = File::create(scene.path("identity.json")).expect("made");
@@ -222,7 +222,7 @@ fn reads_return_stored_corruption_and_transient_flips() {
 }
 
 #[test]
-fn a_slow_disk_answers_late_and_a_hung_one_when_it_is_let_go() {
+fn a_slow_disk_replies_late_and_a_hung_disk_replies_once_resumed() {
     let Some(scene) = scene() else { return };
     let file = scene.slots();
     let late = Duration::from_millis(150);
@@ -291,7 +291,7 @@ fn locks_and_direct_access_work_as_on_other_disks() {
 }
 
 #[test]
-fn a_dropped_disk_is_unmounted_and_its_files_lie_beneath() {
+fn a_dropped_disk_is_unmounted_and_its_backing_files_remain() {
     let Some(scene) = scene() else { return };
     fs::write(scene.path("a"), "b").expect("written");
     let mountpoint = scene.disk.path().to_path_buf();

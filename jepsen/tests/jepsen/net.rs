@@ -121,7 +121,7 @@ fn a_connection_of_the_data_plane_ends_soon_after_its_other_host_has_gone() {
 }
 
 #[test]
-fn what_a_killed_owner_left_behind_is_swept() {
+fn network_resources_of_a_killed_owner_are_cleaned_up() {
     if !is_possible() {
         return;
     }

@@ -195,7 +195,7 @@ pub(crate) fn reported(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn a_slow_server_leads_and_holds_nothing_until_it_is_fast_again() {
+fn a_slow_server_has_no_primaries_or_replicas_until_it_recovers() {
     let Some(mut scene) = Scene::start(SEGMENT_BYTES) else { return };
     let Scene { disk, cluster, disks, volume, .. } = &mut scene;
     let (disk, volume) = (&*disk, *volume);
@@ -222,7 +222,7 @@ fn holds_nothing(cluster: &Cluster, volume: u64, server: u64) -> Result<(), Stri
 }
 
 #[test]
-fn a_server_that_reads_slowly_leads_nothing() {
+fn a_server_with_slow_reads_loses_its_primaries() {
     let Some(mut scene) = Scene::start(LARGE_SEGMENT_BYTES) else { return };
     for at in (0..SEGMENTS * LARGE_SEGMENT_BYTES).step_by(PIECE) {
         scene.disk.write_at(at, vec![1; PIECE]).expect("written");
@@ -238,7 +238,7 @@ fn a_server_that_writes_ten_times_slower_than_its_peers_is_left_out() {
 }
 
 #[test]
-fn a_slow_server_that_no_spare_can_replace_follows_and_is_waited_for_by_nobody() {
+fn a_slow_server_without_a_spare_becomes_a_learner_and_delays_no_write() {
     let Some(mut scene) = Scene::of(REPLICAS as usize, SEGMENT_BYTES) else { return };
     let Scene { disk, cluster, disks, volume, .. } = &mut scene;
     let (disk, volume) = (&*disk, *volume);
@@ -276,7 +276,7 @@ fn a_slow_server_that_no_spare_can_replace_follows_and_is_waited_for_by_nobody()
 }
 
 #[test]
-fn a_server_whose_disk_takes_writes_and_never_answers_is_left_out() {
+fn a_server_whose_disk_writes_hang_is_removed_from_its_sets() {
     is_left_out_whose_writes_have(Effect::Hang);
 }
 

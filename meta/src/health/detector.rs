@@ -318,7 +318,7 @@ mod tests {
     const S: ServerId = ServerId(1);
 
     #[test]
-    fn silence_makes_suspect_then_dead_and_a_beat_makes_alive_again() {
+    fn a_silent_server_becomes_suspect_then_dead_and_a_heartbeat_revives_it() {
         let mut detector = Detector::new(1000, 0);
         detector.heard(S, 100, Heartbeat::default());
         let table = [
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_leaves_is_as_good_as_dead_until_it_starts_again() {
+    fn a_stopped_server_counts_as_dead_until_it_restarts() {
         let mut detector = Detector::new(1000, 0);
         detector.heard(S, 100, Heartbeat { leaving: true, ..Heartbeat::default() });
         assert_eq!(detector.judge(S, 101), Liveness::Leaving);
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_server_is_not_there_before_it_serves() {
+    fn a_new_server_counts_as_dead_until_its_first_heartbeat() {
         let mut detector = Detector::new(1000, 0);
         detector.expect_new_server(1, 0, ServerId(0));
         detector.expect_new_server(1, 0, S);
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_grants_everybody_a_full_detection_time() {
+    fn a_new_leader_gives_every_server_a_full_detection_timeout() {
         let mut detector = Detector::new(1000, 0);
         detector.heard(S, 10, Heartbeat::default());
         detector.lead(1, 5000);
@@ -390,7 +390,7 @@ mod tests {
 
     /// Planning can delay the leader's ticks during a large repair.
     #[test]
-    fn a_leader_that_hears_others_finds_the_dead_however_seldom_it_looks() {
+    fn a_leader_receiving_heartbeats_detects_dead_servers_despite_rare_checks() {
         let mut detector = Detector::new(1000, 0);
         for now in (0..=1000).step_by(100) {
             detector.heard(ServerId(2), now, Heartbeat::default());
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_stood_still_blames_nobody_for_it() {
+    fn a_stalled_leader_marks_no_server_dead() {
         let mut detector = Detector::new(1000, 0);
         detector.heard(S, 0, Heartbeat::default());
         detector.tick(100);

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_servers_that_saturate_in_turn_are_not_marked() {
+    fn equal_servers_that_saturate_in_turn_are_not_marked_slow() {
         // Each of the 27 combinations lasts for 4 s.
         let states = |now: Millis| {
             [1, 3, 9].map(|place| [SOUND, PACING, REFUSING][(now / 4_000 / place % 3) as usize])
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_latencies_without_backpressure_are_marked() {
+    fn high_latencies_without_backpressure_mark_a_server_slow() {
         for server in [PACING, REFUSING] {
             assert_eq!(
                 first_mark(|_| [SOUND, SOUND, Server { report: SOUND.report, ..server }]),

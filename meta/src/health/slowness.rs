@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_server_is_to_blame_that_all_slow_edges_have_in_common() {
+    fn the_server_common_to_all_slow_links_is_blamed() {
         let table: &[(&str, Seen<'_>, Option<u64>)] = &[
             ("nothing is known", &[], None),
             ("all are fast", &[(1, 1, 900), (1, 2, 1_500), (1, 3, 1_700)], None),
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_takes_time_to_come_and_longer_to_go_each_time() {
+    fn a_slow_mark_is_set_after_a_delay_and_takes_longer_to_clear_each_time() {
         let (mut slowness, mut marked) = (Slowness::default(), BTreeSet::new());
         let mut run = |times, at: &dyn Fn(Millis) -> Vec<Edge>| {
             run(&mut slowness, &[1, 2, 3], &mut marked, times, at)
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_sample_now_and_then_costs_a_marked_server_little_and_many_keep_it_marked() {
+    fn rare_slow_samples_barely_delay_recovery_and_frequent_ones_prevent_it() {
         assert_eq!(recovered(0), Some(LIMITS.hold));
         let once_a_second = recovered(1).expect("the server recovers");
         assert!(once_a_second < LIMITS.hold * 3 / 2, "{once_a_second}");
@@ -353,7 +353,7 @@ mod tests {
 
     /// For example, two servers that share a disk controller.
     #[test]
-    fn two_that_are_slow_together_are_marked_one_after_the_other() {
+    fn two_slow_servers_are_marked_one_at_a_time() {
         let (mut slowness, mut marked) = (Slowness::default(), BTreeSet::new());
         let at = |now: Millis| {
             let (one, other) = if (now / 200).is_multiple_of(2) { (290, 310) } else { (310, 290) };
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn fewer_than_half_are_ever_marked() {
+    fn fewer_than_half_of_the_servers_are_ever_marked_slow() {
         let (mut slowness, mut marked) = (Slowness::default(), servers(&[4]));
         let found = run(&mut slowness, &[1, 2, 3, 4], &mut marked, 0..10_000, |_| third(SLOW));
         assert_eq!(found, []);

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namesake_replaces_only_a_holder_that_has_ended_or_is_silent_on_its_machine() {
+    fn a_client_of_the_same_name_replaces_only_an_exited_or_silent_local_holder() {
         let process = |[machine, scope, key]: [&str; 3]| Process {
             machine: machine.into(),
             scope: scope.into(),

@@ -308,7 +308,7 @@ mod tests {
     };
 
     #[test]
-    fn evening_out_waits_for_a_trough_until_its_deadline() {
+    fn space_rebalancing_waits_for_a_trough_until_its_deadline() {
         let (mut rebalancer, late) = (Rebalancer::default(), DEFERRAL_MAX.as_millis() as Millis);
         let scans = [(true, 0), (true, late - 1), (true, late), (false, late), (true, late)];
         let deferred = scans.map(|(meets_peak, now)| rebalancer.defers(meets_peak, now));

@@ -165,7 +165,7 @@ mod tests {
     /// Each leader measures trash time on its own monotonic clock. A leader change loses the unrecorded part,
     /// which is at most ten minutes.
     #[tokio::test(start_paused = true)]
-    async fn trash_is_kept_for_its_time_by_leaders_whose_clocks_are_years_apart() {
+    async fn trash_retention_is_unaffected_by_clock_skew_between_leaders() {
         for (first, second) in [(0, 50 * YEAR_MS), (50 * YEAR_MS, 0)] {
             let live = Arc::new(Live::new(View::default()));
             let trashed = || live.read().state.index.trashed.len();

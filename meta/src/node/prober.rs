@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_clean_burst_spares_a_busy_peer_the_next_ones() {
+    async fn a_successful_probe_burst_skips_the_next_bursts_to_a_busy_peer() {
         let peer = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         peer.set_nonblocking(true).expect("a socket");
         let address = peer.local_addr().expect("bound").to_string();

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn bursts_are_ignored_and_pauses_do_not_clear() {
+    fn strain_ignores_short_bursts_and_persists_through_pauses() {
         assert_eq!(reported("xx.xx.x.x."), "..........");
         assert_eq!(reported("xxxx.xx..x"), "..!!!!!!..");
     }

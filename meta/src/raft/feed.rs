@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_feed_covers_exactly_what_it_has_not_forgotten() {
+    fn a_feed_covers_exactly_its_retained_changes() {
         let mut feed = Feed::starting_after(Revision(10));
         assert!(feed.since(Revision(9)).is_none());
         feed.push(Revision(11), touched(0..2));

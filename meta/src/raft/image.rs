@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_reach_to_their_last_segment_and_no_id_is_given_again() {
+    fn rebuilt_volumes_extend_to_their_last_segment_and_no_id_is_reused() {
         let copies = vec![
             copy(1, 5, (12, 0), (3, 9)),
             copy(2, 6, (12, 0), (3, 9)),
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_was_on_its_way_to_another_server_does_not_make_its_volume_cost_more() {
+    fn a_migrating_segment_does_not_raise_the_rebuilt_replica_count() {
         let mut copies: Vec<_> = (0..3)
             .flat_map(|index| (1..=3).map(move |server| copy(server, server, (1, index), (3, 9))))
             .collect();
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn the_set_is_the_complete_replicas_that_end_last_and_a_segment_without_any_is_lost() {
+    fn a_rebuilt_set_has_the_newest_complete_replicas_or_its_segment_is_lost() {
         let mut copies = vec![
             copy(1, 1, (1, 0), (3, 9)),
             copy(2, 2, (1, 0), (3, 8)),
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_gets_as_many_replicas_as_it_had_or_three_where_there_are_servers() {
+    fn a_rebuilt_volume_keeps_its_replica_count_or_gets_three_if_servers_allow() {
         let replicas = |servers: &[u64], copies: Vec<CopyLeft>| {
             let mut remains = remains(copies);
             remains.servers.retain(|id, _| servers.contains(&id.0));
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_a_backup_and_nothing_is_written_over() {
+    fn rebuilt_metadata_is_written_as_a_backup_and_overwrites_no_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let out = dir.path().join("backup");
         let remains = remains(vec![copy(1, 5, (12, 1), (3, 9))]);

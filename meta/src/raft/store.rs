@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_moved_from_the_log_into_tables_is_not_missed() {
+    fn writes_moved_from_the_log_into_tables_are_not_reported_as_lost() {
         let dir = tempfile::tempdir().expect("tempdir");
         for round in 0..4 {
             let store = Store::open(dir.path(), 1).expect("nothing is lost");

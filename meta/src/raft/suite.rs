@@ -225,7 +225,7 @@ async fn snapshot(machine: &mut Machine) -> Snapshot {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_is_done_late_does_not_take_the_place_of_a_newer_one() {
+async fn a_late_snapshot_does_not_replace_a_newer_snapshot() {
     let (_leader, _, mut leads) = applied(9).await;
     let (_follower, _, mut follows) = applied(3).await;
     let newer = snapshot(&mut leads).await;
@@ -237,7 +237,7 @@ async fn a_snapshot_that_is_done_late_does_not_take_the_place_of_a_newer_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_cannot_be_kept_is_not_installed() {
+async fn a_snapshot_that_cannot_be_persisted_is_not_installed() {
     let (_leader, _, mut leads) = applied(9).await;
     let (dir, log, mut follows) = applied(3).await;
     let older = snapshot(&mut follows).await;

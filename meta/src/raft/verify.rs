@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_read_without_a_change_and_what_it_lacks_is_reported() {
+    fn verification_reports_missing_data_without_modifying_the_directory() {
         let dir = tempfile::tempdir().expect("tempdir");
         let missing = verify_node(dir.path());
         assert!(matches!(missing, Err(StoreError::Io { .. })), "{missing:?}");

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_never_falls_and_a_damaged_one_is_reported() {
+    fn the_watermark_never_decreases_and_its_corruption_is_reported() {
         let dir = tempfile::tempdir().expect("tempdir");
         let path = dir.path().join("durable");
         let mark = Watermark::open(&path).expect("new");

@@ -357,8 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_places_nothing_where_it_has_heard_nobody_and_begins_no_short_set_with_one_that_is_late()
-     {
+    fn placement_needs_heartbeats_and_a_short_set_excludes_suspect_servers() {
         let world = World::new(4);
         let mut detector = Detector::new(1_000, 0);
         detector.lead(1, 5_000);
@@ -429,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_keep_to_hosts_of_their_own_also_while_only_one_host_is_up() {
+    fn replicas_never_share_a_host_even_while_only_one_host_is_up() {
         let mut world = World::new(2);
         let on = |host: &str, id| RegisterServer {
             topology: Topology { host: host.to_owned(), ..Topology::default() },
@@ -445,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_whose_servers_are_drained_is_no_reason_to_place_nothing_on_the_last_one() {
+    fn replicas_may_share_the_last_host_when_the_other_hosts_are_drained() {
         let mut world = World::new(2);
         let beside = Topology { host: "host-1".to_owned(), ..Topology::default() };
         let third = RegisterServer { topology: beside, ..register(3, 3) };
@@ -460,7 +459,7 @@ mod tests {
 
     /// This occurs during an upgrade from a version that did not require a host label.
     #[test]
-    fn servers_that_name_no_host_share_none() {
+    fn servers_without_a_host_label_count_as_separate_hosts() {
         let mut world = World::new(1);
         for id in [2, 3] {
             let second = RegisterServer { topology: Topology::default(), ..register(id, id) };
@@ -474,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_no_room_only_if_there_would_be_none_with_every_server_up() {
+    fn placement_reports_no_space_only_if_down_servers_would_not_help() {
         let (detector, now) = (Detector::new(1_000, 0), 10_000);
         let why = |servers: u64| {
             place(&World::new(servers).state, &detector, now, segment(0), 3, false, false)

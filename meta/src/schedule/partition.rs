@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn the_primary_goes_only_if_two_members_agree_against_it() {
+    fn the_primary_is_removed_only_if_two_members_cannot_reach_it() {
         // Members on servers 1 (primary), 2 and 3; the primary reports 2.
         let record = record(&[1, 2, 3]);
         let remove = SetChange::Remove { replica: ReplicaId(2) };
@@ -91,14 +91,14 @@ mod tests {
     }
 
     #[test]
-    fn a_primary_that_nobody_can_have_heard_yet_stays() {
+    fn a_new_primary_is_not_removed_before_members_can_have_heard_from_it() {
         let new = SegmentRecord { active: None, ..record(&[1, 2, 3]) };
         let remove = SetChange::Remove { replica: ReplicaId(2) };
         assert_eq!(change(&new, 2, &[(2, &[3]), (3, &[2])]), remove);
     }
 
     #[test]
-    fn a_set_that_waits_for_its_members_does_not_give_up_one_while_another_is_dead() {
+    fn an_inactive_set_removes_no_member_while_another_member_is_dead() {
         let new = SegmentRecord { active: None, ..record(&[1, 2, 3]) };
         let remove = Some(SetChange::Remove { replica: ReplicaId(2) });
         let judge = |record: &SegmentRecord, hears, dead: &[u64]| {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_members_the_silent_one_goes() {
+    fn a_two_member_set_removes_the_silent_member() {
         let record = record(&[1, 2]);
         let remove = SetChange::Remove { replica: ReplicaId(2) };
         assert_eq!(change(&record, 2, &[(2, &[])]), remove);

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_on_one_host_places_there() {
+    fn a_single_host_cluster_places_all_replicas_on_that_host() {
         let all = [1, 2, 3].map(|id| candidate(id, ["", "", "", "a"], 100, id as u32));
         let needs = Needs { own_host: false, ..NEEDS };
         assert_eq!(pick(&all, 3, needs).map(|p| ids(&p)), Ok(vec![1, 2, 3]));
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn full_servers_take_nothing_and_quiet_ones_come_first() {
+    fn placement_skips_full_servers_and_prefers_idle_servers() {
         let all = [
             candidate(1, ["", "", "", "a"], 9, 0),
             candidate(2, ["", "", "", "b"], 100, 3),
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_server_is_passed_over_and_a_slightly_busier_one_is_not() {
+    fn placement_skips_a_busy_server_but_not_a_slightly_busier_server() {
         let mut all = four();
         all[0].load_percent = 90;
         assert_eq!(pick(&all, 3, NEEDS).map(|p| ids(&p)), Ok(vec![2, 3, 4]));
@@ -348,14 +348,14 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_fills_up_is_passed_over() {
+    fn placement_skips_a_filling_server() {
         let mut all = four();
         all[0].free_bytes = 20;
         assert_eq!(pick(&all, 3, NEEDS).map(|p| ids(&p)), Ok(vec![2, 3, 4]));
     }
 
     #[test]
-    fn a_server_that_refuses_new_data_gets_a_replica_only_for_want_of_others() {
+    fn a_server_that_refuses_new_data_gets_a_replica_only_as_a_last_resort() {
         let mut all = four();
         all[0].low = true;
         assert_eq!(pick(&all, 3, NEEDS).map(|p| ids(&p)), Ok(vec![2, 3, 4]));
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_may_begin_with_fewer_than_it_should_have_but_not_below_its_floor() {
+    fn a_new_set_may_start_degraded_but_not_below_its_floor() {
         let enough = |left: usize| pick_enough(&four()[..left], (2, 3), NEEDS).map(|p| p.len());
         assert_eq!([enough(4), enough(3), enough(2)], [Ok(3), Ok(3), Ok(2)]);
         assert_eq!(enough(1), Err(NoPlacement { wanted: 3, found: 1, need_bytes: 10 }));
@@ -394,14 +394,14 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_server_does_not_lead() {
+    fn a_busy_server_is_not_chosen_as_primary() {
         let mut all = four();
         all[0].load_percent = 60;
         assert_eq!(pick(&all, 4, NEEDS).map(|p| ids(&p)), Ok(vec![2, 3, 4, 1]));
     }
 
     #[test]
-    fn the_primary_is_the_one_that_leads_the_fewest() {
+    fn the_server_with_the_fewest_primaries_becomes_primary() {
         let mut all = [
             candidate(1, ["", "", "", "a"], 100, 0),
             candidate(2, ["", "", "", "b"], 100, 1),

@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn evening_out_respects_zones_and_deliberate_placement() {
+    fn rebalancing_respects_zones_and_deliberate_placement() {
         let mut model = Model::new(4, 6);
         for (id, zone) in (1..).zip(["a", "b", "c", "c"]) {
             server(&mut model, id).topology.zone = zone.to_owned();

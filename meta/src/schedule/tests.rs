@@ -205,7 +205,7 @@ fn a_dead_primary_stays_a_member_while_another_member_is_late() {
 }
 
 #[test]
-fn a_server_that_is_about_to_stop_leaves_its_sets_at_once_and_is_awaited_like_one_that_is_away() {
+fn a_stopping_server_leaves_its_sets_at_once_and_gets_the_repair_delay() {
     let plan = |record: &SegmentRecord, leaving: u64| {
         let mut log = Log::new(6);
         log.state.put_segment(record.clone());
@@ -234,7 +234,7 @@ fn a_live_primary_that_does_not_activate_hands_over_but_stays_a_member() {
 }
 
 #[test]
-fn waiting_starts_again_with_each_epoch() {
+fn the_activation_timeout_restarts_with_each_epoch() {
     let mut log = Log::new(6);
     let record = SegmentRecord { active: None, ..record(&[1, 2, 3]) };
     let mut planner = Planner::default();
@@ -276,7 +276,7 @@ fn an_activation_is_restarted_only_when_it_stalls() {
 }
 
 #[test]
-fn a_dead_member_is_removed_only_after_its_primary_had_its_time_and_never_below_the_floor() {
+fn a_dead_member_is_removed_after_a_grace_period_and_never_below_the_floor() {
     let remove = SetChange::Remove { replica: ReplicaId(3) };
     let set = record(&[1, 2, 3]);
     assert_eq!(changes(&plan(&set, &[(3, 2_999)], false)), []);
@@ -292,7 +292,7 @@ fn a_dead_learner_is_dropped() {
 }
 
 #[test]
-fn a_former_member_that_is_back_follows_at_once_and_a_spare_only_after_the_delay() {
+fn a_returning_member_becomes_a_learner_at_once_and_a_spare_after_the_delay() {
     let former = LearnerSource::Former(ReplicaId(3));
     assert_eq!(learners(&plan(&short(), &[], false)), [former]);
     assert_eq!(learners(&plan(&short(), &[(3, 29_999)], false)), []);
@@ -303,8 +303,7 @@ fn a_former_member_that_is_back_follows_at_once_and_a_spare_only_after_the_delay
 }
 
 #[test]
-fn a_replica_that_had_trouble_once_is_waited_for_like_any_other_when_it_has_stayed_or_its_server_started_again()
- {
+fn rejoin_backoff_resets_after_a_stable_period_or_a_server_restart() {
     let (copy, delay) = (ReplicaId(3), TIMEOUTS.repair_delay);
     let mut returns = RejoinBackoff::default();
     // The replica rejoins twice and drops out immediately each time.
@@ -343,7 +342,7 @@ fn a_spare_may_be_on_the_host_of_a_replica_that_leaves() {
 }
 
 #[test]
-fn a_spare_is_not_on_the_host_of_a_member_that_is_away_for_a_moment() {
+fn a_spare_avoids_the_host_of_a_briefly_absent_member() {
     let mut log = Log::new(3);
     let beside = Topology { host: "host-2".to_owned(), ..Topology::default() };
     let fourth = RegisterServer { topology: beside.clone(), ..register(4, 4) };
@@ -366,7 +365,7 @@ fn a_spare_is_not_on_the_host_of_a_member_that_is_away_for_a_moment() {
 }
 
 #[test]
-fn a_spare_keeps_to_a_host_of_its_own_also_without_a_repair_delay() {
+fn a_spare_uses_a_separate_host_even_without_a_repair_delay() {
     let mut log = Log::new(4);
     log.state.put_segment(short());
     let servers = servers(&[(3, 5_000)]);
@@ -379,7 +378,7 @@ fn a_spare_keeps_to_a_host_of_its_own_also_without_a_repair_delay() {
 }
 
 #[test]
-fn a_spare_that_is_low_on_space_is_none() {
+fn a_server_low_on_space_is_not_chosen_as_a_spare() {
     let mut log = Log::new(6);
     log.state.put_segment(short());
     let servers = servers(&[(3, 31_000)]);
@@ -422,7 +421,7 @@ fn a_replica_that_fits_on_no_server_does_not_go_back_and_forth() {
 
 /// The spare can reach meta but not the primary.
 #[test]
-fn a_spare_that_never_becomes_a_member_is_tried_less_and_less_often_and_in_nobodys_way() {
+fn a_failing_spare_is_retried_with_backoff_and_yields_to_other_learners() {
     let mut log = Log::new(4);
     let (mut planner, servers) = (Planner::default(), servers(&[(3, 90_000)]));
     let mut begun = |following: &[u64], now| {
@@ -440,13 +439,13 @@ fn a_spare_that_never_becomes_a_member_is_tried_less_and_less_often_and_in_nobod
 }
 
 #[test]
-fn a_member_too_many_leaves_though_nobody_is_drained_any_more() {
+fn a_surplus_member_is_removed_even_without_a_drain() {
     let four = SegmentRecord { replicas: 3, ..record(&[1, 2, 3, 4]) };
     assert_eq!(changes(&plan(&four, &[], false)), [SetChange::Remove { replica: ReplicaId(4) }]);
 }
 
 #[test]
-fn a_learner_whose_server_has_no_space_gives_its_place_to_a_spare_after_the_delay() {
+fn a_learner_on_a_full_server_is_replaced_by_a_spare_after_the_delay() {
     let record = SegmentRecord { former: Vec::new(), learners: vec![member(3)], ..short() };
     let mut log = Log::new(6);
     log.state.put_segment(record);
@@ -477,7 +476,7 @@ fn a_learner_whose_server_has_no_space_gives_its_place_to_a_spare_after_the_dela
 }
 
 #[test]
-fn learners_that_cannot_be_filled_do_not_keep_a_servers_other_replicas_away_for_good() {
+fn stalled_learners_do_not_block_a_servers_other_replicas_indefinitely() {
     let mut log = Log::new(3);
     let crowded = SegmentRecord { former: Vec::new(), learners: vec![member(3)], ..short() };
     for index in 0..LEARNERS_PER_SERVER_MAX {
@@ -498,14 +497,14 @@ fn learners_that_cannot_be_filled_do_not_keep_a_servers_other_replicas_away_for_
 }
 
 #[test]
-fn no_more_learners_are_added_than_members_lack() {
+fn learners_never_outnumber_missing_members() {
     let following = SegmentRecord { learners: vec![member(4)], ..short() };
     assert_eq!(plan(&following, &[], false), []);
     assert_eq!(plan(&following, &[(3, 90_000)], false), []);
 }
 
 #[test]
-fn a_former_member_that_is_back_does_not_wait_until_a_spare_is_filled() {
+fn a_returning_member_does_not_wait_for_a_spare_to_catch_up() {
     let begun = Member { fresh: true, ..member(4) };
     let filling = SegmentRecord { learners: vec![begun], ..short() };
     let both = SegmentRecord { learners: vec![begun, member(3)], former: Vec::new(), ..short() };
@@ -527,7 +526,7 @@ fn a_former_member_that_is_back_does_not_wait_until_a_spare_is_filled() {
 /// Servers 1 to 3 hold 24 segments, all with their primary on server 1. Primary counts are sampled every
 /// second.
 #[test]
-fn a_server_that_leads_nothing_is_given_segments_one_by_one_once_all_has_been_well_for_long() {
+fn a_server_without_primaries_regains_them_gradually_after_a_stable_period() {
     let mut log = Log::new(3);
     for index in 0..24 {
         log.state.put_segment(SegmentRecord { segment: segment(index), ..record(&[1, 2, 3]) });
@@ -557,7 +556,7 @@ fn a_server_that_leads_nothing_is_given_segments_one_by_one_once_all_has_been_we
 }
 
 #[test]
-fn a_spare_never_holds_a_replica_already() {
+fn a_server_that_holds_a_replica_is_never_its_segments_spare() {
     let retired = vec![member(4), member(5)];
     let record = SegmentRecord { retired, ..short() };
     let spare = LearnerSource::Spare(ServerId(6));
@@ -565,7 +564,7 @@ fn a_spare_never_holds_a_replica_already() {
 }
 
 #[test]
-fn what_is_left_over_goes_once_the_full_set_is_active() {
+fn leftover_replicas_are_retired_once_the_full_set_is_active() {
     let full =
         SegmentRecord { former: vec![member(4)], learners: vec![member(5)], ..record(&[1, 2, 3]) };
     let inactive = SegmentRecord { active: None, ..full.clone() };
@@ -582,7 +581,7 @@ fn what_is_left_over_goes_once_the_full_set_is_active() {
 
 /// The last member that has to acknowledge a new token is dead, and the set at its floor.
 #[test]
-fn a_segment_that_waits_for_a_token_is_given_other_members() {
+fn a_segment_awaiting_a_token_acknowledgement_still_gets_learners() {
     let record = SegmentRecord { token: Token(1), ..short() };
     for stuck in [false, true] {
         let plan = plan(&record, &[(2, 5_000)], stuck);
@@ -591,7 +590,7 @@ fn a_segment_that_waits_for_a_token_is_given_other_members() {
 }
 
 #[test]
-fn a_server_is_not_given_more_learners_than_it_can_take() {
+fn learners_per_server_are_limited() {
     let mut log = Log::new(6);
     for index in 0..2 * LEARNERS_PER_SERVER_MAX {
         log.state.put_segment(SegmentRecord { segment: segment(index), ..short() });

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_gets_what_changed_since_or_everything() {
+    fn a_watcher_gets_the_changes_since_its_revision_or_a_full_listing() {
         let mut steps = Steps::new();
         steps.put(0, &[1, 2, 3]);
         steps.put(1, &[2, 3, 4]);
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_no_longer_names_the_server_is_gone_and_a_retired_replica_still_names_it() {
+    fn a_watch_drops_a_segment_only_when_no_live_or_retired_replica_is_on_the_server() {
         let mut steps = Steps::new();
         steps.put(0, &[1, 2, 3]);
         let retired = SegmentRecord { retired: vec![member(1)], ..record(&[2, 3]) };
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_answer_comes_in_parts_of_which_the_last_has_the_revision() {
+    fn a_long_watch_reply_is_split_and_its_last_part_has_the_revision() {
         let mut steps = Steps::new();
         for index in 0..=SEGMENTS_MAX as u32 {
             let record = SegmentRecord { segment: segment(index), ..record(&[1]) };

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_gets_what_the_others_leave_and_at_least_an_equal_part() {
+    fn a_session_gets_the_unused_limit_and_at_least_an_equal_share() {
         let shares =
             [vec![], vec![0.0, 0.0], vec![0.25], vec![1.0], vec![9.0, 0.25]].map(fair_share);
         assert_eq!(shares.map(|share| (share * 1e3) as u32), [1_000, 1_000, 750, 500, 375]);

@@ -182,7 +182,7 @@ async fn a_forced_detach_is_done_once_the_holder_is_fenced_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_segment_whose_last_member_lives_and_has_lost_its_replica_continues_from_a_former_one() {
+async fn a_segment_continues_from_a_former_member_if_its_last_member_lost_its_replica() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     let servers = FakeServer::start_all(&client, 2).await;
@@ -454,7 +454,7 @@ async fn a_node_that_was_cut_off_does_not_depose_the_leader_when_it_is_back() {
 
 /// Clusters reuse node ids, so a mistyped address can reach a matching node of another cluster.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_one_cluster_is_not_drawn_into_another() {
+async fn a_node_of_one_cluster_cannot_be_added_to_another() {
     let (ours, theirs) = (Cluster::start(3).await, Cluster::start(1).await);
     make(&ours.anybody(), "ours", MIB).await;
     let address = ours.listen[1].to_string();
@@ -590,7 +590,7 @@ fn replicas_on(server: u64, records: &[rpc::Segment]) -> Vec<rpc::ReportedCopy> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_restored_from_a_backup_goes_beyond_all_that_its_servers_know() {
+async fn a_cluster_restored_from_a_backup_advances_past_all_reported_epochs_and_ids() {
     let mut cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     let servers = FakeServer::start_all(&client, 3).await;

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_light_volume_passes_all_heavy_ones() {
+    fn frames_of_a_light_volume_overtake_those_of_heavy_volumes() {
         let mut backlog = Backlog::default();
         for volume in (1..=6).cycle().take(60) {
             backlog.push(flow(volume), LARGE, volume);

@@ -430,7 +430,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_next_call_avoids_a_node_that_used_up_a_whole_call() {
+    async fn the_next_call_avoids_a_node_that_consumed_the_entire_timeout() {
         let meta = MetaClient::new(&["a:1".to_owned(), "b:1".to_owned()]).expect("addresses");
         let limit = Duration::from_millis(200);
         let call = meta.call(CallTimeouts { per_try: limit, total: limit }, |_| {
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cluster_that_refuses_until_the_time_is_over_is_unreachable() {
+    async fn a_cluster_that_refuses_until_the_timeout_is_unreachable() {
         let meta = MetaClient::new(&["a:1".to_owned()]).expect("addresses");
         let limit = Duration::from_millis(200);
         let call = meta.call(CallTimeouts { per_try: limit, total: limit }, |_| async {
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_taken_after_an_unanswered_try_is_not_reported_as_taken_by_others() {
+    async fn a_create_retried_after_a_lost_reply_does_not_report_a_name_conflict() {
         let taken = || Status::already_exists("volume v exists");
         let mut elsewhere = Status::unavailable("does not lead");
         elsewhere.metadata_mut().insert(LEADER_KEY, "".parse().expect("ASCII"));
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_gone_after_an_unanswered_try_to_remove_it_is_not_reported_as_never_there() {
+    async fn a_delete_retried_after_a_lost_reply_does_not_report_not_found() {
         let meta = MetaClient::new(&["a:1".to_owned()]).expect("an address");
         let limit = Duration::from_secs(10);
         for (answers, code) in [(1, MetaCode::NotFound), (2, MetaCode::Unknown)] {

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn within_a_host_the_connection_is_near() {
+    async fn a_connection_within_a_host_uses_a_unix_socket() {
         let (from, listener) = connected().await;
         let to = listener.accept().await.expect("accepts");
         assert!(matches!((&from, &to), (Socket::Near(_), Socket::Near(_))), "{from} {to}");
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_comes_by_tcp_is_served_too() {
+    async fn a_listener_also_accepts_tcp_clients() {
         let bound = Bound::new(ANY_PORT).expect("a port");
         let address = bound.address();
         let listener = Listener::new(bound).expect("listens");
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_nobody_listens_nearby_it_is_tcp_and_where_nobody_listens_an_error() {
+    async fn connect_falls_back_to_tcp_and_fails_without_any_listener() {
         let tcp = std::net::TcpListener::bind(ANY_PORT).expect("a port");
         let address = tcp.local_addr().expect("bound");
         let socket = Socket::connect(address).await.expect("the TCP listener is there");

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn page_cache_is_not_use() {
+    fn memory_usage_excludes_the_page_cache() {
         assert_eq!(
             unreclaimable("anon 5\nfile 900\nshmem 2\nanon_thp 4\nslab_reclaimable 70\n"),
             7

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reported_replica_comes_over_the_wire_as_it_was() {
+    fn a_replica_report_round_trips_over_the_wire() {
         for report in
             [report(), CopyReport { record: None, copying: false, lost: false, ..report() }]
         {

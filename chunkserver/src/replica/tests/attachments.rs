@@ -106,7 +106,7 @@ fn modes_a_flush_reports_a_lost_write() {
 /// Otherwise the learner could become the only member and lose an acknowledged write without any power
 /// failure.
 #[test]
-fn modes_flush_a_learner_is_no_member_before_it_has_all_acknowledged_writes() {
+fn modes_flush_a_learner_is_promoted_only_with_all_acknowledged_writes() {
     let mut world = World::new(&[A]);
     world.commit(|r| r.durability = Durability::Flush);
     world.configure_all();

@@ -118,7 +118,7 @@ fn gets_whole(mut world: World, probes: u32) {
 }
 
 #[test]
-fn rule_8_bytes_that_an_image_will_show_are_not_sent_before_it() {
+fn rule_8_writes_covered_by_a_pending_chunk_image_are_sent_without_data() {
     let (mut world, mut number) = with_copy_begun();
     // Send only chunk 0.
     assert!(world.give_turn(), "the transfer has started");
@@ -133,7 +133,7 @@ fn rule_8_bytes_that_an_image_will_show_are_not_sent_before_it() {
 }
 
 #[test]
-fn rule_8_a_learner_keeps_nothing_for_images_to_come_and_gets_on_under_heavy_writes() {
+fn rule_8_a_learner_pins_no_entries_and_catches_up_under_heavy_writes() {
     let (mut world, mut number) = with_learner_behind();
     world.holds_turns = true;
     world.configure_all();
@@ -165,7 +165,7 @@ fn copy_number(world: &World) -> CopyId {
 }
 
 #[test]
-fn rule_8_entries_that_a_learner_had_no_room_for_are_sent_again_and_its_transfer_continues() {
+fn rule_8_entries_refused_by_a_full_learner_are_resent_and_the_transfer_continues() {
     for turns in [1, CHUNKS] {
         let (mut world, number) = with_copy_begun();
         for _ in 0..turns {
@@ -206,7 +206,7 @@ fn write_until_it_waits(world: &mut World, number: &mut u64) -> u64 {
 
 /// Otherwise the end message and the request for missing entries would alternate in a tight loop.
 #[test]
-fn rule_8_a_transfer_does_not_end_before_the_learner_has_room_for_what_it_lacks() {
+fn rule_8_a_transfer_completes_only_once_the_learner_has_room_for_missing_data() {
     let (mut world, mut number) = with_copy_begun();
     world.full = vec![D];
     number += 1;
@@ -231,7 +231,7 @@ fn rule_8_commits_do_not_wait_for_a_learner_whose_journal_is_full() {
 }
 
 #[test]
-fn rule_8_commits_wait_for_a_learner_that_is_near_as_long_as_it_gets_on() {
+fn rule_8_commits_wait_for_a_nearly_caught_up_learner_while_it_progresses() {
     let (mut world, mut number) = with_copy_begun();
     assert!((14..=16).contains(&write_until_it_waits(&mut world, &mut number)));
     world.settle();
@@ -253,7 +253,7 @@ fn rule_8_commits_wait_for_a_learner_that_is_near_as_long_as_it_gets_on() {
 }
 
 #[test]
-fn rule_8_the_entries_after_a_transfer_do_not_rely_on_those_still_in_its_connection() {
+fn rule_8_entries_after_a_transfer_do_not_depend_on_entries_still_in_flight() {
     let (mut world, number) = with_copy_begun();
     world.holds_turns = false;
     let has_ended = |world: &World| {
@@ -401,7 +401,7 @@ fn rule_8_commits_do_not_wait_for_a_learner_without_space() {
 
 /// A learner on a slow server follows as best it can, and is promoted after the server recovers.
 #[test]
-fn rule_8_nobody_waits_for_a_learner_that_stands_aside() {
+fn rule_8_commits_do_not_wait_for_a_learner_on_a_slow_server() {
     let mut world = World::serving(&[A, B, C, D]);
     assert!(world.decide(world.record().epoch, SetChange::Remove { replica: D }));
     world.commit(|r| {
@@ -452,7 +452,7 @@ fn rule_8_a_learner_that_does_not_answer_is_sent_a_bounded_amount() {
 
 /// While the member's journal is full, probes must not each trigger a resend of its entire backlog.
 #[test]
-fn a_member_without_room_is_sent_little_again_until_it_has_some() {
+fn resends_to_a_full_member_are_limited_until_it_has_space() {
     for writes in [4, 32] {
         let mut world = World::serving(&[A, B, C]);
         world.full = vec![B];
@@ -480,7 +480,7 @@ fn a_member_without_room_is_sent_little_again_until_it_has_some() {
 }
 
 #[test]
-fn rule_8_the_log_is_kept_for_a_learner_that_follows_but_not_for_ever() {
+fn rule_8_log_retention_for_a_following_learner_is_bounded() {
     let mut world = with_follower_behind(BEHIND);
     let kept = |world: &World| world.replica(A).entries().count();
     world.destage(A);
@@ -499,7 +499,7 @@ fn rule_8_the_log_is_kept_for_a_learner_that_follows_but_not_for_ever() {
 }
 
 #[test]
-fn rule_8_what_the_primary_dropped_does_not_show_below_what_is_written_there_later() {
+fn rule_8_discarded_data_does_not_reappear_on_a_learner_after_a_later_write() {
     let mut world = World::serving(&[A, B, C, D]);
     for number in 1..=2 {
         write(&mut world, number, block(number, 0));
@@ -568,7 +568,7 @@ fn with_a_member_that_is_being_filled() -> World {
 
 /// Otherwise the learner's journal would have to retain the entries in between until the transfer ends.
 #[test]
-fn rule_8_a_transfer_begins_where_the_learner_is_and_not_before() {
+fn rule_8_a_transfer_never_starts_before_the_learners_position() {
     let mut world = begun_late(1);
     assert_eq!(world.node(D).disk.copying, None);
     world.run_for(timing().repeat * 5);
@@ -576,7 +576,7 @@ fn rule_8_a_transfer_begins_where_the_learner_is_and_not_before() {
 }
 
 #[test]
-fn rule_8_a_member_that_is_being_filled_is_none() {
+fn rule_8_a_member_with_an_incomplete_transfer_is_reported_as_damaged() {
     let mut world = with_a_member_that_is_being_filled();
     world.run_for(timing().repeat * 5);
     let lost = (world.record().epoch, SetChange::Damaged { replica: D });
@@ -584,7 +584,7 @@ fn rule_8_a_member_that_is_being_filled_is_none() {
 }
 
 #[test]
-fn rule_7_a_primary_that_is_being_filled_reports_that_its_replica_is_lost() {
+fn rule_7_a_primary_with_an_incomplete_transfer_reports_its_replica_lost() {
     let mut world = with_a_member_that_is_being_filled();
     world.crash(A);
     world.commit(|record| record.primary = D);
@@ -595,7 +595,7 @@ fn rule_7_a_primary_that_is_being_filled_reports_that_its_replica_is_lost() {
 }
 
 #[test]
-fn rule_8_a_transfer_that_begins_again_while_its_end_is_being_written_is_not_taken_for_whole() {
+fn rule_8_a_transfer_restarted_during_its_final_write_is_not_marked_complete() {
     let (mut world, number) = with_learner_behind();
     world.configure_all();
     world.settle_until(|world| beginning(world).is_some());
@@ -648,7 +648,7 @@ fn lose_an_answer(has_space: bool, lost: impl Fn(&PeerMessage<Value>) -> bool) {
 }
 
 #[test]
-fn rule_8_a_transfer_whose_answers_are_lost_with_a_connection_gets_on() {
+fn rule_8_a_transfer_continues_after_a_disconnect_loses_its_replies() {
     for has_space in [true, false] {
         lose_an_answer(has_space, |message| {
             matches!(message, PeerMessage::Answer(ToPrimary::CopyTaken { .. }))
@@ -660,7 +660,7 @@ fn rule_8_a_transfer_whose_answers_are_lost_with_a_connection_gets_on() {
 }
 
 #[test]
-fn rule_8_a_transfer_gets_on_though_the_learner_hears_of_an_epoch_before_its_primary() {
+fn rule_8_a_transfer_continues_if_the_learner_sees_a_new_epoch_first() {
     let (mut world, _) = with_learner_behind();
     world.configure_all();
     let answers = |world: &World| {
@@ -683,7 +683,7 @@ fn rule_8_a_transfer_gets_on_though_the_learner_hears_of_an_epoch_before_its_pri
 }
 
 #[test]
-fn rule_8_what_was_read_for_a_transfer_that_was_cut_off_does_not_go_into_the_next() {
+fn rule_8_reads_for_an_aborted_transfer_are_not_reused_by_the_next() {
     let (mut world, number) = with_copy_begun();
     assert!(world.give_turn(), "chunk 0 is being read");
     world.links.retain(|(from, to), _| *from != D && *to != D);
@@ -717,7 +717,7 @@ fn rule_8_a_late_transfer_start_leaves_a_complete_replica_complete() {
 
 /// The primary waits for the image's acknowledgement and never resends it unprompted.
 #[test]
-fn rule_8_an_image_that_comes_behind_newer_entries_is_asked_for_again() {
+fn rule_8_an_image_that_arrives_after_newer_entries_is_requested_again() {
     let (mut world, number) = with_copy_begun();
     assert!(world.give_turn() && world.finish_read(), "chunk 0 is sent");
     let image = world.links.get_mut(&(A, D)).and_then(VecDeque::pop_back).expect("it was sent");
@@ -729,7 +729,7 @@ fn rule_8_an_image_that_comes_behind_newer_entries_is_asked_for_again() {
 
 /// The learner must ask again despite an earlier refusal, because no later image will prompt it.
 #[test]
-fn rule_8_the_end_of_a_transfer_that_comes_before_its_beginning_is_asked_for_again() {
+fn rule_8_a_transfer_end_that_arrives_before_the_start_is_requested_again() {
     let mut world = World::serving(&[A, B, C]);
     world.destage(A);
     world.add(D);
@@ -744,7 +744,7 @@ fn rule_8_the_end_of_a_transfer_that_comes_before_its_beginning_is_asked_for_aga
 
 /// The primary never resends an image unprompted.
 #[test]
-fn rule_8_an_image_that_comes_before_the_beginning_of_its_transfer_is_asked_for_again() {
+fn rule_8_an_image_that_arrives_before_the_transfer_start_is_requested_again() {
     let (mut world, _) = with_learner_behind();
     world.holds_turns = true;
     world.configure_all();
@@ -786,7 +786,7 @@ fn become_whole_behind_with_the_record(is_lost: bool) {
 
 /// Otherwise the learner would treat the lost chunk as a hole.
 #[test]
-fn rule_8_a_transfer_that_does_not_bring_all_that_a_learner_lacks_is_refused() {
+fn rule_8_a_transfer_that_omits_data_missing_on_the_learner_is_refused() {
     let (mut world, _) = with_learner_behind();
     world.configure_all();
     world.settle_until(|world| beginning(world).is_some());
@@ -820,7 +820,7 @@ fn rule_8_a_transfer_that_does_not_bring_all_that_a_learner_lacks_is_refused() {
 }
 
 #[test]
-fn rule_8_a_chunk_that_cannot_be_read_holds_up_no_other() {
+fn rule_8_an_unreadable_chunk_does_not_block_other_chunks() {
     let (mut world, _) = with_learner_behind();
     world.unreadable = vec![3];
     world.configure_all();

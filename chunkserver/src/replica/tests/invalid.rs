@@ -90,7 +90,7 @@ fn a_new_primary_refuses_a_tail_with_an_impossible_epoch() {
 }
 
 #[test]
-fn an_entry_replaces_the_lost_promise_of_its_epoch() {
+fn a_lost_epoch_promise_is_recovered_from_a_log_entry() {
     let world = World::new(&[B]);
     let mut replica = restored(&world, 1);
     replica.step(world.now.after(timing().lease), leads(&world, Epoch(1)), &mut Vec::new());

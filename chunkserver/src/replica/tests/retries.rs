@@ -65,7 +65,7 @@ fn rule_9_a_write_whose_entry_is_replaced_is_answered_as_failed() {
 }
 
 #[test]
-fn rule_9_numbers_below_the_lowest_open_one_are_refused_as_old() {
+fn rule_9_operation_numbers_below_the_lowest_open_number_are_refused() {
     let mut world = World::serving(&[A, B, C]);
     let ask = |world: &mut World, to, id, number: u64, lowest_open| {
         let action = Action::Write { extent: block(), data: number as u32 };

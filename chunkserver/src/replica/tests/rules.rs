@@ -35,7 +35,7 @@ fn rule_1_and_4_a_write_is_acknowledged_when_every_member_has_it_durable() {
 }
 
 #[test]
-fn rule_4_an_entry_in_memory_is_not_durable_because_the_one_before_it_is() {
+fn rule_4_an_unsynced_entry_is_not_durable_even_if_its_predecessor_is() {
     let mut world = World::serving(&[A, B, C]);
     world.write(A, 1, 1);
     world.write(A, 2, 2);
@@ -52,7 +52,7 @@ fn rule_4_an_entry_in_memory_is_not_durable_because_the_one_before_it_is() {
 }
 
 #[test]
-fn rule_2_checks_come_when_the_sequence_is_given_not_on_arrival() {
+fn rule_2_requests_are_validated_at_sequencing_not_on_arrival() {
     let mut world = World::serving(&[A, B, C]);
     world.write(A, 1, 1);
     // A compare-and-write waits for the write before it and holds the one behind it.
@@ -316,7 +316,7 @@ fn rule_6_a_member_that_is_being_added_has_to_give_its_lease_too() {
 }
 
 #[test]
-fn rule_6_the_holder_counts_from_before_it_asked_and_deducts_the_drift_of_clocks() {
+fn rule_6_a_holder_times_its_grant_from_the_request_minus_clock_drift() {
     let mut world = World::serving(&[A, B, C]);
     world.advance(timing().renew);
     let asked = world.now;
@@ -343,7 +343,7 @@ fn rule_6_the_holder_counts_from_before_it_asked_and_deducts_the_drift_of_clocks
 }
 
 #[test]
-fn rule_6_the_granter_counts_from_its_answer() {
+fn rule_6_a_granter_times_its_grant_from_the_reply() {
     let mut world = World::serving(&[A, B, C]);
     world.advance(timing().renew);
     let asked = world.now;
@@ -368,7 +368,7 @@ fn rule_6_the_granter_counts_from_its_answer() {
 }
 
 #[test]
-fn rule_6_giving_back_names_the_number_so_a_late_return_does_not_end_a_newer_lease() {
+fn rule_6_a_late_lease_return_does_not_end_a_newer_lease() {
     for (older, waits) in [(1, true), (0, false)] {
         let mut world = World::serving(&[A, B, C]);
         world.run_for(timing().renew);
@@ -416,7 +416,7 @@ fn rule_6_a_member_answers_activation_when_its_grant_has_run_out() {
 }
 
 #[test]
-fn rule_6_leases_given_back_make_a_hand_over_immediate() {
+fn rule_6_returned_leases_make_a_handover_immediate() {
     let mut world = World::serving(&[A, B, C]);
     world.run_for(timing().renew);
     world.change_primary(B, false);
@@ -501,7 +501,7 @@ fn proposed_after_a_standstill(mut world: World, primary: ReplicaId, notified: b
 }
 
 #[test]
-fn rule_8_a_learner_that_is_retired_after_it_was_offered_gives_way_to_the_next() {
+fn rule_8_the_next_learner_is_proposed_after_a_proposed_learner_is_retired() {
     let mut world = World::serving(&[A, B, C]);
     let offered = |world: &World, replica| {
         let offer = (world.record().epoch, SetChange::Promote { replica });
@@ -522,7 +522,7 @@ fn rule_8_a_learner_that_is_retired_after_it_was_offered_gives_way_to_the_next()
 }
 
 #[test]
-fn rule_7_a_member_that_is_busy_for_less_than_it_may_be_silent_stays() {
+fn rule_7_a_member_busy_for_less_than_the_silence_timeout_is_not_removed() {
     let step = ms(50);
     for phase in 0..6 {
         let mut world = World::serving(&[A, B, C]);
@@ -540,7 +540,7 @@ fn rule_7_a_member_that_is_busy_for_less_than_it_may_be_silent_stays() {
 }
 
 #[test]
-fn rule_7_a_replica_that_stalled_gives_the_others_their_full_time() {
+fn rule_7_a_stalled_replica_restarts_the_timeouts_of_its_peers() {
     let serving = World::serving(&[A, B, C]);
     let mut activating = serving.clone();
     activating.change_primary(B, false);
@@ -565,7 +565,7 @@ fn waiting_primaries() -> [(World, ReplicaId); 2] {
 }
 
 #[test]
-fn rule_7_a_member_whose_promise_waits_for_its_disk_is_not_silent_and_counts_for_nothing() {
+fn rule_7_a_member_still_syncing_its_promise_is_neither_removed_nor_counted() {
     for (mut world, primary) in waiting_primaries() {
         for _ in 0..60 {
             world.advance(ms(50));
@@ -870,7 +870,7 @@ fn rule_8_a_learner_follows_the_journal_and_is_promoted_by_the_primary() {
 }
 
 #[test]
-fn rule_8_from_the_proposal_on_commits_need_the_learner() {
+fn rule_8_commits_require_a_learner_once_its_promotion_is_proposed() {
     let mut world = with_learner();
     world.configure_all();
     world.run_for(ms(400));
@@ -891,7 +891,7 @@ fn rule_8_from_the_proposal_on_commits_need_the_learner() {
 }
 
 #[test]
-fn rule_8_catch_up_by_chunks_where_the_journal_does_not_reach() {
+fn rule_8_a_learner_too_far_behind_the_journal_catches_up_by_chunks() {
     let mut world = with_learner();
     world.write(A, 1, 7);
     world.settle();
@@ -921,7 +921,7 @@ fn rule_8_an_interrupted_transfer_restarts_from_where_the_learners_log_ended() {
 }
 
 #[test]
-fn rule_10_a_wrong_epoch_is_answered_with_the_way() {
+fn rule_10_a_wrong_epoch_refusal_carries_the_current_route() {
     let mut world = World::serving(&[A, B, C]);
     let token = world.record().token;
     let refusal = |world: &World, by| {
@@ -955,7 +955,7 @@ fn rule_10_a_wrong_epoch_is_answered_with_the_way() {
 }
 
 #[test]
-fn replicas_a_member_that_forgot_what_it_acknowledged_is_reported_lost() {
+fn replicas_a_member_missing_acknowledged_entries_is_reported_lost() {
     let mut world = World::serving(&[A, B, C]);
     world.write(A, 1, 1);
     world.settle();

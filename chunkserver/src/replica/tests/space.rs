@@ -32,7 +32,7 @@ fn is_done(world: &World, id: u64) -> bool {
 const REFUSED: Option<&Answer> = Some(&Answer::Refused(Refused::NoSpace));
 
 #[test]
-fn space_new_chunks_are_refused_while_a_member_is_low_and_all_else_continues() {
+fn space_only_new_chunks_are_refused_while_a_member_is_low_on_space() {
     for low in [A, B, C] {
         let mut world = World::serving(&[A, B, C]);
         world.run_for(timing().renew);
@@ -59,7 +59,7 @@ fn space_new_chunks_are_refused_while_a_member_is_low_and_all_else_continues() {
 }
 
 #[test]
-fn space_no_more_new_chunks_are_under_way_than_a_member_has_room_for() {
+fn space_new_chunks_in_flight_never_exceed_a_members_free_space() {
     let mut world = World::serving(&[A, B, C]);
     announce(&mut world, B, Room(2));
     for chunk in 1..=5 {
@@ -147,7 +147,7 @@ fn space_a_learner_is_ignored_until_it_is_proposed_as_a_member() {
 
 /// The learner has free chunks, but its journal is full.
 #[test]
-fn space_a_learner_that_takes_nothing_more_is_not_waited_for_as_if_it_were_a_member() {
+fn space_commits_do_not_wait_for_a_learner_with_a_full_journal() {
     let mut world = World::serving(&[A, B, C]);
     write(&mut world, 1, 1);
     world.settle();
@@ -168,7 +168,7 @@ fn space_a_learner_that_takes_nothing_more_is_not_waited_for_as_if_it_were_a_mem
 }
 
 #[test]
-fn space_a_learner_that_can_take_nothing_holds_up_nobody_and_is_asked_now_and_then() {
+fn space_a_full_learner_blocks_no_write_and_is_probed_periodically() {
     for destaged in [false, true] {
         let mut world = World::serving(&[A, B, C]);
         write(&mut world, 1, 1);
@@ -199,7 +199,7 @@ fn space_a_learner_that_can_take_nothing_holds_up_nobody_and_is_asked_now_and_th
 }
 
 #[test]
-fn space_of_a_member_that_may_be_another_process_is_taken_to_be_short() {
+fn space_of_a_possibly_restarted_member_is_assumed_low_until_it_replies() {
     let mut world = World::serving(&[A, B, C]);
     world.crash(C);
     world.restart(C);

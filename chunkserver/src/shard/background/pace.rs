@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_count_for_a_second_after_they_were_served() {
+    fn clients_count_as_active_for_a_second_after_their_last_request() {
         let (mut pace, ms) = (Pace::new(RebuildRate::default()), |n: u64| Time(n * 1_000));
         assert!(!pace.has_clients(ms(0)));
         pace.serve(ms(10));

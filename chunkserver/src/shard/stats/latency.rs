@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_of_what_was_noted_since_the_last_time_is_reported() {
+    fn the_median_latency_since_the_last_report_is_reported() {
         let latencies = Latencies::default();
         for ms in [9, 1, 200, 3, 2] {
             latencies.noted(ServerId(1), sample(ms));

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_program_did_never_falls_while_any_shard_knows_it() {
+    fn program_counters_never_decrease_while_any_shard_tracks_the_program() {
         let table = Arc::new(UsageTable::default());
         let mut shards = [Users::new(Arc::clone(&table)), Users::new(Arc::clone(&table))];
         for (shard, ops) in shards.iter_mut().zip([10, 1]) {
@@ -307,7 +307,7 @@ mod tests {
 
     /// INV-BOUND: the number of tracked users is limited.
     #[test]
-    fn more_users_than_are_counted_apart_are_counted_together() {
+    fn users_beyond_the_tracking_limit_are_aggregated() {
         let table = Arc::new(UsageTable::default());
         let mut users = Users::new(Arc::clone(&table));
         for n in 1..=USERS_MAX as u64 {

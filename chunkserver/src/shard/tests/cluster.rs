@@ -55,7 +55,7 @@ fn a_write_is_on_every_server_and_read_back() {
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_every_server_was_off() {
+fn acknowledged_writes_survive_a_restart_of_all_servers() {
     let mut net = Net::new(&[LARGE, LARGE], 0);
     assert!(done(&net.write(extent(0, 16_384), 5)));
     for server in [1, 2] {
@@ -70,7 +70,7 @@ fn what_was_acknowledged_is_there_after_every_server_was_off() {
 }
 
 #[test]
-fn bytes_damaged_on_their_way_to_a_member_are_sent_again() {
+fn data_corrupted_in_transit_to_a_member_is_resent() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
     net.damage(ServerId(2));
     assert!(done(&net.write(extent(4096, 8192), 7)));
@@ -159,7 +159,7 @@ fn a_client_gets_notices_only_while_its_frame_makes_slow_progress() {
 }
 
 #[test]
-fn a_peer_that_names_what_lies_outside_of_the_segment_is_cut_off() {
+fn a_peer_that_addresses_data_outside_the_segment_is_disconnected() {
     let mut net = Net::new(&[LARGE, LARGE], 0);
     assert!(done(&net.write(extent(0, 4096), 9)));
     let epoch = net.shard(2).copies().next().expect("it has one").promised();
@@ -189,7 +189,7 @@ fn a_peer_that_names_what_lies_outside_of_the_segment_is_cut_off() {
 
 /// While a shard's thread blocks on a disk, peer replies queue in its sockets.
 #[test]
-fn a_shard_that_stood_still_hears_its_peers_before_it_calls_them_silent() {
+fn a_stalled_shard_reads_peer_messages_before_timing_out_its_peers() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
     net.stall(Duration::from_secs(5));
     net.run_for(Duration::from_secs(2));
@@ -222,7 +222,7 @@ fn a_saturated_link_does_not_excuse_a_replica_that_its_shard_lacks() {
 }
 
 #[test]
-fn rule_6_a_read_that_comes_when_the_lease_is_over_waits_for_another() {
+fn rule_6_a_read_after_lease_expiry_waits_for_renewal() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
     let block = extent(0, 4096);
     assert!(done(&net.write(block, 9)));
@@ -261,7 +261,7 @@ fn entries_that_are_sequenced_together_are_in_the_journal_in_their_order() {
 }
 
 #[test]
-fn an_image_that_waits_for_space_is_not_covered_by_what_it_shows() {
+fn an_image_waiting_for_space_is_not_overwritten_by_entries_it_includes() {
     const LAST: u64 = 10;
     let mut net = Net::new(&[LARGE, LARGE, 8 * CHUNK_BYTES], 1);
     let chunk = |number: u64| extent(number * CHUNK_BYTES, CHUNK_BYTES);
@@ -318,7 +318,7 @@ fn the_same_steps_send_the_same_bytes() {
 }
 
 #[test]
-fn a_learner_is_filled_while_clients_write_and_has_all_of_it() {
+fn a_learner_catches_up_completely_during_client_writes() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 1);
     for chunk in 0..32 {
         assert!(done(&net.write(extent(chunk * CHUNK_BYTES, 4096), 1)));
@@ -344,7 +344,7 @@ fn a_learner_is_filled_while_clients_write_and_has_all_of_it() {
 }
 
 #[test]
-fn a_chunk_that_the_primary_dropped_does_not_show_below_later_writes() {
+fn a_discarded_chunk_does_not_reappear_on_a_learner_after_later_writes() {
     let mut net = Net::new(&[LARGE, LARGE, LARGE], 0);
     for chunk in 0..3 {
         assert!(done(&net.write(extent(chunk * CHUNK_BYTES, CHUNK_BYTES), 1)));
@@ -396,7 +396,7 @@ fn a_segment_that_commits_nothing_does_not_get_all_of_the_journal() {
 
 /// The member has freed chunks that are still allocated on the primary, and the space has been reused.
 #[test]
-fn a_member_without_space_for_what_its_primary_holds_is_to_leave() {
+fn a_member_without_space_for_the_primarys_chunks_is_proposed_for_removal() {
     let mut net = Net::new(&[LARGE, 24 << 20], 0);
     let block = |chunk: u64, at: u64, len: u64| extent(chunk * CHUNK_BYTES + at, len);
     let fill = |net: &mut Net, from: u64| {
@@ -428,7 +428,7 @@ fn a_member_without_space_for_what_its_primary_holds_is_to_leave() {
 }
 
 #[test]
-fn a_member_with_a_small_device_stops_new_chunks_and_takes_all_else() {
+fn a_member_with_a_small_device_blocks_only_writes_to_new_chunks() {
     const SMALL: u64 = 24 << 20;
     let mut net = Net::new(&[LARGE, SMALL], 0);
     let chunk = |n: u64| extent(n * CHUNK_BYTES, CHUNK_BYTES);

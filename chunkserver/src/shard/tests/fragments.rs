@@ -171,7 +171,7 @@ fn only_the_first_read_waits_for_a_silent_server() {
 }
 
 #[test]
-fn three_fragments_down_is_busy_and_three_corrupt_is_an_error() {
+fn a_read_returns_busy_with_three_fragments_down_and_fails_with_three_corrupt() {
     let mut net = coded();
     let read = Action::Read { extent: extent(0, 4_096) };
     for id in [0, 1, 4].map(server) {
@@ -260,7 +260,7 @@ fn a_worker_finds_that_the_checks_of_a_parity_piece_are_missing() {
 }
 
 #[test]
-fn a_request_that_precedes_the_link_back_does_not_wait_for_its_timeout() {
+fn a_request_sent_before_the_return_link_exists_does_not_time_out() {
     let mut net = written(&[LARGE; 8]);
     place_base(&mut net);
     let (primary, outlet) = (PeerShard { server: ServerId(1), shard: 0 }, SimOutlet::default());

@@ -15,7 +15,7 @@ fn server(to: u64) -> rpc::Hello {
 }
 
 #[test]
-fn a_connection_is_refused_that_needs_what_is_not_here() {
+fn an_incompatible_or_misaddressed_hello_is_refused() {
     let mut net = Net::new(&[64 << 20], 0);
     let mut refusal = |hello: rpc::Hello| net.shard(1).local.refusal(&hello);
     for wanted in [client(), server(0), server(1), rpc::Hello { features: 1 << 32, ..client() }] {

@@ -46,7 +46,7 @@ fn a_corrupt_block_of_which_each_half_was_zeroed_holds_zeroes() {
 
 /// With two of three replicas corrupt, repair must wait for the third, however slow it is.
 #[test]
-fn a_good_replica_that_is_late_is_asked_again_before_a_read_fails() {
+fn a_slow_intact_replica_is_retried_before_a_read_fails() {
     let mut net = stored();
     let [first, second] = [0, BLOCK_BYTES].map(|at| extent(at, BLOCK_BYTES));
     for (server, block) in [(1, first), (2, first), (1, second), (2, second), (3, second)] {
@@ -211,7 +211,7 @@ fn a_returning_replica_supplies_the_last_intact_version_of_a_block() {
 
 /// A former member with intact data may return before the learner replaces it.
 #[test]
-fn a_replica_that_is_away_is_waited_for_before_a_new_one_does_without_its_bytes() {
+fn a_learner_waits_for_an_absent_replica_before_accepting_a_block_as_lost() {
     let mut net = Net::new(&[LARGE; 3], 1);
     let block = extent(0, BLOCK_BYTES);
     assert!(matches!(net.write(block, 7), Reply::Done(_)));

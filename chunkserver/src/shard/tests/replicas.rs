@@ -34,7 +34,7 @@ fn has_data(net: &mut Net, server: u64) -> bool {
 }
 
 #[test]
-fn a_replica_is_deleted_when_its_id_is_retired_and_for_nothing_else() {
+fn a_replica_is_deleted_only_when_its_id_is_retired() {
     let mut net = written();
     // The record disappears, as when a watch restarts against metadata that has lost it.
     net.shard(3).command(ShardCommand::Gone(SEGMENT));
@@ -103,7 +103,7 @@ fn a_replica_reported_after_a_restore_survives_an_earlier_deletion_order() {
 /// The reported position keeps a restored cluster from choosing an older replica without an operator's
 /// consent.
 #[test]
-fn a_lost_replica_was_as_far_as_it_had_committed() {
+fn a_lost_replica_reports_its_commit_point_as_its_last_position() {
     let at = |sequence| Position { epoch: Epoch(2), sequence: Sequence(sequence) };
     let found = |commit| Recovered {
         replica: ReplicaId(1),
@@ -146,7 +146,7 @@ fn asked(net: &mut Net, to: ReplicaId) -> Vec<PeerMessage<tidewater_proto::entry
 }
 
 #[test]
-fn a_server_without_a_replica_that_it_should_have_answers_lost_and_is_silent_about_others() {
+fn a_server_reports_a_missing_replica_as_lost_only_if_it_should_hold_it() {
     let lost: PeerMessage<_> = ToPrimary::Lost { partly: false }.into();
     let mut net = written();
     assert!(!asked(&mut net, ReplicaId(3)).contains(&lost), "it has the copy");
@@ -165,7 +165,7 @@ fn a_server_without_a_replica_that_it_should_have_answers_lost_and_is_silent_abo
 
 /// The same fallback serves peers that do not support bulk connections.
 #[test]
-fn a_transfer_continues_by_the_other_connection_when_its_own_has_ended() {
+fn a_transfer_falls_back_to_the_other_connection_after_a_disconnect() {
     let mut net = Net::new(&[LARGE; 4], 1);
     for chunk in 0..4 {
         assert!(matches!(net.write(extent(chunk * CHUNK_BYTES, BYTES), 5), Reply::Done(_)));
@@ -263,7 +263,7 @@ fn corrupt_rows_cost_a_replica_only_their_chunks() {
 }
 
 #[test]
-fn an_operator_continues_from_what_is_left_of_the_last_replica() {
+fn an_operator_can_salvage_the_damaged_last_replica() {
     let mut net = destaged();
     (1..3).for_each(|server| net.stop(ServerId(server)));
     net.corrupt_journal(ServerId(3), 7);

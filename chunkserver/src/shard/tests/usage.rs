@@ -28,7 +28,7 @@ impl Outlet for Clogged {
 }
 
 #[test]
-fn what_a_client_leaves_behind_takes_no_place() {
+fn open_requests_of_a_disconnected_client_are_freed() {
     let mut net = Net::new(&[64 << 20], 0);
     let (epoch, token) = (net.record.epoch, net.record.token);
     let ask = |net: &mut Net, number| {
@@ -51,7 +51,7 @@ fn what_a_client_leaves_behind_takes_no_place() {
 
 /// A compare-and-write delayed on an old connection must not run after its retry has reported a mismatch.
 #[test]
-fn requests_on_an_earlier_connection_of_a_session_count_no_more() {
+fn requests_on_a_superseded_connection_of_a_session_are_rejected() {
     let mut net = Net::new(&[64 << 20], 0);
     let read = Request {
         segment: SEGMENT,
@@ -74,7 +74,7 @@ fn requests_on_an_earlier_connection_of_a_session_count_no_more() {
 }
 
 #[test]
-fn a_refused_request_is_counted_for_who_asked_also_if_it_was_not_looked_at() {
+fn a_request_refused_before_processing_is_still_counted_for_its_user() {
     let mut net = Net::new(&[64 << 20], 0);
     let (epoch, token) = (net.record.epoch, net.record.token);
     let block = extent(0, BLOCK_BYTES);

@@ -58,7 +58,7 @@ fn concurrent_writes_share_two_entries_and_wait_for_no_commit() {
 }
 
 #[test]
-fn a_sequential_writer_gets_the_remainder_of_its_chunk_and_then_versions() {
+fn sequential_writes_preserve_the_chunk_remainder_and_then_entire_chunks() {
     let (mut model, snapshot) = with_snapshot();
     (100..132).for_each(|number| model.run(write(block(number), 2)));
     assert_eq!(model.usage().exclusive[&snapshot], 32);

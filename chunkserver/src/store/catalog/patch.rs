@@ -183,7 +183,7 @@ mod tests {
     proptest! {
         /// The sequences also fall and repeat, as they do after transfers, repairs and compaction.
         #[test]
-        fn the_halves_always_describe_the_last_row(
+        fn head_and_body_always_combine_into_the_latest_row(
             changes in vec((0..5_u64, 250..=255_u8, option::of(0..3_u64), option::of(0..3_u32)), 1..40),
         ) {
             let (mut row, mut stored) = (full(), full().encode());

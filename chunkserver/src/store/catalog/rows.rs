@@ -672,7 +672,7 @@ mod tests {
 
     /// Golden bytes: a change here is a change of the disk format and needs a new version.
     #[test]
-    fn rows_are_stable() {
+    fn the_row_encoding_is_stable() {
         let hex =
             |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<Vec<_>>().concat();
         let word = |n: u8| format!("{n:02x}00000000000000");
@@ -714,7 +714,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_with_blocks_away_that_cannot_be_is_malformed() {
+    fn a_row_with_invalid_displaced_blocks_is_malformed() {
         let spot = Spot { slot: 5, block: 3 };
         let hole = ChunkRow { away: vec![(8, spot)], ..chunk() };
         let twice = ChunkRow { away: vec![(9, spot), (9, spot)], ..chunk() };
@@ -725,7 +725,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_lies_in_its_own_slot_unless_it_is_away() {
+    fn a_block_is_in_its_chunks_slot_unless_displaced() {
         let mut row = chunk_away();
         row.sums[8] = Some(1);
         assert_eq!(row.spot(8), Some(Spot { slot: 7, block: 8 }));
@@ -734,7 +734,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_decode_to_what_was_encoded_and_nothing_shorter_does() {
+    fn rows_round_trip_and_truncated_rows_are_rejected() {
         let (replica, chunk) = (replica().encode(), chunk().encode());
         assert_eq!(ReplicaRow::decode(&replica), Ok(self::replica()));
         assert_eq!(ChunkRow::decode(&chunk), Ok(self::chunk()));

@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_filled_to_its_end_and_free_when_its_last_block_has_left() {
+    fn a_mixed_slot_fills_completely_and_is_freed_with_its_last_block() {
         let (store, mut mixed) = (store(), Mixed::default());
         mixed.limit(4);
         let first = fill(&mut mixed, &store, 1, 200);
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_no_more_than_may_be_and_chunks_have_their_share() {
+    fn mixed_slots_respect_their_limit_and_leave_free_slots_for_chunks() {
         let (store, mut mixed) = (store(), Mixed::default());
         let device = &store.devices()[0];
         assert_eq!(mixed.take(&store, device, 1), None, "none is allowed");
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn the_emptiest_go_first_and_full_ones_only_for_want_of_space() {
+    fn the_emptiest_mixed_slots_are_reclaimed_first_and_full_ones_only_if_needed() {
         let (store, mut mixed) = (store(), Mixed::default());
         mixed.limit(3);
         let slots: Vec<_> = (0..3).map(|c| fill(&mut mixed, &store, c, CHUNK_BLOCKS)).collect();

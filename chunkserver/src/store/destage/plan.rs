@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hard_disk_s_time_follows_the_plan() {
+    fn the_hdd_time_estimate_follows_the_destage_plan() {
         let limits =
             Limits { iops: Some(100), bytes_per_second: Some(20 << 20), ..Limits::default() };
         let ms = |has_slot, over| hdd_time(has_slot, &over, limits).as_millis();

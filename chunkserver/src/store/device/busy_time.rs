@@ -99,7 +99,7 @@ mod tests {
     use crate::store::disk::SimClock;
 
     #[test]
-    fn time_counts_once_however_many_operations_are_under_way() {
+    fn busy_time_counts_overlapping_operations_once() {
         let time = SimClock::new(1);
         let busy = BusyTime::new(time.clone());
         let ms = Duration::from_millis;

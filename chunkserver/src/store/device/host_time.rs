@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machines_time_keeps_the_contract() {
+    fn the_host_clock_keeps_the_contract() {
         contract(&RealTime::default());
     }
 

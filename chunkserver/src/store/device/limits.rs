@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_over_a_second_is_the_limit_and_a_burst() {
+    fn operations_per_second_are_bounded_by_the_limit_plus_one_burst() {
         let limits = Limits { iops: Some(1000), ..Limits::default() };
         let (mut bucket, mut now, mut done) = (Bucket::default(), Duration::from_secs(9), 0);
         while now < Duration::from_secs(10) {

@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_given_once_until_the_device_is_full() {
+    fn each_slot_is_allocated_once_until_the_device_is_full() {
         let used = BTreeSet::from([1]);
         let mut slots = Slots::new(66 << 20, 2, &used);
         assert_eq!(slots.available(), 65);

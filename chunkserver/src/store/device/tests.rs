@@ -250,7 +250,7 @@ impl DiskFile for Watched<Arc<dyn DiskFile>> {
 }
 
 #[test]
-fn nobody_waits_for_a_file_to_grow_but_who_needs_it() {
+fn file_growth_blocks_only_the_allocation_that_needs_it() {
     let barrier = Arc::new(Barrier::new(2));
     let disk = Watched(SimDisk::new(&SimClock::new(1), "d"), Arc::clone(&barrier));
     let device = open_on(&disk, Tier::Nvme, Limits::default());
@@ -267,7 +267,7 @@ fn nobody_waits_for_a_file_to_grow_but_who_needs_it() {
 }
 
 #[test]
-fn work_in_the_background_goes_in_pieces_where_operations_cost_little() {
+fn background_io_is_split_only_on_fast_unlimited_devices() {
     let limited = Limits { iops: Some(1_000), ..Limits::default() };
     let cases = [
         (Tier::Nvme, Limits::default(), (CHUNK_BYTES as usize / PIECE_BYTES) as u64),
@@ -293,7 +293,7 @@ fn work_in_the_background_goes_in_pieces_where_operations_cost_little() {
 // These tests assert only lower bounds on time, so a slow machine cannot fail them.
 
 #[test]
-fn reads_writes_and_syncs_together_are_no_more_than_the_operations_it_may_do() {
+fn reads_writes_and_syncs_share_the_iops_limit() {
     let limits = Limits { iops: Some(200), ..Limits::default() };
     let took = took(limits, 20);
     let least = Duration::from_millis(3 * 20 * 1_000 / 200).saturating_sub(SAVED);
@@ -301,7 +301,7 @@ fn reads_writes_and_syncs_together_are_no_more_than_the_operations_it_may_do() {
 }
 
 #[test]
-fn what_is_read_and_written_is_no_more_than_the_bytes_it_may_move() {
+fn reads_and_writes_share_the_bandwidth_limit() {
     let limits = Limits { bytes_per_second: Some(8 * MIB), ..Limits::default() };
     let took = took(limits, 20);
     let bytes = 2 * 20 * PIECE as u64;
@@ -317,7 +317,7 @@ fn every_operation_takes_the_added_latency() {
 }
 
 #[test]
-fn operations_of_different_threads_share_one_arm() {
+fn operations_of_different_threads_share_one_emulated_disk_arm() {
     let seek = Duration::from_millis(5);
     let (device, begun) = (device(Limits { seek, ..Limits::default() }), Instant::now());
     thread::scope(|scope| {
@@ -329,7 +329,7 @@ fn operations_of_different_threads_share_one_arm() {
 }
 
 #[test]
-fn nothing_is_read_past_the_limits() {
+fn no_read_bypasses_the_device_limits() {
     let limits = [
         Limits { iops: Some(1), ..Limits::default() },
         Limits { bytes_per_second: Some(1), ..Limits::default() },

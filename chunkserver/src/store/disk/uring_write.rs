@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_of_one_write_is_the_result() {
+    fn one_failed_write_fails_the_batch() {
         let path = tempfile::NamedTempFile::new().expect("a file");
         let read_only = std::fs::File::open(path.path()).expect("opened");
         let data = [0; 512];

@@ -177,7 +177,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chunks_are_a_map(changes in vec((chunk(), proptest::option::of(mapped())), 0..200)) {
+        fn the_chunk_index_matches_a_btree_map(changes in vec((chunk(), proptest::option::of(mapped())), 0..200)) {
             let (mut chunks, mut model) = (ChunkIndex::default(), BTreeMap::new());
             for (chunk, change) in changes {
                 if let Some(mapped) = change {

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_that_ends_within_half_of_the_room_delays_nothing() {
+    fn a_destage_round_that_uses_under_half_of_the_headroom_delays_no_write() {
         let (latencies, room) = run(SERVICE * 512, Duration::ZERO);
         assert!(room == ROOM / 2 && latencies.iter().all(|&latency| latency == SERVICE));
     }

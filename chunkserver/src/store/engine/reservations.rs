@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_free_only_when_nothing_on_its_way_is_written_there() {
+    fn a_slot_is_freed_only_when_no_write_to_it_is_in_flight() {
         let store = World::new().store().expect("opens");
         let (mut shard, _) = ShardStore::open(&store, 0).expect("opens");
         shard.create(ONE, SegmentId::default()).expect("created");
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_wanted_for_a_payload_that_lies_on_a_failed_device() {
+    fn a_payload_on_a_failed_device_triggers_a_destage_round() {
         let world = World::new();
         let store = world.store().expect("opens");
         let (mut shard, _) = ShardStore::open(&store, 0).expect("opens");
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn all_slots_are_free_that_recovery_found_reserved_and_nobody_needs_now() {
+    fn slots_reserved_by_recovery_are_freed_when_no_longer_needed() {
         let store = World::new().store().expect("opens");
         let (mut shard, _) = ShardStore::open(&store, 0).expect("opens");
         let free = store.devices()[0].room().0;
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_from_before_a_slot_was_reserved_does_not_take_it() {
+    fn a_row_older_than_a_slot_reservation_does_not_adopt_the_slot() {
         let place = Place { device: 1, slot: 5 };
         let at = Position { epoch: Epoch(1), sequence: Sequence(10) };
         let mut reserved = Reservations::default();

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_replaced_applied_or_forgotten_takes_no_room() {
+    fn replaced_applied_and_forgotten_entries_use_no_tail_space() {
         let (a, b) = (ReplicaId(1), ReplicaId(2));
         let mut tails = Tails::default();
         for sequence in 1..=4 {

@@ -527,7 +527,7 @@ mod tests {
 
     /// A change of the sum is a change of the disk format and needs a new version.
     #[test]
-    fn a_batch_is_stable() {
+    fn the_batch_encoding_is_stable() {
         let (batch, sum) = encode(&stamp(), &before(), &records());
         let batch = batch.concat();
         assert_eq!(batch.len(), 8192);
@@ -566,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_names_a_slot_is_stable_and_comes_back_without_its_payload() {
+    fn a_slot_record_has_a_stable_encoding_and_decodes_without_its_payload() {
         let (batch, sum) = encode(&stamp(), &before(), &[elsewhere()]);
         let batch = batch.concat();
         assert_eq!(batch.len(), 4096, "no payload follows");

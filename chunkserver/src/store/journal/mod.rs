@@ -175,7 +175,7 @@ mod tests {
     use crate::store::disk::{Disk, Mode, SimClock, SimDisk};
 
     #[test]
-    fn a_block_that_cannot_be_read_is_zeroed_and_a_disk_that_cannot_be_read_an_error() {
+    fn an_unreadable_block_is_zeroed_and_an_unreadable_disk_is_an_error() {
         let disk = SimDisk::new(&SimClock::new(1), "journal");
         disk.create("a", 4 << 20).expect("created");
         let file = disk.open("a", Mode::Durable).expect("opens");

@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_another_was_begun_behind_was_durable() {
+    fn a_corrupt_batch_followed_by_a_torn_batch_counts_as_damage() {
         let mut ring = ring(&[1, 1, 1, 1]);
         let (file, start, _) = ring.places[2];
         ring.files[file][start + 4096] ^= 1;
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_batch_may_be_behind_the_others_or_first_in_the_next_file() {
+    fn the_last_batch_may_follow_the_others_or_start_the_next_file() {
         let next = Next { pass: 1, offset: 8192, ..Next::default() };
         for (file, offset, may) in
             [(1, 4096, false), (1, 8192, true), (2, 4096, true), (0, 4096, false)]
@@ -540,7 +540,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(96))]
 
         #[test]
-        fn a_whole_ring_is_read_whole(sizes in prop::collection::vec(1..6_u64, 1..60)) {
+        fn an_intact_journal_ring_is_recovered_completely(sizes in prop::collection::vec(1..6_u64, 1..60)) {
             let ring = ring(&sizes);
             let found = read(&ring);
             prop_assert_eq!(&found.damage, &none());

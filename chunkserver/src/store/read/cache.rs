@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_looked_at_stays_and_the_rest_goes() {
+    fn the_cache_keeps_accessed_entries_and_evicts_the_others() {
         let mut recent = Cache::new(8);
         for n in 0..100 {
             recent.insert(n, n);

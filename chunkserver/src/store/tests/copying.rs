@@ -79,7 +79,7 @@ fn create_store(world: &World) -> ShardStore {
 }
 
 #[test]
-fn what_a_beginning_transfer_holds_of_its_own_takes_space_all_the_time() {
+fn existing_data_still_counts_as_used_space_while_a_transfer_starts() {
     let world = World::new();
     let mut store = with_own(&world);
     completions(&mut store);
@@ -144,7 +144,7 @@ fn finish(store: &mut ShardStore) {
 }
 
 #[test]
-fn images_go_under_newer_entries_and_over_older_ones() {
+fn an_image_overrides_older_entries_but_not_newer_entries() {
     let world = World::new();
     let mut store = begun(&world);
     freeze(&mut store, 12);
@@ -162,7 +162,7 @@ fn images_go_under_newer_entries_and_over_older_ones() {
 }
 
 #[test]
-fn a_transfer_cut_short_is_found_as_it_was_with_the_chunks_that_came() {
+fn an_interrupted_transfer_is_recovered_with_the_chunks_it_received() {
     let world = World::new();
     let mut store = begun(&world);
     put_newer(&mut store, image(1, 12, 60));
@@ -188,7 +188,7 @@ fn a_transfer_cut_short_is_found_as_it_was_with_the_chunks_that_came() {
 
 /// No other activity on the server triggers destage rounds.
 #[test]
-fn the_stream_beside_a_transfer_does_not_fill_the_journal_for_good() {
+fn entries_streamed_during_a_transfer_do_not_fill_the_journal_permanently() {
     stream_beside_a_copy(create_store(&World::new()), Position::default());
     stream_beside_a_copy(with_own(&World::new()), position(1));
 }
@@ -214,7 +214,7 @@ fn stream_beside_a_copy(mut store: ShardStore, at: Position) {
 
 /// The primary discarded chunk 0. Restarting the transfer drops the discard that the first attempt received.
 #[test]
-fn a_discard_beside_a_transfer_that_begins_anew_is_not_undone() {
+fn a_discard_during_a_transfer_survives_a_transfer_restart() {
     let world = World::new();
     let mut store = with_own(&world);
     store.begin_copy_at(point(1, Past::default()));
@@ -237,7 +237,7 @@ fn a_discard_beside_a_transfer_that_begins_anew_is_not_undone() {
 }
 
 #[test]
-fn what_a_round_is_about_to_store_is_among_the_stored_chunks() {
+fn stored_chunks_include_chunks_being_destaged() {
     let world = World::new();
     let mut store = with_own(&world);
     store.freeze(vec![point(1, Past::default())]);
@@ -250,7 +250,7 @@ fn what_a_round_is_about_to_store_is_among_the_stored_chunks() {
 
 /// The read finds the block as it was before the change that is on its way to the slots.
 #[test]
-fn a_read_beside_the_beginning_of_a_transfer_leaves_no_old_block_in_the_cache() {
+fn a_read_concurrent_with_a_transfer_start_caches_no_stale_block() {
     let mut store = with_own(&World::new());
     freeze(&mut store, 1);
     let block = Extent::new(0, 4096, SEGMENT).expect("valid");
@@ -266,7 +266,7 @@ fn a_read_beside_the_beginning_of_a_transfer_leaves_no_old_block_in_the_cache() 
 
 /// Otherwise a discard that the replica missed would never remove the chunk.
 #[test]
-fn what_a_transfer_that_begins_is_about_to_store_is_among_the_stored_chunks() {
+fn stored_chunks_include_chunks_being_destaged_by_a_transfer_start() {
     let mut store = with_own(&World::new());
     store.begin_copy_at(point(1, Past::default()));
     assert_eq!(store.stored_chunks(COPY), [0].into());
@@ -275,7 +275,7 @@ fn what_a_transfer_that_begins_is_about_to_store_is_among_the_stored_chunks() {
 }
 
 #[test]
-fn a_transfer_begun_at_a_point_has_it_as_its_base() {
+fn the_start_position_of_a_transfer_becomes_the_checkpoint() {
     let world = World::new();
     let mut store = with_own(&world);
     let applied = table(&[entry(1, 0, 4096, 1)]);
@@ -293,7 +293,7 @@ fn a_transfer_begun_at_a_point_has_it_as_its_base() {
 }
 
 #[test]
-fn a_transfer_without_a_stream_ends_too() {
+fn a_transfer_without_streamed_entries_completes() {
     let world = World::new();
     let mut store = create_store(&world);
     store.begin_copy(COPY, Sequence(0));
@@ -334,7 +334,7 @@ fn chunks_that_the_primary_lacks_are_dropped_at_the_end() {
 }
 
 #[test]
-fn what_a_transfer_begun_anew_finds_older_than_it_was_is_written_again() {
+fn a_restarted_transfer_reapplies_entries_after_an_older_image() {
     let world = World::new();
     let mut store = begun(&world);
     // The next primary has a lower commit point than its predecessor, and lacks chunk 1.
@@ -348,7 +348,7 @@ fn what_a_transfer_begun_anew_finds_older_than_it_was_is_written_again() {
 }
 
 #[test]
-fn an_entry_beside_a_transfer_waits_until_the_transfer_has_begun_for_good() {
+fn streamed_entries_wait_until_the_transfer_start_is_durable() {
     let world = World::new();
     let mut store = create_store(&world);
     let own = [1, 2, 3].map(|sequence| entry(sequence, 0, 4096, sequence as u8));
@@ -368,7 +368,7 @@ fn an_entry_beside_a_transfer_waits_until_the_transfer_has_begun_for_good() {
 }
 
 #[test]
-fn what_lacks_its_image_when_a_transfer_begins_anew_is_no_state_of_the_chunk() {
+fn a_restarted_transfer_discards_chunk_state_that_lacks_its_image() {
     let world = World::new();
     let mut store = begun(&world);
     // Chunk 1 has only entry 12; earlier changes were expected in the image.
@@ -386,7 +386,7 @@ fn what_lacks_its_image_when_a_transfer_begins_anew_is_no_state_of_the_chunk() {
 }
 
 #[test]
-fn what_a_learner_has_applied_is_not_noted_as_committed_before_it_is_durable() {
+fn a_learner_records_applied_entries_as_committed_only_once_durable() {
     let world = World::new();
     let mut store = create_store(&world);
     log(&mut store, &entry(1, 0, 4096, 1));
@@ -402,7 +402,7 @@ fn what_a_learner_has_applied_is_not_noted_as_committed_before_it_is_durable() {
 }
 
 #[test]
-fn a_transfer_begun_anew_continues_from_what_was_there_before_the_first() {
+fn a_restarted_transfer_resumes_from_the_data_before_the_first_attempt() {
     let world = World::new();
     let mut store = begun(&world);
     for sequence in [13, 14] {
@@ -419,7 +419,7 @@ fn a_transfer_begun_anew_continues_from_what_was_there_before_the_first() {
 }
 
 #[test]
-fn an_older_write_that_comes_before_an_image_is_placed_does_not_stay_over_it() {
+fn an_image_overrides_an_older_write_that_arrives_before_it_is_stored() {
     let world = World::new();
     let mut store = begun(&world);
     store.expect_chunk(COPY, 0);
@@ -431,7 +431,7 @@ fn an_older_write_that_comes_before_an_image_is_placed_does_not_stay_over_it() {
 }
 
 #[test]
-fn images_that_wait_together_become_durable_together_and_the_last_of_a_chunk_stays() {
+fn queued_images_are_synced_together_and_the_latest_per_chunk_wins() {
     let world = World::new();
     let mut store = begun(&world);
     completions(&mut store);
@@ -473,7 +473,7 @@ fn with_a_corrupt_entry(world: &World) -> ShardStore {
 }
 
 #[test]
-fn what_is_left_of_the_last_replica_ends_before_what_is_lost() {
+fn a_salvaged_last_replica_is_truncated_before_its_first_lost_entry() {
     let world = World::new();
     drop(with_a_corrupt_entry(&world));
     // A round had already destaged this chunk with an entry that is now lost.

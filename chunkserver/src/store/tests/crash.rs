@@ -321,7 +321,7 @@ fn crash_again(before: &Driver, world: &World, point: u64) {
 }
 
 #[test]
-fn the_same_workload_makes_the_same_disk() {
+fn the_same_workload_produces_identical_disk_contents() {
     let ops = workload();
     let image = || {
         let world = world();

@@ -183,7 +183,7 @@ fn a_directory_that_a_release_can_open_has_no_extents() {
 }
 
 #[test]
-fn extents_give_way_to_new_chunks() {
+fn allocation_reclaims_slots_used_by_extents() {
     let world = World { capacity_bytes: 32 * CHUNK_BYTES, ..world() };
     let mut driver = filled(&world, SEGMENT_PLANNING);
     write(&mut driver, 100, 128);

@@ -155,7 +155,7 @@ pub(super) fn lost(out: &[Completion]) -> Vec<u64> {
 }
 
 #[test]
-fn a_server_starts_without_the_device_that_failed_once_its_replicas_are_given_up() {
+fn a_server_starts_without_a_failed_device_once_its_replicas_are_abandoned() {
     let mut world = World::new();
     let mut driver = on_two_devices(&mut world);
     world.device.fail(5);
@@ -171,7 +171,7 @@ fn a_server_starts_without_the_device_that_failed_once_its_replicas_are_given_up
 
 /// A restored metadata cluster needs the lost replica's log position.
 #[test]
-fn how_far_a_lost_replica_was_is_known_when_the_journal_has_forgotten_it() {
+fn the_position_of_a_lost_replica_outlives_its_journal_entries() {
     let mut world = World::new();
     let mut driver = on_two_devices(&mut world);
     for op in [write(8, 7), Op::Poll, COMMIT] {
@@ -198,7 +198,7 @@ fn how_far_a_lost_replica_was_is_known_when_the_journal_has_forgotten_it() {
 }
 
 #[test]
-fn a_failed_device_takes_its_replicas_with_it_and_no_others() {
+fn a_device_failure_loses_only_the_replicas_on_that_device() {
     let mut world = World::new();
     let mut driver = on_two_devices(&mut world);
     for replica in [1, 2] {
@@ -239,7 +239,7 @@ fn a_failed_device_takes_its_replicas_with_it_and_no_others() {
 }
 
 #[test]
-fn a_device_that_is_gone_at_the_start_takes_its_replicas_with_it_only_where_it_is_given_up() {
+fn a_missing_device_blocks_startup_until_its_replicas_are_abandoned() {
     let mut world = World::new();
     drop(on_two_devices(&mut world));
     let there = std::mem::replace(&mut world.device, SimDisk::new(&world.clock, "new"));
@@ -266,7 +266,7 @@ fn a_device_that_is_gone_at_the_start_takes_its_replicas_with_it_only_where_it_i
 
 /// The deleted chunk rows would otherwise read as holes.
 #[test]
-fn nothing_is_left_of_a_damaged_replica_whose_device_is_gone() {
+fn a_damaged_replica_on_a_missing_device_has_nothing_to_salvage() {
     let mut world = World::new();
     drop(on_two_devices(&mut world));
     let key = replica_key(ReplicaId(1));
@@ -285,7 +285,7 @@ fn nothing_is_left_of_a_damaged_replica_whose_device_is_gone() {
 }
 
 #[test]
-fn a_device_that_another_shard_found_failed_takes_the_replicas_of_this_one_too() {
+fn a_device_failure_found_by_one_shard_fails_the_replicas_of_other_shards() {
     let mut world = World::new();
     let mut driver = on_two_devices(&mut world);
     world.device.fail(EIO);
@@ -298,7 +298,7 @@ fn a_device_that_another_shard_found_failed_takes_the_replicas_of_this_one_too()
 
 /// The round must read the rest of the chunk, and must not treat a failed read as data.
 #[test]
-fn a_device_that_is_found_failed_before_a_round_reads_from_it_takes_the_replica_with_it() {
+fn a_device_failure_before_a_destage_read_marks_the_replica_lost() {
     let mut world = World::new();
     let mut driver = on_two_devices(&mut world);
     driver.step(&Op::Write { replica: 1, sector: 1, sectors: 3, byte: 7 });
@@ -311,7 +311,7 @@ fn a_device_that_is_found_failed_before_a_round_reads_from_it_takes_the_replica_
 }
 
 #[test]
-fn a_full_device_takes_new_chunks_where_the_same_round_gives_others_back() {
+fn a_full_device_accepts_new_chunks_if_the_same_round_frees_others() {
     let mut world = World::new();
     world.capacity_bytes = CHUNK_BYTES;
     let mut driver = start(&world);
@@ -370,7 +370,7 @@ fn a_full_device_is_reported_and_loses_nothing() {
 }
 
 #[test]
-fn entries_that_were_replaced_do_not_come_back_above_the_base() {
+fn replaced_entries_do_not_reappear_above_the_checkpoint() {
     let world = World::new();
     let mut driver = start(&world);
     (0..3).for_each(|i| driver.step(&write(i * 8, 1)));
@@ -417,7 +417,7 @@ fn a_read_of_a_replica_that_is_deleted_meanwhile_finds_no_zeroes() {
 }
 
 #[test]
-fn a_lowered_capacity_costs_no_entry_whose_bytes_lie_in_a_slot_behind_the_new_end() {
+fn lowering_capacity_keeps_entries_stored_in_slots_beyond_the_new_end() {
     let world = World::new();
     let mut driver = start(&world);
     for op in [fill(0, 1), fill(1, 2), Op::Poll] {
@@ -431,7 +431,7 @@ fn a_lowered_capacity_costs_no_entry_whose_bytes_lie_in_a_slot_behind_the_new_en
 }
 
 #[test]
-fn what_a_device_holds_can_be_written_over_once_it_has_less_capacity_than_that() {
+fn a_device_filled_beyond_its_lowered_capacity_allows_overwrites() {
     let mut world = World::new();
     let mut driver = start(&world);
     for op in [fill(0, 1), fill(1, 2), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
@@ -521,7 +521,7 @@ fn slots_of_entries_that_are_overwritten_before_a_round_are_free_after_it() {
 
 /// Full-chunk writes barely use the journal, so only the overlay limit bounds them on a slow disk.
 #[test]
-fn what_others_send_waits_while_memory_is_full() {
+fn entries_from_peers_wait_while_memory_is_full() {
     let mut world = World::new();
     world.overlay_bytes = CHUNK_BYTES / 2;
     let mut driver = start(&world);

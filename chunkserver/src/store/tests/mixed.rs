@@ -67,7 +67,7 @@ fn check(driver: &mut Driver) {
 }
 
 #[test]
-fn single_blocks_share_a_slot_until_there_is_time_to_bring_them_home() {
+fn single_blocks_share_a_mixed_slot_until_merged_into_their_chunks() {
     let world = World::new();
     let mut driver = scattered(&world);
     check(&mut driver);
@@ -116,7 +116,7 @@ fn mixed_slot(world: &World) -> u32 {
 }
 
 #[test]
-fn a_restart_knows_whose_blocks_are_in_mixed_slots() {
+fn block_ownership_in_mixed_slots_survives_a_restart() {
     let world = World::new();
     let driver = scattered(&world);
     let known = driver.known.clone();
@@ -139,7 +139,7 @@ fn a_restart_knows_whose_blocks_are_in_mixed_slots() {
 }
 
 #[test]
-fn a_device_that_gets_full_has_its_mixed_slots_back_for_chunks() {
+fn a_filling_device_reclaims_mixed_slots_for_chunks() {
     let mut world = World::new();
     world.capacity_bytes = 16 * CHUNK_BYTES;
     let mut driver = scattered(&world);
@@ -158,7 +158,7 @@ fn a_device_that_gets_full_has_its_mixed_slots_back_for_chunks() {
 }
 
 #[test]
-fn a_directory_of_the_version_before_is_taken_over() {
+fn a_directory_of_the_previous_format_version_is_upgraded_on_open() {
     let world = World::new();
     drop(scattered(&world));
     let row = world.catalog.get(MARKER_KEY).expect("readable").expect("opened before");

@@ -86,7 +86,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn a_store_reads_like_an_array_through_restarts(mut steps in steps(), upgrade in 0..60_usize) {
+    fn a_store_matches_an_array_model_across_restarts(mut steps in steps(), upgrade in 0..60_usize) {
         steps.insert(upgrade.min(steps.len()), Step::Op(Op::Upgrade));
         let mut world = World::new();
         let mut driver = Driver::new(world.open().expect("opens").0);

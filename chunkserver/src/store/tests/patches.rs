@@ -117,7 +117,7 @@ fn a_batch_may_replace_a_body_and_then_write_the_chunk_again() {
 }
 
 #[test]
-fn a_missing_or_foreign_half_is_damage_and_never_a_hole() {
+fn a_missing_or_mismatched_row_half_is_damage_and_never_a_hole() {
     let [body, head] = keys(0);
     let donor = World::new();
     let mut driver = patched(&donor);

@@ -83,7 +83,7 @@ pub(super) async fn durable(store: &mut ShardStore, ticket: Ticket) {
 }
 
 #[tokio::test]
-async fn what_is_written_is_read_before_and_after_destaging_and_a_restart() {
+async fn written_data_reads_back_before_and_after_destaging_and_a_restart() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let shard = segment().shard(2);
     let entries =
@@ -217,7 +217,7 @@ async fn a_slow_destage_round_delays_writes_before_the_overlay_is_full() {
 }
 
 #[tokio::test]
-async fn a_probe_of_the_journal_is_written_before_anything_else_is_asked_of_the_store() {
+async fn a_journal_probe_is_written_without_waiting_for_another_store_call() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = Store::open(config(dir.path(), 1), &World::identity()).expect("opens");
     let (mut store, _) = ShardStore::open(&store, 0).expect("opens");

@@ -35,7 +35,7 @@ fn damaged(found: &[Recovered]) -> Vec<(u64, bool)> {
 }
 
 #[test]
-fn a_malformed_row_costs_the_replica_it_belongs_to_and_no_other() {
+fn a_malformed_row_damages_only_its_own_replica() {
     let world = World::new();
     let mut driver = Driver::new(world.open().expect("opens").0);
     assert!(driver.create(3));
@@ -66,7 +66,7 @@ fn a_malformed_row_costs_the_replica_it_belongs_to_and_no_other() {
 }
 
 #[test]
-fn a_device_that_fails_beside_malformed_rows_costs_no_more_than_without_them() {
+fn malformed_rows_do_not_increase_the_loss_from_a_device_failure() {
     let mut world = World::new();
     drop(on_two_devices(&mut world));
     let spoilt = ReplicaId(9);

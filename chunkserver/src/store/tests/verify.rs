@@ -142,7 +142,7 @@ fn a_corrupt_block_in_a_slot_is_reported() {
 
 /// A round of destaging writes whole blocks in place before their checksums are in the catalog.
 #[test]
-fn a_block_that_the_journal_writes_again_is_no_finding_and_one_it_writes_a_part_of_is() {
+fn a_corrupt_block_is_reported_unless_the_journal_fully_overwrites_it() {
     for (sectors, findings) in [(SECTORS, 0), (SECTORS - 1, 1)] {
         let world = world();
         let (mut store, _) = world.open().expect("opens");
@@ -169,7 +169,7 @@ fn after(sequence: u64, at: u64, sectors: u64) -> Entry<Payload> {
 }
 
 #[test]
-fn a_malformed_row_is_named_and_the_rest_is_read() {
+fn a_malformed_row_is_reported_and_the_other_rows_are_read() {
     let world = world();
     let mut bytes = row(&world, CHUNK).encode();
     bytes.pop();
@@ -185,7 +185,7 @@ fn a_malformed_row_is_named_and_the_rest_is_read() {
 }
 
 #[test]
-fn a_slot_that_two_rows_name_is_named_with_both() {
+fn a_slot_referenced_by_two_rows_is_reported_with_both_rows() {
     let world = world();
     let second = ChunkName { replica: ReplicaId(2), chunk: 1 };
     put(&world, second, &row(&world, CHUNK).encode());
@@ -205,7 +205,7 @@ fn a_slot_that_two_rows_name_is_named_with_both() {
 }
 
 #[test]
-fn chunks_in_places_that_are_not_there_and_of_replicas_that_are_not_there_are_named() {
+fn chunks_with_nonexistent_locations_or_replicas_are_reported() {
     let world = world();
     let stored = row(&world, CHUNK);
     let place = |device, slot| ChunkRow { place: Some(Place { device, slot }), ..stored.clone() };
@@ -320,7 +320,7 @@ fn verify(dir: &Path) -> Result<Report, VerifyError> {
 }
 
 #[tokio::test]
-async fn a_directory_on_disk_is_read_and_nothing_in_it_is_changed() {
+async fn verification_does_not_modify_a_directory_on_disk() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fill(dir.path()).await;
     let before = contents(dir.path());
@@ -352,7 +352,7 @@ async fn a_directory_on_disk_is_read_and_nothing_in_it_is_changed() {
 }
 
 #[tokio::test]
-async fn a_directory_in_use_of_another_version_or_of_no_server_is_not_looked_at() {
+async fn verification_refuses_locked_incompatible_and_uninitialized_directories() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     assert!(matches!(verify(dir.path()), Err(VerifyError::NotAStore(_))));
     assert!(contents(dir.path()).is_empty());

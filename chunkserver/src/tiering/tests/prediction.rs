@@ -54,7 +54,7 @@ fn rule_turns_prediction_off() {
 }
 
 #[test]
-fn guessing_stops_when_the_order_no_longer_repeats() {
+fn prefetching_stops_when_the_read_order_no_longer_repeats() {
     let mut model = trained(&shuffled(1));
     for seed in 2..6 {
         slow_reads(&mut model, &shuffled(seed));
@@ -68,7 +68,7 @@ fn guessing_stops_when_the_order_no_longer_repeats() {
 }
 
 #[test]
-fn uniform_random_reads_cause_no_guessed_promotion() {
+fn uniform_random_reads_cause_no_speculative_promotion() {
     let (mut model, mut random) = (model(), StdRng::seed_from_u64(1));
     let order: Vec<_> = (0..5_000).map(|_| random.random_range(0..CHUNKS)).collect();
     slow_reads(&mut model, &order);

@@ -45,7 +45,7 @@ fn contended() -> Model {
 }
 
 #[test]
-fn guesses_are_followed_only_if_the_reader_leaves_time_for_them() {
+fn predicted_chunks_are_prefetched_only_if_the_reader_leaves_idle_time() {
     let compared = |gap_us| scores(&reads(passes(), 4_096, gap_us), ["tidewater", "no-prediction"]);
     let [with, without] = compared(25_000);
     assert!(10 * with.mean_wait < without.mean_wait, "{with:?} {without:?}");
@@ -68,7 +68,7 @@ fn misses_are_not_promoted_if_that_costs_more_than_their_reuse_saves() {
 }
 
 #[test]
-fn the_time_saved_excludes_the_waiting_that_guesses_cause() {
+fn the_time_saved_excludes_waits_caused_by_prefetching() {
     let saved = |copies: bool| {
         let mut model = Model::new([20, 0, 999], 200);
         model.policy.set_timing(Timing { speed: Speed::HDD, latency: Duration::ZERO });
@@ -110,7 +110,7 @@ fn promotions_that_no_reader_needs_wait_for_a_pause_unless_they_are_ordered() {
 }
 
 #[test]
-fn the_demotion_of_new_data_does_not_stop_guesses() {
+fn the_demotion_of_new_data_does_not_stop_prefetching() {
     let mut model = Model::new([20, 0, 999], 200);
     model.policy.set_timing(Timing { speed: Speed::HDD, latency: Duration::ZERO });
     for chunk in 0..200 {

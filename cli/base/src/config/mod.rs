@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_launcher_writes_is_read_back() {
+    fn the_launchers_configuration_round_trips() {
         let file = ChunkserverFile {
             data_dir: Some("/d".into()),
             meta: vec!["127.0.0.1:7400".to_owned()],

@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_that_is_missing_is_a_wrong_configuration_and_one_without_its_file_a_conflict() {
+    fn an_unconfigured_device_is_a_usage_error_and_a_missing_file_a_conflict() {
         let device = || "d0".to_owned();
         for (error, code, word) in [
             (OpenError::DeviceMissing { device: device() }, Code::Usage, "[[device]]"),

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_that_up_writes_have_an_index() {
+    fn only_names_generated_by_the_up_command_have_an_index() {
         assert_eq!([index_in("s1", "s"), index_in("s40", "s")], [Some(0), Some(39)]);
         for other in ["s", "s0", "s02", "s+2", "s2-old", "spare", "m1", "s99999999999"] {
             assert_eq!(index_in(other, "s"), None, "{other}");

@@ -196,7 +196,7 @@ fn the_guide_survives_the_loss_of_a_site_and_returns() {
 }
 
 #[test]
-fn a_return_transfers_only_changes_and_either_site_can_be_chosen() {
+fn a_failback_transfers_only_changes_and_either_site_can_be_chosen() {
     if !have(&["bash"]) {
         return;
     }

@@ -146,7 +146,7 @@ fn ca_whose_certificates_cannot_work_is_refused() {
 }
 
 #[test]
-fn every_list_of_an_issuer_counts_and_none_is_lost() {
+fn every_revocation_list_of_an_issuer_is_applied_and_kept() {
     if !have(&["bash", "openssl"]) {
         return;
     }

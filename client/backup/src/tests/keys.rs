@@ -174,7 +174,7 @@ fn unusable_secrets_are_refused_and_never_printed() {
 
 proptest! {
     #[test]
-    fn an_editor_does_not_change_a_secret(
+    fn a_secret_is_unaffected_by_line_endings_and_byte_order_marks(
         key in "[!-~]{32,64}", passphrase in " ?[a-zé水][ -~]{0,20}", end in "(\r?\n){0,2}"
     ) {
         let wrapped = format!("{}{end}{} ", &key[..9], &key[9..]);

@@ -53,7 +53,7 @@ fn retention_applies_per_volume_and_keeps_the_newest_backup() {
 }
 
 #[test]
-fn a_volume_is_its_cluster_and_id_whatever_its_name() {
+fn a_volume_is_identified_by_cluster_and_id_not_by_name() {
     let reused = [("x", "db", 1, 1), ("x", "db", 2, 2)];
     let renamed = [("x", "db", 1, 1), ("x", "db", 2, 2), ("x", "old", 1, 3)];
     let clusters = [("x", "db", 1, 1), ("y", "db", 1, 2)];

@@ -121,7 +121,7 @@ fn a_standby_does_not_follow_a_reverted_cluster() {
 }
 
 #[test]
-fn a_name_stands_for_the_volume_that_was_promoted_last() {
+fn a_name_resolves_to_the_most_recently_promoted_volume() {
     let promoted = |cluster, from: &str, snapshot_ms| {
         let mut backup = backup(cluster, 1, 9, &[]);
         let origin =

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_annotation_of_the_content_lifts_the_volume_mode() {
+    fn only_the_snapshot_content_annotation_allows_a_volume_mode_change() {
         let mode = |allowed: &str| {
             let snapshot = json!({ "metadata": { "uid": "u" }, "status": { "readyToUse": true } });
             let content = json!({

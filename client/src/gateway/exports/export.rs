@@ -262,7 +262,7 @@ mod tests {
     use crate::device::{BlockDeviceExt as _, DeviceInfo, MemDevice};
 
     #[tokio::test]
-    async fn zeroes_that_may_leave_no_hole_take_their_space_and_others_give_it_back() {
+    async fn write_zeroes_frees_space_unless_the_no_hole_flag_is_set() {
         const MIB: u64 = 1 << 20;
         let device = MemDevice::new(8 * MIB);
         let export = Export::new("disk", "in memory", device.clone());

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_of_the_same_bytes_go_one_by_one_as_they_came() {
+    fn overlapping_writes_run_serially_in_arrival_order() {
         let lock = RangeLock::default();
         let first = lock.hold(0..1024).now_or_never().expect("free");
         let mut second = lock.hold(512..2048);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn who_stops_waiting_lets_the_next_one_in() {
+    fn a_cancelled_range_lock_waiter_unblocks_the_next_waiter() {
         let lock = RangeLock::default();
         let first = lock.hold(0..512).now_or_never().expect("free");
         let quitter = lock.hold(0..512);

@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn one_client_may_have_several_connections_and_keeps_its_place_while_it_is_cut_off() {
+    fn a_client_may_have_several_connections_and_keeps_the_export_while_disconnected() {
         let mut record = ExportRecord::default();
         record.connect(1, process(1), 0, true);
         assert_eq!(

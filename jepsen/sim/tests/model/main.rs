@@ -342,7 +342,7 @@ impl Model for Added {
 }
 
 #[test]
-fn a_raised_token_fences_off_what_was_sent_with_the_old_one() {
+fn a_raised_token_fences_requests_sent_with_the_old_token() {
     let budget = Budget { writes: 1, tokens: 1, hand_overs: 1, ..NONE };
     let lost = Budget { writes: 2, tokens: 1, lost: 1, crashes: 1, ..NONE };
     let states = walk(three(budget, Late { disks: &[], notified: &[A], crash: &[] }))
@@ -361,7 +361,7 @@ fn refutes(broken: Broken, property: &'static str, budget: Budget, late: Late) {
 }
 
 #[test]
-fn drivers_that_are_broken_on_purpose_are_refuted() {
+fn the_model_checker_catches_deliberately_broken_drivers() {
     let prompt = Late { disks: &[], notified: &[A], crash: &[A] };
     let write = Budget { writes: 1, ..NONE };
     refutes(Broken::EarlyDurable, "INV-LOG", write, ANYHOW);

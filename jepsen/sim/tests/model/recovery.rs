@@ -38,7 +38,7 @@ fn a_set_recovers_from_one_member_and_reveals_nothing_below_its_floor() {
 }
 
 #[test]
-fn a_survivor_that_does_not_know_of_its_recovery_is_refuted() {
+fn the_model_checker_catches_a_survivor_unaware_of_its_recovery() {
     let budget = Budget { writes: 1, survivor: Some(A), ..NONE };
     let late = Late { disks: &[], notified: &[], crash: &[] };
     refutes(Broken::UnflaggedRecovery, "INV-FLOOR", budget, late);

@@ -68,7 +68,7 @@ fn few(random: &mut StdRng) -> Vec<Operation> {
 }
 
 #[test]
-fn the_search_agrees_with_all_orders_of_few_operations() {
+fn the_search_agrees_with_brute_force_on_short_histories() {
     let (mut sound, mut wrong) = (0, 0);
     for seed in 0..SEEDS {
         let operations = few(&mut StdRng::seed_from_u64(seed));
@@ -91,7 +91,7 @@ fn the_search_agrees_with_all_orders_of_few_operations() {
 }
 
 #[test]
-fn what_all_orders_call_wrong_of_a_broken_register_the_search_does_too() {
+fn the_search_agrees_with_brute_force_on_a_broken_register() {
     for bug in Bug::ALL {
         let mut caught = 0;
         for seed in 0..SEEDS / 10 {

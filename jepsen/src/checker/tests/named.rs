@@ -111,7 +111,7 @@ fn two_compares_that_expect_the_same_cannot_both_win() {
 }
 
 #[test]
-fn a_compare_that_did_not_find_what_was_there_all_the_time_is_wrong() {
+fn a_compare_that_mismatches_an_unchanged_expected_value_is_a_violation() {
     let there = [write(0, (1, 2), 5), differs(1, (3, 4), 5), read(0, (5, 6), 5)];
     assert_eq!(is_linear(there.clone()), Rank::Invalid);
     // An unobserved write can explain the failed compare, unless the old value is read again afterwards.
@@ -122,7 +122,7 @@ fn a_compare_that_did_not_find_what_was_there_all_the_time_is_wrong() {
 }
 
 #[test]
-fn a_violation_comes_with_little_more_than_what_shows_it() {
+fn a_violation_has_a_nearly_minimal_witness() {
     let mut parts = Vec::new();
     for (at, value) in (1..200_u64).zip(1..) {
         parts.push(write(at % 3, (at * 10, at * 10 + 1), value));
@@ -137,7 +137,7 @@ fn a_violation_comes_with_little_more_than_what_shows_it() {
 }
 
 #[test]
-fn an_acknowledged_write_that_is_gone_is_named() {
+fn a_lost_acknowledged_write_is_reported() {
     let events = |last| {
         history([
             write(0, (1, 2), 7).to_vec(),
@@ -153,7 +153,7 @@ fn an_acknowledged_write_that_is_gone_is_named() {
 }
 
 #[test]
-fn a_write_at_the_same_time_or_of_unknown_outcome_may_come_last() {
+fn a_concurrent_or_indeterminate_write_may_be_ordered_last() {
     for other in [write(0, (1, 9), 7), lost_sight_of(0, (1, 2), 7)] {
         let events = history([
             other.to_vec(),
@@ -185,7 +185,7 @@ fn take_over(late: [Event; 2], reads: [i64; 2]) -> Verdict {
 }
 
 #[test]
-fn nothing_lands_through_an_attachment_that_was_fenced_off() {
+fn a_write_through_a_fenced_attachment_is_a_violation() {
     let seen_late = |verdict| match verdict {
         Verdict::Invalid(found) => found.iter().all(|found| found.claim == Claim::WriteAfterFence),
         Verdict::Valid | Verdict::Unknown(_) => false,
@@ -221,7 +221,7 @@ fn tokens_order_attachments_that_were_created_at_the_same_time() {
 }
 
 #[test]
-fn of_two_attachments_that_were_created_at_the_same_time_one_writes_on() {
+fn only_one_of_two_concurrently_created_attachments_may_keep_writing() {
     let both = |last: [Event; 2]| {
         fence(&history([
             attach(0, (1, 20), None),
@@ -235,7 +235,7 @@ fn of_two_attachments_that_were_created_at_the_same_time_one_writes_on() {
 }
 
 #[test]
-fn what_hangs_is_stuck() {
+fn a_hung_operation_is_reported_as_stuck() {
     let ended = [stage(300, Stage::Healed), stage(301, Stage::Healthy), stage(302, Stage::Final)];
     let with = |part: Vec<Event>| history(ended.iter().cloned().chain([part]));
     let in_time = with(write(0, (1, 90), 7).to_vec());
@@ -275,7 +275,7 @@ fn an_operation_that_fails_on_a_healthy_cluster_is_stuck() {
 }
 
 #[test]
-fn a_cluster_that_does_not_heal_is_stuck_and_a_run_that_broke_off_is_unknown() {
+fn an_unhealed_cluster_is_stuck_and_an_aborted_run_has_an_unknown_verdict() {
     let run = |stages: &[Stage]| {
         let parts = stages.iter().map(|at| stage(10, *at)).chain([write(0, (1, 2), 7).to_vec()]);
         progress(&history(parts), LONGEST)
@@ -304,7 +304,7 @@ fn meta_nodes_that_differ_at_one_index_are_found() {
 }
 
 #[test]
-fn a_member_that_holds_other_bytes_is_found() {
+fn a_member_with_divergent_data_is_detected() {
     let run = |contents: &[(&str, u64, u64)]| {
         let event = |&(segment, server, sum): &(&str, u64, u64)| {
             let content = ContentOf { segment: segment.to_owned(), server, sum };
@@ -340,7 +340,7 @@ fn a_segment_with_two_primaries_at_a_time_is_found() {
 }
 
 #[test]
-fn a_process_that_takes_more_memory_than_it_may_is_found() {
+fn a_process_over_its_memory_limit_is_detected() {
     let run = |kib| {
         let memory = MemoryOf { server: "chunkserver-1".to_owned(), kib };
         bounded(&[Event::nemesis(1, Op::Memory, memory.to_string())])
@@ -352,7 +352,7 @@ fn a_process_that_takes_more_memory_than_it_may_is_found() {
 }
 
 #[test]
-fn a_member_without_a_committed_entry_or_with_another_in_its_place_is_found() {
+fn a_missing_or_replaced_committed_entry_on_a_member_is_detected() {
     // Epoch and sequence of base and last entry, commit point.
     type Log = ((u64, u64), (u64, u64), u64);
     let run = |logs: &[Log]| {
@@ -376,7 +376,7 @@ fn a_member_without_a_committed_entry_or_with_another_in_its_place_is_found() {
 }
 
 #[test]
-fn what_is_no_history_is_never_valid() {
+fn a_malformed_history_is_never_valid() {
     let twice = history([write(0, (1, 2), 7), write(0, (3, 4), 7), read(0, (5, 6), 7)]);
     assert_eq!(linear(&twice), Verdict::Unknown(Malformed::WrittenTwice(7).into()));
     let empty: &[Event] = &[];
@@ -399,7 +399,7 @@ fn flushed_then(events: &[[Event; 2]], found: i64) -> Verdict {
 }
 
 #[test]
-fn what_was_flushed_is_there_or_something_later() {
+fn a_read_must_return_the_flushed_value_or_a_later_value() {
     let events =
         [write(0, (1, 2), 7), flush(1, (3, 4), Kind::Ok), write(0, (5, 6), 8), write(0, (7, 8), 9)];
     for found in [7, 8, 9] {
@@ -412,7 +412,7 @@ fn what_was_flushed_is_there_or_something_later() {
 }
 
 #[test]
-fn what_was_acknowledged_during_a_flush_or_before_one_that_failed_may_be_lost() {
+fn writes_acknowledged_during_a_flush_or_before_a_failed_flush_may_be_lost() {
     let during = [write(0, (1, 5), 7), flush(1, (3, 6), Kind::Ok)];
     let failed = [write(0, (1, 2), 7), flush(1, (3, 4), Kind::Info)];
     let reported = [write(0, (1, 2), 7), flush(1, (3, 4), Kind::Info), flush(4, (5, 6), Kind::Ok)];
@@ -426,7 +426,7 @@ fn what_was_acknowledged_during_a_flush_or_before_one_that_failed_may_be_lost() 
 }
 
 #[test]
-fn a_read_before_the_last_one_shows_a_loss_that_was_written_over() {
+fn an_intermediate_read_reveals_a_lost_write_that_is_later_overwritten() {
     let crash = read(5, (10, 11), 0);
     let events = [write(0, (1, 2), 7), flush(1, (3, 4), Kind::Ok), crash, write(0, (12, 13), 8)];
     let Verdict::Invalid(violations) = flushed_then(&events, 8) else { panic!("it is lost") };
@@ -434,7 +434,7 @@ fn a_read_before_the_last_one_shows_a_loss_that_was_written_over() {
 }
 
 #[test]
-fn a_write_of_unknown_outcome_that_was_read_does_not_come_after_a_later_one_that_was_flushed() {
+fn an_observed_indeterminate_write_cannot_follow_a_later_flushed_write() {
     let judge = |before: i64| {
         let (unknown, found) = (lost_sight_of(0, (1, 2), 7), read(5, (3, 4), before));
         let events = [unknown, found, write(1, (5, 6), 8), flush(1, (7, 8), Kind::Ok)];
@@ -445,7 +445,7 @@ fn a_write_of_unknown_outcome_that_was_read_does_not_come_after_a_later_one_that
 }
 
 #[test]
-fn nothing_is_known_of_a_register_that_was_set_and_not_read_in_the_end() {
+fn a_written_register_without_a_final_read_has_an_unknown_verdict() {
     let at = |block, events: [Event; 2]| events.map(|event| Event { block: Some(block), ..event });
     let run = |last: &[u64]| {
         let set = [write(0, (1, 2), 7), at(2, write(0, (3, 4), 7)), flush(0, (5, 6), Kind::Ok)];
@@ -460,7 +460,7 @@ fn nothing_is_known_of_a_register_that_was_set_and_not_read_in_the_end() {
 }
 
 #[test]
-fn an_entry_that_was_there_for_good_is_found_by_every_audit_and_none_that_nobody_added() {
+fn every_audit_must_list_all_durable_entries_and_no_phantom_entries() {
     let add = |process, times, kind, entry| does(process, times, kind, Op::Add, Value::One(entry));
     let audit = |process, times, found| does(process, times, Kind::Ok, Op::Audit, found);
     let judge = |before: &[i64], last: Value| {
@@ -490,7 +490,7 @@ fn an_entry_that_was_there_for_good_is_found_by_every_audit_and_none_that_nobody
 }
 
 #[test]
-fn a_data_directory_may_be_wrong_only_where_a_fault_had_damaged_it() {
+fn data_directory_corruption_is_allowed_only_where_a_fault_injected_it() {
     let judge = |stores: &[(bool, u64)]| {
         let event = |&(damaged, findings): &(bool, u64)| {
             let (server, first) = ("chunkserver-1".to_owned(), String::new());

@@ -159,7 +159,7 @@ fn explains_why_each_destination_lost() {
 }
 
 #[test]
-fn backs_off_after_a_move_that_does_not_pay() {
+fn backs_off_after_an_ineffective_move() {
     let mut before = cluster(vec![Volume { rested_seconds: Some(7), ..volume(&SLOW, 4) }]);
     let promise = plan(&before, &policy()).proposals.remove(0).explanation;
     let paid = |load| {
@@ -186,7 +186,7 @@ fn advance(engine: &mut Engine, samples: [f32; 2]) {
 }
 
 #[test]
-fn two_rhythms_take_turns_on_the_fast_servers() {
+fn two_periodic_loads_alternate_on_the_fast_servers() {
     let (mut engine, mut random) = (engine(), StdRng::seed_from_u64(1));
     assert!(engine.track(0, [None; 3]) && engine.track(1, [None; 3]));
     let mut observe = |step: usize| {

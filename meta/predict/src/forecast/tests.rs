@@ -209,7 +209,7 @@ fn calendar(minutes: usize, noise: f32, is_busy: fn(usize) -> bool) -> Vec<Optio
 }
 
 #[test]
-fn forecasts_the_third_week_of_a_weekly_rhythm() {
+fn forecasts_the_third_week_of_a_weekly_cycle() {
     type IsBusy = fn(usize) -> bool;
     let shapes: [(IsBusy, usize); 3] = [(|_| true, 1), (|day| day == 3, 7), (|day| day < 5, 7)];
     for minutes in [5, 30, 60] {
@@ -290,7 +290,7 @@ fn three_jittered_periods_place_the_peaks_of_48_steps() {
 }
 
 #[test]
-fn a_horizon_that_equals_the_period_does_not_silence_its_gate() {
+fn peaks_are_forecast_at_a_horizon_equal_to_the_period() {
     let mut engine = engine_at(60);
     feed(&mut engine, (0..200).map(|step| if step % 24 < 4 { 500.0 } else { 20.0 }));
     let view = engine.view(0).unwrap();
@@ -358,7 +358,7 @@ fn two_bursts_do_not_predict_a_third() {
 }
 
 #[test]
-fn a_refit_does_not_make_a_new_level_familiar() {
+fn a_new_load_level_remains_unprecedented_after_a_refit() {
     let mut engine = Engine::new(config());
     feed(&mut engine, rhythm(30, 120, 13));
     for _ in 0..12 {
@@ -383,7 +383,7 @@ fn samples_until_a_model_leads(engine: &mut Engine) -> Option<usize> {
 }
 
 #[test]
-fn no_model_leads_without_enough_scored_samples() {
+fn no_model_is_selected_without_enough_scored_samples() {
     let samples = samples_until_a_model_leads(&mut Engine::new(config()));
     assert!(samples >= Some(24), "{samples:?}");
 }

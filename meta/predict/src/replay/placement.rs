@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn space_stripes_evenly_and_load_avoids_a_busy_server() {
+    fn space_placement_stripes_evenly_and_load_placement_avoids_a_busy_server() {
         let replicas = |pressures: [usize; 6]| {
             let mut all = vec![Server::default(); 6];
             place(&mut all, &pressures, 0, &mut StdRng::seed_from_u64(1));

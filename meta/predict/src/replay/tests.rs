@@ -19,7 +19,7 @@ fn rhythms() -> Trace {
 }
 
 #[test]
-fn prediction_beats_reaction_on_rhythms() {
+fn predictive_balancing_beats_reactive_balancing_on_periodic_load() {
     let report = replay(&rhythms(), 1, &mut |_| ());
     let mase = |model| report.demand.iter().rfind(|row| row.model == model).unwrap().mase_median;
     assert!((0.8..1.2).contains(&mase("last")) && mase("gated") < 0.2, "{:?}", report.demand);

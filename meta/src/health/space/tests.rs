@@ -140,7 +140,7 @@ fn growing_replica_leaves_a_filling_server_and_does_not_return() {
 }
 
 #[test]
-fn evening_out_does_not_fill_a_server() {
+fn space_rebalancing_does_not_fill_a_server() {
     for (capacity, growth, moves) in [(900_000, 100, 3), (30_000, 100, 0), (30_000, 0, 1)] {
         let mut cluster =
             Cluster::new(&[900_000, 900_000, 900_000, capacity], &[(10_000, growth); 4]);

@@ -133,7 +133,7 @@ fn a_measured_round_trip_counts_where_no_label_does() {
 }
 
 #[test]
-fn nothing_follows_several_readers_an_opted_out_volume_or_a_cluster_before_level_4() {
+fn proximity_skips_multiple_readers_opted_out_volumes_and_levels_below_4() {
     let cases: [fn(&mut Site); 4] = [
         |site| {
             site.detach();
@@ -158,7 +158,7 @@ fn nothing_follows_several_readers_an_opted_out_volume_or_a_cluster_before_level
 }
 
 #[test]
-fn a_pending_decision_gives_way_to_a_further_move_and_to_overload() {
+fn a_pending_decision_is_superseded_by_another_move_or_by_overload() {
     let mut site = Site::with_reader_on("host-2", Mode::Approve);
     assert_eq!(site.read_for(3), 1);
     site.move_to("host-3");

@@ -205,7 +205,7 @@ fn moved_ahead() -> Site {
 }
 
 #[test]
-fn the_ledger_credits_a_move_whose_peak_arrives_and_strikes_one_whose_peak_does_not() {
+fn the_ledger_credits_a_move_if_its_peak_arrives_and_penalizes_it_otherwise() {
     for (load, paid, strikes) in [(PEAK, true, 0), (QUIET, false, 1)] {
         let mut site = moved_ahead();
         for _ in 0..8 {

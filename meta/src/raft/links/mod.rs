@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_has_lost_the_leader_relays_only_on_later_news() {
+    async fn a_node_that_lost_the_leader_relays_only_after_a_newer_peer_report() {
         let links = Links::new(LEASE);
         links.led_by(1);
         links.received(report(1, 1));

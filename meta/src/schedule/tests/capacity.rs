@@ -123,7 +123,7 @@ fn nearly_full_servers_shed_without_a_forecast() {
 }
 
 #[test]
-fn evening_out_goes_by_bytes() {
+fn rebalancing_equalizes_stored_bytes() {
     let mut cluster = lopsided(56);
     cluster.settle(&[Goal::EvenOut]);
     assert!(cluster.fills().iter().all(|&fill| fill <= 0.6), "{:?}", cluster.fills());
@@ -170,7 +170,7 @@ fn unequal_servers_fill_together() {
 }
 
 #[test]
-fn the_goals_never_undo_each_other() {
+fn rebalancing_goals_never_undo_each_other() {
     for seed in 0..100 {
         let mut random = StdRng::seed_from_u64(seed);
         let capacities: Vec<_> = (0..7).map(|_| 256 << random.random_range(0..4)).collect();

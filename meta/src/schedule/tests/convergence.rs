@@ -168,7 +168,7 @@ fn returns(servers_here: u64, until: Millis) -> (Vec<Millis>, Vec<Millis>) {
 }
 
 #[test]
-fn a_member_that_keeps_leaving_comes_back_ever_later_until_a_spare_takes_its_place() {
+fn a_flapping_member_rejoins_with_backoff_until_a_spare_replaces_it() {
     let (back, spare) = returns(3, 60_000);
     let waits: Vec<_> = back.windows(2).map(|two| two[1] - two[0]).collect();
     assert_eq!(waits[..5], [1_100, 2_100, 4_100, 8_100, 8_100], "{back:?}");

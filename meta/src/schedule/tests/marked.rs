@@ -30,7 +30,7 @@ fn plan_with(record: &SegmentRecord, slow: &[u64], drained: &[u64]) -> Vec<Comma
 }
 
 #[test]
-fn a_slow_server_leads_nothing_and_is_no_member_where_two_others_are() {
+fn a_slow_server_loses_its_primaries_and_leaves_sets_with_two_other_members() {
     let (remove, to) = (|id| SetChange::Remove { replica: ReplicaId(id) }, ReplicaId);
     let three = record(&[1, 2, 3]);
     let with_learner = SegmentRecord { learners: vec![member(4)], ..record(&[1, 2, 3]) };
@@ -51,7 +51,7 @@ fn a_slow_server_leads_nothing_and_is_no_member_where_two_others_are() {
 }
 
 #[test]
-fn what_a_slow_or_dead_server_led_is_shared_among_the_others() {
+fn primaries_of_a_slow_or_dead_server_are_spread_over_the_other_servers() {
     let mut log = Log::new(6);
     for index in 0..10 {
         log.state.put_segment(SegmentRecord { segment: segment(index), ..record(&[1, 2, 3]) });
@@ -86,7 +86,7 @@ fn the_replicas_of_a_server_that_stays_slow_go_to_spares() {
 }
 
 #[test]
-fn a_replica_on_a_drained_or_slow_server_is_better_than_none() {
+fn a_drained_or_slow_server_holds_a_replica_as_a_last_resort() {
     let back = [LearnerSource::Former(ReplicaId(3))];
     let all = [3, 4, 5, 6];
     assert_eq!(learners(&plan_with(&short(), &[], &all)), back, "there is no spare");
@@ -112,7 +112,7 @@ fn a_replica_on_a_drained_or_slow_server_is_better_than_none() {
 }
 
 #[test]
-fn a_slow_server_without_a_spare_follows_until_it_is_fast_or_needed() {
+fn a_slow_server_without_a_spare_stays_a_learner_until_fast_or_needed() {
     let follows = |members: &[u64]| SegmentRecord {
         replicas: 3,
         floor: 2,
@@ -150,8 +150,7 @@ fn a_slow_server_without_a_spare_follows_until_it_is_fast_or_needed() {
 }
 
 #[test]
-fn a_replica_on_a_drained_server_is_not_taken_back_where_it_would_be_one_too_many_or_spares_are_busy()
- {
+fn a_drained_replica_does_not_rejoin_if_it_is_surplus_or_spares_are_only_busy() {
     let whole = SegmentRecord { former: vec![member(4)], ..record(&[1, 2, 3]) };
     assert_eq!(learners(&plan_with(&whole, &[], &[3, 4, 5, 6])), []);
     let mut log = Log::new(6);
@@ -168,7 +167,7 @@ fn a_replica_on_a_drained_server_is_not_taken_back_where_it_would_be_one_too_man
 }
 
 #[test]
-fn a_drained_server_gives_each_replica_away_once_there_is_another() {
+fn a_drained_server_drops_each_replica_once_it_is_replaced() {
     let (remove, replace) = (
         |id| SetChange::Remove { replica: ReplicaId(id) },
         |id| SetChange::Replace { to: ReplicaId(id) },
@@ -200,7 +199,7 @@ fn a_drained_server_gives_each_replica_away_once_there_is_another() {
 }
 
 #[test]
-fn who_is_far_slower_than_its_peers_is_marked() {
+fn a_server_far_slower_than_its_peers_is_marked_slow() {
     let mut log = Log::new(6);
     let (servers, mut planner) = (servers(&[]), Planner::default());
     let edge = |observer: u64, subject: u64, micros| {
@@ -223,7 +222,7 @@ fn who_is_far_slower_than_its_peers_is_marked() {
 }
 
 #[test]
-fn no_more_learners_are_asked_for_than_a_segment_may_have() {
+fn learners_per_segment_are_limited() {
     assert_eq!(learners(&plan_with(&record(&[1, 2, 3]), &[], &[1, 2, 3])).len(), LEARNERS_MAX);
 }
 

@@ -24,7 +24,7 @@ fn paused(replicas: &[u64], duration: Millis) -> Pauses {
 }
 
 #[test]
-fn paused_replicas_leave_down_to_the_floor_and_are_not_replaced() {
+fn paused_replicas_are_removed_down_to_the_floor_and_not_replaced() {
     let three = record(&[1, 2, 3]);
     let to = ReplicaId(2);
     for (case, record, replicas, expected) in [
@@ -42,14 +42,14 @@ fn paused_replicas_leave_down_to_the_floor_and_are_not_replaced() {
 }
 
 #[test]
-fn only_a_set_that_a_pause_keeps_blocking_fills_a_spare() {
+fn a_spare_is_added_only_if_a_device_pause_keeps_blocking_the_set() {
     assert_eq!(plan_with(&short(), &paused(&[3], 20_000)), []);
     let blocked = plan_with(&short(), &paused(&[2, 3], BLOCKING_PAUSE_MAX));
     assert_eq!(learners(&blocked), [LearnerSource::Spare(ServerId(4))]);
 }
 
 #[test]
-fn a_replica_on_a_slow_server_follows_until_the_repair_delay_has_passed() {
+fn a_replica_on_a_slow_server_stays_a_learner_until_the_repair_delay_ends() {
     let slow_for = |time| Pauses { slow_for: [(ServerId(3), time)].into(), ..Pauses::default() };
     let brief = slow_for(TIMEOUTS.repair_delay - 1);
     assert_eq!(learners(&plan_with(&short(), &brief)), [LearnerSource::Slow(ReplicaId(3))]);

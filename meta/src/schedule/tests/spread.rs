@@ -34,7 +34,7 @@ fn messages(state: &State) -> String {
 }
 
 #[test]
-fn a_loss_is_reported_only_while_a_move_would_help() {
+fn failure_domain_risk_is_reported_only_while_a_move_would_help() {
     for (places, expected, moves) in [
         (&["/a", "/a", "/b", "/c"][..], "the loss of zone a would block I/O to 1 segment;", 1),
         (&["/a", "/a", "/a", "/b", "/b"], "the loss of zone a would lose data of 1 segment;", 1),

@@ -36,7 +36,7 @@ fn purges(commands: &[Command]) -> usize {
 }
 
 #[test]
-fn trash_is_kept_for_its_time_as_the_leader_counts_it_whatever_the_clock_of_the_one_before() {
+fn trash_retention_ignores_the_previous_leaders_clock() {
     for deleted_ms in [0, YEAR_MS, 100 * YEAR_MS] {
         let log = trashed(deleted_ms, 1_000);
         let mut planner = Planner::default();
@@ -61,7 +61,7 @@ fn a_dead_primary_is_replaced_before_the_trash_is_emptied() {
 }
 
 #[test]
-fn a_new_leader_counts_on_from_what_the_last_one_recorded() {
+fn a_new_leader_resumes_the_trash_timer_from_the_recorded_value() {
     let keep_ms = 10 * TRASH_RECORD_MS;
     let mut log = trashed(YEAR_MS, keep_ms);
     let mut leaders = 0;

@@ -34,7 +34,7 @@ fn unstable_seconds(fault: Fault, failing: u64, times: &[u64]) -> Vec<u64> {
 }
 
 #[test]
-fn a_server_is_unstable_from_its_third_failure_until_it_has_outlasted_them() {
+fn a_server_is_unstable_from_its_third_failure_until_the_failures_expire() {
     for fault in [Fault::Crash, Fault::Silence] {
         let seconds = |times| unstable_seconds(fault, 1, times);
         assert_eq!(seconds(&[10, 20, 30]), (30..60).collect::<Vec<_>>(), "{fault:?}");

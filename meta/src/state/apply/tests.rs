@@ -278,7 +278,7 @@ fn a_segment_is_placed_once_within_its_volume_on_distinct_servers() {
 }
 
 #[test]
-fn a_stale_epoch_or_a_stranger_changes_nothing() {
+fn a_set_change_with_a_stale_epoch_or_from_a_non_primary_is_rejected() {
     let mut world = placed();
     let [one, two, replica] = [1, 2, 3].map(|server| on(&world.record(0), server));
     for to in [two, one] {
@@ -304,7 +304,7 @@ fn a_stale_epoch_or_a_stranger_changes_nothing() {
 }
 
 #[test]
-fn a_removed_member_is_former_and_the_floor_holds() {
+fn a_removed_member_becomes_a_former_member_and_the_floor_is_enforced() {
     let mut world = placed();
     let (two, three) = (on(&world.record(0), 2), on(&world.record(0), 3));
     let primary = on(&world.record(0), 1);
@@ -369,7 +369,7 @@ fn a_set_continues_from_one_replica_by_force_and_the_others_are_retired_once_it_
 }
 
 #[test]
-fn a_replaced_primary_is_former_and_the_new_one_serves_with_its_servers_run() {
+fn a_replaced_primary_becomes_a_former_member_and_its_successor_uses_its_run_id() {
     let mut world = placed();
     let three = on(&world.record(0), 3);
     world.run(Command::RegisterServer(register(3, 33))).expect("restart");
@@ -434,7 +434,7 @@ fn a_dropped_learner_comes_back_only_if_it_was_a_member() {
 }
 
 #[test]
-fn a_lost_replica_is_retired_and_a_lost_primary_is_succeeded_but_never_the_last_member() {
+fn lost_replicas_are_retired_and_lost_primaries_replaced_except_the_last_member() {
     let mut world = placed();
     let (one, two, three) =
         (on(&world.record(0), 1), on(&world.record(0), 2), on(&world.record(0), 3));
@@ -464,7 +464,7 @@ fn a_damaged_replica_leaves_like_a_lost_one_and_can_catch_up() {
 
 /// Learners can no longer catch up, and one of them may hold the only remaining data.
 #[test]
-fn where_the_only_member_is_lost_a_former_one_can_continue_by_force() {
+fn a_former_member_can_be_forced_to_serve_if_the_only_member_is_lost() {
     let mut world = placed();
     activate(&mut world, 0).expect("active");
     let record = world.record(0);
@@ -521,7 +521,7 @@ fn the_audit_trail_is_bounded() {
 }
 
 #[test]
-fn an_instance_takes_over_from_an_earlier_run_of_itself_and_from_nobody_else() {
+fn an_instance_takes_over_only_from_its_own_earlier_run() {
     let mut world = placed();
     let mut attach = |mode: AttachMode, instance: &str, host: &str, request: &str| {
         let holder = Holder {
@@ -732,7 +732,7 @@ fn a_relative_resize_applies_once_per_request() {
 }
 
 #[test]
-fn a_new_volume_costs_as_much_whatever_its_size() {
+fn the_metadata_size_of_a_new_volume_is_independent_of_its_capacity() {
     let rows = |size_bytes| {
         let mut world = World::new(3);
         world.state.drain_changes();

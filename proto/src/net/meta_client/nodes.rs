@@ -199,7 +199,7 @@ mod tests {
 
     /// Every configured node may eventually be replaced, leaving none to redirect to the leader.
     #[test]
-    fn nodes_that_are_there_now_are_known_besides_those_that_were_given() {
+    fn discovered_nodes_are_added_to_the_configured_nodes() {
         let mut nodes = nodes();
         assert!(!nodes.fail_over(&direct("a:1"), Miss::Redirected(Some("d:1"))));
         nodes.learned(["d:1", "a:1", "e:1"].map(str::to_owned).into_iter());
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_leads_nowhere_is_refused_and_never_learned() {
+    fn an_unusable_address_is_refused_and_never_learned() {
         for address in ["fd00::2:7404", "a", "", "a b:1"] {
             let given = MetaClient::new(&["a:1".to_owned(), address.to_owned()]);
             assert_eq!(given.err().map(|error| error.code), Some(MetaCode::Invalid), "{address}");
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_leader_every_node_has_its_turn() {
+    fn without_a_leader_nodes_are_tried_in_rotation() {
         let mut nodes = nodes();
         let miss = Miss::Redirected(None);
         assert!(!nodes.fail_over(&direct("a:1"), miss));

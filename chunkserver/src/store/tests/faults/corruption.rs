@@ -158,7 +158,7 @@ fn a_block_merged_while_corrupt_is_repaired_from_an_image_of_the_same_change() {
 
 /// An in-flight read holds overlay sectors that belong to the block's old version.
 #[test]
-fn a_block_repaired_with_a_newer_one_is_not_covered_by_older_sectors() {
+fn a_block_repaired_with_newer_data_is_not_overwritten_by_older_sectors() {
     let world = World::new();
     let mut driver = start(&world);
     for op in [write(0, 1), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
@@ -195,7 +195,7 @@ fn a_block_repaired_with_a_newer_one_is_not_covered_by_older_sectors() {
 }
 
 #[test]
-fn the_scrub_comes_by_every_chunk_with_data_once_a_round() {
+fn the_scrub_visits_every_stored_chunk_once_per_pass() {
     let world = World::new();
     let mut driver = start(&world);
     for op in [write(0, 1), write(64, 2), Op::Poll, COMMIT, Op::Freeze, Op::Poll] {
@@ -237,7 +237,7 @@ fn moved_while_reads_fail(count: u32) -> Option<u8> {
 }
 
 #[test]
-fn a_block_that_cannot_be_read_for_a_moment_is_not_given_up_when_its_chunk_moves() {
+fn a_transient_read_error_during_a_chunk_move_loses_no_block() {
     assert_eq!(moved_while_reads_fail(0), Some(1));
     assert_eq!(moved_while_reads_fail(5), Some(1), "its chunk moved, and the old slot is free");
     assert_eq!(

@@ -26,7 +26,7 @@ fn a_replica_that_never_commits_does_not_stop_the_others() {
 /// Entries from other primaries could fill the ring during a slow round, leaving no room to re-append
 /// uncommitted entries and free a file.
 #[test]
-fn a_ring_that_members_fill_during_a_round_has_room_for_what_is_appended_again() {
+fn a_ring_filled_during_a_round_has_room_for_reappended_entries() {
     const ENTRIES: u64 = 200;
     let world = World::new();
     let mut driver = Driver::new(world.open().expect("opens").0);
@@ -55,7 +55,7 @@ fn a_ring_that_members_fill_during_a_round_has_room_for_what_is_appended_again()
 
 /// Three servers with room for one more entry could each admit a different segment and deadlock.
 #[test]
-fn the_lowest_segment_that_waits_for_room_gets_on_where_others_do_not() {
+fn a_full_ring_still_admits_the_lowest_waiting_segment() {
     let world = World::new();
     let mut driver = Driver::new(world.open().expect("opens").0);
     assert!(driver.create(100));
@@ -91,7 +91,7 @@ fn a_tail_that_fills_the_ring_survives_being_carried_over_again_and_again() {
 }
 
 #[test]
-fn an_idle_store_does_not_want_to_freeze() {
+fn an_idle_store_requests_no_destage_round() {
     let world = World::new();
     let mut driver = start(&world);
     for i in 0..100_u64 {

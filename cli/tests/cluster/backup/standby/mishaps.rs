@@ -101,7 +101,7 @@ fn a_follower_that_may_not_create_standbys_keeps_updating_their_group() {
 }
 
 #[test]
-fn both_sites_report_that_they_are_writable_and_a_succeeded_source_gets_no_standby() {
+fn two_writable_sites_are_reported_and_a_superseded_source_gets_no_standby() {
     let (a, b) = following();
     b.json(PROMOTE, 0);
     a.fill(VOLUME, 0..512, 1);

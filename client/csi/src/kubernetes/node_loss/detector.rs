@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_starts_a_full_period() {
+    fn an_api_outage_restarts_the_node_timeout() {
         let mut detector = Detector::default();
         (0..20).for_each(|second| observe(&mut detector, second, 0));
         assert!(detector.can_judge_holders(at(20)) && !detector.silent_nodes(at(20)).is_empty());
@@ -164,7 +164,7 @@ mod tests {
     proptest! {
         /// The kubelet and the holder stay alive, but are heard only between the outages.
         #[test]
-        fn no_pattern_of_outages_silences_a_live_node(
+        fn no_pattern_of_outages_marks_a_live_node_as_silent(
             phases in prop::collection::vec((2..30_u64, 1..30_u64), 1..8),
         ) {
             let (mut detector, mut second, mut renewed, mut heard) = (Detector::default(), 0, 0, 0);

@@ -84,7 +84,7 @@ fn a_handover_needs_a_clearly_nearer_server_that_suits_the_volume() {
 }
 
 #[test]
-fn a_copy_moves_one_replica_of_the_hot_segments_if_it_pays_and_is_allowed() {
+fn a_copy_moves_one_replica_of_hot_segments_if_beneficial_and_allowed() {
     assert_eq!(outcome(0, |_, _| {}), (vec![vec![0, 1, 3], vec![0, 2, 1], vec![3, 1, 2]], None));
     let cases: [(Case, Hold); 7] = [
         (
@@ -137,7 +137,7 @@ fn data_moves_before_the_peak_of_an_idle_program_and_higher_scores_go_first() {
 }
 
 #[test]
-fn following_adds_no_overload_and_comes_to_rest_beside_relief() {
+fn proximity_moves_add_no_overload_and_converge_with_load_balancing() {
     let mut approaches = 0;
     for seed in 0..40 {
         let (mut random, mut cluster) = (StdRng::seed_from_u64(seed), far_volume(0.0));

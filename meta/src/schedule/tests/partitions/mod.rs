@@ -74,7 +74,7 @@ fn io_resumes_and_sets_settle_with_any_three_broken_paths() {
 }
 
 #[test]
-fn a_server_that_nobody_can_dial_gets_no_sound_member_removed_and_no_data() {
+fn an_undiallable_server_gets_no_data_and_causes_no_healthy_member_removal() {
     let mut cluster = Cluster::new(5, ROTATED);
     cluster.broken.extend((2..=5).map(|from| (from, 1)));
     assert!(cluster.run_until_serving(5_000).is_some(), "{:#?}", cluster.changes);

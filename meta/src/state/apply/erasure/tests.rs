@@ -238,7 +238,7 @@ fn restored(mut backup: World, stored: &[(ServerId, FragmentDescription)]) -> Wo
 }
 
 #[test]
-fn a_restore_finds_a_base_that_its_backup_lacks_or_calls_building() {
+fn a_restore_recovers_a_base_that_is_missing_or_unfinished_in_the_backup() {
     let base = World::coded(7).base();
     let mut building = World::with_policy(7);
     building.begin_base().expect("begun");

@@ -149,7 +149,7 @@ fn a_pending_decision_is_approved_vetoed_or_expires() {
 }
 
 #[test]
-fn a_move_that_does_not_pay_doubles_the_cooldown_until_one_does() {
+fn an_ineffective_move_doubles_the_cooldown_until_a_move_succeeds() {
     let mut world = world(Mode::Auto);
     for (id, now_ms, paid, cooldown_ms) in [(1, 0, false, 200), (2, 200, true, 100)] {
         run(&mut world, now_ms, decide(1)).unwrap();

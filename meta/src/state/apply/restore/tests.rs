@@ -86,7 +86,7 @@ fn ids(copies: &[Member]) -> Vec<u64> {
 }
 
 #[test]
-fn nothing_is_decided_before_every_server_has_reported_what_it_holds() {
+fn a_restore_waits_until_every_server_has_reported_its_replicas() {
     let mut world = restored();
     let attach = Command::CreateVolume(volume("w", 1));
     assert_eq!(world.run(attach.clone()), Err(Rejected::Restoring));
@@ -138,7 +138,7 @@ fn keys_count_as_damaged_until_one_server_has_an_intact_file() {
 }
 
 #[test]
-fn epochs_tokens_and_ids_are_above_all_that_was_reported_and_attachments_have_ended() {
+fn a_restore_raises_epochs_tokens_and_ids_above_all_reports_and_ends_attachments() {
     let mut world = restored();
     let copies = vec![copy(1, 4, (4, 7)), copy(2, 4, (4, 7)), copy(3, 4, (4, 7))];
     let after = finish_with(&mut world, &copies).expect("placed");
@@ -165,7 +165,7 @@ fn epochs_tokens_and_ids_are_above_all_that_was_reported_and_attachments_have_en
 }
 
 #[test]
-fn a_record_newer_than_the_backups_is_taken_over_without_the_replicas_that_are_gone() {
+fn a_restore_adopts_a_newer_record_without_its_missing_replicas() {
     let mut world = restored();
     let newer = SegmentRecord {
         epoch: Epoch(6),
@@ -184,7 +184,7 @@ fn a_record_newer_than_the_backups_is_taken_over_without_the_replicas_that_are_g
 }
 
 #[test]
-fn where_the_newest_set_is_not_known_those_whose_logs_end_last_continue() {
+fn a_restore_picks_the_newest_logs_if_the_latest_set_is_unknown() {
     let mut world = restored();
     // Replica 1 has a longer log of an older epoch; 3 is behind.
     let copies = vec![copy(1, 5, (4, 99)), copy(2, 6, (6, 50)), copy(3, 5, (6, 49))];
@@ -199,7 +199,7 @@ fn where_the_newest_set_is_not_known_those_whose_logs_end_last_continue() {
 }
 
 #[test]
-fn a_segment_that_nobody_has_is_forgotten_only_if_it_never_was_active() {
+fn a_restore_drops_an_unreported_segment_only_if_it_was_never_active() {
     let mut world = restored();
     let after = finish_with(&mut world, &[]).expect("lost, not a hole");
     assert_eq!((ids(&after.members), ids(&after.retired)), (vec![1], vec![2, 3]));
@@ -209,7 +209,7 @@ fn a_segment_that_nobody_has_is_forgotten_only_if_it_never_was_active() {
 }
 
 #[test]
-fn a_segment_created_after_the_backup_is_taken_over_and_its_volume_grows_to_it() {
+fn a_restore_adopts_a_segment_created_after_the_backup_and_grows_its_volume() {
     let mut world = restored();
     let later = |id| CopyReport { segment: segment(70), ..copy(id, 2, (2, 5)) };
     let stranger = SegmentId { volume: VolumeId(8), index: 0 };
@@ -245,7 +245,7 @@ fn a_restarted_server_reports_again_and_one_created_after_the_backup_keeps_its_i
 }
 
 #[test]
-fn a_server_named_by_another_is_awaited_until_it_is_given_up() {
+fn a_restore_waits_for_a_server_named_by_a_peer_until_it_is_abandoned() {
     let mut world = restored();
     let newer = SegmentRecord { epoch: Epoch(6), ..record(&[1, 2, 9]) };
     let reported = CopyReport { record: Some(newer), ..copy(1, 6, (6, 1)) };
@@ -266,7 +266,7 @@ fn a_server_named_by_another_is_awaited_until_it_is_given_up() {
 
 /// The volume may have been taken out of the trash since, and be in use.
 #[test]
-fn what_a_backup_has_in_the_trash_is_purged_by_nobody_but_an_operator() {
+fn only_an_operator_purges_trash_restored_from_a_backup() {
     let mut world = World::new(1);
     world.run(Command::CreateVolume(volume("v", 1))).expect("create");
     world.run(Command::DeleteVolume { name: "v".to_owned(), keep_ms: 1 }).expect("delete");
@@ -276,7 +276,7 @@ fn what_a_backup_has_in_the_trash_is_purged_by_nobody_but_an_operator() {
 }
 
 #[test]
-fn replicas_of_clusters_restored_from_one_backup_at_two_times_have_ids_of_their_own() {
+fn two_restores_of_one_backup_allocate_distinct_replica_ids() {
     let next = |from| {
         let mut world = World::new(1);
         begin(&mut world.state, 1, from);
@@ -287,7 +287,7 @@ fn replicas_of_clusters_restored_from_one_backup_at_two_times_have_ids_of_their_
 
 /// The replica that acknowledged the last writes alone is lost, and its server is alive.
 #[test]
-fn a_replica_that_lacks_what_a_lost_one_had_committed_does_not_continue_by_itself() {
+fn a_replica_behind_a_lost_replicas_commit_point_is_not_activated_automatically() {
     let mut world = restored();
     let lost = CopyReport { lost: true, ..copy(1, 6, (6, 900)) };
     let after = finish_with(&mut world, &[lost, copy(2, 4, (4, 100))]).expect("placed");
