@@ -26,7 +26,8 @@ impl ServiceGenerator for Services {
     fn generate(&mut self, service: Service, code: &mut String) {
         let is_extended = EXTENDED.contains(&service.name.as_str());
         let builder = tonic_prost_build::configure().generate_default_stubs(is_extended);
-        let (mut generator, mut generated) = (builder.service_generator(), String::new());
+        let mut generator = builder.service_generator();
+        let mut generated = String::new();
         generator.generate(service.clone(), &mut generated);
         generator.finalize(&mut generated);
 

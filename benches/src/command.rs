@@ -234,7 +234,8 @@ fn ratios(args: &Args, plan: &Plan, parent: &Path, report: &mut Report) -> anyho
         None if wants(Reference::Release) => available(compare::released_binary(parent), args)?,
         Some(_) | None => None,
     };
-    let (baseline, peer) = (baseline.as_deref(), wants(Reference::Peer).then_some(&args.peer));
+    let baseline = baseline.as_deref();
+    let peer = wants(Reference::Peer).then_some(&args.peer);
     if plan.alone || with_ceph || baseline.is_some() || peer.is_some() {
         let Args { with_library, with_vhost, .. } = *args;
         let stores = compare::Stores { with_ceph, baseline, peer, with_library, with_vhost };

@@ -116,7 +116,8 @@ impl Scene {
     /// Waits until every lane completes an operation issued after the kill. Returns the times in
     /// microseconds.
     fn await_resumed(&mut self, lanes: &BTreeSet<Lane>, death: Death) -> anyhow::Result<Vec<u64>> {
-        let (load, seen) = (&self.load, &mut self.seen);
+        let load = &self.load;
+        let seen = &mut self.seen;
         self.cluster.await_condition("I/O to resume", RESUME_LIMIT, |_| {
             match load.take() {
                 Ok(done) => seen.extend(done),
@@ -138,7 +139,9 @@ impl Scene {
 
     fn kill_servers(&mut self, role: Role, kills: usize) -> anyhow::Result<Vec<Row>> {
         let probe = Probe::now(&self.cluster.pids())?;
-        let (mut first, mut all, mut whole) = (Vec::new(), Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut all = Vec::new();
+        let mut whole = Vec::new();
         for kill in 1..=kills {
             let (victim, lanes) = self.victim(role)?;
             let death = self.kill(&[victim])?;
@@ -190,7 +193,8 @@ impl Scene {
     fn kill_leaders(&mut self, kills: usize) -> anyhow::Result<Vec<Row>> {
         let mut rows = self.quiet()?;
         let probe = Probe::now(&self.cluster.pids())?;
-        let (mut gaps, mut slow) = (Vec::new(), Vec::new());
+        let mut gaps = Vec::new();
+        let mut slow = Vec::new();
         for kill in 1..=kills {
             let victim = self.cluster.await_leader()?;
             let death = self.kill(&[victim])?;

@@ -63,9 +63,12 @@ impl Frontend {
                 Box::new(VhostUser::connect(&socket.to_string_lossy(), mix, &buffers)?)
             }
         };
-        let (generator, until) = (Generator::new(mix, 0..span_bytes, None), Instant::now() + time);
-        let (mut issued, mut latency_us) = (vec![None::<Instant>; mix.depth], histogram());
-        let (mut free, mut started) = ((0..mix.depth).collect::<Vec<_>>(), 0);
+        let generator = Generator::new(mix, 0..span_bytes, None);
+        let until = Instant::now() + time;
+        let mut issued = vec![None::<Instant>; mix.depth];
+        let mut latency_us = histogram();
+        let mut free = (0..mix.depth).collect::<Vec<_>>();
+        let mut started = 0;
         loop {
             for slot in free.drain(..) {
                 let now = Instant::now();
@@ -116,7 +119,8 @@ impl Nbd {
 
 impl Transport for Nbd {
     fn submit(&mut self, slot: usize, offset: u64, is_read: bool) -> anyhow::Result<()> {
-        let (command, len) = (u32::from(!is_read), self.block_bytes);
+        let command = u32::from(!is_read);
+        let len = self.block_bytes;
         let mut header = [0; REQUEST_HEADER_BYTES];
         let mut fields = &mut header[..];
         fields.put_u32(NBD_REQUEST_MAGIC);
@@ -140,7 +144,9 @@ impl Transport for Nbd {
         let mut header = [0; 16];
         self.socket.read_exact(&mut header)?;
         let mut fields = &header[..];
-        let (magic, status, slot) = (fields.get_u32(), fields.get_u32(), fields.get_u64() as usize);
+        let magic = fields.get_u32();
+        let status = fields.get_u32();
+        let slot = fields.get_u64() as usize;
         // A chunk's header is longer than a simple reply by the length of its payload.
         if magic == NBD_CHUNK_MAGIC {
             self.socket.read_exact(&mut [0; 4])?;
@@ -194,7 +200,8 @@ impl VhostUser {
 
 impl Transport for VhostUser {
     fn submit(&mut self, slot: usize, offset: u64, is_read: bool) -> anyhow::Result<()> {
-        let (buffer, len) = ((self.buffers + slot * self.block_bytes) as *mut u8, self.block_bytes);
+        let buffer = (self.buffers + slot * self.block_bytes) as *mut u8;
+        let len = self.block_bytes;
         if is_read {
             self.queue.read(offset, buffer, len, slot, ReqFlags::empty());
         } else {

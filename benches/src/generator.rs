@@ -89,7 +89,8 @@ impl Generator {
         is_running: impl Fn() -> bool,
         mut record: impl FnMut(Instant) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let (mix, mut random) = (self.mix, StdRng::seed_from_u64(seed));
+        let mix = self.mix;
+        let mut random = StdRng::seed_from_u64(seed);
         let mut data = vec![0; mix.block_bytes as usize];
         random.fill(&mut data[..]);
         let data = Bytes::from(data);
@@ -101,7 +102,8 @@ impl Generator {
             if let Some(turns) = &mut turns {
                 turns.tick().await;
             }
-            let (offset, is_read) = (self.offset(&mut random), random.random_bool(mix.read_ratio));
+            let offset = self.offset(&mut random);
+            let is_read = random.random_bool(mix.read_ratio);
             let issued = Instant::now();
             let (kind, done) = if is_read {
                 ("read", volume.read_at(offset, mix.block_bytes).await.map(drop))
@@ -149,10 +151,13 @@ pub(crate) async fn saturate_up_to(
     requests: u64,
 ) -> anyhow::Result<Histogram<u64>> {
     let started = Arc::new(AtomicU64::new(0));
-    let (generator, until) = (Generator::new(mix, 0..span_bytes, None), Instant::now() + time);
+    let generator = Generator::new(mix, 0..span_bytes, None);
+    let until = Instant::now() + time;
     let mut workers = JoinSet::new();
     for worker in 0..mix.depth as u64 {
-        let (generator, volume, started) = (generator.clone(), volume.clone(), started.clone());
+        let generator = generator.clone();
+        let volume = volume.clone();
+        let started = started.clone();
         workers.spawn(async move {
             let mut latency_us = histogram();
             let record = |issued: Instant| {
@@ -192,7 +197,8 @@ mod tests {
     fn sequential_workers_share_one_position_within_the_range() {
         let mix = Mix { sequential: true, ..Mix::random("s", 1 << 20, 2, 1.0) };
         let generator = Generator::new(mix, 4 << 20..7 << 20, None);
-        let (mut random, workers) = (StdRng::seed_from_u64(1), [generator.clone(), generator]);
+        let mut random = StdRng::seed_from_u64(1);
+        let workers = [generator.clone(), generator];
         let offsets = [0, 1, 1, 0].map(|worker| workers[worker].offset(&mut random) >> 20);
         assert_eq!(offsets, [4, 5, 6, 4]);
     }

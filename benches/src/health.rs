@@ -41,8 +41,8 @@ pub fn measure(volumes: u32, parent: Option<PathBuf>) -> anyhow::Result<()> {
     cluster.block_on(populate(cluster.endpoints(), volumes, SEGMENTS_PER_VOLUME, 1))?;
     eprintln!("placed {segments} segments in {:.1?}", begun.elapsed());
 
-    let (size, slowest) =
-        (format!("{volumes} volumes, {segments} segments"), format!("slowest of {RUNS}"));
+    let size = format!("{volumes} volumes, {segments} segments");
+    let slowest = format!("slowest of {RUNS}");
     println!(
         "{}",
         table::header(&[Left(&size), Left("command"), Right("median"), Right(&slowest)])
@@ -117,7 +117,8 @@ fn time(cluster: &Cluster, state: &str, verb: &str, code: i32) -> anyhow::Result
     command.args(verb.split(' ')).args(["--endpoint", &cluster.endpoints().join(",")]);
     let mut times = Vec::new();
     for _ in 0..RUNS {
-        let (begun, output) = (Instant::now(), command.output()?);
+        let begun = Instant::now();
+        let output = command.output()?;
         times.push(begun.elapsed().as_millis());
         ensure!(output.status.code() == Some(code), "`{verb}` failed: {output:?}");
     }

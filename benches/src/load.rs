@@ -69,7 +69,8 @@ impl Load {
             stop: AtomicBool::new(false),
             done: Mutex::default(),
         });
-        let (endpoints, volume) = (endpoints.to_vec(), volume.to_owned());
+        let endpoints = endpoints.to_vec();
+        let volume = volume.to_owned();
         let theirs = Arc::clone(&shared);
         let (ready, started) = std::sync::mpsc::sync_channel(1);
         let work = move || {

@@ -215,7 +215,8 @@ impl Scene {
     /// Fails if no rebuild begins.
     pub fn lose(&mut self, victim: Victim) -> anyhow::Result<Sample> {
         self.cluster.kill(victim.seat)?;
-        let (servers, begun) = (self.servers(), self.begun);
+        let servers = self.servers();
+        let begun = self.begun;
         let mut last = sample(&servers, begun)?;
         Ok(self.cluster.await_condition("a rebuild to begin", BEGIN_LIMIT, |_| {
             let now = sample(&servers, begun).map_err(|e| e.to_string())?;

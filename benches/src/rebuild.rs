@@ -124,7 +124,8 @@ impl Idle {
     }
 
     fn rows(&self) -> Vec<Row> {
-        let (rate, plain) = (self.rate(), self.plain());
+        let rate = self.rate();
+        let plain = self.plain();
         let seconds = self.to.at_seconds - self.from.at_seconds;
         let ratio = rate / plain;
         let measured = format!(
@@ -276,7 +277,8 @@ fn with_clients(
     let mut loads = loads.collect::<Result<Vec<_>, _>>()?;
     scene.settle()?;
     let probe = Probe::now(&scene.cluster().pids())?;
-    let (begun, mut alone) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut alone = Vec::new();
     for loss in 1..=extent.pairs + SPARE_LOSSES {
         if loads.iter().all(|load| load.rates.len() >= extent.pairs) {
             break;
@@ -315,7 +317,8 @@ fn lose_under_load(
             load.short += 1;
         }
     }
-    let (from, goes_on) = (scene.sample()?, scene.lacks_copies()?);
+    let from = scene.sample()?;
+    let goes_on = scene.lacks_copies()?;
     let rest = scene.await_whole()?.rate_since(&from);
     let rest = goes_on.then_some(rest);
     scene.bring_back(victim)?;

@@ -132,7 +132,8 @@ impl Scene {
 
     /// Restarts the gateway with vhost-user, which a released binary lacks, and returns the volume's socket.
     pub(crate) fn serve_vhost_user(&mut self) -> anyhow::Result<PathBuf> {
-        let (directory, file) = (self.cluster.directory().join("vhost"), self.gateway_file());
+        let directory = self.cluster.directory().join("vhost");
+        let file = self.gateway_file();
         self.cluster.stop(self.gateway)?;
         let setting = format!("vhost-user-dir = {}\n", serde_json::to_string(&directory)?);
         fs::write(&file, setting + &fs::read_to_string(&file)?)?;

@@ -56,7 +56,8 @@ struct Scene {
 /// Fails if disks cannot be mounted, a process or the load fails, or a slow server is never left out.
 pub fn measure(parent: Option<&Path>, times: usize) -> anyhow::Result<Vec<Row>> {
     let mut scene = Scene::start(parent)?;
-    let (mut noticed, mut pairs) = (Vec::new(), Vec::new());
+    let mut noticed = Vec::new();
+    let mut pairs = Vec::new();
     for time in 1..=times {
         let (after, pair) = scene.slow_down()?;
         eprintln!(
@@ -116,9 +117,11 @@ impl Scene {
         let server = self.cluster.server(daemon)?.address.context("no address")?.server;
         let writes = Spread::of(before.iter().filter(|d| d.lane.writes).map(Done::took_us));
         let delay = (Duration::from_micros(writes.at(0.5)) * SLOWER).max(DELAY_MIN);
-        let (access, effect) = (Access::Write, Effect::Delay(delay));
+        let access = Access::Write;
+        let effect = Effect::Delay(delay);
         let rule = self.disks[number].add(Rule { access, class: None, effect, one_in: 1 });
-        let (begun, volume) = (Instant::now(), self.volume);
+        let begun = Instant::now();
+        let volume = self.volume;
         self.cluster.await_condition("the slow server to be left out", LIMIT, |cluster| {
             let segments = cluster.segments(volume).map_err(|error| error.to_string())?;
             let held = segments.iter().filter(|s| s.members.iter().any(|m| m.server == server));

@@ -83,7 +83,8 @@ pub fn ratio(pairs: &[Pair]) -> f64 {
 /// Formats the median ratio, its range and the median latencies.
 pub fn ratio_in_words(pairs: &[Pair]) -> String {
     let ratios = || pairs.iter().map(Pair::ratio);
-    let (least, most) = (ratios().fold(f64::INFINITY, f64::min), ratios().fold(0.0, f64::max));
+    let least = ratios().fold(f64::INFINITY, f64::min);
+    let most = ratios().fold(0.0, f64::max);
     let milliseconds = |side: fn(&Pair) -> f64| shown(median(pairs.iter().map(side)) / 1e3);
     format!(
         "median {} of {} pairs ({} to {}); p99 {} ms with, {} ms without",
@@ -98,7 +99,8 @@ pub fn ratio_in_words(pairs: &[Pair]) -> String {
 
 /// fio's option that holds a load to a rate, of which `read_share` are reads.
 pub fn rate_option(iops: f64, read_share: f64) -> String {
-    let (reads, writes) = (iops * read_share, iops * (1.0 - read_share));
+    let reads = iops * read_share;
+    let writes = iops * (1.0 - read_share);
     // fio takes 0 for no limit.
     format!("--rate_iops={:.0},{:.0}", reads.max(1.0), writes.max(1.0))
 }

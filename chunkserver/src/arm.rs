@@ -59,8 +59,8 @@ mod tests {
     #[test]
     fn operations_queue_and_only_nonsequential_access_costs_a_seek() {
         let ms = Duration::from_millis;
-        let (speed, mut arm) =
-            (Speed { seek: ms(8), bytes_per_second: Some(1_000) }, Arm::default());
+        let speed = Speed { seek: ms(8), bytes_per_second: Some(1_000) };
+        let mut arm = Arm::default();
         assert_eq!(arm.serve(speed, ms(0), 100, 7), ms(15));
         assert_eq!(arm.serve(speed, ms(1), 107, 2), ms(17));
         assert_eq!(arm.serve(speed, ms(1), 0, 0), ms(17), "a sync leaves the arm in place");

@@ -126,7 +126,8 @@ impl Options {
         };
         for option in lists.join(",").split(is_separator) {
             let (key, value) = option.split_once('=').unwrap_or((option, ""));
-            let (key, value) = (key.replace('_', "-"), value.trim_matches('"'));
+            let key = key.replace('_', "-");
+            let value = value.trim_matches('"');
             let required = || {
                 ensure!(!value.is_empty(), "the option {key} needs a value");
                 Ok(value.to_owned())
@@ -156,7 +157,8 @@ impl Options {
 
     /// Takes the endpoints and the TLS directory that the options lack from a file of `NAME=value` lines.
     fn read_config(&mut self) -> anyhow::Result<()> {
-        let (path, mut text) = (self.config.as_deref().unwrap_or(DEFAULT_CONFIG), String::new());
+        let path = self.config.as_deref().unwrap_or(DEFAULT_CONFIG);
+        let mut text = String::new();
         let read = File::open(path)
             .and_then(|file| file.take(CONFIG_BYTES_MAX + 1).read_to_string(&mut text));
         match read {

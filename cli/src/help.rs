@@ -60,7 +60,8 @@ pub(crate) fn extend(root: Command) -> Command {
 
 /// clap lists all subcommands under one heading, and hiding them would also remove their manual pages.
 fn grouped_template(root: &Command) -> String {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, names) in GROUPS {

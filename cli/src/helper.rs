@@ -18,7 +18,8 @@ pub(crate) fn command() -> Command {
 /// Runs this process as a helper if its first argument names one. The second argument is its input.
 pub(crate) fn run() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1).map(|arg| arg.into_string().ok());
-    let (role, plan) = (args.next()??, args.next()??);
+    let role = args.next()??;
+    let plan = args.next()??;
     let done = if role == counter::ROLE {
         counter::run(&plan)
     } else {

@@ -45,7 +45,8 @@ fn relax(command: Command, is_named: &dyn Fn(&str) -> bool) -> Command {
 
 /// Removes spaces around the commas in the values of list flags, also if the shell has split the list there.
 fn join_lists(root: &Command, words: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let (mut path, mut joined) = (vec![root], Vec::new());
+    let mut path = vec![root];
+    let mut joined = Vec::new();
     let mut words = words.peekable();
     joined.extend(words.next());
     while let Some(word) = words.next() {

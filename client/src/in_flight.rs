@@ -51,7 +51,8 @@ mod tests {
 
     #[test]
     fn a_stalled_operation_ages_while_others_complete() {
-        let (in_flight, start) = (InFlight::default(), Instant::now());
+        let in_flight = InFlight::default();
+        let start = Instant::now();
         let age = |seconds| in_flight.oldest_age(start + Duration::from_secs(seconds)).as_secs();
         let stalled = in_flight.enter();
         for seconds in 0..5 {

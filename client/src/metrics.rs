@@ -47,7 +47,8 @@ impl Exposition {
     /// Adds a metric that `prometheus-client` accumulates. It is omitted while it has no series.
     pub fn register(&mut self, name: &str, help: &str, metric: &(impl Metric + Clone)) {
         // The registry appends both suffixes itself.
-        let (name, help) = (name.trim_end_matches("_total"), help.trim_end_matches('.'));
+        let name = name.trim_end_matches("_total");
+        let help = help.trim_end_matches('.');
         self.registry.register(name, help, metric.clone());
     }
 
@@ -64,7 +65,8 @@ impl Exposition {
     }
 
     fn add(&mut self, name: &str, kind: MetricType, help: &str) -> &mut Family {
-        let (name, help) = (name.to_owned(), help.to_owned());
+        let name = name.to_owned();
+        let help = help.to_owned();
         self.families.push(Family { name, help, kind, series: Vec::new() });
         self.families.last_mut().expect("just pushed")
     }

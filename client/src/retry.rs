@@ -417,7 +417,8 @@ impl Retry {
         if newer {
             self.route = Some(route);
             self.turn = 0;
-            (self.pauses, self.unheard) = (0, 0);
+            self.pauses = 0;
+            self.unheard = 0;
         }
         newer
     }
@@ -440,7 +441,8 @@ impl Retry {
             }
             self.late_max = self.late_max.saturating_mul(2);
         }
-        (self.out, self.late) = (Some((server, epoch)), 0);
+        self.out = Some((server, epoch));
+        self.late = 0;
         self.tries += 1;
         Action::Send { server, epoch }
     }

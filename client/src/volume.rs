@@ -328,8 +328,8 @@ impl BlockDevice for Volume {
     fn submit(&self, io: Io) -> impl Future<Output = IoResult> + Send + 'static {
         let volume = self.clone();
         async move {
-            let ((offset, len), since) =
-                (io.range().unwrap_or_default(), Since::now(&volume.stats));
+            let (offset, len) = io.range().unwrap_or_default();
+            let since = Since::now(&volume.stats);
             io.check(BlockDevice::info(&volume))?;
             let slot = Arc::clone(&volume.slots).acquire_owned().await;
             let slot = slot.map_err(|_| BlockError::refused(Kind::Closed, offset, len))?;

@@ -86,7 +86,8 @@ fn read_all(
     let bytes = disk.info().size_bytes - layout.offset(0);
     let there = bytes.div_ceil(layout.stride * SECTOR as u64);
     let mut device = Device::new(disk, layout);
-    let (mut block, end) = (0, spec.workload.registers().min(there));
+    let mut block = 0;
+    let end = spec.workload.registers().min(there);
     while block < end {
         let span = if side_by_side { FINAL_SPAN.min((end - block) as u32) } else { 1 };
         let call = Call { op: Op::Read, block: Some(block), span, value: Value::None };
@@ -103,7 +104,8 @@ pub(crate) fn note_states(cluster: &mut Cluster, recorder: &Recorder) -> anyhow:
     let states = cluster.await_condition("meta nodes at one index", LIMIT, |cluster| {
         let state = |&daemon: &Daemon| {
             let status = cluster.status_of(daemon).map_err(|error| error.to_string())?;
-            let (node, hash) = (daemon.to_string(), status.state_hash);
+            let node = daemon.to_string();
+            let hash = status.state_hash;
             Ok(StateOf { node, index: status.applied, hash })
         };
         let states: Vec<StateOf> = metas.iter().map(state).collect::<Result<_, String>>()?;

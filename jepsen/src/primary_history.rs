@@ -56,7 +56,8 @@ pub(crate) fn note(
         thread::sleep(EVERY);
     }
     for ((segment, epoch, by), (answered, asked)) in known.tenures {
-        let (segment, epoch) = (segment.to_string(), epoch.0);
+        let segment = segment.to_string();
+        let epoch = epoch.0;
         let tenure = TenureOf { segment, epoch, by, answered, asked };
         recorder.nemesis(Op::Reign, tenure.to_string());
     }

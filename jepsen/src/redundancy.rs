@@ -48,7 +48,8 @@ async fn copies(cluster: &Cluster) -> Result<(u64, u64), MetaError> {
         alive.iter().any(|server| server.alive && its(&server) == Some(member.server))
     };
     let volumes = cluster.list_volumes(rpc::ListVolumesRequest { trash: false }).await?.volumes;
-    let (mut there, mut wanted) = (0, 0);
+    let mut there = 0;
+    let mut wanted = 0;
     for volume in volumes {
         let request = rpc::ListSegmentsRequest { volume: volume.id, ..Default::default() };
         for segment in cluster.list_segments(request).await?.segments {

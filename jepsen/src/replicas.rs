@@ -33,10 +33,12 @@ pub(crate) fn note_contents(
     recorder: &Recorder,
 ) -> anyhow::Result<()> {
     let disk = Disk::new(volume.clone())?;
-    let (end, segment_bytes) = (disk.info().size_bytes, cluster.spec().segment_bytes);
+    let end = disk.info().size_bytes;
+    let segment_bytes = cluster.spec().segment_bytes;
     for segment in segments(cluster)? {
         let server = primary(&segment).context("the primary is not a member of its segment")?;
-        let (begin, mut sum) = (u64::from(segment.index) * segment_bytes, DefaultHasher::new());
+        let begin = u64::from(segment.index) * segment_bytes;
+        let mut sum = DefaultHasher::new();
         for offset in (begin..end.min(begin + segment_bytes)).step_by(PIECE_BYTES as usize) {
             sum.write(&disk.read_at(offset, PIECE_BYTES)?);
         }
@@ -72,7 +74,8 @@ impl PrimaryRotation {
 
     /// Whether the segment has an active new primary. Requests the move if it is still needed.
     fn moved(&self, cluster: &Cluster, segment: &rpc::Segment) -> bool {
-        let (volume, index) = (segment.volume, segment.index);
+        let volume = segment.volume;
+        let index = segment.index;
         let Some(led) = self.0.get(&(volume, index)) else { return true };
         let new = |server: &u64| !led.contains(server);
         let next = segment.members.iter().map(|member| member.server).find(new);

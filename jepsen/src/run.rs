@@ -189,7 +189,8 @@ pub fn run_until(
 /// Returns the kinds of process that faults can target under `workload`. Assumes that network namespaces are available.
 pub(crate) fn targets(workload: Workload) -> Reach {
     let gateways = !workload.exports().is_empty();
-    let (clients, hosts_clients) = (workload.has_clients(), workload.hosts_clients());
+    let clients = workload.has_clients();
+    let hosts_clients = workload.hosts_clients();
     Reach { gateways, clients, hosts_clients, network: Network::Own }
 }
 
@@ -327,10 +328,12 @@ fn work(
     overtime: Duration,
     is_enough: impl Fn(&[Event]) -> bool,
 ) -> anyhow::Result<Vec<String>> {
-    let (stop, fenced) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let fenced = AtomicUsize::new(0);
     let variables = layers.clocks.map(|clocks| clocks.variables(Place::Clients));
     let clients = Clients::new(layers.net.and_then(Net::clients), variables.unwrap_or_default());
-    let (endpoints, directory) = (cluster.endpoints().to_vec(), cluster.directory().to_path_buf());
+    let endpoints = cluster.endpoints().to_vec();
+    let directory = cluster.directory().to_path_buf();
     let slow_server = cluster.server_run(Daemon::Chunkserver(SLOW_SERVER))?.server;
     let gateways = add_gateways(spec.workload, cluster, recorder)?;
     let context = RunContext {
@@ -352,7 +355,8 @@ fn work(
     let users = Users { gateways: &gateways, clients: &clients, contested };
     let mut injector = Injector::new(cluster, layers, users, recorder);
     let lies = spec.nemesis == Nemesis::LyingDisks;
-    let (mut trouble, settled) = (Vec::new(), AtomicBool::new(false));
+    let mut trouble = Vec::new();
+    let settled = AtomicBool::new(false);
     let planners_turn = AtomicBool::new(spec.nemesis.migrates());
     let whole = std::thread::scope(|scope| {
         let load = scope.spawn(|| spec.workload.run(&context));
@@ -386,7 +390,8 @@ fn work(
         let now = || Duration::from_nanos(recorder.now());
         let until = now() + spec.length;
         let rest = || (until + overtime).saturating_sub(now());
-        let (is_covered, next_check) = (Cell::new(false), Cell::new(until));
+        let is_covered = Cell::new(false);
+        let next_check = Cell::new(until);
         let is_done = || {
             if !is_covered.get() && now() >= next_check.get() {
                 is_covered.set(recorder.satisfies(|events| is_enough(events) && are_felt(events)));

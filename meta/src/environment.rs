@@ -84,7 +84,8 @@ mod tests {
 
     /// Checks that both clocks advance during a sleep and that names are unique.
     async fn contract(environment: &impl Environment) {
-        let (now, wall_ms) = (environment.now(), environment.wall_ms());
+        let now = environment.now();
+        let wall_ms = environment.wall_ms();
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert!(environment.now() >= now + 20);
         assert!(environment.wall_ms() > wall_ms);

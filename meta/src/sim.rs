@@ -125,7 +125,8 @@ impl From<Waits> for Timeouts {
 }
 
 fn device(capacity_bytes: u64) -> Device {
-    let (name, used_bytes) = ("d1".to_owned(), 0);
+    let name = "d1".to_owned();
+    let used_bytes = 0;
     Device { name, tier: Tier::Nvme, capacity_bytes, used_bytes, failed: false }
 }
 
@@ -146,7 +147,8 @@ impl Command {
 
     /// Creates a volume with synchronous durability.
     pub fn create_volume(name: &str, size_bytes: u64, replicas: u8) -> Self {
-        let (name, durability) = (name.to_owned(), Durability::Sync);
+        let name = name.to_owned();
+        let durability = Durability::Sync;
         Self(Entry::CreateVolume(CreateVolume {
             name,
             size_bytes,

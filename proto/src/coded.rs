@@ -45,7 +45,8 @@ impl CodedMap {
 
     /// A coded chunk that `extent` covers only in part. It must be thawed before the extent can change.
     pub fn partly_covered(&self, extent: Extent) -> Option<u32> {
-        let (touched, whole) = (extent.chunks(), extent.whole_chunks());
+        let touched = extent.chunks();
+        let whole = extent.whole_chunks();
         let is_coded = |chunk: &u32| self.base_of(*chunk).is_some() && !whole.contains(chunk);
         [touched.start, touched.end - 1].into_iter().find(is_coded)
     }
@@ -90,7 +91,8 @@ impl CodedMap {
         let mut map = Self::default();
         for encoded in bases {
             let (id, bits) = encoded.split_first_chunk::<8>()?;
-            let (base, chunks) = (BaseId(u64::from_le_bytes(*id)), ChunkSet::from_bytes(bits)?);
+            let base = BaseId(u64::from_le_bytes(*id));
+            let chunks = ChunkSet::from_bytes(bits)?;
             let is_sorted = map.0.last().is_none_or(|(last, _)| *last < base);
             if chunks.is_empty() || !is_sorted || !map.chunks().intersection(&chunks).is_empty() {
                 return None;
@@ -119,10 +121,12 @@ mod tests {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (state >> 33) % bound
         };
-        let (mut map, mut model) = (CodedMap::default(), BTreeMap::new());
+        let mut map = CodedMap::default();
+        let mut model = BTreeMap::new();
         for step in 0..500 {
             // The last 16 chunks of the segment, or the first of the snapshot area.
-            let (first, count) = (2_016 + random(28), 1 + random(4));
+            let first = 2_016 + random(28);
+            let count = 1 + random(4);
             let change = match random(5) {
                 0 | 1 => Change::Code {
                     extent: half_chunks(first & !1, count.next_multiple_of(2)),

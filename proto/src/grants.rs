@@ -255,7 +255,8 @@ mod tests {
 
     #[test]
     fn grant_follows_renames_and_flattens() {
-        let (view, clone) = (VolumeNames::default(), VolumeId(3));
+        let view = VolumeNames::default();
+        let clone = VolumeId(3);
         view.known.send_replace(chain(["web/a", "web/b", "web/c"]));
         let mut grant = view.grant(web(), clone);
         let mut lost = Box::pin(view.grant(web(), clone).lost());

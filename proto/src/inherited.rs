@@ -262,10 +262,12 @@ mod tests {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (state >> 33) as u32 % bound
         };
-        let (mut map, mut model) = (InheritedMap::default(), BTreeSet::new());
+        let mut map = InheritedMap::default();
+        let mut model = BTreeSet::new();
         for step in 0..400 {
             let longest = if random(8) == 0 { 2 * BLOCKS } else { 70 };
-            let (first, count) = (1_018 * BLOCKS + random(4 * BLOCKS), 1 + random(longest));
+            let first = 1_018 * BLOCKS + random(4 * BLOCKS);
+            let count = 1 + random(longest);
             let extent = Extent::of_blocks(first..first + count);
             assert_eq!(map.covers(extent), extent.blocks().all(|b| model.contains(&b)), "{step}");
             if step % 40 == 1 {
@@ -287,7 +289,8 @@ mod tests {
     fn malformed_encodings_are_refused() {
         let mut map = InheritedMap::of((0..3).collect());
         map.remove(Extent::of_blocks(2 * BLOCKS - 1..2 * BLOCKS + 1));
-        let (bytes, at) = (map.encode(), ChunkSet::BYTES);
+        let bytes = map.encode();
+        let at = ChunkSet::BYTES;
         assert_eq!((bytes.len(), bytes[0], bytes[at], bytes[at + 33]), (at + 68, 1, 1, 127));
         // Also entirely inherited, out of range, repeated and full.
         for (at, byte) in [(0, 3), (at + 35, 4), (at + 34, 1), (at + 33, 255)] {

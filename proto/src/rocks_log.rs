@@ -78,7 +78,8 @@ fn logs(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Returns the file offsets of type bytes that are only valid in recycled logs.
 fn corrupt_type_offsets(log: &File) -> io::Result<Vec<u64>> {
-    let (size, mut found) = (log.metadata()?.len(), Vec::new());
+    let size = log.metadata()?.len();
+    let mut found = Vec::new();
     let mut block = Vec::new();
     for start in (0..size).step_by(BLOCK_BYTES as usize) {
         block.resize((size - start).min(BLOCK_BYTES) as usize, 0);

@@ -92,7 +92,9 @@ impl Usage {
     /// Decodes a block. Returns `None` if it is truncated.
     pub fn decode(mut block: &[u8]) -> Option<Self> {
         let mut word = || block.try_get_u32_le().ok();
-        let (live, held, count) = (word()?, word()?, word()?);
+        let live = word()?;
+        let held = word()?;
+        let count = word()?;
         let entry = |_| Some((block.try_get_u64_le().ok()?, block.try_get_u32_le().ok()?));
         Some(Self { live, held, exclusive: (0..count).map(entry).collect::<Option<_>>()? })
     }

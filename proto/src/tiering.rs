@@ -67,7 +67,8 @@ pub fn sum_cells<'a>(all: impl Iterator<Item = &'a HeatCell>) -> Vec<HeatCell> {
     let mut sums = BTreeMap::<u32, HeatCell>::new();
     for cell in all {
         let sum = sums.entry(cell.index).or_default();
-        (sum.index, sum.accesses) = (cell.index, sum.accesses + cell.accesses);
+        sum.index = cell.index;
+        sum.accesses += cell.accesses;
         add_counts(&mut sum.tier_chunks, &cell.tier_chunks);
         add_counts(&mut sum.class_chunks, &cell.class_chunks);
     }

@@ -62,16 +62,20 @@ proptest! {
 
 #[test]
 fn code_entries_and_coded_maps_round_trip_and_cover_only_whole_chunks() {
-    let (position, base) = (Position::default(), BaseId(7));
+    let position = Position::default();
+    let base = BaseId(7);
     let peer = |message: FromPrimary<Payload>| {
-        let (from, to, message) = (ReplicaId(1), ReplicaId(2), message.into());
+        let from = ReplicaId(1);
+        let to = ReplicaId(2);
+        let message = message.into();
         let segment = SegmentId { volume: VolumeId(1), index: 0 };
         Frame::Peer(Envelope { segment, from, to, epoch: position.epoch, message })
     };
     let append = |offset, len| {
         let change = Change::Code { extent: Extent::stored(offset, len).expect("valid"), base };
         let entry = Entry { position, token: Token(1), op: None, lowest_open: 0, change };
-        let (commit, copy) = (position.sequence, CopyId::NONE);
+        let commit = position.sequence;
+        let copy = CopyId::NONE;
         peer(FromPrimary::Append { previous: position, entry, commit, copy })
     };
     let mut applied = Past::default();

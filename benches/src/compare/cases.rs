@@ -56,7 +56,8 @@ impl Case {
 
     /// The case's own cluster, or `None` if it uses the normal one.
     fn setup(self, normal: &Setup) -> Option<Setup> {
-        let (filled, normal) = (normal.filled_bytes, normal.clone());
+        let filled = normal.filled_bytes;
+        let normal = normal.clone();
         Some(match self {
             Self::RowCache => {
                 let rows = filled / CHUNK_BYTES / ROW_CACHE_TIMES;
@@ -103,7 +104,8 @@ pub fn measure(
         let scene = scene.with_context(|| format!("starting the {name} cluster"))?;
         Contender::tidewater(name, scene, setup.journal_bytes)
     };
-    let (mut contenders, mut placed) = (vec![start("normal", &normal)?], Vec::new());
+    let mut contenders = vec![start("normal", &normal)?];
+    let mut placed = Vec::new();
     for &case in cases.iter().filter(|case| case.jobs().iter().any(|(job, _)| options.wants(job))) {
         match case.setup(&normal) {
             Some(setup) => {
@@ -121,7 +123,8 @@ pub fn measure(
         // Twice the mixed-slot limit. The warm-up also fills the overlay, which could absorb a short run.
         let warm_up_bytes = if job == SMALL_WRITES { 2 * filled / MIXED_SHARE } else { 0 };
         let load = Load { warm_up_bytes, ..Load::of(job) };
-        let (mut turns, mut names) = (vec![(0, load)], Vec::new());
+        let mut turns = vec![(0, load)];
+        let mut names = Vec::new();
         for &(case, contender) in &placed {
             for &(_, beside) in case.jobs().iter().filter(|(name, _)| *name == job) {
                 let writer = beside.map(|writes| format!(" beside {}", writes.name));

@@ -114,9 +114,12 @@ impl Ceph {
     /// Creates a cluster with an empty pool under `parent`.
     pub(crate) fn start(parent: &Path, sizes: CephSizes) -> anyhow::Result<Self> {
         check_installed()?;
-        let (directory, mut ports) = (ScratchDir::create(Some(parent))?, Ports::claim()?);
+        let directory = ScratchDir::create(Some(parent))?;
+        let mut ports = Ports::claim()?;
         let taken = (0..=OSD_PORTS).map(|_| ports.take()).collect::<Result<Vec<_>, _>>()?;
-        let (monitor_port, osd_ports, fsid) = (taken[0], (taken[1], taken[OSD_PORTS]), uuid()?);
+        let monitor_port = taken[0];
+        let osd_ports = (taken[1], taken[OSD_PORTS]);
+        let fsid = uuid()?;
         let dir = directory.path();
         let layout = Layout { dir, fsid: &fsid, monitor_port, osd_ports, sizes };
         fs::write(dir.join("ceph.conf"), layout.configuration())?;
@@ -195,7 +198,8 @@ impl Ceph {
     }
 
     fn start_osd(&mut self, id: usize) -> anyhow::Result<()> {
-        let (id, uuid) = (id.to_string(), uuid()?);
+        let id = id.to_string();
+        let uuid = uuid()?;
         let dir = self.directory.path().join(format!("osd.{id}"));
         fs::create_dir(&dir)?;
         write_zeroes(&dir.join("block"), self.sizes.file_bytes())?;
@@ -247,8 +251,10 @@ impl Layout<'_> {
     fn configuration(&self) -> String {
         let Self { dir, fsid, monitor_port, osd_ports: (low, high), sizes } = *self;
         let CephSizes { cache_bytes, buffer_bytes, shards, .. } = sizes;
-        let (dir, block_bytes) = (dir.display(), sizes.file_bytes());
-        let (log_bytes, messengers) = (LOG_BUFFERS * buffer_bytes, shards.min(3));
+        let dir = dir.display();
+        let block_bytes = sizes.file_bytes();
+        let log_bytes = LOG_BUFFERS * buffer_bytes;
+        let messengers = shards.min(3);
         let mut text = format!(
             "[global]
 fsid = {fsid}

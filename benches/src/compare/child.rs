@@ -87,7 +87,8 @@ pub(super) fn output(
     scratch: &Path,
     limit: Duration,
 ) -> anyhow::Result<String> {
-    let (out, log) = (scratch.join("command.out"), scratch.join("command.log"));
+    let out = scratch.join("command.out");
+    let log = scratch.join("command.log");
     let mut child = Child::spawn(command.stdout(create(&out)?).stderr(create(&log)?), &log)?;
     let what = format!("{} to exit", child.program);
     let status = wait_until(&what, limit, || {

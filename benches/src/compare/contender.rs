@@ -263,7 +263,8 @@ pub(super) fn take_turns(
 ) -> anyhow::Result<Vec<Vec<Turn>>> {
     let mut runs = vec![Vec::new(); turns.len()];
     for turn in order(turns.len(), options.rounds as usize) {
-        let (contender, load) = (&mut contenders[turns[turn].0], turns[turn].1);
+        let contender = &mut contenders[turns[turn].0];
+        let load = turns[turn].1;
         settle(options.settle)?;
         let run = contender.run(load, options);
         runs[turn].push(run.with_context(|| format!("{} on {}", load.job, contender.name))?);

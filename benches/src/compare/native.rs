@@ -60,7 +60,8 @@ pub(super) fn measure(
         }
     };
     let requests = latency_us.len() as f64;
-    let (iops, writes) = (requests / used.seconds, requests * (1.0 - mix.read_ratio));
+    let iops = requests / used.seconds;
+    let writes = requests * (1.0 - mix.read_ratio);
     // The generator has one histogram, which stands for both the reads and the writes of a mix.
     let sides = usize::from(mix.read_ratio > 0.0) + usize::from(mix.read_ratio < 1.0);
     let quantiles = [0.5, 0.99, 0.999].map(|share| latency_us.value_at_quantile(share) as f64);

@@ -62,7 +62,8 @@ mod tests {
             let args = PeerArgs { peer_fio: fio.map(str::to_owned), peer_pids: vec![pid] };
             args.check(is_wanted).map_err(|error| error.to_string())
         };
-        let (fio, pid) = (Some(" -ioengine=null  --thread"), std::process::id());
+        let fio = Some(" -ioengine=null  --thread");
+        let pid = std::process::id();
         assert_eq!(check(fio, pid, true), Ok(()));
         for (result, reason) in [
             (check(fio, pid, false), "--only peer"),

@@ -79,12 +79,14 @@ impl Stores<'_> {
         let peer = self.peer.map(|peer| peer.fill(options, &scratch)).transpose()?;
         let disk = Disk::fill(options, &scratch)?;
         // Ceph comes first, because it outlives the Tidewater clusters.
-        let (mut contenders, mut references) = (Vec::new(), Vec::new());
+        let mut contenders = Vec::new();
+        let mut references = Vec::new();
         if self.with_ceph {
             let sizes = CephSizes::new(options.prefill_bytes, shards, options.journal_bytes);
             let ceph = Ceph::start(&options.parent, sizes).context("starting Ceph")?;
             ceph.fill_image()?;
-            let (version, buffer) = (ceph.version(), ByteSize(sizes.buffer_bytes));
+            let version = ceph.version();
+            let buffer = ByteSize(sizes.buffer_bytes);
             references.push((CEPH, format!("{version}, with RocksDB write buffers of {buffer}")));
             contenders.push(Contender::ceph(ceph));
         }
@@ -92,7 +94,9 @@ impl Stores<'_> {
             .extend(self.baseline.map(|binary| (BASELINE, format!("`{}`", binary.display()))));
         references.extend(peer.as_ref().map(|peer| (PEER, format!("`{}`", peer.engine.join(" ")))));
 
-        let (first, method, mut pairs) = (tables.len(), method(options), Vec::new());
+        let first = tables.len();
+        let method = method(options);
+        let mut pairs = Vec::new();
         let others = [self.with_vhost.then_some(VHOST), self.with_library.then_some(LIBRARY)];
         let clients: Vec<_> = std::iter::once(NBD).chain(others.into_iter().flatten()).collect();
         for (theirs, description) in references {
@@ -105,7 +109,8 @@ impl Stores<'_> {
         let note = if pairs.is_empty() { format!("{method} ") } else { String::new() };
         tables.push(Comparison::listing("Each store", note + details::NOTE, details::header()));
 
-        let (lasting, mut running) = (contenders.len(), None);
+        let lasting = contenders.len();
+        let mut running = None;
         for row in rows::selected(options) {
             // Small writes get new clusters even if the journal is the same, so that no earlier work is charged to them.
             let is_small = matches!(row.kind, Kind::SmallWrites { .. });
@@ -202,7 +207,8 @@ fn measure(
 
 /// The load of each store, given the sizes of their write buffers.
 fn loads(row: Row, buffers: &[u64], options: &Options) -> Vec<Load> {
-    let (timed, multiple) = (Load::of(row.job), u64::from(options.multiple));
+    let timed = Load::of(row.job);
+    let multiple = u64::from(options.multiple);
     let largest = buffers.iter().copied().max().unwrap_or(0);
     let writing = |bytes, block_bytes, percent| Load {
         length: Length::Amount(Amount { bytes, block_bytes, percent }),

@@ -111,7 +111,8 @@ impl Pair {
             ("disk", self.disk_kib, self.goals.disk, at_most),
         ];
         figures.into_iter().filter_map(|(figure, ratio, bound, judge)| {
-            let (ratio, bound) = (ratio?.value(), bound?);
+            let ratio = ratio?.value();
+            let bound = bound?;
             Some((figure, ratio, bound, judge(ratio, bound)))
         })
     }
@@ -119,7 +120,8 @@ impl Pair {
     fn line(&self) -> String {
         let [p99, cpu, disk, memory] = [self.p99_us, self.cpu_us, self.disk_kib, self.memory_mib]
             .map(|cost| cell(cost, Ordering::Greater));
-        let (iops, (low, high)) = (cell(self.iops, Ordering::Less), self.range);
+        let iops = cell(self.iops, Ordering::Less);
+        let (low, high) = self.range;
         row![self.name, iops, format!("{low:.2} to {high:.2}"), p99, cpu, disk, memory]
     }
 }

@@ -23,7 +23,8 @@ pub(super) struct Trickle {
 
 impl Trickle {
     pub(super) fn start(scene: &Scene) -> anyhow::Result<Self> {
-        let (mut nbd, offsets) = (scene.connect()?, scene.segment_offsets());
+        let mut nbd = scene.connect()?;
+        let offsets = scene.segment_offsets();
         let (stop, stopped) = mpsc::channel();
         let thread = thread::spawn(move || -> anyhow::Result<()> {
             loop {

@@ -43,7 +43,8 @@ impl Turn {
     /// The job's figures with deferred work included. Idle-time work costs CPU and disk bytes, but no throughput,
     /// because its duration reflects the store's pacing.
     pub(super) fn charged(&self) -> Job {
-        let (job, deferred) = (&self.job, self.deferred());
+        let job = &self.job;
+        let deferred = self.deferred();
         let seconds = job.requests / job.iops;
         let kept = self.sustained.map_or(1.0, |it| seconds / (seconds + it.drain.seconds));
         let more_kib = deferred.written_bytes / 1024.0 / job.writes.max(1.0);

@@ -49,7 +49,8 @@ pub(super) struct Meter {
 
 impl Meter {
     pub(super) fn start(pids: &[u32]) -> anyhow::Result<Self> {
-        let (mut switches, mut written_bytes) = (BTreeMap::new(), 0);
+        let mut switches = BTreeMap::new();
+        let mut written_bytes = 0;
         for pid in pids {
             let path = format!("/proc/{pid}/io");
             let io = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;

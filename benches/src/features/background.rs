@@ -48,7 +48,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         rpc::SetPredictSettingsRequest { interval_ms: Some(step_ms), ..Default::default() };
     cluster.block_on(cluster.control().set_predict_settings(settings))?;
 
-    let (half, mut until) = (Duration::from_millis(step_ms) * HALF_STEPS, Instant::now());
+    let half = Duration::from_millis(step_ms) * HALF_STEPS;
+    let mut until = Instant::now();
     let mut half_period = |pace| {
         let before = background_bytes(&cluster)?;
         until += half;
@@ -66,7 +67,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         let seconds = 2.0 * half.as_secs_f64() * range.len() as f64;
         let [quiet, peak] =
             [0, 1].map(|i| periods[range.clone()].iter().map(|p| p[i]).sum::<f64>());
-        let (share, rate) = (100.0 * quiet / (quiet + peak), (quiet + peak) / MIB as f64 / seconds);
+        let share = 100.0 * quiet / (quiet + peak);
+        let rate = (quiet + peak) / MIB as f64 / seconds;
         format!("{share:.0} % of {rate:.1} MiB/s")
     };
     println!("{}", table::header(&RESULTS));

@@ -80,7 +80,8 @@ fn pareto(random: &mut StdRng, shape: f32, max: f32) -> f32 {
 /// A daily rhythm that reaches `peak` requests per second. Three in four volumes peak during office hours.
 fn daily_load(random: &mut StdRng, timeline: &Timeline, peak: f32) -> balancer::Load {
     let centres = if random.random_bool(0.75) { 108..204 } else { 0..DAY_STEPS };
-    let (centre, width) = (random.random_range(centres), random.random_range(6.0..48.0_f32));
+    let centre = random.random_range(centres);
+    let width = random.random_range(6.0..48.0_f32);
     let rate = |step: usize| {
         let distance = (step % DAY_STEPS).abs_diff(centre);
         let distance = distance.min(DAY_STEPS - distance) as f32;
@@ -130,7 +131,8 @@ fn large_cluster(volumes: usize, load: f32, timeline: &Timeline) -> balancer::Cl
         ..Server::default()
     };
     let mut draw = |shape, max| (0..volumes).map(|_| pareto(&mut random, shape, max)).collect();
-    let (sizes, peaks): (Vec<_>, Vec<_>) = (draw(1.5, 500.0), draw(1.2, 200.0));
+    let sizes: Vec<_> = draw(1.5, 500.0);
+    let peaks: Vec<_> = draw(1.2, 200.0);
     let per_size = (SEGMENTS - volumes) as f32 / sizes.iter().sum::<f32>();
     let mut counts: Vec<_> = sizes.iter().map(|size| 1 + (size * per_size) as usize).collect();
     let left_over = SEGMENTS.saturating_sub(counts.iter().sum());
@@ -166,7 +168,9 @@ fn round(volumes: usize, load: f32) -> anyhow::Result<()> {
         migrations: defaults::MIGRATIONS,
         handovers: defaults::HANDOVERS,
     };
-    let (mut seconds, mut overloaded, mut moves) = (Vec::new(), Vec::new(), [0, 0]);
+    let mut seconds = Vec::new();
+    let mut overloaded = Vec::new();
+    let mut moves = [0, 0];
     for _ in 0..ROUNDS {
         let began = machine::own_cpu_seconds();
         let plan = balancer::plan(&cluster, &timeline, &policy);
@@ -247,7 +251,8 @@ fn pause(handovers: u32) -> anyhow::Result<()> {
     contention::set_mode(&cluster, "off", false)?;
     let volume = cluster.create_volume("small", BYTES, 3, rpc::Durability::Sync)?.id;
     let load = Load::start(cluster.endpoints(), "small", 1, BYTES)?;
-    let (mut moving, mut idle) = (Vec::new(), Vec::new());
+    let mut moving = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..handovers {
         let segment = cluster.segments(volume)?.pop().context("the segment is not placed")?;
         let members = segment.members.iter().cycle().take(2 * segment.members.len());

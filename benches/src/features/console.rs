@@ -118,8 +118,11 @@ pub(super) fn run(args: &Args) -> Result<()> {
 }
 
 fn first_write(ports: &mut Ports) -> Result<Duration> {
-    let (directory, binary) = (ScratchDir::create(None)?, binary()?);
-    let (nbd, console, meta) = (address(ports)?, address(ports)?, address(ports)?);
+    let directory = ScratchDir::create(None)?;
+    let binary = binary()?;
+    let nbd = address(ports)?;
+    let console = address(ports)?;
+    let meta = address(ports)?;
     let began = Instant::now();
     let _up = Started::new(
         Command::new(&binary)
@@ -167,7 +170,8 @@ fn measure(
         let used = probe.used()?;
         anyhow::Ok(100.0 * used.servers.values().sum::<f64>() / used.time.as_secs_f64())
     };
-    let (closed, size) = (leader_percent()?, format!("{} volumes, {state}", args.volumes));
+    let closed = leader_percent()?;
+    let size = format!("{} volumes, {state}", args.volumes);
     print_row![format!("{size}: leader CPU without a console"), format!("{closed:.1} %"), ""];
     for &(page, text, has_cost) in pages {
         let load = |_| {

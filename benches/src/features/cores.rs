@@ -72,7 +72,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         let mix = *MIXES.iter().find(|mix| mix.name == job).context("unknown job")?;
         cluster.block_on(async {
             let volume = open(Open::exclusive().threads(settings[side])).await?;
-            let (pid, session) = (std::process::id(), format!("tw-{LIBRARY_VOLUME}"));
+            let pid = std::process::id();
+            let session = format!("tw-{LIBRARY_VOLUME}");
             let before = Threads::of(pid)?;
             let iops = iops(&volume, mix, SPAN_BYTES, Duration::from_secs(seconds)).await?;
             let run = Threads::of(pid)?.since(&before, iops, |_, name| name == session);

@@ -96,7 +96,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let counted = ["instructions", "system calls", "allocations", "KiB copied"].map(Right);
     println!("{}", table::header(&[&[Left("request"), Left("processes")], &counted[..]].concat()));
     for (name, is_write, bytes, requests) in JOBS {
-        let (mut data, mut offset, mut rounds) = (vec![0; bytes as usize], 0, Vec::new());
+        let mut data = vec![0; bytes as usize];
+        let mut offset = 0;
+        let mut rounds = Vec::new();
         StdRng::seed_from_u64(1).fill_bytes(&mut data);
         for _ in 0..args.rounds {
             rounds.push(count(name, &mut || {

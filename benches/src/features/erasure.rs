@@ -183,7 +183,8 @@ impl Bench {
     fn read_latency_us(&mut self, wanted: impl Fn(u64) -> bool) -> anyhow::Result<f64> {
         let offsets = self.unread.extract_if(.., |offset| wanted(*offset / MIB));
         let offsets: Vec<_> = offsets.take(READS.0).collect();
-        let (began, mut times) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut times = Vec::new();
         self.cluster.block_on(async {
             for offset in offsets.into_iter().take_while(|_| began.elapsed() < READS.1) {
                 let asked = Instant::now();
@@ -242,12 +243,14 @@ impl Bench {
 
     /// Returns the MiB/s of volume data that is coded.
     fn encode(&mut self) -> anyhow::Result<f64> {
-        let (control, volume) = (self.cluster.control(), VOLUME.to_owned());
+        let control = self.cluster.control();
+        let volume = VOLUME.to_owned();
         let scheme = Some(rpc::ErasureScheme { data: 4, parity: 2 });
         let policy = Some(rpc::ErasurePolicy { scheme, cold_after_ms: None });
         let request = rpc::SetErasurePolicyRequest { volume: volume.clone(), policy };
         self.cluster.block_on(control.set_erasure_policy(request))?;
-        let (began, bytes) = (Instant::now(), self.mib() * MIB);
+        let began = Instant::now();
+        let bytes = self.mib() * MIB;
         self.cluster.block_on(control.encode_volume(rpc::EncodeVolumeRequest { volume }))?;
         self.cluster.await_condition("the volume to be coded", LIMIT, |cluster| {
             let request = rpc::ListCodingStatusRequest { volume: VOLUME.to_owned() };

@@ -55,7 +55,8 @@ fn median(samples: &mut [f64]) -> f64 {
 
 fn outages(cluster: &Cluster, rounds: usize) -> anyhow::Result<()> {
     let mut counter = Counter::start(cluster)?;
-    let (mut deaths, mut hangs) = (Vec::new(), Vec::new());
+    let mut deaths = Vec::new();
+    let mut hangs = Vec::new();
     for _ in 0..rounds {
         let program = cluster.await_serving(NAME, 0, 1)?;
         // The time until a flow and a connection of the hung thread are both served again.
@@ -67,7 +68,8 @@ fn outages(cluster: &Cluster, rounds: usize) -> anyhow::Result<()> {
                 break anyhow::Ok(session);
             }
         };
-        let (mut victim, mut parked) = (on_worker()?, on_worker()?);
+        let mut victim = on_worker()?;
+        let mut parked = on_worker()?;
         let began = Instant::now();
         victim.send("hang")?;
         while parked.ask("get")?.worker == worker {}
@@ -84,7 +86,8 @@ fn outages(cluster: &Cluster, rounds: usize) -> anyhow::Result<()> {
     for (what, mut samples, target) in
         [("an instance dies", deaths, 6), ("a thread hangs", hangs, 2)]
     {
-        let (median, worst) = (median(&mut samples), samples[rounds - 1]);
+        let median = median(&mut samples);
+        let worst = samples[rounds - 1];
         print_row![
             format!("outage after {what}, {rounds} times"),
             format!("median {median:.2} s, worst {worst:.2} s"),
@@ -155,13 +158,15 @@ fn redis(cluster: &Cluster, requests: u64) -> anyhow::Result<()> {
         child.map(Server).context("run haproxy")
     };
     let hops = (haproxy(first_hop, second_hop)?, haproxy(second_hop, redis)?);
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     for _ in 0..3 {
         ours.push(throughput(redirected, requests)?);
         theirs.push(throughput(first_hop, requests)?);
     }
     drop(hops);
-    let (ours, theirs) = (median(&mut ours), median(&mut theirs));
+    let ours = median(&mut ours);
+    let theirs = median(&mut theirs);
     let share = 100.0 * ours / theirs;
     print_row![
         "Redis GET/s, redirector and gate against two HAProxy hops",

@@ -103,7 +103,8 @@ fn costs(samples: usize) -> anyhow::Result<()> {
     // Writes come last: they leave different amounts of data in each server's memory, which speeds up its reads.
     let cases = [(READS, 1, "at most 2 % less"), (READS, 2, ""), (WRITES, 1, "at most 2 % less")];
     for (mix, volumes, target) in cases {
-        let (mut rates, mut changes) = (Vec::new(), Vec::new());
+        let mut rates = Vec::new();
+        let mut changes = Vec::new();
         for _ in 0..samples {
             let [off, on] = swap_and_measure(&mut sides, mix, volumes)?;
             let [swapped_off, swapped_on] = swap_and_measure(&mut sides, mix, volumes)?;
@@ -209,7 +210,8 @@ impl Side {
     /// The p99 in microseconds of paced requests at depth 1.
     async fn quiet_p99(&self, mix: Mix, time: Duration) -> anyhow::Result<f64> {
         let generator = Generator::new(mix, 0..VOLUME_BYTES, Some(QUIET_PACE));
-        let (mut latency_us, until) = (histogram(), Instant::now() + time);
+        let mut latency_us = histogram();
+        let until = Instant::now() + time;
         let record = |issued: Instant| {
             latency_us.saturating_record(issued.elapsed().as_micros() as u64);
             Ok(())

@@ -59,8 +59,9 @@ fn pauses(segments: u64, rounds: u8) -> anyhow::Result<Vec<Duration>> {
     let connect =
         |cluster: &Cluster, gateway| NbdClient::connect(cluster.address(gateway), "v", LIMIT);
     let mut from = cluster.add_gateway(&[ExportSpec::exclusive("v")])?;
-    let (mut source, mut to, mut pauses) =
-        (connect(&cluster, from)?, Daemon::Gateway(1), Vec::new());
+    let mut source = connect(&cluster, from)?;
+    let mut to = Daemon::Gateway(1);
+    let mut pauses = Vec::new();
     for round in 0..=rounds {
         cluster.block_on(cluster.control().announce_handover("v", &Handover::to_this_host()))?;
         if round == 0 {
@@ -69,7 +70,8 @@ fn pauses(segments: u64, rounds: u8) -> anyhow::Result<Vec<Duration>> {
                 ..ExportSpec::exclusive("v")
             }])?;
         }
-        let (mut destination, mut block) = (connect(&cluster, to)?, [0; BLOCK_BYTES]);
+        let mut destination = connect(&cluster, to)?;
+        let mut block = [0; BLOCK_BYTES];
         destination.read(0, &mut block)?;
         sleep(COPY_TIME);
         let [last, first] = [(); 2].map(|()| rand::random_range(0..segments) * SEGMENT_BYTES);
@@ -102,7 +104,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     println!("{}", table::header(&columns));
     let rounds = if args.quick { 4 } else { 20 };
     for &gib in &args.gib {
-        let (mut pauses, killed) = (pauses(gib, rounds)?, usize::from(rounds));
+        let mut pauses = pauses(gib, rounds)?;
+        let killed = usize::from(rounds);
         pauses[..killed].sort_unstable();
         let ms = |at: usize| format!("{:.1} ms", pauses[at].as_secs_f64() * 1e3);
         print_row![format!("{gib} GiB"), ms(killed / 2), ms(killed - 1), "100 ms", ms(killed)];

@@ -29,9 +29,11 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
-    let (directory, size_bytes) = (ScratchDir::create(None)?, 2 * (args.mib << 20));
+    let directory = ScratchDir::create(None)?;
+    let size_bytes = 2 * (args.mib << 20);
     let path = |format: &str| format!("{}/image.{format}", directory.path().display());
-    let (mut file, mut chunk) = (File::create(path("raw"))?, vec![0; 1 << 20]);
+    let mut file = File::create(path("raw"))?;
+    let mut chunk = vec![0; 1 << 20];
     for _ in 0..args.mib {
         rand::rng().fill_bytes(&mut chunk);
         file.write_all(&chunk)?;

@@ -81,8 +81,10 @@ pub(crate) struct Args {
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     stop_at_signal()?;
     let runtime = Runtime::new()?;
-    let (data, measurement) = (Column::Right("data"), Column::Left("measurement"));
-    let (result, target) = (Column::Right("result"), Column::Right("target at 4,096 GiB"));
+    let data = Column::Right("data");
+    let measurement = Column::Left("measurement");
+    let result = Column::Right("result");
+    let target = Column::Right("target at 4,096 GiB");
     println!("{}", table::header(&[data, measurement, result, target]));
     args.gib.iter().try_for_each(|&gib| {
         measure(args, &runtime, gib).with_context(|| format!("measuring {gib} GiB"))
@@ -119,7 +121,8 @@ fn measure(args: &Args, runtime: &Runtime, gib: u64) -> anyhow::Result<()> {
     server.load(1.0, time, u64::MAX, POLL)?;
     let before = server.counters()?;
     let (reads, took) = server.load(1.0, time, u64::MAX, POLL)?;
-    let (reads, after) = (reads as f64, server.counters()?);
+    let reads = reads as f64;
+    let after = server.counters()?;
     print("4 KiB reads", format!("{:.0} IOPS", reads / took.as_secs_f64()), "");
     print("CPU per read", format!("{:.1} us", 1e6 * before.cpu_seconds(pid)? / reads), "");
     if let Some((after, before)) = after.disk_reads.zip(before.disk_reads) {
@@ -130,8 +133,10 @@ fn measure(args: &Args, runtime: &Runtime, gib: u64) -> anyhow::Result<()> {
         );
     }
 
-    let (before, took) = (server.counters()?, server.write(args.writes)?);
-    let (writes, after) = (args.writes as f64, server.counters()?);
+    let before = server.counters()?;
+    let took = server.write(args.writes)?;
+    let writes = args.writes as f64;
+    let after = server.counters()?;
     let each = |bytes: u64| format!("{:.1} KiB", bytes as f64 / 1024.0 / writes);
     print("4 KiB writes", format!("{:.0} IOPS", writes / took.as_secs_f64()), "");
     print("CPU per write", format!("{:.1} us", 1e6 * before.cpu_seconds(pid)? / writes), "");
@@ -183,7 +188,8 @@ fn slots(directory: &Path) -> std::io::Result<File> {
 
 /// Replaces the slot file, which must have no data, with a link to a copy at `to`.
 fn move_slots(directory: &Path, to: &Path) -> std::io::Result<()> {
-    let (old, mut new) = (File::open(directory.join(SLOTS))?, File::create(to)?);
+    let old = File::open(directory.join(SLOTS))?;
+    let mut new = File::create(to)?;
     new.set_len(old.metadata()?.len())?;
     std::io::copy(&mut old.take(CHUNK_BYTES), &mut new)?;
     fs::remove_file(directory.join(SLOTS))?;
@@ -191,7 +197,8 @@ fn move_slots(directory: &Path, to: &Path) -> std::io::Result<()> {
 }
 
 fn discard_data(directory: &Path) -> anyhow::Result<()> {
-    let (file, hole) = (slots(directory)?, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE);
+    let file = slots(directory)?;
+    let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     Ok(fallocate(&file, hole, CHUNK_BYTES, file.metadata()?.len() - CHUNK_BYTES)?)
 }
 
@@ -257,8 +264,9 @@ impl Server<'_> {
         requests: u64,
         eviction_period: Duration,
     ) -> anyhow::Result<(u64, Duration)> {
-        let (volume, bytes, mix) =
-            (self.volume.clone(), self.bytes, Mix::blocks(DEPTH, read_ratio));
+        let volume = self.volume.clone();
+        let bytes = self.bytes;
+        let mix = Mix::blocks(DEPTH, read_ratio);
         self.watch_catalog(true)?;
         let load = self.runtime.spawn(async move {
             let began = Instant::now();
@@ -284,14 +292,17 @@ impl Server<'_> {
             let wanted = writes.min(WRITES_PER_PASS);
             let (done, took) = self.load(0.0, PASS_LIMIT, wanted, EVICTION_PERIOD_WRITING)?;
             ensure!(done == wanted, "only {done} of {wanted} writes finished in {PASS_LIMIT:?}");
-            (writes, total) = (writes - done, total + took);
+            writes -= done;
+            total += took;
             kill_process(Pid::from_raw(self.pid.cast_signed()).context("no pid")?, Signal::USR1)?;
-            let (mut written, mut grown) = (0, Instant::now());
+            let mut written = 0;
+            let mut grown = Instant::now();
             while grown.elapsed() < QUIET {
                 thread::sleep(POLL);
                 let now = self.watch_catalog(false)?;
                 if now != written {
-                    (written, grown) = (now, Instant::now());
+                    written = now;
+                    grown = Instant::now();
                 }
             }
             discard_data(&self.directory)?;

@@ -46,7 +46,8 @@ fn cases() -> [Case; 6] {
         limit,
         busy,
     };
-    let (requests, bytes) = (LimitSetting::Iops, LimitSetting::Bandwidth);
+    let requests = LimitSetting::Iops;
+    let bytes = LimitSetting::Bandwidth;
     [
         case(requests, 100, 1, "4 KiB reads, depth 1", 4096, 1, 1.0),
         case(requests, 1_000, 1, "4 KiB, 30 % writes, depth 32", 4096, 32, 0.7),

@@ -116,7 +116,8 @@ fn rates(cluster: &mut Cluster, segments: u32) -> anyhow::Result<()> {
     let id = create(cluster, "large", bytes)?;
     cluster.block_on(async {
         let volume = cluster.control().volume("large").open(Open::exclusive()).await?;
-        let (mut random, mut chunk) = (StdRng::seed_from_u64(1), vec![0; MIB as usize]);
+        let mut random = StdRng::seed_from_u64(1);
+        let mut chunk = vec![0; MIB as usize];
         for offset in (0..bytes).step_by(chunk.len()) {
             random.fill(&mut chunk[..]);
             volume.write_at(offset, chunk.clone()).await?;
@@ -151,7 +152,8 @@ fn rates(cluster: &mut Cluster, segments: u32) -> anyhow::Result<()> {
     cluster.await_full_redundancy(id, LIMIT)?;
     let rebuild = rate(1, began);
 
-    let (share, factor) = (100.0 * migration / rebuild, during / normal);
+    let share = 100.0 * migration / rebuild;
+    let factor = during / normal;
     print_row!["idle migration, with verification", format!("{migration:.0} MiB/s")];
     print_row!["idle rebuild", format!("{rebuild:.0} MiB/s (migration: {share:.0} %)")];
     print_row![
@@ -159,10 +161,11 @@ fn rates(cluster: &mut Cluster, segments: u32) -> anyhow::Result<()> {
         format!("{normal:.1} and {during:.1} ms ({factor:.1}x)")
     ];
     for (state, next) in [("copying", "verifying"), ("verifying", "switching")] {
-        let (from, to) = (entered_us(&loaded, state)?, entered_us(&loaded, next)?);
+        let from = entered_us(&loaded, state)?;
+        let to = entered_us(&loaded, next)?;
         let within = requests.iter().filter(|r| (from..to).contains(&(r.issued_us + origin_us)));
-        let (p99, seconds) =
-            (percentile_ms(within.map(latency_us).collect(), 99), (to - from) / 1_000_000);
+        let p99 = percentile_ms(within.map(latency_us).collect(), 99);
+        let seconds = (to - from) / 1_000_000;
         print_row![format!("client p99 while {state}"), format!("{p99:.1} ms, for {seconds} s")];
     }
     Ok(())

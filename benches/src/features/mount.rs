@@ -78,7 +78,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     mounted.volume(&["device", "detach", device])?;
     ensure!(checked?.status.success(), "e2fsck found errors");
     println!("\n{} kills under fio verify: no I/O error, and e2fsck is clean", args.kills);
-    let (middle, longest) = (median(pauses.until_serving), pauses.longest_io);
+    let middle = median(pauses.until_serving);
+    let longest = pauses.longest_io;
     println!(
         "median time until a new server serves: {middle:.2} s; slowest request: {longest:.2} s"
     );
@@ -139,7 +140,8 @@ impl Mounted<'_> {
              --bsrange=4k-128k --size=128m --loops=100000 --fsync=256 --verify=crc32c --verify_backlog=256 \
              --verify_fatal=1 --verify_state_save=0";
         let mut fio = fio.args(job.split_whitespace()).spawn()?;
-        let (mut server, mut until_serving) = (self.server(0)?, Vec::new());
+        let mut server = self.server(0)?;
+        let mut until_serving = Vec::new();
         for _ in 0..kills {
             thread::sleep(SERVING);
             ensure!(fio.try_wait()?.is_none(), "fio has failed");

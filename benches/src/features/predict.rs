@@ -96,7 +96,9 @@ fn clusters(quick: bool) -> anyhow::Result<()> {
             .map(|(programs, react_only)| scope.spawn(move || observe(programs, react_only, quick)))
             .map(|thread| thread.join().ok().context("a run panicked")?)
     });
-    let (predicting, reacting, idle) = (predicting?, reacting?, idle?);
+    let predicting = predicting?;
+    let reacting = reacting?;
+    let idle = idle?;
     let Run { early, moves, violation, .. } = predicting;
     let percent = 100 * early / moves.max(1);
     print_row![
@@ -104,7 +106,8 @@ fn clusters(quick: bool) -> anyhow::Result<()> {
         format!("{percent} % ({early} of {moves})"),
         ">= 80 %"
     ];
-    let (ours, theirs) = (violation.as_secs_f64(), reacting.violation.as_secs_f64());
+    let ours = violation.as_secs_f64();
+    let theirs = reacting.violation.as_secs_f64();
     let ratio = format!("{:.2} ({ours:.1} s against {theirs:.1} s)", ours / theirs);
     print_row!["time in SLO violation, relative to reacting", ratio, "<= 0.5"];
     print_row!["moves under a steady load", idle.migrations, "0"];

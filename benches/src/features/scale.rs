@@ -113,7 +113,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
                 Right("target at 4,096 GiB")
             ])
         );
-        let (mib, seconds) = (start.catalog_bytes >> 20, start.took.as_secs_f64());
+        let mib = start.catalog_bytes >> 20;
+        let seconds = start.took.as_secs_f64();
         print_row![
             format!("{} GiB", args.catalog_gib),
             blocks,
@@ -160,7 +161,8 @@ fn measure(args: &Args, runtime: &Runtime, segments: u64) -> anyhow::Result<Stri
     let restarted = Instant::now();
     cluster.restart(VICTIM)?;
     await_health(&mut cluster, id)?;
-    let (healed, kept) = (restarted.elapsed().as_secs_f64(), 100.0 * after / before);
+    let healed = restarted.elapsed().as_secs_f64();
+    let kept = 100.0 * after / before;
     Ok(row![
         segments,
         chunkserver,
@@ -195,14 +197,16 @@ pub(super) async fn touch_all(
     segments: u64,
     keep_every: u64,
 ) -> anyhow::Result<Duration> {
-    let (begun, mut writers) = (Instant::now(), JoinSet::new());
+    let begun = Instant::now();
+    let mut writers = JoinSet::new();
     for index in 0..segments {
         if writers.len() == TOUCH_DEPTH
             && let Some(written) = writers.join_next().await
         {
             written??;
         }
-        let (volume, offset) = (Arc::clone(volume), index * SEGMENT_BYTES);
+        let volume = Arc::clone(volume);
+        let offset = index * SEGMENT_BYTES;
         writers.spawn(async move {
             volume.write_at(offset, &BLOCK[..]).await?;
             if !index.is_multiple_of(keep_every) {

@@ -96,7 +96,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     if let Some(minutes) = args.soak_minutes {
         return soak(minutes);
     }
-    let (reads, all) = (&[Access::Read][..], &[Access::Read, Access::Write, Access::Sync][..]);
+    let reads = &[Access::Read][..];
+    let all = &[Access::Read, Access::Write, Access::Sync][..];
     for (fault, tier, accesses, class, effect) in [
         ("every read fails", Tier::Nvme, reads, Some(Class::Slots), Effect::Fail(5)),
         ("reads hang", Tier::Nvme, reads, Some(Class::Slots), Effect::Hang),
@@ -109,7 +110,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         }
         let found = scene.load(Mix::blocks(4, 0.7), Duration::from_secs(8));
         scene.disks[0].heal();
-        let ((longest, codes), most) = (found?, if tier == Tier::Hdd { 10 } else { 3 });
+        let (longest, codes) = found?;
+        let most = if tier == Tier::Hdd { 10 } else { 3 };
         print_row![
             format!("longest request when {fault}"),
             format!("{longest:.1} s, {codes:?}"),

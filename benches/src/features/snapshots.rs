@@ -133,8 +133,8 @@ async fn reads(
     snapshots: u64,
     window: Duration,
 ) -> anyhow::Result<()> {
-    let (plain, layered) =
-        (create(cluster, "plain", bytes).await?, create(cluster, "layered", bytes).await?);
+    let plain = create(cluster, "plain", bytes).await?;
+    let layered = create(cluster, "layered", bytes).await?;
     for volume in [&plain, &layered] {
         fill(volume, MIB, MIB).await?;
     }
@@ -153,7 +153,8 @@ async fn reads(
             *sum += if pass == 0 { 0.0 } else { rate / 2.0 };
         }
     }
-    let ([none, many], share) = (sums, 100.0 * sums[1] / sums[0]);
+    let [none, many] = sums;
+    let share = 100.0 * sums[1] / sums[0];
     print_row![
         format!("read IOPS, no snapshot and {snapshots}"),
         format!("{none:.0} and {many:.0} ({share:.0} %)"),
@@ -170,7 +171,8 @@ async fn hold(cluster: &Cluster, segments: u64) -> anyhow::Result<()> {
     let mut holds = Vec::new();
     for round in 0..9 {
         sleep(Duration::from_millis(500)).await;
-        let (stop, start) = (AtomicBool::new(false), round % segments * SEGMENT_BYTES + MIB);
+        let stop = AtomicBool::new(false);
+        let start = round % segments * SEGMENT_BYTES + MIB;
         let cut = async {
             sleep(Duration::from_millis(20)).await;
             let taken = snapshot(cluster, "wide", format!("s{round}")).await;
@@ -209,7 +211,8 @@ async fn discard(cluster: &Cluster) -> anyhow::Result<()> {
         anyhow::Ok(volume)
     };
     let cloned = async |name: String| {
-        let (volume, snapshot) = ("image".to_owned(), "s".to_owned());
+        let volume = "image".to_owned();
+        let snapshot = "s".to_owned();
         let request = rpc::CloneSnapshotRequest { volume, snapshot, name: name.clone() };
         cluster.control().clone_snapshot(request).await?;
         anyhow::Ok(cluster.control().volume(&name).open(Open::exclusive()).await?)

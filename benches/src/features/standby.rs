@@ -44,12 +44,13 @@ pub(crate) struct Args {
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let spec =
         ClusterSpec { metas: 1, chunkservers: 1, segment_bytes: 1 << 30, ..Default::default() };
-    let (first, second) = (Cluster::start(spec.clone())?, Cluster::start(spec)?);
+    let first = Cluster::start(spec.clone())?;
+    let second = Cluster::start(spec)?;
     let directory = first.directory().display();
     std::fs::write(first.directory().join("key"), format!("{:x?}", rand::random::<[u128; 2]>()))?;
     let schedule = |cluster: &Cluster, option: &str, name: &str| {
-        let (repo, key) =
-            (format!("--repo={directory}/repo"), format!("--key-file={directory}/key"));
+        let repo = format!("--repo={directory}/repo");
+        let key = format!("--key-file={directory}/key");
         let every = format!("--every={}s", args.every);
         Companion::start(
             cluster,
@@ -115,7 +116,8 @@ async fn standby(cluster: &Cluster, name: &str) -> anyhow::Result<rpc::Standby> 
 
 /// Overwrites filled chunks at a steady rate, until a write fails or the rate cannot be kept.
 async fn change(volume: &Volume, args: &Args, offset: impl Fn(u64) -> u64) -> anyhow::Error {
-    let (len, every) = (args.write_kib << 10, Duration::from_secs(args.every));
+    let len = args.write_kib << 10;
+    let every = Duration::from_secs(args.every);
     let mut ticks = interval(every / (SIZE_MIB * MIB / 100).div_ceil(len) as u32);
     while ticks.tick().await.elapsed() < every {
         let chunk = rand::rng().random_range(0..args.fill_mib);
@@ -129,7 +131,8 @@ async fn change(volume: &Volume, args: &Args, offset: impl Fn(u64) -> u64) -> an
 
 /// Samples the age of the standby's data. The first update is not measured, because it follows the full copy.
 async fn lag_range_ms(cluster: &Cluster, rounds: u8) -> anyhow::Result<Range<u64>> {
-    let (mut least, mut worst) = (u64::MAX, 0);
+    let mut least = u64::MAX;
+    let mut worst = 0;
     let mut now = standby(cluster, CHANGING).await?;
     for round in 0..=rounds {
         let held = now.backup.clone();
@@ -139,7 +142,8 @@ async fn lag_range_ms(cluster: &Cluster, rounds: u8) -> anyhow::Result<Range<u64
                 "the standby has stalled"
             );
             if round > 0 {
-                (least, worst) = (least.min(now.lag_ms), worst.max(now.lag_ms));
+                least = least.min(now.lag_ms);
+                worst = worst.max(now.lag_ms);
             }
             sleep(Duration::from_millis(100)).await;
             now = standby(cluster, CHANGING).await?;
@@ -149,7 +153,8 @@ async fn lag_range_ms(cluster: &Cluster, rounds: u8) -> anyhow::Result<Range<u64
 }
 
 fn promote(cluster: &Cluster, name: &str) -> anyhow::Result<Duration> {
-    let (started, endpoint) = (Instant::now(), &cluster.endpoints()[0]);
+    let started = Instant::now();
+    let endpoint = &cluster.endpoints()[0];
     let args = ["standby", "promote", name, "--yes", "--endpoint", endpoint];
     let output = Command::new(binary()?).args(args).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

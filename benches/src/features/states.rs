@@ -84,7 +84,8 @@ type Group = fn(&mut Turn<'_, '_>) -> anyhow::Result<()>;
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let runs = |case| args.cases.is_empty() || args.cases.contains(&case);
-    let (mut groups, mut results) = (Vec::<Group>::new(), Runs::new());
+    let mut groups = Vec::<Group>::new();
+    let mut results = Runs::new();
     if runs(Case::Reads) {
         groups.push(|turn| turn.reads(READS));
     }
@@ -137,7 +138,8 @@ fn compare(
     groups: &[Group],
     results: &mut Runs,
 ) -> anyhow::Result<()> {
-    let (scratch, bytes) = (ScratchDir::create(None)?, args.gib << 30);
+    let scratch = ScratchDir::create(None)?;
+    let bytes = args.gib << 30;
     let mut stores = vec![Store::Tidewater(Box::new(start_cluster(args, cache_bytes)?))];
     if args.ceph {
         let usual = CephSizes::new(bytes, 1, JOURNAL_BYTES);
@@ -193,7 +195,8 @@ impl Turn<'_, '_> {
         volume: &str,
     ) -> anyhow::Result<()> {
         let seconds = if job == READS { self.args.seconds.div_ceil(6) } else { self.args.seconds };
-        let (store, bytes) = (self.store.name(), self.args.gib << 30);
+        let store = self.store.name();
+        let bytes = self.args.gib << 30;
         let label = format!("{store}, {state}");
         settle(SETTLE_MAX)?;
         let run = self.store.on_device(volume, bytes, |it| it.measure(&label, job, seconds))?;

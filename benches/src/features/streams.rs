@@ -47,7 +47,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let zstd_bytes = zstd::bulk::compress(&image, 1)?.len() as f64;
     let first = transfer(&mut cluster, "first", &image)?.sent_bytes as f64;
     let second = transfer(&mut cluster, "second", &image)?.sent_bytes as f64;
-    let (per_replica, mib) = (first / f64::from(REPLICAS), MIB as f64);
+    let per_replica = first / f64::from(REPLICAS);
+    let mib = MIB as f64;
     println!("{}", table::header(&RESULTS));
     print_row![
         "ext4 image, and its size with `zstd -1`",
@@ -83,7 +84,8 @@ fn gather(from: &Path, to: &Path, room: &mut u64) -> anyhow::Result<()> {
     let mut entries: Vec<_> = fs::read_dir(from).into_iter().flatten().flatten().collect();
     entries.sort_by_key(fs::DirEntry::file_name);
     for entry in entries {
-        let (metadata, target) = (entry.metadata()?, to.join(entry.file_name()));
+        let metadata = entry.metadata()?;
+        let target = to.join(entry.file_name());
         let cost = metadata.len().next_multiple_of(4096).max(4096);
         if *room < MIB || cost > (*room).min(8 * MIB) {
             continue;
@@ -99,7 +101,8 @@ fn gather(from: &Path, to: &Path, room: &mut u64) -> anyhow::Result<()> {
 }
 
 fn ext4_image(directory: &Path, files: &Path, size: u64) -> anyhow::Result<Bytes> {
-    let (tree, image) = (directory.join("tree"), directory.join("ext4.img"));
+    let tree = directory.join("tree");
+    let image = directory.join("ext4.img");
     gather(files, &tree, &mut (size * 6 / 10))?;
     fs::File::create(&image)?.set_len(size)?;
     let mut mkfs = Command::new("mkfs.ext4");

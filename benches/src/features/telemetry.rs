@@ -77,7 +77,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     for (result, writes) in results.iter().zip(WRITE_PERCENTS) {
         let mean =
             |of: &dyn Fn(&[f64; 2]) -> f64| result.iter().map(of).sum::<f64>() / pairs as f64;
-        let (off, on) = (mean(&|pair| pair[0]), mean(&|pair| pair[1]));
+        let off = mean(&|pair| pair[0]);
+        let on = mean(&|pair| pair[1]);
         let cost = |pair: &[f64; 2]| 100.0 * (pair[0] - pair[1]) / off;
         let percent = mean(&cost);
         let error = (mean(&|pair| (cost(pair) - percent).powi(2)) / (pairs - 1) as f64).sqrt();

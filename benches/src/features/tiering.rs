@@ -75,8 +75,10 @@ fn latency(path: &Path, args: &Args) -> anyhow::Result<()> {
             Rig::tiered(chunks, tiering, None)?.play(if is_off { &sample } else { &requests })?;
         Ok(mean_ms(&found[if is_off { 0 } else { found.len() / 2 }..]))
     })?;
-    let (name, off, reacting, predicting) =
-        (path.file_name().unwrap_or_default().display(), means[0], means[1], means[2]);
+    let name = path.file_name().unwrap_or_default().display();
+    let off = means[0];
+    let reacting = means[1];
+    let predicting = means[2];
     print_row![
         format!("mean read latency, {name}, second half of {} on {chunks} MiB", requests.len()),
         format!(
@@ -138,7 +140,8 @@ fn iops(devices: Vec<DeviceSpec>, base: Tiering, rounds: usize) -> anyhow::Resul
     let mut best = [0.0_f64; 2];
     for on in [false, true, true, false].into_iter().cycle().take(2 * rounds) {
         rig.set(if on { Tiering::Predicting } else { base })?;
-        let (mix, length) = (Mix::blocks(32, 1.0), Duration::from_secs(2));
+        let mix = Mix::blocks(32, 1.0);
+        let length = Duration::from_secs(2);
         let rate = rig.cluster.block_on(generator::iops(&rig.volume, mix, CHUNKS * MIB, length))?;
         best[usize::from(on)] = best[usize::from(on)].max(rate);
     }
@@ -177,7 +180,8 @@ impl Placement for Tebibyte {
 
 fn policy_cost() {
     const ACCESSES: u32 = 1_000_000;
-    let (mut policy, mut random) = (Policy::new(HDD_LATENCY), StdRng::seed_from_u64(1));
+    let mut policy = Policy::new(HDD_LATENCY);
+    let mut random = StdRng::seed_from_u64(1);
     let room = |capacity| Some(Room { capacity, ..Room::default() });
     policy.set_rooms([room(102 << 10), None, room(1 << 20)]);
     (0..1_024).for_each(|index| policy.add_segment((1, index)));
@@ -186,8 +190,8 @@ fn policy_cost() {
     }
     let began = Instant::now();
     for number in 0..ACCESSES {
-        let (segment, offset) =
-            ((1, random.random_range(0..102)), random.random_range(0..1 << 18) << 12);
+        let segment = (1, random.random_range(0..102));
+        let offset = random.random_range(0..1 << 18) << 12;
         let access = Access { segment, offset, bytes: 4096, is_read: true };
         policy.access(Duration::from_micros(10) * number, &access, &Tebibyte);
     }

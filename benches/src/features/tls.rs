@@ -139,7 +139,8 @@ impl Side {
 
     fn iops(&self, mix: Mix, time: Duration) -> anyhow::Result<f64> {
         tls::install(self.program.clone());
-        let (endpoints, servers) = (self.cluster.endpoints().to_vec(), self.cluster.pids());
+        let endpoints = self.cluster.endpoints().to_vec();
+        let servers = self.cluster.pids();
         let place = Place { endpoints, volume: VOLUME, span_bytes: SPAN_BYTES, servers };
         Ok(self.cluster.block_on(measure(&place, mix, 1, time))?.iops())
     }

@@ -54,7 +54,8 @@ struct Run {
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let (rounds, seconds, span_bytes, idle) =
         if args.quick { (3, 1, 256 << 20, 5) } else { (5, 5, 1 << 30, 30) };
-    let (rounds, seconds) = (args.rounds.unwrap_or(rounds), args.seconds.unwrap_or(seconds));
+    let rounds = args.rounds.unwrap_or(rounds);
+    let seconds = args.seconds.unwrap_or(seconds);
     let mix = |job: &String| {
         MIXES
             .into_iter()
@@ -67,7 +68,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let mut scene = Scene::start_with(args.dir.clone(), &setup)?;
     let socket = scene.serve_vhost_user()?;
     let frontends = [scene.nbd()?, Frontend::VhostUser(socket.clone())];
-    let (servers, gateway) = (scene.cluster.pids(), scene.cluster.pid(scene.gateway)?);
+    let servers = scene.cluster.pids();
+    let gateway = scene.cluster.pid(scene.gateway)?;
 
     // This also lets the servers finish the prefill's background work.
     let idle_percent = || {
@@ -102,7 +104,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         ["IOPS", "range", "CPU in all (us per request)", "gateway's CPU (us per request)"];
     println!("{}", table::header(&[&[Left("job")], &columns.map(Right)[..]].concat()));
     for mix in mixes {
-        let (mut runs, mut by_fio) = ([Vec::new(), Vec::new()], Vec::new());
+        let mut runs = [Vec::new(), Vec::new()];
+        let mut by_fio = Vec::new();
         for round in 0..rounds as usize {
             for side in [round % 2, 1 - round % 2] {
                 runs[side].push(measure(&frontends[side], mix)?);

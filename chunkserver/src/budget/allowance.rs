@@ -126,7 +126,8 @@ impl Allowance {
 
     /// Charges `bytes` of `work` to `budget` if the work may start now. Refused work must ask again within a tick.
     pub fn admit(&mut self, budget: &mut DeviceBudget, now: Time, work: Work, bytes: u64) -> bool {
-        let (cap, minimum) = (self.cap(budget, now, work), self.minimum(work));
+        let cap = self.cap(budget, now, work);
+        let minimum = self.minimum(work);
         let yields = self.yields(budget, now, work);
         let lane = &mut self.lanes[work as usize];
         let burst = if work == Work::Move { MOVE_BURST } else { BURST };
@@ -136,7 +137,8 @@ impl Allowance {
             lane.waited = now.since(*lane.refused_since.get_or_insert(now));
             return false;
         }
-        (lane.refused_since, lane.waited) = (None, Duration::ZERO);
+        lane.refused_since = None;
+        lane.waited = Duration::ZERO;
         lane.below_cap.take(bytes as f64);
         if is_guaranteed {
             lane.below_minimum.take(bytes as f64);

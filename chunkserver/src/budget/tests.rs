@@ -36,7 +36,8 @@ impl Model {
         works: [Work; N],
         mut latency_us: impl FnMut(u64) -> Option<u64>,
     ) -> [f64; N] {
-        let (mut chunks, mut last) = ([0_u32; N], 0);
+        let mut chunks = [0_u32; N];
+        let mut last = 0;
         for _ in 0..seconds * TICKS_PER_SECOND {
             self.now = self.now.after(TICK);
             if let Some(us) = latency_us(std::mem::take(&mut last)) {
@@ -50,7 +51,8 @@ impl Model {
                     if !self.allowance.admit(&mut self.budget, self.now, *work, CHUNK_BYTES) {
                         break;
                     }
-                    (*chunks, last) = (*chunks + 1, last + 1);
+                    *chunks += 1;
+                    last += 1;
                 }
             }
         }

@@ -137,7 +137,8 @@ impl Job {
     /// The driver has executed [`Command::Begin`].
     pub(crate) fn begun(&mut self, base: BaseId, chunks: ChunkSet) {
         let order = Some(self.order).filter(|order| *order != self.encoded);
-        let (uncoded, phase) = (ChunkSet::default(), Phase::Writing);
+        let uncoded = ChunkSet::default();
+        let phase = Phase::Writing;
         self.build = Some(Box::new(Build { base, chunks, uncoded, order, phase }));
         self.begun = Some(base);
     }
@@ -184,7 +185,9 @@ impl Job {
         out: &mut Vec<Command>,
     ) -> Option<Duration> {
         let build = self.build.as_ref()?;
-        let (base, epoch, chunks) = (build.base, view.epoch, build.chunks);
+        let base = build.base;
+        let epoch = view.epoch;
+        let chunks = build.chunks;
         let listed = view.coding.base(base).filter(|listed| listed.epoch == epoch);
         match (listed.map(|listed| (listed.state, listed.chunks)), &build.phase) {
             (Some((BaseState::Building, _)), Phase::Writing) => {}
@@ -196,7 +199,8 @@ impl Job {
                     out.push(Command::Code { base, runs: build.uncoded.runs() });
                 } else if !view.uncommitted.contains(&base) {
                     self.encoded = build.order.unwrap_or(self.encoded);
-                    (self.build, self.pause) = (None, Duration::ZERO);
+                    self.build = None;
+                    self.pause = Duration::ZERO;
                     return None;
                 }
                 return Some(POLL);

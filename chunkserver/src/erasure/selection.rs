@@ -37,7 +37,8 @@ impl Selection {
         if view.coding.order == Some(Order::Thaw) || self.chunks().is_empty() {
             return false;
         }
-        let (new, kept) = (self.new.len(), self.kept.len());
+        let new = self.new.len();
+        let kept = self.kept.len();
         let fills_stripe = new >= u32::from(policy.scheme.data);
         if kept == 0 {
             return self.is_ordered || fills_stripe;

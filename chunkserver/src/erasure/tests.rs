@@ -61,7 +61,9 @@ impl Segment {
     }
 
     fn list(&mut self, id: BaseId, state: BaseState, chunks: ChunkSet) {
-        let (scheme, epoch, fragments) = (SCHEME, self.epoch, Vec::new());
+        let scheme = SCHEME;
+        let epoch = self.epoch;
+        let fragments = Vec::new();
         self.coding.bases.retain(|base| base.id != id);
         self.coding.bases.push(Base { id, state, scheme, epoch, chunks, fragments });
     }
@@ -221,8 +223,10 @@ fn coding_9_a_base_is_unreferenced_only_when_draining_and_absent_from_map_and_ta
 
 #[test]
 fn write_ages_are_never_too_old_and_at_most_a_quarter_too_young() {
-    let (mut ages, step) = (WriteAges::default(), DAY / 100);
-    let (mut random, mut now) = (1_u64, Time(0));
+    let mut ages = WriteAges::default();
+    let step = DAY / 100;
+    let mut random = 1_u64;
+    let mut now = Time(0);
     // The commit point at each step.
     let mut commits = vec![0];
     for _ in 0..2_000 {
@@ -240,10 +244,12 @@ fn write_ages_are_never_too_old_and_at_most_a_quarter_too_young() {
 
 #[test]
 fn write_ages_survive_restarts_and_need_no_timer_once_cold() {
-    let (mut saved, mut uptime) = (Vec::new(), Duration::ZERO);
+    let mut saved = Vec::new();
+    let mut uptime = Duration::ZERO;
     // Each run starts its clock at zero and lasts five hours, or until nothing is left to wait for.
     for _ in 0..5 {
-        let (mut ages, mut now) = (WriteAges::load(&saved, Time(0)), Time(0));
+        let mut ages = WriteAges::load(&saved, Time(0));
+        let mut now = Time(0);
         while now.since(Time(0)) <= Duration::from_hours(5) {
             ages.observe(now, Sequence(9), DAY);
             saved = ages.save(now, DAY).unwrap_or(saved);

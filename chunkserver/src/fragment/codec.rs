@@ -166,7 +166,8 @@ mod tests {
 
     #[test]
     fn a_wrong_piece_with_valid_checksums_fails_the_decode() {
-        let (all, other) = (stripe(FOUR_TWO, 16, 2), stripe(FOUR_TWO, 32, 2));
+        let all = stripe(FOUR_TWO, 16, 2);
+        let other = stripe(FOUR_TWO, 32, 2);
         for (wrong, foreign) in other.into_iter().enumerate().take(5).skip(1) {
             for substitute in [foreign, Piece::zeroes(2)] {
                 let pick = |c: usize| (c, if c == wrong { &substitute } else { &all[c] }.clone());

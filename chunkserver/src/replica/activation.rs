@@ -205,7 +205,8 @@ impl<P: Clone> Replica<P> {
             return;
         }
         activation.proposed_at = Some(now);
-        let (epoch, change) = (activation.epoch, reason.change(replica));
+        let epoch = activation.epoch;
+        let change = reason.change(replica);
         out.push(Effect::Propose { epoch, change, reason });
     }
 
@@ -300,7 +301,8 @@ impl<P: Clone> Replica<P> {
         let epoch = activation.epoch;
         let record = self.record.as_ref().expect("a primary has a record");
         let token = record.token;
-        let (learners, aside) = (record.learners.clone(), record.aside.clone());
+        let learners = record.learners.clone();
+        let aside = record.aside.clone();
         let first = Position { epoch, sequence: self.log.last().sequence.next() };
         let mut serving = Serving::new(epoch, token, first.sequence, self.lease_numbers);
         for (&member, answer) in &activation.answers {

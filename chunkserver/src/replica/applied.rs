@@ -78,7 +78,8 @@ impl Applied {
             applied: s.applied.iter().map(|(&n, &at)| (n, at)).collect(),
         };
         let sessions = self.sessions.iter().map(session).collect();
-        let (coded, inherited) = (self.coded.clone(), self.inherited.clone());
+        let coded = self.coded.clone();
+        let inherited = self.inherited.clone();
         Past { sessions, epochs: self.epochs.iter().copied().collect(), coded, inherited }
     }
 

@@ -142,7 +142,8 @@ impl<P: Clone> Replica<P> {
 
     /// Requests the log position of every learner whose state is unknown.
     pub(super) fn probe_learners(&mut self, out: &mut Vec<Effect<P>>) {
-        let (last, commit) = (self.log.last(), self.commit);
+        let last = self.log.last();
+        let commit = self.commit;
         let Role::Serving(s) = &self.role else { return };
         let probed = s.peers.iter().filter(|(_, p)| matches!(p.part, Part::Probed));
         for (&learner, _) in probed {
@@ -181,7 +182,8 @@ impl<P: Clone> Replica<P> {
             return;
         }
         s.copies = CopyId::after(s.copies, s.since);
-        (peer.received, peer.durable) = (Sequence(0), Sequence(0));
+        peer.received = Sequence(0);
+        peer.durable = Sequence(0);
         peer.flow.broken();
         peer.part = Part::Copies(OutgoingTransfer::new(s.copies, own, commit));
         out.push(Effect::PlanCopy { learner });
@@ -199,7 +201,8 @@ impl<P: Clone> Replica<P> {
     ) {
         let known = self.log.position(last.sequence) == Some(last);
         let Some(copy) = self.copy_mut(learner, id) else { return };
-        (copy.ending, copy.lacks) = (None, Some(last.sequence));
+        copy.ending = None;
+        copy.lacks = Some(last.sequence);
         if !known {
             self.start_copy(now, learner, own, out);
             return;
@@ -248,13 +251,16 @@ impl<P: Clone> Replica<P> {
         if copy.begun {
             return;
         }
-        let (id, have) = (copy.id, copy.have);
-        (copy.begun, copy.cap) = (true, commit);
+        let id = copy.id;
+        let have = copy.have;
+        copy.begun = true;
+        copy.cap = commit;
         let lacks = |(chunk, changed): &&(u32, Sequence)| {
             *changed > have || is_among(&copy.missing, *chunk)
         };
         copy.queue = chunks.iter().filter(lacks).map(|(c, _)| *c).collect();
-        (peer.sent, peer.flow.near) = (commit, true);
+        peer.sent = commit;
+        peer.flow.near = true;
         let follow = copy.queue.iter().copied().collect();
         let live = chunks.into_iter().map(|(chunk, _)| chunk).collect();
         self.send(learner, FromPrimary::CopyBegin { copy: id, at, have, live, follow }, out);
@@ -380,7 +386,8 @@ impl<P: Clone> Replica<P> {
         // the last entry that the learner is known to have.
         peer.sent = peer.sent.min(peer.acknowledged().max(at.sequence));
         peer.flow.again_at_once();
-        let (sent, commit) = (peer.sent, self.commit);
+        let sent = peer.sent;
+        let commit = self.commit;
         let last = self.log.position(sent).unwrap_or(at);
         self.send(learner, FromPrimary::Commit { last, commit, copy: CopyId::NONE }, out);
         self.push(learner, out);
@@ -426,7 +433,8 @@ impl<P: Clone> Replica<P> {
         self.fail_waiters(Sequence(0), out);
         self.log.reset(at);
         self.destaged = at;
-        (self.commit, self.durable) = (at.sequence, at.sequence);
+        self.commit = at.sequence;
+        self.durable = at.sequence;
         self.copying = Some(have);
         self.copy = copy;
         self.awaited = follow.iter().copied().collect();

@@ -136,7 +136,8 @@ fn mark_changed<P>(changed: &mut ChunkSet, change: &Change<P>) {
 }
 
 fn chunks_extent(chunks: &Range<u32>) -> Extent {
-    let (first, count) = (u64::from(chunks.start), chunks.len() as u64);
+    let first = u64::from(chunks.start);
+    let count = chunks.len() as u64;
     Extent::new(first * CHUNK_BYTES, count * CHUNK_BYTES, SEGMENT_BYTES)
         .expect("only chunks of the segment are coded")
 }

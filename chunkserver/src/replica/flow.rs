@@ -84,14 +84,17 @@ impl Flow {
     pub(super) fn broken(&mut self) {
         self.flight.clear();
         self.flight_bytes = 0;
-        (self.near, self.awaited) = (false, None);
+        self.near = false;
+        self.awaited = None;
     }
 
     /// Resets the window for a retransmission, without extending the time that commits wait for the learner.
     pub(super) fn again(&mut self) {
-        let (near, awaited) = (self.near, self.awaited);
+        let near = self.near;
+        let awaited = self.awaited;
         self.broken();
-        (self.near, self.awaited) = (near, awaited);
+        self.near = near;
+        self.awaited = awaited;
     }
 
     /// Like [`again`](Self::again), and lets the entries that were in flight be resent without a turn.
@@ -179,8 +182,11 @@ impl<P: Clone> Replica<P> {
 
     /// Sends a peer its unsent entries, as far as flow control allows.
     pub(super) fn push(&mut self, to: ReplicaId, out: &mut Vec<Effect<P>>) {
-        let (last, commit) = (self.log.last().sequence, self.commit);
-        let (segment, from, epoch) = (self.segment, self.id, self.promised);
+        let last = self.log.last().sequence;
+        let commit = self.commit;
+        let segment = self.segment;
+        let from = self.id;
+        let epoch = self.promised;
         let Role::Serving(s) = &mut self.role else { return };
         let adding = s.adding == Some(to);
         let Some(peer) = s.peers.get_mut(&to) else { return };
@@ -264,9 +270,11 @@ impl<P: Clone> Replica<P> {
 
     /// Sends every peer its expected log position and the commit point, which also detects lost entries.
     pub(super) fn probe(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let (end, commit) = (self.log.last(), self.commit);
+        let end = self.log.last();
+        let commit = self.commit;
         let Role::Serving(s) = &mut self.role else { return };
-        (s.probed_at, s.announced) = (now, commit);
+        s.probed_at = now;
+        s.announced = commit;
         let mut beyond = Vec::new();
         let mut probes: Vec<(ReplicaId, Position, Sequence, CopyId)> = Vec::new();
         for (&peer, known) in &mut s.peers {
@@ -305,7 +313,8 @@ impl<P: Clone> Replica<P> {
         }
         self.destaged = self.destaged.max(base);
         let held = self.held_from();
-        let (from, upto) = (held.sequence, self.destaged.sequence);
+        let from = held.sequence;
+        let upto = self.destaged.sequence;
         let entries = self.log.above(from).take_while(|e| e.position.sequence <= upto);
         let bytes: u64 = entries.map(weight).sum();
         self.log.advance_base(if bytes > HELD_BYTES_MAX { self.destaged } else { held });
@@ -335,11 +344,13 @@ impl<P: Clone> Replica<P> {
     /// Highest sequence that can commit without leaving a nearly caught-up learner behind. Ignores learners
     /// that have no space or have made no progress for the silence timeout.
     pub(super) fn commit_limit(&mut self, now: Time) -> Sequence {
-        let (mut limit, timing) = (Sequence(u64::MAX), self.timing);
+        let mut limit = Sequence(u64::MAX);
+        let timing = self.timing;
         let Role::Serving(s) = &mut self.role else { return limit };
         let waited_for = |p: &&mut Peer| p.part.streams() && p.flow.near && !p.room.is_low();
         for peer in s.peers.values_mut().filter(waited_for) {
-            let (from, mut bytes) = (peer.acknowledged(), 0);
+            let from = peer.acknowledged();
+            let mut bytes = 0;
             let is_saturated = peer.is_saturated(&timing, now);
             let bytes_max = if is_saturated { SATURATED_LAG_BYTES } else { HELD_BYTES_MAX };
             // Small entries count for more, to keep the learner close enough for its promotion.
@@ -360,7 +371,8 @@ impl<P: Clone> Replica<P> {
             if timing.unanswered(since, flow.starved_at, now) < timing.silence {
                 limit = limit.min(reach);
             } else {
-                (flow.near, flow.awaited) = (false, None);
+                flow.near = false;
+                flow.awaited = None;
                 peer.stall();
             }
         }

@@ -207,7 +207,8 @@ impl<P: Clone> Replica<P> {
         let matched = following.matched.max(self.commit);
         let received = matched.min(self.log.last().sequence);
         let durable = self.durable.min(matched);
-        let (room, filling) = (self.room, self.copying);
+        let room = self.room;
+        let filling = self.copying;
         let message = ToPrimary::Appended { received, durable, room, filling };
         self.send(following.primary, message, out);
     }

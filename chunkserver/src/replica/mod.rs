@@ -353,7 +353,8 @@ impl<P: Clone> Replica<P> {
     /// Runs after every event, also in release builds, and so must take constant time. A message cannot trip it, because
     /// a peer's positions enter the log only after the checks in `adopt` and `begin_copy`.
     fn assert_invariants(&self) {
-        let (base, last) = (self.log.base(), self.log.last());
+        let base = self.log.base();
+        let last = self.log.last();
         assert!(
             base.sequence.max(self.destaged.sequence) <= self.commit,
             "INV-LOG: only committed entries are destaged or dropped from memory"
@@ -511,7 +512,8 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Effect<P>>,
     ) -> bool {
         let Some(known) = &self.record else { return false };
-        let (revision, snapshot) = (known.revision, known.snapshot);
+        let revision = known.revision;
+        let snapshot = known.snapshot;
         let is_same = *known == RecordView { revision, snapshot, ..record.into() };
         if is_same && record.revision > revision {
             self.take_record(record, out);

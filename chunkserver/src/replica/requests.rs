@@ -77,7 +77,9 @@ impl<P> PendingWrite<P> {
         base: BaseId,
         change: Change<P>,
     ) -> Self {
-        let (op, fresh, thaws) = (OpId::INTERNAL, Vec::new(), Some(base));
+        let op = OpId::INTERNAL;
+        let fresh = Vec::new();
+        let thaws = Some(base);
         Self { id, op, lowest_open: 0, epoch, token, change, fresh, thaws }
     }
 }
@@ -221,7 +223,8 @@ impl<P: Clone> Replica<P> {
 
     /// Starts the reads and comparisons, and answers the flushes, whose commit and lease conditions are met.
     pub(super) fn serve_reads(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let (commit, coded) = (self.commit, &self.applied.coded);
+        let commit = self.commit;
+        let coded = &self.applied.coded;
         let Role::Serving(serving) = &mut self.role else { return };
         if serving.reads.is_empty() && serving.compares.is_empty() {
             return;
@@ -253,7 +256,9 @@ impl<P: Clone> Replica<P> {
         for compare in &mut serving.compares {
             if leased && !compare.comparing && compare.after <= commit {
                 compare.comparing = true;
-                let (id, extent, expect) = (compare.id, compare.extent, compare.expect.clone());
+                let id = compare.id;
+                let extent = compare.extent;
+                let expect = compare.expect.clone();
                 out.push(Effect::Compare { id, extent, expect });
             }
         }
@@ -295,7 +300,8 @@ impl<P: Clone> Replica<P> {
         mut write: PendingWrite<P>,
         out: &mut Vec<Effect<P>>,
     ) -> Option<PendingWrite<P>> {
-        let (tail, extent) = (self.coded_tail()?, write.change.extent()?);
+        let tail = self.coded_tail()?;
+        let extent = write.change.extent()?;
         if write.thaws.is_some() && write.thaws != tail.base_of(extent.chunks().start) {
             out.push(Effect::Reply(write.id, Reply::Differs));
             return None;
@@ -448,7 +454,8 @@ impl<P: Clone> Replica<P> {
         };
         let compare = serving.compares.remove(place);
         let blocked = std::mem::take(&mut serving.blocked_writes);
-        let (epoch, token) = (serving.epoch, serving.token);
+        let epoch = serving.epoch;
+        let token = serving.token;
         // The token and the free space are checked again, because both may have changed while the store was reading.
         match (equal, self.no_room(now, &compare.fresh, out)) {
             (true, _) if compare.token < token => {

@@ -260,11 +260,15 @@ impl<P> Serving<P> {
 impl<P: Clone> Replica<P> {
     /// Applies a new record in which this replica remains primary, in the same epoch or the next.
     pub(super) fn reconfigure(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let (epoch, commit, last) = (self.promised, self.commit, self.log.last().sequence);
+        let epoch = self.promised;
+        let commit = self.commit;
+        let last = self.log.last().sequence;
         let Some(record) = &self.record else { return };
-        let (token, record_epoch) = (record.token, record.epoch);
+        let token = record.token;
+        let record_epoch = record.epoch;
         let Role::Serving(s) = &mut self.role else { return };
-        let (members, learners) = (&record.members, &record.learners);
+        let members = &record.members;
+        let learners = &record.learners;
         s.peers.retain(|r, _| members.contains(r) || learners.contains(r));
         for &replica in members.iter().filter(|r| **r != self.id) {
             match s.peers.get_mut(&replica) {
@@ -282,12 +286,15 @@ impl<P: Clone> Replica<P> {
         s.set_aside(&record.aside);
         // Cancel the promotion of a learner that has left the record.
         if s.adding.is_some_and(|adding| !s.peers.contains_key(&adding)) {
-            (s.adding, s.offered) = (None, false);
+            s.adding = None;
+            s.offered = false;
         }
         // Reset proposals only for a new epoch. A rejected proposal also returns a record, and must stay rate
         // limited.
         if record_epoch > s.epoch {
-            (s.adding, s.offered, s.proposed_at) = (None, false, None);
+            s.adding = None;
+            s.offered = false;
+            s.proposed_at = None;
             // The next step of a repair or migration waits for this epoch's report.
             s.reported_at = None;
             // Restart transfers. If the learner saw the new epoch first, both sides have dropped messages
@@ -368,7 +375,8 @@ impl<P: Clone> Replica<P> {
             }
             Role::Serving(s) if epoch >= s.since && epoch <= s.epoch => {
                 let Some(peer) = s.peers.get_mut(&from) else { return };
-                (peer.asked, peer.refused_since) = (None, None);
+                peer.asked = None;
+                peer.refused_since = None;
                 // A keepalive means that the learner acknowledges nothing until its disk has stored the epoch.
                 if peer.part.streams() && matches!(message, ToPrimary::LeaseGrant { number: 0 }) {
                     peer.stall();
@@ -485,7 +493,8 @@ impl<P: Clone> Replica<P> {
         out: &mut Vec<Effect<P>>,
     ) {
         let base = self.log.base().sequence;
-        let (agrees, committed) = (self.log.agrees(last) && last.sequence >= base, self.commit);
+        let agrees = self.log.agrees(last) && last.sequence >= base;
+        let committed = self.commit;
         let end = self.log.last().sequence;
         let Role::Serving(s) = &mut self.role else { return };
         let Some(peer) = s.peers.get_mut(&from) else { return };
@@ -510,10 +519,12 @@ impl<P: Clone> Replica<P> {
             // A learner takes the cheapest way that the retained log allows: from its last entry, from its commit point, or
             // by copying chunks.
             Part::Probed | Part::Follows if agrees => {
-                (peer.part, peer.sent) = (Part::Follows, last.sequence);
+                peer.part = Part::Follows;
+                peer.sent = last.sequence;
             }
             Part::Probed | Part::Follows if commit >= base => {
-                (peer.part, peer.sent) = (Part::Follows, commit);
+                peer.part = Part::Follows;
+                peer.sent = commit;
             }
             Part::Probed | Part::Follows | Part::Copies(_) => {
                 self.start_copy(now, from, (commit, Vec::new()), out);
@@ -559,7 +570,8 @@ impl<P: Clone> Replica<P> {
     /// Reports the epoch and token once the epoch is active, the token is durable and writes with older
     /// tokens are committed. Repeats until the record confirms them.
     fn report_active(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let (commit, durable) = (self.commit, self.token_durable);
+        let commit = self.commit;
+        let durable = self.token_durable;
         let shown = self.record.as_ref().and_then(|r| r.active);
         let repeat = self.timing.repeat * 5;
         let Role::Serving(s) = &mut self.role else { return };
@@ -664,7 +676,9 @@ impl<P: Clone> Replica<P> {
     /// all committed entries, then propose it. It therefore has every committed entry whenever the promotion
     /// takes effect.
     fn propose_promotion(&mut self, now: Time, out: &mut Vec<Effect<P>>) {
-        let (commit, last, timing) = (self.commit, self.log.last().sequence, self.timing);
+        let commit = self.commit;
+        let last = self.log.last().sequence;
+        let timing = self.timing;
         let Role::Serving(s) = &mut self.role else { return };
         if !s.is_active(commit) {
             return;
@@ -699,7 +713,8 @@ impl<P: Clone> Replica<P> {
             let may_join =
                 |(r, p): &(&ReplicaId, &Peer)| near(p) && s.leases.covers([**r].into_iter(), now);
             let Some((&next, peer)) = s.peers.iter().find(may_join) else { return };
-            (s.adding, s.progress) = (Some(next), (peer.durable, now));
+            s.adding = Some(next);
+            s.progress = (peer.durable, now);
             // Commits now wait for the learner, so send its backlog without flow control.
             self.push(next, out);
         }

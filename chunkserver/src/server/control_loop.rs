@@ -142,7 +142,8 @@ impl ControlLoop {
     ) -> Result<(), ServerError> {
         let mut interval = interval(HEARTBEAT);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut known, mut load) = (Peers::default(), LoadMeter::default());
+        let mut known = Peers::default();
+        let mut load = LoadMeter::default();
         let mut answered = Instant::now();
         loop {
             let signalled = leaving.is_cancelled();
@@ -226,7 +227,8 @@ impl ControlLoop {
             let rpc::HeartbeatReply { servers, servers_hash: hash, .. } = reply;
             // Heartbeats must not block on a shard. If a channel is full, retry after the next heartbeat.
             if servers == known.servers || self.send_addresses(&servers).is_ok() {
-                (known.hash, known.servers) = (hash, servers);
+                known.hash = hash;
+                known.servers = servers;
             }
         }
         Ok(())
@@ -246,7 +248,8 @@ impl ControlLoop {
         }
         let Some(fragments) = self.ask(ShardCommand::TellFragments).await else { return Ok(()) };
         let Some(copies) = self.ask(ShardCommand::TellCopies).await else { return Ok(()) };
-        let (fragments, copies) = (fragments.concat(), copies.concat());
+        let fragments = fragments.concat();
+        let copies = copies.concat();
         tracing::info!(
             copies = copies.len(),
             "metadata was restored from backup; reporting local replicas"
@@ -322,7 +325,8 @@ impl ControlLoop {
         reports: &mut mpsc::Receiver<ShardReport>,
         level: &Cell<u32>,
     ) -> Result<(), ServerError> {
-        let (mut together, mut deleted) = (Vec::new(), Vec::new());
+        let mut together = Vec::new();
+        let mut deleted = Vec::new();
         loop {
             let more = reports.recv_many(&mut together, REPORTS_MAX);
             // Retry deletion reports here: shards send them only once, and an unreported deletion blocks

@@ -74,7 +74,9 @@ impl KeyStore {
 
     /// Updates the file whenever the version changes. Never returns.
     pub(super) async fn follow(&self, control: &dyn Control) {
-        let (mut versions, mut stored, mut has_failed) = (self.version.subscribe(), 0, false);
+        let mut versions = self.version.subscribe();
+        let mut stored = 0;
+        let mut has_failed = false;
         let differs = |version: u64, stored: u64| version != 0 && version != stored;
         while let Ok(version) = versions.wait_for(|&v| differs(v, stored)).await.map(|v| *v) {
             match self.update(control).await {
@@ -95,7 +97,8 @@ impl KeyStore {
     }
 
     async fn update(&self, control: &dyn Control) -> Result<(), Box<dyn Error>> {
-        let (mut volumes, mut is_changed) = (self.load().await.0, false);
+        let mut volumes = self.load().await.0;
+        let mut is_changed = false;
         loop {
             let generations = volumes.iter().map(|(&id, row)| (id, row.generation)).collect();
             let reply = control.sync_keys(rpc::SyncKeysRequest { generations }).await?;

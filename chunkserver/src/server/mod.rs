@@ -190,7 +190,8 @@ pub async fn run(
         DataDirectory::open(&config.store.dir, || uuid::Uuid::new_v4().to_string())?;
     let _devices = identity::lock_devices(config.store.devices.iter().map(|d| d.path.as_path()))?;
     let environment = Environment::real(&config.meta).map_err(ServerError::Register)?;
-    let (cancel, mut threads) = (CancellationToken::new(), Vec::new());
+    let cancel = CancellationToken::new();
+    let mut threads = Vec::new();
     tokio::pin!(shutdown);
     let started = tokio::select! {
         started = start(config, &mut directory, environment, cancel.clone(), &mut threads) => {
@@ -245,7 +246,8 @@ async fn start(
     let mut registration = registration(&config, directory, &environment, &listeners);
     // Only a new server registers before opening the store, to get its id. Others register last, when they
     // are ready to serve.
-    let (dir, run) = (config.store.dir.clone(), environment.run);
+    let dir = config.store.dir.clone();
+    let run = environment.run;
     if directory.identity.member.is_none() {
         runs::record(&dir, run)?;
         let joined = register(&*environment.control, &registration).await?;
@@ -293,8 +295,10 @@ async fn start(
             latencies: Arc::clone(&stats.latencies),
             counters: Arc::clone(&stats.counters[index]),
         };
-        let (access, shutdown) = (access.clone(), shutdown.clone());
-        let (streams, coding) = (Arc::clone(&streams), coding.clone());
+        let access = access.clone();
+        let shutdown = shutdown.clone();
+        let streams = Arc::clone(&streams);
+        let coding = coding.clone();
         let started = CancellationToken::new();
         let starting = started.clone().drop_guard();
         let start = ShardStart {

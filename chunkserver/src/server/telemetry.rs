@@ -122,7 +122,9 @@ impl ControlLoop {
             devices: devices.collect(),
             ..rpc::ServerReport::default()
         };
-        let (mut journal, mut probed, mut room) = (Timings::default(), BTreeMap::new(), FLOWS_MAX);
+        let mut journal = Timings::default();
+        let mut probed = BTreeMap::new();
+        let mut room = FLOWS_MAX;
         for sample in samples {
             journal.add(&sample.journal);
             report.sizes.extend(sample.sizes);

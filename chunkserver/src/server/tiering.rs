@@ -51,7 +51,9 @@ impl LatestReport {
 
 /// Never returns. While the metadata cluster is unreachable, the shards keep their last rules.
 pub(super) async fn relay(server: &ControlLoop, level: &Cell<u32>) {
-    let (mut pause, mut reported_at, mut maps) = (HEARTBEAT, Instant::now(), Vec::new());
+    let mut pause = HEARTBEAT;
+    let mut reported_at = Instant::now();
+    let mut maps = Vec::new();
     loop {
         sleep(pause).await;
         if level.get() == BASE {

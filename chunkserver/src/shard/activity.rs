@@ -69,7 +69,8 @@ impl Shard {
     /// Detects an event-loop stall, such as blocking I/O or suspension, and extends peer timeouts so that
     /// queued replies are read first.
     pub(super) fn detect_stall(&mut self) {
-        let (now, activity) = (self.local.now(), &mut self.replicas.activity);
+        let now = self.local.now();
+        let activity = &mut self.replicas.activity;
         let before = std::mem::replace(&mut activity.ticked_at, now);
         let silence = self.local.timing.silence;
         // Extend at most once per silence timeout, so that repeated stalls cannot hide a dead peer.
@@ -84,7 +85,8 @@ impl Shard {
     }
 
     pub(super) fn tick_awake(&mut self) {
-        let (now, mut spent) = (self.local.now(), 0);
+        let now = self.local.now();
+        let mut spent = 0;
         for _ in 0..self.replicas.activity.queue.len() {
             let Some(id) = self.replicas.activity.queue.pop_front() else { break };
             let Some(replica) = self.replicas.get(id).filter(|r| !r.is_quiescent(now)) else {

@@ -73,7 +73,8 @@ impl Admission {
         if pressure.has_room_to_spare() {
             return false;
         }
-        let (id, now) = (replica.id(), local.now());
+        let id = replica.id();
+        let now = local.now();
         let first = replica.uncommitted().next().map(|entry| entry.position.sequence);
         let unchanged = self.oldest_uncommitted.remove(&id).filter(|(at, _)| Some(*at) == first);
         let oldest = unchanged.or(first.map(|first| (first, now)));

@@ -157,7 +157,8 @@ mod tests {
             let mut reports = Reports::new(to_server);
             while let Some(command) = commands.blocking_recv() {
                 let ShardCommand::Retired(segment, replica) = command else { unreachable!() };
-                let (epoch, token) = (Epoch(1), Token(1));
+                let epoch = Epoch(1);
+                let token = Token(1);
                 reports.send(ShardReport::Active { segment, epoch, token });
                 reports.send(ShardReport::Deleted { segment, replica });
                 reports.send(ShardReport::Active { segment, epoch, token });

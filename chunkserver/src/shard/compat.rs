@@ -89,7 +89,8 @@ impl ReleasedClient {
         client: rpc::HelloClient,
         sender: FrameSender,
     ) -> Self {
-        let (cluster, turns) = (shard.local.cluster.clone(), Semaphore::new(READS_MAX));
+        let cluster = shard.local.cluster.clone();
+        let turns = Semaphore::new(READS_MAX);
         let (known, held_bytes) = Default::default();
         let ancestors = Rc::new(Ancestors { cluster, meta, client, known, turns, held_bytes });
         Self { sender, reads: RefCell::default(), ancestors }
@@ -115,7 +116,8 @@ impl Outlet for ReleasedClient {
         let Reply::PartlyInherited(partial) = reply else { return self.sender.send(frame) };
         let busy = Reply::Refused(Refusal::Busy);
         let Some(read) = read else { return self.sender.send(&Frame::Reply { id, reply: busy }) };
-        let (ancestors, sender) = (Rc::clone(&self.ancestors), self.sender.clone());
+        let ancestors = Rc::clone(&self.ancestors);
+        let sender = self.sender.clone();
         let (inherited, own) = (**partial).clone();
         let bytes = own.data.len().max(READ_BYTES_MIN);
         ancestors.held_bytes.update(|held| held + bytes);
@@ -155,7 +157,8 @@ impl Ancestors {
         mut missing: BlockSet,
         own: &Payload,
     ) -> Result<Reply, Failure> {
-        let (mut data, mut next) = (own.data.to_vec(), Some(read.parent));
+        let mut data = own.data.to_vec();
+        let mut next = Some(read.parent);
         while let Some(volume) = next.filter(|_| !missing.is_empty()) {
             let ancestor = self.describe(read.session, volume).await?;
             next = ancestor.parent.as_ref().map(|parent| VolumeId(parent.volume_id));
@@ -220,7 +223,8 @@ impl Ancestors {
             None => self.connect(key).await?,
         };
         let token = Token(ancestor.attachment.as_ref().ok_or("no attachment")?.token);
-        let (op, action) = (OpId::INTERNAL, Action::ReadSnapshot { snapshot, extent });
+        let op = OpId::INTERNAL;
+        let action = Action::ReadSnapshot { snapshot, extent };
         let request = Request { segment, epoch, token, op, lowest_open: 0, action };
         connection.sender.send(&Frame::Request { id: 1, request });
         let Some(Frame::Reply { id: 1, reply }) = connection.reader.next().await? else {

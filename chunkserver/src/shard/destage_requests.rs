@@ -24,7 +24,8 @@ impl DestageRequests {
     /// A round takes only committed entries, and a follower learns of a commit after the client does. The round
     /// therefore waits until `is_committed` holds for every entry.
     pub(super) fn starts_round(&self, is_committed: impl FnOnce() -> bool) -> bool {
-        let (requested, started) = (self.requested.load(Relaxed), self.started.load(Relaxed));
+        let requested = self.requested.load(Relaxed);
+        let started = self.started.load(Relaxed);
         self.finished.store(started, Relaxed);
         let starts = requested > started && is_committed();
         if starts {

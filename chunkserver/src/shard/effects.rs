@@ -40,7 +40,8 @@ impl Shard {
     /// Delivers an event to a replica, and executes the effects.
     pub(super) fn step_replica(&mut self, id: ReplicaId, event: Event<Payload>) {
         let Some(Owned { replica, .. }) = self.replicas.owned.get_mut(&id) else { return };
-        let (now, led) = (self.local.now(), replica.leads());
+        let now = self.local.now();
+        let led = replica.leads();
         let mut effects = std::mem::take(&mut self.buffers.effects);
         replica.step(now, event, &mut effects);
         self.replicas.activity.observe(replica, led, now);
@@ -108,7 +109,8 @@ impl Shard {
                 self.events.push(ShardEvent::ReadChunk(id, (learner, copy), (chunk, since)));
             }
             Effect::BeginCopy { at, have, live, follow, own } => {
-                let (live, follow) = (live.into_iter().collect(), follow.into_iter().collect());
+                let live = live.into_iter().collect();
+                let follow = follow.into_iter().collect();
                 if self.replicas.has(id) {
                     self.transfer_handler().begin(id, have, own, Incoming { at, live, follow });
                 }
@@ -123,7 +125,9 @@ impl Shard {
     fn persist(&mut self, replica: ReplicaId, persist: Persist<Payload>) {
         let Some(owned) = self.replicas.owned.get_mut(&replica) else { return };
         owned.persists += 1;
-        let (segment, count, since) = (owned.replica.segment(), owned.persists, self.local.now());
+        let segment = owned.replica.segment();
+        let count = owned.persists;
+        let since = self.local.now();
         let is_replicated = !owned.replica.leads();
         let mut is_awaited = false;
         let (record, bytes) = match persist {
@@ -152,7 +156,8 @@ impl Shard {
             }
         };
         self.journaling_bytes += bytes;
-        let (ticket, volume) = (self.store.append(record), segment.volume);
+        let ticket = self.store.append(record);
+        let volume = segment.volume;
         self.stats.watches.time_record(&self.local, ticket, self.journaling_bytes);
         self.journaled.push_back(Journaled {
             ticket,
@@ -248,7 +253,8 @@ impl Shard {
 
     /// Starts a read from the store. Completes it immediately if all the data is in memory.
     fn read_stored(&mut self, read: ReadJob) {
-        let (replica, extent) = (read.replica, read.extent);
+        let replica = read.replica;
+        let extent = read.extent;
         // Transfer and scrub reads yield to clients. Repair reads do not, because a remote client may be
         // waiting.
         let can_wait = matches!(
@@ -302,7 +308,8 @@ impl Shard {
 
     /// Passes the result of a read, after any block repair, to its consumer.
     pub(super) fn read_ended(&mut self, read: ReadJob, result: Result<Payload, &ReadFailure>) {
-        let (replica, extent) = (read.replica, read.extent);
+        let replica = read.replica;
+        let extent = read.extent;
         let is_corrupt = matches!(result, Err(ReadFailure::Store(e)) if e.is_of_these_bytes());
         let refused = |error| Reply::Refused(refusal(error));
         match read.purpose {

@@ -70,7 +70,8 @@ impl Shard {
         if let Some(payload) = self.store.reader().read(replica, extent, false, LOOK) {
             return Ok(payload);
         }
-        let (mut done, mut found) = (Vec::new(), Err(ReadError::Gone));
+        let mut done = Vec::new();
+        let mut found = Err(ReadError::Gone);
         self.store.poll(&mut done);
         for completion in done {
             match completion {

@@ -142,7 +142,8 @@ impl Shard {
         if found.is_fragment() {
             return self.fragments.recover(&self.store.contents, &found);
         }
-        let (id, segment) = (found.replica, found.segment);
+        let id = found.replica;
+        let segment = found.segment;
         if found.damaged {
             let left = found.left;
             tracing::error!(replica = %id, %segment, ?left, "replica marked lost: damaged journal or catalog, or missing device");
@@ -153,7 +154,8 @@ impl Shard {
     }
 
     fn own(&mut self, restored: Restored<Payload>) {
-        let (id, segment) = (restored.id, restored.segment);
+        let id = restored.id;
+        let segment = restored.segment;
         let (replica, effects) =
             Replica::restore(restored, self.local.run, self.local.timing, self.local.now());
         self.replicas.owned.insert(id, Owned { replica, persists: 0 });
@@ -415,7 +417,8 @@ impl Shard {
     }
 
     fn publish_counters(&self) {
-        let (counters, writes) = (&self.local.counters, self.store.journal.write_totals());
+        let counters = &self.local.counters;
+        let writes = self.store.journal.write_totals();
         counters.replicas.store(self.replicas.owned.len() as u64, Relaxed);
         counters.primaries.store(self.replicas.activity.primaries.len() as u64, Relaxed);
         counters.large_direct_bytes.store(writes.direct_bytes, Relaxed);

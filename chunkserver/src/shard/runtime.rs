@@ -93,7 +93,8 @@ async fn run(start: ShardStart) -> io::Result<()> {
     let mut shard = Shard::new(start.parts, Box::new(BootClock), start.recovered);
     let streamed = shard.streams.start_threads(start.streams, shard.local.index)?;
     let coded = shard.fragments.start_threads(start.coding)?;
-    let (turn, completions) = (shard.turn(), shard.completions()?);
+    let turn = shard.turn();
+    let completions = shard.completions()?;
     drop(start.starting);
     let shard = Rc::new(RefCell::new(shard));
     links::connect(&shard);
@@ -220,8 +221,10 @@ async fn accept(shard: &Rc<RefCell<Shard>>, listener: &Listener, access: &Access
     loop {
         match listener.accept().await {
             Ok(socket) if counts.all.get() < CONNECTIONS_MAX => {
-                let (shard, counts) = (Rc::clone(shard), Rc::clone(&counts));
-                let (from, access) = (socket.to_string(), access.clone());
+                let shard = Rc::clone(shard);
+                let counts = Rc::clone(&counts);
+                let from = socket.to_string();
+                let access = access.clone();
                 counts.all.update(|all| all + 1);
                 tokio::task::spawn_local(async move {
                     if let Err(error) = serve(&shard, socket, &access, &counts.clients).await {
@@ -268,7 +271,8 @@ async fn serve(
                 _ if refused.is_some() => Ok(()),
                 Some((rpc::hello::Who::Client(who), permit)) => {
                     let released = (!who.block_maps).then(|| {
-                        let (meta, sender) = (Arc::clone(&access.meta), sender.clone());
+                        let meta = Arc::clone(&access.meta);
+                        let sender = sender.clone();
                         Rc::new(ReleasedClient::new(&shard.borrow(), meta, who.clone(), sender))
                     });
                     let outlet: Rc<dyn Outlet> = match &released {

@@ -312,7 +312,8 @@ impl Sharing {
         let &Started { queue, grant, last_tag } = started;
         let QueueId { device, direction } = queue;
         cx.reads.prioritise(false);
-        let (tag, ticket) = (cx.jobs.last_tag, cx.journal.last_ticket());
+        let tag = cx.jobs.last_tag;
+        let ticket = cx.journal.last_ticket();
         let is_reading = || matches!(cx.jobs.pending.get(&tag), Some(Job::Read(_)));
         match direction {
             Direction::Read if tag > last_tag && is_reading() => {

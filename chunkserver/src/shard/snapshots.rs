@@ -424,7 +424,8 @@ impl Snapshots {
 
     /// Lets the segment's keeper advance, and then starts a pass over its requests and a new one.
     fn settle(&mut self, cx: &mut Context<'_>, segment: SegmentId, new: Option<Queued>) {
-        let (now, serving) = (cx.local.now(), cx.term_of(segment));
+        let now = cx.local.now();
+        let serving = cx.term_of(segment);
         let mut kept = self.kept.remove(&segment);
         if self.preparing.remove(&segment) {
             self.preparations.release(segment.volume, 1);
@@ -630,7 +631,8 @@ impl Snapshots {
         action: Action<Payload>,
     ) {
         let owned = &cx.replicas[replica];
-        let (segment, (epoch, token)) = (owned.segment(), owned.credentials().unwrap_or_default());
+        let segment = owned.segment();
+        let (epoch, token) = owned.credentials().unwrap_or_default();
         let ends_early = matches!(purpose, Purpose::Keeper(step) if step.ends_when_sequenced());
         // File system metadata waits for space, so its copies need the reserve too. Other requests must not use it up.
         let uses_reserve = !kept.waiting.is_empty()

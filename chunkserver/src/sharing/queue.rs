@@ -257,7 +257,8 @@ impl FairQueue {
 
     /// Forgets the volumes that have regained their full credit, which a new flow has too.
     pub(super) fn forget_idle(&mut self) {
-        let (clock, has_room) = (self.clock, self.flows.len() <= FLOWS_MAX);
+        let clock = self.clock;
+        let has_room = self.flows.len() <= FLOWS_MAX;
         self.flows.retain(|_, f| f.waiting > 0 || has_room && f.next + f.credit > clock);
     }
 }

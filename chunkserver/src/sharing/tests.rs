@@ -37,7 +37,10 @@ fn shares(clients: &[Client], block_us: u64, latency_us: u64, seconds: u64) -> V
     let mut idle: Vec<_> = clients.iter().map(|client| client.depth).collect();
     let mut used_us = vec![0; clients.len()];
     let mut device: VecDeque<(u64, usize, Option<Grant>)> = VecDeque::new();
-    let (mut now, mut free_at, mut tick_at, end) = (0, 0, 0, seconds * SECOND_US);
+    let mut now = 0;
+    let mut free_at = 0;
+    let mut tick_at = 0;
+    let end = seconds * SECOND_US;
     let service_us = |index: usize| clients[index].cost * block_us / BLOCK_COST;
     while now < end {
         while tick_at <= now {
@@ -70,7 +73,8 @@ fn shares(clients: &[Client], block_us: u64, latency_us: u64, seconds: u64) -> V
         if let Some(grant) = grant {
             queue.finish(grant);
         }
-        (now, idle[index]) = (done_at, 1);
+        now = done_at;
+        idle[index] = 1;
         used_us[index] += if 2 * now > end { service_us(index) } else { 0 };
     }
     used_us.iter().map(|&used| 2.0 * used as f64 / end as f64).collect()
@@ -320,7 +324,9 @@ fn a_missed_slo_raises_the_weight_up_to_four_times() {
         };
         periods.iter().map(weight_after).collect::<Vec<_>>()
     };
-    let (late, prompt, undelayed) = ((ms(9), true), (ms(1), true), (ms(9), false));
+    let late = (ms(9), true);
+    let prompt = (ms(1), true);
+    let undelayed = (ms(9), false);
     let latency = VolumeShare { p99_us: Some(5_000), ..VolumeShare::default() };
     assert_eq!(
         weights(latency, &[prompt, undelayed, late, late, late, prompt, undelayed]),

@@ -93,7 +93,8 @@ impl Window {
             return;
         }
         self.sampled_at = now;
-        let (sample, trial) = (mem::take(&mut self.sample), self.trial.take());
+        let sample = mem::take(&mut self.sample);
+        let trial = self.trial.take();
         let rate = sample.cost as f64 / elapsed.as_secs_f64();
         let settled = trial.map_or(self.size, |baseline| baseline.size);
         if sample.was_blocked {
@@ -102,8 +103,10 @@ impl Window {
             self.pause = BLOCKED_PAUSE;
         } else if 2 * sample.crowded <= sample.arrivals {
             // Any size serves a light load, and a small one would be slow to open for the next heavy load.
-            (self.size, self.grows) = (settled.max(self.initial), true);
-            (self.pause, self.last_pause) = (0, 0);
+            self.size = settled.max(self.initial);
+            self.grows = true;
+            self.pause = 0;
+            self.last_pause = 0;
         } else if let Some(baseline) = trial {
             self.end_trial(baseline, sample.peak, rate);
         } else if self.pause > 0 {
@@ -126,7 +129,8 @@ impl Window {
             self.last_pause = 0;
             return self.begin_trial(peak, rate);
         }
-        (self.size, self.grows) = (baseline.size, !self.grows);
+        self.size = baseline.size;
+        self.grows = !self.grows;
         self.pause = self.last_pause;
         self.last_pause = PAUSES.after(self.last_pause);
     }

@@ -197,7 +197,8 @@ fn index_extent(blocks: Range<u32>) -> Extent {
 
 /// The block of a read at `offset` blocks from its start.
 fn block_of(data: &Payload, offset: u32) -> Payload {
-    let (at, bytes) = (offset as usize, BLOCK_BYTES as usize);
+    let at = offset as usize;
+    let bytes = BLOCK_BYTES as usize;
     Payload {
         data: data.data.slice(at * bytes..(at + 1) * bytes),
         sums: data.sums.slice(at * 8..(at + 1) * 8),
@@ -334,7 +335,8 @@ impl Blocks {
         table: &Table,
         context: &mut Context<'_>,
     ) -> Need {
-        let (Overwrite { chunk, inherited, zeroes, .. }, header) = (change, table.index());
+        let Overwrite { chunk, inherited, zeroes, .. } = change;
+        let header = table.index();
         if header.is_damaged() || header.blocks == 0 && !context.may_use_blocks {
             return Need::Version;
         }
@@ -369,7 +371,8 @@ impl Blocks {
             return Need::Version;
         }
         if change.may_start && pending < PENDING_MAX {
-            let (base, after) = (chunk * BLOCKS, table.preserved_upto(chunk));
+            let base = chunk * BLOCKS;
+            let after = table.preserved_upto(chunk);
             let all = self.pending.entry(chunk).or_default();
             *all = *all | wanted;
             for block in (wanted & inherited).runs().flatten() {
@@ -377,7 +380,8 @@ impl Blocks {
                 self.queue.push_back(Item { record, data: None, origin: None });
             }
             for run in (wanted - inherited).runs() {
-                let (first, end) = (base + run.start, base + run.end);
+                let first = base + run.start;
+                let end = base + run.end;
                 let read = Action::Read { extent: Extent::of_blocks(first..end) };
                 context.submit_blocks(BlockStep::Read { first, after, upto, zeroes }, read);
             }
@@ -387,7 +391,8 @@ impl Blocks {
 
     /// Adds the blocks that are cheaper to preserve now than on their own.
     fn widen(&self, change: Overwrite, missing: BlockSet, context: &Context<'_>) -> BlockSet {
-        let (chunk, mut wanted) = (change.chunk, missing);
+        let chunk = change.chunk;
+        let mut wanted = missing;
         let first = chunk * BLOCKS + missing.runs().next().map_or(0, |run| run.start);
         if let Some(start) = first.checked_sub(SEQUENTIAL_BLOCKS) {
             let is_taken = |of| (BlockSet::within(of, start..first) - self.taken(of)).is_empty();
@@ -472,7 +477,8 @@ impl Blocks {
     /// Drops an index that no snapshot needs, without reading it.
     fn clear(&mut self, area: &mut Area<'_>) {
         area.table.set_index(IndexHeader::default());
-        (self.index, self.packs) = (Some(Index::default()), Packs::default());
+        self.index = Some(Index::default());
+        self.packs = Packs::default();
         (self.preserved, self.reread_at) = Default::default();
         self.upkeep = Upkeep { trim: true, ..Upkeep::default() };
     }
@@ -532,7 +538,8 @@ impl Blocks {
         if self.queue.is_empty() {
             return;
         }
-        let (header, snapshots) = (area.table.index(), area.table.snapshots());
+        let header = area.table.index();
+        let snapshots = area.table.snapshots();
         let is_needed = |Item { record, origin, .. }: &Item| {
             origin.is_some() || snapshots.range(record.after + 1..=record.upto).next().is_some()
         };
@@ -581,7 +588,8 @@ impl Blocks {
         context: &mut Context<'_>,
     ) {
         let mut unplaced: VecDeque<_> = items.iter_mut().filter(|i| i.data.is_some()).collect();
-        let (mut unanswered, mut failure) = (0, None);
+        let mut unanswered = 0;
+        let mut failure = None;
         while !unplaced.is_empty() {
             let run = self.packs.allocate(unplaced.len() as u32, |chunk| area.is_usable(chunk));
             let Some(run) = run else {
@@ -780,7 +788,8 @@ impl Blocks {
         for &position in &evacuation.positions {
             let record = index.get(position);
             let block = record.packed().expect("the record is in the pack");
-            let (record, data) = (record.at(Place::Hole), Some(block_of(pack, block % BLOCKS)));
+            let record = record.at(Place::Hole);
+            let data = Some(block_of(pack, block % BLOCKS));
             self.queue.push_back(Item { record, data, origin: Some((position, block)) });
         }
     }
@@ -797,7 +806,8 @@ impl Blocks {
         let header = area.table.index();
         context.work += count as usize;
         if data.and_then(|data| index.decode(first, &data.data)).is_none() {
-            (self.index, self.packs) = (None, Packs::default());
+            self.index = None;
+            self.packs = Packs::default();
             (self.upkeep, self.preserved) = Default::default();
             self.reread_at = Some(now.after(REREAD));
             if !header.is_damaged() {
@@ -809,7 +819,8 @@ impl Blocks {
             self.load(index, first + count, header, context);
         } else {
             self.index = Some(index);
-            (self.upkeep.load, self.upkeep.prune) = (false, true);
+            self.upkeep.load = false;
+            self.upkeep.prune = true;
             area.table.set_index(IndexHeader { damaged_upto: 0, ..header });
         }
     }

@@ -143,7 +143,8 @@ impl Index {
         let first = self.len() - self.len() % RECORDS_PER_BLOCK;
         if first > self.first {
             self.records = self.records[(first - self.first) as usize..].to_vec();
-            (self.first, self.by_chunk) = (first, BTreeMap::new());
+            self.first = first;
+            self.by_chunk = BTreeMap::new();
         }
     }
 
@@ -246,8 +247,10 @@ impl Index {
                 return None;
             }
             for position in number * RECORDS_PER_BLOCK..(number + 1) * RECORDS_PER_BLOCK {
-                let (block, place) = (fields.get_u32_le(), fields.get_u32_le());
-                let (after, upto) = (fields.get_u64_le(), fields.get_u64_le());
+                let block = fields.get_u32_le();
+                let place = fields.get_u32_le();
+                let after = fields.get_u64_le();
+                let upto = fields.get_u64_le();
                 let record = Record { block, place, after, upto };
                 if record.is_valid() {
                     // An interrupted rewrite leaves unused records in the middle.

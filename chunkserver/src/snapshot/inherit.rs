@@ -42,8 +42,8 @@ impl Keeper {
         extent: Extent,
         context: &mut Context<'_>,
     ) -> Verdict {
-        let (map, compares) =
-            (context.stored.inherited(), matches!(action, Action::Compare { .. }));
+        let map = context.stored.inherited();
+        let compares = matches!(action, Action::Compare { .. });
         if !map.is_installed() && context.has_block_maps && context.may_use_blocks {
             return self.await_map();
         }
@@ -80,7 +80,8 @@ impl Keeper {
         if !self.is_synced() {
             return;
         }
-        let (map, is_clone) = (context.stored.inherited(), self.table.origin().is_clone());
+        let map = context.stored.inherited();
+        let is_clone = self.table.origin().is_clone();
         // The table's bits are exact only between the copy-ups and replacements that set them.
         let is_quiet = self.copying.is_empty() && self.clearing.chunks.is_empty();
         if map.is_installed() || !is_clone {
@@ -101,7 +102,8 @@ impl Keeper {
         data: &Payload,
         context: &mut Context<'_>,
     ) -> Verdict {
-        let (chunk, map) = (extent.chunks().start, context.stored.inherited());
+        let chunk = extent.chunks().start;
+        let map = context.stored.inherited();
         let is_whole = extent == chunks_extent(chunk, 1);
         let is_range = is_whole || context.has_block_maps && extent.edge_blocks().count() == 0;
         if extent.chunks().len() > 1 || !is_range && !is_zero(data) {

@@ -133,7 +133,8 @@ impl Keeper {
         if record.revision == self.revision {
             return;
         }
-        (self.revision, self.durability) = (record.revision, record.durability);
+        self.revision = record.revision;
+        self.durability = record.durability;
         self.reported = None;
         if record.snapshots.cut != self.set.cut {
             let cut = record.snapshots.cut.filter(|cut| !cut.is_preparing());
@@ -318,7 +319,8 @@ impl Keeper {
             }
             // Deleting every snapshot is the way out of a lost table.
             Loading::Corrupt { .. } if self.set.live.is_empty() && !self.set.origin.is_clone() => {
-                (self.loading, self.is_stored) = (Loading::Done, true);
+                self.loading = Loading::Done;
+                self.is_stored = true;
                 return self.save_header();
             }
             Loading::Wanted => Loading::Running,
@@ -340,7 +342,9 @@ impl Keeper {
             }
         };
         if let Some(table) = table {
-            (self.table, self.loading, self.is_stored) = (table, Loading::Done, true);
+            self.table = table;
+            self.loading = Loading::Done;
+            self.is_stored = true;
             self.resume_replacements(context);
         } else {
             tracing::error!(segment = %self.segment, "the version table is corrupt");
@@ -436,7 +440,8 @@ impl Keeper {
         }
         let mut save = Save::new(self.table.take_dirty(), std::mem::take(&mut self.unsaved));
         if self.table.is_void() {
-            (save.drops, save.unanswered) = (true, 1);
+            save.drops = true;
+            save.unanswered = 1;
             let extent = chunks_extent(TABLE_CHUNK, 1);
             context.submit(Step::Save, Action::Zero { extent, discard: true });
         } else {
@@ -469,7 +474,8 @@ impl Keeper {
         self.is_stored |= step == Step::Flush;
         match failure {
             None => {
-                (self.is_stored, self.saved) = (!drops, last);
+                self.is_stored = !drops;
+                self.saved = last;
                 if drops {
                     self.table = Table::default();
                     self.unsaved.clear();
@@ -490,7 +496,8 @@ impl Keeper {
         self.table = Table::default();
         self.table.assume_origin(origin);
         self.unsaved.clear();
-        (self.failed_cut, self.hold) = (self.set.cut.map(|cut| cut.id), None);
+        self.failed_cut = self.set.cut.map(|cut| cut.id);
+        self.hold = None;
         self.refused.insert(TABLE_CHUNK, Refusal::NoSpace);
     }
 
@@ -523,10 +530,12 @@ impl Keeper {
 
     fn report(&mut self, now: Time, context: &mut Context<'_>) {
         let is_due = |repeat| self.reported.is_none_or(|at| now.since(at) >= repeat);
-        let (volume, index) = (self.segment.volume.0, self.segment.index);
+        let volume = self.segment.volume.0;
+        let index = self.segment.index;
         let blank = rpc::SnapshotReport { volume, index, ..Default::default() };
         let report = if let Some(cut) = self.set.cut {
-            let (no_space, prepared) = (self.failed_cut == Some(cut.id), cut.is_preparing());
+            let no_space = self.failed_cut == Some(cut.id);
+            let prepared = cut.is_preparing();
             let is_marked = self.is_synced() && self.lists(cut) && !self.is_preparing();
             let repeat = if prepared { SLOW_REPEAT } else { CUT_REPEAT };
             ((no_space || is_marked) && is_due(repeat)).then_some(rpc::SnapshotReport {
@@ -538,13 +547,15 @@ impl Keeper {
         } else if is_due(SLOW_REPEAT) && self.is_settled() && self.differs() {
             let listed = |(&id, &segments)| rpc::SnapshotCut { id, segments, hold_ms: 0 };
             let snapshots = self.table.snapshots().iter().map(listed).collect();
-            let (revision, origin) = (self.revision.0, Some(self.table.origin().into()));
+            let revision = self.revision.0;
+            let origin = Some(self.table.origin().into());
             Some(rpc::SnapshotReport { revision, snapshots, origin, ..blank })
         } else {
             None
         };
         if report.is_some() {
-            (self.reported, context.report) = (Some(now), report);
+            self.reported = Some(now);
+            context.report = report;
         }
     }
 }

@@ -40,7 +40,8 @@ pub(super) struct Clearing {
 impl Keeper {
     /// Whether a request on `extent` must wait for a clear.
     pub(crate) fn is_clearing(&self, extent: Extent) -> bool {
-        let (cleared, asked) = (&self.clearing.chunks, extent.chunks());
+        let cleared = &self.clearing.chunks;
+        let asked = extent.chunks();
         cleared.start < asked.end && asked.start < cleared.end
     }
 

@@ -247,8 +247,10 @@ impl Table {
 
     /// The header as it will be after [`clear`](Self::clear).
     pub(super) fn cleared_header(&self, chunks: Range<u32>) -> Vec<u8> {
-        let (snapshots, own) = (self.snapshots.clone(), self.own.clone());
-        let (origin, block_index) = (self.origin, self.block_index);
+        let snapshots = self.snapshots.clone();
+        let own = self.own.clone();
+        let origin = self.origin;
+        let block_index = self.block_index;
         let mut header = Self { snapshots, origin, block_index, own, ..Self::default() };
         header.clear(chunks);
         header.encode_block(0)
@@ -370,8 +372,10 @@ impl Table {
         let magic = if block_index.blocks > 0 { MAGIC_INDEXED } else { MAGIC };
         let mut header =
             chunk.strip_prefix(magic).filter(|_| block_index.blocks <= INDEX_BLOCKS_MAX)?;
-        let (count, kind) = (header.get_u32_le() as usize, header.get_u32_le());
-        let (volume, snapshot) = (VolumeId(header.get_u64_le()), header.get_u64_le());
+        let count = header.get_u32_le() as usize;
+        let kind = header.get_u32_le();
+        let volume = VolumeId(header.get_u64_le());
+        let snapshot = header.get_u64_le();
         let origins = [Origin::Empty, Origin::Clone { volume, snapshot }, Origin::Flattened];
         let origin = *origins.get(kind as usize).filter(|_| count <= SNAPSHOTS_MAX)?;
         let (own, mut header) = header.split_at(CHUNKS / 8);
@@ -395,8 +399,9 @@ impl Table {
         let blocks = chunk.chunks_exact(BLOCK).skip(FIRST_VERSION_BLOCK);
         let records = blocks.flat_map(|block| block.chunks_exact(VERSION_BYTES));
         for (at, mut record) in records.enumerate() {
-            let (chunk, after, upto) =
-                (record.get_u32_le(), record.get_u64_le(), record.get_u64_le());
+            let chunk = record.get_u32_le();
+            let after = record.get_u64_le();
+            let upto = record.get_u64_le();
             if upto == 0 {
                 continue;
             }

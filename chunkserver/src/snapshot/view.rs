@@ -123,7 +123,8 @@ impl Keeper {
 
     /// Resolves consecutive blocks of one chunk, numbered within the segment. `inherited` is that of the live chunk.
     fn places(&self, snapshot: u64, blocks: Range<u32>, inherited: BlockSet) -> Vec<Place> {
-        let (chunk, first) = (blocks.start / BLOCKS, blocks.start);
+        let chunk = blocks.start / BLOCKS;
+        let first = blocks.start;
         let source = match snapshot {
             UNPLACED if self.table.origin().is_clone() => Source::Inherited,
             UNPLACED => Source::Hole,
@@ -204,7 +205,8 @@ impl Keeper {
             };
             let end = last.unwrap_or(first) + 1;
             gather.wanted = (first..end).filter(follows).collect();
-            (gather.reading, gather.generation) = ((first..end, at), self.blocks.generation());
+            gather.reading = (first..end, at);
+            gather.generation = self.blocks.generation();
             let read = Action::Read { extent: Extent::of_blocks(at..at + end - first) };
             return Verdict::Probe(Probe::Snapshot(Box::new(gather)), read);
         }
@@ -278,7 +280,8 @@ impl Keeper {
 
     /// The usage in blocks, or for [`USAGE`] rounded up to chunks.
     fn usage(&self, kind: u64, extent: Extent, stored: &dyn Stored) -> Verdict {
-        let (mut usage, chunks) = (self.table.usage(), BTreeSet::from_iter(stored.chunks()));
+        let mut usage = self.table.usage();
+        let chunks = BTreeSet::from_iter(stored.chunks());
         usage.live = chunks.range(..TABLE_CHUNK).count() as u32 * BLOCKS;
         usage.held += chunks.range(INDEX_CHUNKS.start..).count() as u32 * BLOCKS;
         if let Some(index) = self.blocks.complete() {

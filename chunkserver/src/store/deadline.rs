@@ -100,8 +100,8 @@ impl Timer {
         elapsed: Duration,
         deadline: Duration,
     ) -> Option<Duration> {
-        let (closed, finished) =
-            (1 - operations.generation.load(Relaxed), operations.finished.load(Relaxed));
+        let closed = 1 - operations.generation.load(Relaxed);
+        let finished = operations.finished.load(Relaxed);
         if operations.pending[closed].load(Relaxed) == 0 {
             operations.generation.store(closed, Relaxed);
             *self = Self { finished, ..Self::default() };
@@ -168,7 +168,8 @@ mod tests {
 
     #[test]
     fn one_hung_operation_is_found_among_many_that_complete() {
-        let (operations, mut timer) = (Operations::default(), Timer::default());
+        let operations = Operations::default();
+        let mut timer = Timer::default();
         let _hung = operations.begin();
         let found = (0..100).position(|_| {
             operations.run(|| ());

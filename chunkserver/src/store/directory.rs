@@ -530,7 +530,8 @@ fn check_marker(
 
 /// Marks every replica with chunks on `devices` as lost.
 fn mark_replicas_lost(catalog: &dyn Catalog, devices: &BTreeSet<u16>) -> Result<(), CatalogError> {
-    let (mut lost, mut batch) = (BTreeSet::new(), Batch::new());
+    let mut lost = BTreeSet::new();
+    let mut batch = Batch::new();
     catalog.scan(rows::CHUNK_PREFIX, &mut |key, row| {
         let place = ChunkRow::decode(row).ok().and_then(|row| row.place);
         if place.is_some_and(|place| devices.contains(&place.device)) {
@@ -553,7 +554,8 @@ fn mark_replicas_lost(catalog: &dyn Catalog, devices: &BTreeSet<u16>) -> Result<
 
 /// Deletes lost replicas' chunk rows on missing devices, so that they do not prevent the store from opening.
 fn write_off(catalog: &dyn Catalog, gone: &BTreeSet<u16>) -> Result<(), CatalogError> {
-    let (mut lost, mut batch) = (BTreeMap::new(), Batch::new());
+    let mut lost = BTreeMap::new();
+    let mut batch = Batch::new();
     catalog.scan(rows::REPLICA_PREFIX, &mut |key, row| {
         if let Some(row) = ReplicaRow::decode(row).ok().filter(|row| row.lost) {
             lost.insert(rows::parse_replica_key(key)?, row);

@@ -196,7 +196,8 @@ impl<W: Worker> WorkerPool<W> {
         let queue = Queue::new();
         let mut threads = Vec::with_capacity(workers.len());
         for worker in workers {
-            let (queue, inbox) = (queue.clone(), inbox.clone());
+            let queue = queue.clone();
+            let inbox = inbox.clone();
             let thread = thread::Builder::new().name(name.to_string());
             threads.push(thread.spawn(move || run(worker, &queue, &inbox))?);
         }
@@ -213,7 +214,8 @@ impl<W: Worker> WorkerPool<W> {
         if execution == Execution::Inline {
             return Ok(Self::Inline(worker));
         }
-        let (worker, queue) = (Arc::new(Mutex::new(worker)), Queue::new());
+        let worker = Arc::new(Mutex::new(worker));
+        let queue = Queue::new();
         let theirs = (worker.clone(), queue.clone(), inbox.clone());
         let thread = thread::Builder::new().name(name.to_string()).spawn(move || {
             let (worker, queue, inbox) = theirs;
@@ -347,7 +349,8 @@ mod tests {
         let echo = Echo(VecDeque::new());
         let mut pool = WorkerPool::share(Execution::Threads, "echo", echo, &inbox).expect("starts");
         let WorkerPool::Shared { worker, queue, .. } = &pool else { panic!("{pool:?}") };
-        let (worker, queue) = (worker.clone(), queue.clone());
+        let worker = worker.clone();
+        let queue = queue.clone();
         let held = worker.lock().expect("lock is not poisoned");
         *queue.lock() = QueueState { jobs: [0].into(), loaded: true, closed: false };
         queue.ready.notify_one();

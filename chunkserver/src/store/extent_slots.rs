@@ -324,7 +324,8 @@ impl ExtentSlots {
         device: u16,
         blocks: &[u16],
     ) -> Option<Place> {
-        let (mut state, blocks) = (self.state(), Blocks::of(blocks.iter().map(|&b| b.into())));
+        let mut state = self.state();
+        let blocks = Blocks::of(blocks.iter().map(|&b| b.into()));
         let place = state.dedicated_with_room(chunk, device, blocks)?;
         state.change(place, |slot| slot.live = slot.live.union(blocks));
         Some(place)

@@ -164,11 +164,13 @@ impl Homes {
         let Some(resident) = self.residents.get_mut(&replica) else { return };
         if let Some(old) = std::mem::replace(&mut resident.homes[tier as usize], home) {
             let load = self.loads.entry(old.device).or_default();
-            (load.replicas, load.chunks) = (load.replicas - 1, load.chunks - old.chunks);
+            load.replicas -= 1;
+            load.chunks -= old.chunks;
         }
         if let Some(new) = home {
             let load = self.loads.entry(new.device).or_default();
-            (load.replicas, load.chunks) = (load.replicas + 1, load.chunks + new.chunks);
+            load.replicas += 1;
+            load.chunks += new.chunks;
         }
     }
 }
@@ -203,7 +205,8 @@ mod tests {
 
         /// Adds a replica on `device`, as recovery would, or else on a device that is assigned to it.
         fn add(&mut self, chunks: u64, device: Option<u16>) {
-            let (id, spaces) = (ReplicaId(self.replicas.len() as u64), self.spaces());
+            let id = ReplicaId(self.replicas.len() as u64);
+            let spaces = self.spaces();
             self.homes.insert(id);
             let home = device.or_else(|| self.homes.assign(id, TIER, &spaces)).expect("a device");
             let spread = Spread::from([(home, chunks)]);
@@ -217,7 +220,8 @@ mod tests {
         fn pass(&mut self) -> usize {
             let all = 0..self.replicas.len();
             let moves = |&index: &usize| {
-                let (id, spaces) = (ReplicaId(index as u64), self.spaces());
+                let id = ReplicaId(index as u64);
+                let spaces = self.spaces();
                 let spread = &mut self.replicas[index];
                 self.homes.count(id, TIER, spread, &spaces);
                 self.homes.rebalance(id, TIER, spread, &spaces);

@@ -132,7 +132,8 @@ pub(crate) fn replace_file(
     name: &str,
     value: &impl Serialize,
 ) -> Result<(), IdentityError> {
-    let (path, temporary) = (dir.join(name), dir.join(format!("{name}.new")));
+    let path = dir.join(name);
+    let temporary = dir.join(format!("{name}.new"));
     let write = || -> io::Result<()> {
         let mut file = File::create(&temporary)?;
         file.write_all(&serde_json::to_vec_pretty(value)?)?;

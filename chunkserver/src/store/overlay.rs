@@ -249,7 +249,8 @@ impl ChunkOverlay {
         let within = |block: u32| {
             block.saturating_sub(chunk * CHUNK_BLOCKS as u32).min(CHUNK_BLOCKS as u32) as u16
         };
-        let (start, end) = (within(extent.blocks().start), within(extent.blocks().end));
+        let start = within(extent.blocks().start);
+        let end = within(extent.blocks().end);
         let overlaps = |old: &mut StoredExtent| old.blocks.start < end && start < old.blocks.end;
         for old in self.extents.extract_if(.., overlaps).collect::<Vec<_>>() {
             let parts = [old.blocks.start..start, end..old.blocks.end];

@@ -42,7 +42,8 @@ impl Store {
 
     fn spaces(&self, tier: Tier) -> Vec<Space> {
         let space = |device: &Device| {
-            let (capacity, used) = (device.room().1.into(), device.used_slots().into());
+            let capacity = device.room().1.into();
+            let used = device.used_slots().into();
             Space { device: device.id, capacity, used }
         };
         self.usable(tier).map(space).collect()
@@ -188,7 +189,8 @@ pub(super) fn bounded_unit(device: &Device) -> u32 {
 }
 
 fn allocate_on<'a>(candidates: impl Iterator<Item = &'a Device>) -> Result<Place, DeviceError> {
-    let (mut full, mut devices) = (None, Vec::new());
+    let mut full = None;
+    let mut devices = Vec::new();
     for device in candidates {
         match device.allocate() {
             Ok(slot) => return Ok(Place { device: device.id, slot }),

@@ -58,9 +58,11 @@ mod tests {
 
     /// Runs operations of these durations in microseconds, and returns those that the shard's thread waited for.
     fn waited_for(operations: impl IntoIterator<Item = u64>) -> Vec<u64> {
-        let (disk, mut now) = (Promptness::default(), Duration::ZERO);
+        let disk = Promptness::default();
+        let mut now = Duration::ZERO;
         let is_inline = |took: &u64| {
-            let (began, is_prompt) = (now, disk.is_prompt(now));
+            let began = now;
+            let is_prompt = disk.is_prompt(now);
             now += Duration::from_micros(*took);
             disk.record(began, now);
             is_prompt

@@ -76,7 +76,8 @@ impl StoreConfig {
     }
 
     pub(super) fn catalog_tuning(&self) -> Tuning {
-        let (small, tib) = (Tuning::SMALL, self.capacity_bytes() >> 40);
+        let small = Tuning::SMALL;
+        let tib = self.capacity_bytes() >> 40;
         let scale = self.shard_count().min(1 + tib);
         Tuning {
             cache_bytes: self.catalog_cache_bytes() as usize,
@@ -148,7 +149,9 @@ mod tests {
         let of = |capacity_bytes: u64| {
             let mut config = StoreConfig::new("unused", 4);
             config.set_cache(4_096 * MIB);
-            let (name, path, limits) = ("d".into(), "d".into(), LimitsConfig::default());
+            let name = "d".into();
+            let path = "d".into();
+            let limits = LimitsConfig::default();
             config.devices =
                 vec![DeviceConfig { name, path, tier: Tier::Nvme, capacity_bytes, limits }];
             config

@@ -281,7 +281,8 @@ impl DeviceWatch {
             return;
         }
         self.next_test_in = TEST_INTERVAL;
-        let (execution, store) = (store.execution, Arc::clone(store));
+        let execution = store.execution;
+        let store = Arc::clone(store);
         let test = move || store.devices()[index].test();
         match execution {
             Execution::Inline => test(),

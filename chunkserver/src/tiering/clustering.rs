@@ -35,7 +35,8 @@ pub fn fit(mut samples: Vec<Features>) -> Classes {
         .map(|(centre, _)| std::array::from_fn(|feature| centre[feature]))
         .collect();
     centres.sort_by(hotter_first);
-    let (mut class, mut above) = (HOT, None);
+    let mut class = HOT;
+    let mut above = None;
     let label = |centre: Features| {
         let own = temperature(&centre);
         if above.replace(own).is_some_and(|above| above - own >= SEPARATION) {

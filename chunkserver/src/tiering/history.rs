@@ -39,7 +39,8 @@ impl History {
 
     /// The chunks that followed the earlier occurrence of `chunk` whose neighbours best match the newest entries.
     pub(super) fn guesses(&self, chunk: u16) -> impl Iterator<Item = Guess> {
-        let (log, past) = (&self.log, self.log.len().saturating_sub(CONTEXT));
+        let log = &self.log;
+        let past = self.log.len().saturating_sub(CONTEXT);
         let matches = |at: usize| {
             let around = log.range(at.saturating_sub(CONTEXT)..(at + REORDERED).min(past));
             log.range(past..).filter(|recent| around.clone().any(|entry| entry == *recent)).count()

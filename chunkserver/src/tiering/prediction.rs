@@ -142,7 +142,8 @@ impl Predictor {
         }
         let mut wanted = Vec::new();
         for guess in history.guesses(id.chunk) {
-            let (chunk, kind) = (ChunkId { chunk: guess.chunk, ..id }, kind(guess));
+            let chunk = ChunkId { chunk: guess.chunk, ..id };
+            let kind = kind(guess);
             let is_cold = is_slow(chunk);
             if is_cold && !self.open.iter().any(|open| (open.chunk, open.kind) == (chunk, kind)) {
                 if self.open.len() == OPEN_MAX {
@@ -202,7 +203,8 @@ impl Predictor {
 
     /// Encodes a segment's history and its volume's scores, if it has had a cold read.
     pub(super) fn encode(&self, segment: SegmentKey) -> Option<Vec<u8>> {
-        let (history, record) = (self.histories.get(&segment)?, self.volumes.get(&segment.0)?);
+        let history = self.histories.get(&segment)?;
+        let record = self.volumes.get(&segment.0)?;
         let mut out = Vec::new();
         history.encode(&mut out);
         let halves = |count: f32| (count * 2.0).round() as u8;

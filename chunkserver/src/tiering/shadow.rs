@@ -31,7 +31,8 @@ impl Shadow {
         displaces: impl Fn(f32) -> bool,
     ) -> (bool, bool) {
         if let Some(resident) = self.0.get_mut(&id) {
-            (resident.0, resident.1) = (new.0, new.1);
+            resident.0 = new.0;
+            resident.1 = new.1;
             return (resident.2 > now, false);
         }
         if !displaces(0.0) {
@@ -90,7 +91,8 @@ impl Shadows {
             self.lfu.0.values_mut().for_each(|resident| resident.0 /= 2.0);
         }
         self.clock += 1;
-        let (slots, ready) = (capacity / one_in, now + delay);
+        let slots = capacity / one_in;
+        let ready = now + delay;
         let by_lru = self.lru.access(id, (0.0, self.clock, ready), now, slots, |_| true);
         let by_lfu = self.lfu.access(id, (frequency, self.clock, ready), now, slots, |bar| {
             is_clearly_more_frequent(frequency, bar, 1.0)

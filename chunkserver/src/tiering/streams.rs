@@ -58,7 +58,9 @@ impl Streams {
         capacity: u64,
     ) -> Seen {
         let depth_max = (capacity / AHEAD_SHARE).clamp(1, AHEAD_MAX);
-        let (segment, start, end) = (access.segment, access.offset, access.offset + access.bytes);
+        let segment = access.segment;
+        let start = access.offset;
+        let end = access.offset + access.bytes;
         let is_read = access.is_read;
         let fresh = Stream { segment, is_read, start, end, began: now, used: now, ahead: 0 };
         let continues = |stream: &&mut Stream| {
@@ -75,19 +77,22 @@ impl Streams {
             }
             return Seen::default();
         };
-        let (before, is_adjacent) = (stream.end, stream.end == start);
+        let before = stream.end;
+        let is_adjacent = stream.end == start;
         if !is_adjacent && before - stream.start < RUN_BYTES_MIN {
             // Nearby random requests are not a run.
             *stream = fresh;
             return Seen::default();
         }
-        (stream.end, stream.used) = (before.max(end), now);
+        stream.end = before.max(end);
+        stream.used = now;
         let run = stream.end - stream.start;
         let mut seen = Seen { is_sequential: end > before, ..Seen::default() };
         if run < RUN_BYTES_MIN {
             return seen;
         }
-        let (left, current) = ((before - 1) / CHUNK_BYTES, (stream.end - 1) / CHUNK_BYTES);
+        let left = (before - 1) / CHUNK_BYTES;
+        let current = (stream.end - 1) / CHUNK_BYTES;
         seen.passed = (current > left).then_some(left);
         if access.is_read && access.bytes <= REQUEST_BYTES_MAX {
             let elapsed = now.saturating_sub(stream.began).as_secs_f64().max(1e-3);

@@ -156,9 +156,11 @@ impl Survey {
         placement: &dyn Placement,
     ) -> Option<Findings> {
         if self.pass.is_none() && now >= self.due {
-            (self.pass, self.due) = (Some(Pass::default()), now + PERIOD);
+            self.pass = Some(Pass::default());
+            self.due = now + PERIOD;
         }
-        let (pass, now) = (self.pass.as_mut()?, ticks(now));
+        let pass = self.pass.as_mut()?;
+        let now = ticks(now);
         pass.is_deferring = state.is_deferring;
         let after = pass.after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut spent = 0;

@@ -145,7 +145,9 @@ impl Segment {
             let short = |at: usize| u16::from_le_bytes([record[at], record[at + 1]]);
             let age = u32::from(short(2)) | u32::from(short(4)) << 16;
             let mut heat = Heat::new(short(0), None, now.saturating_sub(age));
-            (heat.accesses, heat.visits, heat.shares) = (short(6), short(8), record[10]);
+            heat.accesses = short(6);
+            heat.visits = short(8);
+            heat.shares = record[10];
             match self.find(heat.chunk) {
                 Ok(at) => self.0[at].merge(heat),
                 Err(at) if held(heat.chunk) => self.insert(at, heat),

@@ -68,7 +68,8 @@ fn id(volume: u64, chunk: u64) -> ChunkId {
 impl Model {
     /// Volumes 1 and 2 start with `chunks` each on the slowest tier.
     fn new(capacities: [u64; TIERS], chunks: u64) -> Self {
-        let (policy, now) = (Policy::new(STEP), Duration::ZERO);
+        let policy = Policy::new(STEP);
+        let now = Duration::ZERO;
         let mut model =
             Self { policy, chunks: Chunks::default(), capacities, used: [0; TIERS], now, moves: 0 };
         for volume in [1, 2] {
@@ -90,9 +91,10 @@ impl Model {
         self.now += duration;
         loop {
             self.policy.set_rooms(std::array::from_fn(|tier| {
-                let (capacity, used) = (self.capacities[tier], self.used[tier]);
-                let (spare, excess) =
-                    (capacity.saturating_sub(used), used.saturating_sub(capacity));
+                let capacity = self.capacities[tier];
+                let used = self.used[tier];
+                let spare = capacity.saturating_sub(used);
+                let excess = used.saturating_sub(capacity);
                 let is_usable = capacity > 0 && self.chunks.draining != Some(tier);
                 is_usable.then(|| Room { capacity, spare, excess, ..Room::default() })
             }));
@@ -244,7 +246,8 @@ fn classes_choose_the_tier_of_demoted_chunks() {
 #[test]
 fn clustering_handles_empty_tiny_and_uniform_samples() {
     let sample = |heat: f32, age: f32| [heat, heat, age, 0.25, 0.0];
-    let (busy, idle) = (sample(4.0, 0.0), sample(0.5, 4.0));
+    let busy = sample(4.0, 0.0);
+    let idle = sample(0.5, 4.0);
     for samples in [vec![], vec![busy], vec![busy; 100], vec![[f32::NAN; 5]; 100]] {
         assert_eq!(fit(samples).of(Some(&busy)), HOT);
     }
@@ -316,7 +319,8 @@ fn a_stored_chunk_costs_under_16_bytes() {
 #[test]
 fn the_budget_limits_moves() {
     let moves = |mib: u64| {
-        let (mut budget, mut moves) = (Budget::default(), 0);
+        let mut budget = Budget::default();
+        let mut moves = 0;
         for tick in 1..=400 {
             while budget.allows(Duration::from_millis(25 * tick), mib << 20) {
                 budget.charge();

@@ -115,7 +115,8 @@ fn find_format(text: &str) -> Option<(Format, u64, usize)> {
 
 /// Returns whether `input` starts like a block trace, and a reader of the whole input.
 pub fn sniff(mut input: impl Read) -> io::Result<(bool, impl Read)> {
-    let (mut prefix, mut plain) = (Vec::new(), Vec::new());
+    let mut prefix = Vec::new();
+    let mut plain = Vec::new();
     input.by_ref().take(PREFIX_BYTES).read_to_end(&mut prefix)?;
     // The prefix may end in the middle of a gzip stream. The full read reports real errors.
     drop(text::decompressed(&prefix[..])?.take(PREFIX_BYTES).read_to_end(&mut plain));
@@ -239,7 +240,8 @@ impl Parser {
     ) -> Result<(), String> {
         let is_read =
             direction(op).ok_or_else(|| format!("{} is neither a read nor a write", quoted(op)))?;
-        let (offset, bytes) = (number("offset", offset)?, number("length", length)?);
+        let offset = number("offset", offset)?;
+        let bytes = number("length", length)?;
         if offset > OFFSET_MAX || bytes > REQUEST_BYTES_MAX {
             return Err("the offset exceeds 1 EiB or the length exceeds 1 GiB".to_owned());
         }

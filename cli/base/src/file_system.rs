@@ -61,7 +61,8 @@ pub fn check_free_space(directory: &Path, needed: u64, purpose: &str) -> Result<
     let shown = directory.display();
     let found = existing(directory).and_then(|path| Ok(rustix::fs::statvfs(path)?));
     let found = found.map_err(|error| Failure::new(Code::Usage, format!("{shown}: {error}")))?;
-    let (free, needed) = (ByteSize(found.f_bavail * found.f_frsize), ByteSize(needed));
+    let free = ByteSize(found.f_bavail * found.f_frsize);
+    let needed = ByteSize(needed);
     if free.0 >= needed.0 {
         return Ok(());
     }

@@ -179,7 +179,8 @@ fn describe(certificate: &pki::Certificate, revoked: &Revoked) -> Certificate {
         true => "expired",
         false => "valid",
     };
-    let (serial, expires) = (hex(&certificate.serial), chain::date(certificate.until));
+    let serial = hex(&certificate.serial);
+    let expires = chain::date(certificate.until);
     Certificate { name, role, volumes, programs, serial, expires, state, published: None }
 }
 
@@ -224,7 +225,8 @@ impl Authority {
 
     /// Opens a CA. The key must belong to one of the certificates in `ca-cert.pem`.
     pub fn open(directory: &Path) -> Result<Self, Failure> {
-        let (ca_path, key_path) = (directory.join(CA_FILE), directory.join(KEY_FILE));
+        let ca_path = directory.join(CA_FILE);
+        let key_path = directory.join(KEY_FILE);
         if !ca_path.exists() {
             let message = format!("there is no certificate authority in {}", directory.display());
             return Err(Failure::new(Code::NotFound, message).hint("run `tidewater cert init`"));
@@ -357,7 +359,8 @@ impl Authority {
 
     /// The recorded certificates by name and expiry, followed by the other revoked serial numbers.
     pub fn list(&self) -> Result<Vec<Certificate>, Failure> {
-        let (revoked, issued) = (self.revoked()?, self.issued()?);
+        let revoked = self.revoked()?;
+        let issued = self.issued()?;
         let recorded: BTreeSet<_> = issued.iter().map(|issued| &issued.serial).collect();
         let unrecorded = revoked.serials.keys().filter(|serial| !recorded.contains(serial));
         let described = issued.iter().map(|issued| describe(issued, &revoked));
@@ -369,7 +372,8 @@ impl Authority {
         let own = &self.chain[0];
         chain::check_signs_lists(own)
             .map_err(|why| unusable(&self.directory.join(CA_FILE), why))?;
-        let (mut revoked, mut selected) = (self.revoked()?, self.issued()?);
+        let mut revoked = self.revoked()?;
+        let mut selected = self.issued()?;
         let mut unrecorded = None;
         match selection {
             Selection::Name(name) => selected.retain(|c| describe(c, &revoked).name == *name),
@@ -424,7 +428,8 @@ impl Authority {
     }
 
     fn issued(&self) -> Result<Vec<pki::Certificate>, Failure> {
-        let (directory, mut issued) = (self.directory.join(ISSUED), Vec::new());
+        let directory = self.directory.join(ISSUED);
+        let mut issued = Vec::new();
         if !directory.exists() {
             return Ok(issued);
         }

@@ -44,7 +44,8 @@ pub(super) fn check(
     now: i64,
 ) -> Result<(), String> {
     for (below, link) in (0_u32..).zip(chain) {
-        let (name, parsed) = (&link.name, link.x509());
+        let name = &link.name;
+        let parsed = link.x509();
         let constraints = parsed.basic_constraints().ok().flatten();
         let path_length = constraints.and_then(|found| found.value.path_len_constraint);
         let purposes = parsed.extended_key_usage().ok().flatten();

@@ -73,7 +73,8 @@ fn sizes(der: &[u8]) -> Option<(usize, usize)> {
 
 /// The encoded elements of a DER sequence.
 fn fields(sequence: &[u8]) -> Option<Vec<&[u8]>> {
-    let (mut rest, mut fields) = (sequence.get(sizes(sequence)?.0..)?, Vec::new());
+    let mut rest = sequence.get(sizes(sequence)?.0..)?;
+    let mut fields = Vec::new();
     while !rest.is_empty() {
         let (header, contents) = sizes(rest)?;
         let (field, after) = rest.split_at_checked(header + contents)?;

@@ -80,7 +80,8 @@ impl Counter {
     ///
     /// Fails if the process cannot be started.
     pub fn start_instance(&mut self, cluster: &Cluster, instance: &str) -> io::Result<()> {
-        let (name, args) = (format!("instance-{instance}"), [ROLE, instance]);
+        let name = format!("instance-{instance}");
+        let args = [ROLE, instance];
         self.instances.insert(instance.to_owned(), Companion::start(cluster, &name, &args, None)?);
         Ok(())
     }

@@ -46,7 +46,8 @@ pub(super) fn run(args: &Options) -> Result<(), Failure> {
 
 fn play(cluster: &Cluster, screen: &Screen) -> anyhow::Result<()> {
     let mut counter = Counter::start(cluster)?;
-    let (udp, mut acknowledged) = (UdpSocket::bind("127.0.0.1:0")?, 0);
+    let udp = UdpSocket::bind("127.0.0.1:0")?;
+    let mut acknowledged = 0;
     let mut count = |counter: &Counter| {
         let mut session = counter.connect()?;
         for _ in 0..INCREMENTS {
@@ -92,8 +93,8 @@ fn play(cluster: &Cluster, screen: &Screen) -> anyhow::Result<()> {
     let began = Instant::now();
     counter.instances.remove(&first.active_instance);
     counter.ask("get")?;
-    let (seconds, second) =
-        (began.elapsed().as_secs_f64(), cluster.await_serving(NAME, first.generation, 0)?);
+    let seconds = began.elapsed().as_secs_f64();
+    let second = cluster.await_serving(NAME, first.generation, 0)?;
     screen.print_line(&format!(
         "recovered  a new connection waited {seconds:.1} s; instance {} fenced the volume and serves",
         second.active_instance

@@ -62,7 +62,8 @@ impl FaultInjector<'_> {
 
     /// Lets the load run.
     fn quiet(&mut self) -> Result<(), Failure> {
-        let (load, end) = (self.load, Instant::now() + QUIET);
+        let load = self.load;
+        let end = Instant::now() + QUIET;
         self.cluster.await_condition("the load", QUIET * 2, |_| {
             let over = load.tally().wrong.is_some() || Instant::now() >= end;
             if over { Ok(()) } else { Err("running".to_owned()) }

@@ -180,7 +180,8 @@ fn start(
         slow_hold: Some(SLOW_HOLD),
         ..ClusterSpec::default()
     };
-    let (metas, chunkservers) = (spec.metas, spec.chunkservers);
+    let metas = spec.metas;
+    let chunkservers = spec.chunkservers;
     let begun = Instant::now();
     let mut cluster = Cluster::start_named(spec)?;
     let leader = cluster.await_leader()?.name();
@@ -260,7 +261,9 @@ fn run_with_faults(args: &Options, size_bytes: u64) -> Result<(), Failure> {
     let load = load::Load::start(cluster.address(gateway), VOLUME, size_bytes, seed)?;
     let mut faults = Vec::new();
     let result = reporting(&load, &screen, || {
-        let (cluster, load, screen) = (&mut cluster, &load, &screen);
+        let cluster = &mut cluster;
+        let load = &load;
+        let screen = &screen;
         let mut stage = faults::FaultInjector { cluster, volume, load, screen, deadline };
         stage.run(args.seconds.map_or(SECONDS_DEFAULT, |span| span.0), &mut faults)
     });

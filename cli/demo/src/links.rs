@@ -71,8 +71,9 @@ impl Links {
 
 impl Relay for Links {
     fn open(&self, from: SocketAddr, to: SocketAddr) -> io::Result<()> {
-        let (listener, near, pause) =
-            (TcpListener::bind(from)?, Arc::clone(&self.near), self.pause);
+        let listener = TcpListener::bind(from)?;
+        let near = Arc::clone(&self.near);
+        let pause = self.pause;
         let pause = move || {
             if Self::host(near.load(Relaxed)).address == from.ip() { Duration::ZERO } else { pause }
         };
@@ -104,7 +105,8 @@ fn forward(
     pause: impl Fn() -> Duration + Send + 'static,
 ) -> io::Result<()> {
     output.set_nodelay(true)?;
-    let (mut input, mut output) = (input.try_clone()?, output.try_clone()?);
+    let mut input = input.try_clone()?;
+    let mut output = output.try_clone()?;
     let copy = move || {
         let mut buffer = vec![0; 256 << 10];
         while let Ok(length @ 1..) = input.read(&mut buffer) {

@@ -203,7 +203,8 @@ impl Worker {
     }
 
     fn read(&mut self, slot: usize) -> Result<(), String> {
-        let (block, mut data) = (self.blocks[slot], [0; BLOCK_BYTES]);
+        let block = self.blocks[slot];
+        let mut data = [0; BLOCK_BYTES];
         let reply = self.client.read(block.offset(), &mut data).map(|()| &data);
         self.shared.verifier.check_read(block.offset(), &block.content(), reply)
     }

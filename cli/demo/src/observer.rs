@@ -212,7 +212,8 @@ impl<'a> Observer<'a> {
     fn kill(&mut self, daemon: Daemon, role: &str, during: &rpc::Decision) -> Result<(), Failure> {
         self.cluster.kill(daemon)?;
         self.down.push((daemon, during.id));
-        let (id, state) = (during.migration.unwrap_or_default(), &during.migration_state);
+        let id = during.migration.unwrap_or_default();
+        let state = &during.migration_state;
         let name = daemon.name();
         self.screen
             .print_line(&format!("kill -9    {name}, {role}, while migration {id} is {state}"));
@@ -278,7 +279,8 @@ fn ended(
         Some(lead) => format!(", {:.1} s after the peak began", -lead),
         None => ", but no peak follows".to_owned(),
     };
-    let (verified, seconds) = (ByteSize(migration.verified_bytes), took_ms as f64 / 1e3);
+    let verified = ByteSize(migration.verified_bytes);
+    let seconds = took_ms as f64 / 1e3;
     format!(
         "moved      migration {id} of {volume}: {verified} verified, done in {seconds:.1} s{timing}"
     )
@@ -292,7 +294,8 @@ pub(super) fn conclude(
     report: &Report,
     expected: &[(bool, &str)],
 ) -> Result<(), Failure> {
-    let (requests, verified) = (report.timings.len(), ByteSize(report.bytes_verified));
+    let requests = report.timings.len();
+    let verified = ByteSize(report.bytes_verified);
     screen.print_line(&format!("  verified {verified} in {requests} requests"));
     if let Some(wrong) = &report.wrong {
         screen.print_line(&format!("data check FAIL: {wrong}"));

@@ -94,7 +94,8 @@ fn compare(
     let mut all = [Vec::new(), Vec::new()];
     for (number, requests) in (1..).zip(requests.chunks(requests.len().div_ceil(parts))) {
         let found = side_by_side(&rigs, |rig| rig.play(requests))?;
-        let (reads, means) = (requests.len(), means([&found[0], &found[1]]));
+        let reads = requests.len();
+        let means = means([&found[0], &found[1]]);
         screen.print_line(&format!("{part} {number:<5} {reads} reads, mean {means}"));
         all.iter_mut().zip(found).for_each(|(all, found)| all.extend(found));
     }

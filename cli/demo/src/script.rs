@@ -36,7 +36,8 @@ impl Script {
     /// The rates of each program must cover exactly one day.
     pub(super) fn daily(programs: Vec<Program>, peaks: Peaks) -> Self {
         let day_steps = programs[0].rates.len();
-        let (learning_steps, last_step) = (LEARNING_DAYS * day_steps, DAYS_MAX * day_steps);
+        let learning_steps = LEARNING_DAYS * day_steps;
+        let last_step = DAYS_MAX * day_steps;
         Self { programs, day_steps, learning_steps, last_step, is_recorded: false, peaks }
     }
 

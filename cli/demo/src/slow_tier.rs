@@ -66,7 +66,9 @@ impl Excerpt {
         let reads: Vec<_> = (0..trace.len()).filter(|&at| trace[at].is_read).collect();
         let middle = reads.get(reads.len() / 2).copied().unwrap_or(0);
         let rest = &trace[middle.min(trace.len().saturating_sub(count))..];
-        let (mut requests, mut chunks, mut time_us) = (Vec::new(), BTreeMap::new(), 0);
+        let mut requests = Vec::new();
+        let mut chunks = BTreeMap::new();
+        let mut time_us = 0;
         for (number, &request) in rest.iter().take(count).enumerate() {
             if chunks.len() >= chunks_max {
                 break;
@@ -180,7 +182,8 @@ impl Rig {
         let mut latencies = Vec::new();
         for (number, &Request { time_us, offset, bytes, is_read, .. }) in (1..).zip(requests) {
             ensure!(!tidewater_launcher::is_interrupted(), "interrupted");
-            let (expected, began) = (content(offset, bytes), Instant::now());
+            let expected = content(offset, bytes);
+            let began = Instant::now();
             if is_read {
                 let found = self.cluster.block_on(self.volume.read_at(offset, bytes))?;
                 latencies.push(began.elapsed());
@@ -221,7 +224,8 @@ pub fn mean_ms(latencies: &[Duration]) -> f64 {
 
 /// The volume's data, which writes never change. Each chunk repeats its own number.
 fn content(offset: u64, bytes: u32) -> Vec<u8> {
-    let (mut data, end) = (Vec::with_capacity(bytes as usize), offset + u64::from(bytes));
+    let mut data = Vec::with_capacity(bytes as usize);
+    let end = offset + u64::from(bytes);
     for chunk in offset / MIB..end.div_ceil(MIB) {
         let length = end.min((chunk + 1) * MIB) - offset.max(chunk * MIB);
         data.extend_from_slice(&(!chunk).to_le_bytes().repeat(length as usize / 8));

@@ -85,7 +85,8 @@ impl Demo<'_> {
     }
 
     fn promote(&mut self) -> Result<(), Failure> {
-        let (first, end) = (HOT_CHUNKS.start, HOT_CHUNKS.end);
+        let first = HOT_CHUNKS.start;
+        let end = HOT_CHUNKS.end;
         self.screen.print_line(&format!("reading    at random between {first}MiB and {end}MiB"));
         let (before, _) = self.read_for_a_second()?;
         self.read_for_a_second()?;
@@ -111,14 +112,18 @@ impl Demo<'_> {
 
     /// Returns the mean latency in milliseconds, and the hot chunks that are on NVMe.
     fn read_for_a_second(&mut self) -> Result<(f64, u64), Failure> {
-        let (mut spent, mut reads, mut found) = (Duration::ZERO, 0, vec![0; READ_BYTES]);
+        let mut spent = Duration::ZERO;
+        let mut reads = 0;
+        let mut found = vec![0; READ_BYTES];
         while spent < Duration::from_secs(1) {
             check_interrupt()?;
             let size = READ_BYTES as u64;
             let range = HOT_CHUNKS.start * MIB / size..HOT_CHUNKS.end * MIB / size;
-            let (offset, began) = (self.random.random_range(range) * size, Instant::now());
+            let offset = self.random.random_range(range) * size;
+            let began = Instant::now();
             self.nbd.read(offset, &mut found).context("read")?;
-            (spent, reads) = (spent + began.elapsed(), reads + 1);
+            spent += began.elapsed();
+            reads += 1;
             if found != self.content(offset, READ_BYTES) {
                 self.cluster.keep_directory();
                 return Err(Failure::new(

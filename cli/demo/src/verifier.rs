@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn only_the_last_acknowledged_version_passes() {
-        let (verifier, old) = (Verifier::default(), Block::unwritten(1, 2));
+        let verifier = Verifier::default();
+        let old = Block::unwritten(1, 2);
         let mut block = old;
         assert!(verifier.check_write(&mut block, Ok::<_, &str>(())).is_ok());
         assert!(verifier.check_write(&mut block, Err("refused")).is_err());

@@ -232,7 +232,8 @@ impl Demo<'_> {
         for segment in 0..SEGMENTS as u64 {
             program.disk.read_at(segment * SEGMENT_BYTES, SEGMENT_BYTES as u32).context("read")?;
         }
-        let (before, mean) = (self.local_segments(program)?, self.read_for(program, MEASUREMENT)?);
+        let before = self.local_segments(program)?;
+        let mean = self.read_for(program, MEASUREMENT)?;
         let after = self.local_segments(program)?;
         ensure!(
             [before, after] == [local; 2],
@@ -265,15 +266,19 @@ impl Demo<'_> {
 
     /// Checks random blocks for `time`, and returns their mean latency.
     fn read_for(&mut self, program: &Program, time: Duration) -> anyhow::Result<Duration> {
-        let (began, mut spent, mut reads) = (Instant::now(), Duration::ZERO, 0);
+        let began = Instant::now();
+        let mut spent = Duration::ZERO;
+        let mut reads = 0;
         while reads == 0 || began.elapsed() < time {
             ensure!(!is_interrupted(), "interrupted");
-            let (block, start) = (self.random.random_range(0..BLOCKS), Instant::now());
+            let block = self.random.random_range(0..BLOCKS);
+            let start = Instant::now();
             let found = program
                 .disk
                 .read_at(block * BLOCK_BYTES as u64, BLOCK_BYTES as u32)
                 .context("read")?;
-            (spent, reads) = (spent + start.elapsed(), reads + 1);
+            spent += start.elapsed();
+            reads += 1;
             ensure!(found[..] == self.content(block), "wrong data in block {block}");
             thread::sleep(PAUSE);
         }

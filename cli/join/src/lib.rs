@@ -106,7 +106,8 @@ pub fn run(
     let mut join =
         Join { args, token, machine, progress: Progress::load(&machine.config, token)?, timeout };
     runtime()?.block_on(async {
-        let (stop, mut running) = (stop_signal()?, Running::default());
+        let stop = stop_signal()?;
+let mut running = Running::default();
         let mut has_joined = false;
         let work = Box::pin(async {
             let joined = join.run(&mut running).await?;
@@ -162,7 +163,9 @@ fn read_token(args: &JoinArgs) -> Result<String, Failure> {
 
 impl<'a> Join<'a> {
     async fn run(&mut self, running: &mut Running) -> Result<Joined, Failure> {
-        let (args, token, machine) = (self.args, self.token, self.machine);
+        let args = self.args;
+        let token = self.token;
+        let machine = self.machine;
         let start = Start::choose(args.start, machine, token).await?;
         // A repeated join starts its servers before it contacts the cluster, which may need them for its quorum.
         let admission = match self.progress.admission.clone() {

@@ -47,7 +47,8 @@ impl Remote<'_> {
         let began = Instant::now();
         loop {
             let mut queue: VecDeque<_> = self.endpoints.iter().cloned().collect();
-            let (mut problems, mut are_all_foreign) = (Vec::new(), true);
+            let mut problems = Vec::new();
+            let mut are_all_foreign = true;
             while let Some(endpoint) = queue.pop_front() {
                 let problem = match self.exchange(&endpoint, &request).await {
                     Ok((reply, local)) if reply.code == 0 => return Ok((reply, local)),

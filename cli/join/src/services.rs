@@ -84,7 +84,8 @@ impl Start {
 
 async fn check_units(machine: &Machine, token: &Token) -> Result<(), Failure> {
     for service in Service::of(token) {
-        let (unit, file) = (service.unit(), machine.config_file(service));
+        let unit = service.unit();
+        let file = machine.config_file(service);
         if !systemctl(&["cat", &unit]).await?.contains(&*file.to_string_lossy()) {
             return Err(Failure::new(
                 Code::Usage,

@@ -54,7 +54,8 @@ impl Settings<'_> {
             return self.write_environment(&endpoints.join(","));
         }
         for service in Service::of(token) {
-            let (file, data) = (machine.config_file(service), machine.data_directory(service)?);
+            let file = machine.config_file(service);
+            let data = machine.data_directory(service)?;
             files::create_private(&data, machine.owner.as_ref())?;
             self.edit(&file, |table| {
                 set(table, "data-dir", data.to_string_lossy().into_owned());

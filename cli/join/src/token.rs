@@ -104,7 +104,8 @@ impl Token {
 
     fn derive(&self, purpose: &str) -> [u8; 32] {
         let key = Salt::new(HKDF_SHA256, PREFIX.as_bytes()).extract(&self.secret);
-        let (info, mut derived) = ([purpose.as_bytes()], [0; 32]);
+        let info = [purpose.as_bytes()];
+        let mut derived = [0; 32];
         let filled = key.expand(&info, HKDF_SHA256).and_then(|output| output.fill(&mut derived));
         filled.expect("SHA-256 has 32 bytes");
         derived
@@ -132,8 +133,8 @@ impl Token {
     pub fn seal(&self, files: &Files) -> String {
         let nonce: [u8; NONCE_LEN] = rand::random();
         let mut bytes = serde_json::to_vec(files).expect("strings serialize");
-        let (unique, bound) =
-            (Nonce::assume_unique_for_key(nonce), Aad::from(self.encode_to_vec()));
+        let unique = Nonce::assume_unique_for_key(nonce);
+        let bound = Aad::from(self.encode_to_vec());
         self.key().seal_in_place_append_tag(unique, bound, &mut bytes).expect("far below 64 GiB");
         URL_SAFE_NO_PAD.encode([nonce.as_slice(), bytes.as_slice()].concat())
     }
@@ -142,8 +143,8 @@ impl Token {
     pub(crate) fn open(&self, sealed: &str) -> Option<Files> {
         let mut bytes = URL_SAFE_NO_PAD.decode(sealed).ok()?;
         let (nonce, rest) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
-        let (nonce, bound) =
-            (Nonce::assume_unique_for_key(*nonce), Aad::from(self.encode_to_vec()));
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let bound = Aad::from(self.encode_to_vec());
         let plain = self.key().open_in_place(nonce, bound, rest).ok()?;
         let files: Files = serde_json::from_slice(plain).ok()?;
         files.keys().all(|name| !name.contains('/') && !name.starts_with('.')).then_some(files)

@@ -144,7 +144,8 @@ impl Cluster {
         (0..self.spec.metas).try_for_each(|index| self.write_meta_config(index))?;
         for i in 0..self.spec.chunkservers {
             let place = &self.places[&Daemon::Chunkserver(i)];
-            let (reached, listens) = (place.address.ip(), place.listen.ip());
+            let reached = place.address.ip();
+            let listens = place.listen.ip();
             let shards = (0..self.spec.shards)
                 .map(|_| Ok(open(&self.spec, reached, listens, &mut self.ports)?.1));
             let shard_listen = shards.collect::<Result<_, ClusterError>>()?;
@@ -654,7 +655,8 @@ fn open(
     ports: &mut Ports,
 ) -> Result<(SocketAddr, SocketAddr), ClusterError> {
     let port = ports.take()?;
-    let (from, to) = (SocketAddr::new(reached, port), SocketAddr::new(listens, port));
+    let from = SocketAddr::new(reached, port);
+    let to = SocketAddr::new(listens, port);
     if let Some(relay) = spec.relay.as_ref().filter(|_| from != to) {
         relay.open(from, to).map_err(|source| ClusterError::Relay { at: from, source })?;
     }

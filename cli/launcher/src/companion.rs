@@ -36,11 +36,12 @@ impl Companion {
         network: Option<&Path>,
     ) -> io::Result<Self> {
         let binary = binary().map_err(io::Error::other)?;
-        let (directory, log) =
-            (cluster.directory().to_path_buf(), cluster.directory().join(format!("{name}.log")));
+        let directory = cluster.directory().to_path_buf();
+        let log = cluster.directory().join(format!("{name}.log"));
         let mut command = command(&binary, network, &log)?;
         command.args(args).env("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
-        let ((started, child), (parent, dropped)) = (mpsc::channel(), mpsc::channel());
+        let (started, child) = mpsc::channel();
+        let (parent, dropped) = mpsc::channel();
         thread::spawn(move || {
             // Without the privilege to do this, the process cannot create namespaces either.
             drop(isolate_mounts(&directory));
@@ -87,8 +88,8 @@ impl Companion {
 pub fn isolate_mounts(directory: &Path) -> io::Result<()> {
     tidewater_mount::unshare_mounts()?;
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-    let (table, parent) =
-        (fs::read_to_string("/proc/thread-self/mounts")?, directory.parent().unwrap_or(directory));
+    let table = fs::read_to_string("/proc/thread-self/mounts")?;
+    let parent = directory.parent().unwrap_or(directory);
     for line in table.lines().rev() {
         let [source, point, kind, ..] = line.split(' ').collect::<Vec<_>>()[..] else { continue };
         let is_temporary = source.starts_with("/dev/loop") || kind.starts_with("fuse");

@@ -179,7 +179,8 @@ impl Cluster {
             let leader = cluster.leader().ok_or("no leader")?;
             let applied =
                 |daemon| cluster.status_of(daemon).map(|s| s.applied).map_err(|e| e.to_string());
-            let (want, got) = (applied(leader)?, applied(meta)?);
+            let want = applied(leader)?;
+            let got = applied(meta)?;
             if got >= want { Ok(()) } else { Err(format!("{got} of {want}")) }
         })
     }

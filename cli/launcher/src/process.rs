@@ -146,7 +146,8 @@ impl Process {
         let start = Instant::now();
         while self.child.process.try_wait().map_err(ClusterError::process(self.daemon))?.is_none() {
             if start.elapsed() > limit {
-                let (what, last) = (format!("{} to stop", self.daemon), "still running".to_owned());
+                let what = format!("{} to stop", self.daemon);
+                let last = "still running".to_owned();
                 return Err(ClusterError::Timeout { what, waited: limit, last });
             }
             thread::sleep(Duration::from_millis(10));

@@ -86,7 +86,8 @@ pub(crate) fn run(output: Output, verb: Verb) -> Result<(), Failure> {
 
 fn verify_store(output: Output, dir: &Path, devices: Devices) -> Result<(), Failure> {
     let store = open(dir, devices)?;
-    let (server, cluster) = (store.identity().server.0, store.identity().cluster.clone());
+    let server = store.identity().server.0;
+    let cluster = store.identity().cluster.clone();
     let report = store.verify();
     let shown = StoreReport::new(dir, server, cluster, &report);
     output.one(&shown)?;

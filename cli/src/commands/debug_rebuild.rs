@@ -85,7 +85,8 @@ impl Findings {
 impl Gathered {
     fn add(&mut self, dir: &Path) -> Result<(), Failure> {
         let store = Offline::open(dir, &BTreeMap::new())?;
-        let (identity, segment_bytes) = (store.identity().clone(), store.segment_bytes());
+        let identity = store.identity().clone();
+        let segment_bytes = store.segment_bytes();
         let remains = &mut self.remains;
         if self.servers.is_empty() {
             remains.cluster.clone_from(&identity.cluster);

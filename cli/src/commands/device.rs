@@ -138,12 +138,14 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
                 Some(device) => vec![find(device)?],
                 None => tidewater_mount::list()?,
             };
-            let (mut restarted, mut failure) = (Vec::new(), None);
+            let mut restarted = Vec::new();
+            let mut failure = None;
             for mount in mounts {
                 match restart(context, &mount).await {
                     Ok(mount) => restarted.push(DeviceView::from(mount)),
                     Err(failed) => {
-                        let (device, volume) = (shown(mount.device.as_deref()), &mount.volume);
+                        let device = shown(mount.device.as_deref());
+                        let volume = &mount.volume;
                         let message =
                             format!("cannot restart {device} of volume {volume:?}: {failed}");
                         if let Some(earlier) = failure.replace(Failure { message, ..failed }) {

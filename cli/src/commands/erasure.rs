@@ -167,7 +167,8 @@ impl Redundancy {
         else {
             return Ok(());
         };
-        let (replicas, needed) = (wanted.replicas, scheme.parity + 1);
+        let replicas = wanted.replicas;
+        let needed = scheme.parity + 1;
         let weaker = match replicas {
             1 => "off".to_owned(),
             _ => format!("{}+{}", scheme.data, replicas - 1),
@@ -191,7 +192,8 @@ enum Setting {
 
 impl Setting {
     async fn store(self, context: &Context, name: &str, of: Redundancy) -> Result<(), MetaError> {
-        let (cluster, volume) = (&context.cluster, name.to_owned());
+        let cluster = &context.cluster;
+        let volume = name.to_owned();
         match self {
             Self::Replicas => {
                 let request = rpc::SetReplicasRequest { volume, replicas: of.replicas };
@@ -241,8 +243,8 @@ pub(super) async fn set_redundancy(
 }
 
 pub(super) async fn encode(context: &Context, args: EncodeArgs) -> Result<(), Failure> {
-    let (current, before) =
-        (Redundancy::of(context, &args.name).await?, status(context, &args.name).await?);
+    let current = Redundancy::of(context, &args.name).await?;
+    let before = status(context, &args.name).await?;
     if let Some(scheme) = args.erasure {
         let flags = PolicyArgs { erasure: Some(OrOff(Some(scheme))), cold_after: None };
         set_redundancy(context, &args.name, None, &flags).await?;
@@ -314,16 +316,20 @@ async fn wait(
     task: Task,
     mut current: rpc::CodingStatus,
 ) -> Result<rpc::CodingStatus, Failure> {
-    let (progress, total) = (Progress::start(task.name()), task.remaining(&current));
-    let (name, cancelled) = (current.volume.clone(), current.cancelled_revision);
+    let progress = Progress::start(task.name());
+    let total = task.remaining(&current);
+    let name = current.volume.clone();
+    let cancelled = current.cancelled_revision;
     let hint = format!("{} continues; see `tidewater job list`", task.name());
     let work =
         |s: &rpc::CodingStatus| (task.remaining(s), s.bases, s.coded_bytes, s.fragment_bytes);
-    let (mut advanced, mut has_warned) = (Instant::now(), false);
+    let mut advanced = Instant::now();
+    let mut has_warned = false;
     while task.remaining(&current) > 0 {
         progress.set(1.0 - f64::from(task.remaining(&current).min(total)) / f64::from(total));
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (before, is_stalled) = (work(&current), advanced.elapsed() >= STALL_LIMIT);
+        let before = work(&current);
+        let is_stalled = advanced.elapsed() >= STALL_LIMIT;
         current = match status(context, &name).await {
             Ok(status) => status,
             Err(error) if error.is_transient() && !is_stalled => continue,

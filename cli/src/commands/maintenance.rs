@@ -54,7 +54,8 @@ pub(super) async fn set_addresses(
     if nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>().len() < nodes.len() {
         return Err(Failure::new(Code::Usage, "a meta node is listed twice"));
     }
-    let (mut cluster, mut members) = (None, BTreeMap::new());
+    let mut cluster = None;
+    let mut members = BTreeMap::new();
     for rpc::MetaNode { id, address, .. } in &nodes {
         let status = status_of(address).await.map_err(|error| {
             Failure::from(error).hint(format!("start meta node {id} at {address} first"))

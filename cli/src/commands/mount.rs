@@ -127,7 +127,8 @@ pub(crate) struct ServeFlags {
 impl ServeFlags {
     pub(super) fn request(&self, volume: String, directory: Option<PathBuf>) -> Request {
         let mut request = Request::new(volume, directory);
-        (request.read_only, request.take_over) = (self.read_only, self.take_over);
+        request.read_only = self.read_only;
+        request.take_over = self.take_over;
         request.threads = self.volume_threads.and_then(Count::exactly);
         if self.host.is_some() || self.zone.is_some() || self.region.is_some() {
             let mut holder = default_holder(request.directory.as_deref());
@@ -263,8 +264,8 @@ pub(super) async fn serve(
 
 /// Starts the server, and waits until its mount has ended. SIGTERM and SIGINT are passed on.
 async fn supervise(command: Command, secret: Option<Secret>) -> Result<(), Error> {
-    let (mut terminate, mut interrupt) =
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let mut server = start_server(command, secret)?;
     let is_own = |mount: &Mount| mount.server_pid == Some(server.id());
     let mount = tidewater_mount::list()?.into_iter().find(is_own).ok_or(Error::ServerDied)?;
@@ -342,7 +343,8 @@ pub(crate) fn unmount(context: &Context, directory: &Path, force: bool) -> Resul
 /// Converts an error, and names the operation and its volume.
 pub(super) fn failed(verb: &str, volume: &str) -> impl Fn(Error) -> Failure {
     move |error| {
-        let (message, hint) = (error.describe(verb, volume), error.hint().to_owned());
+        let message = error.describe(verb, volume);
+        let hint = error.hint().to_owned();
         let failure = Failure::from(error);
         Failure { code: failure.code, message, hint: failure.hint.or(Some(hint)) }
     }

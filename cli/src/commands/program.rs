@@ -74,7 +74,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             ))
         }
         Verb::List => {
-            let (programs, volumes) = (list(context).await?, volume::list(context, false).await?);
+            let programs = list(context).await?;
+            let volumes = volume::list(context, false).await?;
             let supervised = supervised::list(context).await?;
             let views = programs.iter().map(|p| ProgramView::new(p, &volumes, &supervised));
             context.output.list(&views.collect::<Vec<_>>())

@@ -67,7 +67,8 @@ pub(crate) async fn list(context: &Context, volume: u64) -> Result<(), Failure> 
     let down: BTreeSet<_> =
         servers.iter().filter(|server| !server.alive).map(node::id_of).collect();
     let view = |segment: &rpc::Segment| {
-        let (view, record) = (SegmentView::from(segment), SegmentRecord::try_from(segment).ok());
+        let view = SegmentView::from(segment);
+        let record = SegmentRecord::try_from(segment).ok();
         let awaited = record.and_then(|record| record.awaited(|server| down.contains(&server.0)));
         SegmentView { active: view.active && awaited.is_none(), ..view }
     };

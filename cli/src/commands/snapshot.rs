@@ -130,7 +130,8 @@ pub(crate) enum ScheduleVerb {
 }
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
-    let (cluster, output) = (&context.cluster, context.output);
+    let cluster = &context.cluster;
+    let output = context.output;
     match verb {
         Verb::Create { snapshots, freeze } => {
             let name = snapshots[0].name.clone();

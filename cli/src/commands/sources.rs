@@ -21,7 +21,8 @@ pub(super) struct Opened {
 
 impl Sources {
     pub(super) async fn resolve(cluster: &Cluster, labels: &[String]) -> Result<Self, Failure> {
-        let (mut volumes, mut snapshots) = (Vec::<rpc::Volume>::new(), Vec::new());
+        let mut volumes = Vec::<rpc::Volume>::new();
+        let mut snapshots = Vec::new();
         let mut instants = BTreeSet::new();
         for label in labels {
             let (volume, snapshot) = resolve(cluster, label).await?;
@@ -51,7 +52,8 @@ impl Sources {
         reader: Open,
         work: impl AsyncFnOnce(&[Opened]) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (mut temporary, mut held) = (Vec::new(), Vec::new());
+        let mut temporary = Vec::new();
+        let mut held = Vec::new();
         if self.snapshots.is_empty() {
             let request = rpc::CreateSnapshotRequest {
                 volumes: self.volumes.iter().map(|volume| volume.name.clone()).collect(),

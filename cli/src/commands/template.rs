@@ -11,7 +11,8 @@ use super::{Context, volume};
 use crate::failure::{Code, Failure};
 
 pub(super) async fn retire(context: &Context, name: String) -> Result<(), Failure> {
-    let (cluster, row) = (&context.cluster, volume::get(context, &name).await?);
+    let cluster = &context.cluster;
+    let row = volume::get(context, &name).await?;
     if former_name(&name, VolumeId(row.id)).is_some() {
         return volume::show(context, &row);
     }

@@ -326,7 +326,8 @@ async fn set(
     coding: &erasure::PolicyArgs,
     limits: &LimitArgs,
 ) -> Result<(), Failure> {
-    let (changes, sets_redundancy) = (limits.changes(), replicas.is_some() || coding.is_given());
+    let changes = limits.changes();
+    let sets_redundancy = replicas.is_some() || coding.is_given();
     // Redundancy goes first, because its change is far more likely to be refused.
     if sets_redundancy {
         erasure::set_redundancy(context, name, replicas, coding).await?;

@@ -71,7 +71,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn callers_share_one_fetch_until_it_expires() {
-        let (cache, fetches) = (Cache::default(), Cell::new(0));
+        let cache = Cache::default();
+        let fetches = Cell::new(0);
         let get = |key: usize| {
             cache.get(key.to_string(), LIFETIME, async {
                 fetches.set(fetches.get() + 1);

@@ -132,7 +132,9 @@ mod tests {
 
     #[test]
     fn a_device_that_fills_keeps_its_capacity() {
-        let (free, slots, journal) = (100 << 30, 40 << 30, 1 << 30);
+        let free = 100 << 30;
+        let slots = 40 << 30;
+        let journal = 1 << 30;
         let fresh = sum(free, 0, journal);
         let restarted = sum(free - journal, 0, 0);
         let filled = sum(free - journal - slots, slots, 0);

@@ -59,7 +59,8 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
         tidewater_chunkserver::accept_stale_directory(&config.store.dir)?;
     }
     let store = &config.store;
-    let (overlay, block_cache) = (ByteSize(store.overlay_bytes), ByteSize(store.cache_bytes));
+    let overlay = ByteSize(store.overlay_bytes);
+    let block_cache = ByteSize(store.cache_bytes);
     let cached_rows = store.cached_rows();
     tracing::info!(shards = store.shards, %overlay, %block_cache, cached_rows, "sized the shards");
     for device in store.devices.iter().filter(|device| device.tier == Tier::Nvme) {
@@ -138,7 +139,8 @@ fn library_config(file: ChunkserverFile) -> Result<ChunkserverConfig, Failure> {
     std::fs::create_dir_all(&directory).map_err(|e| unusable("data-dir", &directory, &e))?;
     let (store, shards) = library_store(&file, &directory)?;
     let scrub_rate = SCRUB_BYTES_PER_SECOND.max(store.scrub_rate_for_capacity());
-    let (mut topology, rebuild) = (file.topology, RebuildRate::default());
+    let mut topology = file.topology;
+    let rebuild = RebuildRate::default();
     if topology.host.is_empty() {
         topology.host = host_name();
     }
@@ -283,7 +285,8 @@ fn text(metrics: Option<&ServerMetrics>) -> String {
     ops.sample(&[("op", "flush")], sum(|s| &s.flushes));
     ops.sample(&[("op", "refused")], sum(|s| &s.refused));
     let replicas = out.gauge("tidewater_replicas", "Replicas held, by role.");
-    let (held, led) = (sum(|s| &s.replicas), sum(|s| &s.primaries));
+    let held = sum(|s| &s.replicas);
+    let led = sum(|s| &s.primaries);
     replicas.sample(&[("role", "primary")], led).sample(&[("role", "secondary")], held - led);
     usage_text(&mut out, metrics);
     super::sharing_metrics::add(&mut out, metrics);
@@ -388,7 +391,8 @@ fn usage_text(out: &mut Exposition, metrics: &ServerMetrics) {
     }
     for (user, counts) in &counts {
         let volume = user.volume.to_string();
-        let (program, volume) = (user.program.as_str(), volume.as_str());
+        let program = user.program.as_str();
+        let volume = volume.as_str();
         let labels = [("program", program), ("volume", volume), ("op", "refused")];
         family.sample(&labels, counts.refused as f64);
     }

@@ -55,7 +55,8 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
     for export in &mut file.export {
         export.take_over = policy(export.take_over, take_over);
     }
-    let (flag, take_over) = (take_over, take_over.unwrap_or_default());
+    let flag = take_over;
+    let take_over = take_over.unwrap_or_default();
     let flagged = exports.into_iter().map(|export| ExportFile {
         volume: export.volume,
         mode: export.mode.unwrap_or(mode),
@@ -111,14 +112,16 @@ fn state_directory(file: &GatewayFile) -> Option<PathBuf> {
     let host = file.state_dir.is_none().then(|| rustix::system::uname().nodename().to_owned());
     let unix = file.unix.as_ref().and_then(|path| std::path::absolute(path).ok());
     let listen = file.listen.map(|address| address.to_string()).unwrap_or_default();
-    let (host, unix) = (host.unwrap_or_default(), unix.unwrap_or_default());
+    let host = host.unwrap_or_default();
+    let unix = unix.unwrap_or_default();
     let address = format!("{} {listen} {}", host.to_string_lossy(), unix.display());
     Some(root.join(format!("gateway-{:016x}", checksum::sum(address.as_bytes()))))
 }
 
 /// The mode and the group id of the Unix socket.
 fn unix_permissions(file: &GatewayFile) -> Result<(Option<u32>, Option<u32>), Failure> {
-    let (mode, group) = (file.unix_mode.as_deref(), file.unix_group.as_deref());
+    let mode = file.unix_mode.as_deref();
+    let group = file.unix_group.as_deref();
     if file.unix.is_none() && file.vhost_user_dir.is_none() && mode.or(group).is_some() {
         return Err(Failure::new(Code::Usage, "unix-mode and unix-group need a Unix socket")
             .hint("give --unix PATH; a socket from systemd takes SocketMode= and SocketGroup="));
@@ -161,7 +164,8 @@ async fn serve(
     placeholder: Option<String>,
     reload: Reload,
 ) -> Result<(), Failure> {
-    let (stop, metrics_listen) = (stop_signal()?, file.metrics_listen);
+    let stop = stop_signal()?;
+    let metrics_listen = file.metrics_listen;
     let hangups = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
     let (mode, group) = unix_permissions(&file)?;
     let on_resize = match file.reconnect_on_resize {
@@ -172,9 +176,11 @@ async fn serve(
     let inherited = inherited().map_err(anyhow::Error::from)?;
     let threads =
         file.threads.and_then(Count::exactly).unwrap_or_else(|| Resources::detect().cores);
-    let (on_demand, take_over_after) = (file.on_demand, file.take_over_after);
+    let on_demand = file.on_demand;
+    let take_over_after = file.take_over_after;
     let volume_threads = file.volume_threads.and_then(Count::exactly);
-    let (state, one_client) = (state_directory(&file), file.one_client);
+    let state = state_directory(&file);
+    let one_client = file.one_client;
     let vhost_user = file.vhost_user_dir.clone().map(VhostUserDirectory::new);
     let key_directory = file.key_dir.clone();
     if let Some(path) = key_directory.as_ref().filter(|path| !path.is_dir()) {
@@ -277,7 +283,8 @@ impl Reload {
 
 /// Listeners inherited through socket activation (`sd_listen_fds(3)`).
 fn inherited() -> std::io::Result<Listeners> {
-    let (mut listeners, mut sockets) = (Listeners::default(), ListenFd::from_env());
+    let mut listeners = Listeners::default();
+    let mut sockets = ListenFd::from_env();
     for place in 0..sockets.len() {
         if let Ok(Some(unix)) = sockets.take_unix_listener(place) {
             listeners.add_unix(unix)?;

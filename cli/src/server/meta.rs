@@ -88,10 +88,13 @@ async fn serve(
 ) -> Result<(), Failure> {
     let stop = stop_signal()?;
     let mut node = MetaNode::start_with_telemetry(config, telemetry).await?;
-    let (source, times_to_full) = (node.metrics_source(), node.time_to_full_source());
-    let (findings, backups) = (node.findings_source(), node.backups_source());
+    let source = node.metrics_source();
+    let times_to_full = node.time_to_full_source();
+    let findings = node.findings_source();
+    let backups = node.backups_source();
     let standbys = node.standbys_source();
-    let (limits, quotas) = (node.limits_source(), node.quotas_source());
+    let limits = node.limits_source();
+    let quotas = node.quotas_source();
     let local_reads = node.local_reads_source();
     let render = move || {
         let mut out = exposition(

@@ -39,7 +39,8 @@ pub(super) fn check(
             && !has_files(&directory)
             && !is_mount_point(expected)
         {
-            let (directory, expected) = (directory.display(), expected.display());
+            let directory = directory.display();
+            let expected = expected.display();
             let message = format!("{directory} has no data, because {expected} is not mounted");
             return Err(Failure::new(Code::Conflict, message).hint(format!(
                 "mount the disk or its replacement; to create the directory without it, delete {}",

@@ -182,7 +182,8 @@ fn a_chunkserver_refuses_to_keep_its_journal_or_a_device_in_memory() {
     let disk = tempfile::tempdir().expect("a directory");
     let config = disk.path().join("c.toml");
     for (data, device) in [(&memory, &disk), (&disk, &memory)] {
-        let (data, device) = (data.path().join("data"), device.path().join("device"));
+        let data = data.path().join("data");
+        let device = device.path().join("device");
         let text = format!("data-dir = {data:?}\n[[device]]\npath = {device:?}\n");
         fs::write(&config, text).expect("written");
         let config = config.to_str().expect("UTF-8");

@@ -42,7 +42,8 @@ fn beside_reads(volume: &Volume, pause: fn(Duration) -> Duration, test: impl FnO
     thread::scope(|scope| {
         scope.spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let (runtime, begun) = (runtime.expect("a runtime"), Instant::now());
+            let runtime = runtime.expect("a runtime");
+            let begun = Instant::now();
             for chunk in (0..CHUNKS).cycle() {
                 // The read is too long for the block cache.
                 let data = runtime.block_on(volume.read_at(chunk * MIB, 64 << 10)).expect("read");
@@ -112,7 +113,8 @@ fn scrub_waits_for_forecast_troughs_and_continues_without_a_leader() {
         ..small().with_planner()
     });
     let volume = fill(&cluster);
-    let (deferring, scrubbed) = ("tidewater_background_deferring", "tidewater_scrub_bytes_total");
+    let deferring = "tidewater_background_deferring";
+    let scrubbed = "tidewater_scrub_bytes_total";
     await_metric(&cluster, scrubbed, |bytes| bytes > 0.0);
     ok(&cluster, "predict set --interval 200ms");
     // A period is 16 steps of the forecast, and half of it is a peak.

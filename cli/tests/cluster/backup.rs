@@ -123,7 +123,8 @@ fn a_backup_in_a_directory_restores_into_another_cluster_and_damage_is_named() {
     if !have(&["bash"]) {
         return;
     }
-    let (mut site, mut other) = (Site::with_volume(), Site::start(4 << 20));
+    let mut site = Site::with_volume();
+    let mut other = Site::start(4 << 20);
     let repository = site.cluster.directory().join("repository");
     for site in [&mut site, &mut other] {
         site.shell.set("TIDEWATER_BACKUP_REPO", file(&repository, ""));

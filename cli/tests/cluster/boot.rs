@@ -38,10 +38,12 @@ fn the_guides_fstab_line_mounts_once_waits_for_the_cluster_and_unmounts() {
     for name in ["mount.tidewater", "umount.tidewater"] {
         symlink(binary().expect("built"), host.path(&format!("sbin/{name}"))).expect("linked");
     }
-    let (config, point) = (host.path("db.env"), host.path("srv/db"));
+    let config = host.path("db.env");
+    let point = host.path("srv/db");
     let line = guide_line().replace("/etc/tidewater/db.env", &config).replace("/srv/db", &point);
     fs::write(host.path("fstab"), line + "\n").expect("written");
-    let (endpoints, tls) = (host.cluster.endpoints().join(","), tls_directory("db"));
+    let endpoints = host.cluster.endpoints().join(",");
+    let tls = tls_directory("db");
     fs::write(config, format!("TIDEWATER_ENDPOINT={endpoints}\nTIDEWATER_TLS_DIR={tls}\n"))
         .expect("written");
     let mut shell = crate::shell::Shell::new(host.cluster.directory());
@@ -82,7 +84,8 @@ fn systemd_accepts_the_units_and_orders_mounts_after_the_local_servers() {
         return;
     }
     let scratch = ScratchDir::create(None).expect("a directory");
-    let (directory, built) = (scratch.path(), binary().expect("built"));
+    let directory = scratch.path();
+    let built = binary().expect("built");
     let mut units = vec!["srv-db.mount".to_owned(), "multi-user.target".to_owned()];
     for unit in fs::read_dir(root().join("packaging/systemd")).expect("readable").flatten() {
         let text = fs::read_to_string(unit.path()).expect("readable");

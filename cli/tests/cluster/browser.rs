@@ -25,7 +25,8 @@ fn post(url: &str, body: &Value) -> Result<Value, String> {
     let request = client.post(url).header("content-type", "application/json");
     let request = if body.is_null() { client.get(url) } else { request.body(body.to_string()) };
     let reply = request.send().map_err(|error| format!("{error:?}"))?;
-    let (status, text) = (reply.status(), reply.text().map_err(|error| error.to_string())?);
+    let status = reply.status();
+    let text = reply.text().map_err(|error| error.to_string())?;
     let mut document: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
     if status.is_success() { Ok(document["value"].take()) } else { Err(text) }
 }

@@ -117,7 +117,8 @@ fn a_spare_is_sent_everything() {
             if segments.iter().all(whole) { Ok(()) } else { Err(format!("{segments:?}")) }
         })
         .expect("replaced");
-    let (sent, lost) = (sent(&scene.cluster, gone) - before, held as u64 * SEGMENT_BYTES);
+    let sent = sent(&scene.cluster, gone) - before;
+    let lost = held as u64 * SEGMENT_BYTES;
     println!("{sent} bytes of chunks sent for {lost} lost");
     // Data not yet destaged is sent as log entries, which the counter excludes.
     assert!(sent + LOG_BYTES >= lost, "only {sent} of {lost} bytes sent");

@@ -269,7 +269,8 @@ fn long_lists_are_searched_sorted_and_paged_and_a_hidden_tab_does_not_poll() {
         cluster.create_volume(&name, (number + 1) << 20, 1, Durability::Sync).expect("created");
     }
     let session = Session::start(&mut shell);
-    let (browser, first_row) = (&session.browser, "tbody tr");
+    let browser = &session.browser;
+    let first_row = "tbody tr";
     let page = view(session.port, "volume-page?query=DISK-1&sort=size&descending=true&limit=3");
     assert_eq!((&page["matched"], &page["items"][0]["name"]), (&10.into(), &"disk-19".into()));
     assert_eq!(page["items"].as_array().map(Vec::len), Some(3));

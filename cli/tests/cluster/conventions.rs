@@ -94,7 +94,8 @@ const EXCEPTIONS: &[(&str, &[&str])] = &[
 
 /// Returns `source` without comments and string literals, which may quote stored and metric names.
 fn code(source: &str) -> String {
-    let (mut code, mut rest) = (String::new(), source);
+    let mut code = String::new();
+    let mut rest = source;
     while let Some(first) = rest.chars().next() {
         let after =
             |from: usize, end: &str| rest[from..].split_once(end).map_or("", |(_, after)| after);

@@ -82,7 +82,8 @@ fn exercise<C: Client>(
     clients: [[C; 2]; WRITERS],
     model: &mut [u8],
 ) -> u64 {
-    let (stop, writes) = (&AtomicBool::new(false), &[const { AtomicU64::new(0) }; WRITERS]);
+    let stop = &AtomicBool::new(false);
+    let writes = &[const { AtomicU64::new(0) }; WRITERS];
     let await_progress = || {
         for count in writes {
             let goal = count.load(Relaxed) + 10;
@@ -96,8 +97,8 @@ fn exercise<C: Client>(
             clients.into_iter().zip(model.chunks_mut(REGION_BYTES)).enumerate()
         {
             scope.spawn(move || {
-                let (mut random, start) =
-                    (StdRng::seed_from_u64(index as u64), index * REGION_BYTES);
+                let mut random = StdRng::seed_from_u64(index as u64);
+                let start = index * REGION_BYTES;
                 let range = |random: &mut StdRng| {
                     let len = [512, 4096, 4096, 192 << 10, 1 << 20][random.random_range(0..5)];
                     let at = random.random_range(0..=(REGION_BYTES - len) / 512) * 512;
@@ -136,7 +137,8 @@ fn spec() -> ClusterSpec {
 #[test]
 fn a_gateway_spreads_one_volume_over_threads_and_a_flush_covers_all_connections() {
     let mut scene = Scene::with_durability(spec(), VOLUME_BYTES, Durability::Flush);
-    let (gateway, mut model) = (scene.gateway, vec![1; VOLUME_BYTES as usize]);
+    let gateway = scene.gateway;
+    let mut model = vec![1; VOLUME_BYTES as usize];
     let mut nbd = scene.nbd();
     for (index, chunk) in model.chunks(1 << 20).enumerate() {
         nbd.put(index << 20, chunk);
@@ -150,7 +152,8 @@ fn a_gateway_spreads_one_volume_over_threads_and_a_flush_covers_all_connections(
     fs::write(&file, format!("volume-threads = 4\n{text}")).expect("written");
     scene.cluster.restart(gateway).expect("starts");
 
-    let (mut flusher, pid) = (scene.nbd(), scene.cluster.pid(gateway).expect("runs"));
+    let mut flusher = scene.nbd();
+    let pid = scene.cluster.pid(gateway).expect("runs");
     let clients = [(); WRITERS].map(|()| [scene.nbd(), scene.nbd()]);
     exercise(&mut scene.cluster, (scene.volume, pid), clients, &mut model);
     flusher.flush().expect("flushed");

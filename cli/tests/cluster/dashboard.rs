@@ -121,7 +121,8 @@ fn every_query_of_the_dashboard_returns_data() {
     let repository = file(cluster.directory(), "backups");
     run(cluster, &format!("backup create v --repo {repository}")).expect_code(0);
 
-    let (nbd, url) = (scene.nbd(), format!("http://{address}"));
+    let nbd = scene.nbd();
+    let url = format!("http://{address}");
     let (stop, stopped) = mpsc::channel();
     let load = thread::spawn(move || grow(nbd, &stopped));
     let answered = wait_until("data for every query", LIMIT, || {

@@ -306,7 +306,9 @@ fn the_printed_commands_start_a_cluster_and_use_a_volume() {
     let has_path = |command: &String| command.contains(r"/it'\''s here/tidewater' ");
     assert!(commands.iter().all(has_path), "{commands:?}");
 
-    let (nbd, console, meta) = (shell.port(), shell.port(), shell.port());
+    let nbd = shell.port();
+    let console = shell.port();
+    let meta = shell.port();
     shell.set("TIDEWATER_ENDPOINT", format!("127.0.0.1:{meta}"));
     let running = shell.start(&format!(
         "{} --listen 127.0.0.1:{meta} --nbd-listen 127.0.0.1:{nbd} --console-listen 127.0.0.1:{console}",

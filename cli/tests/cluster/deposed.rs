@@ -29,7 +29,8 @@ type Answers = JoinSet<(&'static str, Result<bool, Status>)>;
 fn ask(channel: &Channel, name: &str) -> Answers {
     let mut answers = Answers::new();
     for _ in 0..QUESTIONS {
-        let (mut client, name) = (MetaClient::new(channel.clone()), name.to_owned());
+        let mut client = MetaClient::new(channel.clone());
+        let name = name.to_owned();
         let request = rpc::GetVolumeRequest { name: name.clone() };
         answers.spawn(async move {
             let found = match client.get_volume(request).await {
@@ -96,9 +97,11 @@ fn a_leader_deposed_during_a_stall_refuses_or_returns_the_newer_state() {
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     let runtime = Runtime::new().expect("a runtime");
     cluster.create_volume("v0", 4096, 1, Durability::Sync).expect("created");
-    let (mut refused, mut newer) = (0, 0);
+    let mut refused = 0;
+    let mut newer = 0;
     for round in 0..ROUNDS {
-        let (old, new) = (format!("v{round}"), format!("v{}", round + 1));
+        let old = format!("v{round}");
+        let new = format!("v{}", round + 1);
         let (leader, channel) = await_answering_leader(&mut cluster, &runtime, &old);
         cluster.pause(leader).expect("paused");
         let control = await_successor(&mut cluster, leader);

@@ -54,7 +54,8 @@ fn assert_absent(path: &Path, needles: &[&[u8]]) -> u64 {
     }
     let bytes = if path.is_file() { fs::read(path).unwrap_or_default() } else { Vec::new() };
     // Most of a journal is zeroes, and a comparison is much faster than an unoptimised search.
-    let (zeroes, step) = ([0; 4096], 4096);
+    let zeroes = [0; 4096];
+    let step = 4096;
     for (index, _) in bytes.chunks(step).enumerate().filter(|(_, block)| **block != zeroes) {
         let start = (index * step).saturating_sub(64);
         let part = &bytes[start..bytes.len().min((index + 1) * step)];
@@ -138,8 +139,8 @@ impl Site {
 
     /// Writes one sector, so that a clone must copy up the rest of its block.
     fn write(&self, name: &str, key: usize, model: &mut [u8], round: u8) {
-        let (volume, at) =
-            (self.open(name, Open::exclusive().secret(secret(key))), 512 * usize::from(round));
+        let volume = self.open(name, Open::exclusive().secret(secret(key)));
+        let at = 512 * usize::from(round);
         self.cluster.block_on(volume.write_at(at as u64, text(round, 512))).expect("written");
         self.cluster.block_on(volume.close()).expect("closed");
         model[at..at + 512].copy_from_slice(&text(round, 512));
@@ -177,7 +178,8 @@ impl Site {
     }
 
     fn master(&self, name: &str, key: usize) -> Vec<u8> {
-        let (volume, secret) = (self.cluster.control().volume(name), secret(key));
+        let volume = self.cluster.control().volume(name);
+        let secret = secret(key);
         self.cluster.block_on(volume.unlock(&secret)).expect("unlocked").expose().as_ref().to_vec()
     }
 }
@@ -188,7 +190,8 @@ fn the_guide_runs_and_a_program_unlocks_only_its_own_volume() {
         return;
     }
     let site = Site::start(three_servers(SEGMENT_BYTES));
-    let (shell, data) = (site.shell(), text(1, 8192));
+    let shell = site.shell();
+    let data = text(1, 8192);
     fs::write(site.home.path().join("image"), &data).expect("written");
     fs::write(site.home.path().join("recovery.txt"), "correct horse\n").expect("written");
     site.ok("volume import ./image prod/db-01");
@@ -306,7 +309,8 @@ fn the_device_contract_holds_and_concurrent_removals_leave_a_key() {
     site.ok("volume create v --size 4MiB --key-file ./a.key");
     let threads = 2.try_into().expect("not zero");
     let volume = site.open("v", Open::exclusive().secret(secret(0)).threads(threads));
-    let (named, secrets) = (site.cluster.control().volume("v"), [secret(0), secret(1)]);
+    let named = site.cluster.control().volume("v");
+    let secrets = [secret(0), secret(1)];
     site.cluster.block_on(async {
         contract::check(&volume).await.expect("the contract holds");
         // A block may mix discarded sectors with encrypted zeroes.
@@ -337,7 +341,8 @@ fn snapshots_clones_migration_and_erasure_coding_need_no_key() {
     let original = site.import(2);
     site.ok("snapshot create v@first");
     site.ok("snapshot clone v@first c");
-    let (mut model, mut cloned) = (original.clone(), original.clone());
+    let mut model = original.clone();
+    let mut cloned = original.clone();
     site.write("v", 0, &mut model, 2);
     site.write("c", 0, &mut cloned, 3);
     site.rotate("v");

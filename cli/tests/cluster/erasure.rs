@@ -229,7 +229,8 @@ fn snapshots_clones_backups_and_migrations_work_on_coded_data() {
     assert_volume_holds(&mut coded, "restored", &current);
 
     // A migration within a tier moves the references and leaves the fragments in place.
-    let (bases, cluster) = (coded.bases(), &coded.scene.cluster);
+    let bases = coded.bases();
+    let cluster = &coded.scene.cluster;
     let left = cluster.segments(coded.scene.volume).expect("listed")[0].members[0].server;
     let servers =
         (0..HDD_SERVERS).map(|i| cluster.server_run(Daemon::Chunkserver(i)).expect("up").server);
@@ -282,7 +283,8 @@ fn restore_metadata(coded: &mut Coded, id: u64, backup: &str) -> Background {
 #[test]
 fn restoring_a_backup_taken_during_a_build_loses_no_coded_data() {
     // The long delay keeps the paused servers from being replaced, and the low rate prolongs each build.
-    let (repair_delay, rebuild_bytes_per_second) = (Duration::from_mins(1), Some(4 << 20));
+    let repair_delay = Duration::from_mins(1);
+    let rebuild_bytes_per_second = Some(4 << 20);
     let mut coded = Coded::filled(ClusterSpec { repair_delay, rebuild_bytes_per_second, ..spec() });
     let volume = coded.scene.volume;
     let is_building = |cluster: &Cluster| {
@@ -293,7 +295,8 @@ fn restoring_a_backup_taken_during_a_build_loses_no_coded_data() {
             .map(|(_, base)| base.id)
     };
     // Repeat until a base was building both before and after a backup.
-    let (mut attempt, request) = (0, rpc::EncodeVolumeRequest { volume: VOLUME.to_owned() });
+    let mut attempt = 0;
+    let request = rpc::EncodeVolumeRequest { volume: VOLUME.to_owned() };
     let backup = loop {
         attempt += 1;
         let cluster = &coded.scene.cluster;

@@ -30,8 +30,8 @@ pub(crate) struct Coded {
 
 /// Bytes that differ for each seed and do not compress.
 pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let (mut bytes, mut state) =
-        (Vec::with_capacity(len), seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let mut bytes = Vec::with_capacity(len);
+    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     while bytes.len() < len {
         state ^= state << 13;
         state ^= state >> 7;

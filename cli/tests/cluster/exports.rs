@@ -126,7 +126,8 @@ fn a_reload_removes_and_replaces_exports_and_leaves_the_others_alone() {
         wait_until(export, LATER, || connect().map_err(|e| e.to_string())).unwrap()
     };
     let attachments = || run(cluster, "attach list v").json()["items"].as_array().unwrap().clone();
-    let (mut other, mut client) = (connect("other"), connect("v"));
+    let mut other = connect("other");
+    let mut client = connect("v");
 
     // A removed export serves its connected client, and is detached when that client leaves.
     let mut both = String::new();

@@ -56,7 +56,8 @@ fn members(cluster: &Cluster, volume: u64) -> Vec<Daemon> {
 fn volumes_of_one_to_five_replicas_survive_the_tolerated_member_failures() {
     // Disable repair, so that killed members rejoin instead of being replaced.
     let repair_delay = Duration::from_hours(1);
-    let (metas, chunkservers) = (1, FACTORS_MAX as usize);
+    let metas = 1;
+    let chunkservers = FACTORS_MAX as usize;
     let spec = ClusterSpec { metas, chunkservers, repair_delay, ..four_servers(SEGMENT_BYTES) };
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     for replicas in 1..=FACTORS_MAX {

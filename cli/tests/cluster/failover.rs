@@ -76,7 +76,8 @@ fn a_volume_is_formatted_only_on_request_and_never_over_data() {
     }
     let cluster = start();
     let mounts = Mounts::isolate(&cluster, &["mount point", "other"]);
-    let (point, other) = (&*mounts.0[0], &*mounts.0[1]);
+    let point = &*mounts.0[0];
+    let other = &*mounts.0[1];
     let kept = format!("{point}/kept");
     for name in ["v", "raw"] {
         cluster.create_volume(name, 128 << 20, 3, Durability::Flush).expect("created");
@@ -132,7 +133,8 @@ fn a_hung_or_panicked_thread_loses_its_traffic_to_a_sibling_without_a_failover()
                 break session;
             }
         };
-        let (mut victim, mut parked) = (on_worker(), on_worker());
+        let mut victim = on_worker();
+        let mut parked = on_worker();
         let value = parked.ask("add").expect("answers").value;
         assert_eq!(victim.ask(fault).map_err(|e| e.kind()), Err(ErrorKind::ConnectionReset));
         dead.insert(worker);

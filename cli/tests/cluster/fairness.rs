@@ -49,7 +49,9 @@ fn start() -> (Cluster, [Volume; 2]) {
 /// Saturates the device from both volumes, and returns how many reads `b` completed for each one of `a`.
 fn ratio(cluster: &Cluster, volumes: &[Volume; 2], next_block: &Cell<u64>) -> f64 {
     // The first reads are left out, because a volume that was idle may briefly exceed its share.
-    let (counted, total, reads) = (200..700, Cell::new(0), [Cell::new(0_u32), Cell::new(0)]);
+    let counted = 200..700;
+    let total = Cell::new(0);
+    let reads = [Cell::new(0_u32), Cell::new(0)];
     let read = async |side: usize| {
         while total.get() < counted.end {
             let offset = next_block.replace(next_block.get() + 1) * BLOCK % (CHUNKS * MIB);

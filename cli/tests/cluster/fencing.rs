@@ -96,7 +96,8 @@ fn take_over_fences_the_old_gateway_in_the_middle_of_its_writes() {
     let is_closed = |error: &NbdError| matches!(error, NbdError::Io(_));
     let is_fenced = |error: &NbdError| is_fenced(error) || is_closed(error);
     for segment in 0..SEGMENTS as u64 {
-        let (offset, mut data) = (segment * SEGMENT_BYTES, vec![0; 4096]);
+        let offset = segment * SEGMENT_BYTES;
+        let mut data = vec![0; 4096];
         let error = fenced.nbd.write(offset, &content(u64::MAX), true).expect_err("fenced");
         assert!(is_fenced(&error), "{error}");
         let error = fenced.nbd.read(offset, &mut data).expect_err("fenced");

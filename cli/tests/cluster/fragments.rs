@@ -107,7 +107,9 @@ impl Fixture {
     fn destroy(&self, segment: usize, column: usize) {
         let directory =
             self.scene.cluster.directory().join(self.daemon(segment, column).to_string());
-        let (wanted, mut block, mut found) = (self.first_block(segment, column), [0; BLOCK], 0);
+        let wanted = self.first_block(segment, column);
+        let mut block = [0; BLOCK];
+        let mut found = 0;
         for path in slots(&directory).expect("a directory") {
             let file = OpenOptions::new().read(true).write(true).open(path).expect("a file");
             let starts = (0..file.metadata().expect("a size").len()).step_by(MIB);
@@ -176,7 +178,8 @@ fn the_scrub_gets_corrupt_pieces_rebuilt_and_a_device_drain_moves_fragments() {
     });
     assert!(fixture.total("tidewater_damaged_fragments_total") >= 2.0);
 
-    let (daemon, rebuilt) = (fixture.daemon(1, 5), fixture.bases[1].fragments[5]);
+    let daemon = fixture.daemon(1, 5);
+    let rebuilt = fixture.bases[1].fragments[5];
     let cluster = &mut fixture.scene.cluster;
     let on_hdd = cluster.await_condition("the fragment on the slowest tier", LIMIT, |cluster| {
         let devices = cluster.server(daemon).map_err(|e| e.to_string())?.devices;

@@ -309,7 +309,8 @@ fn a_chunkserver_on_a_full_disk_refuses_new_data_restarts_and_recovers() {
         return;
     }
     let (mut scene, disk) = on_small_disk();
-    let (mut nbd, seed) = (scene.nbd(), 11);
+    let mut nbd = scene.nbd();
+    let seed = 11;
     // These chunks have no slots yet, and need more than the ballast provides.
     for index in 0..CHUNKS {
         nbd.write(index * CHUNK_BYTES, &[7; 4096], false).expect("written");
@@ -349,7 +350,8 @@ fn a_catalog_without_any_space_serves_reads_and_recovers() {
         return;
     }
     let (mut scene, disk) = on_small_disk();
-    let (mut nbd, mut data) = (scene.nbd(), chunk(13, 0));
+    let mut nbd = scene.nbd();
+    let mut data = chunk(13, 0);
     nbd.write(0, &data, false).expect("written");
     // Take away the ballast and the space that the catalog has preallocated beyond the ends of its logs.
     disk.fill();

@@ -215,7 +215,8 @@ impl Commands {
     fn members(&mut self) {
         let directory = self.cluster.directory().to_path_buf();
         let mut shell = Shell::new(&directory);
-        let (joins, alone) = (shell.port(), shell.port());
+        let joins = shell.port();
+        let alone = shell.port();
         let start = |id: u64, port: u16| {
             shell.start(&format!(
                 "tidewater meta run --id {id} --data-dir m{id} --listen 127.0.0.1:{port} \

@@ -88,7 +88,8 @@ impl Site {
     }
 
     fn gateway(&self, host: usize, flags: &str) -> Background {
-        let (address, name) = (self.addresses[host], HOSTS[host]);
+        let address = self.addresses[host];
+        let name = HOSTS[host];
         let gateway = self.shell.start(&format!(
             "tidewater gateway run --listen {address} --host {name} --instance {name} {flags}"
         ));
@@ -446,7 +447,8 @@ fn a_busy_clone_is_handed_over_with_exactly_its_acknowledged_writes() {
                 "it did not accept"
             );
             let destination = open().await.expect("admitted");
-            let (old, new) = (&source, &destination);
+            let old = &source;
+            let new = &destination;
             let offsets = || (1..SEGMENTS).map(|segment| segment * SEGMENT_BYTES);
             for offset in offsets() {
                 new.read_at(offset, 4096).await.expect("read");
@@ -457,7 +459,8 @@ fn a_busy_clone_is_handed_over_with_exactly_its_acknowledged_writes() {
             let writers = offsets().map(|offset| async move {
                 let mut last = round;
                 loop {
-                    let (is_late, next) = (has_moved.get(), last.wrapping_add(1));
+                    let is_late = has_moved.get();
+                    let next = last.wrapping_add(1);
                     if let Err(error) = old.write_at(offset, vec![next; 4096]).await {
                         assert_eq!(error.kind, Kind::Fenced);
                         let found = new.read_at(offset, 4096).await.expect("read")[0];

@@ -137,7 +137,8 @@ fn volume_shows_its_space_parent_and_snapshots() {
 fn schedule_at_the_snapshot_limit_is_reported_until_it_runs_again() {
     let cluster = start(small());
     for number in 0..256 {
-        let (volumes, name) = (vec!["v".to_owned()], format!("manual-{number}"));
+        let volumes = vec!["v".to_owned()];
+        let name = format!("manual-{number}");
         let request = rpc::CreateSnapshotRequest { volumes, name, request: 0 };
         cluster.block_on(cluster.control().create_snapshot(request)).expect("created");
     }
@@ -174,7 +175,8 @@ fn unrepairable_block_is_an_error_until_it_is_overwritten() {
         let spec = ClusterSpec { chunkservers: replicas, ..small().with_scrub() };
         let mut cluster = Cluster::start(spec).expect("starts");
         let created = cluster.create_volume("v", 8 * MIB, replicas as u32, Durability::Sync);
-        let (id, volume) = (created.expect("created").id, open(&cluster, "v", Open::exclusive()));
+        let id = created.expect("created").id;
+        let volume = open(&cluster, "v", Open::exclusive());
         let data: Vec<_> = (0..MIB as u32 / 4).flat_map(u32::to_le_bytes).collect();
         cluster.block_on(volume.write_at(5 * MIB, data.clone())).expect("written");
         cluster.await_full_redundancy(id, LIMIT).expect("replicated");

@@ -19,7 +19,8 @@ const SEGMENT_BYTES: u64 = 32 << 20;
 
 fn create_image(directory: &Path) -> String {
     let size = format!("{}K", IMAGE_BYTES >> 10);
-    let (tree, image) = (file(directory, "tree"), file(directory, "source.img"));
+    let tree = file(directory, "tree");
+    let image = file(directory, "source.img");
     let bytes = gather_sources(Path::new(&tree), TREE_BYTES);
     assert!((TREE_BYTES..TREE_BYTES_MAX).contains(&bytes), "{bytes} bytes of files");
     run("mkfs.ext4", &["-q", "-F", "-b", "4096", "-i", "4096", "-d", &tree, &image, &size]);

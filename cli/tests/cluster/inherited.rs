@@ -15,7 +15,8 @@ fn nbdinfo_starts_a_gateway_of_its_own() {
     }
     let scene = Scene::start(three_servers(VOLUME_BYTES), VOLUME_BYTES);
     let endpoints = scene.cluster.endpoints().join(",");
-    let (size, other) = (2 * VOLUME_BYTES, "other");
+    let size = 2 * VOLUME_BYTES;
+    let other = "other";
     let created =
         ["volume", "create", other, "--size", &size.to_string(), "--endpoint", &endpoints];
     binary::tidewater(&created).expect_code(0);

@@ -94,9 +94,11 @@ fn written_bytes(scene: &Scene) -> usize {
 fn large_writes_reach_the_disk_once_and_survive_kills_of_the_whole_cluster() {
     const WRITE: usize = 128 << 10;
     let mut scene = Scene::start(three_servers(16 << 20), VOLUME_BYTES as u64);
-    let (mut image, mut nbd) = (Image::new(), scene.nbd());
+    let mut image = Image::new();
+    let mut nbd = scene.nbd();
     // The first pass is sequential, and the other two visit every piece in a scattered order.
-    let (before, pieces) = (written_bytes(&scene), VOLUME_BYTES / WRITE);
+    let before = written_bytes(&scene);
+    let pieces = VOLUME_BYTES / WRITE;
     for stride in [1, 37, 101] {
         for start in (0..pieces).map(|n| n * stride % pieces * WRITE) {
             assert!(image.write(&mut nbd, start..start + WRITE).is_ok(), "write at {start}");

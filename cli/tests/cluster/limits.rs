@@ -188,7 +188,8 @@ fn the_sessions_of_a_volume_share_its_limit() {
     let volumes = [(); 2].map(|()| open(&cluster, "v", Open::shared().io_timeout(LIMIT)));
     // Both sessions are busy throughout, and the first begins with the whole limit.
     let divided = wait_until("the sessions to divide the limit", LIMIT, || {
-        let (begun, throttled) = (Instant::now(), volumes[0].stats().throttled());
+        let begun = Instant::now();
+        let throttled = volumes[0].stats().throttled();
         let times =
             cluster.block_on(futures::future::join_all(volumes.iter().map(|volume| async move {
                 read_blocks(volume, IOPS as u64).await;
@@ -244,8 +245,8 @@ fn a_mount_obeys_a_limit() {
     host.ok("volume unmount ./point");
     host.ok("volume set v --bandwidth-limit 1MiB/s");
     host.ok("volume mount v ./point");
-    let (mut file, begun) =
-        (File::create(host.path("point/file")).expect("created"), Instant::now());
+    let mut file = File::create(host.path("point/file")).expect("created");
+    let begun = Instant::now();
     for _ in 0..12 {
         file.write_all(&vec![1; 256 << 10]).and_then(|()| file.sync_all()).expect("written");
     }

@@ -38,7 +38,8 @@ fn write(nbd: &mut NbdClient, segment: u64, round: u64) {
 }
 
 fn check(nbd: &mut NbdClient, segment: u64, round: u64) {
-    let (chunks, mut back) = (SEGMENT_BYTES / CHUNK_BYTES, vec![0; CHUNK_BYTES as usize]);
+    let chunks = SEGMENT_BYTES / CHUNK_BYTES;
+    let mut back = vec![0; CHUNK_BYTES as usize];
     for number in segment * chunks..(segment + 1) * chunks {
         nbd.read(number * CHUNK_BYTES, &mut back).expect("read");
         assert!(back == chunk(number, round), "chunk {number} is not of round {round}");

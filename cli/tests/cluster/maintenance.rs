@@ -49,7 +49,8 @@ fn member_counts(cluster: &Cluster) -> Vec<usize> {
 #[test]
 fn stop_and_staggered_start_of_the_cluster_remove_no_member() {
     let mut cluster = start(1, 3);
-    let (meta, servers) = (Daemon::Meta(0), [0, 1, 2].map(Daemon::Chunkserver));
+    let meta = Daemon::Meta(0);
+    let servers = [0, 1, 2].map(Daemon::Chunkserver);
     let mut nbd = serve(&mut cluster, 3);
     for index in 0..6 {
         nbd.write(index * SEGMENT_BYTES, &[7; 4096], true).unwrap();
@@ -120,7 +121,8 @@ fn a_copy_of_a_chunkserver_directory_never_replaces_the_original() {
     let mut cluster = start(1, 1);
     let mut nbd = serve(&mut cluster, 1);
     nbd.write(0, &[1; 4096], true).unwrap();
-    let (original, root) = (directory(&cluster, SERVER), cluster.directory().to_owned());
+    let original = directory(&cluster, SERVER);
+    let root = cluster.directory().to_owned();
     cluster.stop(SERVER).unwrap();
     copy(&original, &root.join("older"));
     cluster.restart(SERVER).unwrap();
@@ -131,7 +133,8 @@ fn a_copy_of_a_chunkserver_directory_never_replaces_the_original() {
     nbd.write(0, &[2; 4096], true).unwrap();
 
     let mut shell = Shell::new(&root);
-    let (control, shard) = (shell.port(), shell.port());
+    let control = shell.port();
+    let shard = shell.port();
     let command = |name: &str| {
         format!(
             "tidewater chunkserver run --config {SERVER}.toml --data-dir {name} --host {name} \
@@ -174,7 +177,8 @@ fn a_meta_node_with_an_older_or_empty_directory_stops_and_is_reported() {
     let mut cluster = start(3, 0);
     let leader = cluster.await_leader().unwrap();
     let index = (0..3).find(|&index| Daemon::Meta(index) != leader).unwrap();
-    let (node, root) = (Daemon::Meta(index), cluster.directory().to_owned());
+    let node = Daemon::Meta(index);
+    let root = cluster.directory().to_owned();
     let own = directory(&cluster, node);
     cluster.stop(node).unwrap();
     copy(&own, &root.join("older"));
@@ -300,7 +304,8 @@ fn the_leader_logs_a_server_failure_in_a_few_lines() {
     (0..64).for_each(|segment| nbd.write(segment * SEGMENT_BYTES, &[1; 4096], false).unwrap());
     let fits = run(&cluster, "volume create fits --size 1M --replicas 2").expect_code(0);
     assert_eq!(fits.stderr, "", "two hosts are enough for two replicas");
-    let (meta, victim) = (Daemon::Meta(0), cluster.server_run(SERVER).unwrap().server);
+    let meta = Daemon::Meta(0);
+    let victim = cluster.server_run(SERVER).unwrap().server;
     let before = log(&cluster, meta).len();
     let await_lines = |cluster: &Cluster, parts: &[&str]| {
         wait_until("the log lines", HEAL_LIMIT, || {
@@ -321,7 +326,8 @@ fn the_leader_logs_a_server_failure_in_a_few_lines() {
 fn reads_of_unplaced_segments_succeed_across_pauses_of_the_meta_leader() {
     let mut cluster = start(1, 1);
     drop(serve(&mut cluster, 1));
-    let (gateway, stop) = (cluster.address(Daemon::Gateway(0)), &AtomicBool::new(false));
+    let gateway = cluster.address(Daemon::Gateway(0));
+    let stop = &AtomicBool::new(false);
     let reads = &AtomicU64::new(0);
     thread::scope(|scope| {
         for reader in 0..12 {
@@ -351,7 +357,8 @@ fn reads_of_unplaced_segments_succeed_across_pauses_of_the_meta_leader() {
 
 #[test]
 fn a_log_that_is_full_or_unread_does_not_stop_a_server() {
-    let (root, mut ports) = (tempfile::tempdir().unwrap(), Ports::claim().unwrap());
+    let root = tempfile::tempdir().unwrap();
+    let mut ports = Ports::claim().unwrap();
     let (_unread, mut pipe) = std::io::pipe().unwrap();
     let capacity = rustix::pipe::fcntl_getpipe_size(&pipe).unwrap();
     pipe.write_all(&vec![0; capacity]).unwrap();

@@ -52,7 +52,9 @@ fn a_chunkserver_that_catches_up_under_load_stays_within_its_memory() {
         ..three_servers((CHUNKS + 512) * MIB)
     };
     let mut scene = Scene::start(spec, (CHUNKS + 8) * MIB);
-    let (mut nbd, away, data) = (scene.nbd(), Daemon::Chunkserver(2), vec![7; MIB as usize]);
+    let mut nbd = scene.nbd();
+    let away = Daemon::Chunkserver(2);
+    let data = vec![7; MIB as usize];
     nbd.write(0, &data, false).expect("placed");
     scene.await_full_redundancy();
     scene.cluster.kill(away).expect("killed");

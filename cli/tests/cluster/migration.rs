@@ -113,7 +113,8 @@ impl Fixture {
     }
 
     fn load(&self) -> Load {
-        let (mut nbd, mut data) = (self.scene.nbd(), self.data.clone());
+        let mut nbd = self.scene.nbd();
+        let mut data = self.data.clone();
         let (stop, stopped) = mpsc::channel();
         let thread = thread::spawn(move || {
             let mut random = StdRng::seed_from_u64(2);
@@ -248,7 +249,8 @@ fn a_destination_that_dies_or_fills_up_causes_a_rollback() {
     f.scene.cluster.restart(Daemon::Chunkserver(3)).unwrap();
 
     // Thin segments fit the destination at first, and then grow beyond it.
-    let (mut nbd, offsets) = (f.scene.nbd(), (2..20).map(|index| (index * SEGMENT) as u64));
+    let mut nbd = f.scene.nbd();
+    let offsets = (2..20).map(|index| (index * SEGMENT) as u64);
     f.ok(&format!("node cordon {}", f.ids[3]));
     offsets.clone().for_each(|offset| nbd.write(offset, &[1; BLOCK], true).unwrap());
     f.ok(&format!("node uncordon {}", f.ids[3]));

@@ -45,7 +45,8 @@ fn an_outage_of_the_chunkservers_is_reported_as_such_and_an_interrupted_attach_i
     host.ok("volume mount w ./m --format");
     host.ok("volume unmount ./m");
     host.ok("volume mount v ./m --format");
-    let (shell, servers) = (host.shell(), 0..Host::spec().chunkservers);
+    let shell = host.shell();
+    let servers = 0..Host::spec().chunkservers;
     servers
         .clone()
         .for_each(|index| host.cluster.pause(Daemon::Chunkserver(index)).expect("paused"));
@@ -73,7 +74,8 @@ fn a_mount_whose_certificate_expires_is_reported_until_it_is_renewed() {
     host.create("v", 64);
     let issue =
         "tidewater cert issue host --ca /var/lib/tidewater/ca --role program --volume v --out tls";
-    let (shell, issue) = (host.shell(), with_certificates(issue).expect("on TLS"));
+    let shell = host.shell();
+    let issue = with_certificates(issue).expect("on TLS");
     shell.run(&format!(
         "{issue}; tidewater volume mount v m --format --tls-dir $PWD/tls; {issue} --valid-for 10s"
     ));
@@ -135,7 +137,8 @@ fn a_device_that_is_open_under_another_path_is_not_detached() {
     }
     let host = Host::start();
     host.create("v", 16);
-    let (attached, shell) = (host.ok("volume device attach v").json(), host.shell());
+    let attached = host.ok("volume device attach v").json();
+    let shell = host.shell();
     let user = shell.start(&format!(
         "unshare --mount sh -ec 'mkdir nodes; mount -t tmpfs none nodes; cp -a {} nodes/disk
          exec 7<>nodes/disk; touch opened; exec sleep 600'",

@@ -45,7 +45,8 @@ impl Mounted {
     }
 
     pub(crate) fn mount(&mut self) {
-        let (file, point) = (self.exposed.to_string_lossy(), self.point.to_string_lossy());
+        let file = self.exposed.to_string_lossy();
+        let point = self.point.to_string_lossy();
         run("mount", &["-o", "loop,discard", &file, &point]);
         self.is_in_use = true;
     }
@@ -90,7 +91,8 @@ fn a_mounted_ext4_keeps_an_untarred_tree_through_delete_trim_remount_and_a_kill(
     let archive = file(cluster.directory(), "tree.tar");
     let above = tree.parent().expect("a directory").to_str().expect("UTF-8");
     run("tar", &["-C", above, "-cf", &archive, name]);
-    let (kept, gone) = (file(&point, "kept"), file(&point, "gone"));
+    let kept = file(&point, "kept");
+    let gone = file(&point, "gone");
     for directory in [&kept, &gone] {
         fs::create_dir(directory).expect("created");
         run("tar", &["-C", directory, "-xf", &archive]);

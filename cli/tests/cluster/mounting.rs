@@ -174,10 +174,12 @@ fn await_growth(directory: &str, beyond_mib: u64) {
 fn exercise(path: &str, seed: u64, stop: &AtomicBool, progress: &AtomicU64) -> Vec<u8> {
     #[repr(align(4096))]
     struct Block([u8; 4096]);
-    let (mut random, mut model) = (StdRng::seed_from_u64(seed), vec![0; 64 * 4096]);
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut model = vec![0; 64 * 4096];
     fs::write(path, &model).expect("written");
     let file = File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(path);
-    let (file, mut block) = (file.expect("opens"), Box::new(Block([0; 4096])));
+    let file = file.expect("opens");
+    let mut block = Box::new(Block([0; 4096]));
     while !stop.load(Ordering::Relaxed) {
         let at = random.random_range(0..64) * 4096;
         let expected = &mut model[at..at + 4096];
@@ -224,7 +226,8 @@ fn io_continues_without_loss_through_kills_a_pause_and_an_upgrade() {
         return;
     }
     let paths: Vec<_> = (0..4).map(|index| host.path(&format!("m/{index}"))).collect();
-    let (stop, progress) = (&AtomicBool::new(false), &[const { AtomicU64::new(0) }; 4]);
+    let stop = &AtomicBool::new(false);
+    let progress = &[const { AtomicU64::new(0) }; 4];
     let await_progress = || {
         for count in progress {
             let before = count.load(Ordering::Relaxed);
@@ -259,7 +262,8 @@ fn io_continues_without_loss_through_kills_a_pause_and_an_upgrade() {
         host.cluster.restart(Daemon::Meta(0)).expect("restarted");
 
         await_progress();
-        let (old, new) = (host.serving(), host.path("new-version"));
+        let old = host.serving();
+        let new = host.path("new-version");
         fs::copy(tidewater_cli::harness::binary().expect("built"), &new).expect("copied");
         tool::run(&new, &["volume", "device", "restart", VOLUME, "--timeout", "1m"]);
         for role in ["serverPid", "keeperPid"] {
@@ -301,7 +305,8 @@ fn a_mount_spreads_over_threads_and_its_next_server_keeps_their_number() {
         return;
     }
     let paths: Vec<_> = (0..4).map(|index| host.path(&format!("m/{index}"))).collect();
-    let (stop, progress) = (&AtomicBool::new(false), &AtomicU64::new(0));
+    let stop = &AtomicBool::new(false);
+    let progress = &AtomicU64::new(0);
     let models: Vec<_> = thread::scope(|scope| {
         let stopping = Stop(stop);
         let writers: Vec<_> = (0..)
@@ -614,7 +619,8 @@ fn the_mounting_guide_runs() {
         return;
     }
     let host = Host::start();
-    let (shell, directory) = (host.shell(), host.path("mnt"));
+    let shell = host.shell();
+    let directory = host.path("mnt");
     for text in SECTIONS.iter().flat_map(|title| section(title)) {
         if !text.contains(" restart ") || !shell.printed().contains("Linux 6.9") {
             shell.run(&text.replace("/mnt", &directory));

@@ -62,7 +62,8 @@ fn answered(text: &str) -> f64 {
 #[test]
 fn every_process_serves_its_metrics() {
     let scene = start();
-    let (cluster, gateway) = (&scene.cluster, scene.gateway);
+    let cluster = &scene.cluster;
+    let gateway = scene.gateway;
     scene.nbd().write(0, &[1; 4096], false).expect("written");
     let mut writes = 0.0;
     for daemon in cluster.daemons() {
@@ -119,7 +120,8 @@ fn a_primary_moves_to_the_requested_server_and_io_continues() {
     let mut nbd = scene.nbd();
     nbd.write(0, &[1; 4096], false).expect("written");
     scene.await_full_redundancy();
-    let (cluster, volume) = (&scene.cluster, scene.volume);
+    let cluster = &scene.cluster;
+    let volume = scene.volume;
     let before = cluster.segments(volume).expect("listed").remove(0);
     let to = before.members.iter().find(|m| m.replica != before.primary).expect("a secondary");
     let moved = move_primary(cluster, volume, 0, to.server);

@@ -343,7 +343,8 @@ fn the_commands_for_servers_start_a_cluster_and_replace_its_parts() {
     cluster.run(REPLACE);
     // The server that is going to be removed.
     let meta = "--meta 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
-    let (control, shard) = (cluster.shell.port(), cluster.shell.port());
+    let control = cluster.shell.port();
+    let shard = cluster.shell.port();
     cluster.one(&format!(
         "tidewater chunkserver run --data-dir {PAGE_DIRECTORY}/c4 {meta} \
          --listen 127.0.0.1:{control} --shard-listen 127.0.0.1:{shard} --host d \

@@ -25,7 +25,8 @@ fn io_on_placed_segments_continues_while_all_meta_nodes_are_dead() {
         ClusterSpec { metas: 3, ..three_servers(SEGMENT_BYTES) },
         (PLACED + 1) * SEGMENT_BYTES,
     );
-    let (server, mut nbd) = (scene.server(), scene.nbd());
+    let server = scene.server();
+    let mut nbd = scene.nbd();
     for segment in 0..PLACED {
         nbd.write(segment * SEGMENT_BYTES, &block(segment, 0), false).expect("placed");
     }

@@ -27,7 +27,9 @@ fn connections_above_the_limit_are_refused_and_those_below_continue() {
         assert!(error.to_string().contains("too many connections"), "{error}");
     }
     for (i, nbd) in clients.iter_mut().enumerate() {
-        let (offset, data, mut back) = (i as u64 * 4096, [i as u8 | 1; 4096], vec![0; 4096]);
+        let offset = i as u64 * 4096;
+        let data = [i as u8 | 1; 4096];
+        let mut back = vec![0; 4096];
         nbd.write(offset, &data, false).expect("served");
         nbd.read(offset, &mut back).expect("served");
         assert_eq!(back, data, "client {i}");
@@ -99,7 +101,8 @@ fn processes_out_of_descriptors_serve_existing_clients_and_new_clients_later() {
         .pids()
         .into_iter()
         .map(|pid| {
-            let (id, current) = (Pid::from_raw(pid.cast_signed()), Some(next_file(pid)));
+            let id = Pid::from_raw(pid.cast_signed());
+            let current = Some(next_file(pid));
             let limit = Rlimit { current, ..getrlimit(Resource::Nofile) };
             (id, prlimit(id, Resource::Nofile, limit).expect("the child's limit is set"))
         })

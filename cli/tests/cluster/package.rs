@@ -35,7 +35,8 @@ fn the_package_runs_a_tls_cluster_from_its_own_units_and_configuration() {
         return;
     }
     let directory = ScratchDir::create(None).expect("a directory");
-    let (here, built) = (directory.path().to_str().expect("UTF-8"), binary().expect("built"));
+    let here = directory.path().to_str().expect("UTF-8");
+    let built = binary().expect("built");
     let script = format!("{ROOT}/scripts/deb.sh");
     let package = run("bash", &[&script, built.to_str().expect("UTF-8"), here, "-Znone"]);
     run("dpkg-deb", &["--raw-extract", package.trim(), &format!("{here}/root")]);

@@ -27,7 +27,8 @@ fn write(scene: &Scene, mib: u64) {
 }
 
 fn check(scene: &Scene, mib: u64) {
-    let (mut nbd, mut found) = (scene.nbd(), vec![0; MIB as usize]);
+    let mut nbd = scene.nbd();
+    let mut found = vec![0; MIB as usize];
     for index in 0..mib {
         nbd.read(index * MIB, &mut found).unwrap();
         assert!(found == chunk(index), "wrong data in chunk {index}");

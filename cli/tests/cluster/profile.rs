@@ -78,9 +78,11 @@ os.read(0, 1)";
 #[test]
 fn the_agent_profiles_postgresql_under_pgbench_and_charges_no_other_program() {
     let Some(bin) = postgres_directory() else { return skip("PostgreSQL is not installed") };
-    let (cluster, mut ports) = (start(small()), Ports::claim().unwrap());
+    let cluster = start(small());
+    let mut ports = Ports::claim().unwrap();
     ok(&cluster, "predict set --mode shadow --interval 500ms");
-    let (dir, port) = (tempfile::tempdir_in("/tmp").unwrap(), ports.take().unwrap().to_string());
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    let port = ports.take().unwrap().to_string();
     let tool = |name: &str, args: &str| {
         let mut command = Command::new(bin.join(name));
         command.args(args.split(' ')).current_dir(dir.path()).env_clear();
@@ -171,8 +173,8 @@ fn socket_bytes_are_counted_exactly_and_only_for_their_owner() {
     let mut ours = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let theirs = std::os::fd::OwnedFd::from(listener.accept().unwrap().0);
     let child = Command::new("cat").stdin(theirs.try_clone().unwrap()).stdout(theirs).spawn();
-    let (echo, bystander) =
-        (Server(child.unwrap()), Server(command("sleep", &["300"]).spawn().unwrap()));
+    let echo = Server(child.unwrap());
+    let bystander = Server(command("sleep", &["300"]).spawn().unwrap());
     let mut samplers =
         [&echo, &bystander].map(|server| Sampler::new(Target::Pid(server.0.id())).unwrap());
     let mut block = [1; 4096];
@@ -204,7 +206,8 @@ fn a_private_network_namespace_is_measured_at_its_interfaces() {
                   ip neigh add 192.0.2.2 lladdr 02:00:00:00:00:02 dev tw0 && \
                   while sleep 0.05; do printf %1000s >/dev/udp/192.0.2.2/9; done";
     let sender = Server(command("unshare", &["--net", "bash", "-c", script]).spawn().unwrap());
-    let (mut sampler, mut sent) = (Sampler::new(Target::Pid(sender.0.id())).unwrap(), 0);
+    let mut sampler = Sampler::new(Target::Pid(sender.0.id())).unwrap();
+    let mut sent = 0;
     wait_until("datagrams to be counted", LIMIT, || {
         sent += sampler.sample().unwrap().expect("it is running").sent_bytes;
         (sent > 10_000).then_some(()).ok_or(sent.to_string())

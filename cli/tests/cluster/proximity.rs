@@ -191,7 +191,8 @@ fn a_secondary_is_copied_to_the_host_of_a_supervised_programs_standby() {
     };
     cluster.block_on(cluster.control().apply_program(spec)).unwrap();
 
-    let ((stop, stopped), endpoints) = (oneshot::channel::<()>(), cluster.endpoints().to_vec());
+    let (stop, stopped) = oneshot::channel::<()>();
+    let endpoints = cluster.endpoints().to_vec();
     let program = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
@@ -267,7 +268,8 @@ fn flash_goes_to_the_serving_replica_first_and_is_warmed_for_an_announced_move()
     let nvme = DeviceSpec { name: "nvme".into(), capacity_bytes: 24 << 20, ..Default::default() };
     let hdd = DeviceSpec { name: "hdd".into(), tier: rpc::Tier::Hdd, ..DeviceSpec::default() };
     let spec = ClusterSpec { chunkservers: 3, devices: vec![nvme, hdd], ..four_servers(16 << 20) };
-    let (mut cluster, mut random) = (Cluster::start(spec).unwrap(), StdRng::seed_from_u64(1));
+    let mut cluster = Cluster::start(spec).unwrap();
+    let mut random = StdRng::seed_from_u64(1);
     run(&cluster, "predict set --mode auto").expect_code(0);
     run(&cluster, "tier policy set --cluster --pin hdd").expect_code(0);
     let shop = WorkingSet::create(&cluster, "shop", 6, 1);

@@ -80,7 +80,8 @@ fn no_way_of_provisioning_passes_a_quota() {
 fn an_import_holds_the_quota_of_its_final_name() {
     let cluster = start(small());
     // The temporary name has only the start of this prefix.
-    let (prefix, control) = ("p".repeat(100), cluster.control());
+    let prefix = "p".repeat(100);
+    let control = cluster.control();
     ok(&cluster, &format!("quota set {prefix} --size 16MiB"));
     let fill = async |_: &Volume, _: &dyn Fn(u64)| {
         let refusal = control.create_volume(volume(format!("{prefix}/other"))).await.unwrap_err();

@@ -137,7 +137,8 @@ fn the_readme_commands_for_block_clients_run() {
     fs::write(directory.path().join("disk.img"), &image).expect("written");
     let undo = Mounts(directory.path());
     let mut shell = Shell::new(directory.path());
-    let (port, tls) = (shell.port(), tls_directory("db"));
+    let port = shell.port();
+    let tls = tls_directory("db");
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
     shell.set("URI", format!("nbds://127.0.0.1:{port}/{VOLUME}?tls-certificates={tls}"));
     shell.set("LOCAL_URI", format!("nbd+unix:///{VOLUME}?socket=nbd.sock"));

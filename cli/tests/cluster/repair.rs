@@ -284,7 +284,8 @@ fn an_operator_cannot_keep_a_replica_that_is_behind_a_live_one() {
     let leader = first.members.iter().find(|m| m.replica == first.primary).expect("leads").server;
     let place = |server| ids.iter().position(|id| *id == server).expect("one of them");
     let others: Vec<_> = ids.iter().copied().filter(|id| *id != leader).collect();
-    let (behind, whole) = (others[0], others[1]);
+    let behind = others[0];
+    let whole = others[1];
     cluster.kill(daemons[place(behind)]).expect("killed");
     let has_left = |cluster: &Cluster| match record(cluster).members.len() {
         2 => Ok(()),

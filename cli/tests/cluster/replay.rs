@@ -213,7 +213,8 @@ fn public_traces_convert_to_files_that_replay_reads() {
         ),
         ("ssdsim", "", "@000000000 3 @000000 8 1", "1000000,7,7_3,R,5632000000,4096"),
     ];
-    let (input, shell) = (file(directory.path(), "7.csv"), Shell::new(directory.path()));
+    let input = file(directory.path(), "7.csv");
+    let shell = Shell::new(directory.path());
     for (format, header, row, expected) in formats {
         let rows = (10..40).map(|number| row.replace('@', &number.to_string()) + "\n");
         fs::write(&input, header.to_owned() + &rows.collect::<String>()).expect("writable");

@@ -86,7 +86,8 @@ fn a_cluster_restored_from_a_backup_continues_with_all_that_was_acknowledged_sin
         ClusterSpec { metas: 3, ..three_servers(SEGMENT_BYTES) },
         SEGMENTS * SEGMENT_BYTES,
     );
-    let (mut nbd, mut acked) = (scene.nbd(), Acked::new());
+    let mut nbd = scene.nbd();
+    let mut acked = Acked::new();
     write(&mut nbd, &mut acked, 0..PLACED, 1);
     let mut commands = section(RESTORE).into_iter();
     let directory = scene.cluster.directory().to_str().expect("UTF-8").to_owned();

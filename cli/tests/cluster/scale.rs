@@ -25,7 +25,8 @@ fn write_all(scene: &Scene, round: u64) {
 }
 
 fn check_all(scene: &Scene, round: u64) {
-    let (mut nbd, mut read) = (scene.nbd(), vec![0; 4096]);
+    let mut nbd = scene.nbd();
+    let mut read = vec![0; 4096];
     for segment in 0..SEGMENTS {
         nbd.read(segment * SEGMENT_BYTES, &mut read).expect("read");
         assert!(read == block(segment, round), "segment {segment} lacks round {round}");
@@ -55,7 +56,8 @@ fn idle_segments_fail_over_in_batches_and_wake_without_meta() {
     write_all(&scene, 1);
     scene.await_full_redundancy();
 
-    let (killed, hung) = (Daemon::Chunkserver(0), Daemon::Chunkserver(1));
+    let killed = Daemon::Chunkserver(0);
+    let hung = Daemon::Chunkserver(1);
     let applied = |scene: &Scene| scene.cluster.status_of(META).expect("a status").applied;
     sleep(IDLE);
     let before = applied(&scene);

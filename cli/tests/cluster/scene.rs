@@ -47,7 +47,8 @@ pub(crate) fn move_primary(cluster: &Cluster, volume: u64, index: u32, to: u64) 
 /// Calls `round` with 1, 2 and so on, for at least `period` and [`ROUNDS_MIN`] times, and returns the count. If
 /// every round waited for a timeout, they would miss the deadline.
 pub(crate) fn keep_serving(period: Duration, mut round: impl FnMut(u64)) -> u64 {
-    let (begun, mut rounds) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut rounds = 0;
     let served = wait_until("rounds of I/O", HEAL_LIMIT, || {
         rounds += 1;
         round(rounds);

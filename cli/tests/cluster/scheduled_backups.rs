@@ -39,8 +39,8 @@ fn packaged_services_back_up_and_prune_and_health_reports_a_missing_backup() {
     let spec = ClusterSpec { metas: 1, chunkservers: 1, ..ClusterSpec::for_tests() };
     let cluster = Cluster::start(spec).expect("the cluster starts");
     cluster.create_volume(VOLUME, 8 << 20, 1, Durability::Sync).expect("created");
-    let (directory, endpoint) =
-        (tempfile::tempdir().expect("a directory"), cluster.endpoints().join(","));
+    let directory = tempfile::tempdir().expect("a directory");
+    let endpoint = cluster.endpoints().join(",");
     let mut shell = Shell::new(directory.path());
     shell.set("TIDEWATER_ENDPOINT", endpoint.as_str());
     let json = |command: &str| -> Value {

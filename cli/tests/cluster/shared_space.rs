@@ -37,7 +37,8 @@ fn used_chunks(cluster: &Cluster) -> u64 {
 /// Waits until the server reports that it is full, and that at least 7/8 of the device is used.
 fn await_full(cluster: &Cluster) {
     wait_until("the server to be full", IO_LIMIT, || {
-        let (health, used) = (run(cluster, &["health"]).json().to_string(), used_chunks(cluster));
+        let health = run(cluster, &["health"]).json().to_string();
+        let used = used_chunks(cluster);
         let is_full = health.contains("NODE_FULL") && used >= DEVICE_CHUNKS * 7 / 8;
         if is_full { Ok(()) } else { Err(format!("{used} MiB used; {health}")) }
     })

@@ -130,7 +130,8 @@ fn the_examples_run() {
     });
     let distinct: BTreeSet<u64> = counts.iter().map(|c| c.parse().expect("a number")).collect();
     assert_eq!((counts.len(), distinct.len()), (200, 200), "every number is counted once");
-    let (first, last) = (distinct.first().expect("some"), distinct.last().expect("some"));
+    let first = distinct.first().expect("some");
+    let last = distinct.last().expect("some");
     assert_eq!(last - first, 199, "none is left out");
 }
 

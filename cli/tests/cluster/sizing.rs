@@ -124,7 +124,8 @@ fn write_with_handshake(address: SocketAddr, export: &str, byte: u8) {
     let mut bytes = b"\0\0\0\x03IHAVEOPT\0\0\0\x01".to_vec();
     bytes.extend((export.len() as u32).to_be_bytes());
     bytes.extend([export.as_bytes(), &request(1, 4096), &[byte; 4096], &request(2, 0)].concat());
-    let (mut socket, mut replies) = (TcpStream::connect(address).expect("connects"), Vec::new());
+    let mut socket = TcpStream::connect(address).expect("connects");
+    let mut replies = Vec::new();
     socket.set_read_timeout(Some(IO_LIMIT)).expect("set");
     socket.write_all(&bytes).expect("sent");
     socket.read_to_end(&mut replies).expect("closed by the gateway");

@@ -33,7 +33,8 @@ impl SmallDisk {
     /// Mounts a file system of `size` over an idle directory, preserving the contents.
     pub(crate) fn under(point: PathBuf, size: &str) -> Self {
         let beside = |extension| text(&point.with_extension(extension)).to_owned();
-        let (image, moved) = (beside("img"), beside("moved"));
+        let image = beside("img");
+        let moved = beside("moved");
         run("truncate", &["-s", size, &image]);
         run("mkfs.ext4", &["-q", "-F", "-m", "0", &image]);
         run("cp", &["-a", &format!("{}/.", text(&point)), &moved]);

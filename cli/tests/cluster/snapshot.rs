@@ -351,8 +351,8 @@ fn snapshots_survive_failover_rebuild_migration_and_corruption() {
     let mut blocks = taken[0].1.chunks(BLOCK).zip(taken[1].1.chunks(BLOCK));
     let (block, _) = blocks.find(|(old, new)| old != new).unwrap();
     let slots = cluster.directory().join(format!("{}/d0/slots", daemons[4]));
-    let (stored, file) =
-        (fs::read(&slots).unwrap(), fs::File::options().write(true).open(slots).unwrap());
+    let stored = fs::read(&slots).unwrap();
+    let file = fs::File::options().write(true).open(slots).unwrap();
     for (at, _) in
         (0..).step_by(BLOCK).zip(stored.chunks(BLOCK)).filter(|(_, found)| *found == block)
     {
@@ -413,13 +413,14 @@ fn a_metadata_restore_recovers_later_snapshots_and_refuses_deleted_ones() {
     await_freed(&mut cluster, "v");
     let mut clone = Writer::open(&cluster, "clone", kept.clone());
     clone.write(&cluster, MIB, BLOCK);
-    let (cloned, live) = (clone.close(&cluster), v.close(&cluster));
+    let cloned = clone.close(&cluster);
+    let live = v.close(&cluster);
 
     // Restarting the chunkservers leaves the version tables as the only evidence.
     cluster.kill(Daemon::Meta(0)).unwrap();
     let shell = Shell::new(cluster.directory());
-    let (directory, address) =
-        (cluster.directory().display().to_string(), cluster.endpoints()[0].clone());
+    let directory = cluster.directory().display().to_string();
+    let address = cluster.endpoints()[0].clone();
     let flags = format!("--data-dir {directory}/restored --id 99 --listen {address}");
     shell.await_code(
         &format!("tidewater meta restore {flags} --backup {directory}/backup --servers 3"),

@@ -15,7 +15,8 @@ const SIZE: usize = 12 * MIB;
 
 /// In every 3 MiB, one chunk is random, one repeats a byte and one is zeroes.
 fn content() -> Vec<u8> {
-    let (mut data, mut random) = (vec![0; SIZE], StdRng::seed_from_u64(1));
+    let mut data = vec![0; SIZE];
+    let mut random = StdRng::seed_from_u64(1);
     for (byte, part) in (1..).zip(data.chunks_mut(3 * MIB)) {
         random.fill_bytes(&mut part[..MIB]);
         part[MIB..2 * MIB].fill(byte);

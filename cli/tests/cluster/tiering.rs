@@ -44,7 +44,8 @@ impl Fixture {
         let hdd = DeviceSpec { name: "hdd".into(), tier: Tier::Hdd, ..DeviceSpec::default() };
         let size = (CHUNKS * MIB) as u64;
         let spec = ClusterSpec { devices: vec![nvme, hdd], ..three_servers(size) };
-        let (scene, random) = (Scene::start(spec, size), StdRng::seed_from_u64(1));
+        let scene = Scene::start(spec, size);
+        let random = StdRng::seed_from_u64(1);
         let mut fixture = Self { scene, data: vec![0; CHUNKS * MIB], random };
         fixture.random.fill_bytes(&mut fixture.data);
         fixture.scene.nbd().write(0, &fixture.data, true).unwrap();
@@ -62,10 +63,13 @@ impl Fixture {
         command: &str,
         wanted: impl Fn(&Value) -> bool,
     ) -> Value {
-        let (mut nbd, data, random) = (self.scene.nbd(), &mut self.data, &mut self.random);
+        let mut nbd = self.scene.nbd();
+        let data = &mut self.data;
+        let random = &mut self.random;
         let found = self.scene.cluster.await_condition(command, LIMIT, |cluster| {
             for chunk in hot.clone().cycle().take(hot.len() * 4) {
-                let (at, mut block) = (chunk * MIB + random.random_range(0..256) * 4096, [0; 4096]);
+                let at = chunk * MIB + random.random_range(0..256) * 4096;
+                let mut block = [0; 4096];
                 if random.random_ratio(1, 16) {
                     random.fill_bytes(&mut data[at..][..4096]);
                     nbd.write(at as u64, &data[at..][..4096], false).unwrap();

@@ -35,12 +35,16 @@ fn shape(line: &str) -> String {
 
 /// The output of the `tidewater` commands in `text`, as runs of shapes that must be printed without a gap.
 fn shown_shapes(text: &str) -> Vec<Vec<String>> {
-    let (mut runs, mut run) = (Vec::new(), Vec::new());
-    let (mut is_console, mut is_output, mut is_in_table) = (false, false, false);
+    let mut runs = Vec::new();
+    let mut run = Vec::new();
+    let mut is_console = false;
+    let mut is_output = false;
+    let mut is_in_table = false;
     for line in text.lines() {
         let command = line.strip_prefix("$ ").or_else(|| line.strip_prefix("# "));
         if line.starts_with("```") {
-            (is_console, is_output) = (line == "```console", false);
+            is_console = line == "```console";
+            is_output = false;
         } else if let Some(command) = command {
             is_output = is_console && command.starts_with("tidewater ");
         } else if is_output && !line.is_empty() && !line.ends_with(ELISION) {

@@ -64,7 +64,9 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     }
     let directory = ScratchDir::create(None).expect("a directory");
     let mut shell = Shell::new(directory.path());
-    let (nbd, console, meta) = (shell.port(), shell.port(), shell.port());
+    let nbd = shell.port();
+    let console = shell.port();
+    let meta = shell.port();
     shell.set("TIDEWATER_ENDPOINT", format!("127.0.0.1:{meta}"));
     let guide = section(SECTION);
     let start = format!("{} --console-listen 127.0.0.1:{console} --capacity 1G", guide[0]);
@@ -83,7 +85,8 @@ fn up_exports_volumes_on_demand_keeps_its_data_and_grows() {
     }
     assert!(!shell.printed().contains("warning"), "{}", shell.printed());
     assert_current(&[SECTION], &shell.printed());
-    let (uri, nbd) = (format!("nbd://127.0.0.1:{nbd}"), SocketAddr::from(([127, 0, 0, 1], nbd)));
+    let uri = format!("nbd://127.0.0.1:{nbd}");
+    let nbd = SocketAddr::from(([127, 0, 0, 1], nbd));
     let mut client = NbdClient::connect(nbd, "disk", LIMIT).expect("exported");
     client.write(8192, &DATA, true).expect("written");
     shell.run(&format!("nbdinfo --map {uri}/disk | grep hole"));

@@ -46,7 +46,8 @@ fn a_guest_writes_without_error_while_its_gateway_restarts_and_a_chunkserver_die
     let mut cluster = Cluster::start(spec).expect("the cluster starts");
     cluster.create_volume(VOLUME, 4 << 20, 3, Durability::Sync).expect("created");
     let mut shell = Shell::new(cluster.directory());
-    let (port, tls) = (shell.port(), tls_directory("db"));
+    let port = shell.port();
+    let tls = tls_directory("db");
     shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
     shell.set("URI", format!("nbds://127.0.0.1:{port}/{VOLUME}?tls-certificates={tls}"));
     let serve = format!(
@@ -59,7 +60,8 @@ fn a_guest_writes_without_error_while_its_gateway_restarts_and_a_chunkserver_die
     let flags = commands.iter().find_map(|text| text.strip_prefix("qemu-system-x86_64 "));
     let flags = flags.expect("a command").replace("=10809", &format!("={port}"));
     shell.run(&format!("cp {}/guest.sh .", root().join(FILES).display()));
-    let (script, built) = (root().join("scripts/nbd-guest.sh"), binary().expect("built"));
+    let script = root().join("scripts/nbd-guest.sh");
+    let built = binary().expect("built");
     shell.run("mkfifo keyboard");
     let _guest = shell.start(&format!(
         "{} {} guest.sh {flags} <>keyboard >console",

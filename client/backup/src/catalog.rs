@@ -81,7 +81,8 @@ impl Catalog {
         let candidates = self.named(name);
         let Some(&newest) = candidates.last() else { return Ok(None) };
         let is_comparable = |other: &&Backup| {
-            let (a, b) = (&other.manifest, &newest.manifest);
+            let a = &other.manifest;
+            let b = &newest.manifest;
             (&a.source.cluster, a.generation) == (&b.source.cluster, b.generation)
         };
         // Several volumes that have all given up the name have equal claims to it.

@@ -56,7 +56,8 @@ impl Plan {
     }
 
     async fn of(device: &impl BlockDevice, base: &Base, watch: Watcher<'_>) -> Result<Self, Error> {
-        let (mut plan, size) = (Self::default(), device.info().size_bytes);
+        let mut plan = Self::default();
+        let size = device.info().size_bytes;
         if let Base::Backup(_, changed) = base {
             for range in changed.iter().filter(|range| range.start < size) {
                 plan.add(range.start..range.end.min(size));
@@ -89,7 +90,8 @@ struct Uploader<'a> {
 impl Uploader<'_> {
     /// Stores `data` unless the repository has it. Returns `None` for zeroes, which are not stored.
     async fn store(&self, data: Bytes) -> Result<Option<Hash>, Error> {
-        let (content, cipher) = (data.clone(), self.lock.repository.cipher.clone());
+        let content = data.clone();
+        let cipher = self.lock.repository.cipher.clone();
         let hash = blocking(move || content.iter().any(|&b| b != 0).then(|| cipher.hash(&content)));
         let Some(hash) = hash.await else { return Ok(None) };
         let is_new = self.claimed.borrow_mut().insert(hash);
@@ -109,7 +111,8 @@ impl Uploader<'_> {
     }
 
     async fn upload(&self, path: &str, data: Bytes) -> Result<(), Error> {
-        let (cipher, name) = (self.lock.repository.cipher.clone(), path.to_owned());
+        let cipher = self.lock.repository.cipher.clone();
+        let name = path.to_owned();
         let stored =
             blocking(move || format::compress(&data).map(|frame| cipher.seal(&name, frame))).await;
         let stored = stored.map_err(|e| Error::storage(format!("cannot compress {path}: {e}")))?;
@@ -172,7 +175,8 @@ pub async fn create_stored(
     base: Base,
     watch: Watcher<'_>,
 ) -> Result<Backup, Error> {
-    let (repository, size_bytes) = (lock.repository, device.info().size_bytes);
+    let repository = lock.repository;
+    let size_bytes = device.info().size_bytes;
     // A backup must not mix plaintext with ciphertext.
     let is_encrypted = history.source.keys.is_some();
     let base = match base {
@@ -245,7 +249,8 @@ pub async fn create_stored(
 /// Writes a manifest. A prune that takes the lock over after the first check finds the pending marker, and revokes the
 /// backup unless it also finds the manifest.
 async fn publish(lock: &Lock<'_>, id: &str, manifest: Vec<u8>) -> Result<(), Error> {
-    let (repository, pending) = (lock.repository, [pending_path(id)]);
+    let repository = lock.repository;
+    let pending = [pending_path(id)];
     repository.store.put(&pending[0], Vec::new()).await?;
     if let Err(error) = lock.check().await {
         repository.release(&pending).await.ok();

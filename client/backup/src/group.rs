@@ -66,7 +66,8 @@ impl Catalog {
         let remaining = || self.backups.iter().filter(|backup| !removed.contains(&backup.id));
         let members = Members::new(remaining());
         // The volumes whose kept groups, so far, are all incomplete or may yet be revoked.
-        let (mut lacking, mut covered) = (BTreeSet::new(), BTreeSet::new());
+        let mut lacking = BTreeSet::new();
+        let mut covered = BTreeSet::new();
         let mut needed = BTreeSet::new();
         for backup in remaining().rev().filter(|backup| is_member(backup)) {
             let volume = backup.volume_key();

@@ -32,7 +32,8 @@ impl Record {
     fn add(&mut self, backup: &Backup) {
         let manifest = &backup.manifest;
         if manifest.generation > self.generation {
-            (self.generation, self.snapshot_id) = (manifest.generation, 0);
+            self.generation = manifest.generation;
+            self.snapshot_id = 0;
         }
         self.sequence = self.sequence.max(manifest.sequence);
         self.snapshot_id = self.snapshot_id.max(manifest.source.snapshot_id);
@@ -106,7 +107,8 @@ impl History {
         snapshots: &BTreeMap<u64, u64>,
         size_bytes: u64,
     ) -> Result<Option<Backup>, Error> {
-        let (repository, source) = (lock.repository, &self.source);
+        let repository = lock.repository;
+        let source = &self.source;
         let is_base = |backup: &Backup| {
             let earlier = &backup.manifest.source;
             (backup.volume_key(), backup.manifest.size_bytes) == (source.volume_key(), size_bytes)

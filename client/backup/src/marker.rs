@@ -46,7 +46,8 @@ pub(crate) struct Opener<'a> {
 impl Opener<'_> {
     /// Returns the master key if there is a secret. Writes only if `create` is set and the marker is missing.
     pub(crate) async fn open(&self, create: bool) -> Result<Option<Unlocked>, Error> {
-        let (store, name) = (self.store, self.name);
+        let store = self.store;
+        let name = self.name;
         for attempt in 1..=ATTEMPTS_MAX {
             if let Some(stored) = store.get(MARKER, CHUNK_BYTES).await? {
                 return self.existing(serde_json::from_slice(&stored).ok()).await;
@@ -71,7 +72,8 @@ impl Opener<'_> {
     }
 
     async fn existing(&self, marker: Option<Marker>) -> Result<Option<Unlocked>, Error> {
-        let (store, name) = (self.store, self.name);
+        let store = self.store;
+        let name = self.name;
         match (marker, self.secret) {
             (Some(Marker { format: VERSION, id: None }), None) => Ok(None),
             (Some(Marker { format: VERSION, id: None }), Some(_)) => {
@@ -102,7 +104,8 @@ impl Opener<'_> {
         if let Some(unlocked) = slots.unlock(id, secret).await {
             return Ok(unlocked);
         }
-        let (name, kind) = (self.name, secret.0.kind());
+        let name = self.name;
+        let kind = secret.0.kind();
         if slots.well_formed().next().is_none() {
             return Err(self.no_keys());
         }
@@ -143,8 +146,8 @@ impl Opener<'_> {
             [id] => self.unlock(id, secret, slots).await?,
             _ => return Ok(None),
         };
-        let (id, path) =
-            (unlocked.slot.master_id.as_str(), write_slot(&unlocked.slot, store).await?);
+        let id = unlocked.slot.master_id.as_str();
+        let path = write_slot(&unlocked.slot, store).await?;
         // Of two processes with different master keys, at least one sees the other's file.
         let is_unopposed = Slots::read(store).await?.repositories().into_iter().eq([id]);
         if !is_unopposed || store.exists(MARKER).await? {

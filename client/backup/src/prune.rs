@@ -75,7 +75,8 @@ pub async fn prune(
     pruned.kept_backups = catalog.backups.iter().filter(|b| !removed.contains(&b.id)).count();
     pruned.removed_backups = removed.into_iter().collect();
 
-    let (mut garbage, mut temporary) = (Vec::new(), Vec::new());
+    let mut garbage = Vec::new();
+    let mut temporary = Vec::new();
     let scan = repository.store.scan(OBJECTS, |files| {
         for file in files {
             if Directory::temporary_for(&file.path).and_then(hash_at).is_some() {
@@ -123,7 +124,8 @@ async fn add_references<'a>(
     let indexes = backups.flat_map(|backup| backup.manifest.indexes.values());
     let indexes: HashSet<_> = indexes.map(|index| index.hash).collect();
     live.extend(&indexes);
-    let (mut done, total) = (0_usize, indexes.len());
+    let mut done = 0_usize;
+    let total = indexes.len();
     let mut read =
         stream::iter(indexes).map(|hash| repository.index(hash)).buffer_unordered(CONCURRENCY);
     while let Some(index) = read.try_next().await? {
@@ -150,7 +152,8 @@ async fn remove_manifests(
     catalog: &Catalog,
     removed: &BTreeSet<String>,
 ) -> Result<BTreeSet<String>, Error> {
-    let (repository, store) = (lock.repository, &lock.repository.store);
+    let repository = lock.repository;
+    let store = &lock.repository.store;
     let is_kept = |id: &str| catalog.paths.contains(&manifest_path(id)) && !removed.contains(id);
     let pending = catalog.ids(".pending").filter(|id| catalog.is_pending(id));
     let revoked: Vec<_> = pending.filter(|id| !is_kept(id) && !catalog.is_revoked(id)).collect();

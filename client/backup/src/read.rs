@@ -46,7 +46,8 @@ pub async fn restore_stored(
     device: &impl BlockDevice,
     watch: Watcher<'_>,
 ) -> Result<(), Error> {
-    let (mut done, total) = (0_u64, manifest.data_bytes());
+    let mut done = 0_u64;
+    let total = manifest.data_bytes();
     for (&number, index) in &manifest.indexes {
         let copy = |(position, hash)| async move {
             let (offset, len) = format::chunk_range(manifest.size_bytes, number, position);

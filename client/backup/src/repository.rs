@@ -84,7 +84,8 @@ pub(crate) fn not_authentic(path: &str) -> Error {
 impl Repository {
     /// Opens a repository, and initialises it first if `create` is set and there is none.
     pub async fn open(location: &Location, create: bool) -> Result<Self, Error> {
-        let (store, name) = (location.connect(create)?, location.repo.clone());
+        let store = location.connect(create)?;
+        let name = location.repo.clone();
         let opener = Opener { store: &store, name: &name, secret: location.secret.as_ref() };
         let unlocked = Box::pin(opener.open(create)).await?;
         let cipher = unlocked.as_ref().map(|own| Cipher::new(own.master())).unwrap_or_default();
@@ -118,7 +119,8 @@ impl Repository {
     pub(crate) async fn object_at(&self, path: &str, hash: Hash) -> Result<Vec<u8>, Error> {
         let stored = self.store.get(path, 2 * CHUNK_BYTES).await?;
         let stored = stored.ok_or_else(|| damaged(path, "missing"))?;
-        let (cipher, path) = (self.cipher.clone(), path.to_owned());
+        let cipher = self.cipher.clone();
+        let path = path.to_owned();
         blocking(move || {
             let frame = cipher.open(&path, stored.into()).ok_or_else(|| not_authentic(&path))?;
             format::decompress(&cipher, &frame, hash).ok_or_else(|| damaged(&path, "corrupt"))

@@ -51,9 +51,11 @@ impl Retention {
             .as_ref()
             .map(|name| catalog.named(name).into_iter().map(Backup::volume_key).collect());
         let has_rule = self.has_rule();
-        let (mut volumes, mut newest_ms) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        let mut volumes = BTreeMap::<_, Vec<_>>::new();
+        let mut newest_ms = BTreeMap::new();
         for backup in catalog.backups.iter().filter(|b| has_rule && !removed.contains(&b.id)) {
-            let (key, manifest) = (backup.volume_key(), &backup.manifest);
+            let key = backup.volume_key();
+            let manifest = &backup.manifest;
             newest_ms.insert(key.cluster, manifest.source.snapshot_ms);
             // A cluster whose log went back may have given the id to another volume.
             volumes.entry((key, manifest.generation)).or_default().push(backup);

@@ -94,7 +94,8 @@ where
 
     fn call(&mut self, request: http::Request<In>) -> Self::Future {
         let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
-        let (began, call) = (Instant::now(), self.0.call(request));
+        let began = Instant::now();
+        let call = self.0.call(request);
         Box::pin(async move {
             let response = call.await?;
             // A failed unary call has its status in the headers.

@@ -78,7 +78,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_operation_outlasts_its_deadline_and_excludes_others_until_it_ends() {
-        let (operations, long) = (Operations::default(), Duration::from_mins(1));
+        let operations = Operations::default();
+        let long = Duration::from_mins(1);
         let (finish, finished) = oneshot::channel::<()>();
         let work = async move { Ok(finished.await) };
         let late = operations.run("a", Duration::ZERO, work).await;

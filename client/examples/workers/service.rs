@@ -47,7 +47,8 @@ async fn serve(active: &Active) -> anyhow::Result<Ended> {
     let counter = Arc::new(Counter { volume, value, runtime: tokio::runtime::Handle::current() });
     let workers = Workers::<Session>::start(active, PORT).await?;
     for id in 0..THREADS {
-        let (worker, counter) = (workers.register(), Arc::clone(&counter));
+        let worker = workers.register();
+        let counter = Arc::clone(&counter);
         thread::spawn(move || counter.work(id, worker));
     }
     Ok(match active.ready().await {

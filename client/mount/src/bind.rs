@@ -56,7 +56,8 @@ impl Mount {
     /// Binds the file system to the directory `path`, or the raw device to the file `path`, which is created if it is
     /// missing. Fails if the mount point holds anything other than this volume.
     pub fn bind(&self, path: &Path, read_only: bool) -> Result<()> {
-        let (target, path) = (self.record.target.clone(), path.to_path_buf());
+        let target = self.record.target.clone();
+        let path = path.to_path_buf();
         Task::Bind { target, path, read_only }.output().map(drop)
     }
 

@@ -231,8 +231,8 @@ impl Mount {
     /// Waits until the mount or the device has ended, through any number of restarts, and returns its server's
     /// result. Whenever `should_end` returns true, the server is asked to unmount or detach it.
     pub fn wait(&self, mut should_end: impl FnMut() -> bool) -> Result<()> {
-        let (result, mut is_asked) =
-            (self.entry.open(file::RESULT).context(step::READ_RESULT)?, false);
+        let result = self.entry.open(file::RESULT).context(step::READ_RESULT)?;
+        let mut is_asked = false;
         while self.entry.is_running() {
             is_asked |= should_end();
             // A server that is still starting would die of the signal.

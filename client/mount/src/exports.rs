@@ -81,8 +81,12 @@ pub(crate) struct Exports {
 
 impl Exports {
     fn new(disks: Vec<Disk>, targets: Vec<Target>, helper: Helper) -> Self {
-        let (devices, pace, grow_now) = (Vec::new(), Pace::PROMPT, Arc::default());
-        let (can_hand_over, fuse, root) = (true, None, None);
+        let devices = Vec::new();
+        let pace = Pace::PROMPT;
+        let grow_now = Arc::default();
+        let can_hand_over = true;
+        let fuse = None;
+        let root = None;
         Self { disks, targets, can_hand_over, fuse, devices, root, helper, pace, grow_now }
     }
 
@@ -93,7 +97,8 @@ impl Exports {
         let mut this = Self::new(disks, targets, options.helper);
         if options.driver == Driver::Fuse {
             let created = fuse::create().context(step::FUSE)?;
-            (this.root, this.can_hand_over) = (Some(created.root), created.can_resend);
+            this.root = Some(created.root);
+            this.can_hand_over = created.can_resend;
             this.serve_files(created.device).context(step::FUSE)?;
             return Ok(this);
         }
@@ -163,7 +168,8 @@ pub(crate) async fn prepare(
     overlay: Option<&Path>,
 ) -> Result<(Disk, Usage)> {
     let formatted = format_if_blank(volume, directory, options).await?;
-    let (info, head) = (volume.info(), volume.read_at(0, BLOCK_BYTES as u32).await?);
+    let info = volume.info();
+    let head = volume.read_at(0, BLOCK_BYTES as u32).await?;
     let found = Superblock::parse(&head);
     let is_smaller = !info.read_only && found.is_some_and(|found| !found.fills(info.size_bytes));
     let can_grow = match found.filter(|_| is_smaller) {
@@ -208,8 +214,8 @@ async fn has_missed_a_resize(volume: &Volume, found: Superblock) -> Result<bool>
             .iter()
             .any(|&size| size >= found.size_bytes && found.fills(size)));
     }
-    let (mut offset, end) =
-        (found.size_bytes.next_multiple_of(CHUNK_BYTES), volume.info().size_bytes);
+    let mut offset = found.size_bytes.next_multiple_of(CHUNK_BYTES);
+    let end = volume.info().size_bytes;
     while offset < end {
         let IoDone::Extents(runs) =
             volume.submit(Io::Extents { offset, len: end - offset }).await?

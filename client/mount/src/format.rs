@@ -61,10 +61,12 @@ struct Marker {
 impl Marker {
     /// The marker of each batch of `stamps`, in order.
     fn of_batches(stamps: &[Stamp]) -> Vec<Self> {
-        let (mut written, mut digest) = (0, 0);
+        let mut written = 0;
+        let mut digest = 0;
         let marker = |batch: &[Stamp]| {
             let marker = Self { written, digest, batch: batch.to_vec() };
-            (written, digest) = (written + batch.len() as u64, batch.iter().fold(digest, chain));
+            written = written + batch.len() as u64;
+            digest = batch.iter().fold(digest, chain);
             marker
         };
         stamps.chunks(BATCH_BLOCKS).map(marker).collect()
@@ -113,7 +115,9 @@ pub(crate) async fn inspect(volume: &impl BlockDevice) -> Result<Contents, Block
     if marker.is_none() && stamp(0, &head).is_some() {
         return Ok(Contents::Data);
     }
-    let (mut offset, size, mut found) = (0, volume.info().size_bytes, Vec::new());
+    let mut offset = 0;
+    let size = volume.info().size_bytes;
+    let mut found = Vec::new();
     while offset < size {
         let IoDone::Extents(runs) =
             volume.submit(Io::Extents { offset, len: size - offset }).await?
@@ -121,7 +125,8 @@ pub(crate) async fn inspect(volume: &impl BlockDevice) -> Result<Contents, Block
             return Ok(Contents::Data);
         };
         for run in runs {
-            let (start, end) = (offset, offset + run.len);
+            let start = offset;
+            let end = offset + run.len;
             offset = end;
             if !run.data {
                 continue;
@@ -207,7 +212,8 @@ impl Image {
     }
 
     fn index(file: File) -> Result<Self> {
-        let (mut image, mut offset) = (Self { file, stamps: Vec::new() }, BLOCK_BYTES);
+        let mut image = Self { file, stamps: Vec::new() };
+        let mut offset = BLOCK_BYTES;
         loop {
             offset = match rustix::fs::seek(&image.file, SeekFrom::Data(offset)) {
                 Err(Errno::NXIO) => return Ok(image),
@@ -310,7 +316,8 @@ mod tests {
     async fn format_can_be_repeated_after_any_interruptions() {
         for seed in 0..8 {
             eprintln!("seed {seed}");
-            let (mut random, volume) = (StdRng::seed_from_u64(seed), MemDevice::new(SIZE));
+            let mut random = StdRng::seed_from_u64(seed);
+            let volume = MemDevice::new(SIZE);
             let mut image = random_image(&mut random);
             while !attempt(&volume, &image, random.random_range(0..1200)).await {
                 image = random_image(&mut random);

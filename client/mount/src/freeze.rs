@@ -84,7 +84,8 @@ pub(crate) fn hold(entry: &Entry) -> Result<()> {
 
 /// Reports the freeze, and returns whether the caller closed the standard input in time.
 fn await_caller() -> bool {
-    let (input, mut output) = (io::stdin(), io::stdout());
+    let input = io::stdin();
+    let mut output = io::stdout();
     let limit = Timespec { tv_sec: FROZEN_MAX.as_secs().cast_signed(), tv_nsec: 0 };
     output.write_all(b"\n").and_then(|()| output.flush()).is_ok()
         && rustix::event::poll(&mut [PollFd::new(&input, PollFlags::IN)], Some(&limit)) == Ok(1)

@@ -183,9 +183,11 @@ impl Session {
     }
 
     fn handle(&self, request: &[u8]) {
-        let (mut header, arguments) = (&request[4..], &request[HEADER_BYTES..]);
-        let (opcode, unique, inode) =
-            (header.get_u32_ne(), header.get_u64_ne(), header.get_u64_ne());
+        let mut header = &request[4..];
+        let arguments = &request[HEADER_BYTES..];
+        let opcode = header.get_u32_ne();
+        let unique = header.get_u64_ne();
+        let inode = header.get_u64_ne();
         let mut body = Vec::new();
         let result = match opcode {
             FORGET | BATCH_FORGET | INTERRUPT => return,
@@ -245,7 +247,8 @@ impl Session {
         }
         // Answering a read copies its data, which the I/O threads of a busy volume do in parallel.
         let volume = disk.volume.as_ref().filter(|_| matches!(io, Io::Read { .. }));
-        let (runtime, disk) = (volume.and_then(Volume::io_threads), disk.clone());
+        let runtime = volume.and_then(Volume::io_threads);
+        let disk = disk.clone();
         runtime.unwrap_or(&self.runtime).spawn(async move {
             match disk.submit(io).await {
                 Ok(IoDone::Data(data)) => reply(&device, unique, Ok(&data)),
@@ -270,7 +273,8 @@ fn parse(opcode: u32, arguments: &[u8]) -> Result<Io, i32> {
             Io::Write { offset, data, fua: false }
         }
         _ => {
-            let (len, mode) = (fields.get_u64_ne(), fields.get_i32_ne());
+            let len = fields.get_u64_ne();
+            let mode = fields.get_i32_ne();
             let discard = mode & libc::FALLOC_FL_PUNCH_HOLE != 0;
             if !discard && mode & libc::FALLOC_FL_ZERO_RANGE == 0 {
                 return Err(libc::EOPNOTSUPP);

@@ -42,11 +42,14 @@ pub(crate) async fn follow(
     namespaces_of: Option<u32>,
     on_attempt: impl Fn(u64, Option<&str>),
 ) -> Infallible {
-    let (disk, target) = (&exports.disks[index], &exports.targets[index]);
+    let disk = &exports.disks[index];
+    let target = &exports.targets[index];
     let Some(volume) = &disk.volume else { return std::future::pending().await };
     let mut reporter = Reporter::new(cluster, volume.id(), target, MountProblem::NotGrown);
-    let (mut attempted, mut retry_at) = (disk.info().size_bytes, Instant::now() + FIRST_ATTEMPT);
-    let (mut failure, mut report_at) = (None, Instant::now());
+    let mut attempted = disk.info().size_bytes;
+    let mut retry_at = Instant::now() + FIRST_ATTEMPT;
+    let mut failure = None;
+    let mut report_at = Instant::now();
     loop {
         let size = disk.info().size_bytes;
         if applied != Some(size) && (size != attempted || Instant::now() >= retry_at) {
@@ -58,7 +61,9 @@ pub(crate) async fn follow(
             failure = grown.await.err().map(|error| error.with_causes());
             applied = failure.is_none().then_some(size);
             on_attempt(size, failure.as_deref());
-            (attempted, retry_at, report_at) = (size, Instant::now() + RETRY, Instant::now());
+            attempted = size;
+            retry_at = Instant::now() + RETRY;
+            report_at = Instant::now();
         }
         if Instant::now() >= report_at {
             reporter.report(failure.as_deref()).await;

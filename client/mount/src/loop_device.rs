@@ -138,8 +138,9 @@ mod tests {
 
     #[test]
     fn a_known_device_costs_one_read_and_a_reused_one_is_noticed() {
-        let (root, reads, mut hints) =
-            (tempfile::tempdir().unwrap(), Cell::new(0), Hints(BTreeMap::new()));
+        let root = tempfile::tempdir().unwrap();
+        let reads = Cell::new(0);
+        let mut hints = Hints(BTreeMap::new());
         let attach =
             |index, name: &str| fs::write(root.path().join(format!("loop{index}")), name).unwrap();
         let mut find = |name: &str| {

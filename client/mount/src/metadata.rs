@@ -147,10 +147,12 @@ impl Layout {
 
     fn of_xfs(superblock: &[u8]) -> Option<Self> {
         let word = |at: usize| big(&superblock[at..at + 4]);
-        let (block_bytes, group_blocks, log_blocks) = (word(4), word(84), word(96));
+        let block_bytes = word(4);
+        let group_blocks = word(84);
+        let log_blocks = word(96);
         // A block's address has its allocation group in the upper bits.
-        let (address, span) =
-            (big(&superblock[48..56]), 1_u64.checked_shl(superblock[124].into())?);
+        let address = big(&superblock[48..56]);
+        let span = 1_u64.checked_shl(superblock[124].into())?;
         let block = (address / span).checked_mul(group_blocks)?.checked_add(address % span)?;
         let start = block.checked_mul(block_bytes)?;
         let log = start..start.checked_add(log_blocks * block_bytes)?;

@@ -78,7 +78,9 @@ pub(crate) struct Device {
 
 impl Device {
     pub(crate) async fn connect(disk: Disk, name: String, helper: Helper) -> io::Result<Self> {
-        let ((ours, kernels), info, backend) = (StdStream::pair()?, disk.info(), name.clone());
+        let (ours, kernels) = StdStream::pair()?;
+        let info = disk.info();
+        let backend = name.clone();
         let (index, guard) = blocking(move || {
             let index = netlink::connect(&backend, &kernels, info)?;
             let mut guard = Task::Guard { index, name: backend }.command(helper);
@@ -99,7 +101,8 @@ impl Device {
 
     /// Serves a connected device. Without `socket`, this replaces the connection of a dead server.
     pub(crate) fn serve(disk: Disk, index: u32, name: String, socket: Option<StdStream>) -> Self {
-        let ((sender, serving), mut server) = (watch::channel(()), JoinSet::new());
+        let (sender, serving) = watch::channel(());
+        let mut server = JoinSet::new();
         let backend = name.clone();
         server.spawn(async move {
             serve(&disk, index, &backend, socket).await;
@@ -119,7 +122,9 @@ impl Device {
     /// Newer kernels, such as Linux 6.12, wait for the requests in flight while they hold the driver's locks. If this
     /// process died then, no other could connect to answer them. So a resize starts only while no request is waiting.
     pub(crate) async fn resize(&self, size: u64, disk: &Disk) -> io::Result<()> {
-        let (index, name, began) = (self.index, self.name.clone(), Instant::now());
+        let index = self.index;
+        let name = self.name.clone();
+        let began = Instant::now();
         let lock = loop {
             let stall_max = if began.elapsed() < IDLE_WAIT { Duration::ZERO } else { STALL_MAX };
             if disk.stall() <= stall_max
@@ -141,7 +146,8 @@ impl Device {
     /// Waits until the device's file system is unmounted everywhere, and disconnects it.
     pub(crate) async fn unmounted(&self, poll: Duration) {
         loop {
-            let (index, name) = (self.index, self.name.clone());
+            let index = self.index;
+            let name = self.name.clone();
             let release = move || {
                 if is_connected(index, &name) && is_mounted(&path(index)) {
                     return Ok(false);
@@ -224,7 +230,8 @@ async fn transmit(socket: StdStream, disk: &Disk) -> io::Result<()> {
                 }
                 _ => return Err(io::ErrorKind::InvalidData.into()),
             };
-            let (disk, completed) = (disk.clone(), completed.clone());
+            let disk = disk.clone();
+            let completed = completed.clone();
             tokio::spawn(
                 async move { drop(completed.send((cookie, disk.submit(io).await)).await) },
             );

@@ -55,7 +55,8 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     loop {
         let mut header = attributes.get(..4)?;
-        let (len, kind) = (usize::from(header.get_u16_ne()), header.get_u16_ne());
+        let len = usize::from(header.get_u16_ne());
+        let kind = header.get_u16_ne();
         let value = attributes.get(4..len)?;
         if kind == wanted {
             return Some(value);
@@ -66,10 +67,12 @@ fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
 
 /// Sends one command, and returns the attributes of its reply, if it has one.
 fn call(family: u16, command: u8, attributes: &[Vec<u8>]) -> io::Result<Vec<u8>> {
-    let (kind, flags) = (SocketType::RAW, SocketFlags::CLOEXEC);
+    let kind = SocketType::RAW;
+    let flags = SocketFlags::CLOEXEC;
     let socket =
         rustix::net::socket_with(AddressFamily::NETLINK, kind, flags, Some(netlink::GENERIC))?;
-    let (attributes, mut message) = (attributes.concat(), Vec::new());
+    let attributes = attributes.concat();
+    let mut message = Vec::new();
     message.put_u32_ne((HEADER_BYTES + attributes.len()) as u32);
     message.put_u16_ne(family);
     message.put_u16_ne(REQUEST_FLAGS);
@@ -78,7 +81,8 @@ fn call(family: u16, command: u8, attributes: &[Vec<u8>]) -> io::Result<Vec<u8>>
     message.extend([command, 1, 0, 0]);
     message.extend(attributes);
     rustix::net::send(&socket, &message, SendFlags::empty())?;
-    let (mut buffer, mut reply) = (vec![0; 8192], Vec::new());
+    let mut buffer = vec![0; 8192];
+    let mut reply = Vec::new();
     loop {
         let (len, _) = rustix::net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
         if (&buffer[4..]).get_u16_ne() == ACKNOWLEDGEMENT {

@@ -61,7 +61,8 @@ impl Overlay {
 
     /// Replaces the sectors of `data`, read at `offset`, that have been written.
     fn patch(&self, offset: u64, data: Bytes) -> io::Result<Bytes> {
-        let (index, first) = (self.index(), offset / SECTOR_BYTES);
+        let index = self.index();
+        let first = offset / SECTOR_BYTES;
         let written = index.positions.range(first..first + data.len() as u64 / SECTOR_BYTES);
         if written.clone().next().is_none() {
             return Ok(data);
@@ -100,16 +101,19 @@ mod tests {
     #[tokio::test]
     async fn reads_see_all_writes_after_reopening_and_the_volume_is_unchanged() {
         const SECTORS: usize = 256;
-        let (directory, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(1));
+        let directory = tempfile::tempdir().unwrap();
+        let mut random = StdRng::seed_from_u64(1);
         let original: Vec<u8> = (0..SECTORS * 512).map(|_| random.random()).collect();
-        let (volume, mut model) = (MemDevice::new(original.len() as u64), original.clone());
+        let volume = MemDevice::new(original.len() as u64);
+        let mut model = original.clone();
         volume.write_at(0, original.clone()).await.unwrap();
         for _ in 0..10 {
             let overlay = Overlay::open(&directory.path().join("overlay")).unwrap();
             for _ in 0..40 {
                 let start = random.random_range(0..SECTORS - 9) * 512;
                 let range = start..start + random.random_range(1..9) * 512;
-                let (offset, len) = (start as u64, range.len() as u32);
+                let offset = start as u64;
+                let len = range.len() as u32;
                 if random.random_bool(0.3) {
                     random.fill(&mut model[range.clone()]);
                     let data = model[range].to_vec().into();

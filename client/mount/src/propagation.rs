@@ -17,7 +17,8 @@ struct Row<'a> {
 fn rows(table: &str) -> impl Iterator<Item = Row<'_>> {
     table.lines().filter_map(|line| {
         let mut fields = line.split(' ');
-        let (id, is_root) = (fields.next()?, fields.nth(3)? == "/");
+        let id = fields.next()?;
+        let is_root = fields.nth(3)? == "/";
         Some(Row { id, is_root, tags: fields.skip(1).take_while(|tag| *tag != "-").collect() })
     })
 }

@@ -335,8 +335,8 @@ impl Server {
                 return Err(error);
             }
         };
-        let (cluster, can_resume) =
-            (cluster.clone(), status.feature_level >= feature_level::SEGMENT_PLANNING);
+        let cluster = cluster.clone();
+        let can_resume = status.feature_level >= feature_level::SEGMENT_PLANNING;
         Ok(Self { cluster, entry, record, exports, can_resume, signals, _lock: Some(lock) })
     }
 
@@ -389,7 +389,8 @@ impl Server {
         if !self.record.can_hand_over {
             return;
         }
-        let (entry, helper) = (self.entry.clone(), self.exports.helper);
+        let entry = self.entry.clone();
+        let helper = self.exports.helper;
         let connection = self.exports.fuse.as_ref().map(|fuse| Arc::clone(&fuse.device));
         keep_keeper(entry, connection, helper);
     }
@@ -409,7 +410,8 @@ impl Server {
         let is_alone = signals.is_some();
         let reporter =
             || Reporter::new(&cluster, record.volume_id, &record.target, rpc::MountProblem::Lost);
-        let (volume, withdrawal) = (exports.disks[0].volume.as_ref(), reporter());
+        let volume = exports.disks[0].volume.as_ref();
+        let withdrawal = reporter();
         let losses = (!record.is_movable).then(reporter);
         let release = async {
             loop {
@@ -466,7 +468,8 @@ async fn export(
 /// Runs this process in place of a dead server.
 pub(crate) fn resume(entry: &Entry) -> Result<()> {
     tidewater_proto::resources::set_up();
-    let (connection, record) = (keeper::begin(entry, Role::Server)?, entry.record()?);
+    let connection = keeper::begin(entry, Role::Server)?;
+    let record = entry.record()?;
     // The cluster may be unreachable for long, and the keeper may die meanwhile.
     keep_keeper(entry.clone(), Some(connection.try_clone()?.into()), own_binary);
     continue_alone(entry, &record, connection, true)
@@ -560,11 +563,13 @@ async fn watch_attachment(
 
 /// Records and logs why I/O waits. An invalid certificate counts even while the mount is idle.
 async fn watch_stalls(entry: &Entry, record: &Record, disk: &Disk) -> Infallible {
-    let (volume, mut known) = (&record.volume, entry.text(file::STALLED));
+    let volume = &record.volume;
+    let mut known = entry.text(file::STALLED);
     loop {
         let credentials = tls::current().ok().flatten();
         let defect = credentials.and_then(|own| {
-            let (defect, directory) = (own.defect()?, own.directory().display());
+            let defect = own.defect()?;
+            let directory = own.directory().display();
             Some(format!("the certificate in {directory} {defect}; issue it again"))
         });
         let is_waiting = !disk.is_throttled() && disk.stall() >= STALL;

@@ -30,7 +30,8 @@ impl Mount {
         if is_exempt || is_recent || self.state != State::Serving {
             return Ok(());
         }
-        let (target, bytes) = (self.record.target.clone(), self.device_bytes().unwrap_or(0));
+        let target = self.record.target.clone();
+        let bytes = self.device_bytes().unwrap_or(0);
         let trimmed = Task::Trim { target, path: path.to_path_buf(), bytes }.output();
         drop(self.entry.write(file::TRIMMED, ""));
         trimmed.map(drop)

@@ -117,7 +117,8 @@ impl Active {
         let generation = Arc::new(Generation { number: view.generation, ..Generation::default() });
         link.gate.current.send_replace(Arc::clone(&generation)).close();
         link.report.send_modify(|report| {
-            (report.standby, report.generation) = (false, view.generation);
+            report.standby = false;
+            report.generation = view.generation;
             report.set_progress(AgentProgress::Starting);
         });
         let tenure = Tenure { link: Arc::clone(link), generation };

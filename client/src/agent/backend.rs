@@ -57,7 +57,9 @@ pub(super) struct Backends {
 
 impl Backends {
     pub(super) fn add(&self, protocol: Protocol, port: &str, address: SocketAddr) -> Arc<Backend> {
-        let (port, available, traffic) = (port.to_owned(), true.into(), Mutex::default());
+        let port = port.to_owned();
+        let available = true.into();
+        let traffic = Mutex::default();
         let backend = Arc::new(Backend { protocol, port, address, available, traffic });
         self.all.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&backend));
         backend

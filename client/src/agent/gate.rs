@@ -76,7 +76,8 @@ impl Gate {
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         while let Ok(handshake) = Arc::clone(&handshakes).acquire_owned().await {
             let (stream, peer) = relay::accept(&listener).await;
-            let (gate, stop) = (Arc::clone(&self), stop.clone());
+            let gate = Arc::clone(&self);
+            let stop = stop.clone();
             tokio::spawn(async move {
                 if let Err(error) = gate.connection(stream, handshake, &stop).await {
                     tracing::debug!(%peer, %error, "gate connection ended");
@@ -127,8 +128,10 @@ impl Gate {
     }
 
     pub(super) async fn serve_udp(self: Arc<Self>, socket: UdpSocket, max_flows: usize) {
-        let (socket, mut buffer) = (Arc::new(socket), vec![0; BUFFER_BYTES]);
-        let (mut flows, mut sweep) = (Flows::new(max_flows), interval(Duration::from_secs(1)));
+        let socket = Arc::new(socket);
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut flows = Flows::new(max_flows);
+        let mut sweep = interval(Duration::from_secs(1));
         loop {
             let (len, redirector) = tokio::select! {
                 received = socket.recv_from(&mut buffer) => match received {
@@ -143,7 +146,8 @@ impl Gate {
             let Some((header, payload)) = Header::decode(&buffer[..len]) else { continue };
             let generation = self.admit(&header).filter(|_| header.kind == Kind::Datagram);
             let Some(generation) = generation else { continue };
-            let (key, now) = ((redirector, header.generation, header.flow), Instant::now());
+            let key = (redirector, header.generation, header.flow);
+            let now = Instant::now();
             if flows.touch(key, now).is_none_or(|flow: &Flow| flow.reset.is_cancelled()) {
                 match Flow::bind(generation, &header, Arc::clone(&socket), redirector) {
                     Ok(flow) => flows.insert(key, flow, now),
@@ -195,8 +199,10 @@ impl Flow {
     ) -> io::Result<Self> {
         let backends = generation.backends.choose(&header.name, true);
         let backend = backends.first().ok_or(io::ErrorKind::ConnectionRefused)?;
-        let (program, reset) = (Arc::new(relay::connect_udp(backend.address)?), backend.traffic());
-        let (from, header) = (Arc::clone(&program), header.encode());
+        let program = Arc::new(relay::connect_udp(backend.address)?);
+        let reset = backend.traffic();
+        let from = Arc::clone(&program);
+        let header = header.encode();
         let replies = async move {
             loop {
                 let reply = || {

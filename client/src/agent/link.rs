@@ -67,7 +67,8 @@ impl Link {
 
     /// Sends heartbeats back to back. The leader paces them by delaying its replies.
     pub(super) async fn send_heartbeats(self: Arc<Self>) {
-        let (mut report, mut failing) = (self.report.subscribe(), false);
+        let mut report = self.report.subscribe();
+        let mut failing = false;
         loop {
             report.mark_unchanged();
             let sent = tokio::select! {

@@ -169,7 +169,8 @@ impl Agent {
             tracing::warn!(%error, "waiting for the metadata cluster");
             sleep(link::RENEW).await;
         }
-        let (mut tasks, stop) = (JoinSet::new(), CancellationToken::new());
+        let mut tasks = JoinSet::new();
+        let stop = CancellationToken::new();
         let (slot, probed) = watch::channel(None);
         tasks.spawn(Arc::clone(&gate).serve_tcp(listener, stop.clone()));
         tasks.spawn(gate.serve_udp(socket, config.max_flows));
@@ -198,7 +199,8 @@ impl Agent {
     /// The agent is eligible only during this call, so finish cleaning up after one generation before waiting
     /// for the next.
     pub async fn promoted(&mut self) -> Active {
-        let (link, mut views) = (&self.link, self.link.view.subscribe());
+        let link = &self.link;
+        let mut views = self.link.view.subscribe();
         let _offer = Offer(link);
         loop {
             link.report.send_modify(|report| report.standby = true);

@@ -81,7 +81,8 @@ async fn is_reset(stream: &mut TcpStream) -> bool {
 async fn an_expired_lease_holds_tcp_replies_and_drops_udp_replies() {
     let path = Path::new(8).await;
     let generation = path.open(1, Protocol::Tcp, far());
-    let (mut client, mut buffer) = (path.connect().await, [0; 8]);
+    let mut client = path.connect().await;
+    let mut buffer = [0; 8];
     let mut program = path.accept().await;
     let udp = relay::connect_udp(path.redirector.udp_addresses()[0]).expect("connects");
     udp.send(b"ask").await.expect("sends");
@@ -125,7 +126,8 @@ async fn a_large_stream_arrives_whole_after_a_half_close_with_the_clients_addres
     path.open(1, Protocol::TcpProxyV2, far());
     let mut client = path.connect().await;
     client.shutdown().await.expect("shuts down");
-    let (mut program, mut header) = (path.accept().await, Vec::new());
+    let mut program = path.accept().await;
+    let mut header = Vec::new();
     program.read_to_end(&mut header).await.expect("reads");
     let ports =
         [client.local_addr(), client.peer_addr()].map(|a| a.expect("bound").port().to_be_bytes());

@@ -142,7 +142,8 @@ mod tests {
     #[test]
     fn transfers_are_bounded_and_stop_at_the_end() {
         let size_bytes = TRANSFER_BYTES_MAX + 4096;
-        let (mut cursor, ones) = (cursor(size_bytes), vec![1; size_bytes as usize]);
+        let mut cursor = cursor(size_bytes);
+        let ones = vec![1; size_bytes as usize];
         cursor.seek(SeekFrom::Start(3)).expect("in range");
         assert_eq!(cursor.write(&ones).expect("written") as u64, TRANSFER_BYTES_MAX - 3);
         assert_eq!(cursor.write_all(&ones).expect_err("too long").kind(), io::ErrorKind::WriteZero);

@@ -71,7 +71,8 @@ impl Cluster {
         is_recorded: bool,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<(), SnapshotError> {
-        let (session, size) = (session_of(volume).await?, volume.info().size_bytes);
+        let session = session_of(volume).await?;
+        let size = volume.info().size_bytes;
         let segments = stream::iter(0..size.div_ceil(segment_bytes) as u32);
         let counts = segments.map(|index| inherited_chunks(volume, segment_bytes, index));
         let segments: Vec<_> = counts.buffered(PARALLEL).try_collect().await?;

@@ -50,7 +50,8 @@ impl Cluster {
         data_bytes: u64,
         fill: impl AsyncFnOnce(&Volume, &dyn Fn(u64)) -> Result<(), E>,
     ) -> Result<rpc::Volume, E> {
-        let (name, (keys, access)) = (request.name.clone(), encryption.prepare().await);
+        let name = request.name.clone();
+        let (keys, access) = encryption.prepare().await;
         let (temporary, is_recorded) =
             self.begin_import(request, keys, data_bytes).await.map_err(SnapshotError::from)?;
         let import = async {

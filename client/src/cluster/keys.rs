@@ -107,7 +107,8 @@ impl VolumeRef {
     /// Fails if `secret` is wrong, `new` is already a key, or the volume has 32 keys or is a standby.
     pub async fn add_key(&self, secret: &Secret, new: &Secret, label: &str) -> Result<Key, Error> {
         check_label(label).map_err(|message| error(MetaCode::Invalid, message))?;
-        let (name, mut added) = (self.name(), None::<Key>);
+        let name = self.name();
+        let mut added = None::<Key>;
         let mut attempts = 0;
         loop {
             let mut keyring = self.keyring().await?;

@@ -43,7 +43,8 @@ struct Plan {
 /// The new chunks that writing the `changed` blocks takes. `unshared` blocks are overwritten in place, and the others
 /// are first preserved, unless their chunk is not `stored`.
 fn growth(changed: &Blocks, stored: &Blocks, unshared: &Blocks, is_coded: bool) -> u32 {
-    let (mut chunks, mut blocks) = (0, 0);
+    let mut chunks = 0;
+    let mut blocks = 0;
     for (chunk, &changed) in changed {
         let shared = changed - unshared.get(chunk).copied().unwrap_or_default();
         // A write that continues the previous chunk's may preserve its entire chunk.
@@ -250,7 +251,8 @@ impl Cluster {
             !matches!(start, Start::Unrecorded | Start::Resumed { is_recorded: false });
         let job = Reporter::new(self, is_recorded.then_some(session));
         if is_recorded {
-            let (snapshot, no_undo) = (target.name.clone(), start != Start::WithUndo);
+            let snapshot = target.name.clone();
+            let no_undo = start != Start::WithUndo;
             let request = rpc::BeginJobRequest { session, snapshot, no_undo, total_bytes, growth };
             call!(self, begin_job, request).await?;
         }

@@ -121,7 +121,8 @@ pub(super) async fn marked_blocks(
     of: Option<&rpc::Snapshot>,
     since: Option<&rpc::Snapshot>,
 ) -> Result<BTreeMap<u64, BlockSet>, BlockError> {
-    let (of, since) = (of.cloned(), since.cloned());
+    let of = of.cloned();
+    let since = since.cloned();
     volume
         .in_session(move |local| async move {
             local.map_segment(segment, of.as_ref(), since.as_ref()).await
@@ -143,7 +144,8 @@ async fn segment_usage(
             return Ok(usage);
         }
     }
-    let (mut usage, mut changed_before) = (Usage::default(), None);
+    let mut usage = Usage::default();
+    let mut changed_before = None;
     for (i, snapshot) in snapshots.iter().enumerate() {
         let stored = marked_chunks(volume, segment, Some(snapshot), None).await?;
         let changed = marked_chunks(volume, segment, snapshots.get(i + 1), Some(snapshot)).await?;
@@ -243,7 +245,8 @@ impl Cluster {
         let mut all = self.list_snapshots(request).await?.snapshots;
         all.retain(|snapshot| snapshot.state() == rpc::SnapshotState::Ready);
         let opened = self.volume(volume).open(self.tool("du")).await?;
-        let (opened, all) = (&opened, &Arc::<[rpc::Snapshot]>::from(all));
+        let opened = &opened;
+        let all = &Arc::<[rpc::Snapshot]>::from(all);
         let measure = |segment: rpc::Segment| async move {
             let usage = segment_usage(opened, segment.index, all).await?;
             Ok::<_, BlockError>((segment.members.len() as u64, usage))

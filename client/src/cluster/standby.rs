@@ -136,9 +136,11 @@ impl Cluster {
     ///
     /// Fails if the leader does not answer in time.
     pub async fn list_standbys(&self, prefix: &str) -> Result<Vec<rpc::Standby>, MetaError> {
-        let (mut all, mut after) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut after = String::new();
         loop {
-            let (volume, prefix) = (String::new(), prefix.to_owned());
+            let volume = String::new();
+            let prefix = prefix.to_owned();
             let page =
                 self.standby_page(rpc::ListStandbysRequest { volume, prefix, after }).await?;
             all.extend(page.standbys);
@@ -198,9 +200,11 @@ impl Cluster {
     ) -> Result<StandbyWriter, SnapshotError> {
         let options = self.job_writer("standby").take_over_own().intending(Intent::Standby(role));
         let volume = self.volume(name).open(options).await?;
-        let (session, standby) = (session_of(&volume).await?, self.get_standby(name).await?);
+        let session = session_of(&volume).await?;
+        let standby = self.get_standby(name).await?;
         let is_same = standby.as_ref().map(|row| row.volume_id == volume.id());
-        let (cluster, is_partial) = (self.clone(), AtomicBool::new(false));
+        let cluster = self.clone();
+        let is_partial = AtomicBool::new(false);
         let writer =
             StandbyWriter { cluster, name: name.to_owned(), volume, session, standby, is_partial };
         if is_same.unwrap_or(role == rpc::StandbyRole::Demote) {
@@ -221,10 +225,13 @@ impl Cluster {
         &self,
         members: Vec<(StandbyWriter, rpc::StandbySource, rpc::StandbyBackup)>,
     ) -> Result<Vec<rpc::Standby>, SnapshotError> {
-        let (mut writers, mut commits) = (Vec::new(), Vec::new());
+        let mut writers = Vec::new();
+        let mut commits = Vec::new();
         for (writer, source, backup) in members {
-            let (volume_id, session) = (writer.volume.id(), writer.session);
-            let (source, backup) = (Some(source), Some(backup));
+            let volume_id = writer.volume.id();
+            let session = writer.session;
+            let source = Some(source);
+            let backup = Some(backup);
             commits.push(rpc::StandbyCommit { volume_id, session, source, backup });
             writers.push(writer);
         }

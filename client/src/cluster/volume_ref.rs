@@ -109,7 +109,8 @@ impl VolumeRef {
     ///
     /// Fails if the name is taken or invalid, or a segment is unavailable.
     pub async fn snapshot(&self, name: &str) -> Result<(), Error> {
-        let (volumes, name) = (vec![self.name.clone()], name.to_owned());
+        let volumes = vec![self.name.clone()];
+        let name = name.to_owned();
         self.cluster
             .create_snapshot(rpc::CreateSnapshotRequest { volumes, name, request: 0 })
             .await?;

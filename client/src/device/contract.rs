@@ -63,7 +63,8 @@ async fn zeroes_and_extents(disk: &impl BlockDevice) -> Result<(), BlockError> {
 }
 
 async fn compare_and_write(disk: &impl BlockDevice) -> Result<(), BlockError> {
-    let (at, len) = (2 * BLOCK_BYTES, BLOCK_BYTES as usize);
+    let at = 2 * BLOCK_BYTES;
+    let len = BLOCK_BYTES as usize;
     disk.write_at(at, filled(1, len)).await?;
     assert!(!disk.compare_and_write(at, filled(2, len), filled(3, len)).await?);
     assert_eq!(disk.read_at(at, 512).await?, filled(1, 512), "a failed compare writes nothing");

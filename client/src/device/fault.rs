@@ -36,7 +36,8 @@ impl<D: BlockDevice> BlockDevice for FaultyDevice<D> {
         async move {
             let done = io.await?;
             if fails {
-                let (kind, outcome) = (Kind::Injected, Outcome::Unknown);
+                let kind = Kind::Injected;
+                let outcome = Outcome::Unknown;
                 return Err(BlockError { kind, outcome, offset, len, tries: 1 });
             }
             Ok(done)

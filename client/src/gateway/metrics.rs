@@ -108,7 +108,8 @@ impl GatewayMetrics {
         counters: &Arc<ExportCounters>,
         stats: Option<&Arc<VolumeStats>>,
     ) {
-        let (counters, stats) = (Arc::clone(counters), stats.cloned());
+        let counters = Arc::clone(counters);
+        let stats = stats.cloned();
         self.exports().push(Entry {
             volume: volume.into(),
             program: program.into(),
@@ -189,7 +190,9 @@ impl GatewayMetrics {
         let help = "Attaches that failed because a volume's key is missing or wrong.";
         out.counter("tidewater_gateway_key_failures_total", help)
             .set(self.0.key_failures.load(Ordering::Relaxed));
-        let (entries, mut exports, mut volumes) = (self.exports().clone(), Vec::new(), Vec::new());
+        let entries = self.exports().clone();
+        let mut exports = Vec::new();
+        let mut volumes = Vec::new();
         for Entry { volume, program, counters, stats } in &entries {
             let labels = [("volume", volume.as_str()), ("program", program.as_str())];
             exports.push((labels, &**counters));

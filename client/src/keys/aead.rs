@@ -19,7 +19,8 @@ pub(super) fn random() -> [u8; 32] {
 
 /// HKDF-SHA-256. The prefix of the purpose is part of the stored format, also for volumes.
 pub fn derive(secret: &[u8], salt: &[u8], purpose: &str) -> [u8; 32] {
-    let (mut key, info) = ([0; 32], [b"tidewater backup ".as_slice(), purpose.as_bytes()]);
+    let mut key = [0; 32];
+    let info = [b"tidewater backup ".as_slice(), purpose.as_bytes()];
     let extracted = Salt::new(HKDF_SHA256, salt).extract(secret);
     let filled = extracted.expand(&info, HKDF_SHA256).and_then(|output| output.fill(&mut key));
     filled.expect("the length is that of SHA-256");

@@ -94,7 +94,9 @@ pub struct Slot {
 
 impl Slot {
     async fn new(master_id: String, master: &[u8], secret: &Secret, label: &str) -> Self {
-        let (id, kind, salt) = (new_id(), secret.kind(), aead::random());
+        let id = new_id();
+        let kind = secret.kind();
+        let salt = aead::random();
         let mut slot = Self { master_id, id, kind, salt, master: Vec::new(), details: Vec::new() };
         let key = secret.wrapping_key(salt).await;
         slot.master = aead::encrypt(&key, &slot.header(), master.to_vec());

@@ -39,7 +39,8 @@ impl Encryption {
             Self::Ciphertext(keys) => (Some(keys), Access::Ciphertext),
             Self::New(secret) => {
                 let unlocked = Unlocked::generate(&secret).await;
-                let (master_id, slot) = (unlocked.slot.master_id.clone(), json(&unlocked.slot));
+                let master_id = unlocked.slot.master_id.clone();
+                let slot = json(&unlocked.slot);
                 let keys = rpc::KeySlots { master_id, slots: vec![slot] };
                 (Some(keys), Access::Key(VolumeKey::of(&unlocked)))
             }
@@ -181,7 +182,8 @@ impl Keyring {
     pub(crate) async fn unlock(&self, secret: &Secret) -> Result<Unlocked, MetaError> {
         let unlocked = Unlocked::find(self.well_formed(), &self.master_id, secret).await;
         unlocked.ok_or_else(|| {
-            let (kind, name) = (secret.kind(), &self.name);
+            let kind = secret.kind();
+            let name = &self.name;
             let message = if self.well_formed().iter().any(|slot| slot.kind == kind) {
                 format!("wrong {kind} for volume {name:?}")
             } else {

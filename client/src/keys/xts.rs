@@ -73,7 +73,8 @@ impl Xts {
                     tweak = double(tweak);
                 }
             }
-            let (start, mask) = (output.len(), tweaks.as_flattened().as_flattened());
+            let start = output.len();
+            let mask = tweaks.as_flattened().as_flattened();
             output.extend(batch.iter().zip(mask).map(|(byte, mask)| byte ^ mask));
             let masked = &mut output[start..];
             cipher(Block::slice_as_chunks_mut(masked).0);

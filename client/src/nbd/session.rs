@@ -134,7 +134,8 @@ impl Session {
 
     /// Continues a handshake whose greeting was already sent. `input` starts with the client's flags.
     pub(crate) fn resume(&mut self, input: &[u8], tls: bool) {
-        (self.phase, self.agreed.tls) = (Phase::ClientFlags, tls);
+        self.phase = Phase::ClientFlags;
+        self.agreed.tls = tls;
         self.input.extend_from_slice(input);
     }
 
@@ -159,7 +160,8 @@ impl Session {
         };
         let selected = self.agreed.allocation_of.map(|index| &self.exports[index].name);
         self.agreed.allocation_of = selected.and_then(|name| export::find(&exports, name));
-        (self.exports, self.resolution) = (exports.into(), Some(resolution));
+        self.exports = exports.into();
+        self.resolution = Some(resolution);
     }
 
     /// Returns the buffer to which the driver appends received bytes.

@@ -71,7 +71,9 @@ impl Governor {
                     && self.cores - cores(|of| of.process) >= SPARE_CORES
             }
         });
-        (self.since, self.clocks, self.depth) = (now, after, 0);
+        self.since = now;
+        self.clocks = after;
+        self.depth = 0;
         self.is_on
     }
 }

@@ -147,7 +147,8 @@ mod tests {
     async fn threads_start_on_first_use_and_are_shared_until_the_last_volume_closes() {
         let [one, other] = [(); 2].map(|()| Offload::new(NonZeroUsize::new(6)));
         assert!(one.checksum_threads(4096).is_none() && one.pool.get().is_none());
-        let (ours, theirs) = (one.threads().expect("forced"), other.threads().expect("forced"));
+        let ours = one.threads().expect("forced");
+        let theirs = other.threads().expect("forced");
         assert_eq!(ours.runtime.id(), theirs.runtime.id());
         assert_eq!(ours.runtime.metrics().num_workers(), 5);
         assert_ne!(ours.compute(|| thread::current().id()).await, thread::current().id());

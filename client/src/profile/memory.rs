@@ -80,9 +80,11 @@ impl Meter {
             } else if self.readings.get(&pid).is_some_and(|r| r.sample == self.samples) {
                 continue;
             }
-            let ((proportional_bytes, took), entry) = (measure(pid), members[&pid]);
+            let (proportional_bytes, took) = measure(pid);
+            let entry = members[&pid];
             self.credit -= took.as_secs_f64();
-            let (started, resident_bytes) = (entry.started, entry.resident_bytes);
+            let started = entry.started;
+            let resident_bytes = entry.resident_bytes;
             let reading =
                 Reading { started, sample: self.samples, resident_bytes, proportional_bytes };
             self.readings.insert(pid, reading);
@@ -117,7 +119,9 @@ fn proportional_bytes(pid: i32) -> Option<u64> {
 
 /// Uses the counters that anyone may read. Shared memory and mapped files count at their largest size in one process.
 fn untraceable_bytes(pids: impl Iterator<Item = i32>) -> u64 {
-    let (mut anonymous, mut shared, mut files) = (0, 0, 0);
+    let mut anonymous = 0;
+    let mut shared = 0;
+    let mut files = 0;
     for status in pids.filter_map(|pid| Process::new(pid).ok()?.status().ok()) {
         anonymous += status.rssanon.unwrap_or(0);
         shared = shared.max(status.rssshmem.unwrap_or(0));

@@ -91,7 +91,8 @@ impl Cluster {
         instance: impl Into<String>,
         target: Target,
     ) -> io::Result<Profiler> {
-        let (program, instance) = (program.into(), instance.into());
+        let program = program.into();
+        let instance = instance.into();
         let is_name = |name: &str| {
             (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
         };
@@ -132,7 +133,8 @@ async fn report(
     mut sampler: Sampler,
     names: rpc::ResourceReport,
 ) -> io::Result<()> {
-    let (mut period, mut is_failing) = (PERIOD_MIN, false);
+    let mut period = PERIOD_MIN;
+    let mut is_failing = false;
     loop {
         tokio::time::sleep(if sampler.is_quick() { until_multiple_of(period) } else { period })
             .await;

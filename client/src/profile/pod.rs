@@ -38,7 +38,8 @@ fn resident_bytes(stat: &str) -> u64 {
 
 impl Pod {
     pub(super) fn new(cpu: PathBuf, memory: PathBuf) -> io::Result<Self> {
-        let (network, sampled) = (Counters::default(), Instant::now());
+        let network = Counters::default();
+        let sampled = Instant::now();
         let mut pod = Self { cpu, memory, used: Duration::ZERO, isolated: None, network, sampled };
         if pod.sample().is_none() {
             let message = format!("{} is not a cgroup with a CPU counter", pod.cpu.display());
@@ -49,7 +50,8 @@ impl Pod {
 
     /// Returns `None` once the cgroup has been removed.
     pub(super) fn sample(&mut self) -> Option<Usage> {
-        let (used, now) = (processes::cgroup_cpu(&self.cpu)?, Instant::now());
+        let used = processes::cgroup_cpu(&self.cpu)?;
+        let now = Instant::now();
         let stat = fs::read_to_string(self.memory.join("memory.stat")).unwrap_or_default();
         // A namespace that process 1 shares is the host's, and is measured by the members' sockets.
         let network = Counters::read(&self.network_users(), &table([1]));
@@ -61,7 +63,9 @@ impl Pod {
             received_bytes: bytes.received,
             sent_bytes: bytes.sent,
         };
-        (self.used, self.network, self.sampled) = (used, network, now);
+        self.used = used;
+        self.network = network;
+        self.sampled = now;
         Some(usage)
     }
 

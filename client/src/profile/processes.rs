@@ -52,7 +52,8 @@ fn survives(pid: i32, entry: &Entry, now: &Table) -> bool {
 pub(super) fn tree(members: &Table, all: &Table) -> Table {
     let children: BTreeSet<_> = all.iter().map(|(&pid, entry)| (entry.parent, pid)).collect();
     let survivors = members.iter().filter(|(pid, entry)| survives(**pid, entry, all));
-    let (mut open, mut found) = (survivors.map(|(&pid, _)| pid).collect::<Vec<_>>(), Table::new());
+    let mut open = survivors.map(|(&pid, _)| pid).collect::<Vec<_>>();
+    let mut found = Table::new();
     while let Some(pid) = open.pop() {
         if found.insert(pid, all[&pid]).is_none() {
             open.extend(children.range((pid, 0)..=(pid, i32::MAX)).map(|&(_, child)| child));

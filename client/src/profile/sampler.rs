@@ -81,7 +81,8 @@ impl Sampler {
                 return Err(missing(format!("{} is not a cgroup directory", dir.display())));
             }
         };
-        let (network, sampled) = (Counters::default(), Instant::now());
+        let network = Counters::default();
+        let sampled = Instant::now();
         let mut sampler =
             Processes { cgroup, members, cgroup_cpu: None, memory: Meter::new(), network, sampled };
         sampler.sample()?;
@@ -126,7 +127,8 @@ impl Sampler {
 
 impl Processes {
     fn sample(&mut self) -> io::Result<Option<Usage>> {
-        let (all, now) = (processes::all()?, Instant::now());
+        let all = processes::all()?;
+        let now = Instant::now();
         let members = match &self.cgroup {
             Some(dir) => match processes::cgroup(dir, &all) {
                 Err(_) if !dir.exists() => return Ok(None),
@@ -153,8 +155,10 @@ impl Processes {
             received_bytes: bytes.received,
             sent_bytes: bytes.sent,
         };
-        (self.members, self.cgroup_cpu, self.network, self.sampled) =
-            (members, cgroup_cpu, network, now);
+        self.members = members;
+        self.cgroup_cpu = cgroup_cpu;
+        self.network = network;
+        self.sampled = now;
         Ok(Some(usage))
     }
 }

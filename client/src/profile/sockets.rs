@@ -43,7 +43,8 @@ pub(super) fn counters(namespace: Option<&File>) -> io::Result<BTreeMap<u64, Byt
             inside.join().map_err(|_| io::Error::other("the namespace thread panicked"))?
         })?,
     };
-    let (mut found, mut buffer) = (BTreeMap::new(), vec![0; 64 << 10]);
+    let mut found = BTreeMap::new();
+    let mut buffer = vec![0; 64 << 10];
     for family in [libc::AF_INET, libc::AF_INET6] {
         net::send(&socket, &request(family as u8), SendFlags::empty())?;
         loop {
@@ -57,7 +58,8 @@ pub(super) fn counters(namespace: Option<&File>) -> io::Result<BTreeMap<u64, Byt
 }
 
 fn open() -> io::Result<OwnedFd> {
-    let (kind, flags) = (SocketType::DGRAM, SocketFlags::CLOEXEC);
+    let kind = SocketType::DGRAM;
+    let flags = SocketFlags::CLOEXEC;
     Ok(net::socket_with(AddressFamily::NETLINK, kind, flags, Some(netlink::SOCK_DIAG))?)
 }
 

@@ -28,7 +28,8 @@ pub(super) struct Port {
 
 impl Port {
     pub(super) async fn serve(self: Arc<Self>, listener: TcpListener, permits: Arc<Semaphore>) {
-        let (mut connections, mut was_full) = (JoinSet::new(), false);
+        let mut connections = JoinSet::new();
+        let mut was_full = false;
         loop {
             let (client, peer) = tokio::select! {
                 accepted = relay::accept(&listener) => accepted,
@@ -67,7 +68,8 @@ impl Port {
 
     /// Retries until a gate accepts. The client's bytes are not read before that, so none is sent twice.
     async fn connect(&self, client: SocketAddr, contacted: SocketAddr) -> (TcpStream, Route) {
-        let (mut routes, mut pause) = (self.routes.clone(), RETRY.nth(0));
+        let mut routes = self.routes.clone();
+        let mut pause = RETRY.nth(0);
         loop {
             let current = *routes.borrow_and_update();
             if let Some(route @ Route { generation, gate }) = current {

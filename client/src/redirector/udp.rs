@@ -24,7 +24,8 @@ pub(super) async fn serve(
     routes: watch::Receiver<Option<Route>>,
     max_flows: usize,
 ) {
-    let (mut request, mut reply) = (vec![0; BUFFER_BYTES], vec![0; BUFFER_BYTES]);
+    let mut request = vec![0; BUFFER_BYTES];
+    let mut reply = vec![0; BUFFER_BYTES];
     // Each flow has a random id, so a reply cannot be steered to an address that sent nothing.
     let mut flows = Flows::<SocketAddr, (u64, SocketAddr)>::new(max_flows);
     let mut upstream: Option<(Route, UdpSocket)> = None;

@@ -36,7 +36,8 @@ impl<K: Copy + Eq + Hash, V> Flows<K, V> {
         let entry = self.entries.get_mut(&key)?;
         self.by_use.remove(&entry.order);
         self.uses += 1;
-        (entry.order, entry.used) = (self.uses, now);
+        entry.order = self.uses;
+        entry.used = now;
         self.by_use.insert(self.uses, key);
         Some(&entry.value)
     }

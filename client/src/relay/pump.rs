@@ -41,7 +41,8 @@ pub(crate) async fn splice(
     b: &mut TcpStream,
     lease: Option<&Lease>,
 ) -> io::Result<()> {
-    let ((from_a, to_a), (from_b, to_b)) = (a.split(), b.split());
+    let (from_a, to_a) = a.split();
+    let (from_b, to_b) = b.split();
     tokio::try_join!(copy(from_a, to_b, lease), copy(from_b, to_a, lease))?;
     SockRef::from(&*a).set_linger(None)?;
     SockRef::from(&*b).set_linger(None)

@@ -69,9 +69,11 @@ impl Header {
         let kind = fixed.get_u8();
         let kinds = [Kind::Status, Kind::Connect, Kind::Datagram];
         let kind = kinds.into_iter().find(|known| *known as u8 == kind)?;
-        let (generation, flow) = (fixed.get_u64(), fixed.get_u64());
+        let generation = fixed.get_u64();
+        let flow = fixed.get_u64();
         let mut address = || canonical((Ipv6Addr::from(fixed.get_u128()), fixed.get_u16()).into());
-        let (client, contacted) = (address(), address());
+        let client = address();
+        let contacted = address();
         let (name, rest) = rest.split_at_checked(fixed.get_u8().into())?;
         let name = String::from_utf8(name.to_vec()).ok()?;
         Some((Self { kind, generation, flow, client, contacted, name }, rest))

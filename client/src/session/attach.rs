@@ -128,7 +128,8 @@ impl<D: Dial> Session<D> {
         let lacks = |what| OpenError::Malformed { volume: volume.to_owned(), what };
         let status = environment.control.status().await.map_err(failed)?;
         let target = environment.heartbeats_to.take().map(|to| (status.cluster.clone(), to));
-        let (control, intent) = (Rc::clone(&environment.control), &options.intent);
+        let control = Rc::clone(&environment.control);
+        let intent = &options.intent;
         // The id makes the attach idempotent, and names the attachment even if no reply arrives.
         let request = intent.request().cloned().unwrap_or_else(|| environment.request_name());
         let undo = rpc::DetachRequest { request: request.clone(), ..Default::default() };
@@ -178,12 +179,14 @@ impl<D: Dial> Session<D> {
             };
             Heartbeat::start(target, session)
         });
-        let (fenced, meter) = (Arc::clone(&lock.fenced), Arc::clone(&stats.meter));
+        let fenced = Arc::clone(&lock.fenced);
+        let meter = Arc::clone(&stats.meter);
         let throttle = Rc::new(Throttle::new(&record, options, fenced, meter));
         let router =
             Rc::new(Router::new(environment, &lock, status.cluster, &record, options, stats));
         router.map.take(&reply.segments, &reply.servers);
-        let (map, is_lazy) = (Rc::clone(&router.map), options.io.lazy_watch);
+        let map = Rc::clone(&router.map);
+        let is_lazy = options.io.lazy_watch;
         let watch = map.follow(Rc::clone(&throttle), Arc::clone(&router.reports), is_lazy);
         let watchdog = Watchdog { name: record.name.clone(), router: Rc::clone(&router) };
         let background = [
@@ -201,7 +204,8 @@ impl<D: Dial> Session<D> {
             sizes: record.sizes.into(),
             tenure: record.tenure,
         };
-        let (slots, heartbeat) = (Semaphore::new(options.io.queue_depth), Cell::new(heartbeat));
+        let slots = Semaphore::new(options.io.queue_depth);
+        let heartbeat = Cell::new(heartbeat);
         let cipher = options.access.cipher().map(Arc::new);
         Ok(Self { attached, lock, router, slots, throttle, cipher, loss, heartbeat, background })
     }

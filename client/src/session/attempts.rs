@@ -72,7 +72,8 @@ impl Attempts {
     /// Registers an attempt for `segment` on connection `link`.
     pub(crate) fn start(self: &Rc<Self>, link: LinkId, segment: u32) -> Attempt {
         let mut slots = self.slots.borrow_mut();
-        let (state, started_tick) = (State::Waiting(None), self.tick.get());
+        let state = State::Waiting(None);
+        let started_tick = self.tick.get();
         self.busy_tick.set(started_tick);
         if self.is_paused.replace(false) {
             self.resumed.notify_one();
@@ -216,7 +217,8 @@ impl Future for Attempt {
         }
         match std::mem::replace(state, State::Free) {
             State::Over(AttemptResult::TimedOut) => {
-                (slot.state, slot.started_tick) = (State::Waiting(None), self.attempts.tick.get());
+                slot.state = State::Waiting(None);
+                slot.started_tick = self.attempts.tick.get();
                 Poll::Ready(AttemptResult::TimedOut)
             }
             State::Over(end) => Poll::Ready(end),
@@ -256,7 +258,8 @@ mod tests {
     #[test]
     fn a_lost_link_fails_only_its_own_attempts() {
         let attempts = Rc::new(Attempts::default());
-        let (on_one, on_two) = (attempts.start(1, 0), attempts.start(2, 0));
+        let on_one = attempts.start(1, 0);
+        let on_two = attempts.start(2, 0);
         attempts.lose(1);
         assert!(matches!(on_one.now_or_never(), Some(AttemptResult::Lost)));
         assert!(on_two.now_or_never().is_none());

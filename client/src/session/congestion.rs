@@ -33,7 +33,8 @@ impl Congestion {
 
     /// Records the shard's notice that it reads requests only as fast as it can replicate them.
     pub(super) fn held(&mut self, now: u64) {
-        (self.silences, self.held_until) = (0, now + 4 * TRY_TICKS);
+        self.silences = 0;
+        self.held_until = now + 4 * TRY_TICKS;
     }
 
     pub(super) fn fell_silent(&mut self) {

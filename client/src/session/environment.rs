@@ -132,7 +132,8 @@ impl Environment<Sockets> {
         heartbeats_to: Option<Vec<String>>,
         offload: Arc<Offload>,
     ) -> Self {
-        let (random, boot_time) = (Box::new(rand::rng()), Box::new(boot_time));
+        let random = Box::new(rand::rng());
+        let boot_time = Box::new(boot_time);
         let dial = Sockets(Arc::clone(&offload));
         Self { dial, control, random, boot_time, heartbeats_to, offload, reports: Arc::default() }
     }
@@ -141,7 +142,8 @@ impl Environment<Sockets> {
 impl<D: Dial> Environment<D> {
     /// Generates a random idempotency key for an attach request.
     pub(crate) fn request_name(&mut self) -> String {
-        let (high, low) = (self.random.next_u64(), self.random.next_u64());
+        let high = self.random.next_u64();
+        let low = self.random.next_u64();
         format!("{high:016x}{low:016x}")
     }
 }

@@ -83,7 +83,8 @@ fn has_data(runs: &[Run]) -> bool {
 fn marked_blocks(mut offset: u64, runs: &[Run]) -> BTreeMap<u64, BlockSet> {
     let mut chunks: BTreeMap<u64, BlockSet> = BTreeMap::new();
     for &Run { len, data } in runs {
-        let (start, end) = (offset, offset + len);
+        let start = offset;
+        let end = offset + len;
         for chunk in (start / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES)).filter(|_| data) {
             let within = |at: u64| at.saturating_sub(chunk * CHUNK_BYTES).min(CHUNK_BYTES);
             let blocks =
@@ -99,15 +100,18 @@ fn marked_blocks(mut offset: u64, runs: &[Run]) -> BTreeMap<u64, BlockSet> {
 /// Combines two lists of runs that start at the same offset. The result is as long as `own`.
 fn combine(own: &[Run], inherited: &[Run], has_data: fn(bool, bool) -> bool) -> Vec<Run> {
     let mut merged: Vec<Run> = Vec::new();
-    let (mut others, mut other) = (inherited.iter().copied(), Run { len: 0, data: false });
+    let mut others = inherited.iter().copied();
+    let mut other = Run { len: 0, data: false };
     for run in own {
         let mut left = run.len;
         while left > 0 {
             if other.len == 0 {
                 other = others.next().unwrap_or(Run { len: u64::MAX, data: false });
             }
-            let (len, data) = (left.min(other.len), has_data(run.data, other.data));
-            (left, other.len) = (left - len, other.len - len);
+            let len = left.min(other.len);
+            let data = has_data(run.data, other.data);
+            left -= len;
+            other.len -= len;
             push_run(&mut merged, Run { len, data });
         }
     }
@@ -116,7 +120,8 @@ fn combine(own: &[Run], inherited: &[Run], has_data: fn(bool, bool) -> bool) -> 
 
 impl<D: Dial> Parent<D> {
     pub(super) fn new(layer: Layer<D>, submit: Submit, is_alone: bool) -> Self {
-        let (is_needed, checked) = (Cell::new(true), Cell::new(Instant::now()));
+        let is_needed = Cell::new(true);
+        let checked = Cell::new(Instant::now());
         Self { layer, submit, is_needed, checked, cache: RefCell::default(), is_alone }
     }
 }
@@ -155,7 +160,8 @@ impl<D: Dial> Layer<D> {
     }
 
     pub(super) fn unexpected_reply(&self, part: Part) -> BlockError {
-        let (offset, len) = (self.offset_of(part), part.extent.len());
+        let offset = self.offset_of(part);
+        let len = part.extent.len();
         BlockError { kind: Kind::Corrupt, outcome: Outcome::Unknown, offset, len, tries: 1 }
     }
 
@@ -336,7 +342,8 @@ impl<D: Dial> Layer<D> {
     /// Pauses before asking again a primary that expects a parent which this session does not have.
     async fn await_flatten(&self, part: Part, since: Instant) -> Result<(), BlockError> {
         if since.elapsed() >= self.router().io_timeout {
-            let (offset, len) = (self.offset_of(part), part.extent.len());
+            let offset = self.offset_of(part);
+            let len = part.extent.len();
             return Err(BlockError::refused(Kind::TimedOut, offset, len));
         }
         sleep(FLATTEN_PAUSE).await;
@@ -345,7 +352,8 @@ impl<D: Dial> Layer<D> {
 
     /// Reads one part of a snapshot or a clone.
     pub(super) async fn read_layered(&self, part: Part) -> Result<Bytes, BlockError> {
-        let (Part { segment, extent, .. }, since) = (part, Instant::now());
+        let Part { segment, extent, .. } = part;
+        let since = Instant::now();
         let offset = self.offset_of(part);
         if self.may_skip_primary(part).await?
             && let Some(data) = self.read_parent(offset, extent.len()).await?
@@ -459,7 +467,8 @@ impl<D: Dial> Layer<D> {
 
     /// Splits a part into its whole chunks, which a clone zeroes without copying, and the pieces around them.
     pub(super) fn split_at_whole_chunks(&self, part: Part) -> impl Iterator<Item = Part> {
-        let (start, end) = (self.offset_of(part), self.offset_of(part) + part.extent.len());
+        let start = self.offset_of(part);
+        let end = self.offset_of(part) + part.extent.len();
         let first = start.next_multiple_of(CHUNK_BYTES).min(end);
         let last = (end - end % CHUNK_BYTES).max(first);
         let ranges = [start..first, first..last, last..end].into_iter();
@@ -564,7 +573,8 @@ impl<D: Dial> Layer<D> {
         of: Option<&rpc::Snapshot>,
         since: Option<&rpc::Snapshot>,
     ) -> Result<Vec<Run>, BlockError> {
-        let (snapshot, extent) = (id_at(of, part.segment), part.extent);
+        let snapshot = id_at(of, part.segment);
+        let extent = part.extent;
         let since = since.map(|since| id_at(Some(since), part.segment));
         let ask = match (snapshot, since) {
             (UNPLACED, None | Some(UNPLACED)) => {
@@ -600,9 +610,11 @@ impl<D: Dial> Layer<D> {
             let ask = Ask::ReadSnapshot { snapshot, extent: part.extent };
             self.router().run_part(segment, Some(part.extent), ask)
         };
-        let (mut done, mut unit) = (ask(BLOCK_USAGE).await, 1);
+        let mut done = ask(BLOCK_USAGE).await;
+        let mut unit = 1;
         if is_unsupported(&done) {
-            (done, unit) = (ask(USAGE).await, CHUNK_BLOCKS as u32);
+            done = ask(USAGE).await;
+            unit = CHUNK_BLOCKS as u32;
         }
         if is_unsupported(&done) {
             return Ok(None);

@@ -63,7 +63,8 @@ impl InheritedCache {
 
     /// Takes the lease that came with the answer to a request from the time `asked`.
     pub(super) fn renew(&mut self, asked: BootTime) {
-        (self.leased_until, self.ask_after) = (self.leased_until.max(asked + LEASE_US), 0);
+        self.leased_until = self.leased_until.max(asked + LEASE_US);
+        self.ask_after = 0;
     }
 
     /// Takes the map of an entire segment. The writes of this session stay excluded, because it may predate them.
@@ -81,7 +82,8 @@ impl InheritedCache {
     /// Must precede every change to the extent.
     pub(super) fn forget(&mut self, segment: u32, mut extent: Extent) {
         if self.partial_chunks >= PARTIAL_CHUNKS_MAX {
-            let (chunks, blocks) = (extent.chunks(), CHUNK_BLOCKS as u32);
+            let chunks = extent.chunks();
+            let blocks = CHUNK_BLOCKS as u32;
             extent = Extent::of_blocks(chunks.start * blocks..chunks.end * blocks);
         }
         let inherited = &mut self.segment(segment).inherited;

@@ -137,7 +137,8 @@ impl<D: Dial> Links<D> {
 
     fn start(self: &Rc<Self>, link: &Rc<Link<D::Sender>>, key: ShardKey, address: SocketAddr) {
         *link.state.borrow_mut() = State::Connecting;
-        let (links, link) = (Rc::clone(self), Rc::clone(link));
+        let links = Rc::clone(self);
+        let link = Rc::clone(link);
         spawn_local(async move {
             let connected = timeout(CONNECT_TIMEOUT, links.connect(key, address)).await;
             match connected.map_err(ConnectError::from).flatten() {
@@ -157,7 +158,8 @@ impl<D: Dial> Links<D> {
         address: SocketAddr,
     ) -> Result<(D::Reader, D::Sender), ConnectError> {
         let (mut reader, sender) = self.dial.dial(address).await?;
-        let (mut hello, alias) = (self.hello.clone(), self.alias.borrow().clone());
+        let mut hello = self.hello.clone();
+        let alias = self.alias.borrow().clone();
         if let (Some(rpc::hello::Who::Client(client)), Some(alias)) = (&mut hello.who, &alias) {
             (client.program, client.instance) = alias.clone();
         }
@@ -218,7 +220,8 @@ impl<D: Dial> Links<D> {
     ) {
         let id = self.next_id.replace(self.next_id.get() + 1);
         let received = Rc::new(Cell::new(0));
-        let (links, count) = (Rc::clone(self), Rc::clone(&received));
+        let links = Rc::clone(self);
+        let count = Rc::clone(&received);
         let congestion = Rc::clone(&link.congestion);
         let task = spawn_local(async move {
             let result = links.receive(&mut reader, &count, &congestion).await;
@@ -281,7 +284,8 @@ impl<D: Dial> Links<D> {
 
     /// Whether `attempt` is probably in the queue of a busy shard, so that resending it would only add load.
     pub(super) fn is_queued(&self, attempt: &Attempt) -> bool {
-        let ((id, waited), now) = (attempt.waited(), self.attempts.now());
+        let (id, waited) = attempt.waited();
+        let now = self.attempts.now();
         self.with_id(id).is_some_and(|link| link.congestion.borrow().expects_reply(waited, now))
     }
 

@@ -58,7 +58,8 @@ impl Lock {
         control: Rc<dyn Control>,
         target: Option<Target>,
     ) -> Self {
-        let (session, hold) = (SessionId(own.session), Cell::new(Hold::new(own)));
+        let session = SessionId(own.session);
+        let hold = Cell::new(Hold::new(own));
         let stage = watch::Sender::new(own.handover());
         let (fenced, claiming, changed) = Default::default();
         Self { session, volume, control, target, hold, fenced, stage, claiming, changed }

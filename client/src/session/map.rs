@@ -263,7 +263,8 @@ impl Map {
 
     /// Looks up a segment on any meta node. The result may be stale.
     async fn list(&self, segment: u32) -> Event {
-        let (volume, first) = (self.lock.volume.0, segment);
+        let volume = self.lock.volume.0;
+        let first = segment;
         let request = rpc::ListSegmentsRequest { volume, first, limit: 1, linearizable: false };
         match self.control.list_segments(request).await {
             Ok(reply) => {
@@ -287,13 +288,15 @@ impl Map {
             self.take(std::slice::from_ref(&record), &found.servers);
             return self.found(&[record], segment);
         }
-        let (end, lease_ms) = (found.absent_before, found.absent_ms);
+        let end = found.absent_before;
+        let lease_ms = found.absent_ms;
         self.absent.borrow_mut().learn(segment, end, asked, lease_ms);
         Event::Absent
     }
 
     fn request(&self, segment: u32) -> rpc::SegmentRequest {
-        let (volume, session) = (self.lock.volume.0, self.lock.session.0);
+        let volume = self.lock.volume.0;
+        let session = self.lock.session.0;
         rpc::SegmentRequest { volume, index: segment, session }
     }
 
@@ -344,7 +347,8 @@ impl Map {
 /// because nothing has changed, so no timer runs while `node` answers the heartbeats.
 async fn await_stale(period: Duration, node: Option<&str>, reports: Option<&Reports>) {
     let Some((node, reports)) = node.zip(reports) else { return sleep(period).await };
-    let (began, mut leader) = (Instant::now(), reports.leader());
+    let began = Instant::now();
+    let mut leader = reports.leader();
     let is_other = |leader: &Option<Arc<str>>| leader.as_deref() != Some(node);
     while leader.wait_for(is_other).await.is_ok() {
         // Each watch keeps its phase, so that one failed heartbeat does not restart them all.

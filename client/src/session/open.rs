@@ -111,7 +111,8 @@ impl LocalVolume {
         options: &Open,
         link: &rpc::Snapshot,
     ) -> Result<Self, OpenError> {
-        let (name, options) = (&link.volume, options.for_parent(clone, &link.name));
+        let name = &link.volume;
+        let options = options.for_parent(clone, &link.name);
         let offload = Arc::clone(self.offload());
         let environment = if self.session.attached.covers_ancestors {
             let request =
@@ -127,7 +128,8 @@ impl LocalVolume {
         {
             // The parent was renamed between the two attaches.
             drop(parent.detach().await);
-            let (volume, what) = (clone.to_owned(), "the clone's parent");
+            let volume = clone.to_owned();
+            let what = "the clone's parent";
             return Err(OpenError::Malformed { volume, what });
         }
         parent.open_ancestors((meta, endpoints), name, &options).await?;

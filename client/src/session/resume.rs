@@ -110,8 +110,8 @@ mod tests {
 
     #[test]
     fn each_process_inherits_the_key_and_exactly_the_unflushed_writes() {
-        let (file, mut random) =
-            (Arc::new(tempfile::tempfile().unwrap()), StdRng::seed_from_u64(1));
+        let file = Arc::new(tempfile::tempfile().unwrap());
+        let mut random = StdRng::seed_from_u64(1);
         assert!(!ResumeFile::open(Arc::clone(&file)).unwrap().resumes());
         let mut current = ResumeFile::open(Arc::clone(&file)).unwrap();
         assert!(!current.resumes(), "the first attach has failed");
@@ -119,8 +119,8 @@ mod tests {
         let mut model = Unflushed::default();
         for _ in 0..200 {
             for _ in 0..random.random_range(0..12) {
-                let (segment, epoch) =
-                    (random.random_range(0..4), Epoch(random.random_range(1..3)));
+                let segment = random.random_range(0..4);
+                let epoch = Epoch(random.random_range(1..3));
                 let at = Position { epoch, sequence: Sequence(random.random_range(1..9)) };
                 if random.random_bool(0.5) {
                     model.acknowledged(segment, at);

@@ -109,7 +109,9 @@ impl<D: Dial> Router<D> {
         stats: Arc<VolumeStats>,
     ) -> Self {
         let Holder { program, instance, host, topology, .. } = options.holder.clone();
-        let (session, volume, topology) = (lock.session.0, record.id, Some(topology));
+        let session = lock.session.0;
+        let volume = record.id;
+        let topology = Some(topology);
         let hello = rpc::HelloClient {
             session,
             volume,
@@ -141,7 +143,8 @@ impl<D: Dial> Router<D> {
 
     /// Times out attempts and closes idle connections, until the future is dropped.
     pub(super) async fn tick(self: Rc<Self>) {
-        let (mut ticks, mut idle_check) = (interval(TICK), Instant::now());
+        let mut ticks = interval(TICK);
+        let mut idle_check = Instant::now();
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if self.attempts.idle_ticks() >= PAUSE_TICKS {
@@ -194,14 +197,17 @@ impl<D: Dial> Router<D> {
         extent: Option<Extent>,
         ask: Ask<Payload>,
     ) -> Result<PartDone, BlockError> {
-        let (began, mut wait) = (Instant::now(), None);
+        let began = Instant::now();
+        let mut wait = None;
         let number = if class.is_numbered() { Some(self.open_number(segment).await) } else { None };
         let read = extent.filter(|_| matches!(ask, Ask::Read { .. } | Ask::ReadSnapshot { .. }));
         let (mut retry, mut action) = Retry::new(class, self.map.route(segment));
         let mut frame = self.frame(segment, number.as_ref().map_or(0, |number| number.value), ask);
-        let (mut sent, mut answer) = (None, None);
+        let mut sent = None;
+        let mut answer = None;
         // The target of the last attempt, and the resends to it that were left out.
-        let (mut target, mut skipped) = (None, 0);
+        let mut target = None;
+        let mut skipped = 0;
         loop {
             let event = match &action {
                 Action::Send { server, epoch } => {

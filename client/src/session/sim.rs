@@ -42,7 +42,8 @@ impl Dial for SimNet {
 
     async fn dial(&self, address: SocketAddr) -> Result<SimConnection, LinkError> {
         let refused = || LinkError::Io(io::ErrorKind::ConnectionRefused.into());
-        let ((near_sender, far_reader), (far_sender, near_reader)) = (one_way(), one_way());
+        let (near_sender, far_reader) = one_way();
+        let (far_sender, near_reader) = one_way();
         let listeners = self.0.borrow();
         let listener = listeners.get(&address).ok_or_else(refused)?;
         listener.send((far_reader, far_sender)).map_err(|_| refused())?;

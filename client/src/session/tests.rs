@@ -175,15 +175,19 @@ struct Sim {
 
 impl Sim {
     fn new() -> Self {
-        let (fake, net) = (Fake::bare(), SimNet::default());
+        let fake = Fake::bare();
+        let net = SimNet::default();
         let (got, open, work) = Default::default();
         let sim = Self { fake, net, start: Instant::now(), got, open, work };
         for id in [A, B] {
             let address: SocketAddr = ([10, 0, 0, id.0 as u8], 7411).into();
             sim.fake.world().addresses.insert(id, address);
             let mut connections = sim.net.listen(address);
-            let (fake, got, start) = (sim.fake.clone(), Rc::clone(&sim.got), sim.start);
-            let (open, work) = (Rc::clone(&sim.open), Rc::clone(&sim.work));
+            let fake = sim.fake.clone();
+            let got = Rc::clone(&sim.got);
+            let start = sim.start;
+            let open = Rc::clone(&sim.open);
+            let work = Rc::clone(&sim.work);
             let accepting = spawn_local(async move {
                 while let Some(connection) = connections.recv().await {
                     let got = Rc::clone(&got);

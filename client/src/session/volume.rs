@@ -114,7 +114,8 @@ impl<D: Dial> LocalVolume<D> {
     /// The source's side of a handover: starts the task that closes the volume when a destination claims its lock.
     pub(super) fn follow_handovers(&self, queue_depth: usize) {
         // The task must not keep the heartbeats of a dropped session going.
-        let (session, lock) = (Rc::downgrade(&self.session), Rc::clone(&self.session.lock));
+        let session = Rc::downgrade(&self.session);
+        let lock = Rc::clone(&self.session.lock);
         let unflushed = Rc::clone(&self.unflushed);
         spawn_local(async move {
             let must_drain = lock.await_claim().await;
@@ -204,7 +205,8 @@ impl<D: Dial> LocalVolume<D> {
     fn run(self, io: Io) -> impl Future<Output = Result<IoDone, BlockError>> {
         async move {
             io.check(self.session.info())?;
-            let (op, (offset, len)) = (Op::of(&io), io.range().unwrap_or_default());
+            let op = Op::of(&io);
+            let (offset, len) = io.range().unwrap_or_default();
             // This wait comes first, so that no timeout, latency or stall detector counts it.
             if let Some(bytes) = self.session.throttle.check(&io)
                 && !Box::pin(self.session.throttle.wait(bytes)).await
@@ -327,7 +329,8 @@ impl<D: Dial> LocalVolume<D> {
         parts: impl Iterator<Item = impl Future<Output = Result<(), BlockError>>>,
     ) -> Result<IoDone, BlockError> {
         let mut results = stream::iter(parts).buffer_unordered(PARTS_MAX);
-        let (mut done, mut failed) = (0, None::<BlockError>);
+        let mut done = 0;
+        let mut failed = None::<BlockError>;
         while let Some(result) = results.next().await {
             match result {
                 Ok(()) => done += 1,
@@ -431,7 +434,8 @@ impl<D: Dial> LocalVolume<D> {
                 (segment, acked, self.flush_segment(segment, acked).await)
             })
             .buffer_unordered(PARTS_MAX);
-        let (mut failed, mut lost) = (None, Vec::new());
+        let mut failed = None;
+        let mut lost = Vec::new();
         while let Some((segment, acked, result)) = results.next().await {
             match result {
                 Ok(()) => {
@@ -473,7 +477,8 @@ impl<D: Dial> LocalVolume<D> {
         let part =
             self.parts(offset, data.len() as u64, Cut::Chunks).next().expect("a block is one part");
         let extent = part.extent;
-        let (expect, data) = (Payload::new(extent, expect), Payload::new(extent, data));
+        let expect = Payload::new(extent, expect);
+        let data = Payload::new(extent, data);
         let ask = Ask::Compare { extent, expect, data };
         match self.run_change(part, ask).await? {
             PartDone::Reply(Reply::Done(at)) => {

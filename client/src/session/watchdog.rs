@@ -39,7 +39,8 @@ impl<D: Dial> Watchdog<D> {
     }
 
     async fn watch_requests(&self) {
-        let (volume, mut logged) = (&self.name, BTreeSet::new());
+        let volume = &self.name;
+        let mut logged = BTreeSet::new();
         loop {
             sleep(CHECK_INTERVAL).await;
             let primary = |index| Some(self.router.map.route(index)?.primary);
@@ -50,9 +51,10 @@ impl<D: Dial> Watchdog<D> {
             for (server, (oldest, requests)) in
                 stuck.iter().filter(|(server, _)| logged.insert(**server))
             {
-                let (server, waited) =
-                    (server.map(tracing::field::display), oldest.since.elapsed());
-                let (segment, cause) = (oldest.segment, oldest.cause);
+                let server = server.map(tracing::field::display);
+                let waited = oldest.since.elapsed();
+                let segment = oldest.segment;
+                let cause = oldest.cause;
                 tracing::warn!(
                     volume,
                     segment,
@@ -128,7 +130,8 @@ impl<D: Dial> Watchdog<D> {
     /// Returns the unreachable `targets`, and logs how they differ from the `known` ones.
     async fn probe(&self, targets: &Targets, known: &Targets) -> Targets {
         let probes = targets.iter().map(|(&server, &segment)| async move {
-            let (volume, (key, address)) = (&self.name, self.router.map.shard(server, segment)?);
+            let volume = &self.name;
+            let (key, address) = self.router.map.shard(server, segment)?;
             let has_replied = self.router.links.watch_replies(key);
             match (self.router.links.probe(key, address).await, known.contains_key(&server)) {
                 (Ok(()), false) => None,

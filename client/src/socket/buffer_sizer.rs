@@ -37,7 +37,8 @@ impl BufferSizer {
             buffer.reserve(missing.max(ahead));
         }
         if whole > READ_BYTES {
-            (self.large_bytes, self.large_left) = (whole, LARGE_BUFFERS);
+            self.large_bytes = whole;
+            self.large_left = LARGE_BUFFERS;
         }
     }
 }
@@ -53,9 +54,12 @@ mod tests {
     /// Simulates receiving `count` messages of `len` bytes in reads of up to `step`, retaining the last
     /// `kept`. Returns the bytes copied and the buffers allocated.
     fn receive(len: usize, step: usize, count: usize, kept: usize) -> (usize, usize) {
-        let (mut buffer, mut sizer) = (BytesMut::new(), BufferSizer::default());
+        let mut buffer = BytesMut::new();
+        let mut sizer = BufferSizer::default();
         let mut held: Vec<Bytes> = Vec::new();
-        let (mut moved, mut buffers, mut left) = (0, 0, len * count);
+        let mut moved = 0;
+        let mut buffers = 0;
+        let mut left = len * count;
         while left > 0 || !buffer.is_empty() {
             let missing = match buffer.len() {
                 have if have >= len => 0,
@@ -67,7 +71,8 @@ mod tests {
                 held.drain(..held.len().saturating_sub(kept));
                 continue;
             }
-            let (before, have) = (buffer.as_ptr(), buffer.len());
+            let before = buffer.as_ptr();
+            let have = buffer.len();
             sizer.make_room(&mut buffer, missing);
             if buffer.as_ptr() != before {
                 moved += have;
@@ -83,7 +88,8 @@ mod tests {
 
     #[test]
     fn small_messages_share_buffers_and_are_hardly_ever_moved() {
-        let (count, len) = (3_000, 4_096 + HEADER_BYTES);
+        let count = 3_000;
+        let len = 4_096 + HEADER_BYTES;
         for step in [len, 50_000, 1 << 20] {
             let (moved, buffers) = receive(len, step, count, 32);
             assert!(buffers <= count / 20, "{buffers} buffers in steps of {step}");
@@ -93,7 +99,8 @@ mod tests {
 
     #[test]
     fn large_messages_that_come_one_after_the_other_are_not_moved() {
-        let (count, len) = (100, (1 << 20) + HEADER_BYTES);
+        let count = 100;
+        let len = (1 << 20) + HEADER_BYTES;
         for step in [64 << 10, 300_000, 4 << 20] {
             let (moved, _) = receive(len, step, count, 8);
             assert!(moved <= count * len / 20, "{moved} bytes moved in steps of {step}");
@@ -102,7 +109,8 @@ mod tests {
 
     #[test]
     fn the_rest_of_a_large_message_gets_no_room_for_the_next_one() {
-        let (mut sizer, len) = (BufferSizer::default(), 1 << 20);
+        let mut sizer = BufferSizer::default();
+        let len = 1 << 20;
         for _ in 0..2 {
             let mut buffer = BytesMut::zeroed(100_000);
             sizer.make_room(&mut buffer, len - 100_000);

@@ -60,7 +60,8 @@ impl<S: Socket> AsyncRead for Movable<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (this, current) = (self.get_mut(), Handle::current().id());
+        let this = self.get_mut();
+        let current = Handle::current().id();
         if std::mem::replace(&mut this.runtime, current) != current {
             if let Some(writer) = this.blocked_writer.take() {
                 writer.wake();

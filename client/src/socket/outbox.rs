@@ -118,9 +118,11 @@ impl Outbox {
     }
 
     fn take_batch(&mut self) -> Self {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some(slice) = self.slices.get(count).filter(|_| bytes < JOB_BYTES) {
-            (count, bytes) = (count + 1, bytes + slice.len());
+            count += 1;
+            bytes += slice.len();
         }
         Self { slices: self.slices.drain(..count).collect(), bytes, ..Self::default() }
     }

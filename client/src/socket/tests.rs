@@ -46,7 +46,8 @@ fn message_bytes(random: &mut StdRng, left: usize) -> usize {
 }
 
 async fn send(mut writer: StreamWriter, mut data: Bytes, offload: &Offload, seed: u64) {
-    let (mut random, mut out) = (StdRng::seed_from_u64(seed), Outbox::default());
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut out = Outbox::default();
     while !data.is_empty() || out.bytes() > 0 {
         for _ in 0..random.random_range(1..4) {
             let message = data.split_to(message_bytes(&mut random, data.len()));
@@ -70,7 +71,8 @@ async fn send(mut writer: StreamWriter, mut data: Bytes, offload: &Offload, seed
 }
 
 async fn receive(mut reader: StreamReader, mut data: Bytes, offload: &Offload, seed: u64) {
-    let (mut random, mut buffer) = (StdRng::seed_from_u64(seed), BytesMut::new());
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut buffer = BytesMut::new();
     while !data.is_empty() {
         let expected = data.split_to(message_bytes(&mut random, data.len()));
         while let Some(missing @ 1..) = expected.len().checked_sub(buffer.len()) {
@@ -90,7 +92,8 @@ async fn receive(mut reader: StreamReader, mut data: Bytes, offload: &Offload, s
 async fn bytes_arrive_once_and_in_order_whichever_thread_moves_them() {
     let mut data = vec![0; TRANSFER_BYTES];
     StdRng::seed_from_u64(0).fill(&mut data[..]);
-    let (data, offload) = (Bytes::from(data), offload());
+    let data = Bytes::from(data);
+    let offload = offload();
     for seed in 0..4 {
         let ends = if seed % 2 == 0 { unix_pair() } else { tcp_pair().await };
         let [near, far] = ends.map(|(reader, writer)| {
@@ -114,7 +117,8 @@ async fn a_blocked_write_continues_after_a_read_has_moved_the_socket() {
             }
             writer.shutdown().await.expect("closed");
         });
-        let (offload, mut buffer) = (offload(), BytesMut::new());
+        let offload = offload();
+        let mut buffer = BytesMut::new();
         far.read(&mut buffer, 1, &Offload::default()).await.expect("read");
         assert!(reader.read(&mut BytesMut::new(), 1, &offload).now_or_never().is_none());
         let drained = async {
@@ -129,8 +133,10 @@ async fn a_blocked_write_continues_after_a_read_has_moved_the_socket() {
 
 #[tokio::test]
 async fn a_lent_read_fills_the_buffer_in_place_and_ends_with_its_owner() {
-    let ([(mut reader, writer), (mut far_reader, mut far)], offload) = (unix_pair(), offload());
-    let (mut out, mut buffer) = (Outbox::default(), BytesMut::with_capacity(1 << 20));
+    let [(mut reader, writer), (mut far_reader, mut far)] = unix_pair();
+    let offload = offload();
+    let mut out = Outbox::default();
+    let mut buffer = BytesMut::with_capacity(1 << 20);
     buffer.extend_from_slice(b"head");
     let start = buffer.as_ptr();
     out.push(Bytes::from_static(b"tail"));

@@ -87,8 +87,8 @@ mod tests {
 
     #[test]
     fn a_huge_request_passes_and_its_debt_follows_the_limit() {
-        let (mut limiter, second) =
-            (limiter([None, Some(MIB as f64)], 1_000), Duration::from_secs(1));
+        let mut limiter = limiter([None, Some(MIB as f64)], 1_000);
+        let second = Duration::from_secs(1);
         assert_eq!(limiter.admit(Duration::ZERO, 32 * MIB), Ok(()));
         assert_eq!(limiter.admit(second, 512), Err(30 * second));
         let raised = Allowance { rates: [None, Some(10.0 * MIB as f64)], burst: second };

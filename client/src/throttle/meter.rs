@@ -122,7 +122,8 @@ impl Meter {
     /// Whether requests waited for at least half of the latest period. The caller must poll often.
     pub(crate) fn is_held(&self) -> bool {
         let mut judged = self.judged.lock().unwrap_or_else(PoisonError::into_inner);
-        let (now, before) = (self.read(), judged.0);
+        let now = self.read();
+        let before = judged.0;
         let elapsed = now.at.saturating_sub(before.at);
         if elapsed >= HELD_PERIOD {
             *judged = (now, now.throttled.saturating_sub(before.throttled) >= elapsed / 2);

@@ -137,13 +137,15 @@ impl Throttle {
     }
 
     fn admit(&self, bytes: u64) -> Result<(), Duration> {
-        let (mut limiter, now) = (self.limiter.borrow_mut(), self.meter.now());
+        let mut limiter = self.limiter.borrow_mut();
+        let now = self.meter.now();
         limiter.set(now, self.allowance());
         limiter.admit(now, bytes).inspect(|()| self.meter.count(bytes))
     }
 
     fn allowance(&self) -> Allowance {
-        let (limits, [iops, bandwidth]) = (self.limits.get(), self.meter.shares());
+        let limits = self.limits.get();
+        let [iops, bandwidth] = self.meter.shares();
         let rate = |limit: Option<u64>, share: f64| limit.map(|limit| limit.max(1) as f64 * share);
         Allowance {
             rates: [rate(limits.iops, iops), rate(limits.bytes_per_second, bandwidth)],

@@ -281,11 +281,13 @@ async fn a_stopping_gateway_does_not_remove_its_successors_socket() {
     let path = dir.path().join("nbd");
     let serve = async |device: &Gated| {
         let exports = vec![Export::new("disk", "", device.clone())];
-        let (metrics, stop) = (GatewayMetrics::default(), CancellationToken::new());
+        let metrics = GatewayMetrics::default();
+        let stop = CancellationToken::new();
         let server = Rc::new(Server::new(exports, 8, metrics));
         let any = "127.0.0.1:0".parse().expect("an address");
         let listeners = Listeners::bind(&[any], std::slice::from_ref(&path)).await.expect("free");
-        let (address, stopping) = (listeners.addresses()[0], stop.clone());
+        let address = listeners.addresses()[0];
+        let stopping = stop.clone();
         (address, stop, spawn_local(async move { server.serve(listeners, stopping).await }))
     };
     let test = async {
@@ -493,7 +495,8 @@ async fn sessions_and_requests_are_counted_by_volume_and_program() {
                 let text = metrics.prometheus_text();
                 assert!(text.lines().any(|l| l == want), "{want} is not in\n{text}");
             };
-            let (db, web) = ("volume=\"prod/db\",program=\"db\"", "volume=\"v2\",program=\"web\"");
+            let db = "volume=\"prod/db\",program=\"db\"";
+            let web = "volume=\"v2\",program=\"web\"";
             let undecided = TcpStream::connect(gateway.address).await.expect("connects");
             let mut client = Client::connect(gateway.address).await;
             client.write(0, &[1; 512]).await;

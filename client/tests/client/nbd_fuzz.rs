@@ -132,7 +132,8 @@ impl Check {
                 Step::Send(bytes) => self.check_sent(bytes),
                 Step::Opened { export } => {
                     assert!(!self.opened && export < 2);
-                    (self.opened, self.must_open) = (true, false);
+                    self.opened = true;
+                    self.must_open = false;
                 }
                 Step::Request(request) => {
                     assert!(self.opened);
@@ -237,7 +238,8 @@ fn check_reply(mut bytes: &[u8], structured: bool, behind: Option<usize>, within
 
 fn fuzz(thread: u64, inputs: u64, seed: u64, corpus: &[Vec<u8>]) -> [u64; 2] {
     let exports = exports();
-    let (mut opened, mut closed) = (0, 0);
+    let mut opened = 0;
+    let mut closed = 0;
     for i in (thread..inputs).step_by(THREADS as usize) {
         let _culprit = Culprit { seed, input: i };
         let mut random = Random(seed ^ i.wrapping_mul(0x2545_f491_4f6c_dd1d));
@@ -265,8 +267,8 @@ fn fuzz(thread: u64, inputs: u64, seed: u64, corpus: &[Vec<u8>]) -> [u64; 2] {
 
 #[test]
 fn no_mutated_stream_makes_the_session_panic_hang_or_answer_nonsense() {
-    let (inputs, seed) =
-        (number("TIDEWATER_FUZZ_INPUTS", INPUTS), number("TIDEWATER_FUZZ_SEED", SEED));
+    let inputs = number("TIDEWATER_FUZZ_INPUTS", INPUTS);
+    let seed = number("TIDEWATER_FUZZ_SEED", SEED);
     println!("fuzz: {inputs} inputs, seed {seed}");
     let corpus = corpus();
     let totals = std::thread::scope(|scope| {

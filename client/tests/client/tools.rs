@@ -134,7 +134,8 @@ fn nbdcopy_brings_an_image_in_and_out_unchanged() {
         return;
     }
     let gateway = Gateway::start();
-    let (image, back) = (gateway.path("image"), gateway.path("back"));
+    let image = gateway.path("image");
+    let back = gateway.path("back");
     let data = write_image(&image);
     run("nbdcopy", &["--connections=4", "--flush", text(&image), &gateway.uri()]);
     run("nbdcopy", &[&gateway.uri(), text(&back)]);

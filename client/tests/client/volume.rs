@@ -148,7 +148,8 @@ async fn io_threads_keep_the_contract_checksums_deduplication_and_loss_reports()
         contract::check(&volume).await.expect("no errors");
         volume.write_at(0, vec![1; 512]).await.expect("placed");
 
-        let (data, entries) = (vec![7; 512 << 10], fake.world().segments[&0].log.len());
+        let data = vec![7; 512 << 10];
+        let entries = fake.world().segments[&0].log.len();
         fake.world().faults = vec![Fault::LoseReply];
         volume.write_at(0, data.clone()).await.expect("retried");
         assert_eq!(fake.world().segments[&0].log.len(), entries + 1, "applied once");
@@ -384,7 +385,8 @@ async fn a_flush_covers_writes_of_every_epoch_since_the_previous_flush() {
 async fn an_unreachable_cluster_returns_an_error_within_the_timeout() {
     let limit = Duration::from_millis(300);
     let cluster = Cluster::builder().endpoints(["127.0.0.1:1"]).timeout(limit).build();
-    let (cluster, started) = (cluster.expect("has an endpoint"), Instant::now());
+    let cluster = cluster.expect("has an endpoint");
+    let started = Instant::now();
     assert!(cluster.status(rpc::StatusRequest {}).await.is_err());
     assert!(started.elapsed() < 2 * limit, "{:?}", started.elapsed());
 }

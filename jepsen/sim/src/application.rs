@@ -145,7 +145,8 @@ impl World {
     fn start_operation(&mut self, client: u32, process: usize, operation: Operation) {
         let now = self.queue.now();
         let layout = self.settings.layout;
-        let (register, span) = (operation.register, operation.span);
+        let register = operation.register;
+        let span = operation.span;
         let exact = (layout.offset(register), span * layout.bytes());
         let (offset, len) = match operation.op {
             Op::Write | Op::Discard if self.cloned.enabled && !self.snapshots.enabled => {
@@ -240,10 +241,12 @@ impl World {
     }
 
     fn operation_done(&mut self, client: u32, process: usize) {
-        let (now, layout) = (self.queue.now(), self.settings.layout);
+        let now = self.queue.now();
+        let layout = self.settings.layout;
         let own = &mut self.clients[client as usize].processes[process];
         let Some(open) = own.open.take() else { return };
-        let (operation, register) = (&open.operation, open.operation.register);
+        let operation = &open.operation;
+        let register = open.operation.register;
         let mut add = |kind, found, error| {
             self.history.add(now, own.number, kind, operation, found, error);
         };

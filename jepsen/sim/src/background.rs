@@ -100,8 +100,8 @@ impl Server {
     fn phase(&mut self) -> Result<(), String> {
         let mut demands = self.demands();
         let has_clients = self.random.chance(850);
-        let (base_us, us_per_chunk) =
-            (self.random.within(100..20_000), self.random.within(0..3_000));
+        let base_us = self.random.within(100..20_000);
+        let us_per_chunk = self.random.within(0..3_000);
         // The sum of each device's rate over the phase, in bytes.
         let mut offered = vec![0.0; self.devices.len()];
         let mut chunks = 0;
@@ -126,7 +126,8 @@ impl Server {
 
     /// Starts as many chunks as are admitted, and returns their number.
     fn ask(&mut self, demand: &mut Demand) -> u64 {
-        let (shard, device) = (&mut self.shards[demand.shard], &mut self.devices[demand.device]);
+        let shard = &mut self.shards[demand.shard];
+        let device = &mut self.devices[demand.device];
         let admit = |_: &usize| shard.admit(device, self.now, demand.work, CHUNK_BYTES);
         let chunks = (0..WINDOW).take_while(admit).count() as u64;
         demand.granted_bytes += chunks * CHUNK_BYTES;

@@ -60,7 +60,8 @@ impl World {
 
     pub(crate) fn next_burst(&mut self, server: ServerId) {
         let uplink = self.net.uplinks.get_mut(&server).expect("only narrow links wait");
-        (uplink.allowance, uplink.is_waiting) = (uplink.burst_bytes, false);
+        uplink.allowance = uplink.burst_bytes;
+        uplink.is_waiting = false;
         self.net.bursts += 1;
         self.carry(server);
     }
@@ -71,7 +72,8 @@ impl World {
         server: ServerId,
         outlets: &[(LinkKey, SimOutlet)],
     ) -> Vec<(LinkKey, bool, Frame)> {
-        let (mut frames, mut progress) = (Vec::new(), Vec::new());
+        let mut frames = Vec::new();
+        let mut progress = Vec::new();
         let Some(uplink) = self.net.uplinks.get_mut(&server) else {
             for (key, outlet) in outlets {
                 frames

@@ -78,7 +78,8 @@ impl World {
         let mut logs: BTreeMap<SegmentId, BTreeMap<Sequence, (Position, ServerId)>> =
             BTreeMap::new();
         for (id, copy) in self.copies() {
-            let (commit, mut token) = (copy.commit_point(), Token(0));
+            let commit = copy.commit_point();
+            let mut token = Token(0);
             let log = logs.entry(copy.segment()).or_default();
             for entry in copy.entries() {
                 if entry.token < token {
@@ -120,7 +121,8 @@ impl World {
                 let content = match found {
                     Ok(content) => content,
                     Err(error) => {
-                        let (server, segment) = (member.server, record.segment);
+                        let server = member.server;
+                        let segment = record.segment;
                         self.fail(format!("INV-ACK: {segment} at {server}: {error}"));
                         return;
                     }
@@ -131,7 +133,8 @@ impl World {
                 };
                 let differs = content.iter().zip(there).position(|(a, b)| a.data != b.data);
                 if let Some(chunk) = differs {
-                    let (server, segment) = (member.server, record.segment);
+                    let server = member.server;
+                    let segment = record.segment;
                     let what = format!("chunk {chunk} of {segment} differs: {server}, {other}");
                     self.fail(format!("INV-LOG: {what}"));
                     return;

@@ -71,9 +71,11 @@ impl World {
         if operation.op == Op::Write && self.random.chance(chance) {
             let window = self.settings.layout.window();
             let span = if self.random.chance(400) { window } else { window / 2 };
-            (operation.register, operation.span) = (operation.register / span * span, span);
+            operation.register = operation.register / span * span;
+            operation.span = span;
             if self.settings.alone && self.random.chance(500) {
-                (operation.op, operation.value) = (Op::Discard, Value::One(UNWRITTEN));
+                operation.op = Op::Discard;
+                operation.value = Value::One(UNWRITTEN);
             }
         }
         operation
@@ -149,8 +151,8 @@ impl World {
         let next = match (ask, done) {
             (_, PartDone::Reply(Reply::PartlyInherited(partial))) => {
                 let (inherited, own) = *partial;
-                let (parent, mut data) =
-                    (self.parent_data(part.segment, part.extent), own.data.to_vec());
+                let parent = self.parent_data(part.segment, part.extent);
+                let mut data = own.data.to_vec();
                 copy_blocks(part.extent, inherited, &parent.data, &mut data);
                 return Some(PartDone::Reply(Reply::Data(Payload::new(part.extent, data.into()))));
             }

@@ -52,7 +52,8 @@ impl Layout {
 
     /// Byte offset of a register.
     pub fn offset(self, register: u64) -> u64 {
-        let (window, within) = (register / self.window(), register % self.window());
+        let window = register / self.window();
+        let within = register % self.window();
         let start = BORDERS[window as usize] - self.window() / 2 * self.bytes();
         start + within * self.bytes()
     }
@@ -129,7 +130,8 @@ mod tests {
 
     #[test]
     fn a_discard_of_all_registers_in_a_chunk_covers_the_entire_chunk() {
-        let (blocks, half) = (Layout::Blocks, Layout::Blocks.window() / 2);
+        let blocks = Layout::Blocks;
+        let half = Layout::Blocks.window() / 2;
         assert_eq!(blocks.discarded(0, half), (0, CHUNK_BYTES));
         assert_eq!(blocks.discarded(half, half), (CHUNK_BYTES, CHUNK_BYTES));
         assert_eq!(blocks.discarded(0, 1), (blocks.offset(0), BLOCK_BYTES));

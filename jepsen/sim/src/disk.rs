@@ -179,7 +179,8 @@ impl Disk for FaultyDisk {
     fn open(&self, name: &str, mode: Mode) -> Result<Arc<dyn DiskFile>, DiskError> {
         // Open without durability, so that the wrapper can perform or skip each sync itself.
         let file = self.disk.open(name, Mode::Direct)?;
-        let (name, faults) = (name.to_owned(), Arc::clone(&self.faults));
+        let name = name.to_owned();
+        let faults = Arc::clone(&self.faults);
         Ok(Arc::new(FaultyFile { name, file, mode, faults }))
     }
 
@@ -242,7 +243,8 @@ impl DiskFile for FaultyFile {
             faults.written.push_back(Place { name: self.name.clone(), offset, len });
         }
         let there = |blocks: u64| {
-            let (bytes, step) = (self.file.bytes().unwrap_or(0), ALIGN_BYTES as u64);
+            let bytes = self.file.bytes().unwrap_or(0);
+            let step = ALIGN_BYTES as u64;
             let places = bytes.saturating_sub(len as u64) / step + 1;
             (offset / step + blocks) % places * step
         };

@@ -17,7 +17,8 @@ impl World {
         self.queue.put(next, Event::FillDisks);
         let ids: Vec<_> = self.servers.keys().copied().collect();
         let strikes = self.injecting && self.random.chance(500);
-        let (one, all) = (self.random.pick(&ids), self.random.chance(400));
+        let one = self.random.pick(&ids);
+        let all = self.random.chance(400);
         for id in ids {
             let is_full = strikes && (all || one == Some(id));
             self.servers.get_mut(&id).expect("known").disks().set_host_full(is_full);

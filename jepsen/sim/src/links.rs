@@ -77,7 +77,8 @@ impl World {
         };
         let what = if only_large { "large frames" } else { "all frames" };
         self.note_fault(&format!("{what} are lost between {near:?} and {far:?}"));
-        let (number, directions) = (self.random.bits(), self.random.within(0..3) as usize);
+        let number = self.random.bits();
+        let directions = self.random.within(0..3) as usize;
         for far in far {
             let both = [(near, far), (far, near)];
             for &(from, to) in [&both[..], &both[..1], &both[1..]][directions] {
@@ -114,7 +115,8 @@ impl World {
     /// Requires the findings to count each overdue request of an attached client whose last heartbeat reached this
     /// leader. A finding names the oldest request to a server, and the number that wait for that server.
     fn check_reported(&mut self, client: u32) {
-        let (now, meta) = (self.queue.now(), &self.meta);
+        let now = self.queue.now();
+        let meta = &self.meta;
         let Some((term, sent)) = self.links.sent.remove(&client) else { return };
         let own = &self.clients[client as usize];
         let Some(session) = &own.session else { return };

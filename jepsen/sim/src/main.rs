@@ -94,7 +94,8 @@ fn run_saturated(seed: u64) -> Sum {
 
 /// Runs one seed and prints its result.
 fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<Sum> {
-    let (snapshots, trace) = (args.snapshots, args.trace.as_deref());
+    let snapshots = args.snapshots;
+    let trace = args.trace.as_deref();
     let build = match (args.erasure, args.lasting) {
         (true, _) => World::with_coding,
         (false, true) => World::with_lasting_faults,
@@ -124,7 +125,8 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
     if let Some(path) = trace {
         std::fs::write(path, world.trace().lines())?;
     }
-    let (took, hours) = (begun.elapsed(), world.elapsed().as_secs_f64() / 3_600.0);
+    let took = begun.elapsed();
+    let hours = world.elapsed().as_secs_f64() / 3_600.0;
     let tally = world.tally();
     // An inconclusive verdict counts as a failure.
     let failed = u64::from(outcome.is_err() || tally.undecided > 0);
@@ -160,7 +162,9 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
         );
         return Ok(sum);
     }
-    let (seed, coverage, decisions) = (plan.seed, world.coverage(), world.decisions());
+    let seed = plan.seed;
+    let coverage = world.coverage();
+    let decisions = world.decisions();
     let coding =
         if args.erasure { format!("\n  {}", world.coding_coverage()) } else { String::new() };
     println!(

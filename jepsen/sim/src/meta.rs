@@ -431,7 +431,8 @@ impl World {
     /// Whether every segment is fully replicated and every server is running.
     pub(crate) fn is_healthy(&self) -> bool {
         let running = self.servers.values().all(|s| s.is_registered() && !s.damaged);
-        let (now, records) = (self.queue.now(), self.meta.records());
+        let now = self.queue.now();
+        let records = self.meta.records();
         let pauses = self.servers.values().any(|s| s.paused_until(now).is_some());
         running
             && !pauses

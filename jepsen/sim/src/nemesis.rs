@@ -131,7 +131,8 @@ impl World {
         let number = self.random.bits();
         let servers: Vec<_> = self.servers.keys().map(|id| Site::Server(*id)).collect();
         let clients: Vec<_> = (0..self.clients.len() as u32).map(Site::Client).collect();
-        let (own, other) = (Site::Server(id), Site::Server(self.some_server()));
+        let own = Site::Server(id);
+        let other = Site::Server(self.some_server());
         let others = servers.iter().copied().filter(|site| *site != own);
         let (what, pairs): (_, Vec<(Site, Site)>) = match self.random.within(0..8) {
             0 => ("is cut off from everything", {
@@ -225,7 +226,8 @@ impl World {
         ));
         self.end(id, End::Power(Keep::All));
         self.unrepaired = true;
-        let (now, bit) = (self.queue.now(), self.random.within(0..8) as u8);
+        let now = self.queue.now();
+        let bit = self.random.within(0..8) as u8;
         let server = self.servers.get_mut(&id).expect("known");
         server.tail_corrupt |= last;
         server.undetected_until = now + NOTICED;
@@ -246,7 +248,8 @@ impl World {
         self.unrepaired = true;
         let kind = self.random.within(0..7);
         let journal = self.random.chance(500);
-        let (blocks, bit) = (self.random.within(1..200), self.random.within(0..8) as u8);
+        let blocks = self.random.within(1..200);
+        let bit = self.random.within(0..8) as u8;
         let places: Vec<u64> = (0..24).map(|_| self.random.bits()).collect();
         let server = self.servers.get_mut(&id).expect("known");
         server.damaged = true;

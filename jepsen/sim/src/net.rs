@@ -200,7 +200,8 @@ impl Net {
 }
 
 fn ends((site, server): LinkKey, forward: bool) -> (Site, Site) {
-    let (site, server) = (site.host(), Site::Server(server));
+    let site = site.host();
+    let server = Site::Server(server);
     if forward { (site, server) } else { (server, site) }
 }
 
@@ -315,7 +316,8 @@ impl World {
         for wire in wires {
             if let PeerMessage::Primary(FromPrimary::LeaseAsk { number }) = wire.message {
                 let mut grant = wire.clone();
-                (grant.from, grant.to) = (wire.to, wire.from);
+                grant.from = wire.to;
+                grant.to = wire.from;
                 grant.message = ToPrimary::LeaseGrant { number }.into();
                 forged.push(grant);
             }
@@ -323,7 +325,8 @@ impl World {
         let Site::Server(asker) = key.0 else { return frame };
         let back = (Site::Server(key.1), asker);
         if let Some(link) = self.net.links.get(&back) {
-            let (generation, frame) = (link.generation, Frame::Leases(forged));
+            let generation = link.generation;
+            let frame = Frame::Leases(forged);
             self.queue.put(MS, Event::Frame { key: back, generation, forward: true, frame });
         }
         frame
@@ -576,7 +579,8 @@ impl World {
 
     /// Opens the bulk connection for rebuild traffic, provided the main connection is up.
     pub(crate) fn connect_bulk(&mut self, from: ServerId, life: u64, to: ServerId) {
-        let (prompt, key) = ((Site::Server(from), to), (Site::Bulk(from), to));
+        let prompt = (Site::Server(from), to);
+        let key = (Site::Bulk(from), to);
         let alive = self.servers[&from].is_life(life);
         if !alive || !self.net.is_up(prompt) || self.net.is_up(key) {
             return;

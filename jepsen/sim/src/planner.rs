@@ -73,7 +73,8 @@ impl World {
             self.operate(Command::unpin(VOLUME));
         }
         let phase = now / PHASE;
-        let (hot, writes) = (phase % SEGMENTS, phase / SEGMENTS % 3 == 2);
+        let hot = phase % SEGMENTS;
+        let writes = phase / SEGMENTS % 3 == 2;
         let rates = |index| match (index == hot, writes) {
             (false, _) => [COLD, COLD],
             (true, false) => [HOT, COLD],

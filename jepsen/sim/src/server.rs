@@ -541,7 +541,8 @@ impl World {
             running.hearing.since(server.clock.now(), HEARS).into_iter().collect();
         let latencies = running.latencies.take(id, server.clock.now()).into_iter();
         let latencies = latencies.map(|l| (l.server, l.median.as_micros() as u64)).collect();
-        let (run, leaving) = (server.run, running.leaving);
+        let run = server.run;
+        let leaving = running.leaving;
         let results = std::mem::take(&mut running.prober.results);
         let paths = rpc::PathReport { results, ..running.shard.path_report() };
         let logs = running.shard.log_reports();

@@ -124,7 +124,8 @@ impl Tenant {
                 other => return Err(format!("{volume} received {other:?}")),
             };
             self.open.remove(&id).ok_or_else(|| format!("{volume} received reply {id} twice"))?;
-            (self.answered, self.answered_at) = (self.answered + 1, now);
+            self.answered += 1;
+            self.answered_at = now;
         }
         match self.open.values().next().map(|&sent| now.saturating_sub(sent.max(self.answered_at)))
         {
@@ -147,7 +148,8 @@ struct Scene {
 
 fn open_store(clock: &Arc<SimClock>, fair_sharing: bool) -> Arc<Store> {
     let mut config = StoreConfig::new("simulated", SHARDS);
-    (config.overlay_bytes, config.cache_bytes) = (OVERLAY_BYTES, BLOCK_BYTES);
+    config.overlay_bytes = OVERLAY_BYTES;
+    config.cache_bytes = BLOCK_BYTES;
     config.fair_sharing = fair_sharing;
     config.devices.push(DeviceConfig {
         name: "d1".to_owned(),
@@ -218,7 +220,8 @@ impl Scene {
             Shard::new(parts, Box::new(DeviceClock(Arc::clone(&clock))), recovered)
         };
         let shards = (0..SHARDS).map(shard).collect();
-        let (random, ticked_at) = (Random::new(seed), Duration::ZERO);
+        let random = Random::new(seed);
+        let ticked_at = Duration::ZERO;
         Self { random, clock, shards, reports, tenants: Vec::new(), ticked_at }
     }
 
@@ -311,7 +314,8 @@ impl Scene {
         let mut volumes = Vec::new();
         for tenant in &mut self.tenants {
             tenant.weight = self.random.pick(&[100, 200, 400]).expect("three");
-            let (volume, weight) = (tenant.segment.volume.0, tenant.weight);
+            let volume = tenant.segment.volume.0;
+            let weight = tenant.weight;
             volumes.push(rpc::VolumeShare { volume, weight, ..rpc::VolumeShare::default() });
         }
         let shares = Arc::new(rpc::VolumeShares { version: 1, volumes });

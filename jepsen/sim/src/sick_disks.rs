@@ -74,7 +74,8 @@ impl World {
             6..10 => Sickness::Paused,
             _ => Sickness::HangsReads,
         };
-        let (is_everywhere, is_lower) = (self.random.chance(500), self.random.chance(400));
+        let is_everywhere = self.random.chance(500);
+        let is_lower = self.random.chance(400);
         self.note_fault(&format!(
             "{sickness:?} at {id}, everywhere: {is_everywhere}, lower tier: {is_lower}"
         ));
@@ -98,14 +99,16 @@ impl World {
 
     pub(crate) fn cure(&mut self, id: ServerId) {
         let server = self.servers.get_mut(&id).expect("known");
-        (server.watch.until, server.watch.hung_since) = (None, None);
+        server.watch.until = None;
+        server.watch.hung_since = None;
         server.disks().device.set_sickness(None);
         server.disks().lower.set_sickness(None);
     }
 
     /// Runs the watchdog before a heartbeat, and returns whether a disk is sick.
     pub(crate) fn watch_disks(&mut self, id: ServerId) -> bool {
-        let (now, server) = (self.queue.now(), self.servers.get_mut(&id).expect("known"));
+        let now = self.queue.now();
+        let server = self.servers.get_mut(&id).expect("known");
         let found = [server.disks().device.sickness(), server.disks().lower.sickness()];
         if let Some(until) = server.watch.until.filter(|_| found.contains(&Some(Sickness::Hung))) {
             server.pause(until);

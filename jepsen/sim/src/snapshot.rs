@@ -224,7 +224,8 @@ impl World {
             Command::prepare_snapshot(VOLUME, name.clone())
         };
         self.propose(begin, Then::Nothing);
-        let (floor, proposed) = (self.snapshots.acknowledged, Some((self.meta.term, now)));
+        let floor = self.snapshots.acknowledged;
+        let proposed = Some((self.meta.term, now));
         let seen = Default::default();
         self.snapshots.kept.push_back(Snapshot { name, floor, ready: None, proposed, seen });
         // Commands commit within this time.

@@ -49,17 +49,22 @@ pub(crate) fn describe(frame: &Frame) -> String {
         Frame::Hello(_) => "hello".to_owned(),
         Frame::Welcome(_) => "welcome".to_owned(),
         Frame::Request { id, request } => {
-            let (segment, epoch, op) = (request.segment, request.epoch, request.op);
+            let segment = request.segment;
+            let epoch = request.epoch;
+            let op = request.op;
             let action = name(&request.action);
             format!("request {id} {segment} {epoch} {}/{} {action}", op.session, op.number)
         }
         Frame::Reply { id, reply } => format!("reply {id} {}", name(reply)),
         Frame::Peer(wire) => {
-            let (from, to, epoch) = (wire.from, wire.to, wire.epoch);
+            let from = wire.from;
+            let to = wire.to;
+            let epoch = wire.epoch;
             format!("{from} to {to} {epoch} {}", name(&wire.message))
         }
         Frame::Mend(repair) => {
-            let (from, to) = (repair.from, repair.to);
+            let from = repair.from;
+            let to = repair.to;
             format!("{from} to {to} {}", name(&repair.message))
         }
         Frame::Fragment(body, _) => {

@@ -36,7 +36,8 @@ fn a_seed_gives_the_same_trace_twice_byte_for_byte() {
         outcome.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
         world.trace().lines().to_owned()
     };
-    let (first, second) = (trace(1), trace(1));
+    let first = trace(1);
+    let second = trace(1);
     assert!(first.lines().count() > 10_000, "{} lines are no trace", first.lines().count());
     let differs = first.lines().zip(second.lines()).position(|(a, b)| a != b);
     if let Some(line) = differs {
@@ -49,11 +50,14 @@ fn a_seed_gives_the_same_trace_twice_byte_for_byte() {
 
 #[test]
 fn fixed_seeds_pass_every_checker() {
-    let (mut coverage, mut handovers, mut copies) = (Coverage::default(), 0, 0);
+    let mut coverage = Coverage::default();
+    let mut handovers = 0;
+    let mut copies = 0;
     for seed in 1..=8 {
         let (covered, decisions) = must_pass(seed, minutes(15));
         coverage.merge(&covered);
-        (handovers, copies) = (handovers + decisions.handovers, copies + decisions.copies);
+        handovers += decisions.handovers;
+        copies += decisions.copies;
     }
     assert!(
         handovers >= 16 && copies >= 16,
@@ -237,7 +241,9 @@ fn a_new_primary_is_not_replaced_while_it_waits_for_a_link() {
 /// fifth takes snapshots.
 #[test]
 fn clones_stay_linearizable_while_inherited_chunks_are_replaced() {
-    let (mut replacements, mut partial, mut snapshots) = (0, 0, 0);
+    let mut replacements = 0;
+    let mut partial = 0;
+    let mut snapshots = 0;
     for seed in 1..=36 {
         let plan = Plan { seed, simulated: Duration::from_secs(15), mutant: None };
         let codes = seed % 4 == 0;

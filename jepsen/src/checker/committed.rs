@@ -11,20 +11,25 @@ use crate::history::{Action, Event, Kind, Op, Operation, Process, RegisterValue,
 
 /// Checks every completed audit.
 pub fn committed(events: &[Event]) -> Verdict {
-    let (mut state, mut found, mut is_final) = (State::default(), Vec::new(), false);
+    let mut state = State::default();
+    let mut found = Vec::new();
+    let mut is_final = false;
     for event in events {
         is_final |= event.begins(Stage::Final);
         let Process::Client(process) = event.process else { continue };
         match (event.op, event.kind, &event.value) {
             (Op::Add, Kind::Invoke, Value::One(entry)) => {
-                let (call, end, done) = (event.time, u64::MAX, false);
+                let call = event.time;
+                let end = u64::MAX;
+                let done = false;
                 let action = Action::Write(*entry);
                 let add = Operation { process, session: None, call, end, done, action };
                 state.added.insert(*entry, add);
             }
             (Op::Add, Kind::Ok, Value::One(entry)) => {
                 if let Some(add) = state.added.get_mut(entry) {
-                    (add.end, add.done) = (event.time, true);
+                    add.end = event.time;
+                    add.done = true;
                 }
                 state.owed.insert(*entry);
             }

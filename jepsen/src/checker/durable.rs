@@ -19,7 +19,9 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
     let Some(reads) = final_reads(events)? else {
         return Ok(Verdict::Unknown(Undecided::NoFinalReads));
     };
-    let (mut found, mut unread, mut judged) = (Vec::new(), None, false);
+    let mut found = Vec::new();
+    let mut unread = None;
+    let mut judged = false;
     for (block, operations) in registers(events)? {
         let is_acknowledged = |op: &&Operation| op.done && op.sets().is_some();
         let acknowledged: Vec<_> = operations.iter().filter(is_acknowledged).collect();

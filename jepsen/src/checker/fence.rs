@@ -45,7 +45,8 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
     if fences.is_empty() {
         return Ok(Verdict::Unknown(Undecided::Nothing));
     }
-    let (mut late, mut clamped) = (Vec::new(), BTreeMap::new());
+    let mut late = Vec::new();
+    let mut clamped = BTreeMap::new();
     for (block, operations) in registers(events)? {
         let mut kept = Vec::with_capacity(operations.len());
         for operation in operations {

@@ -40,10 +40,14 @@ impl Flush {
 }
 
 fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
-    let (flushes, last_reads) = (flushes(events), final_reads(events)?);
-    let (mut found, mut judged, mut unread) = (Vec::new(), false, None);
+    let flushes = flushes(events);
+    let last_reads = final_reads(events)?;
+    let mut found = Vec::new();
+    let mut judged = false;
+    let mut unread = None;
     for (block, operations) in registers(events)? {
-        let (writers, seen_by) = (writers(&operations)?, seen_by(&operations));
+        let writers = writers(&operations)?;
+        let seen_by = seen_by(&operations);
         let owed = Owed::of(&operations, &flushes);
         let is_unread = last_reads.as_ref().is_some_and(|reads| !reads.contains_key(&block));
         if is_unread && !owed.0.is_empty() {
@@ -91,7 +95,8 @@ fn seen_by(operations: &[Operation]) -> BTreeMap<RegisterValue, u64> {
 /// Flushes that succeeded, by their end.
 fn flushes(events: &[Event]) -> Vec<Flush> {
     let mut open = BTreeMap::new();
-    let (mut flushes, mut failed) = (Vec::new(), Vec::new());
+    let mut flushes = Vec::new();
+    let mut failed = Vec::new();
     for event in events.iter().filter(|event| event.op == Op::Flush) {
         let Process::Client(process) = event.process else { continue };
         if event.kind == Kind::Invoke {

@@ -26,7 +26,8 @@ pub(super) fn settle(operations: &[Operation]) -> Result<Settled, Malformed> {
     let mut settled: Vec<Operation> = operations.to_vec();
     let mut seen: Vec<usize> = (0..settled.len()).filter(|&at| settled[at].done).collect();
     while let Some(observer) = seen.pop() {
-        let (saw, end) = (settled[observer].saw(), settled[observer].end);
+        let saw = settled[observer].saw();
+        let end = settled[observer].end;
         let Some(&writer) = saw.and_then(|value| writers.get(&value)) else { continue };
         let write = &mut settled[writer];
         // A write observed before it started is a violation, which the search finds when the reader ends.

@@ -30,7 +30,8 @@ pub(super) fn judge(registers: &BTreeMap<u64, Vec<Operation>>, claim: Claim) -> 
     if !registers.values().flatten().any(looked) {
         return Verdict::Unknown(Undecided::Nothing);
     }
-    let (mut found, mut undecided) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut undecided = None;
     for (&block, operations) in registers {
         if found.len() >= REPORTED_MAX {
             break;

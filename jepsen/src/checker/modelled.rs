@@ -8,7 +8,8 @@ use crate::history::{Event, Managed, Op, noted};
 
 /// Collects the operators' findings. The verdict is unknown if they did not finish their final checks.
 pub fn modelled(events: &[Event]) -> Verdict {
-    let (mut found, mut is_finished) = (Vec::new(), false);
+    let mut found = Vec::new();
+    let mut is_finished = false;
     for note in noted(events, Op::Manage, Managed::read) {
         match note {
             Managed::Violation(text) => found.push(Violation::noted(Claim::ModelDiffers, [text])),
@@ -33,7 +34,8 @@ mod tests {
             let event = |note: &&Managed| Event::nemesis(0, Op::Manage, note.to_string());
             modelled(&notes.iter().map(event).collect::<Vec<_>>()).rank()
         };
-        let (done, wrong) = (Managed::Done("write".into()), Managed::Violation("a: b".into()));
+        let done = Managed::Done("write".into());
+        let wrong = Managed::Violation("a: b".into());
         assert_eq!(rank(&[&done, &Managed::Finished]), Rank::Valid);
         assert_eq!(rank(&[&done]), Rank::Unknown);
         assert_eq!(rank(&[&wrong, &Managed::Finished]), Rank::Invalid);

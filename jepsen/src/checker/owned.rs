@@ -18,7 +18,9 @@ pub fn owned(events: &[Event]) -> Verdict {
 
 fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
     let last_reads = final_reads(events)?;
-    let (mut found, mut judged, mut unread) = (Vec::new(), false, None);
+    let mut found = Vec::new();
+    let mut judged = false;
+    let mut unread = None;
     for (block, mut operations) in registers(events)? {
         operations.sort_by_key(|operation| operation.call);
         match follow(&operations) {
@@ -47,7 +49,8 @@ fn judge(events: &[Event]) -> Result<Verdict, Malformed> {
 fn follow(operations: &[Operation]) -> Result<usize, Option<Vec<Operation>>> {
     // The last write known to have taken effect, and the writes that still may.
     let (mut last, mut pending): (Option<Operation>, Vec<Operation>) = Default::default();
-    let (mut reads, mut free_at) = (0, 0);
+    let mut reads = 0;
+    let mut free_at = 0;
     for operation in operations {
         if operation.call < free_at {
             return Err(None);
@@ -80,7 +83,9 @@ mod tests {
     use super::*;
 
     fn operation(call: u64, end: u64, action: Action) -> Operation {
-        let (process, session, done) = (1, None, end < u64::MAX);
+        let process = 1;
+        let session = None;
+        let done = end < u64::MAX;
         Operation { process, session, call, end, done, action }
     }
 

@@ -32,7 +32,8 @@ pub fn progress(events: &[Event], longest: Duration) -> Verdict {
 
 /// The periods in which a gateway was paused. A paused gateway can neither complete a request nor time it out.
 fn gateway_pauses(events: &[Event]) -> Vec<Range<u64>> {
-    let (mut pauses, mut since) = (Vec::new(), None);
+    let mut pauses = Vec::new();
+    let mut since = None;
     for event in events {
         match (event.op, &event.value) {
             (Op::Fault, Value::Text(text)) if text.starts_with(GATEWAY_PAUSE) => {

@@ -36,8 +36,8 @@ fn sample(event: &Event) -> Option<Sample> {
 /// Only faults of chunkservers and of the links to them leave a client sure to run and to reach the leader. After any
 /// other fault, an operation's wait is counted anew.
 pub fn reported(events: &[Event]) -> Verdict {
-    let (samples, long): (Vec<_>, _) =
-        (events.iter().filter_map(sample).collect(), long_operations(events));
+    let samples: Vec<_> = events.iter().filter_map(sample).collect();
+    let long = long_operations(events);
     if samples.is_empty() || long.is_empty() {
         return Verdict::Valid;
     }
@@ -45,7 +45,8 @@ pub fn reported(events: &[Event]) -> Verdict {
     excuses.retain(|fault| fault.component() != "chunkserver" && fault.kind() != "migrate");
     let check = |(begin, end): (&Event, u64)| {
         let is_violation = |sample: &Sample| {
-            let (asked, until) = (sample.during.start, sample.during.end + TRANSIT);
+            let asked = sample.during.start;
+            let until = sample.during.end + TRANSIT;
             let earlier = excuses.iter().filter(|fault| fault.from <= until);
             let since = earlier.map(|fault| fault.until + RECONNECT).fold(begin.time, u64::max);
             !sample.names_server && asked >= since + TRANSIT + STUCK_AFTER && until <= end
@@ -63,7 +64,8 @@ pub fn reported(events: &[Event]) -> Verdict {
 
 /// The invocation and the end of each block operation that took 10 s. Other operations consist of many requests.
 fn long_operations(events: &[Event]) -> Vec<(&Event, u64)> {
-    let (mut open, mut long) = (BTreeMap::new(), Vec::new());
+    let mut open = BTreeMap::new();
+    let mut long = Vec::new();
     for event in events.iter().filter(|event| !matches!(event.op, Op::Attach | Op::Add | Op::Audit))
     {
         let Process::Client(process) = event.process else { continue };
@@ -85,8 +87,8 @@ mod tests {
 
     #[test]
     fn a_long_wait_must_be_reported_unless_the_client_could_not_report() {
-        let (link, named) =
-            ("cut one link between gateway-1, chunkserver-2", "waited for v#0 on s2");
+        let link = "cut one link between gateway-1, chunkserver-2";
+        let named = "waited for v#0 on s2";
         // The write begins at 0, and the fault lasts from 0 to 20 s.
         for (case, fault, ends, message, shown, expected) in [
             ("reported", link, 20, named, 10..20, Valid),

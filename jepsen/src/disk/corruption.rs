@@ -57,7 +57,9 @@ fn walk(root: &Path, directory: &Path, class: Class, files: &mut Vec<PathBuf>) -
 }
 
 fn filled(file: &File) -> io::Result<Vec<u64>> {
-    let (mut piece, mut at, mut sectors) = (vec![0; PIECE], 0, Vec::new());
+    let mut piece = vec![0; PIECE];
+    let mut at = 0;
+    let mut sectors = Vec::new();
     loop {
         let len = file.read_at(&mut piece, at)?;
         if len == 0 {

@@ -132,12 +132,13 @@ impl FaultyDisk {
     /// Fails if a directory or the mount cannot be created.
     pub fn mount(mountpoint: &Path, beneath: &Path, seed: u64) -> io::Result<Self> {
         sweep()?;
-        let (data, trash) = (beneath.join("data"), beneath.join("trash"));
+        let data = beneath.join("data");
+        let trash = beneath.join("trash");
         for directory in [mountpoint, &data, &trash] {
             fs::create_dir_all(directory)?;
         }
-        let (root, trash): (OwnedFd, OwnedFd) =
-            (fs::File::open(&data)?.into(), fs::File::open(trash)?.into());
+        let root: OwnedFd = fs::File::open(&data)?.into();
+        let trash: OwnedFd = fs::File::open(trash)?.into();
         let state = Arc::new(Mutex::new(State::new(&root, trash, seed)?));
         let held = Held::start()?;
         let mut config = Config::default();

@@ -154,7 +154,8 @@ impl Names {
     }
 
     fn undo(&self, undo: Undo) -> io::Result<()> {
-        let (root, trash_directory) = (self.root.as_fd(), self.trash.as_fd());
+        let root = self.root.as_fd();
+        let trash_directory = self.trash.as_fd();
         match undo {
             Undo::RemoveName(path) => rustix::fs::unlinkat(root, path, AtFlags::empty())?,
             Undo::Restore { trash, path } => {

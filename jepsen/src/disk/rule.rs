@@ -125,8 +125,10 @@ mod tests {
 
     #[test]
     fn a_fault_rule_matches_only_its_accesses_and_file_classes_and_counts_hits() {
-        let (mut rules, mut random) = (Rules::default(), StdRng::seed_from_u64(1));
-        let (access, class) = (Access::Write, Some(Class::Slots));
+        let mut rules = Rules::default();
+        let mut random = StdRng::seed_from_u64(1);
+        let access = Access::Write;
+        let class = Some(Class::Slots);
         let every = rules.add(Rule { access, class, effect: Effect::Lose, one_in: 1 });
         let mut judge = |access, class| rules.judge(access, class, &mut random);
         assert_eq!(judge(Access::Write, Class::Slots), Some(Effect::Lose));

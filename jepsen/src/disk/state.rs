@@ -168,7 +168,8 @@ impl State {
 
     pub(super) fn link(&mut self, inode: u64, directory: u64, name: &OsStr) -> io::Result<Stat> {
         let path = self.tree.path(directory, name)?;
-        let (from, to) = (self.tree.link(inode)?, self.tree.fd(directory)?);
+        let from = self.tree.link(inode)?;
+        let to = self.tree.fd(directory)?;
         rustix::fs::linkat(rustix::fs::CWD, from, to, name, rustix::fs::AtFlags::SYMLINK_FOLLOW)?;
         self.names.named(directory, inode, path);
         self.tree.look_up(directory, name)
@@ -191,7 +192,8 @@ impl State {
     }
 
     pub(super) fn remove(&mut self, directory: u64, name: &OsStr) -> io::Result<()> {
-        let (path, inode) = (self.tree.path(directory, name)?, self.inode_of(directory, name)?);
+        let path = self.tree.path(directory, name)?;
+        let inode = self.inode_of(directory, name)?;
         let stat = rustix::fs::statat(
             self.tree.fd(directory)?,
             name,
@@ -203,7 +205,8 @@ impl State {
 
     pub(super) fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> io::Result<()> {
         let inode = self.inode_of(from.0, from.1)?;
-        let (before, now) = (self.tree.path(from.0, from.1)?, self.tree.path(to.0, to.1)?);
+        let before = self.tree.path(from.0, from.1)?;
+        let now = self.tree.path(to.0, to.1)?;
         self.names.rename([from.0, to.0], inode, before.clone(), now.clone())?;
         self.tree.renamed(&before, &now);
         Ok(())
@@ -218,7 +221,8 @@ impl State {
 
     pub(super) fn open(&mut self, inode: u64) -> io::Result<u64> {
         let path = &self.tree.node(inode)?.path;
-        let (class, device) = (Class::of(path), device_of(path));
+        let class = Class::of(path);
+        let device = device_of(path);
         let file = self.tree.open(inode)?;
         let handle = self.next_handle;
         self.next_handle += 1;
@@ -246,7 +250,8 @@ impl State {
     pub(super) fn read(&mut self, handle: u64, offset: u64, len: u32) -> Timed<Vec<u8>> {
         let effect = match self.handle(handle) {
             Ok(at) => {
-                let (class, device) = (at.class, at.device);
+                let class = at.class;
+                let device = at.device;
                 self.judge(Access::Read, class)
                     .or_else(|| self.judge(Access::ReadDevice(device?), class))
             }
@@ -272,7 +277,8 @@ impl State {
     ) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; len as usize];
         let at = self.handle(handle)?;
-        let (inode, mut filled) = (at.inode, 0);
+        let inode = at.inode;
+        let mut filled = 0;
         while filled < bytes.len() {
             match at.file.read_at(&mut bytes[filled..], offset + filled as u64)? {
                 0 => break,

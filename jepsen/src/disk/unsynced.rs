@@ -162,7 +162,8 @@ mod tests {
     }
 
     fn write(unsynced: &mut Unsynced, sector: u64, byte: u8) {
-        let (offset, bytes) = (sector * SECTOR, [byte; SECTOR as usize]);
+        let offset = sector * SECTOR;
+        let bytes = [byte; SECTOR as usize];
         unsynced.before(offset, SECTOR).expect("kept");
         unsynced.file.write_all_at(&bytes, offset).expect("written");
     }

@@ -16,7 +16,8 @@ use super::{Event, Kind, Op, Process, UNWRITTEN, Value};
 ///
 /// Returns any I/O error from `out`.
 pub fn write_edn(out: &mut impl Write, events: &[Event], block: Option<u64>) -> io::Result<()> {
-    let (mut index, processes) = (0, processes(events));
+    let mut index = 0;
+    let processes = processes(events);
     for event in events {
         let process = |at: u32| match event.process {
             Process::Client(number) => (number + u64::from(at) * processes).to_string(),

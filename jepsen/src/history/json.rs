@@ -48,7 +48,8 @@ pub fn write_json(out: &mut impl Write, event: &Event) -> io::Result<()> {
 pub fn read_json(input: impl BufRead) -> Result<Vec<Event>, ReadError> {
     let mut events = Vec::new();
     for (at, text) in input.lines().enumerate() {
-        let (text, line) = (text?, at + 1);
+        let text = text?;
+        let line = at + 1;
         if text.len() > LINE_BYTES_MAX {
             return Err(ReadError::TooLong { line });
         }

@@ -107,7 +107,8 @@ impl LogOf {
     pub fn read(text: &str) -> Option<Self> {
         let (segment, rest) = text.split_once(' ')?;
         let [server, base_epoch, base, last_epoch, last, committed] = numbers(rest)?;
-        let (base, last) = ((base_epoch, base), (last_epoch, last));
+        let base = (base_epoch, base);
+        let last = (last_epoch, last);
         Some(Self { segment: segment.to_owned(), server, base, last, committed })
     }
 }
@@ -276,13 +277,15 @@ mod tests {
         assert_eq!(StateOf::read(&state.to_string()), Some(state));
         for (damaged, findings, first) in [(false, 0, ""), (true, 2, "BLOCK_CHECKSUM: 3 findings")]
         {
-            let (server, first) = ("chunkserver-1".to_owned(), first.to_owned());
+            let server = "chunkserver-1".to_owned();
+            let first = first.to_owned();
             let store = StoreOf { server, damaged, findings, first };
             assert_eq!(StoreOf::read(&store.to_string()), Some(store));
         }
         assert_eq!(StoreOf::read("chunkserver-1: nothing"), None);
         let segment = || "v1.12".to_owned();
-        let (base, last) = ((3, 10), (4, 120));
+        let base = (3, 10);
+        let last = (4, 120);
         let log = LogOf { segment: segment(), server: 2, base, last, committed: 118 };
         assert_eq!(LogOf::read(&log.to_string()), Some(log));
         let content = ContentOf { segment: segment(), server: 2, sum: u64::MAX };

@@ -93,7 +93,9 @@ struct Run {
 /// under its nemesis, runs are added for at most `spec.length` again. Every run counts towards the verdict.
 pub fn matrix(spec: &MatrixSpec, mut print: impl FnMut(&str)) -> Rank {
     let begun = Instant::now();
-    let (mut sum, mut table, mut details) = (Tally::default(), HEAD.to_owned(), String::new());
+    let mut sum = Tally::default();
+    let mut table = HEAD.to_owned();
+    let mut details = String::new();
     let mut decisions = DecisionsOf::default();
     let mut effects = Effects::default();
     print(&table);
@@ -167,7 +169,8 @@ const HEAD: &str = "\
 impl std::fmt::Display for Run {
     /// Formats the arguments that repeat this run.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (workload, nemesis) = (name(&self.workload), name(&self.nemesis));
+        let workload = name(&self.workload);
+        let nemesis = name(&self.nemesis);
         let seconds = self.length.as_secs();
         write!(
             f,
@@ -184,8 +187,8 @@ impl Run {
         // Truncate any stale tally, so that it cannot count for a failed run.
         File::create(self.directory.join(TALLY_FILE))?;
         let captured = self.directory.join(OUTPUT_FILE);
-        let (out, errors) =
-            (File::create(&captured)?, File::options().append(true).open(&captured)?);
+        let out = File::create(&captured)?;
+        let errors = File::options().append(true).open(&captured)?;
         let mut child = Command::new(own_program()?)
             .arg("run")
             .args(["--workload", &name(&self.workload), "--nemesis", &name(&self.nemesis)])

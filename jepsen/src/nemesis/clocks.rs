@@ -126,7 +126,8 @@ impl Clocks {
 pub(crate) fn is_wrong(metrics: SocketAddr, log: &Path) -> bool {
     let before = SystemTime::now();
     let logged = line_of_now(metrics, log).ok().and_then(|line| logged_second(&line));
-    let (from, until) = (second_of_day(before), second_of_day(SystemTime::now()));
+    let from = second_of_day(before);
+    let until = second_of_day(SystemTime::now());
     logged.is_some_and(|logged| is_outside(logged, from, until))
 }
 
@@ -187,7 +188,8 @@ mod tests {
             return;
         }
         let directory = tempfile::tempdir().expect("a directory");
-        let (a, b) = (Place::Seat(Daemon::Meta(0)), Place::Clients);
+        let a = Place::Seat(Daemon::Meta(0));
+        let b = Place::Clients;
         let clocks = Clocks::create(directory.path(), [a, b]).expect("clocks");
         let off = |place| {
             let now = UNIX_EPOCH.elapsed().expect("after 1970").as_secs().cast_signed();
@@ -206,7 +208,8 @@ mod tests {
     fn a_log_line_shows_whether_its_writers_clock_is_right() {
         let logged =
             |time| logged_second(&format!("2026-12-17T{time}Z DEBUG x: T")).expect("a time");
-        let (from, until) = (logged("23:59:59.990000"), logged("00:00:00.020000"));
+        let from = logged("23:59:59.990000");
+        let until = logged("00:00:00.020000");
         for right in ["23:59:59.990000", "00:00:00.000001", "00:00:00.020000"] {
             assert!(!is_outside(logged(right), from, until), "{right}");
         }

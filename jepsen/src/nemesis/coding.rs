@@ -40,9 +40,11 @@ pub(crate) fn encode_and_thaw(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let cluster = Cluster::builder().endpoints(endpoints).timeout(CALL_TIMEOUT).build()?;
     runtime.block_on(async {
-        let (mut totals, mut has_policy) = (CodedOf::default(), false);
+        let mut totals = CodedOf::default();
+        let mut has_policy = false;
         for (order, seconds) in CYCLE.into_iter().cycle() {
-            let (until, mut is_given) = (Instant::now() + Duration::from_secs(seconds), false);
+            let until = Instant::now() + Duration::from_secs(seconds);
+            let mut is_given = false;
             while Instant::now() < until {
                 if stop.load(Ordering::Relaxed) {
                     return;
@@ -66,7 +68,8 @@ async fn give(cluster: &Cluster, order: Order) -> Result<rpc::CodingStatus, Meta
     let volume = VOLUME.to_owned();
     match order {
         Order::Policy => {
-            let (scheme, cold_after_ms) = (Some(SCHEME), Some(COLD_AFTER_MS));
+            let scheme = Some(SCHEME);
+            let cold_after_ms = Some(COLD_AFTER_MS);
             let policy = Some(rpc::ErasurePolicy { scheme, cold_after_ms });
             cluster.set_erasure_policy(rpc::SetErasurePolicyRequest { volume, policy }).await
         }

@@ -346,8 +346,8 @@ impl Harm {
 impl DiskHarm {
     /// The disk rules that implement this fault.
     pub(crate) fn rules(self) -> Vec<Rule> {
-        let (eio, full) =
-            (Effect::Fail(Errno::IO.raw_os_error()), Effect::Fail(Errno::NOSPC.raw_os_error()));
+        let eio = Effect::Fail(Errno::IO.raw_os_error());
+        let full = Effect::Fail(Errno::NOSPC.raw_os_error());
         let all = |access, effect| Rule { access, class: None, effect, one_in: 1 };
         let first_device =
             |effect| vec![all(Access::ReadDevice(0), effect), all(Access::WriteDevice(0), effect)];

@@ -147,7 +147,8 @@ fn bite(spans: &[Span], slow: u64, fault: String, end: String, from: u64, until:
     let mut ends: Vec<_> = spans.iter().filter(|s| s.good).map(|span| span.until).collect();
     ends.sort_unstable();
     let after = ends.iter().copied().filter(|end| *end > from);
-    let (mut before, mut gap) = (from, 0);
+    let mut before = from;
+    let mut gap = 0;
     for end in after {
         gap = gap.max(end - before);
         if end > until {
@@ -261,7 +262,8 @@ mod tests {
     #[test]
     fn a_fault_kind_is_reported_as_ineffective_if_no_instance_had_impact() {
         let quick = read(0, 95, 101).to_vec();
-        let (felt, not) = (bites_of(quick.clone(), "; 1 hits"), bites_of(quick, "; 0 hits"));
+        let felt = bites_of(quick.clone(), "; 1 hits");
+        let not = bites_of(quick, "; 0 hits");
         assert_eq!(unfelt(&not), ["kill"].into());
         assert_eq!(unfelt(&[felt, not].concat()), BTreeSet::new());
     }

@@ -122,7 +122,8 @@ impl<'c, 'a> Injector<'c, 'a> {
         recorder: &'a Recorder,
     ) -> Self {
         let (harmed, starts, damaged) = Default::default();
-        let (is_total, turn) = (false, None);
+        let is_total = false;
+        let turn = None;
         Self { cluster, layers, users, recorder, harmed, is_total, starts, turn, damaged }
     }
 
@@ -142,7 +143,8 @@ impl<'c, 'a> Injector<'c, 'a> {
         let begun = Instant::now();
         let mut lanes: Vec<_> =
             schedule.into_iter().map(|faults| Lane::new(faults, begun)).collect();
-        let (is_single, mut is_first) = (lanes.len() == 1, true);
+        let is_single = lanes.len() == 1;
+        let mut is_first = true;
         while let Some(lane) = lanes.iter_mut().filter(|lane| !lane.is_over()).min_by_key(|l| l.due)
         {
             if !wait(lane.due, &|| !is_first && is_over()) {

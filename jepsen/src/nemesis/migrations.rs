@@ -47,7 +47,8 @@ pub(crate) fn migrate(
             if !planners_turn.load(Ordering::Relaxed)
                 && let Some(migration) = start(&cluster, &mut random).await
             {
-                let (id, in_flight) = (migration.id, recorder.in_flight());
+                let id = migration.id;
+                let in_flight = recorder.in_flight();
                 let text = format!("{KIND} the volume (migration {id})");
                 recorder.nemesis(Op::Fault, format!("{text}; {in_flight} in flight"));
                 let state = REVERSIBLE[random.random_range(0..REVERSIBLE.len())];
@@ -55,7 +56,8 @@ pub(crate) fn migrate(
                 rolls_back = last.state == "done";
                 planners_turn.store(rolls_back, Ordering::Relaxed);
                 let states: Vec<_> = last.transitions.into_iter().map(|step| step.state).collect();
-                let (states, hits) = (states.join(" > "), last.segment_count);
+                let states = states.join(" > ");
+                let hits = last.segment_count;
                 recorder.nemesis(Op::Heal, format!("{END}{text}; {states}; {hits} hits"));
             }
             sleep(Duration::from_millis(random.random_range(QUIET_MS))).await;

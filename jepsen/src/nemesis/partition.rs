@@ -48,7 +48,8 @@ fn ring(servers: &[Daemon]) -> Vec<Deaf> {
         Daemon::Meta(at) => (*at, 0),
         Daemon::Chunkserver(at) | Daemon::Gateway(at) => (*at, 1),
     });
-    let (len, reach) = (ring.len(), ring.len().div_ceil(4));
+    let len = ring.len();
+    let reach = ring.len().div_ceil(4);
     let far =
         |at: usize| (at + reach + 1..at + len - reach).map(|other| ring[other % len]).collect();
     (0..len).map(|at| (ring[at], far(at))).collect()

@@ -89,7 +89,9 @@ fn plan_lane(
     let mut between = |range: std::ops::Range<u64>| {
         (Duration::from_millis(random.random_range(range)), random.random())
     };
-    let (mut faults, mut at, mut quiet) = (Vec::new(), Duration::ZERO, FIRST_MS);
+    let mut faults = Vec::new();
+    let mut at = Duration::ZERO;
+    let mut quiet = FIRST_MS;
     // Go through all faults in rounds, reshuffling for each round.
     let mut round: Vec<(Harm, On)> = Vec::new();
     loop {

@@ -50,14 +50,18 @@ pub(crate) fn drive_planner(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let cluster = Cluster::builder().endpoints(endpoints).timeout(CALL_TIMEOUT).build()?;
     runtime.block_on(async {
-        let (mut turn_began, mut counted) = (Instant::now(), DecisionsOf::default());
-        let (mut configured, mut has_slo, mut last_id) = (None, false, 0);
+        let mut turn_began = Instant::now();
+        let mut counted = DecisionsOf::default();
+        let mut configured = None;
+        let mut has_slo = false;
+        let mut last_id = 0;
         let mut at_start = counted;
         // Failures are routine under faults. The next poll repeats the call.
         while !stop.load(Ordering::Relaxed) {
             let is_turn = planners_turn.load(Ordering::Relaxed);
             if !is_turn {
-                (turn_began, at_start) = (Instant::now(), counted);
+                turn_began = Instant::now();
+                at_start = counted;
             }
             let wants_slo =
                 counted.handovers > at_start.handovers || turn_began.elapsed() > HANDOVER_WAIT;
@@ -109,7 +113,8 @@ async fn lead(cluster: &Cluster, server: u64) -> Result<(), MetaError> {
     let request = rpc::ListSegmentsRequest { volume, ..Default::default() };
     for segment in cluster.list_segments(request).await?.segments {
         if segment.members.iter().any(|m| m.server == server && m.replica != segment.primary) {
-            let (index, actor) = (segment.index, ACTOR.to_owned());
+            let index = segment.index;
+            let actor = ACTOR.to_owned();
             let request = rpc::MovePrimaryRequest { volume, index, to_server: server, actor };
             cluster.move_primary(request).await?;
         }
@@ -131,7 +136,8 @@ async fn set_mode(cluster: &Cluster, mode: &str, may_copy: bool) -> bool {
 }
 
 async fn set_slo(cluster: &Cluster, is_wanted: bool) -> bool {
-    let (volume, actor) = (VOLUME.to_owned(), ACTOR.to_owned());
+    let volume = VOLUME.to_owned();
+    let actor = ACTOR.to_owned();
     if is_wanted {
         let slo =
             rpc::Slo { volume, p99_us: Some(SLO_P99.as_micros() as u64), ..Default::default() };

@@ -43,7 +43,8 @@ fn write_heavily(
     let write = |writer: u64| {
         let mut random = StdRng::seed_from_u64(writer);
         while !stop.load(Ordering::Relaxed) {
-            let (began, mut data) = (Instant::now(), vec![0; WRITE_BYTES as usize]);
+            let began = Instant::now();
+            let mut data = vec![0; WRITE_BYTES as usize];
             random.fill_bytes(&mut data);
             disk.write_at(writer * WRITE_BYTES, data)?;
             thread::sleep(interval.saturating_sub(began.elapsed()));

@@ -75,7 +75,8 @@ impl Injector<'_, '_> {
 
     /// The processes that a cluster-wide fault names explicitly.
     fn among_all(&self, fault: Fault) -> Vec<Daemon> {
-        let (metas, chunkservers) = (self.cluster.spec().metas, self.cluster.spec().chunkservers);
+        let metas = self.cluster.spec().metas;
+        let chunkservers = self.cluster.spec().chunkservers;
         let meta = Daemon::Meta(fault.pick as usize % metas);
         let chunkserver = |at| Daemon::Chunkserver((fault.pick as usize + at) % chunkservers);
         match fault.harm {

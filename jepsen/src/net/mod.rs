@@ -168,7 +168,8 @@ impl Net {
     /// Picks a unique name and a subnet without creating anything yet.
     fn named() -> Self {
         sweep();
-        let (owner, serial) = (std::process::id(), CREATED.fetch_add(1, Ordering::Relaxed));
+        let owner = std::process::id();
+        let serial = CREATED.fetch_add(1, Ordering::Relaxed);
         let name = format!("{PREFIX}{owner}x{serial}");
         let subnet = (owner.wrapping_add(serial) % 250) as u8;
         Self { name, subnet, hosts: BTreeMap::new(), switch: None }
@@ -185,7 +186,8 @@ impl Net {
     fn place(&mut self, place: Place, at: u8) -> (String, Ipv4Addr) {
         let namespace = format!("{}-{at}", self.name);
         let address = Ipv4Addr::new(10, 213, self.subnet, 11 + at);
-        let (rules, port) = (Mutex::default(), usize::from(at));
+        let rules = Mutex::default();
+        let port = usize::from(at);
         self.hosts.insert(place, NetHost { port, namespace: namespace.clone(), address, rules });
         (namespace, address)
     }
@@ -266,7 +268,8 @@ impl Net {
     /// [`NetError`].
     pub fn slow(&self, place: impl Into<Place>, kbit: u32) -> Result<(), NetError> {
         let Some(host) = self.hosts.get(&place.into()) else { return Ok(()) };
-        let (rate, burst) = (format!("{kbit}kbit"), BURST_BYTES.to_string());
+        let rate = format!("{kbit}kbit");
+        let burst = BURST_BYTES.to_string();
         run(&[
             "tc",
             "-n",

@@ -152,7 +152,8 @@ async fn carry(mut near: TcpStream, to: SocketAddr, proxy: Arc<Proxy>) {
             // Nagle's algorithm would delay small messages.
             let _ = stream.set_nodelay(true);
         }
-        let ((near_in, near_out), (far_in, far_out)) = (near.split(), far.split());
+        let (near_in, near_out) = near.split();
+        let (far_in, far_out) = far.split();
         let both =
             async { tokio::join!(pass(near_in, far_out, &proxy), pass(far_in, near_out, &proxy)) };
         let was_reset = tokio::select! {
@@ -199,7 +200,8 @@ async fn pass(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin,
 
 impl Proxy {
     fn new() -> Self {
-        let (passage, resets) = (watch::Sender::new(Passage::default()), watch::Sender::new(0));
+        let passage = watch::Sender::new(Passage::default());
+        let resets = watch::Sender::new(0);
         Self { passage, resets, touched: AtomicU64::new(0) }
     }
 

@@ -198,7 +198,8 @@ impl Shared {
 impl State {
     /// Applies wire faults. Returns true if the frame was queued for later delivery.
     fn is_late(&mut self, from: usize, to: usize, frame: &[u8]) -> bool {
-        let (out, into) = (self.wires[from], self.wires[to]);
+        let out = self.wires[from];
+        let into = self.wires[to];
         let passage = out.draw(&mut self.random).and(into.draw(&mut self.random));
         passage.count(&mut self.happened);
         let now = Instant::now();

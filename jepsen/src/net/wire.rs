@@ -54,7 +54,8 @@ impl Wire {
             return Passage::default();
         }
         let mut percent = |of| random.random_range(0..100) < of;
-        let (twice, overtaken) = (percent(self.duplicate_percent), percent(self.reorder_percent));
+        let twice = percent(self.duplicate_percent);
+        let overtaken = percent(self.reorder_percent);
         let jitter = self.jitter.mul_f64(random.random());
         let late = if overtaken { OVERTAKEN } else { Duration::ZERO };
         Passage { delay: self.delay + jitter + late, overtaken, twice }

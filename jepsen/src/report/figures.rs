@@ -52,7 +52,8 @@ pub(super) fn redundancy(events: &[Event]) -> Vec<(u64, f64)> {
     let parts = events.iter().filter(|event| event.op == Op::Copies).filter_map(|event| {
         let Value::Text(text) = &event.value else { return None };
         let (there, wanted) = text.split_once(" of ")?;
-        let (there, wanted): (u32, u32) = (there.parse().ok()?, wanted.parse().ok()?);
+        let there: u32 = there.parse().ok()?;
+        let wanted: u32 = wanted.parse().ok()?;
         Some((event.time, f64::from(there) / f64::from(wanted.max(1))))
     });
     parts.collect()

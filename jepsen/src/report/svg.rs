@@ -63,7 +63,8 @@ impl Chart {
 
     fn bands(&self, out: &mut String, bites: &[Bite]) -> std::fmt::Result {
         for bite in bites {
-            let (from, until) = (self.x(bite.from), self.x(bite.until));
+            let from = self.x(bite.from);
+            let until = self.x(bite.until);
             writeln!(
                 out,
                 r#"<rect class="fault" x="{from:.1}" y="0" width="{:.1}" height="{:.1}"><title>{}</title></rect>"#,
@@ -101,7 +102,8 @@ impl Chart {
                 (End::Ok, Op::Read) => "read",
                 (End::Ok, _) => "write",
             };
-            let (x, y) = (self.x(point.at), latency_y(point.took as f64 / 1e6));
+            let x = self.x(point.at);
+            let y = latency_y(point.took as f64 / 1e6);
             writeln!(out, r#"<circle class="{class}" cx="{x:.1}" cy="{y:.1}" r="1.6"/>"#)?;
         }
         Ok(())
@@ -118,7 +120,8 @@ impl Chart {
         let width = (WIDTH - LEFT) / BINS as f64;
         for (at, count) in bins.into_iter().enumerate() {
             let height = f64::from(count) / most * RATE_HEIGHT;
-            let (x, y) = (LEFT + at as f64 * width, RATE_TOP + RATE_HEIGHT - height);
+            let x = LEFT + at as f64 * width;
+            let y = RATE_TOP + RATE_HEIGHT - height;
             let width = width - 0.5;
             writeln!(
                 out,
@@ -133,7 +136,8 @@ impl Chart {
 impl Chart {
     /// Draws the redundancy as a step line.
     fn copies(&self, out: &mut String, redundancy: &[(u64, f64)]) -> std::fmt::Result {
-        let (top, bottom) = (COPIES_TOP + 4.0, COPIES_TOP + COPIES_HEIGHT);
+        let top = COPIES_TOP + 4.0;
+        let bottom = COPIES_TOP + COPIES_HEIGHT;
         let y = |part: f64| bottom - part.min(1.0) * (bottom - top);
         let mut path = String::new();
         for (at, (time, part)) in redundancy.iter().enumerate() {

@@ -87,8 +87,8 @@ impl<D: BlockDevice> Registers for Device<D> {
         from: RegisterValue,
         to: RegisterValue,
     ) -> Result<bool, Failure> {
-        let (expect, data) =
-            (self.layout.fill(register, 1, from), self.layout.fill(register, 1, to));
+        let expect = self.layout.fill(register, 1, from);
+        let data = self.layout.fill(register, 1, to);
         let offset = self.layout.offset(register);
         Ok(self.disk.compare_and_write(offset, expect.into(), data.into())?)
     }

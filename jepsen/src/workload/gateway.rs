@@ -43,7 +43,8 @@ impl<'a> Gateway<'a> {
         recorder: &'a Recorder,
         attachment: Option<Attachment<'a>>,
     ) -> Self {
-        let (is_paused, attachment) = (AtomicBool::new(false), attachment.map(Mutex::new));
+        let is_paused = AtomicBool::new(false);
+        let attachment = attachment.map(Mutex::new);
         Self { daemon, address, is_paused, recorder, attachment }
     }
 

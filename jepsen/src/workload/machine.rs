@@ -61,7 +61,8 @@ fn text(path: &Path) -> &str {
 impl<'a> Machine<'a> {
     /// Starts a machine in the run's directory. The previous machine must have been dropped.
     pub(super) fn start(context: &RunContext<'a>, gateway: &Gateway<'_>) -> anyhow::Result<Self> {
-        let (device, point) = (context.directory.join("device"), context.directory.join("point"));
+        let device = context.directory.join("device");
+        let point = context.directory.join("point");
         fs::write(&device, "")?;
         fs::create_dir_all(&point)?;
         let uri = format!("nbd://{}/{VOLUME}", gateway.address);

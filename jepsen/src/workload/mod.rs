@@ -264,7 +264,8 @@ impl Workload {
                 std::thread::scope(|threads| {
                     for number in 0..9 {
                         let only_reads = number % 4 == 3;
-                        let (endpoints, away) = (context.endpoints.to_vec(), number % 2 == 1);
+                        let endpoints = context.endpoints.to_vec();
+                        let away = number % 2 == 1;
                         let role = Role { endpoints, only_reads, layout, away };
                         let mut client = Remote::new(context.clients, role);
                         let mix = if only_reads { Mix::READ } else { Mix::ALL };

@@ -103,7 +103,8 @@ impl<'a> Process<'a> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let pipes = |child: &mut std::process::Child| (child.stdin.take(), child.stdout.take());
         let (client, (to, from)) = clients.start(&mut command, pipes)?;
-        let (to, from) = (to.context("a pipe")?, BufReader::new(from.context("a pipe")?));
+        let to = to.context("a pipe")?;
+        let from = BufReader::new(from.context("a pipe")?);
         let mut process = Self { client, to, from };
         process.exchange(role)?.map_err(|failure| anyhow::anyhow!(failure.text))?;
         Ok(process)
@@ -181,7 +182,8 @@ impl Registers for Remote<'_> {
 /// Fails on a malformed request or a broken pipe.
 pub fn be_a_client() -> anyhow::Result<()> {
     follow_parent();
-    let (mut lines, mut out) = (io::stdin().lines(), io::stdout());
+    let mut lines = io::stdin().lines();
+    let mut out = io::stdout();
     let role = lines.next().context("no role on standard input")??;
     let mut device = match attach(&serde_json::from_str(&role)?) {
         Ok(device) => device,

@@ -63,7 +63,9 @@ struct Broken {
 
 impl Broken {
     fn new(inner: MemDevice, wrong: Wrong) -> Self {
-        let (count, wrongs, before) = (Arc::default(), Arc::default(), Arc::default());
+        let count = Arc::default();
+        let wrongs = Arc::default();
+        let before = Arc::default();
         Self { inner, wrong, count, wrongs, before }
     }
 
@@ -156,7 +158,8 @@ fn history_of(
         stop: &stop,
         fenced: &AtomicUsize::new(0),
     };
-    let (layout, registers) = (workload.layout(SEED), workload.registers());
+    let layout = workload.layout(SEED);
+    let registers = workload.registers();
     // Compare-and-write supports only a single register.
     let mix = if span_max == 1 { Mix::ALL } else { Mix::READ_WRITE };
     std::thread::scope(|threads| {
@@ -169,7 +172,8 @@ fn history_of(
             });
         }
         let enough = wait_until("operations", Duration::from_mins(3), || {
-            let (events, wrongs) = (recorder.len(), wrongs.load(Ordering::Relaxed));
+            let events = recorder.len();
+            let wrongs = wrongs.load(Ordering::Relaxed);
             let enough = events >= EVENTS && wrongs >= WRONGS;
             if enough { Ok(()) } else { Err(format!("{events} events, {wrongs} wrong")) }
         });

@@ -35,7 +35,8 @@ impl Drop for StopAtEnd<'_> {
 /// Reads all segments in turn, and checks the data.
 fn read(disk: &Disk, first: u64, pause: Duration, stop: &AtomicBool) {
     for number in (first..).take_while(|_| !stop.load(Relaxed)) {
-        let (segment, piece) = (number % SEGMENTS, number * 7 % (SEGMENT_BYTES / READ_BYTES));
+        let segment = number % SEGMENTS;
+        let piece = number * 7 % (SEGMENT_BYTES / READ_BYTES);
         let data = disk.read_at(segment * SEGMENT_BYTES + piece * READ_BYTES, READ_BYTES as u32);
         assert!(data.expect("read").iter().all(|&byte| u64::from(byte) == segment + 1));
         thread::sleep(pause);
@@ -75,8 +76,8 @@ fn a_slow_device_is_measured_before_its_overload_and_then_sheds_primaries() {
         disk.write_at(at, vec![(at / SEGMENT_BYTES + 1) as u8; 1 << 20]).expect("written");
     }
     cluster.await_full_redundancy(volume, LIMIT).expect("replicated");
-    let (control, busy) =
-        (cluster.control(), cluster.server_run(Daemon::Chunkserver(0)).unwrap().server);
+    let control = cluster.control();
+    let busy = cluster.server_run(Daemon::Chunkserver(0)).unwrap().server;
     for index in 0..SEGMENTS as u32 {
         let request =
             rpc::MovePrimaryRequest { volume, index, to_server: busy, ..Default::default() };

@@ -210,7 +210,8 @@ fn after_writes_are_lost_every_flush_of_an_export_fails_and_health_names_it() {
     if let Err(why) = can_mount() {
         return testing::skip(&why);
     }
-    let (directory, server) = (ScratchDir::create(None).expect("a disk"), Daemon::Chunkserver(0));
+    let directory = ScratchDir::create(None).expect("a disk");
+    let server = Daemon::Chunkserver(0);
     let disk = FaultyDisk::mount_below(directory.path(), 0, 0).expect("mounted");
     let mut cluster = Cluster::start(ClusterSpec {
         metas: 1,

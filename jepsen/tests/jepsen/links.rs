@@ -165,7 +165,8 @@ fn a_server_whose_peer_links_drop_large_packets_is_named() {
 #[test]
 fn a_clone_reroutes_its_parent_and_shares_its_health() {
     let Some((net, mut stage)) = Stage::on_network() else { return };
-    let (cluster, control) = (&stage.cluster, stage.cluster.control());
+    let cluster = &stage.cluster;
+    let control = stage.cluster.control();
     let snapshot =
         rpc::CreateSnapshotRequest { volumes: vec!["v".into()], name: "s".into(), request: 0 };
     cluster.block_on(control.create_snapshot(snapshot)).expect("created");

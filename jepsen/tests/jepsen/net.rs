@@ -134,7 +134,8 @@ fn network_resources_of_a_killed_owner_are_cleaned_up() {
     };
     ip(&["netns", "add", &format!("{net}-0")]);
     ip(&["link", "add", &net, "type", "bridge"]);
-    let (namespace, link) = (format!("/run/netns/{net}-0"), format!("/sys/class/net/{net}"));
+    let namespace = format!("/run/netns/{net}-0");
+    let link = format!("/sys/class/net/{net}");
     assert!(Path::new(&namespace).exists() && Path::new(&link).exists());
     sweep();
     assert!(!Path::new(&namespace).exists() && !Path::new(&link).exists());
@@ -180,7 +181,8 @@ fn the_switch_delays_duplicates_and_reorders_as_configured() {
 
 /// Sends `bytes` bytes to the echo server and returns the round-trip time.
 fn echo(stream: &mut TcpStream, bytes: usize) -> std::io::Result<Duration> {
-    let (begun, mut back) = (Instant::now(), vec![0; bytes]);
+    let begun = Instant::now();
+    let mut back = vec![0; bytes];
     stream.write_all(&vec![7; bytes])?;
     stream.read_exact(&mut back)?;
     assert_eq!(back, vec![7; bytes]);
@@ -189,7 +191,8 @@ fn echo(stream: &mut TcpStream, bytes: usize) -> std::io::Result<Duration> {
 
 #[test]
 fn a_proxy_delays_slows_holds_and_resets_the_connections_of_a_process() {
-    let (delay, rate) = (Duration::from_millis(50), 100_000);
+    let delay = Duration::from_millis(50);
+    let rate = 100_000;
     let process = TcpListener::bind("127.0.0.1:0").expect("a port");
     let to = process.local_addr().expect("bound");
     thread::spawn(move || {

@@ -96,7 +96,8 @@ impl Scene {
     /// Writes the same range of every chunk.
     fn write(&mut self, offset: usize, len: usize, round: u8) {
         for chunk in 0..CHUNKS {
-            let (at, byte) = (chunk * MIB + offset, 16 * round + chunk as u8);
+            let at = chunk * MIB + offset;
+            let byte = 16 * round + chunk as u8;
             self.disk.write_at(at as u64, vec![byte; len]).expect("written");
             self.model[at..at + len].fill(byte);
         }

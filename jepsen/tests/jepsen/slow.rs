@@ -198,15 +198,18 @@ pub(crate) fn reported(cluster: &Cluster) -> Vec<String> {
 fn a_slow_server_has_no_primaries_or_replicas_until_it_recovers() {
     let Some(mut scene) = Scene::start(SEGMENT_BYTES) else { return };
     let Scene { disk, cluster, disks, volume, .. } = &mut scene;
-    let (disk, volume) = (&*disk, *volume);
-    let (stop, writes) = (AtomicBool::new(false), Writes::default());
+    let disk = &*disk;
+    let volume = *volume;
+    let stop = AtomicBool::new(false);
+    let writes = Writes::default();
     for segment in 0..SEGMENTS {
         disk.write_at(segment * SEGMENT_BYTES, vec![1; BLOCK as usize]).expect("written");
     }
     cluster.await_full_redundancy(volume, LIMIT).expect("whole");
     thread::scope(|scope| {
         for segment in 0..SEGMENTS {
-            let (stop, writes) = (&stop, &writes);
+            let stop = &stop;
+            let writes = &writes;
             scope.spawn(move || load(disk, segment, stop, writes));
         }
         let _stop = StopAtEnd(&stop);
@@ -241,15 +244,17 @@ fn a_server_that_writes_ten_times_slower_than_its_peers_is_left_out() {
 fn a_slow_server_without_a_spare_becomes_a_learner_and_delays_no_write() {
     let Some(mut scene) = Scene::of(REPLICAS as usize, SEGMENT_BYTES) else { return };
     let Scene { disk, cluster, disks, volume, .. } = &mut scene;
-    let (disk, volume) = (&*disk, *volume);
+    let disk = &*disk;
+    let volume = *volume;
     for segment in 0..SEGMENTS {
         disk.write_at(segment * SEGMENT_BYTES, vec![1; BLOCK as usize]).expect("written");
     }
     cluster.await_full_redundancy(volume, LIMIT).expect("whole");
     let daemon = cluster.busiest(volume).expect("answered").expect("a primary exists");
     let id = cluster.server(daemon).expect("known").address.expect("it has one").server;
-    let (rule, stop, writes) =
-        (disks[&daemon].add(SLOW_WRITES), AtomicBool::new(false), Writes::default());
+    let rule = disks[&daemon].add(SLOW_WRITES);
+    let stop = AtomicBool::new(false);
+    let writes = Writes::default();
     let follows = |cluster: &Cluster| {
         let segments = cluster.segments(volume).map_err(|e| e.to_string())?;
         let is_aside = |s: &rpc::Segment| {
@@ -261,7 +266,8 @@ fn a_slow_server_without_a_spare_becomes_a_learner_and_delays_no_write() {
     };
     let rule = thread::scope(|scope| {
         for segment in 0..SEGMENTS {
-            let (stop, writes) = (&stop, &writes);
+            let stop = &stop;
+            let writes = &writes;
             scope.spawn(move || load(disk, segment, stop, writes));
         }
         let _stop = StopAtEnd(&stop);
@@ -297,15 +303,18 @@ fn is_left_out(
     load: impl Fn(&blocking::Disk<tidewater_client::Volume>, u64, &AtomicBool) + Sync,
 ) {
     let Scene { disk, cluster, disks, volume, .. } = scene;
-    let (disk, volume) = (&*disk, *volume);
+    let disk = &*disk;
+    let volume = *volume;
     cluster.await_full_redundancy(volume, LIMIT).expect("whole");
     let daemon = cluster.busiest(volume).expect("answered").expect("a primary exists");
     let id = cluster.server(daemon).expect("known").address.expect("it has one").server;
     let slow = Rule { access, class: None, effect, one_in: 1 };
-    let (rule, stop) = (disks[&daemon].add(slow), AtomicBool::new(false));
+    let rule = disks[&daemon].add(slow);
+    let stop = AtomicBool::new(false);
     let noticed = thread::scope(|scope| {
         for segment in 0..SEGMENTS {
-            let (load, stop) = (&load, &stop);
+            let load = &load;
+            let stop = &stop;
             scope.spawn(move || load(disk, segment, stop));
         }
         let is_away = |cluster: &Cluster| holds_nothing(cluster, volume, id);
@@ -315,7 +324,8 @@ fn is_left_out(
     // The server is now idle but still slow, and must stay excluded.
     let whole = cluster.await_full_redundancy(volume, LIMIT);
     thread::sleep(HOLD + HOLD / 2);
-    let (held, reported) = (holds_nothing(cluster, volume, id), reported(cluster));
+    let held = holds_nothing(cluster, volume, id);
+    let reported = reported(cluster);
     // Lift the rule before asserting, because a process blocked on its disk cannot exit.
     disks[&daemon].lift(rule);
     noticed.expect("noticed");

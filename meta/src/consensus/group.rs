@@ -144,8 +144,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("tempdir");
         let config = MetaConfig::new(1, ([127, 0, 0, 1], 0).into(), dir.path().to_owned());
         let node = MetaNode::start(config).await.expect("starts");
-        let (raft, live) =
-            (node.node.consensus.raft.clone(), Arc::clone(&node.node.consensus.live));
+        let raft = node.node.consensus.raft.clone();
+        let live = Arc::clone(&node.node.consensus.live);
         let elect = async {
             let alone = BTreeMap::from([(1, BasicNode::new("x"))]);
             raft.initialize(alone).await.expect("a group of one");

@@ -102,7 +102,8 @@ impl<G: Group> Consensus<G> {
         clients: Arc<Clients>,
         environment: impl Environment,
     ) -> Self {
-        let (closing, environment) = (CancellationToken::new(), Box::new(environment));
+        let closing = CancellationToken::new();
+        let environment = Box::new(environment);
         Self { id, raft, live, peers, disk, closing, clients, environment }
     }
 
@@ -215,7 +216,8 @@ impl Consensus {
     /// Adds what is known about the holder's heartbeat or handover to a refusal that names an attachment.
     fn explain(&self, rejected: Rejected) -> Rejected {
         let Rejected::Attached { session, .. } = &rejected else { return rejected };
-        let (term, view) = (self.raft.led_term().unwrap_or_default(), self.live.read());
+        let term = self.raft.led_term().unwrap_or_default();
+        let view = self.live.read();
         let row = view.state.attachments.get(session);
         let handover = row.and_then(|row| view.state.handover(row.volume));
         let announced = handover

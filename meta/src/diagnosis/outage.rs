@@ -22,8 +22,8 @@ pub(crate) fn segment_obstacle(
 ) -> Option<String> {
     let stays = |server| up.contains(&server) && !leaving.contains(&server);
     if record.members.iter().any(|member| leaving.contains(&member.server)) {
-        let (kept, floor) =
-            (record.members.iter().filter(|m| stays(m.server)).count(), record.floor);
+        let kept = record.members.iter().filter(|m| stays(m.server)).count();
+        let floor = record.floor;
         if kept < usize::from(floor) {
             return Some(format!("would keep {kept} of its replicas, and needs {floor}"));
         }
@@ -33,7 +33,8 @@ pub(crate) fn segment_obstacle(
         }
     }
     record.coding.bases.iter().filter(|base| base.is_built()).find_map(|base| {
-        let (kept, data) = (intact(base, stays), base.scheme.data);
+        let kept = intact(base, stays);
+        let data = base.scheme.data;
         (kept < usize::from(data) && intact(base, |server| leaving.contains(&server)) > 0)
             .then(|| format!("would keep {kept} of its fragments, and needs {data}"))
     })
@@ -80,7 +81,8 @@ pub(crate) fn quorum_obstacle(
     };
     let gone = hosts.iter().filter(|host| host.absent || host.name == leaving.name);
     let healthy = voters.iter().filter(|voter| voter.is_healthy).count();
-    let (kept, quorum) = (healthy.saturating_sub(gone.map(votes_on).sum()), voters.len() / 2 + 1);
+    let kept = healthy.saturating_sub(gone.map(votes_on).sum());
+    let quorum = voters.len() / 2 + 1;
     (!leaving.meta_ip.is_empty() && kept < quorum).then(|| {
         format!("{kept} of {} meta nodes would remain, and a quorum is {quorum}", voters.len())
     })
@@ -103,7 +105,8 @@ mod tests {
 
     #[test]
     fn an_outage_must_leave_the_floor_of_live_members() {
-        let (full, all) = (record(&[1, 2, 3]), [1, 2, 3]);
+        let full = record(&[1, 2, 3]);
+        let all = [1, 2, 3];
         assert!(!is_needed(&full, &[1], &all));
         assert!(is_needed(&full, &[1], &[1, 2]), "another member is down");
         assert!(!is_needed(&full, &[3], &[1, 2]), "the host is down already");
@@ -144,15 +147,17 @@ mod tests {
             ("uuuad", "xxx.."),
             ("u-", "x."),
         ] {
-            let (mut members, mut hosts) = (Vec::new(), Vec::new());
+            let mut members = Vec::new();
+            let mut hosts = Vec::new();
             for (index, state) in states.chars().enumerate() {
                 let mut host = OutageHost { name: index.to_string(), ..OutageHost::default() };
                 if state != '-' {
                     let address = format!("10.0.{}.{index}:7400", u8::from(state == 'o'));
-                    let (id, matched) = (index as u64, if state == 'l' { 1 } else { 1_000 });
+                    let id = index as u64;
+                    let matched = if state == 'l' { 1 } else { 1_000 };
                     members.push(MetaNode { id, address, voter: true, leader: id == 0, matched });
-                    (host.meta_ip, host.absent) =
-                        (format!("10.0.0.{index}"), "abo".contains(state));
+                    host.meta_ip = format!("10.0.0.{index}");
+                    host.absent = "abo".contains(state);
                 }
                 hosts.push(host);
             }

@@ -71,7 +71,8 @@ impl ClientReports {
             self.sessions.remove(session);
         }
         let reads = |session, volume| {
-            let (session, volume) = (SessionId(session), VolumeId(volume));
+            let session = SessionId(session);
+            let volume = VolumeId(volume);
             let row = state.attachments.get(&session).filter(|_| sessions.contains(&session));
             row.is_some_and(|row| {
                 row.volume == volume

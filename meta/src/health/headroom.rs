@@ -173,7 +173,8 @@ impl Headroom {
             // The next forecast will show what the segment costs there.
             return from.is_none_or(|from| self.is_negligible(segment, part, from));
         }
-        let (load, peak) = (self.load(segment, part, to), self.peak_with(segment, part, to));
+        let load = self.load(segment, part, to);
+        let peak = self.peak_with(segment, part, to);
         if load <= NEGLIGIBLE {
             // Negligible loads add up. An idle segment may be used at any time, so no overloaded server gets one.
             return peak <= if load <= IDLE { 1.0 } else { EXCEPTION_MAX };

@@ -136,7 +136,8 @@ impl Holders {
             }
         }
         self.lost_writes.retain(|session| state.attachments.contains(session));
-        let (mut expired, mut dead) = (Vec::new(), Vec::new());
+        let mut expired = Vec::new();
+        let mut dead = Vec::new();
         for (&session, &heard) in &self.heard {
             let silent = self.silent_for(heard, now);
             if silent < EXPIRE_AFTER {
@@ -161,7 +162,8 @@ impl Holders {
     }
 
     fn abandoned_snapshots(&mut self, state: &State, now: Millis) -> Vec<Command> {
-        let (tables, known) = (&state.snapshots, std::mem::take(&mut self.temporary));
+        let tables = &state.snapshots;
+        let known = std::mem::take(&mut self.temporary);
         let mut commands = Vec::new();
         let rows = tables.rows.iter();
         for (&key, row) in rows.filter(|(key, row)| row.temporary && !tables.cuts.contains(&key.id))
@@ -176,7 +178,8 @@ impl Holders {
                 && tables.rollbacks.get(&key.volume).is_none_or(|row| row.snapshot != key.id);
             let volume = state.volumes.get(&key.volume).filter(|row| row.trashed.is_none());
             if let Some(volume) = volume.filter(|_| is_abandoned) {
-                let (volume, name) = (volume.name.clone(), row.name.clone());
+                let volume = volume.name.clone();
+                let name = row.name.clone();
                 let actor = "expiry".to_owned();
                 commands.push(Command::Snapshot(Op::Delete { volume, name, actor }));
             }

@@ -138,7 +138,8 @@ mod tests {
 
     /// Plays two minutes of heartbeats. Returns the time and the server of the first mark.
     fn first_mark(at: impl Fn(Millis) -> [Server; 3]) -> Option<(Millis, u64)> {
-        let (mut latencies, mut slowness) = (Latencies::default(), Slowness::default());
+        let mut latencies = Latencies::default();
+        let mut slowness = Slowness::default();
         let ids = [1, 2, 3].map(ServerId);
         (0..120_000).step_by(200).find_map(|now| {
             let servers = ids.into_iter().zip(at(now));

@@ -63,7 +63,8 @@ impl Inquiry {
         let same_place = registered.address.shards == new.shards;
         let (heard, silence) = detector.last_heard(registered.id, now);
         if let Some(heard) = heard.filter(|&heard| heard >= self.next) {
-            (self.next, self.beats) = (heard + BEAT_GAP, self.beats + 1);
+            self.next = heard + BEAT_GAP;
+            self.beats += 1;
         }
         match detector.judge(registered.id, now) {
             Liveness::Dead { .. } => Verdict::Current,
@@ -113,15 +114,18 @@ mod tests {
     #[test]
     fn only_the_latest_directory_of_a_silent_server_is_current() {
         use Verdict::{Current, Duplicate, Stale, Undecided};
-        let (last, new) = (recorded_run(1), recorded_run(2));
+        let last = recorded_run(1);
+        let new = recorded_run(2);
         let row = World::new(1).state.servers.get(&ServerId(1)).cloned().unwrap();
         let row = ServerRow { run: last, ..row };
         let here = RegisterServer { run: new, ..register(1, 1) };
         let elsewhere = RegisterServer { shards: vec![([10, 9, 9, 9], 1).into()], ..here.clone() };
-        let (whole, older) = ([last.0, new.0], [new.0]);
+        let whole = [last.0, new.0];
+        let older = [new.0];
         // The registration arrives at 100.
         let verdict = |row: &ServerRow, new, runs: &[u64], beats: &[Millis], now| {
-            let (mut detector, mut inquiry) = (Detector::new(1_000, 0), Inquiry::new(100));
+            let mut detector = Detector::new(1_000, 0);
+            let mut inquiry = Inquiry::new(100);
             for &at in beats {
                 detector.heard(ServerId(1), at, Heartbeat::default());
                 inquiry.judge(row, (new, runs), &detector, at);

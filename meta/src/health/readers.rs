@@ -229,7 +229,8 @@ struct Locator<'a> {
 
 impl<'a> Locator<'a> {
     fn new(state: &'a State, seen: &'a Observations<'a>) -> Self {
-        let (mut labels, mut machines) = (BTreeMap::<String, Topology>::new(), BTreeMap::new());
+        let mut labels = BTreeMap::<String, Topology>::new();
+        let mut machines = BTreeMap::new();
         let mut learn = |host: String, topology: &Topology| {
             let Topology { region, zone, rack, .. } = labels.entry(host).or_default();
             for (known, label) in
@@ -321,7 +322,8 @@ mod tests {
 
     #[test]
     fn readers_are_located_once_per_change_of_an_input() {
-        let (mut state, mut readers) = (World::new(1).state, Readers::default());
+        let mut state = World::new(1).state;
+        let mut readers = Readers::default();
         let mut count = |state: &State, version, standbys: &[VolumeId]| {
             let standbys = standbys.iter().map(|&id| (id, Topology::default())).collect();
             let seen = Observations { wall_ms: 0, round_trips: &|_| BTreeMap::new(), standbys };

@@ -42,7 +42,8 @@ impl Restarts {
     /// Records that a known server has registered a new run.
     pub(super) fn started(&mut self, server: ServerId, now: Millis) {
         let presence = self.0.entry(server).or_default();
-        (presence.started, presence.served_before) = (Some(now), presence.served);
+        presence.started = Some(now);
+        presence.served_before = presence.served;
     }
 
     pub(super) fn forget(&mut self, server: ServerId) {

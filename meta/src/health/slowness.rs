@@ -133,7 +133,8 @@ impl Slowness {
     /// Records a new mark, which lengthens the server's next recovery.
     pub(crate) fn count_mark(&mut self, server: ServerId, now: Millis) {
         let (count, last) = self.marks.entry(server).or_default();
-        (*count, *last) = (*count + 1, now);
+        *count += 1;
+        *last = now;
         self.blamed.remove(&server);
     }
 
@@ -190,7 +191,8 @@ fn blame(edges: &[Edge], limits: &Limits) -> Vec<ServerId> {
     let count =
         |edges: &[Edge], server| edges.iter().filter(|e| !e.is_own() && e.touches(server)).count();
     let rank = |&server: &ServerId| {
-        let (slow_ones, all) = (count(&slow, server), count(edges, server));
+        let slow_ones = count(&slow, server);
+        let all = count(edges, server);
         let seen = slow.iter().filter(|e| e.subject == server).count();
         (slow_ones * 2 >= all).then_some((slow_ones, slow_ones * 100 / all.max(1), seen))
     };
@@ -298,7 +300,8 @@ mod tests {
 
     #[test]
     fn a_slow_mark_is_set_after_a_delay_and_takes_longer_to_clear_each_time() {
-        let (mut slowness, mut marked) = (Slowness::default(), BTreeSet::new());
+        let mut slowness = Slowness::default();
+        let mut marked = BTreeSet::new();
         let mut run = |times, at: &dyn Fn(Millis) -> Vec<Edge>| {
             run(&mut slowness, &[1, 2, 3], &mut marked, times, at)
         };
@@ -314,7 +317,8 @@ mod tests {
 
     /// The time at which a mark is cleared, if ever, when `slow` out of ten samples are slow.
     fn recovered(slow: u64) -> Option<Millis> {
-        let (mut slowness, mut marked) = (Slowness::default(), servers(&[3]));
+        let mut slowness = Slowness::default();
+        let mut marked = servers(&[3]);
         let at = |now: Millis| third(if now / 100 % 10 < slow { SLOW } else { 1_000 });
         let found = run(&mut slowness, &[1, 2, 3], &mut marked, 0..1_000_000, at);
         found.first().map(|&(at, ..)| at)
@@ -341,7 +345,8 @@ mod tests {
 
     #[test]
     fn a_server_that_is_slow_whenever_it_is_used_is_marked_ever_less_often() {
-        let (mut slowness, mut marked) = (Slowness::default(), BTreeSet::new());
+        let mut slowness = Slowness::default();
+        let mut marked = BTreeSet::new();
         let mut changes = 0;
         for now in (0..3_600_000).step_by(100) {
             let micros = if marked.is_empty() { SLOW } else { 1_000 };
@@ -354,7 +359,8 @@ mod tests {
     /// For example, two servers that share a disk controller.
     #[test]
     fn two_slow_servers_are_marked_one_at_a_time() {
-        let (mut slowness, mut marked) = (Slowness::default(), BTreeSet::new());
+        let mut slowness = Slowness::default();
+        let mut marked = BTreeSet::new();
         let at = |now: Millis| {
             let (one, other) = if (now / 200).is_multiple_of(2) { (290, 310) } else { (310, 290) };
             edges(&[
@@ -372,12 +378,14 @@ mod tests {
 
     #[test]
     fn fewer_than_half_of_the_servers_are_ever_marked_slow() {
-        let (mut slowness, mut marked) = (Slowness::default(), servers(&[4]));
+        let mut slowness = Slowness::default();
+        let mut marked = servers(&[4]);
         let found = run(&mut slowness, &[1, 2, 3, 4], &mut marked, 0..10_000, |_| third(SLOW));
         assert_eq!(found, []);
         let found = run(&mut slowness, &[1, 2, 3, 4, 5], &mut marked, 0..10_000, |_| third(SLOW));
         assert_eq!(found, [(1_500, 3, true)]);
-        let (mut slowness, mut marked) = (Slowness::default(), servers(&[4]));
+        let mut slowness = Slowness::default();
+        let mut marked = servers(&[4]);
         let found = run(&mut slowness, &[1, 2, 3], &mut marked, 0..10_000, |_| third(SLOW));
         assert_eq!(found, [(1_500, 3, true)], "the other is dead by now");
     }

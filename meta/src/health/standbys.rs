@@ -55,7 +55,8 @@ pub(crate) fn of(state: &State, id: VolumeId, now_ms: u64) -> Option<rpc::Standb
 
 /// The status of a standby or a promoted volume.
 pub(crate) fn describe(state: &State, id: VolumeId, now_ms: u64) -> Option<rpc::Standby> {
-    let (row, local) = (state.policies.standbys.rows.get(&id)?, state.volumes.get(&id)?);
+    let row = state.policies.standbys.rows.get(&id)?;
+    let local = state.volumes.get(&id)?;
     let phase = match row.phase {
         Phase::Clean => rpc::StandbyState::Ready,
         Phase::Dirty if row.held.is_none() => rpc::StandbyState::Empty,

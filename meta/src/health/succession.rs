@@ -99,7 +99,8 @@ mod tests {
             running: vec!["paused".into()],
             take_over_after: None,
         };
-        let (heard, silent) = (Some(EXPIRE_AFTER - 1), Some(EXPIRE_AFTER));
+        let heard = Some(EXPIRE_AFTER - 1);
+        let silent = Some(EXPIRE_AFTER);
         for (holder, silence, expected) in [
             (Some(["m", "boot", "own"]), heard, Fate::Gone),
             (Some(["m", "boot", "dead"]), heard, Fate::Gone),

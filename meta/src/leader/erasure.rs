@@ -58,7 +58,9 @@ fn plan(
     coding: &Usages,
     reviews: bool,
 ) -> Vec<Proposal> {
-    let (view, now, now_ms) = (consensus.view(), consensus.now(), consensus.wall_ms());
+    let view = consensus.view();
+    let now = consensus.now();
+    let now_ms = consensus.wall_ms();
     let state = &view.state;
     if state.restoring().is_some() {
         return Vec::new();

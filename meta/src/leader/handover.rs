@@ -45,7 +45,8 @@ pub(crate) async fn preserve(
         row.map(|row| state.volume_name(row.volume).to_owned())
     };
     let Some(volume) = volume else { return Ok(()) };
-    let (volumes, name) = (vec![volume], snapshot_name(session));
+    let volumes = vec![volume];
+    let name = snapshot_name(session);
     let begin = Begin { volumes, name, request: session.0, ..Begin::default() };
     let cause = match timeout(WAIT, create(consensus, snapshotter, begin)).await {
         Ok(Ok(_)) => return Ok(()),
@@ -69,7 +70,8 @@ fn lacks_space(state: &State, detector: &Detector, volume: VolumeId) -> bool {
 
 /// The deletions that are due. Their actor, which appears in the event, gives the reason.
 fn deletions(state: &State, now_ms: u64, lacks_space: impl Fn(VolumeId) -> bool) -> Vec<Command> {
-    let (tables, mut volumes) = (&state.snapshots, BTreeMap::<_, Vec<_>>::new());
+    let tables = &state.snapshots;
+    let mut volumes = BTreeMap::<_, Vec<_>>::new();
     for (&key, row) in tables.rows.iter().filter(|(_, row)| row.precedes_handover()) {
         volumes.entry(key.volume).or_default().push((key, row));
     }
@@ -87,7 +89,8 @@ fn deletions(state: &State, now_ms: u64, lacks_space: impl Fn(VolumeId) -> bool)
             };
             if (has_expired || is_tight) && !is_used() {
                 let actor = if has_expired { "expiry" } else { "low-space" }.to_owned();
-                let (volume, name) = (state.volume_name(id).to_owned(), row.name.clone());
+                let volume = state.volume_name(id).to_owned();
+                let name = row.name.clone();
                 commands.push(Command::Snapshot(Op::Delete { volume, name, actor }));
             }
         }
@@ -127,7 +130,8 @@ mod tests {
         for session in 1..=6 {
             // The first snapshot is an operator's.
             let request = if session == 1 { 999 } else { session };
-            let (volumes, name) = (vec!["v".to_owned()], snapshot_name(SessionId(session)));
+            let volumes = vec!["v".to_owned()];
+            let name = snapshot_name(SessionId(session));
             let begin = Begin { volumes, name, request, hold_ms: 1, ..Begin::default() };
             let Ok(Applied::Id(id)) = world.run(Command::Snapshot(Op::Begin(begin))) else {
                 panic!("the cut has not begun");

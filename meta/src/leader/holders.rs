@@ -63,8 +63,8 @@ async fn review(consensus: &Consensus, clients: &Clients) -> Option<Verdict> {
     consensus.led_term()?;
     let term = consensus.authoritative().await.ok()?;
     let view = consensus.view();
-    let (mut verdict, now_ms) =
-        (clients.holders().review(&view.state, term, consensus.now()), consensus.wall_ms());
+    let mut verdict = clients.holders().review(&view.state, term, consensus.now());
+    let now_ms = consensus.wall_ms();
     let expired = view
         .state
         .volumes

@@ -106,7 +106,8 @@ impl Admission<'_> {
 
 /// Runs on every meta node until it stops.
 pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, jobs: &Jobs) {
-    let (mut unclaimed, mut term) = (BTreeMap::new(), None);
+    let mut unclaimed = BTreeMap::new();
+    let mut term = None;
     loop {
         tokio::time::sleep(TICK).await;
         let leads = consensus.led_term().filter(|_| consensus.check_decides().is_ok());
@@ -145,7 +146,8 @@ fn report(consensus: &Consensus, warnings: &Warnings, jobs: &[Job]) {
 /// Waits until every chunkserver has either reported to this leader or been declared dead.
 pub(crate) async fn await_heartbeats(consensus: &Consensus, fleet: &Fleet) {
     let is_pending = || {
-        let (view, now) = (consensus.view(), consensus.now());
+        let view = consensus.view();
+        let now = consensus.now();
         let detector = fleet.detector();
         let mut servers = view.state.servers.iter();
         servers.any(|(&id, _)| detector.beat(id).is_none() && !detector.judge(id, now).is_dead())

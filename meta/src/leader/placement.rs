@@ -141,7 +141,8 @@ async fn start(
 impl Rebalancer {
     /// Notes changes of the servers, the progress of repair, and the end of this task's migrations.
     fn observe(&mut self, consensus: &Consensus, fleet: &Fleet) {
-        let (view, now) = (consensus.view(), consensus.now());
+        let view = consensus.view();
+        let now = consensus.now();
         let state = &view.state;
         let unsettled = state.index.unsettled.iter().filter_map(|&id| state.segment(id));
         let degraded = unsettled.filter(|r| r.members.len() < r.replicas.into()).count();
@@ -170,7 +171,8 @@ impl Rebalancer {
         fleet: &Fleet,
         telemetry: &Telemetry,
     ) -> Option<Request> {
-        let (view, now) = (consensus.view(), consensus.now());
+        let view = consensus.view();
+        let now = consensus.now();
         let state = &view.state;
         let full = shedding::nearly_full(state, &fleet.detector(), now);
         let (known, searched) = &self.unrelieved;
@@ -199,7 +201,8 @@ impl Rebalancer {
         predictor: &Predictor,
         warnings: &Warnings,
     ) -> Option<Work> {
-        let (view, now) = (consensus.view(), consensus.now());
+        let view = consensus.view();
+        let now = consensus.now();
         let state = &view.state;
         let space = Arc::clone(fleet.detector().space_map());
         let steady = self.servers.1 + config.repair_delay_ms;
@@ -309,7 +312,8 @@ mod tests {
 
     #[test]
     fn space_rebalancing_waits_for_a_trough_until_its_deadline() {
-        let (mut rebalancer, late) = (Rebalancer::default(), DEFERRAL_MAX.as_millis() as Millis);
+        let mut rebalancer = Rebalancer::default();
+        let late = DEFERRAL_MAX.as_millis() as Millis;
         let scans = [(true, 0), (true, late - 1), (true, late), (false, late), (true, late)];
         let deferred = scans.map(|(meets_peak, now)| rebalancer.defers(meets_peak, now));
         assert_eq!(deferred, [true, true, false, false, true]);

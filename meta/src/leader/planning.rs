@@ -54,7 +54,8 @@ pub(crate) async fn run(
         }
         leading = term;
         if leading.is_some() {
-            let (now, timeouts) = (consensus.now(), timeouts(config));
+            let now = consensus.now();
+            let timeouts = timeouts(config);
             let sizes = |segment| telemetry.stored_bytes(segment);
             let commands = {
                 let state = &consensus.view().state;

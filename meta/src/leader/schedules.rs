@@ -41,7 +41,8 @@ struct Failed {
 
 /// Never returns.
 pub(crate) async fn run(consensus: &Consensus, warnings: &Warnings, snapshotter: &Snapshotter) {
-    let (mut failed, mut retention) = (BTreeMap::<VolumeId, Failed>::new(), Retention::default());
+    let mut failed = BTreeMap::<VolumeId, Failed>::new();
+    let mut retention = Retention::default();
     loop {
         sleep(TICK).await;
         if consensus.led_term().is_none() || consensus.check_decides().is_err() {
@@ -90,7 +91,8 @@ async fn run_one(
     let failed = |message, backoff| Failed { message, retry_at: consensus.now() + backoff };
     let mut deleted = Ok(());
     for name in &due.expired {
-        let (volume, actor) = (due.volume.clone(), "schedule".to_owned());
+        let volume = due.volume.clone();
+        let actor = "schedule".to_owned();
         let delete = Op::Delete { volume, name: name.clone(), actor };
         if let Err(error) = consensus.propose(Command::Snapshot(delete)).await {
             let message = format!("cannot delete the expired snapshot {name:?}: {error}");
@@ -99,8 +101,8 @@ async fn run_one(
         }
     }
     if due.create {
-        let (volumes, name) =
-            (vec![due.volume.clone()], format!("auto-{}", consensus.wall_ms() / 1_000));
+        let volumes = vec![due.volume.clone()];
+        let name = format!("auto-{}", consensus.wall_ms() / 1_000);
         let begin = Begin { volumes, name, scheduled: true, ..Begin::default() };
         let what = "cannot create the scheduled snapshot";
         let checked = check_begin(&consensus.view().state, &begin);

@@ -104,7 +104,8 @@ pub(crate) async fn create(
 }
 
 async fn drive(consensus: &Consensus, snapshotter: &Snapshotter, args: &Begin) -> Reply<u64> {
-    let (mut late, mut failed) = (None, 0);
+    let mut late = None;
+    let mut failed = 0;
     for _ in 0..PROPOSALS_MAX {
         if failed >= ATTEMPTS_MAX {
             break;

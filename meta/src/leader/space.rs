@@ -33,8 +33,8 @@ pub(crate) async fn run(
     let mut frames = telemetry.subscribe();
     // The tracker, and the `hour_ms` for which it was built.
     let mut current: Option<(Tracker, u64)> = None;
-    let (mut recovery, mut has_recovered) =
-        (Box::pin(reload::await_recovery(consensus, telemetry, None)), false);
+    let mut recovery = Box::pin(reload::await_recovery(consensus, telemetry, None));
+    let mut has_recovered = false;
     loop {
         let frame = tokio::select! {
             frame = frames.recv() => frame,
@@ -54,8 +54,8 @@ pub(crate) async fn run(
                 let (restored, unread) =
                     restore(consensus, telemetry, hour_ms, frame.time_ms / hour_ms).await;
                 let previous = previous.filter(|_| unread.is_some());
-                (recovery, has_recovered) =
-                    (Box::pin(reload::await_recovery(consensus, telemetry, unread)), false);
+                recovery = Box::pin(reload::await_recovery(consensus, telemetry, unread));
+                has_recovered = false;
                 previous.map_or(restored, |(tracker, _)| tracker)
             }
         };
@@ -74,8 +74,10 @@ async fn step(
     mut tracker: Tracker,
     frame: Arc<Frame>,
 ) -> Option<Tracker> {
-    let (consensus, fleet) = (Arc::clone(consensus), Arc::clone(fleet));
-    let (telemetry, warnings) = (Arc::clone(telemetry), Arc::clone(warnings));
+    let consensus = Arc::clone(consensus);
+    let fleet = Arc::clone(fleet);
+    let telemetry = Arc::clone(telemetry);
+    let warnings = Arc::clone(warnings);
     let publish = move || {
         let map = {
             let state = &consensus.view().state;
@@ -117,7 +119,8 @@ async fn restore(
 ) -> (Tracker, Option<Box<Unread>>) {
     let mut tracker = Tracker::new(hour_ms);
     for first in (hour.saturating_sub(WINDOW as u64)..hour).step_by(DAY) {
-        let (from_ms, to_ms) = (first * hour_ms, hour.min(first + DAY as u64) * hour_ms);
+        let from_ms = first * hour_ms;
+        let to_ms = hour.min(first + DAY as u64) * hour_ms;
         let metric = "device_used_bytes".to_owned();
         let query = Query { metric, labels: Vec::new(), from_ms, to_ms, step_ms: hour_ms };
         match reload::read(consensus, telemetry, query).await {

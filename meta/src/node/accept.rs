@@ -55,7 +55,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn accept_pauses_while_file_descriptors_are_exhausted() {
-        let (began, mut failures) = (tokio::time::Instant::now(), 0..20);
+        let began = tokio::time::Instant::now();
+        let mut failures = 0..20;
         let emfile = |_| Err(rustix::io::Errno::MFILE.into());
         retry(|| std::future::ready(failures.next().map_or(Ok(()), emfile))).await;
         assert_eq!(began.elapsed(), 20 * PAUSE);

@@ -98,12 +98,14 @@ impl Logged {
     }
 
     fn segments(&mut self, metrics: &MetaMetrics) {
-        let (degraded, inactive) = (metrics.segments_degraded, metrics.segments_inactive);
+        let degraded = metrics.segments_degraded;
+        let inactive = metrics.segments_inactive;
         self.ticks_since_segments = self.ticks_since_segments.saturating_add(1);
         if self.segments == (degraded, inactive) || self.ticks_since_segments < SEGMENTS_EVERY {
             return;
         }
-        (self.segments, self.ticks_since_segments) = ((degraded, inactive), 0);
+        self.segments = (degraded, inactive);
+        self.ticks_since_segments = 0;
         if self.segments == (0, 0) {
             tracing::info!(segments = metrics.segments, "all segments are healthy");
         } else {
@@ -132,7 +134,8 @@ impl Logged {
 
 /// The log lines for a run of audit events. Texts are quoted, because clients choose some of them.
 fn describe<'a>(events: impl Iterator<Item = &'a EventRow>) -> Vec<String> {
-    let (mut lines, mut counts) = (Vec::new(), BTreeMap::<_, (usize, u64)>::new());
+    let mut lines = Vec::new();
+    let mut counts = BTreeMap::<_, (usize, u64)>::new();
     for EventRow { kind, actor, reason, subject, detail, summarised, .. } in events {
         let (shown, omitted) = counts.entry(kind.name()).or_default();
         if *shown == LINES_MAX {

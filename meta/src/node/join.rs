@@ -24,8 +24,9 @@ pub(super) fn divert(
 ) -> impl Stream<Item = io::Result<TcpStream>> {
     let permits = Arc::new(Semaphore::new(EXCHANGES_MAX));
     let sort = move |socket: io::Result<TcpStream>| {
-        let (consensus, credentials, permits) =
-            (Arc::clone(&consensus), credentials.clone(), Arc::clone(&permits));
+        let consensus = Arc::clone(&consensus);
+        let credentials = credentials.clone();
+        let permits = Arc::clone(&permits);
         async move {
             let (socket, credentials) = match (socket, credentials) {
                 (Ok(socket), Some(credentials)) => (socket, credentials),

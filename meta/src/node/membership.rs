@@ -15,7 +15,8 @@ const TICK: Duration = Duration::from_millis(500);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(consensus: &Consensus, warnings: &Warnings, store: Store) {
-    let (mut saved, mut joint) = (consensus.peers.acknowledged.floors(), None);
+    let mut saved = consensus.peers.acknowledged.floors();
+    let mut joint = None;
     loop {
         let slept = consensus.closing.run_until_cancelled(tokio::time::sleep(TICK)).await;
         consensus.forget_removed_peers();
@@ -82,7 +83,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_new_leader_finishes_a_joint_configuration() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut nodes, mut members) = (Vec::new(), BTreeMap::new());
+        let mut nodes = Vec::new();
+        let mut members = BTreeMap::new();
         for id in 1..=3 {
             let config =
                 MetaConfig::new(id, ([127, 0, 0, 1], 0).into(), dir.path().join(id.to_string()));

@@ -191,7 +191,8 @@ impl MetaNode {
             Arc::clone(&clients),
             System::new(),
         );
-        let (dir, is_stale) = (config.dir.clone(), false.into());
+        let dir = config.dir.clone();
+        let is_stale = false.into();
         let node = Arc::new(Handles::new(config, consensus, clients, telemetry));
         let raft_service = RaftService {
             node: node.consensus.id,
@@ -284,8 +285,8 @@ impl MetaNode {
     /// of its reads that the nearest servers answer. There are no entries unless this node leads.
     pub fn local_reads_source(&self) -> impl Fn() -> Vec<(String, f64)> + Send + Sync + 'static {
         self.leader_source(|node| {
-            let (shares, state) =
-                (node.predictor.estimates().local_reads, &node.consensus.view().state);
+            let shares = node.predictor.estimates().local_reads;
+            let state = &node.consensus.view().state;
             let named = |(id, share)| Some((state.volumes.get(&id)?.name.clone(), share));
             shares.into_iter().filter_map(named).collect()
         })
@@ -377,7 +378,8 @@ fn check_cluster(config: &MetaConfig, live: &Live) -> Result<(), StoreError> {
         return Ok(());
     };
     if row.uuid != *configured {
-        let (found, configured) = (row.uuid.clone(), configured.clone());
+        let found = row.uuid.clone();
+        let configured = configured.clone();
         return Err(StoreError::OtherCluster { found, configured });
     }
     Ok(())

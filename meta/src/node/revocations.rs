@@ -24,11 +24,13 @@ pub(super) fn adopt(credentials: &Credentials, live: &Live, known: u64) -> u64 {
 /// Runs on every meta node until it stops.
 pub(super) async fn run(consensus: &Consensus) {
     let Ok(Some(credentials)) = tls::current() else { return };
-    let (mut applied, mut known) = (consensus.live.watch(), 0);
+    let mut applied = consensus.live.watch();
+    let mut known = 0;
     loop {
         if consensus.view().state.security.revocations.hash() != known {
             // Caching a revocation list calls fsync, which must not block the async runtime.
-            let (credentials, live) = (credentials.clone(), Arc::clone(&consensus.live));
+            let credentials = credentials.clone();
+            let live = Arc::clone(&consensus.live);
             let adopted = tokio::task::spawn_blocking(move || adopt(&credentials, &live, known));
             known = adopted.await.unwrap_or(known);
         }

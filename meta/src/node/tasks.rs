@@ -46,7 +46,8 @@ pub(super) fn spawn_all(
         warnings: Arc::clone(&handles.warnings),
         dir: handles.config.dir.clone(),
     };
-    let (all, probed_store) = (Arc::clone(handles), store.clone());
+    let all = Arc::clone(handles);
+    let probed_store = store.clone();
     let membership = async move { membership::run(&all.consensus, &all.warnings, store).await };
     let all = Arc::clone(handles);
     let telemetry = async move {

@@ -155,7 +155,9 @@ impl Known {
     fn observe(&mut self, server: &Observation<'_>, seconds: f64) {
         let mut utilisation = server.load.map_or(0.0, |load| load.thread_utilization);
         let mut is_saturated = utilisation >= BUSY;
-        let (mut rates, mut latency, mut basis) = ([0.0; 2], 60.0_f64, Basis::Assumed);
+        let mut rates = [0.0; 2];
+        let mut latency = 60.0_f64;
+        let mut basis = Basis::Assumed;
         let read_seconds =
             server.load.map_or(0.0, |load| load.load.read_latency.p50_us as f64 / 1e6);
         self.class.clear();
@@ -198,8 +200,8 @@ impl Known {
     }
 
     fn learn(&mut self, requests: Requests, utilisation: f64, is_saturated: bool) {
-        let (count, rates) =
-            (requests.reads + requests.writes, [requests.reads, requests.writes, requests.bytes]);
+        let count = requests.reads + requests.writes;
+        let rates = [requests.reads, requests.writes, requests.bytes];
         let expected = f64::from(requests.utilisation(self.estimate.cost));
         if is_saturated && count >= SATURATING_REQUESTS_MIN {
             // Saturation is a direct measurement, and displaces what lighter or better cached loads suggested.

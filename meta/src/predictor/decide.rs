@@ -68,18 +68,23 @@ impl Evidence {
 pub(crate) fn migration_speed(state: &State) -> (f64, f64) {
     let finished = state.migrations.history.iter().rev().map(|(_, row)| row);
     // The default rate weighs as much as one second of copying.
-    let (mut bytes, mut seconds) = (defaults::COPY_BYTES_PER_SECOND, 1.0);
-    let (mut overhead, mut count) = (PRIOR_OVERHEAD_SECONDS, 1.0);
+    let mut bytes = defaults::COPY_BYTES_PER_SECOND;
+    let mut seconds = 1.0;
+    let mut overhead = PRIOR_OVERHEAD_SECONDS;
+    let mut count = 1.0;
     for row in finished.filter(|row| row.phase == Phase::Done && row.bytes > 0).take(MEASURED_MAX) {
         let between = |from, to| {
-            let (from, to) = (row.entered_ms(from), row.entered_ms(to));
+            let from = row.entered_ms(from);
+            let to = row.entered_ms(to);
             to.zip(from).map_or(0.0, |(to, from)| to.saturating_sub(from) as f64 / 1e3)
         };
         let took =
             between(Phase::Planned, Phase::Probation) + between(Phase::Retiring, Phase::Done);
         let fixed = took.min(OVERHEAD_SECONDS_MAX);
-        (bytes, seconds) = (bytes + row.bytes as f64, seconds + took - fixed);
-        (overhead, count) = (overhead + fixed, count + 1.0);
+        bytes = bytes + row.bytes as f64;
+        seconds = seconds + took - fixed;
+        overhead += fixed;
+        count += 1.0;
     }
     (bytes / seconds, overhead / count)
 }
@@ -149,7 +154,8 @@ impl Occasion<'_> {
         proximity: Option<Proximity>,
     ) -> Recommendation {
         let Proposal { volume, moves, bytes, sources, targets, reason, mut explanation } = proposal;
-        let (input, segments) = (self.input, &self.input.cluster.volumes[volume].segments);
+        let input = self.input;
+        let segments = &self.input.cluster.volumes[volume].segments;
         let ids = |servers: Vec<usize>| servers.into_iter().map(|s| input.servers[s]).collect();
         let set = |members: &[u32]| members.iter().map(|&s| input.servers[s as usize]).collect();
         let moves = moves.iter().map(|planned| SegmentMove {

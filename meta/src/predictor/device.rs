@@ -80,7 +80,8 @@ impl Device {
 
     /// The share of the device's capacity that one operation and one byte per second take.
     pub(super) fn cost(&self, tier: Tier) -> [f64; 2] {
-        let ([operation, byte], (iops, bytes, added)) = (self.service_time(tier), self.limits);
+        let [operation, byte] = self.service_time(tier);
+        let (iops, bytes, added) = self.limits;
         let assumed = if self.is_measured() { FLASH_SECONDS / operation } else { typical(tier).1 };
         let assumed = if added > 0.0 { READERS } else { assumed.clamp(1.0, PARALLEL_MAX) };
         let parallel = assumed.max(self.parallel);
@@ -106,7 +107,8 @@ impl Device {
         if load.iops <= 0.0 || load.utilization <= 0.0 {
             return self.reading(tier, load, false);
         }
-        let (latency, size) = (load.latency_us / 1e6, load.bytes / load.iops);
+        let latency = load.latency_us / 1e6;
+        let size = load.bytes / load.iops;
         let in_flight = load.iops * latency / load.utilization;
         let [operation, byte] = self.service_time(tier);
         // A shard limits its reads in flight, so the queue may form in front of the device.

@@ -57,7 +57,8 @@ impl Fit {
         // A cost without evidence is as much higher as the others, but never lower: cached reads say nothing
         // about writes.
         let scale = outcomes.iter().sum::<f64>() / evidence;
-        let (target, pull) = (scale.max(1.0), RIDGE * evidence);
+        let target = scale.max(1.0);
+        let pull = RIDGE * evidence;
         let mut factors = [scale; COSTS];
         for index in (0..COSTS).cycle().take(SWEEPS * COSTS) {
             factors[index] = 0.0;

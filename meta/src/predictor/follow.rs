@@ -62,9 +62,12 @@ pub(super) fn plan(
     earlier: &[Proposal],
     wanted: impl Fn(Arrival) -> bool,
 ) -> Followed {
-    let (mut readers, mut hosts, mut held) = (Vec::new(), Vec::new(), Vec::new());
+    let mut readers = Vec::new();
+    let mut hosts = Vec::new();
+    let mut held = Vec::new();
     let (policy, may_wait) = {
-        let (state, wall_ms) = (&sources.live.read().state, sources.wall_ms);
+        let state = &sources.live.read().state;
+        let wall_ms = sources.wall_ms;
         let mut relieved = relieved(state, input, sources);
         let is_open = openness(state, wall_ms);
         for (id, reader) in sources.detector.readers.followed() {
@@ -74,7 +77,8 @@ pub(super) fn plan(
                 continue;
             }
             let relieved = relieved.remove(&id).unwrap_or_default();
-            let (own, next) = (&reader.location, reader.next.as_ref());
+            let own = &reader.location;
+            let next = reader.next.as_ref();
             let holder = (Arrival::Holder, own, next.map(|(_, at)| at));
             // Nothing moves towards a host that the program is leaving.
             let holder = next.is_none_or(|next| next.0 != Arrival::Announced).then_some(holder);
@@ -100,7 +104,8 @@ pub(super) fn plan(
     };
     let found = balancer::follow(&input.cluster, timeline, &policy, &readers, earlier);
     let proposals = found.approaches.into_iter().take(may_wait).map(|approach| {
-        let (host, arrival) = (hosts[approach.reader].clone(), readers[approach.reader].arrival);
+        let host = hosts[approach.reader].clone();
+        let arrival = readers[approach.reader].arrival;
         (approach.proposal, Proximity { host, arrival, distances: approach.distances })
     });
     held.extend(found.held);
@@ -163,7 +168,8 @@ fn relieved(
     input: &Input,
     sources: &Sources<'_>,
 ) -> BTreeMap<VolumeId, BTreeSet<(u32, u32)>> {
-    let (wall_ms, cooldown_ms) = (sources.wall_ms, state.predict_settings().cooldown_ms);
+    let wall_ms = sources.wall_ms;
+    let cooldown_ms = state.predict_settings().cooldown_ms;
     let mut relieved = BTreeMap::<_, BTreeSet<_>>::new();
     for (segment, &at_ms) in &sources.detector.moved_by_operator {
         if elapsed_ms(at_ms, wall_ms) < cooldown_ms {
@@ -200,8 +206,8 @@ impl Present<'_> {
         let (policy, frame_ms, step_ms) = {
             let state = &sources.live.read().state;
             let settings = state.predict_settings();
-            let (is_open, mut readers) =
-                (openness(state, sources.wall_ms), sources.detector.readers.followed());
+            let is_open = openness(state, sources.wall_ms);
+            let mut readers = sources.detector.readers.followed();
             // The planner's input covers all active segments, so it is built only if a move is possible.
             let has_reason = |(id, reader): (_, &Reader)| {
                 reader.changed_ms >= since_ms
@@ -245,8 +251,8 @@ impl Present<'_> {
             .flat_map(|frame| segments_of(frame, id))
             .filter(|(_, rates)| rates.reads > 0.0);
         read.filter_map(|(segment, _)| state.segment(segment)).any(|record| {
-            let (at, mut servers) =
-                (&reader.location, record.members.iter().map(|member| member.server));
+            let at = &reader.location;
+            let mut servers = record.members.iter().map(|member| member.server);
             match &reader.next {
                 Some((Arrival::Announced, next)) => !servers.any(|server| next.is_local(server)),
                 _ => servers.any(|s| {
@@ -262,7 +268,8 @@ impl Present<'_> {
         let mut hot = BTreeMap::<u32, [f32; 2]>::new();
         for (segment, part) in self.frames.iter().flat_map(|frame| segments_of(frame, id)) {
             let [reads, writes] = hot.entry(segment.index).or_default();
-            (*reads, *writes) = (reads.max(part.reads as f32), writes.max(part.writes as f32));
+            *reads = reads.max(part.reads as f32);
+            *writes = writes.max(part.writes as f32);
         }
         let rates = [0, 1].map(|kind| hot.values().map(|rates| rates[kind]).sum::<f32>());
         let per = |part: f32, whole: f32| if whole > 0.0 { part / whole } else { 0.0 };

@@ -67,7 +67,8 @@ impl Gauge {
 
     fn update(&mut self, interval_ms: u64) {
         let measured = self.estimate.utilisation.unwrap_or(0.0);
-        let (is_high, is_within_slo) = (measured > self.limit, self.usage.is_within_slo());
+        let is_high = measured > self.limit;
+        let is_within_slo = self.usage.is_within_slo();
         let is_overloaded = is_high && !is_within_slo;
         self.overloaded_ms = if is_overloaded { self.overloaded_ms + interval_ms } else { 0 };
         self.harmless.rotate_right(1);
@@ -102,7 +103,8 @@ impl Gauges {
         let migrating: BTreeSet<_> =
             running.flat_map(|row| row.sources.iter().chain(&row.destinations)).collect();
         let servers = state.servers.iter().map(|(id, row)| {
-            let (load, usage) = (frame.servers.get(id), &usages[id]);
+            let load = frame.servers.get(id);
+            let usage = &usages[id];
             let is_plain = !usage.is_copying
                 && !migrating.contains(id)
                 && load.is_some_and(|load| usage::is_consistent(usage, load));
@@ -115,7 +117,8 @@ impl Gauges {
         self.servers.retain(|id, _| state.servers.contains(id));
         for (&id, _) in state.servers.iter() {
             let gauge = self.servers.entry(id).or_default();
-            (gauge.estimate, gauge.usage) = (self.capacities.estimate(id), usages[&id]);
+            gauge.estimate = self.capacities.estimate(id);
+            gauge.usage = usages[&id];
             let limit = forecast.servers.get(&id).map_or(1.0, |(outlook, _)| outlook.limit);
             gauge.limit = limit.min(UTILISATION_MAX as f32);
             gauge.update(frame.interval_ms);

@@ -24,7 +24,8 @@ impl fmt::Debug for InlinePredictor {
 
 impl InlinePredictor {
     pub(crate) fn new(step_ms: u64) -> Self {
-        let (sampler, models) = (Sampler::new(step_ms, None), Models::new(step_ms));
+        let sampler = Sampler::new(step_ms, None);
+        let models = Models::new(step_ms);
         Self { monitor: Monitor::default(), sampler, models }
     }
 

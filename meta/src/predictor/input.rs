@@ -105,7 +105,8 @@ impl Input {
         };
         let mut ids = ids.into_iter().peekable();
         while ids.peek().is_some() {
-            let (state, mut segments) = (&sources.live.read().state, 0);
+            let state = &sources.live.read().state;
+            let mut segments = 0;
             while segments < BATCH
                 && let Some(id) = ids.next()
             {
@@ -131,20 +132,24 @@ impl Input {
 
 /// An input with servers only.
 fn servers(state: &State, sources: &Sources<'_>, gauges: &BTreeMap<ServerId, Gauge>) -> Input {
-    let (detector, now) = (sources.detector, sources.now);
+    let detector = sources.detector;
+    let now = sources.now;
     let candidates = fleet::candidates(state, detector, now).into_iter();
     let candidates: BTreeMap<_, _> = candidates.map(|c| (c.server, c)).collect();
-    let (reserved, own_host) = (state.reserved_bytes(), Needs::of(state).own_host);
+    let reserved = state.reserved_bytes();
+    let own_host = Needs::of(state).own_host;
     let mut numbers = BTreeMap::new();
     let mut number = |label: String| {
         let next = numbers.len() as u32;
         *numbers.entry(label).or_insert(next)
     };
-    let (mut input, unknown) = (Input::default(), Gauge::default());
+    let mut input = Input::default();
+    let unknown = Gauge::default();
     for (&id, row) in state.servers.iter() {
-        let (candidate, place) = (candidates.get(&id), &row.topology);
-        let (gauge, has_host) =
-            (gauges.get(&id).unwrap_or(&unknown), own_host && !place.host.is_empty());
+        let candidate = candidates.get(&id);
+        let place = &row.topology;
+        let gauge = gauges.get(&id).unwrap_or(&unknown);
+        let has_host = own_host && !place.host.is_empty();
         let free = usable_bytes(row, detector).saturating_sub(*reserved.get(&id).unwrap_or(&0));
         let running = state.migrations.running.values();
         let involved = running.filter(|m| m.sources.contains(&id) || m.destinations.contains(&id));
@@ -179,7 +184,8 @@ fn cooling_down(state: &State, wall_ms: u64) -> BTreeSet<SegmentId> {
     let frame_ms = state.telemetry_interval_ms();
     let mut handovers = BTreeMap::<SegmentId, (u32, u64)>::new();
     for (_, row) in state.predict.decisions.iter() {
-        let (decision, age_ms) = (&row.recommendation, elapsed_ms(row.created_ms, wall_ms));
+        let decision = &row.recommendation;
+        let age_ms = elapsed_ms(row.created_ms, wall_ms);
         if row.status == Status::Started
             && age_ms < RECENT_FRAMES * frame_ms
             && decision.is_handover()
@@ -224,7 +230,8 @@ impl Builder<'_> {
             let rates = [&load.reads, &load.writes].map(|r| r.iter().copied().fold(0.0, f32::max));
             self.input.peaks.insert(row.id, VolumePeak { rates, request_bytes, hot, rest });
             [volume.read_bytes, volume.write_bytes] = request_bytes;
-            (volume.load, volume.affinity) = (load, affinity);
+            volume.load = load;
+            volume.affinity = affinity;
             volume.objective = state.slo_of(row.id).map(|slo| Objective {
                 p99: slo.p99_us.map(|micros| micros as f64 / 1e6),
                 met: meets(slo),

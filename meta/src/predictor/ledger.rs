@@ -137,10 +137,12 @@ impl Entry {
         gauges: &Gauges,
         readers: &Readers,
     ) {
-        let (decision, evidence) = (&row.recommendation, &self.evidence);
+        let decision = &row.recommendation;
+        let evidence = &self.evidence;
         let start_ms = evidence.end_of(evidence.explanation.first_step.saturating_sub(1));
         let Some(elapsed_ms) = frame.time_ms.checked_sub(start_ms + 1) else { return };
-        let (step, steps) = ((elapsed_ms / evidence.step_ms()) as usize, self.sums.len());
+        let step = (elapsed_ms / evidence.step_ms()) as usize;
+        let steps = self.sums.len();
         let Some((sum, frames)) = self.sums.get_mut(step) else { return };
         let volume = frame.volumes.get(&decision.volume);
         *sum += volume.map_or(0.0, |volume| volume.load.rates.iops() as f32);
@@ -209,7 +211,8 @@ impl Ledger {
     /// The commands that settle the decisions whose promised steps and migration are over.
     pub(super) fn settlements(&self, state: &State, time_ms: u64, readers: &Readers) -> Vec<Op> {
         let settle = |(&id, entry): (&u64, &Entry)| {
-            let (row, promise) = (state.predict.decisions.get(&id)?, &entry.evidence.explanation);
+            let row = state.predict.decisions.get(&id)?;
+            let promise = &entry.evidence.explanation;
             let migration = row.migration.and_then(|id| state.migrations.get(id));
             let steps = (promise.first_step + promise.forecast.len()).saturating_sub(1);
             let wait_ms = match row.status {

@@ -119,7 +119,8 @@ impl Predictor {
 
     /// The segments that a forecast peak will reach, each with the time until the peak begins.
     pub(crate) fn coming_peaks(&self) -> Vec<(SegmentId, Duration)> {
-        let (published, now) = (lock(&self.published), Instant::now());
+        let published = lock(&self.published);
+        let now = Instant::now();
         let peaks = published.coming.iter();
         peaks.map(|&(segment, start)| (segment, start.saturating_duration_since(now))).collect()
     }

@@ -152,7 +152,8 @@ impl Monitor {
         affinity: Affinity,
     ) -> Option<Activity<'a>> {
         let volume = frame.volumes.get(&id)?;
-        let (rates, p99) = (volume.load.rates, volume.load.latency.p99_us as f64 / 1e6);
+        let rates = volume.load.rates;
+        let p99 = volume.load.latency.p99_us as f64 / 1e6;
         let is_saturated =
             |id| self.gauges.servers.get(id).is_some_and(|g| g.estimate.is_saturated);
         // A throttled volume has no hidden demand that another server could serve.

@@ -140,7 +140,8 @@ fn outlook(engine: &Engine, volume: &VolumeModel) -> Outlook {
 /// The first step at which the load is nearer to its forecast maximum than to its quiet level.
 fn peak_step(demand: &Demand, mut levels: Vec<f32>) -> Option<usize> {
     levels.sort_unstable_by(f32::total_cmp);
-    let (quiet, peak) = (*levels.get(levels.len() / 5)?, demand.peak());
+    let quiet = *levels.get(levels.len() / 5)?;
+    let peak = demand.peak();
     let is_high = |step: &usize| demand.at(*step).p50 >= f32::midpoint(quiet, peak);
     (0..=HORIZON).find(is_high).filter(|_| peak >= (PEAK_FACTOR * quiet).max(1.0))
 }

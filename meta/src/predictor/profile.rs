@@ -80,7 +80,9 @@ impl Profile {
             self.idle_steps += 1;
             return;
         };
-        let (requests, bytes, decay) = (sample.requests(), sample.bytes, 1.0 - 1.0 / memory as f32);
+        let requests = sample.requests();
+        let bytes = sample.bytes;
+        let decay = 1.0 - 1.0 / memory as f32;
         self.recent[0] = Recent { requests, bytes, p99_seconds: sample.p99_seconds() };
         self.idle_steps = 0;
         self.requests = self.requests * decay + requests;

@@ -27,7 +27,8 @@ pub(super) struct Published {
 
 impl Published {
     pub(super) fn of(models: &Models) -> Self {
-        let (now, step) = (Instant::now(), Duration::from_millis(models.interval_ms));
+        let now = Instant::now();
+        let step = Duration::from_millis(models.interval_ms);
         let volumes = models.volumes.iter().map(|(&id, volume)| {
             let peak = volume.outlook.peak_step.map(|n| now + step * n.saturating_sub(1) as u32);
             (id, (volume.outlook.affinity, peak))

@@ -132,13 +132,15 @@ impl Round {
 }
 
 fn activity<'a>(models: &Models, volume: &'a VolumeModel, timeline: &Timeline) -> Activity<'a> {
-    let (profile, outlook) = (&volume.profile, &volume.outlook);
+    let profile = &volume.profile;
+    let outlook = &volume.outlook;
     let load = if let Some([Some(reads), Some(writes)]) =
         volume.keys.map(|keys| keys.map(|key| models.view(key)))
     {
         timeline.project([(&reads, &outlook.parts[0]), (&writes, &outlook.parts[1])])
     } else {
-        let (sustained, writes) = (outlook.demand.sustained, profile.write_fraction());
+        let sustained = outlook.demand.sustained;
+        let writes = profile.write_fraction();
         timeline.steady(sustained * (1.0 - writes), sustained * writes)
     };
     let meets = |slo, step: &Recent| {

@@ -85,7 +85,8 @@ impl Sampler {
     fn add(&mut self, frame: &Frame) {
         self.frames += 1.0;
         for (&id, volume) in &frame.volumes {
-            let (sum, rates) = (self.sum.volumes.entry(id).or_default(), volume.load.rates);
+            let sum = self.sum.volumes.entry(id).or_default();
+            let rates = volume.load.rates;
             sum.reads += rates.reads as f32;
             sum.writes += rates.writes as f32;
             sum.bytes += rates.bytes() as f32;
@@ -115,8 +116,8 @@ impl Sampler {
     }
 
     fn close(&mut self, time_ms: u64) -> Option<Sample> {
-        let (mut sample, frames) =
-            (std::mem::take(&mut self.sum), std::mem::take(&mut self.frames));
+        let mut sample = std::mem::take(&mut self.sum);
+        let frames = std::mem::take(&mut self.frames);
         let profiled = std::mem::take(&mut self.profiled);
         if frames < 1.0 {
             self.gap += 1;
@@ -141,7 +142,8 @@ impl Sampler {
         for (values, frames) in sample.programs.values_mut().zip(profiled.into_values()) {
             *values = values.map(|value| value / frames);
         }
-        (sample.time_ms, sample.gap) = (time_ms, std::mem::take(&mut self.gap));
+        sample.time_ms = time_ms;
+        sample.gap = std::mem::take(&mut self.gap);
         Some(sample)
     }
 }

@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn troughs_are_relative_to_the_reply_and_expire() {
-        let (server, mut troughs) = (ServerId(1), Troughs::default());
+        let server = ServerId(1);
+        let mut troughs = Troughs::default();
         troughs.steps = (0..10).map(|cycle| 4 * cycle + 1..4 * cycle + 3).collect();
         troughs.horizon = 40;
         let servers = [(server, troughs)].into();
@@ -79,9 +80,11 @@ mod tests {
 
     #[test]
     fn a_lasting_low_load_overrules_a_forecast_peak_until_the_load_arrives() {
-        let (server, mut troughs) = (ServerId(1), Troughs::default());
+        let server = ServerId(1);
+        let mut troughs = Troughs::default();
         troughs.steps.push(8..9);
-        (troughs.horizon, troughs.limit_permille) = (20, 200);
+        troughs.horizon = 20;
+        troughs.limit_permille = 200;
         let servers = [(server, troughs)].into();
         let mut schedule = Schedule { step_ms: QUIET, servers, ..Schedule::default() };
         let loads = [Some(0.1), Some(0.2), Some(0.3), Some(0.1), Some(0.1), None];

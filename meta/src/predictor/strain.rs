@@ -72,8 +72,11 @@ impl Strain {
         self.servers.observe(saturated.collect(), frame.interval_ms);
 
         let missed = frame.volumes.iter().filter_map(|(&id, volume)| {
-            let (slo, rates) = (state.slo_of(id)?, volume.load.rates);
-            let (p99_us, iops, bytes) = (volume.load.latency.p99_us, rates.iops(), rates.bytes());
+            let slo = state.slo_of(id)?;
+let rates = volume.load.rates;
+            let p99_us = volume.load.latency.p99_us;
+let iops = rates.iops();
+let bytes = rates.bytes();
             let is_held = !frame.is_throttled(id) && volume.servers.keys().any(is_saturated);
             let is_met = usage::meets(slo, p99_us as f64 / 1e6, iops, bytes, is_held);
             (iops > 0.0 && !is_met).then(|| {

@@ -125,8 +125,10 @@ impl Tenure {
 
 /// Handles frames until the node stops.
 async fn monitor(loops: &Arc<Loops>) -> Result<(), JoinError> {
-    let (mut frames, mut tenure) = (loops.telemetry.subscribe(), Tenure::default());
-    let (mut last, mut watch) = (Arc::<Frame>::default(), Watch::default());
+    let mut frames = loops.telemetry.subscribe();
+    let mut tenure = Tenure::default();
+    let mut last = Arc::<Frame>::default();
+    let mut watch = Watch::default();
     let mut checks = tokio::time::interval(WATCH_INTERVAL);
     checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -181,8 +183,10 @@ impl Watch {
 
 /// Publishes the present reader of each volume.
 fn locate_readers(loops: &Loops) {
-    let (earlier, consensus) = (Arc::clone(&loops.fleet.detector().readers), &loops.consensus);
-    let (term, state) = (consensus.led_term(), &consensus.view().state);
+    let earlier = Arc::clone(&loops.fleet.detector().readers);
+    let consensus = &loops.consensus;
+    let term = consensus.led_term();
+    let state = &consensus.view().state;
     let standbys = term.map(|term| (loops.standbys)(state, term));
     let seen = Observations {
         wall_ms: consensus.wall_ms(),
@@ -195,8 +199,8 @@ fn locate_readers(loops: &Loops) {
 }
 
 fn is_pursuing(loops: &Loops) -> bool {
-    let (readers, wall_ms) =
-        (Arc::clone(&loops.fleet.detector().readers), loops.consensus.wall_ms());
+    let readers = Arc::clone(&loops.fleet.detector().readers);
+    let wall_ms = loops.consensus.wall_ms();
     readers.followed().any(|(_, reader)| reader.changed_ms.abs_diff(wall_ms) < PURSUIT_MS)
 }
 
@@ -209,7 +213,8 @@ fn pursue(loops: &Loops, last: &Frame, has_changed: bool, leads: bool) -> Vec<Op
         return Vec::new();
     }
     let current = loops.telemetry.current();
-    let (frames, affinities) = ([&current, last], affinities(&loops.predictor, &current));
+    let frames = [&current, last];
+    let affinities = affinities(&loops.predictor, &current);
     let affinity = |id| affinities.get(&id).copied().unwrap_or_default();
     let monitor = lock(&loops.predictor.monitor);
     let since_ms = loops.consensus.wall_ms().saturating_sub(PURSUIT_MS);
@@ -225,7 +230,8 @@ fn affinities(predictor: &Predictor, frame: &Frame) -> BTreeMap<VolumeId, Affini
 
 fn observe(loops: &Loops, frame: &Frame, leads: bool) -> Vec<Op> {
     locate_readers(loops);
-    let (predictor, affinities) = (&loops.predictor, affinities(&loops.predictor, frame));
+    let predictor = &loops.predictor;
+    let affinities = affinities(&loops.predictor, frame);
     let affinity = |id| affinities.get(&id).copied().unwrap_or_default();
     let mut monitor = lock(&predictor.monitor);
     let reaction = with_sources(loops, |sources| monitor.observe(sources, frame, &affinity, leads));
@@ -301,7 +307,8 @@ fn plan(loops: &Loops, models: &mut Models, leads: bool) -> Vec<Op> {
     with_sources(loops, |sources| {
         let mut round = Round::run(sources, models, &gauges, leads);
         let mut schedule = lock(&predictor.schedule);
-        (schedule.planned_at, schedule.step_ms) = (loops.consensus.now(), models.interval_ms);
+        schedule.planned_at = loops.consensus.now();
+        schedule.step_ms = models.interval_ms;
         schedule.servers = std::mem::take(&mut round.troughs);
         drop(schedule);
         *lock(&predictor.curves) = Arc::new(round.curves(models));
@@ -320,7 +327,8 @@ fn plan(loops: &Loops, models: &mut Models, leads: bool) -> Vec<Op> {
 
 /// Gives the rebuilt models the segment shares that were saved, and publishes their forecast.
 fn resume(loops: &Loops) {
-    let (mut saved, mut models) = (Memory::load(&loops.dir).shares, loops.predictor.models());
+    let mut saved = Memory::load(&loops.dir).shares;
+    let mut models = loops.predictor.models();
     for (id, volume) in &mut models.volumes {
         volume.profile.shares = saved.remove(&id.0).unwrap_or_default();
     }
@@ -370,9 +378,11 @@ async fn rebuild(
 /// While the history is unreadable, the models learn from live telemetry. They are rebuilt when it is back.
 async fn plan_at_one_interval(loops: &Arc<Loops>) -> Result<(), JoinError> {
     let interval = || loops.consensus.view().state.predict_settings().interval_ms;
-    let (step_ms, mut frames) = (interval(), loops.telemetry.subscribe());
+    let step_ms = interval();
+    let mut frames = loops.telemetry.subscribe();
     let loaded = rebuild(loops, step_ms, false).await?;
-    let (mut sampler, mut worker) = (Sampler::new(step_ms, loaded.end_ms), Worker::default());
+    let mut sampler = Sampler::new(step_ms, loaded.end_ms);
+    let mut worker = Worker::default();
     worker.awaits_history = loaded.unread.as_deref().is_some_and(Unread::is_temporary);
     let mut recovery =
         Box::pin(reload::await_recovery(&loops.consensus, &loops.telemetry, loaded.unread));

@@ -35,15 +35,16 @@ impl Allowance {
     ) {
         let share = CPU_SHARE * step.as_secs_f64();
         self.0.add(share, share);
-        let (deadline, cpu_before) =
-            (Instant::now() + step.mul_f64(DELAY_SHARE), thread_cpu_seconds());
+        let deadline = Instant::now() + step.mul_f64(DELAY_SHARE);
+        let cpu_before = thread_cpu_seconds();
         let is_allowed = || {
             thread_cpu_seconds() - cpu_before < self.0.balance()
                 && Instant::now() < deadline
                 && !stop.is_cancelled()
         };
         loop {
-            let (slice_end, mut interrupted) = (Instant::now() + SLICE, false);
+            let slice_end = Instant::now() + SLICE;
+            let mut interrupted = false;
             predictor.models().series.engine.train(&mut || {
                 interrupted = Instant::now() >= slice_end;
                 !interrupted && is_allowed()

@@ -64,7 +64,8 @@ pub(super) fn of(
     let mut usages: BTreeMap<_, _> =
         state.servers.iter().map(|(&id, _)| (id, Usage::default())).collect();
     for (&id, volume) in &frame.volumes {
-        let (p99, total) = (volume.load.latency.p99_us as f64 / 1e6, volume.load.rates);
+        let p99 = volume.load.latency.p99_us as f64 / 1e6;
+        let total = volume.load.rates;
         let is_held = !frame.is_throttled(id)
             && volume.servers.keys().any(|server| saturated.contains(server));
         let is_met =
@@ -72,7 +73,8 @@ pub(super) fn of(
         for (segment, rates) in segments_of(frame, id) {
             let servers = state.segment(segment).map(|record| placement_of(record));
             for (rank, server) in servers.into_iter().flatten().enumerate() {
-                let (usage, added) = (usages.entry(server).or_default(), requests_at(rank, rates));
+                let usage = usages.entry(server).or_default();
+                let added = requests_at(rank, rates);
                 usage.requests.reads += added.reads;
                 usage.requests.writes += added.writes;
                 usage.requests.bytes += added.bytes;

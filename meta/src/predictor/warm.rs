@@ -141,7 +141,8 @@ pub(super) async fn load(loops: &Arc<Loops>, step_ms: u64) -> Result<Loaded, Joi
     let end_ms = loops.consensus.wall_ms() / step_ms * step_ms;
     let first_ms = end_ms.saturating_sub(steps.await? as u64 * step_ms);
     let first_ms = first_ms - if uses_hourly_means(step_ms) { first_ms % HOUR_MS } else { 0 };
-    let (mut previous_ms, mut loaded_ms) = (None, None);
+    let mut previous_ms = None;
+    let mut loaded_ms = None;
     for from_ms in (first_ms..end_ms).step_by((PAGE_STEPS * step_ms) as usize) {
         let page = (from_ms, end_ms.min(from_ms + PAGE_STEPS * step_ms));
         let page = tokio::select! {
@@ -170,7 +171,8 @@ pub(super) async fn load(loops: &Arc<Loops>, step_ms: u64) -> Result<Loaded, Joi
 
 /// Blocks, and pauses after each step to leave CPU time for the rest of the node.
 fn replay(loops: &Loops, samples: Vec<Sample>, step_ms: u64, end_ms: u64) {
-    let (predictor, mut allowance) = (&loops.predictor, Allowance::default());
+    let predictor = &loops.predictor;
+    let mut allowance = Allowance::default();
     for mut sample in samples.into_iter().take_while(|_| !loops.consensus.closing.is_cancelled()) {
         let began = Instant::now();
         attribute(&loops.consensus, &mut sample);

@@ -164,7 +164,8 @@ pub(crate) fn check_marker(dir: &Path) -> Result<(), StoreError> {
     match fs::read_to_string(&path) {
         Ok(text) => {
             let mut numbers = text.split_whitespace().map(|word| word.parse().unwrap_or_default());
-            let (durable, found) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+            let durable = numbers.next().unwrap_or(0);
+            let found = numbers.next().unwrap_or(0);
             Err(StoreError::RolledBack { dir: dir.to_owned(), durable, found })
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -45,7 +45,8 @@ pub(crate) async fn create(raft: &Raft, index: u64) -> io::Result<Vec<u8>> {
 }
 
 fn encode(meta: &SnapshotMeta, rows: &[StoredRow]) -> io::Result<Vec<u8>> {
-    let (mut file, meta) = (MAGIC.to_vec(), serde_json::to_vec(meta)?);
+    let mut file = MAGIC.to_vec();
+    let meta = serde_json::to_vec(meta)?;
     let fields = rows.iter().flat_map(|(key, row)| [&key[..], &row[..]]);
     for field in std::iter::once(&meta[..]).chain(fields) {
         file.extend((field.len() as u64).to_le_bytes());

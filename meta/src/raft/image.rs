@@ -459,7 +459,9 @@ mod tests {
             lost: false,
             record: None,
         };
-        let (server, run, servers) = (ServerId(1), RunId(5), Vec::new());
+        let server = ServerId(1);
+        let run = RunId(5);
+        let servers = Vec::new();
         // The server does not report its incomplete replica.
         let report = ReportCopies {
             server,

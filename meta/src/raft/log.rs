@@ -109,7 +109,8 @@ impl LogReader {
     ) -> Result<Vec<Entry>, StoreError> {
         let from = first.to_be_bytes();
         let mode = IteratorMode::From(&from, Direction::Forward);
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for row in self.store.db().iterator_cf(self.store.log(), mode) {
             let (key, value) = row?;
             let index: [u8; 8] = key.as_ref().try_into().map_err(|_| malformed(&key))?;

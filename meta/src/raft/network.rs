@@ -78,7 +78,8 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
     type Network = Connection;
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Connection {
-        let (to, listed) = (MetadataValue::from(target), node.addr.clone());
+        let to = MetadataValue::from(target);
+        let listed = node.addr.clone();
         Connection { local: self.clone(), target, to, listed, client: Default::default() }
     }
 }
@@ -165,7 +166,8 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
         let Factory { peers, append_timeout, .. } = &self.local;
-        let (known, term) = (&peers.acknowledged, rpc.vote.leader_id.term);
+        let known = &peers.acknowledged;
+        let term = rpc.vote.leader_id.term;
         if let Some(commit) = rpc.leader_commit {
             known.committed(term, commit.index);
         }

@@ -122,7 +122,8 @@ mod tests {
     fn a_node_that_knows_no_cluster_votes_only_while_one_is_created() {
         let live = Arc::new(Live::new(View::default()));
         let new = Origin { live, logged: Logged::default() };
-        let (nobodys, mut ours) = (MetadataMap::new(), MetadataMap::new());
+        let nobodys = MetadataMap::new();
+        let mut ours = MetadataMap::new();
         ours.insert(CLUSTER, "c".parse().expect("a value"));
         for (metadata, last, may) in [
             (&nobodys, 0, true),

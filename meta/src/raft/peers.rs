@@ -58,7 +58,8 @@ impl Peers {
         let mut ballots = lock(&self.ballots);
         let (known, client) = ballots.entry(node).or_default();
         if *known != address {
-            (*client, *known) = (connect(&address), address);
+            *client = connect(&address);
+            *known = address;
         }
         client.clone()
     }

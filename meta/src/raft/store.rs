@@ -176,7 +176,8 @@ impl Store {
         let path = dir.join("db");
         rocks_log::repair(&path).map_err(|source| StoreError::Io { path: path.clone(), source })?;
         let db = DB::open_cf_descriptors(&options(), path, families())?;
-        let (last, found) = (durable.get(), db.latest_sequence_number());
+        let last = durable.get();
+        let found = db.latest_sequence_number();
         if found < last {
             return Err(StoreError::RolledBack { dir: dir.to_owned(), durable: last, found });
         }

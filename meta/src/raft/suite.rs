@@ -49,9 +49,11 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for TempStor
 
 /// Formats the log's contents for comparison.
 async fn contents(log: &mut LogStore) -> String {
-    let (state, committed) = (log.get_log_state().await, log.read_committed().await);
+    let state = log.get_log_state().await;
+    let committed = log.read_committed().await;
     let mut reader = log.get_log_reader().await;
-    let (vote, entries) = (reader.read_vote().await, reader.try_get_log_entries(0..).await);
+    let vote = reader.read_vote().await;
+    let entries = reader.try_get_log_entries(0..).await;
     let all = (state.expect("read"), committed.expect("read"), vote.expect("read"));
     format!("{all:?} {:?}", entries.expect("read"))
 }
@@ -84,7 +86,8 @@ fn lengths(dir: &Path) -> Lengths {
 fn copy(from: &Path, to: &Path) {
     fs::create_dir(to).expect("writable");
     for file in fs::read_dir(from).expect("exists").map(|file| file.expect("read")) {
-        let (at, to) = (file.path(), to.join(file.file_name()));
+        let at = file.path();
+        let to = to.join(file.file_name());
         if at.is_dir() {
             copy(&at, &to);
         } else {

@@ -29,7 +29,8 @@ pub(super) struct Watermark {
 }
 
 fn encode(write: u64) -> Stored {
-    let (mut stored, number) = (Stored::default(), write.to_le_bytes());
+    let mut stored = Stored::default();
+    let number = write.to_le_bytes();
     stored[..8].copy_from_slice(&number);
     stored[8..].copy_from_slice(&xxh3_64(&number).to_le_bytes());
     stored
@@ -77,7 +78,8 @@ pub(super) fn read(path: &Path) -> Option<u64> {
 }
 
 fn create(path: &Path) -> io::Result<Stored> {
-    let (new, stored) = (path.with_extension("new"), encode(0));
+    let new = path.with_extension("new");
+    let stored = encode(0);
     let mut file = File::create(&new)?;
     file.write_all(&stored)?;
     file.sync_all()?;

@@ -131,7 +131,8 @@ pub(super) fn select(
     keep: impl Fn(&ServerRow) -> bool,
 ) -> Vec<Candidate> {
     let fit = state.servers.iter().map(|(_, row)| row).filter(|row| keep(row));
-    let (reserved, unstable) = (state.reserved_bytes(), detector.unstable());
+    let reserved = state.reserved_bytes();
+    let unstable = detector.unstable();
     fit.map(|row| {
         let sum = |of: fn(&Device) -> u64| {
             let working = devices(row, detector).iter().filter(|device| !device.failed);
@@ -474,7 +475,8 @@ mod tests {
 
     #[test]
     fn placement_reports_no_space_only_if_down_servers_would_not_help() {
-        let (detector, now) = (Detector::new(1_000, 0), 10_000);
+        let detector = Detector::new(1_000, 0);
+        let now = 10_000;
         let why = |servers: u64| {
             place(&World::new(servers).state, &detector, now, segment(0), 3, false, false)
                 .expect_err("all are down")

@@ -212,7 +212,8 @@ pub(crate) fn pick(
     wanted: usize,
     needs: Needs,
 ) -> Result<Vec<ServerId>, NoPlacement> {
-    let (mut left, need_bytes) = (candidates.to_vec(), needs.bytes);
+    let mut left = candidates.to_vec();
+    let need_bytes = needs.bytes;
     let mut picked: Vec<Candidate> = Vec::with_capacity(wanted);
     while picked.len() < wanted {
         let taken: Vec<_> = picked.iter().map(|c| &c.topology).collect();
@@ -373,7 +374,8 @@ mod tests {
     fn thin_segments_are_shared_out_by_capacity() {
         let mut all = four();
         for (candidate, capacity) in all.iter_mut().zip([1_000, 8_000, 8_000, 4_000]) {
-            (candidate.capacity_bytes, candidate.free_bytes) = (capacity, capacity);
+            candidate.capacity_bytes = capacity;
+            candidate.free_bytes = capacity;
             candidate.copies = ReplicaCount::default();
         }
         for _ in 0..210 {

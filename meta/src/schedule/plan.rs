@@ -76,7 +76,9 @@ pub(crate) fn plan(
     detector.clients.review(state, now);
     let links = &detector.clients.links().clone();
     drop(detector);
-    let (servers, spares, edges) = (&servers, spares.as_slice(), edges.as_slice());
+    let servers = &servers;
+    let spares = spares.as_slice();
+    let edges = edges.as_slice();
     let world = World {
         state,
         servers,

@@ -169,7 +169,8 @@ impl<'a> Round<'a> {
         goal: Goal,
         stored_bytes: Sizes<'a>,
     ) -> Option<Self> {
-        let (space, reserved) = (detector.space_map(), state.reserved_bytes());
+        let space = detector.space_map();
+        let reserved = state.reserved_bytes();
         let rebuilding = rebuilding_bytes(state, stored_bytes);
         let mut servers = BTreeMap::new();
         let candidates = fleet::candidates(state, detector, now);
@@ -291,7 +292,8 @@ impl<'a> Round<'a> {
 
     /// Accounts for the move of a replica.
     fn assign(&mut self, record: &SegmentRecord, from: ServerId, to: ServerId) {
-        let (bytes, growth) = (self.size(record.segment), self.space.growth_of(record.segment));
+        let bytes = self.size(record.segment);
+        let growth = self.space.growth_of(record.segment);
         if let Some(source) = self.servers.get_mut(&from) {
             source.candidate.copies.copies -= 1;
             source.candidate.free_bytes = source.candidate.free_bytes.saturating_add(bytes);
@@ -347,7 +349,8 @@ impl<'a> Round<'a> {
         };
         let servers = self.by_load.iter().map(|id| &self.servers[id]);
         let found = if self.goal == Goal::EvenOut {
-            let (load, bytes) = (self.load(from, 0.0, 0), || self.size(record.segment));
+            let load = self.load(from, 0.0, 0);
+            let bytes = || self.size(record.segment);
             // Stopping before the loads cross over keeps a replica from moving back.
             let stays_below =
                 |to: &Server<'_>, bytes| self.load(to, 1.0, bytes) <= self.load(from, -1.0, bytes);
@@ -452,7 +455,9 @@ mod tests {
     /// Rebalances until nothing is left to do, and returns the replica count of each server.
     fn settle(model: &mut Model, goal: Goal) -> Vec<u32> {
         for _ in 0..10 {
-            let (state, detector, now) = (&model.log.state, &model.detector, model.now);
+            let state = &model.log.state;
+            let detector = &model.detector;
+            let now = model.now;
             let Some(request) = plan(state, detector, now, goal, &|_| None) else {
                 return state.servers.iter().map(|(&id, _)| state.index.load(id).copies).collect();
             };

@@ -26,7 +26,8 @@ impl Retention {
         let readers = state.attachments.values().filter(|row| row.snapshot != 0);
         let read: BTreeSet<_> =
             readers.map(|row| SnapshotKey { volume: row.volume, id: row.snapshot }).collect();
-        let (before, mut found) = (std::mem::take(&mut self.0), Vec::new());
+        let before = std::mem::take(&mut self.0);
+        let mut found = Vec::new();
         for key in read {
             let Some(schedule) = tables.schedules.get(&key.volume) else { continue };
             let scheduled = tables.of(key.volume).filter(|(_, row)| row.scheduled);

@@ -52,7 +52,8 @@ pub(crate) fn steer(
     if ceilings == [Heat::Cool; 2] {
         return;
     }
-    let (mut neighbours, mut held) = (0, BTreeMap::<ServerId, [u32; 2]>::new());
+    let mut neighbours = 0;
+    let mut held = BTreeMap::<ServerId, [u32; 2]>::new();
     let first = segment.index.saturating_sub(NEIGHBOURS / 2);
     for record in state.segments_of(segment.volume, first).take(NEIGHBOURS as usize) {
         neighbours += 1;

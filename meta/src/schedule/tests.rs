@@ -241,7 +241,8 @@ fn the_activation_timeout_restarts_with_each_epoch() {
     let servers = servers(&[]);
     let mut at = |epoch: u64, now| {
         log.state.put_segment(SegmentRecord { epoch: Epoch(epoch), ..record.clone() });
-        let (state, spares) = (&log.state, &[][..]);
+        let state = &log.state;
+        let spares = &[][..];
         let world = self::world(state, &servers, spares, now);
         planner.plan(&world).len()
     };
@@ -255,7 +256,8 @@ fn an_activation_is_restarted_only_when_it_stalls() {
     log.state.put_segment(SegmentRecord { active: None, ..record(&[1, 2, 3]) });
     // Returns the second at which the primary is replaced, if `server` reports `steps(second)` for `epoch`.
     let replaced_at = |server, epoch, steps: fn(u64) -> u64, dead: &[(u64, Millis)]| {
-        let (mut planner, servers) = (Planner::default(), servers(dead));
+        let mut planner = Planner::default();
+        let servers = servers(dead);
         (0..60).find(|&second| {
             let steps = 1 + steps(second);
             let progress =
@@ -304,7 +306,8 @@ fn a_returning_member_becomes_a_learner_at_once_and_a_spare_after_the_delay() {
 
 #[test]
 fn rejoin_backoff_resets_after_a_stable_period_or_a_server_restart() {
-    let (copy, delay) = (ReplicaId(3), TIMEOUTS.repair_delay);
+    let copy = ReplicaId(3);
+    let delay = TIMEOUTS.repair_delay;
     let mut returns = RejoinBackoff::default();
     // The replica rejoins twice and drops out immediately each time.
     for (epoch, now) in [(1, 0), (2, 100)] {
@@ -336,7 +339,8 @@ fn a_spare_may_be_on_the_host_of_a_replica_that_leaves() {
     let mut spares = spares(&servers);
     spares.retain(|candidate| candidate.server == ServerId(4));
     spares[0].topology = beside;
-    let (state, spares) = (&log.state, spares.as_slice());
+    let state = &log.state;
+    let spares = spares.as_slice();
     let world = self::world(state, &servers, spares, NOW);
     assert_eq!(learners(&Planner::default().plan(&world)), [LearnerSource::Spare(ServerId(4))]);
 }
@@ -396,7 +400,8 @@ fn a_server_low_on_space_is_not_chosen_as_a_spare() {
 #[test]
 fn a_replica_that_fits_on_no_server_does_not_go_back_and_forth() {
     let mut log = Log::new(4);
-    let (delay, mut planner) = (TIMEOUTS.repair_delay, Planner::default());
+    let delay = TIMEOUTS.repair_delay;
+    let mut planner = Planner::default();
     let servers = servers(&[]);
     // Only the server that currently holds the learner is low on space.
     let mut removed = |replica, server: u64, epoch, now| {
@@ -423,7 +428,8 @@ fn a_replica_that_fits_on_no_server_does_not_go_back_and_forth() {
 #[test]
 fn a_failing_spare_is_retried_with_backoff_and_yields_to_other_learners() {
     let mut log = Log::new(4);
-    let (mut planner, servers) = (Planner::default(), servers(&[(3, 90_000)]));
+    let mut planner = Planner::default();
+    let servers = servers(&[(3, 90_000)]);
     let mut begun = |following: &[u64], now| {
         let following = following.iter().map(|&id| member(id)).collect();
         let record = SegmentRecord { learners: following, former: Vec::new(), ..short() };
@@ -483,7 +489,8 @@ fn stalled_learners_do_not_block_a_servers_other_replicas_indefinitely() {
         log.state.put_segment(SegmentRecord { segment: segment(index), ..crowded.clone() });
     }
     log.state.put_segment(SegmentRecord { segment: segment(LEARNERS_PER_SERVER_MAX), ..short() });
-    let (mut servers, low) = (servers(&[]), BTreeSet::from([ServerId(3)]));
+    let mut servers = servers(&[]);
+    let low = BTreeSet::from([ServerId(3)]);
     servers.retain(|server, _| server.0 <= 3);
     let mut planner = Planner::default();
     let mut plan = |now| {
@@ -508,7 +515,8 @@ fn a_returning_member_does_not_wait_for_a_spare_to_catch_up() {
     let begun = Member { fresh: true, ..member(4) };
     let filling = SegmentRecord { learners: vec![begun], ..short() };
     let both = SegmentRecord { learners: vec![begun, member(3)], former: Vec::new(), ..short() };
-    let (mut log, mut planner) = (Log::new(6), Planner::default());
+    let mut log = Log::new(6);
+    let mut planner = Planner::default();
     let mut added = |record: &SegmentRecord, dead: &[(u64, Millis)]| {
         log.state.put_segment(record.clone());
         learners(&planner.plan(&world(&log.state, &servers(dead), &[], NOW)))
@@ -531,7 +539,8 @@ fn a_server_without_primaries_regains_them_gradually_after_a_stable_period() {
     for index in 0..24 {
         log.state.put_segment(SegmentRecord { segment: segment(index), ..record(&[1, 2, 3]) });
     }
-    let (mut servers, mut planner) = (servers(&[]), Planner::default());
+    let mut servers = servers(&[]);
+    let mut planner = Planner::default();
     servers.retain(|server, _| server.0 <= 3);
     let lead = |log: &Log| [1, 2, 3].map(|id| log.state.index.load(ServerId(id)).primaries);
     let mut after = Vec::new();
@@ -596,7 +605,8 @@ fn learners_per_server_are_limited() {
         log.state.put_segment(SegmentRecord { segment: segment(index), ..short() });
     }
     let servers = servers(&[]);
-    let (state, spares) = (&log.state, &[][..]);
+    let state = &log.state;
+    let spares = &[][..];
     let world = self::world(state, &servers, spares, NOW);
     let commands = Planner::default().plan(&world);
     assert_eq!(learners(&commands).len(), LEARNERS_PER_SERVER_MAX as usize);
@@ -609,7 +619,8 @@ fn a_plan_is_bounded() {
         log.state.put_segment(SegmentRecord { segment: segment(index), ..record(&[1, 2, 3]) });
     }
     let servers = servers(&[(1, 2_000)]);
-    let (state, spares) = (&log.state, &[][..]);
+    let state = &log.state;
+    let spares = &[][..];
     let world = self::world(state, &servers, spares, NOW);
     assert_eq!(Planner::default().plan(&world).len(), COMMANDS_MAX, "INV-BOUND: commands per plan");
 }

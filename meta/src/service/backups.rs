@@ -101,7 +101,8 @@ async fn list_standby_problems(
     _: rpc::Empty,
 ) -> Reply<rpc::ListStandbyProblemsReply> {
     consensus.linearized().await?;
-    let (view, program) = (consensus.view(), access::program());
+    let view = consensus.view();
+    let program = access::program();
     let all = standbys::problems(&view.state).map(|(_, known)| known.problem.clone());
     let visible = all.filter(|one| program.as_ref().is_none_or(|own| own.may_use(&one.volume)));
     let problems = visible.map(|Problem { volume, kind, message }| rpc::StandbyProblem {

@@ -316,7 +316,8 @@ pub(super) async fn transfer_leader(
     }
     let asked = consensus.commit(consensus.raft.trigger().transfer_leader(request.to)).await?;
     asked.map_err(|error| Failure::Raft(error.to_string()))?;
-    let (what, limit) = ("the leadership transfer", TRANSFER_TIMEOUT);
+    let what = "the leadership transfer";
+    let limit = TRANSFER_TIMEOUT;
     let leads = |metrics: &RaftMetrics<TypeConfig>| metrics.current_leader == Some(request.to);
     let moved = consensus.raft.wait(Some(limit)).metrics(leads, what).await;
     let limit_ms = limit.as_millis() as u64;

@@ -76,7 +76,8 @@ async fn control_program(
     request: rpc::ControlProgramRequest,
 ) -> Reply<rpc::SupervisedProgram> {
     let term = consensus.linearized().await?;
-    let (name, action) = (request.name.clone(), request.action());
+    let name = request.name.clone();
+    let action = request.action();
     let op = match action {
         ProgramAction::Unspecified => {
             return Err(Failure::Invalid { field: "action", reason: "a value is required" });
@@ -113,7 +114,8 @@ fn target(
     let row = named(&view.state, &request.name)?;
     let mut term = failover.lead(term);
     let supervisor = term.supervisors.entry(request.name.clone()).or_default();
-    let (to, now) = (&request.to, consensus.now());
+    let to = &request.to;
+    let now = consensus.now();
     let mut agents = supervisor.candidates(&view.state, row, now).into_iter();
     if let Some(found) = agents.find(|a| to.is_empty() || a.report.agent.instance == *to) {
         return Ok(found.report.agent.clone());
@@ -134,7 +136,8 @@ async fn agent_heartbeat(
     // A deposed leader must not absorb heartbeats that its successor is waiting for.
     consensus.check_lease().await?;
     let term = consensus.check_leads()?;
-    let (name, run) = (request.program.clone(), RunId(request.run));
+    let name = request.program.clone();
+    let run = RunId(request.run);
     let seen = (request.seen_generation, request.seen_phase());
     let report = report(request)?;
     if named(&consensus.view().state, &name).is_err() {
@@ -220,8 +223,10 @@ fn describe(
     name: &str,
 ) -> Reply<rpc::SupervisedProgram> {
     let view = consensus.view();
-    let (state, row) = (&view.state, named(&view.state, name)?);
-    let (mut term, now) = (failover.lead(term), consensus.now());
+    let state = &view.state;
+    let row = named(&view.state, name)?;
+    let mut term = failover.lead(term);
+    let now = consensus.now();
     let supervisor = term.supervisors.entry(name.to_owned()).or_default();
     let waiting = match (supervisor.decide(state, row, now), row.phase) {
         (Decision::Wait(why), _) => why,

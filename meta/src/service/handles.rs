@@ -54,7 +54,8 @@ impl Handles {
         clients: Arc<Clients>,
         telemetry: Telemetry,
     ) -> Self {
-        let (consensus, telemetry) = (Arc::new(consensus), Arc::new(telemetry));
+        let consensus = Arc::new(consensus);
+        let telemetry = Arc::new(telemetry);
         let fleet = Arc::new(Fleet::new(config.server_dead_after_ms, consensus.now()));
         let (warnings, predictor, coding, probed) = Default::default();
         let jobs = Jobs::new(

@@ -102,7 +102,8 @@ pub(super) async fn claim_lock(
     }
     let attachment = await_attachment(consensus, session, WAIT, |now| now.ready).await?;
     if attachment.ready {
-        let (consensus, snapshotter) = (Arc::clone(consensus), Arc::clone(snapshotter));
+        let consensus = Arc::clone(consensus);
+        let snapshotter = Arc::clone(snapshotter);
         let preserve = async move { handover::preserve(&consensus, &snapshotter, session).await };
         run_to_completion(preserve).await?;
     }

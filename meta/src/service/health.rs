@@ -44,7 +44,8 @@ async fn get_health(
     peers::probe(consensus, probed, peers::Wait::ForNodesLastUp).await;
     let groups = blocking(reviewer, |reviewer| reviewer.review(None).groups()).await?;
     let view = consensus.view();
-    let (volumes, segments) = (view.state.index.names.len(), view.state.segment_count());
+    let volumes = view.state.index.names.len();
+    let segments = view.state.segment_count();
     Ok(rpc::HealthReport { groups, volumes: volumes as u64, segments: segments as u64 })
 }
 
@@ -63,7 +64,8 @@ async fn list_volume_health(
         }
         only = Some(id);
     }
-    let (consensus, telemetry) = (Arc::clone(consensus), Arc::clone(telemetry));
+    let consensus = Arc::clone(consensus);
+    let telemetry = Arc::clone(telemetry);
     let volumes =
         blocking(reviewer, move |reviewer| describe(&consensus, &telemetry, reviewer, only))
             .await?;

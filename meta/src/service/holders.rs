@@ -77,7 +77,9 @@ fn record_reports(
     term: u64,
     request: &rpc::SessionHeartbeats,
 ) -> Vec<rpc::SessionProbeOrder> {
-    let (view, mut detector, now) = (consensus.view(), fleet.detector(), consensus.now());
+    let view = consensus.view();
+    let mut detector = fleet.detector();
+    let now = consensus.now();
     detector.lead(term, now);
     detector.clients.record(&view.state, request, now);
     detector.sides.exchange(&view.state, request, now)
@@ -96,7 +98,9 @@ fn hear(
     if *cluster != claimed {
         return Err(Failure::OtherCluster { claimed, actual: cluster.clone() });
     }
-    let (mut holders, now, mut ended) = (clients.holders(), consensus.now(), Vec::new());
+    let mut holders = clients.holders();
+    let now = consensus.now();
+    let mut ended = Vec::new();
     for session in sessions.iter().copied().map(SessionId) {
         if state.attachments.contains(&session) {
             holders.heard(term, session, now);
@@ -147,7 +151,8 @@ pub(super) fn add_ages<'a>(
     attachments: impl IntoIterator<Item = &'a mut rpc::Attachment>,
 ) {
     let term = consensus.led_term().unwrap_or_default();
-    let (holders, now) = (clients.holders(), consensus.now());
+    let holders = clients.holders();
+    let now = consensus.now();
     for attachment in attachments {
         let row = state.attachments.get(&SessionId(attachment.session));
         attachment.heartbeat_age_ms = row.and_then(|row| holders.age(term, row, now));

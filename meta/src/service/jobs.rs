@@ -163,7 +163,8 @@ async fn lock_rollback(
     snapshotter: &Arc<Snapshotter>,
     request: rpc::AttachmentRequest,
 ) -> Reply<rpc::Empty> {
-    let (consensus, snapshotter) = (Arc::clone(consensus), Arc::clone(snapshotter));
+    let consensus = Arc::clone(consensus);
+    let snapshotter = Arc::clone(snapshotter);
     // An abandoned cut would hold writes until it expires.
     run_to_completion(
         async move { lock(&consensus, &snapshotter, SessionId(request.session)).await },
@@ -185,7 +186,8 @@ async fn lock(
     let Some((volume, name)) = undo else {
         return run(consensus, Op::LockRollback { session }).await;
     };
-    let (volumes, request) = (vec![volume.clone()], session.0);
+    let volumes = vec![volume.clone()];
+    let request = session.0;
     let owner = access::owner();
     let args = Begin { volumes, name: name.clone(), request, owner, ..Begin::default() };
     snapshot::create(consensus, snapshotter, args).await?;
@@ -212,7 +214,8 @@ async fn begin_import(
         let demand = sources.import_demand(data_bytes, wanted.replicas, others);
         sources.admit("new volume", &demand, others).map(|()| demand)
     })?;
-    let (name, plan) = (wanted.name.clone(), plan(data_bytes, demand));
+    let name = wanted.name.clone();
+    let plan = plan(data_bytes, demand);
     let volume = CreateVolume { name: temporary_name, keys, ..wanted };
     volumes::change(consensus, Command::Job(Op::BeginImport { volume, name, plan })).await
 }

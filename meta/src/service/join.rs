@@ -122,7 +122,8 @@ pub(crate) async fn answer(
     };
     let reason = failure.reason().name().to_owned();
     let status = Status::from(failure);
-    let (code, message) = (status.code() as i32, status.message().to_owned());
+    let code = status.code() as i32;
+    let message = status.message().to_owned();
     rpc::JoinReply { code, message, leader, reason, ..rpc::JoinReply::default() }
 }
 
@@ -142,7 +143,8 @@ async fn perform(
     from: IpAddr,
 ) -> Reply<rpc::JoinReply> {
     consensus.linearized().await?;
-    let (id, claim) = (request.id.clone(), sha256(&request.claim));
+    let id = request.id.clone();
+    let claim = sha256(&request.claim);
     // Nothing is proposed for a request that cannot succeed, so a stranger cannot grow the log.
     let known = row(consensus, &id)?;
     if known.invitation.verifier != sha256(&request.proof) {

@@ -103,7 +103,8 @@ async fn sync_keys(
     // During a restore, the servers know more than this node.
     consensus.authoritative().await?;
     let state = &consensus.view().state;
-    let (rows, mut bytes) = (&state.security.keys.rows, 0);
+    let rows = &state.security.keys.rows;
+    let mut bytes = 0;
     let newer = rows.values().filter(|row| generations.get(&row.volume) < Some(&row.generation));
     let changed = newer.take_while(|row| {
         bytes += row.encoded_len();

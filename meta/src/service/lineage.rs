@@ -43,7 +43,8 @@ pub(super) async fn admit<'a>(
     let mut inquiry = Inquiry::new(asked);
     loop {
         {
-            let (view, now) = (consensus.view(), consensus.now());
+            let view = consensus.view();
+            let now = consensus.now();
             let state = &view.state;
             let row = state.index.stores.get(&new.store).and_then(|id| state.servers.get(id));
             // A restored backup holds an old run, which proves nothing.
@@ -55,7 +56,8 @@ pub(super) async fn admit<'a>(
                 detector.tick(now);
                 inquiry.judge(row, (new, runs), &detector, now)
             };
-            let (server, registered) = (row.id, &row.topology.host);
+            let server = row.id;
+            let registered = &row.topology.host;
             let why = match verdict {
                 Verdict::Current if fleet.registrations().committing.insert(server) => {
                     if row.run != new.run {
@@ -76,7 +78,8 @@ pub(super) async fn admit<'a>(
                 )),
             };
             if let Some((reason, why)) = why {
-                let (host, address) = (&new.topology.host, new.control);
+                let host = &new.topology.host;
+                let address = new.control;
                 let finding = format!("refused the directory on host {host:?} at {address}: {why}");
                 fleet.registrations().refuse(server, now, finding);
                 return Err(Rejected::conflict(format!("{REFUSAL}: {why}")).because(reason).into());

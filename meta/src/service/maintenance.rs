@@ -45,7 +45,8 @@ async fn back_up(consensus: &Consensus) -> Reply<Parts> {
     let file =
         consensus.closing.run_until_cancelled(backup::create(&consensus.raft, revision.0)).await;
     let file = file.ok_or(Failure::Stopping)?.map_err(|error| Failure::Raft(error.to_string()))?;
-    let (total, file) = (file.len(), Bytes::from(file));
+    let total = file.len();
+    let file = Bytes::from(file);
     let part = move |start| {
         let data = file.slice(start..total.min(start + PART_BYTES));
         Ok(rpc::MetadataBackupPart { data, total_bytes: total as u64 })

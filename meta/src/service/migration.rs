@@ -143,17 +143,20 @@ async fn get_migration(consensus: &Consensus, request: rpc::MigrationRequest) ->
 }
 
 async fn pause_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
-    let (id, actor) = (request.id, actor(&request.actor));
+    let id = request.id;
+    let actor = actor(&request.actor);
     change(consensus, id, Op::SetPaused { id, paused: true, actor }).await
 }
 
 async fn resume_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
-    let (id, actor) = (request.id, actor(&request.actor));
+    let id = request.id;
+    let actor = actor(&request.actor);
     change(consensus, id, Op::SetPaused { id, paused: false, actor }).await
 }
 
 async fn roll_back_migration(consensus: &Consensus, request: rpc::MigrationRequest) -> Shown {
-    let (id, actor) = (request.id, actor(&request.actor));
+    let id = request.id;
+    let actor = actor(&request.actor);
     change(consensus, id, Op::RollBack { id, actor, cause: "requested by an operator".to_owned() })
         .await
 }
@@ -212,13 +215,15 @@ fn show(consensus: &Consensus, id: u64) -> Shown {
 }
 
 fn segment(id: SegmentId, intent: &Intent) -> rpc::MigrationSegment {
-    let (source, target) = (ids(&intent.source), ids(&intent.target));
+    let source = ids(&intent.source);
+    let target = ids(&intent.target);
     rpc::MigrationSegment { index: id.index, source, target }
 }
 
 /// A migration without its segments.
 fn summary(state: &State, row: &MigrationRow) -> rpc::Migration {
-    let (volume, ended_ms) = (row.spec.volume, row.ended_ms());
+    let volume = row.spec.volume;
+    let ended_ms = row.ended_ms();
     let (steps_done, steps) =
         if ended_ms.is_some() { (0, 0) } else { state.migration_steps(volume) };
     let transition = |&(phase, time_ms): &(Phase, u64)| rpc::MigrationTransition {

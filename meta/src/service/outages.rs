@@ -37,11 +37,13 @@ async fn check_outage(
     consensus.authoritative().await?;
     peers::probe(consensus, probed, peers::Wait::ForNodesLastUp).await;
     let hosts = request.hosts;
-    let (consensus, fleet) = (Arc::clone(consensus), Arc::clone(fleet));
-    let (probed, reviewer) = (Arc::clone(probed), Arc::clone(reviewer));
+    let consensus = Arc::clone(consensus);
+    let fleet = Arc::clone(fleet);
+    let probed = Arc::clone(probed);
+    let reviewer = Arc::clone(reviewer);
     let check = move || {
-        let (voters, up) =
-            (voters(&consensus, &probed, &reviewer), reliable_servers(&consensus, &fleet, &hosts));
+        let voters = voters(&consensus, &probed, &reviewer);
+        let up = reliable_servers(&consensus, &fleet, &hosts);
         let obstacles = hosts.iter().map(|host| {
             let data = data_obstacle(&consensus, &host.name, &up);
             data.or_else(|| quorum_obstacle(&voters, &hosts, host)).unwrap_or_default()
@@ -52,7 +54,8 @@ async fn check_outage(
 }
 
 fn voters(consensus: &Consensus, probed: &Probed, reviewer: &Reviewer) -> Vec<Voter> {
-    let (findings, answers) = (reviewer.raised(), probed.reports());
+    let findings = reviewer.raised();
+    let answers = probed.reports();
     let is_healthy = |id: MetaId| {
         let faults = [Finding::MetaDiskHung, Finding::MetaNodeStale]
             .into_iter()
@@ -71,7 +74,9 @@ fn reliable_servers(
 ) -> BTreeSet<ServerId> {
     let absent: BTreeSet<_> =
         hosts.iter().filter(|host| host.absent).map(|host| &host.name).collect();
-    let (view, detector, now) = (consensus.view(), fleet.detector(), consensus.now());
+    let view = consensus.view();
+    let detector = fleet.detector();
+    let now = consensus.now();
     let reliable = view.state.servers.values().filter(|row| {
         detector.beat(row.id).is_some_and(|beat| beat.health.sick_disks.is_empty())
             && detector.judge(row.id, now) == Liveness::Alive
@@ -81,7 +86,8 @@ fn reliable_servers(
 }
 
 fn data_obstacle(consensus: &Consensus, host: &str, up: &BTreeSet<ServerId>) -> Option<String> {
-    let (mut leaving, mut segments) = (BTreeSet::new(), Vec::new());
+    let mut leaving = BTreeSet::new();
+    let mut segments = Vec::new();
     {
         let state = &consensus.view().state;
         for (&id, _) in state.servers.iter().filter(|(_, row)| row.topology.host == host) {

@@ -81,7 +81,8 @@ async fn publish_revocations(
         // The lists of a retired CA are kept for as long as they fit, in case some process still trusts it.
         after = credentials.trusted(after).0;
     }
-    let (pem, (revoked, _)) = (after.pem(), after.digest());
+    let pem = after.pem();
+    let (revoked, _) = after.digest();
     check_size(&pem)?;
     check_quorum(consensus, &credentials, &after).await?;
     let lists = Published { hash: published_hash(&pem), pem, revoked };
@@ -126,7 +127,8 @@ async fn check_quorum(
     let with = |wanted: Option<bool>| -> Vec<String> {
         verdicts.iter().filter(|(_, got)| *got == wanted).map(|(id, _)| id.to_string()).collect()
     };
-    let (revoked, remaining) = (with(Some(true)), with(Some(false)).len());
+    let revoked = with(Some(true));
+    let remaining = with(Some(false)).len();
     if revoked.is_empty() || remaining > voters.len() / 2 {
         return Ok(());
     }

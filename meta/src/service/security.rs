@@ -16,7 +16,8 @@ async fn get_volume_names(
     request: rpc::VolumeNamesRequest,
 ) -> Reply<rpc::VolumeNames> {
     consensus.linearized().await?;
-    let (program, state) = (access::program(), &consensus.view().state);
+    let program = access::program();
+    let state = &consensus.view().state;
     let is_visible = |id| {
         program.as_ref().is_none_or(|program| access::check_grants(state, program, id).is_ok())
     };

@@ -57,8 +57,10 @@ pub(super) async fn ensure_segment(
     absence: &Arc<Mutex<AbsenceLeases>>,
     request: rpc::SegmentRequest,
 ) -> Reply<rpc::Segment> {
-    let (consensus, config) = (Arc::clone(consensus), Arc::clone(config));
-    let (fleet, absence) = (Arc::clone(fleet), Arc::clone(absence));
+    let consensus = Arc::clone(consensus);
+    let config = Arc::clone(config);
+    let fleet = Arc::clone(fleet);
+    let absence = Arc::clone(absence);
     // Cancelling a placement midway would leave its outcome unknown and block absence leases.
     run_to_completion(async move { ensure(&consensus, &config, &fleet, &absence, request).await })
         .await
@@ -143,7 +145,8 @@ async fn create(
     loop {
         let term = consensus.linearized().await?;
         let wait_ms = {
-            let (mut leases, now) = (lock(absence), consensus.now());
+            let mut leases = lock(absence);
+            let now = consensus.now();
             leases.lead(term, now);
             leases.wait_ms(volume, session, now)
         };
@@ -172,7 +175,8 @@ pub(super) async fn find_segment(
     let absent_ms = if is_moving {
         0
     } else {
-        let (mut leases, now) = (lock(absence), consensus.now());
+        let mut leases = lock(absence);
+        let now = consensus.now();
         leases.lead(term, now);
         leases.grant(segment.volume, SessionId(request.session), now)
     };
@@ -316,7 +320,8 @@ pub(super) async fn change_as_asked(
     reason: &str,
 ) -> Reply<()> {
     let actor = wire::actor(&actor);
-    let (proposer, reason) = (None, reason.to_owned());
+    let proposer = None;
+    let reason = reason.to_owned();
     let args = ChangeSet { segment, expected_epoch, change, proposer, actor, reason };
     consensus.propose(Command::ChangeSet(args)).await?;
     Ok(())
@@ -334,15 +339,16 @@ pub(super) async fn move_primary(
     let member = current.members.iter().find(|m| m.server == server);
     let member = member.ok_or(Rejected::UnknownServer { server })?;
     {
-        let (cooldown_ms, wall_ms) =
-            (consensus.view().state.predict_settings().cooldown_ms, consensus.wall_ms());
+        let cooldown_ms = consensus.view().state.predict_settings().cooldown_ms;
+        let wall_ms = consensus.wall_ms();
         let moved = &mut fleet.detector().moved_by_operator;
         moved.retain(|_, at_ms| at_ms.abs_diff(wall_ms) < cooldown_ms);
         moved.insert(segment, wall_ms);
     }
     if member.replica != current.primary {
         let change = SetChange::Handover { to: member.replica };
-        let (at, reason) = ((segment, current.epoch), "asked to move the primary");
+        let at = (segment, current.epoch);
+        let reason = "asked to move the primary";
         change_as_asked(consensus, at, change, request.actor, reason).await?;
     }
     active(consensus, segment).await

@@ -46,7 +46,8 @@ pub(super) async fn register_server(
     let cluster = consensus.view().state.cluster().cloned();
     let cluster = cluster.ok_or(Failure::NotLeader { leader: None })?;
     if !request.cluster.is_empty() && request.cluster != cluster.uuid {
-        let (claimed, actual) = (request.cluster, cluster.uuid);
+        let claimed = request.cluster;
+        let actual = cluster.uuid;
         return Err(Failure::OtherCluster { claimed, actual });
     }
     let is_older = request.supported_level < SUPPORTED;
@@ -70,7 +71,8 @@ pub(super) async fn register_server(
             && consensus.view().state.feature_level() >= RELEASE_0_4,
     };
     local_address::check(consensus, fleet, &args, &request.host_addresses).await?;
-    let (run, devices) = (args.run, args.devices.clone());
+    let run = args.run;
+    let devices = args.devices.clone();
     let _admitted = lineage::admit(consensus, fleet, term, &args, &request.recorded_runs).await?;
     let previous_run = consensus.view().state.servers.get(&ServerId(request.server)).map(|r| r.run);
     // A new server registers twice: first to get an id, and again when its store is open. Only the second
@@ -86,7 +88,8 @@ pub(super) async fn register_server(
     check_level(consensus, request.supported_level)?;
     if !is_new {
         let older_level = older_level(request.supported_level);
-        let (mut detector, now) = (fleet.detector(), consensus.now());
+        let mut detector = fleet.detector();
+        let now = consensus.now();
         detector.lead(term, now);
         if previous_run != Some(run) {
             detector.restarted(server, now);
@@ -169,14 +172,16 @@ pub(super) async fn heartbeat(
         let servers = if is_known { Vec::new() } else { wire::addresses(&view.state) };
         // While a live server is marked slow, all servers probe their latency to provide a baseline for its
         // recovery.
-        let (detector, now) = (fleet.detector(), consensus.now());
+        let detector = fleet.detector();
+        let now = consensus.now();
         let lives = |server| !detector.judge(server, now).is_dead();
         let probe = view.state.servers.iter().any(|(&id, row)| row.slow && lives(id));
         (changed.then(|| beat.devices.clone()), hash, servers, probe)
     };
     let probe_servers = {
         // The leader loop may not have observed this term yet.
-        let (mut detector, now) = (fleet.detector(), consensus.now());
+        let mut detector = fleet.detector();
+        let now = consensus.now();
         detector.lead(term, now);
         detector.heard(server, now, beat);
         let targets = request.paths.map(|report| detector.paths.exchange(server, &report, now));

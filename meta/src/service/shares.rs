@@ -38,7 +38,8 @@ impl ShareCache {
         let is_outdated =
             |at: Instant| cached.state_hash != state.hash() && at.elapsed() >= REBUILD_INTERVAL;
         if cached.built_at.is_none_or(is_outdated) {
-            let (shares, built_at) = (list(state), Some(Instant::now()));
+            let shares = list(state);
+            let built_at = Some(Instant::now());
             *cached = Cached { shares, state_hash: state.hash(), built_at };
         }
         (cached.shares.version != version).then(|| cached.shares.clone())
@@ -112,7 +113,8 @@ mod tests {
         let set = slo::Op::Set { subject: Subject::Volume("c".into()), slo, actor: "t".into() };
         world.run(Command::Slo(set)).expect("valid");
         let weighted = VolumeShare { volume: 1, weight: 300, ..VolumeShare::default() };
-        let (p99_us, iops) = (Some(5_000), Some(250));
+        let p99_us = Some(5_000);
+        let iops = Some(250);
         let with_slo = VolumeShare { volume: 3, weight: 100, p99_us, iops, bytes_per_second: None };
         assert_eq!(list(&world.state).volumes, [weighted, with_slo]);
     }

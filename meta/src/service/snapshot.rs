@@ -34,7 +34,8 @@ unary_service! {
 }
 
 fn describe(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
-    let (program, snapshot) = (access::program(), describe_contents(state, key)?);
+    let program = access::program();
+    let snapshot = describe_contents(state, key)?;
     let is_visible = |name: &String| program.as_ref().is_none_or(|program| program.may_use(name));
     let mut clones = state.clone_names(|parent| parent == key);
     clones.retain(is_visible);
@@ -87,7 +88,8 @@ pub(super) async fn take(
     let rpc::CreateSnapshotRequest { volumes, name, request } = request;
     let owner = access::owner();
     let args = Begin { volumes, name, request, temporary, owner, ..Begin::default() };
-    let (driver, snapshotter) = (Arc::clone(consensus), Arc::clone(snapshotter));
+    let driver = Arc::clone(consensus);
+    let snapshotter = Arc::clone(snapshotter);
     // An abandoned cut would hold writes until it expires.
     let id = run_to_completion(async move { snapshot::create(&driver, &snapshotter, args).await })
         .await?;

@@ -83,7 +83,8 @@ async fn list_standbys(
     rpc::ListStandbysRequest { volume, prefix, after }: rpc::ListStandbysRequest,
 ) -> Reply<rpc::ListStandbysReply> {
     consensus.linearized().await?;
-    let (state, now_ms) = (&consensus.view().state, consensus.wall_ms());
+    let state = &consensus.view().state;
+    let now_ms = consensus.wall_ms();
     if !volume.is_empty() {
         let id = state.index.names.get(&volume).filter(|_| is_visible(&volume));
         return Ok(listing(state, id.copied(), now_ms));
@@ -98,7 +99,8 @@ async fn list_protection(
     rpc::ListProtectionRequest { prefix, after }: rpc::ListProtectionRequest,
 ) -> Reply<rpc::ListProtectionReply> {
     consensus.linearized().await?;
-    let (state, now_ms) = (&consensus.view().state, consensus.wall_ms());
+    let state = &consensus.view().state;
+    let now_ms = consensus.wall_ms();
     let (volumes, next) = page(state, &prefix, &after, |name, id| {
         let task = state.jobs.rows.get(&id).map(|row| &row.task);
         let is_listed =
@@ -186,7 +188,8 @@ async fn commit_standbys(
     consensus.linearized().await?;
     let cut = check_commit(&consensus.view().state, &commits)?;
     if let Some(cut) = cut {
-        let (consensus, snapshotter) = (Arc::clone(consensus), Arc::clone(snapshotter));
+        let consensus = Arc::clone(consensus);
+        let snapshotter = Arc::clone(snapshotter);
         run_to_completion(async move {
             let snapshot = snapshot::create(&consensus, &snapshotter, cut).await?;
             consensus.propose(Command::Standby(Op::Commit { commits, snapshot })).await

@@ -147,7 +147,8 @@ async fn query_metrics(
     let to_ms = if to_ms == 0 { consensus.wall_ms() } else { to_ms };
     let step_ms =
         if step_ms == 0 { default_step_ms(&consensus.view().state, range_ms) } else { step_ms };
-    let (labels, from_ms) = (labels.into_iter().collect(), to_ms.saturating_sub(range_ms));
+    let labels = labels.into_iter().collect();
+    let from_ms = to_ms.saturating_sub(range_ms);
     let query = history::Query { metric, labels, from_ms, to_ms, step_ms };
     let found = telemetry::query(consensus, telemetry, query).await;
     let found = found.map_err(|error| match error {
@@ -219,7 +220,8 @@ async fn get_load(
     };
     let readers = Arc::clone(&fleet.detector().readers);
     for (&id, name) in &volumes {
-        let (affinity, local_reads) = (predictor.volume_score(id), frame.local_reads(&readers, id));
+        let affinity = predictor.volume_score(id);
+        let local_reads = frame.local_reads(&readers, id);
         reply.volumes.push(rpc::LoadRow { affinity, local_reads, ..volume_row(&frame, id, name) });
     }
     for name in &programs {

@@ -165,7 +165,8 @@ fn status(state: &State, reports: &Reports) -> rpc::TierStatus {
             counters: Some(counters),
         })
     });
-    let (mut heats, mut programs) = (reports.volumes(), BTreeMap::<_, rpc::VolumeHeat>::new());
+    let mut heats = reports.volumes();
+    let mut programs = BTreeMap::<_, rpc::VolumeHeat>::new();
     let volumes = state.index.names.iter().map(|(name, &id)| {
         let heat = heats.remove(&id.0).unwrap_or_default();
         let program = state.tier_program(id).cloned().unwrap_or_default();
@@ -175,7 +176,8 @@ fn status(state: &State, reports: &Reports) -> rpc::TierStatus {
         let policy = Some(policy_message(state.tier_policy(id).1));
         rpc::VolumeTierStatus { name: name.clone(), program, policy, heat: Some(heat) }
     });
-    let (tiers, volumes) = (tiers.collect(), volumes.collect());
+    let tiers = tiers.collect();
+    let volumes = volumes.collect();
     let program = |(name, heat)| rpc::ProgramTierStatus { name, heat: Some(heat) };
     rpc::TierStatus {
         tiers,
@@ -238,7 +240,8 @@ async fn drain_device(
         let free = free.saturating_sub(reserved.unwrap_or_default());
         let has_others = view.state.servers.get(&server).is_some_and(|row| row.devices.len() > 1);
         if has_others && used > free {
-            let (used, free) = (used >> 20, free >> 20);
+            let used = used >> 20;
+            let free = free >> 20;
             return Err(Rejected::conflict(format!(
                 "{device:?} holds {used} MiB and the other devices of {server} have {free} MiB free; \
                  move volumes off the server first"
@@ -258,7 +261,8 @@ async fn report_tiers(
     report: rpc::TierReport,
 ) -> Reply<rpc::TierOrders> {
     consensus.check_lease().await?;
-    let (server, view) = (ServerId(report.server), consensus.view());
+    let server = ServerId(report.server);
+    let view = consensus.view();
     if !view.state.servers.contains(&server) {
         return Err(Rejected::UnknownServer { server }.into());
     }

@@ -51,7 +51,8 @@ async fn get_upgrade_status(
         });
     }
     let (mut processes, ()) = tokio::join!(join_all(queries), await_heartbeats(consensus, fleet));
-    let (view, now) = (consensus.view(), consensus.now());
+    let view = consensus.view();
+    let now = consensus.now();
     let detector = fleet.detector();
     for (&id, row) in view.state.servers.iter() {
         // An earlier run may have used another binary.

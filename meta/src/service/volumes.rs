@@ -42,7 +42,8 @@ pub(super) fn parse(request: rpc::CreateVolumeRequest) -> CreateVolume {
         0 => REPLICAS_DEFAULT,
         replicas => u8::try_from(replicas).unwrap_or(u8::MAX),
     };
-    let (name, size_bytes) = (request.name, request.size_bytes);
+    let name = request.name;
+    let size_bytes = request.size_bytes;
     CreateVolume { name, size_bytes, replicas, durability, keys: None }
 }
 
@@ -85,7 +86,8 @@ pub(super) async fn resize_volume(
     consensus: &Consensus,
     request: rpc::ResizeVolumeRequest,
 ) -> Reply<rpc::Volume> {
-    let (name, size_bytes) = (request.name, request.size_bytes);
+    let name = request.name;
+    let size_bytes = request.size_bytes;
     change(consensus, Command::ResizeVolume { name, size_bytes }).await
 }
 
@@ -112,7 +114,8 @@ pub(super) async fn restore_volume(
     consensus: &Consensus,
     request: rpc::RestoreVolumeRequest,
 ) -> Reply<rpc::Volume> {
-    let (id, name) = (VolumeId(request.id), request.name);
+    let id = VolumeId(request.id);
+    let name = request.name;
     change(consensus, Command::RestoreVolume { id, name }).await
 }
 

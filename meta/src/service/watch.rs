@@ -114,11 +114,13 @@ impl Cursor {
         if let Filter::Volume(volume) = filter {
             let size_bytes = view.state.volumes.get(&volume).map_or(0, |row| row.size_bytes);
             if size_bytes != self.size_bytes {
-                (self.size_bytes, update.size_bytes) = (size_bytes, size_bytes);
+                self.size_bytes = size_bytes;
+                update.size_bytes = size_bytes;
             }
             let limits = (size_bytes > 0).then(|| view.state.limits_of(volume).unwrap_or_default());
             if limits != self.limits {
-                (self.limits, update.limits) = (limits, limits);
+                self.limits = limits;
+                update.limits = limits;
             }
             let handover = view.state.handover(volume).map(|handover| handover.expires_ms);
             update.has_handover = handover.is_some() && handover != self.handover;
@@ -216,7 +218,8 @@ fn full(view: &View, filter: Filter) -> Update {
 }
 
 fn retired_copy(key: &crate::state::table::RetiredKey) -> rpc::RetiredCopy {
-    let (volume, index) = (key.segment.volume.0, key.segment.index);
+    let volume = key.segment.volume.0;
+    let index = key.segment.index;
     rpc::RetiredCopy { volume, index, replica: key.replica.0 }
 }
 
@@ -346,7 +349,8 @@ mod tests {
         steps.step(|state| {
             let record = state.remove_segment(segment(0)).expect("placed");
             for member in record.copies() {
-                let (server, replica) = (member.server, member.replica);
+                let server = member.server;
+                let replica = member.replica;
                 let key = RetiredKey { server, segment: segment(0), replica };
                 state.retired.insert(key, RetiredRow { retired_ms: 0 });
             }
@@ -402,7 +406,8 @@ mod tests {
     #[test]
     fn a_commit_wakes_only_the_watches_that_it_concerns() {
         use crate::state::{apply::restore, command::Command, limits::Limits};
-        let (mut steps, mut world) = (Steps::new(), crate::testing::World::new(2));
+        let mut steps = Steps::new();
+        let mut world = crate::testing::World::new(2);
         world.run(Command::CreateVolume(crate::testing::volume("v", 2))).expect("create");
         steps.step(|state| *state = world.state);
         assert_eq!(steps.woken_by(|_| {}), [false; 3]);

@@ -31,7 +31,8 @@ pub struct MigrationStatus {
 impl Command {
     /// Rolls a migration back.
     pub fn roll_back(id: u64) -> Self {
-        let (actor, cause) = (ACTOR.to_owned(), "requested".to_owned());
+        let actor = ACTOR.to_owned();
+        let cause = "requested".to_owned();
         Self(Entry::Migration(Op::RollBack { id, actor, cause }))
     }
 

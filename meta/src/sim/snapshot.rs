@@ -25,7 +25,8 @@ impl Command {
 
     /// Deletes a snapshot.
     pub fn delete_snapshot(volume: &str, name: String) -> Self {
-        let (volume, actor) = (volume.to_owned(), "operator".to_owned());
+        let volume = volume.to_owned();
+        let actor = "operator".to_owned();
         Self(Entry::Snapshot(Op::Delete { volume, name, actor }))
     }
 }

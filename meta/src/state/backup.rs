@@ -186,7 +186,8 @@ impl State {
         self.policies.standbys.rows.get(&id).map_or_else(
             || id.to_string(),
             |row| {
-                let (source, is_promoted) = (&row.source, row.phase == Phase::Promoted);
+                let source = &row.source;
+                let is_promoted = row.phase == Phase::Promoted;
                 let is_delay = problem.kind == i32::from(StandbyProblemKind::Other);
                 let held = row.held.as_ref().filter(|_| is_delay).map_or(0, |held| held.snapshot);
                 format!("{id} {} {} {is_promoted} {held}", source.cluster, source.volume_id)

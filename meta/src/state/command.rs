@@ -292,8 +292,10 @@ pub(crate) struct ChangeSet {
 impl ChangeSet {
     /// A change by the leader or an operator, which is rejected if the segment has left the epoch of `record`.
     pub(crate) fn of(record: &SegmentRecord, change: SetChange, actor: &str, reason: &str) -> Self {
-        let (segment, expected_epoch) = (record.segment, record.epoch);
-        let (actor, reason) = (actor.to_owned(), reason.to_owned());
+        let segment = record.segment;
+        let expected_epoch = record.epoch;
+        let actor = actor.to_owned();
+        let reason = reason.to_owned();
         Self { segment, expected_epoch, change, proposer: None, actor, reason }
     }
 }

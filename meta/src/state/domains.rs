@@ -48,7 +48,9 @@ pub(crate) fn zone_limit(state: &State, scheme: Scheme, replicas: u8) -> usize {
 pub(crate) fn check_scheme(state: &State, scheme: Scheme, replicas: u8) -> Result<(), Rejected> {
     Scheme::new(scheme.data.into(), scheme.parity.into())
         .map_err(|error| Rejected::invalid(error.to_string()))?;
-    let (width, parity, tolerated) = (scheme.width(), scheme.parity, replicas.saturating_sub(1));
+    let width = scheme.width();
+    let parity = scheme.parity;
+    let tolerated = replicas.saturating_sub(1);
     if parity < tolerated {
         return Err(Rejected::invalid(format!(
             "{scheme} survives fewer losses than the volume's {replicas} replicas; use at least \

@@ -163,7 +163,8 @@ impl State {
     ) -> Result<Self, BadRow> {
         let mut state = Self::default();
         for (key, value) in rows {
-            let (key, value) = (key.as_ref(), value.as_ref());
+            let key = key.as_ref();
+            let value = value.as_ref();
             if !state.load_row(key, value) {
                 return Err(BadRow { key: key.to_vec() });
             }

@@ -323,7 +323,8 @@ mod tests {
     #[test]
     fn a_table_reloaded_from_its_changes_has_the_same_rows_and_hash() {
         let mut table: Table<u64, String> = Table::new(7);
-        let (mut changes, mut hash) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut hash = 0;
         table.insert(1, "one".into());
         table.insert(2, "two".into());
         table.drain(&mut changes, &mut hash);
@@ -337,7 +338,8 @@ mod tests {
         assert_eq!(changes.len(), 3, "{changes:?}");
         assert_eq!(table.hash(), hash);
 
-        let (mut again, mut reloaded) = (Table::<u64, String>::new(7), 0);
+        let mut again = Table::<u64, String>::new(7);
+        let mut reloaded = 0;
         for (key, value) in &changes {
             if let Some(value) = value {
                 assert!(again.load(key, &key[1..], value, &mut reloaded));
@@ -350,7 +352,8 @@ mod tests {
     #[test]
     fn rows_removed_in_bulk_leave_the_store_and_the_hash() {
         let mut table: Table<u64, u64> = Table::new(7);
-        let (mut changes, mut hash) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut hash = 0;
         assert!(table.set(1, Some(10)) && table.set(2, Some(20)) && !table.set(2, Some(20)));
         table.drain(&mut Vec::new(), &mut hash);
         table.insert(2, 21);

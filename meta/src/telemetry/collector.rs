@@ -44,7 +44,9 @@ impl RoundTrips {
             count if count.is_multiple_of(WINDOW_MEASUREMENTS) => [micros, self.lows[0]],
             _ => [micros.min(self.lows[0]), self.lows[1]],
         };
-        (self.at, self.count, self.latest) = (now, self.count.wrapping_add(1), micros);
+        self.at = now;
+        self.count = self.count.wrapping_add(1);
+        self.latest = micros;
     }
 
     pub(super) fn latest(&self) -> Option<u64> {

@@ -31,10 +31,11 @@ pub(crate) struct Frame {
 impl Frame {
     /// The share of the volume's reads that its reader's nearest servers answered, if it has reads and a single reader.
     pub(crate) fn local_reads(&self, readers: &Readers, volume: VolumeId) -> Option<f64> {
-        let (at, load) = (&readers.get(volume)?.location, self.volumes.get(&volume)?);
+        let at = &readers.get(volume)?.location;
+        let load = self.volumes.get(&volume)?;
         let local = load.servers.iter().filter(|(server, _)| at.is_local(**server));
-        let (local, all) =
-            (local.fold(0.0, |sum, (_, rates)| sum + rates.reads), load.load.rates.reads);
+        let local = local.fold(0.0, |sum, (_, rates)| sum + rates.reads);
+        let all = load.load.rates.reads;
         (all > 0.0 && at.has_local_servers()).then(|| (local / all).min(1.0))
     }
 

@@ -244,7 +244,8 @@ pub(crate) fn accept_usage(
     relay(consensus, telemetry, &relayed);
     let state = &consensus.view().state;
     telemetry.record_usage(state, &relayed.sessions);
-    let (collector, now) = (lock(&telemetry.collector), telemetry.now());
+    let collector = lock(&telemetry.collector);
+    let now = telemetry.now();
     let sessions = relayed.sessions.iter().map(|usage| SessionId(usage.session));
     sessions.filter_map(|session| collector.sessions.share(state, session, now)).collect()
 }
@@ -291,8 +292,8 @@ pub(crate) async fn run(
 async fn build_frames(consensus: &Consensus, telemetry: &Telemetry) {
     let mut closed_ms = consensus.wall_ms();
     loop {
-        let (interval_ms, now_ms) =
-            (consensus.view().state.telemetry_interval_ms(), consensus.wall_ms());
+        let interval_ms = consensus.view().state.telemetry_interval_ms();
+        let now_ms = consensus.wall_ms();
         let time_ms = now_ms - now_ms % interval_ms;
         if time_ms <= closed_ms {
             // The clock may have been set back. Waking early applies a shortened interval at once.

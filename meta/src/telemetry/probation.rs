@@ -112,7 +112,8 @@ impl Probation {
             }
             let own = || report.own.iter().filter(|own| own.volume == volume.0);
             own().for_each(|own| writes.add_reported(own.writes.as_ref()));
-            let (writes, device) = (writes.percentile(99), own().filter_map(|o| o.device_us).max());
+            let writes = writes.percentile(99);
+            let device = own().filter_map(|o| o.device_us).max();
 
             let evidence = self.0.entry(row.id).or_default();
             push(&mut evidence.sources, (server, Measure::Read), before.percentile(99));

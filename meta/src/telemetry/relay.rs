@@ -41,7 +41,8 @@ impl Relay {
         }
         for peer in peers.values() {
             let Ok(slot) = Arc::clone(&peer.slots).try_acquire_owned() else { continue };
-            let (peer, report) = (Arc::clone(peer), report.clone());
+            let peer = Arc::clone(peer);
+            let report = report.clone();
             tokio::spawn(async move {
                 // A failure counts as an answer, because retrying would only add load while a node is down.
                 let call = |channel| {

@@ -149,12 +149,14 @@ impl Sessions {
 /// Nothing is reserved for an idle session, so one that wakes up exceeds the limit until the others have reported.
 fn fair_share(mut others: Vec<f64>) -> f64 {
     others.sort_by(f64::total_cmp);
-    let (mut left, mut rivals) = (1.0, others.len() as f64 + 1.0);
+    let mut left = 1.0;
+    let mut rivals = others.len() as f64 + 1.0;
     for used in others {
         if used >= left / rivals {
             break;
         }
-        (left, rivals) = (left - used, rivals - 1.0);
+        left -= used;
+        rivals -= 1.0;
     }
     left / rivals
 }

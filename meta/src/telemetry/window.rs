@@ -188,7 +188,8 @@ impl Total {
     }
 
     fn load(mut self) -> Load {
-        let (read_latency, write_latency) = (self.reads.latency(), self.writes.latency());
+        let read_latency = self.reads.latency();
+        let write_latency = self.writes.latency();
         self.reads.add(&self.writes);
         Load { rates: self.rates, latency: self.reads.latency(), read_latency, write_latency }
     }

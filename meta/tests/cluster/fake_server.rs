@@ -92,7 +92,8 @@ async fn serve(mut client: Client, server: u64, run: u64, promotes: Arc<AtomicBo
     let mut stream = client.watch(request).await.expect("watch").into_inner();
     while let Some(reply) = stream.message().await.expect("watch goes on") {
         for segment in reply.segments {
-            let (volume, index) = (segment.volume, segment.index);
+            let volume = segment.volume;
+            let index = segment.index;
             let leads = segment.primary_run == run
                 && segment
                     .members
@@ -101,7 +102,8 @@ async fn serve(mut client: Client, server: u64, run: u64, promotes: Arc<AtomicBo
             if !leads {
                 continue;
             }
-            let (epoch, token) = (segment.epoch, segment.token);
+            let epoch = segment.epoch;
+            let token = segment.token;
             let reports = vec![rpc::ActiveReport { volume, index, epoch, token }];
             let report = rpc::ReportActiveRequest { server, reports };
             client.report_active(report).await.expect("report");

@@ -72,7 +72,9 @@ impl Scene {
         let report = |segment: &rpc::Segment| {
             let replica = segment.former.iter().find(|copy| copy.server == 2)?.replica;
             let absent = recovery(segment).absent.into_iter().find(|a| a.replica == replica)?;
-            let (volume, index, epoch) = (segment.volume, segment.index, absent.epoch);
+            let volume = segment.volume;
+            let index = segment.index;
+            let epoch = absent.epoch;
             Some(rpc::LogReport { volume, index, replica, last, commit: last, epoch })
         };
         let logs = self.segments().await.iter().filter_map(report).collect();

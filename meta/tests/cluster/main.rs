@@ -198,7 +198,8 @@ async fn a_segment_continues_from_a_former_member_if_its_last_member_lost_its_re
     let first = placed.members.iter().find(leads).expect("a member");
     let other = placed.members.iter().find(|m| !leads(m)).expect("another");
     let of = |id| servers.iter().find(|s| s.id == id).expect("a member's server");
-    let (last, away) = (of(first.server), of(other.server));
+    let last = of(first.server);
+    let away = of(other.server);
 
     away.kill();
     // Until `away` is declared dead, the planner may re-add its replica as a learner. It must not become a member.
@@ -350,7 +351,8 @@ async fn a_node_is_replaced_through_a_snapshot_and_the_cluster_restarts_from_dis
     let old = (cluster.leader().await + 1) % 3;
     cluster.stop(old).await;
     cluster.restart(3).await;
-    let (new, gone) = (cluster.member(3), old as u64 + 1);
+    let new = cluster.member(3);
+    let gone = old as u64 + 1;
     let meta = cluster.anybody();
     let added = meta.call(CALL, |mut meta: Client| {
         let add = rpc::AddMetaNodeRequest { id: new.id, address: new.address.clone() };
@@ -386,7 +388,8 @@ async fn a_node_is_replaced_through_a_snapshot_and_the_cluster_restarts_from_dis
 async fn a_node_whose_vote_is_needed_is_not_removed() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (silent, needed) = ((leader + 1) % 3, (leader + 2) % 3);
+    let silent = (leader + 1) % 3;
+    let needed = (leader + 2) % 3;
     cluster.stop(silent).await;
     let meta = cluster.anybody();
     let remove = async |index: usize| {
@@ -455,7 +458,8 @@ async fn a_node_that_was_cut_off_does_not_depose_the_leader_when_it_is_back() {
 /// Clusters reuse node ids, so a mistyped address can reach a matching node of another cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_of_one_cluster_cannot_be_added_to_another() {
-    let (ours, theirs) = (Cluster::start(3).await, Cluster::start(1).await);
+    let ours = Cluster::start(3).await;
+    let theirs = Cluster::start(1).await;
     make(&ours.anybody(), "ours", MIB).await;
     let address = ours.listen[1].to_string();
     let add = rpc::AddMetaNodeRequest { id: 2, address: address.clone() };

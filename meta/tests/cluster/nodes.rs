@@ -65,7 +65,8 @@ pub(crate) fn config(node: u64, listen: SocketAddr, root: &Path) -> MetaConfig {
 
 /// Sets long election timeouts, so that a stall on the test machine does not change the leader.
 pub(crate) fn calm(config: &mut MetaConfig) {
-    (config.election_min_ms, config.election_max_ms) = (10_000, 15_000);
+    config.election_min_ms = 10_000;
+    config.election_max_ms = 15_000;
 }
 
 /// Adjusts the configuration of the node at the given index.
@@ -100,7 +101,8 @@ impl Gate {
                     tokio::time::sleep(2 * delay).await;
                     let Ok(to) = TcpStream::connect(node).await else { return };
                     drop((from.set_nodelay(true), to.set_nodelay(true)));
-                    let (from, to) = (from.into_split(), to.into_split());
+                    let from = from.into_split();
+                    let to = to.into_split();
                     let both = async {
                         tokio::join!(relay(from.0, to.1, delay), relay(to.0, from.1, delay))
                     };

@@ -329,7 +329,9 @@ mod tests {
 
     #[test]
     fn coding_reports_and_fragment_descriptions_survive_the_wire() {
-        let (base, epoch, chunks) = (BaseId(5), Epoch(2), coding().bases[0].chunks);
+        let base = BaseId(5);
+        let epoch = Epoch(2);
+        let chunks = coding().bases[0].chunks;
         let usage = Usage { references: vec![(base, 3)], encoded: 8, epoch, ..Usage::default() };
         for kind in [
             Report::Wanted { revision: Revision(7), chunks: 3 },

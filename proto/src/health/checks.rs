@@ -58,7 +58,8 @@ impl Findings {
         down: &BTreeSet<ServerId>,
         is_recent: bool,
     ) {
-        let (volume, index) = (record.segment.volume, record.segment.index);
+        let volume = record.segment.volume;
+        let index = record.segment.index;
         let mut add = |code, message: &dyn Fn() -> String| {
             self.add(code, &[volume], || match name {
                 Some(name) => (format!("{name}#{index}"), message()),
@@ -107,14 +108,17 @@ impl Findings {
                 });
             }
         }
-        let (members, replicas) = (record.members.len(), usize::from(record.replicas));
+        let members = record.members.len();
+        let replicas = usize::from(record.replicas);
         if members < replicas {
             add("SEGMENT_DEGRADED", &|| format!("{members} of {replicas} replicas"));
         }
         for base in record.coding.bases.iter().filter(|base| base.is_built()) {
             let fragments = base.fragments.iter();
             let intact = fragments.filter(|f| !f.damaged && !down.contains(&f.server)).count();
-            let (id, width, data) = (base.id, base.scheme.width(), usize::from(base.scheme.data));
+            let id = base.id;
+            let width = base.scheme.width();
+            let data = usize::from(base.scheme.data);
             if intact < width {
                 add(if intact < data { "BASE_UNREADABLE" } else { "BASE_DEGRADED" }, &|| {
                     format!(
@@ -165,7 +169,8 @@ mod tests {
             active_token: active_epoch.map(|_| 0),
             ..rpc::Segment::default()
         };
-        let (record, mut findings) = ((&segment).try_into().expect("valid"), Findings::default());
+        let record = (&segment).try_into().expect("valid");
+        let mut findings = Findings::default();
         let down = down.iter().copied().map(ServerId).collect();
         findings.check_changed_segment(&record, Some("v"), &down, is_recent);
         codes(findings)

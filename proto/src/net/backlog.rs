@@ -121,7 +121,8 @@ impl<T> Backlog<T> {
         let account = self.flows.entry(label.flow).or_default();
         let start = account.next.max(self.clock.saturating_sub(CREDIT_BYTES));
         self.waiting += usize::from(account.bytes == 0);
-        (account.next, account.bytes) = (start + bytes as u64, account.bytes + bytes);
+        account.next = start + bytes as u64;
+        account.bytes += bytes;
         self.bytes += bytes;
         self.arrivals += 1;
         self.frames.insert((account.next, self.arrivals), (label, bytes, frame));

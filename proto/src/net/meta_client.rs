@@ -498,7 +498,8 @@ mod tests {
         const HEADERS: u8 = 1;
         const RST_STREAM: u8 = 3;
         const SETTINGS: u8 = 4;
-        let (mut preface, mut header) = ([0; 24], [0; 9]);
+        let mut preface = [0; 24];
+        let mut header = [0; 9];
         socket.read_exact(&mut preface).await?;
         socket.write_all(&[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0]).await?;
         loop {

@@ -80,7 +80,8 @@ impl Stream {
     /// Fails if the socket cannot be registered. Panics outside a runtime.
     pub fn rebind(reader: Reader, mut writer: Writer) -> io::Result<Self> {
         debug_assert!(Arc::ptr_eq(reader.0.get_ref(), &writer.socket));
-        (writer.watch, writer.is_full) = (None, false);
+        writer.watch = None;
+        writer.is_full = false;
         Ok(Self { reader: Reader::register(reader.0.into_inner())?, writer })
     }
 }

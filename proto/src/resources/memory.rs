@@ -38,7 +38,8 @@ fn field(text: &str, name: &str) -> Option<u64> {
 }
 
 fn of_machine(meminfo: &str) -> Option<(u64, u64)> {
-    let (total, available) = (field(meminfo, "MemTotal:")?, field(meminfo, "MemAvailable:")?);
+    let total = field(meminfo, "MemTotal:")?;
+    let available = field(meminfo, "MemAvailable:")?;
     Some((total.saturating_sub(available) << 10, total << 10))
 }
 
@@ -109,7 +110,8 @@ mod tests {
 
     #[test]
     fn the_lowest_limit_of_a_group_and_its_ancestors_applies() {
-        let (groups, source) = ("0::/slice/unit\n", "cgroup2 cgroup2 rw");
+        let groups = "0::/slice/unit\n";
+        let source = "cgroup2 cgroup2 rw";
         let unit = ("slice/unit/memory.max", "max\n");
         let other = ("slice/other/memory.max", "1\n");
         assert_eq!(limit(groups, "/", source, &[unit, other]), u64::MAX);

@@ -83,8 +83,8 @@ pub fn current() -> ProcessResources {
 fn sample() -> ProcessResources {
     let (open_files, open_files_limit) = open_files();
     let memory = REPORTS_MEMORY.load(Ordering::Relaxed).then(memory::scarcest).flatten();
-    let ((memory_bytes, memory_limit_bytes), pid) =
-        (memory.unwrap_or_default(), std::process::id());
+    let (memory_bytes, memory_limit_bytes) = memory.unwrap_or_default();
+    let pid = std::process::id();
     let resources =
         ProcessResources { open_files, open_files_limit, memory_bytes, memory_limit_bytes, pid };
     *lock(&SAMPLE) = Some((Instant::now(), resources));

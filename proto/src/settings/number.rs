@@ -91,7 +91,8 @@ fn per_second(unit: &str) -> &str {
 /// The bytes in a lower-case unit. As in sizes, `m` and `mi` abbreviate `mib`, and `mb` is decimal.
 fn bytes(unit: &str) -> Option<f64> {
     let power = unit.chars().next().and_then(|prefix| "kmgt".find(prefix)).map_or(0, |at| at + 1);
-    let (binary, decimal) = (1024_f64.powf(power as f64), 1000_f64.powf(power as f64));
+    let binary = 1024_f64.powf(power as f64);
+    let decimal = 1000_f64.powf(power as f64);
     match &unit[power.min(1)..] {
         "" => Some(binary),
         "i" | "ib" if power > 0 => Some(binary),

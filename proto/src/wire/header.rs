@@ -125,7 +125,8 @@ impl Header {
         if header.header_sum.get() != checksum::sum(&bytes[..HEADER_BYTES - 8]) {
             return Err(FrameError::HeaderSum);
         }
-        let (body, payload) = (header.body_len.get(), header.payload_len.get());
+        let body = header.body_len.get();
+        let payload = header.payload_len.get();
         if body > BODY_BYTES_MAX || payload > PAYLOAD_BYTES_MAX {
             return Err(FrameError::TooLong { body, payload });
         }

@@ -51,14 +51,16 @@ fn entry(change: Change<Payload>) -> Entry<Payload> {
 }
 
 fn peer(message: impl Into<PeerMessage<Payload>>) -> Frame {
-    let (from, to) = (ReplicaId(1), ReplicaId(2));
+    let from = ReplicaId(1);
+    let to = ReplicaId(2);
     let message = message.into();
     Frame::Peer(Envelope { segment: segment(), from, to, epoch: Epoch(9), message })
 }
 
 pub(crate) fn request(action: Action<Payload>) -> Frame {
     let op = OpId { session: SessionId(4), number: 5 };
-    let (epoch, token) = (Epoch(6), Token(2));
+    let epoch = Epoch(6);
+    let token = Token(2);
     let request = Request { segment: segment(), epoch, token, op, lowest_open: 5, action };
     Frame::Request { id: 11, request }
 }
@@ -172,18 +174,22 @@ pub(crate) fn one_of_each(x: Extent) -> Vec<Frame> {
         Refusal::Failed,
     ];
     frames.extend(refusals.map(|r| reply(Reply::Refused(r))));
-    let (received, durable) = (Sequence(4), Sequence(3));
+    let received = Sequence(4);
+    let durable = Sequence(3);
     let rooms = [Room::NONE, Room(7)];
     let appended = |room, filling| peer(ToPrimary::Appended { received, durable, room, filling });
     frames.extend(rooms.map(|room| appended(room, None)));
-    let (at, have) = (position(4), Sequence(2));
-    let (live, follow) = (vec![1, 5, 6], vec![1, 6]);
+    let at = position(4);
+    let have = Sequence(2);
+    let live = vec![1, 5, 6];
+    let follow = vec![1, 6];
     frames.push(peer(FromPrimary::CopyBegin { copy, at, have, live, follow }));
     frames.push(appended(Room::ANY, Some(Sequence(2))));
     let blocks = |changed| RepairBody::Blocks { image: payload(block), changed };
     let messages = [RepairBody::Ask, blocks(None), blocks(Some(Sequence(5))), RepairBody::Nothing];
     let repair = |message| {
-        let (from, to) = (ReplicaId(1), ReplicaId(2));
+        let from = ReplicaId(1);
+        let to = ReplicaId(2);
         Frame::Mend(RepairMessage { segment: segment(), from, to, extent: block, message })
     };
     frames.extend(messages.map(repair));
@@ -214,7 +220,9 @@ pub(crate) fn one_of_each(x: Extent) -> Vec<Frame> {
 
 /// Returns a frame of each kind used in a transfer to a learner.
 fn of_a_copy() -> Vec<Frame> {
-    let (copy, at, have) = (CopyId(9), position(3), Sequence(2));
+    let copy = CopyId(9);
+    let at = position(3);
+    let have = Sequence(2);
     let entry = entry(Change::Activate);
     vec![
         peer(FromPrimary::Append { previous: position(2), entry, commit: have, copy }),

@@ -78,7 +78,8 @@ impl<'a> Callgrind<'a> {
 
     /// Returns the counts of the last `dump` command, and saves each thread's profile as `file.THREAD`.
     pub(super) fn collect(&self, pid: u32, file: &Path) -> anyhow::Result<Counts> {
-        let (prefix, mut total) = (format!("{pid}."), Counts::default());
+        let prefix = format!("{pid}.");
+        let mut total = Counts::default();
         for entry in fs::read_dir(self.0)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let Some((_, thread)) = name.strip_prefix(&prefix).and_then(|it| it.split_once('-'))
@@ -119,7 +120,8 @@ fn parse(profile: &str) -> Option<Counts> {
     let column = |name| Some(1 + events.split_whitespace().position(|event| event == name)?);
     let columns = [column("Ir")?, column("sysCount")?, column("Dw")?];
     let [mut instructions, mut calls, mut allocations, mut stores] = [0.0; 4];
-    let (mut function, mut callee) = ("", "");
+    let mut function = "";
+    let mut callee = "";
     while let Some(line) = lines.next() {
         match line.split_once('=') {
             Some(("fn", name)) => function = name,

@@ -109,7 +109,8 @@ impl Builder<'_> {
             let key = rows::chunk_key(replica, chunk, Owner::Volume);
             let slot = position * CHUNKS_PER_SEGMENT + chunk;
             let patched = random.random_range(0..=PATCH_BLOCKS_MAX);
-            (row.place, row.changed) = (Some(Place { device: self.device, slot }), Sequence(1));
+            row.place = Some(Place { device: self.device, slot });
+            row.changed = Sequence(1);
             row.sums[..patched].fill(Some(0));
             before.push((key.clone(), Some(row.encode())));
             row.changed = Sequence(2);

@@ -51,7 +51,8 @@ pub(super) fn beside_others(cluster: &Cluster) -> anyhow::Result<()> {
         // An earlier snapshot makes the backup search for a base.
         snapshot(cluster, "small", "earlier".to_owned()).await
     })?;
-    let (directory, endpoint) = (tempfile::tempdir()?, cluster.endpoints().join(","));
+    let directory = tempfile::tempdir()?;
+    let endpoint = cluster.endpoints().join(",");
     let back_up = |volume: &str, repository: &Path| {
         let repository = repository.to_str().context("the path is not UTF-8")?;
         tidewater(
@@ -105,8 +106,10 @@ pub(super) fn encryption(cluster: &Cluster, bytes: u64) -> anyhow::Result<()> {
         }
         snapshot(cluster, "random", "all".to_owned()).await
     })?;
-    let (directory, endpoint) = (cluster.directory().display(), cluster.endpoints().join(","));
-    let (repository, key) = (format!("{directory}/repository"), format!("{directory}/backup.key"));
+    let directory = cluster.directory().display();
+    let endpoint = cluster.endpoints().join(",");
+    let repository = format!("{directory}/repository");
+    let key = format!("{directory}/backup.key");
     fs::write(&key, rand::random::<[u8; 32]>())?;
     let rates = |key: &str| {
         let variables = [
@@ -139,7 +142,8 @@ pub(super) fn encryption(cluster: &Cluster, bytes: u64) -> anyhow::Result<()> {
         let mut costs =
             pairs.map(|[plain, encrypted]| 100.0 * (1.0 - encrypted[step] / plain[step]));
         costs.sort_by(f64::total_cmp);
-        let (cost, [least, .., most]) = (median(costs), costs);
+        let cost = median(costs);
+        let [least, .., most] = costs;
         print_row![
             format!("{name} of {} MiB, plain and encrypted; cost in {PAIRS} pairs", bytes / MIB),
             format!("{plain:.0} and {encrypted:.0} MiB/s; {cost:.1} % ({least:.0} to {most:.0} %)"),

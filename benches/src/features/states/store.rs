@@ -24,7 +24,8 @@ impl Store<'_> {
 
     /// Runs one of the commands that the help of `--peer` lists.
     pub(super) fn manage(&self, words: &[&str]) -> anyhow::Result<()> {
-        let (volume, snapshot) = (words[1], &format!("{}@s", words[1]));
+        let volume = words[1];
+        let snapshot = &format!("{}@s", words[1]);
         let size = || format!("{}G", words[2]);
         match self {
             Self::Tidewater(cluster) => {

@@ -443,7 +443,8 @@ fn rule_8_a_learner_that_does_not_answer_is_sent_a_bounded_amount() {
     }
     let last = world.answer(BEHIND + 32);
     assert!(matches!(last, Some(Answer::Done(_))), "clients do not wait for it");
-    let (entries, all) = (sent_to_d(&world).len(), BEHIND as usize + 32);
+    let entries = sent_to_d(&world).len();
+    let all = BEHIND as usize + 32;
     assert!(entries > 300 && entries < all - 20, "{entries} of {all} entries are on the way");
     world.holds_turns = false;
     world.run_for(timing().repeat * 5);
@@ -554,7 +555,8 @@ fn begun_late(behind: u64) -> World {
     };
     *copy = CopyId(copy.0 + 1);
     let commit = world.replica(D).commit_point();
-    (at.sequence, *have) = (commit.next(), Sequence(commit.0 - behind));
+    at.sequence = commit.next();
+    *have = Sequence(commit.0 - behind);
     late.epoch = world.record().epoch;
     world.step(D, Event::Message(late));
     world
@@ -606,7 +608,9 @@ fn rule_8_a_transfer_restarted_during_its_final_write_is_not_marked_complete() {
         unreachable!("it begins a copy")
     };
     copy.0 += 1;
-    let (copy, at, applied) = (*copy, *at, Past::default());
+    let copy = *copy;
+    let at = *at;
+    let applied = Past::default();
     let end = FromPrimary::CopyEnd { copy, at, applied }.into();
     let end = Envelope { message: end, ..again.clone() };
     world.ends = Some(Vec::new());
@@ -768,7 +772,8 @@ fn rule_8_a_completed_transfer_is_reported_despite_a_stale_record() {
 fn become_whole_behind_with_the_record(is_lost: bool) {
     let (mut world, _) = with_learner_behind();
     let mut before = world.record().clone();
-    (before.revision, before.learners) = (Revision(before.revision.0 - 1), Vec::new());
+    before.revision = Revision(before.revision.0 - 1);
+    before.learners = Vec::new();
     world.ends = Some(Vec::new());
     for id in [A, B, C] {
         world.configure(id);

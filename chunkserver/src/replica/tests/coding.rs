@@ -51,7 +51,8 @@ fn with_cut() -> World {
 /// Makes `id` the record's only base, built in the current epoch.
 fn list(world: &mut World, id: BaseId, state: BaseState) {
     world.commit(|r| {
-        let (scheme, chunks) = (Scheme { data: 2, parity: 1 }, (0..CHUNKS).collect());
+        let scheme = Scheme { data: 2, parity: 1 };
+        let chunks = (0..CHUNKS).collect();
         r.coding.bases =
             vec![Base { id, state, scheme, epoch: r.epoch, chunks, fragments: vec![] }];
     });
@@ -300,7 +301,8 @@ fn reads_and_extent_queries_of_coded_chunks_do_not_reach_the_store() {
     world.request(A, 1, 0, Action::Read { extent: block() });
     world.request(A, 2, 0, Action::Extents { extent: block() });
     world.request(A, 3, 0, Action::Read { extent: halves(2 * CHUNKS, 1) });
-    let (read, extents) = (RequestId(1), RequestId(2));
+    let read = RequestId(1);
+    let extents = RequestId(2);
     let expected = [CodingEffect::Read(read, block()), CodingEffect::Extents(extents, block())];
     assert_eq!(world.coding, expected.map(|effect| (A, effect)));
     assert!(matches!(world.answer(3), Some(Answer::Read(_))));
@@ -342,7 +344,8 @@ impl Run {
         let primary = self.primary();
         match self.below(16) {
             0..=3 => {
-                let (number, which) = (self.writes.len() as u64 + 1, self.below(2 * CHUNKS));
+                let number = self.writes.len() as u64 + 1;
+                let which = self.below(2 * CHUNKS);
                 let extent = if self.below(3) == 0 { halves(which, 1) } else { chunk(which / 2) };
                 let data = if self.below(6) == 0 { 0 } else { number as Value };
                 self.writes.insert(number, (extent, data));
@@ -367,7 +370,8 @@ impl Run {
             11 => self.world.settle(),
             _ => {
                 let ids = [A, B, C];
-                let (from, to) = (ids[self.below(3) as usize], ids[self.below(3) as usize]);
+                let from = ids[self.below(3) as usize];
+                let to = ids[self.below(3) as usize];
                 self.world.deliver((from, to), 0);
                 self.world.persist_one(to);
             }
@@ -375,7 +379,8 @@ impl Run {
     }
 
     fn build(&mut self) {
-        let (primary, base) = (self.primary(), BaseId(self.last_base.0 + 1));
+        let primary = self.primary();
+        let base = BaseId(self.last_base.0 + 1);
         self.world.step(primary, Event::Coding(CodingEvent::Cut(base)));
         for chunk in 0..CHUNKS {
             let [first, second] = self.contents(primary, chunk);
@@ -397,7 +402,8 @@ impl Run {
 
     fn offer(&mut self) {
         for (by, chunk, base) in std::mem::take(&mut self.fetched) {
-            let (id, data) = (RequestId(THAW), self.bases[&(base, chunk)]);
+            let id = RequestId(THAW);
+            let data = self.bases[&(base, chunk)];
             self.world.step(by, Event::Coding(CodingEvent::Thaw { id, chunk, base, data }));
             self.world.step(by, Event::Coding(CodingEvent::ThawEnded { chunk, refusal: None }));
         }
@@ -441,7 +447,8 @@ impl Run {
 
 #[test]
 fn random_coding_thawing_and_handovers_lose_no_write() {
-    let (mut thawed, mut left_coded) = (0, 0);
+    let mut thawed = 0;
+    let mut left_coded = 0;
     for seed in 0..24 {
         let mut run = Run {
             world: World::serving(&[A, B, C]),

@@ -49,7 +49,9 @@ fn restored(world: &World, promised: u64) -> Replica<Value> {
 /// A record that makes B the primary of `epoch`, with A as the other member.
 fn leads(world: &World, epoch: Epoch) -> Event<Value> {
     let mut record = world.record().clone();
-    (record.epoch, record.primary, record.primary_run) = (epoch, B, RunId(7));
+    record.epoch = epoch;
+    record.primary = B;
+    record.primary_run = RunId(7);
     Event::Configure(record)
 }
 
@@ -64,7 +66,8 @@ fn a_follower_refuses_positions_that_contradict_its_log() {
         begin(1, at(4, 9), Sequence(2)),
         begin(1, at(3, u64::MAX), Sequence(2)),
     ] {
-        let (mut replica, mut out) = (restored(&world, 3), Vec::new());
+        let mut replica = restored(&world, 3);
+        let mut out = Vec::new();
         replica.step(world.now, to_b(A, Epoch(3), message.clone()), &mut out);
         let [Effect::Send(reply)] = &out[..] else { panic!("{message:?} caused {out:?}") };
         assert!(matches!(reply.message, PeerMessage::Answer(ToPrimary::Mismatch { .. })));
@@ -75,8 +78,10 @@ fn a_follower_refuses_positions_that_contradict_its_log() {
 #[test]
 fn a_new_primary_refuses_a_tail_with_an_impossible_epoch() {
     let world = World::new(&[A, B]);
-    let (mut replica, now) = (restored(&world, 4), world.now.after(timing().lease));
-    let (last, commit) = (at(3, 3), Sequence(2));
+    let mut replica = restored(&world, 4);
+    let now = world.now.after(timing().lease);
+    let last = at(3, 3);
+    let commit = Sequence(2);
     let mut step = |event| {
         replica.step(now, event, &mut Vec::new());
         replica.last()
@@ -109,10 +114,13 @@ fn a_late_checkpoint_does_not_pass_the_commit_point() {
 
 /// Builds an event from small numbers. Positions are near the end of the log, so that many of them fit it.
 fn event(world: &World, replica: &Replica<Value>, (kind, n): (u8, [u64; 5])) -> Event<Value> {
-    let (promised, last) = (replica.promised().0, replica.last().sequence.0);
+    let promised = replica.promised().0;
+    let last = replica.last().sequence.0;
     let sequence = |n: u64| if n == 5 { u64::MAX } else { (last + n).saturating_sub(2) };
     let position = |epoch: u64, n| at((promised + epoch).saturating_sub(3), sequence(n));
-    let (some, commit, copy) = (position(n[0], n[1]), Sequence(sequence(n[2])), CopyId(n[3]));
+    let some = position(n[0], n[1]);
+    let commit = Sequence(sequence(n[2]));
+    let copy = CopyId(n[3]);
     let epoch = Epoch(promised + u64::from(n[4] == 0));
     let message = match kind {
         0 => return leads(world, epoch),
@@ -133,7 +141,8 @@ fn event(world: &World, replica: &Replica<Value>, (kind, n): (u8, [u64; 5])) -> 
         15 => ToPrimary::Mismatch { last: some, commit, copy }.into(),
         16 => ToPrimary::Stale.into(),
         _ => {
-            let (received, room) = (some.sequence, Room::ANY);
+            let received = some.sequence;
+            let room = Room::ANY;
             ToPrimary::Appended { received, durable: commit, room, filling: None }.into()
         }
     };

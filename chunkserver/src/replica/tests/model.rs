@@ -281,7 +281,8 @@ impl Run {
     fn ask(&mut self, to: ReplicaId, number: u64, action: Action<Value>) -> RequestId {
         let id = self.model.next();
         let fresh = self.world.fresh_chunks(to, &action);
-        let (epoch, token) = (self.world.record().epoch, self.world.record().token);
+        let epoch = self.world.record().epoch;
+        let token = self.world.record().token;
         // Every fourth request uses a stale token.
         let older = number.is_multiple_of(4);
         let token = if older { Token((token.0 - 1).max(1)) } else { token };
@@ -530,7 +531,8 @@ impl Run {
             let other = self.world.node(id).shelf.read(all);
             let differs = found.iter().zip(&other).position(|(a, b)| a != b);
             if let Some(sector) = differs {
-                let (here, there) = (found[sector], other[sector]);
+                let here = found[sector];
+                let there = other[sector];
                 panic!(
                     "INV-LOG: sector {sector} holds {here} at {primary} and {there} at {id}\n{:?}",
                     self.world

@@ -70,7 +70,8 @@ fn rule_9_operation_numbers_below_the_lowest_open_number_are_refused() {
     let ask = |world: &mut World, to, id, number: u64, lowest_open| {
         let action = Action::Write { extent: block(), data: number as u32 };
         let op = OpId { session: SessionId(7), number };
-        let (epoch, token) = (world.record().epoch, world.record().token);
+        let epoch = world.record().epoch;
+        let token = world.record().token;
         let request = Request { segment: segment(), epoch, token, op, lowest_open, action };
         world.step(to, Event::Request { id: RequestId(id), request, fresh: vec![0] });
         world.settle();

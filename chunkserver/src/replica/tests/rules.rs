@@ -384,7 +384,8 @@ fn rule_6_a_late_lease_return_does_not_end_a_newer_lease() {
         }
         for to in [B, C] {
             let returned = FromPrimary::LeaseReturn { number: number - older }.into();
-            let (segment, epoch) = (segment(), Epoch(1));
+            let segment = segment();
+            let epoch = Epoch(1);
             let envelope = Envelope { segment, from: A, to, epoch, message: returned };
             world.step(to, Event::Message(envelope));
         }
@@ -527,7 +528,8 @@ fn rule_7_a_member_busy_for_less_than_the_silence_timeout_is_not_removed() {
     for phase in 0..6 {
         let mut world = World::serving(&[A, B, C]);
         world.run_for(step * phase);
-        let (begun, mut gone) = (world.now, None);
+        let begun = world.now;
+        let mut gone = None;
         while gone.is_none() && world.now.since(begun) < timing().silence * 3 {
             world.now = world.now.after(step);
             world.step(A, Event::Tick);
@@ -757,7 +759,8 @@ fn fetched_from(ends: [(u64, u64); 2]) -> Option<ReplicaId> {
     for (from, (epoch, sequence)) in [A, C].into_iter().zip(ends) {
         let last = Position { epoch: Epoch(epoch), sequence: Sequence(sequence) };
         let message = ToPrimary::Answer { last, commit: Sequence(1) }.into();
-        let (segment, epoch) = (segment(), Epoch(9));
+        let segment = segment();
+        let epoch = Epoch(9);
         let answer = Envelope { segment, from, to: B, epoch, message };
         world.step(B, Event::Message(answer));
     }
@@ -926,9 +929,10 @@ fn rule_10_a_wrong_epoch_refusal_carries_the_current_route() {
     let token = world.record().token;
     let refusal = |world: &World, by| {
         let mut replica = world.replica(by).clone();
-        let (op, action) =
-            (OpId { session: SessionId(7), number: 1 }, Action::Read { extent: block() });
-        let (segment, lowest_open) = (segment(), 1);
+        let op = OpId { session: SessionId(7), number: 1 };
+        let action = Action::Read { extent: block() };
+        let segment = segment();
+        let lowest_open = 1;
         let request = Request { segment, epoch: Epoch(1), token, op, lowest_open, action };
         let mut out = Vec::new();
         replica.step(

@@ -82,7 +82,8 @@ impl Disk {
         self.persisted += 1;
         match record {
             Persist::Promise { epoch, token } => {
-                (self.promised, self.token) = (self.promised.max(epoch), self.token.max(token));
+                self.promised = self.promised.max(epoch);
+                self.token = self.token.max(token);
             }
             Persist::Entry { entry, commit } => {
                 self.entries.retain(|e| e.position.sequence < entry.position.sequence);
@@ -206,7 +207,8 @@ impl Shelf {
         if disk.copying.is_some() {
             return false;
         }
-        (disk.base, disk.applied) = (at, applied);
+        disk.base = at;
+        disk.applied = applied;
         disk.commit = disk.commit.max(at.sequence);
         disk.entries.retain(|e| e.position.sequence > at.sequence);
         true
@@ -224,7 +226,8 @@ impl Shelf {
         self.destage(disk);
         disk.copying = Some(have);
         if let Some((base, applied)) = own {
-            (disk.base, disk.applied) = (base, applied);
+            disk.base = base;
+            disk.applied = applied;
         }
         disk.entries.clear();
         let live: BTreeSet<u32> = live.into_iter().collect();
@@ -258,7 +261,8 @@ impl Shelf {
         self.slots.retain(|&chunk, slot| kept(chunk, slot));
         disk.slots.retain(|&chunk, slot| kept(chunk, slot));
         disk.copying = None;
-        (disk.base, disk.applied) = (at, applied);
+        disk.base = at;
+        disk.applied = applied;
         disk.commit = disk.commit.max(at.sequence);
         disk.entries.retain(|e| e.position.sequence > at.sequence);
     }

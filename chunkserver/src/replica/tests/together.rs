@@ -85,7 +85,8 @@ impl Walked for State {
     type Step = Step;
 
     fn steps(&self) -> Vec<Step> {
-        let (budget, world) = (&self.budget, &self.world);
+        let budget = &self.budget;
+        let world = &self.world;
         let mut steps = Vec::new();
         let next = world.due.as_ref().and_then(|due| due.front());
         if let Some(next) = next {

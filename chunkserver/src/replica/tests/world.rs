@@ -165,12 +165,16 @@ impl fmt::Debug for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let r = self.record();
         let ids = |of: &[Member]| of.iter().map(|m| m.replica).collect::<Vec<_>>();
-        let (members, learners) = (ids(&r.members), ids(&r.learners));
-        let (epoch, primary) = (r.epoch, r.primary);
+        let members = ids(&r.members);
+        let learners = ids(&r.learners);
+        let epoch = r.epoch;
+        let primary = r.primary;
         writeln!(f, "{epoch:?} led by {primary}, members {members:?}, learners {learners:?}")?;
         for (id, node) in &self.nodes {
             let disk = &node.disk;
-            let (base, queued, copying) = (disk.base, disk.queued.len(), disk.copying);
+            let base = disk.base;
+            let queued = disk.queued.len();
+            let copying = disk.copying;
             write!(f, "{id}: on disk {base} and {} entries", disk.entries.len())?;
             write!(f, ", {queued} queued, copying {copying:?}; ")?;
             match &node.replica {
@@ -194,8 +198,10 @@ impl<P> Replica<P> {
             Role::Activating(_) => "activates".to_owned(),
             Role::Serving(s) => format!("serves {:?}, adding {:?}", s.epoch, s.adding),
         };
-        let (promised, base, last, commit) =
-            (self.promised, self.log.base(), self.log.last(), self.commit);
+        let promised = self.promised;
+        let base = self.log.base();
+        let last = self.log.last();
+        let commit = self.commit;
         format!("{role}, promised {promised:?}, log {base} to {last}, commit {commit:?}")
     }
 }
@@ -291,7 +297,8 @@ impl World {
 
     fn start(&mut self, id: ReplicaId) {
         let node = known(&mut self.nodes, id);
-        let (copying, base) = (node.disk.copying, node.disk.base);
+        let copying = node.disk.copying;
+        let base = node.disk.base;
         let restored = Restored {
             id,
             segment: segment(),
@@ -517,7 +524,8 @@ impl World {
     }
 
     pub(super) fn request(&mut self, to: ReplicaId, id: u64, number: u64, action: Action<Value>) {
-        let (epoch, token) = (self.record.0.epoch, self.record.0.token);
+        let epoch = self.record.0.epoch;
+        let token = self.record.0.token;
         self.request_as(to, id, number, epoch, token, action);
     }
 
@@ -739,7 +747,8 @@ impl World {
                 let first = left.log.base().sequence.max(right.log.base().sequence).next();
                 for sequence in first.0..=upto.0 {
                     let sequence = Sequence(sequence);
-                    let (a, b) = (left.log.position(sequence), right.log.position(sequence));
+                    let a = left.log.position(sequence);
+                    let b = right.log.position(sequence);
                     assert_eq!(a, b, "INV-LOG: {x} and {y} differ at {sequence}\n{self:?}");
                 }
             }

@@ -178,7 +178,8 @@ async fn records_reach_the_shards_and_their_reports_the_cluster() {
     let script = async {
         assert_eq!(next_record(&mut commands).await, Epoch(1));
         let change = SetChange::Remove { replica: ReplicaId(2) };
-        let (epoch, reason) = (Epoch(1), Reason::Silent);
+        let epoch = Epoch(1);
+        let reason = Reason::Silent;
         let proposal = ShardReport::Propose { segment: SEGMENT, epoch, change, reason };
         to_server.send(proposal).await.expect("heard");
         // The record arrives twice: in the reply and through the watch.
@@ -204,7 +205,8 @@ async fn a_proposal_for_a_deleted_segment_notifies_the_shard() {
     let script = async {
         let segment = SegmentId { index: 1, ..SEGMENT };
         let change = SetChange::Lost { replica: ReplicaId(2) };
-        let (epoch, reason) = (Epoch(1), Reason::CopyLost);
+        let epoch = Epoch(1);
+        let reason = Reason::CopyLost;
         let proposal = ShardReport::Propose { segment, epoch, change, reason };
         to_server.send(proposal).await.expect("heard");
         loop {

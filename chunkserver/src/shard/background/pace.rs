@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn clients_count_as_active_for_a_second_after_their_last_request() {
-        let (mut pace, ms) = (Pace::new(RebuildRate::default()), |n: u64| Time(n * 1_000));
+        let mut pace = Pace::new(RebuildRate::default());
+        let ms = |n: u64| Time(n * 1_000);
         assert!(!pace.has_clients(ms(0)));
         pace.serve(ms(10));
         assert!(pace.has_clients(ms(1_009)) && !pace.has_clients(ms(1_010)));

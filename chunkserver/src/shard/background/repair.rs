@@ -119,7 +119,8 @@ impl RepairHandler<'_> {
         if !self.may_start(read.replica) {
             return self.fail(read, ReadFailure::Busy);
         }
-        let (replica, waiting) = (read.replica, vec![read]);
+        let replica = read.replica;
+        let waiting = vec![read];
         tracing::warn!(%replica, ?extent, %error, "read failed; repairing from another replica");
         self.state.open.push(Repair {
             replica,
@@ -158,7 +159,8 @@ impl RepairHandler<'_> {
     fn ask_next(&mut self, at: usize) {
         let until = self.local.now().after(ANSWER_TIMEOUT);
         let repair = &mut self.state.open[at];
-        let (from, extent) = (repair.replica, repair.extent);
+        let from = repair.replica;
+        let extent = repair.extent;
         let segment = self.replicas.get(from).map(Replica::segment);
         let Some(segment) = segment else { return self.give_up(at) };
         if let Some(to) = repair.ask.pop_front() {
@@ -174,8 +176,10 @@ impl RepairHandler<'_> {
     fn find_corrupt_blocks(&mut self, at: usize) {
         let tag = self.jobs.start(Job::Repair);
         let repair = &mut self.state.open[at];
-        (repair.exhausted, repair.tag) = (true, Some(tag));
-        let (replica, extent) = (repair.replica, repair.extent);
+        repair.exhausted = true;
+        repair.tag = Some(tag);
+        let replica = repair.replica;
+        let extent = repair.extent;
         let zeroes = Payload::new(extent, vec![0; extent.len() as usize].into());
         self.destaging.repair_blocks(
             self.contents,
@@ -194,7 +198,9 @@ impl RepairHandler<'_> {
             let mut ask = self.others(self.state.open[at].replica);
             let repair = &mut self.state.open[at];
             ask.retain(|copy| !repair.doubtful.contains(copy));
-            (repair.extent, repair.ask, repair.exhausted) = (extent, ask, false);
+            repair.extent = extent;
+            repair.ask = ask;
+            repair.exhausted = false;
             return self.ask_next(at);
         }
         if self.state.open[at].lost {
@@ -301,7 +307,8 @@ impl RepairHandler<'_> {
         self.local.counters.mended_blocks.fetch_add(outcome.right.into(), Relaxed);
         let repair = &mut self.state.open[at];
         repair.tag = None;
-        let (replica, extent) = (repair.replica, repair.extent);
+        let replica = repair.replica;
+        let extent = repair.extent;
         if outcome.right > 0 {
             tracing::warn!(%replica, ?extent, blocks = outcome.right, "repaired corrupt blocks");
         }
@@ -323,7 +330,8 @@ impl RepairHandler<'_> {
     }
 
     fn serve_request(&mut self, back: RepairMessage) {
-        let (replica, extent) = (back.from, back.extent);
+        let replica = back.from;
+        let extent = back.extent;
         // A paused replica may have the blocks, so it must not deny that.
         if self.replicas.paused.contains(&replica) {
             return;
@@ -418,6 +426,7 @@ fn next_chunk(read: &ReadJob) -> Option<Extent> {
     let chunk = read.extent.chunks().nth(read.chunks_repaired)?;
     let first = blocks.start.max(chunk * CHUNK_BLOCKS as u32);
     let end = blocks.end.min((chunk + 1) * CHUNK_BLOCKS as u32);
-    let (at, len) = (u64::from(first) * BLOCK_BYTES, u64::from(end - first) * BLOCK_BYTES);
+    let at = u64::from(first) * BLOCK_BYTES;
+    let len = u64::from(end - first) * BLOCK_BYTES;
     Extent::stored(at, len).ok()
 }

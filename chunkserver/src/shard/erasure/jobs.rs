@@ -115,7 +115,8 @@ impl Erasure {
     }
 
     pub(in crate::shard) fn tick(&mut self, cx: &mut Context<'_>) {
-        let (now, jobs) = (cx.local.now(), &mut self.jobs);
+        let now = cx.local.now();
+        let jobs = &mut self.jobs;
         // No event announces that another shard has released the server's base writer.
         if let Some(&next) = jobs.queued.front().filter(|_| jobs.writing.is_none()) {
             jobs.schedule.wake(next, now);

@@ -75,7 +75,8 @@ impl Erasure {
         cx: &mut Context<'_>,
         read: ReadJob,
     ) -> Option<ReadJob> {
-        let (replica, extent) = (read.replica, read.extent);
+        let replica = read.replica;
+        let extent = read.extent;
         let Some(coded) = cx.replicas.complete(replica).map(Replica::coded) else {
             self.finish_read(cx, read, Err(Refusal::NotPrimary));
             return None;

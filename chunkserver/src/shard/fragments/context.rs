@@ -80,7 +80,8 @@ impl Message {
         if piece.checks != piece.image.sums {
             self.body.checks = piece.checks;
         }
-        (self.body.sums, self.data) = (piece.image.sums, piece.image.data);
+        self.body.sums = piece.image.sums;
+        self.data = piece.image.data;
         self
     }
 
@@ -174,7 +175,8 @@ impl<'a> Context<'a> {
             return true;
         }
         let is_bulk = message.body.background && !message.data.is_empty();
-        let (segment, lane) = (message.segment(), if is_bulk { Lane::Bulk } else { Lane::Prompt });
+        let segment = message.segment();
+        let lane = if is_bulk { Lane::Bulk } else { Lane::Prompt };
         let frame = Frame::Fragment(Box::new(message.body), message.data);
         self.peers.send_to_server(to, segment, lane, &frame)
     }
@@ -228,7 +230,8 @@ impl Calls {
 
     pub(super) fn start(&mut self, context: &mut Context<'_>, to: ServerId, mut message: Message) {
         let id = context.shared.next_id();
-        (message.body.id, message.body.background) = (id, true);
+        message.body.id = id;
+        message.body.background = true;
         self.0.entry(id).or_insert(Call { to, message, due: context.now }).send(context);
     }
 

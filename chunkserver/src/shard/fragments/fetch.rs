@@ -96,11 +96,15 @@ impl Fetch {
     }
 
     fn ask(&mut self, context: &mut Context<'_>, id: u64, column: usize) {
-        let (to, blocks) = (self.fragments[column], self.blocks.len() as u32);
+        let to = self.fragments[column];
+        let blocks = self.blocks.len() as u32;
         let mut request = Message::request(Kind::Read, self.base, (column, to.id));
         let body = &mut request.body;
-        (body.id, body.stripe, body.background) = (id, self.stripe, self.is_background());
-        (body.first_block, body.blocks) = (self.blocks.start, blocks);
+        body.id = id;
+        body.stripe = self.stripe;
+        body.background = self.is_background();
+        body.first_block = self.blocks.start;
+        body.blocks = blocks;
         let wait =
             if body.background { BACKGROUND_HEDGE } else { HEDGE + HEDGE_PER_BLOCK * blocks };
         self.hedge_at = context.now.after(wait);
@@ -144,7 +148,8 @@ impl Fetches {
 
     pub(super) fn start_queued(&mut self, context: &mut Context<'_>) {
         while let Some(ClientRead { ticket, segment, base, extent, since }) = self.dequeue() {
-            let (chunk, deadline) = (extent.chunks().start, since.after(DEADLINE));
+            let chunk = extent.chunks().start;
+            let deadline = since.after(DEADLINE);
             let base = context.base(segment, base).filter(|_| context.now < deadline);
             let Some((base, (stripe, column))) = base.and_then(|b| Some((b, b.locate(chunk)?)))
             else {
@@ -230,7 +235,8 @@ impl Fetches {
                 Next::Unavailable => break Err(Refusal::Busy),
                 Next::Lost => break Err(Refusal::Corrupt),
                 Next::Decode(from) => {
-                    let (layout, column) = (fetch.layout, fetch.column);
+                    let layout = fetch.layout;
+                    let column = fetch.column;
                     fetch.is_decoding = true;
                     if fetch.blocks.len() <= INLINE_BLOCKS_MAX {
                         return self.decoded(context, id, codec::decode(layout, column, &from));
@@ -248,7 +254,8 @@ impl Fetches {
 
     /// Handles a reply. Returns false if it belongs to no fetch.
     pub(super) fn answer(&mut self, context: &mut Context<'_>, reply: &Message) -> bool {
-        let (id, column) = (reply.body.id, reply.body.column as usize);
+        let id = reply.body.id;
+        let column = reply.body.column as usize;
         let Some(fetch) = self.open.get_mut(&id) else { return false };
         let from = fetch.fragments.get(column).filter(|from| from.id == reply.fragment());
         let is_same =
@@ -276,7 +283,8 @@ impl Fetches {
     pub(super) fn decoded(&mut self, context: &mut Context<'_>, id: u64, piece: Option<Piece>) {
         let Some(fetch) = self.open.get(&id) else { return };
         if piece.is_none() {
-            let ((segment, base), stripe) = (fetch.base, fetch.stripe);
+            let (segment, base) = fetch.base;
+            let stripe = fetch.stripe;
             tracing::error!(%segment, %base, stripe, "decoded blocks do not match their original checksums");
         }
         let refusal =

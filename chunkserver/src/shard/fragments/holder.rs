@@ -90,7 +90,8 @@ pub(super) struct Holder {
 
 impl Holder {
     pub(super) fn recover(&mut self, contents: &Contents, found: &Recovered) {
-        let (id, segment) = (found.replica, found.segment);
+        let id = found.replica;
+        let segment = found.segment;
         let description = contents.fragment_description(id);
         let health = match description.as_ref().filter(|_| !found.damaged) {
             None => Health::Lost,
@@ -220,7 +221,8 @@ impl Holder {
         permit: Option<Permit>,
     ) -> u64 {
         self.last_tag += 1;
-        let (tag, request) = (TAGS + self.last_tag, request.reply(request.body.kind()));
+        let tag = TAGS + self.last_tag;
+        let request = request.reply(request.body.kind());
         self.pending
             .insert(tag, Pending { from, request, task, is_repeated: false, _permit: permit });
         context.turn.notify_one();
@@ -233,7 +235,8 @@ impl Holder {
         from: ServerId,
         request: &Message,
     ) -> Option<Message> {
-        let (id, body) = (request.fragment(), &request.body);
+        let id = request.fragment();
+        let body = &request.body;
         let is_sealed = |held: &Held| matches!(held.health, Health::Intact | Health::Damaged);
         if !self.addressed(request).is_some_and(|(held, _)| is_sealed(held)) {
             // Unless the record places the fragment here, it may have moved and the reader's record is stale.
@@ -275,7 +278,8 @@ impl Holder {
         from: ServerId,
         request: &Message,
     ) -> Option<Message> {
-        let (id, stripe) = (request.fragment(), request.body.stripe);
+        let id = request.fragment();
+        let stripe = request.body.stripe;
         if let Err(kind) = self.open(context, request) {
             return Some(request.reply(kind));
         }
@@ -312,7 +316,8 @@ impl Holder {
 
     /// Creates the fragment that a `Put` or `Seal` names, unless it exists.
     fn open(&mut self, context: &mut Context<'_>, request: &Message) -> Result<(), Kind> {
-        let (id, segment) = (request.fragment(), request.segment());
+        let id = request.fragment();
+        let segment = request.segment();
         if self.held.contains_key(&id) {
             return self.addressed(request).map(drop).ok_or(Kind::Failed);
         }
@@ -335,7 +340,8 @@ impl Holder {
             hash: None,
         };
         context.store.create_fragment(&description);
-        let (description, health) = (Some(description), Health::Incomplete);
+        let description = Some(description);
+        let health = Health::Incomplete;
         self.held.insert(id, Held { segment, description, health, digests: BTreeMap::new() });
         Ok(())
     }
@@ -346,7 +352,8 @@ impl Holder {
         from: ServerId,
         request: &Message,
     ) -> Option<Message> {
-        let (id, body) = (request.fragment(), &request.body);
+        let id = request.fragment();
+        let body = &request.body;
         if let Err(kind) = self.open(context, request) {
             return Some(request.reply(kind));
         }
@@ -383,7 +390,8 @@ impl Holder {
     /// Continues after a piece or a description has become durable.
     pub(super) fn written(&mut self, context: &mut Context<'_>, tag: u64) {
         let Some(Pending { request, task, .. }) = self.pending.get(&tag) else { return };
-        let (id, stripe) = (request.fragment(), request.body.stripe);
+        let id = request.fragment();
+        let stripe = request.body.stripe;
         // The store skips the pieces of a fragment that it holds.
         if self.outages.contains_key(&id) {
             return self.finish(context, tag, |request| request.reply(Kind::Busy));
@@ -391,7 +399,8 @@ impl Holder {
         let held = self.held.get_mut(&id).filter(|held| held.health == Health::Incomplete);
         let Some(held) = held else { return self.finish(context, tag, |r| r.reply(Kind::Failed)) };
         if let Task::Seal(sealed) = task {
-            (held.description, held.health) = (Some((**sealed).clone()), Health::Intact);
+            held.description = Some((**sealed).clone());
+            held.health = Health::Intact;
             held.digests.clear();
             self.changed.insert(held.segment);
             return self.finish(context, tag, |request| request.reply(Kind::Sealed));
@@ -413,8 +422,9 @@ impl Holder {
         let Some(Pending { request, task, is_repeated, .. }) = self.pending.get(&tag) else {
             return;
         };
-        let (id, stripe, is_put) =
-            (request.fragment(), request.body.stripe, matches!(task, Task::Put));
+        let id = request.fragment();
+        let stripe = request.body.stripe;
+        let is_put = matches!(task, Task::Put);
         let first = if is_put { 0 } else { request.body.first_block as usize * 8 };
         let blocks =
             request.body.first_block..request.body.first_block.saturating_add(request.body.blocks);
@@ -459,8 +469,9 @@ impl Holder {
     /// Continues a request with the blocks that it has read, or with `None` if they are corrupt.
     pub(super) fn piece_read(&mut self, context: &mut Context<'_>, tag: u64, piece: Option<Piece>) {
         let Some(Pending { request, task, .. }) = self.pending.get(&tag) else { return };
-        let (id, stripe, is_put) =
-            (request.fragment(), request.body.stripe, matches!(task, Task::Put));
+        let id = request.fragment();
+        let stripe = request.body.stripe;
+        let is_put = matches!(task, Task::Put);
         match piece {
             _ if !self.held.contains_key(&id) => {
                 self.finish(context, tag, |request| request.reply(Kind::Busy));

@@ -125,9 +125,12 @@ impl Fragments {
         pace: &'a mut Pace,
         peers: &'a Peers,
     ) -> Service<'a> {
-        let (now, server, turn, counters) =
-            (local.now(), local.server, &*local.turn, &local.counters.fragments);
-        let (shared, records) = (&mut self.shared, &replicas.records);
+        let now = local.now();
+        let server = local.server;
+        let turn = &*local.turn;
+        let counters = &local.counters.fragments;
+        let shared = &mut self.shared;
+        let records = &replicas.records;
         let context =
             Context { now, server, shared, store, space, pace, records, peers, counters, turn };
         Service { parts: &mut self.parts, context }
@@ -267,7 +270,8 @@ impl Parts {
 
     fn end_build(&mut self, context: &mut Context<'_>, end: Result<(), BuildError>) {
         let Some(build) = self.take_build() else { return };
-        let (segment, base) = (build.segment, build.id());
+        let segment = build.segment;
+        let base = build.id();
         if let Err(error) = end {
             tracing::warn!(%segment, %base, %error, "cannot build a base");
         }

@@ -133,7 +133,8 @@ impl Rebuild {
         match result {
             Ok(piece) => {
                 self.unavailable_since = None;
-                let (mut put, here) = (self.request(Kind::Put).carrying(piece), context.server);
+                let mut put = self.request(Kind::Put).carrying(piece);
+                let here = context.server;
                 put.body.stripe = stripe;
                 self.calls.start(context, here, put);
                 None

@@ -109,7 +109,8 @@ impl Build {
     }
 
     pub(super) fn next_chunk(&mut self, context: &mut Context<'_>) -> Option<u32> {
-        let (chunk, layout) = (*self.chunks.get(self.requested)?, self.layout);
+        let chunk = *self.chunks.get(self.requested)?;
+        let layout = self.layout;
         let (stripe, column) = self.base.scheme.locate(self.requested as u32);
         if column == 0 && self.unstored.len() >= BUILD_PIECES / layout.columns() {
             return None;
@@ -142,7 +143,8 @@ impl Build {
         context.counters.encoded_bytes.fetch_add(CHUNK_BYTES, Relaxed);
         if let Some(data) = pieces.iter().cloned().collect::<Option<Vec<_>>>() {
             self.filling.remove(&stripe);
-            let (base, layout) = (self.base.id, self.layout);
+            let base = self.base.id;
+            let layout = self.layout;
             context.shared.workers.give(true, move || {
                 let parity = codec::encode(layout, &data);
                 let with_digest = |piece: Piece| (piece.clone(), piece.digest());
@@ -181,7 +183,8 @@ impl Build {
         reply: &Message,
     ) -> Result<(), BuildError> {
         let Some(request) = self.calls.settle(context.now, reply) else { return Ok(()) };
-        let (column, stripe) = (request.column as usize, request.stripe);
+        let column = request.column as usize;
+        let stripe = request.stripe;
         self.progress_at = context.now;
         match (request.kind(), reply.body.kind()) {
             (Kind::Put, Kind::Stored) => {

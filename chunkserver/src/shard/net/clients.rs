@@ -116,10 +116,11 @@ impl Shard {
         let user = User { program: who.program.clone(), volume: VolumeId(who.volume) };
         let (user, usage) = self.stats.users.connected(user, self.local.now());
         self.open.connections += 1;
-        let (session, connection) =
-            ((VolumeId(who.volume), SessionId(who.session)), self.open.connections);
+        let session = (VolumeId(who.volume), SessionId(who.session));
+        let connection = self.open.connections;
         self.open.sessions.entry(session).or_default().open += 1;
-        let (program, instance) = (who.program.clone(), who.instance.clone());
+        let program = who.program.clone();
+        let instance = who.instance.clone();
         let origin = Rc::new(Origin { session: session.1, program, instance });
         Client {
             session,
@@ -214,9 +215,12 @@ impl Shard {
         let ours = RequestId(self.open.last)
             .marked(Mark::UsesReserve, id & USES_RESERVE != 0)
             .marked(Mark::BlockMaps, client.has_block_maps);
-        let (bytes, came) = (moved_bytes(&request), self.local.now());
-        let (outlet, usage) = (Rc::clone(outlet), Arc::clone(&client.usage));
-        let (origin, segment) = (Rc::clone(&client.origin), request.segment);
+        let bytes = moved_bytes(&request);
+        let came = self.local.now();
+        let outlet = Rc::clone(outlet);
+        let usage = Arc::clone(&client.usage);
+        let origin = Rc::clone(&client.origin);
+        let segment = request.segment;
         self.open.open.insert(ours, Open { outlet, usage, origin, segment, id, kind, bytes, came });
         self.open.held.take(segment.volume, 1);
         self.pace.serve(came);

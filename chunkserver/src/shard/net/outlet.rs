@@ -171,7 +171,9 @@ mod tests {
 
     fn peer_frame(volume: u64, message: impl Into<PeerMessage<Payload>>) -> Frame {
         let segment = SegmentId { volume: VolumeId(volume), index: 0 };
-        let (from, to, message) = (ReplicaId(1), ReplicaId(2), message.into());
+        let from = ReplicaId(1);
+        let to = ReplicaId(2);
+        let message = message.into();
         Frame::Peer(Wire { segment, from, to, epoch: Epoch(1), message })
     }
 
@@ -182,7 +184,9 @@ mod tests {
             Change::Write { extent, data: Payload::new(extent, vec![7; len as usize].into()) };
         let entry =
             Entry { position: at(sequence), token: Token(1), op: None, lowest_open: 0, change };
-        let (previous, commit, copy) = (at(sequence - 1), Sequence(0), CopyId::NONE);
+        let previous = at(sequence - 1);
+        let commit = Sequence(0);
+        let copy = CopyId::NONE;
         peer_frame(volume, FromPrimary::Append { previous, entry, commit, copy })
     }
 
@@ -199,7 +203,8 @@ mod tests {
         }
         assert_eq!(outlet.queued_bytes(), 0, "all is on its way");
         assert_eq!(outlet.sent_bytes(), (3 * HEADER_BYTES + 16 + 8192) as u64);
-        let (commit, copy) = (Sequence(0), CopyId::NONE);
+        let commit = Sequence(0);
+        let copy = CopyId::NONE;
         let queued = [
             append(1, 1, CHUNK_BYTES),
             append(1, 2, CHUNK_BYTES),
@@ -240,7 +245,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let address = listener.local_addr().expect("an address");
         let (near, far) = tokio::join!(TcpStream::connect(address), listener.accept());
-        let (near, (far, _)) = (near.expect("connected"), far.expect("accepted"));
+        let near = near.expect("connected");
+        let (far, _) = far.expect("accepted");
         let (_near_reader, outlet, writer) = link::split(Socket::Tcp(near)).expect("split");
         let (mut reader, _far_sender, _far_writer) = link::split(Socket::Tcp(far)).expect("split");
         let local = LocalSet::new();

@@ -151,7 +151,8 @@ impl Peers {
     /// Samples the send queues, and notifies the peers whose connections are saturated. Returns whether a saturated
     /// link has made progress since the last tick.
     pub(in crate::shard) fn sample_links(&mut self, local: &Local) -> bool {
-        let (now, before) = (local.now(), self.progress_at);
+        let now = local.now();
+        let before = self.progress_at;
         self.is_limiting = false;
         for Link { sender, bulk, saturation, leases, .. } in self.links.values_mut() {
             let mut has_moved = false;
@@ -593,7 +594,9 @@ impl Shard {
         if !has_room {
             self.stats.watches.note_refusal(&self.replicas, &wire);
         }
-        let (last, commit, copy) = (*previous, *commit, *copy);
+        let last = *previous;
+        let commit = *commit;
+        let copy = *copy;
         let follows = self.replicas.get(wire.to).is_some_and(|replica| replica.last() == last);
         let message = FromPrimary::Commit { last, commit, copy }.into();
         follows.then_some(Wire { message, ..wire })

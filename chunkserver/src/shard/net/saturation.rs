@@ -51,14 +51,17 @@ struct Gauge {
 impl Gauge {
     /// Returns whether a standing queue has made progress.
     fn sample(&mut self, now: Time, outlet: &dyn Outlet) -> bool {
-        let (sent, before) = (outlet.sent_bytes(), self.sent[0]);
+        let sent = outlet.sent_bytes();
+        let before = self.sent[0];
         self.standing = (sent < self.accepted).then(|| self.standing.unwrap_or((before, now)));
         self.sent.rotate_right(1);
-        (self.sent[0], self.accepted) = (sent, sent + outlet.queued_bytes() as u64);
+        self.sent[0] = sent;
+        self.accepted = sent + outlet.queued_bytes() as u64;
         self.granted = 0;
         let has_moved = self.standing.is_some_and(|(at, _)| sent - at >= PROGRESS_BYTES as u64);
         if has_moved {
-            (self.standing, self.moved_at) = (Some((sent, now)), Some(now));
+            self.standing = Some((sent, now));
+            self.moved_at = Some(now);
         }
         has_moved
     }
@@ -179,7 +182,8 @@ impl Saturation {
 
     pub(super) fn grant(&mut self, lane: Lane, bytes: u64) {
         let gauge = &mut self.lanes[lane as usize];
-        (gauge.granted, gauge.sent_at_grant) = (gauge.granted + bytes, gauge.sent[0]);
+        gauge.granted += bytes;
+        gauge.sent_at_grant = gauge.sent[0];
     }
 }
 
@@ -215,7 +219,8 @@ mod tests {
     fn a_stalled_queue_briefly_excuses_a_peer_that_still_runs() {
         // The second sample, at 1,025 ms, detects the stall and starts the grace period.
         for (peer_stops_at, excused_until) in [(1_000, 1_000), (1_400, 1_400), (5_000, 1_625)] {
-            let (mut link, outlet) = (Saturation::default(), SimOutlet::default());
+            let mut link = Saturation::default();
+            let outlet = SimOutlet::default();
             outlet.send(&Frame::Leases(Vec::new()));
             for now in (1_000..5_000).step_by(25) {
                 link.heard(ms(now.min(peer_stops_at)));
@@ -234,7 +239,8 @@ mod tests {
         link.arriving(ms(1_000), 0, true);
         assert_eq!(link.excused_until(), Some(ms(1_000)), "the first packet after a stall counts");
         for round in 1..=9 {
-            let (now, received) = (ms(1_000 + round * 100), PACKET_BYTES << round);
+            let now = ms(1_000 + round * 100);
+            let received = PACKET_BYTES << round;
             link.arriving(now, received, false);
             assert_eq!(link.excused_until(), Some(now));
             assert_eq!(link.progress_at(), (received >= PROGRESS_BYTES).then_some(now));

@@ -39,8 +39,11 @@ impl ActivationReport {
         let previous = self.get();
         let unfinished = replicas.activity.awake().filter_map(|id| {
             let replica = replicas.get(id)?;
-            let ((epoch, steps), segment) = (replica.activation_steps()?, replica.segment());
-            let (volume, index, epoch) = (segment.volume.0, segment.index, epoch.0);
+            let (epoch, steps) = replica.activation_steps()?;
+            let segment = replica.segment();
+            let volume = segment.volume.0;
+            let index = segment.index;
+            let epoch = epoch.0;
             let own =
                 previous.iter().find(|p| (p.volume, p.index, p.epoch) == (volume, index, epoch));
             let waits = replica.activation_waits_for_links(now);

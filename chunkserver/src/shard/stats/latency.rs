@@ -233,7 +233,8 @@ impl Stopwatches {
     pub(in crate::shard) fn note_saturation(&mut self) {
         self.sent.clear();
         let mut noted = self.latencies.lock();
-        (noted.is_saturated, noted.backpressure.refused) = (true, true);
+        noted.is_saturated = true;
+        noted.backpressure.refused = true;
     }
 
     /// Abandons the pending sample for a disconnected server, because the entry may be lost.
@@ -353,7 +354,8 @@ mod tests {
 
     #[test]
     fn the_deducted_transfer_time_is_reported() {
-        let (latencies, own) = (Latencies::default(), ServerId(1));
+        let latencies = Latencies::default();
+        let own = ServerId(1);
         for (ms, expected) in [(45, [0, 45]), (200, [75, 125])] {
             latencies.noted(own, Sample::new(Duration::from_millis(ms), time_for(8 << 20)));
             let found = latencies.take(own, Time::default())[0];
@@ -386,7 +388,8 @@ mod tests {
 
     #[test]
     fn a_saturated_server_reports_only_its_own_latency_and_asks_to_be_excused() {
-        let (latencies, own) = (Arc::new(Latencies::default()), ServerId(1));
+        let latencies = Arc::new(Latencies::default());
+        let own = ServerId(1);
         let mut watches = Stopwatches::new(Arc::clone(&latencies));
         for is_saturated in [true, false] {
             latencies.noted(own, sample(300));
@@ -405,7 +408,8 @@ mod tests {
 
     #[test]
     fn a_hung_journal_is_reported_without_any_completion() {
-        let (latencies, at) = (Latencies::default(), |ms: u64| Time(ms * 1_000));
+        let latencies = Latencies::default();
+        let at = |ms: u64| Time(ms * 1_000);
         let reported =
             |now| latencies.take(ServerId(1), now).iter().map(|l| l.median.as_millis()).collect();
         let reported: &dyn Fn(Time) -> Vec<u128> = &reported;
@@ -426,7 +430,9 @@ mod tests {
 
     #[test]
     fn a_read_that_waits_for_a_stalled_device_counts_only_once_it_completes() {
-        let (latencies, own, now) = (Arc::new(Latencies::default()), ServerId(1), Time(900_000));
+        let latencies = Arc::new(Latencies::default());
+        let own = ServerId(1);
+        let now = Time(900_000);
         Stopwatches::new(Arc::clone(&latencies)).note_stalled_device(true);
         latencies.read_begins(0, Time(0), 0);
         assert_eq!(latencies.take(own, now), []);
@@ -436,7 +442,9 @@ mod tests {
 
     #[test]
     fn a_server_is_as_slow_as_its_journal_or_its_reads() {
-        let (latencies, own, at) = (Latencies::default(), ServerId(1), |ms: u64| Time(ms * 1_000));
+        let latencies = Latencies::default();
+        let own = ServerId(1);
+        let at = |ms: u64| Time(ms * 1_000);
         let reported =
             |now| latencies.take(own, now).iter().map(|l| l.median.as_millis()).collect();
         let reported: &dyn Fn(Time) -> Vec<u128> = &reported;

@@ -66,7 +66,8 @@ pub(super) fn survey(image: &Payload) -> Survey {
 }
 
 pub(super) fn pack(image: &Payload, base: Option<&[u8]>, compressible: bool) -> PackedImage {
-    let (mut present, mut sums) = (vec![0_u8; BLOCKS / 8], Vec::new());
+    let mut present = vec![0_u8; BLOCKS / 8];
+    let mut sums = Vec::new();
     let mut data = Vec::with_capacity(image.data.len());
     for (index, (block, sum)) in data_blocks(image, base) {
         present[index / 8] |= 1 << (index % 8);

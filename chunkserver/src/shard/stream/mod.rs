@@ -191,7 +191,8 @@ impl Streams {
     }
 
     fn handle(&mut self, cx: &mut Context<'_>, report: Report) {
-        let (now, Self { workers, sender, .. }) = (cx.local.now(), &mut *self);
+        let now = cx.local.now();
+        let Self { workers, sender, .. } = &mut *self;
         match report {
             Report::Surveyed { id, survey } => sender.surveyed(workers, now, id, survey),
             Report::Packed { id, packed } => sender.packed(now, id, packed),

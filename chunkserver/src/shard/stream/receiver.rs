@@ -75,7 +75,8 @@ impl Receiver {
 /// Decodes the chunk message of a delivery and puts `staged` into it.
 fn chunk_message(encoded: &[u8], staged: Payload) -> Option<Wire> {
     let (header, body) = encoded.split_first_chunk()?;
-    let (header, body) = (Header::parse(header).ok()?, Bytes::copy_from_slice(body));
+    let header = Header::parse(header).ok()?;
+    let body = Bytes::copy_from_slice(body);
     let Ok(Frame::Peer(mut wire)) = frame::decode(&header, body, Bytes::new()) else { return None };
     let PeerMessage::Primary(FromPrimary::CopyChunk { image, .. }) = &mut wire.message else {
         return None;
@@ -124,7 +125,9 @@ impl Streams {
             return Received::Handled;
         }
         let Ok(hash) = Hash::try_from(&body.hash[..]) else { return Received::Invalid };
-        let (key, replica, kind) = ((peer, body.id), ReplicaId(body.replica), body.kind());
+        let key = (peer, body.id);
+        let replica = ReplicaId(body.replica);
+        let kind = body.kind();
         if let Kind::Deliver | Kind::Sent = kind {
             let staged = self.receiver.0.remove(&key).filter(|staged| staged.hash == hash);
             self.workers.remember(&hash, replica, body.chunk);
@@ -155,7 +158,9 @@ impl Streams {
     /// Finds a local chunk that probably equals an offered image, or else the learner's older version of it. An
     /// interrupted transfer may have stored the image itself, and the index does not survive a restart.
     fn locate(&self, cx: &Context<'_>, hash: &Hash, body: &rpc::StreamBody) -> Option<Location> {
-        let (workers, replica, chunk) = (&self.workers, ReplicaId(body.replica), body.chunk);
+        let workers = &self.workers;
+        let replica = ReplicaId(body.replica);
+        let chunk = body.chunk;
         let own = Location { shard: workers.shard, chunk, replica };
         let own = cx.contents.holds(replica, chunk).then_some(own);
         let is_current = cx.contents.last_change(replica, chunk) == Some(Sequence(body.changed));
@@ -201,7 +206,8 @@ impl Streams {
     ) {
         match (self.receiver.0.get_mut(&key), image) {
             (Some(staged), Some(image)) => {
-                (staged.image, staged.base) = (Some(image), None);
+                staged.image = Some(image);
+                staged.base = None;
                 cx.answer(key, Kind::Staged);
             }
             (Some(staged), None) => {

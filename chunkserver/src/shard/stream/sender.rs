@@ -69,7 +69,8 @@ impl Image {
 
     fn pack(&mut self, workers: &mut Workers, base: Option<Bytes>, compressible: bool) {
         self.stage = Stage::Working;
-        let (id, image) = (self.body.id, self.payload.clone());
+        let id = self.body.id;
+        let image = self.payload.clone();
         workers.give(move || Report::Packed {
             id,
             packed: codec::pack(&image, base.as_deref(), compressible),
@@ -188,7 +189,8 @@ impl Sender {
         let payload =
             image.take_if(|p| p.data.len() as u64 == CHUNK_BYTES && !workers.is_full())?;
         self.last_id = self.last_id.wrapping_add(1);
-        let (id, surveyed) = (self.last_id, payload.clone());
+        let id = self.last_id;
+        let surveyed = payload.clone();
         workers.give(move || Report::Surveyed { id, survey: codec::survey(&surveyed) });
         let body = rpc::StreamBody {
             id,
@@ -221,14 +223,16 @@ impl Sender {
             return image.pack(workers, None, false);
         }
         workers.remember(&survey.hash, image.source, image.body.chunk);
-        (image.stage, image.deadline) = (Stage::Offered, now.after(REPLY_TIMEOUT));
+        image.stage = Stage::Offered;
+        image.deadline = now.after(REPLY_TIMEOUT);
         self.totals.send_body(image, image.frame(Kind::Offer));
     }
 
     pub(super) fn packed(&mut self, now: Time, id: u64, packed: rpc::PackedImage) {
         let Some(image) = self.images.get_mut(&id) else { return };
         image.packed_bytes = packed.data.len() as u64;
-        (image.stage, image.deadline) = (Stage::Packed, now.after(REPLY_TIMEOUT));
+        image.stage = Stage::Packed;
+        image.deadline = now.after(REPLY_TIMEOUT);
         let body = rpc::StreamBody { packed: Some(packed), ..image.frame(Kind::Data) };
         self.totals.send_body(image, body);
     }
@@ -300,7 +304,8 @@ fn deliver(totals: &mut Totals, image: &Image, mut wire: Wire) {
     frame::encode(&Frame::Peer(wire), &mut message);
     let body = rpc::StreamBody { message: message.freeze(), ..image.frame(Kind::Deliver) };
     totals.send_body(image, body);
-    let (saved, data_bytes) = (totals.of(learner), CHUNK_BYTES - zero_bytes);
+    let saved = totals.of(learner);
+    let data_bytes = CHUNK_BYTES - zero_bytes;
     saved.zero_bytes += zero_bytes;
     if image.stage == Stage::Found {
         saved.deduplicated_bytes += data_bytes;

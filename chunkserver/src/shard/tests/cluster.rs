@@ -163,7 +163,9 @@ fn a_peer_that_addresses_data_outside_the_segment_is_disconnected() {
     let mut net = Net::new(&[LARGE, LARGE], 0);
     assert!(done(&net.write(extent(0, 4096), 9)));
     let epoch = net.shard(2).copies().next().expect("it has one").promised();
-    let (copy, previous, have) = (CopyId(1), Position::default(), Sequence(0));
+    let copy = CopyId(1);
+    let previous = Position::default();
+    let have = Sequence(0);
     let chunk = (SEGMENT_BYTES / CHUNK_BYTES) as u32;
     let outside = Extent::new(SEGMENT_BYTES, 4096, 2 * SEGMENT_BYTES).expect("valid");
     let entry = Entry {
@@ -178,7 +180,8 @@ fn a_peer_that_addresses_data_outside_the_segment_is_disconnected() {
         FromPrimary::CopyBegin { copy, at: previous, have, live: vec![chunk], follow: vec![] },
         FromPrimary::CopyChunk { copy, chunk, changed: have, at: have, image: None },
     ] {
-        let (from, to) = (ReplicaId(1), ReplicaId(2));
+        let from = ReplicaId(1);
+        let to = ReplicaId(2);
         let frame =
             Frame::Peer(Envelope { segment: SEGMENT, from, to, epoch, message: message.into() });
         let peer = PeerShard { server: ServerId(1), shard: 0 };
@@ -251,7 +254,8 @@ fn entries_that_are_sequenced_together_are_in_the_journal_in_their_order() {
         })
         .collect();
     let extent = block(0);
-    let (expect, data) = (bytes(extent, 1), bytes(extent, 2));
+    let expect = bytes(extent, 1);
+    let data = bytes(extent, 2);
     asked.push(net.post(Action::Compare { extent, expect, data }));
     assert!(net.answered().into_iter().eq(asked));
     assert!(done(&net.write(block(1), 3)));
@@ -311,7 +315,8 @@ fn an_image_that_needs_no_space_does_not_wait_behind_one_that_does() {
 
 #[test]
 fn the_same_steps_send_the_same_bytes() {
-    let (first, second) = (script(), script());
+    let first = script();
+    let second = script();
     assert!(!first.is_empty());
     assert_eq!(first.len(), second.len());
     assert!(first == second, "the shard is not deterministic");

@@ -75,7 +75,8 @@ impl Cluster {
     /// Reads both ends of every chunk, with reads that are unaligned and cross the chunk boundaries.
     fn check(&mut self) {
         for boundary in (0..=CHUNKS).map(|chunk| chunk * MIB) {
-            let (start, end) = (boundary.saturating_sub(8704), (boundary + 8704).min(CHUNKS * MIB));
+            let start = boundary.saturating_sub(8704);
+            let end = (boundary + 8704).min(CHUNKS * MIB);
             let extent = extent(start, end - start);
             let Reply::Data(data) = self.net.ask(Action::Read { extent }) else {
                 panic!("{extent:?} is unreadable");
@@ -120,10 +121,12 @@ impl Cluster {
         match report {
             Report::Wanted { revision: seen, .. } if seen == revision => {
                 self.last_base += 1;
-                let (id, state) = (BaseId(self.last_base), BaseState::Building);
+                let id = BaseId(self.last_base);
+                let state = BaseState::Building;
                 let fragment =
                     |server| Fragment::new(ReplicaId(100 * id.0 + server), ServerId(server));
-                let (fragments, chunks) = ((1..=3).map(fragment).collect(), ChunkSet::default());
+                let fragments = (1..=3).map(fragment).collect();
+                let chunks = ChunkSet::default();
                 self.net.commit(|r| {
                     let epoch = r.epoch;
                     r.coding.bases.push(Base {
@@ -138,7 +141,8 @@ impl Cluster {
             }
             Report::Built { chunks, hashes, .. } => self.net.commit(|r| {
                 let base = r.coding.bases.last_mut().expect("being built");
-                (base.state, base.chunks) = (BaseState::Ready, chunks);
+                base.state = BaseState::Ready;
+                base.chunks = chunks;
                 base.fragments.iter_mut().zip(hashes).for_each(|(f, hash)| f.hash = Some(hash));
             }),
             Report::Unreferenced { base, .. } => self.net.commit(|r| {
@@ -175,7 +179,8 @@ fn coded_chunks_are_read_and_changed_like_any_other_without_meta() {
         assert_eq!(runs, Reply::Extents(vec![(3 * MIB as u32, true), (MIB as u32, false)]));
 
         let block = extent(2 * MIB, 4096);
-        let (expect, data) = (payload(block, 3), payload(block, 21));
+        let expect = payload(block, 3);
+        let data = payload(block, 21);
         cluster.change(block, 21, Action::Compare { extent: block, expect, data });
         let across = extent(MIB - 512, 1024);
         cluster.change(across, 0, Action::Zero { extent: across, discard: true });
@@ -221,7 +226,8 @@ fn the_map_survives_restarts_and_reaches_a_learner_that_takes_over() {
     cluster.net.await_proposal(SetChange::Promote { replica: ReplicaId(3) });
     cluster.net.commit(|r| {
         r.members.append(&mut r.learners);
-        (r.epoch, r.primary) = (r.epoch.next(), ReplicaId(3));
+        r.epoch = r.epoch.next();
+        r.primary = ReplicaId(3);
     });
     cluster.net.run_for(Duration::from_secs(2));
     assert_eq!(cluster.references(3), 2);
@@ -283,7 +289,8 @@ fn a_coded_chunk_whose_base_is_gone_is_refused_and_never_reads_as_zeroes() {
 #[test]
 fn a_store_read_that_a_code_entry_overtakes_starts_again() {
     let mut cluster = Cluster::coded(Durability::Sync);
-    let (replica, block) = (ReplicaId(1), extent(0, 4096));
+    let replica = ReplicaId(1);
+    let block = extent(0, 4096);
     let number = cluster.net.post(Action::Read { extent: block });
     let shard = cluster.net.shard(1);
     // A store read for the same request began before the entry was applied, and returns before the fetch does.
@@ -310,7 +317,9 @@ fn a_salvaged_replica_keeps_its_references_and_loses_only_what_followed_the_dama
     cluster.net.shard(2).command(ShardCommand::FeatureLevel(1));
     assert!(cluster.net.shard(2).replicas.owned.is_empty(), "the replica is damaged");
     cluster.net.commit(|r| {
-        (r.epoch, r.primary, r.active) = (r.epoch.next(), survivor, Some(SALVAGED));
+        r.epoch = r.epoch.next();
+        r.primary = survivor;
+        r.active = Some(SALVAGED);
         r.retired = r.members.extract_if(.., |m| m.replica != survivor).collect();
         r.members[0].fresh = false;
     });
@@ -334,7 +343,8 @@ fn a_returning_member_learns_of_codes_and_thaws_by_log_or_by_transfer() {
         cluster.net.await_proposal(SetChange::Promote { replica: ReplicaId(2) });
         cluster.net.commit(|r| {
             r.members.append(&mut r.learners);
-            (r.epoch, r.primary) = (r.epoch.next(), ReplicaId(2));
+            r.epoch = r.epoch.next();
+            r.primary = ReplicaId(2);
         });
         cluster.net.run_for(Duration::from_secs(2));
         let stored = cluster.net.shard(2).store.chunk_table(ReplicaId(2));

@@ -80,7 +80,9 @@ fn written(capacities: &[u64; 8]) -> Net {
 
 fn place_base(net: &mut Net) {
     let fragments = (2..8).map(|id| Fragment::new(ReplicaId(id), ServerId(id))).collect();
-    let (state, epoch, chunks) = (BaseState::Building, net.record.epoch, ChunkSet::default());
+    let state = BaseState::Building;
+    let epoch = net.record.epoch;
+    let chunks = ChunkSet::default();
     let base = Base { id: BASE, state, scheme: SCHEME, epoch, chunks, fragments };
     net.commit(|r| r.coding.bases.push(base));
 }
@@ -92,7 +94,8 @@ fn coded() -> Net {
     let Report::Built { chunks, hashes, .. } = built else { unreachable!() };
     net.commit(|r| {
         let base = &mut r.coding.bases[0];
-        (base.state, base.chunks) = (BaseState::Ready, chunks);
+        base.state = BaseState::Ready;
+        base.chunks = chunks;
         for (fragment, hash) in base.fragments.iter_mut().zip(hashes) {
             fragment.hash = Some(hash);
         }
@@ -217,7 +220,8 @@ fn a_fragment_moves_by_copying_and_only_with_its_recorded_hash() {
     let hash = net.record.coding.bases[0].fragments[4].hash;
     net.commit(|r| {
         let fragment = &mut r.coding.bases[0].fragments[4];
-        (fragment.hash, fragment.replacement) = (Some([7; 32]), Some(SPARE));
+        fragment.hash = Some([7; 32]);
+        fragment.replacement = Some(SPARE);
     });
     net.run_for(Duration::from_secs(3));
     assert_eq!(used_slots(&mut net, 8), 2);
@@ -263,7 +267,8 @@ fn a_worker_finds_that_the_checks_of_a_parity_piece_are_missing() {
 fn a_request_sent_before_the_return_link_exists_does_not_time_out() {
     let mut net = written(&[LARGE; 8]);
     place_base(&mut net);
-    let (primary, outlet) = (PeerShard { server: ServerId(1), shard: 0 }, SimOutlet::default());
+    let primary = PeerShard { server: ServerId(1), shard: 0 };
+    let outlet = SimOutlet::default();
     net.run_for(Duration::from_secs(1));
     let shard = net.shard(2);
     shard.link_down(primary, false);

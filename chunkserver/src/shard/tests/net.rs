@@ -283,7 +283,8 @@ impl Net {
 
     /// Restores a bulk connection while a chunk image is delayed on the prompt connection.
     pub(super) fn pass_image(&mut self, from: u64, to: u64) {
-        let (from, to) = (ServerId(from), ServerId(to));
+        let from = ServerId(from);
+        let to = ServerId(to);
         let is_it = |pipe: &Pipe| (pipe.from, pipe.to) == (from, to);
         for _ in 0..400 {
             self.tick();
@@ -320,7 +321,8 @@ impl Net {
 
     /// Resumes delivery of delayed frames.
     pub(super) fn reconnect(&mut self) {
-        (self.cut_off, self.held_up) = (None, None);
+        self.cut_off = None;
+        self.held_up = None;
     }
 
     /// Corrupts one byte of a block in the server's first slot.
@@ -331,7 +333,8 @@ impl Net {
 
     /// Corrupts the first journal block that is filled with `byte`.
     pub(super) fn corrupt_journal(&self, id: ServerId, byte: u8) {
-        let (disk, name) = (&self.servers[&id].disks.journal, "journal-0-0");
+        let disk = &self.servers[&id].disks.journal;
+        let name = "journal-0-0";
         let file = disk.open(name, Mode::Durable).expect("there");
         let mut block = AlignedBuf::zeroed(BLOCK_BYTES as usize);
         let is_full = |at: &u64| {
@@ -345,7 +348,8 @@ impl Net {
 
     /// The catalog loses the row of a chunk, and is salvaged.
     pub(super) fn lose_row(&self, id: ServerId, chunk: u32) {
-        let (catalog, replica) = (&self.servers[&id].disks.catalog, ReplicaId(id.0));
+        let catalog = &self.servers[&id].disks.catalog;
+        let replica = ReplicaId(id.0);
         let key = replica_key(replica);
         let row = catalog.get(&key).expect("readable").expect("there");
         let mut row = ReplicaRow::decode(&row).expect("valid");
@@ -392,7 +396,8 @@ impl Net {
 
     /// Opens the missing connections that shards have requested.
     fn connect(&mut self) {
-        let (mut wanted, mut ups) = (Vec::new(), Vec::new());
+        let mut wanted = Vec::new();
+        let mut ups = Vec::new();
         for (&from, server) in &mut self.servers {
             let Some(shard) = &mut server.shard else { continue };
             shard.wanted_links();
@@ -451,7 +456,8 @@ impl Net {
             let is_kept = self.shard(to.0).peer_frame(peer, connection, frame);
             assert_eq!(is_kept, !is_damaged, "a corrupt frame closes the connection");
             if is_damaged {
-                (self.damages, ended) = (None, Some((to, peer)));
+                self.damages = None;
+                ended = Some((to, peer));
                 self.pipes.retain(|pipe| (pipe.from, pipe.to) != (peer.server, to));
                 self.shard(peer.server.0).link_down(PeerShard { server: to, shard: 0 }, false);
             }

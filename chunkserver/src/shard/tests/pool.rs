@@ -116,7 +116,8 @@ impl Member {
             let (mut store, recovered) = ShardStore::open(&shared, shard).expect("opens");
             let mut segments = (0..).map(|index| SegmentId { volume: VolumeId(1), index });
             let segment = segments.find(|s| s.shard(shards) == shard).expect("endless");
-            let (id, mut last) = (REPLICA_OF[shard], Position::default());
+            let id = REPLICA_OF[shard];
+            let mut last = Position::default();
             store.create(id, segment).expect("created");
             for found in recovered {
                 assert!(!found.damaged);
@@ -125,7 +126,8 @@ impl Member {
                     store.apply(id, entry);
                 }
             }
-            let (space, content) = (Space::new(store.accounts.account()), BTreeMap::new());
+            let space = Space::new(store.accounts.account());
+            let content = BTreeMap::new();
             Self { id, segment, store, space, last, content, has_failed: false }
         };
         let mut members: Vec<_> = (0..shards).map(open).collect();
@@ -144,7 +146,8 @@ impl Member {
     }
 
     fn freeze(&mut self) {
-        let (replica, at) = (self.id, self.last);
+        let replica = self.id;
+        let at = self.last;
         let point = Freeze { replica, at, applied: Past::default(), committed: at.sequence };
         self.store.freeze(vec![point]);
     }
@@ -191,7 +194,9 @@ impl Member {
         if !self.store.room() || !self.admit(change) {
             return false;
         }
-        let (replica, segment, commit) = (self.id, self.segment, self.last.sequence);
+        let replica = self.id;
+        let segment = self.segment;
+        let commit = self.last.sequence;
         let entry = self.entry(change.clone());
         let ticket = self.store.append(Record::Entry {
             replica,
@@ -263,7 +268,8 @@ fn settle(members: &mut [Member]) {
 }
 
 fn random_change(random: &mut StdRng) -> Change<Payload> {
-    let (chunk, byte) = (random.random_range(0..SEGMENT_CHUNKS), random.random_range(1..=255));
+    let chunk = random.random_range(0..SEGMENT_CHUNKS);
+    let byte = random.random_range(1..=255);
     match random.random_range(0..20) {
         0..3 => discard(chunk),
         3 => write(blocks(chunk, 0, 256), byte),
@@ -297,7 +303,8 @@ fn shards_never_promise_more_than_the_pool_holds() {
     for seed in 0..6 {
         eprintln!("seed {seed}");
         let mut random = StdRng::seed_from_u64(seed);
-        let (mut disks, shards) = (Disks::new(), 2 + seed as usize % 3);
+        let mut disks = Disks::new();
+        let shards = 2 + seed as usize % 3;
         let mut members = Member::open_all(&disks, shards);
         for life in 0..3 {
             let crash_at = disks.power.ops() + random.random_range(300..1_500);

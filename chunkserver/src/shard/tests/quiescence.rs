@@ -58,7 +58,8 @@ fn many_idle(segments: u32) -> Net {
 
 #[test]
 fn overlay_is_destaged_after_a_minute_without_clients() {
-    let (mut net, chunk) = (idle(), extent(0, 1 << 20));
+    let mut net = idle();
+    let chunk = extent(0, 1 << 20);
     let held = |net: &mut Net| [1, 2, 3].map(|id| net.shard(id).store.can_release_overlay());
     assert!(matches!(net.write(chunk, 6), Reply::Done(_)));
     net.run_for(SECOND * 59);
@@ -83,12 +84,14 @@ fn idle_traffic_does_not_grow_with_the_number_of_segments() {
 fn large_shard_patrols_at_the_same_rate_in_fewer_ticks() {
     let mut net = many_idle(1_024);
     net.run_for(SECOND);
-    let (mut visited, mut busy_ticks) = (0, 0);
+    let mut visited = 0;
+    let mut busy_ticks = 0;
     for _ in 0..20 {
         net.run_for(TICK);
         // Only the patrol wakes an idle primary, which then counts as awake until the next tick.
         let woken = net.shard(1).replicas.activity.awake().count();
-        (visited, busy_ticks) = (visited + woken, busy_ticks + usize::from(woken > 0));
+        visited += woken;
+        busy_ticks = busy_ticks + usize::from(woken > 0);
     }
     assert_eq!((visited, busy_ticks), (40, 10));
 }
@@ -106,7 +109,8 @@ fn destage_round_examines_only_changed_replicas() {
 
 #[test]
 fn requests_wake_a_segment_without_a_tick_or_a_record() {
-    let (mut net, block) = (idle(), extent(0, 4096));
+    let mut net = idle();
+    let block = extent(0, 4096);
     let before = net.shard(1).local.now();
     assert!(matches!(net.write(block, 6), Reply::Done(_)));
     assert_eq!(net.read(block), [6; 4096]);

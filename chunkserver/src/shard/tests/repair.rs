@@ -87,7 +87,8 @@ fn corruption_is_not_reported_as_lost_before_the_other_replicas_are_known() {
 
 #[test]
 fn only_members_report_unreadable_data() {
-    let (mut net, block) = (stored(), extent(0, BLOCK_BYTES));
+    let mut net = stored();
+    let block = extent(0, BLOCK_BYTES);
     (1..=3).for_each(|server| net.corrupt(ServerId(server), block));
     net.commit(|record| {
         record.epoch = record.epoch.next();
@@ -177,7 +178,8 @@ fn a_new_replica_gets_all_but_the_block_that_every_replica_has_lost() {
     net.commit(|r| {
         r.epoch = r.epoch.next();
         r.learners.clear();
-        (r.members, r.primary) = (vec![member(4)], ReplicaId(4));
+        r.members = vec![member(4)];
+        r.primary = ReplicaId(4);
     });
     net.run_for(Duration::from_secs(2));
     assert_eq!(net.ask(Action::Read { extent: first }), Reply::Refused(Refusal::Corrupt));

@@ -269,7 +269,8 @@ fn an_operator_can_salvage_the_damaged_last_replica() {
     net.corrupt_journal(ServerId(3), 7);
     net.start(ServerId(3));
     net.commit(|r| {
-        (r.epoch, r.primary) = (r.epoch.next(), ReplicaId(3));
+        r.epoch = r.epoch.next();
+        r.primary = ReplicaId(3);
         r.former = r.members.extract_if(.., |m| m.replica != ReplicaId(3)).collect();
     });
     net.await_proposal(SetChange::Damaged { replica: ReplicaId(3) });

@@ -30,7 +30,8 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn connect(net: &mut Net, segment: SegmentId) -> Self {
-        let (volume, outlet) = (segment.volume.0, SimOutlet::default());
+        let volume = segment.volume.0;
+        let outlet = SimOutlet::default();
         let session = segment.index.into();
         let hello = rpc::HelloClient { volume, session, ..rpc::HelloClient::default() };
         let client = net.shard(1).client_connected(&hello, Rc::new(outlet.clone()));
@@ -38,7 +39,8 @@ impl Session {
     }
 
     pub(super) fn send(&self, net: &mut Net, number: u64, action: Action<Payload>) {
-        let (segment, op) = (self.segment, OpId { session: SessionId(1), number });
+        let segment = self.segment;
+        let op = OpId { session: SessionId(1), number };
         let request =
             Request { segment, epoch: Epoch(1), token: Token(1), op, lowest_open: 1, action };
         assert!(net.shard(1).client_frame(&self.client, Frame::Request { id: number, request }));
@@ -78,7 +80,8 @@ fn contended(capacities: &[u64]) -> (Net, Session, Session) {
     let mut net = Net::new(capacities, 0);
     let primary = ReplicaId(101);
     let members = vec![Member { replica: primary, server: ServerId(1), fresh: true }];
-    let (segment, active) = (NEIGHBOUR, None);
+    let segment = NEIGHBOUR;
+    let active = None;
     let record =
         SegmentRecord { segment, primary, members, replicas: 1, active, ..net.record.clone() };
     net.shard(1).command(ShardCommand::Record(record));
@@ -120,7 +123,8 @@ fn a_write_that_waits_while_its_token_is_raised_is_fenced() {
     own.send_burst(&mut net);
     own.send(&mut net, BURST + 1, write(0, 512, 1));
     let mut record = net.record.clone();
-    (record.revision.0, record.token) = (record.revision.0 + 1, Token(2));
+    record.revision.0 += 1;
+    record.token = Token(2);
     net.shard(1).command(ShardCommand::Record(record));
     assert_eq!(own.replies(&mut net).last(), Some(&Reply::Refused(Refusal::Fenced(Token(2)))));
     assert_eq!(net.content(1, extent(0, 512)), [0; 512]);

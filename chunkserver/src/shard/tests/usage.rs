@@ -30,11 +30,13 @@ impl Outlet for Clogged {
 #[test]
 fn open_requests_of_a_disconnected_client_are_freed() {
     let mut net = Net::new(&[64 << 20], 0);
-    let (epoch, token) = (net.record.epoch, net.record.token);
+    let epoch = net.record.epoch;
+    let token = net.record.token;
     let ask = |net: &mut Net, number| {
         let extent = extent(0, BLOCK_BYTES);
         let data = Payload::new(extent, vec![1; BLOCK_BYTES as usize].into());
-        let (action, op) = (Action::Write { extent, data }, OpId { session: SessionId(1), number });
+        let action = Action::Write { extent, data };
+        let op = OpId { session: SessionId(1), number };
         let request = Request { segment: SEGMENT, epoch, token, op, lowest_open: 1, action };
         let outlet = Rc::new(SimOutlet::default());
         let who = rpc::HelloClient { session: number, ..Default::default() };
@@ -76,7 +78,8 @@ fn requests_on_a_superseded_connection_of_a_session_are_rejected() {
 #[test]
 fn a_request_refused_before_processing_is_still_counted_for_its_user() {
     let mut net = Net::new(&[64 << 20], 0);
-    let (epoch, token) = (net.record.epoch, net.record.token);
+    let epoch = net.record.epoch;
+    let token = net.record.token;
     let block = extent(0, BLOCK_BYTES);
     let spoilt = Payload::new(extent(0, BLOCK_BYTES / 2), vec![1; BLOCK_BYTES as usize / 2].into());
     let outlets: [Rc<dyn Outlet>; 2] = [Rc::new(SimOutlet::default()), Rc::new(Clogged)];

@@ -142,7 +142,8 @@ impl Tiering {
             Action::Write { extent, .. } | Action::Compare { extent, .. } => (extent, false),
             _ => return,
         };
-        let (bytes, now) = (extent.len(), cx.uptime());
+        let bytes = extent.len();
+        let now = cx.uptime();
         let access = Access { segment: key(segment), offset: extent.end() - bytes, bytes, is_read };
         self.policy.access(now, &access, cx);
         self.unshared.insert(segment);
@@ -174,7 +175,8 @@ impl Tiering {
             return;
         }
         let Some(replica) = cx.replicas.get(id) else { return };
-        let (segment, now) = (key(replica.segment()), cx.uptime());
+        let segment = key(replica.segment());
+        let now = cx.uptime();
         for chunk in extent.chunks().filter_map(|chunk| u16::try_from(chunk).ok()) {
             self.policy.discover(ChunkId { segment, chunk }, now, cx);
         }
@@ -182,7 +184,8 @@ impl Tiering {
 
     /// Merges the heat that a primary has sent.
     pub(super) fn receive_heat(&mut self, cx: &Context<'_>, body: &rpc::HeatBody) {
-        let (segment, now) = ((body.volume, body.index), cx.uptime());
+        let segment = (body.volume, body.index);
+        let now = cx.uptime();
         if cx.replicas.by_segment.contains_key(&segment_id(segment)) {
             self.policy.import(segment, &body.records, now, cx);
             self.unsaved.insert(segment_id(segment));
@@ -205,7 +208,8 @@ impl Tiering {
         self.policy.set_drain_only(orders.off);
         self.policy.set_warms_secondaries(cx.contents.store.config.warm_secondaries);
         self.policy.set_timing(space::timing(cx.contents.devices()));
-        (self.off, self.may_move) = (orders.off, orders.move_bytes_per_second > 0);
+        self.off = orders.off;
+        self.may_move = orders.move_bytes_per_second > 0;
         cx.pace.allowance.set_cap(Work::Move, orders.move_bytes_per_second);
         self.maps = orders.maps.iter().map(|map| (map.volume, map.cell_chunks)).collect();
         for device in cx.contents.devices() {
@@ -328,7 +332,8 @@ impl Tiering {
         if !self.may_move || !cx.has_several_devices() {
             return;
         }
-        let (time, now) = (cx.local.now(), cx.uptime());
+        let time = cx.local.now();
+        let now = cx.uptime();
         // Promotions that requests have triggered lower those requests' latency.
         cx.pace.allowance.set_urgent(Class::Tiering, self.policy.has_queued());
         // Each move in flight queues 1 MiB ahead of client reads on the slow device.
@@ -364,7 +369,8 @@ impl Tiering {
             return false;
         };
         self.last_tag += 1;
-        let (chunk, to) = (wanted.chunk.chunk.into(), STORE_TIERS[wanted.to]);
+        let chunk = wanted.chunk.chunk.into();
+        let to = STORE_TIERS[wanted.to];
         let keeps = |device: &Device| device.tier() == to && device.keeps((replica, chunk));
         let copies = !cx.contents.devices().iter().any(keeps);
         let source = cx.contents.device_of(replica, chunk).filter(|_| copies);

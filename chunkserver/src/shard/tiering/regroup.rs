@@ -36,18 +36,21 @@ pub(super) struct Regroup {
 impl Regroup {
     /// Reviews replicas until one has strays.
     pub(super) fn review(&mut self, cx: &Context<'_>) {
-        let (now, mut examined) = (cx.local.now(), 0);
+        let now = cx.local.now();
+        let mut examined = 0;
         while self.strays.is_empty() && now >= self.next_pass && examined < CHUNKS_PER_TICK {
             let published = &cx.local.counters.background.stray_chunks;
             let Some(review) = cx.contents.review_after(self.replica) else {
                 published.store(std::mem::take(&mut self.found), Relaxed);
-                (self.replica, self.next_pass) = (None, now.after(PAUSE));
+                self.replica = None;
+                self.next_pass = now.after(PAUSE);
                 return;
             };
             examined += review.chunks.max(REPLICA_COST);
             self.found += review.strays.len() as u64;
             published.fetch_max(self.found, Relaxed);
-            (self.replica, self.strays) = (Some(review.replica), review.strays);
+            self.replica = Some(review.replica);
+            self.strays = review.strays;
             self.strays.reverse();
         }
     }
@@ -62,7 +65,8 @@ impl Regroup {
                 if !cx.pace.admit(source, cx.local.now(), Work::Move) {
                     return;
                 }
-                let (tag, tier) = (TAGS + self.started, source.tier());
+                let tag = TAGS + self.started;
+                let tier = source.tier();
                 if cx.moves.move_chunk(cx.contents, cx.destaging, replica, chunk, tier, tag) {
                     self.started += 1;
                     self.moving.insert(tag, (replica, chunk));

@@ -27,7 +27,8 @@ impl Placement for Context<'_> {
         let Some(replica) = self.replica(segment) else { return false };
         let devices = self.contents.devices();
         into.extend(self.contents.chunk_devices(replica, 0).filter_map(|(chunk, device)| {
-            let (tier, draining) = (devices[device].tier() as usize, devices[device].is_draining());
+            let tier = devices[device].tier() as usize;
+            let draining = devices[device].is_draining();
             Some(Location { chunk: chunk.try_into().ok()?, tier, draining })
         }));
         true

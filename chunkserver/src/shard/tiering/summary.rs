@@ -24,7 +24,8 @@ pub struct TierSummary {
 
 impl Tiering {
     pub(in crate::shard) fn summary(&self, cx: &Context<'_>) -> TierSummary {
-        let (policy, moved) = (&self.policy, &self.moved);
+        let policy = &self.policy;
+        let moved = &self.moved;
         let counters = |tier: usize| rpc::TierCounters {
             accesses: policy.accesses()[tier],
             recent_accesses: 0.0,
@@ -46,7 +47,8 @@ impl Tiering {
     }
 
     fn heat_map(&self, cx: &Context<'_>, volume: u64, cell_chunks: u64) -> rpc::HeatMap {
-        let (policy, now) = (&self.policy, cx.uptime());
+        let policy = &self.policy;
+        let now = cx.uptime();
         let segment_chunks = cx.local.segment_bytes / CHUNK_BYTES;
         let led: Vec<_> = cx.replicas.of_volume(VolumeId(volume)).filter(|r| r.leads()).collect();
         let stride = (led.len() as u64 * segment_chunks).div_ceil(MAP_CHUNKS_MAX).max(1);

@@ -97,7 +97,8 @@ impl Comparison {
     /// Appends the requests that are due, including those to the primary itself.
     pub(super) fn requests(&mut self, now: Time, out: &mut Vec<rpc::VerifyBody>) {
         let rpc::VerifyOrder { volume, index, epoch, .. } = self.order;
-        let (from, since) = (self.primary.0, self.since.0);
+        let from = self.primary.0;
+        let since = self.since.0;
         for (&(chunk, ReplicaId(to)), due) in self.open.iter_mut().filter(|(_, due)| **due <= now) {
             *due = now.after(RESEND);
             let blank = rpc::VerifyBody::default();
@@ -150,7 +151,8 @@ impl Comparison {
         let (own, own_inherited) = maps.remove(&self.primary).unwrap_or_default();
         for (replica, (theirs, inherited)) in maps {
             let inherits_otherwise = |&chunk: &u32| {
-                let (ours, theirs) = (own_inherited.blocks(chunk), inherited.blocks(chunk));
+                let ours = own_inherited.blocks(chunk);
+                let theirs = inherited.blocks(chunk);
                 let mut blocks = ((ours | theirs) - (ours & theirs)).runs().flatten();
                 blocks.any(|block| !self.is_written(chunk as usize * CHUNK_BLOCKS + block as usize))
             };
@@ -205,7 +207,8 @@ impl Comparison {
             Some((replica, detail)) => (Vec::new(), vec![replica.0], detail),
             None => (replicas, Vec::new(), String::new()),
         };
-        let (digest, bytes) = (self.digest.finalize().to_string(), self.bytes);
+        let digest = self.digest.finalize().to_string();
+        let bytes = self.bytes;
         Some(rpc::VerifyResult {
             volume,
             index,

@@ -190,7 +190,8 @@ impl Verifier {
     }
 
     fn serve(&mut self, cx: &mut Context<'_>, request: rpc::VerifyBody) {
-        let (id, is_primary) = (ReplicaId(request.to), request.from == request.to);
+        let id = ReplicaId(request.to);
+        let is_primary = request.from == request.to;
         if !cx.can_verify(&request) || self.reading.len() >= READS_MAX {
             return self.answer(cx, Kind::Retry, request);
         }
@@ -214,7 +215,8 @@ impl Verifier {
     /// Starts the waiting reads that the budget allows. Each replica's read is charged to its own device.
     fn start_reads(&mut self, cx: &mut Context<'_>) {
         for request in std::mem::take(&mut self.waiting) {
-            let (id, chunk) = (ReplicaId(request.to), request.chunk());
+            let id = ReplicaId(request.to);
+            let chunk = request.chunk();
             let is_primary = request.from == request.to;
             let work = if is_primary { Work::Verify } else { Work::ReadBack };
             if !cx.can_verify(&request) {
@@ -246,7 +248,8 @@ impl Verifier {
         let kind = match result {
             _ if !cx.can_verify(&request) => Kind::Retry,
             Ok(found) => {
-                let (rest, hashes) = (found.data, Vec::new());
+                let rest = found.data;
+                let hashes = Vec::new();
                 self.hashing.push_back(Hashing { request, rest, hashes });
                 return cx.local.wake();
             }

@@ -67,13 +67,15 @@ impl Scrub {
         fallback: Option<ReplicaId>,
     ) {
         if let Some(row) = saved {
-            (self.last, self.is_full_pass, self.is_saved) =
-                (Some(row.last), row.is_full_pass, true);
+            self.last = Some(row.last);
+            self.is_full_pass = row.is_full_pass;
+            self.is_saved = true;
             self.pass.age = Duration::from_millis(row.age_ms);
             // The clock starts at boot, so this counts the downtime of a process, and too little after a reboot.
             self.aged_at = Some(Time(row.saved_at_us));
         } else if let Some(replica) = fallback {
-            (self.last, self.is_full_pass) = (Some((replica, u32::MAX)), false);
+            self.last = Some((replica, u32::MAX));
+            self.is_full_pass = false;
         }
     }
 
@@ -145,7 +147,8 @@ impl Scrub {
             self.checkpoint = Some(pass.age);
             pass.remaining_bytes = cx.contents.chunks_after(self.last) * CHUNK_BYTES;
             if let Some(last) = self.last.filter(|_| cx.local.feature_level >= SEGMENT_PLANNING) {
-                let (is_full_pass, age_ms) = (self.is_full_pass, pass.age.as_millis() as u64);
+                let is_full_pass = self.is_full_pass;
+                let age_ms = pass.age.as_millis() as u64;
                 let row = ScrubRow { last, is_full_pass, age_ms, saved_at_us: now.0 };
                 cx.destaging.save_scrub(cx.local.index, Some(row));
                 self.is_saved = true;
@@ -159,7 +162,8 @@ impl Scrub {
             cx.local.counters.scrub_rounds.fetch_add(self.is_full_pass.into(), Relaxed);
             self.checkpoint = None;
         }
-        (self.is_full_pass, self.pass.age) = (true, Duration::ZERO);
+        self.is_full_pass = true;
+        self.pass.age = Duration::ZERO;
         if std::mem::take(&mut self.is_saved) {
             cx.destaging.save_scrub(cx.local.index, None);
         }
@@ -178,7 +182,8 @@ mod tests {
 
     #[test]
     fn an_unrepaired_chunk_is_tried_again_before_the_next_round() {
-        let (mut scrub, chunk) = (Scrub::new(CHUNK_BYTES), (ReplicaId(1), 7));
+        let mut scrub = Scrub::new(CHUNK_BYTES);
+        let chunk = (ReplicaId(1), 7);
         scrub.reading = Some(chunk);
         for _ in 0..2 {
             scrub.fail(Time(5));

@@ -42,7 +42,8 @@ pub(crate) fn area_of_holes(snapshots: u64, blocks: u32) -> Vec<(Extent, Payload
 #[test]
 fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing() {
     let first = tidewater_proto::testing::seed() % (1 << 48) * 64;
-    let (mut verified, mut packs) = (0, 0);
+    let mut verified = 0;
+    let mut packs = 0;
     for seed in first..first + 64 {
         println!("seed {seed}");
         let mut model = Model::new(seed);
@@ -51,7 +52,8 @@ fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing
             model.may_use_blocks = [false, step > 700, true, true][seed as usize / 8 % 4];
             model.step(true);
         }
-        (verified, packs) = (verified + model.verified, packs + model.packs());
+        verified += model.verified;
+        packs += model.packs();
         model.finish();
     }
     assert!(verified > 2_000 && packs > 32, "only {verified} reads and {packs} packs");
@@ -60,7 +62,8 @@ fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing
 /// A block is inherited only once, so this test needs many short runs. Half of them get the inherited map midway.
 #[test]
 fn replacing_inherited_chunks_is_atomic_in_every_log_prefix() {
-    let (mut replaced, mut partial) = (0, 0);
+    let mut replaced = 0;
+    let mut partial = 0;
     for seed in (0..1_024).filter(|seed| seed & 2 == 2) {
         println!("seed {seed}");
         let mut model = Model::new(seed);

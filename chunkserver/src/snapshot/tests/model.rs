@@ -152,7 +152,8 @@ impl Replica {
     }
 
     fn read(&self, extent: Extent) -> Reply {
-        let (at, len) = (extent.offset() as usize % CHUNK, extent.len() as usize);
+        let at = extent.offset() as usize % CHUNK;
+        let len = extent.len() as usize;
         let stored = self.chunks.get(&extent.chunks().start).map(|data| data[at..][..len].to_vec());
         Reply::Data(payload(extent, stored.unwrap_or_else(|| vec![0; len])))
     }
@@ -379,8 +380,8 @@ impl Model {
                 self.refusals.push(refusal);
             }
             (Action::Read { .. }, reply) => {
-                let (found, states) =
-                    (Self::contents(extent, reply), &self.history[request.since - 1..]);
+                let found = Self::contents(extent, reply);
+                let states = &self.history[request.since - 1..];
                 let is_found = |state: &Contents| state[sectors(extent)] == found;
                 assert!(
                     states.iter().any(is_found),
@@ -388,7 +389,8 @@ impl Model {
                 );
             }
             (Action::ReadSnapshot { snapshot, .. }, reply) => {
-                let (found, expected) = (Self::contents(extent, reply), &self.snapshots[snapshot]);
+                let found = Self::contents(extent, reply);
+                let expected = &self.snapshots[snapshot];
                 let wrong = sectors(extent).zip(found).find(|(at, byte)| expected[*at] != *byte);
                 assert_eq!(wrong, None, "INV-SNAP: sector and byte of snapshot {snapshot}");
                 self.verified += 1;
@@ -520,7 +522,8 @@ impl Model {
     /// Begins a cut, in place of any that is in progress. Returns its id.
     pub(super) fn begin_cut(&mut self) -> u64 {
         self.record.revision.0 += 1;
-        let (id, set) = (self.record.revision.0, &mut self.record.snapshots);
+        let id = self.record.revision.0;
+        let set = &mut self.record.snapshots;
         if let Some(abandoned) = set.cut {
             set.live.retain(|id| *id != abandoned.id);
             set.deleted.push(abandoned.id);
@@ -556,7 +559,8 @@ impl Model {
 
     pub(super) fn step(&mut self, writes: bool) {
         self.now.0 += 5_000;
-        let (extent, chunk) = (self.random_extent(), self.random.random_range(0..CHUNKS));
+        let extent = self.random_extent();
+        let chunk = self.random.random_range(0..CHUNKS);
         let snapshot = self.snapshots.keys().copied().choose(&mut self.random);
         let has_block_maps = self.random.random_ratio(7, 8);
         match (self.random.random_range(0..200), snapshot) {
@@ -655,7 +659,8 @@ impl Model {
 
     /// Checks the maps and the usage of a quiescent segment.
     fn check_queries(&mut self) {
-        let (live, is_clone) = (self.live().clone(), self.record.snapshots.origin.is_clone());
+        let live = self.live().clone();
+        let is_clone = self.record.snapshots.origin.is_clone();
         for (snapshot, old) in self.snapshots.clone() {
             let has_block_maps = self.random.random();
             let changed = self.map(LIVE, Some(snapshot), has_block_maps);

@@ -286,7 +286,8 @@ fn survey_with(
     let mut used = SlotLists::new();
     let is_maintained = version(catalog)? > rows::FORMAT_VERSION_BASE;
     // The hashes of the expected and the stored index rows cancel out if the two sets are equal.
-    let (mut difference, mut is_stale) = (0, false);
+    let mut difference = 0;
+    let mut is_stale = false;
     if is_maintained && !catalog.needs_audit() {
         for prefix in [rows::DEVICE_PREFIX, rows::REPLICA_PREFIX] {
             catalog.scan(prefix, &mut |_, _| Ok(()))?;
@@ -368,7 +369,8 @@ pub(crate) fn rebuild(catalog: &dyn Catalog) -> Result<bool, CatalogError> {
 /// Deletes the rows of chunks and marks their replicas as lacking them. One batch does both, because a chunk without
 /// rows otherwise reads as a hole.
 fn lose_chunks(catalog: &dyn Catalog, keys: &BTreeSet<Vec<u8>>) -> Result<(), CatalogError> {
-    let (mut batch, mut lacks) = (Batch::new(), BTreeMap::<_, Vec<(u32, u32)>>::new());
+    let mut batch = Batch::new();
+    let mut lacks = BTreeMap::<_, Vec<(u32, u32)>>::new();
     for key in keys {
         batch.extend([(key.clone(), None), (index_key(key), None)]);
         let (replica, chunk, _) = rows::parse_chunk_key(key)?;

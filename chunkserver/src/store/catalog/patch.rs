@@ -40,8 +40,10 @@ impl<'a> Head<'a> {
         let mut fields = Fields(row);
         let [HEAD_VERSION, placed] = fields.array()? else { return None };
         let place = Place { device: fields.u16()?, slot: fields.u32()? };
-        let (changed, digest) = (Sequence(fields.u64()?), fields.u64()?);
-        let (runs, sums) = (usize::from(fields.u16()?), usize::from(fields.u8()?));
+        let changed = Sequence(fields.u64()?);
+        let digest = fields.u64()?;
+        let runs = usize::from(fields.u16()?);
+        let sums = usize::from(fields.u8()?);
         let runs = fields.bytes(7 * runs)?.as_chunks().0;
         let sums = fields.bytes(9 * sums)?.as_chunks().0;
         let place = (placed == 1).then_some(place);
@@ -122,7 +124,9 @@ fn encode_head(row: &ChunkRow, body: &[u8], patched: &[u8]) -> Vec<u8> {
 pub(super) fn join(body: &[u8], head: &[u8]) -> Option<ChunkRow> {
     let head = Head::decode(head).filter(|head| head.digest == xxh3_64(body))?;
     let mut row = ChunkRow::decode_body(body)?;
-    (row.place, row.changed, row.away) = (head.place, head.changed, head.away().collect());
+    row.place = head.place;
+    row.changed = head.changed;
+    row.away = head.away().collect();
     for &[block, sum @ ..] in head.sums {
         row.sums[usize::from(block)] = Some(u64::from_le_bytes(sum));
     }
@@ -146,7 +150,8 @@ mod tests {
 
     fn full() -> ChunkRow {
         let mut row = ChunkRow::hole(Sequence(1));
-        (row.place, row.references) = (Some(Place { device: 1, slot: 7 }), 1);
+        row.place = Some(Place { device: 1, slot: 7 });
+        row.references = 1;
         row.sums = (0..256).map(Some).collect();
         row
     }
@@ -157,7 +162,8 @@ mod tests {
         let body = split(&full(), None).1.expect("a new chunk has no body");
         assert_eq!((body[0], &body[1..]), (3, &full().encode()[1..]));
         let mut row = ChunkRow { changed: Sequence(9), ..full() };
-        (row.sums[4], row.sums[5]) = (Some(0x0102), None);
+        row.sums[4] = Some(0x0102);
+        row.sums[5] = None;
         row.away = vec![(3, Spot { slot: 6, block: 8 }), (4, Spot { slot: 6, block: 9 })];
         let (head, new_body) = split(&row, Some(&body));
         let golden = [

@@ -249,7 +249,8 @@ impl ScrubRow {
 
     pub(crate) fn decode(row: &[u8]) -> Option<Self> {
         let mut fields = Fields(row.strip_prefix(&[ROW_VERSION])?);
-        let (is_full_pass, chunk) = (fields.u8()? != 0, fields.u32()?);
+        let is_full_pass = fields.u8()? != 0;
+        let chunk = fields.u32()?;
         let last = (ReplicaId(fields.u64()?), chunk);
         Some(Self { last, is_full_pass, age_ms: fields.u64()?, saved_at_us: fields.u64()? })
     }
@@ -341,9 +342,14 @@ impl ReplicaRow {
     /// The row of a new, empty replica.
     pub fn empty(segment: SegmentId) -> Self {
         let promised = (Epoch(0), Token(0));
-        let (base, commit) = (Position::default(), Sequence(0));
-        let (copying, lost, left, applied) = (None, false, None, Past::default());
-        let (lacks, since) = (Vec::new(), 0);
+        let base = Position::default();
+        let commit = Sequence(0);
+        let copying = None;
+        let lost = false;
+        let left = None;
+        let applied = Past::default();
+        let lacks = Vec::new();
+        let since = 0;
         Self { segment, promised, base, commit, copying, lost, left, lacks, since, applied }
     }
 
@@ -366,7 +372,9 @@ impl ReplicaRow {
     /// Records that the rows of these chunk ranges are lost. An entirely lost replica stays so.
     pub fn lose_rows(&mut self, chunks: Vec<(u32, u32)>) {
         let left = if self.lost { self.left } else { Some(self.whole_upto()) };
-        (self.lost, self.left, self.copying) = (true, left, None);
+        self.lost = true;
+        self.left = left;
+        self.copying = None;
         self.lacks.extend(chunks);
     }
 
@@ -654,7 +662,8 @@ mod tests {
     }
 
     fn damaged_replica() -> ReplicaRow {
-        let (copying, left) = (None, Some(Sequence(8)));
+        let copying = None;
+        let left = Some(Sequence(8));
         ReplicaRow { copying, left, lacks: vec![(3, u32::MAX)], since: 6, ..replica() }
     }
 
@@ -735,7 +744,8 @@ mod tests {
 
     #[test]
     fn rows_round_trip_and_truncated_rows_are_rejected() {
-        let (replica, chunk) = (replica().encode(), chunk().encode());
+        let replica = replica().encode();
+        let chunk = chunk().encode();
         assert_eq!(ReplicaRow::decode(&replica), Ok(self::replica()));
         assert_eq!(ChunkRow::decode(&chunk), Ok(self::chunk()));
         for cut in 0..replica.len() {

@@ -77,7 +77,8 @@ fn salvage(path: &Path) -> Result<(), CatalogError> {
 
 /// Moves a salvaged catalog into place, if one exists. Safe to repeat after a crash.
 fn install(path: &Path) -> Result<(), CatalogError> {
-    let (salvaged, damaged) = (beside(path, "salvaged"), beside(path, "damaged"));
+    let salvaged = beside(path, "salvaged");
+    let damaged = beside(path, "damaged");
     let exchange = || -> io::Result<()> {
         if salvaged.try_exists()? {
             sync_directory_of(path)?;
@@ -111,7 +112,9 @@ pub(super) fn sync_directory_of(path: &Path) -> io::Result<()> {
 /// Copies all readable rows and returns the replicas marked as lost.
 fn copy(from: &RocksCatalog, to: &RocksCatalog) -> Result<Vec<ReplicaId>, CatalogError> {
     let mut rows = from.rows();
-    let (mut gaps, mut lost, mut batch) = (Vec::new(), Vec::new(), Batch::new());
+    let mut gaps = Vec::new();
+    let mut lost = Vec::new();
+    let mut batch = Batch::new();
     let mut last = None;
     rows.seek_to_first();
     loop {
@@ -205,7 +208,8 @@ fn behind_damage<'a>(
     from: &'a RocksCatalog,
     last: Option<&[u8]>,
 ) -> Result<DBRawIterator<'a>, rocksdb::Error> {
-    let (mut bad, mut step) = (last.map_or(0, place), 1_u128);
+    let mut bad = last.map_or(0, place);
+    let mut step = 1_u128;
     let mut good = bad.saturating_add(step);
     let mut found = rows_from(from, good);
     while let Err(error) = found {
@@ -213,7 +217,8 @@ fn behind_damage<'a>(
             return Err(error);
         }
         step = step.saturating_mul(2);
-        (bad, good) = (good, good.saturating_add(step));
+        bad = good;
+        good = good.saturating_add(step);
         found = rows_from(from, good);
     }
     while good - bad > 1 {

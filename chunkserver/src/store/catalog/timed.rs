@@ -19,7 +19,8 @@ impl Catalog for Timed {
 
     /// A scan may be long, so its deadline restarts every few rows.
     fn scan(&self, prefix: &[u8], each: EachRow<'_>) -> Result<(), CatalogError> {
-        let (mut begun, mut rows) = (self.1.begin(), 0_usize);
+        let mut begun = self.1.begin();
+        let mut rows = 0_usize;
         let result = self.0.scan(prefix, &mut |key, row| {
             rows += 1;
             if rows.is_multiple_of(ROWS_PER_DEADLINE) {

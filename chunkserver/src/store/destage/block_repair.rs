@@ -71,7 +71,8 @@ impl BlockRepair {
         let device = store.named_device(place.device)?;
         let _writing = device.begin_writes()?;
         let same = same && row.references == 1;
-        let (mut sums_changed, mut unreadable) = (false, None);
+        let mut sums_changed = false;
+        let mut unreadable = None;
         for (i, block) in image.data.chunks_exact(BLOCK).enumerate() {
             let at = usize::from(first) + i;
             let (Some(&Some(sum)), Some(theirs)) = (row.sums.get(at), image.sum(i)) else {
@@ -111,7 +112,8 @@ impl BlockRepair {
         if sums_changed {
             let key = chunk_key(replica, chunk, Owner::Volume);
             store.catalog.write(vec![(key, Some(row.encode()))])?;
-            let (at, row) = (row.changed, Some(Arc::new((&row).into())));
+            let at = row.changed;
+            let row = Some(Arc::new((&row).into()));
             changed.push(Changed { replica, chunk, at, row });
         }
         Ok((outcome, changed))

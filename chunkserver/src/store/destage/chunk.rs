@@ -299,7 +299,8 @@ impl<'a> Pending<'a> {
     ) {
         let mut row = ChunkRow::hole(over.changed);
         note_whole(over, &mut row.sums);
-        (row.place, row.references) = (over.stored, 1);
+        row.place = over.stored;
+        row.references = 1;
         self.settle(replica, chunk, &row, old);
     }
 
@@ -568,7 +569,8 @@ impl<'a> Pending<'a> {
             other => other?,
         };
         self.taken.push(place);
-        (row.place, row.references) = (Some(place), 1);
+        row.place = Some(place);
+        row.references = 1;
         Ok(place)
     }
 

@@ -171,7 +171,8 @@ impl Destager {
         let Some(row) = self.store.catalog.get(&key)? else { return Ok(()) };
         let row = ReplicaRow::decode(&row).map_err(CatalogError::from)?;
         // A lost replica's base has no other use, so it stores the last log position.
-        let (base, commit) = (row.base.max(last), row.commit.max(last.sequence));
+        let base = row.base.max(last);
+        let commit = row.commit.max(last.sequence);
         let row = ReplicaRow { promised: row.promised.max(promised), base, commit, ..row };
         Ok(self.store.catalog.write(vec![(key, Some(row.encode()))])?)
     }

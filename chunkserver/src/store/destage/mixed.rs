@@ -413,7 +413,8 @@ mod tests {
 
     #[test]
     fn a_mixed_slot_fills_completely_and_is_freed_with_its_last_block() {
-        let (store, mut mixed) = (store(), Mixed::default());
+        let store = store();
+        let mut mixed = Mixed::default();
         mixed.limit(4);
         let first = fill(&mut mixed, &store, 1, 200);
         let second = fill(&mut mixed, &store, 2, 100);
@@ -441,7 +442,8 @@ mod tests {
 
     #[test]
     fn mixed_slots_respect_their_limit_and_leave_free_slots_for_chunks() {
-        let (store, mut mixed) = (store(), Mixed::default());
+        let store = store();
+        let mut mixed = Mixed::default();
         let device = &store.devices()[0];
         assert_eq!(mixed.take(&store, device, 1), None, "none is allowed");
         mixed.limit(usize::MAX);
@@ -454,7 +456,8 @@ mod tests {
 
     #[test]
     fn the_emptiest_mixed_slots_are_reclaimed_first_and_full_ones_only_if_needed() {
-        let (store, mut mixed) = (store(), Mixed::default());
+        let store = store();
+        let mut mixed = Mixed::default();
         mixed.limit(3);
         let slots: Vec<_> = (0..3).map(|c| fill(&mut mixed, &store, c, CHUNK_BLOCKS)).collect();
         for &place in &slots[1][..200] {

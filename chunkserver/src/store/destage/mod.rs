@@ -147,7 +147,8 @@ impl Worker for Destager {
             Some(interim) => interim,
             None => match self.run(&job) {
                 Ok(report) => {
-                    (self.is_cramped, self.shortage) = (false, Shortage::default());
+                    self.is_cramped = false;
+                    self.shortage = Shortage::default();
                     return Some(report);
                 }
                 fault => fault,
@@ -329,7 +330,8 @@ impl Destager {
             Ok(())
         })?;
         let ended = ends.iter().map(|end| (end.replica, end.tag)).collect();
-        let (promises, mixed) = (promises.clone(), self.mixed.census());
+        let promises = promises.clone();
+        let mixed = self.mixed.census();
         Ok(Report::Round { changed, points: moved, promises, ended, mixed })
     }
 
@@ -357,7 +359,8 @@ impl Destager {
             pending.commit()?;
         }
         let points: BTreeMap<_, _> = points.iter().map(|point| (point.replica, point)).collect();
-        let (mut queued, mut written) = (BTreeMap::<_, usize>::new(), Vec::new());
+        let mut queued = BTreeMap::<_, usize>::new();
+        let mut written = Vec::new();
         for (replica, state, chunks) in all {
             let is_filled = state.copying.is_some();
             let point = points.get(&replica).filter(|_| !is_filled);
@@ -464,7 +467,8 @@ impl Destager {
             }
             let mut point = points.get(&replica).map(|p| (p.at, &p.applied));
             if let Some(end) = ended.get(&replica) {
-                (row.copying, row.lacks) = (None, Vec::new());
+                row.copying = None;
+                row.lacks = Vec::new();
                 if point.is_none_or(|(at, _)| at.sequence <= end.at.sequence) {
                     point = Some((end.at, &end.applied));
                 }
@@ -502,7 +506,8 @@ impl Destager {
     fn delete(&mut self, replica: ReplicaId) -> Result<(), Fault> {
         let mut batch = vec![(replica_key(replica), None), (heat_key(replica), None)];
         batch.push((write_ages_key(replica), None));
-        let (mut slots, mut left): (Vec<Place>, Vec<(Place, u8, u32)>) = (Vec::new(), Vec::new());
+        let mut slots: Vec<Place> = Vec::new();
+        let mut left: Vec<(Place, u8, u32)> = Vec::new();
         self.store.catalog.scan(&chunks_prefix(replica), &mut |key, row| {
             batch.push((key.to_vec(), None));
             // A malformed row has no slot.

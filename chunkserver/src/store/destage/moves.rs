@@ -226,7 +226,8 @@ impl Destager {
         let store = Arc::clone(&self.store);
         let _holding = store.staging.hold();
         self.mixed.stop_filling_drained(&store);
-        let (mut outcomes, mut kept) = (Vec::new(), Vec::new());
+        let mut outcomes = Vec::new();
+        let mut kept = Vec::new();
         let changed = self.fill(|this, pending| {
             for stored in copies {
                 let Move { replica, chunk, to, tag } = stored.request;

@@ -79,7 +79,8 @@ impl BusyTime {
     fn advance(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.time.now();
-        let (passed, in_flight) = (now.saturating_sub(state.updated), state.in_flight);
+        let passed = now.saturating_sub(state.updated);
+        let in_flight = state.in_flight;
         state.updated = now;
         state.totals.busy += passed * in_flight.min(1);
         state.totals.latency += passed * in_flight;
@@ -105,7 +106,8 @@ mod tests {
         let ms = Duration::from_millis;
         time.sleep(ms(7));
         assert_eq!(busy.total(), Duration::ZERO);
-        let (first, second) = (busy.begin(), busy.begin());
+        let first = busy.begin();
+        let second = busy.begin();
         time.sleep(ms(2));
         drop(first);
         time.sleep(ms(3));

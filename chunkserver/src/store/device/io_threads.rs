@@ -63,7 +63,8 @@ impl IoThreads {
     }
 
     fn spawn(&self) -> Option<JoinHandle<()>> {
-        let (shared, thread) = (Arc::clone(&self.shared), thread::Builder::new());
+        let shared = Arc::clone(&self.shared);
+        let thread = thread::Builder::new();
         let run = move || std::iter::from_fn(|| shared.next()).for_each(|task| task());
         (self.execution == Execution::Threads)
             .then(|| thread.name("device-io".to_owned()).spawn(run).ok())?

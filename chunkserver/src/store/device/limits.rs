@@ -85,7 +85,9 @@ mod tests {
     #[test]
     fn operations_per_second_are_bounded_by_the_limit_plus_one_burst() {
         let limits = Limits { iops: Some(1000), ..Limits::default() };
-        let (mut bucket, mut now, mut done) = (Bucket::default(), Duration::from_secs(9), 0);
+        let mut bucket = Bucket::default();
+        let mut now = Duration::from_secs(9);
+        let mut done = 0;
         while now < Duration::from_secs(10) {
             now += bucket.take(&limits, now, 4096);
             done += 1;
@@ -96,7 +98,9 @@ mod tests {
     #[test]
     fn priority_operations_do_not_wait_and_count_towards_the_limit() {
         let limits = Limits { iops: Some(100), ..Limits::default() };
-        let (mut bucket, mut now, mut done) = (Bucket::default(), Duration::from_secs(10), 0);
+        let mut bucket = Bucket::default();
+        let mut now = Duration::from_secs(10);
+        let mut done = 0;
         while now < Duration::from_secs(20) {
             assert_eq!(bucket.take_priority(&limits, now, 4096), Duration::ZERO);
             now += bucket.take(&limits, now, 4096);

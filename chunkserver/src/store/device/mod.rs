@@ -339,7 +339,8 @@ impl Device {
 
     /// Times a read of the header block, under the same limits as a client's read.
     pub(crate) fn time_read(&self) -> Duration {
-        let (_busy, start) = (self.busy.begin(), self.time.now());
+        let _busy = self.busy.begin();
+        let start = self.time.now();
         if let Err(error) = self.enter(0, ALIGN_BYTES).and_then(|()| self.probe()) {
             tracing::debug!(%error, "probe read failed");
         }
@@ -525,8 +526,8 @@ impl Device {
         let own =
             |(slot, at, pieces): &(u32, u64, &[Bytes])| (slot_offset(*slot) + at, pieces.to_vec());
         let parts: Vec<(u64, Vec<Bytes>)> = parts.iter().map(own).collect();
-        let (in_windows, watched) =
-            (self.read_priority.note_write(total), self.condition.writes.clone());
+        let in_windows = self.read_priority.note_write(total);
+        let watched = self.condition.writes.clone();
         Ok(move |file: &dyn DiskFile| {
             let writes = parts
                 .iter()

@@ -42,9 +42,11 @@ impl ReadPriority {
 
 /// Regroups `parts` into windows of at most `limit` bytes, in order.
 pub(super) fn windows<'a>(parts: &'a [Part<'_>], limit: usize) -> Vec<Vec<Part<'a>>> {
-    let (mut windows, mut room): (Vec<Vec<Part<'a>>>, usize) = (Vec::new(), 0);
+    let mut windows: Vec<Vec<Part<'a>>> = Vec::new();
+    let mut room: usize = 0;
     for (offset, pieces) in parts {
-        let (mut offset, mut continues) = (*offset, false);
+        let mut offset = *offset;
+        let mut continues = false;
         for piece in pieces {
             let mut rest: &[u8] = piece;
             while !rest.is_empty() {
@@ -59,7 +61,9 @@ pub(super) fn windows<'a>(parts: &'a [Part<'_>], limit: usize) -> Vec<Vec<Part<'
                     Some((_, pieces)) => pieces.push(IoSlice::new(taken)),
                     None => window.push((offset, vec![IoSlice::new(taken)])),
                 }
-                (offset, room, continues) = (offset + taken.len() as u64, room - taken.len(), true);
+                offset = offset + taken.len() as u64;
+                room -= taken.len();
+                continues = true;
             }
         }
     }

@@ -35,7 +35,8 @@ struct SlotSet {
 impl SlotSet {
     /// Adds or removes a slot, and returns whether that changed the set.
     fn set(&mut self, slot: u32, is_member: bool) -> bool {
-        let (index, bit) = (slot as usize / 64, 1 << (slot % 64));
+        let index = slot as usize / 64;
+        let bit = 1 << (slot % 64);
         if index >= self.words.len() {
             self.words.resize(index + 1, 0);
         }
@@ -80,7 +81,8 @@ impl Slots {
             slots.filter(move |slot| used.next_if(|used| *used == slot).is_none())
         };
         let within = grown.min(capacity);
-        let (free, beyond) = (unused(0..within).collect(), unused(within..grown).collect());
+        let free = unused(0..within).collect();
+        let beyond = unused(within..grown).collect();
         let mut allocated = SlotSet::default();
         for &slot in used.range(..grown) {
             allocated.set(slot, true);

@@ -153,7 +153,8 @@ impl DiskFile for Fragmented {
 #[test]
 fn reclaiming_fragmented_slots_blocks_the_file_only_briefly() {
     for has_restarted in [false, true] {
-        let (clock, mut device) = (SimClock::new(1), device(Limits::default()));
+        let clock = SimClock::new(1);
+        let mut device = device(Limits::default());
         (device.file, device.time) = (Arc::new(Fragmented(clock.clone())), clock.clone());
         *device.slots() = Slots::new(2_048 * MIB, 2_048, &BTreeSet::new());
         if has_restarted {
@@ -319,7 +320,8 @@ fn every_operation_takes_the_added_latency() {
 #[test]
 fn operations_of_different_threads_share_one_emulated_disk_arm() {
     let seek = Duration::from_millis(5);
-    let (device, begun) = (device(Limits { seek, ..Limits::default() }), Instant::now());
+    let device = device(Limits { seek, ..Limits::default() });
+    let begun = Instant::now();
     thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| device.time_read());

@@ -209,7 +209,8 @@ mod tests {
         for mode in [Mode::Direct, Mode::Durable] {
             let file = disk.open("a", mode)?;
             file.write_at(4096, &page(7, 1))?;
-            let (eight, nine) = (page(8, 1), page(9, 1));
+            let eight = page(8, 1);
+            let nine = page(9, 1);
             let parts = [(12288, vec![IoSlice::new(&nine)]), (8192, vec![IoSlice::new(&eight)])];
             file.write_all_at(&parts)?;
             file.write_pieces_at(8192, &[IoSlice::new(&eight), IoSlice::new(&nine)])?;

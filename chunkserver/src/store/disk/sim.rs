@@ -62,7 +62,9 @@ pub(crate) enum Tick {
 impl SimClock {
     /// A clock at operation 0; `seed` decides which sectors survive.
     pub fn new(seed: u64) -> Arc<Self> {
-        let (crash_at, fail_at, slept) = (None, None, Duration::ZERO);
+        let crash_at = None;
+        let fail_at = None;
+        let slept = Duration::ZERO;
         let state = ClockState { ops: 0, crash_at, fail_at, random: seed | 1, slept };
         Arc::new(Self { state: Mutex::new(state) })
     }
@@ -155,7 +157,9 @@ struct SimFile {
 impl SimDisk {
     /// An empty directory.
     pub fn new(clock: &Arc<SimClock>, label: &str) -> Self {
-        let (images, broken, unreadable) = (Arc::default(), Arc::default(), Arc::default());
+        let images = Arc::default();
+        let broken = Arc::default();
+        let unreadable = Arc::default();
         Self { clock: clock.clone(), label: label.to_string(), images, broken, unreadable }
     }
 
@@ -179,7 +183,8 @@ impl SimDisk {
             }
         }
         let images = Arc::new(Mutex::new(images));
-        let (broken, unreadable) = (Arc::default(), Arc::default());
+        let broken = Arc::default();
+        let unreadable = Arc::default();
         Self { clock: clock.clone(), label: self.label.clone(), images, broken, unreadable }
     }
 

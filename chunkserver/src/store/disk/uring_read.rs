@@ -91,7 +91,8 @@ impl ReadRing {
         self.is_overdue &= self.in_flight() > 0;
         let index = self.free.pop().expect("the caller asked for room");
         let flight = self.flights[index as usize].insert(Flight { tag, buf });
-        let (start, len) = (flight.buf.as_mut_ptr(), flight.buf.len() as u32);
+        let start = flight.buf.as_mut_ptr();
+        let len = flight.buf.len() as u32;
         let read = opcode::Read::new(types::Fd(file), start, len).offset(offset);
         // SAFETY: the buffer stays in `flights` until the kernel completes the read, which `drop` also waits
         // for. The submission queue has an entry for each element of `flights`.

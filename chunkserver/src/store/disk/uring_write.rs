@@ -34,12 +34,14 @@ fn run(
 ) -> io::Result<()> {
     let fd = types::Fd(file.as_raw_fd());
     let mut result = Ok(());
-    let (mut next, mut in_flight) = (0, 0);
+    let mut next = 0;
+    let mut in_flight = 0;
     while next < parts.len() || in_flight > 0 {
         while in_flight < DEPTH && next < parts.len() && result.is_ok() {
             let (offset, pieces) = &parts[next];
             // `IoSlice` is guaranteed to be ABI-compatible with `iovec`.
-            let (start, count) = (pieces.as_ptr().cast(), pieces.len() as u32);
+            let start = pieces.as_ptr().cast();
+            let count = pieces.len() as u32;
             let write = opcode::Writev::new(fd, start, count).offset(*offset);
             // SAFETY: the pieces outlive the write, for this function returns only when none is in flight;
             // at most DEPTH entries are in the queue.

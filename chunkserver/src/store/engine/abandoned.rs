@@ -48,7 +48,8 @@ pub(super) fn salvageable(
 ) -> Result<BTreeMap<ReplicaId, (Replica, Recovered)>, OpenError> {
     let abandoned = rows.iter().filter(|(_, row)| is_abandoned(row));
     let rows: Rows = abandoned.map(|(&id, row)| (id, rewound(row))).collect();
-    let (mut logs, mut found) = (BTreeMap::<_, ReplayedLog>::new(), BTreeMap::new());
+    let mut logs = BTreeMap::<_, ReplayedLog>::new();
+    let mut found = BTreeMap::new();
     if rows.is_empty() {
         return Ok(found);
     }

@@ -56,7 +56,8 @@ impl<'a> Backpressure<'a> {
     /// Whether an entry from another primary may be appended. A refused entry is dropped and later resent.
     /// Without this limit, such entries could use the space needed to re-append tails and free the journal.
     pub(crate) fn takes_entry(&self, replica: ReplicaId) -> bool {
-        let (replicas, journal) = (self.contents.replicas(), self.journal.retention());
+        let replicas = self.contents.replicas();
+        let journal = self.journal.retention();
         let state = replicas.get(&replica);
         // Until a transfer's start is durable, recovery would mistake its entries for the replica's own.
         if state.is_some_and(|state| state.transfer.is_starting()) {

@@ -72,7 +72,8 @@ struct Ranks {
 impl Ranks {
     /// Adds an absent chunk, or removes a present one.
     fn toggle(&mut self, chunk: u32) {
-        let (index, bit) = (chunk as usize / 64, 1 << (chunk % 64));
+        let index = chunk as usize / 64;
+        let bit = 1 << (chunk % 64);
         let Some(word) = self.present.get_mut(index) else { return };
         *word ^= bit;
         for count in &mut self.before[index + 1..] {
@@ -82,7 +83,8 @@ impl Ranks {
 
     /// Returns the result of a binary search for `chunk`, or `None` in the snapshot area.
     fn find(&self, chunk: u32) -> Option<Result<usize, usize>> {
-        let (index, bit) = (chunk as usize / 64, 1 << (chunk % 64));
+        let index = chunk as usize / 64;
+        let bit = 1 << (chunk % 64);
         let word = self.present.get(index)?;
         let at = usize::from(self.before[index]) + (word & (bit - 1)).count_ones() as usize;
         Some(if word & bit == 0 { Err(at) } else { Ok(at) })

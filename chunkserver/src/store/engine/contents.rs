@@ -276,7 +276,8 @@ impl Contents {
         target: Target,
     ) {
         let Some((chunk, blocks)) = large_write(entry) else { return };
-        let (changed, blocks) = (entry.position.sequence, blocks.start as u16..blocks.end as u16);
+        let changed = entry.position.sequence;
+        let blocks = blocks.start as u16..blocks.end as u16;
         let active = &mut self.overlay.active;
         match target {
             Target::Chunk(place) => active.store(replica, chunk, changed, place),
@@ -315,7 +316,8 @@ impl Contents {
     pub(super) fn remap(&mut self, change: &Changed) -> bool {
         let Some(state) = self.replicas.get_mut(&change.replica) else { return false };
         if let Some(row) = &change.row {
-            let (data, device) = (row.place.is_some(), row.place.map(|place| place.device));
+            let data = row.place.is_some();
+            let device = row.place.map(|place| place.device);
             state.chunks.insert(change.chunk, Mapped { changed: change.at, data, device });
         } else {
             state.chunks.remove(change.chunk);
@@ -503,7 +505,8 @@ impl Contents {
             let [Some(over), frozen] = self.overlay.of_chunk(replica, chunk) else { continue };
             let has_slot = frozen.is_some() || self.is_stored(replica, chunk);
             let device = self.device_for(replica, chunk);
-            let (id, time) = (device.id, hdd_time(has_slot, over, device.limits()));
+            let id = device.id;
+            let time = hdd_time(has_slot, over, device.limits());
             self.overlay.disk_time.set((replica, chunk), id, time);
         }
     }

@@ -214,7 +214,8 @@ impl Destaging {
     ) {
         let is_full = contents.is_half_full() || journal.is_filling();
         let (frozen, ends) = contents.freeze();
-        let (overlay, replicas) = (contents.overlay(), contents.replicas());
+        let overlay = contents.overlay();
+        let replicas = contents.replicas();
         self.ending.retain(|id| replicas.get(id).is_some_and(|r| r.transfer.is_ending()));
         let promises = replicas.promises_to_save();
         let mut done: Vec<_> = points.iter().map(|p| (p.replica, p.at.sequence)).collect();
@@ -234,7 +235,8 @@ impl Destaging {
 
     /// Ends the running round, and takes the frozen generation out of the overlay.
     pub(super) fn finish_round(&mut self, contents: &mut Contents) -> Option<Arc<Generation>> {
-        let (round, now) = (self.round.take()?, self.store.time.now());
+        let round = self.round.take()?;
+        let now = self.store.time.now();
         let frozen = contents.finish_round(&round.points, round.pacer.age(now))?;
         let is_behind = round.urgent.load(Relaxed) && !round.is_interrupted;
         if round.is_full && !round.is_interrupted {
@@ -374,7 +376,8 @@ impl Destaging {
 
     /// Replaces a fragment's description. Reports `ChunkPut` when it is durable.
     pub(crate) fn describe_fragment(&mut self, description: &FragmentDescription, tag: u64) {
-        let (replica, row) = (description.id, description.to_bytes());
+        let replica = description.id;
+        let row = description.to_bytes();
         self.give(Job::Describe { replica, row, tag });
     }
 
@@ -422,7 +425,8 @@ impl Destaging {
         tag: u64,
     ) {
         let block = extent.blocks().start;
-        let (chunk, first) = (block / CHUNK_BLOCKS as u32, (block % CHUNK_BLOCKS as u32) as u16);
+        let chunk = block / CHUNK_BLOCKS as u32;
+        let first = (block % CHUNK_BLOCKS as u32) as u16;
         let same = of.is_some() && of == contents.last_change(replica, chunk);
         if same {
             // In-flight reads could otherwise patch older overlay sectors over the newer, repaired block.

@@ -83,7 +83,8 @@ impl DirectWrites<'_> {
             self.pin_extent(device, (*replica, chunk), blocks, is_stream).map(Target::Extent)
         };
         let Some(target) = target else { return };
-        (*slot, *block) = (Some(target.place()), target.block());
+        *slot = Some(target.place());
+        *block = target.block();
         self.accounts.reserve(*replica, entry.position, target, ticket);
         // The claim already includes the promised slot of a new chunk, but not an extent slot beside it.
         let is_promised =
@@ -117,7 +118,8 @@ impl DirectWrites<'_> {
         {
             return None;
         }
-        let (slots, len) = (self.accounts.reserved().extents(), blocks.len());
+        let slots = self.accounts.reserved().extents();
+        let len = blocks.len();
         let has_dedicated = slots.has_dedicated(chunk);
         // The current shared slot is tried before the check of free space, because using it takes no further slot.
         if !has_dedicated

@@ -43,7 +43,8 @@ impl FragmentStore<'_> {
 
     /// Creates an empty fragment on the slowest tier. Its rows become durable before any of its pieces.
     pub(crate) fn create_fragment(&mut self, description: &FragmentDescription) {
-        let (id, row) = (description.id, ReplicaRow::fragment(description.segment));
+        let id = description.id;
+        let row = ReplicaRow::fragment(description.segment);
         let rows = vec![
             (replica_key(id), Some(row.encode())),
             (fragment_key(id), Some(description.to_bytes())),

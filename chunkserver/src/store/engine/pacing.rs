@@ -94,12 +94,15 @@ mod tests {
 
     /// Simulates one writer during a destage round. Returns each write's latency and the free bytes at the end.
     fn run(round: Duration, expected: Duration) -> (Vec<Duration>, u64) {
-        let (mut now, mut room, mut latencies) = (Duration::ZERO, ROOM, Vec::new());
+        let mut now = Duration::ZERO;
+        let mut room = ROOM;
+        let mut latencies = Vec::new();
         let mut pacer = Pacer::new(now, expected);
         while now < round && room >= WRITE {
             let done = pacer.schedule(now, WRITE, room).unwrap_or(now) + SERVICE;
             latencies.push(done.saturating_sub(now));
-            (now, room) = (done, room - WRITE);
+            now = done;
+            room -= WRITE;
         }
         (latencies, room)
     }
@@ -138,7 +141,8 @@ mod tests {
     fn a_deep_queue_waits_for_admission_instead_of_using_up_the_room() {
         const BATCH: u64 = 8 << 20;
         let round = Duration::from_secs(16);
-        let (mut now, mut room) = (Duration::ZERO, ROOM);
+        let mut now = Duration::ZERO;
+        let mut room = ROOM;
         let mut pacer = Pacer::new(now, round);
         while now < round {
             if pacer.is_overdrawn(now) {

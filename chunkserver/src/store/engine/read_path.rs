@@ -155,7 +155,8 @@ impl ReadHandler<'_> {
             None if reading.attempts >= ATTEMPTS_MAX => Err(ReadError::Corrupt),
             None if self.destaging.has_failed() && reading.parked => Err(ReadError::OutOfService),
             None => {
-                (reading.again, reading.parked) = (false, false);
+                reading.again = false;
+                reading.parked = false;
                 reading.blocks.clear();
                 reading.together = None;
                 let Some(payload) = self.begin_read(reading) else { return };

@@ -135,7 +135,8 @@ impl Reads {
         contents: &Contents,
         reading: &mut PendingRead,
     ) -> SmallVec<[Job; 1]> {
-        let (replica, extent) = (reading.replica, reading.extent);
+        let replica = reading.replica;
+        let extent = reading.extent;
         let mut jobs = SmallVec::new();
         reading.blocks.reserve(extent.blocks().len());
         for chunk in extent.chunks() {
@@ -214,8 +215,10 @@ impl Reads {
         reading: PendingRead,
         jobs: SmallVec<[Job; 1]>,
     ) {
-        let (alone, aside) = (self.pending.is_empty(), reading.mode != ReadMode::Plain);
-        let (uses_cache, is_first) = (reading.uses_cache, reading.attempts == 0);
+        let alone = self.pending.is_empty();
+        let aside = reading.mode != ReadMode::Plain;
+        let uses_cache = reading.uses_cache;
+        let is_first = reading.attempts == 0;
         let id = self.register(reading, jobs.len());
         for job in jobs {
             let job = Job { id, ..job };

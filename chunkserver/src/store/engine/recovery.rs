@@ -183,7 +183,8 @@ impl ReplayedLog {
             Record::Entry { replica, segment, entry, .. } => {
                 // An entry above the base but from an older epoch has been superseded.
                 rows.get(replica).is_some_and(|row| {
-                    let (at, base) = (entry.position, row.base);
+                    let at = entry.position;
+                    let base = row.base;
                     let above = at.sequence > base.sequence && at.epoch >= base.epoch;
                     above && *segment == row.segment
                 })
@@ -269,7 +270,8 @@ pub(super) fn revive(
     (reserved, mixed): (&mut Reservations, &mut Mixed),
 ) -> Result<(Replica, Recovered), OpenError> {
     let mut replica = Replica::new(&row);
-    let (mut places, mut malformed) = (Vec::new(), false);
+    let mut places = Vec::new();
+    let mut malformed = false;
     // The chunk rows come first, because they show which slots of the journal's entries a round has already adopted.
     store.catalog.scan(&index::prefix(id), &mut |key, row| {
         let (Ok((_, chunk @ 0..CHUNKS, _)), Some(row)) =
@@ -282,7 +284,8 @@ pub(super) fn revive(
         let device = row.place.map(|place| place.device);
         places.extend(row.place);
         mixed.found(id, chunk, &row);
-        let (changed, data) = (row.changed, row.place.is_some());
+        let changed = row.changed;
+        let data = row.place.is_some();
         replica.chunks.insert(chunk, Mapped { changed, data, device });
         Ok(())
     })?;
@@ -370,7 +373,8 @@ fn replica_rows(
     store: &Store,
     shard: usize,
 ) -> Result<(BTreeMap<ReplicaId, ReplicaRow>, BTreeSet<ReplicaId>), CatalogError> {
-    let (mut replicas, mut malformed) = (BTreeMap::new(), BTreeSet::new());
+    let mut replicas = BTreeMap::new();
+    let mut malformed = BTreeSet::new();
     store.catalog.scan(rows::REPLICA_PREFIX, &mut |key, row| {
         let replica = rows::parse_replica_key(key)?;
         if let Ok(row) = ReplicaRow::decode(row) {
@@ -424,7 +428,8 @@ fn note_opened(store: &Store, copies: &[Recovered], mut batch: Batch) -> Result<
         let row = store.catalog.get(&key)?.and_then(|row| ReplicaRow::decode(&row).ok());
         let Some(row) = row else { continue };
         let promised = row.promised.max((stored.epoch, stored.token));
-        let (commit, left) = (row.commit.max(stored.commit), stored.left);
+        let commit = row.commit.max(stored.commit);
+        let left = stored.left;
         let copying = row.copying.filter(|_| left.is_none());
         let noted = ReplicaRow { lost: true, left, copying, promised, commit, ..row.clone() };
         if noted != row {
@@ -443,7 +448,8 @@ pub(super) fn read_journal(
     from: Option<u64>,
 ) -> Result<Recovery, OpenError> {
     let mut keep = |record: Record| ReplayedLog::needs(&record, rows).then(|| detach(record));
-    let (mut scans, mut unreadable) = (Vec::with_capacity(files.len()), Vec::new());
+    let mut scans = Vec::with_capacity(files.len());
+    let mut unreadable = Vec::new();
     for (index, file) in files.iter().enumerate() {
         let (bytes, blocks) = read_file(&**file)?;
         scans.push(scan(&bytes, tag, &mut keep));

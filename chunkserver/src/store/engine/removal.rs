@@ -121,11 +121,13 @@ impl ShardStore {
         match rest {
             Salvage::IsFilled => {
                 state.transfer = Transfer::recovered(copying);
-                (found.entries, found.commit) = (Vec::new(), base.sequence);
+                found.entries = Vec::new();
+                found.commit = base.sequence;
             }
             Salvage::IsAll => {
                 state.transfer.finish();
-                (found.commit, found.lacks) = (end_at_loss(&mut found), Vec::new());
+                found.commit = end_at_loss(&mut found);
+                found.lacks = Vec::new();
                 // Sequences above the base will be reused. The chunks keep their data.
                 let newer =
                     state.chunks.iter().filter(|(_, mapped)| mapped.changed > base.sequence);
@@ -134,7 +136,8 @@ impl ShardStore {
                 }
             }
         }
-        (found.copying, found.damaged) = (copying, false);
+        found.copying = copying;
+        found.damaged = false;
         self.destaging.defer(move |catalog| {
             let key = replica_key(replica);
             let Some(row) = catalog.get(&key)? else { return Ok(Batch::new()) };
@@ -149,7 +152,8 @@ impl ShardStore {
             let mut batch = Batch::new();
             if rest == Salvage::IsAll {
                 // The entries become durable only when re-appended. A restart before then recovers up to the base.
-                (row.commit, row.lacks) = (base.sequence, Vec::new());
+                row.commit = base.sequence;
+                row.lacks = Vec::new();
                 batch = capped_rows(catalog, replica, base.sequence)?;
             }
             batch.push((key, Some(row.encode())));

@@ -170,7 +170,8 @@ impl Reservations {
     /// Whether the overlay holds enough payloads of reserved slots, and few small writes. Delaying the round then
     /// saves nothing, and ties up memory and free slots. On a nearly full device, later chunks would go to the journal.
     pub(super) fn has_slots_to_adopt(&self, active: &Generation) -> bool {
-        let (large, stored) = (active.large_bytes(), active.stored_bytes());
+        let large = active.large_bytes();
+        let stored = active.stored_bytes();
         stored >= ADOPTED_BYTES && active.bytes() <= large + large / 8
             || stored >= ADOPTED_BYTES / 8 && self.extents.pinned() >= ADOPTED_EXTENT_SLOTS
     }
@@ -247,7 +248,8 @@ mod tests {
     }
 
     fn append(shard: &mut ShardStore, entry: Entry<Payload>) {
-        let (segment, commit) = (SegmentId::default(), Sequence(0));
+        let segment = SegmentId::default();
+        let commit = Sequence(0);
         shard.append(Record::Entry { replica: ONE, segment, entry, commit, slot: None, block: 0 });
     }
 
@@ -274,7 +276,8 @@ mod tests {
         shard.apply(ONE, &Entry { position: position(2), change, ..whole_chunk() });
         check(&shard, SlotCounts { reserved: 1, promised: 1, ..none });
 
-        let (at, applied) = (position(2), Past::default());
+        let at = position(2);
+        let applied = Past::default();
         shard.freeze(vec![Freeze { replica: ONE, at, applied, committed: at.sequence }]);
         shard.poll(&mut Vec::new());
         check(&shard, SlotCounts { stored: 2, ..none });

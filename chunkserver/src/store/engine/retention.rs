@@ -176,7 +176,8 @@ impl Retention {
     ) {
         for replica in self.stragglers(replicas) {
             let Some(state) = replicas.get(&replica).or(self.lost.get(&replica)) else { continue };
-            let (segment, commit) = (state.segment, state.applied);
+            let segment = state.segment;
+            let commit = state.applied;
             let tail: Vec<_> = self.tails.entries(replica).cloned().collect();
             let (Some(first), Some(last)) = (tail.first(), tail.last()) else {
                 // The entry was in flight when a transfer superseded it.
@@ -191,7 +192,8 @@ impl Retention {
                     .reserved()
                     .target(replica, position)
                     .filter(|_| replicas.contains_key(&replica));
-                let (slot, block) = (target.map(Target::place), target.map_or(0, Target::block));
+                let slot = target.map(Target::place);
+                let block = target.map_or(0, Target::block);
                 let again = Record::Entry { replica, segment, entry, commit, slot, block };
                 self.carried(&again, span);
                 accounts.reappended(replica, position, self.last());
@@ -245,7 +247,8 @@ impl Retention {
 
     pub(super) fn written(&mut self, written: &writer::Written) -> Ticket {
         if self.newest != written.pass {
-            (self.newest, self.newest_bytes) = (written.pass, 0);
+            self.newest = written.pass;
+            self.newest_bytes = 0;
         }
         self.next_batch = written.number + 1;
         self.firsts.entry(written.pass).or_insert(written.number);

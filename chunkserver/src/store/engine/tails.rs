@@ -98,7 +98,8 @@ mod tests {
 
     #[test]
     fn replaced_applied_and_forgotten_entries_use_no_tail_space() {
-        let (a, b) = (ReplicaId(1), ReplicaId(2));
+        let a = ReplicaId(1);
+        let b = ReplicaId(2);
         let mut tails = Tails::default();
         for sequence in 1..=4 {
             tails.push(a, entry(1, sequence), 10);

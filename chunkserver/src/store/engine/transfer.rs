@@ -108,7 +108,8 @@ impl Transfer {
     }
 
     pub(super) fn finish(&mut self) {
-        (self.progress, self.origin) = (None, None);
+        self.progress = None;
+        self.origin = None;
     }
 }
 

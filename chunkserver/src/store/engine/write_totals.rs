@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn overlapping_delays_count_once() {
-        let (mut totals, ms) = (WriteTotals::default(), Duration::from_millis);
+        let mut totals = WriteTotals::default();
+        let ms = Duration::from_millis;
         for (now, until) in [(0, 10), (5, 12), (6, 8), (20, 21)] {
             totals.count_delay(ms(now), ms(until));
         }

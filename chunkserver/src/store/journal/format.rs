@@ -358,15 +358,19 @@ fn put_entry(
 /// Decodes the batch header at `offset`, or returns `None` if it is invalid.
 pub fn decode_header(file: &[u8], offset: usize, tag: u64) -> Option<Header> {
     let mut fields = Fields(file.get(offset..)?);
-    let (magic, version) = (fields.u32()?, fields.u32()?);
+    let magic = fields.u32()?;
+    let version = fields.u32()?;
     if magic != MAGIC || !(VERSION_MIN..=VERSION).contains(&version) {
         return None;
     }
-    let (number, pass, chain) = (fields.u64()?, fields.u64()?, fields.u64()?);
+    let number = fields.u64()?;
+    let pass = fields.u64()?;
+    let chain = fields.u64()?;
     let found = fields.u64()?;
     let blocks = |fields: &mut Fields<'_>| fields.u32().map(|n| n as usize * BLOCK);
-    let (at, header_bytes, bytes) =
-        (blocks(&mut fields)?, blocks(&mut fields)?, blocks(&mut fields)?);
+    let at = blocks(&mut fields)?;
+    let header_bytes = blocks(&mut fields)?;
+    let bytes = blocks(&mut fields)?;
     let records = fields.u32()? as usize;
     let sum = fields.u64()?;
     let fits = header_bytes >= BLOCK && header_bytes <= bytes && at == offset && found == tag;
@@ -439,7 +443,8 @@ fn decode_record(fields: &mut Fields<'_>, file: &Bytes, at: &mut usize) -> Optio
             Some(Record::Entry { replica, segment, entry, commit, slot, block })
         }
         2 => {
-            let (epoch, token) = (Epoch(fields.u64()?), Token(fields.u64()?));
+            let epoch = Epoch(fields.u64()?);
+            let token = Token(fields.u64()?);
             Some(Record::Promise { replica, segment, epoch, token })
         }
         _ => None,
@@ -458,9 +463,11 @@ fn decode_entry(
     let op = OpId { session: SessionId(fields.u64()?), number: fields.u64()? };
     let lowest_open = fields.u64()?;
     let commit = Sequence(fields.u64()?);
-    let (offset, len) = (fields.u32()?, fields.u32()?);
+    let offset = fields.u32()?;
+    let len = fields.u32()?;
     let (slot, block) = if in_slot {
-        let (device, block) = (fields.u16()?, fields.u16()?.try_into().ok()?);
+        let device = fields.u16()?;
+        let block = fields.u16()?.try_into().ok()?;
         (Some(Place { device, slot: fields.u32()? }), block)
     } else {
         (None, 0)
@@ -499,7 +506,8 @@ mod tests {
             lowest_open: 6,
             change: Change::Write { extent, data },
         };
-        let (replica, segment) = (ReplicaId(1), SegmentId { volume: VolumeId(8), index: 9 });
+        let replica = ReplicaId(1);
+        let segment = SegmentId { volume: VolumeId(8), index: 9 };
         let zero =
             Entry { change: Change::Zero { extent, discard: true }, op: None, ..entry.clone() };
         vec![
@@ -608,7 +616,8 @@ mod tests {
         let file = [&[0; 4096][..], &batch].concat();
         let header = decode_header(&file, 4096, 13).expect("a header");
         assert_eq!((header.stamp, header.sum, header.bytes), (stamp(), sum, 8192));
-        let (lost, before) = (Shares::new(), Some(before()));
+        let lost = Shares::new();
+        let before = Some(before());
         let whole = Contents { records: records(), lost, before: before.clone() };
         assert_eq!(decode_records(&Bytes::from(file.clone()), &header), Some(whole));
         assert!(decode_header(&file, 4096, 14).is_none(), "another shard's");

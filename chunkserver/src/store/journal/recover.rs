@@ -133,7 +133,8 @@ struct Found {
 
 /// Reads one file.
 pub fn scan(file: &Bytes, tag: u64, keep: Keep<'_>) -> Scan {
-    let (mut scan, mut at) = (Scan::default(), FIRST_OFFSET as usize);
+    let mut scan = Scan::default();
+    let mut at = FIRST_OFFSET as usize;
     while at < file.len() {
         let header = decode_header(file, at, tag);
         let contents = header.as_ref().and_then(|header| decode_records(file, header));
@@ -256,14 +257,18 @@ impl Tail {
         let mut next = Next::default();
         if let Some((number, last)) = found.last_key_value() {
             next.number = number + 1;
-            (next.pass, next.offset, next.chain) = (last.batch.pass, last.end, last.sum);
+            next.pass = last.batch.pass;
+            next.offset = last.end;
+            next.chain = last.sum;
             next.before = last.summary();
         }
         if let Some(Found { batch, offset, chain, before, .. }) = &begun {
             torn = true;
             // Overwrite the torn batch in place, or a later recovery could prefer it to its replacement.
             next.number = batch.number;
-            (next.pass, next.offset, next.chain) = (batch.pass, *offset, *chain);
+            next.pass = batch.pass;
+            next.offset = *offset;
+            next.chain = *chain;
             next.before = before.clone().unwrap_or(next.before);
         }
         Self { found, begun, torn, next }
@@ -413,7 +418,8 @@ mod tests {
             let sequence = self.next.number;
             let records = vec![record(sequence, blocks)];
             if self.next.offset + (blocks + 1) * 4096 > SHAPE.file_bytes {
-                (self.next.pass, self.next.offset) = (self.next.pass + 1, FIRST_OFFSET);
+                self.next.pass += 1;
+                self.next.offset = FIRST_OFFSET;
             }
             let recycled = self.next.pass.checked_sub(SHAPE.files);
             let gone = self.batches.iter().take_while(|b| Some(b.pass) <= recycled).count();

@@ -116,7 +116,10 @@ impl Writer {
     fn group(&self, count_max: usize) -> (usize, usize) {
         let most = BATCH_BYTES_MAX.min((self.shape.file_bytes - FIRST_OFFSET) as usize);
         let before = self.next.before.bytes();
-        let (mut head, mut payload, mut bytes, mut slots) = (before, 0, batch_bytes(before, 0), 0);
+        let mut head = before;
+        let mut payload = 0;
+        let mut bytes = batch_bytes(before, 0);
+        let mut slots = 0;
         for (count, record) in self.queue.iter().enumerate() {
             let (h, p) = record_bytes(record);
             let with = batch_bytes(head + h, payload + p);
@@ -124,7 +127,9 @@ impl Writer {
             if count > 0 && (with > most || count == count_max || slots > SLOT_BYTES_MAX) {
                 return (count, bytes);
             }
-            (head, payload, bytes) = (head + h, payload + p, with);
+            head += h;
+            payload += p;
+            bytes = with;
         }
         (self.queue.len(), bytes)
     }
@@ -163,10 +168,11 @@ impl Writer {
         let device = self.store.named_device(id)?;
         let payloads = self.queue.iter().take(count).filter_map(Record::in_slot);
         // Payloads that are adjacent in a slot become one write.
-        let (mut writes, mut end): (Vec<(u32, u64, Vec<Bytes>)>, _) = (Vec::new(), None);
+        let mut writes: Vec<(u32, u64, Vec<Bytes>)> = Vec::new();
+        let mut end = None;
         for (place, block, payload) in payloads.filter(|(place, ..)| place.device == id) {
-            let (at, data) =
-                (u64::from(block) * format::BLOCK as u64, format::aligned(&payload.data));
+            let at = u64::from(block) * format::BLOCK as u64;
+            let data = format::aligned(&payload.data);
             let before = end.replace((place.slot, at + data.len() as u64));
             match writes.last_mut().filter(|_| before == Some((place.slot, at))) {
                 Some((.., pieces)) => pieces.push(data),
@@ -200,8 +206,8 @@ impl Writer {
         let stamp = Stamp { number, pass, chain, tag: self.tag, offset };
         let (batch, sum) = format::encode(&stamp, &self.next.before, &records);
         let pieces: Vec<_> = batch.iter().map(|piece| IoSlice::new(piece)).collect();
-        let (file, bytes) =
-            (&self.files[self.shape.file(pass)], pieces.iter().map(|piece| piece.len()).sum());
+        let file = &self.files[self.shape.file(pass)];
+        let bytes = pieces.iter().map(|piece| piece.len()).sum();
         let began = self.store.time.now();
         self.store
             .watched

@@ -25,7 +25,8 @@ pub(crate) struct Cache<K, V> {
 impl<K: Hash + Eq + Copy, V> Cache<K, V> {
     pub(crate) fn new(capacity: usize) -> Self {
         let hash = IntegerHash::default();
-        let (young, old) = (HashMap::with_hasher(hash), HashMap::with_hasher(hash));
+        let young = HashMap::with_hasher(hash);
+        let old = HashMap::with_hasher(hash);
         Self {
             young,
             old,
@@ -114,7 +115,8 @@ mod tests {
 
     #[test]
     fn evicted_entries_count_against_the_capacity_until_they_are_freed() {
-        let (value, mut recent) = (std::rc::Rc::new(()), Cache::new(8));
+        let value = std::rc::Rc::new(());
+        let mut recent = Cache::new(8);
         for n in 0..100 {
             recent.insert(n, std::rc::Rc::clone(&value));
             assert!(std::rc::Rc::strong_count(&value) <= 1 + 8, "after {n}");
@@ -123,7 +125,8 @@ mod tests {
 
     #[test]
     fn shrinking_frees_the_oldest_entries_first_and_finally_the_tables() {
-        let (value, mut recent) = (std::rc::Rc::new(()), Cache::new(8));
+        let value = std::rc::Rc::new(());
+        let mut recent = Cache::new(8);
         for n in 0..8 {
             recent.insert(n, std::rc::Rc::clone(&value));
         }

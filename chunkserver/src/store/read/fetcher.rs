@@ -120,7 +120,8 @@ impl Fetcher {
         {
             return Err(job);
         }
-        let (mut done, mut waiting) = (Runs::new(), 0);
+        let mut done = Runs::new();
+        let mut waiting = 0;
         if let Some(span) = &span {
             let start = slot_offset(place.slot) + u64::from(span.start) * BLOCK_BYTES;
             ring.push(file, start, AlignedBuf::stale(span.len() * BLOCK), tag + SPAN);
@@ -146,7 +147,8 @@ impl Fetcher {
             return Err(job);
         }
         let begun = device.read_begun(job.blocks.len() * BLOCK);
-        let (device, runs) = (place.device, done);
+        let device = place.device;
+        let runs = done;
         self.fetches.insert(self.next, Fetch { job, row, device, begun, runs, waiting, bad: None });
         self.next += 1;
         Ok(())
@@ -227,7 +229,8 @@ impl Fetch {
     /// mismatch: the retry reads each run separately.
     fn fill_span(&mut self, read: Option<AlignedBuf>) {
         self.waiting -= 1;
-        let (data, mut start) = (read.map(AlignedBuf::freeze), None);
+        let data = read.map(AlignedBuf::freeze);
+        let mut start = None;
         for blocks in runs(&self.row, &self.job.blocks).filter(|run| is_home(&self.row, run)) {
             let at = usize::from(blocks[0] - *start.get_or_insert(blocks[0])) * BLOCK;
             let data = data.as_ref().map(|data| data.slice(at..at + blocks.len() * BLOCK));
@@ -255,9 +258,13 @@ fn is_home(row: &CachedRow, run: &[u16]) -> bool {
 fn span(row: &CachedRow, blocks: &[u16]) -> Option<Range<u16>> {
     let mut home = runs(row, blocks).filter(|run| is_home(row, run));
     let first = home.next()?;
-    let (mut gaps, mut wanted, mut end) = (0, first.len(), first[0]);
+    let mut gaps = 0;
+    let mut wanted = first.len();
+    let mut end = first[0];
     for run in home {
-        (gaps, wanted, end) = (gaps + 1, wanted + run.len(), run[0] + run.len() as u16);
+        gaps += 1;
+        wanted += run.len();
+        end = run[0] + run.len() as u16;
     }
     let span = first[0]..end;
     (gaps > 0 && span.len() - wanted <= gaps * GAP_BLOCKS).then_some(span)
@@ -284,9 +291,11 @@ mod tests {
     #[test]
     fn only_the_wanted_blocks_of_a_span_must_match_their_checksums() {
         let found = |corrupt: Option<usize>| {
-            let (replica, blocks) = (ReplicaId(1), vec![3, 5].into());
+            let replica = ReplicaId(1);
+            let blocks = vec![3, 5].into();
             let job = Job { id: 1, replica, chunk: 0, blocks, exactly: None, lossy: false };
-            let (row, runs) = (Arc::new(CachedRow::from(&row())), Runs::new());
+            let row = Arc::new(CachedRow::from(&row()));
+            let runs = Runs::new();
             let mut fetch =
                 Fetch { job, row, device: 1, begun: Begun::default(), runs, waiting: 1, bad: None };
             fetch.fill_span(corrupt.map(|block| {

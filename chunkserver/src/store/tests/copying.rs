@@ -38,7 +38,8 @@ fn position(sequence: u64) -> Position {
 
 fn log(store: &mut ShardStore, entry: &Entry<Payload>) {
     let commit = Sequence(entry.position.sequence.0 - 1);
-    let (replica, segment) = (COPY, segment(COPY));
+    let replica = COPY;
+    let segment = segment(COPY);
     store.append(Record::Entry {
         replica,
         segment,
@@ -423,7 +424,8 @@ fn an_image_overrides_an_older_write_that_arrives_before_it_is_stored() {
     let world = World::new();
     let mut store = begun(&world);
     store.expect_chunk(COPY, 0);
-    let (older, shown) = (entry(13, 0, 4096, 13), entry(14, 0, 4096, 50));
+    let older = entry(13, 0, 4096, 13);
+    let shown = entry(14, 0, 4096, 50);
     store.apply(COPY, &older);
     put(&mut store, image(0, 14, 50));
     store.apply(COPY, &shown);
@@ -510,7 +512,8 @@ fn a_reinstated_replica_gets_its_row_from_a_worker_before_its_first_record() {
     let before = world.clock.ops();
     let taken = store.take_up_deferred(COPY, Salvage::IsAll).expect("there is something");
     assert_eq!(world.clock.ops(), before, "the caller has written to the catalog");
-    let (segment, entry) = (taken.segment, taken.entries[0].clone());
+    let segment = taken.segment;
+    let entry = taken.entries[0].clone();
     let commit = Sequence(0);
     store.append(Record::Entry { replica: COPY, segment, entry, commit, slot: None, block: 0 });
     store.poll_journal(&mut Vec::new());

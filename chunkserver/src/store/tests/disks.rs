@@ -56,7 +56,9 @@ impl Server {
         let template = config.devices.remove(0);
         backends.devices.clear();
         for (index, (tier, slots, disk)) in self.devices.iter().enumerate() {
-            let (name, tier, capacity_bytes) = (format!("d{index}"), *tier, slots * CHUNK_BYTES);
+            let name = format!("d{index}");
+            let tier = *tier;
+            let capacity_bytes = slots * CHUNK_BYTES;
             config.devices.push(DeviceConfig { name, tier, capacity_bytes, ..template.clone() });
             backends.devices.push(Arc::new(disk.clone()));
         }
@@ -103,7 +105,8 @@ fn move_chunk(driver: &mut Driver, replica: ReplicaId, chunk: u32, to: Tier) {
 
 /// Reviews every replica and moves its strays, as the shard does. Returns the number of moves.
 fn regroup(driver: &mut Driver) -> usize {
-    let (mut last, mut moves) = (None, 0);
+    let mut last = None;
+    let mut moves = 0;
     while let Some(review) = driver.store.contents.review_after(last) {
         last = Some(review.replica);
         for chunk in review.strays {
@@ -199,8 +202,8 @@ fn a_hard_disk_admits_writes_by_its_time_rather_than_their_size() {
             config.devices[0].limits.iops = Some(100);
         });
         let is_full = |&number: &u64| {
-            let (replica, at) =
-                (ReplicaId(number * stride / CHUNK_BYTES), number * stride % CHUNK_BYTES);
+            let replica = ReplicaId(number * stride / CHUNK_BYTES);
+            let at = number * stride % CHUNK_BYTES;
             store.create(replica, segment(replica)).expect("created");
             store.apply(replica, &entry(number + 1, at, 512));
             !store.room()
@@ -212,7 +215,8 @@ fn a_hard_disk_admits_writes_by_its_time_rather_than_their_size() {
 }
 
 fn record(replica: ReplicaId, entry: Entry<Payload>) -> Record {
-    let (segment, commit) = (segment(replica), Sequence(0));
+    let segment = segment(replica);
+    let commit = Sequence(0);
     Record::Entry { replica, segment, entry, commit, slot: None, block: 0 }
 }
 
@@ -224,7 +228,8 @@ fn apply_and_freeze(store: &mut ShardStore, entries: &[(ReplicaId, Entry<Payload
     let mut points = Vec::new();
     for (replica, entry) in entries {
         store.apply(*replica, entry);
-        let (replica, at) = (*replica, entry.position);
+        let replica = *replica;
+        let at = entry.position;
         points.push(Freeze { replica, at, applied: Past::default(), committed: at.sequence });
     }
     store.freeze(points);
@@ -302,14 +307,17 @@ impl DiskFile for Hanging<dyn DiskFile> {
 #[tokio::test]
 async fn a_hung_direct_write_goes_to_the_journal_and_keeps_its_slot_until_it_returns() {
     for fails_late in [false, true] {
-        let (server, gate) = (Server::new(&[Tier::Nvme; 2], 64), Arc::<Mutex<_>>::default());
+        let server = Server::new(&[Tier::Nvme; 2], 64);
+        let gate = Arc::<Mutex<_>>::default();
         let mut store = server.open_with(|_, backends| {
-            (backends.crew, backends.shape) = (Execution::Threads, LARGE_JOURNAL);
+            backends.crew = Execution::Threads;
+            backends.shape = LARGE_JOURNAL;
             let inner = backends.devices[0].clone();
             backends.devices[0] = Arc::new(Hanging { inner, gate: Arc::clone(&gate) });
         });
         let shared = Arc::clone(&store.contents.store);
-        let (device, mut watchdog) = (&shared.devices()[0], Watchdog::new(Arc::clone(&shared)));
+        let device = &shared.devices()[0];
+        let mut watchdog = Watchdog::new(Arc::clone(&shared));
         // With a free slot at hand, the reservation does not depend on how fast the file grows.
         device.release(device.allocate().expect("room"));
         shared.devices()[1].set_draining(true);
@@ -378,7 +386,8 @@ async fn a_round_writes_and_syncs_all_devices_at_once() {
     let images = (1..=3).map(ReplicaId).map(|replica| {
         store.create(replica, segment(replica)).expect("created");
         let Change::Write { data, .. } = entry(1, 0, CHUNK_BYTES).change else { unreachable!() };
-        let (changed, image) = (Sequence(1), Some(data));
+        let changed = Sequence(1);
+        let image = Some(data);
         Put { replica, chunk: 0, changed, image, checks: None, aside: false, tag: replica.0 }
     });
     let job = Job::PutChunks(images.collect());
@@ -438,7 +447,8 @@ async fn the_shards_thread_waits_for_a_slow_disk_only_once() {
         }
         assert_eq!(is_inline, expected, "journal writes of {step} ms");
 
-        let (at, committed) = (entry(3, 0, 512).position, Sequence(3));
+        let at = entry(3, 0, 512).position;
+        let committed = Sequence(3);
         store.freeze(vec![Freeze { replica: ONE, at, applied: Past::default(), committed }]);
         wait(&mut store, |done| matches!(done, Completion::Destaged(_)).then_some(())).await;
         clock.take_is_alone();
@@ -455,7 +465,8 @@ async fn the_shards_thread_waits_for_a_slow_disk_only_once() {
 
 #[tokio::test]
 async fn a_promise_or_an_activation_ends_the_delay_of_the_journal() {
-    let (epoch, token) = (Epoch(1), Token(1));
+    let epoch = Epoch(1);
+    let token = Token(1);
     let promise = Record::Promise { replica: ONE, segment: segment(ONE), epoch, token };
     let activation = record(ONE, Entry { change: Change::Activate, ..entry(2, 0, 512) });
     for urgent in [promise, activation] {

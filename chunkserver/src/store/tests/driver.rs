@@ -208,7 +208,8 @@ pub(super) struct Known {
 impl Known {
     /// The expected state of a newly created replica.
     pub(super) fn fresh(&self) -> Self {
-        let (content, contents) = (vec![0; self.content.len()], vec![self.contents[0].clone()]);
+        let content = vec![0; self.content.len()];
+        let contents = vec![self.contents[0].clone()];
         Self { created: true, content, contents, ..Self::default() }
     }
 }
@@ -225,7 +226,8 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) fn new(store: ShardStore) -> Self {
-        let (durable, primaries) = (Ticket(0), BTreeSet::new());
+        let durable = Ticket(0);
+        let primaries = BTreeSet::new();
         Self { store, known: BTreeMap::new(), durable, failed: false, destaged: 0, primaries }
     }
 
@@ -349,7 +351,8 @@ impl Driver {
     fn replace(&mut self, replica: ReplicaId) {
         let known = self.known.get_mut(&replica).expect("made before");
         known.epoch = known.epoch.next();
-        let (epoch, token) = (known.epoch, Token(known.epoch.0));
+        let epoch = known.epoch;
+        let token = Token(known.epoch.0);
         let segment = segment(replica);
         let ticket = self.store.append(Record::Promise { replica, segment, epoch, token });
         self.remember(replica, ticket);

@@ -80,7 +80,8 @@ fn settle(driver: &mut Driver) {
 
 fn check(driver: &mut Driver) {
     for replica in [1, 2].map(ReplicaId) {
-        let (known, mut want) = (&driver.known[&replica], vec![0; SEGMENT as usize]);
+        let known = &driver.known[&replica];
+        let mut want = vec![0; SEGMENT as usize];
         known.log[..known.commit as usize].iter().for_each(|entry| change(&mut want, entry));
         assert!(read(&mut driver.store, replica, 0, SEGMENT) == want, "content of {replica}");
     }
@@ -260,8 +261,8 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let (replica, block) =
-        (1..3_u64, prop_oneof![0..SEGMENT_BLOCKS, (0..16_u64).prop_map(|n| n * 32)]);
+    let replica = 1..3_u64;
+    let block = prop_oneof![0..SEGMENT_BLOCKS, (0..16_u64).prop_map(|n| n * 32)];
     let blocks = prop_oneof![1 => 1..16_u64, 3 => 16..130_u64];
     let op = prop_oneof![
         1 => (replica.clone(), 0..96_u64, 1..24_u64).prop_map(

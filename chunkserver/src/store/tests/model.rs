@@ -60,7 +60,8 @@ pub(super) fn restart(world: &World, mut driver: Driver, keep: Keep, at: u64) ->
         let mut now: Known = before.clone();
         now.log.truncate(stored.base.sequence.0 as usize);
         now.log.extend(stored.entries.iter().cloned());
-        (now.history, now.epoch) = (Vec::new(), stored.epoch);
+        now.history = Vec::new();
+        now.epoch = stored.epoch;
         assert!(now.log.len() as u64 >= before.commit, "a committed entry is lost");
         // Everything kept is committed, as after an activation.
         for entry in stored.entries.iter().filter(|e| e.position.sequence.0 <= before.commit) {

@@ -105,7 +105,8 @@ fn a_chunk_converts_at_its_next_change_and_then_keeps_its_body_until_the_patch_i
 fn a_batch_may_replace_a_body_and_then_write_the_chunk_again() {
     let world = World::new();
     drop(patched(&world));
-    let (catalog, [key, _]) = (Indexed(world.catalog.clone()), keys(0));
+    let catalog = Indexed(world.catalog.clone());
+    let [key, _] = keys(0);
     let row = catalog.read(ONE, 0, None).expect("readable").expect("stored");
     let later = ChunkRow { changed: Sequence(99), ..row.clone() };
     for first in [Some(ChunkRow { references: 2, ..row }.encode()), None] {

@@ -95,7 +95,8 @@ async fn written_data_reads_back_before_and_after_destaging_and_a_restart() {
         store.create(REPLICA, segment()).expect("created");
         let mut last = Ticket(0);
         for entry in &entries {
-            let (replica, segment) = (REPLICA, segment());
+            let replica = REPLICA;
+            let segment = segment();
             let commit = Sequence(entry.position.sequence.0 - 1);
             last = store.append(Record::Entry {
                 replica,
@@ -112,7 +113,8 @@ async fn written_data_reads_back_before_and_after_destaging_and_a_restart() {
         }
         assert!(read(&mut store, CHUNK_BYTES - 512, 512).await.iter().all(|&b| b == 2));
         let at = entries[1].position;
-        let (applied, committed) = (table(&entries[..2]), at.sequence);
+        let applied = table(&entries[..2]);
+        let committed = at.sequence;
         store.freeze(vec![Freeze { replica: REPLICA, at, applied, committed }]);
         wait(&mut store, |c| matches!(c, Completion::Destaged(_)).then_some(())).await;
         assert!(read(&mut store, CHUNK_BYTES, CHUNK_BYTES).await.iter().all(|&b| b == 3));
@@ -145,13 +147,16 @@ async fn uncached_reads_see_patched_and_unpatched_rows_from_any_thread() {
         entry(4, 8192, 4096),
     ];
     for (done, entry) in entries.iter().enumerate() {
-        let (replica, segment, commit) = (REPLICA, segment(), Sequence(done as u64));
+        let replica = REPLICA;
+        let segment = segment();
+        let commit = Sequence(done as u64);
         let record =
             Record::Entry { replica, segment, entry: entry.clone(), commit, slot: None, block: 0 };
         let ticket = store.append(record);
         durable(&mut store, ticket).await;
         store.apply(REPLICA, entry);
-        let (at, applied) = (entry.position, table(&entries[..=done]));
+        let at = entry.position;
+        let applied = table(&entries[..=done]);
         store.freeze(vec![Freeze { replica, at, applied, committed: at.sequence }]);
         wait(&mut store, |c| matches!(c, Completion::Destaged(_)).then_some(())).await;
     }
@@ -188,7 +193,9 @@ async fn a_slow_destage_round_delays_writes_before_the_overlay_is_full() {
             "the overlay is half full, and the writer has not been slowed down"
         );
         let entry = entry(written + 1, written * WRITE % SEGMENT, WRITE);
-        let (replica, segment, commit) = (REPLICA, segment(), Sequence(written));
+        let replica = REPLICA;
+        let segment = segment();
+        let commit = Sequence(written);
         let record =
             Record::Entry { replica, segment, entry: entry.clone(), commit, slot: None, block: 0 };
         let ticket = store.append(record);
@@ -196,7 +203,8 @@ async fn a_slow_destage_round_delays_writes_before_the_overlay_is_full() {
         store.apply(REPLICA, &entry);
         written += 1;
         if store.freeze_wanted() {
-            let (at, committed) = (entry.position, entry.position.sequence);
+            let at = entry.position;
+            let committed = entry.position.sequence;
             store.freeze(vec![Freeze {
                 replica,
                 at,
@@ -275,7 +283,8 @@ async fn a_large_read_joins_displaced_blocks_and_ignores_the_stale_ones_between_
     let store = Store::open(config(dir.path(), 1), &World::identity()).expect("opens");
     let (mut store, _) = ShardStore::open(&store, 0).expect("opens");
     store.create(REPLICA, segment()).expect("created");
-    let (mut want, mut sequence) = (vec![0; CHUNK_BYTES as usize], 0);
+    let mut want = vec![0; CHUNK_BYTES as usize];
+    let mut sequence = 0;
     // First block and length. The chunk has a hole, then blocks in a mixed slot, then blocks in the overlay.
     let rounds: [&[(u64, u64)]; 3] =
         [&[(0, 100), (101, 155)], &[(0, 1), (9, 2), (200, 1), (255, 1)], &[(8, 1), (50, 1)]];
@@ -283,7 +292,9 @@ async fn a_large_read_joins_displaced_blocks_and_ignores_the_stale_ones_between_
         for &(block, blocks) in writes {
             sequence += 1;
             let entry = entry(sequence, block * 4096, blocks * 4096);
-            let (replica, segment, commit) = (REPLICA, segment(), Sequence(0));
+            let replica = REPLICA;
+            let segment = segment();
+            let commit = Sequence(0);
             let record = Record::Entry {
                 replica,
                 segment,

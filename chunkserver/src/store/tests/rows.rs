@@ -96,7 +96,8 @@ fn chunk_rows() -> Batch {
         for chunk in 0..CHUNKS {
             let slot = replica.0 as u32 * CHUNKS + chunk;
             let mut row = ChunkRow::hole(Sequence(1));
-            (row.place, row.references) = (Some(Place { device: 1, slot }), 1);
+            row.place = Some(Place { device: 1, slot });
+            row.references = 1;
             // Use incompressible checksums, like real ones.
             let sum = |block| u64::from(slot * CHUNK_BLOCKS as u32 + block + 1);
             row.sums = (0..CHUNK_BLOCKS as u32)
@@ -144,7 +145,8 @@ async fn a_corrupt_recent_row_hides_no_others() {
     let mut young: Vec<_> =
         (COPIES + 1..=last).map(|id| (replica_key(ReplicaId(id)), Some(row(id)))).collect();
     let mut chunk = ChunkRow::hole(Sequence(1));
-    (chunk.place, chunk.references) = (Some(Place { device: 1, slot: 60 }), 1);
+    chunk.place = Some(Place { device: 1, slot: 60 });
+    chunk.references = 1;
     young.push((chunk_key(ReplicaId(last), 0, Owner::Volume), Some(chunk.encode())));
     let path = directory.path().join("catalog");
     RocksCatalog::open(&path).expect("opens").write(young).expect("written");
@@ -153,7 +155,8 @@ async fn a_corrupt_recent_row_hides_no_others() {
     slots.and_then(|file| file.set_len(65 * CHUNK_BYTES)).expect("grown");
     let taken = COPIES as u32 * CHUNKS;
     assert_eq!(open(directory.path()).0.devices()[0].room(), (63 - taken, 64));
-    let (table, row) = (table(directory.path()), row(last));
+    let table = table(directory.path());
+    let row = row(last);
     let bytes = fs::read(&table).expect("readable");
     flip_byte(&table, bytes.windows(row.len()).position(|at| at == row).expect("its row") as u64);
     let (store, found) = open(directory.path());
@@ -219,7 +222,8 @@ fn corruption_in_a_large_catalog_is_salvaged_at_the_start_after_it_is_read() {
     fill(directory.path());
     open(directory.path()).0.set_feature_level(1);
     open(directory.path());
-    let (table, path) = (table(directory.path()), directory.path().join("catalog"));
+    let table = table(directory.path());
+    let path = directory.path().join("catalog");
     let padding = (0..65).map(|n| (vec![b'z', n], Some(vec![0; 1 << 20]))).collect();
     RocksCatalog::open(&path).expect("opens").write(padding).expect("written");
     flip_byte(&table, fs::metadata(&table).expect("a file").len() / 2);

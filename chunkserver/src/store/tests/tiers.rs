@@ -274,7 +274,8 @@ async fn reads_and_moves_on_a_hung_hdd_do_not_stall_the_fast_tier() {
     }
     assert!(store.move_chunk(ONE, 0, Tier::Nvme, 7));
 
-    let (entry, segment) = (entry(1, 0, 4096), super::driver::segment(TWO));
+    let entry = entry(1, 0, 4096);
+    let segment = super::driver::segment(TWO);
     let record = Record::Entry {
         replica: TWO,
         segment,
@@ -307,7 +308,8 @@ async fn reads_and_moves_on_a_hung_hdd_do_not_stall_the_fast_tier() {
 fn a_backlog_on_the_hdd_delays_only_writes_to_the_hdd() {
     let (_world, mut driver) = two_tiers(16);
     assert!(move_to(&mut driver, Tier::Hdd));
-    let (store, extent) = (&mut driver.store, Extent::new(0, 512, SEGMENT).expect("valid"));
+    let store = &mut driver.store;
+    let extent = Extent::new(0, 512, SEGMENT).expect("valid");
     for sequence in 2..258 {
         assert!(!store.delays_write(ONE, extent) && !store.freeze_wanted());
         store.apply(ONE, &entry(sequence, 0, 512));

@@ -100,7 +100,9 @@ pub(super) fn batches(world: &World) -> Vec<(u64, u64)> {
     let file = world.journal.open("journal-0-0", Mode::Direct).expect("a file");
     let mut bytes = AlignedBuf::zeroed(file.bytes().expect("a length") as usize);
     file.read_at(0, &mut bytes).expect("readable");
-    let (mut at, tag, mut found) = (format::BLOCK, format::tag([7; 16], 0), Vec::new());
+    let mut at = format::BLOCK;
+    let tag = format::tag([7; 16], 0);
+    let mut found = Vec::new();
     while let Some(header) = format::decode_header(&bytes, at, tag) {
         found.push((at as u64, header.bytes as u64));
         at += header.bytes;
@@ -148,7 +150,8 @@ fn a_corrupt_block_is_reported_unless_the_journal_fully_overwrites_it() {
         let (mut store, _) = world.open().expect("opens");
         // The last entry carries the commit point of its predecessor.
         for entry in [after(4, 0, sectors), after(5, 8 * BLOCK, 1)] {
-            let (replica, commit) = (CHUNK.replica, Sequence(entry.position.sequence.0 - 1));
+            let replica = CHUNK.replica;
+            let commit = Sequence(entry.position.sequence.0 - 1);
             let segment = driver::segment(replica);
             store.append(Record::Entry { replica, segment, entry, commit, slot: None, block: 0 });
             store.submit();
@@ -276,7 +279,8 @@ fn a_corrupt_payload_in_a_slot_known_only_to_the_journal_is_reported() {
 fn contents(dir: &Path) -> BTreeMap<String, (u64, SystemTime, u64)> {
     let mut all = BTreeMap::new();
     for entry in fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry")) {
-        let (path, meta) = (entry.path(), entry.metadata().expect("readable"));
+        let path = entry.path();
+        let meta = entry.metadata().expect("readable");
         if meta.is_dir() {
             all.extend(contents(&path));
         } else {
@@ -304,13 +308,15 @@ async fn fill(dir: &Path) {
     let mut last = Ticket(0);
     for entry in entries.clone() {
         let commit = Sequence(entry.position.sequence.0 - 1);
-        let (replica, segment) = (REPLICA, segment());
+        let replica = REPLICA;
+        let segment = segment();
         last =
             store.append(Record::Entry { replica, segment, entry, commit, slot: None, block: 0 });
     }
     durable(&mut store, last).await;
     store.apply(REPLICA, &entries[0]);
-    let (at, applied) = (entries[0].position, table(&entries[..1]));
+    let at = entries[0].position;
+    let applied = table(&entries[..1]);
     store.freeze(vec![Freeze { replica: REPLICA, at, applied, committed: at.sequence }]);
     wait(&mut store, |c| matches!(c, Completion::Destaged(_)).then_some(())).await;
 }

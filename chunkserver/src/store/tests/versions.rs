@@ -30,9 +30,12 @@ fn version() -> Change<Payload> {
 
 /// The table's header with snapshot 7, and the block in which that snapshot refers to [`VERSION`].
 fn table() -> [Change<Payload>; 2] {
-    let (mut header, mut versions) = (vec![0; 4096], vec![0; 4096]);
+    let mut header = vec![0; 4096];
+    let mut versions = vec![0; 4096];
     header[..8].copy_from_slice(b"TWSNAP01");
-    (header[8], header[160], versions[4_000 % 204 * 20 + 12]) = (1, 7, 7);
+    header[8] = 1;
+    header[160] = 7;
+    versions[4_000 % 204 * 20 + 12] = 7;
     [write(TABLE, 0, header), write(TABLE, 3 + 4_000 / 204, versions)]
 }
 
@@ -40,7 +43,8 @@ fn table() -> [Change<Payload>; 2] {
 fn commit(store: &mut ShardStore, sequence: u64, change: Change<Payload>) -> bool {
     let position = Position { epoch: Epoch(1), sequence: Sequence(sequence) };
     let entry = Entry { position, token: Token(0), op: None, lowest_open: 0, change };
-    let (segment, commit) = (segment(REPLICA), position.sequence);
+    let segment = segment(REPLICA);
+    let commit = position.sequence;
     store.append(Record::Entry {
         replica: REPLICA,
         segment,
@@ -140,7 +144,8 @@ fn verification_finds_a_slot_behind_a_coded_reference() {
     let write = Change::Write { extent: block, data: Payload::new(block, vec![1; 4096].into()) };
     let steps =
         [(Change::Code { extent, base: BaseId(1) }, None), (write, Some("CODED_CHUNK_STORED"))];
-    let (world, mut applied) = (World::new(), Past::default());
+    let world = World::new();
+    let mut applied = Past::default();
     let mut store = open(&world);
     for (sequence, (change, expected)) in (1..).zip(steps) {
         applied.coded.apply(&change);

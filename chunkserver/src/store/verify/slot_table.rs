@@ -119,7 +119,9 @@ impl SlotTable {
             let Some(holder) = self.holder(place) else { return };
             if holder.rows != row.references {
                 let device = self.devices[&place.device].name.clone();
-                let (slot, counted, found) = (place.slot, row.references, holder.rows);
+                let slot = place.slot;
+                let counted = row.references;
+                let found = holder.rows;
                 findings.add(Finding::References { chunk, device, slot, counted, found });
             }
         });

@@ -45,7 +45,8 @@ pub(super) struct Survey {
 impl Survey {
     pub(super) fn take(view: &StoreView, report: &mut Report) -> Self {
         let findings = &mut report.findings;
-        let (device_names, rows) = (view.device_names(findings), view.replica_rows(findings));
+        let device_names = view.device_names(findings);
+        let rows = view.replica_rows(findings);
         let mut survey = Self { device_names, rows, ..Self::default() };
         for shard in 0..view.marker.shards as usize {
             survey.shard(view, shard, report);
@@ -205,7 +206,9 @@ impl StoreView {
         let recovery = recover(files.map(read).collect(), from);
         for gap in &recovery.gaps {
             let file = self.journal_file(shard, gap.pass);
-            let (offset, first, last) = (gap.offset, gap.first, gap.last);
+            let offset = gap.offset;
+            let first = gap.first;
+            let last = gap.last;
             findings.add(Finding::Gap { file, offset, first, last });
         }
         recovery

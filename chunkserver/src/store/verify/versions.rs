@@ -62,7 +62,8 @@ pub(super) fn verify(view: &StoreView, survey: &Survey, slots: &SlotTable, repor
 
 impl Area {
     fn destaged(view: &StoreView, slots: &SlotTable, replica: ReplicaId) -> Option<Self> {
-        let (mut area, mut lists) = (Self::default(), Vec::new());
+        let mut area = Self::default();
+        let mut lists = Vec::new();
         let scanned = view.catalog.scan(&rows::chunks_prefix(replica), &mut |key, row| {
             let (_, chunk, _) = rows::parse_chunk_key(key)?;
             if chunk >= TABLE_CHUNK {
@@ -120,7 +121,8 @@ impl Area {
         let mut table = Table::decode(&self.list(TABLE_CHUNK)?)?;
         table.prune();
         let mut chunks: BTreeSet<u32> = table.version_chunks().collect();
-        let (mut index, blocks) = (Index::default(), table.index().blocks);
+        let mut index = Index::default();
+        let blocks = table.index().blocks;
         for (chunk, first) in INDEX_CHUNKS.zip((0..blocks).step_by(CHUNK_BLOCKS)) {
             chunks.insert(chunk);
             if self.chunks.contains(&chunk) {

@@ -42,7 +42,8 @@ impl Policy {
         let volume = self.volumes.get(&id.segment.0);
         let Some(volume) = volume.filter(|volume| !volume.rule.no_prediction) else { return };
         let break_even = self.waits.break_even(self.promotes_on_miss(volume));
-        let (table, fastest) = (&self.table, self.tiers.fastest());
+        let table = &self.table;
+        let fastest = self.tiers.fastest();
         let stored = table.0.get(&id.segment).map_or(0, |segment| segment.0.len());
         let is_slow = |id| table.get(id).and_then(Heat::tier) > Some(fastest);
         let is_miss = is_slow(id) && !placement.is_buffered(id);

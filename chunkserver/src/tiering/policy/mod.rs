@@ -46,8 +46,8 @@ impl Access {
     /// The disk position and length of the request's part in one of its chunks.
     pub(super) fn part(&self, chunk: u16) -> (u64, u64) {
         let first = u64::from(chunk) * CHUNK_BYTES;
-        let (start, end) =
-            (self.offset.max(first), (self.offset + self.bytes).min(first + CHUNK_BYTES));
+        let start = self.offset.max(first);
+        let end = (self.offset + self.bytes).min(first + CHUNK_BYTES);
         (
             ChunkId { segment: self.segment, chunk }.position().wrapping_add(start - first),
             end - start,
@@ -241,7 +241,8 @@ impl Policy {
 
     /// Records a client request.
     pub fn access(&mut self, time: Duration, access: &Access, placement: &dyn Placement) {
-        let (now, segment) = (ticks(time), access.segment);
+        let now = ticks(time);
+        let segment = access.segment;
         let fastest = self.tiers.fastest();
         let capacity = self.tiers.0[fastest].map_or(0, |room| room.capacity);
         let is_tiered = fastest < self.tiers.slowest();
@@ -490,7 +491,8 @@ impl Policy {
         stride: usize,
         time: Duration,
     ) -> impl Iterator<Item = (u16, f32, Option<usize>, usize)> {
-        let (records, now) = (self.table.0.get(&segment).map_or(&[][..], |s| &s.0), ticks(time));
+        let records = self.table.0.get(&segment).map_or(&[][..], |s| &s.0);
+        let now = ticks(time);
         records.iter().step_by(stride).map(move |&heat| {
             let class = self.classes.of(features(heat, now).as_ref());
             (heat.chunk, heat.accesses(now), heat.tier(), class)
@@ -504,7 +506,8 @@ impl Policy {
         time: Duration,
         within: Duration,
     ) -> impl Iterator<Item = u16> {
-        let (records, now) = (self.table.0.get(&segment).map_or(&[][..], |s| &s.0), ticks(time));
+        let records = self.table.0.get(&segment).map_or(&[][..], |s| &s.0);
+        let now = ticks(time);
         let is_frequent = move |heat: &&Heat| {
             heat.age_seconds(now) < within.as_secs_f32()
                 && heat.accesses(now) >= UNCODED_ACCESSES

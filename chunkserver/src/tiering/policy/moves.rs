@@ -61,7 +61,8 @@ impl Policy {
                 return None;
             } else {
                 let mut list = self.found.rising.first_entry()?;
-                let (pool, next) = (*list.key(), list.get_mut().pop_front());
+                let pool = *list.key();
+                let next = list.get_mut().pop_front();
                 let to = if let Pool::Tier(tier) = pool { tier } else { self.tiers.fastest() };
                 let moves = next.and_then(|id| self.promote(id, to, Claim::Frequency, now));
                 self.rejected += usize::from(moves.is_none());
@@ -114,7 +115,8 @@ impl Policy {
     /// Moves a chunk to the tier that its rule requires, or off a draining device.
     fn enforce(&mut self, id: ChunkId, now: Ticks) -> Option<(Move, Option<Move>)> {
         let heat = self.table.get(id).filter(|heat| !heat.is(MOVING))?;
-        let (from, volume) = (heat.tier()?, self.volumes.get(&id.segment.0)?);
+        let from = heat.tier()?;
+        let volume = self.volumes.get(&id.segment.0)?;
         let required = self.tiers.required(volume, heat, now).filter(|&to| to != from);
         if let Some(moves) = required.and_then(|to| self.promote(id, to, Claim::Pin, now)) {
             return Some(moves);
@@ -133,7 +135,8 @@ impl Policy {
         now: Ticks,
     ) -> Option<(Move, Option<Move>)> {
         let heat = self.table.get(id).filter(|heat| !heat.is(MOVING))?;
-        let (from, volume) = (heat.tier()?, self.volumes.get(&id.segment.0)?);
+        let from = heat.tier()?;
+        let volume = self.volumes.get(&id.segment.0)?;
         let is_free = to < from && self.tiers.required(volume, heat, now).is_none();
         if claim != Claim::Pin && (self.drain_only || !is_free) || self.tiers.0[to]?.is_full {
             return None;
@@ -151,7 +154,8 @@ impl Policy {
 
     fn displaces(&self, id: ChunkId, victim: ChunkId, claim: Claim, now: Ticks) -> Option<bool> {
         let both = |id: ChunkId| Some((self.volumes.get(&id.segment.0)?, self.table.ranked(id)?));
-        let ((ours, new), (theirs, old)) = (both(id)?, both(victim)?);
+        let (ours, new) = both(id)?;
+        let (theirs, old) = both(victim)?;
         let ranking = self.ranking();
         let bonus =
             if claim != Claim::Frequency && ranking.by_recency { RECENCY_BONUS } else { 1.0 };
@@ -203,7 +207,8 @@ impl Policy {
 
     fn demotion(&self, id: ChunkId, now: Ticks) -> Option<Move> {
         let heat = self.table.get(id)?;
-        let (from, class) = (heat.tier()?, self.classes.of(features(heat, now).as_ref()));
+        let from = heat.tier()?;
+        let class = self.classes.of(features(heat, now).as_ref());
         Some(Move { chunk: id, from, to: self.lower_tier(from, self.tiers.of_class(class))? })
     }
 

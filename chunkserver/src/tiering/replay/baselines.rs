@@ -120,7 +120,8 @@ impl<'a> Oracle<'a> {
     ) -> Self {
         let mut times = Vec::with_capacity(accesses.len());
         times.extend(requests.iter().flat_map(|r| r.chunks().map(|_| r.time())));
-        let (mut next, mut following) = (vec![usize::MAX; chunks], vec![0; accesses.len()]);
+        let mut next = vec![usize::MAX; chunks];
+        let mut following = vec![0; accesses.len()];
         for (position, &chunk) in accesses.iter().enumerate().rev() {
             following[position] = std::mem::replace(&mut next[chunk], position);
         }

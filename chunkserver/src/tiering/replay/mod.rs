@@ -54,7 +54,8 @@ impl Request {
     }
 
     fn chunks(&self) -> impl Iterator<Item = ChunkId> + use<> {
-        let (volume, end) = (u64::from(self.volume), self.offset + u64::from(self.bytes));
+        let volume = u64::from(self.volume);
+        let end = self.offset + u64::from(self.bytes);
         (self.offset / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES)).map(move |chunk| ChunkId {
             segment: (volume, (chunk / SEGMENT_CHUNKS) as u32),
             chunk: (chunk % SEGMENT_CHUNKS) as u16,
@@ -199,7 +200,8 @@ pub fn replay_pieces(requests: &[Request], setup: Setup, fast_bytes: u64) -> Sco
 /// Adds the untouched chunks that read-ahead reaches to the sorted `ids`. A real volume has data there, so promoting
 /// them must have its cost.
 fn add_read_ahead(ids: &mut Vec<ChunkId>, requests: &[Request], delay: Duration, capacity: usize) {
-    let (mut streams, mut untouched) = (Streams::default(), BTreeSet::new());
+    let mut streams = Streams::default();
+    let mut untouched = BTreeSet::new();
     for request in requests {
         for access in request.accesses() {
             let ahead = streams.observe(request.time(), &access, delay, capacity as u64).ahead;
@@ -222,8 +224,14 @@ fn run(
     tier: &mut FastTier<'_>,
     progress: &dyn Fn(f64),
 ) -> Score {
-    let (mut hits, mut parts, mut slow_parts, mut read_parts, mut reads) = (0, 0, 0, 0, 0);
-    let (mut untiered, mut waited, mut warming) = (Arm::default(), Duration::ZERO, Duration::ZERO);
+    let mut hits = 0;
+    let mut parts = 0;
+    let mut slow_parts = 0;
+    let mut read_parts = 0;
+    let mut reads = 0;
+    let mut untiered = Arm::default();
+    let mut waited = Duration::ZERO;
+    let mut warming = Duration::ZERO;
     let mut time_us = requests.first().map_or(0, |first| first.time_us);
     for (number, recorded) in requests.iter().enumerate() {
         if number.is_multiple_of(PROGRESS_REQUESTS) {
@@ -234,12 +242,15 @@ fn run(
         }
         let request = &Request { time_us, ..*recorded };
         let chunks = accesses.split_off(..request.chunks().count()).unwrap_or_default();
-        let (now, served) = (request.time(), contender.serve(request, chunks, tier));
+        let now = request.time();
+        let served = contender.serve(request, chunks, tier);
         if number >= requests.len() / 2 {
-            (hits, parts) = (hits + served.fast, parts + served.parts);
+            hits += served.fast;
+            parts += served.parts;
             if request.is_read {
                 slow_parts += served.parts - served.fast;
-                (read_parts, reads) = (read_parts + served.parts, reads + 1);
+                read_parts += served.parts;
+                reads += 1;
                 waited += served.done.saturating_sub(now);
                 for (at, bytes) in request.parts() {
                     untiered.serve(Speed::HDD, now, at, bytes);
@@ -251,7 +262,8 @@ fn run(
             .get(number + 1)
             .map_or(0, |next| next.time_us.saturating_sub(recorded.time_us));
         time_us = time_us.saturating_add(gap_us).max((served.done + TURNAROUND).as_micros() as u64);
-        let (mut at, until) = (now, Duration::from_micros(time_us).min(now + ACTIVE_AFTER_REQUEST));
+        let mut at = now;
+        let until = Duration::from_micros(time_us).min(now + ACTIVE_AFTER_REQUEST);
         while at < until {
             contender.act(at, tier);
             at = tier.next_event(at).unwrap_or(at + TICK);

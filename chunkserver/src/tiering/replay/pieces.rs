@@ -64,7 +64,8 @@ impl Pieces {
 
 impl Contender for Pieces {
     fn serve(&mut self, request: &Request, _: &[usize], tier: &mut FastTier<'_>) -> Served {
-        let (now, end) = (request.time(), request.offset + u64::from(request.bytes));
+        let now = request.time();
+        let end = request.offset + u64::from(request.bytes);
         let mut served = Served { fast: 0, parts: 0, done: now };
         for piece in request.offset / PIECE_BYTES..end.div_ceil(PIECE_BYTES) {
             let segment = (request.volume.into(), (piece / SEGMENT_PIECES) as u32);
@@ -92,7 +93,8 @@ impl Contender for Pieces {
     }
 
     fn observe(&mut self, request: &Request, _: &[usize], _: &mut FastTier<'_>) {
-        let (delay, chunks) = (Speed::HDD.random(CHUNK_BYTES), self.capacity as u64 / CHUNK_PIECES);
+        let delay = Speed::HDD.random(CHUNK_BYTES);
+        let chunks = self.capacity as u64 / CHUNK_PIECES;
         for access in request.accesses() {
             let ahead = self.streams.observe(request.time(), &access, delay, chunks).ahead;
             let first = (ahead.start * CHUNK_PIECES).max(access.offset / PIECE_BYTES);

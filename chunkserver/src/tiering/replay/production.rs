@@ -63,7 +63,8 @@ pub(super) struct Production<'a> {
 
 impl<'a> Production<'a> {
     pub(super) fn new(ids: &'a [ChunkId], capacity: usize, delay: Duration, rule: Rule) -> Self {
-        let (mut policy, mut initial) = (Policy::new(delay), Initial { ids, is_listed: false });
+        let mut policy = Policy::new(delay);
+        let mut initial = Initial { ids, is_listed: false };
         for id in ids {
             policy.add_segment(id.segment);
         }
@@ -73,7 +74,8 @@ impl<'a> Production<'a> {
             policy.tick(Duration::ZERO, &initial);
         }
         initial.is_listed = true;
-        let (capacity, moving) = (capacity as u64, VecDeque::new());
+        let capacity = capacity as u64;
+        let moving = VecDeque::new();
         Self {
             policy,
             initial,
@@ -106,9 +108,11 @@ impl Contender for Production<'_> {
         let now = request.time();
         self.update(now, tier);
         request.accesses().for_each(|access| self.policy.access(now, &access, &self.initial));
-        (self.unsurveyed, self.is_idle) = (self.unsurveyed + 1, false);
+        self.unsurveyed += 1;
+        self.is_idle = false;
         if now >= self.tick_due && self.unsurveyed >= REQUESTS_PER_TICK {
-            (self.tick_due, self.unsurveyed) = (now + TICK, 0);
+            self.tick_due = now + TICK;
+            self.unsurveyed = 0;
             self.policy.tick(now, &self.initial);
         }
         if now >= self.fit_due {

@@ -102,7 +102,8 @@ impl<'a> FastTier<'a> {
     pub(super) fn promote(&mut self, chunk: usize, now: Duration) -> Duration {
         let ready = self.charge(chunk, now).max(now + self.setup.delay);
         self.place(chunk, ready);
-        (self.chunks[chunk].is_unused, self.chunks[chunk].is_kept) = (true, self.keeps_copies);
+        self.chunks[chunk].is_unused = true;
+        self.chunks[chunk].is_kept = self.keeps_copies;
         ready
     }
 

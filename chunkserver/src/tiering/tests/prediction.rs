@@ -69,7 +69,8 @@ fn prefetching_stops_when_the_read_order_no_longer_repeats() {
 
 #[test]
 fn uniform_random_reads_cause_no_speculative_promotion() {
-    let (mut model, mut random) = (model(), StdRng::seed_from_u64(1));
+    let mut model = model();
+    let mut random = StdRng::seed_from_u64(1);
     let order: Vec<_> = (0..5_000).map(|_| random.random_range(0..CHUNKS)).collect();
     slow_reads(&mut model, &order);
     assert_eq!(model.policy.benefit(1).promotions, 0);
@@ -103,7 +104,8 @@ fn older_history_does_not_replace_a_newer_one() {
 
 #[test]
 fn history_of_a_full_segment_takes_at_most_8_kib() {
-    let (mut model, mut random) = (Model::new([20, 0, 9_999], 1_024), StdRng::seed_from_u64(1));
+    let mut model = Model::new([20, 0, 9_999], 1_024);
+    let mut random = StdRng::seed_from_u64(1);
     let before = model.policy.memory_bytes();
     let order: Vec<_> = (0..6_000).map(|_| random.random_range(0..1_024)).collect();
     slow_reads(&mut model, &order);

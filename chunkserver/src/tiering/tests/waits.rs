@@ -87,7 +87,8 @@ fn the_time_saved_excludes_waits_caused_by_prefetching() {
         }
         model.policy.benefit(1)
     };
-    let (free, charged) = (saved(false), saved(true));
+    let free = saved(false);
+    let charged = saved(true);
     assert!(free.early_reads > 500 && charged.early_reads > 500, "{free:?} {charged:?}");
     assert_eq!(free.saved, Speed::HDD.seek * free.early_reads as u32);
     assert!(charged.saved < free.saved / 10, "{charged:?}");

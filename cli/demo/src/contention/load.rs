@@ -143,7 +143,8 @@ impl Load {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.context("cannot start the load")?;
         let cluster = tidewater_client::Cluster::builder().endpoints(endpoints).timeout(IO_LIMIT);
-        let (cluster, shared) = (cluster.build()?, Arc::<Shared>::default());
+        let cluster = cluster.build()?;
+        let shared = Arc::<Shared>::default();
         let open = async |(index, program): (usize, &Program)| {
             let seed = spec.seed.wrapping_add(index as u64);
             let mut data = vec![0; TABLE_BYTES];
@@ -151,7 +152,8 @@ impl Load {
             let table = Bytes::from(data);
             let volume = open_and_fill(&cluster, &program.name, &table).await;
             let volume = volume.with_context(|| format!("cannot fill volume {}", program.name))?;
-            let (program, shared) = (program.clone(), Arc::clone(&shared));
+            let program = program.clone();
+            let shared = Arc::clone(&shared);
             anyhow::Ok(Arc::new(Client { index, program, volume, table, mix, seed, shared }))
         };
         let clients = runtime.block_on(try_join_all(spec.programs.iter().enumerate().map(open)))?;
@@ -189,8 +191,10 @@ impl Load {
 
     /// Calls `read` with the results so far.
     pub fn with_report<T>(&self, read: impl FnOnce(&Report) -> T) -> T {
-        let (tally, mut report) = (self.shared.verifier.tally(), self.shared.report());
-        (report.bytes_verified, report.wrong) = (tally.bytes_verified, tally.wrong);
+        let tally = self.shared.verifier.tally();
+        let mut report = self.shared.report();
+        report.bytes_verified = tally.bytes_verified;
+        report.wrong = tally.wrong;
         read(&report)
     }
 
@@ -227,7 +231,8 @@ impl Client {
             let slot = Block::unwritten(self.seed, (TABLE_BYTES / BLOCK_BYTES + block) as u64);
             release.try_send(slot).expect("the channel has room for all");
         }
-        let (mut random, mut due) = (StdRng::seed_from_u64(!self.seed), Duration::ZERO);
+        let mut random = StdRng::seed_from_u64(!self.seed);
+        let mut due = Duration::ZERO;
         for number in 0_u64.. {
             tokio::time::sleep_until((begun + due).into()).await;
             if self.shared.verifier.is_stopping() {
@@ -237,8 +242,10 @@ impl Client {
             let pause = Duration::from_secs_f64(1.0 / self.program.rate(step).max(1.0));
             due = (due + pause).min(step_length * (step as u32 + 1));
             let Ok(mut slot) = free.try_recv() else { continue };
-            let (at, every) = (self.mix.table_offset(&mut random), self.mix.write_every);
-            let (client, release) = (Arc::clone(&self), release.clone());
+            let at = self.mix.table_offset(&mut random);
+            let every = self.mix.write_every;
+            let client = Arc::clone(&self);
+            let release = release.clone();
             tokio::spawn(async move {
                 let issued = Instant::now();
                 let result = match number % (2 * every) {

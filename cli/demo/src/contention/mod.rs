@@ -155,7 +155,8 @@ fn cordon(cluster: &Cluster, daemon: Daemon, cordoned: bool) -> Result<(), Failu
 ///
 /// Fails if the cluster refuses the mode or does not answer.
 pub fn set_mode(cluster: &Cluster, mode: &str, react_only: bool) -> Result<(), Failure> {
-    let (mode, react_only) = (Some(mode.to_owned()), Some(react_only));
+    let mode = Some(mode.to_owned());
+    let react_only = Some(react_only);
     let request = rpc::SetPredictSettingsRequest { mode, react_only, ..Default::default() };
     cluster.block_on(cluster.control().set_predict_settings(request))?;
     Ok(())

@@ -91,7 +91,9 @@ pub(super) fn run(args: &Options, screen: &Screen) -> Result<(), Failure> {
         "started    3 meta nodes, {SERVERS} equal servers of {IOPS} IOPS each"
     ));
     let _console = super::announce(args, &cluster, screen)?;
-    let (count, size, slo) = (spec.programs.len(), ByteSize(VOLUME_BYTES), Span(SLO));
+    let count = spec.programs.len();
+    let size = ByteSize(VOLUME_BYTES);
+    let slo = Span(SLO);
     screen.print_line(&format!(
         "volumes    {count} of {size}, each in {SEGMENTS} segments of which one is hot; SLO p99 {slo}   seed {seed}"
     ));
@@ -104,12 +106,14 @@ pub(super) fn run(args: &Options, screen: &Screen) -> Result<(), Failure> {
     let observer = Observer::new(&mut cluster, &load, screen, &script);
     let mut stage = Stage { observer, seen: Seen::default(), reported: 0 };
     let result = stage.run();
-    let (moves, seen) = (stage.observer.moves, stage.seen);
+    let moves = stage.observer.moves;
+    let seen = stage.seen;
     if result.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
         screen.print_line("stopping");
         return result;
     }
-    let (report, control) = (load.finish(), control.as_mut().map(|(_, load)| load.finish()));
+    let report = load.finish();
+    let control = control.as_mut().map(|(_, load)| load.finish());
     let reports = (&report, control.as_ref());
     let verdict = summary::print(screen, &script, (&moves, &seen), &load, reports);
     result.and(verdict).map_err(|failure| observer::keep_logs(&mut cluster, failure))
@@ -179,7 +183,8 @@ impl Stage<'_> {
         let when = if script.is_recorded {
             format!("steps {:3}-{:3}", steps.start, steps.end - 1)
         } else {
-            let (day, step) = (steps.start / script.day_steps + 1, steps.start % script.day_steps);
+            let day = steps.start / script.day_steps + 1;
+            let step = steps.start % script.day_steps;
             format!("day {day} {:02}:00", 24 * step / script.day_steps)
         };
         let outcome = load.with_report(|report| Outcome::of(report, &steps));

@@ -57,8 +57,10 @@ pub(super) fn print(
         screen.print_line(&format!("  with     the planner, in {} s: {with}", steps.len()));
         has_gained = with.missed < without.missed;
     }
-    let (handovers, rollbacks) = (moves.handovers(), moves.rollbacks());
-    let (finished, early) = (moves.finished().count(), moves.early(script, load));
+    let handovers = moves.handovers();
+    let rollbacks = moves.rollbacks();
+    let finished = moves.finished().count();
+    let early = moves.early(script, load);
     let copied = ByteSize(moves.finished().map(|decision| decision.bytes).sum());
     screen.print_line(&format!("  moves    {handovers} primaries handed over, {copied} copied"));
     screen.print_line(&format!(

@@ -37,7 +37,8 @@ fn script(args: &Options, screen: &Screen) -> Result<Script, Failure> {
 }
 
 pub(super) fn run(args: &Options) -> Result<(), Failure> {
-    let (seed, screen) = (args.seed.unwrap_or_else(rand::random), Screen::lines());
+    let seed = args.seed.unwrap_or_else(rand::random);
+    let screen = Screen::lines();
     tidewater_launcher::stop_at_signal()?;
     screen.print_line(
         "tidewater demo: replicas move before their load arrives; every read is checked",
@@ -51,7 +52,8 @@ pub(super) fn run(args: &Options) -> Result<(), Failure> {
         "started    3 meta nodes, 3 slow servers ({SLOW_IOPS} IOPS each), and s{fast}: fast, with room for one volume"
     ));
     let _console = super::announce(args, &cluster, &screen)?;
-    let (size, slo) = (ByteSize(VOLUME_BYTES), Span(SLO));
+    let size = ByteSize(VOLUME_BYTES);
+    let slo = Span(SLO);
     screen.print_line(&format!(
         "volumes    {size} each, on the slow servers; SLO p99 {slo}   seed {seed}"
     ));
@@ -70,7 +72,8 @@ pub(super) fn run(args: &Options) -> Result<(), Failure> {
         reported_peaks: vec![0; script.programs.len()],
     };
     let result = stage.run();
-    let (moves, faults) = (stage.observer.moves, stage.faults);
+    let moves = stage.observer.moves;
+    let faults = stage.faults;
     if result.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
         screen.print_line("stopping");
         return result;

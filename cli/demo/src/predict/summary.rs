@@ -37,7 +37,8 @@ pub(super) fn print(
             "  {name:8} peak p99 without the move {without}, with the move {with}"
         ));
     }
-    let (finished, early) = (moves.finished().count(), moves.early(script, load));
+    let finished = moves.finished().count();
+    let early = moves.early(script, load);
     let evictions = moves.copies().filter(|decision| decision.reason == "make-room").count();
     let rollbacks = moves.rollbacks();
     screen.print_line(&format!(

@@ -85,7 +85,8 @@ pub(super) fn failed(path: &Path, error: &io::Error) -> Failure {
 }
 
 fn lock(directory: &Path) -> Result<File, Failure> {
-    let (path, shown) = (directory.join(LOCK_FILE), directory.display());
+    let path = directory.join(LOCK_FILE);
+    let shown = directory.display();
     if !path.exists() && !config_path(Daemon::Meta(0)).exists() {
         let mut entries = fs::read_dir(directory).map_err(|e| failed(directory, &e))?.flatten();
         let is_foreign = |name: &str| name != "lost+found" && !name.starts_with('.');
@@ -169,7 +170,8 @@ fn chunkservers(args: &Options, meta: SocketAddr) -> Result<Vec<(Daemon, SocketA
     };
     let slots: Vec<_> = (0..SERVERS_MAX).filter(is_free).take(added).collect();
     for (index, slot) in (next..).zip(slots) {
-        let (daemon, listen) = (Daemon::Chunkserver(index), server_address(meta, slot, 0)?);
+        let daemon = Daemon::Chunkserver(index);
+        let listen = server_address(meta, slot, 0)?;
         let device =
             DeviceFile { path: "d0".into(), capacity: Some(capacity), ..Default::default() };
         let file = ChunkserverFile {
@@ -212,7 +214,8 @@ fn allocated_bytes(path: &Path) -> u64 {
 }
 
 fn gateway(args: &Options, meta: SocketAddr) -> Result<SocketAddr, Failure> {
-    let (daemon, path) = (Daemon::Gateway(0), config_path(Daemon::Gateway(0)));
+    let daemon = Daemon::Gateway(0);
+    let path = config_path(Daemon::Gateway(0));
     let mut file = if path.exists() {
         config::read(&path)?
     } else {
@@ -227,7 +230,8 @@ fn gateway(args: &Options, meta: SocketAddr) -> Result<SocketAddr, Failure> {
 
 /// Replaces a configuration file atomically and durably.
 pub(super) fn write<T: serde::Serialize>(daemon: Daemon, value: &T) -> Result<(), Failure> {
-    let (path, partial) = (config_path(daemon), format!(".{daemon}.partial"));
+    let path = config_path(daemon);
+    let partial = format!(".{daemon}.partial");
     let text = toml::to_string(value).map_err(anyhow::Error::from)?;
     let written = File::create(&partial).and_then(|mut file| {
         file.write_all(text.as_bytes())?;

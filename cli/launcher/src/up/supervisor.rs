@@ -108,7 +108,8 @@ impl Supervisor {
             Some(Ok(())) => limit_log(&log),
             Some(Err(error)) => {
                 *process = None;
-                let (name, why) = (name(daemon), exit_reason(&error));
+                let name = name(daemon);
+                let why = exit_reason(&error);
                 eprintln!("{name} exited and will be restarted: {why}; see {}", log.display());
             }
             None if started.elapsed() >= RESTART_INTERVAL => self.start(daemon)?,

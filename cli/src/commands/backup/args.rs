@@ -97,7 +97,8 @@ impl Location {
             (&self.passphrase_file, "--passphrase-file", PASSPHRASE_FILE, SecretKind::Passphrase),
             (&passphrase, "", PASSPHRASE, SecretKind::Passphrase),
         ];
-        let (mut flags, mut variables) = (Vec::new(), Vec::new());
+        let mut flags = Vec::new();
+        let mut variables = Vec::new();
         for (value, flag, variable, kind) in options {
             match value {
                 Some(text) if std::env::var_os(variable) != *value => {

@@ -32,7 +32,8 @@ pub(crate) struct Args {
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let cluster = &context.cluster;
     let sources = Sources::resolve(cluster, &args.source).await?;
-    let (mut destination, mut records) = (Destination::new(&args.location)?, Vec::new());
+    let mut destination = Destination::new(&args.location)?;
+    let mut records = Vec::new();
     for volume in &sources.volumes {
         let request =
             rpc::ListProtectionRequest { prefix: volume.name.clone(), after: String::new() };

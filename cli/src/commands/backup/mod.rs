@@ -163,7 +163,8 @@ async fn prune(context: &Context, args: PruneArgs) -> Result<(), Failure> {
         Lock::hold(repository, Access::Prune, args.break_locks, work).await?
     };
     drop(watch);
-    let (backups, objects) = (pruned.retained_backups.len(), pruned.retained_objects);
+    let backups = pruned.retained_backups.len();
+    let objects = pruned.retained_objects;
     if backups + objects > 0 {
         eprintln!(
             "warning: the server refused to delete {} and {}; \

@@ -34,7 +34,8 @@ pub(crate) struct Args {
 
 impl Args {
     fn request(&self, Manifest { source, size_bytes, .. }: &Manifest) -> rpc::CreateVolumeRequest {
-        let (name, flushes) = (&self.volume, source.flush_durability);
+        let name = &self.volume;
+        let flushes = source.flush_durability;
         rpc::CreateVolumeRequest {
             name: if self.group { name.replace(PLACEHOLDER, &source.volume) } else { name.clone() },
             size_bytes: *size_bytes,
@@ -81,11 +82,15 @@ async fn restore_all(
 ) -> Result<Vec<RestoreView>, Failure> {
     let watch = watcher("restoring");
     let total_bytes: u64 = backups.iter().map(|backup| backup.manifest.data_bytes()).sum();
-    let (all_written, failed) = (Barrier::new(backups.len()), CancellationToken::new());
-    let (done_bytes, first_failure) = (Cell::new(0_u64), RefCell::new(None));
+    let all_written = Barrier::new(backups.len());
+    let failed = CancellationToken::new();
+    let done_bytes = Cell::new(0_u64);
+    let first_failure = RefCell::new(None);
     let restore = async |backup: &Backup| {
-        let (request, data_bytes) = (args.request(&backup.manifest), backup.manifest.data_bytes());
-        let (name, own_bytes) = (request.name.clone(), Cell::new(0));
+        let request = args.request(&backup.manifest);
+        let data_bytes = backup.manifest.data_bytes();
+        let name = request.name.clone();
+        let own_bytes = Cell::new(0);
         let fill = async |volume: &Volume, report: &dyn Fn(u64)| {
             let watch = |done: f64| {
                 let bytes = (done * data_bytes as f64) as u64;

@@ -48,7 +48,8 @@ pub(in crate::commands) async fn protection(
     cluster: &Cluster,
     prefix: &str,
 ) -> Result<(Vec<rpc::VolumeProtection>, u64), MetaError> {
-    let (mut volumes, mut after) = (Vec::new(), String::new());
+    let mut volumes = Vec::new();
+    let mut after = String::new();
     loop {
         let request = rpc::ListProtectionRequest { prefix: prefix.to_owned(), after };
         let page = cluster.list_protection(request).await?;

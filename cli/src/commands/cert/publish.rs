@@ -94,7 +94,8 @@ impl Publisher<'_> {
             Ok(_) => "publishing needs an admin's certificate in --tls-dir".to_owned(),
             Err(error) => error.to_string(),
         };
-        let (ca, list) = (directory.display(), directory.join(CRL_FILE));
+        let ca = directory.display();
+        let list = directory.join(CRL_FILE);
         eprintln!(
             "warning: the revocation is NOT in effect, because the cluster has not received it: {reason}\n\
              hint: run `tidewater cert publish --ca {ca}`, or copy {} to every TLS directory",

@@ -118,15 +118,19 @@ impl RunArgs {
         let mut config = Config::new(self.instance, self.command, self.mounting.options(driver));
         let health = self.health;
         config.mounts = pairs(self.mount);
-        (config.tcp, config.udp) = (pairs(self.tcp), pairs(self.udp));
-        (config.tcp_probes, config.udp_probes) = (pairs(health.tcp_probe), pairs(health.udp_probe));
+        config.tcp = pairs(self.tcp);
+        config.udp = pairs(self.udp);
+        config.tcp_probes = pairs(health.tcp_probe);
+        config.udp_probes = pairs(health.udp_probe);
         config.proxy_protocol = self.proxy_protocol;
-        (config.check, config.check_interval) = (health.check, health.check_interval.0);
-        (config.check_timeout, config.probe_timeout) =
-            (health.check_timeout.0, health.probe_timeout.0);
-        (config.unhealthy_after, config.start_timeout) =
-            (health.unhealthy_after.0, health.start_timeout.0);
-        (config.restarts, config.stop_signal) = (self.restarts, self.stop_signal as i32);
+        config.check = health.check;
+        config.check_interval = health.check_interval.0;
+        config.check_timeout = health.check_timeout.0;
+        config.probe_timeout = health.probe_timeout.0;
+        config.unhealthy_after = health.unhealthy_after.0;
+        config.start_timeout = health.start_timeout.0;
+        config.restarts = self.restarts;
+        config.stop_signal = self.stop_signal as i32;
         config
     }
 }
@@ -138,7 +142,8 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
     }
     server::set_up_process();
     set_io_flusher(true);
-    let (signal, (stop, mut stopping)) = (stop_signal()?, watch::channel(false));
+    let signal = stop_signal()?;
+    let (stop, mut stopping) = watch::channel(false);
     tokio::spawn(async move {
         signal.await;
         stop.send_replace(true);
@@ -154,8 +159,8 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
         zone: args.zone.clone(),
         region: args.region.clone(),
     };
-    (config.max_connections, config.max_flows) =
-        (args.max_connections as usize, args.max_flows as usize);
+    config.max_connections = args.max_connections as usize;
+    config.max_flows = args.max_flows as usize;
     config.key_directory.clone_from(&args.key_dir);
     let mut agent = tokio::select! {
         joined = Agent::join(&context.cluster, config) => joined?,

@@ -54,10 +54,12 @@ pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
     server::set_up_process();
     let stop = stop_signal()?;
     let mut config = RedirectorConfig::new(args.name);
-    (config.tcp, config.udp) = (pairs(args.tcp), pairs(args.udp));
-    (config.max_connections, config.max_flows) =
-        (args.max_connections as usize, args.max_flows as usize);
-    (config.wait, config.state_file) = (args.wait.0, args.state_file);
+    config.tcp = pairs(args.tcp);
+    config.udp = pairs(args.udp);
+    config.max_connections = args.max_connections as usize;
+    config.max_flows = args.max_flows as usize;
+    config.wait = args.wait.0;
+    config.state_file = args.state_file;
     let redirector = Redirector::bind(&context.cluster, config).await?;
     tracing::info!(tcp = ?redirector.tcp_addresses(), udp = ?redirector.udp_addresses(), "listening");
     stop.await;

@@ -31,7 +31,8 @@ impl FromStr for Escaped {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+        let mut bytes = Vec::new();
+        let mut rest = text.as_bytes();
         let hex = |digit: &u8| char::from(*digit).to_digit(16).map(|digit| digit as u8);
         loop {
             let (byte, len) = match rest {

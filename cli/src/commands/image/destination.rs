@@ -76,7 +76,8 @@ impl Destination {
 
     fn staged(path: PathBuf, mode: u32, overwrites: bool) -> io::Result<Self> {
         // qemu-img opens the file again.
-        let (directory, mode) = (directory_of(&path), mode | 0o600);
+        let directory = directory_of(&path);
+        let mode = mode | 0o600;
         let unnamed =
             File::options().write(true).mode(mode).custom_flags(libc::O_TMPFILE).open(directory);
         let (file, partial) = match unnamed {

@@ -83,7 +83,8 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     if path == Path::new(STDOUT) {
         return Ok(());
     }
-    let (file, format) = (path.display().to_string(), format.name());
+    let file = path.display().to_string();
+    let format = format.name();
     context.output.one(&ExportView { source: args.source, file, format, size_bytes, data_bytes })
 }
 
@@ -98,7 +99,8 @@ async fn copy(
     if let Some(capacity) = destination.capacity_bytes.filter(|&bytes| bytes < size_bytes) {
         return Err(unsuitable(path, format!("has {capacity} bytes, but needs {size_bytes}")));
     }
-    let (progress, target) = (Progress::start("exporting"), (&destination.file, path));
+    let progress = Progress::start("exporting");
+    let target = (&destination.file, path);
     let data_bytes =
         raw::allocated(volume).try_fold(0, |sum, (_, len)| future::ok(sum + len)).await?;
     if format == Format::Raw {

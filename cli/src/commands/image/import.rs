@@ -206,7 +206,8 @@ async fn write_unreserved(
     let pieces = pin!(pieces.fuse());
     let batches =
         stream::try_unfold((pieces, VecDeque::new()), |(mut pieces, mut recent)| async move {
-            let (mut batch, mut end) = (Vec::new(), None);
+            let mut batch = Vec::new();
+            let mut end = None;
             while batch.len() < GROWTH_CHUNKS
                 && let Some(piece) = pieces.try_next().await?
             {

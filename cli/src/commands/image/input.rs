@@ -82,7 +82,8 @@ impl Input {
         }
         let size_bytes = file.seek(SeekFrom::End(0))?;
         file.rewind()?;
-        let (mut head, mut tail) = (Vec::new(), Vec::new());
+        let mut head = Vec::new();
+        let mut tail = Vec::new();
         (&file).take(HEAD_BYTES).read_to_end(&mut head)?;
         if let Some(offset) = size_bytes.checked_sub(TAIL_BYTES).filter(|_| is_regular) {
             tail.resize(TAIL_BYTES as usize, 0);
@@ -138,7 +139,8 @@ impl Input {
 #[allow(unsafe_code, reason = "rustix has no locks of byte ranges")]
 fn exclude_writers(file: &File) -> bool {
     let call = |command, kind: libc::c_int, byte| {
-        let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
+        let l_type = kind as libc::c_short;
+        let l_whence = libc::SEEK_SET as libc::c_short;
         let mut lock = libc::flock { l_type, l_whence, l_start: byte, l_len: 1, l_pid: 0 };
         // SAFETY: the descriptor is open, and both commands take a pointer to a valid `flock`.
         let result = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };

@@ -26,7 +26,9 @@ pub(super) fn implied_bytes(head: &[u8]) -> Option<u64> {
         return big_endian(&head[4..8]).checked_mul(big_endian(&head[8..16]));
     }
     if field(510, 2) != 0xaa55 {
-        let (magic, blocks, shift) = (field(1080, 2), field(1028, 4), field(1048, 4));
+        let magic = field(1080, 2);
+        let blocks = field(1028, 4);
+        let shift = field(1048, 4);
         return (magic == 0xef53 && shift <= 6).then(|| blocks << (10 + shift));
     }
     let entries = [446, 462, 478, 494];

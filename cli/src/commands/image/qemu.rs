@@ -235,8 +235,9 @@ impl Image {
 
     /// Checks the image and its backing chain, and returns its virtual size and the size of its allocated chunks.
     pub(super) async fn inspect(&self, follows: bool) -> Result<(u64, u64), Failure> {
-        let (info, mut seen, mut chain) =
-            (self.describe(follows).await?, BTreeSet::new(), Vec::new());
+        let info = self.describe(follows).await?;
+        let mut seen = BTreeSet::new();
+        let mut chain = Vec::new();
         let mut next = self.backing(&info, &mut seen)?;
         while let Some(image) = next {
             next = image.backing(&image.describe(follows).await?, &mut seen)?;
@@ -265,7 +266,8 @@ impl Image {
         volume: &Volume,
         watch: &dyn Fn(f64),
     ) -> Result<(), Failure> {
-        let (bridge, depth) = (Bridge::bind().await?, CONCURRENCY.to_string());
+        let bridge = Bridge::bind().await?;
+        let depth = CONCURRENCY.to_string();
         // Skipping shorter runs of zeroes would split writes, and save no space.
         let args = ["convert", "-p", "-n", "--target-is-zero", "-S", "64k", "-W", "-m", &depth];
         let child = spawn(self.command(&args).arg(&bridge.uri))?;

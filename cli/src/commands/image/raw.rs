@@ -61,7 +61,8 @@ pub(super) fn copy_sparse(
     to: &File,
     unwritable: impl Fn(io::Error) -> io::Error,
 ) -> io::Result<()> {
-    let (mut data, mut offset) = (Vec::with_capacity(CHUNK_BYTES as usize), 0);
+    let mut data = Vec::with_capacity(CHUNK_BYTES as usize);
+    let mut offset = 0;
     while reader.by_ref().take(CHUNK_BYTES).read_to_end(&mut data)? > 0 {
         if !is_zero(&data) {
             to.write_all_at(&data, offset).map_err(&unwritable)?;
@@ -129,11 +130,13 @@ pub(super) async fn export(
     watch: &dyn Fn(u64),
 ) -> Result<(), Failure> {
     let failed = |error| file_failure("write", path, &error);
-    let (file, size) = (file.try_clone().map_err(failed)?, volume.info().size_bytes);
+    let file = file.try_clone().map_err(failed)?;
+    let size = volume.info().size_bytes;
     if is_sparse {
         file.set_len(size).map_err(failed)?;
     }
-    let ((sender, receiver), (done, written)) = (mpsc::channel(CONCURRENCY), oneshot::channel());
+    let (sender, receiver) = mpsc::channel(CONCURRENCY);
+    let (done, written) = oneshot::channel();
     thread::spawn(move || done.send(write_pieces(&file, receiver, is_sparse)));
     let read = |(offset, len): (u64, u64)| async move {
         volume.read_at(offset, len as u32).await.map(|data| (offset, data))
@@ -158,7 +161,8 @@ fn write_pieces(
     mut pieces: mpsc::Receiver<(u64, Bytes)>,
     is_sparse: bool,
 ) -> io::Result<()> {
-    let (zeroes, mut end) = (vec![0; CHUNK_BYTES as usize], 0);
+    let zeroes = vec![0; CHUNK_BYTES as usize];
+    let mut end = 0;
     while let Some((offset, data)) = pieces.blocking_recv() {
         if !is_sparse {
             for start in (end..offset).step_by(zeroes.len()) {

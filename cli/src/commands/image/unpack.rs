@@ -73,7 +73,8 @@ pub(super) fn unpack(
     mut disk: Option<&str>,
 ) -> Result<Unpacked, Failure> {
     let unreadable = |error| file_failure("read", path, &error);
-    let (mut name, mut layers) = (path.to_owned(), 0);
+    let mut name = path.to_owned();
+    let mut layers = 0;
     // Each iteration removes one layer.
     while stated != Some(Format::Raw) {
         let is_signed = |&(at, magic): &(usize, &[u8])| has(&input.head, at, magic);
@@ -108,7 +109,8 @@ pub(super) fn unpack(
     if input.head.is_empty() {
         return Err(unsuitable(path, "is empty"));
     }
-    let (was_packed, named) = (layers > 0, Format::of_extension(&name));
+    let was_packed = layers > 0;
+    let named = Format::of_extension(&name);
     let is_stream = input.size_bytes().is_none();
     let likely = stated.or(named).unwrap_or_else(|| Format::of_contents(&input.head, &[]));
     if is_stream && was_packed && likely != Format::Raw {
@@ -146,13 +148,15 @@ fn spool(reader: impl Read) -> io::Result<File> {
 /// Returns the name and the contents of a tar archive's member `wanted`, or of its only disk image.
 fn extract(path: &Path, input: Input, wanted: Option<&str>) -> Result<(PathBuf, Input), Failure> {
     let unreadable = |error| file_failure("read", path, &error);
-    let (mut archive, mut disks, mut found) =
-        (tar::Archive::new(input.into_reader()), Vec::new(), None);
+    let mut archive = tar::Archive::new(input.into_reader());
+    let mut disks = Vec::new();
+    let mut found = None;
     for entry in archive.entries().map_err(unreadable)? {
         let mut entry = entry.map_err(unreadable)?;
-        let (name, kind) =
-            (entry.path().map_err(unreadable)?.into_owned(), entry.header().entry_type());
-        let (inner, text) = (without_compression(&name), name.to_string_lossy().into_owned());
+        let name = entry.path().map_err(unreadable)?.into_owned();
+        let kind = entry.header().entry_type();
+        let inner = without_compression(&name);
+        let text = name.to_string_lossy().into_owned();
         let is_disk = Format::of_extension(&inner).is_some()
             || inner.extension().is_some_and(|own| own == "img");
         let is_wanted = wanted.map_or(is_disk, |wanted| Path::new(wanted) == name);
@@ -207,7 +211,8 @@ impl Decompressor {
                 file.rewind()?;
                 (Stdio::from(file), None)
             } else {
-                let ((from, mut to), mut reader) = (io::pipe()?, input.into_reader());
+                let (from, mut to) = io::pipe()?;
+                let mut reader = input.into_reader();
                 (Stdio::from(from), Some(thread::spawn(move || io::copy(&mut reader, &mut to))))
             };
             let mut command = Command::new(program);
@@ -234,8 +239,8 @@ impl Decompressor {
             self.child.stderr.take().map(io::read_to_string).transpose()?.unwrap_or_default();
         let status = self.child.wait()?;
         if !status.success() {
-            let (program, cause) =
-                (self.program, errors.split_whitespace().take(24).collect::<Vec<_>>().join(" "));
+            let program = self.program;
+            let cause = errors.split_whitespace().take(24).collect::<Vec<_>>().join(" ");
             return Err(io::Error::other(format!(
                 "it is damaged or incomplete: {program} ended with {status}: {cause}"
             )));

@@ -21,7 +21,8 @@ pub(crate) enum Verb {
 
 pub(super) async fn run(context: &Context, Verb::Decision { id }: Verb) -> Result<(), Failure> {
     let mut found = context.cluster.get_decision(decision::request(id)).await?;
-    let (explanation, peak_ms) = (found.explanation.take().unwrap_or_default(), found.peak_ms);
+    let explanation = found.explanation.take().unwrap_or_default();
+    let peak_ms = found.peak_ms;
     let step = |point: &rpc::ForecastPoint| StepView { band: point.into(), actual: point.actual };
     let destination = |rpc::DestinationVerdict { server, utilisation, verdict, description }| {
         DestinationView { server, utilization: utilisation, verdict, description }

@@ -107,7 +107,8 @@ fn list(noun: &str, names: &BTreeSet<&str>) -> String {
         name.chars().map(|c| if c.is_control() { '?' } else { c }).take(NAME_CHARS_MAX).collect()
     };
     let shown: Vec<_> = names.iter().take(NAMES_SHOWN).map(printable).collect();
-    let (count, plural) = (names.len(), if names.len() == 1 { "" } else { "s" });
+    let count = names.len();
+    let plural = if names.len() == 1 { "" } else { "s" };
     let rest = match count - shown.len() {
         0 => String::new(),
         more => format!(" and {more} more"),

@@ -79,7 +79,8 @@ pub(super) async fn serve(schedule: &Schedule, pruner: &Pruner) {
     if schedule.backup_prefixes().next().is_none() {
         return;
     }
-    let (mut is_first, mut released) = (true, BTreeSet::new());
+    let mut is_first = true;
+    let mut released = BTreeSet::new();
     let search = async || {
         let (names, standbys) = select(schedule, is_first).await?;
         is_first = false;
@@ -128,7 +129,8 @@ async fn select(
             warn(&format!("record the schedule of {prefix:?}"), &failure);
         }
     }
-    let (mut intervals, mut standbys) = (BTreeMap::new(), BTreeSet::new());
+    let mut intervals = BTreeMap::new();
+    let mut standbys = BTreeSet::new();
     for volume in volumes {
         if volume.standby.is_some() {
             standbys.insert(volume.name);
@@ -162,7 +164,8 @@ fn stems(schedule: &Schedule) -> [String; 2] {
 
 /// Deletes the base of a demoted volume, which would otherwise grow with every update.
 async fn release(schedule: &Schedule, name: &str) -> Result<(), Failure> {
-    let (request, stems) = (rpc::ListSnapshotsRequest { volume: name.to_owned() }, stems(schedule));
+    let request = rpc::ListSnapshotsRequest { volume: name.to_owned() };
+    let stems = stems(schedule);
     let mut snapshots = schedule.cluster.list_snapshots(request).await?.snapshots;
     snapshots.retain(|own| stems.iter().any(|stem| own.name.starts_with(stem)));
     delete(&schedule.cluster, snapshots.iter()).await;
@@ -178,7 +181,8 @@ async fn back_up(
     let Schedule { cluster, pace, .. } = schedule;
     let _turn = pruner.admit_backup().await;
     let (repository, id) = or_interrupted(Box::pin(schedule.own_repository())).await?;
-    let ([stem, _], address) = (stems(schedule), schedule.destination.borrow().address.clone());
+    let [stem, _] = stems(schedule);
+    let address = schedule.destination.borrow().address.clone();
     let members = or_interrupted(members(schedule, names)).await?;
     if members.is_empty() || members.iter().any(Member::is_busy) {
         return Ok(GRACE);
@@ -240,8 +244,9 @@ async fn back_up(
 
 /// Omits the volumes that have been deleted or demoted since the search.
 async fn members(schedule: &Schedule, names: &[String]) -> Result<Vec<Member>, Failure> {
-    let (cluster, [stem, former_stem], mut members) =
-        (&schedule.cluster, stems(schedule), Vec::new());
+    let cluster = &schedule.cluster;
+    let [stem, former_stem] = stems(schedule);
+    let mut members = Vec::new();
     for name in names {
         let request = rpc::ListSnapshotsRequest { volume: name.clone() };
         let listed = match cluster.list_snapshots(request).await {

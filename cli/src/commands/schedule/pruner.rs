@@ -87,7 +87,8 @@ impl Pruner {
         };
         let pruned = Box::pin(Lock::hold(repository, Access::Prune, false, work)).await?;
         self.has_work.set(false);
-        let (removed, refused) = (pruned.removed_backups.len(), pruned.retained_backups.len());
+        let removed = pruned.removed_backups.len();
+        let refused = pruned.retained_backups.len();
         let spared = pruned.spared_backups.len();
         tracing::info!(
             removed,

@@ -56,7 +56,8 @@ impl<T> Queue<T> {
             let new =
                 Entry { task: None, offered: now, due: now, backoff: RETRY_MIN, was_quick: false };
             let entry = self.entries.entry(key).or_insert(new);
-            (entry.task, entry.offered) = (Some(task), now);
+            entry.task = Some(task);
+            entry.offered = now;
         }
     }
 
@@ -107,7 +108,8 @@ mod tests {
         volumes: impl Fn(u64) -> usize,
         mut run: impl FnMut(usize) -> (u64, bool),
     ) -> BTreeMap<usize, Vec<u64>> {
-        let (origin, mut queue) = (tokio::time::Instant::now().into_std(), Queue::new(PACE));
+        let origin = tokio::time::Instant::now().into_std();
+        let mut queue = Queue::new(PACE);
         let mut starts = BTreeMap::<_, Vec<_>>::new();
         let mut running = BTreeMap::<String, (u64, bool)>::new();
         for second in 0..seconds {
@@ -132,7 +134,8 @@ mod tests {
     fn quick_volumes_keep_their_interval_beside_slow_and_failing_ones() {
         for seed in 0..20 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (arrival, total) = (rng.random_range(20..200), rng.random_range(11..100));
+            let arrival = rng.random_range(20..200);
+            let total = rng.random_range(11..100);
             let volumes = |second| if second < arrival { 10 } else { total };
             let run =
                 |n| if n < 10 { (1, true) } else { (rng.random_range(300..900), rng.random()) };

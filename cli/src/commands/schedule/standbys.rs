@@ -26,7 +26,9 @@ pub(super) async fn serve(schedule: &Schedule) {
     }
     let scope =
         Scope { prefixes: args.standbys.clone(), replicas: args.replicas, ..Scope::default() };
-    let (mut catalog, mut logged, mut is_first) = (Catalog::default(), BTreeSet::new(), true);
+    let mut catalog = Catalog::default();
+    let mut logged = BTreeSet::new();
+    let mut is_first = true;
     let mut previous = BTreeSet::new();
     // Why the last attempt to create each missing standby has failed.
     let refusals = RefCell::new(BTreeMap::<String, String>::new());
@@ -78,7 +80,8 @@ pub(super) async fn serve(schedule: &Schedule) {
             Box::pin(standby::apply(cluster, &repository, update, watch)).await
         };
         for updated in watched(apply).await? {
-            let (volume, backup) = (updated.volume, updated.backup);
+            let volume = updated.volume;
+            let backup = updated.backup;
             tracing::info!(
                 volume,
                 backup,

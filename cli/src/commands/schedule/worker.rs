@@ -30,7 +30,8 @@ pub(super) async fn serve<T>(
     mut search: impl AsyncFnMut() -> Result<BTreeMap<String, T>, Failure>,
     run: impl AsyncFn(T) -> Result<Duration, Failure>,
 ) {
-    let (queue, run) = (RefCell::new(Queue::new(pace)), &run);
+    let queue = RefCell::new(Queue::new(pace));
+    let run = &run;
     let mut searching = async || -> Infallible {
         let mut ticks = interval(pace.period());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

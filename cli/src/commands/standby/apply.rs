@@ -93,7 +93,8 @@ pub(crate) async fn apply(
     Update { members }: Update,
     watch: Watcher<'_>,
 ) -> Result<Vec<Updated>, Failure> {
-    let (mut writers, mut updated) = (Vec::new(), Vec::new());
+    let mut writers = Vec::new();
+    let mut updated = Vec::new();
     let written = Box::pin(async {
         for member in &members {
             if member.volume.is_some() {

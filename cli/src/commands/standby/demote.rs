@@ -78,7 +78,8 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     volumes.retain(|v| {
         former_name(&v.name, VolumeId(v.id)).is_none() || args.volume.contains(&v.name)
     });
-    let (local, standbys) = (plan::cluster_id(cluster).await?, cluster.list_standbys("").await?);
+    let local = plan::cluster_id(cluster).await?;
+    let standbys = cluster.list_standbys("").await?;
     let repository = &args.location.open(false).await?;
     let mut catalog = repository.catalog().await?;
     let demotion = Demotion {
@@ -96,7 +97,8 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         );
     }
 
-    let (mut scope, mut failures) = (Scope::default(), Vec::new());
+    let mut scope = Scope::default();
+    let mut failures = Vec::new();
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for volume in &volumes {
         let is_chosen = demotion.is_chosen(volume);
@@ -113,7 +115,8 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     }
     groups.retain(|_, group| group.iter().any(|pair| demotion.is_chosen(pair.volume)));
 
-    let (mut demoted, watch) = (BTreeMap::new(), watcher("comparing"));
+    let mut demoted = BTreeMap::new();
+    let watch = watcher("comparing");
     for (index, group) in groups.values().enumerate() {
         let watch = |done: f64| watch((index as f64 + done) / groups.len() as f64);
         watch(0.0)?;
@@ -196,7 +199,9 @@ impl<'a> Demotion<'a> {
                 return Err(Failure::new(Code::Conflict, message).hint("demote only one of them"));
             }
         }
-        let (mut writers, mut positions, mut scanned) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut writers = Vec::new();
+        let mut positions = Vec::new();
+        let mut scanned = BTreeMap::new();
         // The attachments keep writers out from the comparison until the commit.
         let checked = async {
             for pair in &group {

@@ -88,7 +88,8 @@ pub(crate) async fn plan(
     catalog: &mut Catalog,
     scope: &Scope,
 ) -> Result<Plan, Failure> {
-    let (local, standbys) = (cluster_id(cluster).await?, cluster.list_standbys("").await?);
+    let local = cluster_id(cluster).await?;
+    let standbys = cluster.list_standbys("").await?;
     repository.refresh(catalog).await?;
     let mut planner = Planner {
         scope,
@@ -119,7 +120,8 @@ pub(crate) async fn plan(
 
 impl<'a> Planner<'a> {
     fn add_existing(&mut self, standby: &'a rpc::Standby) {
-        let (name, key) = (&standby.volume, source_key(standby));
+        let name = &standby.volume;
+        let key = source_key(standby);
         let is_in_scope = self.scope.contains(name);
         let found = match (standby.state(), self.followers.get(&key)) {
             (StandbyState::Promoted, _) if self.has_been_succeeded(standby) => Some((
@@ -174,8 +176,8 @@ impl<'a> Planner<'a> {
 
     /// A standby keeps its name when its source is renamed. That is misleading once another volume there has the name.
     fn problem_with_name(&self, standby: &'a rpc::Standby) -> Option<(Kind, String)> {
-        let (name, own) =
-            (&standby.volume, &self.sources.newest(source_key(standby))?.manifest.source);
+        let name = &standby.volume;
+        let own = &self.sources.newest(source_key(standby))?.manifest.source;
         self.sources.named_in(&own.cluster, name)?;
         (own.volume != *name).then(|| {
             let text = format!(
@@ -215,7 +217,9 @@ impl<'a> Planner<'a> {
                 _ => (Kind::Other, newest, "is older than its own"),
             },
         };
-        let (id, name, key) = (&backup.id, &standby.volume, backup.source_key());
+        let id = &backup.id;
+        let name = &standby.volume;
+        let key = backup.source_key();
         let remedy = if key != source_key(standby) && self.followed.contains(&key) {
             format!(
                 "that volume has its own standby, and `tidewater volume delete {name}` removes this one"
@@ -338,7 +342,8 @@ impl<'a> Planner<'a> {
 
     fn member(&self, backup: &'a Backup, batch: &BTreeSet<SourceKey<'a>>) -> Member {
         let Follower { name, standby, .. } = &self.followers[&backup.source_key()];
-        let (source, size_bytes) = (&backup.manifest.source, backup.manifest.size_bytes);
+        let source = &backup.manifest.source;
+        let size_bytes = backup.manifest.size_bytes;
         let mut position = Position::at(backup);
         // A standby that is at another snapshot has left the group.
         position.group.retain(|&id| {

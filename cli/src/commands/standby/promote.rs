@@ -139,7 +139,8 @@ async fn promote(
 
 /// What an update would find in the repository now. A standby's newer backup is returned as a problem too.
 async fn compare(cluster: &Cluster, args: &Args) -> Result<Vec<rpc::StandbyProblem>, Failure> {
-    let (volumes, prefixes) = (args.volume.iter().cloned().collect(), args.prefix.clone());
+    let volumes = args.volume.iter().cloned().collect();
+    let prefixes = args.prefix.clone();
     let scope = Scope { volumes, prefixes, ..Scope::default() };
     let repository = args.location.open(false).await?;
     let plan = plan(cluster, &repository, &mut Catalog::default(), &scope).await?;

@@ -88,7 +88,8 @@ pub(super) async fn update(context: &Context, args: UpdateArgs) -> Result<(), Fa
 
 async fn run(context: &Context, location: &Location, scope: &Scope) -> Result<(), Failure> {
     let repository = location.open(false).await?;
-    let (mut catalog, mut failures) = (Catalog::default(), Vec::new());
+    let mut catalog = Catalog::default();
+    let mut failures = Vec::new();
     let plan = plan(&context.cluster, &repository, &mut catalog, scope).await?;
     for prefix in &scope.prefixes {
         if !catalog.backups.iter().any(|backup| backup.manifest.source.volume.starts_with(prefix))
@@ -113,7 +114,8 @@ async fn run(context: &Context, location: &Location, scope: &Scope) -> Result<()
     let lasting = plan.problems.iter().filter(|problem| !problem.volume.is_empty());
     let problems: Vec<_> = lasting.cloned().chain(new).collect();
     for prefix in &scope.prefixes {
-        let (location, prefix) = (location.address()?, prefix.clone());
+        let location = location.address()?;
+        let prefix = prefix.clone();
         let single = rpc::ScheduleReport { location, prefix, ..rpc::ScheduleReport::default() };
         failures.extend(report(&context.cluster, single, &problems).await.err());
     }
@@ -153,12 +155,14 @@ pub(super) async fn execute(
     mut failures: Vec<Failure>,
 ) -> Result<(), Failure> {
     let watch = watcher("updating");
-    let (count, total_done) = (updates.len() as f64, Cell::new(0.0));
+    let count = updates.len() as f64;
+    let total_done = Cell::new(0.0);
     let refused = RefCell::new(Vec::new());
     let run = async |mut update: Update| {
         let uncreated = update.create_standbys(&context.cluster).await;
         refused.borrow_mut().extend(uncreated.into_iter().map(|(_, failure)| failure));
-        let (names, own_done) = (update.names().join(", "), Cell::new(0.0));
+        let names = update.names().join(", ");
+        let own_done = Cell::new(0.0);
         let watch = |done: f64| {
             total_done.set(total_done.get() + done - own_done.replace(done));
             watch(total_done.get() / count)

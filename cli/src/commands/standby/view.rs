@@ -34,7 +34,8 @@ impl From<rpc::Standby> for StandbyView {
         let state = standby.state();
         let is_demoted = state == StandbyState::Ready && is_only_demoted(&standby);
         let state_name = if is_demoted { "demoted" } else { state.as_str_name() };
-        let (source, held) = (standby.source.unwrap_or_default(), standby.backup);
+        let source = standby.source.unwrap_or_default();
+        let held = standby.backup;
         Self {
             volume: standby.volume,
             state: state_name.trim_start_matches("STANDBY_STATE_").to_lowercase(),
@@ -123,7 +124,8 @@ impl Prospect {
     }
 
     pub(super) fn missing(volume: &str, cause: &str) -> Self {
-        let (volume, detail) = (volume.to_owned(), Some(cause.to_owned()));
+        let volume = volume.to_owned();
+        let detail = Some(cause.to_owned());
         Self { volume, outcome: "missing", detail, ..Self::default() }
     }
 }

@@ -99,7 +99,8 @@ async fn profile(context: &Context, args: Profile) -> Result<(), Failure> {
     }
     let start = |target| context.cluster.profile(&report.program, &report.instance, target);
     let Some(target) = target else { return run_command(&args.command, start).await };
-    let (stop, profiler) = (stop_signal()?, start(target).map_err(|error| cannot_sample(&error))?);
+    let stop = stop_signal()?;
+    let profiler = start(target).map_err(|error| cannot_sample(&error))?;
     tokio::select! {
         () = stop => {}
         ended = profiler.finished() => ended.map_err(|error| cannot_sample(&error))?,

@@ -118,7 +118,8 @@ pub(crate) struct LoadView {
 
 impl LoadView {
     pub(crate) fn new(row: &rpc::LoadRow) -> Self {
-        let (iops, resources) = (row.reads + row.writes, row.resources);
+        let iops = row.reads + row.writes;
+        let resources = row.resources;
         Self {
             iops,
             read_iops: row.reads,

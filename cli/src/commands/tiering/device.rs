@@ -51,7 +51,8 @@ pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 }
 
 async fn await_empty(context: &Context, server: u64, name: &str) -> Result<(), Failure> {
-    let (mut least, mut progressed_at) = (u64::MAX, Instant::now());
+    let mut least = u64::MAX;
+    let mut progressed_at = Instant::now();
     while progressed_at.elapsed() < STALL_LIMIT {
         // The drain continues through an election or a restart of the server.
         let devices = list(context).await.unwrap_or_default();
@@ -62,7 +63,8 @@ async fn await_empty(context: &Context, server: u64, name: &str) -> Result<(), F
                     .hint("its replicas are rebuilt from other servers; see `tidewater health`"));
             }
             Some(device) if device.used_bytes < least => {
-                (least, progressed_at) = (device.used_bytes, Instant::now());
+                least = device.used_bytes;
+                progressed_at = Instant::now();
             }
             _ => {}
         }
@@ -88,7 +90,8 @@ async fn list(context: &Context) -> Result<Vec<DeviceView>, Failure> {
             (true, 0) => "drained",
             (true, _) => "draining",
         };
-        let (server, tier) = (usage.server, tier_name(device.tier()));
+        let server = usage.server;
+        let tier = tier_name(device.tier());
         let rpc::Device { name, capacity_bytes, used_bytes, .. } = device;
         Some(DeviceView { server, name, tier, state, capacity_bytes, used_bytes })
     };

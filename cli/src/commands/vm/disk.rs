@@ -83,7 +83,8 @@ fn parse_gateway(text: &str) -> Result<Gateway, &'static str> {
         return Ok(Gateway::Unix(text.to_owned()));
     }
     let tcp = text.trim_start_matches("nbd://").rsplit_once(':').and_then(|(host, port)| {
-        let (host, port) = (host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?);
+        let host = host.trim_matches(['[', ']']).to_owned();
+        let port = port.parse().ok()?;
         (!host.is_empty() && !host.contains('/')).then_some(Gateway::Tcp { host, port })
     });
     tcp.ok_or("expected an absolute path or HOST:PORT")
@@ -101,7 +102,8 @@ fn parse_target(text: &str) -> Result<char, &'static str> {
 
 fn parse_version(text: &str) -> Result<Version, &'static str> {
     let mut numbers = text.trim().split('.').map(|number| number.parse().ok());
-    let (major, minor) = (numbers.next().flatten(), numbers.next().unwrap_or(Some(0)));
+    let major = numbers.next().flatten();
+    let minor = numbers.next().unwrap_or(Some(0));
     major.zip(minor).ok_or("expected a version such as 9.0")
 }
 
@@ -223,7 +225,8 @@ impl Disk {
                 format!("inet,server.host={},server.port={port},server.keep-alive=on", value(host))
             }
         };
-        let (node, export) = (&self.target, value(&self.volume));
+        let node = &self.target;
+        let export = value(&self.volume);
         let access = if self.read_only { "read-only=on" } else { "discard=unmap" };
         [
             "-blockdev".to_owned(),
@@ -252,7 +255,8 @@ impl Disk {
     }
 
     fn vhost_user_arguments(&self, path: &str, has_milliseconds: bool) -> [String; 4] {
-        let (id, path) = (&self.target, path.replace(',', ",,"));
+        let id = &self.target;
+        let path = path.replace(',', ",,");
         let reconnect = if has_milliseconds { "reconnect-ms=1000" } else { "reconnect=1" };
         [
             "-chardev".to_owned(),

@@ -175,7 +175,8 @@ pub(crate) fn run(args: &HookArgs, endpoints: &[String], timeout: Duration) -> R
 
 async fn apply_all(cluster: &Cluster, step: Step, volumes: &BTreeSet<&str>) -> Result<(), Failure> {
     let outcomes = join_all(volumes.iter().map(|volume| apply(cluster, step, volume))).await;
-    let (mut announced, mut failed) = (Vec::new(), None);
+    let mut announced = Vec::new();
+    let mut failed = None;
     for (volume, outcome) in volumes.iter().zip(outcomes) {
         match outcome {
             Ok(true) => announced.push(volume),

@@ -44,7 +44,8 @@ pub(crate) enum Verb {
 pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Add { name, new, key } => {
-            let (volume, secret) = (context.cluster.volume(name), key.required()?);
+            let volume = context.cluster.volume(name);
+            let secret = key.required()?;
             let added = volume.add_key(&secret, &new.secret()?, new.label()).await;
             context.output.one(&View::from(added.map_err(failed)?))
         }

@@ -9,7 +9,8 @@ use crate::commands::{Context, volume::document};
 
 fn request(parameters: &Parameters) -> rpc::PageRequest {
     let Parameters { descending, offset, limit, .. } = *parameters;
-    let (query, sort) = (parameters.query.clone(), parameters.sort.clone());
+    let query = parameters.query.clone();
+    let sort = parameters.sort.clone();
     rpc::PageRequest { query, sort, descending, offset, limit }
 }
 

@@ -28,7 +28,8 @@ const BACK_UP: &str = "backup create prod/db-01 prod/wal-01";
 
 /// The first site has the group's volumes.
 fn sites() -> (Site, Site) {
-    let (mut a, mut b) = (Site::with_volume(), Site::start(16 << 20));
+    let mut a = Site::with_volume();
+    let mut b = Site::start(16 << 20);
     a.cluster.create_volume(LOG, SIZE as u64, 1, Durability::Flush).expect("created");
     a.fill(LOG, 0..2 * MIB, 100);
     let repository = file(a.cluster.directory(), "repository");
@@ -180,7 +181,8 @@ fn the_guide_survives_the_loss_of_a_site_and_returns() {
     b.fill(VOLUME, MIB..2 * MIB, 5);
     b.json(BACK_UP, 0);
     b.assert_refuses("standby update", 4, "former source");
-    let (lost, commands) = (a.group(), section(conflict));
+    let lost = a.group();
+    let commands = section(conflict);
     assert_eq!(a.shell.code_of(&commands[0]), Some(4), "{}", a.shell.printed());
     assert_eq!(a.count("standby list"), 0, "part of the group was demoted");
     run(&a, &b, &commands[1..]);
@@ -355,7 +357,8 @@ fn a_disk_that_fills_during_an_update_leaves_a_complete_backup() {
     if !have(&["bash"]) || !SmallDisk::can_be_had() {
         return;
     }
-    let ((a, mut b), server) = (sites(), Daemon::Chunkserver(0));
+    let (a, mut b) = sites();
+    let server = Daemon::Chunkserver(0);
     b.cluster.stop(server).expect("stopped");
     let directory = b.cluster.directory().join(server.to_string());
     crate::full::use_default_capacity(&directory);

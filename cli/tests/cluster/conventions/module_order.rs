@@ -42,7 +42,8 @@ fn is_word(c: char) -> bool {
 
 /// Splits `code` into words, character literals, `::` and single punctuation marks.
 fn tokens(code: &str) -> Vec<&str> {
-    let (mut tokens, mut rest) = (Vec::new(), code.trim_start());
+    let mut tokens = Vec::new();
+    let mut rest = code.trim_start();
     while let Some(first) = rest.chars().next() {
         let length = match rest.as_bytes() {
             [b':', b':', ..] => 2,
@@ -58,7 +59,8 @@ fn tokens(code: &str) -> Vec<&str> {
 
 /// The number of tokens in the item, statement or field that `tokens` starts with.
 fn item_length(tokens: &[&str]) -> usize {
-    let (mut depth, mut ends_at_comma) = (0, true);
+    let mut depth = 0;
+    let mut ends_at_comma = true;
     for (index, token) in tokens.iter().enumerate() {
         match (*token, depth) {
             (")" | "]" | "}", 0) => return index,
@@ -199,7 +201,8 @@ fn violations(read: Read<'_>) -> BTreeSet<String> {
             && let Some(owner) = scan.owner(reference.root_item())
             && rank(owner) > rank(user)
         {
-            let (file, path) = (&reference.file, reference.path.join("::"));
+            let file = &reference.file;
+            let path = reference.path.join("::");
             found.insert(format!("{file}: {path} is in `{owner}`, which comes after `{user}`"));
         }
     }

@@ -18,7 +18,8 @@ fn one_server() -> ClusterSpec {
 
 #[test]
 fn backups_and_standbys_hold_ciphertext_and_the_keys_of_their_time() {
-    let (a, b) = (Site::start(one_server()), Site::start(one_server()));
+    let a = Site::start(one_server());
+    let b = Site::start(one_server());
     let repository = a.home.path().join("repository");
     let repo = format!("--repo {}", repository.display());
     let mut model = a.import(1);
@@ -60,7 +61,8 @@ fn the_chunkservers_return_the_latest_keys_to_restored_and_rebuilt_metadata() {
         return;
     }
     let mut site = Site::start(one_server());
-    let (shell, server) = (site.shell(), Daemon::Chunkserver(0));
+    let shell = site.shell();
+    let server = Daemon::Chunkserver(0);
     let directory = file(site.cluster.directory(), &server.to_string());
     let model = site.import(1);
     site.ok("cluster backup ./older");

@@ -43,7 +43,8 @@ pub(crate) fn start(upstream: u16, bundle: &Path) -> u16 {
         .expect("supported")
         .with_no_client_auth()
         .with_single_cert(chain, PrivateKeyDer::Pkcs8(key.serialize_der().into()));
-    let (config, requests) = (Arc::new(config.expect("valid")), Arc::new(AtomicUsize::new(0)));
+    let config = Arc::new(config.expect("valid"));
+    let requests = Arc::new(AtomicUsize::new(0));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
     let port = listener.local_addr().expect("bound").port();
     thread::spawn(move || {
@@ -62,7 +63,9 @@ fn serve(
     upstream: u16,
     requests: &AtomicUsize,
 ) -> io::Result<()> {
-    let (mut client, mut head, mut length) = (BufReader::new(client), String::new(), 0);
+    let mut client = BufReader::new(client);
+    let mut head = String::new();
+    let mut length = 0;
     for line in client.by_ref().lines() {
         let line = line?;
         if line.is_empty() {

@@ -180,7 +180,8 @@ fn scoped(about: &Object, own: &Object) -> Vec<(&'static str, Vec<u8>)> {
 fn methods() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for file in files(&root().join("proto/proto"), "proto") {
-        let (text, mut service) = (fs::read_to_string(file).expect("readable"), "");
+        let text = fs::read_to_string(file).expect("readable");
+        let mut service = "";
         for line in text.lines() {
             match line.trim().split([' ', '(']).collect::<Vec<_>>()[..] {
                 ["service", name, ..] => service = name,
@@ -230,7 +231,8 @@ impl Decoder for Raw {
 }
 
 pub(super) fn channel(site: &Site, caller: &Caller) -> Channel {
-    let (address, caller) = (site.metas[0], caller.clone());
+    let address = site.metas[0];
+    let caller = caller.clone();
     let connector = tower::service_fn(move |_| {
         let caller = caller.clone();
         async move { caller.connect(TcpStream::connect(address).await?).await.map(TokioIo::new) }

@@ -17,7 +17,8 @@ fn the_cert_commands_keep_keys_private_and_overwrite_nothing() {
     let site = Site::new(1, 0);
     golden::pin("security", "cert init", &json(&site, "init --ca new"));
     let issue = "issue db --ca new --role program --volume 'a b/ü*' --out db";
-    let (first, second) = (json(&site, issue), json(&site, issue));
+    let first = json(&site, issue);
+    let second = json(&site, issue);
     golden::pin("security", "cert issue", &first);
     assert_eq!(first["volumes"][0], "a b/ü*");
     for key in ["new/ca-key.pem", "db/client-key.pem"] {
@@ -160,8 +161,9 @@ fn a_client_refuses_a_server_whose_certificate_has_another_role() {
     runtime.expect("a runtime").block_on(async {
         for (name, expected) in [("m1", None), ("db", Some("the peer is program:db, not a server"))]
         {
-            let (client, server, (near, far)) =
-                (load("alice"), load(name), tokio::io::duplex(1 << 16));
+            let client = load("alice");
+            let server = load(name);
+            let (near, far) = tokio::io::duplex(1 << 16);
             let (connected, _) = tokio::join!(client.connect(near), server.accept(far));
             match (connected.err().map(|error| error.to_string()), expected) {
                 (None, None) => {}

@@ -116,7 +116,8 @@ fn one_of_each_kind(volume: u64) -> Vec<Frame> {
 pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
     let Objects { cluster, own, other } = objects;
     let client = |program: &Object, of: &Object| {
-        let (program, volume) = (program.name.to_owned(), of.volume);
+        let program = program.name.to_owned();
+        let volume = of.volume;
         Who::Client(rpc::HelloClient { program, volume, ..Default::default() })
     };
     let server = Who::Server(rpc::HelloServer { server: 99, ..Default::default() });
@@ -150,13 +151,15 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
                 if let Who::Client(client) = &mut who {
                     client.session = session;
                 }
-                let (version, cluster) = (header::VERSION.into(), cluster.clone());
+                let version = header::VERSION.into();
+                let cluster = cluster.clone();
                 let hello = rpc::Hello { version, cluster, who: Some(who), ..Default::default() };
                 let sent = send(site.shards[0], unix, caller, hello, batch);
                 let verdict = timeout(LIMIT, sent).await.expect("the server answers or closes");
                 let is_ignored = is_admitted && !matches!(batch[0], Frame::Request { .. });
                 let expected = if is_ignored { Verdict::Welcomed } else { for_request };
-                let (who, kind) = (caller.kind, samples::kind(&batch[0]));
+                let who = caller.kind;
+                let kind = samples::kind(&batch[0]);
                 assert_eq!(verdict, expected, "case {case}, {who:?}, unix {unix}, kind {kind}");
             });
             join_all(tries).await;

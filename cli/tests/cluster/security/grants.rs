@@ -99,8 +99,10 @@ fn interrupt_rollback(site: &Site, caller: &Caller, program: &str, volume: &str)
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let channel = channel(site, caller);
-        let (mut meta, mut jobs) = (MetaClient::new(channel.clone()), JobsClient::new(channel));
-        let (volume, program) = (volume.to_owned(), program.to_owned());
+        let mut meta = MetaClient::new(channel.clone());
+        let mut jobs = JobsClient::new(channel);
+        let volume = volume.to_owned();
+        let program = program.to_owned();
         let attach = rpc::AttachRequest { volume, program, ..Default::default() };
         let attachment = meta.attach(attach).await.expect("attaches").into_inner().attachment;
         let session = attachment.expect("an attachment").session;

@@ -174,7 +174,8 @@ fn a_join_continues_after_a_full_disk_and_after_a_kill() {
     site.shell.run(
         "while head -c 1024 /dev/zero >> etc/tls/filler; do sync etc/tls/filler; done 2> /dev/null",
     );
-    let (meta, shard) = (site.shell.port(), site.shell.port());
+    let meta = site.shell.port();
+    let shard = site.shell.port();
     let command = format!(
         "tidewater join {token} --config-dir etc --data-dir data --timeout 1m \
          --meta-listen 127.0.0.1:{meta} --shard-listen 127.0.0.1:{shard}"

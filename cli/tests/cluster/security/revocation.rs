@@ -66,7 +66,8 @@ fn published_list_reaches_every_process_and_survives_restarts() {
     site.start("m3", "require");
     site.start("c1", "require");
     let port = site.gateway(gateway);
-    let (revoked, valid) = (info(port, "carol"), info(port, "alice"));
+    let revoked = info(port, "carol");
+    let valid = info(port, "alice");
     site.shell.run(&format!("until {valid}; do if {revoked}; then exit 1; fi; done"));
     for who in ["bob", "carol"] {
         assert_ne!(site.shell.code_of(&info(port, who)), Some(0), "{who}");

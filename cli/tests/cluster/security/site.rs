@@ -31,7 +31,8 @@ impl Site {
         let mut shell = Shell::new(directory.path());
         let mut addresses =
             |count| (0..count).map(|_| ([127, 0, 0, 1], shell.port()).into()).collect();
-        let (metas, shards) = (addresses(metas), addresses(chunkservers));
+        let metas = addresses(metas);
+        let shards = addresses(chunkservers);
         let mut site = Self { running: BTreeMap::new(), shell, metas, shards, directory };
         site.shell.set("TIDEWATER_ENDPOINT", site.endpoints());
         site.shell.run("tidewater cert init --ca ca");
@@ -78,7 +79,8 @@ impl Site {
             let tolerant = "server-dead-after = '5s'\nslow-after = '0s'";
             ("meta", format!("id = {id}\nlisten = '{}'\n{tolerant}", self.metas[id - 1]))
         } else {
-            let (shard, metas) = (self.shards[id - 1], &self.metas);
+            let shard = self.shards[id - 1];
+            let metas = &self.metas;
             let metas: Vec<_> = metas.iter().map(ToString::to_string).collect();
             let addresses = format!("listen = '127.0.0.1:{id}'\nshard-listen = ['{shard}']");
             let tables = format!("topology.host = '{name}'\njournal.size = '64MiB'");
@@ -134,7 +136,8 @@ impl Site {
 
     /// Runs an administrative command with the certificate in the directory `who`.
     pub(super) fn run_as(&self, who: &str, command: &str) -> Ran {
-        let (endpoints, directory) = (self.endpoints(), self.path(who));
+        let endpoints = self.endpoints();
+        let directory = self.path(who);
         let mut args = vec!["--endpoint", &endpoints];
         if who != PLAINTEXT {
             args.extend(["--tls-dir", directory.to_str().expect("UTF-8")]);

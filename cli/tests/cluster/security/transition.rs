@@ -20,7 +20,8 @@ fn a_plaintext_cluster_moves_to_tls_one_server_at_a_time() {
         wait_until("the gateway", LIMIT, || connect().map_err(|e| e.to_string())).expect("connects")
     };
     let mut nbd = connect(site.gateway("--export v"));
-    let (mut written, mut who) = (Vec::new(), PLAINTEXT);
+    let mut written = Vec::new();
+    let mut who = PLAINTEXT;
     let mut port = 0;
     for mode in ["allow", "prefer", "require"] {
         for server in site.servers() {

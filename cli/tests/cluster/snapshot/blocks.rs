@@ -132,8 +132,8 @@ fn a_holder_that_was_taken_over_reads_no_stale_inherited_block() {
 fn read_as_released(cluster: &Cluster, volume: &str, snapshot: u64, extent: Extent) -> Vec<u8> {
     let shown = ok(cluster, &format!("volume show {volume}"));
     let attached = ok(cluster, &format!("attach list {volume}"));
-    let (volume, session) =
-        (shown["id"].as_u64().unwrap(), attached["items"][0]["session"].as_u64().unwrap());
+    let volume = shown["id"].as_u64().unwrap();
+    let session = attached["items"][0]["session"].as_u64().unwrap();
     let request = rpc::ListSegmentsRequest { volume, first: 0, limit: 1, linearizable: true };
     let listed = cluster.block_on(cluster.control().list_segments(request)).unwrap();
     let record = SegmentRecord::try_from(&listed.segments[0]).unwrap();
@@ -201,7 +201,8 @@ fn a_released_client_reads_partly_inherited_chunks() {
 #[test]
 fn a_partly_inherited_clone_is_backed_up_coded_migrated_rolled_back_and_flattened() {
     let (cluster, v) = filled(4);
-    let (c, mut site) = (&cluster, Cluster::start(spec(1)).unwrap());
+    let c = &cluster;
+    let mut site = Cluster::start(spec(1)).unwrap();
     let repo = format!("--repo {}/repo", c.directory().display());
     let mut clone = v.into_clone(c, "v", "c");
     clone.scatter(c, 5);

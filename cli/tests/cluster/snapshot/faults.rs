@@ -84,7 +84,8 @@ fn a_group_snapshot_never_has_a_write_without_its_predecessors() {
     }
     let mut taken = Vec::new();
     for round in 0..ROUNDS {
-        let (floor, victim) = (advance(&mut cluster), Daemon::Chunkserver(round % 4));
+        let floor = advance(&mut cluster);
+        let victim = Daemon::Chunkserver(round % 4);
         let create = format!("snapshot create a@s{round} b@s{round}");
         let endpoint = cluster.endpoints().join(",");
         let creating = thread::spawn(move || {

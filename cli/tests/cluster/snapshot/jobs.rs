@@ -78,7 +78,8 @@ fn snapshot_names(cluster: &Cluster) -> Vec<Value> {
 
 /// Leaves a rollback of "v" to "s" half done, without its client.
 fn interrupt_rollback(cluster: &mut Cluster, has_undo: bool) {
-    let (control, advanced) = (cluster.control().clone(), Notify::new());
+    let control = cluster.control().clone();
+    let advanced = Notify::new();
     let progress = |_, _| advanced.notify_one();
     let job: Running<'_> = if has_undo {
         Box::pin(control.roll_back_volume("v", "s", progress))
@@ -94,7 +95,8 @@ fn interrupt_rollback(cluster: &mut Cluster, has_undo: bool) {
 fn running_or_interrupted_rollback_is_undone_or_resumed() {
     let mut cluster = one_server(1_024);
     let (old, new) = diverged(&cluster);
-    let (c, advanced) = (&cluster, Notify::new());
+    let c = &cluster;
+    let advanced = Notify::new();
     let job = c.control().roll_back_volume("v", "s", |_, _| advanced.notify_one());
     let job = halfway(c, &advanced, Box::pin(job));
     let listed = &pinned(c, "job list", "v")["items"][0];
@@ -156,7 +158,8 @@ fn rollback_to_a_corrupt_snapshot_leaves_the_volume_unchanged() {
     let server = Daemon::Chunkserver(0);
     cluster.stop(server).unwrap();
     for path in slots(&cluster.directory().join(server.to_string())).unwrap() {
-        let (stored, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(path));
+        let stored = fs::read(&path).unwrap();
+        let file = fs::File::options().write(true).open(path);
         let found = (0..).step_by(BLOCK).zip(stored.chunks(BLOCK)).filter(|(_, b)| **b == block);
         found.for_each(|(at, _)| file.as_ref().unwrap().write_all_at(&[!block[0]], at).unwrap());
     }
@@ -179,7 +182,8 @@ fn flatten_and_restore_reserve_space_and_leave_nothing_when_cancelled() {
     let repo = format!("--repo {}/repo", cluster.directory().display());
     ok(&cluster, &format!("backup create v@s {repo}"));
     await_used(&mut cluster, 48);
-    let (control, advanced) = (cluster.control().clone(), Notify::new());
+    let control = cluster.control().clone();
+    let advanced = Notify::new();
 
     let request = rpc::CreateVolumeRequest {
         name: "new".to_owned(),

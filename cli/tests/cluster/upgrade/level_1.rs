@@ -65,7 +65,8 @@ fn check_backups(cluster: &Cluster, prefix: &str) {
     ok(cluster, &format!("backup verify {repo}"));
     let ids = column(cluster, &format!("backup list {repo}"), "id");
     for (index, snapshot) in ["v@first", "v@second"].into_iter().enumerate() {
-        let (id, name) = (ids[index].as_str().unwrap(), format!("{prefix}-{index}"));
+        let id = ids[index].as_str().unwrap();
+        let name = format!("{prefix}-{index}");
         ok(cluster, &format!("backup restore {id} {name} {repo}"));
         assert_holds(cluster, &name, &stored(snapshot));
     }

@@ -90,7 +90,8 @@ fn snapshots_and_clones_of_level_3_get_single_blocks_after_finalizing() {
     cluster.destage().unwrap();
     cluster.kill_all().unwrap();
     cluster.start_all().unwrap();
-    let (first, before) = (stored("v@first"), stored("clone"));
+    let first = stored("v@first");
+    let before = stored("clone");
     for (name, data) in [("v", v), ("v@first", first), ("clone", clone), ("clone@before", before)] {
         assert_holds(&cluster, name, &data);
     }

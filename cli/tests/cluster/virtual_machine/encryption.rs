@@ -30,7 +30,8 @@ fn dm_crypt_hides_data_under_a_server_and_on_a_volume() {
     let [script, disk] = ["script", "disk"].map(|name| file(directory.path(), name));
     fs::write(&script, functions + &page(&format!("{FILES}/encryption.sh"))).expect("written");
     fs::File::create(&disk).and_then(|disk| disk.set_len(3 << 30)).expect("created");
-    let (boot, built) = (file(&root(), "scripts/nbd-guest.sh"), binary().expect("built"));
+    let boot = file(&root(), "scripts/nbd-guest.sh");
+    let built = binary().expect("built");
     let drive = format!("if=virtio,format=raw,file={disk}");
     let built = built.to_str().expect("UTF-8");
     let console = run("env", &["GUEST_CRYPT=1", &boot, built, &script, "-drive", &drive]);

@@ -36,7 +36,8 @@ impl Hypervisors {
         let spec = ClusterSpec { metas, chunkservers: 3, ..four_servers(64 << 20) };
         let cluster = Cluster::start(spec).expect("the cluster starts");
         let mut shell = Shell::new(cluster.directory());
-        let (repository, built) = (root().display().to_string(), binary().expect("built"));
+        let repository = root().display().to_string();
+        let built = binary().expect("built");
         shell.set("TIDEWATER_ENDPOINT", cluster.endpoints().join(","));
         shell.set("FILES", format!("{repository}/{}", super::FILES));
         let hosts = HOSTS.map(|host| {
@@ -55,7 +56,8 @@ impl Hypervisors {
         config.insert("metrics-listen".to_owned(), "127.0.0.1:0".into());
         config.insert("take-over-after".to_owned(), "15s".into());
         fs::write(cluster.directory().join("gateway.toml"), config.to_string()).expect("written");
-        let (hosts, migration_port) = (hosts.into(), shell.port());
+        let hosts = hosts.into();
+        let migration_port = shell.port();
         let mut this = Self { hosts, gateways: Vec::new(), migration_port, shell, cluster };
         for host in HOSTS {
             this.wait(&format!("test -S {host}/libvirt-sock"));

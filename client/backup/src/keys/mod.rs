@@ -29,7 +29,8 @@ impl Repository {
 
     /// Lists the keys, oldest first.
     pub async fn keys(&self) -> Result<Vec<Key>, Error> {
-        let (unlocked, mut keys) = (self.unlocked()?, BTreeMap::new());
+        let unlocked = self.unlocked()?;
+        let mut keys = BTreeMap::new();
         for (path, slot) in Slots::read(&self.store).await?.0 {
             let key = unlocked.describe(id_at(&path).unwrap_or_default(), slot.as_ref());
             if key.kind.is_some() || !keys.contains_key(&key.id) {
@@ -51,7 +52,8 @@ impl Repository {
 
     /// Lets `secret` open the repository too.
     pub async fn add_key(&self, secret: &Secret, label: &str) -> Result<Key, Error> {
-        let (unlocked, name) = (self.unlocked()?, &self.name);
+        let unlocked = self.unlocked()?;
+        let name = &self.name;
         check_label(label).map_err(|message| Error::new(ErrorKind::Invalid, message))?;
         if self.keys().await?.len() >= KEYS_MAX {
             let message = format!("repository {name} has {KEYS_MAX} keys, which is the limit");
@@ -75,7 +77,9 @@ impl Repository {
     /// A removal lists the files, writes its own key to a new file, and then deletes only listed files. Of any concurrent
     /// removals, the last one to write therefore keeps its key.
     pub async fn remove_key(&self, id: &str) -> Result<(), Error> {
-        let (own, store, name) = (&self.unlocked()?.slot, &self.store, &self.name);
+        let own = &self.unlocked()?.slot;
+        let store = &self.store;
+        let name = &self.name;
         let failed = |kind, cause: &str| {
             Error::new(kind, format!("cannot remove key {id:?} from repository {name}: {cause}"))
                 .hint("`tidewater backup key list` shows the keys")

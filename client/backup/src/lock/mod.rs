@@ -124,7 +124,8 @@ impl<'a> Lock<'a> {
     }
 
     async fn acquire(&self, access: Access, force: bool) -> Result<(), Error> {
-        let (repository, store) = (self.repository, &self.repository.store);
+        let repository = self.repository;
+        let store = &self.repository.store;
         match self.write_file().await {
             Err(error) if access == Access::Prune => self.lock_without_space(error).await?,
             result => {

@@ -49,7 +49,8 @@ pub(crate) async fn being_restored(
     repository: &Repository,
     lock: Option<&Lock<'_>>,
 ) -> Result<BTreeSet<String>, Error> {
-    let (files, observer) = (LockFiles::list(repository).await?, Owner::current());
+    let files = LockFiles::list(repository).await?;
+    let observer = Owner::current();
     let latest_ms = |path: &str| {
         let (created_ms, heartbeat_ms) = files.times_ms(path);
         heartbeat_ms.or(created_ms)

@@ -38,7 +38,8 @@ impl Contender<'_> {
         }
         let observer = Owner::current();
         let now_ms = files.times_ms(self.path).0.unwrap_or_else(|| crate::now_ms().cast_signed());
-        let (mut dead, mut watched) = (Vec::new(), Vec::new());
+        let mut dead = Vec::new();
+        let mut watched = Vec::new();
         for lock in locks {
             let Some(owner) = self.repository.store.get(&lock, LOCK_BYTES_MAX).await? else {
                 continue;

@@ -42,7 +42,8 @@ impl Contents {
         known: &Known,
         watch: Watcher<'_>,
     ) -> Result<Self, Error> {
-        let (mut contents, count) = (Self::default(), index_count(device));
+        let mut contents = Self::default();
+        let count = index_count(device);
         for number in 0..count {
             let hash = if let Some(base) = known.unchanged(number) {
                 base.0.get(&number).copied()
@@ -118,7 +119,8 @@ impl Known {
         watch: Watcher<'_>,
     ) -> Result<Index, Error> {
         watch(0.0)?;
-        let (size_bytes, start) = (device.info().size_bytes, number * INDEX_SPAN);
+        let size_bytes = device.info().size_bytes;
+        let start = number * INDEX_SPAN;
         let (mut index, unknown) = if let Some(index) = self.base_index(repository, number).await? {
             (index, self.changed.0.get(&number).cloned().unwrap_or_default())
         } else {
@@ -128,12 +130,13 @@ impl Known {
         };
         let read = |position: u64| async move {
             let (offset, len) = format::chunk_range(size_bytes, number, position);
-            let (data, cipher) =
-                (device.read_at(offset, len as u32).await?, repository.cipher.clone());
+            let data = device.read_at(offset, len as u32).await?;
+            let cipher = repository.cipher.clone();
             let hash = blocking(move || data.iter().any(|&b| b != 0).then(|| cipher.hash(&data)));
             Ok::<_, Error>((position, hash.await))
         };
-        let (mut done, total) = (0_u32, unknown.len());
+        let mut done = 0_u32;
+        let total = unknown.len();
         let mut hashes =
             stream::iter(unknown).map(u64::from).map(read).buffer_unordered(CONCURRENCY);
         while let Some((position, hash)) = hashes.try_next().await? {
@@ -159,7 +162,8 @@ async fn write_difference(
     };
     let differs: Vec<bool> =
         old.chunks(BLOCK).zip(data.chunks(BLOCK)).map(|(a, b)| a != b).collect();
-    let (mut writes, mut start) = (Vec::new(), 0);
+    let mut writes = Vec::new();
+    let mut start = 0;
     for run in differs.chunk_by(|a, b| a == b) {
         let end = data.len().min(start + run.len() * BLOCK);
         if run[0] {
@@ -205,7 +209,8 @@ impl<'a> Delta<'a> {
         known: &Known,
         watch: Watcher<'_>,
     ) -> Result<Self, Error> {
-        let (size_bytes, count) = (backup.manifest.size_bytes, index_count(device));
+        let size_bytes = backup.manifest.size_bytes;
+        let count = index_count(device);
         if device.info().size_bytes < size_bytes {
             let message = format!("the volume is smaller than backup {backup}");
             return Err(Error::new(ErrorKind::Conflict, message));
@@ -249,7 +254,8 @@ impl<'a> Delta<'a> {
     /// Makes the compared device equal to the backup. Fails with [`ErrorKind::NotFound`] if a prune removes the backup
     /// meanwhile.
     pub async fn apply(&self, device: &impl BlockDevice, watch: Watcher<'_>) -> Result<(), Error> {
-        let (mut done, total) = (0_u32, self.chunks.0.values().map(BTreeSet::len).sum::<usize>());
+        let mut done = 0_u32;
+        let total = self.chunks.0.values().map(BTreeSet::len).sum::<usize>();
         for (&number, positions) in &self.chunks.0 {
             let index = stored_index(self.repository, self.index_hash(number));
             let index = &self.unless_pruned(index).await?;

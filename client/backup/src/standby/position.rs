@@ -77,7 +77,8 @@ impl From<Position> for rpc::StandbyBackup {
 impl Origin {
     /// Returns `None` unless the standby has been promoted.
     pub fn of(standby: &rpc::Standby) -> Option<Self> {
-        let (source, held) = (standby.source.as_ref()?, Position::of(standby)?);
+        let source = standby.source.as_ref()?;
+        let held = Position::of(standby)?;
         (standby.state() == rpc::StandbyState::Promoted).then(|| Self {
             cluster: source.cluster.clone(),
             volume_id: source.volume_id,

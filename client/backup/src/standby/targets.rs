@@ -35,7 +35,8 @@ impl<'a> Sources<'a> {
         let members = Members::new(self.catalog.backups.iter());
         let held_id = |key: SourceKey<'a>| standbys[&key].as_ref().map(|held| held.snapshot_id);
         let admitted = |key: SourceKey<'a>| {
-            let (held, newest_first) = (standbys[&key].as_ref(), self.backups(key).iter().rev());
+            let held = standbys[&key].as_ref();
+            let newest_first = self.backups(key).iter().rev();
             newest_first.copied().filter(move |backup| held.is_none_or(|held| held.admits(backup)))
         };
         let mut choices = BTreeMap::new();

@@ -153,7 +153,8 @@ impl Bucket {
     }
 
     pub(super) async fn put(&self, path: &str, content: Vec<u8>) -> Result<(), Error> {
-        let (key, content) = (self.key(path), Bytes::from(content));
+        let key = self.key(path);
+        let content = Bytes::from(content);
         if !self.lacks_checksums.load(Ordering::Relaxed) {
             let Err(error) = self.full.put(&key, content.clone().into()).await else {
                 return Ok(());
@@ -170,7 +171,8 @@ impl Bucket {
     }
 
     pub(super) async fn delete(&self, paths: &[String]) -> Result<Vec<String>, Error> {
-        let (mut remaining, mut refused) = (paths.to_vec(), Vec::new());
+        let mut remaining = paths.to_vec();
+        let mut refused = Vec::new();
         let mut retries = Retries::new();
         while remaining.len() > 1 && !self.lacks_batches.load(Ordering::Relaxed) {
             let keys: Vec<_> = remaining.iter().map(|path| Ok(self.key(path))).collect();
@@ -238,7 +240,8 @@ impl Bucket {
         directory: &str,
         mut visit: impl FnMut(Vec<Entry>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (mut options, mut last) = (PaginatedListOptions::default(), None::<String>);
+        let mut options = PaginatedListOptions::default();
+        let mut last = None::<String>;
         loop {
             let (entries, next) = self.page(directory, options.clone()).await?;
             let highest = entries.iter().map(|entry| &entry.path).max().cloned();

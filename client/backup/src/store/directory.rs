@@ -166,7 +166,8 @@ impl Directory {
         while let Some(directory) = remaining.pop() {
             let prefix = directory.clone();
             let read = move |path: &Path| {
-                let (mut files, mut directories) = (Vec::new(), Vec::new());
+                let mut files = Vec::new();
+                let mut directories = Vec::new();
                 for (name, entry) in read_directory(path)? {
                     let metadata = found_or_broken(&entry.path(), fs::metadata(entry.path()))?;
                     let Some(metadata) = metadata else { continue };

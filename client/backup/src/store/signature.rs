@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn a_signature_equals_that_of_the_client_library() {
-        let (key_id, secret_key) = ("id".to_owned(), "secret/+".to_owned());
+        let key_id = "id".to_owned();
+        let secret_key = "secret/+".to_owned();
         let signer = Signer::new(&key_id, &secret_key, "eu-west-1");
         let credential = AwsCredential { key_id, secret_key, token: Some("token".to_owned()) };
         for uri in [

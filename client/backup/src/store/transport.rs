@@ -159,7 +159,8 @@ fn causes<'a>(
 
 /// The contents of the elements called `name`, which have no attributes and do not nest.
 fn elements<'a>(xml: &'a str, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    let (open, close) = (format!("<{name}>"), format!("</{name}>"));
+    let open = format!("<{name}>");
+    let close = format!("</{name}>");
     let starts = xml.split(open.as_str()).skip(1);
     let contents = starts.filter_map(|tail| Some(tail.split_once(close.as_str())?.0));
     contents.collect::<Vec<_>>().into_iter()
@@ -263,10 +264,12 @@ impl Transport {
         // Servers name this error in several ways, and the reply to a HEAD does not name it at all.
         if self.signer.observe(&head.headers, offset_s) && matches!(head.status.as_u16(), 400 | 403)
         {
-            let (status, code) = (Some(head.status.as_u16()), "RequestTimeTooSkewed".to_owned());
+            let status = Some(head.status.as_u16());
+            let code = "RequestTimeTooSkewed".to_owned();
             return Err(Fault { status, code, ..Fault::default() });
         }
-        let (mut parts, mut content) = (body.bytes_stream(), Vec::new());
+        let mut parts = body.bytes_stream();
+        let mut content = Vec::new();
         while content.len() < BODY_BYTES_MAX
             && let Some(part) = parts.try_next().await.map_err(|error| Fault::unanswered(&error))?
         {

@@ -28,7 +28,8 @@ async fn no_encrypted_file_or_name_reveals_a_volume() {
     let mut names = BTreeSet::new();
     // The unencrypted repository shows that the search finds what it looks for.
     for secret in [None, Some(key(1)), Some(key(1))] {
-        let (mock, is_plain) = (Mock::start().await, secret.is_none());
+        let mock = Mock::start().await;
+        let is_plain = secret.is_none();
         let f = Fixture::at(&mock.location().with_secret(secret)).await;
         let work = async |lock: &Lock<'_>| {
             let history = History::read(lock, source.clone()).await?;
@@ -45,7 +46,8 @@ async fn no_encrypted_file_or_name_reveals_a_volume() {
             seen += &String::from_utf8_lossy(&content);
         }
         let manifest = blake3::hash(&backup.manifest.encode(&f.repository.cipher).1).to_hex();
-        let (chunk, data) = (blake3::hash(&noise(1)).to_hex(), noise(1));
+        let chunk = blake3::hash(&noise(1)).to_hex();
+        let data = noise(1);
         let data: String = String::from_utf8_lossy(&data).chars().skip(100).take(100).collect();
         let texts = ["payroll", "bases", "\"announces\":true", ".intentobjects/", "-0.json"];
         for text in texts.into_iter().chain([&data[..], &chunk, &manifest[..16]]) {
@@ -60,7 +62,8 @@ async fn no_encrypted_file_or_name_reveals_a_volume() {
 #[tokio::test]
 async fn encrypted_backups_are_deduplicated_pruned_and_read_without_write_access() {
     let (mock, f) = start().await;
-    let (old, new) = (device(&[(0, 1), (1, 2), (2, 1)]).await, device(&[(0, 1), (1025, 3)]).await);
+    let old = device(&[(0, 1), (1, 2), (2, 1)]).await;
+    let new = device(&[(0, 1), (1025, 3)]).await;
     let first = f.create(&old, Base::Objects).await;
     assert!((2 * MIB..2 * MIB + 8192).contains(&first.manifest.added_bytes), "{first:?}");
     f.repository.add_key(&key(2), "").await.unwrap();
@@ -82,10 +85,11 @@ async fn encrypted_backups_are_deduplicated_pruned_and_read_without_write_access
 
 #[tokio::test]
 async fn a_changed_or_exchanged_encrypted_file_is_named() {
-    let ((mock, f), (_, foreign)) = (start().await, start().await);
+    let (mock, f) = start().await;
+    let (_, foreign) = start().await;
     let disk = device(&[(0, 1), (1, 2)]).await;
-    let (backup, later) =
-        (f.create(&disk, Base::Objects).await, f.create(&disk, Base::Objects).await);
+    let backup = f.create(&disk, Base::Objects).await;
+    let later = f.create(&disk, Base::Objects).await;
     let chunk = |seed| object_path(f.repository.cipher.hash(&noise(seed)));
     let files = mock.bucket().files.clone();
     for (path, sibling) in [
@@ -124,7 +128,8 @@ async fn no_marker_makes_a_client_write_clear_text_to_an_encrypted_repository() 
     let (mock, f) = start().await;
     let backup = f.create(&device(&[]).await, Base::Objects).await;
     let intact = mock.bucket().files.clone();
-    let (own, plain) = (str::from_utf8(&intact[MARKER]).unwrap(), r#"{"format":1}"#);
+    let own = str::from_utf8(&intact[MARKER]).unwrap();
+    let plain = r#"{"format":1}"#;
     assert!(own.starts_with(r#"{"format":2,"#), "earlier releases must refuse {own}");
     for (marker, has_keys, secret, expected) in [
         (Some(own), true, None, "is encrypted"),

@@ -117,7 +117,8 @@ async fn a_plain_and_an_encrypted_creation_never_both_succeed() {
         for secrets in [[None, Some(key(1))], [Some(key(1)), None]] {
             let mock = Mock::start().await;
             let [a, b] = secrets.map(|secret| mock.location().with_secret(secret));
-            let (a, b) = (Repository::open(&a, true), Repository::open(&b, true));
+            let a = Repository::open(&a, true);
+            let b = Repository::open(&b, true);
             let results = mock.stall(nth(position), a, b).await;
             assert!(!matches!(results, (Ok(_), Some(Ok(_)))), "{position}");
         }
@@ -140,7 +141,8 @@ async fn two_keys_that_remove_each_other_leave_one() {
         let (mock, Fixture { repository: a, .. }) = start().await;
         let ids = (current(&a).await, a.add_key(&key(2), "").await.unwrap().id);
         let b = open(&mock, 2, false).await.unwrap();
-        let (by_a, by_b) = (a.remove_key(&ids.1), b.remove_key(&ids.0));
+        let by_a = a.remove_key(&ids.1);
+        let by_b = b.remove_key(&ids.0);
         let (by_a, by_b) = match position {
             Some(position) => mock.stall(nth(position), by_a, by_b).await,
             None => join(by_a, async { Some(by_b.await) }).await,

@@ -34,9 +34,11 @@ fn a_reused_pid_and_an_earlier_boot_are_recognised() {
 
 #[tokio::test]
 async fn the_lock_of_a_dead_process_is_taken_over_whatever_its_date() {
-    let (f, disk) = (Fixture::new().await, device(&[]).await);
+    let f = Fixture::new().await;
+    let disk = device(&[]).await;
     f.create(&disk, Base::Objects).await;
-    let (now, year) = (SystemTime::now(), Duration::from_hours(365 * 24));
+    let now = SystemTime::now();
+    let year = Duration::from_hours(365 * 24);
     let earlier_release = br#"{"host":"other","scope":null,"pid":1}"#.to_vec();
     for (content, date) in [
         (format::json(&other_host()), now),
@@ -54,7 +56,8 @@ async fn the_lock_of_a_dead_process_is_taken_over_whatever_its_date() {
 
 #[tokio::test]
 async fn heartbeats_keep_the_lock_of_another_host() {
-    let (f, disk) = (Fixture::new().await, device(&[]).await);
+    let f = Fixture::new().await;
+    let disk = device(&[]).await;
     let during_prune = async |_: &Lock<'_>| {
         for file in f.repository.store.list("locks").await? {
             if !file.path.contains("/.") {
@@ -69,7 +72,8 @@ async fn heartbeats_keep_the_lock_of_another_host() {
 
 #[tokio::test]
 async fn the_kernel_lock_of_a_prune_on_a_full_disk_excludes_backups() {
-    let (f, disk) = (Fixture::new().await, device(&[]).await);
+    let f = Fixture::new().await;
+    let disk = device(&[]).await;
     let held = f.repository.store.directory().unwrap().lock(MARKER).await.unwrap();
     assert_eq!(f.watched(&disk, Base::Objects, QUIET).await.unwrap_err().kind, ErrorKind::Conflict);
     drop(held);
@@ -111,7 +115,8 @@ async fn late_deletions_of_a_stalled_prune_damage_no_backup() {
 async fn stall_deletions(secret: Option<Secret>) {
     let mock = Mock::start().await;
     let location = mock.location().with_secret(secret);
-    let (f, disk) = (Fixture::at(&location).await, device(&[(0, 1), (1, 2)]).await);
+    let f = Fixture::at(&location).await;
+    let disk = device(&[(0, 1), (1, 2)]).await;
     let mut backup = f.create(&disk, Base::Objects).await;
     // The second prune deletes the spares that the first one caused.
     for spares in [3, 0] {
@@ -134,7 +139,8 @@ async fn stall_deletions(secret: Option<Secret>) {
 #[tokio::test]
 async fn the_late_manifest_of_a_stalled_backup_is_never_listed() {
     let mock = Mock::start().await;
-    let (f, disk) = (Fixture::at(&mock.location()).await, device(&[(0, 1)]).await);
+    let f = Fixture::at(&mock.location()).await;
+    let disk = device(&[(0, 1)]).await;
     let is_manifest = |r: &Request| r.path.starts_with("backups/") && r.path.contains(".json");
     let backup = f.watched(&disk, Base::Objects, QUIET);
     let (failed, pruned) = mock.stall(is_manifest, backup, f.prune(&[], true)).await;

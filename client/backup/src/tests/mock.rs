@@ -87,7 +87,8 @@ impl Bucket {
         let mut xml = "<ListBucketResult>".to_owned();
         let page: Vec<_> = files.take(1000).collect();
         for (path, data) in &page {
-            let (size, time) = (data.len(), "<LastModified>2026-01-01T00:00:00Z</LastModified>");
+            let size = data.len();
+            let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
             write!(xml, "<Contents><Key>p/{path}</Key><Size>{size}</Size>{time}</Contents>")
                 .unwrap();
         }
@@ -143,7 +144,8 @@ async fn serve(
         }
         None => {}
     }
-    let (mut bucket, path) = (mock.bucket(), request.path);
+    let mut bucket = mock.bucket();
+    let path = request.path;
     match request.method.as_str() {
         "PUT" => {
             bucket.files.insert(path, body);
@@ -195,7 +197,8 @@ impl Mock {
         stalled: impl Future<Output = A>,
         meanwhile: impl Future<Output = B>,
     ) -> (A, Option<B>) {
-        let ((arrived, arrival), (resume, resumed)) = (oneshot::channel(), oneshot::channel());
+        let (arrived, arrival) = oneshot::channel();
+        let (resume, resumed) = oneshot::channel();
         let mut stall = Some(Injected::Stall(arrived, resumed));
         self.inject(move |request| stall.take_if(|_| matches(request)));
         let stalled = async {

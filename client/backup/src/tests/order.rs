@@ -19,7 +19,8 @@ type Row = (&'static str, &'static str, u64, u64);
 fn catalog(rows: &[Row]) -> Catalog {
     let backup = |(position, &(cluster, name, volume_id, day)): (u64, &Row)| {
         let mut manifest = manifest(name, day * DAY_MS);
-        let (cluster, snapshot_id) = (cluster.to_owned(), position);
+        let cluster = cluster.to_owned();
+        let snapshot_id = position;
         manifest.source = Source { cluster, volume_id, snapshot_id, ..manifest.source };
         Backup { id: position.to_string(), manifest }
     };

@@ -140,7 +140,8 @@ async fn an_unusable_ca_bundle_is_named() {
     let (mock, f) = start().await;
     fs::write(f.directory.path().join("empty.pem"), "").unwrap();
     for name in ["empty.pem", "absent.pem"] {
-        let (mut location, path) = (mock.location(), f.directory.path().join(name));
+        let mut location = mock.location();
+        let path = f.directory.path().join(name);
         location.variables.insert("AWS_CA_BUNDLE".to_owned(), path.display().to_string());
         let error = Repository::open(&location, false).await.unwrap_err();
         assert!(error.kind == ErrorKind::Invalid && error.message.contains(name), "{error}");
@@ -150,7 +151,8 @@ async fn an_unusable_ca_bundle_is_named() {
 #[tokio::test]
 async fn a_truncated_listing_is_continued_or_refused_and_never_taken_for_complete() {
     for (omits_tokens, ignores_offsets) in [(true, false), (true, true), (false, true)] {
-        let ((mock, f), disk) = (start().await, device(&[(0, 1)]).await);
+        let (mock, f) = start().await;
+        let disk = device(&[(0, 1)]).await;
         let backup = f.create(&disk, Base::Objects).await;
         // These fill the first page, and hide the manifest.
         let others =

@@ -33,7 +33,8 @@ async fn only_differences_are_fetched_even_after_a_prune_or_an_interruption() {
     let leftovers = [0..MIB, 3 * MIB..5 * MIB];
     assert_eq!(apply(&f, &second, &device(&interrupted).await, &base(&leftovers)).await, 2 * MIB);
 
-    let (empty, nothing) = (MemDevice::new(SIZE), Known::default());
+    let empty = MemDevice::new(SIZE);
+    let nothing = Known::default();
     let late = Delta::between(&f.repository, &first, &empty, &nothing, QUIET).await.unwrap();
     f.prune(&[&first], false).await.unwrap();
     assert_eq!(late.apply(&empty, QUIET).await.unwrap_err().kind, ErrorKind::NotFound);
@@ -63,8 +64,8 @@ async fn a_larger_standby_is_zeroed_beyond_the_backup() {
 async fn a_refresh_reads_only_new_manifests() {
     let f = Fixture::new().await;
     let disk = device(&[]).await;
-    let (pruned, kept) =
-        (f.create(&disk, Base::Objects).await, f.create(&disk, Base::Objects).await);
+    let pruned = f.create(&disk, Base::Objects).await;
+    let kept = f.create(&disk, Base::Objects).await;
     let mut catalog = f.repository.catalog().await.unwrap();
     let added = f.create(&disk, Base::Objects).await;
     f.prune(&[&pruned], false).await.unwrap();
@@ -190,7 +191,8 @@ proptest! {
 
 #[tokio::test]
 async fn ciphertext_passes_only_through_the_functions_for_stored_bytes() {
-    let (f, disk) = (Fixture::new().await, device(&[(0, 1)]).await);
+    let f = Fixture::new().await;
+    let disk = device(&[(0, 1)]).await;
     let keys = tidewater_client::rpc::KeySlots { master_id: "m".into(), slots: vec!["s".into()] };
     let source = crate::Source { keys: Some(keys), ..Default::default() };
     let work = async |lock: &crate::Lock<'_>| {
@@ -202,7 +204,8 @@ async fn ciphertext_passes_only_through_the_functions_for_stored_bytes() {
     };
     let held = crate::Lock::hold(&f.repository, crate::Access::Backup, false, work);
     let backup = Box::pin(held).await.unwrap();
-    let (target, known) = (MemDevice::new(SIZE), Known::default());
+    let target = MemDevice::new(SIZE);
+    let known = Known::default();
     let refused = crate::restore(&f.repository, &backup, &target, QUIET).await;
     assert_eq!(refused.unwrap_err().kind, ErrorKind::Invalid);
     let refused = Delta::between(&f.repository, &backup, &target, &known, QUIET).await;

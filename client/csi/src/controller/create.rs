@@ -131,7 +131,8 @@ pub(super) async fn create(backend: &Backend, order: Order) -> Result<spec::Volu
 }
 
 async fn build(backend: &Backend, order: &Order, name: &str) -> Result<(), Status> {
-    let (servers, replicas) = (backend.servers().await?.len(), order.parameters.replicas);
+    let servers = backend.servers().await?.len();
+    let replicas = order.parameters.replicas;
     // Segments are placed on the first write, which would otherwise wait for ever.
     if servers < replicas as usize {
         return Err(Status::resource_exhausted(format!(
@@ -232,7 +233,8 @@ async fn configure(
     parameters: &Parameters,
     volume: &rpc::Volume,
 ) -> Result<(), Status> {
-    let (cluster, name) = (&backend.cluster, || volume.name.clone());
+    let cluster = &backend.cluster;
+    let name = || volume.name.clone();
     let refused =
         |which: &'static str| move |error: MetaError| of_meta(&format!("apply {which}"), &error);
     if volume.replicas != parameters.replicas {

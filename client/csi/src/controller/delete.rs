@@ -38,7 +38,8 @@ pub(super) async fn delete(backend: &Backend, id: &str) -> Result<(), Status> {
         sleep(HOLDER_GRACE).await;
         let Some(current) = backend.find_volume(id).await? else { return Ok(()) };
         for holder in silent_holders(&current)? {
-            let (session, force) = (holder.session, holder.mode() != rpc::AttachMode::ReadOnly);
+            let session = holder.session;
+            let force = holder.mode() != rpc::AttachMode::ReadOnly;
             let request = rpc::DetachRequest { session, force, request: String::new() };
             found(backend.cluster.detach(request).await)
                 .map_err(|error| of_meta(&format!("detach the dead holder of {id:?}"), &error))?;
@@ -112,7 +113,8 @@ pub(super) async fn sweep_forever(backend: &Backend) -> Infallible {
 }
 
 async fn sweep(backend: &Backend) -> Result<(), Status> {
-    let (volumes, names) = (backend.volumes().await?, &backend.names);
+    let volumes = backend.volumes().await?;
+    let names = &backend.names;
     let mut needed = BTreeSet::new();
     if volumes.iter().any(|volume| names.is_deleted(&volume.name)) {
         let snapshots = backend.snapshots("").await?;

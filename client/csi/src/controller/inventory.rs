@@ -165,7 +165,8 @@ pub(super) async fn capacity(
     if request.volume_capabilities.iter().try_for_each(capability::check).is_err() {
         return Ok(spec::GetCapacityResponse::default());
     }
-    let (servers, pin) = (backend.servers().await?, parameters.tiering.pin());
+    let servers = backend.servers().await?;
+    let pin = parameters.tiering.pin();
     let free = servers.iter().filter(|server| server.alive && !server.cordoned).map(|server| {
         let devices = server.devices.iter().filter(|device| {
             !device.failed && (pin == rpc::Tier::Unspecified || device.tier() == pin)

@@ -70,22 +70,24 @@ impl Controller {
         request: spec::CreateVolumeRequest,
     ) -> Result<spec::Volume, Status> {
         let order = create::Order::new(&self.backend, request)?;
-        let (key, backend) = (order.id.clone(), Arc::clone(&self.backend));
+        let key = order.id.clone();
+        let backend = Arc::clone(&self.backend);
         let work = async move { Box::pin(create::create(&backend, order)).await };
         self.run("CreateVolume", &key, work).await
     }
 
     pub(crate) async fn delete(&self, id: &str) -> Result<(), Status> {
         required("volume_id", id)?;
-        let (volume, backend) = (id.to_owned(), Arc::clone(&self.backend));
+        let volume = id.to_owned();
+        let backend = Arc::clone(&self.backend);
         let work = async move { delete::delete(&backend, &volume).await };
         self.run("DeleteVolume", id, work).await
     }
 
     /// Deletes the snapshot that was requested as `name`, if it exists. Fails while its creation is still running.
     pub(crate) async fn abandon_snapshot(&self, volume: &str, name: &str) -> Result<(), Status> {
-        let (id, backend) =
-            (format!("{volume}@{}", names::snapshot(name)), Arc::clone(&self.backend));
+        let id = format!("{volume}@{}", names::snapshot(name));
+        let backend = Arc::clone(&self.backend);
         self.run("DeleteSnapshot", volume, async move { snapshots::delete(&backend, &id).await })
             .await
     }
@@ -94,7 +96,8 @@ impl Controller {
     pub(crate) async fn expand(&self, id: &str, range: spec::CapacityRange) -> Result<u64, Status> {
         required("volume_id", id)?;
         let size = SizeRange::new(Some(range))?;
-        let (volume, backend) = (id.to_owned(), Arc::clone(&self.backend));
+        let volume = id.to_owned();
+        let backend = Arc::clone(&self.backend);
         let work = async move { create::expand(&backend, &volume, size).await };
         self.run("ControllerExpandVolume", id, work).await
     }
@@ -188,7 +191,8 @@ impl spec::controller_server::Controller for Controller {
             return Err(Status::invalid_argument(message));
         }
         // Excluding other operations on the volume keeps a deletion from overlooking the snapshot.
-        let (key, backend) = (volume.clone(), Arc::clone(&self.backend));
+        let key = volume.clone();
+        let backend = Arc::clone(&self.backend);
         let work = async move { snapshots::create(&backend, &volume, &name).await };
         let snapshot = Some(self.run("CreateSnapshot", &key, work).await?);
         Ok(Response::new(spec::CreateSnapshotResponse { snapshot }))
@@ -200,7 +204,8 @@ impl spec::controller_server::Controller for Controller {
     ) -> Reply<spec::DeleteSnapshotResponse> {
         let id = request.into_inner().snapshot_id;
         required("snapshot_id", &id)?;
-        let (key, backend) = (id.clone(), Arc::clone(&self.backend));
+        let key = id.clone();
+        let backend = Arc::clone(&self.backend);
         let work = async move { snapshots::delete(&backend, &id).await };
         self.run("DeleteSnapshot", &key, work).await?;
         Ok(Response::new(spec::DeleteSnapshotResponse {}))

@@ -31,13 +31,15 @@ impl SizeRange {
             return Err(Status::invalid_argument("a capacity cannot be negative"));
         };
         if required > VOLUME_BYTES_MAX {
-            let (required, most) = (ByteSize(required), ByteSize(VOLUME_BYTES_MAX));
+            let required = ByteSize(required);
+            let most = ByteSize(VOLUME_BYTES_MAX);
             return Err(Status::out_of_range(format!(
                 "{required} exceeds the largest volume size, {most}"
             )));
         }
         let limit = if limit == 0 { VOLUME_BYTES_MAX } else { limit.min(VOLUME_BYTES_MAX) };
-        let (least, most) = (required.next_multiple_of(BLOCK_BYTES), limit - limit % BLOCK_BYTES);
+        let least = required.next_multiple_of(BLOCK_BYTES);
+        let most = limit - limit % BLOCK_BYTES;
         if least.max(BLOCK_BYTES) > most {
             return Err(Status::out_of_range(format!(
                 "no volume has {required} to {limit} bytes: a size is a multiple of {}, up to {}",

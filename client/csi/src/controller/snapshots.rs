@@ -10,7 +10,8 @@ use crate::{
 };
 
 pub(super) fn describe(backend: &Backend, snapshot: &rpc::Snapshot) -> spec::Snapshot {
-    let (seconds, millis) = (snapshot.created_ms / 1_000, snapshot.created_ms % 1_000);
+    let seconds = snapshot.created_ms / 1_000;
+    let millis = snapshot.created_ms % 1_000;
     spec::Snapshot {
         size_bytes: snapshot.size_bytes.cast_signed(),
         snapshot_id: backend.names.snapshot_id(snapshot),
@@ -42,7 +43,8 @@ pub(super) async fn create(
     volume: &str,
     name: &str,
 ) -> Result<spec::Snapshot, Status> {
-    let (name, all) = (names::snapshot(name), backend.snapshots("").await?);
+    let name = names::snapshot(name);
+    let all = backend.snapshots("").await?;
     // An orchestrator's names are unique among all its volumes.
     let is_namesake = |other: &&rpc::Snapshot| {
         let source = backend.names.id_of(&other.volume);

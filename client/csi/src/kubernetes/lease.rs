@@ -82,7 +82,8 @@ impl Election {
     async fn take_or_renew(&mut self) -> kube::Result<bool> {
         let began = Instant::now();
         let mut lease = self.leases.get_opt(NAME).await?.unwrap_or_default();
-        let (version, before) = (lease.resource_version(), lease.spec.take().unwrap_or_default());
+        let version = lease.resource_version();
+        let before = lease.spec.take().unwrap_or_default();
         let holder = before.holder_identity.as_deref().unwrap_or_default();
         let is_own = holder == self.identity;
         if !is_own && !holder.is_empty() && !self.has_expired(version.clone()) {

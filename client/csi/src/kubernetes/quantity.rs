@@ -38,8 +38,8 @@ fn parse(text: &str) -> Option<i64> {
         (1, suffix.strip_prefix(['e', 'E'])?.parse::<i32>().ok()?)
     };
     let exponent = decimal.checked_sub(i32::try_from(fraction.len()).ok()?)?;
-    let (value, scale) =
-        (digits.checked_mul(binary)?, 10_u128.checked_pow(exponent.unsigned_abs())?);
+    let value = digits.checked_mul(binary)?;
+    let scale = 10_u128.checked_pow(exponent.unsigned_abs())?;
     let bytes = if exponent < 0 { value.div_ceil(scale) } else { value.checked_mul(scale)? };
     bytes.try_into().ok()
 }

@@ -24,8 +24,8 @@ pub(super) async fn resize(context: &Context, claim: &PersistentVolumeClaim) -> 
     else {
         return Ok(());
     };
-    let (requested, capacity) =
-        (requested_bytes(wanted), quantity::storage(status.capacity.as_ref()));
+    let requested = requested_bytes(wanted);
+    let capacity = quantity::storage(status.capacity.as_ref());
     let is_met = |capacity: i64| requested.as_ref().is_ok_and(|&bytes| bytes <= capacity);
     if status.phase.as_deref() != Some("Bound") || capacity.is_none_or(is_met) {
         return Ok(());
@@ -67,7 +67,8 @@ pub(super) async fn resize(context: &Context, claim: &PersistentVolumeClaim) -> 
     claims
         .patch_status(&claim.name_any(), &PatchParams::default(), &Patch::Strategic(patch))
         .await?;
-    let (object, note) = (claim.object_ref(&()), format!("the volume has grown to {bytes} bytes"));
+    let object = claim.object_ref(&());
+    let note = format!("the volume has grown to {bytes} bytes");
     context.events.record(&object, EventType::Normal, "FileSystemResizeRequired", note).await;
     Ok(())
 }

@@ -144,7 +144,8 @@ async fn reconcile(content: Arc<Content>, context: Arc<Context>) -> Result<(), E
         Some(Step::Create { .. } | Step::Import(_)) => "SnapshotCreationFailed",
         Some(_) => "SnapshotDeleteError",
     };
-    let (object, name) = (content.object_ref(&()), content.name_any());
+    let object = content.object_ref(&());
+    let name = content.name_any();
     context.reporting(object, reason, Box::pin(settle(&context, &name))).await
 }
 
@@ -281,9 +282,11 @@ mod tests {
 
     #[test]
     fn an_unrecorded_snapshot_is_deleted_only_if_the_object_requested_it() {
-        let (mut created, mut imported) = (requested(), requested());
+        let mut created = requested();
+        let mut imported = requested();
         imported.spec["source"] = json!({ "snapshotHandle": "id" });
-        let (volume, name) = ("csi/a".to_owned(), "snapshot-1".to_owned());
+        let volume = "csi/a".to_owned();
+        let name = "snapshot-1".to_owned();
         assert_eq!(
             decide(&created),
             Some(Step::Create { volume: volume.clone(), name: name.clone() })

@@ -48,7 +48,8 @@ pub(super) async fn reconcile(
     if decide(&volume).is_none() {
         return Ok(());
     }
-    let (object, name) = (volume.object_ref(&()), volume.name_any());
+    let object = volume.object_ref(&());
+    let name = volume.name_any();
     context.reporting(object, "VolumeFailedDelete", Box::pin(reclaim(&context, &name))).await
 }
 

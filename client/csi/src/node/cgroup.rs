@@ -22,7 +22,8 @@ pub(super) fn of_pod(root: &Path, uid: &str) -> Option<Target> {
 
 /// Searches level by level. The systemd driver's name is `kubepods-QOS-podUID.slice`, with `_` for each `-` in the UID.
 fn search(root: &Path, uid: &str) -> Option<PathBuf> {
-    let (plain, slice) = (format!("/pod{uid}"), format!("-pod{}.slice", uid.replace('-', "_")));
+    let plain = format!("/pod{uid}");
+    let slice = format!("-pod{}.slice", uid.replace('-', "_"));
     let is_pod = |path: &&PathBuf| {
         path.to_str().is_some_and(|path| path.ends_with(&plain) || path.ends_with(&slice))
     };

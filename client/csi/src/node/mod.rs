@@ -111,7 +111,8 @@ impl From<DriverName> for Driver {
 /// Runs this process as a helper of a mount, if its first argument names one.
 pub(crate) fn helper() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1).map(|arg| arg.into_string().ok());
-    let (role, plan) = (args.next()??, args.next()??);
+    let role = args.next()??;
+    let plan = args.next()??;
     let done = tidewater_mount::run_helper(&role, &plan)?.map_err(anyhow::Error::from);
     let done = done.inspect_err(|error| eprintln!("{error:#}"));
     Some(if done.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -182,7 +183,9 @@ async fn serve_node(cluster: Cluster, args: NodeArgs) -> anyhow::Result<()> {
     let workloads =
         Arc::new(Workloads::new(api.clone(), args.node_name.clone(), args.program_prefix));
     let state = args.shared.state_dir;
-    let (shared, directory, runtime) = (cluster.clone(), state.clone(), Handle::current());
+    let shared = cluster.clone();
+    let directory = state.clone();
+    let runtime = Handle::current();
     let server = spawn_blocking(move || SharedServer::open(shared, &directory, runtime)).await??;
     let programs = Programs::new(cluster.clone(), Arc::clone(&workloads), args.cgroup_root);
     let publications = Publications::open(state.join("published"), programs)

@@ -117,7 +117,8 @@ pub(super) struct Monitor {
 
 impl Monitor {
     pub(super) fn new(api: Client, node: String, replaces_pods: bool) -> Self {
-        let (events, operations) = (Events::new(api.clone(), node), Operations::default());
+        let events = Events::new(api.clone(), node);
+        let operations = Operations::default();
         Self { api, events, replaces_pods, operations, examined: BTreeMap::new() }
     }
 
@@ -168,8 +169,8 @@ impl Monitor {
         let Some(pod) = pods.get_opt(name).await?.filter(is_running) else { return Ok(()) };
         let [reason, problem, remedy] = fault.describe();
         tracing::warn!(namespace, name, volume, "{problem}");
-        let (object, note) =
-            (pod.object_ref(&()), format!("volume {volume:?}: {problem}; {remedy}"));
+        let object = pod.object_ref(&());
+        let note = format!("volume {volume:?}: {problem}; {remedy}");
         self.events.record(&object, EventType::Warning, reason, note).await;
         let has_controller = pod.owner_references().iter().any(|o| o.controller == Some(true));
         if self.replaces_pods && has_controller && matches!(fault, Fault::Lost(_) | Fault::ReadOnly)

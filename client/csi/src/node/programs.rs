@@ -94,7 +94,8 @@ impl Reporter {
         let request =
             rpc::RegisterProgramRequest { name: holder.program.clone(), instances: vec![instance] };
         self.cluster.register_program(request).await?;
-        let (root, uid) = (self.cgroup_root.clone(), pod.uid.clone());
+        let root = self.cgroup_root.clone();
+        let uid = pod.uid.clone();
         let target =
             spawn_blocking(move || cgroup::of_pod(&root, &uid)).await?.with_context(|| {
                 format!(

@@ -192,9 +192,10 @@ impl Node for Service {
         &self,
         request: Request<spec::NodeStageVolumeRequest>,
     ) -> Reply<spec::NodeStageVolumeResponse> {
-        let (caller, request) = (Caller::of(&request), request.into_inner());
-        let (directory, capability) =
-            (&request.staging_target_path, request.volume_capability.as_ref());
+        let caller = Caller::of(&request);
+        let request = request.into_inner();
+        let directory = &request.staging_target_path;
+        let capability = request.volume_capability.as_ref();
         let staging = staging(
             request.volume_id,
             directory,
@@ -225,9 +226,11 @@ impl Node for Service {
         &self,
         request: Request<spec::NodePublishVolumeRequest>,
     ) -> Reply<spec::NodePublishVolumeResponse> {
-        let (caller, request) = (Caller::of(&request), request.into_inner());
+        let caller = Caller::of(&request);
+        let request = request.into_inner();
         let target = path("target_path", &request.target_path)?;
-        let (capability, context) = (request.volume_capability.as_ref(), &request.volume_context);
+        let capability = request.volume_capability.as_ref();
+        let context = &request.volume_context;
         let staging = staging(
             request.volume_id,
             &request.staging_target_path,

@@ -85,7 +85,8 @@ async fn check_abandoned(
 /// Watches the volume's writer until it detaches, sends a heartbeat or expires. An expired writer is fenced, and a live
 /// writer of a movable volume becomes the source of a handover.
 pub(super) async fn resolve_conflict(volumes: &Volumes, wanted: &Staging) -> Result<(), Status> {
-    let (cluster, volume) = (&volumes.cluster, wanted.volume.as_str());
+    let cluster = &volumes.cluster;
+    let volume = wanted.volume.as_str();
     let failed = |error: MetaError| {
         let why = format!("cannot stage volume {volume:?}: {error}; check `tidewater health`");
         Status::new(code_of(&error), why)
@@ -96,7 +97,8 @@ pub(super) async fn resolve_conflict(volumes: &Volumes, wanted: &Staging) -> Res
     };
     let all = attachments(cluster, volume).await.map_err(failed)?;
     let Some(mut writer) = all.into_iter().find(is_writer) else { return Ok(()) };
-    let (began, mut watched) = (Instant::now(), Duration::ZERO);
+    let began = Instant::now();
+    let mut watched = Duration::ZERO;
     loop {
         sleep(POLL).await;
         let all = attachments(cluster, volume).await.map_err(failed)?;

@@ -179,10 +179,12 @@ impl Volumes {
         let holder = self.runtime.block_on(self.workloads.holder_of(claim));
         let start = |read_only: bool| {
             let mut options = SharedServer::options(Driver::select(self.driver)?);
-            (options.format, options.file_system) = (!read_only, wanted.file_system);
+            options.format = !read_only;
+            options.file_system = wanted.file_system;
             options.mount_options = wanted.mount_options();
             let mut request = Request::new(&wanted.volume, wanted.directory.clone());
-            (request.read_only, request.is_movable) = (read_only, wanted.is_movable);
+            request.read_only = read_only;
+            request.is_movable = wanted.is_movable;
             request.holder = Some(holder.clone());
             request.secret.clone_from(&wanted.secret);
             self.server.start(&request, &options)
@@ -238,7 +240,8 @@ impl Volumes {
         read_only: bool,
         is_exclusive: bool,
     ) -> Result<(), Status> {
-        let (step, target) = (Step("publish", &wanted.volume), wanted.target.as_path());
+        let step = Step("publish", &wanted.volume);
+        let target = wanted.target.as_path();
         let failed = |error: Error| step.failed(&error);
         let mount = self.server.mounts(&wanted.volume).map_err(failed)?.into_iter().find(is_live);
         let mount = mount.ok_or_else(|| {

@@ -93,7 +93,8 @@ impl Workloads {
             let node = Api::<Node>::all(api.clone()).get(&self.node).await?;
             drop(self.labels.set(node.metadata.labels.unwrap_or_default()));
         }
-        let (namespace, mut owner) = (pod.namespace.as_deref().unwrap_or_default(), workload(pod));
+        let namespace = pod.namespace.as_deref().unwrap_or_default();
+        let mut owner = workload(pod);
         if owner.0 == "Job" {
             let job = Api::<Job>::namespaced(api.clone(), namespace).get_opt(&owner.1).await?;
             owner = job.and_then(|job| controller(&job.metadata)).unwrap_or(owner);

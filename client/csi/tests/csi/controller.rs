@@ -72,7 +72,8 @@ impl Driver {
     }
 
     async fn snapshot(&self, volume: &str, name: &str) -> Result<spec::Snapshot, Status> {
-        let (source_volume_id, name) = (volume.into(), name.into());
+        let source_volume_id = volume.into();
+        let name = name.into();
         let request = spec::CreateSnapshotRequest { source_volume_id, name, ..Default::default() };
         Ok(twice!(self, create_snapshot, request)?.snapshot.unwrap())
     }
@@ -262,7 +263,8 @@ async fn parameters_are_applied_and_bad_requests_leave_nothing_behind() {
 }
 
 async fn check_policies(driver: &Driver, id: &str) {
-    let (cluster, row) = (&driver.cluster, driver.row(id).await);
+    let cluster = &driver.cluster;
+    let row = driver.row(id).await;
     let limits = rpc::VolumeLimits {
         iops: Some(500),
         bytes_per_second: Some(10 << 20),
@@ -326,7 +328,8 @@ async fn snapshots_and_clones_outlive_their_sources() {
 #[tokio::test]
 async fn a_chain_of_clones_never_reaches_the_ancestor_limit() {
     let driver = Driver::start("0s").await;
-    let (mut last, mut flattened) = (driver.empty("0").await, Vec::new());
+    let mut last = driver.empty("0").await;
+    let mut flattened = Vec::new();
     for generation in 1..=10_u8 {
         driver.write(&last, usize::from(generation) - 1, generation).await;
         let clone = driver.create(clone_of(&generation.to_string(), 0, &last)).await.unwrap();
@@ -388,7 +391,8 @@ async fn a_crash_during_creation_neither_leaks_nor_exposes_a_partial_volume() {
     driver.write(&source, 0, 7).await;
     let mut kept = BTreeSet::from([source.clone()]);
     for round in 0..6 {
-        let (name, id) = (round.to_string(), format!("csi/{round}"));
+        let name = round.to_string();
+        let id = format!("csi/{round}");
         let parameters = with_parameters("", &[("weight", "300"), ("sloP99", "1ms")]).parameters;
         let base = if round % 2 == 0 {
             clone_of(&name, 8 * MIB, &source)
@@ -396,7 +400,8 @@ async fn a_crash_during_creation_neither_leaks_nor_exposes_a_partial_volume() {
             create_request(&name, 8 * MIB)
         };
         let request = spec::CreateVolumeRequest { parameters, ..base };
-        let (mut client, sent) = (driver.client(), request.clone());
+        let mut client = driver.client();
+        let sent = request.clone();
         let call = tokio::spawn(async move { client.create_volume(sent).await });
         // Polling without a pause usually finds the volume before it is complete.
         while !call.is_finished() && driver.stored(false).await.len() == kept.len() {}
@@ -437,7 +442,8 @@ async fn condition_and_capacity_follow_the_cluster() {
         driver.client().get_capacity(request).await.unwrap().into_inner().available_capacity
     };
     eventually("a normal volume", async || condition(&driver).await.filter(|c| !c.abnormal)).await;
-    let (one, three) = (capacity(&driver, "1").await, capacity(&driver, "3").await);
+    let one = capacity(&driver, "1").await;
+    let three = capacity(&driver, "3").await;
     assert!(three > 0 && three <= 8 << 30 && one > 2 * three, "{one} and {three} bytes");
 
     driver.tidewater.control(|cluster| cluster.kill(Daemon::Chunkserver(0))).unwrap();
@@ -487,7 +493,8 @@ async fn a_secret_encrypts_a_volume_and_must_open_the_source_of_a_clone() {
         secrets: [(entry.to_owned(), text.to_owned())].into(),
         ..request
     };
-    let (key, other) = ("k".repeat(32), "o".repeat(32));
+    let key = "k".repeat(32);
+    let other = "o".repeat(32);
     let request = with("key", &key, create_request("a", 4 * MIB));
     assert!(!format!("{request:?}").contains(&key));
     let id = driver.create(request).await.unwrap().volume_id;
@@ -496,7 +503,8 @@ async fn a_secret_encrypts_a_volume_and_must_open_the_source_of_a_clone() {
     assert_ne!(master_id, "");
     assert_eq!(driver.row(&clone.volume_id).await.master_id, master_id);
 
-    let (plain, demanding) = (driver.empty("plain").await, [("encrypted", "true")]);
+    let plain = driver.empty("plain").await;
+    let demanding = [("encrypted", "true")];
     for refused in [
         with("key", "", create_request("c", 4 * MIB)),
         with("kye", &key, with_parameters("c", &demanding)),

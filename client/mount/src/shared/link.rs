@@ -119,7 +119,8 @@ mod tests {
     #[test]
     fn messages_arrive_in_order_with_their_descriptors_and_unknown_kinds_are_skipped() {
         let (ours, theirs) = UnixStream::pair().unwrap();
-        let (ours, theirs) = (Link::new(ours, None).unwrap(), Link::new(theirs, None).unwrap());
+        let ours = Link::new(ours, None).unwrap();
+        let theirs = Link::new(theirs, None).unwrap();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"abc").unwrap();
         ours.send_synced();

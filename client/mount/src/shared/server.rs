@@ -94,7 +94,8 @@ impl SharedServer {
                         "the keeper is gone; mounts cannot outlive this process"
                     );
                     let mut table = this.table();
-                    (table.keeper, table.may_leave) = (None, false);
+                    table.keeper = None;
+                    table.may_leave = false;
                 }
                 thread::sleep(CONNECT_PAUSE);
             }
@@ -145,7 +146,9 @@ impl SharedServer {
 
     /// Starts a thread that continues the mount as soon as its server is gone, unless it has one.
     fn adopt(&self, entry: Entry, connection: File) -> io::Result<()> {
-        let (name, connection, mut table) = (entry.name(), Arc::new(connection), self.table());
+        let name = entry.name();
+        let connection = Arc::new(connection);
+        let mut table = self.table();
         if table.served.contains_key(&name) {
             return Ok(());
         }
@@ -167,7 +170,8 @@ impl SharedServer {
         let lock = entry.open(Role::Server.name())?;
         lock.lock()?;
         entry.announce(Role::Server, false)?;
-        let (cluster, expected) = (&self.0.cluster, entry.record()?.cluster);
+        let cluster = &self.0.cluster;
+        let expected = entry.record()?.cluster;
         self.0.runtime.block_on(async {
             // Another cluster would report that the attachment has ended, and the mount would be lost.
             while let Ok(status) = cluster.status(rpc::StatusRequest {}).await
@@ -189,7 +193,8 @@ impl SharedServer {
 
     /// Attaches a volume, and mounts it or creates its device. The caller must not start one volume twice.
     pub fn start(&self, request: &Request, options: &Options) -> Result<Mount> {
-        let (request, options) = (request.clone(), options.clone());
+        let request = request.clone();
+        let options = options.clone();
         let (sender, started) = mpsc::sync_channel(1);
         self.spawn("mount", move |this| {
             let Shared { cluster, runtime, directory, .. } = &*this.0;
@@ -223,7 +228,8 @@ impl SharedServer {
         let connection = fuse.or_else(|| File::open("/dev/null").ok().map(Arc::new));
         let connection = connection.filter(|_| server.exports.can_hand_over);
         server.exports.devices.iter_mut().for_each(nbd::Device::dismiss_guard);
-        let (name, mut table) = (server.entry.name(), self.table());
+        let name = server.entry.name();
+        let mut table = self.table();
         if let Some((keeper, connection)) = table.keeper.as_ref().zip(connection.as_ref()) {
             keeper.send_mount(&name, connection);
         }
@@ -257,7 +263,8 @@ impl SharedServer {
             let check = async { timeout(SESSION_TIMEOUT, volume.is_fenced()).await };
             if self.0.runtime.block_on(check) == Ok(true) {
                 drop(mount.entry.overwrite(file::LOST, TAKEN_OVER));
-                (mount.state, mount.reason) = (State::Lost, Some(TAKEN_OVER.to_owned()));
+                mount.state = State::Lost;
+                mount.reason = Some(TAKEN_OVER.to_owned());
             }
         }
         Ok(mounts)

@@ -113,7 +113,9 @@ impl Config {
 
     /// Checks the settings against the program's definition.
     pub(super) fn check_against(&self, spec: &rpc::ProgramSpec) -> Result<(), ConfigError> {
-        let (mounts, tcp, udp) = (names(&self.mounts), names(&self.tcp), names(&self.udp));
+        let mounts = names(&self.mounts);
+        let tcp = names(&self.tcp);
+        let udp = names(&self.udp);
         let given = [
             ("mount", &mounts, &spec.volumes),
             ("tcp", &tcp, &spec.tcp_ports),

@@ -111,7 +111,8 @@ impl<'a> Health<'a> {
             }
             pending::<()>().await;
         });
-        let (mut passes, mut unhealthy_for) = (self.config.check.is_none(), Duration::ZERO);
+        let mut passes = self.config.check.is_none();
+        let mut unhealthy_for = Duration::ZERO;
         let mut ticks = tokio::time::interval(TICK);
         // Counting ticks keeps a pause of the agent itself from being blamed on the program.
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

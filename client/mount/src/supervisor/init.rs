@@ -116,8 +116,9 @@ impl Init<'_> {
             target.mount(true).map_err(|error| Error::Helper(error.explain("mount", volume)))?;
         }
 
-        let (mut orders, mut line, mut stopping) =
-            (BufReader::new(self.agent), String::new(), false);
+        let mut orders = BufReader::new(self.agent);
+        let mut line = String::new();
+        let mut stopping = false;
         while !stopping || self.program.is_some() {
             match orders.read_line(&mut line) {
                 Ok(0) => return Err(Error::Helper("the agent has exited".to_owned())),
@@ -126,7 +127,8 @@ impl Init<'_> {
                 {
                     Order::Start => {
                         self.program = Some(spawn(&self.plan.command)?);
-                        (self.next_check, self.passed) = (Instant::now(), false);
+                        self.next_check = Instant::now();
+                        self.passed = false;
                     }
                     Order::Kill => self.signal(libc::SIGKILL),
                     Order::Stop => {
@@ -164,7 +166,8 @@ impl Init<'_> {
                 self.passed |= passed;
                 let interval =
                     if self.passed { self.plan.check_interval } else { STARTUP_INTERVAL };
-                (self.check, self.next_check) = (None, Instant::now() + interval);
+                self.check = None;
+                self.next_check = Instant::now() + interval;
                 self.emit(&Event::Checked { passed })?;
             } else if self.program == Some(pid) {
                 // A restart must not overlap with a process of the previous run that can still write.
@@ -173,7 +176,8 @@ impl Init<'_> {
                 while rustix::process::wait(WaitOptions::empty()).err()
                     != Some(rustix::io::Errno::CHILD)
                 {}
-                (self.program, self.check) = (None, None);
+                self.program = None;
+                self.check = None;
                 self.emit(&Event::Exited(describe(status)))?;
             }
         }

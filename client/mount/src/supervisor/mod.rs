@@ -94,7 +94,8 @@ impl Supervisor<'_> {
         let profiler =
             profiler.inspect_err(|error| tracing::warn!(%error, "cannot sample the program"));
         let health = Health::new(self.config, &active, exports.disks.clone());
-        let (exports, init) = (&exports, Some(sandbox.pid));
+        let exports = &exports;
+        let init = Some(sandbox.pid);
         let growth = async {
             let follow =
                 |(index, size)| grow::follow(self.cluster, exports, index, size, init, |_, _| ());
@@ -129,7 +130,9 @@ impl Supervisor<'_> {
 
     /// Also returns the size of each file system that fills its volume.
     async fn start(&self, active: &Active) -> Result<(Exports, Vec<Option<u64>>, Sandbox)> {
-        let (config, mut volumes, mut sizes) = (self.config, Vec::new(), Vec::new());
+        let config = self.config;
+        let mut volumes = Vec::new();
+        let mut sizes = Vec::new();
         let mut names = Vec::new();
         let failed = |error: Error, name: &str| Error::Helper(error.explain("mount", name));
         for (name, directory) in &config.mounts {
@@ -168,7 +171,8 @@ impl Supervisor<'_> {
         health: &Health<'_>,
         sandbox: &mut Sandbox,
     ) -> String {
-        let (stable, mut restarts) = (Duration::from_millis(active.spec().stable_after_ms), 0);
+        let stable = Duration::from_millis(active.spec().stable_after_ms);
+        let mut restarts = 0;
         loop {
             let why = match health.run_once(sandbox).await {
                 Ok(why) => why,

@@ -39,7 +39,8 @@ impl Sandbox {
         ours.set_nonblocking(true)?;
         // A Ctrl-C at the terminal is for the agent, which stops the program in order.
         init.stdout(OwnedFd::from(theirs)).process_group(0);
-        let ((started, spawned), (running, gone)) = (oneshot::channel(), oneshot::channel());
+        let (started, spawned) = oneshot::channel();
+        let (running, gone) = oneshot::channel();
         // The new namespace applies to all later children of the calling thread, and the child's death signal is
         // tied to that thread, so the child gets a thread of its own.
         thread::Builder::new().name("sandbox".to_owned()).spawn(move || {

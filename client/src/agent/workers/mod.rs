@@ -130,15 +130,18 @@ impl<S: Default + Send + 'static> Workers<S> {
     /// Fails if the program has no such port, or a loopback socket cannot be bound.
     pub async fn start(active: &Active, port: &str) -> io::Result<Self> {
         let declares = |ports: &[String]| ports.iter().any(|known| known == port);
-        let (tcp, udp) = (declares(&active.spec.tcp_ports), declares(&active.spec.udp_ports));
+        let tcp = declares(&active.spec.tcp_ports);
+        let udp = declares(&active.spec.udp_ports);
         if !tcp && !udp {
             return Err(io::Error::other(format!("the program has no port {port:?}")));
         }
-        let (tenure, runtime) = (active.tenure.clone(), Handle::current());
+        let tenure = active.tenure.clone();
+        let runtime = Handle::current();
         let volumes = active.spec.volumes.iter().filter_map(|name| active.volume(name));
         let volumes = volumes.map(|volume| Arc::clone(&volume.stats)).collect();
         let shared = Arc::new(Shared { pool: Mutex::new(Pool::new()), tenure, volumes, runtime });
-        let (loopback, mut backends) = ((Ipv4Addr::LOCALHOST, 0).into(), Vec::new());
+        let loopback = (Ipv4Addr::LOCALHOST, 0).into();
+        let mut backends = Vec::new();
         if tcp {
             let listener = relay::listen(loopback)?;
             backends.push(active.add_backend(Protocol::Tcp, port, listener.local_addr()?));
@@ -191,7 +194,8 @@ impl<S: Default + Send + 'static> Shared<S> {
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             if let Ok((len, flow)) = socket.recv_from(&mut buffer).await {
-                let (payload, socket) = (buffer[..len].to_vec(), Arc::clone(&socket));
+                let payload = buffer[..len].to_vec();
+                let socket = Arc::clone(&socket);
                 self.pool().dispatch(Work::Datagram(Datagram { payload, flow, socket }), None);
             }
         }
@@ -201,7 +205,8 @@ impl<S: Default + Send + 'static> Shared<S> {
         let closed = &self.tenure.generation.closed;
         let mut alive_at = Instant::now();
         while closed.run_until_cancelled(tokio::time::sleep(WATCH)).await.is_some() {
-            let (mut pool, now) = (self.pool(), Instant::now());
+            let mut pool = self.pool();
+            let now = Instant::now();
             let waits = self.volumes.iter().map(|stats| stats.in_flight.oldest_age(now));
             let is_stalled = waits.max().is_some_and(|wait| wait >= STALLED_AFTER);
             let is_throttled = self.volumes.iter().any(|stats| stats.is_held_by_limits());
@@ -250,7 +255,8 @@ impl<S: Send + 'static> Worker<S> {
     #[allow(unsafe_code, reason = "registers a socket with the runtime")]
     pub fn park(&self, connection: Connection<S>) {
         self.shared.pool().let_go(self.id, &connection.stream);
-        let (shared, id) = (Arc::clone(&self.shared), self.id);
+        let shared = Arc::clone(&self.shared);
+        let id = self.id;
         self.shared.spawn(async move {
             let stream = Arc::clone(&connection.stream);
             // SAFETY: the `Arc` keeps the same descriptor open for as long as it is registered.

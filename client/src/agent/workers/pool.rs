@@ -40,12 +40,16 @@ pub(super) struct Pool<S> {
 
 impl<S> Pool<S> {
     pub(super) fn new() -> Self {
-        let (members, flows, orphans) = (BTreeMap::new(), Flows::new(FLOWS_MAX), VecDeque::new());
+        let members = BTreeMap::new();
+        let flows = Flows::new(FLOWS_MAX);
+        let orphans = VecDeque::new();
         Self { members, registered: 0, turn: 0, flows, orphans, closed: false }
     }
 
     pub(super) fn register(&mut self, wake: Arc<Condvar>, now: Instant) -> u64 {
-        let (queue, held, busy_since) = (VecDeque::new(), Vec::new(), Some(now));
+        let queue = VecDeque::new();
+        let held = Vec::new();
+        let busy_since = Some(now);
         self.registered += 1;
         let member = Member { queue, wake, busy_since, held, failed: false, draining: false };
         self.members.insert(self.registered, member);
@@ -93,7 +97,8 @@ impl<S> Pool<S> {
     pub(super) fn take(&mut self, id: u64, now: Instant) -> Option<Work<S>> {
         let member = self.members.get_mut(&id)?;
         let work = member.queue.pop_front();
-        (member.failed, member.busy_since) = (false, work.is_some().then_some(now));
+        member.failed = false;
+        member.busy_since = work.is_some().then_some(now);
         member.held.retain(|stream| stream.strong_count() > 0);
         if let Some(Work::Connected(connection) | Work::Readable(connection)) = &work {
             member.held.push(Arc::downgrade(&connection.stream));
@@ -103,7 +108,8 @@ impl<S> Pool<S> {
 
     pub(super) fn beat(&mut self, id: u64, now: Instant) {
         if let Some(member) = self.members.get_mut(&id) {
-            (member.failed, member.busy_since) = (false, Some(now));
+            member.failed = false;
+            member.busy_since = Some(now);
         }
     }
 

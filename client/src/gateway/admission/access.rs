@@ -80,7 +80,8 @@ impl Access {
         if let Some((identity, names)) = self.program() {
             return Some(names.usable(identity));
         }
-        let (own, names) = (tls::current().ok()??.identity(), self.names.as_ref()?);
+        let own = tls::current().ok()??.identity();
+        let names = self.names.as_ref()?;
         if own.role != Role::Program {
             return None;
         }

@@ -91,8 +91,8 @@ impl Attribution {
             );
             return None;
         }
-        let (machine, (handshake, attempted)) =
-            (Rc::new(VirtualMachine { program, pid }), oneshot::channel());
+        let machine = Rc::new(VirtualMachine { program, pid });
+        let (handshake, attempted) = oneshot::channel();
         self.pending.borrow_mut().push(NewConnection {
             export: Rc::downgrade(export),
             machine: Rc::downgrade(&machine),
@@ -167,7 +167,8 @@ impl Disk {
         match cluster.attribute_attachment(request).await {
             Ok(_) => {
                 set_alias(&export, alias).await;
-                (self.confirmed, self.refused_at) = (wanted, None);
+                self.confirmed = wanted;
+                self.refused_at = None;
             }
             Err(error) => {
                 if !error.is_transient() && self.refused_at.replace(Instant::now()).is_none() {

@@ -110,7 +110,8 @@ impl Admission {
         });
         // Grants refer to names, which a rename changes.
         let names = tls::current().ok().flatten().and_then(|_| {
-            let (names, meta) = (VolumeNames::default(), MetaClient::new(endpoints).ok()?);
+            let names = VolumeNames::default();
+            let meta = MetaClient::new(endpoints).ok()?;
             spawn_local(names.clone().follow(meta));
             Some(names)
         });
@@ -212,7 +213,8 @@ impl Client<'_> {
     }
 
     async fn await_admission(&self, export: &ExportHandle) -> Result<(), String> {
-        let (name, deadline) = (export.name(), Instant::now() + EXIT_TIME);
+        let name = export.name();
+        let deadline = Instant::now() + EXIT_TIME;
         // The export must not close meanwhile.
         let _waiting = OpenSession::new(&export.counters);
         // libvirt's hook also announces migrations that never start QEMU, such as offline ones.
@@ -248,8 +250,9 @@ impl Client<'_> {
 
     /// Fails if a handover or another client excludes this client from `export` now.
     fn check(&self, export: &ExportHandle) -> Result<(), String> {
-        let (store, name, requests) =
-            (&self.admission.store, export.name(), export.counters.requests());
+        let store = &self.admission.store;
+        let name = export.name();
+        let requests = export.counters.requests();
         let is_destination = export.handover() == HandoverStage::Incoming;
         if export.is_in_handover()
             && !store.read(name, |r| r.admits_in_handover(self.id, requests, is_destination))

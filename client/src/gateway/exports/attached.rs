@@ -65,7 +65,8 @@ impl Attached {
         if self.fenced_at.is_some() || !self.export.is_fenced() {
             return None;
         }
-        let (name, stage) = (self.export.name(), self.export.handover());
+        let name = self.export.name();
+        let stage = self.export.handover();
         if stage == HandoverStage::None {
             tracing::warn!(
                 export = name,
@@ -86,7 +87,9 @@ impl Attached {
     /// Returns whether the export's part in a handover is over. Closing a source then moves the lock, and closing a
     /// destination cancels the handover.
     pub(super) fn note_handover(&mut self, store: &StateStore) -> bool {
-        let (export, name, stage) = (&self.export, self.export.name(), self.export.handover());
+        let export = &self.export;
+        let name = self.export.name();
+        let stage = self.export.handover();
         if stage == HandoverStage::None {
             return false;
         }
@@ -108,7 +111,8 @@ impl Attached {
         catalog: &Catalog,
         now: Instant,
     ) -> bool {
-        let (export, name) = (&self.export, self.export.name());
+        let export = &self.export;
+        let name = self.export.name();
         let is_wanted = wanted.is_some_and(|wanted| is_same(&export.config, wanted));
         let offer = is_wanted && !self.is_superseded && self.fenced_at.is_none();
         match (std::mem::replace(&mut self.is_offered, offer), offer) {

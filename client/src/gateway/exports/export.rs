@@ -56,8 +56,10 @@ impl SectorRange {
 impl<D: LocalBlockDevice> Export<D> {
     /// Exports `device` as `name`.
     pub fn new(name: impl Into<String>, description: impl Into<String>, device: D) -> Self {
-        let (name, description) = (name.into(), description.into());
-        let (volume, (program, counters, lock)) = (name.clone(), Default::default());
+        let name = name.into();
+        let description = description.into();
+        let volume = name.clone();
+        let (program, counters, lock) = Default::default();
         Self { name, description, volume, program, counters, shared: false, device, lock }
     }
 
@@ -187,12 +189,15 @@ impl<D: LocalBlockDevice> Export<D> {
 
     /// Writes explicit zeroes, keeping the range allocated so that later writes cannot run out of space.
     pub(crate) async fn fill(&self, offset: u64, len: u64, fua: bool) -> Result<(), BlockError> {
-        let (end, zeroes) = (offset + len, BytesMut::zeroed(CHUNK_BYTES as usize).freeze());
+        let end = offset + len;
+        let zeroes = BytesMut::zeroed(CHUNK_BYTES as usize).freeze();
         let chunks = offset / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES);
         let failure = OnceCell::new();
         let writes = chunks.take_while(|_| failure.get().is_none()).map(|chunk| {
-            let (from, to) = (chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES);
-            let (from, to) = (from.max(offset), to.min(end));
+            let from = chunk * CHUNK_BYTES;
+            let to = (chunk + 1) * CHUNK_BYTES;
+            let from = from.max(offset);
+            let to = to.min(end);
             self.write(from, zeroes.slice(..(to - from) as usize), fua)
         });
         let mut writes = stream::iter(writes).buffer_unordered(FILLS_MAX);
@@ -227,7 +232,8 @@ impl<D: LocalBlockDevice> Export<D> {
         if inner.end < end {
             self.write_parts(inner.end, zeroes(end - inner.end), fua).await?;
         }
-        let (offset, len) = (inner.start, inner.end - inner.start);
+        let offset = inner.start;
+        let len = inner.end - inner.start;
         let io = Io::WriteZeroes { offset, len, discard: true, fua };
         self.device.submit(io).await.map(drop)
     }
@@ -307,7 +313,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_failed_fill_completes_its_started_writes_and_starts_no_more() {
-        let (device, last) = (MemDevice::new(32 * CHUNK_BYTES), 31 * CHUNK_BYTES);
+        let device = MemDevice::new(32 * CHUNK_BYTES);
+        let last = 31 * CHUNK_BYTES;
         for offset in [0, last] {
             device.write_at(offset, vec![7; 512]).await.expect("written");
         }

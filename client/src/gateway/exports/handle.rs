@@ -44,12 +44,15 @@ impl ExportHandle {
         config: &ExportConfig,
         options: Open,
     ) -> Result<Self, OpenError> {
-        let ((assigned, assignment), stats) = (loops.assign(), Arc::new(VolumeStats::default()));
-        let (own_config, own_stats) = (config.clone(), Arc::clone(&stats));
+        let (assigned, assignment) = loops.assign();
+        let stats = Arc::new(VolumeStats::default());
+        let own_config = config.clone();
+        let own_stats = Arc::clone(&stats);
         let attached = assigned.call(move |()| async move {
             let volume =
                 LocalVolume::open(&endpoints, &own_config.volume, &options, own_stats).await?;
-            let (session, handover) = (SessionView::of(&volume), volume.handover());
+            let session = SessionView::of(&volume);
+            let handover = volume.handover();
             let export = Export::new(own_config.name(), "", volume);
             let export = if own_config.mode == Mode::Shared { export.shared() } else { export };
             let counters = Arc::clone(&export.counters);

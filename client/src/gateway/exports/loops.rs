@@ -99,7 +99,8 @@ impl Loops {
     }
 
     fn start(&self, index: usize) -> std::io::Result<Remote<()>> {
-        let ((jobs, queue), stop) = (mpsc::channel(QUEUED_CALLS_MAX), self.stop.clone());
+        let (jobs, queue) = mpsc::channel(QUEUED_CALLS_MAX);
+        let stop = self.stop.clone();
         // The runtime is built on its thread, because dropping one within another panics.
         let (built, outcome) = std::sync::mpsc::sync_channel(1);
         let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -149,7 +150,8 @@ mod tests {
             let first = assign(&loops).await;
             assert_eq!(first.0, thread::current().id());
             assert!(loops.threads.borrow().is_empty());
-            let (second, third) = (assign(&loops).await, assign(&loops).await);
+            let second = assign(&loops).await;
+            let third = assign(&loops).await;
             assert!(second.0 != first.0 && third.0 == first.0);
             let other = second.0;
             drop(second);
@@ -163,9 +165,10 @@ mod tests {
     async fn a_dropped_call_is_cancelled_and_a_stopped_loop_answers_none() {
         let test = async {
             let loops = Loops::new(2.try_into().expect("positive"));
-            let (_first, (remote, _second)) = (loops.assign(), loops.assign());
-            let ((started, is_started), (held, released)) =
-                (oneshot::channel(), oneshot::channel::<()>());
+            let _first = loops.assign();
+            let (remote, _second) = loops.assign();
+            let (started, is_started) = oneshot::channel();
+            let (held, released) = oneshot::channel::<()>();
             let endless = remote.call(move |()| async move {
                 let _held = held;
                 started.send(()).expect("awaited");

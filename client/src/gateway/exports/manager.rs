@@ -73,7 +73,8 @@ impl<'a> Manager<'a> {
 
     /// Waits for the exports that attach during startup, and offers them in configuration order. Fails if none attaches.
     pub(crate) async fn start_up(&mut self) -> Result<(), GatewayError> {
-        let (late, mut error) = (sleep(STARTUP_WAIT), None);
+        let late = sleep(STARTUP_WAIT);
+        let mut error = None;
         tokio::pin!(late);
         loop {
             tokio::select! {
@@ -108,7 +109,8 @@ impl<'a> Manager<'a> {
         mut reloads: Option<mpsc::Receiver<Vec<ExportConfig>>>,
         mut queries: mpsc::Receiver<Query>,
     ) {
-        let (mut tick, mut check) = (interval(TICK), interval(CHECK_INTERVAL));
+        let mut tick = interval(TICK);
+        let mut check = interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for name in self.tasks.store.left_attached() {
@@ -116,7 +118,8 @@ impl<'a> Manager<'a> {
         }
         // Reloads take effect in order.
         let mut is_reloading = false;
-        let (mut changed, mut is_settled) = (pin!(ANNOUNCED.notified()), false);
+        let mut changed = pin!(ANNOUNCED.notified());
+        let mut is_settled = false;
         loop {
             tokio::select! {
                 biased;

@@ -147,7 +147,8 @@ impl Tasks<'_> {
 
     /// Flushes the export's volume, and detaches it unless it `stays_attached`.
     pub(super) async fn close(self, export: Rc<ExportHandle>, stays_attached: bool) -> Done {
-        let (name, closed) = (export.name().to_owned(), export.close(stays_attached).await);
+        let name = export.name().to_owned();
+        let closed = export.close(stays_attached).await;
         self.store.update(&name, |record| {
             record.is_held &= stays_attached || matches!(closed, Err(CloseError::Detach(_)));
             // The clients have cached writes that the volume may have lost.

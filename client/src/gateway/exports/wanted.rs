@@ -191,7 +191,8 @@ impl<'a> WantedExports<'a> {
         is_offered: bool,
         reply: Reply<Rc<ExportHandle>>,
     ) {
-        let (on_demand, now) = (self.on_demand(&name), Instant::now());
+        let on_demand = self.on_demand(&name);
+        let now = Instant::now();
         let wanted = match (self.wanted.entry(name), on_demand) {
             (Entry::Vacant(entry), Some(config)) => entry.insert(Wanted::on_demand(config)),
             (Entry::Occupied(entry), config)
@@ -261,8 +262,10 @@ impl<'a> WantedExports<'a> {
 
     pub(super) fn opened(&mut self, name: &str) {
         let Some(wanted) = self.wanted.get_mut(name) else { return };
-        (wanted.was_fenced, wanted.is_held_elsewhere) = (false, false);
-        (wanted.is_resuming, wanted.lacks_key) = (false, false);
+        wanted.was_fenced = false;
+        wanted.is_held_elsewhere = false;
+        wanted.is_resuming = false;
+        wanted.lacks_key = false;
         // A later attachment under this name must not fence a client that came in between.
         wanted.config.take_over.limit_to_own();
     }
@@ -315,7 +318,8 @@ impl<'a> WantedExports<'a> {
         // If the export was already being replaced, the replacement proceeds.
         wanted.config.take_over = TakeOver::Never;
         if was_taken && wanted.last_used.is_none() {
-            (wanted.was_fenced, wanted.due) = (true, None);
+            wanted.was_fenced = true;
+            wanted.due = None;
         }
     }
 

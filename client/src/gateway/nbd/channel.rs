@@ -72,7 +72,8 @@ impl Channel {
         stop: CancellationToken,
     ) -> io::Result<Option<(Self, Caller)>> {
         let credentials = tls::current().map_err(io::Error::other)?;
-        let (duplicate, socket) = (socket.as_fd().try_clone_to_owned()?, Movable::new(socket));
+        let duplicate = socket.as_fd().try_clone_to_owned()?;
+        let socket = Movable::new(socket);
         let mut session = Session::new(Arc::default(), Limits::default());
         session.resolve_on_demand();
         let stream = if let Some(credentials) = credentials {
@@ -86,7 +87,8 @@ impl Channel {
         } else {
             Stream::trusted(socket)
         };
-        let (caller, (reader, writer)) = (stream.caller(), split(stream));
+        let caller = stream.caller();
+        let (reader, writer) = split(stream);
         let channel = Self {
             reader,
             writer,
@@ -114,7 +116,9 @@ impl Channel {
     /// Requests that were sent with the handshake may have waited for the channel to move, so they are checked again.
     pub(super) fn note_handshake_end(&mut self) {
         self.is_late &= !self.session.input().is_empty();
-        (self.input, self.replied_at, self.finished_at) = (Input::Read, None, Instant::now());
+        self.input = Input::Read;
+        self.replied_at = None;
+        self.finished_at = Instant::now();
     }
 
     /// Notes that requests were taken from the input, and whether the rest `is_held_back`.
@@ -126,7 +130,8 @@ impl Channel {
     }
 
     pub(super) fn note_read(&mut self) {
-        let (now, accepted) = (Instant::now(), self.metrics.accepted());
+        let now = Instant::now();
+        let accepted = self.metrics.accepted();
         let (before, accepted_before) = std::mem::replace(&mut self.last_read, (now, accepted));
         // This data may have been delayed in the network and already resent on another connection.
         let silence = now - before;

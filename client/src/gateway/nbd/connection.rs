@@ -112,7 +112,8 @@ pub(super) struct Connection<D, F> {
 
 impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, F> {
     pub(super) fn new(channel: Channel, execute: fn(Rc<Export<D>>, Request) -> F) -> Self {
-        let (phase, running) = (Phase::Handshake, FuturesUnordered::new());
+        let phase = Phase::Handshake;
+        let running = FuturesUnordered::new();
         Self { channel, phase, execute, running, has_unread_loss: false, failures: (None, 0) }
     }
 
@@ -272,7 +273,8 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished> + 'static> Connection<D, 
                 *since += 1;
                 if logged_at.is_none_or(|at| at.elapsed() >= FAILURES_EVERY) {
                     tracing::warn!(%error, failures = *since, "request failed");
-                    (*logged_at, *since) = (Some(Instant::now()), 0);
+                    *logged_at = Some(Instant::now());
+                    *since = 0;
                 }
                 out.put(|head| replies.put_error(head, cookie, errno(&error), &error.to_string()));
             }

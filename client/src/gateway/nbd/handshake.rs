@@ -57,7 +57,8 @@ pub(super) async fn serve_volumes(
 ) -> Ended {
     let client = admission.identify(caller, &channel.duplicate).await;
     let Some(mut client) = client else { return Ended::Left };
-    let (stop, mut target) = (channel.stop.clone(), None);
+    let stop = channel.stop.clone();
+    let mut target = None;
     let mut connection = Connection::new(channel, execute::<LocalVolume>);
     let chosen = connection.negotiate(async |of| look_up(&client, of, &mut target).await).await;
     let admitted = chosen.and_then(|_| {

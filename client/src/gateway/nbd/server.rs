@@ -135,7 +135,8 @@ impl<D: LocalBlockDevice> Server<D> {
             }
             return;
         };
-        let (server, stop) = (Rc::clone(self), stop.clone());
+        let server = Rc::clone(self);
+        let stop = stop.clone();
         spawn_local(async move {
             let ended = match Channel::open(socket, is_tcp, server.metrics.clone(), stop).await {
                 Ok(Some((channel, caller))) => match &server.exports {
@@ -228,8 +229,8 @@ mod tests {
         let volume = rpc::Volume { limits: Some(limits), ..Default::default() };
         let throttle = Throttle::new(&volume, &Open::exclusive(), Arc::default(), Arc::default());
         let device = Limited { throttle: Rc::new(throttle), written: Rc::default() };
-        let (export, metrics) =
-            (Export::new("disk", "", device.clone()), GatewayMetrics::default());
+        let export = Export::new("disk", "", device.clone());
+        let metrics = GatewayMetrics::default();
         let server = Rc::new(Server::new(vec![export], 1, metrics.clone()));
         let listeners = Listeners::bind(&[([127, 0, 0, 1], 0).into()], &[]).await.expect("a port");
         let mut client = TcpStream::connect(listeners.addresses()[0]).await.expect("connects");

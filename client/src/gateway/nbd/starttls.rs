@@ -20,7 +20,8 @@ pub(super) async fn upgrade(
     is_required: bool,
 ) -> io::Result<(Stream, Vec<u8>)> {
     socket.write_all(&handshake::greeting()).await?;
-    let (mut flags, mut header) = ([0; 4], OptionHeader::default());
+    let mut flags = [0; 4];
+    let mut header = OptionHeader::default();
     socket.read_exact(&mut flags).await?;
     loop {
         socket.read_exact(&mut header).await?;

@@ -105,10 +105,12 @@ fn local_socket(from: SocketAddr, to: SocketAddr) -> Option<(u32, u32)> {
     // Any interface, and no cookie.
     request.put_u32_ne(0);
     request.put_u64_ne(u64::MAX);
-    let (family, kind) = (AddressFamily::NETLINK, SocketType::DGRAM);
+    let family = AddressFamily::NETLINK;
+    let kind = SocketType::DGRAM;
     let socket =
         rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG));
-    let (socket, mut reply) = (socket.ok()?, [0; 512]);
+    let socket = socket.ok()?;
+    let mut reply = [0; 512];
     rustix::net::send(&socket, &request, SendFlags::empty()).ok()?;
     rustix::net::recv(&socket, &mut reply[..], RecvFlags::DONTWAIT).ok()?;
     // Without such a connection, the kernel describes a listener on that port.

@@ -121,7 +121,8 @@ fn save(path: &Path, record: &ExportRecord) -> io::Result<()> {
         return Ok(());
     }
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-    let (temporary, path) = (path.with_extension("new"), path.to_path_buf());
+    let temporary = path.with_extension("new");
+    let path = path.to_path_buf();
     fs::write(&temporary, serde_json::to_vec(&(boot_id(), record))?)?;
     fs::rename(temporary, &path)?;
     // A remote client outlives a power failure of this machine. The event loop must not wait for the disk.

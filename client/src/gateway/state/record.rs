@@ -94,7 +94,9 @@ impl ExportRecord {
             self.invalidate();
         }
         self.awaits_first_client |= self.version != version;
-        (self.version, self.is_held, self.is_missing) = (version, true, false);
+        self.version = version;
+        self.is_held = true;
+        self.is_missing = false;
     }
 
     /// Marks every recorded client as stale. Open connections continue until they end.

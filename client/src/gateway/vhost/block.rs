@@ -108,7 +108,8 @@ pub(super) fn config(size_bytes: u64) -> Vec<u8> {
 pub(super) fn parse(chain: &Chain, memory: &Memory, size_bytes: u64) -> Result<Command, Fault> {
     let mut header = [0; HEADER_BYTES];
     chain.readable.read(memory, 0, &mut header)?;
-    let (kind, sector) = ((&header[..]).get_u32_le(), (&header[8..]).get_u64_le());
+    let kind = (&header[..]).get_u32_le();
+    let sector = (&header[8..]).get_u64_le();
     let input = chain.readable.bytes - HEADER_BYTES;
     let output = chain.writable.bytes.checked_sub(1).ok_or(Fault::Chain("no status byte"))?;
     let locate = |sector: u64, len: u64, most: u64| {
@@ -133,7 +134,8 @@ pub(super) fn parse(chain: &Chain, memory: &Memory, size_bytes: u64) -> Result<C
             let mut range = [0; RANGE_BYTES];
             chain.readable.read(memory, HEADER_BYTES, &mut range)?;
             let mut range = &range[..];
-            let (sector, len) = (range.get_u64_le(), u64::from(range.get_u32_le()) * SECTOR_BYTES);
+            let sector = range.get_u64_le();
+            let len = u64::from(range.get_u32_le()) * SECTOR_BYTES;
             let may_unmap = match (kind, range.get_u32_le()) {
                 (DISCARD, 0) | (WRITE_ZEROES, MAY_UNMAP) => true,
                 (WRITE_ZEROES, 0) => false,

@@ -194,7 +194,8 @@ impl Device {
             kind::SET_BACKEND_REQ_FD => self.channel = files.pop(),
             kind::SET_INFLIGHT_FD => {
                 let area = map_table(&mut body, files.pop())?;
-                let (_queues, entries) = (body.try_get_u16_ne()?, body.try_get_u16_ne()?);
+                let _queues = body.try_get_u16_ne()?;
+                let entries = body.try_get_u16_ne()?;
                 self.inflight = Some(InflightTable { area, entries });
             }
             kind::SET_MEM_TABLE | kind::ADD_MEM_REG | kind::REM_MEM_REG => {
@@ -228,7 +229,8 @@ impl Device {
             return Err(Fault::Message("the range is outside the configuration space"));
         }
         self.reported_bytes = Some(size_bytes);
-        let (header, config) = (header.map(u32::to_ne_bytes), block::config(size_bytes));
+        let header = header.map(u32::to_ne_bytes);
+        let config = block::config(size_bytes);
         let payload = [header.as_flattened(), &config[offset..offset + len]].concat();
         Ok(Message::reply(kind::GET_CONFIG, payload))
     }
@@ -239,7 +241,8 @@ impl Device {
         mut body: &[u8],
         files: Vec<OwnedFd>,
     ) -> Result<(), Fault> {
-        let (count, _padding) = (body.try_get_u32_ne()?, body.try_get_u32_ne()?);
+        let count = body.try_get_u32_ne()?;
+        let _padding = body.try_get_u32_ne()?;
         if kind == kind::REM_MEM_REG {
             self.memory.remove(Some(body.try_get_u64_ne()?));
             return Ok(());
@@ -251,8 +254,10 @@ impl Device {
             self.memory.remove(None);
         }
         for file in files {
-            let (guest_address, len) = (body.try_get_u64_ne()?, body.try_get_u64_ne()?);
-            let (user_address, offset) = (body.try_get_u64_ne()?, body.try_get_u64_ne()?);
+            let guest_address = body.try_get_u64_ne()?;
+            let len = body.try_get_u64_ne()?;
+            let user_address = body.try_get_u64_ne()?;
+            let offset = body.try_get_u64_ne()?;
             self.memory.add(guest_address, user_address, Area::map(file, offset, len)?)?;
         }
         Ok(())
@@ -303,8 +308,8 @@ impl Device {
 
     /// Starts a queue without waiting for its first kick, which an earlier connection may have received.
     fn start(&mut self, index: usize) {
-        let (queue, has_event_index) =
-            (&mut self.queues[index], self.features & HAS_EVENT_INDEX != 0);
+        let queue = &mut self.queues[index];
+        let has_event_index = self.features & HAS_EVENT_INDEX != 0;
         let inflight = self.inflight.as_ref().map(|table| (table, index));
         queue.phase = Phase::Started;
         match Ring::start(&queue.layout, &self.memory, has_event_index, inflight) {
@@ -331,7 +336,8 @@ impl Device {
         if self.memory.awaits_log() {
             return;
         }
-        let (count, fua) = (self.queues.len(), self.features & HAS_FLUSH == 0);
+        let count = self.queues.len();
+        let fua = self.features & HAS_FLUSH == 0;
         for index in (self.first_queue..count).chain(0..self.first_queue) {
             let queue = &mut self.queues[index];
             loop {
@@ -433,7 +439,8 @@ impl Device {
 
 /// Maps the log or the in-flight table, whose messages both start with a size and an offset.
 fn map_table(body: &mut &[u8], file: Option<OwnedFd>) -> Result<Area, Fault> {
-    let (len, offset) = (body.try_get_u64_ne()?, body.try_get_u64_ne()?);
+    let len = body.try_get_u64_ne()?;
+    let offset = body.try_get_u64_ne()?;
     Area::map(file.ok_or(Fault::Message("the descriptor is missing"))?, offset, len)
 }
 

@@ -75,7 +75,8 @@ impl VhostUserDirectory {
     /// Fails if the gateway does not answer within `timeout`, or cannot create the socket. The error's kind is
     /// `ConnectionRefused` if no gateway uses the directory, and `NotFound` if the gateway has no such export.
     pub fn request(&self, export: &str, timeout: Duration) -> io::Result<PathBuf> {
-        let (path, mut reply) = (self.socket(export)?, String::new());
+        let path = self.socket(export)?;
+        let mut reply = String::new();
         let mut control =
             UnixStream::connect(self.control()).map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => io::Error::new(io::ErrorKind::ConnectionRefused, error),

@@ -50,7 +50,8 @@ impl Area {
         let end = offset.checked_add(len).filter(|&end| end <= metadata.len() && len > 0);
         // On hugetlbfs, the block size is the page size.
         let align = metadata.blksize().max(MAP_ALIGN_BYTES);
-        let (first, end) = (offset - offset % align, end.ok_or(Fault::Layout)?);
+        let first = offset - offset % align;
+        let end = end.ok_or(Fault::Layout)?;
         let size = (end.next_multiple_of(align) - first) as usize;
         let mapping = MmapRegion::from_file(FileOffset::new(file, first), size);
         let mapping = Arc::new(mapping.map_err(io::Error::other)?);
@@ -167,7 +168,8 @@ impl Memory {
     pub(super) fn check(&self, mut address: u64, mut len: usize) -> Result<(), Fault> {
         while len > 0 {
             let mapped = self.prefix(address, len)?.len();
-            (address, len) = (address + mapped as u64, len - mapped);
+            address = address + mapped as u64;
+            len -= mapped;
         }
         Ok(())
     }
@@ -175,7 +177,8 @@ impl Memory {
     pub(super) fn read(&self, mut address: u64, mut into: &mut [u8]) -> Result<(), Fault> {
         while !into.is_empty() {
             let copied = self.prefix(address, into.len())?.copy_to(into);
-            (address, into) = (address + copied as u64, &mut into[copied..]);
+            address = address + copied as u64;
+            into = &mut into[copied..];
         }
         Ok(())
     }
@@ -185,7 +188,8 @@ impl Memory {
             let target = self.prefix(address, data.len())?;
             target.copy_from(data);
             self.mark_dirty(address, target.len())?;
-            (address, data) = (address + target.len() as u64, &data[target.len()..]);
+            address = address + target.len() as u64;
+            data = &data[target.len()..];
         }
         Ok(())
     }

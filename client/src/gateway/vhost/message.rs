@@ -116,7 +116,8 @@ impl Socket {
                 }
                 missing = size as usize - rest.len();
                 if missing == 0 {
-                    let (payload, files) = (rest.to_vec(), std::mem::take(&mut self.files));
+                    let payload = rest.to_vec();
+                    let files = std::mem::take(&mut self.files);
                     self.bytes.clear();
                     let flags = flags & !VERSION_MASK;
                     return Poll::Ready(Ok(Message { kind, flags, payload, files }));

@@ -67,7 +67,8 @@ impl Buffers {
             let skipped = skip.min(part);
             let count = (part - skipped).min(len - done);
             copy(address + skipped as u64, done..done + count)?;
-            (skip, done) = (skip - skipped, done + count);
+            skip -= skipped;
+            done += count;
             if done == len {
                 break;
             }
@@ -126,7 +127,8 @@ impl Ring {
         if !layout.size.is_power_of_two() || layout.size > DESCRIPTORS_MAX.into() {
             return Err(Fault::QueueSize(layout.size));
         }
-        let (size, event_bytes) = (layout.size as u16, if has_event_index { 2 } else { 0 });
+        let size = layout.size as u16;
+        let event_bytes = if has_event_index { 2 } else { 0 };
         let used = memory.user_area(layout.used, used_entry(size) + event_bytes)?;
         let next_used = used.load(INDEX)?;
         let mut inflight = inflight.map(|(table, index)| table.queue(index, size)).transpose()?;
@@ -202,27 +204,33 @@ impl Ring {
             buffers.parts.clear();
             buffers.bytes = 0;
         }
-        let (mut indirect, mut entries, mut index) = (None, usize::from(self.size), head);
+        let mut indirect = None;
+        let mut entries = usize::from(self.size);
+        let mut index = head;
         // An indirect table takes one step more than its descriptors.
         for _ in 0..=DESCRIPTORS_MAX {
             if usize::from(index) >= entries {
                 return Err(Fault::Chain("an index is out of range"));
             }
-            let (at, mut raw) = (usize::from(index) * DESCRIPTOR_BYTES, [0; DESCRIPTOR_BYTES]);
+            let at = usize::from(index) * DESCRIPTOR_BYTES;
+            let mut raw = [0; DESCRIPTOR_BYTES];
             match indirect {
                 Some(table) => memory.read(table + at as u64, &mut raw)?,
                 None => _ = self.descriptors.slice(at, DESCRIPTOR_BYTES)?.copy_to(&mut raw[..]),
             }
             let mut raw = &raw[..];
-            let (address, len) = (raw.get_u64_le(), raw.get_u32_le() as usize);
-            let (flags, next) = (raw.get_u16_le(), raw.get_u16_le());
+            let address = raw.get_u64_le();
+            let len = raw.get_u32_le() as usize;
+            let flags = raw.get_u16_le();
+            let next = raw.get_u16_le();
             address.checked_add(len as u64).ok_or(Fault::Unmapped(address))?;
             if flags & IS_INDIRECT != 0 {
                 let is_nested = indirect.replace(address).is_some();
                 if is_nested || flags & HAS_NEXT != 0 || !len.is_multiple_of(DESCRIPTOR_BYTES) {
                     return Err(Fault::Chain("an indirect table is malformed"));
                 }
-                (entries, index) = (len / DESCRIPTOR_BYTES, 0);
+                entries = len / DESCRIPTOR_BYTES;
+                index = 0;
                 continue;
             }
             let buffers = match flags & IS_WRITABLE {

@@ -94,7 +94,8 @@ impl Server {
     }
 
     fn listen(self: &Rc<Self>, name: &str) -> io::Result<()> {
-        let (path, mut sockets) = (self.directory.socket(name)?, self.sockets.borrow_mut());
+        let path = self.directory.socket(name)?;
+        let mut sockets = self.sockets.borrow_mut();
         let known = sockets.iter().position(|(known, _)| known == name);
         if let Some(known) = known.and_then(|at| sockets.remove(at)).filter(|_| path.exists()) {
             sockets.push_back(known);
@@ -123,7 +124,8 @@ impl Server {
                 tracing::warn!(limit, "too many connections; rejecting a client");
                 continue;
             };
-            let (server, export) = (Rc::clone(&self), export.clone());
+            let server = Rc::clone(&self);
+            let export = export.clone();
             spawn_local(async move {
                 let ended = match socket.into_std() {
                     Ok(socket) => server.serve_client(socket.into(), &export).await,
@@ -167,7 +169,8 @@ impl Server {
             Target::Export(export) => export.info().size_bytes,
             Target::Stale(_, size_bytes) => *size_bytes,
         };
-        let (metrics, stop) = (self.metrics.clone(), self.stop.clone());
+        let metrics = self.metrics.clone();
+        let stop = self.stop.clone();
         let (_open, export) = match client.connect(target) {
             Ok(Admitted::Export(open, export)) => (open, export),
             Ok(Admitted::Stale) => {

@@ -54,7 +54,8 @@ async fn waiting_requests_follow_a_raised_or_removed_limit_a_close_and_fencing()
     ];
     for (change, error) in changes {
         in_memory(|sim| async move {
-            let (volume, begun) = (indebted(&sim).await, Instant::now());
+            let volume = indebted(&sim).await;
+            let begun = Instant::now();
             let later = async {
                 sleep(SECOND).await;
                 assert_eq!(sim.got.borrow().len(), 1, "the small writes wait");

@@ -63,7 +63,9 @@ async fn waiting_for_space_is_reported_but_waiting_for_a_limit_is_not() {
     let limits = rpc::VolumeLimits { bytes_per_second: Some(16 << 10), ..Default::default() };
     let volume = writing(&sim, |volume| volume.session.throttle.set_limits(limits)).await;
     assert_eq!(report_in(&volume, 12).await, (vec![], vec![]));
-    let (mut entry, since, waits) = (None, Instant::now(), &volume.router().waits);
+    let mut entry = None;
+    let since = Instant::now();
+    let waits = &volume.router().waits;
     for event in [Event::TryTimedOut, Event::Refused(Refusal::NoSpace), Event::Paused] {
         waits.note(&mut entry, 0, since, &event);
     }

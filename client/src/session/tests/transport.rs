@@ -65,7 +65,8 @@ async fn check<D: Dial, R: FrameSource, S: FrameSink>(
 ) {
     assert!(dial.dial(nobody).await.is_err(), "the address has no listener");
     let (near, far) = futures::join!(dial.dial(address), accept());
-    let ((mut near_reader, near), (mut far_reader, far)) = (near.expect("connects"), far);
+    let (mut near_reader, near) = near.expect("connects");
+    let (mut far_reader, far) = far;
     let sent = frames();
     for frame in &sent {
         near.clone().send(frame);
@@ -82,7 +83,8 @@ async fn check<D: Dial, R: FrameSource, S: FrameSink>(
     assert!(is_over(&mut near_reader).await, "the peer's close is seen locally");
 
     let (near, far) = futures::join!(dial.dial(address), accept());
-    let ((near_reader, near), (mut far_reader, _far)) = (near.expect("connects"), far);
+    let (near_reader, near) = near.expect("connects");
+    let (mut far_reader, _far) = far;
     drop((near_reader, near));
     assert!(is_over(&mut far_reader).await, "a connection that is dropped is over");
 }
@@ -124,7 +126,8 @@ async fn connections_within_the_host_keep_the_contract() {
 #[tokio::test(start_paused = true)]
 async fn connections_in_memory_keep_the_contract() {
     let net = SimNet::default();
-    let (address, nobody) = (([10, 0, 0, 1], 1).into(), ([10, 0, 0, 2], 1).into());
+    let address = ([10, 0, 0, 1], 1).into();
+    let nobody = ([10, 0, 0, 2], 1).into();
     let mut listener = net.listen(address);
     let accept = async || listener.recv().await.expect("a connection");
     check(net, (address, nobody), accept).await;

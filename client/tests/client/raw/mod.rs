@@ -40,7 +40,8 @@ impl Client {
         // The info reply holds a 20-byte header, the info type, the size and the flags.
         let size_bytes = answer[18 + 22..18 + 30].try_into().expect("eight bytes");
         let flags = answer[18 + 30..18 + 32].try_into().expect("two bytes");
-        let (size_bytes, flags) = (u64::from_be_bytes(size_bytes), u16::from_be_bytes(flags));
+        let size_bytes = u64::from_be_bytes(size_bytes);
+        let flags = u16::from_be_bytes(flags);
         Self { socket, size_bytes, flags }
     }
 

@@ -106,7 +106,8 @@ impl World {
             return;
         }
         let server = self.servers.get_mut(&at).expect("known");
-        let (life, checker) = (server.life(), &mut self.erasure.checker);
+        let life = server.life();
+        let checker = &mut self.erasure.checker;
         let Some(shard) = server.shard() else { return };
         let is_known = checker.verified.remove(&id) == Some(life) && shard.stored().contains(&id);
         if is_known || shard.fragment_hash(id) == fragment.hash {

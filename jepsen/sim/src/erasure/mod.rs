@@ -175,7 +175,8 @@ impl World {
     /// Turns an operation on an idle window into a read, widens some writes, and counts operations on coded chunks.
     pub(crate) fn let_chunks_cool(&mut self, mut operation: Operation) -> Operation {
         let layout = self.settings.layout;
-        let (window, half) = (layout.window(), layout.window() / 2);
+        let window = layout.window();
+        let half = layout.window() / 2;
         let idle = self.erasure.rushing.unwrap_or(self.erasure.idle);
         // In `alone` mode each client process owns its window, so its operations cannot be redirected.
         let may_move = self.erasure.rushing.is_some() && !self.settings.alone;
@@ -185,10 +186,12 @@ impl World {
         }
         if operation.op == Op::Write && self.random.chance(200) {
             // In most windows, each half is all that its chunk holds.
-            (operation.register, operation.span) = (operation.register / half * half, half);
+            operation.register = operation.register / half * half;
+            operation.span = half;
         }
         if idle >> (operation.register / window) & 1 == 1 {
-            (operation.op, operation.value) = (Op::Read, Value::None);
+            operation.op = Op::Read;
+            operation.value = Value::None;
         }
         let offset = layout.offset(operation.register);
         let chunk = (offset % SEGMENT_BYTES / CHUNK_BYTES) as u32;

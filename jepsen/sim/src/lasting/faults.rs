@@ -98,7 +98,8 @@ impl World {
     /// Draws a fault of the network.
     pub(super) fn draw_network_fault(&mut self) -> Fault {
         let victims = self.victims();
-        let (host, other) = (victims[0], victims[1]);
+        let host = victims[0];
+        let other = victims[1];
         let rule = self.random.pick(&[Rule::Drop, Rule::Drop, Rule::DropNew, Rule::Reject]);
         let rule = rule.expect("there are rules");
         let direction = self.random.pick(&[Direction::In, Direction::Out, Direction::Both]);

@@ -26,7 +26,8 @@ impl World {
 
     /// Whether one server can be the primary of a replica on the other. Each dials the other.
     fn work_together(&self, a: ServerId, b: ServerId) -> bool {
-        let (a, b) = (Site::Server(a), Site::Server(b));
+        let a = Site::Server(a);
+        let b = Site::Server(b);
         a != b && self.is_sound(a, b) && self.is_sound(b, a)
     }
 
@@ -95,7 +96,8 @@ impl World {
 
     /// Whether packets are lost between the pair or on their way to the leader, so that probes pass at times.
     pub(super) fn is_intermittent(&self, (a, b): Pair) -> bool {
-        let (a, b) = (Site::Server(a), Site::Server(b));
+        let a = Site::Server(a);
+        let b = Site::Server(b);
         [(a, b), (a, Site::Meta), (b, Site::Meta)]
             .iter()
             .any(|&(x, y)| self.net.filters.is_lossy(x, y))

@@ -90,7 +90,9 @@ impl Checker {
     }
 
     fn check_removals(&self, before: &SegmentRecord, after: &SegmentRecord) -> Result<(), String> {
-        let (segment, state, remaining) = (after.segment, self.state, after.members.len());
+        let segment = after.segment;
+        let state = self.state;
+        let remaining = after.members.len();
         let is_source = |member: &Member| {
             self.original.get(&segment).is_some_and(|record| has_member_on(record, member.server))
         };

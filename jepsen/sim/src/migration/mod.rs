@@ -102,7 +102,8 @@ impl World {
             servers.sort_by_key(|&server| self.meta.members_at(server).count());
         }
         servers.truncate(3);
-        let (probation_ms, now) = (self.random.within(200..4_000), self.queue.now());
+        let probation_ms = self.random.within(200..4_000);
+        let now = self.queue.now();
         match self.meta.core.migrate(VOLUME_ID, servers, probation_ms, now / MS) {
             Ok(command) => self.operate(command),
             Err(refused) => self.trace.line(now, || format!("migration refused: {refused}")),
@@ -114,7 +115,8 @@ impl World {
         let status = self.meta.core.migration(VOLUME_ID);
         let before = std::mem::replace(&mut self.migrations.status, status);
         let Some(status) = status else { return };
-        let (checker, records) = (&mut self.migrations.checker, self.meta.records());
+        let checker = &mut self.migrations.checker;
+        let records = self.meta.records();
         if let Err(violation) = checker.committed(status.state, command.is_migration(), records) {
             self.fail(format!("INV-MIG: migration {}: {violation}", status.id));
         }

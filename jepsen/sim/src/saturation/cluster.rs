@@ -125,13 +125,15 @@ impl Cluster {
     }
 
     fn add_server(&mut self, id: ServerId, rate: usize, disks: u64, disk_bytes: u64) {
-        let (store, capacity_bytes) = (format!("store-{}", id.0), disks * disk_bytes);
+        let store = format!("store-{}", id.0);
+        let capacity_bytes = disks * disk_bytes;
         let registration =
             Registration { server: None, store, run: RUN, address: address_of(id), capacity_bytes };
         self.meta.apply(0, &Command::register(&registration)).expect("a new server registers");
         self.meta.registered(id, RUN, 0);
         let (to_server, reports) = mpsc::channel(REPORTS_MAX);
-        let (hearing, latencies) = (Arc::default(), Arc::default());
+        let hearing = Arc::default();
+        let latencies = Arc::default();
         let parts = ShardParts {
             index: 0,
             server: id,
@@ -165,7 +167,8 @@ impl Cluster {
 
     /// Creates a volume with three replicas of one segment.
     pub(super) fn add_volume(&mut self) -> Result<SegmentId, String> {
-        let (name, now) = (format!("v{}", self.records.len()), self.now() / MS);
+        let name = format!("v{}", self.records.len());
+        let now = self.now() / MS;
         let created = self.meta.apply(now, &Command::create_volume(&name, SEGMENT_BYTES, 3));
         let Ok(Done::Volume(volume)) = created else { return Err(format!("{name}: {created:?}")) };
         let segment = SegmentId { volume, index: 0 };
@@ -224,10 +227,13 @@ impl Cluster {
     /// Lets the shards and the leader work, and renews the links' allowances.
     pub(super) fn step(&mut self) -> Result<(), String> {
         self.time.set(self.now() + STEP);
-        let (now, ms) = (self.now(), self.now() / MS);
-        let (mut commands, mut wanted) = (Vec::new(), Vec::new());
+        let now = self.now();
+        let ms = self.now() / MS;
+        let mut commands = Vec::new();
+        let mut wanted = Vec::new();
         for (&id, server) in &mut self.servers {
-            (server.egress, server.ingress) = (server.rate, server.rate);
+            server.egress = server.rate;
+            server.ingress = server.rate;
             if (now + id.0 * STEP).is_multiple_of(TICK.as_micros() as Micros) {
                 server.shard.tick();
             }
@@ -271,7 +277,8 @@ impl Cluster {
         for lane in [Lane::Prompt, Lane::Bulk] {
             let Some(far) = self.servers.get_mut(&to) else { return };
             let number = far.shard.peer_connected(PeerShard { server: from, shard: 0 }, lane);
-            let (outlet, receipt) = (SimOutlet::default(), Receipt::default());
+            let outlet = SimOutlet::default();
+            let receipt = Receipt::default();
             let near = self.servers.get_mut(&from).expect("it asked for the link");
             near.shard.link_up(PeerShard { server: to, shard: 0 }, lane, Rc::new(outlet.clone()));
             self.connections.push(Connection { from, to, lane, number, outlet, receipt });

@@ -85,7 +85,8 @@ impl Scene {
             self.tenants[tenant as usize].take_output(output, &mut self.cluster, &self.machines)?;
         }
         let peers = self.cluster.connections();
-        let (count, mut idle) = (peers + self.tenants.len(), 0);
+        let count = peers + self.tenants.len();
+        let mut idle = 0;
         // The connections take turns, from a random one on. Those between servers are numbered first.
         let mut order: Vec<_> = (0..count).collect();
         if self.has_equal_shares {
@@ -136,7 +137,8 @@ impl Scene {
             (primary(record(tenant)), servers.collect::<BTreeSet<_>>())
         };
         let utilisation = |(id, rate): (&ServerId, usize)| {
-            let (mut egress, mut ingress) = (0, 0);
+            let mut egress = 0;
+            let mut ingress = 0;
             for tenant in &self.tenants {
                 let (primary, servers) = route(tenant);
                 egress += 2 * tenant.written_bytes * u64::from(primary == *id);
@@ -151,7 +153,8 @@ impl Scene {
         }
         let heavy = &self.tenants[1..];
         for (a, b) in heavy.iter().flat_map(|a| heavy.iter().map(move |b| (a, b))) {
-            let (ours, theirs) = (a.written_bytes, b.written_bytes);
+            let ours = a.written_bytes;
+            let theirs = b.written_bytes;
             // Each count may be off by a request.
             if route(a) == route(b) && ours + 2 * CHUNK_BYTES < theirs * 4 / 5 {
                 return Err(format!(

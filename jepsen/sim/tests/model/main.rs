@@ -214,7 +214,8 @@ fn reads_see_every_acknowledged_write(state: &State) -> bool {
 /// Applied logs agree on their common prefix, and acknowledged writes are durable on every member.
 fn logs_agree_and_members_keep(state: &State) -> bool {
     let agree = |x: ReplicaId, y: ReplicaId| {
-        let (x, y) = (&state.nodes[&x].applied, &state.nodes[&y].applied);
+        let x = &state.nodes[&x].applied;
+        let y = &state.nodes[&y].applied;
         x.iter().zip(y).all(|(a, b)| a == b)
     };
     let members = state.record.0.members.iter().map(|m| m.replica);

@@ -595,7 +595,8 @@ impl State {
             action: Ask::Read { extent: block() },
         };
         let event = Event::Request { id: RequestId(1_000), request, fresh: Vec::new() };
-        let (mut asked, mut effects) = (replica.clone(), Vec::new());
+        let mut asked = replica.clone();
+        let mut effects = Vec::new();
         asked.step(now, event, &mut effects);
         effects.iter().any(|effect| matches!(effect, Effect::Read(..)))
     }

@@ -69,7 +69,8 @@ fn few(random: &mut StdRng) -> Vec<Operation> {
 
 #[test]
 fn the_search_agrees_with_brute_force_on_short_histories() {
-    let (mut sound, mut wrong) = (0, 0);
+    let mut sound = 0;
+    let mut wrong = 0;
     for seed in 0..SEEDS {
         let operations = few(&mut StdRng::seed_from_u64(seed));
         let want = some_order_explains(&operations, 0, UNWRITTEN);

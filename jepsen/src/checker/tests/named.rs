@@ -324,7 +324,8 @@ fn a_segment_with_two_primaries_at_a_time_is_found() {
     // Epoch, run, when it first answered, and when it was last asked.
     let run = |tenures: &[(u64, u64, u64, u64)]| {
         let event = |&(epoch, run, answered, asked): &(u64, u64, u64, u64)| {
-            let (segment, by) = ("v1.0".to_owned(), (2, run));
+            let segment = "v1.0".to_owned();
+            let by = (2, run);
             let tenure = TenureOf { segment, epoch, by, answered, asked };
             Event::nemesis(1, Op::Reign, tenure.to_string())
         };
@@ -436,7 +437,8 @@ fn an_intermediate_read_reveals_a_lost_write_that_is_later_overwritten() {
 #[test]
 fn an_observed_indeterminate_write_cannot_follow_a_later_flushed_write() {
     let judge = |before: i64| {
-        let (unknown, found) = (lost_sight_of(0, (1, 2), 7), read(5, (3, 4), before));
+        let unknown = lost_sight_of(0, (1, 2), 7);
+        let found = read(5, (3, 4), before);
         let events = [unknown, found, write(1, (5, 6), 8), flush(1, (7, 8), Kind::Ok)];
         flushed_then(&events, 7).rank()
     };
@@ -493,7 +495,8 @@ fn every_audit_must_list_all_durable_entries_and_no_phantom_entries() {
 fn data_directory_corruption_is_allowed_only_where_a_fault_injected_it() {
     let judge = |stores: &[(bool, u64)]| {
         let event = |&(damaged, findings): &(bool, u64)| {
-            let (server, first) = ("chunkserver-1".to_owned(), String::new());
+            let server = "chunkserver-1".to_owned();
+            let first = String::new();
             let store = StoreOf { server, damaged, findings, first };
             Event::nemesis(1, Op::Store, store.to_string())
         };

@@ -86,7 +86,8 @@ fn a_final_read_of_an_older_value_is_a_lost_write() {
         let simulated = one_by_one(&mut StdRng::seed_from_u64(seed), None);
         let set: Vec<_> =
             simulated.operations().iter().filter_map(crate::history::Operation::sets).collect();
-        let (last, before) = (set[set.len() - 1], set[set.len() - 2]);
+        let last = set[set.len() - 1];
+        let before = set[set.len() - 2];
         let good = with_final_read(simulated.0.clone(), last);
         assert_eq!(durable(&good), Verdict::Valid, "seed {seed}");
         assert_eq!(linear(&good), Verdict::Valid, "seed {seed}");

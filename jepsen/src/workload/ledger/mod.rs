@@ -138,8 +138,10 @@ impl Application {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()?;
-        let (to, from) = (process.stdin.take(), process.stdout.take());
-        let (to, from) = (to.context("a pipe")?, BufReader::new(from.context("a pipe")?));
+        let to = process.stdin.take();
+        let from = process.stdout.take();
+        let to = to.context("a pipe")?;
+        let from = BufReader::new(from.context("a pipe")?);
         Ok(Self { process, to, from })
     }
 

@@ -125,7 +125,8 @@ impl<'a> Cli<'a> {
             .stdout(File::create(&output)?)
             .stderr(File::create(&errors)?)
             .spawn()?;
-        let (began, mut sent) = (Instant::now(), None);
+        let began = Instant::now();
+        let mut sent = None;
         let status = loop {
             if let Some(status) = child.try_wait()? {
                 break status;

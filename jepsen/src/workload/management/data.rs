@@ -49,7 +49,8 @@ impl Data {
         };
         self.attached(name, options, async |volume| {
             let size = volume.info().size_bytes;
-            let (mut bytes, mut start) = (vec![0; size as usize], 0);
+            let mut bytes = vec![0; size as usize];
+            let mut start = 0;
             for run in volume.extents(0..size).await? {
                 if run.data || !is_sparse {
                     let part = &mut bytes[start as usize..(start + run.len) as usize];

@@ -105,7 +105,8 @@ impl Operation {
     /// The objects that the operation can be applied to. An operation without an object has one empty name.
     fn subjects(self, operator: &Operator<'_>) -> Vec<String> {
         let model = &operator.model;
-        let (volumes, snapshots) = (model.volumes(), model.snapshots());
+        let volumes = model.volumes();
+        let snapshots = model.snapshots();
         let only = |is_possible: bool, names| if is_possible { names } else { Vec::new() };
         let having = |names: Vec<String>, wanted: &dyn Fn(&str) -> bool| {
             names.into_iter().filter(|name| wanted(name)).collect()
@@ -178,7 +179,8 @@ fn resize(operator: &mut Operator<'_>, name: &str) -> Result<(), Fault> {
     let image = image.resized(image.blocks() + growth);
     let size = image.blocks() * BLOCK;
     let has_grown = |shown: Option<&Value>| shown.is_some_and(|v| v["sizeBytes"] == size);
-    let (line, show) = (format!("volume resize {name} {size}"), format!("volume show {name}"));
+    let line = format!("volume resize {name} {size}");
+    let show = format!("volume show {name}");
     operator.ensure(&line, &show, has_grown)?;
     operator.expect(name, &[&image])
 }
@@ -186,7 +188,8 @@ fn resize(operator: &mut Operator<'_>, name: &str) -> Result<(), Fault> {
 fn snapshot(operator: &mut Operator<'_>, volume: &str) -> Result<(), Fault> {
     let name = format!("{volume}@{}", operator.new_name());
     let is_ready = |shown: Option<&Value>| shown.is_some_and(|s| s["state"] == "ready");
-    let (line, show) = (format!("snapshot create {name}"), format!("snapshot show {name}"));
+    let line = format!("snapshot create {name}");
+    let show = format!("snapshot show {name}");
     operator.ensure(&line, &show, is_ready)?;
     let image = operator.model.images[volume].clone();
     operator.model.images.insert(name, image);
@@ -201,7 +204,8 @@ fn delete_snapshot(operator: &mut Operator<'_>, name: &str) -> Result<(), Fault>
 }
 
 fn clone(operator: &mut Operator<'_>, snapshot: String) -> Result<(), Fault> {
-    let (name, image) = (operator.new_name(), operator.model.images[&snapshot].clone());
+    let name = operator.new_name();
+    let image = operator.model.images[&snapshot].clone();
     let line = format!("snapshot clone {snapshot} {name}");
     operator.ensure(&line, &format!("volume show {name}"), exists)?;
     operator.model.parents.insert(name.clone(), snapshot);
@@ -221,7 +225,8 @@ fn roll_back(operator: &mut Operator<'_>, snapshot: &str) -> Result<(), Fault> {
     let before = operator.model.images[volume].clone();
     let after = operator.model.images[snapshot].resized(before.blocks());
     let line = format!("snapshot rollback {snapshot} --confirm {volume}");
-    let (cut, cancels) = (operator.interruption(), operator.random.random());
+    let cut = operator.interruption();
+    let cancels = operator.random.random();
     let allowed = if operator.cli.run(&line, cut)?.is_ok() {
         vec![&after]
     } else if cancels {
@@ -280,7 +285,8 @@ fn start_job(
     verb: &str,
     flags: &str,
 ) -> Result<bool, Fault> {
-    let (cut, pause) = (operator.interruption(), operator.random.random_range(WATCH_MS));
+    let cut = operator.interruption();
+    let pause = operator.random.random_range(WATCH_MS);
     let reply = operator.cli.run(&format!("volume {verb} {name}{flags}"), cut)?;
     thread::sleep(Duration::from_millis(pause));
     let jobs = operator.jobs(name)?;
@@ -314,7 +320,8 @@ fn migrate(operator: &mut Operator<'_>, name: &str) -> Result<bool, Fault> {
 /// Drains a server for a moment, while the other operators continue.
 fn drain(operator: &mut Operator<'_>) -> Result<bool, Fault> {
     let Some(server) = servers(operator)?.pop() else { return Ok(false) };
-    let (cut, pause) = (operator.interruption(), operator.random.random_range(WATCH_MS));
+    let cut = operator.interruption();
+    let pause = operator.random.random_range(WATCH_MS);
     let is_started = operator.cli.run(&format!("node drain {server}"), cut)?.is_ok();
     thread::sleep(Duration::from_millis(pause));
     let jobs = operator.jobs(&server)?;
@@ -344,7 +351,8 @@ fn back_up(operator: &mut Operator<'_>, name: &str) -> Result<(), Fault> {
 /// An unfinished restore is abandoned.
 fn restore(operator: &mut Operator<'_>) -> Result<bool, Fault> {
     let Some((id, image)) = operator.model.backup.clone() else { return Ok(false) };
-    let (name, cut) = (operator.new_name(), operator.interruption());
+    let name = operator.new_name();
+    let cut = operator.interruption();
     let is_done = operator.cli.run(&format!("backup restore {id} {name}"), cut)?.is_ok();
     if is_done {
         operator.expect(&name, &[&image])?;

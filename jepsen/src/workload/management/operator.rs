@@ -164,7 +164,8 @@ impl<'a> Operator<'a> {
         if found == expected {
             return Ok(());
         }
-        let (extra, missing) = (&found - &expected, &expected - &found);
+        let extra = &found - &expected;
+        let missing = &expected - &found;
         Err(Fault::NotYet(format!("left over: {extra:?}; missing: {missing:?}")))
     }
 

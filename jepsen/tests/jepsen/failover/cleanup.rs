@@ -9,7 +9,8 @@ use super::stage::{LIMIT, PROGRAM, STORAGE, Stage, status, until};
 #[test]
 fn killing_an_agent_during_fsync_leaves_no_process_mount_or_loop_device() {
     let Some(mut stage) = Stage::start(&[]) else { return };
-    let (data, marker) = (stage.path("data"), stage.path("synced"));
+    let data = stage.path("data");
+    let marker = stage.path("synced");
     let script = format!(
         "while :; do dd if=/dev/urandom of={data}/file bs=64k count=4 conv=fsync status=none; touch {marker}; done"
     );
@@ -50,7 +51,8 @@ fn killing_an_agent_during_fsync_leaves_no_process_mount_or_loop_device() {
 #[test]
 fn a_program_that_keeps_crashing_is_restarted_once_per_generation_and_then_fails() {
     let Some(mut stage) = Stage::start(&[]) else { return };
-    let (runs, broken) = (stage.path("runs"), stage.path("broken"));
+    let runs = stage.path("runs");
+    let broken = stage.path("broken");
     let script = format!(
         "echo $TIDEWATER_INSTANCE >>{runs}; sleep 1000 & while [ ! -e {broken} ]; do sleep 0.1; done; exit 3"
     );

@@ -37,7 +37,8 @@ fn follows(flows: u32, max_flows: usize) {
         "--udp=dns=127.0.0.1:5301|--udp=dns=127.0.0.1:5302|--udp-probe=dns={probe}|--max-flows={max_flows}"
     );
     let program = stage.deploy(&[], "udp = ['dns']\ndead_after = '5s'", &flags, &script);
-    let (server, active) = (stage.redirect("--udp=dns", None), program.active_instance);
+    let server = stage.redirect("--udp=dns", None);
+    let active = program.active_instance;
     let socket = UdpSocket::bind("127.0.0.1:0").expect("binds");
     let answer = |what: &str, wanted: &dyn Fn(&str) -> bool| {
         until(what, || {

@@ -104,7 +104,8 @@ fn nbd_mounts_behave_alike_on_linux_6_12() {
 fn run_guest(kernel: &str) {
     let Some(stage) = Stage::start(&["/usr/bin/apt-get"]) else { return };
     stage.cluster.create_volume("disk", 128 << 20, 3, Durability::Flush).expect("created");
-    let (script, endpoints) = (stage.path("guest.sh"), stage.cluster.endpoints().join(","));
+    let script = stage.path("guest.sh");
+    let endpoints = stage.cluster.endpoints().join(",");
     fs::write(&script, format!("export TIDEWATER_ENDPOINT={endpoints}\n{SCRIPT}"))
         .expect("written");
     let mut guest = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/nbd-guest.sh"));

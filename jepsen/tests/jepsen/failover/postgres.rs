@@ -82,7 +82,8 @@ fn survives(faults: &[Fault]) {
     let bin = versions.map(|version| version.path().join("bin")).max().unwrap_or_default();
     let bin = bin.display();
     let Some(mut stage) = Stage::start(&[&format!("{bin}/postgres")]) else { return };
-    let (data, wal) = (stage.path("data"), stage.path("wal"));
+    let data = stage.path("data");
+    let wal = stage.path("wal");
     let script = format!(
         "as='setpriv --reuid postgres --regid postgres --init-groups'; cd /
         if [ ! -e {data}/db ]; then
@@ -112,7 +113,8 @@ fn survives(faults: &[Fault]) {
     };
     for &fault in faults {
         progress();
-        let (active, began) = (program.active_instance.clone(), Instant::now());
+        let active = program.active_instance.clone();
+        let began = Instant::now();
         match fault {
             Fault::KillAgent => drop(stage.agents.remove(&active)),
             Fault::PauseAgent => stage.agents[&active].signal(Signal::STOP).expect("paused"),

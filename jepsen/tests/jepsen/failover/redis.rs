@@ -137,7 +137,8 @@ fn rides_out(outage: Duration) {
             thread::sleep(Duration::from_millis(20));
         }
     };
-    let (mut client, moment) = (Client::connect(address, LIMIT), Duration::from_millis(200));
+    let mut client = Client::connect(address, LIMIT);
+    let moment = Duration::from_millis(200);
     increment(&mut client, moment);
 
     stage.cluster.kill(META).expect("killed");

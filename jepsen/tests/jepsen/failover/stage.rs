@@ -183,7 +183,8 @@ impl Stage {
 
     /// The descendants of an instance's agent, parents first, with their command lines.
     pub(crate) fn processes(&self, instance: &str) -> Vec<(u32, String)> {
-        let (mut found, mut next) = (vec![(self.agents[instance].pid(), String::new())], 0);
+        let mut found = vec![(self.agents[instance].pid(), String::new())];
+        let mut next = 0;
         let entries = fs::read_dir("/proc").expect("readable").flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
         let parents: Vec<_> = pids.filter_map(|pid| Some((pid, status(pid)?.1))).collect();

@@ -34,7 +34,8 @@ const TROUGH_SLACK: f32 = 0.15;
 pub(super) fn candidates(draft: &Draft<'_>, overload: &Overload) -> Vec<(f32, Key)> {
     let server = overload.server;
     let loaded = draft.residents[server].iter().filter_map(|&key| {
-        let (segment, volume) = (draft.segment(key), key.volume());
+        let segment = draft.segment(key);
+        let volume = key.volume();
         let shares = shares_on(segment, &draft.members(key), server);
         let load = draft.table.peak_load(server, volume, shares);
         (load > 0.0).then_some((load, key, shares))
@@ -81,9 +82,13 @@ pub(super) fn restriction(draft: &Draft<'_>, key: Key, source: usize) -> Option<
 
 /// Moves replicas off the overloaded server. Returns the number of servers that it assessed.
 pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) -> usize {
-    let (source, first) = (overload.server, draft.journal.len());
+    let source = overload.server;
+    let first = draft.journal.len();
     let before: Vec<_> = draft.table.row(source)[..=draft.timeline().near].to_vec();
-    let (mut gain, mut best, mut failures, mut assessed) = (0.0, 0.0_f32, 0, 0);
+    let mut gain = 0.0;
+    let mut best = 0.0_f32;
+    let mut failures = 0;
+    let mut assessed = 0;
     let candidates = candidates(draft, overload);
     let hottest = candidates.first().map_or(0.0, |candidate| candidate.0);
     for (merit, key) in candidates {
@@ -158,7 +163,9 @@ fn is_due(
     goal: &Goal,
     before: &[f32],
 ) -> bool {
-    let (table, near, bytes) = (&draft.table, draft.timeline().near, bytes_from(draft, first));
+    let table = &draft.table;
+    let near = draft.timeline().near;
+    let bytes = bytes_from(draft, first);
     let lead = draft.duration(bytes) + MARGIN_STEPS;
     if goal.is_timed() && overload.steps.start > lead {
         return false;

@@ -57,7 +57,8 @@ pub(super) struct Search<'a> {
 impl Search<'_> {
     /// Assesses every server outside the set. The chosen one, if there is one, comes first.
     pub(super) fn run(&self) -> Vec<Offer> {
-        let (draft, members) = (self.draft, self.draft.members(self.key));
+        let draft = self.draft;
+        let members = self.draft.members(self.key);
         let shares = shares_on(draft.segment(self.key), &members, self.source);
         let slots: Vec<_> = self.overload.window.slots().collect();
         let original = draft.segment(self.key).members;
@@ -65,7 +66,8 @@ impl Search<'_> {
         let offer = |server: u32| {
             let mut to = members;
             to.iter_mut().filter(|s| **s as usize == self.source).for_each(|s| *s = server);
-            let (server, volume) = (server as usize, self.key.volume());
+            let server = server as usize;
+            let volume = self.key.volume();
             let loads = slots.iter().map(|&slot| draft.table.with(server, volume, shares, slot));
             let obstacle = obstacle(draft, self.key, self.source, server, self.purpose);
             Offer { server, to, gain: 0.0, utilisation: highest(loads), obstacle }
@@ -154,9 +156,11 @@ pub(super) fn obstacle(
     index: usize,
     purpose: Purpose,
 ) -> Option<Verdict> {
-    let (members, volume) = (draft.members(key), key.volume());
+    let members = draft.members(key);
+    let volume = key.volume();
     let servers = &draft.cluster().servers;
-    let (server, source) = (&servers[index], &servers[from]);
+    let server = &servers[index];
+    let source = &servers[from];
     let peers = || members.iter().filter(|&&s| s as usize != from);
     let peers = || peers().map(|&peer| &servers[peer as usize]);
     let shared = |domains: [u32; 3]| {

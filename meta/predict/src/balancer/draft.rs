@@ -221,12 +221,14 @@ impl<'a> Draft<'a> {
     /// Whether moving the segment's load from `source` to `to` would soon overload its receiver. A lasting move that
     /// does so would undo a timed one. A timed move may do so if the receiver ends up better off than `source` was.
     pub(super) fn backfires(&self, key: Key, to: &Members, source: usize, goal: &Goal) -> bool {
-        let (table, from, volume) = (&self.table, self.members(key), key.volume());
+        let table = &self.table;
+        let from = self.members(key);
+        let volume = key.volume();
         let mut receivers = transfers(self.segment(key), &from, to).filter(|t| t.0 != source);
         receivers.any(|(server, shares)| {
             (1..=IMMINENT_STEPS).any(|slot| {
-                let (old, new) =
-                    (table.row(server)[slot], table.with(server, volume, shares, slot));
+                let old = table.row(server)[slot];
+                let new = table.with(server, volume, shares, slot);
                 let relieved = if goal.is_timed() { table.row(source)[slot] } else { 0.0 };
                 let allowed = (relieved / table.limit(source)).max(1.0);
                 let noticeable = if goal.is_timed() { 0.05 } else { 0.0 };
@@ -244,10 +246,11 @@ impl<'a> Draft<'a> {
 
     /// The distance according to `round_trips`. An unmeasured server takes the time of the measured server nearest to it.
     fn estimated_micros(&self, volume: usize, index: usize) -> f32 {
-        let (servers, times) =
-            (&self.cluster().servers, &self.cluster().volumes[volume].round_trips);
+        let servers = &self.cluster().servers;
+        let times = &self.cluster().volumes[volume].round_trips;
         let closeness = |other: usize| {
-            let (peer, server) = (&servers[other], &servers[index]);
+            let peer = &servers[other];
+            let server = &servers[index];
             let levels = (0..3).take_while(|&level| peer.domains[level] == server.domains[level]);
             (other == index, peer.host == server.host, levels.count())
         };
@@ -310,7 +313,8 @@ impl<'a> Draft<'a> {
     }
 
     fn account(&mut self, change: &Change, forward: bool) {
-        let (segment, volume) = (self.segment(change.key), change.key.volume());
+        let segment = self.segment(change.key);
+        let volume = change.key.volume();
         let (from, to) = if forward { (change.from, change.to) } else { (change.to, change.from) };
         for (server, shares) in transfers(segment, &from, &to) {
             self.table.shift(server, volume, shares);

@@ -38,14 +38,17 @@ struct Offer {
 
 /// Hands primaries of the overloaded server over, the one that gains most first.
 pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) {
-    let (server, first) = (overload.server, draft.journal.len());
+    let server = overload.server;
+    let first = draft.journal.len();
     if draft.handovers >= draft.policy.handovers {
         return;
     }
     // The bits of positive floats sort as the floats do.
     let ranked = |key| Some((offer(draft, key, overload, goal)?.rank.to_bits(), key));
     let mut queue: BinaryHeap<_> = candidates(draft, server).filter_map(ranked).collect();
-    let (mut total, mut best, peak) = (0.0, 0.0_f32, goal.peak(&draft.table, server));
+    let mut total = 0.0;
+    let mut best = 0.0_f32;
+    let peak = goal.peak(&draft.table, server);
     while let Some((_, key)) = queue.pop()
         && draft.handovers < draft.policy.handovers
         && goal.exceeds(&draft.table, server, RELIEVED)
@@ -59,7 +62,8 @@ pub(super) fn relieve(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) {
         if offer.gain < TAIL_SHARE * best {
             break;
         }
-        (total, best) = (total + offer.gain, best.max(offer.gain));
+        total += offer.gain;
+        best = best.max(offer.gain);
         let destinations = assess(draft, key, &offer.to, overload);
         draft.apply(key, offer.to, overload).destinations = destinations;
     }
@@ -101,14 +105,17 @@ pub(super) fn led_by(mut members: Members, position: usize) -> Members {
 
 /// The highest utilisation of `server` during the overload if it received the segment's reads.
 fn utilisation(draft: &Draft<'_>, key: Key, server: usize, overload: &Overload) -> f32 {
-    let (volume, shares) = (key.volume(), [draft.segment(key).reads, 0.0]);
+    let volume = key.volume();
+    let shares = [draft.segment(key).reads, 0.0];
     highest(overload.window.slots().map(|slot| draft.table.with(server, volume, shares, slot)))
 }
 
 fn offer(draft: &Draft<'_>, key: Key, overload: &Overload, goal: &Goal) -> Option<Offer> {
-    let (members, volume) = (draft.members(key), key.volume());
+    let members = draft.members(key);
+    let volume = key.volume();
     let offers = (1..members.len()).filter_map(|position| {
-        let (server, to) = (members[position] as usize, led_by(members, position));
+        let server = members[position] as usize;
+        let to = led_by(members, position);
         if !draft.cluster().servers[server].accepting {
             return None;
         }
@@ -127,7 +134,8 @@ fn offer(draft: &Draft<'_>, key: Key, overload: &Overload, goal: &Goal) -> Optio
 
 /// Lists the new primary, then the other members with the reason why each lost.
 fn assess(draft: &Draft<'_>, key: Key, to: &Members, overload: &Overload) -> Vec<Destination> {
-    let (winner, volume) = (to[0] as usize, key.volume());
+    let winner = to[0] as usize;
+    let volume = key.volume();
     let winning = utilisation(draft, key, winner, overload);
     let others = to.iter().map(|&server| server as usize).filter(|&s| s != overload.server);
     let entry = |server: usize| {

@@ -92,7 +92,8 @@ impl Goal {
 
     /// Whether it also does so in the window of `overload`.
     fn exceeds_during(&self, table: &Table<'_>, overload: &Overload, share: f32) -> bool {
-        let (server, row) = (overload.server, table.row(overload.server));
+        let server = overload.server;
+        let row = table.row(overload.server);
         let in_window = overload.window.slots().any(|slot| row[slot] > share * table.limit(server));
         (in_window || table.strained(server).is_some()) && self.exceeds(table, server, share)
     }

@@ -36,7 +36,8 @@ pub(super) struct Overload {
 impl Table<'_> {
     /// Returns the first overload of `server` in the forecast steps.
     pub(super) fn forecast_overload(&self, server: usize) -> Option<Overload> {
-        let (row, near) = (self.row(server), self.timeline.near);
+        let row = self.row(server);
+        let near = self.timeline.near;
         let first = (1..=near).find(|&step| row[step] > self.limit(server));
         let first = first.into_iter().chain(self.strained(server)).min()?;
         Some(self.overload(server, Basis::Forecast, first..(first + PAYBACK_STEPS).min(near + 1)))
@@ -48,7 +49,8 @@ impl Table<'_> {
         if forecast.is_some() || self.peak(server) <= self.limit(server) {
             return forecast;
         }
-        let (timeline, row) = (self.timeline, self.row(server));
+        let timeline = self.timeline;
+        let row = self.row(server);
         let starts = || (0..timeline.cycle_slots()).map(|i| 1 + i * timeline.stride);
         let loads = |step| timeline.cycle_slots_at(step).map(|slot| row[slot]);
         let recurs = |&step: &usize| {
@@ -64,7 +66,8 @@ impl Table<'_> {
     }
 
     fn overload(&self, server: usize, basis: Basis, steps: Range<usize>) -> Overload {
-        let (seconds, row) = (self.timeline.step_seconds as f32, self.row(server));
+        let seconds = self.timeline.step_seconds as f32;
+        let row = self.row(server);
         let window = if basis == Basis::Forecast {
             Weights::of(steps.clone().map(|step| (step, seconds)))
         } else {

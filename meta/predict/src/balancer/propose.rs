@@ -47,8 +47,11 @@ pub(super) fn proposals(draft: &Draft<'_>) -> Vec<Proposal> {
 
 fn proposal(draft: &Draft<'_>, group: &Group<'_>) -> Proposal {
     let Change { key, overload, reason, room_for, destinations, .. } = group.first;
-    let (index, volume, table) = (key.volume(), draft.volume(*key), &draft.table);
-    let (mut bytes, mut moved) = (0, BTreeMap::<usize, (Shares, f32)>::new());
+    let index = key.volume();
+    let volume = draft.volume(*key);
+    let table = &draft.table;
+    let mut bytes = 0;
+    let mut moved = BTreeMap::<usize, (Shares, f32)>::new();
     for (&position, (from, to)) in &group.segments {
         let segment = &volume.segments[position];
         for (server, shares) in transfers(segment, from, to) {

@@ -119,7 +119,8 @@ pub fn follow(
     let mut served = std::collections::BTreeMap::new();
     for action in [Round::hand_over, Round::copy] {
         for &index in &order {
-            let (reader, first) = (&readers[index], round.draft.journal.len());
+            let reader = &readers[index];
+            let first = round.draft.journal.len();
             if !served.contains_key(&reader.volume) {
                 action(&mut round, reader);
                 served
@@ -167,7 +168,8 @@ struct Round<'a> {
 impl Round<'_> {
     /// The volume's mean forecast reads per second, or its present ones if there is no forecast.
     fn reads(&self, volume: usize) -> f32 {
-        let (timeline, [reads, _]) = (self.draft.timeline(), self.draft.table.rates(volume));
+        let timeline = self.draft.timeline();
+        let [reads, _] = self.draft.table.rates(volume);
         match timeline.period() {
             Some(_) => crate::mean(reads[1..=timeline.near].iter().copied()),
             None => reads[0],
@@ -181,8 +183,8 @@ impl Round<'_> {
 
     /// The volume's open segments with their reads per second, busiest first.
     fn busy(&self, volume: usize) -> Vec<(f32, Key)> {
-        let (reads, segments) =
-            (self.reads(volume), &self.draft.cluster().volumes[volume].segments);
+        let reads = self.reads(volume);
+        let segments = &self.draft.cluster().volumes[volume].segments;
         let rated =
             segments.iter().enumerate().map(|(i, s)| (reads * s.reads, Key::new(volume, i)));
         let mut busy: Vec<_> =
@@ -193,8 +195,10 @@ impl Round<'_> {
 
     /// Why the segment should not be led by the first of `to`, if there is a reason.
     fn objection(&self, reader: &Reader, key: Key, to: &Members) -> Option<Verdict> {
-        let (segment, servers) = (self.draft.segment(key), &self.draft.cluster().servers);
-        let (old, new) = (&servers[segment.members[0] as usize], &servers[to[0] as usize]);
+        let segment = self.draft.segment(key);
+        let servers = &self.draft.cluster().servers;
+        let old = &servers[segment.members[0] as usize];
+        let new = &servers[to[0] as usize];
         let saved = reader.distance(segment.members[0]).saturating_sub(reader.distance(to[0]));
         let mut gained = transfers(segment, &segment.members, to).filter(|t| t.0 == to[0] as usize);
         if !new.accepting {
@@ -217,7 +221,8 @@ impl Round<'_> {
         if reader.arrival != Arrival::Holder {
             return;
         }
-        let (first, mut moved) = (self.draft.journal.len(), 0.0);
+        let first = self.draft.journal.len();
+        let mut moved = 0.0;
         for (reads, key) in self.busy(reader.volume) {
             if self.draft.handovers >= self.draft.policy.handovers {
                 // Later rounds continue with the rest.
@@ -250,7 +255,8 @@ impl Round<'_> {
     }
 
     fn copy(&mut self, reader: &Reader) {
-        let (volume, servers) = (reader.volume, &self.draft.cluster().servers);
+        let volume = reader.volume;
+        let servers = &self.draft.cluster().servers;
         let mut usable: Vec<_> =
             (0..servers.len() as u32).filter(|&s| servers[s as usize].accepting).collect();
         let nearest = reader.nearest(&usable);
@@ -264,7 +270,9 @@ impl Round<'_> {
         }
         usable.sort_by_cached_key(|&server| self.draft.table.peak(server as usize).to_bits());
         self.draft.count_replicas(volume);
-        let (first, mut moved, mut failures) = (self.draft.journal.len(), 0.0, 0);
+        let first = self.draft.journal.len();
+        let mut moved = 0.0;
+        let mut failures = 0;
         for (reads, key) in far {
             match self.replace(reader, key, reads, &usable) {
                 Ok(()) => moved += reads,
@@ -292,8 +300,11 @@ impl Round<'_> {
         reads: f32,
         usable: &[u32],
     ) -> Result<(), Hold> {
-        let (draft, volume, members) = (&self.draft, reader.volume, self.draft.members(key));
-        let (present, nearest) = (reader.nearest(&members), reader.nearest(usable));
+        let draft = &self.draft;
+        let volume = reader.volume;
+        let members = self.draft.members(key);
+        let present = reader.nearest(&members);
+        let nearest = reader.nearest(usable);
         // The waiting that the copy saves, discounted by the score, must exceed the time that it takes.
         let cost = draft.segment(key).bytes as f64 / draft.policy.bytes_per_second;
         let weight = f64::from(reads * draft.volume(key).affinity.score() / 100.0) * self.horizon();
@@ -360,7 +371,8 @@ impl Round<'_> {
         role: Verdict,
         verdicts: Vec<(u32, Option<Verdict>)>,
     ) {
-        let (source, near) = (self.draft.members(key)[0] as usize, self.draft.timeline().near);
+        let source = self.draft.members(key)[0] as usize;
+        let near = self.draft.timeline().near;
         let occasion = Overload {
             server: source,
             basis: Basis::Forecast,
@@ -385,7 +397,8 @@ impl Round<'_> {
     /// Adds the distances to a proposal, and the waiting that it is expected to save.
     fn approach(&self, mut proposal: Proposal, index: usize, reader: &Reader) -> Approach {
         let segments = &self.draft.cluster().volumes[proposal.volume].segments;
-        let (mut sums, mut share) = ([0.0; 2], 0.0);
+        let mut sums = [0.0; 2];
+        let mut share = 0.0;
         for planned in &proposal.moves {
             let segment = &segments[planned.segment];
             // A handover could reach any member, so a copy gains only what it adds to that.

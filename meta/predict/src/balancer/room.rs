@@ -23,8 +23,11 @@ const EVICTIONS_MAX: usize = 16;
 /// Starts the evictions that let hot segments leave the overloaded server in a later round. Returns the number of
 /// servers that it assessed.
 pub(super) fn make(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) -> usize {
-    let (source, first) = (overload.server, draft.journal.len());
-    let (mut gain, mut wanted, mut searches) = (0.0, Vec::new(), 0);
+    let source = overload.server;
+    let first = draft.journal.len();
+    let mut gain = 0.0;
+    let mut wanted = Vec::new();
+    let mut searches = 0;
     let free_bytes = draft.free_bytes.clone();
     for (_, key) in candidates(draft, overload).into_iter().take(WANTED_MAX) {
         if !goal.exceeds_during(&draft.table, overload, RELIEVED) {
@@ -69,7 +72,8 @@ pub(super) fn make(draft: &mut Draft<'_>, overload: &Overload, goal: &Goal) -> u
 /// Moves the segment to its best destination and evicts replicas from there until it fits. Returns the gain.
 fn vacate_for(draft: &mut Draft<'_>, key: Key, overload: &Overload, goal: &Goal) -> Option<f32> {
     draft.count_replicas(key.volume());
-    let (source, first) = (overload.server, draft.journal.len());
+    let source = overload.server;
+    let first = draft.journal.len();
     let purpose = Purpose::ReliefIfVacated;
     let offer = chosen(&Search { draft, key, source, overload, goal, purpose }.run())?;
     let full = offer.server;
@@ -81,7 +85,8 @@ fn vacate_for(draft: &mut Draft<'_>, key: Key, overload: &Overload, goal: &Goal)
     let quiet = quiet_replicas(draft, key, full, overload);
     // The evicted replicas may take this segment's place, so its load counts as already moved.
     draft.apply(key, offer.to, overload);
-    let (mut gain, mut freed) = (offer.gain, 0);
+    let mut gain = offer.gain;
+    let mut freed = 0;
     for other in quiet {
         if draft.free_bytes[full] + freed >= 0 {
             break;
@@ -95,7 +100,8 @@ fn vacate_for(draft: &mut Draft<'_>, key: Key, overload: &Overload, goal: &Goal)
         let Some(eviction) = chosen(&offers) else { continue };
         let destinations = search.explain(&offers);
         let change = draft.apply(other, eviction.to, overload);
-        (change.reason, change.room_for) = (Reason::MakeRoom, Some(key.volume()));
+        change.reason = Reason::MakeRoom;
+        change.room_for = Some(key.volume());
         change.destinations = destinations;
         gain += eviction.gain;
         freed += i128::from(draft.segment(other).bytes);
@@ -115,7 +121,8 @@ fn quiet_replicas(draft: &Draft<'_>, wanted: Key, server: usize, overload: &Over
         let [reads, writes] = draft.table.rates(key.volume());
         highest((0..overload.steps.end).map(|step| read * reads[step] + write * writes[step]))
     };
-    let (busy, needed) = (rate(wanted, overload.server), draft.segment(wanted).bytes);
+    let busy = rate(wanted, overload.server);
+    let needed = draft.segment(wanted).bytes;
     // A migration has one reason, so a volume that is being relieved does not also give way.
     let relieved =
         draft.journal.iter().filter(|c| c.room_for.is_none() && c.replacement().is_some());

@@ -90,7 +90,8 @@ fn highest_rate(rates: &[f32], slots: usize) -> f32 {
 
 impl<'a> Table<'a> {
     pub(super) fn new(cluster: &'a Cluster, timeline: &'a Timeline) -> Self {
-        let (servers, slots) = (cluster.servers.len(), timeline.slots());
+        let servers = cluster.servers.len();
+        let slots = timeline.slots();
         let peaks = |v: &Volume| [&v.load.reads, &v.load.writes].map(|r| highest_rate(r, slots));
         let mut table = Self {
             cluster,
@@ -102,7 +103,8 @@ impl<'a> Table<'a> {
             peaks: cluster.volumes.iter().map(peaks).collect(),
             zeros: vec![0.0; slots],
         };
-        let (mut sums, mut touched) = (vec![None::<Shares>; servers], Vec::new());
+        let mut sums = vec![None::<Shares>; servers];
+        let mut touched = Vec::new();
         for (index, volume) in cluster.volumes.iter().enumerate() {
             if table.peaks[index].iter().all(|&rate| rate <= 0.0) {
                 continue;
@@ -158,7 +160,8 @@ impl<'a> Table<'a> {
 
     /// The utilisation of `server` per read and per write of the volume, if it receives `shares`.
     pub(super) fn factors(&self, server: usize, index: usize, shares: Shares) -> [f32; 2] {
-        let (cost, volume) = (self.cluster.servers[server].cost, &self.cluster.volumes[index]);
+        let cost = self.cluster.servers[server].cost;
+        let volume = &self.cluster.volumes[index];
         [shares[0] * cost.of_read(volume.read_bytes), shares[1] * cost.of_write(volume.write_bytes)]
     }
 
@@ -189,8 +192,8 @@ impl<'a> Table<'a> {
 
     /// The utilisation of `server` in `slot` if it also received `shares` of the volume.
     pub(super) fn with(&self, server: usize, index: usize, shares: Shares, slot: usize) -> f32 {
-        let ([read, write], [reads, writes]) =
-            (self.factors(server, index, shares), self.rates(index));
+        let [read, write] = self.factors(server, index, shares);
+        let [reads, writes] = self.rates(index);
         self.row(server)[slot] + read * reads[slot] + write * writes[slot]
     }
 
@@ -204,8 +207,8 @@ impl<'a> Table<'a> {
 
     /// Adds `shares` of the volume to `server`.
     pub(super) fn shift(&mut self, server: usize, index: usize, shares: Shares) {
-        let (factors, load) =
-            (self.factors(server, index, shares), &self.cluster.volumes[index].load);
+        let factors = self.factors(server, index, shares);
+        let load = &self.cluster.volumes[index].load;
         let row = &mut self.rows[server * self.slots..][..self.slots];
         for (kind, rates) in [&load.reads, &load.writes].into_iter().enumerate() {
             if self.peaks[index][kind] > 0.0 && factors[kind].abs() > 0.0 {

@@ -96,7 +96,8 @@ impl Timeline {
 
     /// The slot of each cycle that covers `step`, which is at least 1.
     pub(super) fn cycle_slots_at(&self, step: usize) -> impl Iterator<Item = usize> + use<> {
-        let (first, length) = (1 + self.near, self.cycle_slots());
+        let first = 1 + self.near;
+        let length = self.cycle_slots();
         let phase = (step - 1) % self.span.max(1) / self.stride;
         (0..if length > 0 { CYCLES } else { 0 }).map(move |cycle| first + cycle * length + phase)
     }

@@ -54,7 +54,8 @@ fn find(levels: &[f32]) -> Option<Troughs> {
             }
         }
     }
-    let (horizon, limit_permille) = (levels.len() - 1, (1e3 * limit).round() as u32);
+    let horizon = levels.len() - 1;
+    let limit_permille = (1e3 * limit).round() as u32;
     (!steps.is_empty()).then_some(Troughs { steps, horizon, limit_permille })
 }
 

@@ -73,7 +73,9 @@ impl Search<'_> {
 
     /// Assesses a server for the slot after `chosen`.
     fn offer(&self, index: usize, chosen: &[usize], source_utilisation: f64) -> Offer {
-        let (volume, server, primary) = (self.volume, &self.servers[index], chosen.is_empty());
+        let volume = self.volume;
+        let server = &self.servers[index];
+        let primary = chosen.is_empty();
         let share = Share { server: index, reads: f32::from(primary), writes: 1.0, data: 1.0 };
         let weight = volume.weight(&share);
         let utilisation = self.loads.peak(volume, share, self.window);

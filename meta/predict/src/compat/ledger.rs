@@ -27,7 +27,8 @@ impl Outcome {
         volume: usize,
         source: &[Share],
     ) {
-        let (volume, now) = (&cluster.volumes[volume], Policy { horizon: 0, ..policy.clone() });
+        let volume = &cluster.volumes[volume];
+        let now = Policy { horizon: 0, ..policy.clone() };
         let loads = Loads::new(cluster, &now);
         self.realised_gain_seconds += loads.gain(volume, source, &volume.shares, 0);
         self.actual.resize(index, None);

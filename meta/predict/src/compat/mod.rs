@@ -143,7 +143,8 @@ impl Round<'_> {
     /// Returns the best move of volume `index` within `scope`, whether or not it pays.
     fn best_move(&mut self, index: usize, peak: usize, scope: Scope<'_>) -> Option<Proposal> {
         self.assessments += self.servers.len();
-        let (volume, payback) = (&self.volumes[index], self.window(peak));
+        let volume = &self.volumes[index];
+        let payback = self.window(peak);
         // An evicted volume must also fit its new servers before the peak.
         let is_evicted = matches!(scope, Scope::Outside(_));
         let window = &if is_evicted { 1..=*payback.end() } else { payback.clone() };
@@ -213,7 +214,8 @@ impl Round<'_> {
 
     /// Checks that a move pays, is due and fits the budget, together with the eviction that must precede it.
     fn check(&self, proposal: &Proposal, eviction: Option<&Proposal>) -> Result<(), Hold> {
-        let (policy, promise) = (self.policy, &proposal.explanation);
+        let policy = self.policy;
+        let promise = &proposal.explanation;
         let payback_seconds = policy.payback_steps.max(1) as f64 * policy.step_seconds;
         let (steps, bytes) = eviction.map_or((0, 0), |e| (self.duration(e.bytes) + 1, e.bytes));
         if promise.promised_gain_seconds < GAIN_MIN * payback_seconds {
@@ -229,7 +231,8 @@ impl Round<'_> {
 
     /// Adds a proposal and applies it to this round's loads, servers and budget.
     fn start(&mut self, proposal: Proposal) {
-        let (volume, targets) = (&self.volumes[proposal.volume], &proposal.targets);
+        let volume = &self.volumes[proposal.volume];
+        let targets = &proposal.targets;
         self.loads.shift(volume, &volume.shares, &Share::whole(targets));
         for &server in targets {
             self.servers[server].free_bytes -= volume.missing_bytes(server);

@@ -31,7 +31,8 @@ fn policy() -> Policy {
 
 fn server(index: usize) -> Server {
     let capacity = if SLOW.contains(&index) { 100.0 } else { 2000.0 };
-    let (name, host) = (format!("s{index}"), index as u32);
+    let name = format!("s{index}");
+    let host = index as u32;
     Server { name, host, capacity, free_bytes: 10 * SIZE, accepting: true, ..Server::default() }
 }
 
@@ -91,7 +92,8 @@ fn reacts_to_sustained_overload_only() {
 fn leaves_an_unsaturated_server_that_is_too_slow_for_the_slo() {
     let mut cluster = cluster(vec![volume(&SLOW, 4)]);
     for server in &mut cluster.servers[..3] {
-        (server.capacity, server.latency) = (50_000.0, 0.02);
+        server.capacity = 50_000.0;
+        server.latency = 0.02;
     }
     assert_eq!(moves(&cluster), []);
     cluster.volumes[0].objective = Some(Objective { p99: Some(0.005), met: false });
@@ -163,7 +165,8 @@ fn backs_off_after_an_ineffective_move() {
     let mut before = cluster(vec![Volume { rested_seconds: Some(7), ..volume(&SLOW, 4) }]);
     let promise = plan(&before, &policy()).proposals.remove(0).explanation;
     let paid = |load| {
-        let (mut after, mut outcome) = (cluster(vec![volume(&FAST, 4)]), Outcome::default());
+        let mut after = cluster(vec![volume(&FAST, 4)]);
+        let mut outcome = Outcome::default();
         after.volumes[0].demand.latest = load;
         for step in 0..promise.forecast.len() {
             outcome.record(step, &after, &policy(), 0, &Share::whole(&SLOW));
@@ -187,7 +190,8 @@ fn advance(engine: &mut Engine, samples: [f32; 2]) {
 
 #[test]
 fn two_periodic_loads_alternate_on_the_fast_servers() {
-    let (mut engine, mut random) = (engine(), StdRng::seed_from_u64(1));
+    let mut engine = engine();
+    let mut random = StdRng::seed_from_u64(1);
     assert!(engine.track(0, [None; 3]) && engine.track(1, [None; 3]));
     let mut observe = |step: usize| {
         let load = |phase| if (step + phase) % 34 < 7 { 400.0 } else { 5.0 };
@@ -197,7 +201,8 @@ fn two_periodic_loads_alternate_on_the_fast_servers() {
     let demands: Vec<_> = (0..7 * 34).map(&mut observe).collect();
     let violations = |react_only| {
         let mut cluster = cluster(vec![volume(&SLOW, 0), volume(&SLOW, 0)]);
-        let (mut running, mut violations) = (None::<(usize, Proposal)>, 0);
+        let mut running = None::<(usize, Proposal)>;
+        let mut violations = 0;
         // Planning starts in the first lull after three periods.
         for (step, demands) in demands.iter().enumerate().skip(3 * 34 + 4) {
             if let Some((_, done)) = running.take_if(|(end, _)| *end == step) {
@@ -225,11 +230,14 @@ fn two_periodic_loads_alternate_on_the_fast_servers() {
 #[test]
 fn a_cpu_rise_before_an_aperiodic_burst_triggers_an_early_move() {
     let early_moves = |cpu| {
-        let (mut engine, mut random) = (engine(), StdRng::seed_from_u64(2));
+        let mut engine = engine();
+        let mut random = StdRng::seed_from_u64(2);
         assert!(engine.track(0, [cpu, None, None]) && engine.track(1, [None; 3]));
-        let (mut cluster, mut early) = (cluster(vec![volume(&SLOW, 0)]), 0);
+        let mut cluster = cluster(vec![volume(&SLOW, 0)]);
+        let mut early = 0;
         for burst in 0..11 {
-            let (rise, mut moved) = (random.random_range(5..50), false);
+            let rise = random.random_range(5..50);
+            let mut moved = false;
             for step in 0..rise + 12 {
                 let io = if step >= rise + 6 { 400.0 } else { 5.0 };
                 let cores = if (rise..rise + 6).contains(&step) { 3.0 } else { 0.2 };

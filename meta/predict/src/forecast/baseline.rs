@@ -34,7 +34,8 @@ impl Forecaster for Smoothing {
     fn fit(&mut self, context: &Context<'_>) {
         let window = context.signal.window(FIT_WINDOW);
         let run = |alpha, horizon: usize| {
-            let (mut level, mut error) = (Level { alpha, value: 0.0 }, 0.0);
+            let mut level = Level { alpha, value: 0.0 };
+            let mut error = 0.0;
             for (step, sample) in window.iter().enumerate() {
                 level.update(sample.unwrap_or(level.value));
                 if let Some(Some(target)) = window.get(step + horizon) {

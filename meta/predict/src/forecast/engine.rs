@@ -396,7 +396,8 @@ impl View<'_> {
 
     /// Returns the leading model's forecast.
     pub fn forecast(&self, horizon: usize) -> Quantiles {
-        let (gate, signal) = (self.gate(horizon), self.context.signal);
+        let gate = self.gate(horizon);
+        let signal = self.context.signal;
         let entries = self.models.entries(&self.context, gate, horizon);
         let leader = gate.leader(signal, &entries);
         let entry = entries[leader as usize].unwrap_or(Quantiles::point(signal.filled(0)));

@@ -145,8 +145,11 @@ impl Gate {
     /// Advances one step and scores the forecasts of the newest sample. Returns the leader's
     /// scaled error.
     pub(super) fn score(&mut self, signal: &Signal) -> Option<f32> {
-        (self.clock, self.has_submitted) = (self.clock.wrapping_add(1), false);
-        let (clock, stride, mut led) = (self.clock, stride(self.horizon), None);
+        self.clock = self.clock.wrapping_add(1);
+        self.has_submitted = false;
+        let clock = self.clock;
+        let stride = stride(self.horizon);
+        let mut led = None;
         let keep = retention(signal, stride);
         for pending in self.pending.extract_if(.., |pending| pending.due == clock) {
             let Some(actual) = signal.get(0) else { continue };
@@ -177,7 +180,8 @@ impl Gate {
         if self.seasonal.1 >= season.period + self.horizon {
             return;
         }
-        let (mut record, keep) = (Record::default(), retention(signal, 1));
+        let mut record = Record::default();
+        let keep = retention(signal, 1);
         let steps = (season.period + self.horizon).max(MEMORY);
         for target in (0..steps).rev() {
             let horizon = self.nth_horizon(target as u32);
@@ -214,7 +218,8 @@ impl Gate {
         }
         let origin = Origin::at(signal, 0);
         let contenders = Model::ALL.into_iter().filter_map(|model| {
-            let (forecast, record) = (entries[model as usize]?, &self.records[model as usize]);
+            let forecast = entries[model as usize]?;
+            let record = &self.records[model as usize];
             let rank = record.rank().filter(|&rank| rank < MARGIN)?;
             let rank = if model == Model::Blend { rank * BLEND_ADVANTAGE } else { rank };
             let is_proven = record.evaluations as usize * stride(self.horizon) >= PROOF_STEPS;
@@ -226,7 +231,8 @@ impl Gate {
 
     /// Returns the mean of the other models' medians, weighted by their ranks.
     pub(super) fn blend(&self, entries: &Entries) -> Option<Quantiles> {
-        let (mut sum, mut total) = (0.0, 0.0);
+        let mut sum = 0.0;
+        let mut total = 0.0;
         for (entry, record) in entries.iter().zip(&self.records) {
             if let (Some(forecast), Some(rank)) = (entry, record.rank()) {
                 let weight = f64::from(rank).powi(-BLEND_SHARPNESS);

@@ -122,7 +122,9 @@ impl Network {
         if self.optimiser.updates < UPDATES_MIN {
             return;
         }
-        let (mut inputs, mut hidden, mut cell) = (Vec::new(), Vec::new(), Vec::new());
+        let mut inputs = Vec::new();
+        let mut hidden = Vec::new();
+        let mut cell = Vec::new();
         for (context, memory) in batch.iter() {
             push_inputs(context, 0, &mut inputs);
             hidden.extend(memory.hidden);

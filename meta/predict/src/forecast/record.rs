@@ -107,7 +107,8 @@ impl Record {
         let (lower, upper) = if raw.p90 > raw.p20 { (0.0, 0.0) } else { (-0.8, 1.6) };
         let shift =
             |value, by: f32| signal.scale.invert(signal.scale.apply(value) + by * self.error);
-        let (p20, p90) = (shift(raw.p20, lower + self.lower), shift(raw.p90, upper + self.upper));
+        let p20 = shift(raw.p20, lower + self.lower);
+        let p90 = shift(raw.p90, upper + self.upper);
         Quantiles { p20, p90, ..raw }.bounded(signal.ceiling()).unwrap_or(raw)
     }
 
@@ -120,7 +121,8 @@ impl Record {
         actual: f32,
         keep: f32,
     ) {
-        let (error, last_error) = ((forecast.p50 - actual).abs(), (origin.last - actual).abs());
+        let error = (forecast.p50 - actual).abs();
+        let last_error = (origin.last - actual).abs();
         self.evaluations = self.evaluations.saturating_add(1);
         self.long.add(keep, error, last_error);
         self.short.add(1.0 - 1.0 / SHORT_MEMORY, error.sqrt(), last_error.sqrt());

@@ -155,7 +155,9 @@ mod tests {
     #[test]
     fn gradient_matches_finite_differences() {
         const DELTA: f32 = 0.01;
-        let (rows, width, outputs) = (2, 3, 2);
+        let rows = 2;
+        let width = 3;
+        let outputs = 2;
         let mut random = StdRng::seed_from_u64(1);
         let mut matrix = |rows, columns| {
             Matrix::from_shape_simple_fn((rows, columns), || random.random_range(-0.7..0.7))

@@ -38,7 +38,8 @@ impl<'a> Inputs<'a> {
     }
 
     fn features(&self, age: usize, horizon: usize) -> Vec<f32> {
-        let (context, recent) = (self.context, &self.own[age..age + LOOKBACK]);
+        let context = self.context;
+        let recent = &self.own[age..age + LOOKBACK];
         let mut row = Vec::with_capacity(24);
         row.extend(&recent[..LAGS]);
         row.extend(median(&mut std::array::from_fn::<_, 7, _>(|lag| recent[lag])));
@@ -89,7 +90,8 @@ impl Line {
 
     /// linfa neither centres features nor weights rows, so both happen here.
     fn solve(rows: &[Vec<f32>], targets: &[f32], weights: &[f32]) -> Option<Self> {
-        let (count, width) = (rows.len(), rows.first()?.len());
+        let count = rows.len();
+        let width = rows.first()?.len();
         let total: f32 = weights.iter().sum();
         let roots: Vec<_> = weights.iter().map(|weight| weight.sqrt()).collect();
         let centre = |column: &mut [f32]| {

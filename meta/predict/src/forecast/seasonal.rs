@@ -111,7 +111,8 @@ impl Season {
     /// Forecasts `horizon` steps after the sample at `age`, from that sample and older ones.
     pub(super) fn forecast(self, signal: &Signal, age: usize, horizon: usize) -> Option<f32> {
         let first = horizon.div_ceil(self.period).max(1);
-        let (mut values, mut count) = ([0.0; CYCLES], 0);
+        let mut values = [0.0; CYCLES];
+        let mut count = 0;
         for cycle in first..first + self.cycles {
             if let Some(value) = signal.get(age + cycle * self.period - horizon) {
                 values[count] = value;
@@ -139,7 +140,8 @@ fn strongest_period(signal: &Signal, count: usize) -> Option<(usize, f32)> {
         (0..count * 3 / 5).map(overlap).map(|(product, norm)| product / norm).collect();
 
     // A trend correlates at every lag, so a peak counts only if it rises out of a trough.
-    let (mut trough, mut peaks) = (1.0_f32, Vec::new());
+    let mut trough = 1.0_f32;
+    let mut peaks = Vec::new();
     for lag in 2..curve.len().saturating_sub(1) {
         trough = trough.min(curve[lag - 1]);
         let noise = (3.5 / ((count - lag) as f32).sqrt()).max(0.15);

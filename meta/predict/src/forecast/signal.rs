@@ -116,8 +116,10 @@ impl Signal {
             values.fold((RATE_MAX, 0.0), |(low, high), v| (v.min(low), v.max(high)))
         };
         let recent = (self.len() / 4).min(UNTESTED_STEPS);
-        let (newer, older) = (range(0..recent), range(recent..self.len()));
-        (self.fitted, self.peak) = (older, f32::max(newer.1, older.1));
+        let newer = range(0..recent);
+        let older = range(recent..self.len());
+        self.fitted = older;
+        self.peak = f32::max(newer.1, older.1);
         let mut values: Vec<_> =
             (0..self.len()).filter_map(|age| self.get(age)).take(FIT_WINDOW).collect();
         let Some(centre) = percentile(&mut values, 50.0, Rank::Closest) else { return };

@@ -47,7 +47,8 @@ fn three_periods_are_enough_to_place_the_next_peak() {
 #[test]
 fn finds_a_noisy_day_but_no_period_in_noise_or_a_trend() {
     let period = |shape: fn(f32) -> f32| {
-        let (mut signal, mut random) = (Signal::new(2048), random(3));
+        let mut signal = Signal::new(2048);
+        let mut random = random(3);
         for step in 0..900 {
             let value = shape(step as f32) + random.random_range(0.0..1.0);
             signal.push(random.random_bool(0.9).then_some(value));
@@ -79,7 +80,8 @@ fn abstains_from_an_unprecedented_load() {
 
 #[test]
 fn the_upper_quantile_is_calibrated() {
-    let (mut engine, mut random) = (Engine::new(config()), random(4));
+    let mut engine = Engine::new(config());
+    let mut random = random(4);
     feed(&mut engine, (0..400).map(|_| random.random_range(0.0..3.0_f32).exp()));
     let view = engine.view(0).unwrap();
     let accuracy = view.accuracy(view.leader(1), 1).unwrap();
@@ -89,8 +91,10 @@ fn the_upper_quantile_is_calibrated() {
 
 #[test]
 fn the_hmm_recovers_its_generator() {
-    let (means, stay) = ([-1.0, 0.5, 3.0], [0.95, 0.9, 0.7]);
-    let (mut random, mut state) = (random(5), 0);
+    let means = [-1.0, 0.5, 3.0];
+    let stay = [0.95, 0.9, 0.7];
+    let mut random = random(5);
+    let mut state = 0;
     let sample = |_| {
         state = (state + usize::from(random.random::<f32>() > stay[state])) % 3;
         let normal = (0..12).map(|_| random.random::<f32>()).sum::<f32>() - 6.0;
@@ -108,7 +112,8 @@ fn the_hmm_recovers_its_generator() {
 #[test]
 fn the_lstm_learns_a_pattern_that_smoothing_cannot() {
     // At random times, a small pulse announces a large burst three steps later.
-    let (mut random, mut values) = (random(6), Vec::new());
+    let mut random = random(6);
+    let mut values = Vec::new();
     while values.len() < 600 {
         values.extend(vec![10.0; random.random_range(2..14)]);
         values.extend([30.0, 10.0, 10.0, 100.0, 100.0]);
@@ -119,7 +124,8 @@ fn the_lstm_learns_a_pattern_that_smoothing_cannot() {
         engine.observe(&|_| Some(value));
     }
     feed(&mut engine, values[500..600].iter().copied());
-    let (lstm, smoothing) = (error(&engine, Model::Lstm, 1), error(&engine, Model::Smoothing, 1));
+    let lstm = error(&engine, Model::Lstm, 1);
+    let smoothing = error(&engine, Model::Smoothing, 1);
     assert!(lstm < 0.4 * smoothing, "LSTM {lstm}, smoothing {smoothing}");
     assert!(lstm < error(&engine, Model::Ridge, 1));
 }
@@ -158,8 +164,8 @@ fn training_and_memory_stay_within_their_limits() {
 #[test]
 fn invalid_and_extreme_samples_leave_forecasts_finite() {
     let values = [f32::NAN, f32::INFINITY, -5.0, -0.0, 0.0, 1e-30, 1.0, 1e24, f32::MAX];
-    let (mut engine, mut random) =
-        (Engine::new(Config { lstm_updates: 15, ..config() }), random(10));
+    let mut engine = Engine::new(Config { lstm_updates: 15, ..config() });
+    let mut random = random(10);
     feed(&mut engine, [1.0, f32::NAN, 0.0]);
     assert_eq!(engine.view(0).unwrap().history(9), [Some(1.0), None, Some(0.0)]);
     for _ in 0..90 {
@@ -214,7 +220,8 @@ fn forecasts_the_third_week_of_a_weekly_cycle() {
     let shapes: [(IsBusy, usize); 3] = [(|_| true, 1), (|day| day == 3, 7), (|day| day < 5, 7)];
     for minutes in [5, 30, 60] {
         for (shape, (is_busy, days)) in shapes.into_iter().enumerate() {
-            let (mut engine, day) = (engine_at(minutes), 1440 / minutes);
+            let mut engine = engine_at(minutes);
+            let day = 1440 / minutes;
             let values = calendar(minutes, 0.0, is_busy);
             let errors = relative_errors(&mut engine, &values[..21 * day], 14 * day, [3, 12, 40]);
             assert_eq!(engine.view(0).unwrap().period(), Some(days * day));
@@ -225,7 +232,8 @@ fn forecasts_the_third_week_of_a_weekly_cycle() {
 
 #[test]
 fn a_reloaded_history_forecasts_the_next_weekly_peak() {
-    let (mut engine, values) = (engine_at(5), calendar(5, 0.1, |day| day == 3));
+    let mut engine = engine_at(5);
+    let values = calendar(5, 0.1, |day| day == 3);
     let (loaded, live) = values.split_at(24 * 288);
     feed(&mut engine, []);
     for &value in loaded {
@@ -313,7 +321,8 @@ fn long_horizons_are_judged_by_their_own_errors() {
 
 /// Varied load that turns into `after` at step 200. `after` receives noise from -1 to 1.
 fn changing(seed: u64, after: fn(usize, f32) -> Option<f32>) -> Vec<Option<f32>> {
-    let (mut random, mut is_burst) = (random(seed), false);
+    let mut random = random(seed);
+    let mut is_burst = false;
     let sample = |step: usize| {
         let noise = random.random_range(-1.0..1.0);
         is_burst ^= random.random_bool(if is_burst { 0.3 } else { 0.08 });

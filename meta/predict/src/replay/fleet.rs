@@ -322,7 +322,8 @@ impl Fleet {
 
     fn start(&mut self, proposal: &Proposal) {
         let Proposal { volume, bytes, .. } = *proposal;
-        let (mut sources, mut servers) = (Vec::new(), Vec::new());
+        let mut sources = Vec::new();
+        let mut servers = Vec::new();
         for change in &proposal.moves {
             let members = &mut self.cluster.volumes[volume].segments[change.segment].members;
             let source = std::mem::replace(members, change.target);

@@ -76,7 +76,8 @@ impl Trace {
 
     /// Rounds each of the [sorted](sort) samples to the nearest step, and averages the samples that share one.
     pub(super) fn align(all: Samples, header_line: u64) -> Result<Self, ReadError> {
-        let (mut intervals, mut longest) = (Vec::new(), 0);
+        let mut intervals = Vec::new();
+        let mut longest = 0;
         for samples in all.values() {
             intervals.extend(samples.windows(2).map(|p| p[1].ms - p[0].ms).filter(|&ms| ms > 0));
             longest = longest.max(samples.len());
@@ -129,7 +130,8 @@ pub(super) fn sort(samples: &mut Vec<Sample>) -> Result<(), ReadError> {
     if conflicts.len() <= samples.len() / 100 {
         return Ok(());
     }
-    let (a, b) = (conflicts[0][0].line, conflicts[0][1].line);
+    let a = conflicts[0][0].line;
+    let b = conflicts[0][1].line;
     let cause = format!(
         "line {} has another value for the same series and time; if a column distinguishes them, name it `program`",
         a.min(b)

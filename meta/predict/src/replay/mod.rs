@@ -65,7 +65,8 @@ impl Evaluation {
     /// Adds the scores of the gated forecast without the LSTM and without the HMM, each after the `gated` row of its
     /// horizon. `trace` and `seed` must be those of the evaluation.
     pub fn add_ablations(&mut self, trace: &Trace, seed: u64, progress: &mut dyn FnMut(f64)) {
-        let (trace, rows) = (&order::by_content(trace), &mut self.report.demand);
+        let trace = &order::by_content(trace);
+        let rows = &mut self.report.demand;
         for (done, excluded, model) in
             [(0.0, Model::Lstm, "without-lstm"), (0.5, Model::Hmm, "without-hmm")]
         {
@@ -118,7 +119,8 @@ pub fn evaluate_with(
             Evaluation { report, fleet, placement, fleet_setup: Some(setup), fleet_skipped: None }
         }
         Err(cause) => {
-            let (fleet, placement) = (Vec::new(), Vec::new());
+            let fleet = Vec::new();
+            let placement = Vec::new();
             Evaluation { report, fleet, placement, fleet_setup: None, fleet_skipped: Some(cause) }
         }
     }

@@ -57,7 +57,8 @@ pub(super) fn simulate(
     rule: Rule,
     seed: u64,
 ) -> Record {
-    let (mut random, mut all) = (StdRng::seed_from_u64(seed), vec![Server::default(); servers]);
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut all = vec![Server::default(); servers];
     let mut volumes: Vec<_> = (0..workload.volumes.len()).collect();
     volumes.shuffle(&mut random);
     let training = workload.training_rounds() * workload.round_steps;
@@ -70,7 +71,8 @@ pub(super) fn simulate(
         let pressures: Vec<_> = all.iter().map(pressure).collect();
         place(&mut all, &pressures, volume, &mut random);
     }
-    let (mut record, seconds) = (Record::default(), workload.step.as_secs_f32());
+    let mut record = Record::default();
+    let seconds = workload.step.as_secs_f32();
     for step in training..workload.rounds * workload.round_steps {
         record.add(all.iter().map(|server| server.load(workload, step)), seconds);
     }
@@ -82,7 +84,8 @@ fn place(all: &mut [Server], pressures: &[usize], volume: usize, random: &mut St
     shares.iter_mut().zip(HOT_SHARES).for_each(|(share, hot)| *share += hot);
     shares.shuffle(random);
     let highest = pressures.iter().copied().max().unwrap_or(0);
-    let (mut carried, mut held) = (vec![[0.0; 2]; all.len()], vec![0_usize; all.len()]);
+    let mut carried = vec![[0.0; 2]; all.len()];
+    let mut held = vec![0_usize; all.len()];
     for (placed, share) in shares.into_iter().enumerate() {
         let mut order: Vec<_> = (0..all.len()).map(|at| (at, random.random::<u32>())).collect();
         let pressure = |at: usize| {

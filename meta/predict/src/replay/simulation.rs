@@ -205,7 +205,8 @@ fn run(workload: &Workload, seed: u64, arms: &mut [&mut Arm], progress: &mut dyn
 fn results(setup: FleetSetup, mut arms: Vec<Arm>, placement: Vec<FleetRow>) -> Results {
     let days = setup.measured_seconds / DAY_SECONDS;
     let capacities: Vec<_> = arms.iter_mut().map(Arm::capacity).collect();
-    let (mut fleet, mut migration) = (Vec::new(), Vec::new());
+    let mut fleet = Vec::new();
+    let mut migration = Vec::new();
     let names = ["striped", "reactive", "predictive", "oracle", "proximity"];
     for ((arm, policy), capacity) in arms.iter().zip(names).zip(&capacities) {
         fleet.push(FleetRow {

@@ -63,7 +63,8 @@ fn forecasts_do_not_depend_on_later_samples() {
     for series in &mut changed.series {
         series.values[62..].fill(Some(5000.0));
     }
-    let (original, changed) = (forecasts(&rhythms()), forecasts(&changed));
+    let original = forecasts(&rhythms());
+    let changed = forecasts(&changed);
     assert_eq!(original[..62], changed[..62]);
     assert_ne!(original[62], changed[62]);
 }

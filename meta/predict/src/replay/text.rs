@@ -21,13 +21,15 @@ const ROW_TOO_LONG: &str =
 pub fn decompressed<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::new();
     input.by_ref().take(2).read_to_end(&mut magic)?;
-    let (is_gzip, input) = (magic == [0x1f, 0x8b], io::Cursor::new(magic).chain(input));
+    let is_gzip = magic == [0x1f, 0x8b];
+    let input = io::Cursor::new(magic).chain(input);
     Ok(if is_gzip { Box::new(MultiGzDecoder::new(input)) } else { Box::new(input) })
 }
 
 /// Decompresses and [decodes](decode) the input, which may have `mib_max` MiB after decompression.
 pub fn read(input: impl Read, mib_max: u64) -> Result<String, ReadError> {
-    let (mut bytes, bytes_max) = (Vec::new(), mib_max << 20);
+    let mut bytes = Vec::new();
+    let bytes_max = mib_max << 20;
     let mut input = decompressed(input)?.take(bytes_max + 1);
     if input.by_ref().take(SMALL_BYTES).read_to_end(&mut bytes)? as u64 == SMALL_BYTES {
         // Reserve the whole size limit at once: a growing buffer could briefly need three times as much.
@@ -84,7 +86,8 @@ pub fn decode(mut bytes: Vec<u8>) -> io::Result<String> {
 
 /// Returns the lines that are not blank, trimmed, with their numbers and their offsets in `text`.
 pub fn lines(text: &str) -> impl Iterator<Item = Result<(u64, usize, &str), ReadError>> {
-    let (mut end, mut filled_end) = (0, 0);
+    let mut end = 0;
+    let mut filled_end = 0;
     text.split_inclusive('\n').zip(1..).filter_map(move |(content, line)| {
         let start = end;
         end += content.len();

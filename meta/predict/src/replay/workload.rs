@@ -52,7 +52,8 @@ impl Workload {
         let window = window(&spans)
             .ok_or(format!("no two programs overlap in time for {SAMPLES_MIN} samples"))?;
         let merged = stride(trace.step, window.len(), STEPS_MAX);
-        let (step, steps) = (trace.step * merged as u32, window.len() / merged);
+        let step = trace.step * merged as u32;
+        let steps = window.len() / merged;
         let round_steps = stride(step, steps, ROUNDS_MAX);
         let rounds = steps / round_steps;
         let window = window.start..window.start + rounds * round_steps * merged;
@@ -98,7 +99,8 @@ impl Workload {
 
 /// Returns how many steps to join so that at most `most` of `steps` remain.
 fn stride(step: Duration, steps: usize, most: usize) -> usize {
-    let (least, step_ms) = (steps.div_ceil(most), (step.as_millis() as u64).max(1));
+    let least = steps.div_ceil(most);
+    let step_ms = (step.as_millis() as u64).max(1);
     let lengths = ROUND_SECONDS.iter().map(|seconds| seconds * 1000);
     let mut strides = lengths.filter(|ms| ms % step_ms == 0).map(|ms| (ms / step_ms) as usize);
     strides.find(|stride| least > 1 && (least..=3 * least).contains(stride)).unwrap_or(least)
@@ -164,7 +166,8 @@ fn window(spans: &[Range<usize>]) -> Option<Range<usize>> {
         *change = count;
     }
     let longest = |least: isize| {
-        let (mut best, mut start) = (0..0, None);
+        let mut best = 0..0;
+        let mut start = None;
         for (&step, &count) in &changes {
             if count >= least {
                 start.get_or_insert(step);
@@ -236,7 +239,8 @@ mod tests {
     #[test]
     fn long_trace_gets_rounds_that_divide_a_day() {
         let long = |steps| workload(["a", "b"].map(|p| series(p, "reads", 0..steps, 8.0)).into());
-        let (month, year) = (long(30 * 288).unwrap(), long(365 * 288).unwrap());
+        let month = long(30 * 288).unwrap();
+        let year = long(365 * 288).unwrap();
         assert_eq!((month.step, month.round()), (Duration::from_mins(5), Duration::from_hours(1)));
         assert_eq!((year.step, year.round()), (Duration::from_hours(1), Duration::from_hours(24)));
         assert_eq!((month.volumes[0].len(), year.volumes[0].len()), (30 * 288, 365 * 24));

@@ -28,7 +28,8 @@ struct Leader {
 
 fn attach(volume: &str, mode: AttachMode, liveness: Liveness) -> Command {
     let holder = Holder { program: "p".to_owned(), ..Holder::default() };
-    let (volume, request) = (volume.to_owned(), String::new());
+    let volume = volume.to_owned();
+    let request = String::new();
     let attach = Attach {
         volume,
         mode,
@@ -62,7 +63,8 @@ impl Leader {
     }
 
     fn snapshot(&mut self, volume: &str, name: &str, temporary: bool) {
-        let (volumes, name) = (vec![volume.to_owned()], name.to_owned());
+        let volumes = vec![volume.to_owned()];
+        let name = name.to_owned();
         let begin = Begin { volumes, name, hold_ms: 1, temporary, ..Begin::default() };
         self.snapshot_op(Op::Begin(begin)).unwrap();
         self.snapshot_op(Op::Finish { id: self.world.revision }).unwrap();

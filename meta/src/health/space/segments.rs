@@ -56,14 +56,16 @@ impl Segments {
         let mut earlier = std::mem::take(&mut self.followed).into_iter().peekable();
         let mut movements = Vec::new();
         for record in state.volumes.iter().flat_map(|(&id, _)| state.segments_of(id, 0)) {
-            let (segment, record) = (record.segment, Arc::clone(record));
+            let segment = record.segment;
+            let record = Arc::clone(record);
             while earlier.next_if(|known| known.record.segment < segment).is_some() {}
             let Some(known) = earlier.next_if(|known| known.record.segment == segment) else {
                 self.followed.push(Followed { record, bytes: self.hours.map(|_| 0), growth: 0.0 });
                 continue;
             };
             if !Arc::ptr_eq(&known.record, &record) {
-                let (before, after) = (holders(&known.record), holders(&record));
+                let before = holders(&known.record);
+                let after = holders(&record);
                 // The reported size includes coded chunks, which replicas do not store. An unknown size is taken so
                 // that neither server appears to grow.
                 let size = stored_bytes(segment).filter(|_| record.coding.is_empty());
@@ -95,7 +97,8 @@ impl Segments {
         total: f64,
     ) -> BTreeMap<SegmentId, f64> {
         let hours = self.hours.insert(self.hours.unwrap_or_default() + 1);
-        let (weight, mut sum) = (1.0 / DAY.min(*hours) as f64, 0.0);
+        let weight = 1.0 / DAY.min(*hours) as f64;
+        let mut sum = 0.0;
         for known in &mut self.followed {
             let segment = known.record.segment;
             let now = stored_bytes(segment);

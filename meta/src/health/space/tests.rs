@@ -39,7 +39,8 @@ impl Cluster {
     fn new(capacities: &[u64], segments: &[(u64, u64)]) -> Self {
         let mut model = Model::new(capacities.len() as u64, segments.len() as u32);
         (0..3).for_each(|_| model.tick());
-        let (capacities, segments) = (capacities.to_vec(), segments.to_vec());
+        let capacities = capacities.to_vec();
+        let segments = segments.to_vec();
         Self {
             model,
             tracker: Tracker::new(HOUR_MS),
@@ -81,7 +82,9 @@ impl Cluster {
 
     /// Runs the migration that `goal` wants, if any.
     fn rebalance(&mut self, goal: Goal) {
-        let (state, detector, now) = (&self.model.log.state, &self.model.detector, self.model.now);
+        let state = &self.model.log.state;
+        let detector = &self.model.detector;
+        let now = self.model.now;
         let sizes = |segment: SegmentId| Some(self.segments[segment.index as usize].0);
         let Some(request) = rebalance::plan(state, detector, now, goal, &sizes) else { return };
         let start = request::plan(state, detector, now, &request, &sizes).unwrap();

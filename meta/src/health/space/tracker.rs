@@ -135,7 +135,8 @@ impl Tracker {
             Some(series) => Usage { growth: series.growth, hours: series.trend.hours(), ..usage },
             None => usage,
         };
-        let (mut usages, mut members) = (BTreeMap::new(), BTreeMap::<Scope, Vec<_>>::new());
+        let mut usages = BTreeMap::new();
+        let mut members = BTreeMap::<Scope, Vec<_>>::new();
         for (id, &(_, Level { used_bytes, capacity_bytes })) in &self.levels {
             let Some(row) = state.servers.get(id) else { continue };
             let reserve_bytes = super::reserve_bytes(capacity_bytes, state.index.load(*id).copies);

@@ -144,7 +144,8 @@ mod tests {
     fn growth_is_found_under_noise_a_saw_tooth_and_one_event() {
         for seed in 0..50 {
             let mut random = StdRng::seed_from_u64(seed);
-            let (at, size) = (random.random_range(1..300), random.random_range(-1e6..1e6));
+            let at = random.random_range(1..300);
+            let size = random.random_range(-1e6..1e6);
             let found = estimates(|hour| {
                 let noise = random.random_range(-10.0..10.0);
                 10.0 * hour as f64 + saw_tooth(hour) + step(hour, at, size) + noise

@@ -72,7 +72,8 @@ impl Reports {
 
     /// Returns the bytes on a device, and the free bytes of the server's other usable devices.
     pub(crate) fn drain_space(&self, state: &State, server: ServerId, name: &str) -> (u64, u64) {
-        let (mut used, mut free) = (0, 0_u64);
+        let mut used = 0;
+        let mut free = 0_u64;
         let devices = self.of(server).into_iter().flat_map(|report| &report.devices);
         for device in devices.filter_map(|usage| usage.device.as_ref()).filter(|d| !d.failed) {
             if device.name == name {
@@ -106,7 +107,8 @@ fn new_owners(state: &State) -> Vec<(VolumeId, String)> {
         return Vec::new();
     }
     let changed = state.attachments.iter().filter_map(|(_, attachment)| {
-        let (volume, program) = (attachment.volume, state.tier_program(attachment.volume)?);
+        let volume = attachment.volume;
+        let program = state.tier_program(attachment.volume)?;
         let is_new = state.policies.tiering.owners.get(&volume) != Some(program);
         (is_new && state.policies.tiering.programs.contains(program))
             .then(|| (volume, program.clone()))
@@ -122,7 +124,8 @@ fn review(
     blocked_for: &mut BTreeMap<VolumeId, u32>,
 ) {
     let view = consensus.view();
-    let (state, mut reports) = (&view.state, lock(tiering));
+    let state = &view.state;
+    let mut reports = lock(tiering);
     reports
         .latest
         .retain(|id, (at, _)| at.elapsed() < REPORT_LIFETIME && state.servers.contains(id));

@@ -28,7 +28,8 @@ pub(crate) fn orders(
     let held = reports.of(server).into_iter().flat_map(|report| &report.volumes);
     let rules = held.filter(|_| !cluster.off).filter_map(|heat| {
         let volume = VolumeId(heat.volume);
-        let ((_, policy), (affinity, peak)) = (state.tier_policy(volume), advise(volume));
+        let (_, policy) = state.tier_policy(volume);
+        let (affinity, peak) = advise(volume);
         let rule = rpc::TierRule {
             volume: volume.0,
             pin: policy.pin.map_or(rpc::Tier::Unspecified, |tier| TIERS[tier as usize]).into(),
@@ -57,7 +58,8 @@ pub(super) fn quota_ratios(
     state: &State,
     volumes: &BTreeMap<u64, rpc::VolumeHeat>,
 ) -> BTreeMap<VolumeId, f64> {
-    let (mut members, mut demands) = (Vec::new(), BTreeMap::<Scope, f64>::new());
+    let mut members = Vec::new();
+    let mut demands = BTreeMap::<Scope, f64>::new();
     for heat in volumes.values() {
         let id = VolumeId(heat.volume);
         let (scope, policy) = state.tier_policy(id);

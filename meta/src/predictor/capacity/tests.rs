@@ -32,7 +32,8 @@ fn limited(rate: f64, iops: f64) -> Second {
 
 /// The estimates of a server and of its idle twin, after phases of a given number of seconds.
 fn learned(phases: &[(Second, usize)]) -> [Estimate; 2] {
-    let (world, mut capacities) = (World::new(2), Capacities::default());
+    let world = World::new(2);
+    let mut capacities = Capacities::default();
     for (second, count) in phases {
         let idle = DeviceLoad { iops_limit: second.device.iops_limit, ..DeviceLoad::default() };
         let seconds = [second.clone(), Second { device: idle, ..Second::default() }];
@@ -114,8 +115,8 @@ fn capacity_follows_limits_caching_and_lasting_saturation() {
 
 #[test]
 fn an_unknown_rate_limit_is_learned_at_saturation_but_a_stall_is_ignored() {
-    let (light, queueing) =
-        ((reads(100.0, 4_096.0, 0.000_1, 1.0), 5), reads(900.0, 4_096.0, 0.02, 18.0));
+    let light = (reads(100.0, 4_096.0, 0.000_1, 1.0), 5);
+    let queueing = reads(900.0, 4_096.0, 0.02, 18.0);
     assert_capacity(learned(&[light.clone(), (queueing.clone(), 2)])[0], 4_096.0, 2e4..=2e5);
     for estimate in learned(&[light.clone(), (queueing.clone(), 6)]) {
         assert_capacity(estimate, 4_096.0, 850.0..=1_050.0);

@@ -43,7 +43,8 @@ impl Site {
     }
 
     fn announce(&mut self, volume: &str, host: &str) {
-        let (volume, host) = (volume.to_owned(), host.to_owned());
+        let volume = volume.to_owned();
+        let host = host.to_owned();
         self.execute(Command::Handover(handover::Op::Announce {
             volume,
             host,
@@ -62,7 +63,8 @@ impl Site {
             liveness: Liveness::default(),
             terms: Terms::default(),
         });
-        let (snapshot, roll_back_to) = (String::new(), String::new());
+        let snapshot = String::new();
+        let roll_back_to = String::new();
         self.execute(Command::Snapshot(snapshot::Op::Attach { attach, snapshot, roll_back_to }));
     }
 

@@ -68,7 +68,9 @@ impl Site {
     }
 
     fn set(&mut self, mode: Mode) {
-        let (mode, interval_ms, cooldown_ms) = (Some(mode), Some(1_000), Some(3_000));
+        let mode = Some(mode);
+        let interval_ms = Some(1_000);
+        let cooldown_ms = Some(3_000);
         let choices = Choices { mode, interval_ms, cooldown_ms, ..Choices::default() };
         self.commit(Op::Set { choices, actor: String::new() });
     }
@@ -87,7 +89,8 @@ impl Site {
             let used = Resources { cpu: noisy(cores), memory_bytes: 1e9, ..Resources::default() };
             frame.programs.entry("db".to_owned()).or_default().resources = Some(used);
         }
-        let (reads, volume) = (noisy(reads), frame.volumes.entry(VOLUME).or_default());
+        let reads = noisy(reads);
+        let volume = frame.volumes.entry(VOLUME).or_default();
         for (record, share) in self.model.records().iter().zip(&self.shares) {
             let reads = reads * share;
             let rates = Rates { reads, read_bytes: reads * 4_096.0, ..Rates::default() };
@@ -99,7 +102,8 @@ impl Site {
         for id in (1..=4).map(ServerId) {
             let server = frame.servers.entry(id).or_default();
             server.load.rates = volume.servers.get(&id).copied().unwrap_or_default();
-            let (iops, iops_limit) = (server.load.rates.reads, (id != FAST).then_some(100.0));
+            let iops = server.load.rates.reads;
+            let iops_limit = (id != FAST).then_some(100.0);
             let name = "d".to_owned();
             server.devices.push(DeviceLoad { name, iops, iops_limit, ..DeviceLoad::default() });
             let p99_us =
@@ -309,12 +313,14 @@ fn a_throughput_target_is_not_missed_while_the_volumes_own_limit_holds_it_back()
 
 #[test]
 fn estimates_and_segment_shares_survive_a_restart() {
-    let (mut site, dir) = (Site::new(Mode::Off, 8), tempfile::tempdir().unwrap());
+    let mut site = Site::new(Mode::Off, 8);
+    let dir = tempfile::tempdir().unwrap();
     (0..5).for_each(|_| assert_eq!(site.step(60.0, None), None));
     let shares = BTreeMap::from([(1, site.models.volumes[&VOLUME].profile.shares.clone())]);
     Memory { capacities: site.monitor.gauges.capacities.clone(), shares }.save(dir.path());
 
-    let (mut loaded, mut restarted) = (Memory::load(dir.path()), Site::new(Mode::Off, 8));
+    let mut loaded = Memory::load(dir.path());
+    let mut restarted = Site::new(Mode::Off, 8);
     restarted.monitor.gauges.capacities = loaded.capacities;
     restarted.step(1.0, None);
     let estimate = |site: &Site| site.monitor.gauges.servers[&ServerId(1)].estimate.basis.name();
@@ -330,10 +336,12 @@ fn estimates_and_segment_shares_survive_a_restart() {
 #[test]
 fn a_cpu_rise_of_the_program_moves_its_volume_before_an_aperiodic_burst() {
     let early_decisions = |is_profiled: bool| {
-        let (mut site, mut random) = (Site::new(Mode::Shadow, 3), StdRng::seed_from_u64(2));
+        let mut site = Site::new(Mode::Shadow, 3);
+        let mut random = StdRng::seed_from_u64(2);
         let mut early = 0;
         for burst in 0..11 {
-            let (rise, mut decided) = (random.random_range(8..50), false);
+            let rise = random.random_range(8..50);
+            let mut decided = false;
             for step in 0..rise + 12 {
                 let reads = if step >= rise + 6 { PEAK } else { QUIET };
                 let cores = if (rise..rise + 6).contains(&step) { 3.0 } else { 0.2 };

@@ -49,7 +49,8 @@ pub(super) struct FragmentRepair {
 
 /// The segments that may need a change, in order from `first`, up to one more than [`SCAN_MAX`].
 fn suspects(world: &World<'_>, first: SegmentId) -> Vec<SegmentId> {
-    let (index, limit) = (&world.state.index.erasure, SCAN_MAX + 1);
+    let index = &world.state.index.erasure;
+    let limit = SCAN_MAX + 1;
     let mut segments: BTreeSet<_> = index.unsettled.range(first..).take(limit).copied().collect();
     for server in index.servers().filter(|&s| is_gone(world, s) || world.is_draining(s)) {
         segments.extend(index.on_server(server, first).take(limit));
@@ -126,7 +127,8 @@ impl FragmentRepair {
             pool.take(&[to]);
             let pause = Backoff::new(RETRY_MIN, RETRY_MAX).after(pause);
             self.retries.insert((base.id, column), (world.now + pause, pause));
-            let (old, reason) = (fragment.id, reason.to_owned());
+            let old = fragment.id;
+            let reason = reason.to_owned();
             changes.push(Change::Replace { base: base.id, column, old, to, reason });
             let id = ReplicaId(u64::MAX);
             base.fragments[column].replacement = Some(Location { id, server: to });

@@ -55,7 +55,8 @@ fn changes(
     report: &Report,
     pool: &mut Pool<'_>,
 ) -> Vec<Change> {
-    let (coding, is_primary) = (&record.coding, record.primary_member().server == server);
+    let coding = &record.coding;
+    let is_primary = record.primary_member().server == server;
     let change = match *report {
         Report::Wanted { revision, chunks } => {
             let may_begin = is_primary && revision == record.revision && may_begin(record);

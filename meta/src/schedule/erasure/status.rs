@@ -36,7 +36,8 @@ pub(crate) fn count_degraded(state: &State, is_up: impl Fn(ServerId) -> bool) ->
         segments.extend(index.on_server(server, SegmentId::default()));
     }
     let records = segments.into_iter().filter_map(|segment| state.segment(segment));
-    let (mut degraded, mut unreadable) = (0, 0);
+    let mut degraded = 0;
+    let mut unreadable = 0;
     for base in records.flat_map(|record| &record.coding.bases).filter(|base| base.is_built()) {
         let intact = intact(base, &is_up);
         degraded += u64::from(intact < base.scheme.width());
@@ -88,7 +89,8 @@ pub(crate) fn of_volume(
         ..rpc::CodingStatus::default()
     };
     for record in state.segments_of(volume.id, 0).filter(|record| !record.coding.is_empty()) {
-        let (coding, usage) = (&record.coding, usage.get(&record.segment));
+        let coding = &record.coding;
+        let usage = usage.get(&record.segment);
         let is_thawing = coding.order == Some(Order::Thaw) && !coding.bases.is_empty();
         status.encoding_segments += u32::from(matches!(coding.order, Some(Order::Encode { .. })));
         status.thawing_segments += u32::from(is_thawing);
@@ -117,7 +119,8 @@ pub(crate) fn of_volume(
 
 /// Warnings for draining servers whose fragments have nowhere to go.
 pub(crate) fn blocked_drains(state: &State, candidates: &[Candidate]) -> Vec<(String, String)> {
-    let (pool, mut found) = (Pool::idle(state, candidates), Vec::new());
+    let pool = Pool::idle(state, candidates);
+    let mut found = Vec::new();
     for (&id, _) in state.servers.iter().filter(|(_, row)| row.draining) {
         let mut count = 0;
         for record in state.coded_on(id) {

@@ -46,7 +46,8 @@ fn repair(log: &mut Log, planner: &mut FragmentRepair, dead: &[u64], now: Millis
         prefers_redundancy: false,
         slow,
     };
-    let (spares, low) = (&fleet::candidates(&log.state, &detector, now), &BTreeSet::new());
+    let spares = &fleet::candidates(&log.state, &detector, now);
+    let low = &BTreeSet::new();
     let world = World {
         state: &log.state,
         servers: &servers,
@@ -95,7 +96,8 @@ fn replacements(log: &Log) -> Vec<u64> {
 fn cluster(places: &[(u32, u32)]) -> Log {
     let mut log = Log::new(0);
     for (id, (zone, host)) in (1..).zip(places) {
-        let (zone, host) = (zone.to_string(), host.to_string());
+        let zone = zone.to_string();
+        let host = host.to_string();
         let topology = Topology { zone, host, ..Topology::default() };
         log.run(Command::RegisterServer(RegisterServer { topology, ..register(id, id) }))
             .expect("new");
@@ -155,7 +157,8 @@ proptest::proptest! {
 
 #[test]
 fn lost_fragments_get_distinct_spares_after_the_repair_delay() {
-    let (mut log, mut planner) = (Log::coded(8), FragmentRepair::default());
+    let mut log = Log::coded(8);
+    let mut planner = FragmentRepair::default();
     assert_eq!(repair(&mut log, &mut planner, &[4, 5], DELAY - 1), 0);
     assert_eq!(repair(&mut log, &mut planner, &[4, 5, 6], DELAY), 0, "too few sources");
     repair(&mut log, &mut planner, &[4, 5], DELAY);
@@ -169,8 +172,10 @@ fn lost_fragments_get_distinct_spares_after_the_repair_delay() {
 
 #[test]
 fn a_damaged_fragment_is_rebuilt_in_place_and_a_failed_rebuild_backs_off() {
-    let (mut log, mut planner) = (Log::coded(6), FragmentRepair::default());
-    let (base, old) = (log.base().id, log.base().fragments[3].id);
+    let mut log = Log::coded(6);
+    let mut planner = FragmentRepair::default();
+    let base = log.base().id;
+    let old = log.base().fragments[3].id;
     assert_eq!(report(&mut log, 4, Report::Damaged { base, fragment: old }), 1);
     assert_eq!(report(&mut log, 4, Report::Damaged { base, fragment: old }), 0);
     repair(&mut log, &mut planner, &[], 0);
@@ -224,7 +229,8 @@ fn usage_ends_an_order_and_drains_the_less_referenced_base_once_the_primary_is_i
     log.begin_base().expect("begun");
     let stale = log.record(0).revision;
     log.finish_base().expect("built");
-    let (record, references) = (log.record(0), vec![(old, 1), (log.base().id, 6)]);
+    let record = log.record(0);
+    let references = vec![(old, 1), (log.base().id, 6)];
     let idle =
         Usage { epoch: record.epoch, revision: record.revision, references, ..Usage::default() };
     assert_eq!(report(&mut log, 1, Report::Usage(Usage { busy: true, ..idle.clone() })), 0);
@@ -247,7 +253,8 @@ fn a_near_peak_thaws_a_segment_that_has_room_and_holds_it_until_the_peak_has_pas
     assert_eq!(plan(&mut log, 1 << 30, 60, 0), 0, "the peak is far off");
     assert_eq!(plan(&mut log, 8 << 20, 10, 0), 0, "too little room");
     assert_eq!(plan(&mut log, 1 << 30, 10, 0), 1);
-    let (base, epoch) = (log.base().id, log.record(0).epoch);
+    let base = log.base().id;
+    let epoch = log.record(0).epoch;
     assert_eq!(report(&mut log, 1, Report::Unreferenced { base, epoch }), 1);
     assert_eq!(plan(&mut log, 1 << 30, 60, 24 * 60_000), 0);
     assert_eq!(log.record(0).coding.order, Some(Order::Thaw));

@@ -148,7 +148,8 @@ impl Supervisor {
     pub(crate) fn decide(&mut self, state: &State, row: &Supervised, now: Millis) -> Decision {
         let current = (row.generation, row.phase);
         if self.entered.is_none_or(|(seen, _)| seen != current) {
-            (self.entered, self.cut_off_since) = (Some((current, now)), None);
+            self.entered = Some((current, now));
+            self.cut_off_since = None;
         }
         let entered = self.entered.map_or(now, |(_, at)| at);
         let Some(holder) = &row.holder else {

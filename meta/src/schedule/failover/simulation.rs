@@ -107,7 +107,8 @@ impl Simulation {
     }
 
     fn inject_fault(&mut self) {
-        let (row, index) = (self.program.row(), self.random.random_range(0..self.agents.len()));
+        let row = self.program.row();
+        let index = self.random.random_range(0..self.agents.len());
         let until = self.program.now + self.random.random_range(0..8_000);
         let agent = self.agents[index].report.agent.clone();
         match self.random.random_range(0..500) {
@@ -164,7 +165,8 @@ impl Simulation {
     }
 
     fn deliver(&mut self, message: Message) {
-        let (now, row) = (self.program.now, self.program.row());
+        let now = self.program.now;
+        let row = self.program.row();
         let find = |agents: &[Process], run| agents.iter().position(|a| a.report.agent.run == run);
         match message {
             Message::Proposal(generation, transition) => {
@@ -286,7 +288,8 @@ impl Process {
 
     fn end(&mut self, progress: AgentProgress) {
         if self.tenure.take().is_some() {
-            (self.report.standby, self.report.progress) = (true, progress);
+            self.report.standby = true;
+            self.report.progress = progress;
         }
     }
 
@@ -296,10 +299,12 @@ impl Process {
         if view.generation > self.report.generation {
             self.end(AgentProgress::Failed);
             if !view.tokens.is_empty() {
-                let (tokens, must_wait) = (view.tokens.clone(), view.must_wait && waits);
+                let tokens = view.tokens.clone();
+                let must_wait = view.must_wait && waits;
                 self.tenure =
                     Some(Tenure { tokens, must_wait, opens_at: None, open: false, renewed: None });
-                (self.report.standby, self.report.generation) = (false, view.generation);
+                self.report.standby = false;
+                self.report.generation = view.generation;
                 self.report.progress = AgentProgress::Starting;
             }
         }
@@ -317,7 +322,8 @@ impl Process {
     }
 
     fn tick(&mut self, now: u64) -> Vec<Message> {
-        let (mut messages, clock) = (Vec::new(), self.clock(now));
+        let mut messages = Vec::new();
+        let clock = self.clock(now);
         if now < self.paused_until {
             return messages;
         }
@@ -341,7 +347,8 @@ impl Process {
 fn no_stale_gate_forwards_and_the_program_recovers_in_any_simulated_history() {
     let seeds =
         std::env::var("TIDEWATER_FAILOVER_SEEDS").map_or(100, |n| n.parse().expect("a count"));
-    let (mut losses, mut restores) = (BTreeSet::new(), 0);
+    let mut losses = BTreeSet::new();
+    let mut restores = 0;
     for seed in 0..seeds {
         let mut simulation = Simulation::new(seed, true);
         simulation.run().unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));

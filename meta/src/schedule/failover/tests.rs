@@ -27,7 +27,8 @@ pub(super) fn set_enabled(enabled: bool) -> Command {
 /// A standby on the host of chunkserver `host`.
 pub(super) fn standby(host: u64, run: u64) -> Report {
     let topology = Topology { host: format!("host-{host}"), ..Topology::default() };
-    let (instance, address) = (format!("i{host}"), ([127, 0, 0, 1], 1).into());
+    let instance = format!("i{host}");
+    let address = ([127, 0, 0, 1], 1).into();
     Report {
         agent: Agent { instance, run: RunId(run), topology, address },
         standby: true,
@@ -50,8 +51,8 @@ impl Program {
         let mut world = World::new(3);
         for (name, id) in ["a", "b"].into_iter().zip(VOLUMES) {
             world.run(Command::CreateVolume(volume(name, 2))).expect("created");
-            let (segment, servers) =
-                (SegmentId { volume: id, index: 0 }, [3, 2].map(ServerId).into());
+            let segment = SegmentId { volume: id, index: 0 };
+            let servers = [3, 2].map(ServerId).into();
             world.run(Command::CreateSegment(CreateSegment { segment, servers })).expect("placed");
         }
         world.run(define(NAME, &["a", "b"], policy)).expect("defined");
@@ -110,7 +111,8 @@ impl Program {
     /// Brings the promoted agent to `Serving`, and returns its heartbeat.
     fn serve(&mut self, agent: &Report) -> Report {
         self.acknowledge_all();
-        let (generation, progress) = (self.row().generation, AgentProgress::Ready);
+        let generation = self.row().generation;
+        let progress = AgentProgress::Ready;
         let report = Report { standby: false, generation, progress, ..agent.clone() };
         self.pass(500, &[&report]);
         assert_eq!(self.row().phase, Phase::Serving);

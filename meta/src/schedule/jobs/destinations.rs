@@ -61,7 +61,8 @@ impl Trial<'_> {
     }
 
     fn place(mut self, pieces: &[Piece], kept: Kept) -> Demand {
-        let (state, needs) = (self.state, Needs::of(self.state));
+        let state = self.state;
+        let needs = Needs::of(self.state);
         for group in pieces.chunks(pieces.len().div_ceil(GROUPS_MAX).max(1)) {
             let bytes = group.iter().map(|piece| piece.bytes).fold(0, u64::saturating_add);
             let mut holders = group[0].holders.clone();
@@ -141,7 +142,8 @@ impl Sources<'_> {
         sizes: &[u64],
         others: &Growth,
     ) -> Demand {
-        let (state, mut trial) = (self.state, self.trial(others));
+        let state = self.state;
+        let mut trial = self.trial(others);
         for (server, bytes) in placed {
             trial.fill(server, 0, bytes);
         }
@@ -158,7 +160,8 @@ impl Sources<'_> {
     /// The space needed to write `bytes` to unknown parts of `volume`. The bytes are assumed to spread evenly over the
     /// placed segments, and any excess goes to new segments.
     pub(crate) fn update_demand(&self, volume: &VolumeRow, bytes: u64, others: &Growth) -> Demand {
-        let (state, mut placed) = (self.state, Growth::new());
+        let state = self.state;
+        let mut placed = Growth::new();
         let length = |segment: SegmentId| size::length(state, segment);
         let total: u64 = state.segments_of(volume.id, 0).map(|r| length(r.segment)).sum();
         for record in state.segments_of(volume.id, 0) {
@@ -187,7 +190,8 @@ impl Sources<'_> {
 
     /// The space needed to move the replicas and fragments off `row`.
     pub(crate) fn drain_demand(&self, row: &ServerRow, others: &Growth) -> Demand {
-        let (state, own) = (self.state, row.id);
+        let state = self.state;
+        let own = row.id;
         let mut trial = self.trial(others);
         trial.servers.retain(|candidate| candidate.server != own);
         let copies = state.index.load(own).copies;

@@ -153,7 +153,8 @@ impl Sources<'_> {
     }
 
     fn encode(&self, id: JobId, records: &[&SegmentRecord]) -> Job {
-        let (state, volume) = (self.state, records[0].segment.volume);
+        let state = self.state;
+        let volume = records[0].segment.volume;
         let row = state.volumes.get(&volume);
         let chunks = row.map_or(0, |row| status::largest_base(state, self.sizes, row));
         let bases = records.iter().flat_map(|record| &record.coding.bases);
@@ -231,7 +232,8 @@ impl Sources<'_> {
     }
 
     fn drain(&self, row: &ServerRow, others: &Growth) -> Option<Job> {
-        let (state, server) = (self.state, row.id);
+        let state = self.state;
+        let server = row.id;
         let remaining = state.index.load(server).copies + state.index.erasure.count(server).all;
         if remaining == 0 {
             return None;

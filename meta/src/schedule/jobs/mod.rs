@@ -86,7 +86,8 @@ impl FromStr for JobId {
             let head = head.trim().to_ascii_lowercase();
             let (kind, subject) = head.split_once('-')?;
             let number = |prefix| subject.strip_prefix(prefix)?.parse().ok();
-            let (volume, server) = (number("v").map(VolumeId), number("s").map(ServerId));
+            let volume = number("v").map(VolumeId);
+            let server = number("s").map(ServerId);
             match (kind, device) {
                 ("rollback", None) => volume.map(Self::Rollback),
                 ("flatten", None) => volume.map(Self::Flatten),

@@ -32,7 +32,9 @@ impl Tracker {
             let mut seen = before.remove(&job.id).unwrap_or(new);
             let is_active = matches!(job.status, Status::Running | Status::Cancelling);
             if seen.remaining != job.remaining || job.is_waiting || !is_active {
-                (seen.remaining, seen.advanced, seen.unblocked) = (job.remaining, now, now);
+                seen.remaining = job.remaining;
+                seen.advanced = now;
+                seen.unblocked = now;
             } else if job.obstacle.is_none() {
                 seen.unblocked = now;
             }

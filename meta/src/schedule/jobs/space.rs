@@ -120,7 +120,8 @@ impl Sources<'_> {
     /// Fails unless one base of `volume` fits. Each base frees more than it takes, so the others then fit too. An
     /// encode is a way out of a full cluster, and may therefore use the headroom that other jobs leave.
     pub(crate) fn admit_encode(&self, volume: &VolumeRow, others: &Growth) -> Result<(), Rejected> {
-        let (state, replicas) = (self.state, volume.replicas);
+        let state = self.state;
+        let replicas = volume.replicas;
         let policy = state.erasure.policies.get(&volume.id);
         let scheme = policy.map_or_else(|| default_scheme(replicas), |policy| policy.scheme);
         check_scheme(state, scheme, replicas)?;
@@ -146,7 +147,8 @@ impl Sources<'_> {
         segments: &[rpc::SegmentGrowth],
         others: &Growth,
     ) -> Demand {
-        let (mut placed, mut unplaced) = (Growth::new(), Vec::new());
+        let mut placed = Growth::new();
+        let mut unplaced = Vec::new();
         for &rpc::SegmentGrowth { index, chunks } in segments {
             let chunks = u64::from(chunks);
             if let Some(record) = self.state.segment(SegmentId { volume: volume.id, index }) {
@@ -172,7 +174,8 @@ impl Sources<'_> {
         &self,
         records: impl Iterator<Item = &'r SegmentRecord>,
     ) -> Growth {
-        let (mut growth, mut fragments) = (Growth::new(), BTreeMap::<_, Vec<u64>>::new());
+        let mut growth = Growth::new();
+        let mut fragments = BTreeMap::<_, Vec<u64>>::new();
         for record in records {
             let bytes = self.coded_chunks(record) * CHUNK_BYTES;
             add(&mut growth, record.members.iter().map(|member| (member.server, bytes)));

@@ -18,7 +18,8 @@ fn with_room<T>(world: &World, mib: &[u64], look: impl FnOnce(&Sources<'_>) -> T
     let mut detector = Detector::new(1_000, 0);
     for (id, &available) in (1..).zip(mib) {
         let mut devices = register(id, id).devices;
-        (devices[0].capacity_bytes, devices[0].used_bytes) = (1_000 * MIB, (900 - available) * MIB);
+        devices[0].capacity_bytes = 1_000 * MIB;
+        devices[0].used_bytes = (900 - available) * MIB;
         detector.heard(ServerId(id), 0, Heartbeat { devices, ..Heartbeat::default() });
     }
     look(&Sources {
@@ -93,7 +94,8 @@ fn room_on_servers_that_hold_the_data_already_admits_no_drain() {
     let world = placed();
     let admit = |spare| {
         with_room(&world, &[800, 800, 800, spare], |sources| {
-            let (row, none) = (sources.state.servers.get(&ServerId(1)).unwrap(), Growth::new());
+            let row = sources.state.servers.get(&ServerId(1)).unwrap();
+            let none = Growth::new();
             sources.admit("drain", &sources.drain_demand(row, &none), &none).is_ok()
         })
     };
@@ -106,7 +108,8 @@ fn added_replicas_and_updates_need_room_where_they_go() {
     let admit = |room: [u64; 4]| {
         with_room(&world, &room, |sources| {
             let sources = Sources { sizes: &|_| Some(50 * MIB), ..*sources };
-            let (volume, none) = (sources.state.volume_named("v").unwrap(), Growth::new());
+            let volume = sources.state.volume_named("v").unwrap();
+            let none = Growth::new();
             [sources.replicas_demand(volume, 4, &none), sources.update_demand(volume, MIB, &none)]
                 .map(|demand| sources.admit("job", &demand, &none).is_ok())
         })
@@ -136,7 +139,8 @@ fn job_is_stuck_sooner_with_an_obstacle_and_recovers_when_it_advances() {
     let job = with_room(&thawing(), &[100; 6], jobs).remove(0);
     let mut tracker = Tracker::default();
     let mut observe = |seconds: u64, mib, obstacle: Option<&str>| {
-        let (remaining, obstacle) = (mib * MIB, obstacle.map(str::to_owned));
+        let remaining = mib * MIB;
+        let obstacle = obstacle.map(str::to_owned);
         let mut jobs = [Job { remaining, total: remaining, obstacle, ..job.clone() }];
         tracker.observe(&mut jobs, seconds * 1_000);
         assert_eq!(jobs[0].total, 7 * MIB);
@@ -154,10 +158,12 @@ fn job_is_stuck_sooner_with_an_obstacle_and_recovers_when_it_advances() {
 #[test]
 fn import_of_unknown_size_is_never_stuck() {
     for (total_bytes, status) in [(0, Status::Running), (MIB, Status::Stuck)] {
-        let (mut world, plan) = (World::new(1), Plan { total_bytes, ..Plan::default() });
+        let mut world = World::new(1);
+        let plan = Plan { total_bytes, ..Plan::default() };
         let begin = job::Op::BeginImport { volume: volume("tmp", 1), name: "v".into(), plan };
         world.run(Command::Job(begin)).unwrap();
-        let (mut listed, mut tracker) = (with_room(&world, &[100], jobs), Tracker::default());
+        let mut listed = with_room(&world, &[100], jobs);
+        let mut tracker = Tracker::default();
         tracker.observe(&mut listed, 0);
         tracker.observe(&mut listed, 3_600_000);
         assert_eq!(listed[0].status, status);

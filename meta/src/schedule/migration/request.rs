@@ -100,7 +100,8 @@ pub(crate) fn plan(
     }
     let mut moves = Vec::new();
     for record in state.segments_of(id, 0).filter(|r| range.contains(&r.segment.index)) {
-        let (index, source) = (record.segment.index, placement_of(record));
+        let index = record.segment.index;
+        let source = placement_of(record);
         let bytes = size::at_most(state, stored_bytes, record.segment);
         let target = if let Destination::Exact(targets) = &request.destination {
             let Some(target) = targets.get(&index) else { continue };
@@ -192,7 +193,8 @@ impl Pool {
     ) -> Result<Vec<ServerId>, Rejected> {
         let (mut holders, mut others): (Vec<_>, Vec<_>) =
             self.candidates.iter().cloned().partition(|c| source.contains(&c.server));
-        let (mut target, mut taken) = (Vec::new(), Vec::new());
+        let mut target = Vec::new();
+        let mut taken = Vec::new();
         while target.len() < replicas.into() {
             let pick = |among, bytes| pick_one(among, &taken, Needs { bytes, ..self.needs });
             // The last resort ignores space, so that the space check can report the exact shortfall.

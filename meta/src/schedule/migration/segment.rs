@@ -81,7 +81,8 @@ impl Mover<'_> {
         } else if self.is_exhausted(record, Direction::Forward) {
             Some(format!("destination replicas of segment {segment} keep leaving the replica set"))
         } else {
-            let (phase, minutes) = (self.row.phase.name(), STALL_LIMIT / 60_000);
+            let phase = self.row.phase.name();
+            let minutes = STALL_LIMIT / 60_000;
             self.overdue
                 .then(|| format!("no progress for {} in state {phase}", counted(minutes, "minute")))
         }
@@ -214,7 +215,8 @@ impl Mover<'_> {
     fn hand_over(&self, record: &SegmentRecord, to: &Member) -> Option<Command> {
         let may_lead = self.world.is_alive(to.server) && self.world.may_lead(record, to.server);
         may_lead.then(|| {
-            let (change, reason) = (SetChange::Handover { to: to.replica }, self.reason());
+            let change = SetChange::Handover { to: to.replica };
+            let reason = self.reason();
             Command::ChangeSet(ChangeSet::of(record, change, ACTOR, &reason))
         })
     }

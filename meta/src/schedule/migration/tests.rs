@@ -155,7 +155,8 @@ impl Model {
 
     /// Applies a command, which may be stale, and checks that a migration never lowers redundancy.
     fn commit(&mut self, command: Command) {
-        let (before, migrates) = (self.records(), matches!(command, Command::Migration(_)));
+        let before = self.records();
+        let migrates = matches!(command, Command::Migration(_));
         drop(self.log.run(command));
         for (before, after) in before.iter().zip(self.records()).filter(|_| migrates) {
             let least = before.members.len().min(before.replicas.into());
@@ -165,7 +166,8 @@ impl Model {
 
     /// What the segment's servers would report next.
     fn reports(&self, record: &SegmentRecord) -> Vec<Command> {
-        let (segment, server) = (record.segment, record.primary_member().server);
+        let segment = record.segment;
+        let server = record.primary_member().server;
         let is_up = |server: ServerId| !self.down.contains(&server.0);
         let deleted = record.retired.iter().filter(|replica| is_up(replica.server));
         let mut commands: Vec<_> = deleted

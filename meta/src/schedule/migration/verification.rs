@@ -33,7 +33,8 @@ pub(crate) fn orders(state: &State, server: ServerId) -> Vec<rpc::VerifyOrder> {
 }
 
 fn order(state: &State, server: ServerId, segment: SegmentId) -> Option<rpc::VerifyOrder> {
-    let (intent, record) = (state.migrations.intent(segment)?, state.segment(segment)?);
+    let intent = state.migrations.intent(segment)?;
+    let record = state.segment(segment)?;
     let primary = record.primary_member();
     let can_verify = primary.server == server && intent.trusts(&primary) && record.is_served();
     let is_due =

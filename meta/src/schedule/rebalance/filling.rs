@@ -81,8 +81,10 @@ fn receiver(
     usage: Usage,
 ) -> Option<ServerId> {
     let peers = peers(round.state, record, from.id);
-    let (bytes, growth) = (round.size(record.segment), round.space.growth_of(record.segment));
-    let (tier, domains) = (from.tier(), shared_domains(&from.topology, &peers));
+    let bytes = round.size(record.segment);
+    let growth = round.space.growth_of(record.segment);
+    let tier = from.tier();
+    let domains = shared_domains(&from.topology, &peers);
     let left = |to: &Server<'_>| to.usage.with(bytes, growth).hours_left();
     let fits = |to: &&Server<'_>| {
         to.row.tier() == tier
@@ -100,7 +102,8 @@ fn relieve(round: &mut Round<'_>, from: &ServerRow) -> Option<Request> {
     let mut usage = round.space.usage(Scope::Server(from.id));
     let tier = round.space.usage(Scope::Tier(from.tier()?));
     let enough = tier.hours_left().min(MARGIN * SERVER_HORIZON);
-    let (mut volume, mut targets) = (None, BTreeMap::new());
+    let mut volume = None;
+    let mut targets = BTreeMap::new();
     for record in movable(round, from.id, usage) {
         let segment = record.segment;
         if volume.is_some_and(|volume| volume != segment.volume) {

@@ -34,7 +34,9 @@ impl Mover<'_> {
 
     /// Moves the fragment in `column` if it should leave its server and another can take it.
     fn choose(&mut self, base: &Base, column: usize, replicas: u8) -> Option<Change> {
-        let (state, domains, fragment) = (self.state, self.domains, &base.fragments[column]);
+        let state = self.state;
+        let domains = self.domains;
+        let fragment = &base.fragments[column];
         // A fragment is copied from its server, and verified by its hash.
         let is_full =
             self.server(fragment.server).filter(|_| fragment.hash.is_some())?.is_nearly_full();
@@ -45,10 +47,8 @@ impl Mover<'_> {
             return None;
         }
         let to = self.receivers.replace(base, column, replicas, true)?;
-        let (here, there) = (
-            shared_domains(from, &peers),
-            shared_domains(&state.servers.get(&to)?.topology, &peers),
-        );
+        let here = shared_domains(from, &peers);
+        let there = shared_domains(&state.servers.get(&to)?.topology, &peers);
         let bytes = u64::from(base.stripes()) * CHUNK_BYTES;
         // A receiver that became nearly full would pass the fragment on.
         let reason = if is_crowded && there < here {
@@ -74,7 +74,8 @@ impl Mover<'_> {
 
 /// Commands that each replace one fragment of an intact base. At most [`BATCH`] replacements run at a time.
 pub(crate) fn plan(state: &State, candidates: &[Candidate]) -> Vec<Command> {
-    let (index, domains) = (&state.index.erasure, Domains::of(state));
+    let index = &state.index.erasure;
+    let domains = Domains::of(state);
     if domains.is_single() && !candidates.iter().any(Candidate::is_nearly_full) {
         return Vec::new();
     }

@@ -82,7 +82,8 @@ fn receiver(
     from: &Candidate,
     limits: Limits,
 ) -> Option<ServerId> {
-    let (peers, bytes) = (peers(round.state, record, from.server), round.size(record.segment));
+    let peers = peers(round.state, record, from.server);
+    let bytes = round.size(record.segment);
     let tier = round.state.servers.get(&from.server)?.tier();
     let domains = shared_domains(&from.topology, &peers);
     let admits = |to: &Server<'_>| round.headroom.admits(transfer(record, from.server, to.row.id));
@@ -111,7 +112,8 @@ fn relieve(round: &mut Round<'_>, mut from: Candidate, limits: Limits) -> Option
     let stored = |round: &Round<'_>, record: &SegmentRecord| {
         round.size(record.segment).saturating_sub(size::coded(record))
     };
-    let (mut volume, mut targets) = (None, BTreeMap::new());
+    let mut volume = None;
+    let mut targets = BTreeMap::new();
     for record in round.movable(from.server, &|record| stored(round, record) as f64) {
         if volume.is_some_and(|volume| volume != record.segment.volume) {
             continue;
@@ -120,8 +122,8 @@ fn relieve(round: &mut Round<'_>, mut from: Candidate, limits: Limits) -> Option
         round.assign(record, from.server, to);
         targets.insert(record.segment.index, replaced(record, from.server, to));
         volume = Some(record.segment.volume);
-        (from.free_bytes, from.low) =
-            (from.free_bytes.saturating_add(stored(round, record)), false);
+        from.free_bytes = from.free_bytes.saturating_add(stored(round, record));
+        from.low = false;
         if targets.len() == BATCH || fill(&from) <= limits.stop {
             break;
         }

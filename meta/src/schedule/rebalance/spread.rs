@@ -90,10 +90,8 @@ impl<'a> Survey<'a> {
         let state = self.state;
         let losses = set.iter().filter_map(|id| state.servers.get(id)).filter_map(|row| {
             let peers = others(state, set, row.id);
-            let (shared, crowded) = (
-                shared_domains(&row.topology, &peers),
-                self.domains.crowded(&row.topology, &peers),
-            );
+            let shared = shared_domains(&row.topology, &peers);
+            let crowded = self.domains.crowded(&row.topology, &peers);
             let left = |level: usize| peers.len() - shared[level];
             let helps = |to: &ServerRow, level: usize| {
                 let there = shared_domains(&to.topology, &peers);
@@ -161,7 +159,8 @@ pub(crate) fn findings(state: &State) -> Vec<(String, String)> {
             } else {
                 format!("the data spreads when another {} is up and has room", LEVELS[domain.1])
             };
-            let (domain, effects) = (describe(domain), effects.join(" and "));
+            let domain = describe(domain);
+            let effects = effects.join(" and ");
             found.push((name.clone(), format!("the loss of {domain} would {effects}; {remedy}")));
         }
     }

@@ -28,7 +28,8 @@ impl FailedRejoins {
         let found = self.0.iter().filter_map(|(&server, &(segment, _))| {
             let record = state.segment(segment)?;
             record.former.iter().chain(&record.learners).find(|replica| replica.server == server)?;
-            let (name, primary) = (&state.volumes.get(&segment.volume)?.name, record.primary_member().server);
+            let name = &state.volumes.get(&segment.volume)?.name;
+let primary = record.primary_member().server;
             let message = format!(
                 "the server is up but keeps failing to rejoin {name}#{}, led by {primary}; check the link between \
                  them, its MTU, and the server's log",

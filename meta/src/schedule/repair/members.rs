@@ -48,7 +48,8 @@ impl<'a> MemberPlanner<'a> {
     /// Ranks a successor, best first: by forecast load, then by primaries, including those assigned by this plan.
     /// Small differences in load do not count for a cold segment, so that cold primaries spread evenly.
     pub(super) fn rank(&self, record: &SegmentRecord, server: ServerId) -> (u32, u32) {
-        let (segment, headroom) = (record.segment, &self.headroom);
+        let segment = record.segment;
+        let headroom = &self.headroom;
         let is_cold = |m: &Member| headroom.is_negligible(segment, Part::Reads, m.server);
         let load = if record.members.iter().all(is_cold) {
             headroom.heat_with(segment, Part::Reads, server) as u32
@@ -167,7 +168,8 @@ impl<'a> MemberPlanner<'a> {
             record.is_active() && self.world.live_members(record) > kept(self.world, record, server)
         };
         let slow = |m: &&Member| self.world.is_slow(m.server);
-        let (primary, sick) = (record.primary_member().server, self.world.sick);
+        let primary = record.primary_member().server;
+        let sick = self.world.sick;
         if self.world.is_slow(primary) {
             // A server that is merely slow is still better than a sick one.
             let is_better =

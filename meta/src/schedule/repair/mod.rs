@@ -127,7 +127,8 @@ impl Repair {
 /// Segments that may need repair: unsettled ones, those with a replica on a dead, slow or draining server or at the end
 /// of a broken path, and those of a volume whose client cannot reach a server. Returns them in order from `first`, up to one more than [`SCAN_MAX`].
 pub(super) fn suspects(world: &World<'_>, first: SegmentId) -> Vec<SegmentId> {
-    let (index, limit) = (&world.state.index, SCAN_MAX + 1);
+    let index = &world.state.index;
+    let limit = SCAN_MAX + 1;
     // Skip servers with only retired replicas, which stay listed if the server never returns.
     let dead = world.servers.keys().filter(|&&id| world.is_dead(id) && index.load(id).copies > 0);
     let leaving = world.state.servers.iter().filter(|(_, row)| row.gives_away()).map(|(id, _)| id);

@@ -54,7 +54,8 @@ impl RejoinBackoff {
                 *known = fresh;
             } else {
                 known.wait = Backoff::new(WAIT_MIN, WAIT_MAX).after(known.wait);
-                (known.added, known.due) = (false, now + known.wait);
+                known.added = false;
+                known.due = now + known.wait;
             }
         }
         now >= known.due

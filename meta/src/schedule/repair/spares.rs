@@ -216,7 +216,8 @@ impl<'a> SparePool<'a> {
             self.incoming.add(record.segment, server);
             *self.incoming_bytes.entry(server).or_default() +=
                 size::at_least(self.world.sizes, record);
-            let (segment, part) = (record.segment, Part::Writes);
+            let segment = record.segment;
+            let part = Part::Writes;
             self.headroom.record(Transfer { segment, part, from: None, to: server });
             self.backoff.begun(record.segment, server, self.world.now);
             add_learner(record, LearnerSource::Spare(server), "member is gone")

@@ -85,7 +85,8 @@ impl Cluster {
     pub(super) fn settle(&mut self, goals: &[Goal]) -> usize {
         let mut moved = 0;
         for _ in 0..500 {
-            let (state, detector) = (&self.log.state, &self.detector);
+            let state = &self.log.state;
+            let detector = &self.detector;
             let sizes = |segment: SegmentId| Some(self.sizes[segment.index as usize] * MIB);
             let plan = |&goal| rebalance::plan(state, detector, 0, goal, &sizes);
             let Some(request) = goals.iter().find_map(plan) else { return moved };
@@ -181,7 +182,8 @@ fn rebalancing_goals_never_undo_each_other() {
         for _ in 0..random.random_range(5..60) {
             let servers = rand::seq::index::sample(&mut random, 7, 3);
             let servers: Vec<_> = servers.iter().map(|at| at as u64 + 1).collect();
-            let (fills, mib) = (cluster.fills(), random.random_range(0..=SEGMENT_MIB));
+            let fills = cluster.fills();
+            let mib = random.random_range(0..=SEGMENT_MIB);
             let fits = servers.iter().all(|&id| fills[id as usize - 1] < 0.8);
             cluster.add(&servers, if fits { mib } else { 0 });
         }

@@ -45,7 +45,9 @@ fn primaries_act(log: &mut Log, servers: &BTreeMap<ServerId, Liveness>) -> bool 
         return false;
     }
     if !record.is_active() {
-        let (segment, epoch, token) = (record.segment, record.epoch, record.token);
+        let segment = record.segment;
+        let epoch = record.epoch;
+        let token = record.token;
         let reports = vec![Active { segment, epoch, token }];
         log.run(Command::ReportActive { server, reports }).expect("report");
         return true;
@@ -101,8 +103,10 @@ fn repair_ends_with_a_full_active_set_whichever_server_dies_and_whether_it_retur
 #[test]
 fn a_new_leader_resumes_a_fencing_attachment_from_the_state_alone() {
     let mut log = placed();
-    let (mode, holder) = (AttachMode::Exclusive, Holder::default());
-    let (name, request) = ("v".to_owned(), String::new());
+    let mode = AttachMode::Exclusive;
+    let holder = Holder::default();
+    let name = "v".to_owned();
+    let request = String::new();
     let attach = Attach {
         volume: name,
         mode,
@@ -126,7 +130,8 @@ fn a_stale_plan_is_refused() {
     let mut log = Log::new(6);
     log.state.put_segment(record(&[1, 2, 3]));
     let servers = servers(&[(1, 2_000)]);
-    let (state, spares) = (&log.state, &[][..]);
+    let state = &log.state;
+    let spares = &[][..];
     let world = self::world(state, &servers, spares, NOW);
     let plan = Planner::default().plan(&world).remove(0);
     log.run(plan.clone()).expect("the first");
@@ -143,11 +148,14 @@ fn returns(servers_here: u64, until: Millis) -> (Vec<Millis>, Vec<Millis>) {
     let mut record = short();
     let mut servers = servers(&[]);
     servers.retain(|id, _| id.0 <= servers_here);
-    let (spares, mut planner) = (spares(&servers), Planner::default());
-    let (mut back, mut spare) = (Vec::new(), Vec::new());
+    let spares = spares(&servers);
+    let mut planner = Planner::default();
+    let mut back = Vec::new();
+    let mut spare = Vec::new();
     for now in (0..until).step_by(100) {
         log.state.put_segment(record.clone());
-        let (state, spares) = (&log.state, spares.as_slice());
+        let state = &log.state;
+        let spares = spares.as_slice();
         let world = self::world(state, &servers, spares, now);
         for source in learners(&planner.plan(&world)) {
             match source {

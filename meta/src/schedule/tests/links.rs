@@ -34,7 +34,8 @@ impl Cluster {
         };
         let mut meta = SimMeta::new("test", MIB, waits, 0);
         for id in 1..=3 {
-            let (store, address) = (id.to_string(), ([127, 0, 0, 1], id as u16).into());
+            let store = id.to_string();
+            let address = ([127, 0, 0, 1], id as u16).into();
             let server = Registration {
                 server: None,
                 store,
@@ -60,7 +61,9 @@ impl Cluster {
     /// Advances by 500 ms, in which the client reports that it cannot reach the replicas of `volume` on `cut`.
     fn step(&mut self, volume: u64, cut: &[u64]) {
         self.now += 500;
-        let (meta, now, session) = (&mut self.meta, self.now, self.session);
+        let meta = &mut self.meta;
+        let now = self.now;
+        let session = self.session;
         let unreachable =
             cut.iter().map(|&server| rpc::UnreachableServer { session, volume, server }).collect();
         meta.client_heartbeat(
@@ -113,7 +116,8 @@ fn reports_about_all_members_other_volumes_or_busy_servers_move_nothing() {
 #[test]
 fn no_sequence_of_reports_makes_primaries_flap() {
     for seed in 0..20 {
-        let (mut random, mut cluster) = (StdRng::seed_from_u64(seed), Cluster::new());
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut cluster = Cluster::new();
         let mut reported = BTreeMap::new();
         for _ in 0..200 {
             let cut: Vec<_> = (1..=3).filter(|_| random.random_bool(0.05)).collect();

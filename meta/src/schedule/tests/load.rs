@@ -18,7 +18,8 @@ use crate::{
 
 /// Places 20 new segments, of one volume or of 20. Returns the replica counts by server and the number of sets.
 fn place(mut detector: Detector, volumes: u64) -> (Vec<ReplicaCount>, usize) {
-    let (mut log, mut sets) = (Log::new(6), BTreeSet::new());
+    let mut log = Log::new(6);
+    let mut sets = BTreeSet::new();
     (1..=6).for_each(|id| detector.heard(ServerId(id), 0, Heartbeat::default()));
     for id in 0..volumes {
         log.run(Command::CreateVolume(volume(&format!("v{id}"), 3))).unwrap();
@@ -136,7 +137,8 @@ fn rebalancer_moves_cold_replicas_first_and_respects_headroom() {
             _ => Vec::new(),
         }
     };
-    let (hot, cold) = ([0.0, 0.1], [0.0; 2]);
+    let hot = [0.0, 0.1];
+    let cold = [0.0; 2];
     assert_eq!(moved(0.0, &[hot, hot, cold, hot]), [2]);
     assert_eq!(moved(0.0, &[hot; 4]), [0, 1, 2]);
     assert_eq!(moved(0.35, &[hot; 4]), [0]);

@@ -24,14 +24,16 @@ fn plan_with(record: &SegmentRecord, slow: &[u64], drained: &[u64]) -> Vec<Comma
     for spare in &mut spares {
         spare.slow = slow.contains(&spare.server.0);
     }
-    let (state, spares) = (&log.state, spares.as_slice());
+    let state = &log.state;
+    let spares = spares.as_slice();
     let world = self::world(state, &servers, spares, NOW);
     Planner::default().plan(&world)
 }
 
 #[test]
 fn a_slow_server_loses_its_primaries_and_leaves_sets_with_two_other_members() {
-    let (remove, to) = (|id| SetChange::Remove { replica: ReplicaId(id) }, ReplicaId);
+    let remove = |id| SetChange::Remove { replica: ReplicaId(id) };
+    let to = ReplicaId;
     let three = record(&[1, 2, 3]);
     let with_learner = SegmentRecord { learners: vec![member(4)], ..record(&[1, 2, 3]) };
     let inactive = SegmentRecord { active: None, ..record(&[1, 2, 3]) };
@@ -168,10 +170,8 @@ fn a_drained_replica_does_not_rejoin_if_it_is_surplus_or_spares_are_only_busy() 
 
 #[test]
 fn a_drained_server_drops_each_replica_once_it_is_replaced() {
-    let (remove, replace) = (
-        |id| SetChange::Remove { replica: ReplicaId(id) },
-        |id| SetChange::Replace { to: ReplicaId(id) },
-    );
+    let remove = |id| SetChange::Remove { replica: ReplicaId(id) };
+    let replace = |id| SetChange::Replace { to: ReplicaId(id) };
     let three = record(&[1, 2, 3]);
     let four = SegmentRecord { replicas: 3, ..record(&[1, 2, 3, 4]) };
     let learns = SegmentRecord { learners: vec![member(4)], ..three.clone() };
@@ -201,14 +201,16 @@ fn a_drained_server_drops_each_replica_once_it_is_replaced() {
 #[test]
 fn a_server_far_slower_than_its_peers_is_marked_slow() {
     let mut log = Log::new(6);
-    let (servers, mut planner) = (servers(&[]), Planner::default());
+    let servers = servers(&[]);
+    let mut planner = Planner::default();
     let edge = |observer: u64, subject: u64, micros| {
         Edge::new(ServerId(observer), ServerId(subject), micros)
     };
     let edges = [edge(1, 1, 900), edge(1, 2, 1_500), edge(1, 3, 200_000)];
     let mut marked = Vec::new();
     for now in (0..4_000).step_by(100) {
-        let (state, spares) = (&log.state, &[][..]);
+        let state = &log.state;
+        let spares = &[][..];
         let world = World { edges: &edges, ..world(state, &servers, spares, now) };
         for command in planner.plan(&world) {
             log.run(command).expect("applied");
@@ -229,7 +231,9 @@ fn learners_per_segment_are_limited() {
 #[test]
 fn sick_server_is_marked_at_once_and_cleared_after_the_hold() {
     for (count, sick, expected) in [(6, 1, true), (2, 1, true), (2, 2, false)] {
-        let (mut log, mut planner, mut changed) = (Log::new(count), Planner::default(), Vec::new());
+        let mut log = Log::new(count);
+        let mut planner = Planner::default();
+        let mut changed = Vec::new();
         let mut servers = servers(&[]);
         servers.retain(|id, _| id.0 <= count);
         // The journals are always fast.

@@ -26,9 +26,11 @@ const STAYS: Absence = Absence { stops: NEVER, exits: NEVER, returns: NEVER };
 
 /// The first time at which the planner or the primary could remove a member of a served set.
 fn first_removal(absences: [Absence; 3]) -> Option<Millis> {
-    let (mut log, record) = (Log::new(3), SegmentRecord { floor: 2, ..record(&[1, 2, 3]) });
+    let mut log = Log::new(3);
+    let record = SegmentRecord { floor: 2, ..record(&[1, 2, 3]) };
     log.state.put_segment(record.clone());
-    let (mut detector, mut planner) = (Detector::new(TIMEOUTS.dead_after, 0), Planner::default());
+    let mut detector = Detector::new(TIMEOUTS.dead_after, 0);
+    let mut planner = Planner::default();
     (0..200).map(|step| step * STEP).find(|&now| {
         let runs = |a: &Absence| now < a.exits || now >= a.returns;
         for (id, absence) in (1..).zip(&absences).filter(|(_, absence)| runs(absence)) {

@@ -12,7 +12,8 @@ fn chosen(log: &mut Log, segments: u32, bytes: Option<u64>, free: [u64; 3]) -> V
     let servers = servers(&[(3, 31_000)]);
     let mut spares = spares(&servers);
     for (spare, (copies, free)) in spares[2..].iter_mut().zip((0..).zip(free)) {
-        (spare.free_bytes, spare.copies.copies) = (free * GIB, copies);
+        spare.free_bytes = free * GIB;
+        spare.copies.copies = copies;
         spare.copies.learners = log.state.index.load(spare.server).learners;
     }
     let world = World { sizes: &|_| bytes, ..world(&log.state, &servers, &spares, NOW) };
@@ -61,10 +62,12 @@ fn repair_counts_a_promoted_replica_until_its_server_has_reported() {
     let servers = servers(&[(3, 31_000)]);
     // The leader may or may not plan again while the replica is a learner.
     for plans_during_copy in [false, true] {
-        let (mut log, mut planner) = (Log::new(6), Planner::default());
+        let mut log = Log::new(6);
+        let mut planner = Planner::default();
         // Server 5 keeps reporting room for one replica.
         let mut plan = |state: &State, now| {
-            let (free_bytes, copies) = (168 * GIB, state.index.load(ServerId(5)));
+            let free_bytes = 168 * GIB;
+            let copies = state.index.load(ServerId(5));
             let spare = [Candidate { free_bytes, copies, ..spares(&servers)[3].clone() }];
             let world = World { sizes: &|_| Some(40 * GIB), ..world(state, &servers, &spare, now) };
             learners(&planner.plan(&world)).len()
@@ -79,7 +82,8 @@ fn repair_counts_a_promoted_replica_until_its_server_has_reported() {
             assert_eq!(plan(&log.state, NOW + 10), 0);
         }
         log.state.put_segment(SegmentRecord { segment: segment(0), ..record(&[1, 2, 5]) });
-        let (promoted, timeout) = (NOW + 60_000, TIMEOUTS.dead_after);
+        let promoted = NOW + 60_000;
+        let timeout = TIMEOUTS.dead_after;
         let added = [0, timeout - 1, timeout].map(|after| plan(&log.state, promoted + after));
         assert_eq!(added, [0, 0, 1], "plans during the copy: {plans_during_copy}");
     }
@@ -98,7 +102,8 @@ fn a_drain_is_blocked_by_a_replica_that_fits_nowhere() {
     };
     assert_eq!([blocked(10).len(), blocked(11).len()], [0, 1]);
     let added = |gib: u64| {
-        let (servers, sizes) = (servers(&[]), |_| Some(gib * GIB));
+        let servers = servers(&[]);
+        let sizes = |_| Some(gib * GIB);
         let world = world(&log.state, &servers, std::slice::from_ref(&spare), NOW);
         learners(&Planner::default().plan(&World { sizes: &sizes, ..world })).len()
     };

@@ -90,7 +90,8 @@ fn rebalancing_clears_every_finding_and_placement_raises_none() {
         }
         cluster.settle(&GOALS);
         for replicas in 2..=5 {
-            let (state, detector) = (&cluster.log.state, &cluster.detector);
+            let state = &cluster.log.state;
+            let detector = &cluster.detector;
             let placed = fleet::place(state, detector, 0, segment(9), replicas, true, false);
             cluster.add(&placed.unwrap().iter().map(|server| server.0).collect::<Vec<_>>(), 1);
         }

@@ -27,7 +27,8 @@ fn delete(log: &mut Log, now_ms: u64, keep_ms: u64) {
 
 /// The commands planned `now` milliseconds after the leader started.
 fn trash_at(planner: &mut Planner, state: &State, now: Millis) -> Vec<Command> {
-    let (servers, spares) = (&BTreeMap::new(), &[][..]);
+    let servers = &BTreeMap::new();
+    let spares = &[][..];
     planner.plan(&world(state, servers, spares, now))
 }
 

@@ -50,7 +50,8 @@ fn an_unstable_server_is_held_out_only_while_a_stable_spare_exists() {
     let mut log = Log::new(6);
     log.state.put_segment(short());
     let added = |spare_ids: &[u64], unstable: &[u64], dead: &[(u64, Millis)], learners_each| {
-        let (servers, unstable) = (servers(dead), unstable.iter().copied().map(ServerId).collect());
+        let servers = servers(dead);
+        let unstable = unstable.iter().copied().map(ServerId).collect();
         let mut spares = spares(&servers);
         spares.retain(|spare| spare_ids.contains(&spare.server.0));
         for spare in &mut spares {
@@ -60,7 +61,8 @@ fn an_unstable_server_is_held_out_only_while_a_stable_spare_exists() {
         let world = World { unstable: &unstable, ..world(&log.state, &servers, &spares, NOW) };
         learners(&Planner::default().plan(&world))
     };
-    let (former, spare) = (LearnerSource::Former(ReplicaId(3)), LearnerSource::Spare(ServerId(5)));
+    let former = LearnerSource::Former(ReplicaId(3));
+    let spare = LearnerSource::Spare(ServerId(5));
     assert_eq!(added(&[4, 5], &[], &[], 0), [former]);
     assert_eq!(added(&[4, 5], &[3, 4], &[], 0), [spare]);
     assert_eq!(added(&[5], &[3], &[(3, 1_000)], 0), [spare], "it is not awaited");

@@ -26,7 +26,8 @@ pub(super) async fn search_events(
 fn readable<'a>(state: &State, subject: &'a str) -> Cow<'a, str> {
     let named = || {
         let (volume, index) = subject.strip_prefix('v')?.split_once('.')?;
-        let (volume, index) = (VolumeId(volume.parse().ok()?), index.parse::<u32>().ok()?);
+        let volume = VolumeId(volume.parse().ok()?);
+        let index = index.parse::<u32>().ok()?;
         let row = state.volumes.get(&volume).filter(|row| row.trashed.is_none())?;
         (!state.index.names.contains_key(subject)).then(|| format!("{}#{index}", row.name))
     };

@@ -53,8 +53,10 @@ async fn get_summary(console: &Arc<Console>, _: rpc::Empty) -> Reply<rpc::Cluste
 }
 
 fn summarize(console: &Console) -> rpc::ClusterSummary {
-    let ((findings, health_age_ms), frame) = (survey::health(console), survey::load(console));
-    let (down, utilisations) = (survey::servers_down(console), console.predictor.utilisations());
+    let (findings, health_age_ms) = survey::health(console);
+    let frame = survey::load(console);
+    let down = survey::servers_down(console);
+    let utilisations = console.predictor.utilisations();
     let load_row = |load: Load| row("", load.rates, Some(load.latency));
     let servers = frame.iter().flat_map(|frame| &frame.servers);
     let servers =

@@ -41,7 +41,8 @@ pub(super) async fn get_outlook(
 ) -> Reply<rpc::ClusterOutlook> {
     consensus.linearized().await?;
     let step_ms = consensus.view().state.predict_settings().interval_ms;
-    let (time_ms, column_ms) = (consensus.wall_ms(), column_ms(step_ms));
+    let time_ms = consensus.wall_ms();
+    let column_ms = column_ms(step_ms);
     let present_ms = time_ms - time_ms % column_ms;
     let from_ms = present_ms.saturating_sub((COLUMNS - 1) * column_ms);
     let metric = "server_utilization".to_owned();

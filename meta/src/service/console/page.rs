@@ -41,7 +41,8 @@ impl Page {
             0 => LIMIT_DEFAULT,
             limit => limit.min(LIMIT_MAX),
         };
-        let (descending, offset) = (request.descending, request.offset as usize);
+        let descending = request.descending;
+        let offset = request.offset as usize;
         Ok(Self { words, column, descending, offset, limit })
     }
 

@@ -119,7 +119,8 @@ pub(crate) fn stored(console: &Console) -> Arc<BTreeMap<VolumeId, Stored>> {
 }
 
 pub(crate) fn servers_down(console: &Console) -> BTreeSet<ServerId> {
-    let (view, now) = (console.consensus.view(), console.consensus.now());
+    let view = console.consensus.view();
+    let now = console.consensus.now();
     let detector = console.fleet.detector();
     let servers = view.state.servers.iter().map(|(&id, _)| id);
     servers.filter(|&id| detector.judge(id, now) != Liveness::Alive).collect()

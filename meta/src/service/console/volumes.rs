@@ -76,7 +76,9 @@ impl Sources<'_> {
     }
 
     fn summary(&self, row: &VolumeRow) -> rpc::VolumeSummary {
-        let (Console { consensus, predictor, .. }, state, id) = (self.console, self.state, row.id);
+        let Console { consensus, predictor, .. } = self.console;
+        let state = self.state;
+        let id = row.id;
         let Stored { used_bytes, replicas_up } = self.stored(id);
         let affinity = predictor.volume_score(id);
         rpc::VolumeSummary {
@@ -104,7 +106,8 @@ pub(super) async fn search_volumes(
 }
 
 fn search(console: &Console, page: &Page, unhealthy: bool, server: u64) -> rpc::VolumePage {
-    let ((findings, _), frame) = (survey::health(console), survey::load(console));
+    let (findings, _) = survey::health(console);
+    let frame = survey::load(console);
     let stored = survey::stored(console);
     let state = &console.consensus.view().state;
     let sources =
@@ -137,7 +140,8 @@ pub(super) async fn get_volume_detail(
 fn detail(console: &Console, name: &str) -> Result<rpc::VolumeDetail, Rejected> {
     let unknown = || Rejected::UnknownVolume { name: name.to_owned() };
     let id = console.consensus.view().state.volume_named(name).ok_or_else(unknown)?.id;
-    let (findings, frame) = (console.reviewer.review(Some(id)), survey::load(console));
+    let findings = console.reviewer.review(Some(id));
+    let frame = survey::load(console);
     let down = survey::servers_down(console);
     let state = &console.consensus.view().state;
     let row = state.volumes.get(&id).ok_or_else(unknown)?;

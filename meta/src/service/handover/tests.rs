@@ -73,7 +73,8 @@ impl Run {
         world.run(Command::CreateVolume(volume("v", 1))).unwrap();
         let placement = CreateSegment { segment: segment(0), servers: vec![ServerId(1)] };
         world.run(Command::CreateSegment(placement)).unwrap();
-        let (random, primary) = (StdRng::seed_from_u64(seed), Token(0));
+        let random = StdRng::seed_from_u64(seed);
+        let primary = Token(0);
         let (attaching, clients, writes, releases, writers, seen) = Default::default();
         Self { seed, random, world, primary, attaching, clients, writes, releases, writers, seen }
     }
@@ -115,7 +116,8 @@ impl Run {
     }
 
     fn step(&mut self) {
-        let (volume, host) = ("v".to_owned(), HOSTS[self.random.random_range(0..3)].to_owned());
+        let volume = "v".to_owned();
+        let host = HOSTS[self.random.random_range(0..3)].to_owned();
         let holder = self.world.state.lock_holder(ID).map(|row| (row.session, row.token));
         // The leader may reject any of these commands.
         let command = match self.random.random_range(0..200) {
@@ -163,7 +165,8 @@ impl Run {
     /// Does what `Lock` and `LocalVolume` do with the machine. Returns a command to propose at once.
     fn step_client(&mut self, client: &mut Client) -> Option<Command> {
         let Client { session, hold, answers, awaits_claim } = client;
-        let (session, is_claiming) = (*session, hold.state == State::Claiming);
+        let session = *session;
+        let is_claiming = hold.state == State::Claiming;
         let awaited = self.writes.iter().position(|w| w.session == session && w.is_awaited);
         match (self.random.random_range(0..100), awaited) {
             (0..12, _) if hold.state != State::Draining => {
@@ -200,7 +203,8 @@ impl Run {
     }
 
     fn end(&mut self, client: &mut Client, exit: Exit) {
-        let (session, release) = (client.session, client.hold.end(exit));
+        let session = client.session;
+        let release = client.hold.end(exit);
         self.seen.insert(format!("{release:?}"));
         self.releases.push(match release {
             Release::Nothing => return,
@@ -221,7 +225,8 @@ impl Run {
 
 #[test]
 fn no_history_of_attaches_and_handovers_has_a_second_writer() {
-    let (mut seen, mut writers) = (BTreeSet::new(), 0);
+    let mut seen = BTreeSet::new();
+    let mut writers = 0;
     for seed in 0..200 {
         let mut run = Run::new(seed);
         for step in 0..1_500 {

@@ -96,7 +96,8 @@ fn measured(load: Measured) -> rpc::MeasuredLoad {
 }
 
 fn decision(state: &State, row: &DecisionRow) -> rpc::Decision {
-    let (advice, evidence) = (&row.recommendation, Evidence::of(row));
+    let advice = &row.recommendation;
+    let evidence = Evidence::of(row);
     let outcome = row.outcome.as_ref().and_then(|json| serde_json::from_str::<Outcome>(json).ok());
     let outcome = outcome.unwrap_or_default();
     let migration = row.migration.and_then(|id| state.migrations.get(id));

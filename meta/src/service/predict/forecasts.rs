@@ -24,7 +24,8 @@ const HISTORY_DEFAULT_STEPS: usize = 144;
 
 /// A volume's summary without the fields that come from the replicated state.
 fn score(models: &Models, id: VolumeId, volume: &VolumeModel) -> rpc::VolumeScore {
-    let (outlook, step_ms) = (&volume.outlook, models.interval_ms);
+    let outlook = &volume.outlook;
+    let step_ms = models.interval_ms;
     let start_of = |step: usize| (models.time_ms + step as u64 * step_ms).saturating_sub(step_ms);
     rpc::VolumeScore {
         volume_id: id.0,
@@ -109,7 +110,8 @@ pub(super) async fn get_forecast(
 fn forecast(models: &Models, id: VolumeId, history_steps: usize) -> rpc::VolumeForecast {
     let unseen = VolumeModel::default();
     let volume = models.volumes.get(&id).unwrap_or(&unseen);
-    let (step_ms, horizon) = (models.interval_ms, Models::REPORTED_HORIZON);
+    let step_ms = models.interval_ms;
+    let horizon = Models::REPORTED_HORIZON;
     let values = models.history(volume, history_steps);
     let history = values.iter().zip((0..values.len() as u64).rev()).filter_map(|(value, age)| {
         let time_ms = models.time_ms.checked_sub(age * step_ms)?;

@@ -77,8 +77,8 @@ async fn set_following(
     consensus: &Consensus,
     request: rpc::SetFollowingRequest,
 ) -> Reply<rpc::Empty> {
-    let (actor, rpc::SetFollowingRequest { volume, follows, .. }) =
-        (actor(&request.actor), request);
+    let actor = actor(&request.actor);
+    let rpc::SetFollowingRequest { volume, follows, .. } = request;
     consensus.execute(Command::Predict(Op::SetFollowing { volume, follows, actor })).await
 }
 

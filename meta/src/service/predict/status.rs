@@ -86,7 +86,8 @@ fn waiting_for(state: &State, status: &rpc::PredictStatus) -> Vec<String> {
     };
     let silent = state.servers.len().saturating_sub(servers(|s| s.utilisation.is_some()));
     let assumed = servers(|server| server.capacity_source == Basis::Assumed.name());
-    let (all, volumes) = (state.servers.len(), status.volumes);
+    let all = state.servers.len();
+    let volumes = status.volumes;
     let irregular = volumes - status.volumes_with_rhythm;
     let mode = state.predict_settings().mode;
     let conditions = [
@@ -143,7 +144,8 @@ pub(crate) async fn get_predict_report(
         }
     };
     consensus.linearized().await?;
-    let (state, today) = (&consensus.view().state, consensus.wall_ms() / DAY_MS);
+    let state = &consensus.view().state;
+    let today = consensus.wall_ms() / DAY_MS;
     let days = state.predict.days.range(today.saturating_sub(count - 1)..=today);
     let days = days.map(|(number, day)| rpc::PredictDay {
         start_ms: number * DAY_MS,

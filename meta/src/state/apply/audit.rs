@@ -154,14 +154,17 @@ impl Audited {
     }
 
     fn learn(&mut self, source: LearnerSource) {
-        let (expected_epoch, reason) = (self.world.record(0).epoch, "member is gone".to_owned());
+        let expected_epoch = self.world.record(0).epoch;
+        let reason = "member is gone".to_owned();
         let args = AddLearner { segment: segment(0), expected_epoch, source, reason };
         self.run(&Command::AddLearner(args));
     }
 
     fn activate(&mut self) {
         let record = self.world.record(0);
-        let (segment, epoch, token) = (record.segment, record.epoch, record.token);
+        let segment = record.segment;
+        let epoch = record.epoch;
+        let token = record.token;
         let reports = vec![Active { segment, epoch, token }];
         let server = record.primary_member().server;
         self.run(&Command::ReportActive { server, reports });
@@ -186,10 +189,14 @@ impl Audited {
             prefers_redundancy: false,
             slow,
         };
-        let (state, spares) = (&self.world.state, &[][..]);
-        let (now, edges, low) = (ms, &[][..], &BTreeSet::new());
+        let state = &self.world.state;
+        let spares = &[][..];
+        let now = ms;
+        let edges = &[][..];
+        let low = &BTreeSet::new();
         let headroom = &crate::health::headroom::Headroom::default();
-        let (restarts, sizes) = (&crate::health::restarts::Restarts::default(), &|_| None);
+        let restarts = &crate::health::restarts::Restarts::default();
+        let sizes = &|_| None;
         let seen = Seen {
             unstable: &BTreeSet::new(),
             activations: &[],
@@ -271,7 +278,9 @@ fn every_kind_of_set_change_carries_actor_and_reason() {
     restore::begin(&mut audited.world.state, 5, 0);
     for server in 1..=5 {
         let run = RunId(if server == 4 { 99 } else { server });
-        let (server, copies, servers) = (ServerId(server), Vec::new(), Vec::new());
+        let server = ServerId(server);
+        let copies = Vec::new();
+        let servers = Vec::new();
         audited.run(&Command::ReportCopies(ReportCopies {
             server,
             run,

@@ -81,7 +81,8 @@ pub(crate) fn reported(
     report: &Report,
     now_ms: u64,
 ) -> Result<Option<ScheduleRow>, Rejected> {
-    let (coverage, schedules) = (&report.coverage, &state.policies.backups.schedules);
+    let coverage = &report.coverage;
+    let schedules = &state.policies.backups.schedules;
     if !is_text(&coverage.location)
         || !is_text(&coverage.prefix)
         || report.every_ms.is_some_and(|every_ms| every_ms < INTERVAL_MS_MIN)
@@ -108,7 +109,8 @@ pub(crate) fn reported(
         problems.extend(earlier.iter().map(|(&key, &known)| (key, known.clone())));
     }
     for problem in &report.problems {
-        let (key, binding) = ((&problem.volume, problem.kind), state.binding(problem));
+        let key = (&problem.volume, problem.kind);
+        let binding = state.binding(problem);
         let known = earlier.get(&key).filter(|known| known.binding == binding);
         let since_ms = known.map_or(now_ms, |known| known.since_ms);
         problems.insert(key, RecordedProblem { problem: problem.clone(), since_ms, binding });

@@ -132,7 +132,8 @@ mod tests {
 
     #[test]
     fn other_commands_stay_outside_batches_and_in_order() {
-        let (mut world, other) = (placed(), Command::CreateVolume(volume("v", 1)));
+        let mut world = placed();
+        let other = Command::CreateVolume(volume("v", 1));
         let mixed = vec![remove(0), remove(1), other.clone(), remove(2)];
         let expected = [Command::Batch(mixed[..2].to_vec()), other, remove(2)];
         assert_eq!(pack(&world.state, mixed.clone()), expected);

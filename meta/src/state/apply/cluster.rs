@@ -15,7 +15,8 @@ use crate::state::{
 };
 
 pub(super) fn init(step: &mut Step<'_>, args: &InitCluster) -> Outcome {
-    let (uuid, segment_bytes) = (args.uuid.as_str(), args.segment_bytes);
+    let uuid = args.uuid.as_str();
+    let segment_bytes = args.segment_bytes;
     if let Some(cluster) = step.state.cluster() {
         return Err(Rejected::ClusterExists { uuid: cluster.uuid.clone() });
     }
@@ -40,7 +41,8 @@ pub(super) fn raise_level(step: &mut Step<'_>, level: u32) -> Applied {
     }
     let upgraded = step.state.header.level.get(&Single).is_none_or(|row| row.upgraded);
     store_level(step, LevelRow { level, upgraded });
-    let (subject, detail) = ("cluster".to_owned(), format!("level {level}"));
+    let subject = "cluster".to_owned();
+    let detail = format!("level {level}");
     let note = Note { actor: "operator", reason: "upgrade finalized", subject, detail };
     step.event(EventKind::FeatureLevelRaised, note);
     if before < SEGMENT_PLANNING && level >= SEGMENT_PLANNING {

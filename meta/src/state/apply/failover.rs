@@ -162,7 +162,8 @@ fn set_enabled(step: &mut Step<'_>, name: &str, enabled: bool) -> Result<Supervi
         check_no_writers(step.state, &row.volumes)?;
         row.failovers = 0;
     } else if row.holder.is_some() {
-        (row.phase, row.successor) = (Phase::Stopping, None);
+        row.phase = Phase::Stopping;
+        row.successor = None;
     }
     if row.phase == Phase::Failed {
         row.phase = Phase::Stopped;
@@ -197,11 +198,13 @@ fn advance(
             "all volumes are fenced"
         }
         (Transition::Ready, Phase::Starting) => {
-            (row.phase, row.predecessors_closed) = (Phase::Serving, true);
+            row.phase = Phase::Serving;
+            row.predecessors_closed = true;
             "the instance is healthy"
         }
         (Transition::Switchover { to }, Phase::Serving) => {
-            (row.phase, row.successor) = (Phase::Stopping, Some(to.clone()));
+            row.phase = Phase::Stopping;
+            row.successor = Some(to.clone());
             "switchover"
         }
         (Transition::Released, _) if held => {
@@ -212,7 +215,8 @@ fn advance(
         (Transition::Revoke { failed, reason }, _) if held => {
             vacate(step, name, &mut row, true);
             if *failed {
-                (row.phase, row.enabled) = (Phase::Failed, false);
+                row.phase = Phase::Failed;
+                row.enabled = false;
             }
             row.reason.clone_from(reason);
             reason
@@ -256,7 +260,8 @@ fn promote(
         let volume = step.state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?;
         volumes.push((id, volume.name.clone()));
     }
-    let (host, topology) = (agent.topology.host.clone(), agent.topology.clone());
+    let host = agent.topology.host.clone();
+    let topology = agent.topology.clone();
     let instance = Instance { host: host.clone(), topology: topology.clone() };
     let instance = [(agent.instance.clone(), instance)];
     // The first registration is the last step that can be rejected. The second restores a re-promoted instance.
@@ -285,7 +290,9 @@ fn promote(
         row.sessions.push(attachments::seize(step, id, &attach));
     }
     row.generation = row.sessions[0].0;
-    (row.phase, row.holder, row.successor) = (Phase::Fencing, Some(agent.clone()), None);
+    row.phase = Phase::Fencing;
+    row.holder = Some(agent.clone());
+    row.successor = None;
     Ok(())
 }
 

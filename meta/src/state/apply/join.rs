@@ -158,7 +158,8 @@ mod tests {
 
     fn op() -> impl Strategy<Value = Op> {
         (0..6, 0..3_u8, 0..2_u8).prop_map(|(kind, token, machine)| {
-            let (id, digest) = (token.to_string(), [machine; 32]);
+            let id = token.to_string();
+            let digest = [machine; 32];
             let invitation = Box::new(Invitation {
                 name: "node".to_owned(),
                 role: "server".to_owned(),

@@ -44,7 +44,8 @@ pub(super) fn check_same_master(
 }
 
 pub(super) fn set(step: &mut Step<'_>, wanted: &rpc::VolumeKeys) -> Outcome {
-    let (id, keys) = (VolumeId(wanted.volume), wanted.keys.as_ref());
+    let id = VolumeId(wanted.volume);
+    let keys = wanted.keys.as_ref();
     let name = step.state.volumes.get(&id).ok_or(Rejected::UnknownVolumeId { id })?.name.clone();
     // The next update would undo the change.
     guards::refuse(step.state, id, "given other keys than its source has")?;

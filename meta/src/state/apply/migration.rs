@@ -59,7 +59,8 @@ pub(crate) fn find(state: &State, id: u64) -> Result<&MigrationRow, Rejected> {
 }
 
 fn wrong_phase(row: &MigrationRow, action: &str) -> Rejected {
-    let (id, phase) = (row.id, row.phase.name());
+    let id = row.id;
+    let phase = row.phase.name();
     Rejected::conflict(format!("cannot {action} migration {id}: its state is {phase}"))
 }
 
@@ -182,13 +183,16 @@ pub(super) fn start(step: &mut Step<'_>, args: &Start) -> Outcome {
 
 fn record_event(step: &mut Step<'_>, row: &MigrationRow, actor: &str, change: &str) {
     let reason = if row.detail.is_empty() { row.spec.reason.name() } else { &row.detail };
-    let (subject, detail) = (row.volume_name.clone(), format!("migration {}: {change}", row.id));
+    let subject = row.volume_name.clone();
+    let detail = format!("migration {}: {change}", row.id);
     step.event(EventKind::MigrationChanged, Note { actor, reason, subject, detail });
 }
 
 /// Records a transition. A final phase moves the row to the history and drops its intents.
 fn enter(step: &mut Step<'_>, mut row: MigrationRow, phase: Phase, actor: &str) {
-    (row.phase, row.waited_ms, row.paused) = (phase, 0, false);
+    row.phase = phase;
+    row.waited_ms = 0;
+    row.paused = false;
     row.transitions.push((phase, step.now_ms));
     record_event(step, &row, actor, phase.name());
     let volume = row.spec.volume;
@@ -289,7 +293,8 @@ fn certify(step: &mut Step<'_>, certificate: &Certificate) -> Outcome {
     if primary.server != certificate.primary || !intent.trusts(&primary) {
         return Err(Rejected::NotPrimary { server: certificate.primary });
     }
-    let (mut mismatch, certified) = (None, intent.certified.len());
+    let mut mismatch = None;
+    let certified = intent.certified.len();
     for member in &record.members {
         if intent.trusts(member) || intent.mismatched.contains(&member.replica) {
             continue;

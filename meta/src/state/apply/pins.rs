@@ -21,7 +21,8 @@ pub(super) fn pin_after(state: &mut State, row: &MigrationRow) {
         Reason::Rebalance => false,
         _ => state.feature_level() < SEGMENT_PLANNING,
     };
-    let (homes, volume) = (&mut state.migrations.homes, row.spec.volume);
+    let homes = &mut state.migrations.homes;
+    let volume = row.spec.volume;
     if pins && (row.home != Home::Anywhere || !homes.contains(&volume)) {
         homes.insert(volume, row.home.clone());
     }

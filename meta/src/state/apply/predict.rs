@@ -65,7 +65,8 @@ pub(crate) fn find(state: &State, id: u64) -> Result<&DecisionRow, Rejected> {
 }
 
 pub(crate) fn wrong_status(row: &DecisionRow, action: &str) -> Rejected {
-    let (id, status) = (row.id, row.status.name());
+    let id = row.id;
+    let status = row.status.name();
     Rejected::conflict(format!("cannot {action} decision {id}: its state is {status}"))
 }
 
@@ -80,7 +81,8 @@ fn tally(step: &mut Step<'_>, added: Day) {
     if step.state.feature_level() < SEGMENT_PLANNING {
         return;
     }
-    let (days, today) = (&mut step.state.predict.days, step.now_ms / DAY_MS);
+    let days = &mut step.state.predict.days;
+    let today = step.now_ms / DAY_MS;
     days.insert(today, days.get(&today).copied().unwrap_or_default().plus(added));
     // Counting rows instead of comparing dates keeps a wrong clock from erasing the report.
     if days.len() as u64 > DAYS_MAX {
@@ -163,7 +165,9 @@ pub(super) fn expire_pending(step: &mut Step<'_>, selected: impl Fn(&DecisionRow
 /// Stores a decision in a new state and records the event.
 fn enter(step: &mut Step<'_>, mut row: DecisionRow, status: Status, actor: &str) {
     row.status = status;
-    let (volume, at_ms, now_ms) = (row.recommendation.volume, step.now_ms, Some(step.now_ms));
+    let volume = row.recommendation.volume;
+    let at_ms = step.now_ms;
+    let now_ms = Some(step.now_ms);
     let vetoed_ms = now_ms.filter(|_| step.state.feature_level() >= SEGMENT_PLANNING);
     match (status, row.recommendation.is_handover()) {
         (Status::Shadow, false) => update_standing(step, volume, |s| s.shadowed_ms = now_ms),
@@ -197,7 +201,8 @@ fn admit(step: &Step<'_>, volume: VolumeId, start: &Start) -> Result<u64, Reject
         return Err(Rejected::invalid("the migration is for another volume than the decision"));
     }
     let (migration, _) = migration::prepare(step.state, start)?;
-    let (name, bytes) = (migration.volume_name, migration.bytes);
+    let name = migration.volume_name;
+    let bytes = migration.bytes;
     let is_pinned = step.state.migrations.homes.contains(&volume);
     if is_pinned && step.state.feature_level() >= SEGMENT_PLANNING {
         return Err(Rejected::conflict(format!("volume {name:?} is pinned")));
@@ -318,7 +323,8 @@ fn veto(step: &mut Step<'_>, id: u64, actor: &str) -> Outcome {
         (Status::Vetoed, _) => return Ok(Applied::Unchanged),
         (Status::Pending, _) => {}
         (Status::Started, Some(id)) => {
-            let (actor, cause) = (actor.to_owned(), format!("decision {} was vetoed", row.id));
+            let actor = actor.to_owned();
+            let cause = format!("decision {} was vetoed", row.id);
             migration::apply(step, &migrations::Op::RollBack { id, actor, cause })?;
         }
         (Status::Started, None) => handover::undo(step, &row, actor)?,

@@ -37,7 +37,8 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
     if !has_changed {
         return Ok(Applied::Unchanged);
     }
-    let (subject, detail) = (subject.to_owned(), detail.unwrap_or_else(|| "none".to_owned()));
+    let subject = subject.to_owned();
+    let detail = detail.unwrap_or_else(|| "none".to_owned());
     step.event(EventKind::QuotaChanged, Note::by("operator", subject, detail));
     Ok(Applied::Done)
 }
@@ -75,7 +76,8 @@ pub(super) fn check_new(
     args: &CreateVolume,
     pending_name: Option<&str>,
 ) -> Result<(), Rejected> {
-    let (size_bytes, replicas) = (args.size_bytes, args.replicas);
+    let size_bytes = args.size_bytes;
+    let replicas = args.replicas;
     check(state, Charge::default(), Charge { name: &args.name, pending_name, size_bytes, replicas })
 }
 
@@ -133,7 +135,8 @@ mod tests {
         let names = ["a", "a/1", "a/2", "a/b/1", "a/b/2", "b", "c"];
         let [name, to] = [(); 2].map(|()| (*names.choose(random).unwrap()).to_owned());
         let size_bytes = random.random_range(1..5_u64) * 64 * MIB;
-        let (replicas, id) = (random.random_range(1..4), VolumeId(random.random_range(1..9)));
+        let replicas = random.random_range(1..4);
+        let id = VolumeId(random.random_range(1..9));
         let volume = CreateVolume { size_bytes, ..volume(&name, replicas) };
         match random.random_range(0..9) {
             0 => Command::CreateVolume(volume),
@@ -154,7 +157,8 @@ mod tests {
     fn a_command_is_refused_exactly_if_it_would_grow_past_a_quota() {
         let mut refusals = 0;
         for seed in 0..50 {
-            let (mut random, mut world) = (StdRng::seed_from_u64(seed), World::new(1));
+            let mut random = StdRng::seed_from_u64(seed);
+            let mut world = World::new(1);
             for _ in 0..100 {
                 let command = random_command(&mut random);
                 let mut uncapped = World { state: world.state.clone(), revision: world.revision };

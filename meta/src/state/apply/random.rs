@@ -52,7 +52,8 @@ fn name() -> impl Strategy<Value = String> {
 /// Sets a volume's IOPS target, or clears its SLO.
 fn slo_command(volume: String, iops: Option<u64>) -> Command {
     use crate::state::slo::{Op, Slo, Subject};
-    let (subject, actor) = (Subject::Volume(volume), String::new());
+    let subject = Subject::Volume(volume);
+    let actor = String::new();
     Command::Slo(match iops {
         Some(_) => Op::Set { subject, slo: Slo { iops, ..Slo::default() }, actor },
         None => Op::Clear { subject, actor },
@@ -70,7 +71,8 @@ fn erasure_command(volume: String, kind: u8) -> Command {
 }
 
 fn handover_command(volume: String, id: u64, kind: u8) -> Command {
-    let (host, session) = ("h".to_owned(), SessionId(id));
+    let host = "h".to_owned();
+    let session = SessionId(id);
     Command::Handover(match kind {
         0 => handover::Op::Withdraw { volume, host },
         1 => handover::Op::Expire { volume: VolumeId(id) },
@@ -134,8 +136,8 @@ fn step() -> impl Strategy<Value = Step> {
     let id = (1_u64..4).prop_map(VolumeId);
     let server = 1..=SERVERS;
     let attach = (name(), mode, any::<bool>(), 0_u8..6).prop_map(|(volume, mode, take_over, r)| {
-        let (holder, request) =
-            (Holder { host: "h".to_owned(), ..Holder::default() }, format!("r{r}"));
+        let holder = Holder { host: "h".to_owned(), ..Holder::default() };
+        let request = format!("r{r}");
         Command::Attach(Attach {
             volume,
             mode,
@@ -202,8 +204,11 @@ fn coding_change(record: &SegmentRecord, base: Index, kind: u8, server: u64) -> 
         let servers = (server..).take(width).map(|id| ServerId(id % SERVERS + 1)).collect();
         return Change::Begin { revision: record.revision, servers };
     }
-    let (chosen, column) = (base.get(bases), base.index(4));
-    let (base, epoch, old) = (chosen.id, record.epoch, chosen.fragments[column].id);
+    let chosen = base.get(bases);
+    let column = base.index(4);
+    let base = chosen.id;
+    let epoch = record.epoch;
+    let old = chosen.fragments[column].id;
     let new = chosen.fragments[column].replacement.map_or(old, |new| new.id);
     match kind {
         1 | 2 => {
@@ -234,7 +239,9 @@ fn resolve(state: &State, step: &Step) -> Option<Command> {
         }
         Step::Active { segment } => {
             let record = pick(&records, *segment)?;
-            let (segment, epoch, token) = (record.segment, record.epoch, record.token);
+            let segment = record.segment;
+            let epoch = record.epoch;
+            let token = record.token;
             let reports = vec![Active { segment, epoch, token }];
             Command::ReportActive { server: record.primary_member().server, reports }
         }
@@ -268,7 +275,8 @@ fn resolve(state: &State, step: &Step) -> Option<Command> {
                 Some(index) => LearnerSource::Former(any_replica(record, *index)),
                 None => LearnerSource::Spare(ServerId(*server)),
             };
-            let (segment, expected_epoch) = (record.segment, record.epoch);
+            let segment = record.segment;
+            let expected_epoch = record.epoch;
             Command::AddLearner(AddLearner {
                 segment,
                 expected_epoch,

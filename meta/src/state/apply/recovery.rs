@@ -197,7 +197,8 @@ mod tests {
     const ABSENT: ReplicaId = ReplicaId(101);
 
     fn report(world: &mut World, server: u64, last: u64, commit: u64) -> Outcome {
-        let (last, commit) = (Sequence(last), Sequence(commit));
+        let last = Sequence(last);
+        let commit = Sequence(commit);
         let report =
             LogReport { segment: segment(0), replica: ABSENT, epoch: Epoch(2), last, commit };
         world.run(Command::ReportLogs { server: ServerId(server), reports: vec![report] })

@@ -68,7 +68,8 @@ pub(crate) fn begin(state: &mut State, servers: u32, numbers_from: u64) {
         .collect();
     for id in continued {
         if let Some(volume) = state.volumes.get_mut(&id) {
-            (volume.tenure, volume.handover) = (0, None);
+            volume.tenure = 0;
+            volume.handover = None;
         }
     }
     let mut counters = state.header.counters.get(&Single).cloned().unwrap_or_default();
@@ -98,7 +99,8 @@ fn keep_trash(state: &mut State) {
         if let Some(volume) = state.volumes.get_mut(&id)
             && let Some(stay) = &mut volume.trashed
         {
-            (stay.purge_ms, stay.waited_ms) = (stay.deleted_ms + TRASH_KEPT_MS, 0);
+            stay.purge_ms = stay.deleted_ms + TRASH_KEPT_MS;
+            stay.waited_ms = 0;
         }
     }
 }

@@ -61,7 +61,8 @@ pub(super) fn create(step: &mut Step<'_>, args: &CreateSegment) -> Outcome {
     }
     let distinct: BTreeSet<_> = args.servers.iter().collect();
     let known = distinct.iter().all(|server| step.state.servers.contains(server));
-    let (least, most) = (sets::floor(volume.replicas).into(), volume.replicas.into());
+    let least = sets::floor(volume.replicas).into();
+    let most = volume.replicas.into();
     if !known || !(least..=most).contains(&distinct.len()) || args.servers.len() != distinct.len() {
         return Err(Rejected::BadPlacement { wanted: volume.replicas });
     }

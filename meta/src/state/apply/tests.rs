@@ -73,7 +73,8 @@ fn servers(copies: &[Member]) -> Vec<u64> {
 
 fn attach(world: &mut World, mode: AttachMode, request: &str, take_over: bool) -> Outcome {
     let holder = Holder { program: format!("by-{request}"), ..Holder::default() };
-    let (volume, request) = ("v".to_owned(), request.to_owned());
+    let volume = "v".to_owned();
+    let request = request.to_owned();
     world.run(Command::Attach(Attach {
         volume,
         mode,
@@ -105,7 +106,8 @@ fn a_tenure_lasts_until_another_writer_attaches_or_its_holder_is_forced_out() {
     let mut world = placed();
     // Attaches and detaches, and returns the tenure in between.
     let mut visit = |mode, tenure, force| {
-        let (volume, terms) = ("v".to_owned(), Terms { tenure, ..Terms::default() });
+        let volume = "v".to_owned();
+        let terms = Terms { tenure, ..Terms::default() };
         let (holder, take_over, take_over_own, request, liveness) = Default::default();
         let args =
             Attach { volume, mode, holder, take_over, take_over_own, request, liveness, terms };
@@ -306,7 +308,8 @@ fn a_set_change_with_a_stale_epoch_or_from_a_non_primary_is_rejected() {
 #[test]
 fn a_removed_member_becomes_a_former_member_and_the_floor_is_enforced() {
     let mut world = placed();
-    let (two, three) = (on(&world.record(0), 2), on(&world.record(0), 3));
+    let two = on(&world.record(0), 2);
+    let three = on(&world.record(0), 3);
     let primary = on(&world.record(0), 1);
     let own = change(&mut world, SetChange::Remove { replica: primary });
     assert_eq!(own, Err(Rejected::WrongRole { replica: primary }), "the primary is replaced");
@@ -324,7 +327,8 @@ fn a_removed_member_becomes_a_former_member_and_the_floor_is_enforced() {
 #[test]
 fn a_set_continues_from_one_replica_by_force_and_the_others_are_retired_once_it_is_active() {
     let mut world = placed();
-    let (two, three) = (on(&world.record(0), 2), on(&world.record(0), 3));
+    let two = on(&world.record(0), 2);
+    let three = on(&world.record(0), 3);
     change(&mut world, SetChange::Remove { replica: three }).expect("remove");
     learn(&mut world, LearnerSource::Spare(ServerId(4))).expect("learner");
     let learner = world.record(0).learners[0].replica;
@@ -436,8 +440,9 @@ fn a_dropped_learner_comes_back_only_if_it_was_a_member() {
 #[test]
 fn lost_replicas_are_retired_and_lost_primaries_replaced_except_the_last_member() {
     let mut world = placed();
-    let (one, two, three) =
-        (on(&world.record(0), 1), on(&world.record(0), 2), on(&world.record(0), 3));
+    let one = on(&world.record(0), 1);
+    let two = on(&world.record(0), 2);
+    let three = on(&world.record(0), 3);
     change(&mut world, SetChange::Lost { replica: one }).expect("lost");
     let record = world.record(0);
     assert_eq!((record.primary, record.primary_run), (two, RunId(2)));
@@ -452,7 +457,8 @@ fn lost_replicas_are_retired_and_lost_primaries_replaced_except_the_last_member(
 fn a_damaged_replica_leaves_like_a_lost_one_and_can_catch_up() {
     let mut world = placed();
     activate(&mut world, 0).expect("active");
-    let (one, two) = (on(&world.record(0), 1), on(&world.record(0), 2));
+    let one = on(&world.record(0), 1);
+    let two = on(&world.record(0), 2);
     change(&mut world, SetChange::Damaged { replica: one }).expect("it led");
     let record = world.record(0);
     assert_eq!((record.primary, servers(&record.members)), (two, vec![2, 3]));
@@ -468,7 +474,9 @@ fn a_former_member_can_be_forced_to_serve_if_the_only_member_is_lost() {
     let mut world = placed();
     activate(&mut world, 0).expect("active");
     let record = world.record(0);
-    let (one, two, three) = (on(&record, 1), on(&record, 2), on(&record, 3));
+    let one = on(&record, 1);
+    let two = on(&record, 2);
+    let three = on(&record, 3);
     change(&mut world, SetChange::Lost { replica: three }).expect("lost");
     world.state.put_segment(SegmentRecord { floor: 1, ..world.record(0) });
     change(&mut world, SetChange::Remove { replica: two }).expect("silent");
@@ -530,8 +538,10 @@ fn an_instance_takes_over_only_from_its_own_earlier_run() {
             host: host.to_owned(),
             ..Holder::default()
         };
-        let (volume, request) = ("v".to_owned(), request.to_owned());
-        let (take_over, take_over_own) = (false, true);
+        let volume = "v".to_owned();
+        let request = request.to_owned();
+        let take_over = false;
+        let take_over_own = true;
         world.run(Command::Attach(Attach {
             volume,
             mode,
@@ -543,7 +553,8 @@ fn an_instance_takes_over_only_from_its_own_earlier_run() {
             liveness: Liveness::Unmonitored,
         }))
     };
-    let (writes, reads) = (AttachMode::Exclusive, AttachMode::ReadOnly);
+    let writes = AttachMode::Exclusive;
+    let reads = AttachMode::ReadOnly;
     attach(writes, "1", "a", "r1").expect("free");
     for (instance, host) in [("2", "a"), ("1", "b")] {
         let refused = attach(writes, instance, host, "r2");
@@ -701,7 +712,8 @@ fn an_attributed_attachment_keeps_its_identity_and_registers_its_instance() {
     };
     for (id, host) in [(1, "a"), (2, "a"), (3, "b")] {
         attach(&mut world, AttachMode::Shared, &id.to_string(), false).expect("attached");
-        let (own, to) = (attached(&world, id).holder, Some((program.clone(), host.to_owned())));
+        let own = attached(&world, id).holder;
+        let to = Some((program.clone(), host.to_owned()));
         let command = Command::AttributeAttachment { session: SessionId(id), to };
         world.run(command.clone()).expect("attributed");
         world.run(command).expect("repeated");

@@ -178,7 +178,8 @@ pub(super) fn delete(step: &mut Step<'_>, name: &str, keep_ms: u64) -> Outcome {
         return Err(super::attachments::held_by(held));
     }
     let purge_ms = step.now_ms.saturating_add(keep_ms);
-    let (deleted_ms, deletion) = (step.now_ms, step.revision);
+    let deleted_ms = step.now_ms;
+    let deletion = step.revision;
     volume.trashed = Some(Trashed { deleted_ms, purge_ms, deletion, waited_ms: 0 });
     step.event(EventKind::VolumeDeleted, note(&volume, id.to_string()));
     step.state.index.names.remove(name);

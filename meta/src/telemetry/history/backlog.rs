@@ -86,7 +86,8 @@ impl Sender {
                 return Sent::Failed(error);
             }
         };
-        (self.failures, self.overtaken) = (0, self.overtaken.saturating_sub(1));
+        self.failures = 0;
+        self.overtaken = self.overtaken.saturating_sub(1);
         sent
     }
 
@@ -126,7 +127,8 @@ mod tests {
 
     /// Sends batches 0 to 9 to a database that answers by attempt and batch. Returns the accepted batches.
     fn deliver(status: impl Fn(usize, u8) -> Option<u16>) -> Vec<u8> {
-        let (backlog, mut sender) = (Mutex::new(Backlog::default()), Sender::default());
+        let backlog = Mutex::new(Backlog::default());
+        let mut sender = Sender::default();
         (0..10).for_each(|batch| lock(&backlog).push(vec![batch]));
         let mut accepted = Vec::new();
         for attempt in 0..100 {

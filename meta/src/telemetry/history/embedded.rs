@@ -124,7 +124,8 @@ impl Known {
         let sample = Mean { sum: value, count: 1 };
         batch.put(TIERS[0].key(self.id, time_ms), sample.encode());
         for (tier, open) in TIERS[1..].iter().zip(&mut self.open) {
-            let (time, key) = (floor(time_ms, tier.resolution), tier.key(self.id, time_ms));
+            let time = floor(time_ms, tier.resolution);
+            let key = tier.key(self.id, time_ms);
             let mut mean = match *open {
                 Some((start, mean)) if start == time => mean,
                 _ => db.get(&key)?.and_then(|v| Mean::decode(&v)).unwrap_or_default(),
@@ -184,7 +185,8 @@ impl Embedded {
         let last_id =
             db.get(LAST_ID)?.and_then(|id| id.try_into().ok()).map_or(0, u64::from_be_bytes);
         let retention_ms = u64::try_from(config.retention.as_millis()).unwrap_or(u64::MAX);
-        let (series_max, bytes_max) = (SERIES_MAX, config.bytes_max);
+        let series_max = SERIES_MAX;
+        let bytes_max = config.bytes_max;
         Ok(Self {
             db,
             series,
@@ -204,10 +206,12 @@ impl Embedded {
         time_ms: u64,
         samples: &[Sample],
     ) -> Result<usize, rocksdb::Error> {
-        let (mut batch, mut dropped) = (WriteBatch::default(), 0);
+        let mut batch = WriteBatch::default();
+        let mut dropped = 0;
         self.evict_series(time_ms, samples.len(), &mut batch);
         let mut count: usize = self.series.values().map(Vec::len).sum();
-        let (written_ms, mut zeroes) = (floor(time_ms, HOUR), BTreeMap::new());
+        let written_ms = floor(time_ms, HOUR);
+        let mut zeroes = BTreeMap::new();
         for object in samples.chunk_by(|a, b| a.labels == b.labels) {
             let series = self.series.entry(Arc::clone(&object[0].labels)).or_default();
             for Sample { metric, labels, value } in object {
@@ -219,7 +223,8 @@ impl Embedded {
                 let index = found.unwrap_or_else(|| {
                     count += 1;
                     self.last_id += 1;
-                    let (metric, id) = (metric.clone(), self.last_id);
+                    let metric = metric.clone();
+                    let id = self.last_id;
                     series.push(Known { metric, id, written_ms: u64::MAX, ..Known::default() });
                     series.len() - 1
                 });
@@ -283,7 +288,8 @@ impl Embedded {
     }
 
     fn delete_before(&self, tier: &Tier, end: u64) -> Result<(), rocksdb::Error> {
-        let (from, to) = (key(tier.tag, &[0]), key(tier.tag, &[end]));
+        let from = key(tier.tag, &[0]);
+        let to = key(tier.tag, &[end]);
         let mut batch = WriteBatch::default();
         batch.delete_range(&from, &to);
         self.db.write(batch)?;
@@ -334,7 +340,8 @@ impl Embedded {
     /// Reads from the coarsest tier that fits the step, and from coarser ones where that tier has expired.
     pub(super) fn query(&self, query: &Query) -> Result<Vec<Series>, Error> {
         let first = TIERS.iter().rposition(|tier| query.step_ms.is_multiple_of(tier.resolution));
-        let (mut spans, mut to) = (Vec::new(), query.to_ms);
+        let mut spans = Vec::new();
+        let mut to = query.to_ms;
         for tier in &TIERS[first.unwrap_or(0)..] {
             let mut next = floor(query.from_ms, tier.partition);
             while let Some(start) = self.partition_from(tier, next)?.filter(|&start| start < to) {
@@ -347,7 +354,9 @@ impl Embedded {
         let named = self.series.iter().filter_map(|(labels, series)| {
             Some((labels, series.iter().find(|known| known.metric == query.metric)?))
         });
-        let (mut found, mut count, mut cursor) = (Vec::new(), 0, self.db.raw_iterator());
+        let mut found = Vec::new();
+        let mut count = 0;
+        let mut cursor = self.db.raw_iterator();
         for (labels, known) in named {
             if !query.labels.iter().all(|(name, value)| labels.get(name) == Some(value)) {
                 continue;
@@ -412,8 +421,10 @@ mod tests {
 
     #[test]
     fn every_step_gives_the_mean_of_its_samples_across_restarts() {
-        let (dir, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(1));
-        let (mut written, mut time) = (Vec::new(), 0);
+        let dir = tempfile::tempdir().unwrap();
+        let mut random = StdRng::seed_from_u64(1);
+        let mut written = Vec::new();
+        let mut time = 0;
         let open = || Embedded::open(dir.path(), &HistoryConfig::default()).unwrap();
         for run in 0..4 {
             let mut store = open();
@@ -505,7 +516,8 @@ mod tests {
 
     #[test]
     fn the_size_limit_gives_up_old_detail_first() {
-        let (dir, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(2));
+        let dir = tempfile::tempdir().unwrap();
+        let mut random = StdRng::seed_from_u64(2);
         let config = HistoryConfig { bytes_max: 1 << 20, ..HistoryConfig::default() };
         let mut store = Embedded::open(dir.path(), &config).unwrap();
         // 1.6 MB of incompressible values.

@@ -122,7 +122,8 @@ impl Http {
     /// Sends the request, and returns the body of a successful response.
     pub(super) fn body(request: RequestBuilder) -> Result<Vec<u8>, HttpError> {
         let response = request.send().map_err(HttpError::unanswered)?;
-        let (status, mut body) = (response.status(), Vec::new());
+        let status = response.status();
+        let mut body = Vec::new();
         response.take(REPLY_BYTES_MAX + 1).read_to_end(&mut body).map_err(HttpError::unanswered)?;
         if body.len() as u64 > REPLY_BYTES_MAX {
             return Err(HttpError::new(

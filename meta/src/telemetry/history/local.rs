@@ -59,7 +59,8 @@ impl Local {
 
     /// Closes the database for good. Exiting with RocksDB open aborts the process.
     pub(super) fn close(&mut self) {
-        (self.store, self.is_closed) = (None, true);
+        self.store = None;
+        self.is_closed = true;
     }
 
     fn with_store<T>(
@@ -103,7 +104,8 @@ mod tests {
         let mut keeps_first = |time_ms| {
             let sample = Sample { metric: "m".to_owned(), labels: Arc::default(), value: 1.0 };
             local.append(time_ms, &[sample], RELEASE_0_3).unwrap();
-            let (metric, labels) = ("m".to_owned(), Vec::new());
+            let metric = "m".to_owned();
+            let labels = Vec::new();
             let query = Query { metric, labels, from_ms: START, to_ms: START + 1, step_ms: 1 };
             !local.query(&query).unwrap().is_empty()
         };

@@ -157,7 +157,8 @@ pub(crate) async fn query(
     telemetry: &Telemetry,
     query: Query,
 ) -> Result<Vec<Series>, Error> {
-    let (query, history) = (query.checked()?, &telemetry.history);
+    let query = query.checked()?;
+    let history = &telemetry.history;
     let cluster = consensus.view().state.cluster().map(|row| row.uuid.clone()).unwrap_or_default();
     let slot = Arc::clone(&history.queries).acquire_owned().await;
     let database = Arc::clone(&history.database);
@@ -189,7 +190,8 @@ pub(super) async fn record(
     warnings: &Warnings,
     estimates: &Estimator<'_>,
 ) {
-    let (backlog, queued) = (Arc::default(), Notify::new());
+    let backlog = Arc::default();
+    let queued = Notify::new();
     tokio::select! {
         () = sample(consensus, telemetry, warnings, estimates, &backlog, &queued) => {}
         () = send(consensus, telemetry, warnings, &backlog, &queued) => {}
@@ -218,7 +220,8 @@ async fn sample(
         let mut names = lock(&sampler).names(&consensus.view().state, &frame);
         names.estimates = estimates();
         let level = consensus.view().state.feature_level();
-        let (sampler, backlog) = (Arc::clone(&sampler), Arc::clone(backlog));
+        let sampler = Arc::clone(&sampler);
+        let backlog = Arc::clone(backlog);
         let written = blocking(move || {
             let samples = lock(&sampler).samples(&frame, &names);
             match &*database {
@@ -258,12 +261,14 @@ async fn send(
     let Database::External(external) = &*telemetry.history.database else {
         return std::future::pending().await;
     };
-    let (name, sender) = (external.name(), Arc::new(Mutex::new(Sender::default())));
+    let name = external.name();
+    let sender = Arc::new(Mutex::new(Sender::default()));
     let mut last_loss: Option<(Instant, String)> = None;
     let warn = |finding, message| warn(consensus, warnings, finding, message);
     loop {
         let database = Arc::clone(&telemetry.history.database);
-        let (sender, shared) = (Arc::clone(&sender), Arc::clone(backlog));
+        let sender = Arc::clone(&sender);
+        let shared = Arc::clone(backlog);
         let sent = blocking(move || match &*database {
             Database::External(external) => lock(&sender).send(&shared, |b| external.write(b)),
             Database::Local(_) => Sent::Nothing,

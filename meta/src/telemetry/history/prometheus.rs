@@ -89,8 +89,10 @@ pub(super) fn query(http: &Http, cluster: &str, query: &Query) -> Result<Vec<Ser
     let matchers: Vec<_> = labels.chain([(CLUSTER_LABEL, cluster)]).map(matcher).collect();
     // Prometheus looks back from the evaluation time, so each step is evaluated at its last millisecond.
     // A range excludes its start in version 3, where this is exact. Version 2 adds the millisecond before the step.
-    let (back, range) = (query.step_ms - 1, query.step_ms);
-    let (metric, matchers) = (&query.metric, matchers.join(","));
+    let back = query.step_ms - 1;
+    let range = query.step_ms;
+    let metric = &query.metric;
+    let matchers = matchers.join(",");
     let seconds = |ms: u64| format!("{}.{:03}", ms / 1_000, ms % 1_000);
     let form = [
         ("query", format!("avg_over_time({PREFIX}{metric}{{{matchers}}}[{range}ms])")),

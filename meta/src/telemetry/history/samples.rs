@@ -156,7 +156,9 @@ impl Sampler {
             for device in &server.devices {
                 let [used, capacity] = [device.used_bytes, device.capacity_bytes].map(|b| b as f64);
                 let latency = (device.iops > 0.0).then_some(device.latency_us / 1e6);
-                let (iops, bytes, busy) = (device.iops, device.bytes, device.utilization);
+                let iops = device.iops;
+                let bytes = device.bytes;
+                let busy = device.utilization;
                 let values =
                     [Some(iops), Some(bytes), Some(busy), latency, Some(used), Some(capacity)];
                 Object::new(out, "device", &[("server", &id), ("device", &device.name)])
@@ -189,7 +191,8 @@ impl Sampler {
             let Some(name) = names.volumes.get(&segment.volume) else { continue };
             let rates = frame.segments.get(segment).copied().unwrap_or_default();
             let p99 = frame.segment_latencies.get(segment).map(|l| l.p99_us as f64 / 1e6);
-            let (id, index) = (segment.volume.0.to_string(), segment.index.to_string());
+            let id = segment.volume.0.to_string();
+            let index = segment.index.to_string();
             Object::new(
                 out,
                 "segment",

@@ -75,7 +75,8 @@ impl Certificate {
 
     /// This certificate, and every one of `candidates` on any path from it towards a root.
     pub(super) fn with_ancestors<'a>(&'a self, candidates: &[&'a Self]) -> Vec<&'a Self> {
-        let (mut found, mut next) = (vec![self], 0);
+        let mut found = vec![self];
+        let mut next = 0;
         while let Some(&child) = found.get(next) {
             for &candidate in candidates {
                 if !found.contains(&candidate) && child.is_issued_by(candidate) {

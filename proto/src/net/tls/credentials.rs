@@ -218,7 +218,8 @@ impl Credentials {
     /// The certificates that expire soon, among the trusted CAs and the chains of this process and its connected peers.
     /// Soonest first.
     pub fn expiring(&self) -> Vec<Expiry> {
-        let (mut due, now) = (self.own_expiring(), now_seconds());
+        let mut due = self.own_expiring();
+        let now = now_seconds();
         for peer in self.peers() {
             due.extend(Expiry::in_chain(&peer.chain, &peer.identity, now));
         }
@@ -228,7 +229,8 @@ impl Credentials {
     /// Why peers refuse this process's certificate, if it has expired or is known to be revoked.
     #[doc(hidden)]
     pub fn defect(&self) -> Option<&'static str> {
-        let (material, now) = (self.material(), now_seconds());
+        let material = self.material();
+        let now = now_seconds();
         if material.chain.iter().any(|link| link.until < now) {
             return Some("has expired");
         }
@@ -236,7 +238,8 @@ impl Credentials {
     }
 
     fn own_expiring(&self) -> BTreeSet<Expiry> {
-        let (material, now) = (self.material(), now_seconds());
+        let material = self.material();
+        let now = now_seconds();
         let roots = material.verifier.roots.iter().filter_map(|root| Expiry::of(root, None, now));
         roots.chain(Expiry::in_chain(&material.chain, &material.identity, now)).collect()
     }
@@ -408,7 +411,8 @@ impl Credentials {
     }
 
     fn end_invalid_peers(&self) {
-        let (material, now) = (self.material(), now_seconds());
+        let material = self.material();
+        let now = now_seconds();
         for peer in self.peers() {
             let mut verified = peer.verified.lock().unwrap_or_else(PoisonError::into_inner);
             let before = std::mem::replace(&mut *verified, Arc::clone(&material));

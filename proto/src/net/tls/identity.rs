@@ -98,7 +98,9 @@ impl Identity {
         if name.is_empty() || name.chars().any(char::is_control) {
             return Err("the certificate's common name is empty or has control characters");
         }
-        let (mut roles, mut volumes, mut programs) = (Vec::new(), Vec::new(), Vec::new());
+        let mut roles = Vec::new();
+        let mut volumes = Vec::new();
+        let mut programs = Vec::new();
         for uri in uris {
             if let Some(text) = uri.strip_prefix(ROLE_URI) {
                 let role = Role::ALL.into_iter().find(|role| role.name() == text);
@@ -174,7 +176,8 @@ fn encode(name: &str) -> String {
 }
 
 fn decode(text: &str) -> Option<String> {
-    let (mut bytes, mut input) = (Vec::new(), text.bytes());
+    let mut bytes = Vec::new();
+    let mut input = text.bytes();
     while let Some(byte) = input.next() {
         let mut digit = || char::from(input.next()?).to_digit(16);
         bytes.push(if byte == b'%' { (digit()? * 16 + digit()?) as u8 } else { byte });
@@ -214,7 +217,8 @@ mod tests {
 
     #[test]
     fn a_certificate_needs_exactly_one_known_role() {
-        let (admin, viewer) = ("urn:tidewater:role:admin", "urn:tidewater:role:viewer");
+        let admin = "urn:tidewater:role:admin";
+        let viewer = "urn:tidewater:role:viewer";
         let bad_grant = "urn:tidewater:volume:a%2";
         for uris in [&[][..], &[admin, viewer], &["urn:tidewater:role:root"], &[admin, bad_grant]] {
             assert!(Identity::from_uris("a", uris.iter().copied()).is_err(), "{uris:?}");

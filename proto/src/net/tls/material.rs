@@ -98,7 +98,8 @@ impl Files {
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
         let ca = read(CA_FILE)?;
-        let (server, client) = (key_pair_files(Role::Server), key_pair_files(Role::Program));
+        let server = key_pair_files(Role::Server);
+        let client = key_pair_files(Role::Program);
         if has(server[0]) == has(client[0]) {
             let reason = format!("it must hold either {} or {}", server[0], client[0]);
             return Err(LoadError { path: directory.to_owned(), reason });
@@ -125,7 +126,8 @@ impl Material {
     /// The result enforces `revocations` in addition to the lists in `files`.
     pub(super) fn parse(files: Files, mut revocations: Revocations) -> Result<Self, LoadError> {
         let provider = provider();
-        let (roots, chain) = (files.ca.certificates()?, files.certificate.certificates()?);
+        let roots = files.ca.certificates()?;
+        let chain = files.certificate.certificates()?;
         if let Some(file) = &files.crl {
             revocations.merge(&file.revocations(&[&roots[..], &chain[1..]].concat())?);
         }
@@ -152,7 +154,9 @@ impl Material {
         client.resumption = Resumption::disabled();
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        let (identity, client, server) = (identity.into(), client.into(), server.into());
+        let identity = identity.into();
+        let client = client.into();
+        let server = server.into();
         Ok(Self { files, identity, chain, revoked, client, server, verifier })
     }
 

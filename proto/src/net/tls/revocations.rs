@@ -194,7 +194,8 @@ impl Revocations {
     pub(super) fn trusted_by(&self, roots: &[Certificate]) -> (Self, Vec<String>) {
         let candidates = self.authorities.iter().filter(|authority| authority.is_ca);
         let candidates: Vec<_> = roots.iter().chain(candidates).collect();
-        let (mut trusted, mut ignored) = (Self::default(), Vec::new());
+        let mut trusted = Self::default();
+        let mut ignored = Vec::new();
         for Entry { list, .. } in &self.entries {
             let signers = candidates.iter().filter(|signer| list.is_issued_by(signer));
             let mut paths = signers.map(|signer| signer.with_ancestors(&candidates));

@@ -119,7 +119,8 @@ struct Follower {
 impl Follower {
     async fn run(mut self, subscription: Weak<Subscription>) {
         let progress = self.credentials.subscriptions().progress.clone();
-        let (started, mut refreshed) = (Instant::now(), Instant::now());
+        let started = Instant::now();
+        let mut refreshed = Instant::now();
         while subscription.strong_count() > 0 {
             let Progress { subscriber, has_answer } = *progress.borrow();
             let is_reported = match subscriber {

@@ -72,7 +72,8 @@ impl Decoder<'_> {
     }
 
     fn extent(&self) -> Result<Extent, FrameError> {
-        let (offset, len) = (self.header.offset.get(), self.header.len.get());
+        let offset = self.header.offset.get();
+        let len = self.header.len.get();
         Extent::new(offset.into(), len.into(), SEGMENT_BYTES).map_err(|_| self.malformed())
     }
 
@@ -159,7 +160,8 @@ impl Decoder<'_> {
 
     fn compare(&self) -> Result<Action<Payload>, FrameError> {
         let extent = self.extent()?;
-        let (bytes, sums) = (extent.len() as usize, extent.blocks().len() * 8);
+        let bytes = extent.len() as usize;
+        let sums = extent.blocks().len() * 8;
         if extent.blocks().len() != 1
             || self.payload.len() != 2 * bytes
             || self.body.len() != 2 * sums

@@ -182,7 +182,8 @@ fn a_block_repaired_with_newer_data_is_not_overwritten_by_older_sectors() {
         last,
         8,
     );
-    let (mut out, mut found) = (Vec::new(), None);
+    let mut out = Vec::new();
+    let mut found = None;
     while found.is_none() {
         driver.store.poll(&mut out);
         assert!(!out.is_empty(), "the read has ended");

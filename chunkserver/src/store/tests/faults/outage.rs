@@ -47,7 +47,8 @@ fn held_replica_is_recovered_although_others_fill_the_journal() {
     for has_log in [true, false] {
         let mut world = World::new();
         let mut driver = fail_under_a_write(&mut world, true);
-        let (log, promised) = (driver.known[&ReplicaId(1)].log.clone(), (Epoch(5), Token(6)));
+        let log = driver.known[&ReplicaId(1)].log.clone();
+        let promised = (Epoch(5), Token(6));
         driver.store.carry_held(ReplicaId(1), promised, log.iter().filter(|_| has_log));
         assert_eq!(write_to_the_other_device(&mut driver) == 100, has_log);
         let (mut store, found) = world.after_crash(Keep::None, 1).open().expect("opens");

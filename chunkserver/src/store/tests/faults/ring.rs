@@ -31,7 +31,8 @@ fn a_ring_filled_during_a_round_has_room_for_reappended_entries() {
     let world = World::new();
     let mut driver = Driver::new(world.open().expect("opens").0);
     assert!(driver.create(2));
-    let (member, away) = (ReplicaId(1), ReplicaId(2));
+    let member = ReplicaId(1);
+    let away = ReplicaId(2);
     assert!((0..3).all(|i| driver.follow(away, i)));
     let mut taken = 0;
     // Send entries until one is refused, and resend it in the next iteration.

@@ -199,7 +199,8 @@ fn a_reader_of_a_standby_never_gets_a_later_backup_from_a_restarted_gateway() {
             || NbdClient::connect(address, "prod/db-01@standby", LIMIT).map_err(|e| e.to_string());
         wait_until("the gateway", LIMIT, once).expect("connected")
     };
-    let (gateway, mut block) = (start(), [0; 4096]);
+    let gateway = start();
+    let mut block = [0; 4096];
     let mut reader = connect();
     reader.read(0, &mut block).expect("read");
     a.fill(VOLUME, 0..4096, 1);

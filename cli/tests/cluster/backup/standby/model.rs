@@ -58,8 +58,8 @@ impl Model {
 
     fn apply(&mut self, step: Step) {
         let chosen = self.random.random_range(0..self.volumes.len());
-        let (name, unused) =
-            (self.volumes.keys().nth(chosen).expect("listed").clone(), self.new_name());
+        let name = self.volumes.keys().nth(chosen).expect("listed").clone();
+        let unused = self.new_name();
         match step {
             Step::Write => self.write(&name),
             Step::Create => self.create(unused),
@@ -146,8 +146,9 @@ fn a_second_site_that_reports_success_has_every_volume_under_the_right_name() {
     eprintln!("seed {seed}");
     let directory = tempfile::tempdir().expect("a directory");
     let repository = file(directory.path(), "repository");
-    let (source, follower, random) =
-        (site(&repository), site(&repository), StdRng::seed_from_u64(seed));
+    let source = site(&repository);
+    let follower = site(&repository);
+    let random = StdRng::seed_from_u64(seed);
     let mut model =
         Model { random, repository, source, follower, volumes: BTreeMap::new(), names: 1 };
     model.create("p/1".to_owned());

@@ -210,7 +210,8 @@ impl Evictor<'_> {
     }
 
     async fn delete(&self, node: &str, pod: &Pod) -> Result<(), Error> {
-        let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
+        let namespace = pod.namespace().unwrap_or_default();
+        let name = pod.name_any();
         // A pod that its own finalizers hold has nothing more to gain.
         if pod.metadata.deletion_grace_period_seconds == Some(0) {
             return Ok(());

@@ -37,7 +37,8 @@ impl<'a> Inventory<'a> {
         persistent: impl IntoIterator<Item = &'a PersistentVolume>,
         volumes: &'a [rpc::Volume],
     ) -> Self {
-        let (mut claimed, mut ids) = (BTreeMap::new(), BTreeSet::new());
+        let mut claimed = BTreeMap::new();
+        let mut ids = BTreeSet::new();
         for volume in persistent {
             ids.extend(our_source(volume).map(|csi| csi.volume_handle.as_str()));
             // A released volume still refers to its old claim, whose name may have been reused.

@@ -31,7 +31,8 @@ pub(super) async fn set(nodes: &Api<Node>, name: &str, present: bool) -> kube::R
     let mut taints = taints(&node).to_vec();
     taints.retain(|taint| taint.key != KEY);
     if present {
-        let (key, effect) = (KEY.to_owned(), "NoSchedule".to_owned());
+        let key = KEY.to_owned();
+        let effect = "NoSchedule".to_owned();
         taints.push(Taint { key, effect, ..Taint::default() });
     }
     // The patch replaces the whole list, so it must fail if another controller has changed the node.

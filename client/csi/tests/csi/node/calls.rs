@@ -34,7 +34,8 @@ fn file_system_calls_are_idempotent_and_honour_flags_and_read_only_use() {
     assert_eq!(info.unwrap().into_inner().node_id, "a");
     let mut volume = Volume::create(&cluster, "data", 64 * MIB, Some("ext4"));
     volume.flags = vec!["noatime".to_owned(), " nosuid".to_owned()];
-    let (target, again) = (host.mount(&volume, "p"), host.mount(&volume, "p"));
+    let target = host.mount(&volume, "p");
+    let again = host.mount(&volume, "p");
     assert_eq!((&target, attachments(&cluster, &volume).len()), (&again, 1));
     assert_eq!(attachments(&cluster, &volume)[0].topology.as_ref().unwrap().host, "a");
     let driver = if Path::new("/sys/module/nbd").exists() { "/dev/nbd" } else { "/dev/loop" };
@@ -150,8 +151,8 @@ fn only_a_blank_volume_is_formatted_and_an_interrupted_format_is_repeated() {
     let host = Host::start(&cluster, "a");
     let open = |volume: &Volume| cluster.control().volume(&volume.id).open(Open::exclusive());
     let with_block = |name: &str, offset: u64, start: &[u8]| {
-        let (volume, mut block) =
-            (Volume::create(&cluster, name, 64 * MIB, Some("ext4")), start.to_vec());
+        let volume = Volume::create(&cluster, name, 64 * MIB, Some("ext4"));
+        let mut block = start.to_vec();
         block.resize(4096, 0);
         cluster.block_on(async {
             let opened = open(&volume).await.unwrap();

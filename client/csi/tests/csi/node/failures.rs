@@ -46,8 +46,10 @@ impl Writer {
             .create(true)
             .custom_flags(rustix::fs::OFlags::DSYNC.bits().cast_signed());
         let file = options.open(path).unwrap();
-        let (written, stop) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
-        let (count, stopping) = (Arc::clone(&written), Arc::clone(&stop));
+        let written = Arc::<AtomicU64>::default();
+        let stop = Arc::<AtomicBool>::default();
+        let count = Arc::clone(&written);
+        let stopping = Arc::clone(&stop);
         let thread = thread::spawn(move || {
             for number in (0..).take_while(|_| !stopping.load(Ordering::Relaxed)) {
                 file.write_all_at(&block(number), number % BLOCKS * 4096)?;
@@ -278,7 +280,8 @@ fn io_waits_through_an_outage_which_does_not_block_unpublish() {
 #[test]
 fn volume_is_taken_over_only_after_its_holders_heartbeat_has_expired() {
     let Some(cluster) = cluster() else { return };
-    let (old, new) = (Host::start(&cluster, "old"), Host::start(&cluster, "new"));
+    let old = Host::start(&cluster, "old");
+    let new = Host::start(&cluster, "new");
     let volume = Volume::create(&cluster, "data", 32 * MIB, Some("ext4"));
     let stale = old.mount(&volume, "p");
     write_synced(&stale.join("file"), b"old").unwrap();

@@ -175,7 +175,8 @@ impl<'a> Host<'a> {
         fs::create_dir_all(&kubelet).unwrap();
         rustix::mount::mount_bind(&kubelet, &kubelet).unwrap();
         rustix::mount::mount_change(&kubelet, MountPropagationFlags::SHARED).unwrap();
-        let (name, arguments) = (name.to_owned(), vec!["--driver=fuse".to_owned()]);
+        let name = name.to_owned();
+        let arguments = vec!["--driver=fuse".to_owned()];
         Self {
             cluster,
             name,
@@ -353,7 +354,8 @@ impl<'a> Host<'a> {
         volume: &Volume,
         path: &Path,
     ) -> Result<spec::NodeGetVolumeStatsResponse, Status> {
-        let (volume_id, volume_path) = (volume.id.clone(), path.display().to_string());
+        let volume_id = volume.id.clone();
+        let volume_path = path.display().to_string();
         let request =
             spec::NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
         self.cluster

@@ -39,7 +39,8 @@ fn mount_that_the_caller_would_not_see_is_refused() {
 #[test]
 fn volume_moves_although_another_namespace_has_a_copy_of_its_mount() {
     let Some(cluster) = cluster() else { return };
-    let (old, new) = (Host::start(&cluster, "old"), Host::start(&cluster, "new"));
+    let old = Host::start(&cluster, "old");
+    let new = Host::start(&cluster, "new");
     let volume = Volume::create(&cluster, "data", 32 * MIB, Some("ext4"));
     fs::write(old.mount(&volume, "p").join("file"), b"not synced").unwrap();
     let mut agent = tool("unshare");

@@ -160,8 +160,8 @@ fn node_certificate_runs_pods_as_programs_and_cannot_administer_the_cluster() {
     host.variables.push(("KUBECONFIG", serve_api(&host.directory, objects())));
     host.arguments.push("--kubernetes".to_owned());
     host.start_both();
-    let (mut volume, mut process) =
-        (Volume::create(&cluster, "pvc-1", 32 * MIB, Some("ext4")), sandbox());
+    let mut volume = Volume::create(&cluster, "pvc-1", 32 * MIB, Some("ext4"));
+    let mut process = sandbox();
     let cgroup = add_pod(&host, &mut volume, "p", &process);
     let file = host.mount(&volume, "p").join("file");
 
@@ -175,7 +175,8 @@ fn node_certificate_runs_pods_as_programs_and_cannot_administer_the_cluster() {
     assert_eq!([&*attachment.program, &*attachment.instance], [PROGRAM, "p"]);
     let location = attachment.topology.unwrap();
     assert_eq!([&*location.host, &*location.zone], ["a", "east"]);
-    let (control, mut used) = (cluster.control(), 0);
+    let control = cluster.control();
+    let mut used = 0;
     eventually("the program's load and profile", || {
         used += 10_000;
         // A sample must never find the file empty.
@@ -233,8 +234,8 @@ fn full_cluster_is_reported_for_the_pod_whose_write_failed() {
     host.variables.push(("KUBECONFIG", serve_api(&host.directory, objects())));
     host.arguments.push("--kubernetes".to_owned());
     host.start_both();
-    let (mut volume, mut process) =
-        (Volume::create(&cluster, "pvc-1", 256 * MIB, Some("ext4")), sandbox());
+    let mut volume = Volume::create(&cluster, "pvc-1", 256 * MIB, Some("ext4"));
+    let mut process = sandbox();
     add_pod(&host, &mut volume, "p", &process);
     let file = host.mount(&volume, "p").join("file");
     assert!(write_synced(&file, &vec![7; 80 * MIB as usize]).is_err());
@@ -248,9 +249,10 @@ fn footprint(process: Option<&Child>) -> (f64, Duration) {
         |name| fs::read_to_string(format!("/proc/{}/{name}", process.unwrap().id())).unwrap();
     let number =
         |text: &str, index| text.split_whitespace().nth(index).unwrap().parse::<u64>().unwrap();
-    let (memory, stat) = (read("smaps_rollup"), read("stat"));
-    let (kib, fields) =
-        (number(memory.split_once("Pss:").unwrap().1, 0), stat.rsplit_once(')').unwrap().1);
+    let memory = read("smaps_rollup");
+    let stat = read("stat");
+    let kib = number(memory.split_once("Pss:").unwrap().1, 0);
+    let fields = stat.rsplit_once(')').unwrap().1;
     (
         kib as f64 / 1024.0,
         Duration::from_millis(10 * (11..15).map(|index| number(fields, index)).sum::<u64>()),
@@ -291,7 +293,8 @@ fn idle_footprint_with_50_volumes() {
     let sample = || [&host.plugin, &host.keeper].map(|process| footprint(process.as_ref()));
     // In the first minute, the file systems write back their journals and are trimmed.
     for minute in 1..=2 {
-        let (before, began) = (sample(), Instant::now());
+        let before = sample();
+        let began = Instant::now();
         for (volume, name) in &volumes {
             thread::sleep(STATISTICS_GAP);
             assert_eq!(host.problem(volume, &host.target(name)), None);

@@ -47,7 +47,8 @@ impl Client {
 
     #[allow(unsafe_code, reason = "libblkio returns completions in uninitialised memory")]
     fn request(&self, enqueue: impl FnOnce(&mut Blkioq, *mut u8)) {
-        let (mut queues, mut done) = (self.queues.lock().unwrap(), [MaybeUninit::uninit()]);
+        let mut queues = self.queues.lock().unwrap();
+        let mut done = [MaybeUninit::uninit()];
         queues.rotate_left(1);
         enqueue(&mut queues[0], self.region.addr as *mut u8);
         let count = queues[0].do_io(&mut done, 1, Some(&mut Duration::from_mins(1)), None);

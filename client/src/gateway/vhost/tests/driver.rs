@@ -97,8 +97,8 @@ pub(super) struct Driver {
 impl Driver {
     /// Starts a queue whose indices are at `index`, as after a migration.
     pub(super) async fn start<D: LocalBlockDevice>(disk: Disk<D>, index: u16) -> Self {
-        let ((socket, back_end), (file, memory)) =
-            (spawn_back_end(disk), shared_file(MEMORY_BYTES));
+        let (socket, back_end) = spawn_back_end(disk);
+        let (file, memory) = shared_file(MEMORY_BYTES);
         let [kick, call, error] = [(); 3].map(|()| eventfd(0, EventfdFlags::NONBLOCK).unwrap());
         let mut driver = Self {
             socket,
@@ -120,7 +120,8 @@ impl Driver {
         for ring in [AVAILABLE, USED] {
             self.write(ring, &[[0; 2], index.to_le_bytes()].concat());
         }
-        (self.inflight, self.next_used) = (None, index);
+        self.inflight = None;
+        self.next_used = index;
         self.set_up(FEATURES).await;
     }
 
@@ -140,7 +141,8 @@ impl Driver {
         }
         let Message { payload, files, .. } = self.inflight.as_ref().unwrap();
         let mut payload = &payload[..];
-        let (fields, table) = ([(); 3].map(|()| payload.get_u64_ne()), files[0].try_clone().ok());
+        let fields = [(); 3].map(|()| payload.get_u64_ne());
+        let table = files[0].try_clone().ok();
         self.call(kind::SET_INFLIGHT_FD, &fields, table).await;
         let region = [pair(1, 0), 0, MEMORY_BYTES, USER, 0];
         self.call(kind::SET_MEM_TABLE, &region, self.file.try_clone().ok()).await;
@@ -154,7 +156,8 @@ impl Driver {
     }
 
     pub(super) fn send(&self, kind: u32, fields: &[u64], file: Option<OwnedFd>) {
-        let (payload, files) = (words(fields), file.into_iter().collect());
+        let payload = words(fields);
+        let files = file.into_iter().collect();
         Message { kind, flags: NEEDS_REPLY, payload, files }.send(&self.socket.file).unwrap();
     }
 
@@ -200,7 +203,8 @@ impl Driver {
     /// Makes chains available, and kicks only if the back end has asked for that.
     pub(super) fn offer(&self, heads: &[u16]) {
         let load = |address: u64| self.memory.load(address as usize).unwrap();
-        let (old, count) = (load(AVAILABLE + 2), heads.len() as u16);
+        let old = load(AVAILABLE + 2);
+        let count = heads.len() as u16;
         for (step, head) in (0..).zip(heads) {
             let slot = u64::from(old.wrapping_add(step) % QUEUE_SIZE);
             self.write(AVAILABLE + 4 + 2 * slot, &head.to_le_bytes());
@@ -218,7 +222,8 @@ impl Driver {
 
     /// Offers a request of three descriptors, with the `input` that follows its header or with room for `output` bytes.
     pub(super) fn submit(&self, slot: u16, kind: u32, sector: u64, input: &[u8], output: u32) {
-        let ([first, data, status], head) = (Self::pages(slot), 3 * slot);
+        let [first, data, status] = Self::pages(slot);
+        let head = 3 * slot;
         self.write(first, &header(kind, sector));
         self.write(data, input);
         self.write(status, &[0xff]);

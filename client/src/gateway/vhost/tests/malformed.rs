@@ -43,7 +43,8 @@ async fn assert_works_after_reset(driver: &mut Driver) {
 
 #[test]
 fn each_malformed_ring_breaks_its_queue_until_a_reset() {
-    let (request, status) = ((BUFFERS, 16, HAS_NEXT, 1), (BUFFERS + 16, 1, IS_WRITABLE, 0));
+    let request = (BUFFERS, 16, HAS_NEXT, 1);
+    let status = (BUFFERS + 16, 1, IS_WRITABLE, 0);
     let cases: [(&str, &[Descriptor], &[u16]); 11] = [
         ("loop", &[(BUFFERS, 16, HAS_NEXT, 0)], &[0]),
         ("head", &[request, status], &[QUEUE_SIZE]),
@@ -58,7 +59,8 @@ fn each_malformed_ring_breaks_its_queue_until_a_reset() {
         ("nested table", &[(0, 16, IS_INDIRECT, 0)], &[0]),
     ];
     run(async {
-        let (mut driver, mut neighbour) = (start().await, start().await);
+        let mut driver = start().await;
+        let mut neighbour = start().await;
         for (name, descriptors, heads) in cases {
             driver.write_descriptors(0, descriptors);
             driver.offer(heads);

@@ -52,7 +52,8 @@ struct Scripted {
 }
 
 fn scripted(failure: Option<Kind>) -> Rc<Scripted> {
-    let (inner, size_bytes) = (MemDevice::new(DISK_BYTES), DISK_BYTES.into());
+    let inner = MemDevice::new(DISK_BYTES);
+    let size_bytes = DISK_BYTES.into();
     Rc::new(Scripted { inner, size_bytes, failure: failure.into(), done: RefCell::default() })
 }
 
@@ -203,7 +204,8 @@ fn a_migration_logs_exactly_the_pages_that_the_device_writes() {
         driver.submit(0, READ, 0, &[], 4096);
         driver.submit(1, WRITE, 8, &[1; 512], 0);
         assert_eq!(driver.answers().await, [(0, 0), (1, 0)]);
-        let ([_, data, status], [.., other_status]) = (Driver::pages(0), Driver::pages(1));
+        let [_, data, status] = Driver::pages(0);
+        let [.., other_status] = Driver::pages(1);
         assert_eq!(dirty_pages(&log, 32), [USED, data, status, other_status]);
     });
 }
@@ -214,7 +216,8 @@ fn a_reconnection_during_a_migration_marks_all_memory() {
         let mut driver = Driver::start(scripted_disk(&scripted(None)), 0).await;
         driver.reconnect(scripted_disk(&scripted(None)), FEATURES | LOGS_WRITES).await;
         // This region starts and ends within bytes of the log.
-        let (start, bytes) = (MEMORY_BYTES + 3 * 4096, 18 * 4096);
+        let start = MEMORY_BYTES + 3 * 4096;
+        let bytes = 18 * 4096;
         driver.call(kind::ADD_MEM_REG, &[0, start, bytes, 0, 0], Some(shared_file(bytes).0)).await;
         driver.submit(0, READ, 0, &[], 4096);
         assert_eq!(driver.answers().await, [], "the log has not arrived");
@@ -270,7 +273,8 @@ fn a_stale_client_that_only_stops_its_queue_has_not_used_its_connection() {
 #[test]
 fn another_user_must_seal_shared_memory() {
     let share = |file| {
-        let (payload, files) = (words(&[32, 0]), vec![file]);
+        let payload = words(&[32, 0]);
+        let files = vec![file];
         let message = Message { kind: kind::SET_LOG_BASE, flags: 0, payload, files };
         let info = DeviceInfo { size_bytes: DISK_BYTES, read_only: false, fast_zero: true };
         Device::new("disk".to_owned(), false).handle(message, info)

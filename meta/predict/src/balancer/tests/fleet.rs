@@ -20,7 +20,8 @@ fn fleet(random: &mut StdRng) -> Cluster {
         let mut volume = Volume::default();
         for index in 0..12 {
             let servers = sample(random, 6, 3).into_iter().map(|server| server as u32);
-            let (mut members, home): (Members, _) = (servers.collect(), number as u32 / 2);
+            let mut members: Members = servers.collect();
+            let home = number as u32 / 2;
             if index < 2 {
                 let position = members.iter().position(|&server| server == home).unwrap_or(0);
                 members.swap(0, position);
@@ -45,7 +46,8 @@ fn run(seed: u64) -> Vec<(usize, usize)> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = fleet(&mut random);
     let config = Config { lstm_updates: 0, ..Config::new(Duration::from_secs(1)) };
-    let (mut engine, mut days) = (Engine::new(config), vec![(0, 0); DAYS]);
+    let mut engine = Engine::new(config);
+    let mut days = vec![(0, 0); DAYS];
     (0..=VOLUMES as u64).for_each(|key| assert!(engine.track(key, [None; 3])));
     let mut shifts = [0; VOLUMES];
     for step in 0..DAYS * DAY {

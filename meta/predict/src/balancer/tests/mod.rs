@@ -258,7 +258,8 @@ fn an_slo_lowers_the_limit_and_a_proven_load_raises_it() {
     let moves = |reads, p99: Option<f64>, proven| {
         let mut cluster = colliding(reads, 0.0, 0);
         for server in &mut cluster.servers {
-            (server.latency, server.proven) = (0.005, proven);
+            server.latency = 0.005;
+            server.proven = proven;
         }
         cluster.volumes[0].objective = Some(Objective { p99, met: true });
         round(&mut cluster).proposals.len()
@@ -283,7 +284,8 @@ fn a_busy_volume_leaves_a_server_that_is_too_slow_for_its_slo() {
 fn two_volumes_take_turns_on_a_fast_server_ahead_of_their_peaks() {
     let peaks = [5..11, 25..31];
     let mut cluster = Cluster { servers: servers(4), volumes: Vec::new() };
-    (cluster.servers[3].cost, cluster.servers[3].free_bytes) = (cost(10_000.0), GIB);
+    cluster.servers[3].cost = cost(10_000.0);
+    cluster.servers[3].free_bytes = GIB;
     cluster.volumes = vec![volume(Load::default(), &[(&[0, 1, 2], 1.0)]); 2];
     let mut reasons = Vec::new();
     for now in 0..3 * DAY {
@@ -331,7 +333,8 @@ fn random_cluster(seed: u64) -> Cluster {
         server.accepting = random.random_ratio(9, 10);
     }
     for _ in 0..random.random_range(1..12) {
-        let (start, count) = (random.random_range(0..DAY - 8), random.random_range(1..10));
+        let start = random.random_range(0..DAY - 8);
+        let count = random.random_range(1..10);
         let [reads, writes] = [150.0, 60.0].map(|most| random.random_range(0.0..most));
         let mut volume = volume(daily(0, start..start + 8, reads, writes), &[]);
         for index in 0..count {

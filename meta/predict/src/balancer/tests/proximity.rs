@@ -6,7 +6,8 @@ use super::*;
 fn reader(cluster: &Cluster, volume: usize, near: usize) -> Reader {
     let distances =
         (0..cluster.servers.len()).map(|server| if server == near { 50 } else { 1_000 });
-    let (arrival, relieved) = (Arrival::Holder, BTreeSet::new());
+    let arrival = Arrival::Holder;
+    let relieved = BTreeSet::new();
     Reader {
         volume,
         arrival,
@@ -140,7 +141,8 @@ fn data_moves_before_the_peak_of_an_idle_program_and_higher_scores_go_first() {
 fn proximity_moves_add_no_overload_and_converge_with_load_balancing() {
     let mut approaches = 0;
     for seed in 0..40 {
-        let (mut random, mut cluster) = (StdRng::seed_from_u64(seed), far_volume(0.0));
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut cluster = far_volume(0.0);
         cluster.volumes = vec![cluster.volumes[0].clone(); 6];
         for volume in &mut cluster.volumes {
             let start = random.random_range(0..30);
@@ -152,7 +154,8 @@ fn proximity_moves_add_no_overload_and_converge_with_load_balancing() {
         let readers: Vec<_> =
             (0..6).map(|v| reader(&cluster, v, random.random_range(0..5))).collect();
         let is_at_rest = (0..12).any(|_| {
-            let (relief, before) = (round(&mut cluster), outlook(&cluster, &timeline()));
+            let relief = round(&mut cluster);
+            let before = outlook(&cluster, &timeline());
             let followed = follow_round(&mut cluster, &readers);
             for (old, new) in before.iter().zip(outlook(&cluster, &timeline())) {
                 assert!(

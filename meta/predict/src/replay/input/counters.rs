@@ -33,7 +33,8 @@ fn is_evident(samples: &[Sample]) -> bool {
 /// The increase per second up to each sample. The interval of a reset becomes a gap.
 fn rates(samples: &[Sample]) -> impl Iterator<Item = Sample> {
     samples.windows(2).filter_map(|pair| {
-        let (increase, ms) = (pair[1].value - pair[0].value, pair[1].ms - pair[0].ms);
+        let increase = pair[1].value - pair[0].value;
+        let ms = pair[1].ms - pair[0].ms;
         let value = (increase * 1e3 / ms as f64).min(RATE_MAX.into());
         (increase >= 0.0 && ms > 0).then_some(Sample { value, ..pair[1] })
     })
@@ -50,7 +51,9 @@ pub(super) fn convert(
     let evident = evident.map(|((_, metric), _)| metric.clone());
     let evident: BTreeSet<_> =
         evident.filter(|metric| !words(metric).any(|word| LEVELS.contains(&word))).collect();
-    let (mut converted, mut first, mut count) = (Samples::new(), None, 0);
+    let mut converted = Samples::new();
+    let mut first = None;
+    let mut count = 0;
     for ((program, metric), mut samples) in all {
         let name = if metric.is_empty() { &program } else { &metric };
         let is_named = name.ends_with("_total") || name.ends_with("_counter");

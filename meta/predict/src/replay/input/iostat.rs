@@ -68,7 +68,8 @@ impl Run {
     ) -> Result<(), ReadError> {
         let ms = self.ms.ok_or_else(|| invalid(line, "the report has no time; run `iostat -t`"))?;
         if words.len() != table.width {
-            let (found, wanted) = (words.len(), table.width);
+            let found = words.len();
+            let wanted = table.width;
             let cause = format!("the row has {found} fields but the header has {wanted}");
             return Err(invalid(line, cause));
         } else if self.is_since_boot {
@@ -100,7 +101,9 @@ fn value(word: &str, scale: f64) -> Option<f64> {
 pub(super) fn parse(text: &str, scan: &mut Scan) -> Result<u64, ReadError> {
     // A run that was killed may end in the middle of a line.
     let text = text.rsplit_once('\n').map_or(text, |(complete, _)| complete);
-    let (mut run, mut table, mut previous) = (Run::default(), None, 0);
+    let mut run = Run::default();
+    let mut table = None;
+    let mut previous = 0;
     for found in text::lines(text) {
         let (line, _, content) = found?;
         if std::mem::replace(&mut previous, line) + 1 < line {
@@ -109,7 +112,8 @@ pub(super) fn parse(text: &str, scan: &mut Scan) -> Result<u64, ReadError> {
         let words: Vec<_> = content.split_whitespace().collect();
         if let ["Linux", _, host, ..] = words[..] {
             let prefix = format!("{}/", host.trim_matches(['(', ')']));
-            (run, table) = (Run { prefix, is_since_boot: true, ..Run::default() }, None);
+            run = Run { prefix, is_since_boot: true, ..Run::default() };
+            table = None;
         } else if let Some(header) = Table::parse(&words) {
             scan.sysstat_line.get_or_insert(line);
             table = Some(header);

@@ -52,9 +52,11 @@ impl Numbers {
         let Some(last) = digits.rfind(MARKS) else {
             return ungrouped(digits)?.parse().map_err(|_| NOT_A_NUMBER);
         };
-        let (whole, fraction) = (&digits[..last], &digits[last + 1..]);
+        let whole = &digits[..last];
+        let fraction = &digits[last + 1..];
         let is_comma = digits[last..].starts_with(',');
-        let (mark, other) = (MARKS[usize::from(is_comma)], MARKS[usize::from(!is_comma)]);
+        let mark = MARKS[usize::from(is_comma)];
+        let other = MARKS[usize::from(!is_comma)];
         let is_doubtful = (1..=3).contains(&whole.len())
             && !whole.starts_with('0')
             && fraction.len() == 3

@@ -45,7 +45,8 @@ pub(super) fn parse(text: &str, scan: &mut Scan) -> Result<u64, ReadError> {
     let (first_line, start, separator) = find_header(text)?;
     let mut rows = Rows::new(&text[start..], separator, first_line);
     let Some(names) = rows.advance()? else { return Ok(first_line) };
-    let (mut table, mut tables) = (Table::new(names.clone())?, 1);
+    let mut table = Table::new(names.clone())?;
+    let mut tables = 1;
     while let Some(row) = rows.advance()? {
         let is_dated = row.cell(table.time).contains(|c: char| c.is_ascii_digit());
         // A row of units directly under the header may name the time column again.
@@ -164,7 +165,8 @@ impl Table {
         if find("metric").is_some() && find("value").is_none() {
             return refuse("the header has `metric` but no `value` column");
         }
-        let (width, unit_ms) = (named.last().map_or(0, |c| c + 1), (unit > 0.0).then_some(unit));
+        let width = named.last().map_or(0, |c| c + 1);
+        let unit_ms = (unit > 0.0).then_some(unit);
         Ok(Self { names, width, time, clock, unit_ms, is_sadf, layout: None })
     }
 
@@ -198,7 +200,8 @@ impl Table {
             let owners = ["hostname", "dev"].into_iter().filter_map(find).collect();
             return Layout { owners, metric: None, columns: columns.collect() };
         }
-        let (metric, value) = (find("metric"), find("value"));
+        let metric = find("metric");
+        let value = find("value");
         let mut owners: Vec<_> = OWNERS.into_iter().filter_map(find).collect();
         if owners.is_empty() {
             let is_label = |&c: &usize| {
@@ -236,7 +239,8 @@ impl Table {
         if keys().chain([self.time]).any(|key| key >= row.width())
             || row.cells().skip(self.width).any(|cell| !cell.is_empty())
         {
-            let (found, wanted) = (row.width(), self.width);
+            let found = row.width();
+            let wanted = self.width;
             let cause = format!("the row has {found} fields but the header has {wanted}");
             return Err(invalid(line, cause));
         }

@@ -183,7 +183,8 @@ fn a_name_is_split_only_before_a_metric() {
 
 #[test]
 fn counters_become_rates_and_a_reset_becomes_a_gap() {
-    let (mut total, mut content) = (1_u64 << 40, "time,a/reads_total,b,idle,c/mem\n".to_owned());
+    let mut total = 1_u64 << 40;
+    let mut content = "time,a/reads_total,b,idle,c/mem\n".to_owned();
     for step in 0..30 {
         total = if step == 20 { 5 } else { total + 60 * (1 + step % 3) };
         writeln!(content, "{},{total},{total},7,{total}", 60 * step).unwrap();

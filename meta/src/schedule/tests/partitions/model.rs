@@ -253,7 +253,8 @@ impl Cluster {
     }
 
     fn client_heartbeat(&mut self, records: &[SegmentRecord]) {
-        let (session, volume) = (self.session.0, VOLUME.0);
+        let session = self.session.0;
+        let volume = VOLUME.0;
         let members = records.iter().flat_map(|record| &record.members).map(|m| m.server.0);
         let unreachable: BTreeSet<_> = members.filter(|&id| !self.dials(CLIENT, id)).collect();
         let unreachable = unreachable.into_iter();

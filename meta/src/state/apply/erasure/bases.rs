@@ -154,7 +154,9 @@ impl<'a> Draft<'a> {
         let id = BaseId(self.draw());
         let fragments =
             servers.iter().map(|&server| Fragment::new(ReplicaId(self.draw()), server)).collect();
-        let (state, epoch, chunks) = (BaseState::Building, self.record.epoch, ChunkSet::default());
+        let state = BaseState::Building;
+        let epoch = self.record.epoch;
+        let chunks = ChunkSet::default();
         self.record.coding.bases.push(Base { id, state, scheme, epoch, chunks, fragments });
         let servers: Vec<_> = servers.iter().map(ToString::to_string).collect();
         let detail = format!("{id} is building as {scheme} on {}", servers.join(" "));
@@ -175,7 +177,8 @@ impl<'a> Draft<'a> {
         if chunks.is_empty() || hashes.len() != base.fragments.len() {
             return Err(Rejected::invalid("a base needs chunks, and a hash for each fragment"));
         }
-        (base.state, base.chunks) = (BaseState::Ready, *chunks);
+        base.state = BaseState::Ready;
+        base.chunks = *chunks;
         for (fragment, hash) in base.fragments.iter_mut().zip(hashes) {
             fragment.hash = Some(*hash);
         }

@@ -67,7 +67,8 @@ fn restore(
     let mut bases = before.coding.bases.clone();
     for FragmentRow { description: d, .. } in &found {
         if bases.iter().all(|base| base.id != d.base) {
-            let (state, chunks) = (BaseState::Building, ChunkSet::default());
+            let state = BaseState::Building;
+            let chunks = ChunkSet::default();
             let fragments = vec![Fragment::ABSENT; d.scheme.width()];
             bases.push(Base {
                 id: d.base,

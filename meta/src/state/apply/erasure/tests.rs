@@ -64,7 +64,8 @@ impl World {
     }
 
     pub(crate) fn begin_base(&mut self) -> Outcome {
-        let (revision, servers) = (self.record(0).revision, (1..=6).map(ServerId).collect());
+        let revision = self.record(0).revision;
+        let servers = (1..=6).map(ServerId).collect();
         self.change_coding(Change::Begin { revision, servers })
     }
 
@@ -87,7 +88,9 @@ impl World {
 
     fn replace(&mut self, column: usize, to: u64) -> Outcome {
         let base = self.base();
-        let (old, to, reason) = (base.fragments[column].id, ServerId(to), String::new());
+        let old = base.fragments[column].id;
+        let to = ServerId(to);
+        let reason = String::new();
         self.change_coding(Change::Replace { base: base.id, column, old, to, reason })
     }
 
@@ -140,7 +143,8 @@ fn a_fragment_is_swapped_once_and_only_for_its_replacement() {
     let before = world.base();
     assert!(world.replace(0, 2).is_err(), "server 2 has another column");
     world.replace(0, 7).expect("placed");
-    let (base, old) = (before.id, before.fragments[0].id);
+    let base = before.id;
+    let old = before.fragments[0].id;
     let new = world.base().fragments[0].replacement.expect("placed").id;
     let other = before.fragments[1].id;
     assert!(world.change_coding(Change::Swap { base, old: other, new }).is_err());
@@ -175,7 +179,8 @@ fn only_a_migration_for_speed_thaws_its_segments_and_only_with_room() {
         (Reason::Rebalance, Tier::Nvme, 7, false),
     ] {
         let free_bytes = (1..=6).map(|id| (ServerId(id), free_mib << 20)).collect();
-        let (mut world, home) = (World::coded(6), Home::Anywhere);
+        let mut world = World::coded(6);
+        let home = Home::Anywhere;
         world.state.servers.get_mut(&ServerId(4)).expect("registered").devices[0].tier = tier;
         let spec =
             Spec { volume: VolumeId(1), reason, decision: None, probation_ms: 0, request: 0 };
@@ -270,7 +275,8 @@ fn a_restore_keeps_an_incomplete_base_until_the_primary_has_drained_it() {
 fn a_restore_prefers_a_complete_replacement_and_retires_the_other_fragment() {
     let base = World::coded(7).base();
     let mut stored = describe(&base);
-    let (first, second) = (stored[0].1.clone(), stored[1].1.clone());
+    let first = stored[0].1.clone();
+    let second = stored[1].1.clone();
     stored.push((ServerId(7), FragmentDescription { id: ReplicaId(100), ..first }));
     stored.push((ServerId(7), FragmentDescription { id: ReplicaId(101), hash: None, ..second }));
     stored.remove(2);

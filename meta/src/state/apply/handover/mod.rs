@@ -52,7 +52,8 @@ fn skip_snapshot(step: &mut Step<'_>, session: SessionId, cause: &str) -> Outcom
         Some(true) => snapshot::abort_cut_of(step, id),
         None => {}
     }
-    let (subject, detail) = (step.state.volume_name(id).to_owned(), cause.to_owned());
+    let subject = step.state.volume_name(id).to_owned();
+    let detail = cause.to_owned();
     let note = Note { actor: "client", reason: "no snapshot", subject, detail };
     step.event(EventKind::HandoverChanged, note);
     Ok(Applied::Done)
@@ -76,7 +77,8 @@ fn announce(step: &mut Step<'_>, name: &str, host: &str, lifetime_ms: u64) -> Ou
             handover.host, destination.session.0, source.session.0
         )));
     }
-    let (host, expires_ms) = (host.to_owned(), step.now_ms.saturating_add(lifetime_ms));
+    let host = host.to_owned();
+    let expires_ms = step.now_ms.saturating_add(lifetime_ms);
     volume.handover =
         Some(Box::new(Handover { host, expires_ms, stage: Stage::Announced, tenure: 0 }));
     step.state.volumes.insert(id, volume);
@@ -102,7 +104,8 @@ fn withdraw(step: &mut Step<'_>, name: &str, host: &str) -> Outcome {
 pub(super) fn admit(step: &mut Step<'_>, id: VolumeId, args: &Attach) -> SessionId {
     let session = attachments::insert(step, id, args, 0, true);
     if let Some(handover) = handover_mut(step, id) {
-        (handover.stage, handover.tenure) = (Stage::Outgoing, HANDED_OVER | session.0);
+        handover.stage = Stage::Outgoing;
+        handover.tenure = HANDED_OVER | session.0;
     }
     session
 }
@@ -160,6 +163,7 @@ fn record(step: &mut Step<'_>, id: VolumeId, reason: &str) {
     let Some((volume, handover)) = step.state.volumes.get(&id).zip(step.state.handover(id)) else {
         return;
     };
-    let (subject, detail) = (volume.name.clone(), format!("to host {:?}", handover.host));
+    let subject = volume.name.clone();
+    let detail = format!("to host {:?}", handover.host);
     step.event(EventKind::HandoverChanged, Note { actor: "client", reason, subject, detail });
 }

@@ -40,7 +40,8 @@ struct Model {
 impl Model {
     fn after(self, action: Action, host: &'static str) -> Self {
         use Action as A;
-        let (own, alone) = (Some(host), |writer| Self { writer, ..Self::default() });
+        let own = Some(host);
+        let alone = |writer| Self { writer, ..Self::default() };
         match action {
             A::Announce if self.writer.is_some() && self.incoming.is_none() => {
                 Self { announced: own, ..self }
@@ -65,7 +66,8 @@ impl Model {
 /// The command with which `host` takes `action`, unless the action needs an attachment that it lacks, or the reverse.
 fn command(world: &World, action: Action, host: &str) -> Option<Command> {
     let own = world.state.attachments_of(ID).find(|row| row.holder.host == host);
-    let (session, volume) = (own.map(|row| row.session), "v".to_owned());
+    let session = own.map(|row| row.session);
+    let volume = "v".to_owned();
     let request = format!("{host}/{:09}", world.revision);
     let attach = |terms: Terms| {
         Command::Attach(Attach {

@@ -47,7 +47,8 @@ impl World {
     /// Runs a command, and checks that a refusal changes nothing.
     fn checked(&mut self, command: Command) -> Outcome {
         self.state.drain_changes();
-        let (before, outcome) = (self.state.hash(), self.run(command));
+        let before = self.state.hash();
+        let outcome = self.run(command);
         self.state.drain_changes();
         assert!(outcome.is_ok() || before == self.state.hash(), "{outcome:?} changed the state");
         outcome
@@ -58,14 +59,17 @@ impl World {
     }
 
     fn add_snapshot(&mut self, name: &str) -> Outcome {
-        let (volumes, name) = (vec!["v".to_owned()], name.to_owned());
+        let volumes = vec!["v".to_owned()];
+        let name = name.to_owned();
         let begin = Begin { volumes, name, hold_ms: 1, ..Begin::default() };
         self.checked(Command::Snapshot(snapshot::Op::Begin(begin)))?;
         self.checked(Command::Snapshot(snapshot::Op::Finish { id: self.revision }))
     }
 
     fn drop_snapshot(&mut self, name: &str) -> Outcome {
-        let (volume, name, actor) = ("v".to_owned(), name.to_owned(), String::new());
+        let volume = "v".to_owned();
+        let name = name.to_owned();
+        let actor = String::new();
         self.checked(Command::Snapshot(snapshot::Op::Delete { volume, name, actor }))
     }
 
@@ -78,7 +82,8 @@ impl World {
     }
 
     fn reopen_for(&mut self, snapshot: &str) -> Result<SessionId, Rejected> {
-        let (attach, roll_back_to) = (Box::new(writer("v")), snapshot.to_owned());
+        let attach = Box::new(writer("v"));
+        let roll_back_to = snapshot.to_owned();
         let op = snapshot::Op::Attach { attach, snapshot: String::new(), roll_back_to };
         session(self.checked(Command::Snapshot(op)))
     }
@@ -88,7 +93,8 @@ impl World {
     }
 
     fn prepare(&mut self, session: SessionId, wants_undo: bool) -> Outcome {
-        let (snapshot, plan) = ("s".to_owned(), Plan::default());
+        let snapshot = "s".to_owned();
+        let plan = Plan::default();
         self.job(Op::BeginRollback { session, snapshot, wants_undo, plan })
     }
 

@@ -143,7 +143,8 @@ fn upgrade_ignores_a_planner_move_that_rolled_back() {
 #[test]
 fn upgrade_consults_the_planner_once_the_history_has_rolled_over() {
     // The planner's only decision, if it is still stored: its status and its migration.
-    let (started, vetoed) = (Some(("started", Some(1))), Some(("vetoed", None)));
+    let started = Some(("started", Some(1)));
+    let vetoed = Some(("vetoed", None));
     let ssd = Home::Tier(Tier::Ssd);
     let cases = [
         (on(1), started, true, false),

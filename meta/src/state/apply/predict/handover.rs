@@ -26,7 +26,9 @@ fn change(
     [from, to]: [&[ServerId]; 2],
     actor: &str,
 ) -> Option<ChangeSet> {
-    let (record, &from, &to) = (state.segment(segment)?, from.first()?, to.first()?);
+    let record = state.segment(segment)?;
+    let &from = from.first()?;
+    let &to = to.first()?;
     let is_possible = is_settled(record)
         && from != to
         && record.primary_member().server == from
@@ -42,7 +44,8 @@ fn forward(state: &State, volume: VolumeId, step: &SegmentMove, actor: &str) -> 
 
 /// Drops the moves that are no longer possible, and checks the rest against the rate limit.
 fn admit(step: &Step<'_>, recommendation: &mut Recommendation) -> Result<(), Rejected> {
-    let (state, volume) = (&*step.state, recommendation.volume);
+    let state = &*step.state;
+    let volume = recommendation.volume;
     let row = state.volumes.get(&volume).ok_or(Rejected::UnknownVolumeId { id: volume })?;
     let is_ordered = recommendation.moves.is_sorted_by(|a, b| a.index < b.index);
     if !recommendation.is_handover() || !is_ordered {
@@ -81,7 +84,8 @@ fn launch(step: &mut Step<'_>, row: DecisionRow, actor: &str) -> Outcome {
 pub(super) fn decide(step: &mut Step<'_>, recommendation: &Recommendation) -> Outcome {
     let (mut recommendation, volume) = (recommendation.clone(), recommendation.volume);
     admit(step, &mut recommendation)?;
-    let (state, now_ms) = (&*step.state, step.now_ms);
+    let state = &*step.state;
+    let now_ms = step.now_ms;
     if state.is_vetoed(volume, now_ms) || state.has_shadowed_handover(volume, now_ms) {
         return Err(Rejected::conflict("the volume is in cooldown"));
     }

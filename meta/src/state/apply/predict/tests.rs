@@ -47,7 +47,8 @@ fn run(world: &mut World, now_ms: u64, op: Op) -> Outcome {
 }
 
 fn start(volume: u64) -> Start {
-    let (volume, reason) = (VolumeId(volume), Reason::Predicted);
+    let volume = VolumeId(volume);
+    let reason = Reason::Predicted;
     Start {
         spec: Spec { volume, reason, decision: None, probation_ms: 0, request: 0 },
         actor: ACTOR.to_owned(),
@@ -104,7 +105,8 @@ fn only_auto_mode_starts_a_migration_by_itself() {
 
 #[test]
 fn decisions_for_proximity_displace_at_most_half_of_the_history() {
-    let (mut world, mut now_ms) = (world(Mode::Shadow), 0);
+    let mut world = world(Mode::Shadow);
+    let mut now_ms = 0;
     let mut record = |reason, count| {
         for _ in 0..count {
             let mut op = decide(1);
@@ -209,7 +211,8 @@ fn replicated(mode: Mode, segments: u32) -> World {
 }
 
 fn hand_over(indexes: std::ops::Range<u32>) -> Op {
-    let (source, target) = (vec![ServerId(1), ServerId(2)], vec![ServerId(2), ServerId(1)]);
+    let source = vec![ServerId(1), ServerId(2)];
+    let target = vec![ServerId(2), ServerId(1)];
     let moves =
         indexes.map(|index| SegmentMove { index, source: source.clone(), target: target.clone() });
     let Op::Decide { recommendation, .. } = decide(REPLICATED.0) else { unreachable!() };

@@ -23,8 +23,11 @@ fn restored() -> World {
         .run(Command::CreateSegment(CreateSegment { segment: segment(0), servers }))
         .expect("place");
     world.state.put_segment(SegmentRecord { epoch: Epoch(4), ..record(&[1, 2, 3]) });
-    let (volume, request) = ("v".to_owned(), "r".to_owned());
-    let (mode, holder, take_over) = (AttachMode::Exclusive, Holder::default(), false);
+    let volume = "v".to_owned();
+    let request = "r".to_owned();
+    let mode = AttachMode::Exclusive;
+    let holder = Holder::default();
+    let take_over = false;
     world
         .run(Command::Attach(Attach {
             volume,
@@ -121,7 +124,8 @@ fn keys_count_as_damaged_until_one_server_has_an_intact_file() {
     ];
     for (keys_intact, is_damaged) in reports {
         let (copies, fragments, keys, servers) = Default::default();
-        let (server, run) = (ServerId(1), RunId(1));
+        let server = ServerId(1);
+        let run = RunId(1);
         let args = ReportCopies {
             server,
             run,

@@ -45,7 +45,8 @@ pub(crate) fn ancestor_attachment(
     })?;
     readable(state, key)?;
     let token = state.volumes.get(&volume).ok_or(Rejected::UnknownVolumeId { id: volume })?.token;
-    let (mode, ready) = (AttachMode::ReadOnly, AttachState::Ready);
+    let mode = AttachMode::ReadOnly;
+    let ready = AttachState::Ready;
     Ok(AttachmentRow { volume, mode, token, state: ready, snapshot: key.id, ..row.clone() })
 }
 

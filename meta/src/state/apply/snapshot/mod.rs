@@ -192,7 +192,8 @@ fn put_cut(
         let placed = step.state.segments_of(volume.id, 0).map(|record| record.segment.index);
         let segments = Ranges::of(placed);
         let expected = segments.iter().count() as u32;
-        let (size_bytes, created_ms) = (volume.size_bytes, step.now_ms);
+        let size_bytes = volume.size_bytes;
+        let created_ms = step.now_ms;
         let row = SnapshotRow { size_bytes, created_ms, segments, expected, ..like.clone() };
         step.state.snapshots.rows.insert(SnapshotKey { volume: volume.id, id }, row);
         let cut = Cut { id, segments: expected, hold_ms };
@@ -278,7 +279,8 @@ fn release(step: &mut Step<'_>, volume: &str, name: &str) -> Outcome {
     if !step.state.snapshots.clones.iter().any(|(_, clone)| clone.parent == key) {
         return delete_key(step, key, "operator");
     }
-    let (name, label) = (format!(".released-{}", key.id), step.state.snapshot_label(key));
+    let name = format!(".released-{}", key.id);
+    let label = step.state.snapshot_label(key);
     if step.state.snapshots.named(key.volume, &name).is_some_and(|(other, _)| other != key) {
         return Err(Rejected::SnapshotExists { name: format!("{volume}@{name}") });
     }

@@ -126,7 +126,8 @@ pub(super) fn finish(step: &mut Step<'_>, session: SessionId) -> Outcome {
 
 /// Removes the job row of a volume that is not locked, and its undo snapshot.
 pub(in crate::state::apply) fn remove_job(step: &mut Step<'_>, volume: VolumeId) {
-    let (jobs, snapshots) = (&step.state.jobs, &step.state.snapshots);
+    let jobs = &step.state.jobs;
+    let snapshots = &step.state.snapshots;
     let pending = || Some(snapshots.named(volume, &jobs.pending_undo(volume)?)?.0.id);
     let undo = jobs.undo(volume).or_else(pending);
     step.state.jobs.rows.remove(&volume);

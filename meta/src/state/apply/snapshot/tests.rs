@@ -26,7 +26,8 @@ impl World {
     }
 
     fn place_active(&mut self, index: u32) {
-        let (segment, server) = (segment(index), ServerId(1));
+        let segment = segment(index);
+        let server = ServerId(1);
         self.run(Command::CreateSegment(CreateSegment { segment, servers: vec![server] })).unwrap();
         let reports = vec![Active { segment, epoch: Epoch(1), token: Token(0) }];
         self.run(Command::ReportActive { server, reports }).unwrap();
@@ -34,7 +35,8 @@ impl World {
 
     fn snapshot_op(&mut self, op: Op) -> Outcome {
         self.state.drain_changes();
-        let (before, outcome) = (self.state.hash(), self.run(Command::Snapshot(op)));
+        let before = self.state.hash();
+        let outcome = self.run(Command::Snapshot(op));
         self.state.drain_changes();
         assert!(outcome.is_ok() || before == self.state.hash(), "{outcome:?} changed the state");
         outcome
@@ -56,7 +58,8 @@ impl World {
     }
 
     fn reconcile(&mut self, index: u32, snapshots: &[(u64, u32)]) {
-        let (segment, revision) = (segment(index), self.record(index).revision);
+        let segment = segment(index);
+        let revision = self.record(index).revision;
         let snapshots = snapshots.to_vec();
         let report = TableReport { segment, revision, snapshots, origin: Origin::Empty };
         self.snapshot_op(Op::Reconcile(vec![report])).unwrap();
@@ -64,7 +67,8 @@ impl World {
 }
 
 fn begin_op(name: &str) -> Op {
-    let (volumes, name) = (vec!["v".to_owned()], name.to_owned());
+    let volumes = vec!["v".to_owned()];
+    let name = name.to_owned();
     let scheduled = name.starts_with("auto");
     Op::Begin(Begin { volumes, name, hold_ms: 1_000, scheduled, ..Begin::default() })
 }
@@ -78,7 +82,8 @@ fn clone_op(snapshot: &str) -> Op {
 }
 
 fn plain(volume: &str) -> Attach {
-    let (holder, request) = (Holder::default(), String::new());
+    let holder = Holder::default();
+    let request = String::new();
     let mode = AttachMode::Shared;
     Attach {
         volume: volume.into(),
@@ -102,7 +107,8 @@ fn attach_op(volume: &str, roll_back_to: &str) -> Op {
 
 #[test]
 fn a_cut_is_consistent_only_if_every_marker_is_reported_within_the_hold() {
-    let (mut world, mut cuts) = (World::with_segments(2), Cuts::default());
+    let mut world = World::with_segments(2);
+    let mut cuts = Cuts::default();
     let id = world.begin_cut("s");
     world.place_active(5);
     let late = world.record(5).snapshots;
@@ -131,7 +137,8 @@ fn prepare_op(name: &str) -> Op {
 
 #[test]
 fn a_preparation_lasts_while_it_advances_and_the_hold_includes_new_segments() {
-    let (mut world, mut cuts) = (World::with_segments(2), Cuts::default());
+    let mut world = World::with_segments(2);
+    let mut cuts = Cuts::default();
     world.snapshot_op(prepare_op("s")).unwrap();
     let id = world.revision;
     assert!(world.record(0).snapshots.live.is_empty());
@@ -263,7 +270,9 @@ fn retention_spares_manual_snapshots_and_those_in_use() {
 }
 
 fn owned_op(name: &str) -> Op {
-    let (volumes, name, owner) = (vec!["v".to_owned()], name.to_owned(), "db".to_owned());
+    let volumes = vec!["v".to_owned()];
+    let name = name.to_owned();
+    let owner = "db".to_owned();
     Op::Begin(Begin { volumes, name, hold_ms: 1_000, owner, ..Begin::default() })
 }
 

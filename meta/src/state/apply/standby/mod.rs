@@ -53,7 +53,9 @@ fn check_follows(state: &State, volume: VolumeId, source: &Source) -> Result<(),
     if own.is_same(source) {
         return Ok(());
     }
-    let (name, own, other) = (state.volume_name(volume), label(own), label(source));
+    let name = state.volume_name(volume);
+    let own = label(own);
+    let other = label(source);
     Err(Rejected::conflict(format!("standby {name:?} follows {own}, not {other}")))
 }
 
@@ -79,7 +81,8 @@ fn create(step: &mut Step<'_>, args: &CreateVolume, source: &Source) -> Outcome 
     let applied = volumes::create(step, args)?;
     if let Applied::Volume(id) = applied {
         note(step, id, format!("follows {}", label(source)));
-        let (source, changed_ms) = (source.clone(), step.now_ms);
+        let source = source.clone();
+        let changed_ms = step.now_ms;
         let row =
             StandbyRow { source, phase: Phase::Dirty, held: None, changed_ms, every_ms: None };
         step.state.policies.standbys.rows.insert(id, row);
@@ -202,14 +205,16 @@ fn commit(step: &mut Step<'_>, commits: &[Commit], id: u64) -> Outcome {
     }
     for Commit { volume, session, source, backup, keys } in commits.iter().cloned() {
         keys::put(step, volume, keys);
-        let (before, superseded) = (step.state.standby(volume), step.state.held_snapshot(volume));
+        let before = step.state.standby(volume);
+        let superseded = step.state.held_snapshot(volume);
         let every_ms = before.and_then(|row| row.every_ms);
         if check_follows(step.state, volume, &source).is_err() {
             note(step, volume, format!("demoted; follows {}", label(&source)));
             // The volume's own backups end here, and must not be reported as overdue.
             step.state.policies.backups.rows.remove(&volume);
         }
-        let (held, changed_ms) = (Some(Held { backup, snapshot: id, session }), step.now_ms);
+        let held = Some(Held { backup, snapshot: id, session });
+        let changed_ms = step.now_ms;
         let row = StandbyRow { source, phase: Phase::Clean, held, changed_ms, every_ms };
         step.state.policies.standbys.rows.insert(volume, row);
         if let Some(row) = step.state.snapshots.rows.get_mut(&SnapshotKey { volume, id }) {

@@ -58,7 +58,8 @@ fn snapshot_op(volume: &str, name: String) -> Command {
 
 /// Commands that a standby must refuse.
 fn changes(name: &str) -> Vec<Command> {
-    let (volume, alias) = (|| name.to_owned(), || SNAPSHOT_ALIAS.to_owned());
+    let volume = || name.to_owned();
+    let alias = || SNAPSHOT_ALIAS.to_owned();
     let attach = Box::new(attach_args(name, AttachMode::Exclusive, Some(Role::Follow)));
     vec![
         attach_op(name, AttachMode::Exclusive, None),
@@ -97,7 +98,8 @@ impl Site {
 
     fn run(&mut self, command: Command) -> Outcome {
         self.world.state.drain_changes();
-        let (before, outcome) = (self.world.state.hash(), self.world.run(command));
+        let before = self.world.state.hash();
+        let outcome = self.world.run(command);
         self.world.state.drain_changes();
         let state = &self.world.state;
         assert!(outcome.is_ok() || before == state.hash(), "{outcome:?} changed the state");
@@ -238,7 +240,8 @@ fn reader_keeps_its_backup_until_its_next_process_replaces_it() {
 #[test]
 fn promotion_during_an_update_keeps_the_backup_and_the_settings_despite_a_quota() {
     let mut site = Site::new();
-    let (before, changes) = (GROUP.map(|name| site.id(name)), vec![(Setting::Weight, Some(7))]);
+    let before = GROUP.map(|name| site.id(name));
+    let changes = vec![(Setting::Weight, Some(7))];
     site.run(Command::Limits(limits::Op::Set { volume: "a".into(), changes })).unwrap();
     site.run(prepare_op("a", 99 * MIB)).unwrap();
     site.run(Command::Quota(quota::Op::Prefix { prefix: "a".into(), limit_bytes: Some(1) }))
@@ -249,7 +252,8 @@ fn promotion_during_an_update_keeps_the_backup_and_the_settings_despite_a_quota(
     assert_eq!(site.run(promote_op(&["b"], false)), Ok(Applied::Done));
     assert_eq!(site.run(promote_op(&["a"], false)), Ok(Applied::Unchanged));
     assert!(token(&site) > follower && site.finish(vec![late]).is_err());
-    let ([a, b], state) = (GROUP.map(|name| site.id(name)), &site.world.state);
+    let [a, b] = GROUP.map(|name| site.id(name));
+    let state = &site.world.state;
     assert!(a != before[0] && b == before[1]);
     assert_eq!((state.weight_of(a), state.volumes.get(&a).unwrap().size_bytes), (7, 64 * MIB));
     assert_eq!((state.jobs.rows.len(), state.snapshots.of(b).count()), (0, 0));
