@@ -118,15 +118,17 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             format!("at most {most} s")
         ];
     }
-    pause()?;
+    // Only a device with a primary delays reads, and the server chooses the devices.
+    pause(0)?;
+    pause(1)?;
     beside_a_stream()
 }
 
 /// Pauses one of a server's two devices under reads.
-fn pause() -> anyhow::Result<()> {
+fn pause(device: u8) -> anyhow::Result<()> {
     let second = DeviceSpec { name: "d1".to_owned(), ..DeviceSpec::default() };
     let mut scene = Scene::start(vec![DeviceSpec::default(), second])?;
-    for access in [Access::ReadDevice(0), Access::WriteDevice(0)] {
+    for access in [Access::ReadDevice(device), Access::WriteDevice(device)] {
         scene.disks[0].add(Rule { access, class: None, effect: Effect::Hang, one_in: 1 });
     }
     let found = scene.load(Mix::blocks(4, 1.0), Duration::from_secs(20));
@@ -135,7 +137,7 @@ fn pause() -> anyhow::Result<()> {
     anyhow::ensure!(codes.contains("DEVICE_SICK"), "no read has reached the paused device");
     scene.cluster.await_full_redundancy(scene.id, Duration::from_mins(2))?;
     print_row![
-        "longest request when one of two devices pauses for 20 s",
+        format!("longest request when device {device} of two pauses for 20 s"),
         format!("{longest:.1} s, {codes:?}"),
         "at most 3 s"
     ];
@@ -151,7 +153,8 @@ fn pause() -> anyhow::Result<()> {
 /// Measures one volume's small writes while another saturates the disks, which also hold the journals.
 fn beside_a_stream() -> anyhow::Result<()> {
     const SPAN_BYTES: u64 = 16 << 20;
-    const TIME: Duration = Duration::from_secs(20);
+    // A p99 needs about 1,000 samples, and each small write takes some 50 ms.
+    const TIME: Duration = Duration::from_mins(1);
     let scene = Scene::start(vec![DeviceSpec::default()])?;
     scene.cluster.create_volume("stream", SPAN_BYTES, 3, rpc::Durability::Sync)?;
     for disk in &scene.disks {
@@ -173,8 +176,11 @@ fn beside_a_stream() -> anyhow::Result<()> {
     print_row![
         "p99 of 4 KiB writes beside a stream, on disks of 40 MiB/s",
         format!(
-            "{} ms, at {} MiB/s",
+            "{} ms (median {}, longest {}, of {}), at {} MiB/s",
             small.value_at_quantile(0.99) / 1_000,
+            small.value_at_quantile(0.5) / 1_000,
+            small.max() / 1_000,
+            small.len(),
             large.len() / TIME.as_secs()
         ),
         "under 100 ms"
