@@ -65,7 +65,7 @@ impl Marker {
         let mut digest = 0;
         let marker = |batch: &[Stamp]| {
             let marker = Self { written, digest, batch: batch.to_vec() };
-            written = written + batch.len() as u64;
+            written += batch.len() as u64;
             digest = batch.iter().fold(digest, chain);
             marker
         };

@@ -81,7 +81,7 @@ pub(crate) fn migration_speed(state: &State) -> (f64, f64) {
         let took =
             between(Phase::Planned, Phase::Probation) + between(Phase::Retiring, Phase::Done);
         let fixed = took.min(OVERHEAD_SECONDS_MAX);
-        bytes = bytes + row.bytes as f64;
+        bytes += row.bytes as f64;
         seconds = seconds + took - fixed;
         overhead += fixed;
         count += 1.0;

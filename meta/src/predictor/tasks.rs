@@ -382,8 +382,8 @@ async fn plan_at_one_interval(loops: &Arc<Loops>) -> Result<(), JoinError> {
     let mut frames = loops.telemetry.subscribe();
     let loaded = rebuild(loops, step_ms, false).await?;
     let mut sampler = Sampler::new(step_ms, loaded.end_ms);
-    let mut worker = Worker::default();
-    worker.awaits_history = loaded.unread.as_deref().is_some_and(Unread::is_temporary);
+    let awaits_history = loaded.unread.as_deref().is_some_and(Unread::is_temporary);
+    let mut worker = Worker { awaits_history, ..Worker::default() };
     let mut recovery =
         Box::pin(reload::await_recovery(&loops.consensus, &loops.telemetry, loaded.unread));
     let mut changed = loops.consensus.live.watch();

@@ -91,7 +91,7 @@ fn large_shard_patrols_at_the_same_rate_in_fewer_ticks() {
         // Only the patrol wakes an idle primary, which then counts as awake until the next tick.
         let woken = net.shard(1).replicas.activity.awake().count();
         visited += woken;
-        busy_ticks = busy_ticks + usize::from(woken > 0);
+        busy_ticks += usize::from(woken > 0);
     }
     assert_eq!((visited, busy_ticks), (40, 10));
 }

@@ -61,7 +61,7 @@ pub(super) fn windows<'a>(parts: &'a [Part<'_>], limit: usize) -> Vec<Vec<Part<'
                     Some((_, pieces)) => pieces.push(IoSlice::new(taken)),
                     None => window.push((offset, vec![IoSlice::new(taken)])),
                 }
-                offset = offset + taken.len() as u64;
+                offset += taken.len() as u64;
                 room -= taken.len();
                 continues = true;
             }

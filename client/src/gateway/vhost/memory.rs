@@ -168,7 +168,7 @@ impl Memory {
     pub(super) fn check(&self, mut address: u64, mut len: usize) -> Result<(), Fault> {
         while len > 0 {
             let mapped = self.prefix(address, len)?.len();
-            address = address + mapped as u64;
+            address += mapped as u64;
             len -= mapped;
         }
         Ok(())
@@ -177,7 +177,7 @@ impl Memory {
     pub(super) fn read(&self, mut address: u64, mut into: &mut [u8]) -> Result<(), Fault> {
         while !into.is_empty() {
             let copied = self.prefix(address, into.len())?.copy_to(into);
-            address = address + copied as u64;
+            address += copied as u64;
             into = &mut into[copied..];
         }
         Ok(())
@@ -188,7 +188,7 @@ impl Memory {
             let target = self.prefix(address, data.len())?;
             target.copy_from(data);
             self.mark_dirty(address, target.len())?;
-            address = address + target.len() as u64;
+            address += target.len() as u64;
             data = &data[target.len()..];
         }
         Ok(())
