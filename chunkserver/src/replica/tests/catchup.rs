@@ -368,19 +368,22 @@ fn rule_8_a_promotion_survives_gaps_in_the_progress_of_a_saturated_link() {
 fn rule_8_commits_wait_for_a_learner_whose_entries_queue_behind_images() {
     let (mut world, mut number) = with_copy_begun();
     assert!(world.give_turn());
-    world.settle_between(&[A, B, C]);
+    let image = |world: &World| {
+        world.links.get(&(A, D))?.iter().find_map(|envelope| match envelope.message {
+            PeerMessage::Primary(FromPrimary::CopyChunk { copy, chunk, .. }) => Some((copy, chunk)),
+            _ => None,
+        })
+    };
+    world.settle_until(|world| image(world).is_some());
+    let (copy, chunk) = image(&world).expect("the turn has sent an image");
     write_until_it_waits(&mut world, &mut number);
-    let image = world.links[&(A, D)].iter().find_map(|envelope| match envelope.message {
-        PeerMessage::Primary(FromPrimary::CopyChunk { copy, chunk, .. }) => Some((copy, chunk)),
-        _ => None,
-    });
-    let (copy, chunk) = image.expect("the turn has sent an image");
 
     world.advance(timing().silence * 2 / 3);
     world.settle_between(&[A, B, C]);
     world.step(D, Event::ChunkTaken { copy, chunk });
     while world.deliver((D, A), 0) {}
-    for is_abandoned in [false, true] {
+    // The wait restarts at the next tick, and ends one silence timeout later.
+    for is_abandoned in [false, false, true] {
         world.advance(timing().silence * 2 / 3);
         world.settle_between(&[A, B, C]);
         assert_eq!(world.answer(number).is_some(), is_abandoned);
