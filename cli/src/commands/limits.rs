@@ -16,7 +16,7 @@ use crate::units::{ByteSize, Span};
 const RATE_LIMITS: [LimitSetting; 3] =
     [LimitSetting::Iops, LimitSetting::Bandwidth, LimitSetting::Burst];
 
-/// One flag for each setting. The command must define the group "setting".
+/// One command-line flag for each volume setting. A command that includes them must define the clap argument group "setting".
 #[derive(Debug)]
 pub(crate) struct LimitArgs {
     changes: Vec<LimitChange>,

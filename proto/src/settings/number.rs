@@ -64,7 +64,7 @@ impl Unit {
                 }
             }
             Self::Bytes => bytes(&lower),
-            // Only its letter case tells "Mbps" and "Mb/s" from "MBps" and "MB/s".
+            // Case matters here: "Mbps" and "Mb/s" mean bits, whereas "MBps" and "MB/s" mean bytes.
             Self::BytesPerSecond => match unit.as_bytes() {
                 [b'K' | b'M' | b'G' | b'T', b'b', b'/', b's'] | [_, b'b', b'p', b's'] => {
                     bytes(&format!("{}bit", lower.get(..1)?))

@@ -1,4 +1,4 @@
-//! Checks the meta nodes.
+//! Health checks of the meta nodes.
 
 use tidewater_proto::ids::MetaId;
 

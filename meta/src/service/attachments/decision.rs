@@ -143,7 +143,7 @@ fn judge_predecessors(request: &Request, facts: &Facts<'_>) -> Predecessors {
             (Fate::Ask(key), _) => found.to_probe.push(key),
             (_, Fate::Gone) => found.silent.push(row.session),
             (Fate::Watch, _) | (_, Fate::Watch) => {
-                // The two sides of a handover do not block each other.
+                // During a lock handover, the source's and the destination's attachments do not conflict.
                 let blocks = contested
                     .is_some_and(|volume| !is_in_handover || volume.is_continued(row, attach));
                 let is_alive = holders.is_heard_since(term, row.session, waiting_since);
