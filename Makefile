@@ -115,7 +115,7 @@ test-only: deps-test
 	exec scripts/test.sh $(if $(CRATE),-E 'package(tidewater-$(CRATE:tidewater-%=%))') $(TEST) $(ARGS)
 
 # The long searches of the replication protocol. scripts/searches.sh lists the sources that they depend on.
-searches = test(every_history_) | test(through_every_random_history) | binary(model)
+searches = test(every_history_) | test(through_every_random_history)
 
 test-system: deps-system
 	$(rocksdb)

@@ -7,6 +7,6 @@ cd "$(dirname "$0")/.."
 # shellcheck source=scripts/unless-passed.sh
 . scripts/unless-passed.sh
 
-exit_if_passed "the long searches" .config/searches.sha256 chunkserver/src/replica jepsen/sim/tests/model proto/src
+exit_if_passed "the long searches" .config/searches.sha256 chunkserver/src/replica proto/src
 scripts/test.sh -E "$1"
 record_pass

@@ -5,18 +5,16 @@ mod catchup;
 mod coding;
 mod document;
 mod early;
-mod histories;
 mod inheritance;
 mod invalid;
-mod model;
+mod random;
 mod recovery;
 mod retries;
 mod rules;
+mod search;
 mod shared;
 mod space;
 mod store;
-mod together;
-mod walk;
 mod world;
 
 /// The production allocator. State-space exploration is dominated by small allocations.

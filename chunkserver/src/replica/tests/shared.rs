@@ -7,7 +7,7 @@ use std::{
     rc::Rc,
 };
 
-use super::walk::hash_of;
+use super::search::hash_of;
 
 /// A copy-on-write value with a cached hash. Exploration creates about a million states, each differing
 /// little from its parent.

@@ -133,6 +133,11 @@ impl Shelf {
         self.over.push(Over { at, extent, value });
     }
 
+    /// The changes that are applied but not yet destaged, oldest first.
+    pub(super) fn overlay(&self) -> impl Iterator<Item = (Sequence, Value)> {
+        self.over.iter().map(|over| (over.at, over.value))
+    }
+
     fn lies_over(&self, over: &Over, chunk: u32) -> bool {
         let slot = self.slots.get(&chunk).map_or(Sequence(0), |slot| slot.changed);
         over.extent.chunks().contains(&chunk) && over.at > slot

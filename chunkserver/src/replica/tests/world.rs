@@ -39,6 +39,8 @@ pub(super) struct Node {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct World {
     pub(super) now: Time,
+    /// A replica whose clock shows this time for as long as it leads.
+    pub(super) stopped_clock: Option<(ReplicaId, Time)>,
     pub(super) nodes: BTreeMap<ReplicaId, Shared<Node>>,
     pub(super) links: BTreeMap<(ReplicaId, ReplicaId), VecDeque<Envelope<Value>>>,
     record: Shared<RecordHash>,
@@ -156,7 +158,7 @@ fn known(nodes: &mut BTreeMap<ReplicaId, Shared<Node>>, id: ReplicaId) -> &mut N
     nodes.get_mut(&id).expect("known").change()
 }
 
-fn member(replica: ReplicaId) -> Member {
+pub(super) fn member(replica: ReplicaId) -> Member {
     Member { replica, server: ServerId(replica.0), fresh: false }
 }
 
@@ -238,6 +240,7 @@ impl World {
         };
         let mut world = Self {
             now: Time(10_000_000),
+            stopped_clock: None,
             nodes: BTreeMap::new(),
             links: BTreeMap::new(),
             record: Shared::new(RecordHash(record)),
@@ -295,7 +298,41 @@ impl World {
         self.nodes[&id].replica.as_ref().and_then(Replica::serves)
     }
 
-    fn start(&mut self, id: ReplicaId) {
+    pub(super) fn running(&self) -> impl Iterator<Item = ReplicaId> {
+        self.nodes.iter().filter(|(_, node)| node.replica.is_some()).map(|(&id, _)| id)
+    }
+
+    pub(super) fn is_quiescent(&self, id: ReplicaId) -> bool {
+        self.replica(id).is_quiescent(self.now)
+    }
+
+    /// Whether the replica would answer a read now. The read goes to a clone, so it changes nothing.
+    pub(super) fn answers_reads(&self, id: ReplicaId) -> bool {
+        let Some(epoch) = self.serves(id) else { return false };
+        let request = Request {
+            segment: segment(),
+            epoch,
+            token: self.record().token,
+            op: OpId { session: SessionId(8), number: 1 },
+            lowest_open: 1,
+            action: Action::Read { extent: block() },
+        };
+        let event = Event::Request { id: RequestId(1_000), request, fresh: Vec::new() };
+        let mut effects = Vec::new();
+        self.replica(id).clone().step(self.clock_of(id), event, &mut effects);
+        effects.iter().any(|effect| matches!(effect, Effect::Read(..)))
+    }
+
+    fn clock_of(&self, id: ReplicaId) -> Time {
+        let leads = || self.node(id).replica.as_ref().is_some_and(Replica::leads);
+        match self.stopped_clock {
+            Some((stopped, at)) if stopped == id && leads() => at,
+            Some(_) | None => self.now,
+        }
+    }
+
+    /// Restores a replica from its disk, with its current run id.
+    pub(super) fn start(&mut self, id: ReplicaId) {
         let node = known(&mut self.nodes, id);
         let copying = node.disk.copying;
         let base = node.disk.base;
@@ -344,7 +381,7 @@ impl World {
     }
 
     pub(super) fn step(&mut self, id: ReplicaId, event: Event<Value>) {
-        let now = self.now;
+        let now = self.clock_of(id);
         let node = known(&mut self.nodes, id);
         let Some(replica) = &mut node.replica else { return };
         let mut effects = Vec::new();
@@ -576,6 +613,16 @@ impl World {
         record.recovery.holds_requests &= record.members.len() < usize::from(record.floor);
         let run = self.nodes[&record.primary].run;
         record.primary_run = run;
+    }
+
+    /// Stores an activation in the record, if the current primary reported it. Returns whether it did.
+    pub(super) fn confirm_activation(&mut self, id: ReplicaId, epoch: Epoch, token: Token) -> bool {
+        let record = &mut self.record.change().0;
+        let is_current = record.primary == id && record.epoch == epoch;
+        if is_current {
+            record.active = record.active.max(Some((epoch, token)));
+        }
+        is_current
     }
 
     /// Commits a change of primary. The old primary leaves the set if `leaves` is true.

@@ -8,7 +8,10 @@ use tidewater_proto::{
 };
 
 use super::{World, known};
-use crate::replica::Event;
+use crate::replica::{
+    Event, Persist,
+    tests::store::{Disk, Value},
+};
 
 impl World {
     /// The oldest record of a disk becomes durable.
@@ -19,6 +22,16 @@ impl World {
         let count = node.disk.persisted;
         self.step(id, Event::Persisted(count));
         true
+    }
+
+    /// Passes all queued records of a disk to `write`, and reports them in one event, like a group commit.
+    pub(crate) fn persist_batch(&mut self, id: ReplicaId, write: fn(&mut Disk, Persist<Value>)) {
+        let disk = &mut known(&mut self.nodes, id).disk;
+        while let Some(record) = disk.queued.pop_front() {
+            write(disk, record);
+        }
+        let count = disk.persisted;
+        self.step(id, Event::Persisted(count));
     }
 
     pub(crate) fn deliver(&mut self, link: (ReplicaId, ReplicaId), place: usize) -> bool {

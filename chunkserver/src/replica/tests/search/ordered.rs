@@ -3,7 +3,7 @@
 //!
 //! Deliveries and disk writes run in FIFO order. The writes, epoch change, attach, crash and restart may
 //! occur at any step. Any message may be lost, and any message or record may be delayed to any later step.
-//! `histories` explores all orderings with fewer faults.
+//! `interleaved` explores all orderings with fewer faults.
 
 use std::collections::VecDeque;
 
@@ -12,9 +12,9 @@ use tidewater_proto::{
     peer::{Action, Envelope},
 };
 
-use super::{
+use super::walk::{Walked, walk};
+use crate::replica::tests::{
     store::Value,
-    walk::{Walked, walk},
     world::{A, B, C, Due, World, block, timing},
 };
 
@@ -180,10 +180,6 @@ impl Walked for State {
         }
         self.world.forget_answers();
     }
-
-    fn check(&self) {
-        self.world.check();
-    }
 }
 
 fn start(budget: Budget) -> State {
@@ -192,9 +188,6 @@ fn start(budget: Budget) -> State {
     world.forget_answers();
     State { world, budget, late: None }
 }
-
-/// The test fails above this many states, to catch state-space explosion.
-const STATES_MAX: usize = 6_000_000;
 
 const EVERYTHING: Budget = Budget {
     writes: [1, 1],
@@ -212,9 +205,9 @@ const EVERYTHING: Budget = Budget {
 fn walk_all(budgets: &[Budget], at_least: usize) {
     let mut total = 0;
     for &budget in budgets {
-        let (states, whole) = walk(start(budget), STATES_MAX);
+        let outcome = walk(start(budget), |state| state.world.check());
+        let states = outcome.unwrap_or_else(|violation| panic!("{budget:?}: {violation}"));
         println!("{budget:?}: {states} states");
-        assert!(whole, "cut off: {budget:?}");
         total += states;
     }
     println!("states walked: {total}");
