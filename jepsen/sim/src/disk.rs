@@ -8,7 +8,7 @@ use std::{
 };
 
 use tidewater_chunkserver::store::{
-    Backends, DeviceConfig, Execution, Identity, LimitsConfig, OpenError, Store, StoreConfig,
+    Backends, Execution, Identity, OpenError, Store, StoreConfig,
     catalog::SimCatalog,
     device::Tier,
     disk::{Disk, DiskError, DiskFile, DiskOp, Keep, Mode, SimClock, SimDisk},
@@ -22,6 +22,7 @@ use tidewater_proto::{
 use crate::{
     CLUSTER,
     random::Random,
+    shards::device,
     sick_disks::{PROBATION, Sickness},
 };
 
@@ -390,15 +391,8 @@ impl Disks {
         let mut config = StoreConfig::new("simulated", 1);
         config.overlay_bytes = OVERLAY_BYTES;
         config.probation = Some(PROBATION);
-        config.devices.extend([("d1", Tier::Nvme), ("d2", Tier::Ssd)].map(|(name, tier)| {
-            DeviceConfig {
-                name: name.to_owned(),
-                path: name.into(),
-                tier,
-                capacity_bytes: CAPACITY_BYTES,
-                limits: LimitsConfig::default(),
-            }
-        }));
+        config.devices.push(device("d1", Tier::Nvme, CAPACITY_BYTES));
+        config.devices.push(device("d2", Tier::Ssd, CAPACITY_BYTES));
         let backends = Backends {
             journal: Arc::new(self.journal.clone()),
             devices: vec![Arc::new(self.device.clone()), Arc::new(self.lower.clone())],

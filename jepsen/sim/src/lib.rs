@@ -14,6 +14,7 @@
 //! | `filters` | firewalls and packet loss |
 //! | `bandwidth` | links of finite bandwidth |
 //! | `server`, `meta`, `client` | drivers for the production code of each role |
+//! | `shards` | the production stores and shards, shared with `sharing` and `saturation` |
 //! | `machines` | the runtime of the clients' sessions |
 //! | `client_links`, `client_calls` | the sessions' connections to servers, and their calls to meta |
 //! | `probes` | a model of the servers' probes |
@@ -76,6 +77,7 @@ mod recovery;
 mod saturation;
 mod server;
 mod settings;
+mod shards;
 mod sharing;
 mod sick_disks;
 mod snapshot;

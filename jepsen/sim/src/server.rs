@@ -9,13 +9,8 @@ use std::{
 };
 
 use tidewater_chunkserver::{
-    Clock as _,
-    replica::Timing,
-    server::{self, HEARS},
-    shard::{
-        self, Hearing, Latencies, PeerShard, REPORTS_MAX, RebuildRate, Shard, ShardCommand,
-        ShardCounters, ShardParts, ShardReport,
-    },
+    Clock as _, server,
+    shard::{self, PeerShard, Shard, ShardCommand, ShardReport},
     store::{ShardStore, disk::Keep},
 };
 use tidewater_meta::sim::Registration;
@@ -24,10 +19,10 @@ use tidewater_proto::{
     record::SegmentRecord,
     rpc,
 };
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 
 use crate::{
-    CLUSTER, address_of,
+    address_of,
     clock::DriftingClock,
     content::SEGMENT_BYTES,
     disk::{CAPACITY_BYTES, Disks},
@@ -36,6 +31,7 @@ use crate::{
     net::Site,
     probes::Prober,
     queue::{MS, Micros, SECOND},
+    shards::ServerProcess,
     sick_disks::DiskWatch,
     world::{Event, World},
 };
@@ -64,9 +60,7 @@ pub(crate) enum End {
 
 struct Running {
     shard: Shard,
-    reports: mpsc::Receiver<ShardReport>,
-    hearing: Arc<Hearing>,
-    latencies: Arc<Latencies>,
+    process: ServerProcess,
     turn: Rc<Notify>,
     turning: bool,
     registered: bool,
@@ -282,7 +276,7 @@ impl World {
             self.queue.put(SECOND, Event::Start(id));
             return;
         }
-        let (store, recovered) = match opened {
+        let opened = match opened {
             Ok(opened) => opened,
             Err(error) => {
                 let damaged = server.damaged;
@@ -297,32 +291,14 @@ impl World {
                 return;
             }
         };
-        let (to_server, reports) = mpsc::channel(REPORTS_MAX);
-        let hearing = Arc::new(Hearing::default());
-        let latencies = Arc::new(Latencies::default());
-        let parts = ShardParts {
-            index: 0,
-            server: id,
-            run: server.run,
-            cluster: CLUSTER.to_owned(),
-            segment_bytes: SEGMENT_BYTES,
-            timing: Timing::default(),
-            rebuild: RebuildRate::default(),
-            scrub: SCRUB_BYTES_PER_SECOND,
-            store,
-            reports: to_server,
-            hearing: Arc::clone(&hearing),
-            latencies: Arc::clone(&latencies),
-            counters: Arc::new(ShardCounters::default()),
-        };
-        let mut shard = Shard::new(parts, Box::new(server.clock.clone()), recovered);
+        let process =
+            ServerProcess::new(id, server.run, SEGMENT_BYTES).with_scrub(SCRUB_BYTES_PER_SECOND);
+        let mut shard = process.start_shard(0, opened, server.clock.clone());
         shard.command(ShardCommand::Servers(addresses));
         let turn = shard.turn();
         server.running = Some(Box::new(Running {
             shard,
-            reports,
-            hearing,
-            latencies,
+            process,
             turn,
             turning: false,
             registered: false,
@@ -402,7 +378,7 @@ impl World {
         }
         let life = server.life;
         let mut reports = Vec::new();
-        while let Ok(report) = running.reports.try_recv() {
+        while let Some(report) = running.process.next_report() {
             reports.push(report);
         }
         let wanted = running.shard.wanted_links();
@@ -537,10 +513,8 @@ impl World {
         let server = self.servers.get_mut(&id).expect("known");
         let Some(running) = &mut server.running else { return };
         let verified = std::mem::take(&mut running.verified).into_values().collect();
-        let hears: BTreeSet<_> =
-            running.hearing.since(server.clock.now(), HEARS).into_iter().collect();
-        let latencies = running.latencies.take(id, server.clock.now()).into_iter();
-        let latencies = latencies.map(|l| (l.server, l.median.as_micros() as u64)).collect();
+        let hears = running.process.heard_peers(server.clock.now());
+        let latencies = running.process.take_latencies(server.clock.now());
         let run = server.run;
         let leaving = running.leaving;
         let results = std::mem::take(&mut running.prober.results);

@@ -7,18 +7,10 @@ use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
 use tidewater_chunkserver::{
     Clock,
-    replica::{Time, Timing},
-    shard::{
-        Client, REPORTS_MAX, RebuildRate, Shard, ShardCommand, ShardParts, ShardReport, SimOutlet,
-        TICK,
-    },
+    replica::Time,
+    shard::{Client, Shard, ShardCommand, ShardReport, SimOutlet, TICK},
     store::{
-        Backends, DeviceConfig, Execution, HostTime as _, Identity, LimitsConfig, ShardStore,
-        Store, StoreConfig,
-        catalog::SimCatalog,
-        device::Tier,
-        disk::{SimClock, SimDisk},
-        journal::Shape,
+        HostTime as _, ShardStore, Store, StoreConfig, device::Tier, disk::SimClock, journal::Shape,
     },
 };
 use tidewater_proto::{
@@ -34,9 +26,12 @@ use tidewater_proto::{
     rpc,
     snapshot::SnapshotSet,
 };
-use tokio::sync::mpsc;
 
-use crate::{CLUSTER, Failure, random::Random};
+use crate::{
+    Failure,
+    random::Random,
+    shards::{ServerProcess, create_store, device},
+};
 
 const SHARDS: usize = 2;
 const SERVER: ServerId = ServerId(1);
@@ -141,7 +136,7 @@ struct Scene {
     random: Random,
     clock: Arc<SimClock>,
     shards: Vec<Shard>,
-    reports: mpsc::Receiver<ShardReport>,
+    process: ServerProcess,
     tenants: Vec<Tenant>,
     ticked_at: Duration,
 }
@@ -151,24 +146,10 @@ fn open_store(clock: &Arc<SimClock>, fair_sharing: bool) -> Arc<Store> {
     config.overlay_bytes = OVERLAY_BYTES;
     config.cache_bytes = BLOCK_BYTES;
     config.fair_sharing = fair_sharing;
-    config.devices.push(DeviceConfig {
-        name: "d1".to_owned(),
-        path: "simulated".into(),
-        tier: Tier::Ssd,
-        capacity_bytes: 256 * CHUNK_BYTES,
-        limits: LimitsConfig { iops: Some(IOPS), ..LimitsConfig::default() },
-    });
-    let backends = Backends {
-        journal: Arc::new(SimDisk::new(clock, "journal")),
-        devices: vec![Arc::new(SimDisk::new(clock, "device"))],
-        catalog: Arc::new(SimCatalog::new(clock)),
-        crew: Execution::Inline,
-        time: clock.clone(),
-        new_store: [1; 16],
-        shape: Shape { files: 8, file_bytes: 2 << 20 },
-    };
-    let identity = Identity { cluster: CLUSTER.to_owned(), server: SERVER };
-    Store::open_on(config, &identity, backends).expect("a new store opens")
+    let mut limited = device("d1", Tier::Ssd, 256 * CHUNK_BYTES);
+    limited.limits.iops = Some(IOPS);
+    config.devices.push(limited);
+    create_store(SERVER, config, Shape { files: 8, file_bytes: 2 << 20 }, clock)
 }
 
 fn record(segment: SegmentId) -> SegmentRecord {
@@ -199,30 +180,15 @@ impl Scene {
     fn new(seed: u64, fair_sharing: bool) -> Self {
         let clock = SimClock::new(seed);
         let store = open_store(&clock, fair_sharing);
-        let (to_server, reports) = mpsc::channel(REPORTS_MAX);
+        let process = ServerProcess::new(SERVER, RUN, CHUNK_BYTES);
         let shard = |index| {
-            let (store, recovered) = ShardStore::open(&store, index).expect("a new shard opens");
-            let parts = ShardParts {
-                index,
-                server: SERVER,
-                run: RUN,
-                cluster: CLUSTER.to_owned(),
-                segment_bytes: CHUNK_BYTES,
-                timing: Timing::default(),
-                rebuild: RebuildRate::default(),
-                scrub: 0,
-                store,
-                reports: to_server.clone(),
-                hearing: Arc::default(),
-                latencies: Arc::default(),
-                counters: Arc::default(),
-            };
-            Shard::new(parts, Box::new(DeviceClock(Arc::clone(&clock))), recovered)
+            let opened = ShardStore::open(&store, index).expect("a new shard opens");
+            process.start_shard(index, opened, DeviceClock(Arc::clone(&clock)))
         };
         let shards = (0..SHARDS).map(shard).collect();
         let random = Random::new(seed);
         let ticked_at = Duration::ZERO;
-        Self { random, clock, shards, reports, tenants: Vec::new(), ticked_at }
+        Self { random, clock, shards, process, tenants: Vec::new(), ticked_at }
     }
 
     /// Creates a volume on a random shard, and fills it.
@@ -268,7 +234,7 @@ impl Scene {
             shard.end_turn();
             shard.poll_store();
         }
-        while let Ok(report) = self.reports.try_recv() {
+        while let Some(report) = self.process.next_report() {
             if matches!(report, ShardReport::Failed) {
                 return Err("the store failed".to_owned());
             }

@@ -4,19 +4,9 @@ use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
 use tidewater_chunkserver::{
     Clock as _,
-    replica::Timing,
-    server::{HEARS, HEARTBEAT},
-    shard::{
-        Hearing, Lane, Latencies, PeerShard, REPORTS_MAX, RebuildRate, Shard, ShardCommand,
-        ShardParts, ShardReport, SimOutlet, TICK,
-    },
-    store::{
-        Backends, DeviceConfig, Execution, Identity, LimitsConfig, ShardStore, Store, StoreConfig,
-        catalog::SimCatalog,
-        device::Tier,
-        disk::{Disk, SimClock, SimDisk},
-        journal::Shape,
-    },
+    server::HEARTBEAT,
+    shard::{Lane, PeerShard, Shard, ShardCommand, ShardReport, SimOutlet, TICK},
+    store::{ShardStore, StoreConfig, device::Tier, disk::SimClock, journal::Shape},
 };
 use tidewater_meta::sim::{Command, Done, Registration, SimMeta, Waits};
 use tidewater_proto::{
@@ -24,32 +14,26 @@ use tidewater_proto::{
     ids::{RunId, SegmentId, ServerId},
     record::SegmentRecord,
 };
-use tokio::sync::mpsc;
 
 use crate::{
     CLUSTER, address_of,
     bandwidth::{PACKET_BYTES, Receipt},
     clock::DriftingClock,
+    meta,
     queue::{MS, Micros, TrueTime},
+    shards::{ServerProcess, create_store, device},
 };
 
 pub(super) const SEGMENT_BYTES: u64 = 16 * CHUNK_BYTES;
 /// Time advances in steps of this length, which is also the links' latency.
 pub(super) const STEP: Micros = MS;
 const RUN: RunId = RunId(1);
-const WAITS: Waits = Waits {
-    server_dead_after_ms: 1_000,
-    repair_delay_ms: 3_000,
-    activation_ms: 5_000,
-    slow_after_ms: 1_500,
-    slow_hold_ms: 3_000,
-};
+const WAITS: Waits = Waits { repair_delay_ms: 3_000, ..meta::WAITS };
+const JOURNAL: Shape = Shape { files: 4, file_bytes: 16 << 20 };
 
 pub(super) struct Server {
     pub(super) shard: Shard,
-    reports: mpsc::Receiver<ShardReport>,
-    hearing: Arc<Hearing>,
-    latencies: Arc<Latencies>,
+    process: ServerProcess,
     /// Bytes per step, in each direction.
     pub(super) rate: usize,
     /// The bytes that the server may still send and receive in this step.
@@ -79,31 +63,6 @@ pub(super) struct Cluster {
     pub(super) records: BTreeMap<SegmentId, Arc<SegmentRecord>>,
 }
 
-fn open_store(server: ServerId, disks: u64, disk_bytes: u64) -> ShardStore {
-    let clock = SimClock::new(server.0);
-    let mut config = StoreConfig::new("simulated", 1);
-    config.devices.extend((0..disks).map(|index| DeviceConfig {
-        name: format!("d{index}"),
-        path: "simulated".into(),
-        tier: Tier::Nvme,
-        capacity_bytes: disk_bytes,
-        limits: LimitsConfig::default(),
-    }));
-    let disk = |name: &str| Arc::new(SimDisk::new(&clock, name)) as Arc<dyn Disk>;
-    let backends = Backends {
-        journal: disk("journal"),
-        devices: config.devices.iter().map(|device| disk(&device.name)).collect(),
-        catalog: Arc::new(SimCatalog::new(&clock)),
-        crew: Execution::Inline,
-        time: clock.clone(),
-        new_store: [server.0 as u8; 16],
-        shape: Shape { files: 4, file_bytes: 16 << 20 },
-    };
-    let identity = Identity { cluster: CLUSTER.to_owned(), server };
-    let store = Store::open_on(config, &identity, backends).expect("a new store opens");
-    ShardStore::open(&store, 0).expect("a new shard opens").0
-}
-
 impl Cluster {
     /// Starts a server for each of the `rates`, in bytes per second. `disks` gives the number and size of its disks.
     pub(super) fn new(rates: &[u64], mut disks: impl FnMut() -> (u64, u64)) -> Self {
@@ -131,27 +90,16 @@ impl Cluster {
             Registration { server: None, store, run: RUN, address: address_of(id), capacity_bytes };
         self.meta.apply(0, &Command::register(&registration)).expect("a new server registers");
         self.meta.registered(id, RUN, 0);
-        let (to_server, reports) = mpsc::channel(REPORTS_MAX);
-        let hearing = Arc::default();
-        let latencies = Arc::default();
-        let parts = ShardParts {
-            index: 0,
-            server: id,
-            run: RUN,
-            cluster: CLUSTER.to_owned(),
-            segment_bytes: SEGMENT_BYTES,
-            timing: Timing::default(),
-            rebuild: RebuildRate::default(),
-            scrub: 0,
-            store: open_store(id, disks, disk_bytes),
-            reports: to_server,
-            hearing: Arc::clone(&hearing),
-            latencies: Arc::clone(&latencies),
-            counters: Arc::default(),
-        };
-        let shard = Shard::new(parts, Box::new(self.clock.clone()), Vec::new());
-        self.servers
-            .insert(id, Server { shard, reports, hearing, latencies, rate, egress: 0, ingress: 0 });
+
+        let mut config = StoreConfig::new("simulated", 1);
+        config
+            .devices
+            .extend((0..disks).map(|index| device(&format!("d{index}"), Tier::Nvme, disk_bytes)));
+        let store = create_store(id, config, JOURNAL, &SimClock::new(id.0));
+        let opened = ShardStore::open(&store, 0).expect("a new shard opens");
+        let process = ServerProcess::new(id, RUN, SEGMENT_BYTES);
+        let shard = process.start_shard(0, opened, self.clock.clone());
+        self.servers.insert(id, Server { shard, process, rate, egress: 0, ingress: 0 });
     }
 
     /// Lets the servers use the cluster's feature level instead of level 1.
@@ -241,16 +189,14 @@ impl Cluster {
             server.shard.poll_store();
             wanted.extend(server.shard.wanted_links().into_iter().map(|peer| (id, peer.server)));
             if now.is_multiple_of(HEARTBEAT.as_micros() as Micros) {
-                let hears = server.hearing.since(self.clock.now(), HEARS).into_iter().collect();
-                let latencies = server.latencies.take(id, self.clock.now()).into_iter();
-                let latencies =
-                    latencies.map(|l| (l.server, l.median.as_micros() as u64)).collect();
+                let hears = server.process.heard_peers(self.clock.now());
+                let latencies = server.process.take_latencies(self.clock.now());
                 self.meta.heartbeat(id, (RUN, false), hears, latencies, ms);
                 // Without this report, meta takes a saturated server for a slow one.
-                self.meta.report_backpressure(id, server.latencies.take_backpressure(), ms);
+                self.meta.report_backpressure(id, server.process.latencies.take_backpressure(), ms);
                 self.meta.report_activations(id, server.shard.activations(), ms);
             }
-            while let Ok(report) = server.reports.try_recv() {
+            while let Some(report) = server.process.next_report() {
                 commands.extend(match report {
                     ShardReport::Propose { segment, epoch, change, .. } => {
                         self.meta.change_set(segment, epoch, change, id, ms)
