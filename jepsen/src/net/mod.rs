@@ -241,7 +241,11 @@ impl Net {
     }
 
     /// Like [`Net::block`], but only for these TCP ports of `place`. Connections that `place` dials keep working.
-    pub(crate) fn block_ports(
+    ///
+    /// # Errors
+    ///
+    /// [`NetError`].
+    pub fn block_ports(
         &self,
         place: impl Into<Place>,
         others: impl IntoIterator<Item = impl Into<Place>>,

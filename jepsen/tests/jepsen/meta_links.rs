@@ -1,6 +1,6 @@
 //! Lasting faults on the paths to the meta leader.
 
-use std::{process::Command, time::Duration};
+use std::time::Duration;
 
 use tidewater_client::rpc;
 use tidewater_jepsen::net::{Net, can_cut};
@@ -58,18 +58,8 @@ impl Stage {
 
     /// Drops what `others` send to the port of `meta`. The connections that the node dials still work.
     fn close_port(&self, meta: Daemon, others: &[Daemon]) {
-        let hosts = self.net.hosts();
-        let namespace = hosts[&meta].namespace.as_ref().expect("a namespace");
-        let sources: Vec<_> = others.iter().map(|other| hosts[other].address.to_string()).collect();
-        let sources = sources.join(", ");
         let port = self.cluster.address(meta).port();
-        let rules = format!(
-            "add table ip port; add chain ip port input {{ type filter hook input priority 0; }}; \
-             add rule ip port input ip saddr {{ {sources} }} tcp dport {port} drop"
-        );
-        let mut nft = Command::new("nsenter");
-        nft.arg(format!("--net={}", namespace.display())).args(["nft", &rules]);
-        assert!(nft.status().expect("runs").success());
+        self.net.block_ports(meta, others.iter().copied(), &[port]).expect("closed");
     }
 
     /// Returns whether some `NETWORK_FAULT`, written as `subject: message`, contains all `parts`.
