@@ -14,6 +14,7 @@ mod import;
 mod jobs;
 mod join;
 mod keys;
+mod layout;
 mod limits;
 mod maintenance;
 mod migration;

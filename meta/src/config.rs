@@ -20,6 +20,12 @@ pub struct MetaConfig {
     /// Expected cluster id. A data directory from another cluster is rejected.
     #[serde(default)]
     pub cluster: Option<String>,
+    /// Whether this node's machine stores no volume data, and only breaks ties between those that do.
+    #[serde(default)]
+    pub witness: bool,
+    /// How long a witness must be fit to lead before this node hands it the leadership.
+    #[serde(default = "defaults::witness_lead_after_ms")]
+    pub witness_lead_after_ms: u64,
     /// Interval between Raft heartbeats, and the time within which a peer must answer one.
     #[serde(default = "defaults::heartbeat_ms")]
     pub heartbeat_ms: u64,
@@ -75,6 +81,9 @@ pub struct MetaConfig {
 }
 
 pub(crate) mod defaults {
+    pub(super) fn witness_lead_after_ms() -> u64 {
+        60_000
+    }
     pub(super) fn heartbeat_ms() -> u64 {
         200
     }
@@ -159,6 +168,8 @@ impl MetaConfig {
             advertise: None,
             dir,
             cluster: None,
+            witness: false,
+            witness_lead_after_ms: defaults::witness_lead_after_ms(),
             heartbeat_ms: defaults::heartbeat_ms(),
             election_min_ms: defaults::election_min_ms(),
             election_max_ms: defaults::election_max_ms(),
@@ -190,6 +201,7 @@ impl MetaConfig {
         let positive = [
             ("heartbeat-ms", self.heartbeat_ms),
             ("server-dead-after-ms", self.server_dead_after_ms),
+            ("witness-lead-after-ms", self.witness_lead_after_ms),
             ("activation-ms", self.activation_ms),
             ("slow-factor", self.slow_factor),
             ("attach-timeout-ms", self.attach_timeout_ms),

@@ -184,6 +184,8 @@ impl Cluster {
             data_dir: Some(place.directory.clone()),
             listen: Some(place.listen),
             metrics_listen: Some(place.metrics),
+            witness: (self.spec.witness == Some(index)).then_some(true),
+            witness_lead_after: self.spec.witness_lead_after.map(Span),
             repair_delay: Some(Span(self.spec.repair_delay)),
             server_dead_after: self.spec.server_dead_after.map(Span),
             slow_after: self.spec.slow_after.map(Span),

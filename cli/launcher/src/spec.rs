@@ -87,6 +87,10 @@ pub struct ClusterSpec {
     pub binary: Option<PathBuf>,
     /// Meta nodes: one, three or five.
     pub metas: usize,
+    /// The index of the meta node that is a witness.
+    pub witness: Option<usize>,
+    /// Overrides how long the witness must be fit before it gets the leadership.
+    pub witness_lead_after: Option<Duration>,
     /// Chunkservers, each on a host and rack of its own.
     pub chunkservers: usize,
     /// Shards of each chunkserver.
@@ -140,6 +144,8 @@ impl Default for ClusterSpec {
         Self {
             binary: None,
             metas: 3,
+            witness: None,
+            witness_lead_after: None,
             chunkservers: 4,
             shards: 1,
             segment_bytes: 64 << 20,

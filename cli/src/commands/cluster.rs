@@ -14,7 +14,7 @@ use super::{ServerArg, maintenance, upgrade};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
-    output::item,
+    output::{item, or_dash},
     units::ByteSize,
 };
 
@@ -39,6 +39,14 @@ impl std::str::FromStr for NodeArg {
     }
 }
 
+/// Parses a default number of replicas. In the request, 0 stands for `auto`.
+fn parse_replicas(text: &str) -> Result<u32, &'static str> {
+    if text.eq_ignore_ascii_case("auto") {
+        return Ok(0);
+    }
+    text.parse().ok().filter(|count| (1..=5).contains(count)).ok_or("expected 1 to 5, or auto")
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Initialise a cluster from newly started meta nodes
@@ -52,6 +60,12 @@ pub(crate) enum Verb {
     },
     /// Show the cluster's identity, leader and progress
     Info,
+    /// Change the cluster's defaults; existing volumes stay as they are
+    Set {
+        /// Replicas of new volumes; auto is 2 with a witness and fewer than three storage hosts, and otherwise 3
+        #[arg(long, visible_alias = "replicas", value_name = "N|auto", value_parser = parse_replicas)]
+        default_replicas: u32,
+    },
     /// Check and finalize a rolling upgrade
     #[command(subcommand)]
     Upgrade(upgrade::Verb),
@@ -87,7 +101,7 @@ pub(crate) enum Verb {
         #[arg(long)]
         without_keys: bool,
     },
-    /// Transfer leadership to another meta node
+    /// Transfer leadership to another meta node; a witness takes it back after an hour
     TransferLeader {
         /// Id of the node that should lead
         to: u64,
@@ -101,6 +115,10 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Info => {
             let status = status(context).await?;
             context.output.one(&Info::from(&status))
+        }
+        Verb::Set { default_replicas: replicas } => {
+            context.cluster.set_default_replicas(rpc::DefaultReplicas { replicas }).await?;
+            context.output.done()
         }
         Verb::Members => {
             let status = status(context).await?;
@@ -203,6 +221,8 @@ struct Info {
     applied: u64,
     members: usize,
     state_hash: String,
+    /// Absent if the leader runs a release before 0.4.0.
+    default_replicas: Option<u32>,
     /// Set while the cluster, restored from a backup, waits for its chunkservers.
     restore: Option<Restore>,
 }
@@ -263,6 +283,7 @@ impl From<&rpc::StatusReply> for Info {
             applied: s.applied,
             members: s.nodes.len(),
             state_hash: s.state_hash.clone(),
+            default_replicas: (s.default_replicas != 0).then_some(s.default_replicas),
             restore: s.restore.clone().map(|r| {
                 let rpc::RestoreStatus { servers, reported, awaited, keys_damaged } = r;
                 Restore { servers, reported, awaited, keys_damaged }
@@ -283,6 +304,7 @@ item! {
     "MEMBERS" => self.members,
     "STATE-HASH" => self.state_hash,
     "RESTORE" => self.restore.as_ref().map_or_else(|| "none".to_owned(), Restore::text),
+    "REPLICAS" => or_dash(self.default_replicas),
 }
 
 #[derive(Serialize)]

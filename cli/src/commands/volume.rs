@@ -77,9 +77,9 @@ pub(crate) enum Verb {
         /// Volume size: a multiple of 4KiB, at most 64TiB
         #[arg(long)]
         size: ByteSize,
-        /// Replicas per segment
-        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=5))]
-        replicas: u32,
+        /// Replicas per segment (default: the cluster's, usually 3)
+        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=5))]
+        replicas: Option<u32>,
         /// When writes are acknowledged
         #[arg(long, value_enum, default_value_t = DurabilityArg::Sync)]
         durability: DurabilityArg,
@@ -233,6 +233,8 @@ impl Verb {
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Create { name, size, replicas, durability, limits, key } => {
+            // With 0, the leader applies the cluster's default.
+            let replicas = replicas.unwrap_or_default();
             Box::pin(create(context, name, size.0, replicas, durability, &limits, &key)).await
         }
         Verb::Set { name, replicas, coding, limits } => {
@@ -380,7 +382,7 @@ async fn create(
         let request = rpc::CreateLimitedVolumeRequest { volume: Some(request), changes };
         context.cluster.create_limited_volume(request).await?
     };
-    warn_of_few_hosts(context, replicas).await;
+    warn_of_few_hosts(context, volume.replicas).await;
     limits.warn_of_idle_burst(&volume);
     show(context, &volume)?;
     show_settings(context, VolumeView::from(&volume))

@@ -22,7 +22,6 @@ pub(crate) const ENCRYPTED: &str = "encrypted";
 pub(crate) const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
 const OBJECT_NAMES: [&str; 3] = ["pv/name", "pvc/name", "pvc/namespace"];
 
-const REPLICAS_DEFAULT: u32 = 3;
 const REPLICAS_MAX: u32 = 5;
 const COLD_AFTER_MIN: Duration = Duration::from_secs(1);
 /// A claim cannot ask for coding, so a class always codes by age.
@@ -32,7 +31,7 @@ type Setter = fn(&mut Parameters, &str) -> Result<(), String>;
 
 /// The parameters that are not in the table of per-volume settings.
 const SETTERS: [(&str, Setter); 12] = [
-    ("replicas", |p, text| replicas(text).map(|count| p.replicas = count)),
+    ("replicas", |p, text| replicas(text).map(|count| p.replicas = Some(count))),
     (FS_TYPE, |p, text| choice(text, &FILE_SYSTEMS).map(|name| p.file_system = Some(name))),
     ("tier", |p, text| tier(text).map(|tier| p.tiering.set_pin(tier))),
     ("fastQuota", |p, text| bytes(text).map(|quota| p.tiering.fast_quota_bytes = Some(quota))),
@@ -65,7 +64,8 @@ fn known() -> impl Iterator<Item = (&'static str, Parameter)> {
 /// The settings of a new volume. A policy that equals its default is not set.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Parameters {
-    pub(crate) replicas: u32,
+    /// If unset, the cluster's default applies.
+    pub(crate) replicas: Option<u32>,
     pub(crate) file_system: Option<&'static str>,
     pub(crate) tiering: rpc::TierPolicy,
     pub(crate) slo: rpc::Slo,
@@ -80,7 +80,7 @@ pub(crate) struct Parameters {
 impl Parameters {
     /// Accepts names in any letter case, and with hyphens or underscores. The error names the parameter.
     pub(crate) fn parse(given: &BTreeMap<String, String>) -> Result<Self, String> {
-        let mut parameters = Self { replicas: REPLICAS_DEFAULT, ..Self::default() };
+        let mut parameters = Self::default();
         let mut seen = BTreeMap::new();
         for (key, value) in given {
             let spelling = match key.strip_prefix(RESERVED_PREFIX) {
@@ -117,7 +117,14 @@ impl Parameters {
             None if self.code_after_ms.is_some() => {
                 Err(r#"the parameter "erasureColdAfter" needs "erasure", such as 4+2"#.to_owned())
             }
-            Some(scheme) if self.replicas <= u32::from(scheme.parity) => Err(format!(
+            _ => self.replicas.map_or(Ok(()), |replicas| self.check_replicas(replicas)),
+        }
+    }
+
+    /// Checks that the other parameters suit a volume with this many replicas.
+    pub(crate) fn check_replicas(&self, replicas: u32) -> Result<(), String> {
+        match self.scheme {
+            Some(scheme) if replicas <= u32::from(scheme.parity) => Err(format!(
                 r#"the parameter "erasure" = "{scheme}" needs "replicas" of at least {}"#,
                 scheme.parity + 1
             )),
@@ -218,7 +225,7 @@ mod tests {
         ]);
         assert_eq!(plain, varied);
         let plain = plain.unwrap();
-        assert_eq!((plain.replicas, plain.tiering.pin()), (3, rpc::Tier::Ssd));
+        assert_eq!((plain.replicas, plain.tiering.pin()), (None, rpc::Tier::Ssd));
         assert_eq!(plain.slo.bytes_per_second, Some(100 << 20));
         assert_eq!(plain.context(), [(FS_TYPE.to_owned(), "xfs".to_owned())].into());
     }

@@ -14,7 +14,7 @@ pub struct CreateOptions {
 }
 
 impl CreateOptions {
-    /// Sets the number of replicas, up to 5. Zero selects the default of 3.
+    /// Sets the number of replicas, up to 5. Zero selects the cluster's default.
     #[must_use]
     pub fn replicas(self, replicas: u8) -> Self {
         Self { replicas, ..self }

@@ -15,3 +15,4 @@ pub(crate) mod schedules;
 pub(crate) mod snapshot;
 pub(crate) mod space;
 pub(crate) mod tiering;
+pub(crate) mod witnesses;

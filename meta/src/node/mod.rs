@@ -6,6 +6,7 @@ mod file_reserve;
 mod join;
 mod membership;
 pub(crate) mod metrics;
+mod preference;
 mod prober;
 mod revocations;
 mod succession;

@@ -50,7 +50,7 @@ fn successor(consensus: &Consensus) -> Option<u64> {
     })
 }
 
-async fn hand_over(consensus: &Consensus, term: u64, successor: u64) {
+pub(super) async fn hand_over(consensus: &Consensus, term: u64, successor: u64) {
     if let Err(error) = consensus.raft.trigger().transfer_leader(successor).await {
         return tracing::warn!(%error, "cannot hand over");
     }

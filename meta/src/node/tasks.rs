@@ -5,13 +5,13 @@ use std::{sync::Arc, time::Duration};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::task::JoinHandle;
 
-use super::{change_log, membership, prober, revocations, succession, watchdog};
+use super::{change_log, membership, preference, prober, revocations, succession, watchdog};
 use crate::{
     config::MetaConfig,
     consensus::Consensus,
     leader::{
         erasure, failover, handover, health, holders, jobs, join_tokens, placement, planning,
-        schedules, snapshot, space, tiering,
+        schedules, snapshot, space, tiering, witnesses,
     },
     predictor::{self, Loops},
     raft::store::Store,
@@ -84,6 +84,8 @@ pub(super) fn spawn_all(
         (until_closing!(health::run(consensus, fleet, warnings, probed)), "health"),
         (until_closing!(prober::run(consensus)), "link probes"),
         (until_closing!(succession::run(consensus)), "leader succession"),
+        (until_closing!(witnesses::run(consensus, config, probed)), "witness roles"),
+        (until_closing!(preference::run(consensus, config)), "preferred leader"),
         (until_closing!(watchdog::run(consensus; probed_store)), "disk watchdog"),
         // These have work to finish at shutdown, so they watch for it themselves.
         (tokio::spawn(membership), "membership"),

@@ -41,6 +41,8 @@ struct Observed {
     /// For each running operation, the time from which it counts as stalled.
     running: Vec<Duration>,
     free_bytes: Option<u64>,
+    /// The duration of the latest periodic sync.
+    sync: Duration,
 }
 
 struct Operation<'a>(&'a DiskMonitor, Duration);
@@ -83,6 +85,10 @@ impl DiskMonitor {
         lock(&self.observed).free_bytes = free_bytes;
     }
 
+    pub(super) fn set_sync_time(&self, took: Duration) {
+        lock(&self.observed).sync = took;
+    }
+
     fn stall(&self) -> Duration {
         let observed = lock(&self.observed);
         let oldest = observed.running.iter().min();
@@ -98,6 +104,7 @@ impl DiskMonitor {
         let stall = self.stall();
         let mut health =
             rpc::ProcessHealth { disk_stall_ms: stall.as_millis() as u64, ..of_process() };
+        health.disk_sync_ms = lock(&self.observed).sync.as_millis() as u64;
         if stall >= DEADLINE {
             let state = format!("its disk has not answered for {} s", stall.as_secs());
             let reason = format!("{state}; repair the disk, or replace the node");

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::{run_to_completion, upgrade};
 use crate::{
     consensus::{Consensus, Failure, Reply},
+    leader::witnesses,
     raft::TypeConfig,
     state::{
         State,
@@ -87,6 +88,8 @@ pub(super) fn status(consensus: &Consensus) -> rpc::StatusReply {
         supported_level: SUPPORTED,
         health,
         state_hash: format!("{:016x}", view.state.hash()),
+        witnesses: view.state.witnesses().collect(),
+        default_replicas: view.state.default_replicas().into(),
         feature_level: view.state.feature_level(),
         restore: view.state.restoring().map(|row| restore_status(&view.state, row)),
     }
@@ -150,6 +153,9 @@ pub(super) async fn init_cluster(
     let uuid = consensus.unique_name();
     let init = InitCluster { uuid: uuid.clone(), segment_bytes, level };
     consensus.propose(Command::InitCluster(init)).await?;
+    for voter in &request.nodes {
+        witnesses::ask_role(consensus, voter.id).await;
+    }
     Ok(rpc::InitClusterReply { cluster: uuid })
 }
 
@@ -235,6 +241,7 @@ async fn add_node(consensus: &Consensus, request: rpc::AddMetaNodeRequest) -> Re
     let add = || consensus.raft.add_learner(request.id, basic.clone(), false);
     consensus.reconfigure(JOIN_TIMEOUT, add).await?;
     await_caught_up(consensus, request.id).await?;
+    witnesses::ask_role(consensus, request.id).await;
     let change = ChangeMembers::AddVoterIds(BTreeSet::from([request.id]));
     consensus.change_members(JOIN_TIMEOUT, change).await?;
     tracing::info!(node = request.id, "meta node added");
@@ -311,6 +318,7 @@ pub(super) async fn transfer_leader(
     if !consensus.raft.voter_ids().any(|id| id == request.to) {
         return Err(Failure::Invalid { field: "to", reason: "no such voter" });
     }
+    witnesses::record_chosen_leader(consensus, request.to).await?;
     if request.to == consensus.id {
         return Ok(rpc::Empty {});
     }

@@ -207,7 +207,7 @@ async fn begin_import(
 ) -> Reply<rpc::Volume> {
     let rpc::BeginImportRequest { volume, temporary_name, data_bytes, keys } = request;
     let keys = keys.map(super::keys::checked).transpose()?;
-    let wanted = volumes::parse(volume.unwrap_or_default());
+    let wanted = volumes::parse(consensus, volume.unwrap_or_default()).await?;
     let admission = jobs.admit().await?;
     let earlier = consensus.view().state.volume_named(&temporary_name).map(|row| row.id);
     let demand = admission.check(earlier.map(JobId::Restore).as_ref(), |sources, others| {

@@ -76,7 +76,8 @@ async fn create_encrypted_volume(
     request: rpc::CreateEncryptedVolumeRequest,
 ) -> Reply<rpc::Volume> {
     let keys = Some(checked(request.keys.unwrap_or_default())?);
-    let volume = CreateVolume { keys, ..volumes::parse(request.volume.unwrap_or_default()) };
+    let plain = volumes::parse(consensus, request.volume.unwrap_or_default()).await?;
+    let volume = CreateVolume { keys, ..plain };
     let op = Op::Create { volume, changes: limits::checked(&request.changes)? };
     volumes::change(consensus, Command::Limits(op)).await
 }

@@ -30,7 +30,7 @@ async fn create_limited_volume(
     consensus: &Consensus,
     request: rpc::CreateLimitedVolumeRequest,
 ) -> Reply<rpc::Volume> {
-    let volume = volumes::parse(request.volume.unwrap_or_default());
+    let volume = volumes::parse(consensus, request.volume.unwrap_or_default()).await?;
     let op = Op::Create { volume, changes: checked(&request.changes)? };
     volumes::change(consensus, Command::Limits(op)).await
 }

@@ -50,7 +50,9 @@ unary_service! {
         type WatchStream = watch::Stream;
 
         async fn status(&self, _: Request<rpc::StatusRequest>) -> Answer<rpc::StatusReply> {
-            answer(Ok(cluster::status(&self.0.consensus)))
+            let mut status = cluster::status(&self.0.consensus);
+            status.health.get_or_insert_default().is_witness = self.0.config.witness;
+            answer(Ok(status))
         }
 
         async fn watch(&self, request: Request<rpc::WatchRequest>) -> Answer<watch::Stream> {

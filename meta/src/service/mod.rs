@@ -15,6 +15,7 @@ mod holders;
 mod jobs;
 pub(crate) mod join;
 mod keys;
+mod layout;
 mod limits;
 mod lineage;
 mod local_address;
@@ -79,6 +80,7 @@ pub(crate) fn routes(handles: &Arc<Handles>) -> Routes {
     holders::register(handles, &mut routes);
     health::register(handles, &mut routes);
     keys::register(handles, &mut routes);
+    layout::register(handles, &mut routes);
     limits::register(handles, &mut routes);
     maintenance::register(handles, &mut routes);
     meta::register(handles, &mut routes);

@@ -136,7 +136,7 @@ async fn prepare_standby(
     consensus: &Consensus,
     request: rpc::PrepareStandbyRequest,
 ) -> Reply<rpc::Standby> {
-    let mut volume = volumes::parse(request.volume.unwrap_or_default());
+    let mut volume = volumes::parse(consensus, request.volume.unwrap_or_default()).await?;
     volume.keys = request.keys.map(super::keys::checked).transpose()?;
     let op = Op::Prepare {
         volume,

@@ -18,8 +18,6 @@ use crate::{
     telemetry::Telemetry,
 };
 
-const REPLICAS_DEFAULT: u8 = 3;
-
 /// Proposes a change of a volume and answers with the volume.
 pub(super) async fn change(consensus: &Consensus, command: Command) -> Reply<rpc::Volume> {
     let applied = consensus.propose(command).await?;
@@ -33,18 +31,26 @@ pub(super) async fn create_volume(
     consensus: &Consensus,
     request: rpc::CreateVolumeRequest,
 ) -> Reply<rpc::Volume> {
-    change(consensus, Command::CreateVolume(parse(request))).await
+    let volume = parse(consensus, request).await?;
+    change(consensus, Command::CreateVolume(volume)).await
 }
 
-pub(super) fn parse(request: rpc::CreateVolumeRequest) -> CreateVolume {
+pub(super) async fn parse(
+    consensus: &Consensus,
+    request: rpc::CreateVolumeRequest,
+) -> Reply<CreateVolume> {
     let durability = request.durability().into();
     let replicas = match request.replicas {
-        0 => REPLICAS_DEFAULT,
+        0 => {
+            // A new leader may not have applied the latest change of the default yet.
+            consensus.linearized().await?;
+            consensus.view().state.default_replicas()
+        }
         replicas => u8::try_from(replicas).unwrap_or(u8::MAX),
     };
     let name = request.name;
     let size_bytes = request.size_bytes;
-    CreateVolume { name, size_bytes, replicas, durability, keys: None }
+    Ok(CreateVolume { name, size_bytes, replicas, durability, keys: None })
 }
 
 pub(super) async fn list_volumes(

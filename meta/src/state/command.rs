@@ -16,7 +16,8 @@ use tidewater_proto::{
 };
 
 use super::{
-    backup, erasure, failover, handover, job, join, keys, limits, migration, predict, quota,
+    backup, erasure, failover, handover, job, join, keys, layout, limits, migration, predict,
+    quota,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Process, Topology, is_default},
     slo, snapshot, standby, tiering,
@@ -149,6 +150,7 @@ pub(crate) enum Command {
     Join(join::Op),
     Limits(limits::Op),
     Quota(quota::Op),
+    Layout(layout::Op),
     Migration(migration::Op),
     Snapshot(snapshot::Op),
     Slo(slo::Op),
@@ -389,6 +391,7 @@ impl Command {
             Self::Backup(op) => op.required_level(),
             Self::Join(op) => op.required_level(),
             Self::Limits(op) => op.required_level(),
+            Self::Layout(op) => op.required_level(),
             Self::Quota(op) => op.required_level(),
             Self::Migration(op) => op.required_level(),
             Self::Snapshot(op) => op.required_level(),
@@ -455,6 +458,7 @@ impl Command {
             Self::Backup(_) => "backup",
             Self::Join(_) => "join",
             Self::Limits(_) => "limits",
+            Self::Layout(_) => "layout",
             Self::Quota(_) => "quota",
             Self::Migration(_) => "migration",
             Self::Snapshot(_) => "snapshot",

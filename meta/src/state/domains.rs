@@ -5,7 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{erasure::Scheme, units::counted};
 
-use super::{State, outcome::Rejected, rows::Topology};
+use super::{
+    State,
+    outcome::Rejected,
+    rows::{ServerRow, Topology},
+};
 
 /// When counting hosts, dead servers are included; draining and unlabelled ones are not.
 pub(crate) fn has_several_hosts(state: &State) -> bool {
@@ -14,6 +18,12 @@ pub(crate) fn has_several_hosts(state: &State) -> bool {
     let mut hosts = hosts.filter(|host| !host.is_empty());
     let first = hosts.next();
     hosts.any(|host| Some(host) != first)
+}
+
+/// The hosts of `servers`. As in placement, a server without a host label shares its host with no other.
+pub(crate) fn count_hosts<'a>(servers: impl Iterator<Item = &'a ServerRow>) -> usize {
+    let mut seen = BTreeSet::new();
+    servers.filter(|&row| row.topology.host.is_empty() || seen.insert(&row.topology.host)).count()
 }
 
 pub(crate) fn zone(topology: &Topology) -> (&str, &str) {

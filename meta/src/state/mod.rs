@@ -13,6 +13,7 @@ pub(crate) mod index;
 pub(crate) mod job;
 pub(crate) mod join;
 pub(crate) mod keys;
+pub(crate) mod layout;
 pub(crate) mod limits;
 pub(crate) mod migration;
 pub(crate) mod named;
@@ -86,6 +87,7 @@ features! {
 features! {
     /// What operators require of volumes and programs.
     Policies {
+        layout: layout::Tables,
         limits: limits::Tables,
         quotas: quota::Tables,
         slo: slo::Tables,

@@ -341,6 +341,7 @@ named! {
         LimitsChanged = "limits-changed",
         KeysChanged = "keys-changed",
         QuotaChanged = "quota-changed",
+        LayoutChanged = "layout-changed",
         MigrationChanged = "migration-changed",
         SnapshotChanged = "snapshot-changed",
         SloChanged = "slo-changed",

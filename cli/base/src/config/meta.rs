@@ -45,6 +45,13 @@ pub struct MetaFile {
     /// Prometheus metrics address (default 127.0.0.1:7490, or a fallback port if in use)
     #[arg(long)]
     pub metrics_listen: Option<SocketAddr>,
+    /// This machine stores no volume data, breaks ties between those that do, and is the preferred leader (default
+    /// false)
+    #[arg(long, num_args = 0..=1, default_missing_value = "true")]
+    pub witness: Option<bool>,
+    /// How long a witness must be current and fast before this node hands it the leadership (default 1m)
+    #[arg(long)]
+    pub witness_lead_after: Option<Span>,
     /// Interval between Raft heartbeats; must exceed the round trip between meta nodes (default 200ms)
     #[arg(long)]
     pub heartbeat_interval: Option<Span>,
@@ -115,6 +122,8 @@ impl MetaFile {
             advertise: flags.advertise.or(self.advertise),
             tls: self.tls.overridden(flags.tls),
             metrics_listen: flags.metrics_listen.or(self.metrics_listen),
+            witness: flags.witness.or(self.witness),
+            witness_lead_after: flags.witness_lead_after.or(self.witness_lead_after),
             heartbeat_interval: flags.heartbeat_interval.or(self.heartbeat_interval),
             election_timeout_min: flags.election_timeout_min.or(self.election_timeout_min),
             election_timeout_max: flags.election_timeout_max.or(self.election_timeout_max),

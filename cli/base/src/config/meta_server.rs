@@ -29,6 +29,9 @@ impl MetaFile {
         config.server_dead_after_ms =
             self.server_dead_after.map_or(config.server_dead_after_ms, ms);
         config.repair_delay_ms = self.repair_delay.map_or(config.repair_delay_ms, ms);
+        config.witness = self.witness.unwrap_or(config.witness);
+        config.witness_lead_after_ms =
+            self.witness_lead_after.map_or(config.witness_lead_after_ms, ms);
         config.place_by_load = self.place_by_load.unwrap_or(config.place_by_load);
         config.prefer_redundancy = self.prefer_redundancy.unwrap_or(config.prefer_redundancy);
         config.slow_after_ms = self.slow_after.map_or(config.slow_after_ms, ms);

@@ -118,7 +118,7 @@ async fn apply(context: &Context, path: &Path) -> Result<rpc::SupervisedProgram,
     if file.volumes.is_empty() {
         let name = lease_volume(&file.name);
         let servers = context.cluster.list_servers(rpc::Empty {}).await?.servers.len();
-        let replicas = servers.clamp(1, 3) as u32;
+        let replicas = (servers as u32).clamp(1, context.cluster.default_replicas().await?);
         let volume = rpc::CreateVolumeRequest {
             name: name.clone(),
             size_bytes: 1 << 20,

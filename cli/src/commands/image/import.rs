@@ -62,9 +62,9 @@ pub(crate) struct Args {
     /// Start even if the image's allocated size does not fit, as when it consists mostly of zeroes
     #[arg(long)]
     no_reserve: bool,
-    /// Replicas per segment
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=5))]
-    replicas: u32,
+    /// Replicas per segment (default: the cluster's, usually 3)
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=5))]
+    replicas: Option<u32>,
     /// When writes are acknowledged
     #[arg(long, value_enum, default_value_t = DurabilityArg::Sync)]
     durability: DurabilityArg,
@@ -131,13 +131,17 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let fill = async |volume: &Volume, report: &dyn Fn(u64)| {
         interrupt::or_interrupted(Box::pin(copy(volume, report))).await.map_err(ImportError::Copy)
     };
+    let replicas = match args.replicas {
+        Some(replicas) => replicas,
+        None => context.cluster.default_replicas().await?,
+    };
     let request = rpc::CreateVolumeRequest {
         name: args.name.clone(),
         size_bytes,
-        replicas: args.replicas,
+        replicas: args.replicas.unwrap_or_default(),
         durability: rpc::Durability::from(args.durability).into(),
     };
-    volume::warn_of_few_hosts(context, args.replicas).await;
+    volume::warn_of_few_hosts(context, replicas).await;
     interrupt::defer();
     let imported =
         Box::pin(context.cluster.import_volume_with(request, encryption, data_bytes, fill)).await;

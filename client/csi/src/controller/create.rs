@@ -83,7 +83,7 @@ impl Order {
     fn check_existing(&self, backend: &Backend, volume: &rpc::Volume) -> Result<(), Status> {
         let difference = if !self.size.contains(volume.size_bytes) {
             format!("{} bytes", volume.size_bytes)
-        } else if volume.replicas != self.parameters.replicas {
+        } else if self.parameters.replicas.is_some_and(|replicas| replicas != volume.replicas) {
             counted(volume.replicas, "replica")
         } else if volume.master_id.is_empty() == self.secret.is_some() {
             if self.secret.is_some() { "no encryption" } else { "encryption" }.to_owned()
@@ -130,9 +130,23 @@ pub(super) async fn create(backend: &Backend, order: Order) -> Result<spec::Volu
     })
 }
 
+/// The replicas of a volume that is created now. The cluster's default may have changed since an earlier attempt.
+pub(super) async fn replicas_for(
+    backend: &Backend,
+    parameters: &Parameters,
+) -> Result<u32, Status> {
+    if let Some(replicas) = parameters.replicas {
+        return Ok(replicas);
+    }
+    let default = backend.cluster.default_replicas().await;
+    let replicas = default.map_err(|error| of_meta("read the default replicas", &error))?;
+    parameters.check_replicas(replicas).map_err(Status::invalid_argument)?;
+    Ok(replicas)
+}
+
 async fn build(backend: &Backend, order: &Order, name: &str) -> Result<(), Status> {
     let servers = backend.servers().await?.len();
-    let replicas = order.parameters.replicas;
+    let replicas = replicas_for(backend, &order.parameters).await?;
     // Segments are placed on the first write, which would otherwise wait for ever.
     if servers < replicas as usize {
         return Err(Status::resource_exhausted(format!(
@@ -142,7 +156,7 @@ async fn build(backend: &Backend, order: &Order, name: &str) -> Result<(), Statu
     }
     let volume = match resume(backend, order, name).await? {
         Some(volume) => volume,
-        None => begin(backend, order, name).await?,
+        None => begin(backend, order, name, replicas).await?,
     };
     if order.source.is_some() {
         check_clone_key(backend, order, &volume).await?;
@@ -151,7 +165,7 @@ async fn build(backend: &Backend, order: &Order, name: &str) -> Result<(), Statu
         Some(_) => order.size.for_clone(volume.size_bytes)?,
         None => order.size.for_empty(order.file_system.as_deref())?,
     };
-    configure(backend, &order.parameters, &volume).await?;
+    configure(backend, &order.parameters, replicas, &volume).await?;
     if ancestors(backend, &volume).await? >= ANCESTORS_MAX {
         flatten(backend, name).await?;
     }
@@ -193,13 +207,18 @@ async fn resume(
     Ok(None)
 }
 
-async fn begin(backend: &Backend, order: &Order, name: &str) -> Result<rpc::Volume, Status> {
+async fn begin(
+    backend: &Backend,
+    order: &Order,
+    name: &str,
+    replicas: u32,
+) -> Result<rpc::Volume, Status> {
     let snapshot = match &order.source {
         None => {
             let request = rpc::CreateVolumeRequest {
                 name: name.to_owned(),
                 size_bytes: order.size.for_empty(order.file_system.as_deref())?,
-                replicas: order.parameters.replicas,
+                replicas,
                 ..rpc::CreateVolumeRequest::default()
             };
             let cluster = &backend.cluster;
@@ -231,14 +250,15 @@ async fn begin(backend: &Backend, order: &Order, name: &str) -> Result<rpc::Volu
 async fn configure(
     backend: &Backend,
     parameters: &Parameters,
+    replicas: u32,
     volume: &rpc::Volume,
 ) -> Result<(), Status> {
     let cluster = &backend.cluster;
     let name = || volume.name.clone();
     let refused =
         |which: &'static str| move |error: MetaError| of_meta(&format!("apply {which}"), &error);
-    if volume.replicas != parameters.replicas {
-        let request = rpc::SetReplicasRequest { volume: name(), replicas: parameters.replicas };
+    if volume.replicas != replicas {
+        let request = rpc::SetReplicasRequest { volume: name(), replicas };
         cluster.set_replicas(request).await.map_err(refused(r#"the parameter "replicas""#))?;
     }
     if parameters.tiering != rpc::TierPolicy::default() {

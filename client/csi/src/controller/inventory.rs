@@ -166,6 +166,7 @@ pub(super) async fn capacity(
         return Ok(spec::GetCapacityResponse::default());
     }
     let servers = backend.servers().await?;
+    let replicas = super::create::replicas_for(backend, &parameters).await?;
     let pin = parameters.tiering.pin();
     let free = servers.iter().filter(|server| server.alive && !server.cordoned).map(|server| {
         let devices = server.devices.iter().filter(|device| {
@@ -174,7 +175,7 @@ pub(super) async fn capacity(
         devices.map(|device| device.capacity_bytes.saturating_sub(device.used_bytes)).sum()
     });
     Ok(spec::GetCapacityResponse {
-        available_capacity: storable(free.collect(), parameters.replicas).cast_signed(),
+        available_capacity: storable(free.collect(), replicas).cast_signed(),
         // Volumes are thin, so a volume may be larger than the free space.
         maximum_volume_size: Some(VOLUME_BYTES_MAX.cast_signed()),
     })

@@ -486,6 +486,20 @@ async fn a_quota_refuses_with_its_figures_and_leaves_no_hidden_volume() {
     driver.delete(&id).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_changed_default_of_replicas_applies_to_new_volumes_and_fails_no_retry() {
+    let driver = Driver::start("1h").await;
+    for (default, name, expected) in [(1, "pvc-a", 1), (2, "pvc-a", 1), (2, "pvc-b", 2)] {
+        let default = rpc::DefaultReplicas { replicas: default };
+        driver.cluster.set_default_replicas(default).await.unwrap();
+        let mut request = create_request(name, 4 * MIB);
+        request.parameters.remove("replicas");
+        let name = driver.create(request).await.unwrap().volume_id;
+        let volume = driver.cluster.get_volume(rpc::GetVolumeRequest { name }).await.unwrap();
+        assert_eq!(volume.replicas, expected);
+    }
+}
+
 #[tokio::test]
 async fn a_secret_encrypts_a_volume_and_must_open_the_source_of_a_clone() {
     let driver = Driver::start("24h").await;

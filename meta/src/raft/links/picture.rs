@@ -32,6 +32,16 @@ impl Picture {
         self.links.get(&link).is_some_and(|l| l.is_passing && l.fault() == MetaLinkFault::None)
     }
 
+    /// The voter's own report may be missing, because reports are not relayed.
+    fn could_follow(&self, voter: u64, leader: u64) -> bool {
+        self.is_sound((leader, voter)) && !self.is_broken((voter, leader))
+    }
+
+    /// Whether `node` has working links with every other voter.
+    pub(crate) fn connects(&self, node: u64, voters: &BTreeSet<u64>) -> bool {
+        voters.iter().all(|&voter| voter == node || self.could_follow(voter, node))
+    }
+
     /// The voters to which `leader` should hand over. Empty if it should stay: because a majority can dial it, or
     /// because no other voter is better placed.
     pub(crate) fn successors(&self, leader: u64, voters: &BTreeSet<u64>) -> Vec<u64> {
@@ -46,10 +56,7 @@ impl Picture {
         if !is_opposed || has_majority(leader, &supports_leader) {
             return Vec::new();
         }
-        let can_lead = |&node: &u64| {
-            let supports = |voter| self.is_sound((node, voter)) && !self.is_broken((voter, node));
-            has_majority(node, &supports)
-        };
+        let can_lead = |&node: &u64| has_majority(node, &|voter| self.could_follow(voter, node));
         voters.intersection(&self.following).copied().filter(can_lead).collect()
     }
 
@@ -123,6 +130,12 @@ mod tests {
                 assert_eq!(picture.successors(successor, &voters), [0; 0], "{broken:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_witness_connects_the_hosts_unless_one_of_its_own_links_is_broken() {
+        let connects = |broken| picture(3, &[1, 2, 3], &[broken]).connects(3, &[1, 2, 3].into());
+        assert!(connects((1, 2)) && !connects((2, 3)) && !connects((3, 2)));
     }
 
     #[test]

@@ -172,6 +172,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         // A program must not raise its own limits.
         ("Limits", "SetVolumeLimits" | "CreateLimitedVolume") => only(ADMIN),
+        ("Layout", "SetDefaultReplicas") => only(ADMIN),
         ("Quotas", "SetQuota") => only(ADMIN),
         ("Quotas", "ListQuotas") => only(READ),
 

@@ -64,6 +64,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::LimitsChanged
         | K::KeysChanged
         | K::QuotaChanged
+        | K::LayoutChanged
         | K::MigrationChanged
         | K::SnapshotChanged
         | K::SloChanged

@@ -14,6 +14,7 @@ mod handover;
 pub(crate) mod job;
 pub(crate) mod join;
 mod keys;
+mod layout;
 mod limits;
 pub(crate) mod migration;
 mod pins;
@@ -156,6 +157,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Backup(op) => backup::apply(step, op),
         Command::Join(op) => join::apply(step, op),
         Command::Limits(op) => limits::apply(step, op),
+        Command::Layout(op) => layout::apply(step, op),
         Command::Quota(op) => quota::apply(step, op),
         Command::Migration(op) => migration::apply(step, op),
         Command::Snapshot(op) => snapshot::apply(step, op),

@@ -20,7 +20,7 @@ use crate::{
             LearnerSource, Proposal, Terms,
         },
         erasure::{self, Change},
-        handover, migration, quota,
+        handover, layout, migration, quota,
         rows::{AttachMode, AttachmentRow, Holder, Liveness},
         table::Single,
     },
@@ -164,6 +164,11 @@ fn step() -> impl Strategy<Value = Step> {
         5 => (name(), 0_u8..8).prop_map(|(name, kind)| Step::Fixed(erasure_command(name, kind))),
         24 => (any::<Index>(), any::<Index>(), 0_u8..10, server.clone())
             .prop_map(|(segment, base, kind, server)| Step::Code { segment, base, kind, server }),
+        1 => prop_oneof![
+            prop::option::of(0..7_u8).prop_map(|replicas| layout::Op::DefaultReplicas { replicas }),
+            (1..4_u64, any::<bool>()).prop_map(|(node, is_witness)| layout::Op::Role { node, is_witness }),
+            (1..4_u64).prop_map(|node| layout::Op::ChooseLeader { node }),
+        ].prop_map(|op| Step::Fixed(Command::Layout(op))),
         1 => (name(), prop::option::of(0..640 * MIB)).prop_map(|(prefix, limit_bytes)| Step::Fixed(Command::Quota(quota::Op::Prefix { prefix, limit_bytes }))),
         1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(standby_command(name, kind))),
         1 => (name(), 0_u8..7).prop_map(|(name, kind)| Step::Fixed(backup_command(name, kind))),

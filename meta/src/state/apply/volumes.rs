@@ -76,9 +76,7 @@ fn note(volume: &VolumeRow, detail: String) -> Note<'static> {
 pub(super) fn create(step: &mut Step<'_>, args: &CreateVolume) -> Outcome {
     check_free_name(step.state, &args.name)?;
     check_size(step.state, args.size_bytes)?;
-    if !(1..=REPLICAS_MAX).contains(&args.replicas) {
-        return Err(Rejected::BadReplicas { replicas: args.replicas });
-    }
+    check_replicas(args.replicas)?;
     if step.state.volumes.len() >= VOLUMES_MAX {
         return Err(Rejected::LimitReached { what: Limit::Volumes, limit: VOLUMES_MAX });
     }
@@ -284,9 +282,7 @@ pub(super) fn purge(step: &mut Step<'_>, id: VolumeId, deletion: Option<Revision
 /// Changes the replication factor. Repair then grows or shrinks each replica set.
 pub(super) fn set_replicas(step: &mut Step<'_>, name: &str, replicas: u8) -> Outcome {
     let volume = named(step.state, name)?;
-    if !(1..=REPLICAS_MAX).contains(&replicas) {
-        return Err(Rejected::BadReplicas { replicas });
-    }
+    check_replicas(replicas)?;
     if replicas == volume.replicas {
         return Ok(Applied::Unchanged);
     }
@@ -304,4 +300,11 @@ pub(super) fn set_replicas(step: &mut Step<'_>, name: &str, replicas: u8) -> Out
     step.event(EventKind::ReplicasChanged, note(&volume, detail));
     step.state.volumes.insert(volume.id, VolumeRow { replicas, ..volume });
     Ok(Applied::Done)
+}
+
+pub(super) fn check_replicas(replicas: u8) -> Result<(), Rejected> {
+    if !(1..=REPLICAS_MAX).contains(&replicas) {
+        return Err(Rejected::BadReplicas { replicas });
+    }
+    Ok(())
 }

@@ -1,0 +1,27 @@
+//! Calls about the cluster's default number of replicas.
+
+use tidewater_proto::{meta_client::MetaError, rpc};
+
+use super::Cluster;
+
+/// The default in releases that do not report one.
+const EARLIER_DEFAULT: u32 = 3;
+
+super::service_calls! {
+    layout_client::LayoutClient:
+    /// Sets the number of replicas for new volumes that name none. Needs feature level 5.
+    set_default_replicas(DefaultReplicas) -> Empty;
+}
+
+impl Cluster {
+    /// The number of replicas for new volumes that name none. Any meta node answers, so a change may take a moment to
+    /// appear.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no meta node answers.
+    pub async fn default_replicas(&self) -> Result<u32, MetaError> {
+        let reported = self.status(rpc::StatusRequest {}).await?.default_replicas;
+        Ok(if reported == 0 { EARLIER_DEFAULT } else { reported })
+    }
+}

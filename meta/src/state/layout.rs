@@ -1,0 +1,83 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! The cluster's witnesses, and its default number of replicas. Table tags 200 to 204 are reserved for them.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use tidewater_proto::feature_level;
+
+use super::{
+    State,
+    domains::count_hosts,
+    table::{Single, tables},
+};
+
+/// How long an operator's choice of a leader overrides the preference for a witness.
+pub(crate) const LEADER_PIN_MS: u64 = 60 * 60 * 1_000;
+
+tables! {
+    /// An operator's choice.
+    default_replicas: Single => u8 = 200,
+    /// The ids of the meta nodes that are witnesses. Absent if there are none.
+    witnesses: Single => BTreeSet<u64> = 201,
+    /// The Unix time at which an operator last gave the leadership to a node that is not a witness.
+    leader_pinned_ms: Single => u64 = 202,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Op {
+    /// `None` returns to the automatic default.
+    DefaultReplicas {
+        replicas: Option<u8>,
+    },
+    Role {
+        node: u64,
+        is_witness: bool,
+    },
+    /// An operator transfers the leadership to this node.
+    ChooseLeader {
+        node: u64,
+    },
+}
+
+impl Op {
+    pub(super) fn required_level(&self) -> u32 {
+        match self {
+            Self::DefaultReplicas { .. } | Self::Role { .. } | Self::ChooseLeader { .. } => {
+                feature_level::RELEASE_0_4
+            }
+        }
+    }
+}
+
+impl State {
+    pub(crate) fn witnesses(&self) -> impl Iterator<Item = u64> {
+        self.policies.layout.witnesses.get(&Single).into_iter().flatten().copied()
+    }
+
+    pub(crate) fn has_witness(&self) -> bool {
+        self.witnesses().next().is_some()
+    }
+
+    pub(crate) fn is_witness(&self, node: u64) -> bool {
+        self.witnesses().any(|witness| witness == node)
+    }
+
+    /// The replicas of a volume that is created without a number.
+    pub(crate) fn default_replicas(&self) -> u8 {
+        if let Some(&chosen) = self.policies.layout.default_replicas.get(&Single) {
+            return chosen;
+        }
+        // Only a witness shows that two hosts are intended. Without one, the third host may be about to join.
+        let staying = self.servers.values().filter(|row| !row.draining);
+        if self.has_witness() && count_hosts(staying) < 3 { 2 } else { 3 }
+    }
+
+    /// Whether the leadership must stay away from the witnesses for now.
+    pub(crate) fn is_leader_pinned(&self, wall_ms: u64) -> bool {
+        // The time is that of an earlier leader, whose clock may have been far ahead.
+        let pinned_ms = self.policies.layout.leader_pinned_ms.get(&Single);
+        pinned_ms.is_some_and(|pinned_ms| pinned_ms.abs_diff(wall_ms) < LEADER_PIN_MS)
+    }
+}
