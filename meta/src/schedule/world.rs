@@ -137,6 +137,8 @@ impl World<'_> {
         self.pauses.slow_for.get(&replica.server).is_some_and(|&time| time < limit)
             && !self.is_down(replica)
             && !self.is_draining(replica.server)
+            // Packet loss can get a server marked before probes show the cause, and is no pause that will pass.
+            && !self.picture.is_cut(record.primary_member().server, replica.server)
     }
 
     pub(super) fn is_slow(&self, server: ServerId) -> bool {

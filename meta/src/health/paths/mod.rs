@@ -7,9 +7,9 @@
 //! | occasion | probes |
 //! | --- | --- |
 //! | every second, per shard of the target | each server dials the next one in turn |
-//! | a server is new, has restarted or was dead | both directions between it and two witnesses |
+//! | a server is new, has restarted or was dead | both directions between it and two partners |
 //! | a primary waits for a member | both directions between the two, six times |
-//! | a path fails, or the probes for a waiting primary are slow | a *survey* of each end: both directions between it and six witnesses |
+//! | a path fails, or the probes for a waiting primary are slow | a *survey* of each end: both directions between it and six partners |
 //! | a path has failed lately | that path again, and the surveys every 2 s |
 
 mod path;
@@ -37,9 +37,9 @@ use crate::state::State;
 const REVIEW_INTERVAL: Millis = 50;
 /// Time between a server's routine probes, for each shard of the target.
 const ROTATION_INTERVAL: Millis = 1_000;
-/// Witnesses for a new server, and for a server with a failed path.
-const FIRST_WITNESSES: usize = 2;
-const WITNESSES: usize = 6;
+/// Partners for a new server, and for a server with a failed path.
+const FIRST_PARTNERS: usize = 2;
+const PARTNERS: usize = 6;
 /// A survey ends after this time, even if results are missing.
 const SURVEY_TIMEOUT: Millis = 2_500;
 /// The interval at which the surveys of a lasting fault are repeated.
@@ -72,11 +72,11 @@ pub(crate) enum Verdict {
     Unmeasurable,
 }
 
-/// A round of probes between one server and its witnesses.
+/// A round of probes between one server and its partners.
 #[derive(Clone, Debug)]
 struct Survey {
     since: Millis,
-    witnesses: Vec<ServerId>,
+    partners: Vec<ServerId>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -92,7 +92,7 @@ struct Node {
     is_new: bool,
     /// The survey that decisions wait for.
     survey: Option<Survey>,
-    /// When the latest survey with all [`WITNESSES`] began.
+    /// When the latest survey with all [`PARTNERS`] began.
     surveyed_at: Option<Millis>,
     rotation_at: Millis,
     rotation_target: ServerId,
@@ -367,7 +367,7 @@ impl Paths {
     }
 
     /// Up to `count` servers with which to test `server`. Those on its own host serve only if there are no others.
-    fn witnesses(&self, state: &State, server: ServerId, count: usize) -> Vec<ServerId> {
+    fn partners(&self, state: &State, server: ServerId, count: usize) -> Vec<ServerId> {
         let is_useful = |&(id, node): &(ServerId, &Node)| {
             (node.takes_orders || self.takes_orders(server)) && !self.picture.is_isolated(id)
         };
@@ -377,12 +377,12 @@ impl Paths {
         if remote.is_empty() { others.take(count).collect() } else { remote }
     }
 
-    fn begin_survey(&mut self, server: ServerId, witnesses: Vec<ServerId>, now: Millis) {
-        for &witness in &witnesses {
-            self.want_both(server, witness, now);
+    fn begin_survey(&mut self, server: ServerId, partners: Vec<ServerId>, now: Millis) {
+        for &partner in &partners {
+            self.want_both(server, partner, now);
         }
         if let Some(node) = self.nodes.get_mut(&server) {
-            node.survey = Some(Survey { since: now, witnesses });
+            node.survey = Some(Survey { since: now, partners });
         }
     }
 
@@ -391,7 +391,7 @@ impl Paths {
         let Some(node) = self.nodes.get_mut(&server) else { return };
         if node.surveyed_at.is_none_or(|at| now >= at + SURVEY_TIMEOUT) {
             node.surveyed_at = Some(now);
-            self.begin_survey(server, self.witnesses(state, server, WITNESSES), now);
+            self.begin_survey(server, self.partners(state, server, PARTNERS), now);
         }
     }
 
@@ -399,21 +399,21 @@ impl Paths {
     fn introduce(&mut self, state: &State, live: &BTreeSet<ServerId>, now: Millis) {
         let new = self.nodes.iter().filter(|(_, node)| node.is_new && node.survey.is_none());
         for server in new.map(|(&id, _)| id).collect::<Vec<_>>() {
-            let witnesses = self.witnesses(state, server, FIRST_WITNESSES);
-            // After an election, the first server to send a heartbeat has no witness until another server has sent one.
-            if !witnesses.is_empty() || live.len() == self.nodes.len() {
-                self.begin_survey(server, witnesses, now);
+            let partners = self.partners(state, server, FIRST_PARTNERS);
+            // After an election, the first server to send a heartbeat has no partner until another server has sent one.
+            if !partners.is_empty() || live.len() == self.nodes.len() {
+                self.begin_survey(server, partners, now);
             }
         }
     }
 
     fn end_surveys(&mut self, now: Millis) {
-        let is_over = |server: ServerId, Survey { since, witnesses }: &Survey| {
-            let is_done = |&witness: &ServerId| {
-                !self.nodes.contains_key(&witness)
-                    || self.is_measured_since(server, witness, *since)
+        let is_over = |server: ServerId, Survey { since, partners }: &Survey| {
+            let is_done = |&partner: &ServerId| {
+                !self.nodes.contains_key(&partner)
+                    || self.is_measured_since(server, partner, *since)
             };
-            now >= since + SURVEY_TIMEOUT || witnesses.iter().all(is_done)
+            now >= since + SURVEY_TIMEOUT || partners.iter().all(is_done)
         };
         let running = self.nodes.iter().filter_map(|(&id, node)| Some((id, node.survey.as_ref()?)));
         let over: Vec<_> =
@@ -429,8 +429,8 @@ impl Paths {
     /// Keeps the blame current, so that a repaired server loses it.
     fn repeat_surveys(&mut self, state: &State, now: Millis) {
         for server in self.picture.affected() {
-            for witness in self.witnesses(state, server, WITNESSES) {
-                self.want_both(server, witness, now.saturating_sub(SURVEY_INTERVAL));
+            for partner in self.partners(state, server, PARTNERS) {
+                self.want_both(server, partner, now.saturating_sub(SURVEY_INTERVAL));
             }
         }
     }
@@ -461,14 +461,17 @@ impl Paths {
     fn draw(&self, state: &State) -> Picture {
         let faults: BTreeMap<_, _> =
             self.probes.iter().filter_map(|(&key, path)| Some((key, path.fault()?))).collect();
-        let nodes_that = |holds: fn(&Node) -> bool| {
-            self.nodes.iter().filter(|(_, node)| holds(node)).map(|(&id, _)| id).collect()
-        };
+        let surveys = self.nodes.iter().filter_map(|(&id, node)| Some((id, node.survey.as_ref()?)));
         Picture {
             isolated: self.blame(state, &faults),
             faults,
-            examined: nodes_that(|node| node.survey.is_some()),
-            unprobed: nodes_that(|node| node.is_new),
+            examined: surveys.map(|(id, survey)| (id, survey.since)).collect(),
+            unprobed: self
+                .nodes
+                .iter()
+                .filter(|(_, node)| node.is_new)
+                .map(|(&id, _)| id)
+                .collect(),
             waiting: self.waits.iter().map(|(&pair, wait)| (pair, wait.since)).collect(),
         }
     }

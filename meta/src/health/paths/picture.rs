@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidewater_proto::{ids::ServerId, rpc::PathFault};
 
+use super::SURVEY_TIMEOUT;
 use crate::health::detector::Millis;
 
 /// Two servers, the lower id first.
@@ -32,8 +33,9 @@ pub(crate) struct Picture {
     pub(crate) faults: BTreeMap<(ServerId, ServerId), Fault>,
     /// The servers that work with no server on another host, each with its most established fault.
     pub(crate) isolated: BTreeMap<ServerId, Fault>,
-    /// The servers whose other paths are still being probed after a failure, so the faulty end is not yet known.
-    pub(super) examined: BTreeSet<ServerId>,
+    /// The servers whose other paths are still being probed after a failure, so the faulty end is not yet known. Each has
+    /// the start of its survey.
+    pub(super) examined: BTreeMap<ServerId, Millis>,
     /// The new and returning servers whose first probes are outstanding.
     pub(super) unprobed: BTreeSet<ServerId>,
     /// Since when a primary on one server of each pair has been waiting for a member on the other.
@@ -78,9 +80,12 @@ impl Picture {
     /// Whether the evidence suffices to change a replica set that has both servers. That takes a second failure or a
     /// waiting primary, and an answer to the question of whether either server is to blame.
     pub(crate) fn is_cut(&self, a: ServerId, b: ServerId) -> bool {
+        let Some(broken_since) = self.broken_since(a, b) else { return false };
         let is_waiting = self.waiting.contains_key(&pair(a, b));
         let is_blamed = self.is_isolated(a) || self.is_isolated(b);
-        let is_open = self.examined.contains(&a) || self.examined.contains(&b);
+        // Only the surveys that this fault has caused count. Under packet loss, other paths keep starting new ones.
+        let mut surveys = [a, b].into_iter().filter_map(|end| self.examined.get(&end));
+        let is_open = surveys.any(|&began| began < broken_since + SURVEY_TIMEOUT);
         self.between(a, b).any(|fault| fault.is_lasting || is_waiting) && (is_blamed || !is_open)
     }
 
@@ -101,5 +106,27 @@ impl Picture {
         let mut servers = self.divided();
         servers.extend(self.isolated.keys());
         servers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_survey_does_not_reopen_the_decision_about_a_broken_path() {
+        let [a, b] = [1, 2].map(ServerId);
+        let fault = Fault {
+            kind: PathFault::NoConnection,
+            port: 0,
+            since: 0,
+            is_lasting: true,
+            is_lossy: true,
+        };
+        let mut picture = Picture { faults: [((a, b), fault)].into(), ..Picture::default() };
+        picture.examined.insert(b, 1_000);
+        assert!(!picture.is_cut(a, b));
+        picture.examined.insert(b, 1_000 + SURVEY_TIMEOUT);
+        assert!(picture.is_cut(a, b));
     }
 }
