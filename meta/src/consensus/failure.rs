@@ -26,6 +26,11 @@ pub(crate) enum Failure {
     Raft(String),
     #[error("timed out after {limit_ms} ms waiting for {what}; the operation continues")]
     Waiting { what: &'static str, limit_ms: u64 },
+    #[error(
+        "timed out after {limit_ms} ms waiting for {place}, which has the only current replica of segment {index}; start \
+         its chunkserver, or see `tidewater segment force` if it is lost for good"
+    )]
+    AwaitingOnlyReplica { place: String, index: u32, limit_ms: u64 },
     #[error("this meta node is shutting down")]
     Stopping,
     #[error(transparent)]
@@ -89,9 +94,9 @@ impl Failure {
                 Code::Unavailable
             }
             // Clients retry on this code.
-            Self::Waiting { .. } | Self::Unplaced(Unplaced::ServersDown(_)) => {
-                Code::DeadlineExceeded
-            }
+            Self::Waiting { .. }
+            | Self::AwaitingOnlyReplica { .. }
+            | Self::Unplaced(Unplaced::ServersDown(_)) => Code::DeadlineExceeded,
             Self::NoMember { .. } => Code::NotFound,
             Self::Unexpected { .. } => Code::Internal,
             Self::Rejected(rejected) => code_of(rejected),

@@ -614,6 +614,13 @@ findings! {
         source: Check(checks::credentials::plaintext_accepted),
         remedy: "Finish the move to TLS. Until then, plaintext clients have every right.",
     }
+    /// A volume has three or more replicas in a cluster of two storage hosts, so it stops if either fails.
+    VolumeNeedsBothHosts = "VOLUME_NEEDS_BOTH_HOSTS" {
+        severity: Warning,
+        subject: VolumeData,
+        source: Check(checks::layout::volumes_needing_both_hosts),
+        remedy: "Add a third storage host, or run `volume set NAME --replicas 2`.",
+    }
     /// Unflushed writes of a mount or an export were lost, so all its flushes fail.
     WritesLost = "WRITES_LOST" {
         severity: Error,

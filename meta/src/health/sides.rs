@@ -12,7 +12,7 @@ use tidewater_proto::{
 use super::{clients::Link, detector::Millis};
 use crate::state::{
     State,
-    rows::{AttachMode, AttachmentRow},
+    rows::{AttachMode, AttachState, AttachmentRow},
 };
 
 /// How long a decision waits for an answer: a period of the heartbeats, a probe that times out, and a margin.
@@ -30,20 +30,54 @@ pub(crate) enum Reach {
     Reached,
     /// No client has answered.
     Unknown,
+    /// At least one client has failed to reach it.
     Unreached,
+}
+
+/// One question to the sessions that decide a volume's side.
+#[derive(Clone, Debug, Default)]
+struct Poll {
+    asked_at: Millis,
+    /// Whether each session that has answered reached the server.
+    votes: BTreeMap<SessionId, bool>,
+    /// When the last session answered or the time ran out, and the sessions that could answer then.
+    closed: Option<(Millis, Vec<SessionId>)>,
+}
+
+impl Poll {
+    fn misses(&self) -> usize {
+        self.votes.values().filter(|&&is_reached| !is_reached).count()
+    }
+
+    /// Closes the poll once it is complete. Returns false if its result is no longer valid.
+    fn review(&mut self, voters: Vec<SessionId>, now: Millis) -> bool {
+        self.votes.retain(|session, _| voters.binary_search(session).is_ok());
+        if let Some((closed_at, earlier)) = &self.closed {
+            // A volume that has passed to other clients may have changed sides.
+            let has_moved =
+                !voters.is_empty() && voters.iter().all(|id| earlier.binary_search(id).is_err());
+            return now < closed_at + ANSWER_TTL && !has_moved;
+        }
+        // A failed probe takes longer than a successful one, so the first answers always report success.
+        if self.votes.len() == voters.len() || now >= self.asked_at + ANSWER_TIMEOUT {
+            self.closed = Some((now, voters));
+        }
+        true
+    }
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sides {
-    /// Since when each question has been open.
-    questions: BTreeMap<Link, Millis>,
-    answers: BTreeMap<Link, (Reach, Millis)>,
+    polls: BTreeMap<Link, Poll>,
+    /// The sessions that decide each volume's side, in ascending order. Empty while all paths between servers work.
+    deciders: BTreeMap<VolumeId, Vec<SessionId>>,
     /// The volumes with a client that takes no orders, and its last heartbeat.
     older_clients: BTreeMap<VolumeId, Millis>,
 }
 
+/// The destination of a handover is no writer until the lock has moved.
 fn is_writer(row: &AttachmentRow) -> bool {
-    row.mode != AttachMode::ReadOnly && row.snapshot == 0
+    row.mode != AttachMode::ReadOnly && row.snapshot == 0 && !row.is_incoming()
 }
 
 /// The volumes whose side the session decides: its own and its ancestors, except those that only it reads while
@@ -58,8 +92,12 @@ fn decided_by<'a>(state: &'a State, row: &'a AttachmentRow) -> impl Iterator<Ite
 impl Sides {
     /// The answer about `link`, or `None` if a decision should ask for one and wait.
     pub(crate) fn reach(&self, state: &State, link: Link) -> Option<Reach> {
-        if let Some(&(reach, _)) = self.answers.get(&link) {
-            return Some(reach);
+        if let Some(poll) = self.result(link) {
+            return Some(match poll.misses() {
+                0 if poll.votes.is_empty() => Reach::Unknown,
+                0 => Reach::Reached,
+                _ => Reach::Unreached,
+            });
         }
         let (volume, _) = link;
         let has_clients = state.attachments_of(volume).next().is_some()
@@ -67,10 +105,27 @@ impl Sides {
         (!has_clients || self.older_clients.contains_key(&volume)).then_some(Reach::Unknown)
     }
 
+    /// The number of deciding sessions that cannot reach the server.
+    pub(crate) fn misses(&self, link: Link) -> usize {
+        self.result(link).map_or(0, Poll::misses)
+    }
+
+    fn result(&self, link: Link) -> Option<&Poll> {
+        self.polls.get(&link).filter(|poll| poll.closed.is_some())
+    }
+
+    /// The attachments that decide the volume's side, as of the last review.
+    pub(crate) fn deciders<'a>(
+        &'a self,
+        state: &'a State,
+        volume: VolumeId,
+    ) -> impl Iterator<Item = &'a AttachmentRow> {
+        let sessions = self.deciders.get(&volume).into_iter().flatten();
+        sessions.filter_map(move |session| state.attachments.get(session))
+    }
+
     pub(crate) fn ask(&mut self, link: Link, now: Millis) {
-        if !self.answers.contains_key(&link) {
-            self.questions.entry(link).or_insert(now);
-        }
+        self.polls.entry(link).or_insert_with(|| Poll { asked_at: now, ..Poll::default() });
     }
 
     /// Takes the answers in a client's heartbeat, and returns the orders for its reply.
@@ -91,42 +146,52 @@ impl Sides {
             let session = SessionId(result.session);
             let link = (VolumeId(result.volume), ServerId(result.server));
             let row = state.attachments.get(&session).filter(|_| sessions.contains(&session));
-            if row.is_some_and(|row| decided_by(state, row).any(|volume| volume == link.0)) {
-                self.answer(link, result.reached, now);
+            if row.is_some_and(|row| decided_by(state, row).any(|volume| volume == link.0))
+                && let Some(poll) = self.polls.get_mut(&link)
+            {
+                *poll.votes.entry(session).or_insert(true) &= result.reached;
             }
         }
-        if self.questions.is_empty() {
+        if self.polls.is_empty() {
             return Vec::new();
         }
         rows.flat_map(|row| self.orders_for(state, row)).collect()
     }
 
-    /// Where several clients answer, one that cannot reach the server decides.
-    fn answer(&mut self, link: Link, is_reached: bool, now: Millis) {
-        let reach = if is_reached { Reach::Reached } else { Reach::Unreached };
-        let was_asked = self.questions.remove(&link).is_some();
-        let replaces = |&(known, _): &(Reach, Millis)| known != Reach::Unreached;
-        if was_asked || self.answers.get(&link).is_some_and(replaces) {
-            self.answers.insert(link, (reach, now));
-        }
-    }
-
     fn orders_for(&self, state: &State, row: &AttachmentRow) -> Vec<rpc::SessionProbeOrder> {
-        let open = decided_by(state, row).flat_map(|volume| {
-            self.questions.range((volume, ServerId(0))..=(volume, ServerId(u64::MAX)))
+        let polls = decided_by(state, row).flat_map(|volume| {
+            self.polls.range((volume, ServerId(0))..=(volume, ServerId(u64::MAX)))
         });
-        let order = |(&(volume, server), _): (&Link, &Millis)| {
+        let open = polls
+            .filter(|(_, poll)| poll.closed.is_none() && !poll.votes.contains_key(&row.session));
+        let order = |(&(volume, server), _): (&Link, &Poll)| {
             let server = Some((&state.servers.get(&server)?.address).into());
             Some(rpc::SessionProbeOrder { session: row.session.0, volume: volume.0, server })
         };
         open.filter_map(order).take(ORDERS_MAX).collect()
     }
 
-    /// Gives up on old questions, and forgets old answers. Without a fault between servers, no answer is needed.
-    pub(crate) fn review(&mut self, has_faults: bool, now: Millis) {
+    /// Closes the polls that are complete or overdue, and forgets old answers.
+    pub(crate) fn review(&mut self, state: &State, has_faults: bool, now: Millis) {
         self.older_clients.retain(|_, at| now < *at + OLDER_CLIENT_TTL);
-        self.answers.retain(|_, (_, at)| has_faults && now < *at + ANSWER_TTL);
-        let overdue = self.questions.extract_if(.., |_, since| now >= *since + ANSWER_TIMEOUT);
-        self.answers.extend(overdue.map(|(link, _)| (link, (Reach::Unknown, now))));
+        self.deciders.clear();
+        if !has_faults {
+            // No answer is needed now, but the fault of a lossy path comes and goes.
+            self.polls
+                .retain(|_, poll| poll.closed.is_none() && now < poll.asked_at + ANSWER_TIMEOUT);
+            return;
+        }
+        for row in state.attachments.values() {
+            for volume in decided_by(state, row) {
+                self.deciders.entry(volume).or_default().push(row.session);
+            }
+        }
+        let mut polls = std::mem::take(&mut self.polls);
+        polls.retain(|&(volume, _), poll| {
+            // A client sends no heartbeats until its attach returns, which may need the decision.
+            let voters = self.deciders(state, volume).filter(|r| r.state != AttachState::Fencing);
+            poll.review(voters.map(|row| row.session).collect(), now)
+        });
+        self.polls = polls;
     }
 }

@@ -266,7 +266,12 @@ pub(crate) fn judge(
         return None;
     }
     let primary = record.primary_member().server;
-    let alive = record.member(silent).filter(|m| detector.judge(m.server, now) == Liveness::Alive);
+    let alive = record.member(silent).filter(|m| match detector.judge(m.server, now) {
+        Liveness::Alive => true,
+        // One late heartbeat must not decide which end of a broken path continues.
+        Liveness::Suspect => !detector.paths.picture().works(primary, m.server),
+        Liveness::Leaving | Liveness::Dead { .. } => false,
+    });
     let verdict = alive.map(|member| detector.paths.verdict(primary, member.server, now));
     if verdict == Some(Verdict::Doubtful) {
         return None;

@@ -29,7 +29,7 @@ pub(crate) fn plan(
     for link in planner.repair.questions.drain(..) {
         detector.sides.ask(link, now);
     }
-    detector.sides.review(!picture.is_clear(), now);
+    detector.sides.review(state, !picture.is_clear(), now);
     let sides = &detector.sides.clone();
     if !detector.awaited_space.is_empty() {
         planner.repair.evictions.ample = fleet::with_ample_room(state, &detector);

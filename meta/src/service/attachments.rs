@@ -116,8 +116,24 @@ async fn await_fencing(
         // The previous process is dead, and a primary refuses the new token until it has fenced the old one.
         // So a segment that is down need not stall the others.
         Err(Failure::Waiting { .. }) if resumes => Ok(()),
+        Err(late @ Failure::Waiting { limit_ms, .. }) => {
+            Err(name_only_replica(&consensus.view().state, session, limit_ms).unwrap_or(late))
+        }
         waited => waited?,
     }
+}
+
+/// Explains a timeout if the attach waits for a segment that has one member. The caller may be a cluster manager that has
+/// just switched that host off.
+fn name_only_replica(state: &State, session: SessionId, limit_ms: u64) -> Option<Failure> {
+    let mut records = state.segments_of(state.attachments.get(&session)?.volume, 0);
+    let record = records.find(|record| record.members.len() == 1 && !record.is_active())?;
+    let server = state.servers.get(&record.primary_member().server)?;
+    let place = match server.topology.host.as_str() {
+        "" => server.id.to_string(),
+        host => format!("host {host}"),
+    };
+    Some(Failure::AwaitingOnlyReplica { place, index: record.segment.index, limit_ms })
 }
 
 pub(super) fn reply(state: &State, row: &AttachmentRow) -> Reply<rpc::AttachReply> {

@@ -9,6 +9,7 @@ pub(crate) mod clients;
 pub(crate) mod credentials;
 pub(crate) mod erasure;
 pub(crate) mod jobs;
+pub(crate) mod layout;
 pub(crate) mod meta_nodes;
 mod meta_paths;
 pub(crate) mod network;

@@ -254,3 +254,17 @@ fn down_meta_node_is_raised_but_omitted_from_the_warnings_service() {
     assert_eq!(raised.keys().collect::<Vec<_>>(), [&Finding::MetaNodeDown]);
     assert_eq!(warnings::listed(&raised), []);
 }
+
+#[test]
+fn only_three_replicas_on_exactly_two_hosts_need_both_hosts() {
+    let observed = observations(&rpc::ProcessHealth::default());
+    for (hosts, replicas, is_reported) in
+        [(2, 3, true), (2, 2, false), (3, 3, false), (1, 3, false)]
+    {
+        let mut world = World::new(hosts);
+        world.run(Command::CreateVolume(volume("v", replicas))).expect("created");
+        let found = super::layout::volumes_needing_both_hosts(&world.state, &observed);
+        let has_advice = found.iter().any(|(_, text)| text.contains("volume set v --replicas 2"));
+        assert_eq!(has_advice, is_reported, "{replicas} replicas on {hosts} hosts");
+    }
+}

@@ -22,7 +22,7 @@ use crate::{
         sides::Reach,
     },
     schedule::{World, change_set},
-    state::command::Command,
+    state::{command::Command, domains::zone, rows::Topology},
 };
 
 /// How long a client's link must have worked before it is used to avoid another, so that primaries cannot flap.
@@ -49,9 +49,11 @@ enum Prospect {
 struct Rank {
     is_blocked: bool,
     is_cut_from_clients: bool,
+    /// Decides between sides that each have clients.
+    clients_cut_off: usize,
     prospect: Prospect,
     is_isolated: bool,
-    /// Stands in for the clients' side while they have not reported it.
+    /// Stands in for the clients' side while they have not reported it, or reach both sides.
     is_cut_from_anchor: bool,
     working_members: Reverse<usize>,
     is_secondary: bool,
@@ -78,6 +80,10 @@ impl Connectivity<'_> {
         let is_split = self.live().any(|m| world.picture.is_cut(primary.server, m.server));
         let is_stranded = self.live().count() < self.quorum();
         if !is_split && !is_stranded {
+            // Such a set needs the answers whichever server is to blame, so its clients probe during the surveys.
+            if self.quorum() == 1 {
+                questions.extend(self.unanswered());
+            }
             return self.reroute();
         }
         // The clients answer first, because the set must continue on the side that its writer reaches.
@@ -93,6 +99,11 @@ impl Connectivity<'_> {
             record.members.iter().filter(|m| !self.works(best.server, m)).collect();
         // A set whose servers are restarting together is not partitioned.
         if left_out.iter().any(|member| world.keeps(record, member.server)) {
+            return None;
+        }
+        // The side that loses could not use the volume. If nobody is waiting, the next attach decides.
+        let is_unused = world.sides.deciders(world.state, record.segment.volume).next().is_none();
+        if is_unused && left_out.iter().any(|member| self.is_across_a_split(best.server, member)) {
             return None;
         }
         // One change is proposed per plan. At the floor no member may leave, so only the primary can move.
@@ -147,6 +158,19 @@ impl Connectivity<'_> {
 
     fn works(&self, primary: ServerId, other: &Member) -> bool {
         !self.world.is_down(other) && self.world.picture.works(primary, other.server)
+    }
+
+    /// Whether `other` is sound, but in a part of the cluster that has no connection with that of `server`.
+    fn is_across_a_split(&self, server: ServerId, other: &Member) -> bool {
+        let World { servers, picture, .. } = *self.world;
+        let bridges = |&third: &ServerId| {
+            !self.world.is_dead(third)
+                && picture.works(third, server)
+                && picture.works(third, other.server)
+        };
+        !self.world.is_down(other)
+            && !picture.is_isolated(other.server)
+            && !servers.keys().any(bridges)
     }
 
     /// The members that would remain under `primary`, including itself.
@@ -235,20 +259,26 @@ impl Connectivity<'_> {
         is_reported || self.reach(member.server) == Some(Reach::Unreached)
     }
 
-    /// Unless a client has answered, a server that is the same for all segments of the volume: one on a holder's host, or
-    /// else the first.
+    /// A server that is the same for all segments of the volume: the one that is nearest to most holders, or else the
+    /// first. Once a client has answered, only a set that can continue on any one member still needs it.
     fn anchor(&self) -> Option<ServerId> {
-        let World { state, picture, .. } = *self.world;
-        if self.live().any(|member| self.reach(member.server) == Some(Reach::Reached)) {
+        let World { state, picture, sides, .. } = *self.world;
+        let is_answered = self.live().any(|m| self.reach(m.server) == Some(Reach::Reached));
+        if is_answered && self.quorum() > 1 {
             return None;
         }
-        let is_holder = |host: &str| {
-            state.attachments_of(self.record.segment.volume).any(|row| row.holder.host == host)
+        let holders = || sides.deciders(state, self.record.segment.volume).map(|row| &row.holder);
+        let holders_near = |at: &Topology| {
+            let on_host = holders().filter(|holder| {
+                !at.host.is_empty() && (holder.host == at.host || holder.topology.host == at.host)
+            });
+            let in_zone = holders().filter(|holder| zone(&holder.topology) == zone(at));
+            (on_host.count(), in_zone.count())
         };
         let usable = state.servers.iter().map(|(_, row)| row);
         let usable =
             usable.filter(|row| !self.world.is_dead(row.id) && !picture.is_isolated(row.id));
-        usable.min_by_key(|row| !is_holder(&row.topology.host)).map(|row| row.id)
+        usable.min_by_key(|row| Reverse(holders_near(&row.topology))).map(|row| row.id)
     }
 
     fn rank(&self, member: &Member, anchor: Option<ServerId>) -> Rank {
@@ -258,6 +288,7 @@ impl Connectivity<'_> {
         Rank {
             is_blocked: prospect == Prospect::Blocked,
             is_cut_from_clients: self.is_cut_from_clients(member),
+            clients_cut_off: world.sides.misses((record.segment.volume, server)),
             prospect,
             is_isolated: world.picture.is_isolated(server),
             is_cut_from_anchor: anchor.is_some_and(|anchor| !world.picture.works(anchor, server)),

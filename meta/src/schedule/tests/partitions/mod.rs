@@ -1,6 +1,7 @@
 //! The leader's decisions while paths stay broken.
 
 mod model;
+mod two_hosts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use tidewater_proto::{
 
 use self::model::{CLIENT, Cluster};
 use crate::{
-    state::command::{Command, CreateVolume, RegisterServer},
+    state::command::{Command, CreateVolume, RegisterServer, UpdateServer},
     testing::{World as Log, register, volume},
 };
 
@@ -176,6 +177,19 @@ fn a_serving_primary_replaces_its_last_member_without_the_repair_delay() {
         !cluster.changes.iter().any(recovers),
         "the other member stays current during the transfer"
     );
+}
+
+#[test]
+fn a_set_at_its_floor_does_not_wait_for_an_unreachable_member_that_is_marked_as_slow() {
+    let mut cluster = Cluster::new(5, &[&[2, 3, 1]]);
+    cluster.dead.insert(1);
+    assert!(cluster.run_until_serving(5_000).is_some());
+    let server = ServerId(3);
+    let mark =
+        UpdateServer { server, slow: Some(true), cordoned: None, devices: None, draining: None };
+    cluster.log.run(Command::UpdateServer(mark)).expect("marked");
+    cluster.split(&[3], &[2, 4, 5]);
+    assert!(cluster.run_until_serving(6_000).is_some(), "{:#?}", cluster.records());
 }
 
 #[test]

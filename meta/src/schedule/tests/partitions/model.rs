@@ -42,7 +42,8 @@ pub(super) struct Cluster {
     /// Every change of a replica set.
     pub(super) changes: Vec<(Millis, SegmentRecord, SetChange)>,
     pub(super) probes: usize,
-    session: SessionId,
+    /// The session of each client, by its place in [`Cluster::broken`].
+    pub(super) clients: BTreeMap<u64, SessionId>,
     /// When each running probe ends, by its origin and its target.
     running: BTreeMap<(u64, u64), Millis>,
     /// Since when a primary on the first server has been waiting for the second.
@@ -83,7 +84,7 @@ impl Cluster {
             older: BTreeSet::new(),
             changes: Vec::new(),
             probes: 0,
-            session,
+            clients: [(CLIENT, session)].into(),
             running: BTreeMap::new(),
             waiting: BTreeMap::new(),
         };
@@ -168,7 +169,9 @@ impl Cluster {
                 self.heartbeat(server, &records);
             }
         }
-        self.client_heartbeat(&records);
+        for (client, session) in self.clients.clone() {
+            self.client_heartbeat(client, session.0, &records);
+        }
         for record in &records {
             self.lead(record);
         }
@@ -252,13 +255,12 @@ impl Cluster {
         }
     }
 
-    fn client_heartbeat(&mut self, records: &[SegmentRecord]) {
-        let session = self.session.0;
+    fn client_heartbeat(&mut self, client: u64, session: u64, records: &[SegmentRecord]) {
         let volume = VOLUME.0;
         let members = records.iter().flat_map(|record| &record.members).map(|m| m.server.0);
-        let unreachable: BTreeSet<_> = members.filter(|&id| !self.dials(CLIENT, id)).collect();
+        let unreachable: BTreeSet<_> = members.filter(|&id| !self.dials(client, id)).collect();
         let unreachable = unreachable.into_iter();
-        let probed = self.finished_probes(CLIENT).into_iter();
+        let probed = self.finished_probes(client).into_iter();
         let request = rpc::SessionHeartbeats {
             sessions: vec![session],
             takes_probe_orders: true,
@@ -277,7 +279,7 @@ impl Cluster {
         };
         self.detector.clients.record(&self.log.state, &request, self.now);
         for order in self.detector.sides.exchange(&self.log.state, &request, self.now) {
-            self.start_probe(CLIENT, order.server.expect("an address").server);
+            self.start_probe(client, order.server.expect("an address").server);
         }
     }
 
@@ -313,7 +315,7 @@ impl Cluster {
         }
     }
 
-    fn judge(&mut self, record: &SegmentRecord, silent: ReplicaId) -> Option<SetChange> {
+    pub(super) fn judge(&mut self, record: &SegmentRecord, silent: ReplicaId) -> Option<SetChange> {
         fleet::note_silence(&mut self.detector, self.now, record, silent);
         fleet::judge(&self.log.state, &self.detector, self.now, record, silent)
     }

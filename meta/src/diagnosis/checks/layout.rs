@@ -1,0 +1,22 @@
+//! Finds what keeps a cluster of two storage hosts from surviving the loss of one.
+
+use crate::{
+    diagnosis::{Observations, Problem},
+    state::{State, apply::floor, domains::count_hosts},
+};
+
+pub(crate) fn volumes_needing_both_hosts(state: &State, _: &Observations) -> Vec<Problem> {
+    if count_hosts(state.servers.values()) != 2 {
+        return Vec::new();
+    }
+    let exposed = state.volumes.values().filter(|v| v.trashed.is_none() && floor(v.replicas) > 1);
+    let problems = exposed.map(|volume| {
+        let message = format!(
+            "with {} replicas on two hosts, I/O stops if either host fails; add a host, or run `tidewater volume set \
+             {} --replicas 2`",
+            volume.replicas, volume.name
+        );
+        (volume.name.clone(), message)
+    });
+    problems.collect()
+}
