@@ -10,6 +10,7 @@
 //! | [`net`] | network namespaces and proxies that inject network faults |
 //! | [`run`](mod@run), [`report`] | a single run and its reports |
 //! | [`matrix`](mod@matrix) | the standard set of runs |
+//! | [`two_hosts`] | a cluster of two storage hosts and a witness |
 //! | `content`, `recorder` | register encoding, history recording |
 //! | `clients`, `command` | client processes, external commands |
 //! | `final_checks`, `replicas` | inspection of replicas, meta nodes and data directories after healing |
@@ -38,4 +39,5 @@ mod redundancy;
 mod replicas;
 pub mod report;
 pub mod run;
+pub mod two_hosts;
 pub mod workload;

@@ -28,7 +28,7 @@ use crate::{
     net::{Net, Place, Proxies, can_cut},
     primary_history,
     recorder::Recorder,
-    redundancy, report,
+    redundancy, report, two_hosts,
     workload::{Attachment, Gateway, IO_TIMEOUT, RunContext, VOLUME, Workload, manage},
 };
 
@@ -220,7 +220,14 @@ const SHARDS_MAX: u64 = 2;
 /// Erasure coding needs one more server, on which a lost fragment is rebuilt. With lasting faults, the fifth server is
 /// a spare for every segment, even if both ends of a broken link are given up.
 fn chunkservers(nemesis: Nemesis) -> usize {
+    if nemesis == Nemesis::TwoHosts {
+        return two_hosts::HOSTS.len();
+    }
     CHUNKSERVERS + usize::from(nemesis.codes() || nemesis == Nemesis::Lasting)
+}
+
+fn replicas(nemesis: Nemesis) -> u32 {
+    COPIES.min(chunkservers(nemesis) as u32)
 }
 
 fn servers(nemesis: Nemesis) -> impl Iterator<Item = Daemon> {
@@ -267,7 +274,7 @@ fn start(
         nemesis => nemesis.migrates().then(|| (SLOW_SERVER, slow.to_vec())).into_iter().collect(),
     };
     let rest = ClusterSpec::default();
-    let cluster = Cluster::start(ClusterSpec {
+    let mut layout = ClusterSpec {
         metas: METAS,
         chunkservers: chunkservers(spec.nemesis),
         shards: 1 + (spec.seed % SHARDS_MAX) as usize,
@@ -291,9 +298,13 @@ fn start(
         variables: clocks.map(variables).unwrap_or_default(),
         log_filter: format!("{},{CLOCK_PROBE_FILTER}", rest.log_filter),
         ..rest
-    })?;
+    };
+    if spec.nemesis == Nemesis::TwoHosts {
+        layout = two_hosts::arrange(layout);
+    }
+    let cluster = Cluster::start(layout)?;
     let size = spec.workload.volume_bytes();
-    cluster.create_volume(VOLUME, size, COPIES, spec.workload.durability())?;
+    cluster.create_volume(VOLUME, size, replicas(spec.nemesis), spec.workload.durability())?;
     match spec.nemesis {
         Nemesis::Saturation => create_heavy_volume(&cluster, COPIES)?,
         Nemesis::LastingDisks => create_heavy_volume(&cluster, 1)?,
@@ -447,7 +458,7 @@ fn work(
     let damaged = injector.damaged;
     if opens {
         // With ignored syncs, any replica shows the loss, and some may never become primary.
-        let turns = if lies { 1 } else { COPIES };
+        let turns = if lies { 1 } else { replicas(spec.nemesis) };
         let read = final_checks::read_every_replica(spec, cluster, &context, turns).err();
         trouble.extend(read.map(|error| format!("final reads: {error:#}")));
     }

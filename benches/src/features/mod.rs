@@ -27,6 +27,7 @@ mod telemetry;
 mod tiering;
 mod tls;
 mod vhost;
+mod witness;
 
 use std::process::Command;
 
@@ -89,6 +90,8 @@ pub(crate) enum Feature {
     Tls(tls::Args),
     /// vhost-user-blk against NBD: throughput, CPU time per request, and idle CPU use
     Vhost(vhost::Args),
+    /// Two hosts and a witness: the pause when a machine is lost or the link breaks
+    Witness(witness::Args),
 }
 
 impl Feature {
@@ -121,6 +124,7 @@ impl Feature {
             Self::Tiering(args) => tiering::run(args),
             Self::Tls(args) => tls::run(args),
             Self::Vhost(args) => vhost::run(args),
+            Self::Witness(args) => witness::run(args),
         }
     }
 }

@@ -557,7 +557,12 @@ impl Cluster {
         let daemon = Daemon::Gateway(count);
         let place =
             place(daemon, &daemon.name(), &self.spec, self.directory.path(), &mut self.ports)?;
+        let own = self.spec.hosts.get(&daemon).filter(|host| host.namespace.is_some());
+        let is_beside =
+            |&i: &usize| own.is_some() && self.spec.hosts.get(&Daemon::Chunkserver(i)) == own;
+        let host = (0..self.spec.chunkservers).find(is_beside).map(|i| format!("h{}", i + 1));
         let file = GatewayFile {
+            topology: TopologyFile { host: host.unwrap_or_default(), ..TopologyFile::default() },
             meta: self.endpoints().to_vec(),
             listen: Some(place.listen),
             unix: place.socket.clone(),

@@ -64,6 +64,9 @@ struct Args {
         "hours", "minutes", "snapshots", "clone", "erasure", "full_disks", "links", "narrow_links",
     ])]
     lasting: bool,
+    /// Simulate two storage hosts and a witness, with a volume of two replicas.
+    #[arg(long, conflicts_with_all = ["mutant", "erasure", "saturation", "clone", "full_disks"])]
+    two_hosts: bool,
     /// Saturate the links of four servers and cut the power of one, instead of any other faults.
     #[arg(long, conflicts_with_all = [
         "hours", "minutes", "sick_disks", "snapshots", "clone", "erasure", "full_disks", "links", "narrow_links",
@@ -102,7 +105,11 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
         (false, false) => World::new,
     };
     let begun = Instant::now();
-    let mut world = build(plan.seed, plan.mutant, trace.is_some());
+    let mut world = if args.two_hosts {
+        World::with_two_hosts(plan.seed, args.lasting, trace.is_some())
+    } else {
+        build(plan.seed, plan.mutant, trace.is_some())
+    };
     if args.sick_disks {
         world.sicken_disks();
     }
@@ -132,10 +139,11 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
     let failed = u64::from(outcome.is_err() || tally.undecided > 0);
     let why = outcome.err().map_or("undecided".to_owned(), |failure| failure.to_string());
     let sick = if args.sick_disks { " --sick-disks" } else { "" };
+    let hosts = if args.two_hosts { " --two-hosts" } else { "" };
     let verdict = if failed == 0 {
         String::new()
     } else if args.lasting {
-        format!("\n  FAILED {why}\n  again: {}{sick}", plan.lasting_command())
+        format!("\n  FAILED {why}\n  again: {}{sick}{hosts}", plan.lasting_command())
     } else {
         let flag = if snapshots { " --snapshots" } else { "" };
         let erasure = if args.erasure { " --erasure" } else { "" };
@@ -144,7 +152,7 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
         let links = if args.links { " --links" } else { "" };
         let narrow = if args.narrow_links { " --narrow-links" } else { "" };
         format!(
-            "\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{sick}{full}{links}{narrow}",
+            "\n  FAILED {why}\n  again: {}{flag}{erasure}{clone}{sick}{hosts}{full}{links}{narrow}",
             plan.command()
         )
     };

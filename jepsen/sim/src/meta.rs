@@ -140,10 +140,12 @@ impl Meta {
     pub(crate) fn new(registrations: impl IntoIterator<Item = Registration>, waits: Waits) -> Self {
         let mut core = SimMeta::new(CLUSTER, SEGMENT_BYTES, waits, 0);
         let mut must = |command: Command| core.apply(0, &command).expect("a new cluster");
+        let mut servers = 0_u8;
         for registration in registrations {
             must(Command::register(&registration));
+            servers += 1;
         }
-        must(Command::create_volume(VOLUME, SEGMENTS * SEGMENT_BYTES, 3));
+        must(Command::create_volume(VOLUME, SEGMENTS * SEGMENT_BYTES, servers.min(3)));
         Self {
             core,
             term: 1,

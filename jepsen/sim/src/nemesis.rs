@@ -73,6 +73,8 @@ impl World {
             61..69 => self.depose(),
             69..73 => self.slow_disk(id),
             73..77 => self.break_once(id),
+            // Any other fault can leave one of two replicas as the only one, so none may be corrupted.
+            77..92 if self.has_two_hosts() => self.break_link_between_hosts(),
             77..85 => self.damage(id),
             85..92 => self.corrupt_journal(id),
             92..95 => self.end_a_client(),
@@ -155,6 +157,21 @@ impl World {
         self.note_fault(&format!("{id} {what}"));
         for (from, to) in pairs.into_iter().filter(|(from, to)| from != to) {
             self.net.cut(number, from, to);
+        }
+        let lasts = self.random.within(300 * MS..15 * SECOND);
+        self.queue.put(lasts, Event::Ends(Ending::Heal(number)));
+    }
+
+    /// The clients run on the two hosts in turn. All of them still reach the witness, which leads.
+    fn break_link_between_hosts(&mut self) {
+        self.note_fault("the link between the hosts breaks");
+        let number = self.random.bits();
+        for (host, own, other) in [(0, ServerId(1), ServerId(2)), (1, ServerId(2), ServerId(1))] {
+            let clients = (host..self.clients.len() as u32).step_by(2).map(Site::Client);
+            for site in clients.chain([Site::Server(own)]) {
+                self.net.cut(number, site, Site::Server(other));
+                self.net.cut(number, Site::Server(other), site);
+            }
         }
         let lasts = self.random.within(300 * MS..15 * SECOND);
         self.queue.put(lasts, Event::Ends(Ending::Heal(number)));

@@ -5,7 +5,7 @@ use crate::{content::Layout, random::Random};
 /// The cluster and its clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Number of chunkservers. The volume has three replicas.
+    /// Number of chunkservers. The volume has three replicas, or two on two servers.
     pub servers: u64,
     /// Drift of each server's lease clock, in parts per million.
     pub drift_ppm: Vec<i64>,

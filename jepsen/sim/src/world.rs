@@ -92,6 +92,7 @@ enum Scenario {
     Ordinary,
     Coding,
     LastingFaults,
+    TwoHosts { lasts: bool },
 }
 
 /// A simulated cluster with its clients.
@@ -156,12 +157,24 @@ impl World {
         Self::build(seed, mutant, traces, Scenario::LastingFaults)
     }
 
+    /// Two storage hosts and a witness, with a volume of two replicas. With `lasts`, the run is like that of
+    /// [`with_lasting_faults`](Self::with_lasting_faults).
+    pub fn with_two_hosts(seed: u64, lasts: bool, traces: bool) -> Self {
+        Self::build(seed, None, traces, Scenario::TwoHosts { lasts })
+    }
+
+    pub(crate) fn has_two_hosts(&self) -> bool {
+        self.settings.servers == 2
+    }
+
     fn build(seed: u64, mutant: Option<Mutant>, traces: bool, scenario: Scenario) -> Self {
         let codes = scenario == Scenario::Coding;
-        let lasts = scenario == Scenario::LastingFaults;
+        let lasts =
+            matches!(scenario, Scenario::LastingFaults | Scenario::TwoHosts { lasts: true });
+        let has_two_hosts = matches!(scenario, Scenario::TwoHosts { .. });
         let mut random = Random::new(seed);
         let mut settings = Settings::draw(&mut random);
-        let migrates = !lasts && mutant.is_none_or(Mutant::needs_migrations);
+        let migrates = !lasts && !has_two_hosts && mutant.is_none_or(Mutant::needs_migrations);
         if migrates && random.chance(400) {
             // With six servers, a migration can replace all three replicas.
             settings.servers = 6;
@@ -175,6 +188,10 @@ impl World {
             settings.servers = random.within(3..7);
             settings.drift_ppm.resize(settings.servers as usize, 0);
             settings.processes = vec![2];
+        }
+        if has_two_hosts {
+            settings.servers = 2;
+            settings.drift_ppm.truncate(2);
         }
         let queue = Queue::default();
         let mut servers = BTreeMap::new();

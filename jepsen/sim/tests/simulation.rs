@@ -117,6 +117,35 @@ fn fresh_seeds_are_served_while_faults_last() {
     assert!(stalls.percentile(90) <= Duration::from_secs(5), "{stalls}");
 }
 
+/// Runs seeds from `first` on until they have injected `wanted` faults.
+fn must_pass_on_two_hosts(first: u64, lasts: bool, wanted: u64) {
+    let flags = if lasts { "--lasting" } else { "--minutes 4" };
+    let mut faults = 0;
+    let mut seed = first;
+    while faults < wanted {
+        let mut world = World::with_two_hosts(seed, lasts, false);
+        let tally = run_world(&mut world, Duration::from_mins(4))
+            .unwrap_or_else(|e| panic!("{e}\nagain: --seed {seed} --two-hosts {flags}"));
+        assert_eq!(tally.undecided, 0, "seed {seed}: the checkers gave up");
+        faults += tally.faults;
+        seed += 1;
+    }
+}
+
+#[test]
+fn two_hosts_and_a_witness_lose_no_write_and_resume_in_time() {
+    must_pass_on_two_hosts(1, false, 10);
+    must_pass_on_two_hosts(1, true, 4);
+}
+
+#[test]
+#[ignore = "a long search; `make jepsen` runs it"]
+fn fresh_seeds_pass_on_two_hosts() {
+    let first = tidewater_proto::testing::seed() % (1 << 48) + 100;
+    must_pass_on_two_hosts(first, false, 500);
+    must_pass_on_two_hosts(first, true, 50);
+}
+
 fn must_pass_with_lasting_disk_faults(seed: u64) -> String {
     let mut world = World::with_lasting_faults(seed, None, false);
     world.sicken_disks();

@@ -43,12 +43,16 @@ pub(super) fn rank(sum: &Tally, decisions: DecisionsOf) -> Rank {
 }
 
 /// Every fault kind that the runs can inject, whether or not they got to it. The faults of `links`, `sick-disks`,
-/// `lasting` and `lasting-disks` take too long to have a minimum.
+/// `lasting`, `lasting-disks` and `two-hosts` take too long to have a minimum.
 fn kinds() -> BTreeSet<&'static str> {
     let runs = RUNS.iter().filter(|(_, nemesis, _)| {
         !matches!(
             nemesis,
-            Nemesis::Links | Nemesis::SickDisks | Nemesis::Lasting | Nemesis::LastingDisks
+            Nemesis::Links
+                | Nemesis::SickDisks
+                | Nemesis::Lasting
+                | Nemesis::LastingDisks
+                | Nemesis::TwoHosts
         )
     });
     runs.flat_map(|(_, nemesis, _)| nemesis.kinds(Reach::ALL)).collect()

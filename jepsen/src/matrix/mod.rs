@@ -38,7 +38,7 @@ const OUTPUT_FILE: &str = "said.txt";
 const RESULTS_FILE: &str = "results.txt";
 
 /// Each run with its part of the time, per mille.
-const RUNS: [(Workload, Nemesis, u32); 26] = [
+const RUNS: [(Workload, Nemesis, u32); 27] = [
     (Workload::Registers, Nemesis::Everything, 40),
     (Workload::Shared, Nemesis::Everything, 35),
     (Workload::Sectors, Nemesis::Everything, 40),
@@ -55,8 +55,8 @@ const RUNS: [(Workload, Nemesis, u32); 26] = [
     (Workload::Flush, Nemesis::PowerCutAll, 20),
     (Workload::Registers, Nemesis::WrongWrites, 25),
     (Workload::Registers, Nemesis::WrongRows, 25),
-    (Workload::Reshape, Nemesis::Rot, 80),
-    (Workload::Registers, Nemesis::Members, 65),
+    (Workload::Reshape, Nemesis::Rot, 70),
+    (Workload::Registers, Nemesis::Members, 55),
     (Workload::Shared, Nemesis::CutChunkserver, 20),
     (Workload::Management, Nemesis::Everything, 40),
     (Workload::Management, Nemesis::Kills, 25),
@@ -65,6 +65,7 @@ const RUNS: [(Workload, Nemesis, u32); 26] = [
     (Workload::Registers, Nemesis::Saturation, 20),
     (Workload::Gateway, Nemesis::Lasting, 55),
     (Workload::Reshape, Nemesis::LastingDisks, 45),
+    (Workload::Gateway, Nemesis::TwoHosts, 20),
 ];
 
 /// The standard runs.

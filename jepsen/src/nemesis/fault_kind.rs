@@ -134,6 +134,8 @@ pub enum On {
     Next,
     /// All chunkservers at once.
     Chunkservers,
+    /// The meta node that is a witness.
+    Witness,
 }
 
 /// Latency that a slow disk adds to each access.

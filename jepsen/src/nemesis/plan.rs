@@ -57,6 +57,8 @@ pub fn plan(nemesis: Nemesis, reach: Reach, seed: u64, length: Duration) -> Vec<
     let last = match nemesis {
         // The sick disks' faults take effect at once, which shortens them.
         Nemesis::LongPauses | Nemesis::SickDisks => LONG_MS,
+        // Some links heal before a host has won, and some after.
+        Nemesis::TwoHosts => LAST_MS.start..SICK_MS.end,
         Nemesis::Links => SICK_MS,
         Nemesis::Lasting | Nemesis::LastingDisks => LASTING_MS,
         _ => LAST_MS,

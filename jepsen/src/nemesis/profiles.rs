@@ -103,6 +103,8 @@ pub enum Nemesis {
     Lasting,
     /// A disk that stays slow, paused or dead, and blocks an unreplicated volume; other I/O must resume meanwhile
     LastingDisks,
+    /// Two hosts and a witness: any machine fails or is cut off, and the link between the hosts breaks
+    TwoHosts,
 }
 
 type Menu = &'static [(Harm, On)];
@@ -216,6 +218,20 @@ const LASTING_DISKS: Menu = &[
     (Harm::Disk(DiskHarm::LastingSlow), On::Chunkserver),
     (Harm::Disk(DiskHarm::LastingPause), On::Chunkserver),
     (Harm::Disk(DiskHarm::LastingFailure), On::Chunkserver),
+];
+/// A rack stands for a host. A bridge by the witness is a broken link between the hosts.
+const TWO_HOSTS: Menu = &[
+    (Harm::Bridge, On::Witness),
+    (Harm::Bridge, On::Witness),
+    (Harm::DropLarge, On::Chunkserver),
+    (Harm::Kill, On::Rack),
+    (Harm::Kill, On::Witness),
+    (Harm::Pause, On::Rack),
+    (Harm::Isolate, On::Rack),
+    (Harm::Isolate, On::Witness),
+    (Harm::Deaf, On::Rack),
+    (Harm::PowerCut(Keep::None), On::Rack),
+    (Harm::PowerCut(Keep::Half), On::All),
 ];
 const MIXED: Menu = &[
     (Harm::Kill, On::Chunkserver),
@@ -486,6 +502,7 @@ impl Nemesis {
             Self::Saturation => &[(Slow(40_000), On::Chunkservers)],
             Self::Lasting => LASTING,
             Self::LastingDisks => LASTING_DISKS,
+            Self::TwoHosts => TWO_HOSTS,
             Self::Members => MEMBERS,
             Self::Rolling => &[(Harm::Restart, On::Next)],
             Self::Disks => DISKS,

@@ -32,6 +32,10 @@ impl Injector<'_, '_> {
             }
             On::Chunkservers => Some(self.chunkservers().collect()),
             On::Meta => one_of(&is_meta),
+            On::Witness => {
+                let witness = Daemon::Meta(self.cluster.spec().witness?);
+                free.contains(&witness).then(|| vec![witness])
+            }
             On::Gateway => one_of(&|daemon| matches!(daemon, Daemon::Gateway(_))),
             On::Client => Some(Vec::new()),
             On::Server => {

@@ -119,6 +119,13 @@ fn registers_are_linearizable_while_they_are_coded_and_thawed_under_faults() {
 }
 
 #[test]
+fn registers_are_linearizable_on_two_hosts_and_a_witness() {
+    if has(tidewater_jepsen::net::can_cut()) && has(can_mount()) {
+        valid(Workload::Gateway, Nemesis::TwoHosts, 10);
+    }
+}
+
+#[test]
 fn stuck_requests_are_reported_while_links_fail() {
     let has_report: Goal = |events| {
         let mut samples = events.iter().filter(|event| event.op == Op::Health);

@@ -15,3 +15,4 @@ mod salvage;
 mod sick_disks;
 mod slow;
 mod slow_meta;
+mod two_hosts;

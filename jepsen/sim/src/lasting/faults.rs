@@ -17,6 +17,10 @@ use crate::{
     world::{Event, World},
 };
 
+/// The longest stalls in a cluster of two hosts and a witness.
+const LOST_MACHINE_STALL: Micros = 3 * SECOND;
+const BROKEN_LINK_STALL: Micros = 5 * SECOND;
+
 /// Which sites of a split keep their connections to the metadata cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MetaSide {
@@ -60,6 +64,8 @@ pub(super) enum Fault {
     /// Each operation on a server's disks takes up to this long.
     SlowDisks(ServerId, Micros),
     Killed(ServerId),
+    /// The witness, which led, is lost, and a host is elected.
+    WitnessLost,
     PoweredOff(BTreeSet<ServerId>),
     /// Everything loses its power, and these servers stay off.
     ColdStartWithout(BTreeSet<ServerId>),
@@ -131,6 +137,25 @@ impl World {
             }
             _ if self.random.chance(500) => Fault::WriterCutFrom([host].into()),
             _ => Fault::WriterCutFrom([host, other].into()),
+        }
+    }
+
+    /// Draws the loss of a machine or of the link in a cluster of two hosts, and the longest stall that it may cause.
+    pub(super) fn draw_two_host_fault(&mut self) -> (Fault, Micros) {
+        let victims = self.victims();
+        let other = victims[0];
+        let writers = victims[1];
+        let direction = self.random.pick(&[Direction::In, Direction::Out, Direction::Both]);
+        let direction = direction.expect("there are directions");
+        match self.random.within(0..10) {
+            0 => (Fault::WitnessLost, LOST_MACHINE_STALL),
+            1 => (Fault::Killed(other), LOST_MACHINE_STALL),
+            2 => (Fault::PoweredOff([other].into()), LOST_MACHINE_STALL),
+            3 => (Fault::Split([writers].into(), MetaSide::Writer), LOST_MACHINE_STALL),
+            4 => (Fault::OneLink(writers, other, direction), BROKEN_LINK_STALL),
+            5 => (Fault::Inbound(other, Rule::Drop), BROKEN_LINK_STALL),
+            6 => (Fault::DropsLargePackets(other, direction), BROKEN_LINK_STALL),
+            _ => (Fault::Split([writers].into(), MetaSide::Both), BROKEN_LINK_STALL),
         }
     }
 
@@ -232,6 +257,7 @@ impl World {
             Fault::SlowDisks(host, latency) => {
                 self.servers.get_mut(&host).expect("known").slow_disk = latency;
             }
+            Fault::WitnessLost => self.lose_leader(1_400 * MS),
             Fault::Killed(host) => self.stop_for_good(host, End::Killed),
             Fault::PoweredOff(hosts) => {
                 for host in hosts {

@@ -73,6 +73,8 @@ pub(crate) struct Lasting {
     /// By segment. Empty while the writer does not work.
     canaries: Vec<Canary>,
     longest_stall: Micros,
+    /// Replaces [`STALL_MAX`].
+    stall_limit: Option<Micros>,
     /// Since when each connection has received no acknowledgement.
     unacknowledged: BTreeMap<LinkKey, Micros>,
 }
@@ -164,6 +166,12 @@ impl World {
             self.begin_fault(fault);
             return Ok(());
         }
+        if self.has_two_hosts() {
+            let (fault, stall_limit) = self.draw_two_host_fault();
+            self.lasting.stall_limit = Some(stall_limit);
+            self.begin_fault(fault);
+            return Ok(());
+        }
         if writer != Writer::New && self.random.chance(300) {
             // The sets of this server are at their floor until the repair delay has passed.
             let first = self.victims()[0];
@@ -227,7 +235,8 @@ impl World {
             }
             let stall = now - canary.served_at;
             self.lasting.longest_stall = self.lasting.longest_stall.max(stall);
-            if stall > STALL_MAX + canary.copying.min(COPY_MAX) {
+            if stall > self.lasting.stall_limit.unwrap_or(STALL_MAX) + canary.copying.min(COPY_MAX)
+            {
                 stalled = Some(format!(
                     "INV-REACH: segment {index} stalls for {} ms: {record:?}",
                     stall / MS

@@ -45,11 +45,12 @@ impl World {
         !self.living().any(|other| self.work_together(server, other))
     }
 
-    /// Whether `server` can lead a set at the floor of two for the writer.
+    /// Whether `server` can lead a set at its floor for the writer.
     fn can_serve(&self, server: ServerId) -> bool {
         self.usable().any(|usable| usable == server)
             && self.is_sound(Site::Client(WRITER), Site::Server(server))
-            && self.usable().any(|other| self.work_together(server, other))
+            && (self.has_two_hosts()
+                || self.usable().any(|other| self.work_together(server, other)))
     }
 
     /// Whether the volume must be served: each segment has a current member that can serve, or can be placed on one.
@@ -73,7 +74,7 @@ impl World {
             self.fail(format!("INV-HELD: a pause on {server} causes a rebuild: {after:?}"));
         }
         let primary = after.primary_member().server;
-        if !self.lasting.is_faulty || !self.is_unreachable(primary) {
+        if !self.lasting.is_faulty || !self.is_unreachable(primary) || self.can_serve(primary) {
             return;
         }
         let mut removed = before.members.iter().filter(|m| after.member(m.replica).is_none());

@@ -1,0 +1,101 @@
+//! Two hosts and a witness continue without any one machine, and without the link between the hosts.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tidewater_client::{Open, rpc};
+use tidewater_jepsen::{
+    net::can_cut,
+    two_hosts::{HOSTS, SEGMENTS, TwoHosts, VOLUMES, WITNESS},
+};
+use tidewater_launcher::{ClusterSpec, Daemon, wait_until};
+use tidewater_proto::testing;
+
+const LIMIT: Duration = Duration::from_mins(2);
+
+fn start() -> Option<TwoHosts> {
+    can_cut().inspect_err(|why| testing::skip(why)).ok()?;
+    let mut site = TwoHosts::start(ClusterSpec::for_tests()).expect("starts");
+    site.await_leader(WITNESS).expect("the witness leads");
+    await_healthy(&site);
+    Some(site)
+}
+
+fn await_healthy(TwoHosts { cluster, .. }: &TwoHosts) {
+    let look = || match cluster.block_on(cluster.control().get_health(rpc::Empty {})) {
+        Ok(health) if health.groups.is_empty() => Ok(()),
+        other => Err(format!("{other:?}")),
+    };
+    wait_until("all findings to end", LIMIT, look).expect("healthy");
+}
+
+/// Also writes the segments that were not placed at the start.
+fn write(site: &TwoHosts, host: usize, round: u64) {
+    let mut guest = site.guest(host).expect("connects");
+    (0..2 * SEGMENTS).try_for_each(|segment| guest.write(segment, round)).expect("written");
+}
+
+fn check(site: &TwoHosts, host: usize, round: u64) {
+    let mut guest = site.guest(host).expect("connects");
+    (0..2 * SEGMENTS).try_for_each(|segment| guest.check(segment, round)).expect("intact");
+}
+
+/// The hosts with a member of the volume of `host`. Volumes and servers have the ids 1 and 2.
+fn holders(site: &TwoHosts, host: usize) -> BTreeSet<usize> {
+    let segments = site.cluster.segments(host as u64 + 1).expect("listed");
+    segments.iter().flat_map(|segment| &segment.members).map(|m| m.server as usize - 1).collect()
+}
+
+#[test]
+fn each_volume_continues_on_its_holders_host_when_the_link_breaks() {
+    let Some(mut site) = start() else { return };
+    site.break_link(0, 1).expect("cut");
+    for host in HOSTS {
+        write(&site, host, 1);
+        assert_eq!(holders(&site, host), BTreeSet::from([host]));
+    }
+    site.net.heal().expect("healed");
+    await_healthy(&site);
+
+    // Now only large packets are lost, in one direction, and the second volume is attached only afterwards.
+    site.cluster.stop(Daemon::Gateway(1)).expect("stops");
+    site.net.block_large(Daemon::Meta(0), [Daemon::Meta(1)]).expect("cut");
+    check(&site, 0, 1);
+    write(&site, 0, 2);
+    assert_eq!(holders(&site, 1), BTreeSet::from(HOSTS));
+    site.cluster.restart(Daemon::Gateway(1)).expect("starts");
+    check(&site, 1, 1);
+    for host in HOSTS {
+        assert_eq!(holders(&site, host), BTreeSet::from([host]));
+    }
+}
+
+#[test]
+fn any_machine_may_fail_and_a_host_with_old_data_waits_for_the_other() {
+    let Some(mut site) = start() else { return };
+    site.lose(WITNESS).expect("lost");
+    for host in HOSTS {
+        write(&site, host, 1);
+    }
+    site.net.heal().expect("healed");
+    site.cluster.start_all().expect("starts");
+    site.await_leader(WITNESS).expect("the witness leads again");
+    await_healthy(&site);
+
+    site.lose(1).expect("lost");
+    write(&site, 0, 2);
+    site.cluster.stop(Daemon::Gateway(0)).expect("stops");
+    site.lose(0).expect("lost");
+    site.net.heal().expect("healed");
+    for daemon in [Daemon::Meta(1), Daemon::Chunkserver(1)] {
+        site.cluster.restart(daemon).expect("starts");
+    }
+    let volume = site.cluster.control().volume(VOLUMES[0]);
+    let opened = site.cluster.block_on(volume.open(Open::exclusive()));
+    let error = opened.map(drop).expect_err("only old data is available").to_string();
+    assert!(error.contains("host h1, which has the only current replica"), "{error}");
+
+    site.cluster.start_all().expect("starts");
+    check(&site, 0, 2);
+    check(&site, 1, 1);
+    await_healthy(&site);
+}
