@@ -232,6 +232,7 @@ impl Commands {
         self.check_at(&address, "cluster init", &["--node", &format!("1={address}")], 0);
         self.check("cluster info", &[]);
         self.check("cluster members", &[]);
+        self.check("cluster set", &["--default-replicas", "auto"]);
         self.check("cluster add-member", &[&format!("7=127.0.0.1:{joins}")]);
         for to in [7, 1] {
             self.check("cluster transfer-leader", &[&to.to_string()]);

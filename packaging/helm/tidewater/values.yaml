@@ -63,6 +63,7 @@ cluster:
     # Entries such as {name: node1, id: 1, address: 10.0.0.1}. The default is the first three eligible nodes by name,
     # and later installations keep that choice. The default id is the position in the list, and the default address
     # is the node's InternalIP. `helm template` cannot query the cluster, so it needs names and addresses.
+    # A node with `witness: true` runs no chunkserver, and lets a cluster of two storage nodes survive the loss of one.
     nodes: []
     port: 7400
     metricsPort: 7490

@@ -4,7 +4,7 @@ cluster:
     nodes:
       - {name: a, address: 10.0.0.1}
       - {name: b, address: 10.0.0.2}
-      - {name: c, address: 10.0.0.3, id: 4}
+      - {name: c, address: 10.0.0.3, id: 4, witness: true}
     config: |
       repair-delay = "5m"
   chunkserver:

@@ -80,7 +80,9 @@ layout_changes() {
       | "cluster.\($key) changes from \(.[$key]) to \($new[$key])"),
     (.volumePrefix // empty | select(startswith($new.volumePrefix) | not)
       | "volumePrefix changes from \(.) to \($new.volumePrefix), which denies the nodes their volumes"),
-    (lost(.metaNodes) | "cluster.meta.nodes loses the id \(.id) on \(.name) at \(.address)"),
+    (lost(.metaNodes | map(del(.witness))) | "cluster.meta.nodes loses the id \(.id) on \(.name) at \(.address)"),
+    (($new.metaNodes[] | select(.witness).name) as $name | .metaNodes[] | select(.name == $name and (.witness | not))
+      | "cluster.meta.nodes makes \(.name) a witness, which stops its chunkserver"),
     (lost(.tolerations | map(.key // "all taints")) | "cluster.tolerations loses \(.)"),
     ((($new.nodeSelector | to_entries) - (.nodeSelector | to_entries))[]
       | "cluster.nodeSelector gains \(.key)=\(.value), which stops the servers of other nodes"),

@@ -30,7 +30,11 @@ installation, or else the first eligible nodes. The result is kept in the contex
       {{- end }}
       {{- $_ := set $seen . true }}
     {{- end }}
-    {{- $nodes = append $nodes (dict "name" $entry.name "id" $id "address" $address) }}
+    {{- $node := dict "name" $entry.name "id" $id "address" $address }}
+    {{- if $entry.witness }}
+      {{- $_ := set $node "witness" true }}
+    {{- end }}
+    {{- $nodes = append $nodes $node }}
   {{- end }}
   {{- $_ := set .Values "resolvedMetaNodes" (toJson $nodes) }}
 {{- end }}
@@ -83,4 +87,21 @@ affinity:
         - matchFields:
             - {key: metadata.name, operator: In, values: [{{ quote .name }}]}
         {{- end }}
+{{- end }}
+
+{{/* Keeps a pod off the witnesses. Empty if there are none. */}}
+{{- define "tidewater.witnessAntiAffinity" -}}
+{{- $fields := list }}
+{{- range include "tidewater.metaNodes" . | fromJsonArray }}
+  {{- if .witness }}
+    {{- $fields = append $fields (dict "key" "metadata.name" "operator" "NotIn" "values" (list .name)) }}
+  {{- end }}
+{{- end }}
+{{- with $fields -}}
+affinity:
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      nodeSelectorTerms:
+        - matchFields: {{ toJson . }}
+{{- end }}
 {{- end }}

@@ -66,6 +66,9 @@ spec:
         {{- merge (dict "checksum/config" $checksum) .Values.cluster.podAnnotations | include "tidewater.daemonAnnotations" | nindent 8 }}
     spec:
       {{- include "tidewater.serverPod" . | nindent 6 }}
+      {{- with include "tidewater.witnessAntiAffinity" . }}
+      {{- . | nindent 6 }}
+      {{- end }}
       containers:
         - name: chunkserver
           command:

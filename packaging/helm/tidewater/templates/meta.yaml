@@ -21,6 +21,9 @@ data:
   {{ .name }}.toml: |
     id = {{ int .id }}
     listen = "{{ .address }}:{{ int $meta.port }}"
+    {{- if .witness }}
+    witness = true
+    {{- end }}
     {{- $meta.config | nindent 4 }}
   {{- end }}
 ---
