@@ -73,7 +73,7 @@ pub(super) enum ShardEvent {
     Sharing(sharing::Started),
     RefuseUnsequenced(ReplicaId),
     RefuseParked(ReplicaId),
-    /// Follows the [`Write`](Self::Write) of a keeper that need not wait for its commit.
+    /// Follows the [`Write`](Self::Write) of a snapshot state machine that need not wait for its commit.
     CheckSequenced(ReplicaId, RequestId),
     Snapshots(snapshots::Pass),
     Erasure(erasure::Task),

@@ -30,7 +30,7 @@ pub(super) fn budget(cache_bytes: u64) -> SharedBudget {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Observation {
     pub(super) index: IndexState,
-    /// Client requests wait for the segment's keeper, or are being served by it.
+    /// Client requests wait for the segment's snapshot state machine, or are being served by it.
     pub(super) has_requests: bool,
     pub(super) is_stalled: bool,
 }

@@ -1,4 +1,4 @@
-//! Drives the [`Keeper`] of each segment that has snapshots or belongs to a clone, and queues the client requests
+//! Drives the [`SegmentSnapshots`] of each segment that has snapshots or belongs to a clone, and queues the client requests
 //! that wait for it. Other segments bypass this module.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,7 +22,7 @@ use super::{
 use crate::{
     replica::{self, Event, Mark, RequestId, Time},
     sharing::{Claimant, Holdings, Rotation, SharedBudget},
-    snapshot::{self, Keeper, Probe, Step, Stored, TABLE_CHUNK, Verdict},
+    snapshot::{self, Probe, SegmentSnapshots, Step, Stored, TABLE_CHUNK, Verdict},
     store::{Backpressure, Contents, Destaging, Journal, Tier},
 };
 
@@ -31,7 +31,7 @@ const WAITING_BYTES: SharedBudget =
     SharedBudget { common: 64 << 20, reserve: 16 << 20, modest: 512 << 10 };
 /// The least that a waiting request counts, which bounds their number.
 const REQUEST_BYTES_MIN: usize = 8 << 10;
-/// Blocks that the steps of a shard's keepers hold in memory at a time.
+/// Blocks that the steps of a shard's state machines hold in memory at a time.
 const HELD_BLOCKS: SharedBudget =
     SharedBudget { common: 32 * CHUNK_BLOCKS, reserve: 16 * CHUNK_BLOCKS, modest: CHUNK_BLOCKS };
 /// The [work](snapshot::Context::work) after which a turn of the event loop leaves the remainder to the next one.
@@ -69,7 +69,7 @@ impl ChargedSteps {
     }
 
     /// Takes back what a stalled replica holds. Its sequenced writes count against the journal's limits instead, and its
-    /// other steps are refused, so that the keeper repeats them later.
+    /// other steps are refused, so that the state machine repeats them later.
     fn reclaim(&mut self, replica: &replica::Replica<Payload>, events: &mut Events) {
         let segment = replica.segment();
         let all = (segment, RequestId(0))..=(segment, RequestId(u64::MAX));
@@ -86,7 +86,7 @@ impl ChargedSteps {
 struct Kept {
     /// First epoch of the primary's term.
     term: Epoch,
-    keeper: Keeper,
+    state: SegmentSnapshots,
     /// As of the last pass.
     claimant: Claimant,
     /// In arrival order, so that a retry never overtakes its original.
@@ -97,7 +97,7 @@ struct Kept {
 
 #[allow(clippy::large_enum_variant)] // boxing would add an allocation to every snapshot read
 enum Purpose {
-    Keeper(Step),
+    Step(Step),
     /// A read on behalf of this client request.
     Client(Probe, Queued),
     /// A write in place of this client request.
@@ -168,7 +168,7 @@ impl Stored for Replica<'_> {
 }
 
 /// A pass over a segment's requests. It returns to the loop after each verdict, because a verdict is void after the
-/// next call to the keeper, and the next one depends on the journal space that the request takes.
+/// next call to the state machine, and the next one depends on the journal space that the request takes.
 pub(super) struct Pass {
     replica: ReplicaId,
     now: Time,
@@ -248,11 +248,11 @@ impl Snapshots {
         let is_stalled = kept.claimant.is_stalled;
         let was_leaving = self.indexes.is_leaving(segment);
         if was_leaving && is_stalled {
-            kept.keeper.abandon_records();
+            kept.state.abandon_records();
         } else if was_leaving && kept.probes == 0 {
-            kept.keeper.evict_records();
+            kept.state.evict_records();
         }
-        let index = kept.keeper.index_state();
+        let index = kept.state.index_state();
         let has_requests = kept.probes > 0 || !kept.waiting.is_empty();
         self.indexes.observe(
             cx.index_budget(),
@@ -260,7 +260,7 @@ impl Snapshots {
             segment,
             Observation { index, has_requests, is_stalled },
         );
-        if was_leaving != self.indexes.is_leaving(segment) || kept.keeper.wants_to_prune() {
+        if was_leaving != self.indexes.is_leaving(segment) || kept.state.wants_to_prune() {
             self.due.insert(segment);
             cx.local.wake();
         } else if was_leaving {
@@ -274,15 +274,15 @@ impl Snapshots {
     /// The records of block indexes that are in memory.
     #[cfg(test)]
     pub(super) fn cached_records(&self) -> usize {
-        self.kept.values().map(|kept| kept.keeper.index_state().cached).sum()
+        self.kept.values().map(|kept| kept.state.index_state().cached).sum()
     }
 
     fn start_request(&mut self, segment: SegmentId, term: Epoch, purpose: Purpose) -> RequestId {
         self.last_request += 1;
         let id = RequestId(INTERNAL | self.last_request)
-            .marked(Mark::CopiesUp, matches!(purpose, Purpose::Keeper(Step::Fill { .. })))
+            .marked(Mark::CopiesUp, matches!(purpose, Purpose::Step(Step::Fill { .. })))
             .marked(Mark::GrantsLease, matches!(purpose, Purpose::Client(Probe::Lease, _)));
-        if let Purpose::Keeper(step) = purpose {
+        if let Purpose::Step(step) = purpose {
             self.steps.charge(segment, id, step.blocks());
         }
         self.running.insert(id, (segment, term, purpose));
@@ -316,13 +316,13 @@ impl Snapshots {
         match request.action {
             Action::Flush { .. } => false,
             Action::Extents { extent } => {
-                self.kept.get(&segment).is_some_and(|k| k.keeper.is_clearing(extent))
+                self.kept.get(&segment).is_some_and(|k| k.state.is_clearing(extent))
             }
             Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } | Action::CopyUp { .. } => {
                 true
             }
             Action::Read { extent } => match self.kept.get(&segment) {
-                Some(kept) => !kept.keeper.passes_reads() || kept.keeper.is_clearing(extent),
+                Some(kept) => !kept.state.passes_reads() || kept.state.is_clearing(extent),
                 None => self.has_state(cx, segment, replica),
             },
             Action::Write { .. } | Action::Zero { .. } | Action::Compare { .. } => {
@@ -331,7 +331,7 @@ impl Snapshots {
         }
     }
 
-    /// Serves a request as soon as the segment's keeper allows it.
+    /// Serves a request as soon as the segment's state machine allows it.
     pub(super) fn gate(&mut self, cx: &mut Context<'_>, id: RequestId, request: Request<Payload>) {
         self.settle(cx, request.segment, Some((id, request)));
     }
@@ -375,12 +375,12 @@ impl Snapshots {
             .or_else(|| self.unprepared.pop_if(may_prepare))
     }
 
-    /// Gives a reply to its keeper. The segment is settled only after all replies, so that the blocks that have been
+    /// Gives a reply to its state machine. The segment is settled only after all replies, so that the blocks that have been
     /// read in one turn share their entries.
     fn internal_reply(&mut self, cx: &mut Context<'_>, id: RequestId, reply: Reply) {
         let Some((segment, term, purpose)) = self.running.remove(&id) else { return };
         match &purpose {
-            Purpose::Keeper(_) => self.steps.release(segment, id),
+            Purpose::Step(_) => self.steps.release(segment, id),
             Purpose::Substitute(_, id) => cx.events.reply(*id, reply.clone()),
             Purpose::Client(..) => {}
         }
@@ -397,20 +397,20 @@ impl Snapshots {
         };
         let now = cx.local.now();
         match purpose {
-            Purpose::Keeper(step) | Purpose::Substitute(step, _) => {
+            Purpose::Step(step) | Purpose::Substitute(step, _) => {
                 if let Some(record) = cx.replicas.records.get(&segment) {
-                    kept.keeper.configure(now, record);
+                    kept.state.configure(now, record);
                 }
-                self.with_keeper(cx, replica, &mut kept, |keeper, cx| {
-                    keeper.done(now, step, reply, cx);
+                self.with_state(cx, replica, &mut kept, |state, cx| {
+                    state.done(now, step, reply, cx);
                 });
                 self.due.insert(segment);
             }
             Purpose::Client(probe, (id, request)) => {
                 kept.probes = kept.probes.saturating_sub(1);
-                let verdict = self.with_keeper(cx, replica, &mut kept, |keeper, context| {
+                let verdict = self.with_state(cx, replica, &mut kept, |state, context| {
                     context.has_block_maps = id.has(Mark::BlockMaps);
-                    keeper.probed(&request.action, probe, reply, context)
+                    state.probed(&request.action, probe, reply, context)
                 });
                 if verdict == Verdict::Wait {
                     self.due.insert(segment);
@@ -422,7 +422,7 @@ impl Snapshots {
         self.kept.insert(segment, kept);
     }
 
-    /// Lets the segment's keeper advance, and then starts a pass over its requests and a new one.
+    /// Lets the segment's state machine advance, and then starts a pass over its requests and a new one.
     fn settle(&mut self, cx: &mut Context<'_>, segment: SegmentId, new: Option<Queued>) {
         let now = cx.local.now();
         let serving = cx.term_of(segment);
@@ -450,19 +450,19 @@ impl Snapshots {
         let fresh = || Kept {
             term,
             claimant,
-            keeper: Keeper::new(segment),
+            state: SegmentSnapshots::new(segment),
             waiting: VecDeque::new(),
             probes: 0,
         };
         let mut kept = kept.unwrap_or_else(|| Box::new(fresh()));
         kept.claimant = claimant;
         if let Some(record) = cx.replicas.records.get(&segment) {
-            kept.keeper.configure(now, record);
+            kept.state.configure(now, record);
         }
-        self.with_keeper(cx, replica, &mut kept, |keeper, context| {
+        self.with_state(cx, replica, &mut kept, |state, context| {
             // Requests arrive outside the turn's limit on work.
             context.may_prune = new.is_none();
-            keeper.advance(now, context);
+            state.advance(now, context);
         });
         let earlier = self.take_waiting(&mut kept);
         cx.events.push(ShardEvent::Snapshots(Pass { replica, now, kept, earlier, new }));
@@ -476,22 +476,22 @@ impl Snapshots {
         }
         let Pass { replica, now, mut kept, .. } = pass;
         let segment = cx.replicas[replica].segment();
-        kept.keeper.end_pass();
+        kept.state.end_pass();
         if !kept.waiting.is_empty() {
-            self.with_keeper(cx, replica, &mut kept, |keeper, cx| keeper.advance(now, cx));
+            self.with_state(cx, replica, &mut kept, |state, cx| state.advance(now, cx));
         }
         self.account_index(cx, now, segment, &mut kept);
-        if kept.keeper.is_preparing() {
+        if kept.state.is_preparing() {
             // A stalled header has long been written, and no longer competes with client writes.
             if !kept.claimant.is_stalled && self.preparing.insert(segment) {
                 self.preparations.take(segment.volume, 1);
             }
-        } else if kept.keeper.wants_to_prepare()
+        } else if kept.state.wants_to_prepare()
             && !PREPARING.admits(&self.preparations, segment.volume, 1)
         {
             self.unprepared.insert(segment);
         }
-        let is_idle = kept.waiting.is_empty() && kept.keeper.is_idle();
+        let is_idle = kept.waiting.is_empty() && kept.state.is_idle();
         if !is_idle {
             if !HELD_BLOCKS.admits(&self.steps.held, segment.volume, 1) {
                 self.starved.insert(segment);
@@ -499,7 +499,7 @@ impl Snapshots {
             self.awake.insert(segment);
         }
         let is_probed = || self.running.values().any(|(of, ..)| *of == segment);
-        if !is_idle || !kept.keeper.is_unused() || is_probed() {
+        if !is_idle || !kept.state.is_unused() || is_probed() {
             self.kept.insert(segment, kept);
         }
     }
@@ -527,9 +527,9 @@ impl Snapshots {
         {
             return self.execute(cx, replica, kept, (id, request), Verdict::Wait);
         }
-        let verdict = self.with_keeper(cx, replica, kept, |keeper, context| {
+        let verdict = self.with_state(cx, replica, kept, |state, context| {
             context.has_block_maps = id.has(Mark::BlockMaps);
-            keeper.judge(&request.action, context)
+            state.judge(&request.action, context)
         });
         // Backups and copy-ups read whole chunks once, and must not displace anything from a fast tier.
         if let Verdict::Probe(Probe::Snapshot(_), Action::Read { extent }) = &verdict
@@ -578,13 +578,13 @@ impl Snapshots {
         }
     }
 
-    /// Calls the keeper and queues the effects that it requests.
-    fn with_keeper<T>(
+    /// Calls the state machine and queues the effects that it requests.
+    fn with_state<T>(
         &mut self,
         cx: &mut Context<'_>,
         replica: ReplicaId,
         kept: &mut Kept,
-        call: impl FnOnce(&mut Keeper, &mut snapshot::Context<'_>) -> T,
+        call: impl FnOnce(&mut SegmentSnapshots, &mut snapshot::Context<'_>) -> T,
     ) -> T {
         let stored = Replica(cx.contents, &cx.replicas[replica]);
         let segment = stored.1.segment();
@@ -601,7 +601,7 @@ impl Snapshots {
                 || stored.inherited().is_installed(),
             ..snapshot::Context::new(&stored, budget)
         };
-        let result = call(&mut kept.keeper, &mut context);
+        let result = call(&mut kept.state, &mut context);
         let snapshot::Context { requests, report, inherit, work, .. } = context;
         self.work += work;
         if let Some(chunks) = inherit {
@@ -610,7 +610,7 @@ impl Snapshots {
             cx.local.wake();
         }
         for (step, action) in requests {
-            self.submit(cx, replica, kept, Purpose::Keeper(step), action);
+            self.submit(cx, replica, kept, Purpose::Step(step), action);
         }
         if let Some(report) = report {
             if self.reports.insert(segment, report).is_none() {
@@ -633,7 +633,7 @@ impl Snapshots {
         let owned = &cx.replicas[replica];
         let segment = owned.segment();
         let (epoch, token) = owned.credentials().unwrap_or_default();
-        let ends_early = matches!(purpose, Purpose::Keeper(step) if step.ends_when_sequenced());
+        let ends_early = matches!(purpose, Purpose::Step(step) if step.ends_when_sequenced());
         // File system metadata waits for space, so its copies need the reserve too. Other requests must not use it up.
         let uses_reserve = !kept.waiting.is_empty()
             && kept.waiting.iter().all(|(id, _)| id.has(Mark::UsesReserve));

@@ -57,7 +57,7 @@ pub(crate) enum BlockStep {
     Index,
 }
 
-/// The parts of the keeper that describe the snapshot area.
+/// The parts of the state machine that describe the snapshot area.
 pub(super) struct Area<'a> {
     pub(super) table: &'a mut Table,
     pub(super) garbage: &'a mut BTreeSet<u32>,
@@ -715,7 +715,7 @@ impl Blocks {
     }
 
     /// Handles the reply to a step that covered `count` blocks. Returns false if the step failed for a transient
-    /// reason, so that the keeper must pause.
+    /// reason, so that the state machine must pause.
     pub(super) fn done(
         &mut self,
         now: Time,

@@ -9,10 +9,10 @@ use tidewater_proto::{
 };
 
 use super::{
-    Context, Keeper, Probe, Step, Stored,
+    Context, Probe, SegmentSnapshots, Step, Stored,
     blocks::{Need, Overwrite},
     chunks_extent, is_zero,
-    keeper::Loading,
+    segment::Loading,
     table::Source,
 };
 use crate::replica::Time;
@@ -23,15 +23,15 @@ const COPIES_MAX: usize = 16;
 /// What to do with a client request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Give it to the replica now. The verdict is void after any other call to the keeper.
+    /// Give it to the replica now. The verdict is void after any other call to the state machine.
     Pass,
-    /// Ask again after the keeper has made progress.
+    /// Ask again after the state machine has made progress.
     Wait,
     Answer(Reply),
-    /// Submit this action instead, and pass its reply to [`Keeper::probed`].
+    /// Submit this action instead, and pass its reply to [`SegmentSnapshots::probed`].
     Probe(Probe, Action<Payload>),
     /// Give this action to the replica now, under the request's operation id and token. Its reply goes both to the
-    /// client and to [`Keeper::done`].
+    /// client and to [`SegmentSnapshots::done`].
     Substitute(Step, Action<Payload>),
 }
 
@@ -39,7 +39,7 @@ pub(super) fn refuse(refusal: Refusal) -> Verdict {
     Verdict::Answer(Reply::Refused(refusal))
 }
 
-impl Keeper {
+impl SegmentSnapshots {
     /// Whether reads of the live volume need no verdict.
     pub(crate) fn passes_reads(&self) -> bool {
         match self.loading {

@@ -13,12 +13,12 @@ use tidewater_proto::{
 };
 
 use super::{
-    BLOCKS, Context, Keeper, Probe, Step, Stored, Verdict, chunks_extent, gate::refuse, is_zero,
-    table::TABLE_CHUNK,
+    BLOCKS, Context, Probe, SegmentSnapshots, Step, Stored, Verdict, chunks_extent, gate::refuse,
+    is_zero, table::TABLE_CHUNK,
 };
 use crate::replica::Time;
 
-impl Keeper {
+impl SegmentSnapshots {
     /// The inherited blocks of a live chunk, according to `map` once that is installed.
     pub(super) fn inherited(&self, chunk: u32, map: &InheritedMap) -> BlockSet {
         if map.is_installed() && self.table.origin().is_clone() {

@@ -12,7 +12,7 @@
 //! | `index` | the block index and its encoding |
 //! | `packs` | the free space of the packs |
 //! | `blocks` | preserves and frees single blocks |
-//! | `keeper` | loads and saves the table, follows the segment record, frees deleted versions |
+//! | `segment` | loads and saves the table, follows the segment record, frees deleted versions |
 //! | `gate` | decides when a client request may proceed, and preserves the chunks that it would change |
 //! | `view` | answers reads, maps and the usage |
 //! | `inherit` | changes and copies up the blocks that a clone inherits |
@@ -23,9 +23,9 @@ mod blocks;
 mod gate;
 mod index;
 mod inherit;
-mod keeper;
 mod packs;
 mod replace;
+mod segment;
 mod table;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -44,7 +44,7 @@ use blocks::BlockStep;
 pub(crate) use blocks::IndexState;
 pub(crate) use gate::Verdict;
 pub(crate) use index::{INDEX_CHUNKS, Index, PACK_CHUNKS, RECORDS_MAX};
-pub(crate) use keeper::Keeper;
+pub(crate) use segment::SegmentSnapshots;
 pub(crate) use table::{TABLE_CHUNK, Table};
 pub(crate) use view::Probe;
 
@@ -66,7 +66,7 @@ pub(crate) trait Stored {
     fn is_on_hard_disk(&self, chunk: u32) -> bool;
 }
 
-/// The purpose of a request that the keeper makes to its own replica.
+/// The purpose of a request that the state machine makes to its own replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Reads the version table.
@@ -118,7 +118,7 @@ impl Step {
     }
 }
 
-/// The keeper's view of its shard during one call, and the effects that the call requests.
+/// The state machine's view of its shard during one call, and the effects that the call requests.
 #[allow(clippy::struct_excessive_bools)] // independent conditions
 pub(crate) struct Context<'a> {
     pub(crate) stored: &'a dyn Stored,
@@ -144,7 +144,7 @@ pub(crate) struct Context<'a> {
     pub(crate) has_block_maps: bool,
     /// Chunks with which the replica must replace its inherited map, before the next call.
     pub(crate) inherit: Option<ChunkSet>,
-    /// Requests to submit to the replica. Each reply goes to [`Keeper::done`].
+    /// Requests to submit to the replica. Each reply goes to [`SegmentSnapshots::done`].
     pub(crate) requests: Vec<(Step, Action<Payload>)>,
     pub(crate) report: Option<rpc::SnapshotReport>,
 }

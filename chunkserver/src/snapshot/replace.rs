@@ -19,10 +19,10 @@ use tidewater_proto::{
 };
 
 use super::{
-    Context, Keeper, Step, Verdict, chunks_extent,
+    Context, SegmentSnapshots, Step, Verdict, chunks_extent,
     gate::refuse,
     is_zero,
-    keeper::{Save, table_write},
+    segment::{Save, table_write},
     table::TABLE_CHUNK,
 };
 use crate::replica::Time;
@@ -37,7 +37,7 @@ pub(super) struct Clearing {
     pub(super) is_next: bool,
 }
 
-impl Keeper {
+impl SegmentSnapshots {
     /// Whether a request on `extent` must wait for a clear.
     pub(crate) fn is_clearing(&self, extent: Extent) -> bool {
         let cleared = &self.clearing.chunks;

@@ -13,7 +13,7 @@ use tidewater_proto::{
 };
 
 use super::{
-    BLOCKS, Context, Keeper, Stored, Verdict, chunks_extent,
+    BLOCKS, Context, SegmentSnapshots, Stored, Verdict, chunks_extent,
     gate::refuse,
     index::{INDEX_CHUNKS, PACK_CHUNKS, Place},
     table::{Source, TABLE_CHUNK},
@@ -68,7 +68,7 @@ fn read_reply(extent: Extent, inherited: BlockSet, own: impl FnOnce() -> Payload
     })
 }
 
-impl Keeper {
+impl SegmentSnapshots {
     /// Turns the reply to a probe into the client's, or starts the next probe. [`Verdict::Wait`] means that `action`
     /// must be judged again.
     pub(crate) fn probed(

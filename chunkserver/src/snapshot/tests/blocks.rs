@@ -131,7 +131,7 @@ fn a_deletion_empties_sparse_packs_whenever_the_primary_fails() {
 
 #[test]
 fn a_deletion_empties_sparse_packs_whenever_its_index_is_dropped() {
-    interrupt_deletion(|model| model.keeper.abandon_records());
+    interrupt_deletion(|model| model.state.abandon_records());
 }
 
 fn interrupt_deletion(interrupt: fn(&mut Model)) {
@@ -175,12 +175,12 @@ fn an_index_of_several_chunks_is_evicted_loaded_and_shortened() {
             let extent = Extent::of_blocks(chunk * BLOCKS + 1..(chunk + 1) * BLOCKS);
             model.run(write(extent, 0));
         }
-        model.keeper.evict_records();
-        assert!(model.keeper.index_state().cached < 170);
+        model.state.evict_records();
+        assert!(model.state.index_state().cached < 170);
     }
     assert!(model.replica.holds(INDEX_CHUNKS.start + 1));
     model.check_contents();
-    assert!(model.keeper.index_state().cached > 45_000);
+    assert!(model.state.index_state().cached > 45_000);
     taken.drain(10..50).for_each(|snapshot| model.delete(snapshot));
     model.drain();
     assert!(!model.replica.holds(INDEX_CHUNKS.start + 1));
@@ -200,10 +200,10 @@ fn no_call_prunes_more_than_a_chunk_of_the_index() {
         model.sequence();
         model.commit();
         model.settle();
-        unfinished += usize::from(model.keeper.wants_to_prune());
+        unfinished += usize::from(model.state.wants_to_prune());
     }
     assert_eq!(unfinished, 3, "the index has four chunks");
-    assert_eq!(model.keeper.index_state().cached, 9 * 16_384);
+    assert_eq!(model.state.index_state().cached, 9 * 16_384);
 }
 
 #[test]
@@ -253,14 +253,14 @@ fn a_copy_that_began_before_a_cut_does_not_serve_the_new_snapshot() {
     assert_eq!(delayed_write.len(), 1, "a write to a preserved block passes at once");
 
     model.replica.chunks.remove(&INDEX_CHUNKS.start);
-    model.keeper.evict_records();
+    model.state.evict_records();
     model.run(Action::ReadSnapshot { snapshot: old, extent: block(0) });
     assert_eq!(model.refusals, [Refusal::Corrupt]);
     model.ask(write(block(1), 4));
     model.settle();
     model.sequence();
     let delayed_copy = std::mem::take(&mut model.replies);
-    assert!(delayed_copy.len() == 1 && model.keeper.copying.contains_key(&0));
+    assert!(delayed_copy.len() == 1 && model.state.copying.contains_key(&0));
 
     // The new snapshot contains the delayed write, which the copy lacks.
     model.replica.log = delayed_write;

@@ -1,4 +1,4 @@
-//! Tests of the keeper, mostly on the model replica of `model`.
+//! Tests of the state machine, mostly on the model replica of `model`.
 
 mod blocks;
 mod model;
@@ -72,10 +72,9 @@ fn replacing_inherited_chunks_is_atomic_in_every_log_prefix() {
         for step in 0..250 {
             model.may_use_blocks = seed & 16 == 16 && step >= seed / 32 * 2;
             model.step(true);
-            let keeper = &model.keeper;
-            let is_copying = !keeper.copying.is_empty() || !keeper.filling.is_empty();
-            if (!keeper.clearing.chunks.is_empty() || is_copying)
-                && model.random.random_ratio(1, 12)
+            let state = &model.state;
+            let is_copying = !state.copying.is_empty() || !state.filling.is_empty();
+            if (!state.clearing.chunks.is_empty() || is_copying) && model.random.random_ratio(1, 12)
             {
                 model.fail_over();
             }
@@ -108,8 +107,8 @@ fn clearing_a_segment_takes_at_most_three_entries() {
             model.commit();
         }
         assert_eq!((entries, model.replica.chunks()), (expected, vec![TABLE_CHUNK]));
-        assert!(model.keeper.is_idle());
-        assert!(!model.keeper.inherits_any(chunks_extent(0, TABLE_CHUNK), &model.replica));
+        assert!(model.state.is_idle());
+        assert!(!model.state.inherits_any(chunks_extent(0, TABLE_CHUNK), &model.replica));
     }
 }
 
@@ -120,7 +119,7 @@ fn below_level_2_inherited_chunks_are_copied_up() {
     let zero = Action::Zero { extent: chunks_extent(0, 1), discard: true };
     let mut context =
         Context { may_replace: false, may_use_blocks: false, ..Context::new(&model.replica, 1) };
-    assert_eq!(model.keeper.judge(&zero, &mut context), Verdict::Answer(Reply::Inherited));
+    assert_eq!(model.state.judge(&zero, &mut context), Verdict::Answer(Reply::Inherited));
 }
 
 #[test]
@@ -153,11 +152,11 @@ fn a_snapshot_that_the_record_does_not_mention_is_kept_and_reported() {
     let report = (0..100).find_map(|_| {
         model.sequence();
         model.commit();
-        model.keeper.configure(model.now, &model.record);
+        model.state.configure(model.now, &model.record);
         let mut context = Context::new(&model.replica, 1);
-        model.keeper.advance(model.now, &mut context);
+        model.state.advance(model.now, &mut context);
         let requests = context.requests.into_iter();
-        model.unsequenced.extend(requests.map(|(step, io)| (Owner::Keeper(step), io)));
+        model.unsequenced.extend(requests.map(|(step, io)| (Owner::Step(step), io)));
         context.report
     });
     assert_eq!(report.unwrap().snapshots.iter().map(|cut| cut.id).collect::<Vec<_>>(), known);
@@ -167,8 +166,8 @@ fn a_snapshot_that_the_record_does_not_mention_is_kept_and_reported() {
 fn a_version_whose_copy_is_uncommitted_is_mapped_as_data() {
     let mut model = Model::new(1);
     model.settle();
-    model.keeper.table.add_snapshot(7, 1);
-    assert!(model.keeper.table.preserve(0, Some(TABLE_CHUNK + 1), false));
+    model.state.table.add_snapshot(7, 1);
+    assert!(model.state.table.preserve(0, Some(TABLE_CHUNK + 1), false));
     let map = Action::MapSnapshot { snapshot: 7, since: None, extent: chunks_extent(0, 2) };
     assert_eq!(model.query(&map, true), Reply::Extents(vec![(1 << 20, true), (1 << 20, false)]));
 }

@@ -1,4 +1,4 @@
-//! Runs a keeper over a model replica that reorders, delays and refuses its requests and loses uncommitted entries.
+//! Runs a state machine over a model replica that reorders, delays and refuses its requests and loses uncommitted entries.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,7 +20,7 @@ use tidewater_proto::{
 use crate::{
     replica::Time,
     snapshot::{
-        BLOCKS, Context, Keeper, PACK_CHUNKS, Probe, Step, Stored, TABLE_CHUNK, Verdict,
+        BLOCKS, Context, PACK_CHUNKS, Probe, SegmentSnapshots, Step, Stored, TABLE_CHUNK, Verdict,
         chunks_extent,
     },
 };
@@ -84,7 +84,7 @@ pub(super) struct Request {
 }
 
 pub(super) enum Owner {
-    Keeper(Step),
+    Step(Step),
     /// The entry at which a client's change takes effect, and the step that awaits its reply.
     Client(Request, Option<Step>),
     Reader(Probe, Request),
@@ -172,7 +172,7 @@ pub(super) struct Model {
     pub(super) random: StdRng,
     pub(super) now: Time,
     pub(super) record: SegmentRecord,
-    pub(super) keeper: Keeper,
+    pub(super) state: SegmentSnapshots,
     pub(super) replica: Replica,
     /// Requests that have not been sequenced. They may overtake each other.
     pub(super) unsequenced: Vec<(Owner, Action<Payload>)>,
@@ -210,7 +210,7 @@ impl Model {
             random: StdRng::seed_from_u64(seed),
             now: Time(0),
             record,
-            keeper: Keeper::new(segment),
+            state: SegmentSnapshots::new(segment),
             replica: Replica::default(),
             unsequenced: Vec::new(),
             replies: Vec::new(),
@@ -253,8 +253,11 @@ impl Model {
         self.drain();
     }
 
-    pub(super) fn call<T>(&mut self, call: impl FnOnce(&mut Keeper, &mut Context<'_>) -> T) -> T {
-        self.keeper.configure(self.now, &self.record);
+    pub(super) fn call<T>(
+        &mut self,
+        call: impl FnOnce(&mut SegmentSnapshots, &mut Context<'_>) -> T,
+    ) -> T {
+        self.state.configure(self.now, &self.record);
         let may_use_blocks = self.may_use_blocks || self.replica.tail.is_installed();
         let mut context = Context { may_use_blocks, ..Context::new(&self.replica, 512) };
         if self.space == Space::Faulty {
@@ -262,12 +265,12 @@ impl Model {
             context.may_prune = self.random.random_ratio(1, 2);
             context.is_evicting = self.random.random_ratio(1, 2);
         }
-        let result = call(&mut self.keeper, &mut context);
+        let result = call(&mut self.state, &mut context);
         let Context { requests, report, inherit, .. } = context;
         if let Some(chunks) = inherit {
             self.replica.append(None, Change::Inherit { chunks: Box::new(chunks) });
         }
-        self.unsequenced.extend(requests.into_iter().map(|(step, io)| (Owner::Keeper(step), io)));
+        self.unsequenced.extend(requests.into_iter().map(|(step, io)| (Owner::Step(step), io)));
         if let Some(report) = report {
             self.reported(&report);
         }
@@ -305,15 +308,15 @@ impl Model {
 
     pub(super) fn settle(&mut self) {
         let now = self.now;
-        self.call(|keeper, context| keeper.advance(now, context));
+        self.call(|state, context| state.advance(now, context));
         for request in std::mem::take(&mut self.waiting) {
-            let verdict = self.call(|keeper, context| {
+            let verdict = self.call(|state, context| {
                 context.has_block_maps = request.has_block_maps;
-                keeper.judge(&request.action, context)
+                state.judge(&request.action, context)
             });
             self.execute(request, verdict);
         }
-        self.keeper.end_pass();
+        self.state.end_pass();
     }
 
     fn execute(&mut self, request: Request, verdict: Verdict) {
@@ -344,13 +347,13 @@ impl Model {
         }
         if self.is_faulty() {
             self.waiting.push(request);
-            return self.reply(Owner::Keeper(step), Reply::Refused(Refusal::Busy));
+            return self.reply(Owner::Step(step), Reply::Refused(Refusal::Busy));
         }
         self.replaced += 1;
         let waits = self.record.durability == Durability::Sync;
         self.replica.append(Some(Owner::Client(request, waits.then_some(step))), change_of(io));
         if !waits {
-            self.reply(Owner::Keeper(step), Reply::Done(Position::default()));
+            self.reply(Owner::Step(step), Reply::Done(Position::default()));
         }
     }
 
@@ -418,12 +421,12 @@ impl Model {
     fn reply(&mut self, owner: Owner, reply: Reply) {
         let now = self.now;
         match owner {
-            Owner::Keeper(step) | Owner::Client(_, Some(step)) => {
-                self.call(|keeper, context| keeper.done(now, step, reply, context));
+            Owner::Step(step) | Owner::Client(_, Some(step)) => {
+                self.call(|state, context| state.done(now, step, reply, context));
             }
             Owner::Reader(probe, request) => {
                 let verdict =
-                    self.call(|keeper, cx| keeper.probed(&request.action, probe, reply, cx));
+                    self.call(|state, cx| state.probed(&request.action, probe, reply, cx));
                 self.execute(request, verdict);
             }
             Owner::Client(_, None) => {}
@@ -448,7 +451,7 @@ impl Model {
             let reply = self.read(&io);
             return self.replies.push((owner, reply));
         };
-        let Owner::Keeper(step) = owner else {
+        let Owner::Step(step) = owner else {
             return self.replica.append(Some(owner), change_of(io));
         };
         if matches!(step, Step::Fill { .. }) && !self.replica.tail.covers(extent) {
@@ -509,7 +512,7 @@ impl Model {
         self.unsequenced.clear();
         self.replies.clear();
         self.waiting.clear();
-        self.keeper = Keeper::new(self.record.segment);
+        self.state = SegmentSnapshots::new(self.record.segment);
     }
 
     pub(super) fn delete(&mut self, id: u64) {
@@ -579,8 +582,8 @@ impl Model {
             (34, _) if self.prepares && self.random.random() => drop(self.begin_cut()),
             (38..40, Some(snapshot)) => self.delete(snapshot),
             (40, _) => self.fail_over(),
-            (41, _) => self.keeper.evict_records(),
-            (48..50, _) => self.keeper.abandon_records(),
+            (41, _) => self.state.evict_records(),
+            (48..50, _) => self.state.abandon_records(),
             (42..48, _) => self.ask(Action::Read { extent }),
             (50..160, _) => (0..3).for_each(|_| self.sequence()),
             _ => (0..2).for_each(|_| self.commit()),
@@ -600,11 +603,11 @@ impl Model {
                 && self.replies.is_empty()
                 && self.replica.log.is_empty();
             let set = &self.record.snapshots;
-            if is_empty && self.keeper.is_idle() && set.cut.is_none() && set.deleted.is_empty() {
+            if is_empty && self.state.is_idle() && set.cut.is_none() && set.deleted.is_empty() {
                 return;
             }
         }
-        panic!("no progress: {:?}, with {:?}", self.keeper, self.waiting);
+        panic!("no progress: {:?}, with {:?}", self.state, self.waiting);
     }
 
     pub(super) fn quiesce(&mut self) {
@@ -615,11 +618,11 @@ impl Model {
     /// Answers a request that only consults the table and the index.
     pub(super) fn query(&mut self, action: &Action<Payload>, has_block_maps: bool) -> Reply {
         loop {
-            let verdict = self.call(|keeper, context| {
+            let verdict = self.call(|state, context| {
                 context.has_block_maps = has_block_maps;
-                match keeper.judge(action, context) {
+                match state.judge(action, context) {
                     Verdict::Probe(probe, _) => {
-                        keeper.probed(action, probe, Reply::Differs, context)
+                        state.probed(action, probe, Reply::Differs, context)
                     }
                     verdict => verdict,
                 }

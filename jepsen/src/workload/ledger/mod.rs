@@ -61,12 +61,12 @@ impl Ledger {
         let point = machine.mount()?.to_path_buf();
         let mut log = ProcessLog::new(context.recorder, None);
         audit(&mut log, || self.found(&point))?;
-        let mut keeper = Application::start(self, &point)?;
+        let mut application = Application::start(self, &point)?;
         while !context.is_over() && !machine.has_crashed() {
             let value = log.fresh();
             let call = Call { op: Op::Add, block: None, span: 1, value: Value::One(value) };
             log.invoke(&call);
-            if let Err(error) = keeper.add(value) {
+            if let Err(error) = application.add(value) {
                 log.info(&call, error.to_string());
                 break;
             }

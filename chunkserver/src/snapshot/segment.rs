@@ -35,7 +35,7 @@ const CUT_REPEAT: Duration = Duration::from_millis(200);
 const SLOW_REPEAT: Duration = Duration::from_secs(1);
 /// Chunks freed by one entry.
 const SWEEP_MAX: u32 = 256;
-/// Stands in [`Keeper::unsaved`] for the id of a cut being prepared, on which no write depends.
+/// Stands in [`SegmentSnapshots::unsaved`] for the id of a cut being prepared, on which no write depends.
 const PREPARATION: u32 = u32::MAX;
 /// Stands there for the size of the block index, on which only its next records depend.
 const INDEX: u32 = u32::MAX - 1;
@@ -78,11 +78,11 @@ pub(super) fn table_write(block: usize, data: Vec<u8>) -> Action<Payload> {
     Action::Write { extent, data: Payload::new(extent, data.into()) }
 }
 
-/// The snapshot state of a segment at its serving primary. A new term starts with a new keeper, because the
+/// The snapshot state of a segment at its serving primary. A new term starts with a new state machine, because the
 /// log may have lost or gained entries.
 #[derive(Debug, Default)]
 #[allow(clippy::struct_excessive_bools)] // independent conditions
-pub(crate) struct Keeper {
+pub(crate) struct SegmentSnapshots {
     segment: SegmentId,
     revision: Revision,
     durability: Durability,
@@ -123,7 +123,7 @@ pub(crate) struct Keeper {
     reported: Option<Time>,
 }
 
-impl Keeper {
+impl SegmentSnapshots {
     pub(crate) fn new(segment: SegmentId) -> Self {
         Self { segment, is_behind: true, needs_pruning: true, ..Self::default() }
     }
@@ -265,7 +265,7 @@ impl Keeper {
         self.is_saving(PREPARATION)
     }
 
-    /// Whether an idle keeper can be dropped, because the segment has no snapshot state.
+    /// Whether an idle state machine can be dropped, because the segment has no snapshot state.
     pub(crate) fn is_unused(&self) -> bool {
         self.set.is_empty() && !self.is_stored
     }
