@@ -28,8 +28,8 @@ use tokio::time::{Instant, sleep};
 use super::{
     attach::Session,
     dial::Dial,
-    hold::Exit,
     inherited_cache::InheritedCache,
+    ownership::Exit,
     router::{PartDone, Router},
 };
 use crate::{
@@ -240,7 +240,7 @@ impl<D: Dial> Layer<D> {
 
     /// What the session has learned to be inherited. It learns nothing while the source of a handover still writes.
     fn cache(&self) -> Option<&RefCell<InheritedCache>> {
-        let is_incoming = self.session.lock.hold().stage == rpc::HandoverStage::Incoming;
+        let is_incoming = self.session.lock.ownership().stage == rpc::HandoverStage::Incoming;
         self.needed_parent().filter(|_| !is_incoming).map(|parent| &parent.cache)
     }
 
@@ -258,7 +258,9 @@ impl<D: Dial> Layer<D> {
     async fn may_skip_primary(&self, part: Part) -> Result<bool, BlockError> {
         // A write with an unknown outcome may still take effect.
         let is_sure = |parent: &&Parent<D>| {
-            parent.is_alone && !self.session.lock.hold().is_in_doubt && self.expects_inherited(part)
+            parent.is_alone
+                && !self.session.lock.ownership().is_in_doubt
+                && self.expects_inherited(part)
         };
         let Some(Parent { cache, .. }) = self.needed_parent().filter(is_sure) else {
             return Ok(false);

@@ -1,4 +1,4 @@
-//! Drives a session's [`Hold`]: makes the calls to the meta leader, and publishes the state to other tasks and threads.
+//! Drives a session's [`Ownership`]: makes the calls to the meta leader, and publishes the state to other tasks and threads.
 
 use std::{
     cell::Cell,
@@ -23,7 +23,7 @@ use tokio::{
 use super::{
     environment::Control,
     heartbeat::{self, Target},
-    hold::{Call, Exit, Hold, Input, Release, State},
+    ownership::{Call, Exit, Input, Ownership, Release, State},
     shared_meta::{self, SharedMeta},
 };
 use crate::{changes, error::Kind, retry::Event};
@@ -40,10 +40,10 @@ pub(super) struct Lock {
     control: Rc<dyn Control>,
     /// The cluster to which heartbeats go.
     pub(super) target: Option<Target>,
-    hold: Cell<Hold>,
+    ownership: Cell<Ownership>,
     /// [`State::Ended`] for any thread, also after a clean close. The heartbeat thread sets it for an expiring session.
     pub(super) fenced: Arc<AtomicBool>,
-    /// [`Hold::stage`] for any thread.
+    /// [`Ownership::stage`] for any thread.
     pub(super) stage: watch::Sender<Stage>,
     /// Lets concurrent writes share one claim.
     claiming: Mutex<()>,
@@ -59,14 +59,14 @@ impl Lock {
         target: Option<Target>,
     ) -> Self {
         let session = SessionId(own.session);
-        let hold = Cell::new(Hold::new(own));
+        let ownership = Cell::new(Ownership::new(own));
         let stage = watch::Sender::new(own.handover());
         let (fenced, claiming, changed) = Default::default();
-        Self { session, volume, control, target, hold, fenced, stage, claiming, changed }
+        Self { session, volume, control, target, ownership, fenced, stage, claiming, changed }
     }
 
-    pub(super) fn hold(&self) -> Hold {
-        self.hold.get()
+    pub(super) fn ownership(&self) -> Ownership {
+        self.ownership.get()
     }
 
     pub(super) fn is_fenced(&self) -> bool {
@@ -74,28 +74,28 @@ impl Lock {
     }
 
     pub(super) fn step(&self, input: Input<'_>) -> State {
-        self.update(|hold| hold.step(input))
+        self.update(|ownership| ownership.step(input))
     }
 
     pub(super) fn end(&self, exit: Exit) -> Release {
         self.changed.notify_one();
-        self.update(|hold| hold.end(exit))
+        self.update(|ownership| ownership.end(exit))
     }
 
-    fn update<T>(&self, change: impl FnOnce(&mut Hold) -> T) -> T {
-        let mut hold = self.hold();
+    fn update<T>(&self, change: impl FnOnce(&mut Ownership) -> T) -> T {
+        let mut ownership = self.ownership();
         if self.is_fenced() {
-            hold.step(Input::Fenced);
+            ownership.step(Input::Fenced);
         }
-        let output = change(&mut hold);
-        self.fenced.fetch_or(hold.state == State::Ended, Ordering::Relaxed);
-        let before = self.hold.replace(hold);
-        if before.stage != hold.stage {
-            self.stage.send_replace(hold.stage);
+        let output = change(&mut ownership);
+        self.fenced.fetch_or(ownership.state == State::Ended, Ordering::Relaxed);
+        let before = self.ownership.replace(ownership);
+        if before.stage != ownership.stage {
+            self.stage.send_replace(ownership.stage);
             // The answer may have been overtaken, so each change is checked with the leader.
             self.changed.notify_one();
         }
-        if (before.state, before.stage) != (hold.state, hold.stage) {
+        if (before.state, before.stage) != (ownership.state, ownership.stage) {
             changes::announce();
         }
         output
@@ -119,13 +119,13 @@ impl Lock {
     pub(super) async fn await_claim(&self) -> bool {
         loop {
             // Between handovers no call is open at the leader. The map's watch signals the next announcement.
-            if self.hold().stage == Stage::None {
+            if self.ownership().stage == Stage::None {
                 self.changed.notified().await;
             }
             if let state @ (State::Draining | State::Ended) = self.step(Input::OfferDrain) {
                 return state == State::Draining;
             }
-            let answer = Box::pin(self.watch(self.hold().stage)).await;
+            let answer = Box::pin(self.watch(self.ownership().stage)).await;
             // The map's watch signals each handover only once, so a failed call must be repeated from here.
             if answer.as_ref().is_err_and(MetaError::is_transient) {
                 self.changed.notify_one();
@@ -164,7 +164,7 @@ impl Lock {
             return Event::Detached;
         }
         // Another request has already fetched the token.
-        if self.hold().token >= wanted {
+        if self.ownership().token >= wanted {
             return Event::TokenRaised;
         }
         match self.attachment().await {

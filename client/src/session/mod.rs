@@ -5,7 +5,7 @@
 //!
 //! | file | purpose |
 //! | --- | --- |
-//! | `hold`, `lock` | whether the session may write, also in a live migration: the pure state machine, and its driver |
+//! | `ownership`, `lock` | whether the session may write, also in a live migration: the pure state machine, and its driver |
 //! | `router` | delivers one request, with the decisions of [`crate::retry`] |
 //! | `attach`, `inherit` | the session, and the layers of a snapshot or clone |
 //! | `encrypted` | encrypts and decrypts the operations of the top layer |
@@ -19,13 +19,13 @@ mod dial;
 mod encrypted;
 mod environment;
 mod heartbeat;
-mod hold;
 mod inherit;
 mod inherited_cache;
 mod links;
 mod lock;
 mod map;
 mod open;
+mod ownership;
 mod process;
 mod reader;
 mod reports;

@@ -11,8 +11,8 @@ use tidewater_proto::{
 use super::{
     attach::OpenError,
     environment::{ATTACH, Answer, CHECK, Control, Environment},
-    hold::Exit,
     inherit::Parent,
+    ownership::Exit,
     resume::ResumeFile,
     shared_meta::SharedMeta,
     volume::LocalVolume,

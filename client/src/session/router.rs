@@ -27,10 +27,10 @@ use super::{
     attempts::{Attempt, AttemptResult, Attempts, TRY_TICKS},
     dial::{Dial, FrameSink as _},
     environment::Environment,
-    hold::Input,
     links::Links,
     lock::Lock,
     map::Map,
+    ownership::Input,
     reports::Reports,
     waits::Waits,
     window::Window,
@@ -296,7 +296,7 @@ impl<D: Dial> Router<D> {
         let sent = self.attempts.start(link, request.segment.index);
         *id = sent.id() | if retry.waits_for_space() { USES_RESERVE } else { 0 };
         request.epoch = epoch;
-        request.token = self.lock.hold().token;
+        request.token = self.lock.ownership().token;
         let windows = self.windows.borrow();
         request.lowest_open = windows.get(&request.segment.index).map_or(0, Window::lowest_open);
         drop(windows);

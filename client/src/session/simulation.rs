@@ -214,7 +214,7 @@ impl HostedSession {
 
     /// The newest fencing token that the session knows.
     pub fn token(&self) -> Token {
-        self.0.lock.hold().token
+        self.0.lock.ownership().token
     }
 
     /// Whether the session has learned that its attachment has ended.

@@ -28,7 +28,7 @@ use super::{
     attach::OpenError,
     dial::{Dial, FrameSink as _, FrameSource as _},
     environment::{Answer, Control, Environment},
-    hold::Exit,
+    ownership::Exit,
     shared_meta,
     sim::{SimConnection, SimNet},
     volume::LocalVolume,

@@ -30,8 +30,8 @@ use super::{
     dial::Dial,
     encrypted,
     environment::Environment,
-    hold::{Call, Exit, Input},
     inherit::Layer,
+    ownership::{Call, Exit, Input},
     resume::ResumeFile,
     router::{IsMetadata, PartDone},
     sockets::Sockets,
@@ -216,7 +216,7 @@ impl<D: Dial> LocalVolume<D> {
             let started = Instant::now();
             let _listed = self.router().waits.operation(started);
             // The destination of a handover reads at once, but must take the lock from the source before it writes.
-            if self.session.lock.hold().needs_claim()
+            if self.session.lock.ownership().needs_claim()
                 && !matches!(io, Io::Read { .. } | Io::Extents { .. } | Io::Flush)
                 && let Err(kind) = Box::pin(self.claim_lock()).await
             {

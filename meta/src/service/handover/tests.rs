@@ -5,8 +5,8 @@
 
 // The machine is private to the client, and depends only on the protocol.
 #[expect(dead_code, reason = "the client uses the rest")]
-#[path = "../../../../client/src/session/hold.rs"]
-mod hold;
+#[path = "../../../../client/src/session/ownership.rs"]
+mod ownership;
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use self::hold::{Call, Exit, Hold, Input, Release, State};
+use self::ownership::{Call, Exit, Input, Ownership, Release, State};
 use crate::{
     service::wire,
     state::{
@@ -33,7 +33,7 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 
 struct Client {
     session: SessionId,
-    hold: Hold,
+    ownership: Ownership,
     /// Answers on their way to the client. `None` reports that the attachment has ended.
     answers: Vec<(Call, Option<rpc::Attachment>)>,
     awaits_claim: bool,
@@ -111,8 +111,8 @@ impl Run {
         if row.state == AttachState::Fencing {
             return self.attaching.push(session);
         }
-        let hold = Hold::new(&wire::attachment(&self.world.state, row));
-        self.clients.push(Client { session, hold, answers: Vec::new(), awaits_claim: false });
+        let ownership = Ownership::new(&wire::attachment(&self.world.state, row));
+        self.clients.push(Client { session, ownership, answers: Vec::new(), awaits_claim: false });
     }
 
     fn step(&mut self) {
@@ -141,8 +141,8 @@ impl Run {
                     return;
                 };
                 let command = self.step_client(&mut client);
-                self.seen.insert(format!("{:?}", client.hold.state));
-                self.clients.extend((client.hold.state != State::Ended).then_some(client));
+                self.seen.insert(format!("{:?}", client.ownership.state));
+                self.clients.extend((client.ownership.state != State::Ended).then_some(client));
                 command
             }
         };
@@ -164,21 +164,21 @@ impl Run {
 
     /// Does what `Lock` and `LocalVolume` do with the machine. Returns a command to propose at once.
     fn step_client(&mut self, client: &mut Client) -> Option<Command> {
-        let Client { session, hold, answers, awaits_claim } = client;
+        let Client { session, ownership, answers, awaits_claim } = client;
         let session = *session;
-        let is_claiming = hold.state == State::Claiming;
+        let is_claiming = ownership.state == State::Claiming;
         let awaited = self.writes.iter().position(|w| w.session == session && w.is_awaited);
         match (self.random.random_range(0..100), awaited) {
-            (0..12, _) if hold.state != State::Draining => {
-                *awaits_claim |= hold.step(Input::Write) == State::Claiming;
-                if !hold.needs_claim() {
+            (0..12, _) if ownership.state != State::Draining => {
+                *awaits_claim |= ownership.step(Input::Write) == State::Claiming;
+                if !ownership.needs_claim() {
                     assert!(!*awaits_claim, "seed {}: a write precedes the snapshot", self.seed);
-                    self.writes.push(Write { session, token: hold.token, is_awaited: true });
+                    self.writes.push(Write { session, token: ownership.token, is_awaited: true });
                 }
             }
             (12..16, Some(index)) => {
                 self.writes[index].is_awaited = false;
-                hold.step(Input::WriteInDoubt);
+                ownership.step(Input::WriteInDoubt);
             }
             (16..28, _) if is_claiming => {
                 let force = self.random.random_ratio(1, 8);
@@ -190,10 +190,10 @@ impl Run {
             (54..84, _) => {
                 let (call, own) = take_any(&mut self.random, answers)?;
                 *awaits_claim &= call != Call::Claim || !own.as_ref().is_some_and(|own| own.ready);
-                hold.step(own.as_ref().map_or(Input::Fenced, |own| Input::Answer(call, own)));
+                ownership.step(own.as_ref().map_or(Input::Fenced, |own| Input::Answer(call, own)));
             }
-            (84..98, None) if hold.state == State::Draining => self.end(client, Exit::Flushed),
-            (84..98, _) => _ = hold.step(Input::OfferDrain),
+            (84..98, None) if ownership.state == State::Draining => self.end(client, Exit::Flushed),
+            (84..98, _) => _ = ownership.step(Input::OfferDrain),
             (98, None) => self.end(client, Exit::Flushed),
             (98, Some(_)) => self.end(client, Exit::Unflushed),
             (99, Some(_)) => self.end(client, Exit::Abandon { is_writer: true }),
@@ -204,7 +204,7 @@ impl Run {
 
     fn end(&mut self, client: &mut Client, exit: Exit) {
         let session = client.session;
-        let release = client.hold.end(exit);
+        let release = client.ownership.end(exit);
         self.seen.insert(format!("{release:?}"));
         self.releases.push(match release {
             Release::Nothing => return,
@@ -216,8 +216,8 @@ impl Run {
 
     /// The sessions that have sent a write, or may send one now, which the primary has not fenced.
     fn possible_writers(&self) -> BTreeSet<SessionId> {
-        let admitted = self.clients.iter().filter(|client| !client.hold.needs_claim());
-        let admitted = admitted.map(|client| (client.session, client.hold.token));
+        let admitted = self.clients.iter().filter(|client| !client.ownership.needs_claim());
+        let admitted = admitted.map(|client| (client.session, client.ownership.token));
         let all = admitted.chain(self.writes.iter().map(|write| (write.session, write.token)));
         all.filter(|&(_, token)| token >= self.primary).map(|(session, _)| session).collect()
     }

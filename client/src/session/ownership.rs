@@ -79,7 +79,7 @@ pub(super) enum Release {
 
 /// `state` is what the session does locally, and `stage` is the leader's view. Only a source is `Stage::Claimed`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Hold {
+pub(super) struct Ownership {
     pub(super) state: State,
     /// The session's part in a handover, as the leader last reported it. It outlasts the attachment.
     pub(super) stage: Stage,
@@ -89,7 +89,7 @@ pub(super) struct Hold {
     pub(super) is_in_doubt: bool,
 }
 
-impl Hold {
+impl Ownership {
     pub(super) fn new(own: &rpc::Attachment) -> Self {
         let stage = own.handover();
         let state = if stage == Stage::Incoming { State::Incoming } else { State::Holding };
