@@ -305,26 +305,26 @@ impl<P: Clone> Replica<P> {
         }
     }
 
-    /// Drops the destaged entries up to `base`, retaining up to [`HELD_BYTES_MAX`] for learners.
-    pub(super) fn destaged(&mut self, base: Position) {
+    /// Drops the destaged entries up to `checkpoint`, retaining up to [`HELD_BYTES_MAX`] for learners.
+    pub(super) fn destaged(&mut self, checkpoint: Position) {
         // The round began before a transfer restarted the log at a lower position.
-        if base.sequence > self.commit {
+        if checkpoint.sequence > self.commit {
             return;
         }
-        self.destaged = self.destaged.max(base);
+        self.destaged = self.destaged.max(checkpoint);
         let held = self.held_from();
         let from = held.sequence;
         let upto = self.destaged.sequence;
         let entries = self.log.above(from).take_while(|e| e.position.sequence <= upto);
         let bytes: u64 = entries.map(weight).sum();
-        self.log.advance_base(if bytes > HELD_BYTES_MAX { self.destaged } else { held });
+        self.log.advance_start(if bytes > HELD_BYTES_MAX { self.destaged } else { held });
     }
 
     /// Drops retained entries that learners have now acknowledged.
     pub(super) fn trim_log(&mut self) {
-        if self.log.base() < self.destaged {
+        if self.log.start() < self.destaged {
             let held = self.held_from();
-            self.log.advance_base(held);
+            self.log.advance_start(held);
         }
     }
 

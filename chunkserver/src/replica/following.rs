@@ -226,7 +226,7 @@ impl<P: Clone> Replica<P> {
             && !self.copy_ends
             && let Some(applied) = self.log.position(self.commit.min(self.durable))
         {
-            self.log.advance_base(applied);
+            self.log.advance_start(applied);
         }
     }
 

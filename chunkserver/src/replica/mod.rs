@@ -70,7 +70,7 @@ pub struct Restored<P> {
     pub promised: Epoch,
     /// Highest durable fencing token.
     pub token: Token,
-    /// All entries up to this position are destaged.
+    /// The checkpoint: all entries up to this position are destaged.
     pub base: Position,
     /// Operations applied as of `base`.
     pub applied: Past,
@@ -331,7 +331,7 @@ impl<P: Clone> Replica<P> {
             Event::Tick => self.tick(now, out),
             Event::StoodStill => self.stood_still(now),
             Event::Saturated { peer, progress_at } => self.saturated(peer, progress_at),
-            Event::Destaged(base) => self.destaged(base),
+            Event::Destaged(checkpoint) => self.destaged(checkpoint),
             Event::Turn { learner } => self.turn(now, learner, out),
             Event::CopyPlan { learner, chunks } => self.copy_planned(learner, chunks, out),
             Event::CopyRead { learner, copy, chunk, changed, image } => {
@@ -353,10 +353,10 @@ impl<P: Clone> Replica<P> {
     /// Runs after every event, also in release builds, and so must take constant time. A message cannot trip it, because
     /// a peer's positions enter the log only after the checks in `adopt` and `begin_copy`.
     fn assert_invariants(&self) {
-        let base = self.log.base();
+        let log_start = self.log.start();
         let last = self.log.last();
         assert!(
-            base.sequence.max(self.destaged.sequence) <= self.commit,
+            log_start.sequence.max(self.destaged.sequence) <= self.commit,
             "INV-LOG: only committed entries are destaged or dropped from memory"
         );
         assert!(self.commit <= last.sequence, "INV-LOG: the log reaches the commit point");
@@ -388,7 +388,7 @@ impl<P: Clone> Replica<P> {
 
     /// The last committed entry.
     pub fn committed(&self) -> Position {
-        self.log.position(self.commit).unwrap_or(self.log.base())
+        self.log.position(self.commit).unwrap_or(self.log.start())
     }
 
     /// The checkpoint that a destage round starting now must store with the chunks.
@@ -472,7 +472,7 @@ impl<P: Clone> Replica<P> {
 
     /// Entries above the destaged point, oldest first.
     pub fn entries(&self) -> impl Iterator<Item = &Entry<P>> {
-        self.log.above(self.log.base().sequence)
+        self.log.above(self.log.start().sequence)
     }
 
     /// Entries not known to be committed, oldest first.
@@ -608,7 +608,7 @@ impl<P: Clone> Replica<P> {
     fn keeps(&self, at: Position) -> bool {
         match self.log.position(at.sequence) {
             Some(position) => position == at,
-            None => at.sequence < self.log.base().sequence && self.applied.contains(at),
+            None => at.sequence < self.log.start().sequence && self.applied.contains(at),
         }
     }
 

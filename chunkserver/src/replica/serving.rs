@@ -492,14 +492,14 @@ impl<P: Clone> Replica<P> {
         commit: Sequence,
         out: &mut Vec<Effect<P>>,
     ) {
-        let base = self.log.base().sequence;
-        let agrees = self.log.agrees(last) && last.sequence >= base;
+        let log_start = self.log.start().sequence;
+        let agrees = self.log.agrees(last) && last.sequence >= log_start;
         let committed = self.commit;
         let end = self.log.last().sequence;
         let Role::Serving(s) = &mut self.role else { return };
         let Some(peer) = s.peers.get_mut(&from) else { return };
         // A member that lacks entries that it has acknowledged has lost data, so resending is not enough.
-        let forgot = last.sequence < peer.durable || last.sequence < base;
+        let forgot = last.sequence < peer.durable || last.sequence < log_start;
         let joins = matches!(peer.part, Part::Probed);
         peer.flow.broken();
         match peer.part {
@@ -522,7 +522,7 @@ impl<P: Clone> Replica<P> {
                 peer.part = Part::Follows;
                 peer.sent = last.sequence;
             }
-            Part::Probed | Part::Follows if commit >= base => {
+            Part::Probed | Part::Follows if commit >= log_start => {
                 peer.part = Part::Follows;
                 peer.sent = commit;
             }

@@ -209,8 +209,8 @@ impl Shard {
             Completion::ChunkPut { tag } | Completion::CopyEnded { tag } => self.copied(tag),
             Completion::Mended { tag, outcome } => self.repair().verified(tag, &outcome),
             Completion::Destaged(points) => {
-                for (replica, base) in points {
-                    self.events.step(replica, Event::Destaged(base));
+                for (replica, checkpoint) in points {
+                    self.events.step(replica, Event::Destaged(checkpoint));
                 }
             }
             Completion::Deleted { replica } => self.deleted(replica),

@@ -371,17 +371,17 @@ impl Blocks {
             return Need::Version;
         }
         if change.may_start && pending < PENDING_MAX {
-            let base = chunk * BLOCKS;
+            let chunk_start = chunk * BLOCKS;
             let after = table.preserved_upto(chunk);
             let all = self.pending.entry(chunk).or_default();
             *all = *all | wanted;
             for block in (wanted & inherited).runs().flatten() {
-                let record = Record::new(base + block, after, upto).at(Place::Inherited);
+                let record = Record::new(chunk_start + block, after, upto).at(Place::Inherited);
                 self.queue.push_back(Item { record, data: None, origin: None });
             }
             for run in (wanted - inherited).runs() {
-                let first = base + run.start;
-                let end = base + run.end;
+                let first = chunk_start + run.start;
+                let end = chunk_start + run.end;
                 let read = Action::Read { extent: Extent::of_blocks(first..end) };
                 context.submit_blocks(BlockStep::Read { first, after, upto, zeroes }, read);
             }

@@ -52,7 +52,7 @@ struct Incoming {
 pub(super) struct Disk {
     pub(super) promised: Epoch,
     pub(super) token: Token,
-    pub(super) base: Position,
+    pub(super) checkpoint: Position,
     pub(super) applied: Past,
     pub(super) entries: Vec<Entry<Value>>,
     pub(super) commit: Sequence,
@@ -67,7 +67,7 @@ impl Disk {
         Self {
             promised: Epoch(0),
             token: Token(0),
-            base: Position::default(),
+            checkpoint: Position::default(),
             applied: Past::default(),
             entries: Vec::new(),
             commit: Sequence(0),
@@ -93,15 +93,15 @@ impl Disk {
         }
     }
 
-    /// Returns the durable entries after `base`, as recovery would find them.
-    pub(super) fn entries_above(&self, base: Position) -> Vec<Entry<Value>> {
-        let above = |entry: &&Entry<Value>| entry.position.sequence > base.sequence;
+    /// Returns the durable entries after `checkpoint`, as recovery would find them.
+    pub(super) fn entries_above(&self, checkpoint: Position) -> Vec<Entry<Value>> {
+        let above = |entry: &&Entry<Value>| entry.position.sequence > checkpoint.sequence;
         self.entries.iter().filter(above).cloned().collect()
     }
 
     /// Whether the entry at `at` would be there after a crash now.
     pub(super) fn has(&self, at: Position) -> bool {
-        at.sequence <= self.base.sequence || self.entries.iter().any(|e| e.position == at)
+        at.sequence <= self.checkpoint.sequence || self.entries.iter().any(|e| e.position == at)
     }
 }
 
@@ -118,7 +118,7 @@ pub(super) struct Shelf {
 impl Shelf {
     /// Recovers the state from `disk`.
     pub(super) fn found(disk: &Disk) -> Self {
-        Self { slots: disk.slots.clone(), applied: disk.base.sequence, ..Self::default() }
+        Self { slots: disk.slots.clone(), applied: disk.checkpoint.sequence, ..Self::default() }
     }
 
     /// Applies a committed entry.
@@ -206,13 +206,13 @@ impl Shelf {
         }
     }
 
-    /// Runs a destage round. Returns whether the replica's base advanced to `at`.
+    /// Runs a destage round. Returns whether the replica's checkpoint advanced to `at`.
     pub(super) fn freeze(&mut self, disk: &mut Disk, at: Position, applied: Past) -> bool {
         self.destage(disk);
         if disk.copying.is_some() {
             return false;
         }
-        disk.base = at;
+        disk.checkpoint = at;
         disk.applied = applied;
         disk.commit = disk.commit.max(at.sequence);
         disk.entries.retain(|e| e.position.sequence > at.sequence);
@@ -230,8 +230,8 @@ impl Shelf {
         self.incoming = None;
         self.destage(disk);
         disk.copying = Some(have);
-        if let Some((base, applied)) = own {
-            disk.base = base;
+        if let Some((checkpoint, applied)) = own {
+            disk.checkpoint = checkpoint;
             disk.applied = applied;
         }
         disk.entries.clear();
@@ -266,7 +266,7 @@ impl Shelf {
         self.slots.retain(|&chunk, slot| kept(chunk, slot));
         disk.slots.retain(|&chunk, slot| kept(chunk, slot));
         disk.copying = None;
-        disk.base = at;
+        disk.checkpoint = at;
         disk.applied = applied;
         disk.commit = disk.commit.max(at.sequence);
         disk.entries.retain(|e| e.position.sequence > at.sequence);

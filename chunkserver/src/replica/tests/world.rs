@@ -174,10 +174,10 @@ impl fmt::Debug for World {
         writeln!(f, "{epoch:?} led by {primary}, members {members:?}, learners {learners:?}")?;
         for (id, node) in &self.nodes {
             let disk = &node.disk;
-            let base = disk.base;
+            let checkpoint = disk.checkpoint;
             let queued = disk.queued.len();
             let copying = disk.copying;
-            write!(f, "{id}: on disk {base} and {} entries", disk.entries.len())?;
+            write!(f, "{id}: on disk {checkpoint} and {} entries", disk.entries.len())?;
             write!(f, ", {queued} queued, copying {copying:?}; ")?;
             match &node.replica {
                 Some(replica) => writeln!(f, "{}", replica.summary())?,
@@ -201,10 +201,10 @@ impl<P> Replica<P> {
             Role::Serving(s) => format!("serves {:?}, adding {:?}", s.epoch, s.adding),
         };
         let promised = self.promised;
-        let base = self.log.base();
+        let start = self.log.start();
         let last = self.log.last();
         let commit = self.commit;
-        format!("{role}, promised {promised:?}, log {base} to {last}, commit {commit:?}")
+        format!("{role}, promised {promised:?}, log {start} to {last}, commit {commit:?}")
     }
 }
 
@@ -335,17 +335,21 @@ impl World {
     pub(super) fn start(&mut self, id: ReplicaId) {
         let node = known(&mut self.nodes, id);
         let copying = node.disk.copying;
-        let base = node.disk.base;
+        let checkpoint = node.disk.checkpoint;
         let restored = Restored {
             id,
             segment: segment(),
             promised: node.disk.promised,
             token: node.disk.token,
-            base,
+            base: checkpoint,
             applied: node.disk.applied.clone(),
-            entries: if copying.is_some() { Vec::new() } else { node.disk.entries_above(base) },
+            entries: if copying.is_some() {
+                Vec::new()
+            } else {
+                node.disk.entries_above(checkpoint)
+            },
             salvaged: false,
-            commit: if copying.is_some() { base.sequence } else { node.disk.commit },
+            commit: if copying.is_some() { checkpoint.sequence } else { node.disk.commit },
             copying,
             lacks: Vec::new(),
         };
@@ -791,7 +795,7 @@ impl World {
         for (x, left) in running() {
             for (y, right) in running().filter(|(y, _)| *y > x) {
                 let upto = left.commit.min(right.commit);
-                let first = left.log.base().sequence.max(right.log.base().sequence).next();
+                let first = left.log.start().sequence.max(right.log.start().sequence).next();
                 for sequence in first.0..=upto.0 {
                     let sequence = Sequence(sequence);
                     let a = left.log.position(sequence);

@@ -33,22 +33,22 @@ pub(super) fn hash(image: &Payload) -> Hash {
 }
 
 /// The index, data and checksum of every block that unpacking cannot recreate: from the receiver's image with the
-/// checksums `base`, or else as zeroes.
+/// checksums `reference`, or else as zeroes.
 fn data_blocks<'a>(
     image: &'a Payload,
-    base: Option<&'a [u8]>,
+    reference: Option<&'a [u8]>,
 ) -> impl Iterator<Item = (usize, (&'a [u8], &'a [u8]))> {
     let zero = ([0; BLOCK], zero_block_sum().to_le_bytes());
     let blocks = image.data.chunks(BLOCK).zip(image.sums.chunks(SUM_BYTES)).enumerate();
-    blocks.filter(move |(index, (data, sum))| match base {
-        Some(base) => base.chunks(SUM_BYTES).nth(*index) != Some(sum),
+    blocks.filter(move |(index, (data, sum))| match reference {
+        Some(reference) => reference.chunks(SUM_BYTES).nth(*index) != Some(sum),
         None => **sum != zero.1 || **data != zero.0,
     })
 }
 
-/// The number of bytes in which `image` differs from one with the checksums `base`.
-pub(super) fn differing_bytes(image: &Payload, base: &[u8]) -> u64 {
-    data_blocks(image, Some(base)).count() as u64 * BLOCK_BYTES
+/// The number of bytes in which `image` differs from one with the checksums `reference`.
+pub(super) fn differing_bytes(image: &Payload, reference: &[u8]) -> u64 {
+    data_blocks(image, Some(reference)).count() as u64 * BLOCK_BYTES
 }
 
 fn compress(data: &[u8]) -> Option<Vec<u8>> {
@@ -65,11 +65,11 @@ pub(super) fn survey(image: &Payload) -> Survey {
     }
 }
 
-pub(super) fn pack(image: &Payload, base: Option<&[u8]>, compressible: bool) -> PackedImage {
+pub(super) fn pack(image: &Payload, reference: Option<&[u8]>, compressible: bool) -> PackedImage {
     let mut present = vec![0_u8; BLOCKS / 8];
     let mut sums = Vec::new();
     let mut data = Vec::with_capacity(image.data.len());
-    for (index, (block, sum)) in data_blocks(image, base) {
+    for (index, (block, sum)) in data_blocks(image, reference) {
         present[index / 8] |= 1 << (index % 8);
         data.extend_from_slice(block);
         sums.extend_from_slice(sum);
@@ -80,12 +80,12 @@ pub(super) fn pack(image: &Payload, base: Option<&[u8]>, compressible: bool) -> 
         sums: sums.into(),
         compressed: small.is_some(),
         data: small.unwrap_or(data).into(),
-        patches: base.is_some(),
+        patches: reference.is_some(),
     }
 }
 
 /// Returns `None` if `packed` is malformed. The caller checks the result against the offered hash.
-pub(super) fn unpack(packed: &PackedImage, base: Option<&Payload>) -> Option<Payload> {
+pub(super) fn unpack(packed: &PackedImage, reference: Option<&Payload>) -> Option<Payload> {
     if packed.present.len() != BLOCKS / 8 {
         return None;
     }
@@ -102,10 +102,11 @@ pub(super) fn unpack(packed: &PackedImage, base: Option<&Payload>) -> Option<Pay
     let mut data = AlignedBuf::zeroed(BLOCKS * BLOCK);
     let mut sums = zero_block_sum().to_le_bytes().repeat(BLOCKS);
     if packed.patches {
-        let base =
-            base.filter(|base| (base.data.len(), base.sums.len()) == (data.len(), sums.len()))?;
-        data.copy_from_slice(&base.data);
-        sums.copy_from_slice(&base.sums);
+        let reference = reference.filter(|reference| {
+            (reference.data.len(), reference.sums.len()) == (data.len(), sums.len())
+        })?;
+        data.copy_from_slice(&reference.data);
+        sums.copy_from_slice(&reference.sums);
     }
     let included = blocks.chunks(BLOCK).zip(packed.sums.chunks(SUM_BYTES));
     for (index, (block, sum)) in (0..BLOCKS).filter(present).zip(included) {
@@ -155,22 +156,22 @@ mod tests {
         #[test]
         fn an_image_survives_packing_and_a_damaged_one_changes_its_hash(
             kinds in prop::collection::vec(0..4_u8, 1..9),
-            base in prop::option::of(prop::collection::vec(0..3_u8, 1..9)),
+            reference in prop::option::of(prop::collection::vec(0..3_u8, 1..9)),
             compressible: bool,
             part in 0..3_usize,
             at: prop::sample::Index,
         ) {
-            let (image, base) = (image(&kinds), base.map(|kinds| image(&kinds)));
+            let (image, reference) = (image(&kinds), reference.map(|kinds| image(&kinds)));
             let has_lost_block = (0..BLOCKS).any(|block| image.is_lost(block));
-            let base = base.as_ref().filter(|_| !has_lost_block);
-            let mut packed = pack(&image, base.map(|base| &base.sums[..]), compressible);
-            prop_assert_eq!(unpack(&packed, base), Some(image.clone()));
+            let reference = reference.as_ref().filter(|_| !has_lost_block);
+            let mut packed = pack(&image, reference.map(|reference| &reference.sums[..]), compressible);
+            prop_assert_eq!(unpack(&packed, reference), Some(image.clone()));
             let bytes = [&mut packed.present, &mut packed.sums, &mut packed.data];
             let bytes = bytes.into_iter().nth(part).expect("three parts");
             let mut damaged = bytes.to_vec();
             damaged.insert(at.index(damaged.len() + 1), 0xa5);
             *bytes = damaged.into();
-            prop_assert!(unpack(&packed, base).is_none_or(|other| hash(&other) != hash(&image)));
+            prop_assert!(unpack(&packed, reference).is_none_or(|other| hash(&other) != hash(&image)));
         }
     }
 }

@@ -45,7 +45,7 @@ struct Staged {
     /// Has `hash`. Absent while the image is being read, received or checked.
     image: Option<Payload>,
     /// A local image with another hash. The sender may omit the blocks that it has.
-    base: Option<Payload>,
+    reference: Option<Payload>,
     deadline: Time,
 }
 
@@ -138,12 +138,14 @@ impl Streams {
             return wire.map_or(Received::Invalid, Received::Message);
         }
         let deadline = cx.local.now().after(STAGED_TIMEOUT);
-        let staged = Staged { replica, copy: body.copy, hash, image: None, base: None, deadline };
+        let staged =
+            Staged { replica, copy: body.copy, hash, image: None, reference: None, deadline };
         if self.workers.is_full() || !self.receiver.reserve(key, staged) {
             cx.answer(key, Kind::Refused);
         } else if let Some(packed) = body.packed {
-            let base = self.receiver.0.get_mut(&key).and_then(|staged| staged.base.take());
-            let unpack = move || codec::unpack(&packed, base.as_ref());
+            let reference =
+                self.receiver.0.get_mut(&key).and_then(|staged| staged.reference.take());
+            let unpack = move || codec::unpack(&packed, reference.as_ref());
             self.workers.give(move || check(key, hash, unpack(), Kind::Refused));
         } else if let Some(location) = self.locate(cx, &hash, &body) {
             let workers = &self.workers;
@@ -189,7 +191,7 @@ impl Streams {
         let Some(staged) = self.receiver.0.get_mut(&key) else {
             return cx.answer(key, Kind::Refused);
         };
-        staged.base.clone_from(&image);
+        staged.reference.clone_from(&image);
         let hash = staged.hash;
         match image {
             Some(image) => self.workers.give(move || check(key, hash, Some(image), Kind::Want)),
@@ -207,11 +209,11 @@ impl Streams {
         match (self.receiver.0.get_mut(&key), image) {
             (Some(staged), Some(image)) => {
                 staged.image = Some(image);
-                staged.base = None;
+                staged.reference = None;
                 cx.answer(key, Kind::Staged);
             }
             (Some(staged), None) => {
-                let sums = staged.base.as_ref().map(|base| base.sums.clone());
+                let sums = staged.reference.as_ref().map(|reference| reference.sums.clone());
                 cx.answer_with(key, failure, sums.unwrap_or_default());
             }
             (None, _) => cx.answer(key, Kind::Refused),

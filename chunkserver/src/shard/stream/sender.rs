@@ -67,13 +67,13 @@ impl Image {
         rpc::StreamBody { kind: kind.into(), ..self.body.clone() }
     }
 
-    fn pack(&mut self, workers: &mut Workers, base: Option<Bytes>, compressible: bool) {
+    fn pack(&mut self, workers: &mut Workers, reference: Option<Bytes>, compressible: bool) {
         self.stage = Stage::Working;
         let id = self.body.id;
         let image = self.payload.clone();
         workers.give(move || Report::Packed {
             id,
-            packed: codec::pack(&image, base.as_deref(), compressible),
+            packed: codec::pack(&image, reference.as_deref(), compressible),
         });
     }
 }

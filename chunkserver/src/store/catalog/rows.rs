@@ -16,7 +16,7 @@
 //! | `x`, then as for `c` | start-up index: u8 version, u8 has slot, u16 device, u32 slot, u64 last change, u32 slot per block in a mixed slot |
 //!
 //! A replica row: u8 version, u8 copying (1; 2: damaged), u8 lost, u8 epochs, u32 segment index, u64 volume, u64 promised epoch, u64
-//! promised token, u64 base epoch, u64 base sequence, u64 commit point, u64 copying from, u32 sessions; then for each
+//! promised token, u64 checkpoint epoch, u64 checkpoint sequence, u64 commit point, u64 copying from, u32 sessions; then for each
 //! session u64 id, u64 token, u64 lowest open, u32 operations, and for each of these u64 number, u64
 //! epoch, u64 sequence; then for each epoch, 64 at most, u64 epoch, u64 sequence of its first entry. Rows of version 2 continue
 //! with u64 first batch of the journal that applies to the replica, u32 ranges of chunks whose rows are lost, and for each u32
@@ -122,7 +122,7 @@ pub struct ReplicaRow {
     pub segment: SegmentId,
     /// Highest epoch promised, and the token with it.
     pub promised: (Epoch, Token),
-    /// Position up to which all entries have been destaged to slots.
+    /// The checkpoint: the position up to which all entries have been destaged to slots.
     pub base: Position,
     /// A commit point that covers the last destage round. It is durable before the round writes in place, so
     /// recovery replays every entry that a torn write could have damaged.

@@ -170,10 +170,11 @@ impl Destager {
         let key = replica_key(replica);
         let Some(row) = self.store.catalog.get(&key)? else { return Ok(()) };
         let row = ReplicaRow::decode(&row).map_err(CatalogError::from)?;
-        // A lost replica's base has no other use, so it stores the last log position.
-        let base = row.base.max(last);
+        // A lost replica's checkpoint has no other use, so it stores the last log position.
+        let checkpoint = row.base.max(last);
         let commit = row.commit.max(last.sequence);
-        let row = ReplicaRow { promised: row.promised.max(promised), base, commit, ..row };
+        let row =
+            ReplicaRow { promised: row.promised.max(promised), base: checkpoint, commit, ..row };
         Ok(self.store.catalog.write(vec![(key, Some(row.encode()))])?)
     }
 }

@@ -68,7 +68,7 @@ pub(crate) enum Job {
         replica: ReplicaId,
         have: Sequence,
         own: Generation,
-        /// The replica's new base, if it advances.
+        /// The replica's new checkpoint, if it advances.
         point: Option<Freeze>,
     },
     PutChunks(Vec<Put>),
@@ -178,8 +178,8 @@ pub(crate) enum Report {
     CopyBegun {
         replica: ReplicaId,
         changed: Vec<Changed>,
-        /// The replica's new base, if it changed.
-        base: Option<Position>,
+        /// The replica's new checkpoint, if it changed.
+        checkpoint: Option<Position>,
     },
     /// Replica, chunk and tag of each image that is now durable, and the new rows.
     ChunksPut(Vec<(ReplicaId, u32, u64)>, Vec<Changed>),

@@ -269,7 +269,7 @@ impl Destager {
     ) -> Result<Report, Fault> {
         let committed = point.map_or(have, |point| point.committed);
         self.note_commits(std::iter::once((replica, committed)))?;
-        let mut base = None;
+        let mut checkpoint = None;
         let changed = self.fill(|this, pending| {
             this.destage(own, pending, &[])?;
             if let Some(mut row) = this.replica(replica)? {
@@ -277,14 +277,14 @@ impl Destager {
                 if let Some(point) = point
                     && point.at.sequence >= row.base.sequence
                 {
-                    base = Some(point.at);
+                    checkpoint = Some(point.at);
                     (row.base, row.applied) = (point.at, point.applied.clone());
                 }
                 pending.batch.push((replica_key(replica), Some(row.encode())));
             }
             Ok(())
         })?;
-        Ok(Report::CopyBegun { replica, changed, base })
+        Ok(Report::CopyBegun { replica, changed, checkpoint })
     }
 
     /// The row of a replica, unless it is deleted, lost or held.
@@ -336,7 +336,7 @@ impl Destager {
     }
 
     /// Writes the changed chunks, except those already in reserved slots, which are returned. Their rows must
-    /// be committed with the base that covers their entries, because until then recovery reads those slots.
+    /// be committed with the checkpoint that covers their entries, because until then recovery reads those slots.
     fn destage(
         &self,
         from: &Generation,
@@ -473,7 +473,7 @@ impl Destager {
                     point = Some((end.at, &end.applied));
                 }
             }
-            // The base cannot advance during a transfer, because later data is incomplete.
+            // The checkpoint cannot advance during a transfer, because later data is incomplete.
             if row.copying.is_none()
                 && let Some((at, applied)) = point
                 && at.sequence >= row.base.sequence

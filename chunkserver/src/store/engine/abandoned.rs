@@ -75,10 +75,10 @@ pub(super) fn salvageable(
     Ok(found)
 }
 
-/// Restores the base, which was overwritten with the last log position, from the operations applied as of the base.
+/// Restores the checkpoint, which was overwritten with the last log position, from the operations applied as of the checkpoint.
 fn rewound(row: &ReplicaRow) -> ReplicaRow {
     let operations = row.applied.sessions.iter().flat_map(|session| &session.applied);
     let positions = operations.map(|(_, at)| at).chain(&row.applied.epochs);
-    let base = positions.max().copied().unwrap_or_default().min(row.base);
-    ReplicaRow { base, left: Some(base.sequence), ..row.clone() }
+    let checkpoint = positions.max().copied().unwrap_or_default().min(row.base);
+    ReplicaRow { base: checkpoint, left: Some(checkpoint.sequence), ..row.clone() }
 }

@@ -308,8 +308,8 @@ impl Contents {
     }
 
     /// Records a checkpoint that is durable in the catalog. Returns false if the replica is unknown.
-    pub(super) fn set_base(&mut self, replica: ReplicaId, base: Position) -> bool {
-        self.replicas.get_mut(&replica).map(|state| state.base = base).is_some()
+    pub(super) fn set_checkpoint(&mut self, replica: ReplicaId, checkpoint: Position) -> bool {
+        self.replicas.get_mut(&replica).map(|state| state.checkpoint = checkpoint).is_some()
     }
 
     /// Updates the index with a row that the destager has written or deleted. Returns false if the replica is unknown.

@@ -17,8 +17,8 @@ impl ShardStore {
                     self.contents.promise_saved(replica, promise);
                 }
                 // The checkpoints advance before the journal is released, because they decide which entries recovery still needs.
-                for &(replica, base) in &points {
-                    self.contents.set_base(replica, base);
+                for &(replica, checkpoint) in &points {
+                    self.contents.set_checkpoint(replica, checkpoint);
                 }
                 // Freeing the frozen generation takes time, so the journal is released first.
                 if let Some(_frozen) = self.destaging.finish_round(&mut self.contents) {
@@ -30,10 +30,12 @@ impl ShardStore {
                 }
                 out.push(Completion::Destaged(points));
             }
-            Report::CopyBegun { replica, changed, base } => {
+            Report::CopyBegun { replica, changed, checkpoint } => {
                 self.remap(&changed);
                 self.contents.transfer_start_persisted(replica);
-                if base.is_some_and(|base| self.contents.set_base(replica, base)) {
+                if checkpoint
+                    .is_some_and(|checkpoint| self.contents.set_checkpoint(replica, checkpoint))
+                {
                     self.release_destaged();
                 }
             }
@@ -71,7 +73,7 @@ impl ShardStore {
         self.reader().retry_parked(out);
     }
 
-    /// Releases the journal files and the reserved slots that the replicas' new bases cover.
+    /// Releases the journal files and the reserved slots that the replicas' new checkpoints cover.
     fn release_destaged(&mut self) {
         self.journal.release(&self.contents, &mut self.destaging);
         self.accounts.release_destaged(&self.contents, &self.journal);

@@ -110,7 +110,7 @@ pub struct Recovered {
     pub epoch: Epoch,
     /// Fencing token promised with `epoch`.
     pub token: Token,
-    /// Position up to which all entries have been destaged to slots.
+    /// The checkpoint: the position up to which all entries have been destaged to slots.
     pub base: Position,
     /// Operations applied, as of `base`.
     pub applied: Past,

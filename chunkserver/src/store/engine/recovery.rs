@@ -46,7 +46,7 @@ type InSlot = Option<(Place, u8)>;
 /// One replica's log as replayed from the journal.
 #[derive(Debug, Default)]
 pub(in crate::store) struct ReplayedLog {
-    /// Entries above the base, each with its slot if the payload is outside the journal.
+    /// Entries above the checkpoint, each with its slot if the payload is outside the journal.
     pub(in crate::store) entries: Vec<(Entry<Payload>, InSlot)>,
     commit: Sequence,
     pub(in crate::store) promise: (Epoch, Token),
@@ -181,11 +181,11 @@ impl ReplayedLog {
     pub(in crate::store) fn needs(record: &Record, rows: &BTreeMap<ReplicaId, ReplicaRow>) -> bool {
         match record {
             Record::Entry { replica, segment, entry, .. } => {
-                // An entry above the base but from an older epoch has been superseded.
+                // An entry above the checkpoint but from an older epoch has been superseded.
                 rows.get(replica).is_some_and(|row| {
                     let at = entry.position;
-                    let base = row.base;
-                    let above = at.sequence > base.sequence && at.epoch >= base.epoch;
+                    let checkpoint = row.base;
+                    let above = at.sequence > checkpoint.sequence && at.epoch >= checkpoint.epoch;
                     above && *segment == row.segment
                 })
             }

@@ -115,24 +115,24 @@ impl ShardStore {
             self.damaged.keep_left(state, found, self.damaged.since());
             return None;
         }
-        let base = found.base;
+        let checkpoint = found.base;
         let since = self.damaged.since();
         let copying = found.left.take().filter(|_| rest == Salvage::IsFilled);
         match rest {
             Salvage::IsFilled => {
                 state.transfer = Transfer::recovered(copying);
                 found.entries = Vec::new();
-                found.commit = base.sequence;
+                found.commit = checkpoint.sequence;
             }
             Salvage::IsAll => {
                 state.transfer.finish();
                 found.commit = end_at_loss(&mut found);
                 found.lacks = Vec::new();
-                // Sequences above the base will be reused. The chunks keep their data.
+                // Sequences above the checkpoint will be reused. The chunks keep their data.
                 let newer =
-                    state.chunks.iter().filter(|(_, mapped)| mapped.changed > base.sequence);
+                    state.chunks.iter().filter(|(_, mapped)| mapped.changed > checkpoint.sequence);
                 for (chunk, mapped) in newer.collect::<Vec<_>>() {
-                    state.chunks.insert(chunk, Mapped { changed: base.sequence, ..mapped });
+                    state.chunks.insert(chunk, Mapped { changed: checkpoint.sequence, ..mapped });
                 }
             }
         }
@@ -144,17 +144,17 @@ impl ShardStore {
             let mut row = ReplicaRow {
                 lost: false,
                 left: None,
-                base,
+                base: checkpoint,
                 since,
                 copying,
                 ..ReplicaRow::decode(&row)?
             };
             let mut batch = Batch::new();
             if rest == Salvage::IsAll {
-                // The entries become durable only when re-appended. A restart before then recovers up to the base.
-                row.commit = base.sequence;
+                // The entries become durable only when re-appended. A restart before then recovers up to the checkpoint.
+                row.commit = checkpoint.sequence;
                 row.lacks = Vec::new();
-                batch = capped_rows(catalog, replica, base.sequence)?;
+                batch = capped_rows(catalog, replica, checkpoint.sequence)?;
             }
             batch.push((key, Some(row.encode())));
             Ok(batch)

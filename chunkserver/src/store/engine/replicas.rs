@@ -15,7 +15,7 @@ use crate::store::{Freeze, catalog::rows::ReplicaRow};
 pub(super) struct Replica {
     pub(super) segment: SegmentId,
     pub(super) chunks: ChunkIndex,
-    pub(super) base: Position,
+    pub(super) checkpoint: Position,
     /// Last entry applied.
     pub(super) applied: Sequence,
     /// Entries up to this sequence no longer need to be retained in the journal.
@@ -33,7 +33,7 @@ impl Replica {
         Self {
             segment: row.segment,
             chunks: ChunkIndex::default(),
-            base: row.base,
+            checkpoint: row.base,
             applied: row.base.sequence,
             released: row.base.sequence,
             saved: row.promised,

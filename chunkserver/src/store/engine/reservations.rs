@@ -1,9 +1,9 @@
 //! The slots that journal records refer to, and when they are released.
 //!
 //! The slot of a full-chunk write is reserved when the entry is appended. A destage round adopts it if the entry is locally durable
-//! and is the chunk's last change. The chunk row is committed together with the base that covers the entry,
+//! and is the chunk's last change. The chunk row is committed together with the checkpoint that covers the entry,
 //! because until then recovery reads the payload from the slot. A slot that is not adopted is freed once the
-//! base covers its entry and no in-flight journal record refers to it.
+//! checkpoint covers its entry and no in-flight journal record refers to it.
 //!
 //! A smaller write pins part of an [extent slot](crate::store::extent_slots) until the same point, adopted or not.
 
@@ -184,13 +184,13 @@ impl Reservations {
         })
     }
 
-    /// Marks the reservations that their replica's base covers as obsolete.
+    /// Marks the reservations that their replica's checkpoint covers as obsolete.
     pub(super) fn release_destaged(&mut self, replicas: &Replicas) {
         let holders = self.by_entry.keys().map(|&(id, ..)| id);
-        let bases: BTreeMap<_, _> =
-            holders.filter_map(|id| Some((id, replicas.get(&id)?.base.sequence))).collect();
-        for (replica, base) in bases {
-            self.release(replica, base);
+        let checkpoints: BTreeMap<_, _> =
+            holders.filter_map(|id| Some((id, replicas.get(&id)?.checkpoint.sequence))).collect();
+        for (replica, checkpoint) in checkpoints {
+            self.release(replica, checkpoint);
         }
     }
 

@@ -73,7 +73,7 @@ pub(super) struct Retention {
     shape: Shape,
     /// Unapplied entries, which may have to be re-appended.
     pub(super) tails: Tails,
-    /// The [held](super::holds) replicas. Their entries are never destaged, so a tail has all that follow the base.
+    /// The [held](super::holds) replicas. Their entries are never destaged, so a tail has all that follow the checkpoint.
     pub(super) lost: BTreeMap<ReplicaId, Replica>,
     /// Records not yet passed to the journal writer.
     queued: Vec<Record>,
@@ -202,18 +202,21 @@ impl Retention {
         }
     }
 
-    /// The entries of `log` above a held replica's base, or `None` if recovery would find others.
+    /// The entries of `log` above a held replica's checkpoint, or `None` if recovery would find others.
     pub(super) fn held_log<'a>(
         &self,
         replica: ReplicaId,
         log: impl Iterator<Item = &'a Entry<Payload>>,
     ) -> Option<Vec<Entry<Payload>>> {
         let state = self.lost.get(&replica)?;
-        let base = state.base.sequence;
-        let tail: Vec<_> = log.filter(|entry| entry.position.sequence > base).cloned().collect();
+        let checkpoint = state.checkpoint.sequence;
+        let tail: Vec<_> =
+            log.filter(|entry| entry.position.sequence > checkpoint).cloned().collect();
         let is_complete = !state.transfer.is_active()
             && state.transfer.origin().is_none()
-            && tail.first().map_or(state.applied <= base, |e| e.position.sequence == base.next());
+            && tail
+                .first()
+                .map_or(state.applied <= checkpoint, |e| e.position.sequence == checkpoint.next());
         is_complete.then_some(tail)
     }
 
@@ -392,7 +395,8 @@ impl Retention {
         let Some(oldest) = self.passes.get(&self.released) else { return Vec::new() };
         let straggles = |id: &ReplicaId, held: &Held| {
             let lost = self.lost.get(id).filter(|_| !self.tails.is_empty(*id));
-            let before_tail = replicas.get(id).map(|r| r.applied).or(lost.map(|r| r.base.sequence));
+            let before_tail =
+                replicas.get(id).map(|r| r.applied).or(lost.map(|r| r.checkpoint.sequence));
             before_tail.is_some_and(|before| held.first.is_some() && held.last > before)
         };
         oldest.iter().filter(|(id, held)| straggles(id, held)).map(|(id, _)| *id).collect()
@@ -401,10 +405,11 @@ impl Retention {
 
 impl Held {
     fn is_needed(&self, replica: &Replica) -> bool {
-        // During a transfer, retain the replica's own entries until the base covers them.
-        let own = replica.transfer.origin().filter(|own| *own > replica.base.sequence).is_some_and(
-            |own| self.first.is_some_and(|first| first <= own) && self.last > replica.base.sequence,
-        );
+        // During a transfer, retain the replica's own entries until the checkpoint covers them.
+        let checkpoint = replica.checkpoint.sequence;
+        let own = replica.transfer.origin().filter(|own| *own > checkpoint).is_some_and(|own| {
+            self.first.is_some_and(|first| first <= own) && self.last > checkpoint
+        });
         own || self.first.is_some() && self.last > replica.released
             || self.promise.is_some_and(|promise| promise > replica.saved)
     }

@@ -149,7 +149,7 @@ impl TransferStore<'_> {
         self.begin(replica, have, None);
     }
 
-    /// Starts a transfer and advances the replica's base to `point`.
+    /// Starts a transfer and advances the replica's checkpoint to `point`.
     pub(crate) fn begin_copy_at(&mut self, point: Freeze) {
         self.begin(point.replica, point.at.sequence, Some(point));
     }

@@ -202,7 +202,7 @@ fn splitting_and_patching_chunk_rows_loses_nothing_at_any_crash() {
     ops.insert(upgrade, Op::Upgrade);
     let whole = world();
     assert!(!run(&whole, &ops).expect("opens").failed);
-    let has_base = |world: &World| {
+    let has_body = |world: &World| {
         let mut versions = Vec::new();
         let scanned = world.catalog.scan(CHUNK_PREFIX, &mut |_, row| {
             versions.push(row[0]);
@@ -211,7 +211,7 @@ fn splitting_and_patching_chunk_rows_loses_nothing_at_any_crash() {
         assert!(scanned.is_ok() && !versions.is_empty());
         versions.contains(&3)
     };
-    assert_eq!([&unconverted, &whole].map(has_base), [false, true]);
+    assert_eq!([&unconverted, &whole].map(has_body), [false, true]);
     println!("{} crash points", whole.clock.ops() - unconverted.clock.ops());
     for point in unconverted.clock.ops()..=whole.clock.ops() {
         crash_at(&world(), point, &ops);

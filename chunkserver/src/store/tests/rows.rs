@@ -177,13 +177,13 @@ async fn a_corrupt_table_damages_the_replicas_with_rows_in_it() {
 }
 
 #[test]
-fn a_corrupt_table_of_bases_damages_the_replicas_with_rows_in_it() {
+fn a_corrupt_table_of_bodies_damages_the_replicas_with_rows_in_it() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     open(directory.path()).0.set_feature_level(RELEASE_0_3);
     let store = Store::open(config(directory.path(), 1), &World::identity()).expect("opens");
     store.catalog.write(chunk_rows()).expect("written");
     let stored = store.chunk_rows.0.get(&chunk_key(ReplicaId(1), 0, Owner::Volume));
-    assert_eq!(stored.expect("readable").expect("stored")[0], 3, "a base");
+    assert_eq!(stored.expect("readable").expect("stored")[0], 3, "a body");
     drop(store);
     corrupt_the_table(&directory);
 }

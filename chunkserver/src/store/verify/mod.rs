@@ -135,7 +135,7 @@ pub struct CopySeen {
     pub epoch: Epoch,
     /// Fencing token promised with `epoch`.
     pub token: Token,
-    /// Position up to which all entries have been destaged to slots.
+    /// The checkpoint: the position up to which all entries have been destaged to slots.
     pub base: Position,
     /// Position of the last log entry.
     pub last: Position,
