@@ -36,11 +36,12 @@ pub(crate) mod volume_ref;
 use std::{env, fmt, sync::Arc, time::Duration};
 
 use tidewater_proto::{
-    meta_client::{CallTimeouts, MetaClient, MetaError},
+    meta_client::{CallError, CallTimeouts, MetaClient, MetaError},
     rpc,
     tls::{Choice, Credentials, Subscriber},
 };
 use tokio::sync::watch;
+use tonic::{Response, Status, transport::Channel};
 
 /// The address of a meta node on this machine.
 const ENDPOINT: &str = "127.0.0.1:7400";
@@ -254,6 +255,21 @@ impl Cluster {
     /// Returns the configured meta node addresses.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
+    }
+
+    /// Sends `request` with `call`, with the usual retries, for a caller that branches on the reason of a refusal.
+    #[doc(hidden)]
+    pub async fn call_with_reason<Q: Clone, R, Fut>(
+        &self,
+        request: Q,
+        call: impl Fn(Channel, Q) -> Fut,
+    ) -> Result<R, CallError>
+    where
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
+        self.meta
+            .call_with_reason(self.timeouts, move |channel| call(channel, request.clone()))
+            .await
     }
 
     /// Connects to a cluster, given the `host:port` addresses of its meta nodes.

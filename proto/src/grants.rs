@@ -11,6 +11,7 @@ use tokio::{
 use crate::{
     ids::VolumeId,
     meta_client::{CallTimeouts, MetaClient, MetaCode, RESPONSE_BYTES_MAX},
+    reason::Reason,
     rpc::{self, security_client::SecurityClient},
     template::former_name,
     tls::{Identity, Role},
@@ -112,7 +113,7 @@ impl VolumeNames {
                 client.get_volume_names(rpc::VolumeNamesRequest { hash }).await
             };
             let mut is_refused = false;
-            match meta.call_service(CALL, call).await {
+            match meta.call_with_reason(CALL, call).await {
                 Ok(reply) if reply.hash == hash => {}
                 Ok(reply) => {
                     hash = reply.hash;
@@ -120,7 +121,8 @@ impl VolumeNames {
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot refresh the volume names");
-                    is_refused = error.is_denied() || error.code == MetaCode::Unsupported;
+                    is_refused =
+                        error.reason == Reason::Denied || error.code == MetaCode::Unsupported;
                 }
             }
             self.rounds.send_modify(|rounds| {

@@ -12,8 +12,8 @@ use tidewater_proto::{
     convert::Malformed,
     feature_level::BASE,
     ids::{SegmentId, ServerId, VolumeId},
-    lineage,
-    meta_client::{MetaCode, MetaError},
+    meta_client::{CallError, MetaCode, MetaError},
+    reason::Reason,
     record::ServerAddress,
     rpc,
 };
@@ -85,7 +85,7 @@ pub(super) struct ControlLoop {
 pub(super) async fn register(
     control: &dyn Control,
     registration: &rpc::RegisterServerRequest,
-) -> Result<rpc::RegisterServerReply, ServerError> {
+) -> Result<rpc::RegisterServerReply, CallError> {
     loop {
         match control.register(registration.clone()).await {
             Ok(reply) => return Ok(reply),
@@ -93,7 +93,7 @@ pub(super) async fn register(
                 tracing::info!(%error, "waiting for the metadata cluster");
                 sleep(RETRY_PAUSE).await;
             }
-            Err(error) => return Err(ServerError::Register(error)),
+            Err(error) => return Err(error),
         }
     }
 }
@@ -217,8 +217,13 @@ impl ControlLoop {
         }
         if reply.register {
             match self.register_again(&known.servers).await {
-                Err(ServerError::Register(error)) if lineage::is_refusal(&error) => {
-                    return Err(ServerError::Register(error));
+                Err(error)
+                    if matches!(
+                        error.reason,
+                        Reason::StaleDirectory | Reason::DuplicateDirectory
+                    ) =>
+                {
+                    return Err(ServerError::Register(error.into()));
                 }
                 Err(error) => tracing::warn!(%error, "re-registration failed"),
                 Ok(()) => {}
@@ -241,7 +246,7 @@ impl ControlLoop {
 
     /// Registers again under the same run id, and lists the replicas if a restored metadata cluster needs
     /// them. After a failure, the next heartbeat reply repeats the request.
-    async fn register_again(&self, known: &[rpc::ServerAddress]) -> Result<(), ServerError> {
+    async fn register_again(&self, known: &[rpc::ServerAddress]) -> Result<(), CallError> {
         let joined = register(self.control(), &self.registration).await?;
         if !joined.report_copies {
             return Ok(());
@@ -259,7 +264,7 @@ impl ControlLoop {
         let mut all = self.keys.reports(self.id.0, run).await;
         all.extend(reports::fragments(self.id, run, &fragments));
         for report in all.into_iter().chain(reports::copies(self.id, run, &copies, servers)) {
-            self.control().report_copies(report).await.map_err(ServerError::Register)?;
+            self.control().report_copies(report).await?;
         }
         Ok(())
     }

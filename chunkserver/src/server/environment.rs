@@ -7,7 +7,7 @@ use futures::future::LocalBoxFuture;
 use tidewater_proto::{
     ids::RunId,
     lineage::recorded_run,
-    meta_client::{CallTimeouts, MetaClient, MetaError, News, RESPONSE_BYTES_MAX},
+    meta_client::{CallError, CallTimeouts, MetaClient, MetaError, News, RESPONSE_BYTES_MAX},
     rpc,
 };
 
@@ -27,13 +27,15 @@ const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
 
 /// A pending metadata RPC. Boxing is acceptable because these calls are infrequent.
-pub(super) type Answer<'a, T> = LocalBoxFuture<'a, Result<T, MetaError>>;
+pub(super) type Answer<'a, T, E = MetaError> = LocalBoxFuture<'a, Result<T, E>>;
 
 /// The calls that a chunkserver makes to the metadata cluster; as in `proto/proto/tidewater.proto`.
 pub(super) trait Control {
     /// Registers this run of the server process.
-    fn register(&self, request: rpc::RegisterServerRequest)
-    -> Answer<'_, rpc::RegisterServerReply>;
+    fn register(
+        &self,
+        request: rpc::RegisterServerRequest,
+    ) -> Answer<'_, rpc::RegisterServerReply, CallError>;
     /// Reports liveness and statistics.
     fn heartbeat(&self, request: rpc::HeartbeatRequest) -> Answer<'_, rpc::HeartbeatReply>;
     /// Lists this server's replicas for a restored cluster.
@@ -65,9 +67,9 @@ pub(super) trait Control {
 
 /// Implements calls to the `Meta` service.
 macro_rules! calls {
-    ($($name:ident: $call:ident($request:ident) -> $reply:ident within $timeouts:ident;)*) => {
-        $(fn $name(&self, request: rpc::$request) -> Answer<'_, rpc::$reply> {
-            Box::pin(self.call($timeouts, move |mut meta| {
+    ($($call:ident($request:ident) -> $reply:ident;)*) => {
+        $(fn $call(&self, request: rpc::$request) -> Answer<'_, rpc::$reply> {
+            Box::pin(self.call(CALL, move |mut meta| {
                 let request = request.clone();
                 async move { meta.$call(request).await }
             }))
@@ -89,12 +91,23 @@ macro_rules! service_calls {
 }
 
 impl Control for MetaClient {
+    fn register(
+        &self,
+        request: rpc::RegisterServerRequest,
+    ) -> Answer<'_, rpc::RegisterServerReply, CallError> {
+        Box::pin(self.call_with_reason(REGISTER, move |channel| {
+            let mut meta = rpc::meta_client::MetaClient::new(channel)
+                .max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let request = request.clone();
+            async move { meta.register_server(request).await }
+        }))
+    }
+
     calls! {
-        register: register_server(RegisterServerRequest) -> RegisterServerReply within REGISTER;
-        report_copies: report_copies(ReportCopiesRequest) -> Empty within CALL;
-        report_active: report_active(ReportActiveRequest) -> Empty within CALL;
-        report_deleted: report_deleted(ReportDeletedRequest) -> Empty within CALL;
-        change_set: change_set(ChangeSetRequest) -> ChangeSetReply within CALL;
+        report_copies(ReportCopiesRequest) -> Empty;
+        report_active(ReportActiveRequest) -> Empty;
+        report_deleted(ReportDeletedRequest) -> Empty;
+        change_set(ChangeSetRequest) -> ChangeSetReply;
     }
 
     service_calls! {

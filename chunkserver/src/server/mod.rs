@@ -37,8 +37,8 @@ use std::{cell::RefCell, io, net::SocketAddr, sync::Arc, thread::JoinHandle, tim
 
 use tidewater_proto::{
     ids::ServerId,
-    lineage,
     meta_client::{MetaClient, MetaError},
+    reason::Reason,
     rpc,
     socket::Bound,
     tls,
@@ -250,7 +250,9 @@ async fn start(
     let run = environment.run;
     if directory.identity.member.is_none() {
         runs::record(&dir, run)?;
-        let joined = register(&*environment.control, &registration).await?;
+        let joined = register(&*environment.control, &registration)
+            .await
+            .map_err(|error| ServerError::Register(error.into()))?;
         let rpc::RegisterServerReply { cluster, server, segment_bytes, .. } = joined;
         directory.join(Membership { cluster, server: ServerId(server), segment_bytes })?;
     }
@@ -319,10 +321,10 @@ async fn start(
 
     registration.recorded_runs = runs::record(&dir, run)?;
     let joined = register(&*environment.control, &registration).await;
-    if matches!(&joined, Err(ServerError::Register(error)) if lineage::is_duplicate(error)) {
+    if joined.as_ref().is_err_and(|error| error.reason == Reason::DuplicateDirectory) {
         runs::disown(&dir)?;
     }
-    joined?;
+    joined.map_err(|error| ServerError::Register(error.into()))?;
     if !(1..=runs::REGISTERED_MAX).contains(&registration.recorded_runs.len()) {
         registration.recorded_runs = runs::registered(&dir, run)?;
     }

@@ -216,11 +216,15 @@ impl Cluster {
         };
         // The nodes give each other a second to answer, which an overloaded machine can exceed.
         self.await_condition("the meta nodes to reach each other", START_LIMIT, |cluster| {
-            match cluster.runtime.block_on(cluster.control.init_cluster(request.clone())) {
-                Err(error) if error.reason() == Reason::UnusableMetaNode => Err(error.message),
+            let sent =
+                cluster.control.call_with_reason(request.clone(), |channel, request| async move {
+                    rpc::meta_client::MetaClient::new(channel).init_cluster(request).await
+                });
+            match cluster.runtime.block_on(sent) {
+                Err(error) if error.reason == Reason::UnusableMetaNode => Err(error.message),
                 // An attempt whose answer came too late has created the cluster.
                 Err(error) if error.code == tidewater_client::MetaCode::Unknown => Ok(Ok(())),
-                result => Ok(result.map(drop)),
+                result => Ok(result.map(drop).map_err(MetaError::from)),
             }
         })??;
         self.await_leader()?;

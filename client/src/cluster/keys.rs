@@ -166,11 +166,16 @@ impl VolumeRef {
     /// Returns `false` if the slots have changed since they were fetched, and the caller should start again.
     async fn commit(&self, keyring: Keyring, attempts: &mut u32) -> Result<bool, MetaError> {
         *attempts += 1;
-        match call!(self.cluster, keys_client::KeysClient, set_keys, keyring.into_request()).await {
-            Err(error) if error.reason() == Reason::KeysChanged && *attempts < ATTEMPTS_MAX => {
+        let sent =
+            self.cluster.call_with_reason(keyring.into_request(), |channel, request| async move {
+                rpc::keys_client::KeysClient::new(channel).set_keys(request).await
+            });
+        match sent.await {
+            Err(error) if error.reason == Reason::KeysChanged && *attempts < ATTEMPTS_MAX => {
                 Ok(false)
             }
-            result => result.map(|_| true),
+            Err(error) => Err(error.into()),
+            Ok(_) => Ok(true),
         }
     }
 }

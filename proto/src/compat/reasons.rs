@@ -1,4 +1,7 @@
 //! Gives a [`Reason`] to errors that cannot carry one: those of released servers, and [`MetaError`] itself.
+//!
+//! Released signatures return a `MetaError`, which cannot gain a field but has a `reason` method. The table here serves
+//! only those signatures. Code that makes a call and branches on its reason uses `call_with_reason` instead.
 
 use std::{
     collections::{HashMap, HashSet},

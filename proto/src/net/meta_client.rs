@@ -194,7 +194,7 @@ impl MetaClient {
         F: FnMut(Grpc<Channel>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.run(timeouts, &[MetaCode::Exists], on_meta(call)).await
+        Ok(self.run(timeouts, &[MetaCode::Exists], on_meta(call)).await?)
     }
 
     /// Like [`call`](Self::call), for the other gRPC services of a meta node: `call` builds its own client.
@@ -203,6 +203,19 @@ impl MetaClient {
         timeouts: CallTimeouts,
         call: F,
     ) -> Result<R, MetaError>
+    where
+        F: FnMut(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
+        Ok(self.run(timeouts, &[MetaCode::Exists], call).await?)
+    }
+
+    /// Like [`call_service`](Self::call_service), for a caller that branches on the reason of a refusal.
+    pub async fn call_with_reason<R, F, Fut>(
+        &self,
+        timeouts: CallTimeouts,
+        call: F,
+    ) -> Result<R, CallError>
     where
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
@@ -224,7 +237,7 @@ impl MetaClient {
         F: FnMut(Grpc<Channel>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.run(timeouts, &[MetaCode::Exists, MetaCode::NotFound], on_meta(call)).await
+        Ok(self.run(timeouts, &[MetaCode::Exists, MetaCode::NotFound], on_meta(call)).await?)
     }
 
     /// Like [`call_service`](Self::call_service), for an urgent request to the leader that may be duplicated. If it is
@@ -282,7 +295,7 @@ impl MetaClient {
         timeouts: CallTimeouts,
         own: &[MetaCode],
         mut call: F,
-    ) -> Result<R, MetaError>
+    ) -> Result<R, CallError>
     where
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
@@ -428,6 +441,7 @@ mod tests {
     use tonic::ConnectError;
 
     use super::*;
+    use crate::reason::Reason;
 
     #[tokio::test(start_paused = true)]
     async fn the_next_call_avoids_a_node_that_consumed_the_entire_timeout() {
@@ -438,6 +452,19 @@ mod tests {
         });
         assert_eq!(call.await.expect_err("unanswered").code, MetaCode::TimedOut);
         assert_eq!(meta.current_node(), "b:1");
+    }
+
+    #[tokio::test]
+    async fn a_call_with_reason_does_not_use_the_process_wide_table() {
+        let meta = MetaClient::new(&["a:1".to_owned()]).expect("an address");
+        let limit = Duration::from_secs(10);
+        let refusal = Reason::KeysChanged.attach_to(Status::failed_precondition("unrecorded"));
+        let call = meta.call_with_reason(CallTimeouts { per_try: limit, total: limit }, |_| {
+            std::future::ready(Err::<Response<()>, _>(refusal.clone()))
+        });
+        let CallError { code, reason, message } = call.await.expect_err("refused");
+        assert_eq!(reason, Reason::KeysChanged);
+        assert_eq!(MetaError { code, message }.reason(), Reason::Other);
     }
 
     /// Returns the error code of a call whose attempts receive `answers` in order.

@@ -7,8 +7,8 @@ mod server;
 
 use serde::Serialize;
 use tidewater_client::{
-    BlockError, Kind, MetaCode, MetaError, OpenError, Reason, SnapshotError, agent::StartError,
-    gateway::GatewayError,
+    BlockError, CallError, Kind, MetaCode, MetaError, OpenError, Reason, SnapshotError,
+    agent::StartError, gateway::GatewayError,
 };
 
 /// Error category, which determines the exit code and the `code` field in JSON.
@@ -100,6 +100,12 @@ impl From<anyhow::Error> for Failure {
 
 impl From<MetaError> for Failure {
     fn from(error: MetaError) -> Self {
+        CallError::from(error).into()
+    }
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
         let code = match error.code {
             MetaCode::NotFound => Code::NotFound,
             MetaCode::Exists | MetaCode::Conflict => Code::Conflict,
@@ -119,27 +125,27 @@ impl From<MetaError> for Failure {
             MetaCode::Unknown => {
                 failure.hint("the operation may have taken effect; check before retrying")
             }
-            MetaCode::NoRoom if error.reason() == Reason::LimitReached => {
+            MetaCode::NoRoom if error.reason == Reason::LimitReached => {
                 failure.hint("docs/reference/limits.md lists the fixed limits; more space does not raise them")
             }
-            MetaCode::NoRoom if error.reason() == Reason::QuotaExceeded => {
+            MetaCode::NoRoom if error.reason == Reason::QuotaExceeded => {
                 failure.hint("delete volumes, or raise the cap with `tidewater quota set`")
             }
             MetaCode::NoRoom => failure.hint("`tidewater node list` shows which servers have free space"),
             MetaCode::Unsupported => failure.hint("upgrade the meta nodes to use this command"),
-            MetaCode::NotFound => failure.hint(where_to_look(error.reason())),
+            MetaCode::NotFound => failure.hint(where_to_look(error.reason)),
             MetaCode::Exists => failure.hint("use the existing object or choose another name"),
             MetaCode::Conflict => failure.hint(
                 "check the current state with `show`, `list` or `attach list`, then retry",
             ),
-            MetaCode::Invalid if error.reason() == Reason::KeyRequired => failure.hint(
+            MetaCode::Invalid if error.reason == Reason::KeyRequired => failure.hint(
                 "give --key-file or --passphrase-file; a gateway or an agent needs VOLUME.key or VOLUME.passphrase in its --key-dir",
             ),
-            MetaCode::Invalid if error.reason() == Reason::WrongKey => {
+            MetaCode::Invalid if error.reason == Reason::WrongKey => {
                 failure.hint("`tidewater volume list` shows which volumes are encrypted, and `volume key list` shows their keys")
             }
             MetaCode::Invalid => failure.hint("run the command with --help to see valid arguments"),
-            MetaCode::Internal if error.is_denied() => failure
+            MetaCode::Internal if error.reason == Reason::Denied => failure
                 .hint("give --tls-dir (or TIDEWATER_TLS_DIR) a certificate that allows this command"),
             MetaCode::Internal => failure.hint("see the meta leader's log for details"),
         }
@@ -270,6 +276,16 @@ impl From<StartError> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_hint_follows_the_reason_and_not_the_message() {
+        for (reason, command) in
+            [(Reason::QuotaExceeded, "quota set"), (Reason::Other, "node list")]
+        {
+            let error = CallError::new(MetaCode::NoRoom, reason, "limit reached".to_owned());
+            assert!(Failure::from(error).hint.unwrap().contains(command), "{reason:?}");
+        }
+    }
 
     #[test]
     fn every_refusal_of_the_cluster_has_its_exit_code_and_a_hint() {

@@ -10,7 +10,7 @@ use tidewater_base::process::runtime;
 use tidewater_ca::{Authority, read_lists};
 use tidewater_client::{Cluster, MetaCode, Reason};
 use tidewater_proto::{
-    rpc,
+    rpc::{self, revocations_client::RevocationsClient},
     tls::{
         self, CRL_FILE, Role,
         pki::{PUBLISHED_BYTES_MAX, Revocations},
@@ -139,9 +139,12 @@ impl Publisher<'_> {
         }
         tls::current()?;
         let cluster = Cluster::builder().endpoints(self.endpoints).timeout(self.timeout).build()?;
-        let sent = cluster.publish_revocations(rpc::PublishRevocationsRequest { pem });
+        let request = rpc::PublishRevocationsRequest { pem };
+        let sent = cluster.call_with_reason(request, |channel, request| async move {
+            RevocationsClient::new(channel).publish_revocations(request).await
+        });
         runtime()?.block_on(sent).map_err(|error| {
-            let reason = error.reason();
+            let reason = error.reason;
             // These messages say what to do, so the general hint would mislead.
             let failure = if error.code == MetaCode::Conflict {
                 Failure::new(Code::Conflict, error.message)

@@ -4,8 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tidewater_client::{Cluster, MetaCode, MetaError, Reason};
-use tidewater_proto::rpc;
+use tidewater_client::{Cluster, MetaCode, Reason};
+use tidewater_proto::{
+    meta_client::RESPONSE_BYTES_MAX,
+    rpc::{self, telemetry_client::TelemetryClient},
+};
 
 use super::{Error, Parameters};
 
@@ -82,13 +85,20 @@ pub(super) async fn history(cluster: &Cluster, parameters: &Parameters) -> Resul
             range_ms,
             step_ms: parameters.step_ms,
         };
-        let reply = match cluster.query_metrics(request).await {
+        let query = cluster.call_with_reason(request, |channel, request| async move {
+            TelemetryClient::new(channel)
+                .max_decoding_message_size(RESPONSE_BYTES_MAX)
+                .query_metrics(request)
+                .await
+        });
+        let reply = match query.await {
             // A leader of an earlier release records fewer metrics.
-            Err(error) if error.reason() == Reason::UnknownMetric => {
+            Err(mut error) if error.reason == Reason::UnknownMetric => {
                 if is_optional {
                     continue;
                 }
-                return Err(MetaError { code: MetaCode::Unsupported, ..error }.into());
+                error.code = MetaCode::Unsupported;
+                return Err(error.into());
             }
             reply => reply?,
         };
