@@ -1,6 +1,6 @@
-//! The codes of health findings, and the checks that need only a server or a segment record.
+//! The health that a process reports about itself.
 //!
-//! The meta leader runs the checks. The CLI runs them itself against a leader that has no `Health` service.
+//! The codes, the collector and the checks remain only for API compatibility. The product uses `meta/src/diagnosis`.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod checks;
@@ -13,6 +13,7 @@ pub use process::of_process;
 use crate::rpc::Severity::{self, Error, Warning};
 
 /// A kind of finding.
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Code {
@@ -32,7 +33,8 @@ const fn of_volume(name: &'static str, severity: Severity) -> Code {
     Code { name, severity, names_volume: true }
 }
 
-/// Every code, sorted by name. docs/guides/troubleshooting.md explains them.
+/// The codes of release 0.3.0, sorted by name.
+#[doc(hidden)]
 pub const CODES: &[Code] = &[
     of_volume("BACKUP_OVERDUE", Warning),
     of_volume("BASE_DEGRADED", Warning),
