@@ -16,8 +16,8 @@ exit_if_passed "the rolling upgrade" .config/upgrade.sha256 proto/proto proto/sr
 
 old=${TIDEWATER_RELEASED_BINARY:-}
 if [ -z "$old" ] && ! git cat-file -e $release 2>/dev/null; then
-  echo "NOT RUN: the rolling upgrade needs commit $release; fetch the full history, or set TIDEWATER_RELEASED_BINARY"
-  exit
+  echo "error: the rolling upgrade needs commit $release; fetch the full history, or set TIDEWATER_RELEASED_BINARY" >&2
+  exit 1
 fi
 if [ -n "$old" ] && [ "$("$old" version -o name)" = "$("$new" version -o name)" ]; then
   echo "error: $old has the same version as the new binary" >&2
