@@ -100,6 +100,11 @@ fn reads_follow_the_lock_unless_the_volume_opts_out() {
             .map(|c| table(cluster, c).contains("does not follow"))
     };
     assert_eq!(shows_opt_out(&cluster), [true; 2]);
+    prints(&cluster, "volume show shop", |shop| shop["limits"]["followProgram"] == false).unwrap();
+    for (value, opts_out) in [("on", false), ("off", true)] {
+        run(&cluster, &format!("volume set shop --follow-program {value}")).expect_code(0);
+        assert_eq!(shows_opt_out(&cluster), [opts_out; 2]);
+    }
     let source = open(&cluster, "shop", "h1");
     for segment in 0..SEGMENTS {
         source.write_at(segment * SEGMENT, vec![segment as u8 + 1; 4096]).unwrap();

@@ -122,7 +122,7 @@ pub(super) fn volume(state: &State, v: &VolumeRow) -> rpc::Volume {
         pin: state.migrations.homes.get(&v.id).map(super::migration::pin),
         sizes: v.sizes.clone(),
         tenure: v.tenure,
-        limits: state.limits_of(v.id),
+        limits: state.settings_of(v.id),
         throttling: None,
         master_id: state.master_id(v.id).to_owned(),
     }

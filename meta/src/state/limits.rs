@@ -80,6 +80,15 @@ impl fmt::Display for Limits {
 
 impl State {
     /// The volume's settings, unless it has none.
+    pub(crate) fn settings_of(&self, volume: VolumeId) -> Option<rpc::VolumeLimits> {
+        let mut settings = self.limits_of(volume);
+        if self.standing(volume).stays {
+            settings.get_or_insert_default().follow_program = Some(0);
+        }
+        settings
+    }
+
+    /// The volume's row, which has every setting but [`Setting::FollowProgram`].
     pub(crate) fn limits_of(&self, volume: VolumeId) -> Option<rpc::VolumeLimits> {
         self.policies.limits.rows.get(&volume).map(|&limits| limits.into())
     }

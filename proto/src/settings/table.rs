@@ -123,4 +123,14 @@ settings! {
             if_zero: None,
         }),
     },
+    FollowProgram in follow_program: Definition {
+        name: "follow-program setting",
+        flag: "follow-program",
+        value_name: "on|off",
+        parameter: "followProgram",
+        help: "Whether the planner brings the volume's data near to the host that reads it; \"default\" is on",
+        level: feature_level::RELEASE_0_4,
+        summary: "follow-program {}",
+        kind: Kind::Flag { default: true },
+    },
 }

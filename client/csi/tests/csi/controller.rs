@@ -234,6 +234,7 @@ async fn parameters_are_applied_and_bad_requests_leave_nothing_behind() {
         ("bandwidthLimit", "10Mi"),
         ("burst", "2s"),
         ("weight", "300"),
+        ("followProgram", "false"),
         ("onNodeLoss", "evict"),
     ];
     let plain = driver.empty("plain").await;
@@ -270,6 +271,7 @@ async fn check_policies(driver: &Driver, id: &str) {
         bytes_per_second: Some(10 << 20),
         burst_ms: Some(2_000),
         weight: Some(300),
+        follow_program: Some(0),
     };
     assert_eq!((row.replicas, row.limits), (2, Some(limits)));
     let slos = cluster.list_slos(rpc::Empty {}).await.unwrap().slos;

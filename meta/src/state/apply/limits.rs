@@ -1,11 +1,11 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! Applies changes to the limits and the weight of a volume.
+//! Applies changes to the settings of a volume.
 
 use tidewater_proto::ids::VolumeId;
 
-use super::{Step, events::Note, volumes};
+use super::{Step, events::Note, predict, volumes};
 use crate::state::{
-    limits::{Change, Limits, Op},
+    limits::{Change, Limits, Op, Setting},
     outcome::{Applied, Outcome},
     rows::EventKind,
 };
@@ -23,7 +23,16 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
 fn set(step: &mut Step<'_>, name: &str, changes: &[Change]) -> Outcome {
     let volume = volumes::named(step.state, name)?;
     let before = step.state.policies.limits.rows.get(&volume.id).copied().unwrap_or_default();
-    let after = changes.iter().fold(before, Limits::with);
+    let mut after = before;
+    for change in changes {
+        match *change {
+            // The released `SetFollowing` command stores this flag in the planner's table, so both commands use that row.
+            (Setting::FollowProgram, value) => {
+                predict::set_following(step, name, value != Some(0), "operator")?;
+            }
+            _ => after = after.with(change),
+        }
+    }
     if after != before {
         if after == Limits::default() {
             forget_volume(step, volume.id);
@@ -45,7 +54,7 @@ pub(super) fn forget_volume(step: &mut Step<'_>, volume: VolumeId) {
 mod tests {
     use super::*;
     use crate::{
-        state::{command::Command, limits::Setting, rows::LevelRow, table::Single},
+        state::{command::Command, predict::Op::SetFollowing, rows::LevelRow, table::Single},
         testing::{World, volume},
     };
 
@@ -84,6 +93,39 @@ mod tests {
         assert_eq!(shown(&world).unwrap(), "65536 B/s");
         world.run(Command::PurgeVolume { id: ID, deletion: None }).unwrap();
         assert_eq!(shown(&world), None);
+    }
+
+    fn set_following(follows: bool) -> Command {
+        Command::Predict(SetFollowing { volume: "v".into(), follows, actor: String::new() })
+    }
+
+    #[test]
+    fn follow_program_and_the_released_command_change_the_same_flag() {
+        let mut world = World::new(1);
+        let flag = |world: &World| world.state.settings_of(ID).unwrap().follow_program;
+        world.run(create(&[(Setting::FollowProgram, Some(0)), (Setting::Iops, Some(5))])).unwrap();
+        assert!(world.state.standing(ID).stays);
+        assert_eq!(shown(&world).unwrap(), "5 IOPS");
+        world.run(set_following(true)).unwrap();
+        assert_eq!(flag(&world), None);
+        for on in [Some(1), None] {
+            world.run(set_following(false)).unwrap();
+            world.run(change(&[(Setting::Weight, on)])).unwrap();
+            assert_eq!(flag(&world), Some(0));
+            world.run(change(&[(Setting::FollowProgram, on)])).unwrap();
+            assert_eq!(flag(&world), None);
+        }
+    }
+
+    #[test]
+    fn only_the_released_command_opts_out_at_feature_level_4() {
+        let mut world = World::at_level(4, 1);
+        world.run(create(&[])).unwrap();
+        let refusal = world.run(change(&[(Setting::FollowProgram, Some(0))])).unwrap_err();
+        assert!(refusal.to_string().contains("feature level 5"), "{refusal}");
+        assert_eq!(world.state.settings_of(ID), None);
+        world.run(set_following(false)).unwrap();
+        assert_eq!(world.state.settings_of(ID).unwrap().follow_program, Some(0));
     }
 
     #[test]

@@ -91,7 +91,11 @@ fn tally(step: &mut Step<'_>, added: Day) {
     }
 }
 
-fn update_standing(step: &mut Step<'_>, volume: VolumeId, change: impl FnOnce(&mut Standing)) {
+pub(super) fn update_standing(
+    step: &mut Step<'_>,
+    volume: VolumeId,
+    change: impl FnOnce(&mut Standing),
+) {
     if step.state.volumes.contains(&volume) {
         let mut standing = step.state.standing(volume);
         change(&mut standing);
@@ -143,7 +147,12 @@ fn approaches(row: &DecisionRow, volume: VolumeId) -> bool {
     row.recommendation.volume == volume && row.recommendation.reason == Proximity
 }
 
-fn set_following(step: &mut Step<'_>, name: &str, follows: bool, actor: &str) -> Outcome {
+pub(super) fn set_following(
+    step: &mut Step<'_>,
+    name: &str,
+    follows: bool,
+    actor: &str,
+) -> Outcome {
     let volume = super::volumes::named(step.state, name)?.id;
     if step.state.standing(volume).stays != follows {
         return Ok(Applied::Unchanged);

@@ -241,7 +241,7 @@ fn reader_keeps_its_backup_until_its_next_process_replaces_it() {
 fn promotion_during_an_update_keeps_the_backup_and_the_settings_despite_a_quota() {
     let mut site = Site::new();
     let before = GROUP.map(|name| site.id(name));
-    let changes = vec![(Setting::Weight, Some(7))];
+    let changes = vec![(Setting::Weight, Some(7)), (Setting::FollowProgram, Some(0))];
     site.run(Command::Limits(limits::Op::Set { volume: "a".into(), changes })).unwrap();
     site.run(prepare_op("a", 99 * MIB)).unwrap();
     site.run(Command::Quota(quota::Op::Prefix { prefix: "a".into(), limit_bytes: Some(1) }))
@@ -255,6 +255,7 @@ fn promotion_during_an_update_keeps_the_backup_and_the_settings_despite_a_quota(
     let [a, b] = GROUP.map(|name| site.id(name));
     let state = &site.world.state;
     assert!(a != before[0] && b == before[1]);
+    assert!(state.standing(a).stays);
     assert_eq!((state.weight_of(a), state.volumes.get(&a).unwrap().size_bytes), (7, 64 * MIB));
     assert_eq!((state.jobs.rows.len(), state.snapshots.of(b).count()), (0, 0));
     site.refuses(prepare_op("a", MIB), "has been promoted");
