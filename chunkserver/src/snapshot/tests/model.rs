@@ -647,7 +647,8 @@ impl Model {
         assert!(
             has_block_maps || runs.iter().all(|(bytes, _)| (*bytes as usize).is_multiple_of(CHUNK))
         );
-        runs.into_iter().flat_map(|(bytes, marked)| vec![marked; bytes as usize / SECTOR]).collect()
+        let runs = runs.into_iter().map(|(bytes, marked)| vec![marked; bytes as usize / SECTOR]);
+        runs.collect::<Vec<_>>().concat()
     }
 
     pub(super) fn usage(&mut self) -> Usage {

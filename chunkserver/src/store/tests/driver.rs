@@ -429,7 +429,7 @@ impl Driver {
 
     /// Content of the hot ranges, read through the store.
     pub(super) fn read_hot(&mut self, replica: ReplicaId) -> Vec<u8> {
-        HOT.iter().flat_map(|&(at, len)| read(&mut self.store, replica, at, len)).collect()
+        HOT.map(|(at, len)| read(&mut self.store, replica, at, len)).concat()
     }
 }
 
@@ -474,7 +474,7 @@ pub(super) fn change(content: &mut [u8], entry: &Entry<Payload>) {
 }
 
 pub(super) fn hot(content: &[u8]) -> Vec<u8> {
-    HOT.iter().flat_map(|&(at, len)| &content[at as usize..(at + len) as usize]).copied().collect()
+    HOT.map(|(at, len)| &content[at as usize..(at + len) as usize]).concat()
 }
 
 /// `sectors` sectors of a hot range; `sector` counts through both.
