@@ -6,8 +6,15 @@ mod level_2;
 mod level_3;
 mod level_4;
 
-use std::{fs, ops::Range, process::Command};
+use std::{
+    fs,
+    io::{self, BufReader},
+    ops::Range,
+    path::Path,
+    process::{Command, Stdio},
+};
 
+use flate2::read::GzDecoder;
 use serde_json::Value;
 use tidewater_cli::{
     harness::{Cluster, ClusterSpec},
@@ -43,6 +50,21 @@ fn stored() -> Vec<u8> {
     data
 }
 
+/// An archive holds up to 900 MiB of zeroes, which the `gzip` program inflates several times more slowly.
+fn extract(archive: &str, directory: &Path) {
+    let mut tar = Command::new("tar")
+        .args(["--extract", "--file=-", "--record-size=64K", "--ignore-zeros", "--directory"])
+        .arg(directory)
+        .stdin(Stdio::piped())
+        .spawn()
+        .unwrap();
+    // With `--ignore-zeros`, tar also reads the padding after the last member, so the pipe cannot break.
+    let mut inflated =
+        BufReader::with_capacity(MIB, GzDecoder::new(fs::File::open(archive).unwrap()));
+    io::copy(&mut inflated, &mut tar.stdin.take().unwrap()).unwrap();
+    assert!(tar.wait().unwrap().success());
+}
+
 /// A stopped cluster whose data directories come from the archive of `commit`.
 fn unpack(commit: &str, spec: ClusterSpec) -> Cluster {
     // The servers have new addresses, so they register only once their archived runs count as dead. That must happen
@@ -55,8 +77,7 @@ fn unpack(commit: &str, spec: ClusterSpec) -> Cluster {
         fs::remove_dir_all(cluster.directory().join(daemon.to_string())).unwrap();
     }
     let archive = format!("{}/tests/fixtures/{commit}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-    let tar = Command::new("tar").args(["-xzf", &archive, "-C"]).arg(cluster.directory()).status();
-    assert!(tar.unwrap().success());
+    extract(&archive, cluster.directory());
     formats::assert_released(commit, cluster.directory());
     cluster
 }
