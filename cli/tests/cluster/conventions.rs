@@ -2,7 +2,11 @@
 
 mod module_order;
 
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::PathBuf,
+};
 
 use crate::{
     markdown::{page, root},
@@ -96,13 +100,23 @@ const EXCEPTIONS: &[(&str, &[&str])] = &[
 fn code(source: &str) -> String {
     let mut code = String::new();
     let mut rest = source;
-    while let Some(first) = rest.chars().next() {
+    loop {
+        // Copy up to the next byte that may start a comment or a literal.
+        let bytes = rest.as_bytes();
+        let mut plain = 0;
+        while plain < bytes.len() && !matches!(bytes[plain], b'/' | b'#' | b'\'' | b'"') {
+            plain += 1;
+        }
+        code.push_str(&rest[..plain]);
+        rest = &rest[plain..];
+        let Some(first) = rest.chars().next() else { return code };
         let after =
             |from: usize, end: &str| rest[from..].split_once(end).map_or("", |(_, after)| after);
         let (kept, next) = if rest.starts_with("//") {
             (' ', after(2, "\n"))
-        } else if rest.starts_with("r#\"") {
-            (' ', after(3, "\"#"))
+        } else if code.ends_with('r') && rest.starts_with("#\"") {
+            code.pop();
+            (' ', after(2, "\"#"))
         } else if let Some(next) = rest.strip_prefix("'\"'").or(rest.strip_prefix("'\\\"'")) {
             (' ', next)
         } else if first == '"' {
@@ -119,7 +133,6 @@ fn code(source: &str) -> String {
         code.push(kept);
         rest = next;
     }
-    code
 }
 
 /// Returns a complaint for each retired word in the snake-case and camel-case names of `code`.
@@ -131,14 +144,16 @@ fn complaints(code: &str) -> BTreeSet<String> {
         }
         spaced.push(c);
     }
-    let words: BTreeSet<_> = spaced.split(|c: char| !c.is_alphabetic()).collect();
+    let words = spaced.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty());
+    let retired: BTreeMap<_, _> = RETIRED
+        .iter()
+        .flat_map(|(words, better)| words.split(' ').map(move |word| (word, better)))
+        .collect();
     let complaint = |word: &str| {
-        let lower = word.to_lowercase();
-        let has_word = |retired: &str| retired.split(' ').any(|old| old == word || old == lower);
-        let (_, better) = RETIRED.iter().find(|(retired, _)| has_word(retired))?;
+        let better = retired.get(word).or_else(|| retired.get(word.to_lowercase().as_str()))?;
         Some(format!("{word}: use {better}"))
     };
-    words.into_iter().filter_map(complaint).collect()
+    words.filter_map(complaint).collect()
 }
 
 #[test]
@@ -162,7 +177,9 @@ fn no_identifier_or_file_name_has_a_retired_word() {
         }
         let allowed = EXCEPTIONS.iter().filter(|(prefix, _)| path.starts_with(prefix));
         for exception in allowed.flat_map(|(_, exceptions)| *exceptions) {
-            code = code.replace(exception, " ");
+            if code.contains(exception) {
+                code = code.replace(exception, " ");
+            }
         }
         let complaints = complaints(&format!("{path} {code}"));
         found.extend(complaints.iter().map(|complaint| format!("{path}: {complaint}")));
