@@ -27,7 +27,7 @@ use tokio::{
 use super::{
     ChunkserverVerb, abort_on_panic,
     capacity::{self, Claim, Reserved},
-    file_or_default, host_name, memory, mount_points,
+    file_or_default, host_name, memory, mount_points, private,
     resources::Resources,
     rotation, set_up_process,
     sizing::{self, Disks},
@@ -54,6 +54,7 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     let mut config = library_config(file)?;
     config.store.given_up = give_up_device;
     set_up_process();
+    make_private(&config.store);
     memory::start_trimming();
     if accept_stale_directory {
         tidewater_chunkserver::accept_stale_directory(&config.store.dir)?;
@@ -75,6 +76,15 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     abort_on_panic();
     // Shards have threads of their own; this one talks to the metadata cluster.
     runtime()?.block_on(serve(config, metrics_listen))
+}
+
+fn make_private(store: &StoreConfig) {
+    private::restrict_new_files();
+    // A device may be inside the data directory, where it would otherwise look like another program's files.
+    for device in &store.devices {
+        private::restrict_existing(&device.path, private::DEVICE);
+    }
+    private::restrict_existing(&store.dir, private::CHUNKSERVER);
 }
 
 async fn serve(

@@ -14,7 +14,9 @@ use tidewater_proto::{
     units::counted,
 };
 
-use super::{MetaVerb, abort_on_panic, file_or_default, memory, mount_points, set_up_process};
+use super::{
+    MetaVerb, abort_on_panic, file_or_default, memory, mount_points, private, set_up_process,
+};
 use crate::{
     failure::{Code, Failure},
     metrics::{self, Exposition},
@@ -37,6 +39,7 @@ pub(crate) fn run(verb: MetaVerb) -> Result<(), Failure> {
 }
 
 fn restore(file: MetaFile, backup: &Path, servers: u32) -> Result<(), Failure> {
+    private::restrict_new_files();
     let restored =
         tidewater_meta::restore(&file.config()?, backup, servers).map_err(|error| match error {
             RestoreError::Config(error) => Failure::config(error.to_string()),
@@ -70,6 +73,8 @@ fn run_node(file: MetaFile, path: Option<&Path>) -> Result<(), Failure> {
     mount_points::check(path, std::slice::from_ref(&config.dir), &[])?;
     check_on_disk(&config.dir)?;
     set_up_process();
+    private::restrict_new_files();
+    private::restrict_existing(&config.dir, private::META);
     memory::disable_huge_pages();
     memory::start_trimming();
     warn_of_plaintext([&config.listen]);

@@ -10,6 +10,7 @@ pub(crate) mod log;
 mod memory;
 mod meta;
 mod mount_points;
+mod private;
 mod resources;
 mod rotation;
 mod sharing_metrics;

@@ -11,6 +11,7 @@ mod grants;
 mod join;
 mod library;
 mod nbd;
+mod private_files;
 mod revocation;
 mod site;
 mod transition;

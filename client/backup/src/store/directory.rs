@@ -3,7 +3,7 @@
 use std::{
     fs::{self, DirBuilder, File, TryLockError},
     io::{self, Read as _, Write as _},
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -86,6 +86,16 @@ fn found_or_broken<T>(path: &Path, result: io::Result<T>) -> io::Result<Option<T
     if path.is_symlink() { result.map(Some) } else { found(result) }
 }
 
+/// Closes the prepared directory of a new repository to users outside its group, unless they are meant to write to it.
+fn restrict_if_empty(root: &Path) -> io::Result<()> {
+    let mode = fs::metadata(root)?.mode();
+    let is_empty = read_directory(root)?.iter().all(|(name, _)| name == "lost+found");
+    if is_empty && mode & 0o002 == 0 {
+        fs::set_permissions(root, fs::Permissions::from_mode(mode & !0o007))?;
+    }
+    Ok(())
+}
+
 impl Directory {
     pub(crate) fn open(root: &Path, create: bool) -> Result<Self, Error> {
         if create && !root.is_dir() {
@@ -99,6 +109,9 @@ impl Directory {
         } else if !root.is_dir() {
             let message = format!("repository {} does not exist", root.display());
             return Err(Error::new(ErrorKind::NotFound, message));
+        } else if create {
+            // The directory may belong to another user, or be on a file system without permissions.
+            restrict_if_empty(root).ok();
         }
         let root = root.canonicalize().map_err(|error| failed("open", root, &error))?;
         Ok(Self { root })
