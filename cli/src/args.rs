@@ -9,6 +9,7 @@ use std::{
 use clap::{CommandFactory, Parser, Subcommand, error::ErrorKind};
 use tidewater_base::process::runtime;
 use tidewater_client::{Cluster, tls};
+use tidewater_proto::meta_client::store;
 
 use crate::{
     commands::{
@@ -17,7 +18,7 @@ use crate::{
         snapshot, standby, status, telemetry, tiering, up, vm, volume,
     },
     failure::{Code, Failure},
-    help, lenient,
+    help, lenient, meta_nodes,
     output::{Format, Output},
     server,
     units::Span,
@@ -184,6 +185,7 @@ enum BackupVerb {
 pub fn main() -> ExitCode {
     tidewater_launcher::follow_parent();
     tidewater_launcher::use_own_binary();
+    meta_nodes::remember_for_user();
     if let Some(code) = crate::helper::run().or_else(crate::fstab::run) {
         return code;
     }
@@ -192,7 +194,9 @@ pub fn main() -> ExitCode {
         Err(error) => return report_usage(&error),
     };
     let format = args.global.output;
-    match run(args) {
+    let result = run(args);
+    store::finish_saving();
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             report(&failure, format);
@@ -272,6 +276,10 @@ fn run(args: Args) -> Result<(), Failure> {
     } else if let Some(directory) = &global.tls_dir {
         tls::install(Some(tls::Credentials::load(directory, tls::Mode::Require)?));
     }
+    if matches!(noun, Noun::Demo(_) | Noun::Up(_)) {
+        // A launched cluster leaves nothing in the user's home directory.
+        store::install(None);
+    }
     match noun {
         Noun::Demo(args) => demo::run(args),
         Noun::Up(args) => up::run(&args),
@@ -345,6 +353,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
     let context = Context { cluster, output: output(global), timeout, yes: global.yes };
     let runtime = runtime()?;
     let command = Box::pin(async {
+        meta_nodes::follow(context.cluster.endpoints());
         match noun {
             Noun::Cluster(verb) => cluster_verbs::run(&context, verb).await,
             Noun::Node(verb) => node::run(&context, verb).await,

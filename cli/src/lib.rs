@@ -12,6 +12,7 @@
 //! | `console` | read-only web console |
 //! | `fstab` | `mount.tidewater` and `umount.tidewater` |
 //! | `helper` | the helper processes of mounts, supervised programs and the demo |
+//! | `meta_nodes` | where a process remembers the meta nodes |
 //! | `metrics` | Prometheus endpoint |
 //!
 //! Data goes to standard output; progress, prompts and errors to standard error.
@@ -29,6 +30,7 @@ mod helper;
 mod interrupt;
 mod lenient;
 mod manual;
+mod meta_nodes;
 mod metrics;
 mod output;
 mod progress;

@@ -74,6 +74,7 @@ pub struct ClusterBuilder {
     endpoints: Vec<String>,
     timeout: Duration,
     tls: Choice,
+    is_single_node: bool,
 }
 
 impl ClusterBuilder {
@@ -109,6 +110,13 @@ impl ClusterBuilder {
         Self { tls: Choice::Set(credentials.into()), ..self }
     }
 
+    /// Addresses the node at an endpoint, and never falls back to the remembered members of its cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn single_node(self) -> Self {
+        Self { is_single_node: true, ..self }
+    }
+
     /// Creates the [`Cluster`], and checks that a meta node answers.
     ///
     /// # Errors
@@ -126,8 +134,15 @@ impl ClusterBuilder {
     ///
     /// Returns [`Invalid`](crate::MetaCode::Invalid) if there are no endpoints or one is malformed.
     pub fn build(self) -> Result<Cluster, MetaError> {
-        let Self { endpoints, timeout, tls } = self;
-        let meta = Arc::new(tls.scope(|| MetaClient::subscribed(&endpoints, Subscriber::Client))?);
+        let Self { endpoints, timeout, tls, is_single_node } = self;
+        let client = || {
+            if is_single_node {
+                MetaClient::new(&endpoints)
+            } else {
+                MetaClient::subscribed(&endpoints, Subscriber::Client)
+            }
+        };
+        let meta = Arc::new(tls.scope(client)?);
         let per_try = PER_TRY.max(timeout / TRIES).min(timeout);
         let timeouts = CallTimeouts { per_try, total: timeout };
         Ok(Cluster { endpoints, tls, meta, timeouts, releases: watch::Sender::new(()) })
@@ -249,7 +264,12 @@ calls! {
 impl Cluster {
     /// Returns a builder with the default settings and no endpoints.
     pub fn builder() -> ClusterBuilder {
-        ClusterBuilder { endpoints: Vec::new(), timeout: TIMEOUT, tls: Choice::Unset }
+        ClusterBuilder {
+            endpoints: Vec::new(),
+            timeout: TIMEOUT,
+            tls: Choice::Unset,
+            is_single_node: false,
+        }
     }
 
     /// Returns the configured meta node addresses.
@@ -270,6 +290,12 @@ impl Cluster {
         self.meta
             .call_with_reason(self.timeouts, move |channel| call(channel, request.clone()))
             .await
+    }
+
+    /// Returns the configured addresses, followed by the learned ones. The latter may have passed to another cluster.
+    #[doc(hidden)]
+    pub fn known_endpoints(&self) -> Vec<String> {
+        self.meta.known_nodes()
     }
 
     /// Connects to a cluster, given the `host:port` addresses of its meta nodes.

@@ -188,7 +188,7 @@ impl Ancestors {
             return Ok(Rc::clone(known));
         }
         let meta = self.known.borrow().meta.clone();
-        let meta = meta.map_or_else(|| MetaClient::new(&self.meta).map(Rc::new), Ok)?;
+        let meta = meta.map_or_else(|| MetaClient::for_cluster(&self.meta).map(Rc::new), Ok)?;
         self.known.borrow_mut().meta = Some(Rc::clone(&meta));
         let request = rpc::AncestorRequest { session: session.0, volume: volume.0 };
         let call = |channel| async move {

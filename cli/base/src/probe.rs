@@ -10,6 +10,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches the local status of the node at `address`.
 pub async fn status_of(address: &str) -> Result<rpc::StatusReply, MetaError> {
-    let node = Cluster::builder().endpoints([address]).timeout(NODE_TIMEOUT).build()?;
+    let node =
+        Cluster::builder().endpoints([address]).single_node().timeout(NODE_TIMEOUT).build()?;
     node.status(rpc::StatusRequest {}).await
 }

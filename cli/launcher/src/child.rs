@@ -22,6 +22,8 @@ pub(crate) fn command(binary: &Path, network: Option<&Path>, log: &Path) -> io::
     }
     command
         .env(PARENT_VARIABLE, process::id().to_string())
+        // A launched cluster leaves nothing outside its own directory.
+        .env(tidewater_proto::meta_client::store::DIR_VARIABLE, "")
         .stdin(Stdio::null())
         .stdout(file.try_clone()?)
         .stderr(file)

@@ -311,7 +311,8 @@ impl Cluster {
     /// [`MetaError`] if the node does not respond within a second.
     pub fn status_of(&self, meta: Daemon) -> Result<rpc::StatusReply, MetaError> {
         let endpoint = self.places[&meta].address.to_string();
-        let one = Control::builder().endpoints([endpoint]).timeout(ANSWER_LIMIT).build()?;
+        let one =
+            Control::builder().endpoints([endpoint]).single_node().timeout(ANSWER_LIMIT).build()?;
         self.block_on(one.status(rpc::StatusRequest {}))
     }
 

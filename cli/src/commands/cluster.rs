@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde::Serialize;
 use tidewater_base::status_of;
+use tidewater_client::Cluster;
 use tidewater_proto::{
     geometry::{CHUNK_BYTES, SEGMENT_BYTES},
     rpc,
@@ -172,7 +173,9 @@ async fn init(context: &Context, nodes: &[NodeArg], segment_bytes: u64) -> Resul
         matched: 0,
     });
     let request = rpc::InitClusterRequest { nodes: nodes.collect(), segment_bytes };
-    let reply = context.cluster.init_cluster(request).await?;
+    // A node that is still starting must not be passed over for the cluster that once had its address.
+    let node = Cluster::builder().endpoints(context.cluster.endpoints()).single_node();
+    let reply = node.timeout(context.timeout).build()?.init_cluster(request).await?;
     context.output.one(&InitView { cluster: reply.cluster, segment_bytes })
 }
 
@@ -180,12 +183,13 @@ async fn init(context: &Context, nodes: &[NodeArg], segment_bytes: u64) -> Resul
 pub(crate) async fn status(context: &Context) -> Result<rpc::StatusReply, Failure> {
     let mut status = context.cluster.status(rpc::StatusRequest {}).await?;
     // A non-member knows no leader, so try the other endpoints.
-    for endpoint in context.cluster.endpoints() {
+    for endpoint in &context.cluster.known_endpoints() {
         if status.leader.is_some() {
             break;
         }
         if let Ok(other) = status_of(endpoint).await
             && other.leader.is_some()
+            && (other.cluster == status.cluster || context.cluster.endpoints().contains(endpoint))
         {
             status = other;
         }
@@ -193,7 +197,11 @@ pub(crate) async fn status(context: &Context) -> Result<rpc::StatusReply, Failur
     if status.leader_address.is_empty() || status.leader == Some(status.node) {
         return Ok(status);
     }
-    Ok(status_of(&status.leader_address).await.unwrap_or(status))
+    // A removed node may name an address that has passed to another cluster.
+    let leader = status_of(&status.leader_address).await.ok();
+    let is_same =
+        |leader: &rpc::StatusReply| status.cluster.is_empty() || leader.cluster == status.cluster;
+    Ok(leader.filter(is_same).unwrap_or(status))
 }
 
 #[derive(Serialize)]

@@ -96,7 +96,8 @@ async fn send_addresses(
     address: &str,
     request: rpc::SetMetaAddressesRequest,
 ) -> Result<bool, MetaError> {
-    let node = Cluster::builder().endpoints([address]).timeout(NODE_TIMEOUT).build()?;
+    let node =
+        Cluster::builder().endpoints([address]).single_node().timeout(NODE_TIMEOUT).build()?;
     Ok(node.set_meta_addresses(request).await?.committed)
 }
 

@@ -50,6 +50,7 @@ pub(crate) fn run(verb: Verb, endpoints: &[String]) -> Result<(), Failure> {
     runtime()?.block_on(async {
         let stop = stop_signal()?;
         let console = Embedded::with_access(endpoints, listen, access)?;
+        crate::meta_nodes::follow(endpoints);
         line(&console.url())?;
         stop.await;
         Ok(())

@@ -34,6 +34,7 @@ use super::{
 };
 use crate::{
     failure::{Code, Failure},
+    meta_nodes,
     metrics::{self, Exposition},
     units::ByteSize,
 };
@@ -55,6 +56,7 @@ pub(crate) fn run(verb: ChunkserverVerb) -> Result<(), Failure> {
     config.store.given_up = give_up_device;
     set_up_process();
     make_private(&config.store);
+    meta_nodes::remember_for_server(config.store.dir.join("meta-nodes"));
     memory::start_trimming();
     if accept_stale_directory {
         tidewater_chunkserver::accept_stale_directory(&config.store.dir)?;

@@ -26,6 +26,7 @@ use tokio::{
 use super::{GatewayVerb, file_or_default, memory, resources::Resources, set_up_process};
 use crate::{
     failure::{Code, Failure},
+    meta_nodes,
     metrics::{self, Exposition},
 };
 
@@ -101,13 +102,7 @@ fn policy(listed: TakeOverName, flag: Option<TakeOverName>) -> TakeOverName {
 
 /// The directory for this gateway's state. Clients reconnect to an address, so that tells gateways apart.
 fn state_directory(file: &GatewayFile) -> Option<PathBuf> {
-    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-    let of_service = || std::env::split_paths(&variable("STATE_DIRECTORY")?).next();
-    let of_user = || {
-        let default = || Some(std::env::home_dir()?.join(".local/state"));
-        Some(variable("XDG_STATE_HOME").map(PathBuf::from).or_else(default)?.join("tidewater"))
-    };
-    let root = file.state_dir.clone().or_else(of_service).or_else(of_user)?;
+    let root = file.state_dir.clone().or_else(meta_nodes::state_root)?;
     // A home directory may be shared between machines.
     let host = file.state_dir.is_none().then(|| rustix::system::uname().nodename().to_owned());
     let unix = file.unix.as_ref().and_then(|path| std::path::absolute(path).ok());
@@ -180,6 +175,10 @@ async fn serve(
     let take_over_after = file.take_over_after;
     let volume_threads = file.volume_threads.and_then(Count::exactly);
     let state = state_directory(&file);
+    if let Some(state) = &state {
+        meta_nodes::remember_for_server(state.with_extension("meta-nodes"));
+    }
+    meta_nodes::follow(&file.meta);
     let one_client = file.one_client;
     let vhost_user = file.vhost_user_dir.clone().map(VhostUserDirectory::new);
     let key_directory = file.key_dir.clone();

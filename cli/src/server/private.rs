@@ -1,6 +1,6 @@
 //! Keeps a server's files from the other users of its host.
 //!
-//! The umask covers new files, including those that RocksDB creates. Releases up to 0.4.0 left their files readable, so
+//! The umask covers new files, including those that RocksDB creates. Releases up to 0.3.0 left their files readable, so
 //! each start also restricts the existing ones. Those are selected by name, because a configured directory may be the
 //! root of a disk that other programs use too.
 

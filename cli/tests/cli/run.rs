@@ -16,6 +16,8 @@ pub(crate) fn tidewater(args: &[&str]) -> Ran {
         .args(args)
         .env_remove("TIDEWATER_ENDPOINT")
         .env_remove("RUST_LOG")
+        // Tests reuse ports, and must not write to the home directory.
+        .env("TIDEWATER_META_NODES_DIR", "")
         .stdin(Stdio::null())
         .output()
         .expect("the binary runs");

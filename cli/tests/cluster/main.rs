@@ -49,6 +49,7 @@ mod maintenance;
 mod markdown;
 mod memory;
 mod meta_disk;
+mod meta_nodes;
 mod migration;
 mod mount_safety;
 mod mounted;

@@ -119,7 +119,7 @@ impl Drop for Heartbeat {
 
 fn spawn(target: Caller, signals: Arc<Signals>) -> std::io::Result<()> {
     // This captures the calling session's credentials. The new thread would see only the process's default.
-    let meta = MetaClient::new(&target.1).map_err(std::io::Error::other)?;
+    let meta = MetaClient::for_cluster(&target.1).map_err(std::io::Error::other)?;
     let (started, result) = std::sync::mpsc::sync_channel(1);
     std::thread::Builder::new().name("tw-heartbeat".to_owned()).spawn(move || {
         match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -136,7 +136,7 @@ fn spawn(target: Caller, signals: Arc<Signals>) -> std::io::Result<()> {
 async fn run(meta: &MetaClient, target: &Caller, signals: &Signals) {
     let mut schedule = Schedule::new(signals);
     for period in 0_u64.. {
-        // The configured nodes may all fail or be replaced while the sessions last.
+        // Meta nodes of earlier releases do not announce the members in their replies.
         if period % REFRESH_PERIODS == 0 {
             meta.refresh_nodes(CallTimeouts { total: PERIOD, ..CALL }).await;
         }

@@ -5,8 +5,14 @@ mod detour;
 mod error;
 #[doc(hidden)]
 pub mod forwarding;
+mod known;
+#[doc(hidden)]
+pub mod membership;
+mod memory;
 mod nodes;
 mod pace;
+#[doc(hidden)]
+pub mod store;
 
 use std::{
     future::{Future, pending},
@@ -19,6 +25,7 @@ use self::{
     nodes::{Miss, Nodes, Route},
 };
 use crate::{
+    feature_level::RELEASE_0_4,
     rpc::{self, meta_client::MetaClient as Grpc},
     tls::{self, Credentials, Subscriber, Subscription, grpc::HandshakeError},
 };
@@ -29,6 +36,7 @@ use futures::{
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{
     Code, Response, Status, Streaming,
+    metadata::MetadataMap,
     transport::{Channel, Endpoint},
 };
 
@@ -46,6 +54,8 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEPALIVE: Duration = Duration::from_secs(1);
 /// Maximum lifetime of a watch. Restarting the watch refreshes the list of meta nodes.
 const WATCH_MAX: Duration = Duration::from_mins(1);
+/// Interval and timeout of the requests with which an idle process follows the membership.
+const FOLLOW_PERIOD: Duration = Duration::from_secs(2);
 /// Pause after each endpoint failed once, so that a cluster without a leader is not hammered.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum response size, enough for the segment records of a 64 TiB volume.
@@ -103,11 +113,18 @@ impl MetaClient {
     ///
     /// `Invalid` if there are none, one is malformed, or the credentials cannot be loaded.
     pub fn new(endpoints: &[String]) -> Result<Self, MetaError> {
+        Self::without_memory(endpoints, tls::current()?)
+    }
+
+    /// Like [`new`](Self::new), but also uses the nodes of the same cluster that this process has learned, or that are
+    /// in its [store].
+    #[doc(hidden)]
+    pub fn for_cluster(endpoints: &[String]) -> Result<Self, MetaError> {
         Self::with_credentials(endpoints, tls::current()?)
     }
 
-    /// Like [`new`](Self::new). Under TLS, the process also follows the cluster's revocation lists while the client
-    /// exists.
+    /// Like [`for_cluster`](Self::for_cluster). Under TLS, the process also follows the cluster's revocation lists while
+    /// the client exists.
     #[doc(hidden)]
     pub fn subscribed(endpoints: &[String], subscriber: Subscriber) -> Result<Self, MetaError> {
         let credentials = tls::current()?;
@@ -119,6 +136,15 @@ impl MetaClient {
     }
 
     pub(crate) fn with_credentials(
+        endpoints: &[String],
+        credentials: Option<Credentials>,
+    ) -> Result<Self, MetaError> {
+        let client = Self::without_memory(endpoints, credentials)?;
+        client.nodes().remember();
+        Ok(client)
+    }
+
+    fn without_memory(
         endpoints: &[String],
         credentials: Option<Credentials>,
     ) -> Result<Self, MetaError> {
@@ -138,7 +164,15 @@ impl MetaClient {
     }
 
     fn nodes(&self) -> MutexGuard<'_, Nodes> {
-        lock(&self.nodes)
+        let mut nodes = lock(&self.nodes);
+        nodes.catch_up();
+        nodes
+    }
+
+    /// The configured addresses, followed by the learned ones. The latter may have passed to another cluster.
+    #[doc(hidden)]
+    pub fn known_nodes(&self) -> Vec<String> {
+        self.nodes().addresses().to_vec()
     }
 
     /// The address of the node that the next call tries first.
@@ -176,12 +210,73 @@ impl MetaClient {
     /// Refreshes the list of meta nodes, since a client may outlive all its configured nodes. Ignores errors,
     /// and replies from a node without a leader, which may be new or removed.
     pub async fn refresh_nodes(&self, timeouts: CallTimeouts) {
+        self.learn_from_status(timeouts).await;
+    }
+
+    async fn learn_from_status(&self, timeouts: CallTimeouts) -> Option<rpc::StatusReply> {
         let ask = |mut meta: Grpc<Channel>| async move { meta.status(rpc::StatusRequest {}).await };
-        if let Ok(status) = self.call(timeouts, ask).await
-            && status.leader.is_some()
-        {
-            self.nodes().learned(status.nodes.into_iter().map(|node| node.address));
+        let status = self.call(timeouts, ask).await.ok()?;
+        if status.leader.is_some() {
+            let mut nodes = self.nodes();
+            let members = status.nodes.iter().map(|node| node.address.clone());
+            // These releases announce nothing in their replies.
+            if status.supported_level < RELEASE_0_4 && membership::is_valid_id(&status.cluster) {
+                let address = nodes.route().address;
+                let leads = status.leader == Some(status.node);
+                nodes.answered(&address, &status.cluster, leads.then(|| members.clone().collect()));
+            }
+            nodes.learned(members);
         }
+        Some(status)
+    }
+
+    /// Keeps a process that makes no other calls informed of the members. Never returns.
+    #[doc(hidden)]
+    pub async fn follow_nodes(self) {
+        let timeouts = CallTimeouts { per_try: FOLLOW_PERIOD, total: FOLLOW_PERIOD };
+        loop {
+            sleep(FOLLOW_PERIOD).await;
+            // Every node answers this call itself, but only the leader's list is remembered.
+            for _ in 0..self.known_nodes().len().max(2) {
+                let status = self.learn_from_status(timeouts).await;
+                let Some(status) = status.filter(|s| s.leader != Some(s.node)) else { break };
+                let mut nodes = self.nodes();
+                if !nodes.select(&status.leader_address) {
+                    let route = nodes.route();
+                    nodes.fail_over(&route, Miss::Unavailable);
+                }
+            }
+        }
+    }
+
+    /// Learns from the reply to a call that has succeeded.
+    fn served(&self, route: &Route, reply: &MetadataMap) {
+        if let Some(cluster) = membership::cluster_of(reply) {
+            self.nodes().answered(&route.address, cluster, membership::members_of(reply));
+        }
+    }
+
+    /// Learns from a failed attempt. A leader that refuses this process may be another cluster's, so its members are
+    /// ignored.
+    fn refused(&self, route: &Route, status: &Status) {
+        let mut nodes = self.nodes();
+        let cluster = membership::cluster_of(status.metadata());
+        if let Some(cluster) = cluster {
+            nodes.answered(&route.address, cluster, None);
+        }
+        if let Miss::Redirected(Some(leader)) = miss_of(status) {
+            let stated = cluster.filter(|cluster| !cluster.is_empty()).map(str::to_owned);
+            let cluster = stated.or_else(|| nodes.expected_cluster(&route.address));
+            nodes.mark_confirmed(leader, cluster);
+        }
+    }
+
+    /// Checks that a learned address still leads to the cluster in which it was learned.
+    async fn confirm(&self, route: &Route, channel: Channel) -> Result<(), Status> {
+        let Some(cluster) = self.nodes().unconfirmed_cluster(&route.address) else { return Ok(()) };
+        Box::pin(membership::confirm(channel, &cluster)).await?;
+        self.nodes().mark_confirmed(&route.address, Some(cluster));
+        Ok(())
     }
 
     /// Runs `call`, following leader redirects and retrying transient failures until `timeouts` expires.
@@ -261,11 +356,15 @@ impl MetaClient {
             sleep(delay).await;
             let mut attempts = FuturesUnordered::new();
             for (route, channel) in self.routes_around(&first) {
-                let attempt = call(channel);
-                attempts.push(async move { (route, attempt.await) });
+                let call = &call;
+                attempts.push(async move {
+                    self.confirm(&route, channel.clone()).await?;
+                    call(channel).await.map(|response| (route, response))
+                });
             }
-            while let Some((route, answer)) = attempts.next().await {
-                if let Ok(response) = answer {
+            while let Some(answer) = attempts.next().await {
+                if let Ok((route, response)) = answer {
+                    self.served(&route, response.metadata());
                     detour::overtaken(&self.nodes, &first, &route, response.metadata());
                     self.nodes().pace.record(began.elapsed().saturating_sub(delay));
                     return response.into_inner();
@@ -309,20 +408,34 @@ impl MetaClient {
             tries: 0,
             rejections: 0,
             awaited: None,
+            previous: None,
         };
         loop {
-            let (route, channel, limit) = retries.begin_attempt()?;
-            let (status, is_silent) = match timeout(limit, call(channel)).await {
+            let (route, channel, limit) = retries.begin_attempt().await?;
+            let (status, stage) = match timeout(limit, call(channel)).await {
                 Ok(Ok(response)) => {
+                    self.served(&route, response.metadata());
                     detour::answered(&self.nodes, &route, response.metadata());
                     return Ok(response.into_inner());
                 }
-                Ok(Err(status)) => (retries.answered(status), false),
-                Err(_) => (retries.timed_out(limit)?, true),
+                Ok(Err(status)) => (retries.answered(status), Stage::Call { is_silent: false }),
+                Err(_) => (retries.timed_out(limit)?, Stage::Call { is_silent: true }),
             };
-            retries.back_off(&route, status, is_silent).await?;
+            retries.back_off(&route, status, stage).await?;
         }
     }
+}
+
+/// The step at which an attempt failed. `is_silent` is set if it timed out.
+#[derive(Clone, Copy)]
+enum Stage {
+    /// The check of the node's cluster, before the request was sent.
+    Confirmation {
+        is_silent: bool,
+    },
+    Call {
+        is_silent: bool,
+    },
 }
 
 /// The retry state of one call. It is not generic, so its code is shared by all gRPC methods.
@@ -338,6 +451,8 @@ struct Retries<'a> {
     rejections: usize,
     /// What the leader was waiting for when it last gave up on an attempt.
     awaited: Option<String>,
+    /// The error of the previous attempt.
+    previous: Option<CallError>,
 }
 
 impl Retries<'_> {
@@ -363,24 +478,44 @@ impl Retries<'_> {
     }
 
     /// Returns the route, the channel and the timeout for the next attempt.
-    fn begin_attempt(&mut self) -> Result<(Route, Channel, Duration), MetaError> {
-        let mut nodes = self.client.nodes();
-        let route = nodes.route();
-        let channel = nodes.channel(&route)?;
-        self.tries += 1;
-        Ok((route, channel, self.timeouts.per_try.min(self.time_left())))
+    async fn begin_attempt(&mut self) -> Result<(Route, Channel, Duration), CallError> {
+        let client = self.client;
+        loop {
+            let route = client.nodes().route();
+            let channel = client.nodes().channel(&route)?;
+            self.tries += 1;
+            let limit = self.attempt_limit();
+            let confirmed = Box::pin(timeout(limit, client.confirm(&route, channel.clone())));
+            let (status, is_silent) = match confirmed.await {
+                Ok(Ok(())) => return Ok((route, channel, self.attempt_limit())),
+                Ok(Err(status)) => (status, false),
+                Err(_) => (self.timed_out(limit)?, true),
+            };
+            Box::pin(self.back_off(&route, status, Stage::Confirmation { is_silent })).await?;
+        }
+    }
+
+    fn attempt_limit(&self) -> Duration {
+        self.timeouts.per_try.min(self.time_left())
     }
 
     /// Waits before the next retry. Returns the error instead if it is permanent or the deadline is too close.
-    /// `is_silent` is set if the attempt timed out.
     async fn back_off(
         &mut self,
         route: &Route,
         status: Status,
-        is_silent: bool,
+        stage: Stage,
     ) -> Result<(), CallError> {
         let client = self.client;
-        let mut error = CallError::from(&status);
+        client.refused(route, &status);
+        let (Stage::Confirmation { is_silent } | Stage::Call { is_silent }) = stage;
+        let is_sent = matches!(stage, Stage::Call { .. });
+        // An outdated address must not hide why the configured ones have failed.
+        let is_outdated = !is_sent && !client.nodes().is_configured(&route.address);
+        let previous = self.previous.take().filter(|_| is_outdated);
+        let is_rejected = HandshakeError::behind(&status).is_some();
+        let mut error =
+            previous.filter(|_| !is_rejected).unwrap_or_else(|| CallError::from(&status));
         if self.unanswered && self.own.contains(&error.code) {
             error.code = MetaCode::Unknown;
         }
@@ -394,7 +529,7 @@ impl Retries<'_> {
         if self.time_left().is_zero() {
             return Err(error);
         }
-        self.unanswered |= !had_no_effect(&status);
+        self.unanswered |= is_sent && !had_no_effect(&status);
         // Followers may redirect to a dead leader until the next election, so also pause after as many attempts
         // as there are nodes.
         let known = client.nodes().addresses().len();
@@ -402,7 +537,8 @@ impl Retries<'_> {
             sleep(ROUND_PAUSE.min(self.time_left())).await;
         }
         // Retrying cannot help once every node has failed the TLS handshake.
-        self.rejections = HandshakeError::behind(&status).map_or(0, |_| self.rejections + 1);
+        let continues_series = is_rejected || is_outdated && self.rejections > 0;
+        self.rejections = if continues_series { self.rejections + 1 } else { 0 };
         if self.rejections >= known {
             return Err(error);
         }
@@ -410,6 +546,7 @@ impl Retries<'_> {
         if self.time_left() < (CONNECT_TIMEOUT + ROUND_PAUSE).min(self.timeouts.total / 4) {
             return Err(error);
         }
+        self.previous = Some(error);
         Ok(())
     }
 }

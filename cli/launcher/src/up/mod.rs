@@ -55,7 +55,8 @@ pub fn run(layout: &Layout, on_ready: impl FnOnce() -> Result<(), Failure>) -> R
 fn start(layout: &Layout, supervisor: &mut Supervisor) -> Result<(), Failure> {
     let runtime = runtime()?;
     let address = layout.meta.to_string();
-    let cluster = Cluster::builder().endpoints([&address]).timeout(PROBE_LIMIT).build()?;
+    let cluster =
+        Cluster::builder().endpoints([&address]).single_node().timeout(PROBE_LIMIT).build()?;
 
     supervisor.start(Daemon::Meta(0))?;
     let mut is_new = false;

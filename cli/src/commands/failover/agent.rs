@@ -171,9 +171,20 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
     Ok(ended?)
 }
 
-/// The local address from which this host reaches the first meta node. No packet is sent.
+/// The local address from which this host reaches the meta nodes. A replaced node's name may no longer resolve.
 async fn local_address(context: &Context) -> anyhow::Result<SocketAddr> {
-    let endpoint = context.cluster.endpoints().first().context("no endpoint")?;
+    let mut found = Err(anyhow::anyhow!("no endpoint"));
+    for endpoint in context.cluster.known_endpoints() {
+        found = address_towards(&endpoint).await;
+        if found.is_ok() {
+            break;
+        }
+    }
+    found
+}
+
+/// No packet is sent.
+async fn address_towards(endpoint: &str) -> anyhow::Result<SocketAddr> {
     let meta = tokio::net::lookup_host(endpoint).await?.next().context("no address")?;
     let socket = std::net::UdpSocket::bind(if meta.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(meta)?;

@@ -111,7 +111,7 @@ impl Admission {
         // Grants refer to names, which a rename changes.
         let names = tls::current().ok().flatten().and_then(|_| {
             let names = VolumeNames::default();
-            let meta = MetaClient::new(endpoints).ok()?;
+            let meta = MetaClient::for_cluster(endpoints).ok()?;
             spawn_local(names.clone().follow(meta));
             Some(names)
         });

@@ -18,10 +18,11 @@ use tidewater_proto::{
     tls::{Caller, Credentials},
 };
 use tonic::{Status, body::Body, service::Routes};
-use tower::ServiceExt as _;
+use tower::{Service as _, ServiceExt as _};
 
 use super::{
     Authorized, REQUEST_BYTES_MAX,
+    membership::{Announcer, is_announced_to},
     scope::decode,
     sender::Sender,
     uplink::{self, ACCEPTED, FORWARD, Request, Response, Uplink, no_route},
@@ -37,12 +38,15 @@ const CLIENT_HEARTBEAT: &str = "/tidewater.v1.Attachments/SendHeartbeats";
 /// Room for the certificates and other fields around a forwarded request.
 const ENVELOPE_BYTES_MAX: usize = 128 << 10;
 
+type Served = BoxFuture<'static, Result<Response, Infallible>>;
+
 /// The part of the layer that all connections share.
 pub(crate) struct Forwarder {
     consensus: Arc<Consensus>,
     probed: Arc<Probed>,
     credentials: Option<Credentials>,
     uplink: Uplink,
+    announcer: Announcer,
 }
 
 /// Wraps the services of a node.
@@ -59,7 +63,8 @@ impl Forwarder {
         credentials: Option<Credentials>,
     ) -> Arc<Self> {
         let uplink = Uplink::new(Arc::clone(&consensus), credentials.clone());
-        Arc::new(Self { consensus, probed, credentials, uplink })
+        let announcer = Announcer::new(Arc::clone(&consensus));
+        Arc::new(Self { consensus, probed, credentials, uplink, announcer })
     }
 
     pub(crate) fn wrap(self: &Arc<Self>, inner: Routes) -> Forwarding {
@@ -143,6 +148,23 @@ async fn read(body: Body, bytes_max: usize) -> Result<Bytes, Status> {
 }
 
 impl Forwarding {
+    fn dispatch(&mut self, request: Request) -> Served {
+        if request.uri().path() == FORWARD {
+            let this = self.clone();
+            let handler = tower::service_fn(move |request| -> Served {
+                let served = this.clone().serve_peer(request);
+                Box::pin(async move { Ok(served.await.unwrap_or_else(Status::into_http)) })
+            });
+            let consensus = Arc::clone(&self.forwarder.consensus);
+            return Authorized { consensus, inner: handler }.call(request);
+        }
+        let Some((sender, unreachable)) = self.forwarder.asked_by(&request) else {
+            return self.local.call(request);
+        };
+        let served = self.clone().serve_client(sender, unreachable, request);
+        Box::pin(async move { Ok(served.await.unwrap_or_else(Status::into_http)) })
+    }
+
     /// Serves a client that asks for forwarding.
     async fn serve_client(
         self,
@@ -201,26 +223,25 @@ impl Forwarding {
 impl tower::Service<Request> for Forwarding {
     type Response = Response;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+    type Future = Served;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.local.poll_ready(context)
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        if request.uri().path() == FORWARD {
-            let this = self.clone();
-            let handler = tower::service_fn(move |request| -> Self::Future {
-                let served = this.clone().serve_peer(request);
-                Box::pin(async move { Ok(served.await.unwrap_or_else(Status::into_http)) })
-            });
-            let consensus = Arc::clone(&self.forwarder.consensus);
-            return Authorized { consensus, inner: handler }.call(request);
+        if let Some(refusal) = self.forwarder.announcer.refusal(&request) {
+            return Box::pin(async move { Ok(refusal) });
         }
-        let Some((sender, unreachable)) = self.forwarder.asked_by(&request) else {
-            return self.local.call(request);
-        };
-        let served = self.clone().serve_client(sender, unreachable, request);
-        Box::pin(async move { Ok(served.await.unwrap_or_else(Status::into_http)) })
+        if !is_announced_to(&request) {
+            return self.dispatch(request);
+        }
+        let forwarder = Arc::clone(&self.forwarder);
+        let served = self.dispatch(request);
+        Box::pin(async move {
+            let Ok(mut reply) = served.await;
+            forwarder.announcer.announce(&mut reply);
+            Ok(reply)
+        })
     }
 }

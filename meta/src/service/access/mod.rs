@@ -1,6 +1,7 @@
 //! Authorisation: one layer in front of all gRPC services applies the table in [`rules`].
 
 mod forwarding;
+mod membership;
 mod rules;
 mod scope;
 mod sender;

@@ -1,15 +1,20 @@
 //! The meta nodes that a client knows, and the route of its next call.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::{MetaError, detour::Detour, endpoint, forwarding, pace::Pace};
+use super::{
+    MetaError,
+    detour::Detour,
+    endpoint, forwarding,
+    membership::{self, ADDRESSES_MAX},
+    memory::Memory,
+    pace::Pace,
+};
 use crate::tls::{self, Credentials};
 
-/// Limit on the number of addresses learned from redirects and membership lists.
-const ADDRESSES_MAX: usize = 64;
 /// How long a node counts as unreached after an attempt that it did not answer.
 const UNREACHED_FOR: Duration = Duration::from_secs(10);
 
@@ -32,13 +37,27 @@ pub(super) enum Miss<'a> {
     Unavailable,
 }
 
+/// A channel's address and the words of its user agent.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ChannelKey {
+    address: String,
+    forwarding: Option<String>,
+    cluster: Option<String>,
+}
+
 pub(super) struct Nodes {
     /// The `given` configured addresses, followed by discovered ones.
     addresses: Vec<String>,
     given: usize,
     current: usize,
-    /// By address, and by the user agent that asks for forwarding.
-    channels: BTreeMap<(String, Option<String>), Channel>,
+    channels: BTreeMap<ChannelKey, Channel>,
+    /// `None` if the client is meant for the configured nodes, and not for their cluster.
+    memory: Option<Arc<Memory>>,
+    /// The version of the memory that `addresses` reflects.
+    version: Option<u64>,
+    /// The cluster of each node that has just been checked, or named by a redirect. An earlier release's redirect does
+    /// not state the cluster.
+    confirmed: BTreeMap<String, Option<String>>,
     pub(super) credentials: Option<Credentials>,
     /// The time of each node's latest unanswered attempt.
     unreached: BTreeMap<String, Instant>,
@@ -54,11 +73,74 @@ impl Nodes {
             addresses,
             current: 0,
             channels: BTreeMap::new(),
+            memory: None,
+            version: None,
+            confirmed: BTreeMap::new(),
             credentials,
             unreached: BTreeMap::new(),
             detour: None,
             pace: Pace::default(),
         }
+    }
+
+    /// Shares the nodes with the process's other clients and with its later runs.
+    pub(super) fn remember(&mut self) {
+        let memory = Memory::of(&self.addresses[..self.given]);
+        let state = memory.state();
+        let members = &state.known.members;
+        // Each replaced node could cost a new client a timeout.
+        if state.known.is_settled && !members.contains(&self.addresses[0]) {
+            let is_removed = !state.known.trusts(&self.addresses[0]);
+            let member = members.first().filter(|_| is_removed);
+            if let Some(address) = state.answered_by.as_ref().or(member) {
+                self.select(address);
+            }
+        }
+        drop(state);
+        self.memory = Some(memory);
+    }
+
+    /// Adopts the members that any client of the process has learned since the last call.
+    pub(super) fn catch_up(&mut self) {
+        let Some(memory) = &self.memory else { return };
+        let state = memory.state();
+        if self.version.replace(state.version) == Some(state.version) {
+            return;
+        }
+        self.confirmed.retain(|_, cluster| *cluster == state.known.cluster);
+        drop(state);
+        self.learned(std::iter::empty());
+    }
+
+    /// See [`Memory::answered`].
+    pub(super) fn answered(&mut self, address: &str, cluster: &str, members: Option<Vec<String>>) {
+        if let Some(memory) = &self.memory {
+            memory.answered(address, cluster, members);
+            self.catch_up();
+        }
+    }
+
+    pub(super) fn is_configured(&self, address: &str) -> bool {
+        self.addresses[..self.given].iter().any(|given| given == address)
+    }
+
+    /// The only cluster that may serve calls at `address`, or `None` if any may.
+    pub(super) fn expected_cluster(&self, address: &str) -> Option<String> {
+        let state = self.memory.as_ref()?.state();
+        if self.is_configured(address) && state.known.trusts(address) {
+            return None;
+        }
+        self.confirmed.get(address).unwrap_or(&state.known.cluster).clone()
+    }
+
+    /// The cluster that the node at `address` must confirm before it receives a call.
+    pub(super) fn unconfirmed_cluster(&self, address: &str) -> Option<String> {
+        self.expected_cluster(address).filter(|_| !self.confirmed.contains_key(address))
+    }
+
+    pub(super) fn mark_confirmed(&mut self, address: &str, cluster: Option<String>) {
+        self.confirmed.retain(|known, _| self.addresses.contains(known));
+        self.confirmed.insert(address.to_owned(), cluster);
     }
 
     pub(super) fn addresses(&self) -> &[String] {
@@ -72,14 +154,20 @@ impl Nodes {
 
     pub(super) fn channel(&mut self, route: &Route) -> Result<Channel, MetaError> {
         let unreachable = self.detour.as_ref().and_then(Detour::unreachable).unwrap_or_default();
-        let agent = route.asks_to_forward.then(|| forwarding::user_agent(unreachable));
-        let key = (route.address.clone(), agent);
+        let key = ChannelKey {
+            address: route.address.clone(),
+            forwarding: route.asks_to_forward.then(|| forwarding::user_agent(unreachable)),
+            // A channel reconnects by itself, possibly to another node than the one that was confirmed.
+            cluster: self.expected_cluster(&route.address).as_deref().map(membership::user_agent),
+        };
         if let Some(channel) = self.channels.get(&key) {
             return Ok(channel.clone());
         }
         let mut endpoint = endpoint(&route.address)?;
-        if let Some(agent) = &key.1 {
-            endpoint = endpoint.user_agent(agent).expect("a valid address is a valid header");
+        let words: Vec<_> = key.forwarding.iter().chain(&key.cluster).map(String::as_str).collect();
+        if !words.is_empty() {
+            endpoint =
+                endpoint.user_agent(words.join(" ")).expect("addresses and ids are validated");
         }
         let channel = tls::grpc::channel(&endpoint, self.credentials.as_ref());
         self.channels.insert(key, channel.clone());
@@ -89,6 +177,7 @@ impl Nodes {
     pub(super) fn mark_unreached(&mut self, address: &str) {
         self.unreached.retain(|_, at| at.elapsed() < UNREACHED_FOR);
         self.unreached.insert(address.to_owned(), Instant::now());
+        self.confirmed.remove(address);
     }
 
     pub(super) fn is_unreached(&self, address: &str) -> bool {
@@ -101,7 +190,7 @@ impl Nodes {
             self.current = known;
             return true;
         }
-        if endpoint(address).is_err() || self.addresses.len() >= ADDRESSES_MAX {
+        if endpoint(address).is_err() || self.addresses.len() >= self.given + 2 * ADDRESSES_MAX {
             return false;
         }
         self.current = self.addresses.len();
@@ -115,10 +204,10 @@ impl Nodes {
         let was_stalled = self.detour.as_ref().is_some_and(|detour| detour.is_for_stall_of(leader));
         if self.unreached.remove(leader).is_some() && !was_stalled {
             // After an outage, the old connection may wait a minute for its next retransmission.
-            self.channels.remove(&(leader.to_owned(), None));
+            self.channels.retain(|key, _| key.address != leader || key.forwarding.is_some());
         }
         if self.select(leader) && self.detour.take().is_some() && !was_stalled {
-            self.channels.retain(|(_, agent), _| agent.is_none());
+            self.channels.retain(|key, _| key.forwarding.is_none());
         }
     }
 
@@ -156,9 +245,11 @@ impl Nodes {
         self.current == 0
     }
 
-    /// Replaces the discovered addresses with the current membership. Keeps the node in use and skips invalid
-    /// addresses.
+    /// Replaces the discovered addresses with the remembered members and `nodes`. Keeps the node in use and skips
+    /// invalid addresses.
     pub(super) fn learned(&mut self, nodes: impl Iterator<Item = String>) {
+        let members = self.memory.as_ref().map(|memory| memory.state().known.members.clone());
+        let nodes = members.into_iter().flatten().chain(nodes);
         let nodes = nodes.filter(|address| endpoint(address).is_ok());
         let current = self.addresses[self.current].clone();
         self.addresses.truncate(self.given);
@@ -168,7 +259,7 @@ impl Nodes {
             }
         }
         self.current = self.addresses.iter().position(|a| *a == current).unwrap_or_default();
-        self.channels.retain(|(address, _), _| self.addresses.contains(address));
+        self.channels.retain(|key, _| self.addresses.contains(&key.address));
     }
 }
 
@@ -207,6 +298,31 @@ mod tests {
         nodes.learned(["e:1", "f:1"].map(str::to_owned).into_iter());
         assert_eq!(nodes.addresses, ["a:1", "b:1", "c:1", "e:1", "f:1", "d:1"]);
         assert_eq!(nodes.route(), direct("d:1"), "the node in use is kept");
+    }
+
+    #[test]
+    fn clients_share_members_and_confine_them_to_their_cluster() {
+        let client = || {
+            let mut nodes = Nodes::new(vec!["shared:1".to_owned()], None);
+            nodes.remember();
+            nodes
+        };
+        let mut busy = client();
+        let mut idle = client();
+        busy.answered("shared:1", "x", Some(vec!["shared:1".to_owned(), "b:1".to_owned()]));
+        idle.catch_up();
+        assert_eq!(idle.addresses, ["shared:1", "b:1"]);
+        assert_eq!(idle.expected_cluster("shared:1"), None);
+
+        idle.mark_confirmed("b:1", idle.unconfirmed_cluster("b:1"));
+        assert_eq!(idle.unconfirmed_cluster("b:1"), None);
+        assert_eq!(idle.expected_cluster("b:1").as_deref(), Some("x"));
+        idle.mark_unreached("b:1");
+        assert_eq!(idle.unconfirmed_cluster("b:1").as_deref(), Some("x"));
+
+        busy.answered("b:1", "x", Some(vec!["b:1".to_owned()]));
+        assert_eq!(idle.expected_cluster("shared:1").as_deref(), Some("x"));
+        assert_eq!(client().route(), direct("b:1"));
     }
 
     #[test]
