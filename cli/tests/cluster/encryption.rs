@@ -196,10 +196,10 @@ fn the_guide_runs_and_a_program_unlocks_only_its_own_volume() {
     fs::write(site.home.path().join("recovery.txt"), "correct horse\n").expect("written");
     site.ok("volume import ./image prod/db-01");
     for command in GUIDE.into_iter().flat_map(section) {
-        shell.run(&command.replace("/etc/tidewater/keys/", ""));
+        shell.run(&command.replace("/etc/tidewater/keys", "keys"));
     }
     let program = format!("--tls-dir {}", tls_directory("db"));
-    site.ok(&format!("volume export prod/db-01 ./out --key-file ./vault.key {program}"));
+    site.ok(&format!("volume export prod/db-01 ./out --key-file ./keys/vault.key {program}"));
     assert!(fs::read(site.home.path().join("out")).expect("exported") == data);
     let mode = fs::metadata(site.home.path().join("out")).expect("exported").mode();
     assert_eq!(mode & 0o077, 0, "other users can access the plaintext");

@@ -1,10 +1,13 @@
 //! `tidewater agent run`: supervises an unmodified program on mounted volumes.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{io, net::SocketAddr, ops::RangeInclusive, path::PathBuf};
 
 use anyhow::Context as _;
 use tidewater_base::process::stop_signal;
-use tidewater_client::agent::{Agent, AgentConfig};
+use tidewater_client::{
+    Cluster,
+    agent::{Agent, AgentConfig, StartError},
+};
 use tidewater_mount::{Config, Driver, set_io_flusher, supervise};
 use tidewater_proto::rpc;
 use tokio::sync::watch;
@@ -17,6 +20,9 @@ use crate::{
     server,
     units::Span,
 };
+
+/// The default ports of a host's gates, so that a firewall can admit them.
+const GATE_PORTS: RangeInclusive<u16> = 7440..=7471;
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 #[value(rename_all = "UPPER")]
@@ -34,7 +40,7 @@ pub(crate) struct RunArgs {
     /// Id of this instance
     #[arg(long)]
     instance: String,
-    /// Gate address for redirectors [default: any port of the address that reaches the meta nodes]
+    /// Gate address for redirectors [default: the first free port of 7440-7471, on the address that reaches the meta nodes]
     #[arg(long)]
     listen: Option<SocketAddr>,
     /// Mount one of the program's volumes, visible only to the program
@@ -162,13 +168,39 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
     config.max_connections = args.max_connections as usize;
     config.max_flows = args.max_flows as usize;
     config.key_directory.clone_from(&args.key_dir);
+    // No firewall is in the way on loopback, where a fixed port could only collide with the program's own.
+    let ports = (args.listen.is_none() && !listen.ip().is_loopback()).then_some(GATE_PORTS);
     let mut agent = tokio::select! {
-        joined = Agent::join(&context.cluster, config) => joined?,
+        joined = join(&context.cluster, config, ports) => joined?,
         _ = stopping.changed() => return Ok(()),
     };
     let ended = supervise(&context.cluster, &mut agent, &args.into_config(driver), stopping).await;
     agent.leave().await;
     Ok(ended?)
+}
+
+/// Joins with the gate on the first free one of `ports`, or else on the configured port.
+async fn join(
+    cluster: &Cluster,
+    config: AgentConfig,
+    ports: Option<RangeInclusive<u16>>,
+) -> Result<Agent, StartError> {
+    if let Some(ports) = ports {
+        for port in ports.clone() {
+            let mut config = config.clone();
+            config.listen.set_port(port);
+            match Agent::join(cluster, config).await {
+                Err(StartError::Listen { error, .. })
+                    if error.kind() == io::ErrorKind::AddrInUse => {}
+                joined => return joined,
+            }
+        }
+        tracing::warn!(
+            ?ports,
+            "all default ports are taken, so the gate uses a random one; set --listen"
+        );
+    }
+    Agent::join(cluster, config).await
 }
 
 /// The local address from which this host reaches the meta nodes. A replaced node's name may no longer resolve.
@@ -189,4 +221,28 @@ async fn address_towards(endpoint: &str) -> anyhow::Result<SocketAddr> {
     let socket = std::net::UdpSocket::bind(if meta.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(meta)?;
     Ok((socket.local_addr()?.ip(), 0).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream, UdpSocket};
+
+    use tidewater_launcher::Ports;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_gate_takes_the_first_port_that_is_free_for_tcp_and_udp() {
+        let mut ports = Ports::claim().expect("a block of ports");
+        let [meta, tcp, udp, free] =
+            [(); 4].map(|()| SocketAddr::from(([127, 0, 0, 1], ports.take().expect("a port"))));
+        let _silent = TcpListener::bind(meta).expect("free");
+        let _tcp = TcpListener::bind(tcp).expect("free");
+        let _udp = UdpSocket::bind(udp).expect("free");
+        let cluster = Cluster::builder().endpoints([meta.to_string()]).build().expect("an address");
+        let config = AgentConfig::new("db", "1", ([127, 0, 0, 1], 0).into());
+        let mut joining = Box::pin(join(&cluster, config, Some(tcp.port()..=free.port())));
+        assert!(futures::poll!(&mut joining).is_pending());
+        TcpStream::connect(free).expect("the gate listens");
+    }
 }
