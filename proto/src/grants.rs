@@ -1,5 +1,5 @@
-//! Decides whether a certificate may read and write a volume. Meta nodes, chunkservers and gateways all call
-//! [`check`], so a grant means the same on every path.
+//! Decides whether a certificate may read or write a volume. Meta nodes, chunkservers and gateways all call
+//! [`check_right`], so a grant means the same on every path.
 
 use std::{iter::successors, sync::Arc, time::Duration};
 
@@ -23,9 +23,29 @@ const REFRESH_MIN: Duration = Duration::from_millis(50);
 const CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(1), total: Duration::from_secs(3) };
 
+/// What a certificate needs for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Right {
+    /// Any grant, including a read-only one.
+    Read,
+    /// A full grant.
+    Write,
+}
+
+impl Right {
+    /// Whether `identity` has this right on the name itself, regardless of ancestors.
+    pub fn is_held(self, identity: &Identity, name: &str) -> bool {
+        match self {
+            Self::Read => identity.may_read(name),
+            Self::Write => identity.may_use(name),
+        }
+    }
+}
+
 /// Checks that `identity` may use `volume` and its snapshots. A program needs a grant on the volume's current name and,
-/// for a clone, on the name of each ancestor, whose data the clone exposes. A retired ancestor also counts under its
-/// former name, so its clones keep running.
+/// for a clone, at least a read-only grant on each ancestor, whose data the clone exposes. A retired ancestor also counts
+/// under its former name, so its clones keep running.
 ///
 /// `lookup` returns the name of a volume and the id of its parent, or `None` if the volume is unknown.
 ///
@@ -37,6 +57,15 @@ pub fn check<'a>(
     volume: VolumeId,
     lookup: impl Fn(VolumeId) -> Option<(&'a str, Option<VolumeId>)>,
 ) -> Result<(), VolumeId> {
+    check_chain(identity, volume, Right::Write, lookup)
+}
+
+fn check_chain<'a>(
+    identity: &Identity,
+    volume: VolumeId,
+    right: Right,
+    lookup: impl Fn(VolumeId) -> Option<(&'a str, Option<VolumeId>)>,
+) -> Result<(), VolumeId> {
     if matches!(identity.role, Role::Admin | Role::Server) {
         return Ok(());
     }
@@ -44,7 +73,11 @@ pub fn check<'a>(
     let mut next = Some(volume);
     while let Some(id) = next {
         let is_granted = |name: &str| {
-            identity.may_use(name) || (id != volume && was_granted(identity, id, name))
+            if id == volume {
+                right.is_held(identity, name)
+            } else {
+                identity.may_read(name) || was_granted(identity, id, name, Right::Read)
+            }
         };
         (_, next) = lookup(id).filter(|&(name, _)| is_granted(name)).ok_or(id)?;
     }
@@ -62,26 +95,43 @@ pub fn check_with_clones<'a>(
     identity: &Identity,
     volume: VolumeId,
     lookup: impl Fn(VolumeId) -> Option<(&'a str, Option<VolumeId>)>,
+    clones: impl Iterator<Item = VolumeId>,
+) -> Result<(), VolumeId> {
+    check_right(identity, volume, Right::Write, lookup, clones)
+}
+
+/// Like [`check_with_clones`], for any right.
+///
+/// # Errors
+///
+/// As for [`check`].
+pub fn check_right<'a>(
+    identity: &Identity,
+    volume: VolumeId,
+    right: Right,
+    lookup: impl Fn(VolumeId) -> Option<(&'a str, Option<VolumeId>)>,
     mut clones: impl Iterator<Item = VolumeId>,
 ) -> Result<(), VolumeId> {
-    let Err(denied) = check(identity, volume, &lookup) else { return Ok(()) };
+    let Err(denied) = check_chain(identity, volume, right, &lookup) else { return Ok(()) };
     let is_usable_heir = |clone: VolumeId| {
         successors(Some(clone), |&id| lookup(id)?.1).any(|id| id == volume)
-            && check(identity, clone, &lookup).is_ok()
+            && check_chain(identity, clone, right, &lookup).is_ok()
     };
-    let had_grant = lookup(volume).is_some_and(|(name, _)| was_granted(identity, volume, name));
+    let had_grant =
+        lookup(volume).is_some_and(|(name, _)| was_granted(identity, volume, name, right));
     if had_grant && clones.any(is_usable_heir) { Ok(()) } else { Err(denied) }
 }
 
-fn was_granted(identity: &Identity, id: VolumeId, name: &str) -> bool {
-    former_name(name, id).is_some_and(|former| identity.may_use(former))
+fn was_granted(identity: &Identity, id: VolumeId, name: &str, right: Right) -> bool {
+    former_name(name, id).is_some_and(|former| right.is_held(identity, former))
 }
 
-fn allows(known: &rpc::VolumeNames, identity: &Identity, volume: VolumeId) -> bool {
+fn allows(known: &rpc::VolumeNames, identity: &Identity, volume: VolumeId, right: Right) -> bool {
     let lookup = |VolumeId(id)| {
         Some((known.names.get(&id)?.as_str(), known.parents.get(&id).copied().map(VolumeId)))
     };
-    check_with_clones(identity, volume, lookup, known.parents.keys().copied().map(VolumeId)).is_ok()
+    check_right(identity, volume, right, lookup, known.parents.keys().copied().map(VolumeId))
+        .is_ok()
 }
 
 /// Counts the requests for the names.
@@ -150,13 +200,21 @@ impl VolumeNames {
 
     /// Whether `identity` may use `volume` now.
     pub fn allows(&self, identity: &Identity, volume: VolumeId) -> bool {
-        allows(&self.known.borrow(), identity, volume)
+        self.allows_right(identity, volume, Right::Write)
     }
 
-    /// The names of the volumes that `identity` may use, sorted.
+    /// Whether `identity` has `right` on `volume` now.
+    pub fn allows_right(&self, identity: &Identity, volume: VolumeId, right: Right) -> bool {
+        allows(&self.known.borrow(), identity, volume, right)
+    }
+
+    /// The names of the volumes that `identity` may at least read, sorted.
     pub fn usable(&self, identity: &Identity) -> Vec<String> {
         let known = self.known.borrow();
-        let usable = known.names.iter().filter(|(id, _)| allows(&known, identity, VolumeId(**id)));
+        let usable = known
+            .names
+            .iter()
+            .filter(|(id, _)| allows(&known, identity, VolumeId(**id), Right::Read));
         let mut names: Vec<_> = usable.map(|(_, name)| name.clone()).collect();
         names.sort();
         names
@@ -176,11 +234,21 @@ impl VolumeNames {
         find(name).or_else(|| find(name.rsplit_once('@')?.0))
     }
 
+    /// Whether `name` is a snapshot's label, and not the name of a volume.
+    pub fn is_snapshot(&self, name: &str) -> bool {
+        name.contains('@') && self.known.borrow().names.values().all(|other| other != name)
+    }
+
     /// Tracks the right of `identity` to use `volume`.
     pub fn grant(&self, identity: Arc<Identity>, volume: VolumeId) -> Grant {
+        self.track(identity, volume, Right::Write)
+    }
+
+    /// Tracks whether `identity` has `right` on `volume`.
+    pub fn track(&self, identity: Arc<Identity>, volume: VolumeId, right: Right) -> Grant {
         let mut known = self.known.subscribe();
-        let holds = allows(&known.borrow_and_update(), &identity, volume);
-        Grant { identity, volume, known, holds }
+        let holds = allows(&known.borrow_and_update(), &identity, volume, right);
+        Grant { identity, volume, right, known, holds }
     }
 }
 
@@ -188,6 +256,7 @@ impl VolumeNames {
 pub struct Grant {
     identity: Arc<Identity>,
     volume: VolumeId,
+    right: Right,
     known: watch::Receiver<rpc::VolumeNames>,
     holds: bool,
 }
@@ -196,14 +265,16 @@ impl Grant {
     /// Whether the certificate may address `volume` now. Cheap enough to call for every request.
     pub fn covers(&mut self, volume: VolumeId) -> bool {
         if self.known.has_changed().unwrap_or(false) {
-            self.holds = allows(&self.known.borrow_and_update(), &self.identity, self.volume);
+            self.holds =
+                allows(&self.known.borrow_and_update(), &self.identity, self.volume, self.right);
         }
         self.holds && volume == self.volume
     }
 
     /// Resolves once the certificate may no longer use the volume.
     pub async fn lost(mut self) {
-        let is_lost = |known: &rpc::VolumeNames| !allows(known, &self.identity, self.volume);
+        let is_lost =
+            |known: &rpc::VolumeNames| !allows(known, &self.identity, self.volume, self.right);
         if self.known.wait_for(is_lost).await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -250,8 +321,24 @@ mod tests {
         {
             let names = grants.split(' ').map(str::to_owned).collect();
             let identity = Identity::new("host", Role::Program, names);
-            let found = [1, 2, 3].map(|id| allows(&known, &identity, VolumeId(id)));
+            let found = [1, 2, 3].map(|id| allows(&known, &identity, VolumeId(id), Right::Write));
             assert_eq!(found, [expected; 3], "{grants}");
+        }
+    }
+
+    #[test]
+    fn read_only_grants_suffice_for_ancestors_and_permit_no_write() {
+        let identity = Identity::new("host", Role::Program, vec!["c".into()])
+            .with_read_only_volumes(vec!["a".into(), "b".into()]);
+        for (names, readable, writable) in [
+            (["a", "b", "c"], [true; 3], [false, false, true]),
+            (["a.retired-template-1", "b", "c"], [true; 3], [false, false, true]),
+            (["a.retired-template-1", "x", "c"], [false; 3], [false; 3]),
+            (["c", "b", "x"], [true, true, false], [true, false, false]),
+        ] {
+            let known = chain(names);
+            let found = |right| [1, 2, 3].map(|id| allows(&known, &identity, VolumeId(id), right));
+            assert_eq!([Right::Read, Right::Write].map(found), [readable, writable], "{names:?}");
         }
     }
 

@@ -318,7 +318,8 @@ async fn clients(
     };
     while let Some(frame) = reader.next_with_progress(progress).await? {
         if let Frame::Request { id, request } = &frame
-            && !permit.allows(request.segment.volume)
+            && !permit.allows(request)
+            && !permit.allows_after_refresh(request).await
         {
             sender.send(&Frame::Reply { id: *id, reply: Reply::Refused(Refusal::Invalid) });
             return Ok(());

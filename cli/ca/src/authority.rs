@@ -170,7 +170,10 @@ fn describe(certificate: &pki::Certificate, revoked: &Revoked) -> Certificate {
     let identity = Identity::of_certificate(&certificate.der);
     let programs = identity.as_ref().map(|identity| identity.programs.clone()).unwrap_or_default();
     let (name, role, volumes) = match identity {
-        Ok(identity) => (identity.name, identity.role.name(), identity.volumes),
+        Ok(Identity { name, role, mut volumes, read_only_volumes, .. }) => {
+            volumes.extend(read_only_volumes.iter().map(|name| format!("{name} (read-only)")));
+            (name, role.name(), volumes)
+        }
         Err(_) if certificate.is_ca => (certificate.name.clone(), "ca", Vec::new()),
         Err(_) => (certificate.name.clone(), "unknown", Vec::new()),
     };

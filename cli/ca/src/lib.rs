@@ -18,7 +18,7 @@ pub struct Certificate {
     pub name: String,
     /// A role, `ca` or `unknown`.
     pub role: &'static str,
-    /// Volumes granted to a program.
+    /// Volumes granted to a program. A read-only grant ends in ` (read-only)`.
     pub volumes: Vec<String>,
     /// Other programs for which a program may act.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -11,7 +11,7 @@ use self::{
     decision::{Decision, Facts, decide},
     request::{Access, Intent, Request},
 };
-use super::{holders, snapshot::describe_contents, wire};
+use super::{access, holders, snapshot::describe_contents, wire};
 use crate::{
     config::MetaConfig,
     consensus::{Consensus, Failure, Reply},
@@ -41,10 +41,11 @@ pub(super) async fn attach(
     consensus: &Consensus,
     config: &MetaConfig,
     clients: &Clients,
-    request: rpc::AttachRequest,
+    mut request: rpc::AttachRequest,
 ) -> Reply<rpc::AttachReply> {
     // A new leader must know the feature level before it decides which rules apply.
     let mut term = consensus.linearized().await?;
+    access::name_reader(&consensus.view().state, &mut request);
     let request = Request::parse(request)?;
     let waiting_since = consensus.now().saturating_sub(request.waited.unwrap_or(0));
     let (command, liveness) = loop {

@@ -82,7 +82,7 @@ async fn list_jobs(
     }
     if let Some(program) = access::program() {
         let volume = |job: &Job| state.volumes.get(&job.volume?);
-        all.retain(|job| volume(job).is_some_and(|row| program.may_use(&row.name)));
+        all.retain(|job| volume(job).is_some_and(|row| program.may_read(&row.name)));
     }
     Ok(rpc::ListJobsReply {
         jobs: all.into_iter().map(|job| describe(state, job)).collect(),

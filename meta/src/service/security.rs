@@ -1,6 +1,9 @@
 //! The `Security` gRPC service.
 
-use tidewater_proto::rpc::{self, security_server};
+use tidewater_proto::{
+    grants::Right,
+    rpc::{self, security_server},
+};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{access, unary_service};
@@ -19,7 +22,9 @@ async fn get_volume_names(
     let program = access::program();
     let state = &consensus.view().state;
     let is_visible = |id| {
-        program.as_ref().is_none_or(|program| access::check_grants(state, program, id).is_ok())
+        program
+            .as_ref()
+            .is_none_or(|program| access::check_grants(state, program, id, Right::Read).is_ok())
     };
     let volumes = || state.index.names.iter().filter(|(_, id)| is_visible(**id));
     let parent = |id| state.snapshots.clones.get(&id).map(|row| row.parent.volume.0);

@@ -36,7 +36,7 @@ unary_service! {
 fn describe(state: &State, key: SnapshotKey) -> Option<rpc::Snapshot> {
     let program = access::program();
     let snapshot = describe_contents(state, key)?;
-    let is_visible = |name: &String| program.as_ref().is_none_or(|program| program.may_use(name));
+    let is_visible = |name: &String| program.as_ref().is_none_or(|program| program.may_read(name));
     let mut clones = state.clone_names(|parent| parent == key);
     clones.retain(is_visible);
     is_visible(&snapshot.volume).then_some(rpc::Snapshot { clones, ..snapshot })

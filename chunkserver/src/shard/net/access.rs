@@ -4,9 +4,10 @@
 use std::{sync::Arc, time::Duration};
 
 use tidewater_proto::{
-    grants::{Grant, VolumeNames},
+    grants::{Grant, Right, VolumeNames},
     ids::VolumeId,
     meta_client::MetaClient,
+    peer::{Action, Request},
     rpc::{self, hello::Who},
     tls::{Caller, Credentials, Role},
 };
@@ -24,7 +25,13 @@ pub(crate) struct Access {
 }
 
 /// The right of one client connection to address volumes. Holds `None` if the client may use every volume.
-pub(in crate::shard) struct Permit(Option<Grant>);
+pub(in crate::shard) struct Permit(Option<Grants>);
+
+struct Grants {
+    read: Grant,
+    write: Grant,
+    names: VolumeNames,
+}
 
 impl Access {
     pub(crate) fn new(credentials: Option<Credentials>, meta: &[String]) -> Self {
@@ -60,21 +67,44 @@ impl Access {
             return Err("permission denied: the certificate names another program");
         }
         let volume = VolumeId(client.volume);
-        let mut grant = self.names.grant(Arc::clone(identity), volume);
-        if !grant.covers(volume) {
+        let mut read = self.names.track(Arc::clone(identity), volume, Right::Read);
+        let write = self.names.track(Arc::clone(identity), volume, Right::Write);
+        if !read.covers(volume) {
             // The volume may just have been created, renamed or flattened.
             self.names.refresh(NAME_WAIT).await;
-            if !grant.covers(volume) {
+            if !read.covers(volume) {
                 return Err("permission denied: the volume is not granted");
             }
         }
-        Ok(Permit(Some(grant)))
+        Ok(Permit(Some(Grants { read, write, names: self.names.clone() })))
     }
 }
 
 impl Permit {
-    /// Whether the client may address `volume` now. A program is confined to the volume in its handshake.
-    pub(in crate::shard) fn allows(&mut self, volume: VolumeId) -> bool {
-        self.0.as_mut().is_none_or(|grant| grant.covers(volume))
+    /// Whether the client may make `request` now. A program is confined to the volume in its handshake.
+    pub(in crate::shard) fn allows<P>(&mut self, request: &Request<P>) -> bool {
+        let Some(grants) = &mut self.0 else { return true };
+        let grant = match request.action {
+            Action::Read { .. }
+            | Action::Extents { .. }
+            | Action::ReadSnapshot { .. }
+            | Action::MapSnapshot { .. }
+            | Action::Flush { .. } => &mut grants.read,
+            Action::Write { .. }
+            | Action::Zero { .. }
+            | Action::Compare { .. }
+            | Action::CopyUp { .. } => &mut grants.write,
+        };
+        grant.covers(request.segment.volume)
+    }
+
+    /// Checks again before a final refusal, because a rename may just have turned a read-only grant into a full one.
+    pub(in crate::shard) async fn allows_after_refresh<P>(&mut self, request: &Request<P>) -> bool {
+        if let Some(grants) = &mut self.0
+            && grants.read.covers(request.segment.volume)
+        {
+            grants.names.refresh(NAME_WAIT).await;
+        }
+        self.allows(request)
     }
 }

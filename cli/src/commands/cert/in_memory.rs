@@ -22,6 +22,9 @@ pub(crate) struct Subject {
     /// Volume granted to a program; a trailing * matches any suffix (repeatable)
     #[arg(long = "volume", value_name = "VOLUME")]
     volumes: Vec<String>,
+    /// Volume that a program may only read; a trailing * matches any suffix (repeatable)
+    #[arg(long = "read-only-volume", value_name = "VOLUME")]
+    read_only_volumes: Vec<String>,
     /// Host name or IP address that NBD clients connect to (repeatable)
     #[arg(long = "host", value_name = "HOST")]
     hosts: Vec<String>,
@@ -39,7 +42,13 @@ pub(crate) struct Issued {
 
 impl Subject {
     pub(crate) fn identity(&self) -> Result<Identity, Failure> {
-        identity(self.name.clone(), self.role, self.volumes.clone(), Vec::new())
+        identity(
+            self.name.clone(),
+            self.role,
+            self.volumes.clone(),
+            self.read_only_volumes.clone(),
+            Vec::new(),
+        )
     }
 
     pub(crate) fn issue(&self) -> Result<Issued, Failure> {

@@ -42,6 +42,9 @@ pub(crate) enum Verb {
         /// Volume granted to a program; a trailing * matches any suffix (repeatable)
         #[arg(long = "volume", value_name = "VOLUME")]
         volumes: Vec<String>,
+        /// Volume that a program may only read, such as the template of its clones; a trailing * matches any suffix (repeatable)
+        #[arg(long = "read-only-volume", value_name = "VOLUME")]
+        read_only_volumes: Vec<String>,
         /// Other program for which a program may act, as a Kubernetes node does; a trailing * matches any suffix (repeatable)
         #[arg(long = "program", value_name = "PROGRAM")]
         programs: Vec<String>,
@@ -116,8 +119,18 @@ pub(crate) fn run(
     let publisher = Publisher { endpoints, timeout };
     match verb {
         Verb::Init { ca, valid_for } => output.one(&Authority::create(&ca.ca, valid_for.0)?),
-        Verb::Issue { name, ca, role, volumes, programs, hosts, valid_for, out } => {
-            let identity = identity(name, role, volumes, programs)?;
+        Verb::Issue {
+            name,
+            ca,
+            role,
+            volumes,
+            read_only_volumes,
+            programs,
+            hosts,
+            valid_for,
+            out,
+        } => {
+            let identity = identity(name, role, volumes, read_only_volumes, programs)?;
             let authority = Authority::open(&ca.ca)?;
             let lifetime = authority.lifetime(valid_for.map(|span| span.0))?;
             output.one(&authority.issue(&identity, &hosts, lifetime, &out)?)
@@ -161,10 +174,11 @@ fn identity(
     name: String,
     role: RoleName,
     volumes: Vec<String>,
+    read_only_volumes: Vec<String>,
     programs: Vec<String>,
 ) -> Result<Identity, Failure> {
     let usage = |message: String| Err(Failure::new(Code::Usage, message));
-    let grants = || volumes.iter().chain(&programs);
+    let grants = || volumes.iter().chain(&read_only_volumes).chain(&programs);
     for text in grants().chain([&name]) {
         if !(1..=NAME_BYTES_MAX).contains(&text.len()) || text.chars().any(char::is_control) {
             return usage(format!(
@@ -184,10 +198,17 @@ fn identity(
     if role != Role::Program && !volumes.is_empty() {
         return usage("--volume applies only to --role program".to_owned());
     }
+    if role != Role::Program && !read_only_volumes.is_empty() {
+        return usage("--read-only-volume applies only to --role program".to_owned());
+    }
     if role != Role::Program && !programs.is_empty() {
         return usage("--program applies only to --role program".to_owned());
     }
     let identity = Identity::new(name, role, volumes).with_programs(programs);
+    if let Some(grant) = read_only_volumes.iter().find(|grant| identity.may_use(grant)) {
+        return usage(format!("{grant:?} cannot be read-only, because --volume also grants it"));
+    }
+    let identity = identity.with_read_only_volumes(read_only_volumes);
     if identity.uris().iter().map(String::len).sum::<usize>() > NAMES_BYTES_MAX {
         return usage("too many volumes for one certificate; grant a prefix with *".to_owned());
     }

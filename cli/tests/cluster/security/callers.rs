@@ -15,6 +15,8 @@ use super::site::Site;
 /// The program's name, its volume, and a volume that it is not granted.
 pub(super) const OWN: &str = "db";
 pub(super) const OTHER: &str = "web";
+/// A volume on which the program has a read-only grant.
+pub(super) const READABLE: &str = "template";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -47,7 +49,7 @@ impl Callers {
     pub(super) fn new(site: &Site) -> Self {
         site.shell.run("tidewater cert init --ca other-ca");
         site.issue("viewer", "--role viewer");
-        site.issue(OWN, &format!("--role program --volume {OWN}"));
+        site.issue(OWN, &format!("--role program --volume {OWN} --read-only-volume {READABLE}"));
         let mut named = vec![
             (Kind::Valid(Role::Admin), "alice".to_owned(), Role::Admin),
             (Kind::Valid(Role::Viewer), "viewer".to_owned(), Role::Viewer),

@@ -18,7 +18,7 @@ use tonic::{
 };
 
 use super::{
-    callers::{Caller, Callers, Kind, OTHER, OWN},
+    callers::{Caller, Callers, Kind, OTHER, OWN, READABLE},
     site::Site,
 };
 use crate::markdown::{files, root};
@@ -95,6 +95,7 @@ pub(super) struct Objects {
     pub(super) cluster: String,
     pub(super) own: Object,
     pub(super) other: Object,
+    pub(super) readable: Object,
 }
 
 /// Requests that a program may make about its own objects only. `own` fills the fields that are not under test.
@@ -277,7 +278,12 @@ pub(super) async fn prepare(site: &Site, callers: &Callers) -> Objects {
         let rpc::Attachment { volume, session, .. } = attached.expect("an attachment");
         Object { name, volume, session }
     };
-    Objects { cluster, own: create(OWN).await, other: create(OTHER).await }
+    Objects {
+        cluster,
+        own: create(OWN).await,
+        other: create(OTHER).await,
+        readable: create(READABLE).await,
+    }
 }
 
 pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
@@ -337,4 +343,57 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
     let future = rpc::WatchRequest { filter: Some(Filter::Volume(1_000)), from_revision: 0 };
     let watched = MetaClient::new(program).watch(future).await;
     assert_eq!(watched.err().map(|status| status.code()), Some(Code::NotFound));
+}
+
+/// The methods that a read-only grant allows, whoever holds the session. `Attach` and `Detach` depend on the request.
+const READS: &str = "Meta/GetVolume Meta/GetAttachment Meta/FindSegment Meta/ListSegments Meta/Watch Keys/GetKeys
+    Jobs/ListJobs Tiering/GetHeatMap Snapshots/ListSnapshots Snapshots/GetSnapshot Health/ListVolumeHealth
+    Erasure/ListCodingStatus Attachments/GetAncestor";
+
+pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Objects) {
+    let Objects { own, readable, .. } = objects;
+    let program = channel(site, callers.with_role(Role::Program));
+    for (row, (method, request)) in scoped(readable, own).into_iter().enumerate() {
+        if ["Meta/Attach", "Attachments/OpenAncestor"].contains(&method) {
+            continue;
+        }
+        let is_read = READS.split_whitespace().any(|read| read == method);
+        let expected = if is_read { Verdict::Allowed } else { Verdict::Denied };
+        assert_eq!(call(&program, method, request).await, expected, "row {row}: {method}");
+    }
+
+    let reader = || rpc::AttachRequest {
+        volume: READABLE.to_owned(),
+        mode: rpc::AttachMode::ReadOnly.into(),
+        ..Default::default()
+    };
+    let attach = async |channel: Channel, key: &str| {
+        let request = rpc::AttachRequest { request: key.to_owned(), ..reader() };
+        let reply = MetaClient::new(channel).attach(request).await.expect("attaches");
+        reply.into_inner().attachment.expect("an attachment").session
+    };
+    let foreign = attach(channel(site, callers.with_role(Role::Admin)), "foreign/1").await;
+    let held = attach(program.clone(), "held/1").await;
+    for request in [
+        rpc::AttachRequest { mode: rpc::AttachMode::Exclusive.into(), ..reader() },
+        rpc::AttachRequest { mode: rpc::AttachMode::Shared.into(), ..reader() },
+        rpc::AttachRequest { take_over: true, ..reader() },
+        rpc::AttachRequest { excludes_writers: true, ..reader() },
+        rpc::AttachRequest { roll_back_to: "s".to_owned(), ..reader() },
+        rpc::AttachRequest { standby_role: rpc::StandbyRole::Follow.into(), ..reader() },
+        rpc::AttachRequest { request: READABLE.to_owned(), ..reader() },
+        rpc::AttachRequest { request: "foreign/2".to_owned(), resume: true, ..reader() },
+    ] {
+        let verdict = call(&program, "Meta/Attach", request.encode_to_vec()).await;
+        assert_eq!(verdict, Verdict::Denied, "{request:?}");
+    }
+    for (session, force, expected) in [
+        (foreign, false, Verdict::Denied),
+        (held, true, Verdict::Denied),
+        (held, false, Verdict::Allowed),
+    ] {
+        let request = rpc::DetachRequest { session, force, ..Default::default() };
+        let verdict = call(&program, "Meta/Detach", request.encode_to_vec()).await;
+        assert_eq!(verdict, expected, "{request:?}");
+    }
 }

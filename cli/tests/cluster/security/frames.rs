@@ -10,7 +10,7 @@ use tidewater_proto::{
     header::{self, Header},
     ids::VolumeId,
     link,
-    peer::{Refusal, Reply},
+    peer::{Action, Refusal, Reply},
     rpc::{self, hello::Who},
     socket::Socket,
     tls::Role,
@@ -114,7 +114,7 @@ fn one_of_each_kind(volume: u64) -> Vec<Frame> {
 }
 
 pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
-    let Objects { cluster, own, other } = objects;
+    let Objects { cluster, own, other, .. } = objects;
     let client = |program: &Object, of: &Object| {
         let program = program.name.to_owned();
         let volume = of.volume;
@@ -164,5 +164,30 @@ pub(super) async fn check(site: &Site, callers: &Callers, objects: &Objects) {
             });
             join_all(tries).await;
         }
+    }
+}
+
+pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Objects) {
+    let volume = objects.readable.volume;
+    for (session, frame) in (100..).zip(one_of_each_kind(volume)) {
+        let Frame::Request { request, .. } = &frame else { continue };
+        let writes = matches!(
+            request.action,
+            Action::Write { .. }
+                | Action::Zero { .. }
+                | Action::Compare { .. }
+                | Action::CopyUp { .. }
+        );
+        let hello = rpc::Hello {
+            version: header::VERSION.into(),
+            cluster: objects.cluster.clone(),
+            who: Some(Who::Client(rpc::HelloClient { volume, session, ..Default::default() })),
+            ..Default::default()
+        };
+        let program = callers.with_role(Role::Program);
+        let sent = send(site.shards[0], false, program, hello, std::slice::from_ref(&frame));
+        let verdict = timeout(LIMIT, sent).await.expect("the server answers or closes");
+        let expected = if writes { Verdict::Denied } else { Verdict::Served };
+        assert_eq!(verdict, expected, "kind {}", samples::kind(&frame));
     }
 }

@@ -237,3 +237,42 @@ fn shared_gateway_and_library_agree_on_grants() {
     run(&site, "alice", "volume rename secret web/open");
     assert_access(&site, port, "web/grandchild", true);
 }
+
+#[test]
+fn read_only_grant_serves_a_clone_and_leaves_its_template_unchanged() {
+    if !have(&["bash", "qemu-io"]) {
+        return;
+    }
+    let mut site = start();
+    site.issue("web", "--role program --volume 'web/*' --read-only-volume base --host 127.0.0.1");
+    fs::write(site.path("image"), vec![7; 2 << 20]).expect("written");
+    site.shell.run("tidewater --tls-dir alice volume import image base --replicas 1");
+    run(&site, "alice", "snapshot create base@v1");
+    run(&site, "alice", "snapshot clone base@v1 web/clone");
+
+    let port = site.gateway("--tls-dir web --export-all");
+    let commands = "-c 'write -P 1 512 512' -c 'read -P 1 512 512' -c 'read -P 7 1024 1M'";
+    site.shell.await_code(&format!("qemu-io {commands} {}", qemu(port, "web/clone", "web")), 0);
+    site.until("web", "attach list web/clone -o name", |ran| {
+        ran.code == 0 && ran.stdout.is_empty()
+    });
+    run(&site, "web", "volume flatten web/clone");
+    run(&site, "web", "volume show base");
+    site.shell.run("tidewater --tls-dir web volume export base@v1 - | cmp - image");
+    site.shell.run("tidewater --tls-dir web backup create base@v1 --repo repo");
+    for command in ["snapshot create base@own", "snapshot rollback base@v1 --confirm base"] {
+        assert_denied(&site, "web", command, "not read-only");
+    }
+
+    // This gateway may write, so it must enforce its client's grant.
+    let read = |port, name| format!("qemu-io -r -c 'read -P 7 0 2M' {}", qemu(port, name, "web"));
+    let port = site.gateway("--tls-dir c1 --export-all");
+    site.shell.await_code(&read(port, "base@v1"), 0);
+    fails(&site, &read(port, "base"), "no such export");
+    let port = site.gateway("--tls-dir web --export-all --mode read-only");
+    site.shell.await_code(&read(port, "base"), 0);
+
+    let issue = "tidewater cert issue x --ca ca --out x --read-only-volume web/a";
+    fails(&site, &format!("{issue} --role viewer"), "only to --role program");
+    fails(&site, &format!("{issue} --role program --volume 'web/*'"), "cannot be read-only");
+}

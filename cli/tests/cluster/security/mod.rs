@@ -27,6 +27,8 @@ fn every_call_and_frame_is_allowed_only_to_its_roles() {
     tokio::task::LocalSet::new().block_on(&runtime.expect("a runtime"), async {
         let objects = calls::prepare(&site, &callers).await;
         frames::check(&site, &callers, &objects).await;
+        frames::check_read_only(&site, &callers, &objects).await;
+        calls::check_read_only(&site, &callers, &objects).await;
         calls::check(&site, &callers, &objects).await;
     });
 }

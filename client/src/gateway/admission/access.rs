@@ -6,7 +6,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use tidewater_proto::{
-    grants::VolumeNames,
+    grants::{Right, VolumeNames},
     ids::VolumeId,
     tls::{self, Caller, Identity, Role},
 };
@@ -23,6 +23,11 @@ pub(crate) struct Access {
     /// `None` if the exports are not volumes, or the cluster withholds the names. Grants then match the configured
     /// names.
     names: Option<VolumeNames>,
+}
+
+/// A read-only grant admits a client only to an export whose attachment cannot write.
+pub(super) fn right_for(export: &ExportHandle) -> Right {
+    if export.info().read_only { Right::Read } else { Right::Write }
 }
 
 impl Access {
@@ -46,28 +51,30 @@ impl Access {
     }
 
     pub(super) fn allows(&self, export: &ExportHandle) -> bool {
+        let right = right_for(export);
         match self.program() {
-            Some((identity, names)) => names.allows(identity, export.volume_id()),
-            None => self.matches(&export.config.volume),
+            Some((identity, names)) => names.allows_right(identity, export.volume_id(), right),
+            None => self.matches(&export.config.volume, right),
         }
     }
 
-    /// Whether the client may have the volume or snapshot `name` attached on demand.
-    pub(super) fn may_demand(&self, name: &str) -> bool {
+    /// Whether the client may have the volume or snapshot `name` attached on demand, in a mode that needs `right`.
+    pub(super) fn may_demand(&self, name: &str, right: Right) -> bool {
         match self.program() {
             Some((identity, names)) => {
-                names.resolve(name).is_some_and(|id| names.allows(identity, id))
+                let right = if names.is_snapshot(name) { Right::Read } else { right };
+                names.resolve(name).is_some_and(|id| names.allows_right(identity, id, right))
             }
-            None => self.matches(name),
+            None => self.matches(name, right),
         }
     }
 
     /// Whether the client's role or grants cover `name`, whatever volume that refers to.
-    pub(crate) fn matches(&self, name: &str) -> bool {
+    pub(crate) fn matches(&self, name: &str, right: Right) -> bool {
         match &self.caller {
             Caller::Trusted => true,
             Caller::Anonymous => false,
-            Caller::Certified(identity) => identity.may_use(name),
+            Caller::Certified(identity) => right.is_held(identity, name),
         }
     }
 
@@ -90,9 +97,11 @@ impl Access {
     }
 
     /// Resolves once a rename has taken `volume` out of the client's grants.
-    pub(super) async fn lost(self, volume: VolumeId) {
+    pub(super) async fn lost(self, volume: VolumeId, right: Right) {
         match self.program() {
-            Some((identity, names)) => names.grant(Arc::clone(identity), volume).lost().await,
+            Some((identity, names)) => {
+                names.track(Arc::clone(identity), volume, right).lost().await
+            }
             None => pending().await,
         }
     }

@@ -16,7 +16,7 @@ use std::{
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tidewater_proto::{
-    grants::VolumeNames,
+    grants::{Right, VolumeNames},
     meta_client::MetaClient,
     rpc::HandoverStage,
     tls::{self, Caller},
@@ -44,6 +44,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) const STALE: &str =
     "the volume may have changed while this client was disconnected; restart the client";
+
+/// Whether a client has a right on the export with some name.
+type Check = fn(&Access, &str, Right) -> bool;
 
 pub(crate) struct Admission {
     pub(crate) catalog: Rc<Catalog>,
@@ -139,19 +142,33 @@ impl Client<'_> {
     pub(crate) async fn list(&self) -> Result<(Vec<Rc<ExportHandle>>, Vec<String>), String> {
         let catalog = &self.admission.catalog;
         if self.admission.settings.template.is_some() {
-            let mut names = match self.access.granted_volumes().await {
+            let names = match self.access.granted_volumes().await {
                 Some(names) => names,
                 None => catalog.on_demand_names().await?,
             };
-            names.retain(|name| self.access.matches(name));
-            return Ok((Vec::new(), names));
+            return Ok((Vec::new(), self.permitted(names, Access::matches).await));
         }
         let attached: Vec<_> = self.visible.iter().filter_map(Weak::upgrade).collect();
         let mut names = catalog.on_demand_names().await?;
-        names.retain(|name| {
-            self.access.may_demand(name) && attached.iter().all(|e| e.name() != name)
-        });
-        Ok((attached, names))
+        names.retain(|name| attached.iter().all(|export| export.name() != name));
+        Ok((attached, self.permitted(names, Access::may_demand).await))
+    }
+
+    async fn permitted(&self, names: Vec<String>, check: Check) -> Vec<String> {
+        let mut permitted = Vec::new();
+        for name in names {
+            if self.permits(&name, check).await {
+                permitted.push(name);
+            }
+        }
+        permitted
+    }
+
+    /// A client with a read-only grant must not make the gateway attach as a writer, which would fence or block others.
+    async fn permits(&self, name: &str, check: Check) -> bool {
+        check(&self.access, name, Right::Write)
+            || check(&self.access, name, Right::Read)
+                && self.admission.catalog.is_read_only(name.to_owned()).await
     }
 
     /// Looks up an export, which may attach its volume. An error is the reason to send to the client.
@@ -170,7 +187,7 @@ impl Client<'_> {
         // A client without a grant must neither cause an attach nor learn that the export exists.
         let mut visible = self.visible.iter().filter_map(Weak::upgrade);
         let is_visible = visible.any(|export| name.is_empty() || export.name() == name);
-        if !is_visible && !self.access.may_demand(&name) {
+        if !is_visible && !self.permits(&name, Access::may_demand).await {
             return Err("no such export".to_owned());
         }
         let export = self.admission.catalog.get(name).await?;
@@ -328,7 +345,7 @@ impl Client<'_> {
     /// Resolves when the admitted client must be disconnected. The future may move to the export's loop.
     pub(crate) fn revoked(&self, export: &ExportHandle) -> impl Future<Output = Denial> + use<> {
         let withdrawn = export.disconnect.clone();
-        let lost = self.access.clone().lost(export.volume_id());
+        let lost = self.access.clone().lost(export.volume_id(), access::right_for(export));
         async move {
             tokio::select! {
                 () = withdrawn.cancelled() => Denial::Withdrawn,

@@ -24,6 +24,7 @@ pub(crate) enum Query {
     Export(String, Reply<Rc<ExportHandle>>),
     Names(Reply<Vec<String>>),
     MayExist(String, Reply<bool>),
+    IsReadOnly(String, Reply<bool>),
 }
 
 pub(crate) struct Catalog {
@@ -69,6 +70,11 @@ impl Catalog {
     /// Whether `name` is an export, or the cluster cannot rule that out in time. Attaches nothing.
     pub(crate) async fn may_exist(&self, name: String) -> Result<bool, String> {
         self.ask(|reply| Query::MayExist(name, reply)).await
+    }
+
+    /// Whether the export `name` is configured to attach read-only. Attaches nothing.
+    pub(crate) async fn is_read_only(&self, name: String) -> bool {
+        self.ask(|reply| Query::IsReadOnly(name, reply)).await.unwrap_or(false)
     }
 
     /// Returns a check, for any loop to await later, of whether a new connection would reach `export`. A reload or a

@@ -209,6 +209,13 @@ impl<'a> Manager<'a> {
                     None => drop(reply.send(Ok(false))),
                 }
             }
+            Query::IsReadOnly(name, reply) => {
+                let config =
+                    self.wanted.config(&name).cloned().or_else(|| self.wanted.on_demand(&name));
+                drop(reply.send(Ok(
+                    config.is_some_and(|config| config.mode == crate::open::Mode::ReadOnly),
+                )));
+            }
             Query::Export(name, reply) => {
                 let default = settings.config.exports.first().filter(|_| name.is_empty());
                 let name = default.map_or(name, |config| config.name().to_owned());

@@ -2,7 +2,7 @@
 
 use std::{future::pending, rc::Rc, sync::Arc};
 
-use tidewater_proto::tls::Caller;
+use tidewater_proto::{grants::Right, tls::Caller};
 
 use super::{
     channel::Channel,
@@ -29,7 +29,8 @@ pub(super) async fn serve_devices<D: LocalBlockDevice>(
     exports: &[Rc<Export<D>>],
 ) -> Ended {
     let access = Access::of(caller, None).await;
-    let allowed: Vec<_> = exports.iter().filter(|export| access.matches(&export.volume)).collect();
+    let allowed: Vec<_> =
+        exports.iter().filter(|export| access.matches(&export.volume, Right::Write)).collect();
     let infos = allowed.iter().map(|export| ExportInfo {
         description: export.description.clone(),
         multi_conn: !export.shared,

@@ -2,6 +2,7 @@
 
 mod forwarding;
 mod membership;
+mod read_only;
 mod rules;
 mod scope;
 mod sender;
@@ -29,8 +30,8 @@ use crate::consensus::{
     caller::{CALLER, caller},
 };
 
-pub(super) use self::scope::check_grants;
 pub(crate) use self::{forwarding::Forwarder, sender::Accepted};
+pub(super) use self::{read_only::name_reader, scope::check_grants};
 
 /// The largest request of a program. It equals tonic's default message limit.
 const REQUEST_BYTES_MAX: usize = 4 << 20;

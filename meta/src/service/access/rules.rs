@@ -80,14 +80,15 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Meta", "Attach") => or_program!(USE, |s, r: AttachRequest| s.attach(&r)),
         ("Meta", "Detach") => or_program!(USE, |s, r: DetachRequest| s.detach(&r)),
         ("Meta", "GetAttachment") => {
-            or_program!(READ, |s, r: AttachmentRequest| s.session(r.session))
+            or_program!(READ, |s, r: AttachmentRequest| s.read_session(r.session))
         }
+        ("Meta", "EnsureSegment") => or_program!(USE, |s, r: SegmentRequest| s.volume_id(r.volume)),
         // `FindSegment` grants a lease that delays writers, so it is not a plain read.
-        ("Meta", "EnsureSegment" | "FindSegment") => {
-            or_program!(USE, |s, r: SegmentRequest| s.volume_id(r.volume))
+        ("Meta", "FindSegment") => {
+            or_program!(USE, |s, r: SegmentRequest| s.read_volume_id(r.volume))
         }
         ("Meta", "ListSegments") => {
-            or_program!(READ, |s, r: ListSegmentsRequest| s.volume_id(r.volume))
+            or_program!(READ, |s, r: ListSegmentsRequest| s.read_volume_id(r.volume))
         }
         ("Meta", "Watch") => or_program!(READ, |s, r: WatchRequest| s.watch(&r)),
 
@@ -132,7 +133,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Erasure", "SetErasurePolicy" | "EncodeVolume" | "ThawVolume") => only(ADMIN),
         ("Erasure", "ListCodingStatus") => {
-            or_program!(READ, |s, r: ListCodingStatusRequest| s.volume(&r.volume))
+            or_program!(READ, |s, r: ListCodingStatusRequest| s.read_volume(&r.volume))
         }
         ("Erasure", "ReportCoding") => only(SERVER),
 
@@ -150,7 +151,7 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Health", "GetHealth") => only(READ),
         ("Health", "ListVolumeHealth") => {
-            or_program!(READ, |s, r: ListVolumeHealthRequest| s.volume(&r.volume))
+            or_program!(READ, |s, r: ListVolumeHealthRequest| s.read_volume(&r.volume))
         }
 
         ("Jobs", "ListJobs") => or_program!(READ, |s, r: ListJobsRequest| s.jobs(&r.volume)),
@@ -210,10 +211,10 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Snapshots", "ListSnapshotSchedules") => only(READ),
         ("Snapshots", "ReportSnapshots") => only(SERVER),
         ("Snapshots", "ListSnapshots") => {
-            or_program!(READ, |s, r: ListSnapshotsRequest| s.volume(&r.volume))
+            or_program!(READ, |s, r: ListSnapshotsRequest| s.read_volume(&r.volume))
         }
         ("Snapshots", "GetSnapshot") => {
-            or_program!(READ, |s, r: SnapshotRequest| s.volume(&r.volume))
+            or_program!(READ, |s, r: SnapshotRequest| s.read_volume(&r.volume))
         }
         ("Snapshots", "FinishRollback" | "FinishFlatten") => {
             or_program!(USE, |s, r: AttachmentRequest| s.session(r.session))
@@ -247,7 +248,9 @@ pub(super) fn of(path: &str) -> Option<Rule> {
 
         ("Tiering", "ReportTiers") => only(SERVER),
         ("Tiering", "ListTierPolicies" | "GetTierStatus") => only(READ),
-        ("Tiering", "GetHeatMap") => or_program!(READ, |s, r: HeatMapRequest| s.volume(&r.volume)),
+        ("Tiering", "GetHeatMap") => {
+            or_program!(READ, |s, r: HeatMapRequest| s.read_volume(&r.volume))
+        }
         ("Tiering", "SetTierPolicy" | "DrainDevice") => only(ADMIN),
 
         ("Upgrades", "GetUpgradeStatus") => only(READ),

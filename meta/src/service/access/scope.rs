@@ -1,12 +1,13 @@
 //! Checks that a program's request concerns only its own name and its granted volumes and programs.
 
 use tidewater_proto::{
-    grants,
+    grants::{self, Right},
     ids::{SessionId, VolumeId},
     rpc,
     tls::Identity,
 };
 
+use super::read_only::{self, FULL_GRANT};
 use crate::{
     consensus::Failure,
     schedule::jobs::JobId,
@@ -39,21 +40,22 @@ pub(super) fn decode<R: prost::Message + Default>(body: &[u8]) -> Result<R, Deni
     message.ok_or_else(|| Denial::Forbidden("send a malformed request".to_owned()))
 }
 
-/// Applies [`grants::check_with_clones`] to the replicated state.
+/// Applies [`grants::check_right`] to the replicated state.
 pub(in crate::service) fn check_grants(
     state: &State,
     identity: &Identity,
     volume: VolumeId,
+    right: Right,
 ) -> Result<(), VolumeId> {
     let lookup = |id: VolumeId| {
         let parent = state.snapshots.clones.get(&id).map(|row| row.parent.volume);
         Some((state.volumes.get(&id)?.name.as_str(), parent))
     };
     let clones = state.snapshots.clones.iter().map(|(&id, _)| id);
-    grants::check_with_clones(identity, volume, lookup, clones)
+    grants::check_right(identity, volume, right, lookup, clones)
 }
 
-fn forbidden(action: &str, needs: &str) -> Denial {
+pub(super) fn forbidden(action: &str, needs: &str) -> Denial {
     Denial::Forbidden(format!("{action}; that needs {needs}"))
 }
 
@@ -81,6 +83,9 @@ impl Scope<'_> {
     pub(super) fn volume(&self, name: &str) -> Result<(), Denial> {
         let denial = || match name {
             "" => forbidden("see all volumes", "the role viewer or admin, so name a volume"),
+            _ if self.identity.may_read(name) => {
+                forbidden(&format!("change volume {name:?}"), FULL_GRANT)
+            }
             _ => forbidden(&format!("use volume {name:?}"), "a grant on the volume"),
         };
         (!name.is_empty() && self.identity.may_use(name)).then_some(()).ok_or_else(denial)
@@ -98,26 +103,26 @@ impl Scope<'_> {
 
     /// Clients recognise a snapshot's label by finding no volume of that name.
     pub(super) fn lookup(&self, name: &str) -> Result<(), Denial> {
-        if self.labelled(name).is_some_and(|volume| self.volume(volume).is_ok()) {
+        if self.labelled(name).is_some_and(|volume| self.read_volume(volume).is_ok()) {
             return Err(Denial::Absent(Rejected::UnknownVolume { name: name.to_owned() }.into()));
         }
-        self.volume(name)
+        self.read_volume(name)
     }
 
     /// A snapshot has the keys of its volume.
     pub(super) fn keys(&self, name: &str) -> Result<(), Denial> {
-        self.volume(self.labelled(name).unwrap_or(name))
+        self.read_volume(self.labelled(name).unwrap_or(name))
     }
 
     /// Reading or writing a clone also needs its ancestors.
     fn contents(&self, name: &str) -> Result<(), Denial> {
-        self.volume(name)?;
+        self.read_volume(name)?;
         let Some(row) = self.state.volume_named(name) else { return Ok(()) };
-        check_grants(self.state, self.identity, row.id).map_err(|ancestor| {
+        check_grants(self.state, self.identity, row.id, Right::Read).map_err(|ancestor| {
             let ancestor = self.state.volumes.get(&ancestor).map_or("", |row| &row.name);
             forbidden(
                 &format!("use volume {ancestor:?}, from which the clone {name:?} inherits"),
-                "a grant on both volumes, or an admin to flatten the clone",
+                "at least a read-only grant on it, or an admin to flatten the clone",
             )
         })
     }
@@ -126,7 +131,8 @@ impl Scope<'_> {
         let id = VolumeId(id);
         match self.state.volumes.get(&id) {
             Some(row) if self.identity.may_use(&row.name) => Ok(()),
-            Some(_) if check_grants(self.state, self.identity, id).is_ok() => Ok(()),
+            Some(_) if check_grants(self.state, self.identity, id, Right::Write).is_ok() => Ok(()),
+            Some(row) if self.identity.may_read(&row.name) => self.volume(&row.name),
             Some(_) => Err(forbidden(&format!("use volume {id}"), "a grant on the volume")),
             None => Err(Denial::Absent(Rejected::UnknownVolumeId { id }.into())),
         }
@@ -155,15 +161,23 @@ impl Scope<'_> {
 
     /// The caller must be able to act both as the holder and as the new program.
     pub(super) fn attribute(&self, request: &rpc::AttributeRequest) -> Result<(), Denial> {
-        self.session(request.session)?;
+        self.hold_session(request.session)?;
         self.heartbeats(&[request.session])?;
         if request.program.is_empty() { Ok(()) } else { self.program(&request.program) }
     }
 
     /// A clone's grant does not extend to its ancestors.
     pub(super) fn ancestor(&self, request: rpc::AncestorRequest) -> Result<(), Denial> {
-        self.session(request.session)?;
-        self.volume_id(request.volume)
+        self.hold_session(request.session)?;
+        self.read_volume_id(request.volume)
+    }
+
+    /// The volume that `request` attaches, and whether it names a snapshot of that volume.
+    pub(super) fn target<'r>(&self, request: &'r rpc::AttachRequest) -> (&'r str, bool) {
+        match self.labelled(&request.volume).filter(|_| request.snapshot.is_empty()) {
+            Some(volume) => (volume, true),
+            None => (&request.volume, !request.snapshot.is_empty()),
+        }
     }
 
     pub(super) fn attach(&self, request: &rpc::AttachRequest) -> Result<(), Denial> {
@@ -172,24 +186,30 @@ impl Scope<'_> {
         }
         if request.resume {
             let earlier = crate::state::apply::attachments::with_key(self.state, &request.request);
-            return earlier.map_or(Ok(()), |row| self.session(row.session.0));
+            return earlier.map_or(Ok(()), |row| self.hold_session(row.session.0));
         }
-        let labelled = self.labelled(&request.volume).filter(|_| request.snapshot.is_empty());
-        self.contents(labelled.unwrap_or(&request.volume))?;
+        let (name, is_snapshot) = self.target(request);
+        self.contents(name)?;
+        if !self.identity.may_use(name) {
+            read_only::check_attach(request, name, is_snapshot)?;
+        }
         if !request.program.is_empty() {
             self.program(&request.program)?;
         }
         // A known idempotency key returns its attachment, whichever volume the request names.
         let earlier = self.state.index.requests.get(&request.request);
-        earlier.map_or(Ok(()), |session| self.session(session.0))
+        earlier.map_or(Ok(()), |session| self.hold_session(session.0))
     }
 
     pub(super) fn detach(&self, request: &rpc::DetachRequest) -> Result<(), Denial> {
-        if request.request.is_empty() {
-            return self.session(request.session);
-        }
-        let session = self.state.index.requests.get(&request.request);
-        self.session(session.ok_or(Denial::Absent(Failure::AttachmentEnded))?.0)
+        let session = if request.request.is_empty() {
+            request.session
+        } else {
+            let session = self.state.index.requests.get(&request.request);
+            session.ok_or(Denial::Absent(Failure::AttachmentEnded))?.0
+        };
+        // Even a reader's forced detach raises the volume's fencing token.
+        if request.force { self.session(session) } else { self.hold_session(session) }
     }
 
     pub(super) fn delete_snapshot(&self, request: &rpc::SnapshotRequest) -> Result<(), Denial> {
@@ -198,7 +218,8 @@ impl Scope<'_> {
         let (key, row) = found.map_err(|rejected| Denial::Absent(rejected.into()))?;
         let why = if row.owner != self.identity.name {
             "which it did not create"
-        } else if self.state.clone_names(|of| of == key).iter().any(|c| !self.identity.may_use(c)) {
+        } else if self.state.clone_names(|of| of == key).iter().any(|c| !self.identity.may_read(c))
+        {
             // The handler's refusal would name them.
             "which has clones outside its grants"
         } else {
@@ -210,7 +231,7 @@ impl Scope<'_> {
 
     /// Without a volume, the handler lists the jobs of the granted volumes.
     pub(super) fn jobs(&self, volume: &str) -> Result<(), Denial> {
-        if volume.is_empty() { Ok(()) } else { self.volume(volume) }
+        if volume.is_empty() { Ok(()) } else { self.read_volume(volume) }
     }
 
     /// A program may cancel a rollback, flatten or standby update of a granted volume, unless the job is known to be
@@ -272,7 +293,7 @@ impl Scope<'_> {
 
     pub(super) fn watch(&self, request: &rpc::WatchRequest) -> Result<(), Denial> {
         match request.filter {
-            Some(rpc::watch_request::Filter::Volume(id)) => self.volume_id(id),
+            Some(rpc::watch_request::Filter::Volume(id)) => self.read_volume_id(id),
             Some(rpc::watch_request::Filter::Server(_)) | None => {
                 Err(forbidden("watch a server", "the role viewer, server or admin"))
             }

@@ -8,6 +8,8 @@ use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 /// with other services does not grant one by accident.
 const ROLE_URI: &str = "urn:tidewater:role:";
 const VOLUME_URI: &str = "urn:tidewater:volume:";
+/// Releases up to 0.3.0 ignore unknown URIs, so they would permit writes despite a marker beside a full grant.
+const READ_ONLY_VOLUME_URI: &str = "urn:tidewater:read-only-volume:";
 const PROGRAM_URI: &str = "urn:tidewater:program:";
 
 /// What the holder of a certificate may do.
@@ -51,6 +53,8 @@ pub struct Identity {
     pub volumes: Vec<String>,
     /// Other programs for which a program may act, in the same form. A host that runs them needs this.
     pub programs: Vec<String>,
+    /// Volumes that a program may only read, in the same form.
+    pub read_only_volumes: Vec<String>,
 }
 
 fn is_granted(grants: &[String], name: &str) -> bool {
@@ -63,13 +67,25 @@ fn is_granted(grants: &[String], name: &str) -> bool {
 impl Identity {
     /// Creates an identity, for issuing a certificate.
     pub fn new(name: impl Into<String>, role: Role, volumes: Vec<String>) -> Self {
-        Self { name: name.into(), role, volumes, programs: Vec::new() }
+        Self {
+            name: name.into(),
+            role,
+            volumes,
+            programs: Vec::new(),
+            read_only_volumes: Vec::new(),
+        }
     }
 
     /// Sets the other programs for which a program may act.
     #[must_use]
     pub fn with_programs(self, programs: Vec<String>) -> Self {
         Self { programs, ..self }
+    }
+
+    /// Sets the volumes that a program may only read.
+    #[must_use]
+    pub fn with_read_only_volumes(self, read_only_volumes: Vec<String>) -> Self {
+        Self { read_only_volumes, ..self }
     }
 
     /// Reads the identity from a DER certificate, without verifying the certificate.
@@ -100,6 +116,7 @@ impl Identity {
         }
         let mut roles = Vec::new();
         let mut volumes = Vec::new();
+        let mut read_only = Vec::new();
         let mut programs = Vec::new();
         for uri in uris {
             if let Some(text) = uri.strip_prefix(ROLE_URI) {
@@ -107,6 +124,8 @@ impl Identity {
                 roles.push(role.ok_or("the certificate names an unknown role")?);
             } else if let Some(text) = uri.strip_prefix(VOLUME_URI) {
                 volumes.push(decode(text).ok_or("the certificate has a malformed volume grant")?);
+            } else if let Some(text) = uri.strip_prefix(READ_ONLY_VOLUME_URI) {
+                read_only.push(decode(text).ok_or("the certificate has a malformed volume grant")?);
             } else if let Some(text) = uri.strip_prefix(PROGRAM_URI) {
                 programs.push(decode(text).ok_or("the certificate has a malformed program grant")?);
             }
@@ -114,15 +133,17 @@ impl Identity {
         let [role] = roles[..] else {
             return Err("the certificate must have one URI name urn:tidewater:role:ROLE");
         };
-        Ok(Self::new(name, role, volumes).with_programs(programs))
+        Ok(Self::new(name, role, volumes).with_programs(programs).with_read_only_volumes(read_only))
     }
 
     /// The URI subject alternative names that encode the role and the grants.
     pub fn uris(&self) -> Vec<String> {
         let grants = self.volumes.iter().map(|volume| format!("{VOLUME_URI}{}", encode(volume)));
         let programs = self.programs.iter().map(|name| format!("{PROGRAM_URI}{}", encode(name)));
+        let read_only = self.read_only_volumes.iter();
+        let read_only = read_only.map(|name| format!("{READ_ONLY_VOLUME_URI}{}", encode(name)));
         let role = format!("{ROLE_URI}{}", self.role.name());
-        [role].into_iter().chain(grants).chain(programs).collect()
+        [role].into_iter().chain(grants).chain(read_only).chain(programs).collect()
     }
 
     /// Whether the subject may read and write the volume called `name`.
@@ -132,6 +153,12 @@ impl Identity {
             Role::Viewer => false,
             Role::Program => is_granted(&self.volumes, name),
         }
+    }
+
+    /// Whether the subject may read the volume called `name`.
+    pub fn may_read(&self, name: &str) -> bool {
+        self.may_use(name)
+            || self.role == Role::Program && is_granted(&self.read_only_volumes, name)
     }
 
     /// Whether the subject may act in the name of `program`. The empty name is nobody's, so it is always allowed.
@@ -207,6 +234,16 @@ mod tests {
     }
 
     #[test]
+    fn a_read_only_grant_is_no_grant_to_an_earlier_release() {
+        let reader =
+            |role| Identity::new("a", role, Vec::new()).with_read_only_volumes(vec!["t/*".into()]);
+        let program = reader(Role::Program);
+        assert!(program.may_read("t/a") && !program.may_use("t/a") && !program.may_read("u"));
+        assert_eq!(program.uris()[1..], ["urn:tidewater:read-only-volume:t/*"]);
+        assert!(!reader(Role::Viewer).may_read("t/a"));
+    }
+
+    #[test]
     fn program_grant_covers_other_names_and_no_volume() {
         let node = Identity::new("node", Role::Program, Vec::new());
         assert!(!node.may_act_as("k8s/web") && !node.manages("node"));
@@ -231,7 +268,9 @@ mod tests {
         #[test]
         fn grants_survive_encoding(volumes in prop::collection::vec(".{1,12}", 0..4)) {
             let programs = volumes.iter().skip(1).cloned().collect();
+            let read_only = volumes.iter().rev().skip(1).cloned().collect();
             let identity = Identity::new("db", Role::Program, volumes).with_programs(programs);
+            let identity = identity.with_read_only_volumes(read_only);
             let uris = identity.uris();
             prop_assert!(uris.iter().all(|uri| uri.bytes().all(|byte| byte.is_ascii_graphic())));
             prop_assert_eq!(Identity::from_uris("db", uris.iter().map(String::as_str)), Ok(identity));
