@@ -14,7 +14,7 @@ use tidewater_proto::meta_client::store;
 use crate::{
     commands::{
         Context, attach, backup, cert, cluster as cluster_verbs, debug, demo, event, failover,
-        health, job, join_token, migration, node, predict, program, quota, schedule, segment,
+        health, host, job, join_token, migration, node, predict, program, quota, schedule, segment,
         snapshot, standby, status, telemetry, tiering, up, vm, volume,
     },
     failure::{Code, Failure},
@@ -97,6 +97,9 @@ enum Noun {
     /// Manage the metadata cluster and its members
     #[command(subcommand)]
     Cluster(cluster_verbs::Verb),
+    /// List hosts, take them out for maintenance and remove them
+    #[command(subcommand)]
+    Host(host::Verb),
     /// List, cordon, drain and remove chunkservers
     #[command(subcommand)]
     Node(node::Verb),
@@ -356,6 +359,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
         meta_nodes::follow(context.cluster.endpoints());
         match noun {
             Noun::Cluster(verb) => cluster_verbs::run(&context, verb).await,
+            Noun::Host(verb) => host::run(&context, verb).await,
             Noun::Node(verb) => node::run(&context, verb).await,
             Noun::Volume(verb) => volume::run(&context, verb).await,
             Noun::Program(verb) => program::run(&context, verb).await,

@@ -18,6 +18,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Cluster administration",
         &[
             "cluster",
+            "host",
             "node",
             "device",
             "quota",
@@ -48,6 +49,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("backup create", "disk --repo /mnt/backups"),
     ("backup restore", "disk disk-restored --repo /mnt/backups"),
     ("gateway run", "--export disk --listen 127.0.0.1:10809"),
+    ("host maintenance start", "node2"),
+    ("host remove", "node3"),
     ("node drain", "s3"),
     ("predict replay", "load.csv --html report.html"),
 ];

@@ -10,6 +10,7 @@ mod flatten;
 mod force;
 pub(crate) mod handover;
 mod health;
+mod hosts;
 mod import;
 mod jobs;
 mod join;

@@ -15,6 +15,13 @@ pub struct MetaConfig {
     /// The `host:port` that peers connect to, if different from `listen`.
     #[serde(default)]
     pub advertise: Option<String>,
+    /// The name of this node's host. The default is the label of the chunkservers at the node's IP address, or else
+    /// `machine_name`.
+    #[serde(default)]
+    pub host: Option<String>,
+    /// The name that the operating system has for the machine.
+    #[serde(default)]
+    pub machine_name: Option<String>,
     /// Data directory.
     pub dir: PathBuf,
     /// Expected cluster id. A data directory from another cluster is rejected.
@@ -166,6 +173,8 @@ impl MetaConfig {
             node,
             listen,
             advertise: None,
+            host: None,
+            machine_name: None,
             dir,
             cluster: None,
             witness: false,

@@ -9,6 +9,7 @@ use crate::state::{
     State,
     apply::apply,
     command::{Command, CreateVolume, InitCluster, Proposal, RegisterServer},
+    hosts::{self, Purpose},
     outcome::Outcome,
     rows::{Device, Tier, Topology},
 };
@@ -79,6 +80,16 @@ pub(crate) fn register(id: u64, run: u64) -> RegisterServer {
             failed: false,
         }],
     }
+}
+
+/// Takes the host of server `id` out of service, with a meta node of the same id.
+pub(crate) fn withdrawal(id: u64, purpose: Purpose) -> Command {
+    Command::Host(hosts::Op::Withdraw {
+        name: format!("host-{id}"),
+        purpose,
+        servers: [ServerId(id)].into(),
+        meta_nodes: [id].into(),
+    })
 }
 
 pub(crate) fn volume(name: &str, replicas: u8) -> CreateVolume {

@@ -11,7 +11,7 @@ use tidewater_proto::{
     rpc,
 };
 
-use super::{ServerArg, maintenance, upgrade};
+use super::{HostNames, MetaArg, ServerArg, maintenance, upgrade};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
@@ -79,14 +79,14 @@ pub(crate) enum Verb {
     },
     /// Remove a meta node from the cluster
     RemoveMember {
-        /// Meta node id
-        id: u64,
+        /// Host name, or meta node id such as m2
+        id: MetaArg,
     },
     /// Record the new addresses of meta nodes that have moved; works without a leader
     SetAddresses {
-        /// A running member and its new address, as ID=HOST:PORT (repeatable)
+        /// A running member and its new address, as ID=HOST:PORT; its host's name can stand for ID (repeatable)
         #[arg(long = "node", required = true)]
-        nodes: Vec<NodeArg>,
+        nodes: Vec<maintenance::MovedNode>,
     },
     /// Save the current metadata to a file, for `meta restore`; it contains no volume data
     Backup {
@@ -95,7 +95,7 @@ pub(crate) enum Verb {
     },
     /// Finish a restore without permanently lost chunkservers or key slots
     FinishRestore {
-        /// Lost chunkserver, which must stay offline; data stored only there is lost (repeatable)
+        /// Lost host or chunkserver, which must stay offline; data stored only there is lost (repeatable)
         #[arg(long = "without", required_unless_present = "without_keys")]
         without: Vec<ServerArg>,
         /// Accept that no chunkserver has intact key slots; encrypted volumes may appear as plain ones
@@ -104,8 +104,8 @@ pub(crate) enum Verb {
     },
     /// Transfer leadership to another meta node; a witness takes it back after an hour
     TransferLeader {
-        /// Id of the node that should lead
-        to: u64,
+        /// Host name or id of the node that should lead
+        to: MetaArg,
     },
 }
 
@@ -123,7 +123,9 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         }
         Verb::Members => {
             let status = status(context).await?;
-            let members: Vec<_> = status.nodes.iter().map(MemberView::from).collect();
+            let names = HostNames::known_to(&context.cluster).await;
+            let members: Vec<_> =
+                status.nodes.iter().map(|node| MemberView::new(node, &names)).collect();
             context.output.list(&members)
         }
         Verb::AddMember { node } => {
@@ -132,22 +134,19 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             context.output.done()
         }
         Verb::RemoveMember { id } => {
+            let id = id.resolve(context).await?;
             context.confirm(&format!("Remove meta node {id} from the cluster?"))?;
             let request = rpc::RemoveMetaNodeRequest { id };
             context.cluster.remove_meta_node(request).await?;
             context.output.done()
         }
-        Verb::SetAddresses { nodes } => {
-            let node =
-                |NodeArg { id, address }| rpc::MetaNode { id, address, ..Default::default() };
-            maintenance::set_addresses(context, nodes.into_iter().map(node).collect()).await
-        }
+        Verb::SetAddresses { nodes } => maintenance::set_addresses(context, nodes).await,
         Verb::Backup { file } => maintenance::back_up(context, &file).await,
         Verb::FinishRestore { without, without_keys } => {
             finish_restore(context, without, without_keys).await
         }
         Verb::TransferLeader { to } => {
-            let request = rpc::TransferLeaderRequest { to };
+            let request = rpc::TransferLeaderRequest { to: to.resolve(context).await? };
             context.cluster.transfer_leader(request).await?;
             context.output.done()
         }
@@ -246,13 +245,13 @@ async fn finish_restore(
         return Err(Failure::new(Code::Conflict, message)
             .hint("restart a server with an intact file, or accept the loss with --without-keys"));
     }
-    let mut names: Vec<_> = without.iter().map(|ServerArg(id)| format!("s{id}")).collect();
+    let without = ServerArg::resolve_all(context, &without).await?;
+    let mut names: Vec<_> = without.iter().map(|id| format!("s{id}")).collect();
     names.extend(without_keys.then(|| "the damaged key slots".to_owned()));
     context.confirm(&format!(
         "Finish the restore without {}? Data stored only there will be lost.",
         names.join(", ")
     ))?;
-    let without = without.into_iter().map(|ServerArg(id)| id).collect();
     context.cluster.finish_restore(rpc::FinishRestoreRequest { without }).await?;
     context.output.done()
 }
@@ -323,12 +322,15 @@ struct MemberView {
     voter: bool,
     leader: bool,
     matched: u64,
+    /// Empty if unknown.
+    host: String,
 }
 
-impl From<&rpc::MetaNode> for MemberView {
-    fn from(n: &rpc::MetaNode) -> Self {
+impl MemberView {
+    fn new(n: &rpc::MetaNode, names: &HostNames) -> Self {
         let rpc::MetaNode { id, address, voter, leader, matched } = n.clone();
-        Self { id, address, voter, leader, matched }
+        let host = names.host_of(&format!("m{id}")).unwrap_or_default().to_owned();
+        Self { id, address, voter, leader, matched, host }
     }
 }
 
@@ -344,4 +346,5 @@ item! {
     },
     // Only the leader tracks replication progress.
     "MATCHED" => if self.matched == 0 { "-".to_owned() } else { self.matched.to_string() },
+    "HOST" => or_dash(Some(&self.host)),
 }

@@ -1,13 +1,13 @@
 //! `tidewater event`: the audit trail of everything the cluster changed, and why.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::Subcommand;
 use serde::Serialize;
 use tidewater_proto::rpc;
 
 use crate::{
-    commands::Context,
+    commands::{Context, HostNames},
     failure::Failure,
     output::{Format, Output, item, time},
     units::Span,
@@ -90,14 +90,21 @@ async fn all_after(
     after: &mut u64,
     wanted: &EventFilter,
 ) -> Result<Vec<EventView>, Failure> {
-    let mut all = Vec::new();
+    let mut all: Vec<EventView> = Vec::new();
     loop {
         let request = rpc::ListEventsRequest { after_revision: *after, limit: 0 };
         let page = context.cluster.list_events(request).await?.events;
-        let Some(last) = page.last() else { return Ok(all) };
+        let Some(last) = page.last() else { break };
         *after = last.revision;
         all.extend(page.into_iter().filter(|event| wanted.has(event)).map(EventView::from));
     }
+    if !all.is_empty() {
+        let names = HostNames::known_to(&context.cluster).await;
+        for event in &mut all {
+            event.name_hosts(&names, context.output.format);
+        }
+    }
+    Ok(all)
 }
 
 #[derive(Serialize)]
@@ -109,12 +116,36 @@ struct EventView {
     reason: String,
     subject: String,
     detail: String,
+    /// The hosts of the chunkservers and meta nodes that the event mentions.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    hosts: BTreeSet<String>,
+}
+
+impl EventView {
+    /// Skips the fields that may hold the name of a volume or a snapshot, which can look like an id.
+    fn name_hosts(&mut self, names: &HostNames, format: Format) {
+        let texts = match self.kind.split('-').next() {
+            Some("server" | "device") => vec![&mut self.subject],
+            Some("volume" | "snapshot" | "backup" | "standby" | "job" | "program") => Vec::new(),
+            _ => vec![&mut self.actor, &mut self.reason, &mut self.detail],
+        };
+        self.hosts = names.present(format, texts);
+    }
 }
 
 impl From<rpc::Event> for EventView {
     fn from(e: rpc::Event) -> Self {
         let rpc::Event { revision, time_ms, kind, actor, reason, subject, detail } = e;
-        Self { revision, time: time(time_ms), kind, actor, reason, subject, detail }
+        Self {
+            revision,
+            time: time(time_ms),
+            kind,
+            actor,
+            reason,
+            subject,
+            detail,
+            hosts: BTreeSet::new(),
+        }
     }
 }
 

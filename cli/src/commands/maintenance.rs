@@ -8,13 +8,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use serde::Serialize;
 use tidewater_base::status_of;
 use tidewater_client::{Cluster, MetaError};
 use tidewater_proto::rpc;
 
-use super::Context;
+use super::{Context, HostNames, MetaArg};
 use crate::{
     failure::{Code, Failure},
     output::item,
@@ -46,11 +46,44 @@ pub(super) async fn back_up(context: &Context, path: &Path) -> Result<(), Failur
         .one(&BackupView { file: path.display().to_string(), size_bytes: backup.len() as u64 })
 }
 
+/// A member and its new address, as `ID=HOST:PORT` or `NAME=HOST:PORT`.
+#[derive(Clone, Debug)]
+pub(crate) struct MovedNode {
+    node: MetaArg,
+    address: String,
+}
+
+impl std::str::FromStr for MovedNode {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const FORM: &str = "expected ID=HOST:PORT, such as 1=10.0.0.1:7400 or node1=10.0.0.1:7400";
+        let (node, address) =
+            text.split_once('=').filter(|(_, address)| address.contains(':')).ok_or(FORM)?;
+        let node = node.parse().ok().filter(|node| *node != MetaArg::Id(0)).ok_or(FORM)?;
+        Ok(Self { node, address: address.to_owned() })
+    }
+}
+
+impl MovedNode {
+    /// Asks the node itself for the names, because the old addresses may reach no node.
+    async fn resolve(self) -> Result<rpc::MetaNode, Failure> {
+        let id = if let MetaArg::Id(id) = self.node {
+            id
+        } else {
+            // Reports a node that is down, which would otherwise seem to be an unknown host.
+            status_of(&self.address).await?;
+            let node =
+                Cluster::builder().endpoints([&self.address]).timeout(NODE_TIMEOUT).build()?;
+            self.node.resolve_in(&HostNames::known_to(&node).await)?
+        };
+        Ok(rpc::MetaNode { id, address: self.address, ..Default::default() })
+    }
+}
+
 /// Sends the new addresses to every member, until one of them leads and commits the change.
-pub(super) async fn set_addresses(
-    context: &Context,
-    nodes: Vec<rpc::MetaNode>,
-) -> Result<(), Failure> {
+pub(super) async fn set_addresses(context: &Context, moved: Vec<MovedNode>) -> Result<(), Failure> {
+    let nodes = try_join_all(moved.into_iter().map(MovedNode::resolve)).await?;
     if nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>().len() < nodes.len() {
         return Err(Failure::new(Code::Usage, "a meta node is listed twice"));
     }

@@ -27,7 +27,7 @@ const OUTAGE_LIMIT: Duration = Duration::from_mins(5);
 pub(crate) struct MigrateArgs {
     /// Volume name
     volume: String,
-    /// Destination servers, at least as many as the volume has replicas, such as s4,s5,s6
+    /// Destination hosts or servers, at least as many as the volume has replicas, such as s4,s5,s6
     #[arg(long, value_name = "SERVERS", value_delimiter = ',', group = "destination")]
     to: Vec<ServerArg>,
     /// Move to the servers whose fastest device is of this tier
@@ -99,7 +99,7 @@ pub(crate) struct Watched {
 pub(crate) async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure> {
     let request = rpc::StartMigrationRequest {
         volume: args.volume,
-        servers: args.to.iter().map(|server| server.0).collect(),
+        servers: ServerArg::resolve_all(context, &args.to).await?,
         tier: TierArg::or_unspecified(args.to_tier).into(),
         first_segment: args.segments.map(|range| range.0),
         last_segment: args.segments.and_then(|range| range.1),

@@ -14,6 +14,7 @@ mod erasure;
 pub(crate) mod event;
 pub(crate) mod failover;
 pub(crate) mod health;
+pub(crate) mod host;
 mod image;
 pub(crate) mod job;
 mod join;
@@ -43,16 +44,4 @@ pub(crate) mod vm;
 pub(crate) mod volume;
 
 pub(crate) use context::{ConfirmArgs, Context};
-
-/// A server's id on the command line, "3" or "s3".
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ServerArg(pub(crate) u64);
-
-impl std::str::FromStr for ServerArg {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let digits = text.strip_prefix(['s', 'S']).unwrap_or(text);
-        digits.parse().map(Self).map_err(|_| "expected a server's id, such as s3")
-    }
-}
+pub(crate) use host::names::{HostNames, MetaArg, ServerArg};

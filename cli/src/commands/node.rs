@@ -17,27 +17,27 @@ pub(crate) enum Verb {
     List,
     /// Show a chunkserver and its devices
     Show {
-        /// Chunkserver id, such as s3
+        /// Host name, or chunkserver id such as s3
         node: ServerArg,
     },
     /// Stop placing new replicas on a chunkserver
     Cordon {
-        /// Chunkserver id, such as s3
+        /// Host name, or chunkserver id such as s3
         node: ServerArg,
     },
     /// Move all replicas and fragments off a chunkserver and stop placing new ones there
     Drain {
-        /// Chunkserver id, such as s3
+        /// Host name, or chunkserver id such as s3
         node: ServerArg,
     },
     /// Allow new replicas on a chunkserver again, cancelling any drain
     Uncordon {
-        /// Chunkserver id, such as s3
+        /// Host name, or chunkserver id such as s3
         node: ServerArg,
     },
     /// Permanently remove a chunkserver that holds no replicas or fragments
     Remove {
-        /// Chunkserver id, such as s3
+        /// Host name, or chunkserver id such as s3
         node: ServerArg,
     },
 }
@@ -48,7 +48,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             let servers = list(context).await?;
             context.output.list(&servers.iter().map(NodeView::from).collect::<Vec<_>>())
         }
-        Verb::Show { node: ServerArg(id) } => {
+        Verb::Show { node } => {
+            let id = node.resolve(context).await?;
             let servers = list(context).await?;
             let server = servers.iter().find(|s| id_of(s) == id);
             let server = server.ok_or_else(|| {
@@ -60,7 +61,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         Verb::Cordon { node } => set(context, node, Some(true), None).await,
         Verb::Drain { node } => set(context, node, None, Some(true)).await,
         Verb::Uncordon { node } => set(context, node, Some(false), None).await,
-        Verb::Remove { node: ServerArg(server) } => {
+        Verb::Remove { node } => {
+            let server = node.resolve(context).await?;
             context.confirm(&format!(
                 "Remove chunkserver s{server}? Its data directory can never rejoin the cluster."
             ))?;
@@ -73,12 +75,14 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
 
 async fn set(
     context: &Context,
-    ServerArg(server): ServerArg,
+    node: ServerArg,
     cordoned: Option<bool>,
     draining: Option<bool>,
 ) -> Result<(), Failure> {
-    let request = rpc::SetServerRequest { server, cordoned, draining };
-    context.cluster.set_server(request).await?;
+    for server in ServerArg::resolve_all(context, &[node]).await? {
+        let request = rpc::SetServerRequest { server, cordoned, draining };
+        context.cluster.set_server(request).await?;
+    }
     context.output.done()
 }
 

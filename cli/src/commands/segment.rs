@@ -24,7 +24,7 @@ pub(crate) enum Verb {
         volume: String,
         /// Segment index
         index: u32,
-        /// Chunkserver of the new primary, such as s3
+        /// Host or chunkserver of the new primary, such as node3 or s3
         #[arg(long)]
         to: ServerArg,
     },
@@ -44,8 +44,8 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
         }
         Verb::MovePrimary { volume, index, to } => {
             let volume = volume::get(context, &volume).await?.id;
-            let request =
-                rpc::MovePrimaryRequest { volume, index, to_server: to.0, actor: actor() };
+            let to_server = to.resolve(context).await?;
+            let request = rpc::MovePrimaryRequest { volume, index, to_server, actor: actor() };
             let segment = context.cluster.move_primary(request).await?;
             context.output.one(&SegmentView::from(&segment))
         }

@@ -2,16 +2,17 @@
 
 use serde::Serialize;
 use tidewater_meta::findings::Finding;
-use tidewater_proto::rpc;
+use tidewater_proto::{rpc, units::counted};
 
-use super::{cluster, health, node};
+use super::{HostNames, cluster, health, node};
 use crate::{commands::Context, failure::Failure, output::item};
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let status = cluster::status(context).await?;
     let servers = node::list(context).await?;
     let found = health::check(context, &status).await?;
-    context.output.one(&Status::new(&status, &servers, &found))
+    let names = HostNames::known_to(&context.cluster).await;
+    context.output.one(&Status::new(&status, &servers, &found, names))
 }
 
 #[derive(Serialize)]
@@ -22,6 +23,7 @@ struct Status {
     findings: u64,
     leader: Option<u64>,
     meta_nodes: usize,
+    meta_nodes_alive: usize,
     servers: usize,
     servers_alive: usize,
     tiers: Vec<TierView>,
@@ -29,6 +31,12 @@ struct Status {
     segments: u64,
     segments_degraded: u64,
     segments_inactive: u64,
+    #[serde(skip)]
+    meta_nodes_down: Vec<String>,
+    #[serde(skip)]
+    servers_down: Vec<String>,
+    #[serde(skip)]
+    names: HostNames,
 }
 
 #[derive(Serialize)]
@@ -40,16 +48,26 @@ struct TierView {
 }
 
 impl Status {
-    fn new(status: &rpc::StatusReply, servers: &[rpc::Server], found: &rpc::HealthReport) -> Self {
+    fn new(
+        status: &rpc::StatusReply,
+        servers: &[rpc::Server],
+        found: &rpc::HealthReport,
+        names: HostNames,
+    ) -> Self {
         let groups = || found.groups.iter();
         let count = |finding: Finding| {
             groups().find(|group| group.code == finding.code()).map_or(0, |group| group.total)
         };
+        let down = groups().filter(|group| group.code == Finding::MetaNodeDown.code());
+        let meta_nodes_down: Vec<_> =
+            down.flat_map(|group| &group.findings).map(|one| one.subject.clone()).collect();
+        let servers_down = servers.iter().filter(|server| !server.alive);
         Self {
             cluster: status.cluster.clone(),
             findings: groups().map(|group| group.total).sum(),
             leader: status.leader,
             meta_nodes: status.nodes.len(),
+            meta_nodes_alive: status.nodes.len().saturating_sub(meta_nodes_down.len()),
             servers: servers.len(),
             servers_alive: servers.iter().filter(|server| server.alive).count(),
             tiers: tiers(servers),
@@ -57,7 +75,20 @@ impl Status {
             segments: found.segments,
             segments_degraded: count(Finding::SegmentDegraded),
             segments_inactive: count(Finding::SegmentInactive),
+            meta_nodes_down,
+            servers_down: servers_down.map(|server| format!("s{}", node::id_of(server))).collect(),
+            names,
         }
+    }
+
+    /// Appends the first of the processes that are `down` to `summary`, and names their hosts.
+    fn with_down(&self, summary: &str, down: &[String]) -> String {
+        const NAMED_MAX: usize = 5;
+        self.names.annotate(&match down.len() {
+            0 => summary.to_owned(),
+            1..=NAMED_MAX => format!("{summary}; down: {}", down.join(", ")),
+            _ => format!("{summary}; down: {}, ...", down[..NAMED_MAX].join(", ")),
+        })
     }
 }
 
@@ -85,18 +116,16 @@ item! {
     let space = |t: &TierView| {
         format!("{} {} of {}", t.tier, sizes.show(t.used_bytes), sizes.show(t.capacity_bytes))
     };
+    let meta = format!("{}, leader {leader}", counted(self.meta_nodes, "node"));
+    let servers = format!("{} of {} up", self.servers_alive, self.servers);
     "CLUSTER" => self.cluster,
     "HEALTH" => match self.findings {
         0 => "OK".to_owned(),
         1 => "1 finding: see `tidewater health`".to_owned(),
         many => format!("{many} findings: see `tidewater health`"),
     },
-    "META" => format!(
-        "{} node{}, leader {leader}",
-        self.meta_nodes,
-        if self.meta_nodes == 1 { "" } else { "s" }
-    ),
-    "SERVERS" => format!("{} of {} up", self.servers_alive, self.servers),
+    "META" => self.with_down(&meta, &self.meta_nodes_down),
+    "SERVERS" => self.with_down(&servers, &self.servers_down),
     "SPACE" => self.tiers.iter().map(space).collect::<Vec<_>>().join(", "),
     "VOLUMES" => self.volumes,
     "SEGMENTS" => format!(

@@ -40,6 +40,7 @@ const COMMANDS: &[(&str, &str, Duration)] = &[
     ("status", "status", FAST),
     ("health", "health", FAST),
     ("members", "cluster members", FAST),
+    ("hosts", "host list", FAST),
     ("nodes", "node list", FAST),
     ("volumes", "volume list", FAST),
     ("volume", "volume show -- NAME", FAST),

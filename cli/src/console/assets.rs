@@ -18,6 +18,7 @@ const FILES: &[(&str, &str)] = embed![
     "dom.js",
     "fallback.js",
     "format.js",
+    "hosts.js",
     "icon.svg",
     "index.html",
     "list.js",

@@ -287,6 +287,14 @@ interface Job {
   started: string | null;
   detail: string;
 }
+interface Host {
+  name: string;
+  state: string;
+  mode: string;
+  roles: string[];
+  addresses: string[];
+  attachments: number;
+}
 interface Member {
   id: number;
   address: string;
@@ -369,6 +377,8 @@ interface Views {
   status: { volumes: number; servers: number; serversAlive: number };
   health: List<CommandFinding>;
   members: List<Member>;
+  hosts: List<Host>;
+  "host-names": { hosts: Record<string, string> };
   nodes: List<Server>;
   volumes: List<Volume>;
   volume: Volume;

@@ -68,7 +68,7 @@ fn run_node(file: MetaFile, path: Option<&Path>) -> Result<(), Failure> {
     file.tls.install(&[Role::Server])?;
     let metrics_listen = file.metrics_listen;
     let telemetry = file.telemetry_config()?;
-    let config = file.config()?;
+    let config = MetaConfig { machine_name: Some(super::host_name()), ..file.config()? };
     config.validate().map_err(|e| Failure::config(e.to_string()))?;
     mount_points::check(path, std::slice::from_ref(&config.dir), &[])?;
     check_on_disk(&config.dir)?;

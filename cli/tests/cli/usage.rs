@@ -49,7 +49,7 @@ fn values_are_validated_before_any_server_is_contacted() {
         &["volume", "create", "v"],
         &["cluster", "init", "--node", "7400"],
         &["cluster", "init", "--node", "1=a:1", "--segment-size", "3KiB"],
-        &["node", "show", "nonsense"],
+        &["node", "show", "not a name"],
         &["volume", "list", "--endpoint", "nonsense"],
         &["volume", "list", "--timeout", "10"],
     ] {

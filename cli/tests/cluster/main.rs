@@ -39,6 +39,7 @@ mod handover;
 mod health;
 mod history;
 mod holders;
+mod hosts;
 mod image;
 mod inherited;
 mod large_writes;

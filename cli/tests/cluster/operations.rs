@@ -178,6 +178,7 @@ fn every_guide_section_with_commands_is_run() {
         }
         let is_run = by_hand.contains(&title.as_str()) || ON_ANY.contains(&title.as_str());
         let is_run = is_run || title == MOVE_METAS;
+        let is_run = is_run || crate::hosts::GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::virtual_machine::GUIDE.contains(&title.as_str());
         let is_run =
             is_run || title == crate::erasure::GUIDE || title == crate::time_to_full::GUIDE;

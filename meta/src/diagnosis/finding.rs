@@ -15,6 +15,7 @@ pub(crate) enum Subject {
     Cluster,
     /// `SERVER/DEVICE`, or a meta node's name for its only disk.
     Disk,
+    Host,
     MetaNode,
     /// One or both ends of a broken path.
     Network,
@@ -31,6 +32,20 @@ pub(crate) enum Subject {
 impl Subject {
     pub(crate) fn names_volume(self) -> bool {
         matches!(self, Self::Volume | Self::VolumeData)
+    }
+}
+
+impl Finding {
+    /// Whether a subject such as `s1` is an id, and not the name of a volume or another object.
+    pub fn is_about_processes(self) -> bool {
+        matches!(
+            self.subject(),
+            Subject::Chunkserver
+                | Subject::Disk
+                | Subject::MetaNode
+                | Subject::Network
+                | Subject::Process
+        )
     }
 }
 
@@ -289,6 +304,13 @@ findings! {
         remedy: "Check the holder's host, since it may only be cut off, or have an invalid certificate. Otherwise \
                  restart the holder, or run `tidewater attach detach SESSION`, which loses its unsynced writes.",
     }
+    /// A host is in maintenance, or its removal has not finished.
+    HostOutOfService = "HOST_OUT_OF_SERVICE" {
+        severity: Warning,
+        subject: Host,
+        source: Check(|state, _| checks::hosts::out_of_service(state)),
+        remedy: "End the maintenance when the work is done. Repeat or cancel an interrupted removal.",
+    }
     /// A long operation makes no progress.
     JobStuck = "JOB_STUCK" {
         severity: Warning,
@@ -370,7 +392,7 @@ findings! {
         subject: Chunkserver,
         source: Scan,
         remedy: "Restart the chunkserver, or if it is running, check its path to the meta nodes. If it is gone for \
-                 good, let other servers rebuild its replicas, then remove it.",
+                 good, remove its host.",
     }
     /// A chunkserver will be full within 7 days, much sooner than its peers, and none of its replicas can move.
     NodeFilling = "NODE_FILLING" {
@@ -461,6 +483,13 @@ findings! {
         source: LeaderTask,
         remedy: "Read its agents' logs, and start those that are down. If the program is `failed`, remove the cause \
                  and run `tidewater program start NAME`.",
+    }
+    /// Several hosts have no rack, although others in their zone have one.
+    RackLabelsMissing = "RACK_LABELS_MISSING" {
+        severity: Warning,
+        subject: Cluster,
+        source: Check(|state, _| checks::hosts::missing_racks(state)),
+        remedy: "Set `rack` on every chunkserver or on none, and restart those that changed.",
     }
     /// No server can take the missing replicas of degraded segments and still keep room for writes.
     RepairBlocked = "REPAIR_BLOCKED" {

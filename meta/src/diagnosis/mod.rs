@@ -8,12 +8,14 @@
 //! | `warnings` | the latest results of the checks that background tasks run |
 //! | `collector` | counts, ranks and truncates findings for a reply |
 //! | `outage` | the safety of a planned outage |
+//! | `removal` | the safety of removing a host |
 
 pub(crate) mod checks;
 mod collector;
 mod finding;
 pub(crate) mod observations;
 pub(crate) mod outage;
+pub(crate) mod removal;
 pub(crate) mod warnings;
 
 pub use self::{collector::Findings, finding::Finding};

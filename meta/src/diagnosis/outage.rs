@@ -80,10 +80,15 @@ pub(crate) fn quorum_obstacle(
         }
     };
     let gone = hosts.iter().filter(|host| host.absent || host.name == leaving.name);
+    quorum_shortfall(voters, gone.map(votes_on).sum()).filter(|_| !leaving.meta_ip.is_empty())
+}
+
+/// Why the meta nodes cannot lose `lost` of their healthy voters.
+pub(crate) fn quorum_shortfall(voters: &[Voter], lost: usize) -> Option<String> {
     let healthy = voters.iter().filter(|voter| voter.is_healthy).count();
-    let kept = healthy.saturating_sub(gone.map(votes_on).sum());
+    let kept = healthy.saturating_sub(lost);
     let quorum = voters.len() / 2 + 1;
-    (!leaving.meta_ip.is_empty() && kept < quorum).then(|| {
+    (kept < quorum).then(|| {
         format!("{kept} of {} meta nodes would remain, and a quorum is {quorum}", voters.len())
     })
 }

@@ -21,9 +21,9 @@ use crate::state::{
 };
 
 /// Silence after which a refusal mentions it. Clients send a heartbeat every 2 s.
-pub(super) const LATE_AFTER: Millis = 6_000;
+pub(crate) const LATE_AFTER: Millis = 6_000;
 /// Silence after which an expiring attachment ends, and an unread temporary snapshot is deleted.
-pub(super) const EXPIRE_AFTER: Millis = 12_000;
+pub(crate) const EXPIRE_AFTER: Millis = 12_000;
 /// Silence after which any other holder is reported.
 const DEAD_AFTER: Millis = 30_000;
 /// A longer gap between two reviews means that the leader was stalled or cut off.

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use tidewater_proto::ids::VolumeId;
+use tidewater_proto::ids::{ServerId, VolumeId};
 
 use super::erasure::Usages;
 use crate::{
@@ -101,6 +101,19 @@ impl Admission<'_> {
     ) -> Result<T, Rejected> {
         let others = space::reserved(self.running.iter().filter(|job| Some(&job.id) != own));
         self.jobs.with_sources(|sources| check(sources, &others))
+    }
+
+    /// Fails unless the other servers have room for the data of `server`.
+    pub(crate) fn check_drain(&self, server: ServerId) -> Result<(), Rejected> {
+        self.check(Some(&JobId::Drain(server)), |sources, others| {
+            let row =
+                sources.state.servers.get(&server).ok_or(Rejected::UnknownServer { server })?;
+            // Repair moves the replicas of a server that is down in any case.
+            if sources.detector.judge(server, sources.now).is_dead() {
+                return Ok(());
+            }
+            sources.admit("drain", &sources.drain_demand(row, others), others)
+        })
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod failover;
 pub(crate) mod handover;
 pub(crate) mod health;
 pub(crate) mod holders;
+pub(crate) mod host_names;
 pub(crate) mod jobs;
 pub(crate) mod join_tokens;
 pub(crate) mod placement;

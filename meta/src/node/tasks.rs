@@ -10,8 +10,8 @@ use crate::{
     config::MetaConfig,
     consensus::Consensus,
     leader::{
-        erasure, failover, handover, health, holders, jobs, join_tokens, placement, planning,
-        schedules, snapshot, space, tiering, witnesses,
+        erasure, failover, handover, health, holders, host_names, jobs, join_tokens, placement,
+        planning, schedules, snapshot, space, tiering, witnesses,
     },
     predictor::{self, Loops},
     raft::store::Store,
@@ -73,6 +73,7 @@ pub(super) fn spawn_all(
         (until_closing!(jobs::run(consensus, warnings, jobs)), "jobs"),
         (until_closing!(join_tokens::run(consensus)), "join tokens"),
         (until_closing!(holders::run(consensus, clients, warnings)), "attachment expiry"),
+        (until_closing!(host_names::run(consensus, config, probed)), "host names"),
         (until_closing!(space::run(consensus, fleet, telemetry, warnings)), "space forecast"),
         (until_closing!(tiering::run(consensus, warnings, tiering)), "tiering"),
         (

@@ -91,6 +91,7 @@ fn unequal(world: &World<'_>, returning: &mut BTreeSet<ServerId>) -> Option<(Seg
         world.servers.get(server) == Some(&Liveness::Alive)
             && !row.is_some_and(ServerRow::gives_away)
             && !world.unstable.contains(server)
+            && world.state.maintenance_ms(*server).is_none()
     };
     let mut servers: Vec<_> = world.servers.keys().copied().filter(is_there).collect();
     servers.sort_by_key(|server| Reverse(leads(*server)));

@@ -346,6 +346,20 @@ fn a_spare_may_be_on_the_host_of_a_replica_that_leaves() {
 }
 
 #[test]
+fn maintenance_postpones_a_rebuild_for_a_limited_time() {
+    let mut log = Log::new(4);
+    log.state.put_segment(short());
+    let purpose = crate::state::hosts::Purpose::Maintenance { rebuild_after_ms: 40_000 };
+    log.run(crate::testing::withdrawal(3, purpose)).expect("accepted");
+    for (away, rebuilds) in [(39_999, 0), (40_000, 1)] {
+        let servers = servers(&[(3, away)]);
+        let spares = spares(&servers);
+        let commands = Planner::default().plan(&world(&log.state, &servers, &spares, NOW));
+        assert_eq!(learners(&commands).len(), rebuilds, "after {away} ms");
+    }
+}
+
+#[test]
 fn a_spare_avoids_the_host_of_a_briefly_absent_member() {
     let mut log = Log::new(3);
     let beside = Topology { host: "host-2".to_owned(), ..Topology::default() };

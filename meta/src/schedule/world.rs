@@ -161,6 +161,12 @@ impl World<'_> {
         }
     }
 
+    /// How long `server` may be down before its data is rebuilt elsewhere. A maintenance extends the repair delay.
+    pub(super) fn rebuild_delay(&self, server: ServerId) -> Millis {
+        let extended = self.state.maintenance_ms(server).filter(|_| !self.is_draining(server));
+        self.timeouts.repair_delay.max(extended.unwrap_or_default())
+    }
+
     /// Whether `server` has been dead for so long that its sets stop waiting for it.
     pub(super) fn is_gone(&self, server: ServerId) -> bool {
         self.dead_for(server) >= self.timeouts.dead_after * DEAD_MEMBER_TIMEOUTS

@@ -52,6 +52,7 @@ unary_service! {
         async fn status(&self, _: Request<rpc::StatusRequest>) -> Answer<rpc::StatusReply> {
             let mut status = cluster::status(&self.0.consensus);
             status.health.get_or_insert_default().is_witness = self.0.config.witness;
+            crate::leader::host_names::report(&self.0.config, status.health.get_or_insert_default());
             answer(Ok(status))
         }
 

@@ -12,6 +12,7 @@ pub(crate) mod handles;
 mod handover;
 mod health;
 mod holders;
+mod hosts;
 mod jobs;
 pub(crate) mod join;
 mod keys;
@@ -78,6 +79,7 @@ pub(crate) fn routes(handles: &Arc<Handles>) -> Routes {
     jobs::register(handles, &mut routes);
     join::register(handles, &mut routes);
     holders::register(handles, &mut routes);
+    hosts::register(handles, &mut routes);
     health::register(handles, &mut routes);
     keys::register(handles, &mut routes);
     layout::register(handles, &mut routes);

@@ -12,7 +12,7 @@ use crate::{
     consensus::{Consensus, Failure, Reply},
     diagnosis::{
         Finding,
-        outage::{Voter, quorum_obstacle, segment_obstacle},
+        outage::{Voter, quorum_obstacle, quorum_shortfall, segment_obstacle},
     },
     health::detector::Liveness,
     leader::health::{
@@ -42,7 +42,7 @@ async fn check_outage(
     let probed = Arc::clone(probed);
     let reviewer = Arc::clone(reviewer);
     let check = move || {
-        let voters = voters(&consensus, &probed, &reviewer);
+        let voters = voters(&consensus, &probed, &reviewer, &BTreeSet::new());
         let up = reliable_servers(&consensus, &fleet, &hosts);
         let obstacles = hosts.iter().map(|host| {
             let data = data_obstacle(&consensus, &host.name, &up);
@@ -53,7 +53,24 @@ async fn check_outage(
     tokio::task::spawn_blocking(check).await.map_err(|_| Failure::Stopping)
 }
 
-fn voters(consensus: &Consensus, probed: &Probed, reviewer: &Reviewer) -> Vec<Voter> {
+/// One reason why the cluster needs the chunkservers of `host`, or these meta nodes.
+pub(super) fn obstacle(
+    reviewer: &Reviewer,
+    host: &str,
+    meta_nodes: &BTreeSet<u64>,
+) -> Option<String> {
+    let Reviewer { consensus, fleet, probed, .. } = reviewer;
+    data_obstacle(consensus, host, &reliable_servers(consensus, fleet, &[]))
+        .or_else(|| quorum_shortfall(&voters(consensus, probed, reviewer, meta_nodes), 0))
+}
+
+/// A voter that is `leaving` or out of service does not count as healthy.
+fn voters(
+    consensus: &Consensus,
+    probed: &Probed,
+    reviewer: &Reviewer,
+    leaving: &BTreeSet<u64>,
+) -> Vec<Voter> {
     let findings = reviewer.raised();
     let answers = probed.reports();
     let is_healthy = |id: MetaId| {
@@ -61,13 +78,15 @@ fn voters(consensus: &Consensus, probed: &Probed, reviewer: &Reviewer) -> Vec<Vo
             .into_iter()
             .filter_map(|finding| findings.get(&finding));
         (id.0 == consensus.id || answers.iter().any(|(other, _)| *other == id))
+            && !leaving.contains(&id.0)
+            && !consensus.view().state.is_meta_withdrawn(id.0)
             && faults.flat_map(|all| all.iter()).all(|(subject, _)| *subject != id.to_string())
     };
     Voter::among(&cluster::status(consensus).nodes, is_healthy)
 }
 
-/// The servers that send heartbeats, that have no sick disk, and whose hosts are not absent.
-fn reliable_servers(
+/// The servers that send heartbeats, that have no sick disk, and whose hosts are neither absent nor in maintenance.
+pub(super) fn reliable_servers(
     consensus: &Consensus,
     fleet: &Fleet,
     hosts: &[rpc::OutageHost],
@@ -81,6 +100,7 @@ fn reliable_servers(
         detector.beat(row.id).is_some_and(|beat| beat.health.sick_disks.is_empty())
             && detector.judge(row.id, now) == Liveness::Alive
             && !absent.contains(&row.topology.host)
+            && view.state.maintenance_ms(row.id).is_none()
     });
     reliable.map(|row| row.id).collect()
 }

@@ -21,7 +21,6 @@ use crate::{
     reports::Fleet,
     schedule::{
         fleet,
-        jobs::JobId,
         migration::{self, verification},
     },
     state::{
@@ -304,14 +303,7 @@ pub(super) async fn set_server(
 
 async fn admit_drain(jobs: &Jobs, server: ServerId) -> Reply<Admission<'_>> {
     let admission = jobs.admit().await?;
-    admission.check(Some(&JobId::Drain(server)), |sources, others| {
-        let row = sources.state.servers.get(&server).ok_or(Rejected::UnknownServer { server })?;
-        // Repair moves the replicas of a server that is down in any case.
-        if sources.detector.judge(server, sources.now).is_dead() {
-            return Ok(());
-        }
-        sources.admit("drain", &sources.drain_demand(row, others), others)
-    })?;
+    admission.check_drain(server)?;
     Ok(admission)
 }
 
@@ -321,7 +313,13 @@ pub(super) async fn remove_server(
     request: rpc::RemoveServerRequest,
 ) -> Reply<rpc::Empty> {
     let server = ServerId(request.server);
-    consensus.propose(Command::RemoveServer { server }).await?;
+    let removed = consensus.propose(Command::RemoveServer { server }).await;
+    if let Err(Failure::Rejected(Rejected::ServerHoldsCopies { .. })) = removed
+        && let Some(migration) = consensus.view().state.migration_keeping(server)
+    {
+        return Err(Rejected::conflict(format!("cannot remove {server}: {migration}")).into());
+    }
+    removed?;
     fleet.detector().forget(server);
     fleet.registrations().forget(server);
     Ok(rpc::Empty {})

@@ -16,8 +16,8 @@ use tidewater_proto::{
 };
 
 use super::{
-    backup, erasure, failover, handover, job, join, keys, layout, limits, migration, predict,
-    quota,
+    backup, erasure, failover, handover, hosts, job, join, keys, layout, limits, migration,
+    predict, quota,
     revocations::Publish,
     rows::{AttachMode, Device, Holder, Instance, Liveness, Process, Topology, is_default},
     slo, snapshot, standby, tiering,
@@ -159,6 +159,7 @@ pub(crate) enum Command {
     Erasure(erasure::Op),
     Failover(failover::Op),
     Handover(handover::Op),
+    Host(hosts::Op),
     Standby(standby::Op),
 }
 
@@ -401,6 +402,7 @@ impl Command {
             Self::Erasure(op) => op.required_level(),
             Self::Failover(op) => op.required_level(),
             Self::Handover(op) => op.required_level(),
+Self::Host(_) => RELEASE_0_4,
             Self::Standby(op) => op.required_level(),
         }
     }
@@ -468,6 +470,7 @@ impl Command {
             Self::Erasure(_) => "erasure",
             Self::Failover(_) => "failover",
             Self::Handover(_) => "handover",
+            Self::Host(_) => "host",
             Self::Standby(_) => "standby",
         }
     }

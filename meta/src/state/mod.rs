@@ -9,6 +9,7 @@ pub(crate) mod domains;
 pub(crate) mod erasure;
 pub(crate) mod failover;
 pub(crate) mod handover;
+pub(crate) mod hosts;
 pub(crate) mod index;
 pub(crate) mod job;
 pub(crate) mod join;
@@ -112,6 +113,7 @@ pub(crate) struct State {
     pub(crate) recovery: Recovery,
     pub(crate) security: Security,
     pub(crate) policies: Policies,
+    pub(crate) hosts: hosts::Tables,
     pub(crate) jobs: job::Tables,
     pub(crate) migrations: migration::Tables,
     pub(crate) snapshots: snapshot::Tables,
@@ -145,6 +147,7 @@ impl Default for State {
             recovery: Recovery::default(),
             security: Security::default(),
             policies: Policies::default(),
+            hosts: hosts::Tables::default(),
             jobs: job::Tables::default(),
             migrations: migration::Tables::default(),
             snapshots: snapshot::Tables::default(),
@@ -194,6 +197,7 @@ impl State {
                     || self.security.load(stored, value, hash)
                     || self.policies.load(stored, value, hash)
                     || self.migrations.load(stored, value, hash)
+                    || self.hosts.load(stored, value, hash)
                     || self.jobs.load(stored, value, hash)
                     || self.snapshots.load(stored, value, hash)
                     || self.predict.load(stored, value, hash)
@@ -250,6 +254,7 @@ impl State {
         self.recovery.drain(&mut changes, hash);
         self.security.drain(&mut changes, hash);
         self.policies.drain(&mut changes, hash);
+        self.hosts.drain(&mut changes, hash);
         self.jobs.drain(&mut changes, hash);
         self.migrations.drain(&mut changes, hash);
         self.snapshots.drain(&mut changes, hash);

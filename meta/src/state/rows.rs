@@ -308,6 +308,7 @@ named! {
         ServerSlow = "server-slow",
         ServerWell = "server-well",
         ServerRemoved = "server-removed",
+        HostChanged = "host-changed",
         DeviceChanged = "device-changed",
         VolumeCreated = "volume-created",
         VolumeResized = "volume-resized",

@@ -26,6 +26,9 @@ pub struct MetaFile {
     /// Id of this node, from 1; unique in the cluster
     #[arg(long)]
     pub id: Option<u64>,
+    /// Name of this host (default: that of the chunkserver at the same address, or the machine's name)
+    #[arg(long)]
+    pub host: Option<String>,
     /// Directory for the Raft log and state
     #[arg(long)]
     pub data_dir: Option<PathBuf>,
@@ -116,6 +119,7 @@ impl MetaFile {
     pub fn overridden(self, flags: Self) -> Self {
         Self {
             id: flags.id.or(self.id),
+            host: flags.host.or(self.host),
             data_dir: flags.data_dir.or(self.data_dir),
             cluster: flags.cluster.or(self.cluster),
             listen: flags.listen.or(self.listen),

@@ -20,6 +20,7 @@ impl MetaFile {
         let dir = required(self.data_dir, "data-dir")?;
         let listen = self.listen.unwrap_or_else(|| DEFAULT_LISTEN.into());
         let mut config = MetaConfig::new(node, listen, dir);
+        config.host = self.host;
         config.advertise = self.advertise;
         config.cluster = self.cluster;
         let ms = |span: Span| span.0.as_millis() as u64;

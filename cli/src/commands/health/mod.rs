@@ -3,11 +3,14 @@
 mod fallback;
 pub(super) mod volumes;
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use tidewater_client::MetaCode;
+use tidewater_meta::findings::Finding;
 use tidewater_proto::{rpc, units::counted};
 
-use super::cluster;
+use super::{HostNames, cluster};
 use crate::{
     commands::Context,
     failure::{Code, Failure},
@@ -27,6 +30,17 @@ struct FindingRow {
     message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     omitted: Option<u64>,
+    /// The hosts of the chunkservers and meta nodes that the finding mentions.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    hosts: BTreeSet<String>,
+}
+
+impl FindingRow {
+    fn name_hosts(&mut self, names: &HostNames, format: Format) {
+        let has_ids = Finding::from_code(&self.code).is_some_and(Finding::is_about_processes);
+        let texts = has_ids.then_some(&mut self.subject).into_iter().chain([&mut self.message]);
+        self.hosts = names.present(format, texts);
+    }
 }
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
@@ -41,7 +55,14 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     };
     match context.output.format {
         Format::Table if groups.is_empty() => line("OK")?,
-        format => context.output.list(&rows(&groups, format))?,
+        format => {
+            let names = HostNames::known_to(&context.cluster).await;
+            let mut rows = rows(&groups, format);
+            for row in &mut rows {
+                row.name_hosts(&names, format);
+            }
+            context.output.list(&rows)?;
+        }
     }
     match groups.iter().map(|group| group.total).sum::<u64>() {
         0 => Ok(()),
@@ -85,6 +106,7 @@ fn rows(groups: &[rpc::FindingGroup], format: Format) -> Vec<FindingRow> {
             subject,
             message,
             omitted,
+            hosts: BTreeSet::new(),
         };
         // A leader of an earlier release sends no summaries.
         let mut listed: Vec<_> = if format == Format::Table && !group.summaries.is_empty() {

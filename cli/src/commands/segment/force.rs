@@ -25,10 +25,10 @@ pub(crate) struct Args {
     /// Segment index
     #[arg(requires = "keep", conflicts_with = "server")]
     index: Option<u32>,
-    /// Force the blocked segments that wait for this lost chunkserver, such as s3; without a volume, confirm with its id
+    /// Force the blocked segments that wait for this lost host or chunkserver; without a volume, confirm with the same name or id
     #[arg(long)]
     server: Option<ServerArg>,
-    /// Chunkserver whose replica is kept, such as s2 (default: each segment's best member that is up)
+    /// Host or chunkserver whose replica is kept, such as s2 (default: each segment's best member that is up)
     #[arg(long)]
     keep: Option<ServerArg>,
     /// Reason to record in the audit log
@@ -48,12 +48,14 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
+    let lost = ServerArg::resolve_given(context, args.server.as_ref()).await?;
+    let kept = ServerArg::resolve_given(context, args.keep.as_ref()).await?;
     // In the request, 0 stands for any server.
-    if [args.server, args.keep].contains(&Some(ServerArg(0))) {
+    if [lost, kept].contains(&Some(0)) {
         return Err(Failure::new(Code::NotFound, "there is no server s0")
             .hint("`tidewater node list` shows the servers"));
     }
-    if args.server.is_some() && args.server == args.keep {
+    if lost.is_some() && lost == kept {
         return Err(Failure::new(Code::Usage, "--server and --keep name the same chunkserver")
             .hint("--server names the lost chunkserver, and --keep a surviving one"));
     }
@@ -65,8 +67,8 @@ pub(super) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     let selection = rpc::PlanForceRequest {
         volume,
         index: args.index,
-        lost_server: args.server.map_or(0, |server| server.0),
-        keep_server: args.keep.map_or(0, |server| server.0),
+        lost_server: lost.unwrap_or(0),
+        keep_server: kept.unwrap_or(0),
         damaged: args.damaged,
         ..Default::default()
     };
@@ -229,7 +231,7 @@ fn confirm_many(args: &Args, planned: &[ForcedView]) -> Result<(), Failure> {
     if let Some(name) = &args.volume {
         return args.confirmation.confirm(&question(format!("of {name}")), name);
     }
-    let server = format!("s{}", args.server.map_or(0, |server| server.0));
+    let server = args.server.as_ref().map(ToString::to_string).unwrap_or_default();
     args.confirmation.confirm_as(&question(format!("that waits for {server}")), "server", &server)
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct Query {
     /// Only series of this instance
     #[arg(long)]
     instance: Option<String>,
-    /// Only series of this chunkserver
+    /// Only series of this chunkserver, by id or host name
     #[arg(long)]
     server: Option<ServerArg>,
     /// Only series of this device
@@ -54,12 +54,13 @@ pub(crate) struct Query {
 }
 
 pub(super) async fn run(context: &Context, Verb::Query(query): Verb) -> Result<(), Failure> {
+    let server = ServerArg::resolve_given(context, query.server.as_ref()).await?;
     let labels = [
         ("volume", query.volume),
         ("segment", query.segment.map(|index| index.to_string())),
         ("program", query.program),
         ("instance", query.instance),
-        ("server", query.server.map(|server| format!("s{}", server.0))),
+        ("server", server.map(|id| format!("s{id}"))),
         ("device", query.device),
     ];
     let labels: HashMap<_, _> =

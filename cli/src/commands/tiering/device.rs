@@ -24,7 +24,7 @@ pub(crate) enum Verb {
     List,
     /// Move all chunks off a device to the server's other devices, and keep it empty
     Drain {
-        /// Server id, such as s3
+        /// Host name, or chunkserver id such as s3
         server: ServerArg,
         /// Device name
         device: String,
@@ -38,9 +38,10 @@ pub(crate) enum Verb {
 }
 
 pub(super) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
-    let Verb::Drain { server: ServerArg(server), device, wait, cancel } = verb else {
+    let Verb::Drain { server, device, wait, cancel } = verb else {
         return context.output.list(&list(context).await?);
     };
+    let server = server.resolve(context).await?;
     let request =
         rpc::DrainDeviceRequest { server, device: device.clone(), cancel, actor: actor() };
     context.cluster.drain_device(request).await?;

@@ -2,6 +2,7 @@
 
 import { element } from "./dom.js";
 import { time } from "./format.js";
+import { withHosts } from "./hosts.js";
 import { address } from "./route.js";
 
 /** @type {(text: string, page: string, name: string | number) => HTMLElement} */
@@ -11,7 +12,7 @@ export const link = (text, page, name) => element("a", { href: address(page, nam
 export const volumeLink = (name) => link(name, "volumes", name);
 
 /** @type {(id: number) => HTMLElement} */
-export const serverLink = (id) => link(`s${id}`, "servers", `s${id}`);
+export const serverLink = (id) => link(withHosts(`s${id}`), "servers", `s${id}`);
 
 /** @type {(items: Content[]) => Content[]} */
 export const joined = (items) => items.flatMap((item, index) => (index > 0 ? [", ", item] : [item]));

@@ -12,7 +12,7 @@ use tidewater_proto::rpc;
 
 use super::api::FAST;
 use crate::{
-    commands::{Context, failover::program as supervised},
+    commands::{Context, HostNames, failover::program as supervised},
     failure::{Code, Failure},
 };
 
@@ -76,6 +76,7 @@ pub(super) enum View {
     VolumeDetail,
     ProgramPage,
     EventPage,
+    HostNames,
     Standbys,
     Planner,
     Load,
@@ -90,6 +91,7 @@ impl View {
             "volume-detail" => Self::VolumeDetail,
             "program-page" => Self::ProgramPage,
             "event-page" => Self::EventPage,
+            "host-names" => Self::HostNames,
             "standbys" => Self::Standbys,
             "planner" => Self::Planner,
             "load" => Self::Load,
@@ -120,6 +122,10 @@ impl View {
             Self::VolumeDetail => lists::volume(context, parameters.name()?).await?,
             Self::ProgramPage => lists::programs(cluster, parameters).await?,
             Self::EventPage => lists::events(cluster, parameters).await?,
+            Self::HostNames => {
+                let hosts = HostNames::known_to(cluster).await.into_map();
+                json!({ "hosts": hosts })
+            }
             Self::Standbys => {
                 let items = supervised::list(context).await?;
                 json!({ "items": items })

@@ -44,6 +44,8 @@ const EXPECTED: &[(&[Role], &str)] = &[
          Meta/FinishRestore Meta/CreateVolume Meta/ResizeVolume Meta/RenameVolume Meta/DeleteVolume
          Meta/RestoreVolume Meta/PurgeVolume Meta/RemoveProgram Meta/MovePrimary Meta/ForceSegment
          Force/PlanForce Force/ForceSegments
+         Hosts/StartHostMaintenance Hosts/EndHostMaintenance
+         Hosts/BeginHostRemoval Hosts/ContinueHostRemoval Hosts/CancelHostRemoval
          Jobs/CancelJob Jobs/BeginImport Jobs/FinishImport Jobs/CheckImportSpace
          Maintenance/BackUpMetadata Maintenance/SetMetaAddresses Outages/CheckOutage Upgrades/FinalizeUpgrade
          Migrations/StartMigration Migrations/PauseMigration Migrations/ResumeMigration Migrations/RollBackMigration
@@ -73,6 +75,7 @@ const EXPECTED: &[(&[Role], &str)] = &[
         &[Role::Admin, Role::Server, Role::Viewer],
         "Meta/ListServers Meta/ListVolumes Meta/GetVolume Meta/ListPrograms Meta/GetAttachment Meta/ListSegments
          Meta/ListEvents Meta/Watch Migrations/ListMigrations Migrations/GetMigration Upgrades/GetUpgradeStatus
+         Hosts/GetHostNames Hosts/ListHosts
          Warnings/ListWarnings Erasure/ListCodingStatus Telemetry/GetLoad Telemetry/QueryMetrics Telemetry/ListSlos
          Failovers/ListSupervisedPrograms Predictions/GetPredictStatus Predictions/ListScores Predictions/GetForecast
          Predictions/ListBacktests Predictions/ListDecisions Predictions/GetDecision PredictReports/GetPredictReport

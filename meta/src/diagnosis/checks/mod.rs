@@ -8,6 +8,7 @@ pub(crate) mod backups;
 pub(crate) mod clients;
 pub(crate) mod credentials;
 pub(crate) mod erasure;
+pub(crate) mod hosts;
 pub(crate) mod jobs;
 pub(crate) mod layout;
 pub(crate) mod meta_nodes;

@@ -63,7 +63,7 @@ fn is_down_for(world: &World<'_>, server: ServerId, time: Millis) -> bool {
 }
 
 fn is_gone(world: &World<'_>, server: ServerId) -> bool {
-    is_down_for(world, server, world.timeouts.repair_delay)
+    is_down_for(world, server, world.rebuild_delay(server))
 }
 
 fn has_stopped_writing(world: &World<'_>, server: ServerId) -> bool {

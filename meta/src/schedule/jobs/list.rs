@@ -243,6 +243,7 @@ impl Sources<'_> {
         blocked.extend(status::blocked_drains(state, &candidates));
         let subject = server.to_string();
         let obstacle = blocked.into_iter().find(|(of, _)| *of == subject).map(|(_, why)| why);
+        let obstacle = obstacle.or_else(|| state.migration_keeping(server));
         let reserved = self.drain_demand(row, others).growth;
         Some(Job {
             obstacle,

@@ -106,8 +106,17 @@ impl<'a> LearnerPlanner<'a> {
             back.iter().skip(lacking),
             room.saturating_sub(lacking),
         ));
-        let delay = self.world.timeouts.repair_delay;
-        let away = |m: &&Member| self.away_for(record, m).is_some_and(|time| time < delay);
+        // A set that has lost a second member does not wait for the end of a maintenance.
+        let lacks_one = self.world.live_members(record) + 1 >= usize::from(record.replicas);
+        let delay = |server| {
+            if lacks_one {
+                self.world.rebuild_delay(server)
+            } else {
+                self.world.timeouts.repair_delay
+            }
+        };
+        let away =
+            |m: &&Member| self.away_for(record, m).is_some_and(|time| time < delay(m.server));
         let awaited = gone.iter().filter(away).count();
         // Requests that wait for a learner cannot also wait for the repair delay.
         let first =

@@ -177,6 +177,10 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Quotas", "SetQuota") => only(ADMIN),
         ("Quotas", "ListQuotas") => only(READ),
 
+        ("Hosts", "GetHostNames" | "ListHosts") => only(READ),
+        ("Hosts", "StartHostMaintenance" | "EndHostMaintenance") => only(ADMIN),
+        ("Hosts", "BeginHostRemoval" | "ContinueHostRemoval" | "CancelHostRemoval") => only(ADMIN),
+
         ("Maintenance", "BackUpMetadata" | "SetMetaAddresses") | ("Outages", "CheckOutage") => {
             only(ADMIN)
         }

@@ -83,6 +83,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::ServerSlow
         | K::ServerWell
         | K::ServerRemoved
+        | K::HostChanged
         | K::DeviceChanged
         | K::VolumeCreated
         | K::VolumeResized

@@ -11,6 +11,7 @@ pub(crate) mod erasure;
 mod events;
 pub(crate) mod failover;
 mod handover;
+mod hosts;
 pub(crate) mod job;
 pub(crate) mod join;
 mod keys;
@@ -167,6 +168,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::Erasure(op) => erasure::apply(step, op),
         Command::Failover(op) => failover::apply(step, op),
         Command::Handover(op) => handover::apply(step, op),
+        Command::Host(op) => hosts::apply(step, op),
         Command::Standby(op) => standby::apply(step, op),
     }
 }

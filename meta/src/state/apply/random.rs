@@ -83,6 +83,22 @@ fn handover_command(volume: String, id: u64, kind: u8) -> Command {
     })
 }
 
+fn host_command(id: u64, kind: u8) -> Command {
+    use crate::{
+        state::hosts::{Op, Purpose},
+        testing::withdrawal,
+    };
+    let name = format!("host-{id}");
+    match kind {
+        0 => withdrawal(id, Purpose::Maintenance { rebuild_after_ms: 1 }),
+        1 => withdrawal(id, Purpose::Removal),
+        2 => Command::Host(Op::NameMetaNodes { hosts: vec![(id, name)] }),
+        3 => Command::Host(Op::Return { name }),
+        4 => Command::Host(Op::FinishRemoval { name }),
+        _ => Command::Host(Op::RemoveServers { name }),
+    }
+}
+
 /// Omits standby updates, which need an ordered series of commands. The standby module's tests cover them.
 fn standby_command(name: String, kind: u8) -> Command {
     use crate::state::standby::{Op, Source};
@@ -158,6 +174,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => id.clone().prop_map(|id| Step::Fixed(Command::PurgeVolume { id, deletion: None })),
         1 => (id, 1_u64..200, 0_u64..9).prop_map(|(id, at, waited_ms)| Step::Fixed(Command::AgeTrash { id, deletion: Revision(at), waited_ms })),
         2 => (server.clone(), 1_u64..4).prop_map(|(id, run)| Step::Fixed(Command::RegisterServer(register(id, run)))),
+        3 => (server.clone(), 0_u8..7).prop_map(|(id, kind)| Step::Fixed(host_command(id, kind))),
         1 => server.clone().prop_map(|id| Step::Fixed(Command::RemoveServer { server: ServerId(id) })),
         1 => (name(), prop::option::of(0_u64..3)).prop_map(|(name, iops)| Step::Fixed(slo_command(name, iops))),
         1 => name().prop_map(|volume| Step::Fixed(Command::Migration(migration::Op::Unpin { volume, actor: String::new() }))),

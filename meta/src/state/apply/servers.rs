@@ -152,12 +152,19 @@ pub(super) fn remove(step: &mut Step<'_>, server: ServerId) -> Outcome {
         return Err(Rejected::ServerHoldsCopies { server, copies });
     }
     super::erasure::check_no_fragments(step.state, server)?;
+    forget(step, row);
+    Ok(Applied::Done)
+}
+
+/// Deletes a server with its former and retired replicas. The caller has checked that no set needs them.
+pub(super) fn forget(step: &mut Step<'_>, row: ServerRow) {
+    let server = row.id;
     forget_retired(step, server);
     step.state.index.stores.remove(&row.store);
     step.state.policies.tiering.drains.remove(&server);
     step.state.servers.remove(&server);
     step.event(EventKind::ServerRemoved, Note { actor: "operator", ..note(server, row.store) });
-    Ok(Applied::Done)
+    super::hosts::remember(step, server.to_string(), row.topology.host);
 }
 
 /// The number of absent replicas on `server` that are kept only for a comparison.

@@ -3,6 +3,7 @@
 import { command } from "../command.js";
 import { element } from "../dom.js";
 import { duration, number, plural } from "../format.js";
+import { withHosts } from "../hosts.js";
 import { localList, textColumn } from "../list.js";
 import { badge, heading, link, more, note, panel, volumeLink } from "../widgets.js";
 
@@ -77,7 +78,7 @@ export function banner({ groups, servers, serversAlive, volumesError, volumesWar
  */
 function pointers(code, subject, message) {
   const server = /^(NODE_|DEVICE_|DRAIN_|SERVER_|DIRECTORY_)/.test(code) && subject.match(/^s\d+/)?.[0];
-  if (server) return [link(subject, "servers", server), command("node show", [server])];
+  if (server) return [link(withHosts(subject), "servers", server), command("node show", [server])];
   if (code === "PROGRAM_PAUSED") return [link(subject, "programs", subject), command("program resume", [subject])];
   if (code.startsWith("PROGRAM_")) return [link(subject, "programs", subject), command("program show", [subject])];
   if (message.endsWith("is in the trash")) return [subject, command("volume trash list")];
@@ -93,9 +94,10 @@ function pointers(code, subject, message) {
   if (code.startsWith("STANDBY_")) return [volumeLink(subject), command("standby list")];
   if (OF_VOLUME.test(code)) return [volumeLink(subject), command("volume show", [subject])];
   if (code.endsWith("_FILLING")) return [subject, command("predict space")];
-  if (code.startsWith("META_")) return [subject, command("cluster members")];
+  if (code.startsWith("META_")) return [withHosts(subject), command("cluster members")];
+  if (code.startsWith("HOST_")) return [subject, command("host list")];
   if (code === "JOB_STUCK") return [subject, command("job list")];
-  return [subject, command(code === "REPAIR_BLOCKED" ? "node list" : "health")];
+  return [withHosts(subject), command(code === "REPAIR_BLOCKED" ? "node list" : "health")];
 }
 
 /**
@@ -125,7 +127,7 @@ export function findingList(groups, each) {
         (row) => row.subject,
         (row) => [pointers(row.code, row.subject, row.message)[0], row.others > 0 && ` and ${number(row.others)} more`],
       ),
-      { ...textColumn("Problem", (row) => row.message), style: "prose" },
+      { ...textColumn("Problem", (row) => withHosts(row.message)), style: "prose" },
       { title: "Next step", cell: (row) => pointers(row.code, row.subject, row.message)[1] },
     ],
   });

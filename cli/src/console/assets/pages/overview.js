@@ -1,6 +1,7 @@
 // The first page: problems, load, capacity, jobs, standbys and recent events.
 
 import { bytes, MISSING, number, percent, plural } from "../format.js";
+import { withHosts } from "../hosts.js";
 import { localList, remoteList, textColumn } from "../list.js";
 import { loadPanel } from "../load.js";
 import { read } from "../store.js";
@@ -32,7 +33,10 @@ function totals({ servers, serversAlive, serverLoads, volumes, volumesError, vol
     ),
     Volumes: figure(number(volumes), volumes > 0 && !isPartial && state),
     "Space used": figure(bytes(space?.usedBytes), space && `of ${bytes(space.capacityBytes)}, counting all replicas`),
-    "Highest utilisation": figure(busiest ? percent(busiest.utilization) : MISSING, busiest && `on s${busiest.server}`),
+    "Highest utilisation": figure(
+      busiest ? percent(busiest.utilization) : MISSING,
+      busiest && withHosts(`on s${busiest.server}`),
+    ),
   });
 }
 

@@ -1,7 +1,8 @@
-// Chunkservers and meta nodes.
+// Hosts, chunkservers and meta nodes.
 
 import { actions, command } from "../command.js";
 import { bytes, MISSING, number, percent, place } from "../format.js";
+import { withHosts } from "../hosts.js";
 import { figureColumn, localList, remoteList, textColumn } from "../list.js";
 import { loadColumns, loadPanel } from "../load.js";
 import { read } from "../store.js";
@@ -85,7 +86,7 @@ function memberList({ groups }, members) {
     brief: true,
     empty: "The cluster is not initialised.",
     columns: [
-      textColumn("Node", (member) => `m${member.id}`),
+      textColumn("Node", (member) => withHosts(`m${member.id}`)),
       {
         title: "State",
         cell: (member) => (down?.includes(`m${member.id}`) ? badge("bad", "down") : badge("good", "up")),
@@ -95,6 +96,28 @@ function memberList({ groups }, members) {
     ],
   });
 }
+
+/** @type {(hosts: Host[]) => Content} */
+const hostList = (hosts) =>
+  localList(hosts, {
+    id: "hosts",
+    order: "host",
+    empty: "The cluster has no hosts.",
+    columns: [
+      textColumn("Host", (host) => host.name),
+      textColumn(
+        "State",
+        (host) => host.state,
+        (host) => [
+          badge(host.state === "up" ? "good" : "bad", host.state),
+          host.mode !== "in-service" && badge("warning", host.mode),
+        ],
+      ),
+      textColumn("Roles", (host) => host.roles.join(", ")),
+      textColumn("Address", (host) => host.addresses.join(", ") || MISSING),
+      figureColumn("Attachments", (host) => host.attachments),
+    ],
+  });
 
 /** @type {(summary: Summary) => Content} */
 export const servers = (summary) => [
@@ -111,6 +134,11 @@ export const servers = (summary) => [
     "Meta nodes",
     undefined,
     loaded(read("members"), ({ items }) => memberList(summary, items)),
+  ),
+  panel(
+    "Hosts",
+    undefined,
+    loaded(read("hosts"), ({ items }) => hostList(items)),
   ),
   actions({ "Add a server": addServer(), "Follow the load": command("top", ["servers"], { watch: true }) }),
 ];
@@ -152,7 +180,7 @@ export function server(summary, name) {
     { id: "volumes", order: "-iops", limit: 10, columns: COLUMNS, empty: "The server stores no replicas." },
   );
   return [
-    heading(name, stateBadge(found)),
+    heading(withHosts(name), stateBadge(found)),
     tiles({
       Utilisation: figure(percent(found.utilization), "of its busiest device or its threads"),
       "Space used": figure(bytes(space.usedBytes), `of ${bytes(space.capacityBytes)}`),

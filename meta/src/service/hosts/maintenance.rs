@@ -1,0 +1,140 @@
+//! Takes a host out for maintenance and back.
+//!
+//! Its replicas stay in their sets until the host stops, so redundancy is reduced only while it is down.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tidewater_proto::{
+    ids::{MetaId, ServerId},
+    record::{Member, SetChange},
+    rpc::{self, host::Mode},
+    units::counted,
+};
+
+use super::{check_stays, list, meta_ids, move_leadership, server_ids, waiting, withdraw};
+use crate::{
+    consensus::Reply,
+    leader::{health::Reviewer, jobs::Jobs},
+    service::{health::blocking, outages},
+    state::{
+        State,
+        command::{ChangeSet, Command},
+        hosts::{Op, Purpose},
+    },
+};
+
+/// Primaries handed over by one call. Each handover briefly pauses its segment.
+const HANDOVERS_MAX: usize = 64;
+
+pub(super) async fn start_host_maintenance(
+    reviewer: &Arc<Reviewer>,
+    jobs: &Jobs,
+    request: rpc::HostMaintenanceRequest,
+) -> Reply<rpc::HostProgress> {
+    let consensus = &reviewer.consensus;
+    let host = list::find(reviewer, &request.name).await?;
+    check_stays(&host)?;
+    // Two hosts must not each be admitted because the other is in service.
+    let admission = jobs.admit().await?;
+    let name = host.name.clone();
+    let meta_nodes = meta_ids(&host);
+    let obstacle =
+        blocking(reviewer, move |reviewer| outages::obstacle(reviewer, &name, &meta_nodes));
+    let obstacle = obstacle.await?.filter(|_| !request.force);
+    if let Some(refusal) = obstacle.clone().filter(|_| host.mode() == Mode::InService) {
+        return Ok(rpc::HostProgress { refusal, ..Default::default() });
+    }
+    let purpose = Purpose::Maintenance { rebuild_after_ms: request.rebuild_after_ms };
+    let recorded = consensus.view().state.withdrawal(&host.name).map(|row| row.purpose);
+    if recorded != Some(purpose) {
+        withdraw(consensus, &host, purpose).await?;
+    }
+    drop(admission);
+
+    let mut handovers = handovers(reviewer, &host);
+    if !handovers.is_empty() {
+        let awaited =
+            format!("{} must move to other hosts", counted(handovers.len(), "primary replica"));
+        handovers.truncate(HANDOVERS_MAX);
+        consensus.propose(Command::Batch(handovers)).await?;
+        return Ok(waiting(vec![awaited]));
+    }
+    let mut progress = waiting(obstacle.into_iter().collect());
+    progress.waits_for.extend(move_leadership(consensus, &reviewer.probed).await);
+    if host.attachments > 0 {
+        progress.notes.push(format!(
+            "the host has {}; stop or move their programs first (see `tidewater attach list`)",
+            counted(host.attachments, "attachment")
+        ));
+    }
+    Ok(progress)
+}
+
+/// Moves each primary on the host to the reliable member that has the fewest primaries.
+fn handovers(reviewer: &Reviewer, host: &rpc::Host) -> Vec<Command> {
+    let Reviewer { consensus, fleet, .. } = reviewer;
+    let reliable = outages::reliable_servers(consensus, fleet, &[]);
+    let detector = fleet.detector().clone();
+    let picture = detector.paths.picture();
+    let state = &consensus.view().state;
+    let mut added = BTreeMap::<ServerId, u32>::new();
+    let mut commands = Vec::new();
+    for server in server_ids(host) {
+        for record in state.replicated_on(server) {
+            // A migration would move its primary back. The server hands that one over when it stops.
+            let is_migrating = state.migrations.intent(record.segment).is_some();
+            if record.primary_member().server != server || !record.is_served() || is_migrating {
+                continue;
+            }
+            let may_lead = |to: &&Member| {
+                reliable.contains(&to.server)
+                    && state.servers.get(&to.server).is_some_and(|row| !row.slow)
+                    && record.members.iter().all(|other| picture.works(to.server, other.server))
+            };
+            let primaries = |to: &&Member| {
+                state.index.load(to.server).primaries + added.get(&to.server).unwrap_or(&0)
+            };
+            let Some(to) = record.members.iter().filter(may_lead).min_by_key(primaries) else {
+                continue;
+            };
+            *added.entry(to.server).or_default() += 1;
+            let change = SetChange::Handover { to: to.replica };
+            let reason = "primary's host is in maintenance";
+            commands.push(Command::ChangeSet(ChangeSet::of(record, change, "operator", reason)));
+        }
+    }
+    commands
+}
+
+pub(super) async fn end_host_maintenance(
+    reviewer: &Reviewer,
+    request: rpc::HostMaintenanceRequest,
+) -> Reply<rpc::HostProgress> {
+    let consensus = &reviewer.consensus;
+    let host = list::find(reviewer, &request.name).await?;
+    check_stays(&host)?;
+    let servers = host.servers.iter().filter(|own| !own.up).map(|own| ServerId(own.id).to_string());
+    let nodes = host.meta_nodes.iter().filter(|own| !own.up).map(|own| MetaId(own.id).to_string());
+    let down: Vec<_> = servers.chain(nodes).map(|id| format!("{id} is down")).collect();
+    // Ending the maintenance of a host that is still booting would start to rebuild all its data.
+    if !down.is_empty() && !request.force {
+        return Ok(waiting(down));
+    }
+    if host.mode() == Mode::Maintenance {
+        consensus.propose(Command::Host(Op::Return { name: request.name })).await?;
+    }
+    if request.force {
+        return Ok(rpc::HostProgress::default());
+    }
+    let state = &consensus.view().state;
+    Ok(waiting(server_ids(&host).into_iter().filter_map(|server| lag(state, server)).collect()))
+}
+
+/// Describes the replicas on `server` that their sets are missing.
+fn lag(state: &State, server: ServerId) -> Option<String> {
+    let short = state
+        .replicated_on(server)
+        .filter(|record| record.members.len() < usize::from(record.replicas));
+    let behind = short.filter(|record| record.members.iter().all(|m| m.server != server)).count();
+    (behind > 0).then(|| format!("{} on {server} must catch up", counted(behind, "replica")))
+}
