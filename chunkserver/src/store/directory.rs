@@ -28,7 +28,7 @@ use super::{
     destage::Staging,
     device::host_time::{HostTime, RealTime},
     device::limits::Limits,
-    device::{Device, DeviceError, DeviceOpenError, DeviceSpec, Tier, is_there},
+    device::{Device, DeviceError, DeviceOpenError, DeviceSpec, Tier, is_dead, is_there},
     disk::{Disk, DiskError, RealDisk},
     executor::Execution,
     homes::Homes,
@@ -277,7 +277,7 @@ impl Store {
         let devices = config
             .devices
             .iter()
-            .map(|device| Ok(Arc::new(RealDisk::open(&device.path)?) as Arc<dyn Disk>))
+            .map(|device| open_disk(&device.path))
             .collect::<Result<_, DiskError>>()?;
         let (catalog, survey) = catalog::open_or_salvage(
             &config.dir.join("catalog"),
@@ -580,6 +580,15 @@ fn write_off(catalog: &dyn Catalog, gone: &BTreeSet<u16>) -> Result<(), CatalogE
     if batch.is_empty() { Ok(()) } else { catalog.write(batch) }
 }
 
+/// Opens a device's directory. Whether a dead disk stops the server depends on the catalog, so [`open_devices`] decides that.
+fn open_disk(path: &Path) -> Result<Arc<dyn Disk>, DiskError> {
+    let read_only = RealDisk::read_only(path);
+    match RealDisk::open(path) {
+        Err(_) if is_dead(&read_only) => Ok(Arc::new(read_only)),
+        opened => Ok(Arc::new(opened?)),
+    }
+}
+
 fn open_devices(
     catalog: &dyn Catalog,
     config: &StoreConfig,
@@ -591,7 +600,11 @@ fn open_devices(
     let mut gone = BTreeSet::new();
     for (&id, name) in names.iter().filter(|(id, _)| used.contains_key(id)) {
         let place = config.devices.iter().position(|device| device.name == *name);
-        if place.is_none_or(|place| !is_there(&*disks[place]).unwrap_or(true)) {
+        // A dead disk may work again, so its rows stay unless the operator gives it up.
+        let is_gone = |disk: &dyn Disk| {
+            !is_there(disk).unwrap_or(true) || config.given_up.contains(name) && is_dead(disk)
+        };
+        if place.is_none_or(|place| is_gone(&*disks[place])) {
             gone.insert(id);
         }
     }
@@ -641,7 +654,13 @@ fn open_devices(
             has_siblings: config.devices.iter().filter(|other| other.tier == device.tier).count()
                 > 1,
         };
-        devices.push(Device::open(&**disk, &spec)?);
+        // A server needs one working device.
+        let is_dispensable =
+            || spec.used.is_empty() && disks.iter().any(|other| !is_dead(&**other));
+        devices.push(match Device::open(&**disk, &spec) {
+            Err(_) if is_dead(&**disk) && is_dispensable() => Device::dead(&spec),
+            opened => opened?,
+        });
     }
     devices.sort_by_key(|device| (device.tier, device.id));
     Ok(devices)

@@ -1,7 +1,11 @@
 //! Default capacity of a device.
 
 use std::{
-    fs, io,
+    fs,
+    io::{
+        self,
+        ErrorKind::{NotADirectory, PermissionDenied},
+    },
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
@@ -46,11 +50,16 @@ pub(super) fn bytes(device: &Claim, all: &[Claim], reserved: &Reserved) -> io::R
     }
     let file_system = |claim: &Claim| fs::metadata(existing(&claim.directory)?).map(|m| m.dev());
     let own = file_system(device)?;
+    // The store reports an unreadable directory, and can start without a dead disk.
+    let taken_by = |claim: &Claim| match taken_bytes(&claim.directory) {
+        Err(error) if !matches!(error.kind(), PermissionDenied | NotADirectory) => Ok(0),
+        taken => taken,
+    };
     let mut configured = 0_u64;
     let mut taken_by_all = Vec::new();
     let mut taken_by_defaults = Vec::new();
     for other in all.iter().filter(|other| file_system(other).is_ok_and(|id| id == own)) {
-        let taken = taken_bytes(&other.directory)?;
+        let taken = taken_by(other)?;
         taken_by_all.push(taken);
         match other.capacity_bytes {
             Some(capacity) => configured = configured.saturating_add(capacity.max(taken)),
@@ -58,7 +67,7 @@ pub(super) fn bytes(device: &Claim, all: &[Claim], reserved: &Reserved) -> io::R
         }
     }
     let space = usable_bytes(&device.directory, taken_by_all.iter().sum(), reserved)?;
-    let taken = taken_bytes(&device.directory)?;
+    let taken = taken_by(device)?;
     Ok(if configured < space {
         share(space - configured, taken, taken_by_defaults)
     } else {

@@ -143,6 +143,25 @@ fn replicas_on_a_lost_device_are_rebuilt_and_the_other_devices_keep_serving() {
         write(&mut nbd, segment, 2);
         check(&mut nbd, segment, 2);
     }
+
+    // Once the dead disk holds nothing, the server also starts beside it.
+    let is_empty_and_failed = |cluster: &Cluster| {
+        let devices = cluster.server(HURT).map_err(|e| e.to_string())?.devices;
+        let lost = devices.iter().find(|d| d.name == LOST).map(|d| (d.used_bytes, d.failed));
+        if lost == Some((0, true)) { Ok(()) } else { Err(format!("{lost:?}")) }
+    };
+    scene
+        .cluster
+        .await_condition("an empty device", HEAL_LIMIT, is_empty_and_failed)
+        .expect("freed");
+    scene.cluster.stop(HURT).expect("stopped");
+    scene.cluster.restart(HURT).expect("it starts without the disk");
+    scene
+        .cluster
+        .await_condition("a failed device", HEAL_LIMIT, is_empty_and_failed)
+        .expect("reported");
+    scene.await_full_redundancy();
+    check(&mut nbd, 0, 2);
     // Unmount the disk before the cluster removes its directory.
     scene.cluster.kill_all().expect("killed");
     drop(disk);

@@ -11,7 +11,7 @@ use super::Device;
 use crate::store::{deadline::Operations, promptness::Promptness};
 
 /// Consecutive failures of a read that rule out a sporadic error.
-const TRIES: usize = 8;
+pub(super) const TRIES: usize = 8;
 /// An unused block behind the slot file's header.
 const SCRATCH_OFFSET: u64 = ALIGN_BYTES as u64;
 

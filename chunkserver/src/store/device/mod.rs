@@ -2,6 +2,7 @@
 
 mod busy_time;
 mod condition;
+mod dead;
 mod direct;
 mod growth;
 pub(super) mod host_time;
@@ -49,6 +50,7 @@ use crate::{
 use busy_time::BusyTime;
 pub(crate) use busy_time::Totals;
 use condition::Condition;
+pub(crate) use dead::is_dead;
 use growth::Growth;
 use host_time::HostTime;
 use io_threads::IoThreads;
@@ -209,7 +211,11 @@ impl Device {
         if file.is_sparse() {
             slots.retire_all();
         }
-        Ok(Self {
+        Ok(Self::new(file, slots, spec))
+    }
+
+    fn new(file: Arc<dyn DiskFile>, slots: Slots, spec: &DeviceSpec<'_>) -> Self {
+        Self {
             name: spec.name.to_string(),
             tier: spec.tier,
             id: spec.id,
@@ -234,7 +240,7 @@ impl Device {
             is_host_full: AtomicBool::new(false),
             busy: BusyTime::new(Arc::clone(spec.time)),
             read_priority: ReadPriority::default(),
-        })
+        }
     }
 
     /// Name of the device.

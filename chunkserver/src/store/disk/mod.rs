@@ -15,6 +15,8 @@ use std::{
     sync::Arc,
 };
 
+use rustix::io::Errno;
+
 pub use real::RealDisk;
 pub(crate) use sim::Tick;
 pub use sim::{Keep, SimClock, SimDisk};
@@ -83,6 +85,17 @@ pub enum DiskError {
         #[source]
         source: io::Error,
     },
+}
+
+impl DiskError {
+    /// Whether the disk or its file system is broken, as opposed to full or misconfigured.
+    pub fn is_disk_fault(&self) -> bool {
+        // A read-only file system is not among these, because its data can still be read.
+        const FAULTS: [Errno; 5] =
+            [Errno::IO, Errno::NXIO, Errno::NODEV, Errno::UCLEAN, Errno::BADMSG];
+        let Self::Io { source, .. } = self else { return false };
+        Errno::from_io_error(source).is_some_and(|errno| FAULTS.contains(&errno))
+    }
 }
 
 /// How writes to an open file become durable.

@@ -239,6 +239,23 @@ fn a_device_failure_loses_only_the_replicas_on_that_device() {
 }
 
 #[test]
+fn a_dead_disk_blocks_startup_only_while_it_holds_replicas() {
+    let mut world = World::new();
+    drop(on_two_devices(&mut world));
+    world.device.fail_reads(u32::MAX);
+    let refused = world.open().expect_err("the disk may work again");
+    assert!(matches!(refused, OpenError::Device(DeviceOpenError::Disk(_))), "{refused}");
+    for given_up in [vec!["d1".to_owned()], Vec::new()] {
+        world.given_up = given_up;
+        let (mut store, found) = world.open().expect("the other device works");
+        let damaged: Vec<_> = found.iter().map(|stored| stored.damaged).collect();
+        assert_eq!(damaged, [true, false]);
+        assert_eq!(store.devices().iter().filter(|device| device.has_failed()).count(), 1);
+        assert_eq!(read(&mut store, ReplicaId(2), 0, 4096), [2; 4096]);
+    }
+}
+
+#[test]
 fn a_missing_device_blocks_startup_until_its_replicas_are_abandoned() {
     let mut world = World::new();
     drop(on_two_devices(&mut world));

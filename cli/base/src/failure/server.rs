@@ -111,6 +111,10 @@ impl From<OpenError> for Failure {
             | OpenError::Device(DeviceOpenError::Disk(DiskError::NoDirect { .. })) => {
                 (Code::Usage, "choose a directory on a disk that supports O_DIRECT")
             }
+            OpenError::Device(DeviceOpenError::Disk(fault)) if fault.is_disk_fault() => (
+                Code::Conflict,
+                "repair the disk, or use --give-up-device with the device's `name` to have its replicas rebuilt",
+            ),
             OpenError::Thread(_) => NO_THREAD,
             OpenError::Folder { .. }
             | OpenError::Device(DeviceOpenError::Disk(_))
