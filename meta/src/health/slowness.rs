@@ -10,6 +10,9 @@
 //! The mark is cleared after `hold` of fast journal samples, doubled for each relapse within a day. Slow time
 //! is deducted twice, so an occasional slow sample costs little, but a server that is slow a third of the
 //! time stays marked.
+//!
+//! A sick disk marks its server without a comparison. Such a server need not be faster than an unmarked one to recover,
+//! and its earlier marks count for ten minutes only.
 
 use std::{
     cmp::Reverse,
@@ -32,6 +35,12 @@ const DOUBLINGS_MAX: u32 = 6;
 
 /// How long an earlier mark counts towards doubling `hold`.
 const REMEMBERED: Millis = 24 * 60 * 60 * 1_000;
+
+/// The same for a mark that a sick disk causes. Slowness returns with the load, whereas pauses are mostly unrelated.
+const REMEMBERED_IF_SICK: Millis = 10 * 60 * 1_000;
+
+/// The recovery progress from which waiting for a server is cheaper than replacing its replicas.
+const RECOVERING: Millis = 2_000;
 
 /// Thresholds for marking a server slow and clearing the mark.
 #[derive(Clone, Copy, Debug)]
@@ -80,6 +89,21 @@ struct Recovery {
     slow: Millis,
     /// Time of the last update.
     at: Millis,
+    /// Time of the last fast sample.
+    fast_at: Millis,
+    /// Whether the server has had a sick disk under this mark.
+    was_sick: bool,
+}
+
+impl Recovery {
+    fn new(now: Millis) -> Self {
+        Self { fast: 0, slow: 0, at: now, fast_at: now, was_sick: false }
+    }
+
+    /// Whether the server has made progress, and still does.
+    fn is_under_way(&self) -> bool {
+        self.fast >= RECOVERING && self.at < self.fast_at + RECOVERING
+    }
 }
 
 /// Leader-local state of slowness detection. Losing it affects only the timing of marks.
@@ -125,13 +149,23 @@ impl Slowness {
         changes
     }
 
-    /// How long a server has been slow since it was marked.
+    /// How long a server has been slow since it was marked, or 0 while it is recovering.
     pub(crate) fn slow_for(&self, server: ServerId) -> Millis {
-        self.recoveries.get(&server).map_or(0, |recovery| recovery.slow)
+        let recovery = self.recoveries.get(&server).filter(|recovery| !recovery.is_under_way());
+        recovery.map_or(0, |recovery| recovery.slow)
+    }
+
+    /// Records that a marked server has a sick disk. `is_new_mark` if that disk causes the mark.
+    pub(crate) fn note_sick(&mut self, server: ServerId, is_new_mark: bool, now: Millis) {
+        if is_new_mark {
+            self.marks.retain(|&id, (_, last)| id != server || now - *last < REMEMBERED_IF_SICK);
+            self.count_mark(server, now);
+        }
+        self.recoveries.entry(server).or_insert(Recovery::new(now)).was_sick = true;
     }
 
     /// Records a new mark, which lengthens the server's next recovery.
-    pub(crate) fn count_mark(&mut self, server: ServerId, now: Millis) {
+    fn count_mark(&mut self, server: ServerId, now: Millis) {
         let (count, last) = self.marks.entry(server).or_default();
         *count += 1;
         *last = now;
@@ -148,12 +182,13 @@ impl Slowness {
         self.recoveries.retain(|server, _| marked.contains(server));
         let mut changes = Vec::new();
         for &server in marked {
-            let recovery =
-                self.recoveries.entry(server).or_insert(Recovery { fast: 0, slow: 0, at: now });
+            let recovery = self.recoveries.entry(server).or_insert(Recovery::new(now));
             let passed = now.saturating_sub(recovery.at);
             recovery.at = now;
-            let is_well = is_well(edges, limits, server);
-            if is_well != Some(true) {
+            let is_well = is_well(edges, limits, server, recovery.was_sick);
+            if is_well == Some(true) {
+                recovery.fast_at = now;
+            } else {
                 recovery.slow += passed;
             }
             recovery.fast = match is_well {
@@ -202,10 +237,15 @@ fn blame(edges: &[Edge], limits: &Limits) -> Vec<ServerId> {
 
 /// Whether all latency samples of a marked server are fast. `None` if none is slow but its journal has no
 /// sample. An excused sample proves nothing: a slow disk that follows its sets is soon under backpressure.
-fn is_well(edges: &[Edge], limits: &Limits, server: ServerId) -> Option<bool> {
+fn is_well(edges: &[Edge], limits: &Limits, server: ServerId, was_sick: bool) -> Option<bool> {
     let others = edges.iter().filter(|e| !e.touches(server)).copied();
-    let bar =
-        quick(others).unwrap_or_default().saturating_mul(WELL_FACTOR).max(limits.floor_us / 2);
+    let quick = quick(others).unwrap_or_default();
+    // The lower bar keeps a server near the limit from alternating. A pause does not show that it is near the limit.
+    let bar = if was_sick {
+        quick.saturating_mul(limits.factor).max(limits.floor_us)
+    } else {
+        quick.saturating_mul(WELL_FACTOR).max(limits.floor_us / 2)
+    };
     let mut seen = edges.iter().filter(|e| e.subject == server && e.measured_us.is_some());
     let is_slow = seen.clone().any(|e| e.micros >= bar);
     (is_slow || seen.any(Edge::is_own)).then_some(!is_slow)
@@ -331,6 +371,33 @@ mod tests {
         assert!(once_a_second < LIMITS.hold * 3 / 2, "{once_a_second}");
         for slow in [4, 5, 10] {
             assert_eq!(recovered(slow), None, "slow {slow} times of ten");
+        }
+    }
+
+    #[test]
+    fn a_recovering_server_is_not_replaced_unless_it_relapses() {
+        let mut slowness = Slowness::default();
+        let mut marked = servers(&[3]);
+        let mut slow_after = |times, edges: Vec<Edge>| {
+            run(&mut slowness, &[1, 2, 3], &mut marked, times, |_| edges.clone());
+            slowness.slow_for(ServerId(3))
+        };
+        assert_eq!(slow_after(0..40_001, third(SLOW)), 40_000);
+        assert_eq!(slow_after(40_100..45_001, third(1_000)), 0);
+        assert_eq!(slow_after(45_100..50_001, third(SLOW)), 45_000);
+        assert_eq!(slow_after(50_100..55_001, third(1_000)), 0);
+        assert_eq!(slow_after(55_100..60_001, Vec::new()), 50_000, "its samples have stopped");
+    }
+
+    #[test]
+    fn hourly_pauses_of_a_modest_disk_each_cost_one_hold() {
+        let mut slowness = Slowness::default();
+        for start in (0..4).map(|hour| hour * 3_600_000) {
+            slowness.note_sick(ServerId(3), true, start);
+            let times = start..start + 2 * LIMITS.hold;
+            let found =
+                run(&mut slowness, &[1, 2, 3], &mut servers(&[3]), times, |_| third(15_000));
+            assert_eq!(found, [(start + LIMITS.hold, 3, false)]);
         }
     }
 

@@ -124,11 +124,14 @@ impl Planner {
                 edges = alive.iter().map(|&id| own(id, 0)).collect();
             }
             for &id in world.sick.intersection(&peers) {
-                if marks_sick && marked.insert(id) {
-                    slowness.count_mark(id, world.now);
+                let is_new_mark = marks_sick && marked.insert(id);
+                if is_new_mark {
                     changes.push((id, true));
                 }
-                edges.extend(marked.contains(&id).then(|| own(id, u64::MAX)));
+                if marked.contains(&id) {
+                    slowness.note_sick(id, is_new_mark, world.now);
+                    edges.push(own(id, u64::MAX));
+                }
             }
             changes.extend(slowness.judge(
                 world.now,

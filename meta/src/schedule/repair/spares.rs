@@ -40,7 +40,7 @@ enum When {
 pub(super) struct SparePool<'a> {
     world: &'a World<'a>,
     evictions: &'a Evictions,
-    /// Candidates that are neither slow nor low on space.
+    /// Candidates that are neither low on space nor marked for a disk that is still sick.
     spares: Vec<&'a Candidate>,
     /// Learners added to each server in this round.
     learners: BTreeMap<ServerId, u32>,
@@ -62,7 +62,9 @@ impl<'a> SparePool<'a> {
         incoming: &'a mut Incoming,
     ) -> Self {
         // A replica on a full server would either never catch up or cause the segment's writes to fail.
-        let spares = world.spares.iter().filter(|spare| !spare.slow && !spare.low).collect();
+        let with_room = world.spares.iter().filter(|spare| !spare.low);
+        let spares =
+            with_room.filter(|spare| !(spare.slow && world.sick.contains(&spare.server))).collect();
         Self {
             world,
             evictions,
@@ -139,6 +141,19 @@ impl<'a> SparePool<'a> {
             && self.spares_of(record, When::Eventually).pick().is_none()
     }
 
+    /// Whether a set accepts no writes, and has no replica on the way that would be as good as one on a slow spare.
+    fn accepts_slow_spare(&self, record: &SegmentRecord) -> bool {
+        let world = self.world;
+        let can_catch_up = |replica: &Member| {
+            !world.is_down(replica)
+                && !world.low.contains(&replica.server)
+                && !world.sick.contains(&replica.server)
+        };
+        let slow_former = record.former.iter().filter(|former| world.is_slow(former.server));
+        world.live_members(record) < usize::from(record.floor)
+            && !record.learners.iter().chain(slow_former).any(can_catch_up)
+    }
+
     /// Servers that can take another replica of the segment. The host of a departing replica may be
     /// reused, but not that of a member that may return soon.
     fn spares_of(&self, record: &SegmentRecord, when: When) -> FreeServers<'_> {
@@ -158,7 +173,8 @@ impl<'a> SparePool<'a> {
         let leaves_room = write_room::applies(record, live, self.world.timeouts.prefers_redundancy);
         let needs = Needs::of(self.world.state);
         let mut free: Vec<Candidate> = Vec::new();
-        for &candidate in &self.spares {
+        let accepts_slow = self.accepts_slow_spare(record);
+        for &candidate in self.spares.iter().filter(|spare| accepts_slow || !spare.slow) {
             let holds = record.copies().any(|member| member.server == candidate.server);
             let learners = self.learners_on(candidate);
             let key = (record.segment, candidate.server);
@@ -209,7 +225,8 @@ impl<'a> SparePool<'a> {
         let mut free = self.spares_of(record, When::Now);
         let picked: Vec<_> = (0..wanted).map_while(|_| free.take(self.world.state)).collect();
         let is_busy = |spare: &&Candidate| self.learners_on(spare) >= LEARNERS_PER_SERVER_MAX;
-        let are_busy = !self.spares.is_empty() && self.spares.iter().all(is_busy);
+        let mut fast = self.spares.iter().filter(|spare| !spare.slow).peekable();
+        let are_busy = fast.peek().is_some() && fast.all(is_busy);
         self.all_are_busy = picked.is_empty() && are_busy;
         let add = |server: ServerId| {
             *self.learners.entry(server).or_default() += 1;

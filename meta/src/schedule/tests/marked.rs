@@ -114,6 +114,17 @@ fn a_drained_or_slow_server_holds_a_replica_as_a_last_resort() {
 }
 
 #[test]
+fn a_set_below_its_floor_fills_a_slow_spare_if_there_is_no_other() {
+    let alone = SegmentRecord { replicas: 2, floor: 2, ..record(&[1]) };
+    let spare = |id| [LearnerSource::Spare(ServerId(id))];
+    assert_eq!(learners(&plan_with_slow(&alone, &[2, 3, 4, 5])), spare(6));
+    let all = [2, 3, 4, 5, 6];
+    assert_eq!(learners(&plan_with_slow(&alone, &all)), spare(2));
+    let filling = SegmentRecord { learners: vec![Member { fresh: true, ..member(2) }], ..alone };
+    assert_eq!(plan_with_slow(&filling, &all), [], "the learner is neither removed nor doubled");
+}
+
+#[test]
 fn a_slow_server_without_a_spare_stays_a_learner_until_fast_or_needed() {
     let follows = |members: &[u64]| SegmentRecord {
         replicas: 3,
