@@ -211,7 +211,7 @@ findings! {
     DeviceDrainBlocked = "DEVICE_DRAIN_BLOCKED" {
         severity: Warning,
         subject: Chunkserver,
-        source: LeaderTask,
+        source: Check(checks::tiering::blocked_drains),
         remedy: "Free space on the server's other devices, add a device, or cancel the job.",
     }
     /// A device failed a write or sync, or was sick for `repair-delay`, and is out of service until it works again.

@@ -11,7 +11,7 @@ use tidewater_proto::{
 
 use crate::{
     health::{
-        detector::{Detector, Liveness, Millis},
+        detector::{Detector, Heartbeat, Liveness, Millis},
         headroom::Heat,
         paths::Verdict,
     },
@@ -77,15 +77,53 @@ pub(crate) fn within_file_systems(
 ) -> Vec<Candidate> {
     for spare in &mut spares {
         let Some(beat) = detector.beat(spare.server) else { continue };
-        for low in &beat.health.low_file_systems {
-            let Some(device) = beat.devices.iter().find(|d| d.name == low.device) else { continue };
-            let unused = device.capacity_bytes.saturating_sub(device.used_bytes);
-            let missing = unused.saturating_sub(low.free_bytes.saturating_sub(CATALOG_BYTES));
+        for device in &beat.devices {
+            let missing = unavailable_bytes(device, beat);
             spare.free_bytes = spare.free_bytes.saturating_sub(missing);
             spare.capacity_bytes = spare.capacity_bytes.saturating_sub(missing);
         }
     }
     spares
+}
+
+/// The unused capacity of a device that its file system cannot provide.
+fn unavailable_bytes(device: &Device, beat: &Heartbeat) -> u64 {
+    let unused = device.capacity_bytes.saturating_sub(device.used_bytes);
+    let low = beat.health.low_file_systems.iter().find(|low| low.device == device.name);
+    low.map_or(0, |low| unused.saturating_sub(low.free_bytes.saturating_sub(CATALOG_BYTES)))
+}
+
+/// Returns the bytes on a device, and the bytes that the server's other devices can take.
+pub(crate) fn drain_space(
+    state: &State,
+    detector: &Detector,
+    server: ServerId,
+    name: &str,
+) -> (u64, u64) {
+    let mut used = 0;
+    let mut free = 0_u64;
+    let Some(beat) = detector.beat(server) else { return (used, free) };
+    for device in beat.devices.iter().filter(|device| !device.failed) {
+        if device.name == name {
+            used = device.used_bytes;
+        } else if !state.is_draining(server, &device.name) {
+            let unused = device.capacity_bytes.saturating_sub(device.used_bytes);
+            free = free.saturating_add(unused - unavailable_bytes(device, beat));
+        }
+    }
+    (used, free)
+}
+
+/// Why the drain of a device cannot finish, if it lacks space.
+pub(crate) fn drain_obstacle(
+    state: &State,
+    detector: &Detector,
+    server: ServerId,
+    name: &str,
+) -> Option<String> {
+    let (used, free) = drain_space(state, detector, server, name);
+    (used > free)
+        .then(|| format!("device {name:?} cannot drain, because the other devices lack space"))
 }
 
 fn is_usable(detector: &Detector, server: ServerId, now: Millis) -> bool {

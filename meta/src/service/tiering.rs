@@ -19,7 +19,7 @@ use crate::{
     },
     predictor::Predictor,
     reports::Fleet,
-    schedule::jobs::JobId,
+    schedule::{fleet::drain_space, jobs::JobId},
     state::{
         State,
         command::Command,
@@ -43,7 +43,7 @@ unary_service! {
     list_tier_policies(consensus; Empty) -> ListTierPoliciesReply;
     get_tier_status(consensus, fleet, tiering; Empty) -> TierStatus;
     get_heat_map(consensus, fleet, tiering; HeatMapRequest) -> HeatMap;
-    drain_device(consensus, tiering, jobs; DrainDeviceRequest) -> Empty;
+    drain_device(consensus, jobs; DrainDeviceRequest) -> Empty;
     report_tiers(consensus, fleet, predictor, tiering; TierReport) -> TierOrders;
 }
 
@@ -225,7 +225,6 @@ async fn get_heat_map(
 
 async fn drain_device(
     consensus: &Consensus,
-    tiering: &Tiering,
     jobs: &Jobs,
     request: rpc::DrainDeviceRequest,
 ) -> Reply<rpc::Empty> {
@@ -234,10 +233,11 @@ async fn drain_device(
     let admission = jobs.admit().await?;
     if !cancel {
         let own = JobId::DeviceDrain(server, device.clone());
-        let reserved = admission.check(Some(&own), |_, others| Ok(others.get(&server).copied()))?;
+        let (used, free) = admission.check(Some(&own), |sources, others| {
+            let (used, free) = drain_space(sources.state, sources.detector, server, &device);
+            Ok((used, free.saturating_sub(others.get(&server).copied().unwrap_or_default())))
+        })?;
         let view = consensus.view();
-        let (used, free) = lock(tiering).drain_space(&view.state, server, &device);
-        let free = free.saturating_sub(reserved.unwrap_or_default());
         let has_others = view.state.servers.get(&server).is_some_and(|row| row.devices.len() > 1);
         if has_others && used > free {
             let used = used >> 20;

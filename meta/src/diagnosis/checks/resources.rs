@@ -74,7 +74,7 @@ pub(crate) fn low_file_systems(state: &State, observed: &Observations) -> Vec<Pr
         for low in &health.low_file_systems {
             let message = format!(
                 "the file system has {} MiB left, less than the device's unused capacity; free space, or the server \
-                 exits when it needs more",
+                 will refuse new data",
                 low.free_bytes >> 20
             );
             found.push((format!("{server}/{}", low.device), message));

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use tidewater_proto::{
-    geometry::CHUNK_BYTES,
-    ids::{ServerId, VolumeId},
-    rpc,
-};
+use tidewater_proto::{geometry::CHUNK_BYTES, ids::VolumeId, rpc};
 
-use crate::{diagnosis::Problem, state::State};
+use crate::{
+    diagnosis::{Observations, Problem},
+    schedule::fleet,
+    state::State,
+};
 
 /// Consecutive checks that must find a volume blocked before `health` reports it.
 const BLOCKED_CHECKS: u32 = 3;
@@ -32,18 +32,14 @@ pub(crate) fn policy_unmet(
     unmet.collect()
 }
 
-/// `drain_space` returns the bytes on a device, and the free bytes of the server's other usable devices.
-pub(crate) fn blocked_drains(
-    state: &State,
-    drain_space: impl Fn(ServerId, &str) -> (u64, u64),
-) -> Vec<Problem> {
+pub(crate) fn blocked_drains(state: &State, observed: &Observations) -> Vec<Problem> {
     let drains = state.policies.tiering.drains.iter();
     let drains = drains.flat_map(|(&id, all)| all.iter().map(move |d| (id, d)));
     let stuck = drains.filter_map(|(server, device)| {
-        let (used, free) = drain_space(server, device);
-        let message =
-            format!("device {device:?} cannot drain, because the other devices lack space");
-        (used > free).then(|| (server.to_string(), message))
+        Some((
+            server.to_string(),
+            fleet::drain_obstacle(state, &observed.detector, server, device)?,
+        ))
     });
     stuck.collect()
 }

@@ -69,21 +69,6 @@ impl Reports {
             self.maps.remove(&oldest);
         }
     }
-
-    /// Returns the bytes on a device, and the free bytes of the server's other usable devices.
-    pub(crate) fn drain_space(&self, state: &State, server: ServerId, name: &str) -> (u64, u64) {
-        let mut used = 0;
-        let mut free = 0_u64;
-        let devices = self.of(server).into_iter().flat_map(|report| &report.devices);
-        for device in devices.filter_map(|usage| usage.device.as_ref()).filter(|d| !d.failed) {
-            if device.name == name {
-                used = device.used_bytes;
-            } else if !state.is_draining(server, &device.name) {
-                free = free.saturating_add(device.capacity_bytes.saturating_sub(device.used_bytes));
-            }
-        }
-        (used, free)
-    }
 }
 
 /// Runs on every meta node until it stops.
@@ -138,9 +123,4 @@ fn review(
     *blocked_for = blocked.map(|id| (id, blocked_for.get(&id).map_or(1, |n| n + 1))).collect();
     let unmet = checks::tiering::policy_unmet(state, &volumes, blocked_for);
     warnings.set(Finding::TierPolicyUnmet, unmet);
-
-    let stuck = checks::tiering::blocked_drains(state, |server, device| {
-        reports.drain_space(state, server, device)
-    });
-    warnings.set(Finding::DeviceDrainBlocked, stuck);
 }

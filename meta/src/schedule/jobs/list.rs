@@ -221,8 +221,10 @@ impl Sources<'_> {
             {
                 let id = JobId::DeviceDrain(server, device.name.clone());
                 let reserved = Growth::from([(server, device.used_bytes)]);
+                let lacks_space =
+                    fleet::drain_obstacle(self.state, self.detector, server, &device.name);
                 jobs.push(Job {
-                    obstacle: self.unfit_server(&reserved),
+                    obstacle: self.unfit_server(&reserved).or(lacks_space),
                     reserved,
                     ..Job::new(id, format!("{server}/{}", device.name), device.used_bytes, "bytes")
                 });

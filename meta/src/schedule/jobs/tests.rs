@@ -81,6 +81,26 @@ fn drain_reserves_the_data_of_its_server_on_the_others() {
     assert_eq!(job.reserved, [(ServerId(6), 58 * MIB), (ServerId(7), 2 * MIB)].into());
 }
 
+#[test]
+fn a_device_drain_is_blocked_by_the_full_file_system_of_its_destination() {
+    let is_blocked = |host_free_mib: u64| {
+        let mut beat = Heartbeat::default();
+        for name in ["a", "b"] {
+            let mut device = register(1, 1).devices.remove(0);
+            device.name = name.to_owned();
+            device.capacity_bytes = 1_000 * MIB;
+            device.used_bytes = 100 * MIB;
+            beat.devices.push(device);
+        }
+        let low = rpc::LowFileSystem { device: "b".to_owned(), free_bytes: host_free_mib * MIB };
+        beat.health.low_file_systems.push(low);
+        let mut detector = Detector::new(1_000, 0);
+        detector.heard(ServerId(1), 0, beat);
+        fleet::drain_obstacle(&World::new(1).state, &detector, ServerId(1), "a").is_some()
+    };
+    assert_eq!([0, 200].map(is_blocked), [true, false]);
+}
+
 /// One segment on servers 1 to 3, of four.
 fn placed() -> World {
     let mut world = World::new(4);
