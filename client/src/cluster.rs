@@ -2,6 +2,7 @@
 
 mod attachments;
 mod backups;
+mod certificates;
 mod console;
 mod erasure;
 pub(crate) mod error;

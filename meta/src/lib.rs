@@ -14,6 +14,7 @@
 //! | `diagnosis` | health findings, and the safety of an outage | no |
 //! | `reports` | what chunkservers and clients have reported to this node | no |
 //! | `consensus` | proposals, linearizable reads and their errors | yes |
+//! | `issuer` | the issuing key, and signing certificates and revocation lists | yes |
 //! | `telemetry` | load reports, their history and the probation verdict | yes |
 //! | `predictor` | live forecasts and the moves that they call for | yes |
 //! | `leader` | the leader's loops | yes |
@@ -27,6 +28,7 @@ mod consensus;
 mod diagnosis;
 mod environment;
 mod health;
+mod issuer;
 mod leader;
 mod node;
 mod predictor;

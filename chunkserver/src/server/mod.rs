@@ -276,7 +276,8 @@ async fn start(
     };
 
     let (to_server, reports) = mpsc::channel(REPORTS_MAX);
-    let access = start_access(&config, &shutdown).map_err(ServerError::Register)?;
+    let access = start_access(&config, ServerId(registration.server), &shutdown)
+        .map_err(ServerError::Register)?;
     let streams = shard::StreamHub::new(listeners.len());
     let coding = shard::CodingBudget::default();
     let mut shards = Vec::new();
@@ -355,10 +356,12 @@ fn watch_host_space(store: Arc<Store>, shutdown: CancellationToken) -> Result<Th
 /// Sets up authorisation. Under TLS, a task follows the volume names and revocation lists until `shutdown`.
 fn start_access(
     config: &ChunkserverConfig,
+    server: ServerId,
     shutdown: &CancellationToken,
 ) -> Result<Access, MetaError> {
     let access = Access::new(tls::current()?, &config.meta);
     if let Some(credentials) = &access.credentials {
+        credentials.add_user(server.to_string());
         credentials.cache_in(&config.store.dir);
         let meta = MetaClient::subscribed(&config.meta, tls::Subscriber::Chunkserver)?;
         let names = access.clone().follow_names(meta);

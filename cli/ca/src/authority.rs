@@ -1,5 +1,8 @@
 //! The files of a certificate authority: its certificate and key, its revocation lists, and `issued/SERIAL.pem`.
 
+mod delegation;
+mod draft;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
@@ -13,22 +16,26 @@ use std::{
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PublicKeyData,
-    RevokedCertParams, SanType, SerialNumber,
+    RevokedCertParams, SanType, SerialNumber, SubjectPublicKeyInfo,
 };
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 use tidewater_base::failure::{Code, Failure};
-use tidewater_proto::tls::{
-    CA_FILE, CRL_FILE, Identity, Role, key_pair_files,
-    pki::{self, Revocations},
+use tidewater_proto::{
+    rpc,
+    tls::{
+        CA_FILE, CRL_FILE, Identity, Role, key_pair_files,
+        pki::{self, BACKDATE_SECONDS, Line, Revocations, Terms, hex},
+        renewal::CertificateFile,
+    },
 };
 use x509_parser::parse_x509_crl;
 
-use super::{Certificate, chain, serial::hex, signer::Signer};
+pub use self::{delegation::Delegation, draft::Draft};
+use super::{Certificate, chain, signer::Signer};
 
 const KEY_FILE: &str = "ca-key.pem";
 const ISSUED: &str = "issued";
-/// Certificates start to be valid this long before they are issued, to allow for clock differences.
-const BACKDATE_SECONDS: i64 = 60 * 60;
+const CA_NAME: &str = "Tidewater CA";
 const LIFETIME_DEFAULT: Duration = Duration::from_hours(365 * 24);
 const LIFETIME_MAX: Duration = Duration::from_hours(100 * 365 * 24);
 const DAY_SECONDS: i64 = 24 * 60 * 60;
@@ -62,6 +69,8 @@ struct Revoked {
     number: u64,
     /// Time of revocation by serial number.
     serials: BTreeMap<Vec<u8>, i64>,
+    /// The lines of renewals that were revoked when the list was read.
+    lines: BTreeSet<Line>,
     /// The lists of other CAs in the same file.
     others: Revocations,
 }
@@ -148,11 +157,16 @@ fn host_name(host: &str) -> Result<SanType, Failure> {
     }
 }
 
-/// Parameters with a random serial number, valid for `lifetime` but not after `limit`.
-fn parameters(name: &str, lifetime: Duration, limit: i64) -> Result<CertificateParams, Failure> {
+fn check_lifetime(lifetime: Duration) -> Result<(), Failure> {
     if !(Duration::from_secs(1)..=LIFETIME_MAX).contains(&lifetime) {
         return Err(Failure::new(Code::Usage, "--valid-for must be between 1s and 36500d"));
     }
+    Ok(())
+}
+
+/// Parameters with a random serial number, valid for `lifetime` but not after `limit`.
+fn parameters(name: &str, lifetime: Duration, limit: i64) -> Result<CertificateParams, Failure> {
+    check_lifetime(lifetime)?;
     let mut serial: [u8; 16] = rand::random();
     // A positive number without leading zeros has the same bytes in DER.
     serial[0] = serial[0] & 0x3f | 0x40;
@@ -165,20 +179,27 @@ fn parameters(name: &str, lifetime: Duration, limit: i64) -> Result<CertificateP
     Ok(parameters)
 }
 
+/// The granted volumes, as printed.
+fn grants(identity: &Identity) -> Vec<String> {
+    let read_only = identity.read_only_volumes.iter().map(|name| format!("{name} (read-only)"));
+    identity.volumes.iter().cloned().chain(read_only).collect()
+}
+
 /// Describes a certificate.
 fn describe(certificate: &pki::Certificate, revoked: &Revoked) -> Certificate {
     let identity = Identity::of_certificate(&certificate.der);
     let programs = identity.as_ref().map(|identity| identity.programs.clone()).unwrap_or_default();
     let (name, role, volumes) = match identity {
-        Ok(Identity { name, role, mut volumes, read_only_volumes, .. }) => {
-            volumes.extend(read_only_volumes.iter().map(|name| format!("{name} (read-only)")));
-            (name, role.name(), volumes)
-        }
+        Ok(identity) => (identity.name.clone(), identity.role.name(), grants(&identity)),
         Err(_) if certificate.is_ca => (certificate.name.clone(), "ca", Vec::new()),
         Err(_) => (certificate.name.clone(), "unknown", Vec::new()),
     };
     let state = match certificate.until < now() {
-        _ if revoked.serials.contains_key(&certificate.serial) => "revoked",
+        _ if revoked.serials.contains_key(&certificate.serial)
+            || revoked.lines.contains(&certificate.line()) =>
+        {
+            "revoked"
+        }
         true => "expired",
         false => "valid",
     };
@@ -201,13 +222,38 @@ fn describe_unrecorded(serial: &[u8]) -> Certificate {
     }
 }
 
+impl From<&pki::Certificate> for Certificate {
+    fn from(certificate: &pki::Certificate) -> Self {
+        describe(certificate, &Revoked::default())
+    }
+}
+
+impl From<rpc::IssuedCertificate> for Certificate {
+    fn from(issued: rpc::IssuedCertificate) -> Self {
+        let mut described = Self { serial: issued.serial, ..describe_unrecorded(&[]) };
+        if let Ok(identity) =
+            Identity::from_uris(&issued.name, issued.uris.iter().map(String::as_str))
+        {
+            let mut states = ["valid", "replaced", "expired", "revoked"].into_iter();
+            described.state = states.find(|state| *state == issued.state).unwrap_or("unknown");
+            described.expires = chain::date(issued.expires_seconds);
+            described.volumes = grants(&identity);
+            described.name = identity.name;
+            described.role = identity.role.name();
+            described.programs = identity.programs;
+        }
+        described
+    }
+}
+
 impl Authority {
     /// Creates a CA with an empty revocation list.
     pub fn create(directory: &Path, lifetime: Duration) -> Result<Certificate, Failure> {
         // QEMU and libnbd match revocation lists to CAs by name, so two CAs must never share one.
-        let name = format!("Tidewater CA {}", hex(&rand::random::<[u8; 6]>()));
+        let name = format!("{CA_NAME} {}", hex(&rand::random::<[u8; 6]>()));
         let mut parameters = parameters(&name, lifetime, i64::MAX)?;
-        parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        // The one intermediate CA is the cluster's issuer.
+        parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         fs::create_dir_all(directory).map_err(|error| unusable(directory, error))?;
         let locked = lock(directory)?;
@@ -289,21 +335,53 @@ impl Authority {
         lifetime: Duration,
         out: &Path,
     ) -> Result<Certificate, Failure> {
-        check_replaceable(out, identity)?;
-        let key = generate_key()?;
-        let (described, certificate) = self.sign(identity, hosts, lifetime, &key)?;
-        let trusted: String = self.trusted.iter().map(pki::Certificate::pem).collect();
-        write(&out.join(CA_FILE), &trusted, PUBLIC)?;
+        self.issue_draft(Draft::new(identity.clone(), hosts, Some(lifetime))?, out)
+    }
+
+    /// Signs `draft`, and writes a credentials directory.
+    pub fn issue_draft(&self, mut draft: Draft, out: &Path) -> Result<Certificate, Failure> {
+        draft.succeed(out)?;
+        let Draft { identity, terms, hosts, lifetime, key } = &draft;
+        let (described, certificate) = self.sign(identity, terms, hosts, *lifetime, key, None)?;
         // The directory may hold revocations that this CA lacks: those of an earlier CA, or of a copy of this one.
         let mut lists = self.lists()?;
         lists.merge(&read_lists(&out.join(CRL_FILE)).unwrap_or_default());
         if !lists.is_empty() {
             write(&out.join(CRL_FILE), &lists.lists_pem(), PUBLIC)?;
         }
-        let [certificate_file, key_file] = key_pair_files(identity.role);
-        write(&out.join(key_file), &key.serialize_pem(), PRIVATE)?;
-        write(&out.join(certificate_file), &certificate, PUBLIC)?;
+        draft.write(out, &self.trusted_pem(), &certificate)?;
         Ok(described)
+    }
+
+    /// Signs `draft` as a cluster's issuer would, and returns the chain in PEM.
+    pub fn sign_renewable(&self, draft: &Draft) -> Result<String, Failure> {
+        let Draft { identity, terms, hosts, lifetime, key } = draft;
+        let line = Line::of(&self.chain[0].subject, key.der_bytes());
+        Ok(self.sign(identity, terms, hosts, *lifetime, key, Some(line))?.1)
+    }
+
+    /// Renews a certificate in place, even an expired one. It stays in its line, so every revocation still applies.
+    pub fn renew(&self, file: &CertificateFile) -> Result<Certificate, Failure> {
+        let leaf = &file.chain[0];
+        if !self.chain[0].answers_for(&file.chain) || self.lists()?.revokes(&file.chain) {
+            let message =
+                format!("{} has been revoked, or is from another CA", file.path.display());
+            return Err(Failure::new(Code::Conflict, message).hint("use `tidewater cert issue`"));
+        }
+        let identity =
+            Identity::of_certificate(&leaf.der).map_err(|why| unusable(&file.path, why))?;
+        let key = SubjectPublicKeyInfo::from_der(leaf.x509().public_key().raw)
+            .map_err(|error| unusable(&file.path, error))?;
+        let lifetime = Duration::from_secs(leaf.lifetime_seconds().unsigned_abs());
+        let (described, pem) =
+            self.sign(&identity, &leaf.terms(), &leaf.hosts(), lifetime, &key, Some(leaf.line()))?;
+        file.replace(&pem).map_err(|error| unusable(&file.path, error))?;
+        Ok(described)
+    }
+
+    /// The contents of `ca-cert.pem`.
+    pub fn trusted_pem(&self) -> String {
+        self.trusted.iter().map(pki::Certificate::pem).collect()
     }
 
     /// Certifies a public key, verifies the result as a peer would, and records it. Returns its description, and the
@@ -311,14 +389,19 @@ impl Authority {
     fn sign(
         &self,
         identity: &Identity,
+        terms: &Terms,
         hosts: &[String],
         lifetime: Duration,
         key: &impl PublicKeyData,
+        line: Option<Line>,
     ) -> Result<(Certificate, String), Failure> {
         chain::check(&self.chain, &self.trusted, now())
             .map_err(|reason| self.cannot_issue(reason))?;
         let mut parameters = parameters(&identity.name, lifetime, self.expires())?;
-        for uri in identity.uris() {
+        if let Some(line) = line {
+            parameters.serial_number = Some(SerialNumber::from_slice(&line.serial(rand::random())));
+        }
+        for uri in terms.uris(identity) {
             let uri = uri.try_into().map_err(anyhow::Error::from)?;
             parameters.subject_alt_names.push(SanType::URI(uri));
         }
@@ -381,12 +464,16 @@ impl Authority {
         match selection {
             Selection::Name(name) => selected.retain(|c| describe(c, &revoked).name == *name),
             Selection::Serial(serial) => {
-                selected.retain(|certificate| certificate.serial == *serial);
+                selected.retain(|certificate| {
+                    certificate.serial == *serial
+                        || Some(certificate.line()) == Line::embedded(serial)
+                });
                 unrecorded = selected.is_empty().then_some(serial);
             }
             Selection::File(path) => {
-                let certificate = read_certificates(path)?.remove(0);
-                if !certificate.is_issued_by(own) || certificate.key == own.key {
+                let presented = read_certificates(path)?;
+                let certificate = presented[0].clone();
+                if !own.answers_for(&presented) || certificate.key == own.key {
                     let message = format!("{} was not issued by {}", path.display(), own.name);
                     return Err(Failure::new(Code::NotFound, message)
                         .hint("give the directory of the certificate's direct issuer with --ca"));
@@ -476,6 +563,7 @@ impl Authority {
             for entry in parsed.iter_revoked_certificates() {
                 let serial = pki::serial_number(entry.raw_serial());
                 if list.revokes(&serial) {
+                    revoked.lines.insert(Line::of(&self.chain[0].subject, &serial));
                     revoked.serials.insert(serial, entry.revocation_date.timestamp());
                 }
             }

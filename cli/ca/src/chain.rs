@@ -11,7 +11,9 @@ pub(super) fn date(seconds: i64) -> String {
 /// The certificate for `key` among `trusted`, followed by its issuers. Of several certificates for one key, as after a
 /// renewal, the one that is usable for longest is taken.
 pub(super) fn of_key(key: &[u8], trusted: &[Certificate], now: i64) -> Vec<Certificate> {
-    let rank = |link: &&Certificate| (link.is_ca, link.from <= now, link.until);
+    let rank = |link: &&Certificate| {
+        (link.is_ca, link.from <= now, link.until, path_length(link) != Some(0))
+    };
     let mut next = trusted.iter().filter(|link| link.key == key).max_by_key(rank);
     let mut chain: Vec<Certificate> = Vec::new();
     while let Some(child) = next {
@@ -20,6 +22,11 @@ pub(super) fn of_key(key: &[u8], trusted: &[Certificate], now: i64) -> Vec<Certi
         next = unused.filter(|link| child.is_issued_by(link)).max_by_key(rank);
     }
     chain
+}
+
+/// The number of intermediate CAs that may follow, if it is limited.
+pub(super) fn path_length(authority: &Certificate) -> Option<u32> {
+    authority.x509().basic_constraints().ok()??.value.path_len_constraint
 }
 
 /// Whether the key usage permits something. Without the extension, everything is permitted.
@@ -46,8 +53,6 @@ pub(super) fn check(
     for (below, link) in (0_u32..).zip(chain) {
         let name = &link.name;
         let parsed = link.x509();
-        let constraints = parsed.basic_constraints().ok().flatten();
-        let path_length = constraints.and_then(|found| found.value.path_len_constraint);
         let purposes = parsed.extended_key_usage().ok().flatten();
         return Err(if link.until <= now {
             format!("the CA has expired: {name} was valid until {}", date(link.until))
@@ -57,7 +62,7 @@ pub(super) fn check(
             format!("{name} is not a CA: its basic constraints lack CA:TRUE")
         } else if !permits(link, KeyUsage::key_cert_sign) {
             format!("the key usage of {name} lacks keyCertSign")
-        } else if path_length.is_some_and(|limit| limit < below) {
+        } else if path_length(link).is_some_and(|limit| limit < below) {
             format!("the path length constraint of {name} forbids this intermediate CA")
         } else if purposes.is_some_and(|found| !found.value.client_auth && !found.value.any) {
             format!("the extended key usage of {name} lacks clientAuth")

@@ -7,7 +7,7 @@ mod signer;
 
 use serde::Serialize;
 
-pub use authority::{Authority, Selection, read_lists};
+pub use authority::{Authority, Delegation, Draft, Selection, read_lists};
 pub use serial::parse as parse_serial;
 
 /// A certificate, as printed.
@@ -27,7 +27,7 @@ pub struct Certificate {
     pub serial: String,
     /// In RFC 3339; empty if the CA has no record of the certificate.
     pub expires: String,
-    /// `valid`, `expired` or `revoked`.
+    /// `valid`, `replaced`, `expired` or `revoked`.
     pub state: &'static str,
     /// After `cert revoke`, whether the cluster has the new list.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,19 +1,10 @@
 //! Serial numbers as text.
 
-use std::fmt::Write as _;
-
 use tidewater_base::failure::{Code, Failure};
 use tidewater_proto::tls::pki::serial_number;
 
 /// RFC 5280 allows 20 bytes, and some CAs exceed that.
 const DIGITS_MAX: usize = 128;
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("writes to a string");
-        text
-    })
-}
 
 /// Reads a serial number as `cert list`, openssl or certtool prints it.
 pub fn parse(text: &str) -> Result<Vec<u8>, Failure> {
@@ -35,6 +26,7 @@ pub fn parse(text: &str) -> Result<Vec<u8>, Failure> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use tidewater_proto::tls::pki::hex;
 
     use super::*;
 

@@ -3,9 +3,11 @@
 //! The steps are: claim the token, write the files, start the servers, wait until the cluster lists them, and finish
 //! the token. Each is safe to repeat.
 
+mod certificates;
 mod files;
 mod machine;
 mod progress;
+mod rejoin;
 mod remote;
 mod services;
 mod settings;
@@ -32,16 +34,17 @@ use tidewater_proto::{
     tls::{self, Credentials, Mode},
 };
 
+pub use self::{
+    certificates::{Invite, create_host_token, install_issuer},
+    settings::quoted,
+    token::{Files, Token, new_secret, sha256},
+};
 use self::{
     machine::Machine,
     progress::{Admission, Progress},
     remote::Remote,
     services::{Running, Service, Start},
     settings::Settings,
-};
-pub use self::{
-    settings::quoted,
-    token::{Files, Token, new_secret, sha256},
 };
 
 const TOKEN_VARIABLE: &str = "TIDEWATER_JOIN_TOKEN";
@@ -103,6 +106,9 @@ pub fn run(
     let token = &Token::parse(&read_token(args)?)?;
     let machine = &Machine::new(args, tls_directory, token)?;
     let lock = machine.lock()?;
+    if token.rejoins {
+        return on_joined(&runtime()?.block_on(rejoin::run(token, machine, timeout))?);
+    }
     let mut join =
         Join { args, token, machine, progress: Progress::load(&machine.config, token)?, timeout };
     runtime()?.block_on(async {

@@ -14,7 +14,10 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::token::{Token, sha256};
+use super::{
+    certificates::HostFiles,
+    token::{Token, sha256},
+};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for one request to one meta node. Requests are idempotent, so a timed-out one is sent to the next node.
@@ -37,20 +40,64 @@ impl Remote<'_> {
         meta_address: &str,
         limit: Duration,
     ) -> Result<(rpc::JoinReply, IpAddr), Failure> {
+        self.deliver(
+            rpc::JoinRequest { meta_address: meta_address.to_owned(), ..self.request(step) },
+            limit,
+        )
+        .await
+    }
+
+    /// Claims a host token in the token's name, and has new keys certified for `hosts` and this machine's address.
+    pub(super) async fn enrol(
+        &self,
+        hosts: &[String],
+        limit: Duration,
+    ) -> Result<(rpc::JoinReply, IpAddr, HostFiles), Failure> {
+        // An admin's certificate would let a witness issue certificates.
+        self.certify(hosts, self.token.is_witness, limit).await
+    }
+
+    pub(super) async fn certify(
+        &self,
+        hosts: &[String],
+        server_only: bool,
+        limit: Duration,
+    ) -> Result<(rpc::JoinReply, IpAddr, HostFiles), Failure> {
+        let mut files = HostFiles::unsigned(&self.token.name, hosts, None)?;
         let request = rpc::JoinRequest {
+            enrolment: Some(files.enrolment(server_only)),
+            ..self.request(Step::Claim)
+        };
+        let (mut reply, address) = self.deliver(request, limit).await?;
+        files.signed = reply
+            .certificates
+            .take()
+            .ok_or_else(|| Failure::new(Code::Other, "the cluster sent no certificate"))?;
+        Ok((reply, address, files))
+    }
+
+    fn request(&self, step: Step) -> rpc::JoinRequest {
+        rpc::JoinRequest {
             step: step.into(),
             id: self.token.id(),
             proof: self.token.proof().into(),
             claim: self.claim.clone().into(),
-            meta_address: meta_address.to_owned(),
-        };
+            ..Default::default()
+        }
+    }
+
+    async fn deliver(
+        &self,
+        request: rpc::JoinRequest,
+        limit: Duration,
+    ) -> Result<(rpc::JoinReply, IpAddr), Failure> {
         let began = Instant::now();
         loop {
             let mut queue: VecDeque<_> = self.endpoints.iter().cloned().collect();
             let mut problems = Vec::new();
             let mut are_all_foreign = true;
             while let Some(endpoint) = queue.pop_front() {
-                let problem = match self.exchange(&endpoint, &request).await {
+                let problem = match self.exchange(&endpoint, request.clone()).await {
                     Ok((reply, local)) if reply.code == 0 => return Ok((reply, local)),
                     Ok((reply, _)) => {
                         let mut status = Status::new(reply.code.into(), reply.message);
@@ -59,7 +106,7 @@ impl Remote<'_> {
                         }
                         let error = CallError::from(&status);
                         if !error.is_transient() {
-                            return Err(refused(error, step));
+                            return Err(refused(error, &request));
                         }
                         // Followers may point at each other during an election, so redirects are bounded.
                         if !reply.leader.is_empty() && problems.len() < self.endpoints.len() {
@@ -99,13 +146,18 @@ impl Remote<'_> {
     async fn exchange(
         &self,
         endpoint: &str,
-        request: &rpc::JoinRequest,
+        mut request: rpc::JoinRequest,
     ) -> io::Result<(rpc::JoinReply, IpAddr)> {
         let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint)).await??;
         socket.set_nodelay(true)?;
         let local = socket.local_addr()?.ip().to_canonical();
+        if let Some(enrolment) = &mut request.enrolment
+            && !enrolment.hosts.contains(&local.to_string())
+        {
+            enrolment.hosts.push(local.to_string());
+        }
         let is_pinned = |der: &[u8]| self.token.pins.contains(&sha256(der));
-        let reply = Box::pin(join::exchange(socket, is_pinned, request));
+        let reply = Box::pin(join::exchange(socket, is_pinned, &request));
         Ok((timeout(EXCHANGE_TIMEOUT, reply).await??, local))
     }
 }
@@ -121,7 +173,13 @@ fn describe(error: &io::Error) -> String {
     }
 }
 
-fn refused(error: CallError, step: Step) -> Failure {
+fn refused(error: CallError, request: &rpc::JoinRequest) -> Failure {
+    if request.enrolment.is_some() && error.reason != Reason::UnusableJoinToken {
+        return Failure::from(MetaError::from(error)).hint(
+            "correct the cause, then run this command again; --name chooses this host's name",
+        );
+    }
+    let step = request.step();
     let is_final = matches!(error.code, MetaCode::NotFound | MetaCode::Conflict)
         && (step != Step::AddMetaNode || error.reason == Reason::UnusableJoinToken);
     Failure::from(MetaError::from(error)).hint(if is_final {

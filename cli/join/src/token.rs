@@ -27,6 +27,7 @@ pub type Files = BTreeMap<String, String>;
 /// Everything that a new machine needs. `Debug` shows only the id.
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are a wire format")]
 pub struct Token {
     /// From [`new_secret`].
     #[prost(bytes = "vec", tag = "1")]
@@ -37,7 +38,7 @@ pub struct Token {
     /// Addresses of the meta nodes.
     #[prost(string, repeated, tag = "3")]
     pub endpoints: Vec<String>,
-    /// Name in the certificate.
+    /// Name in the certificate. It may be empty if the token `enrols`.
     #[prost(string, tag = "4")]
     pub name: String,
     /// Role in the certificate.
@@ -49,6 +50,18 @@ pub struct Token {
     /// Whether the machine stores replicas.
     #[prost(bool, tag = "7")]
     pub runs_chunkserver: bool,
+    /// Whether the meta node is a witness.
+    #[prost(bool, tag = "8")]
+    pub is_witness: bool,
+    /// Whether each machine has its own keys certified, instead of fetching a sealed directory.
+    #[prost(bool, tag = "10")]
+    pub enrols: bool,
+    /// Whether the token only replaces the certificates of an existing host.
+    #[prost(bool, tag = "11")]
+    pub rejoins: bool,
+    /// Whether an enrolled meta node votes even if the cluster has enough voters.
+    #[prost(bool, tag = "12")]
+    pub always_votes: bool,
 }
 
 impl std::fmt::Debug for Token {
@@ -84,7 +97,8 @@ impl Token {
         let token = checked.and_then(|(payload, _)| Self::decode(payload).ok());
         let is_complete = |token: &Self| {
             token.secret.len() == SECRET_BYTES
-                && !(token.pins.is_empty() || token.endpoints.is_empty() || token.name.is_empty())
+                && !(token.pins.is_empty() || token.endpoints.is_empty())
+                && (token.enrols || !token.name.is_empty())
                 && Role::ALL.iter().any(|role| role.name() == token.role)
         };
         token.filter(is_complete).ok_or_else(|| invalid("it is incomplete or mistyped"))
@@ -167,6 +181,7 @@ mod tests {
                 role: "server".to_owned(),
                 runs_meta,
                 runs_chunkserver: true,
+                ..Token::default()
             },
         )
     }

@@ -167,8 +167,8 @@ findings! {
         severity: Warning,
         subject: Process,
         source: LeaderTask,
-        remedy: "Issue it again, and I/O continues. Do not detach the volumes, although `HOLDER_DEAD` is reported \
-                 too.",
+        remedy: "Issue it again, and I/O continues. Do not detach the volumes, which would lose their unsynced \
+                 writes.",
     }
     /// A certificate or one of its CAs expires soon.
     CertExpiring = "CERT_EXPIRING" {
@@ -185,6 +185,13 @@ findings! {
         source: Check(checks::credentials::reload_failed),
         remedy: "Correct the files or their permissions before the process restarts. Until then it uses the previous \
                  ones.",
+    }
+    /// A process cannot renew a certificate that is due.
+    CertRenewalFailed = "CERT_RENEWAL_FAILED" {
+        severity: Warning,
+        subject: Process,
+        source: Check(checks::credentials::renewal_failed),
+        remedy: "Remove the cause that the message names, such as a read-only TLS directory. The process keeps trying.",
     }
     /// The cluster will be full within 14 days.
     ClusterFilling = "CLUSTER_FILLING" {
@@ -310,6 +317,13 @@ findings! {
         subject: Host,
         source: Check(|state, _| checks::hosts::out_of_service(state)),
         remedy: "End the maintenance when the work is done. Repeat or cancel an interrupted removal.",
+    }
+    /// A voter lacks the issuing key. If all do, no certificate is renewed.
+    IssuerKeyMissing = "ISSUER_KEY_MISSING" {
+        severity: Warning,
+        subject: MetaNode,
+        source: LeaderTask,
+        remedy: "Start a meta node that has the key, or run `tidewater cert delegate` again.",
     }
     /// A long operation makes no progress.
     JobStuck = "JOB_STUCK" {

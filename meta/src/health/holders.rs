@@ -45,6 +45,8 @@ pub(crate) struct Holders {
     reviewed: Millis,
     /// The start of the current period of uninterrupted reviews.
     listening_since: Millis,
+    /// Hosts whose holders are silent because a certificate has expired. Detaching them would lose writes.
+    locked_out: BTreeSet<String>,
     /// Each session's last heartbeat, or the first review that found it.
     heard: BTreeMap<SessionId, Millis>,
     /// The sessions whose entry in `heard` is a heartbeat.
@@ -61,6 +63,10 @@ impl Holders {
         if term > self.term {
             *self = Self { term, reviewed: now, listening_since: now, ..Self::default() };
         }
+    }
+
+    pub(crate) fn set_locked_out(&mut self, hosts: BTreeSet<String>) {
+        self.locked_out = hosts;
     }
 
     pub(crate) fn heard(&mut self, term: u64, session: SessionId, now: Millis) {
@@ -115,6 +121,9 @@ impl Holders {
                 EXPIRE_AFTER / 1_000
             ));
         }
+        if age >= LATE_AFTER && self.locked_out.contains(&row.holder.host) {
+            return Some("a certificate on the holder's host has expired; replace it, and the holder continues".to_owned());
+        }
         (age >= LATE_AFTER).then(|| format!("the holder {}", silence(row, age)))
     }
 
@@ -146,7 +155,7 @@ impl Holders {
             let Some(row) = state.attachments.get(&session) else { continue };
             if row.liveness == Liveness::Expiring {
                 expired.push(session);
-            } else if silent >= DEAD_AFTER {
+            } else if silent >= DEAD_AFTER && !self.locked_out.contains(&row.holder.host) {
                 dead.extend(report(state, row, now.saturating_sub(heard)));
             }
         }

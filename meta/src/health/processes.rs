@@ -68,7 +68,7 @@ impl Processes {
         tls.expiring.truncate(EXPIRING_MAX);
         tls.expiring.shrink_to_fit();
         let names = tls.expiring.iter_mut().flat_map(|due| [&mut due.subject, &mut due.authority]);
-        for text in names.chain([&mut host, &mut tls.reload_failure]) {
+        for text in names.chain([&mut host, &mut tls.reload_failure, &mut tls.renewal_failure]) {
             *text = text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, "?");
         }
         let key = (Service { host, caller, is_gateway }, pid);
@@ -131,6 +131,11 @@ impl Processes {
             (format!("{caller} on {host}"), message)
         };
         self.expired.iter().map(finding).collect()
+    }
+
+    /// The hosts of the processes that are [locked out](Self::locked_out).
+    pub(crate) fn locked_out_hosts(&self) -> impl Iterator<Item = &str> {
+        self.expired.keys().map(|service| service.host.as_str())
     }
 
     /// The hosts from which a process has reported.

@@ -63,6 +63,8 @@ async fn review(consensus: &Consensus, clients: &Clients) -> Option<Verdict> {
     consensus.led_term()?;
     let term = consensus.authoritative().await.ok()?;
     let view = consensus.view();
+    let locked_out = clients.processes().locked_out_hosts().map(str::to_owned).collect();
+    clients.holders().set_locked_out(locked_out);
     let mut verdict = clients.holders().review(&view.state, term, consensus.now());
     let now_ms = consensus.wall_ms();
     let expired = view

@@ -6,7 +6,7 @@ use futures::{Stream, StreamExt as _, future::ready};
 use tidewater_proto::tls::{Credentials, join};
 use tokio::{net::TcpStream, sync::Semaphore, time::timeout};
 
-use crate::{consensus::Consensus, service};
+use crate::{consensus::Consensus, issuer::Issuing, service};
 
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections whose first byte is awaited. Further ones wait in the kernel's backlog.
@@ -19,12 +19,14 @@ const EXCHANGES_MAX: usize = 256;
 /// Serves the join connections among `sockets`, and passes the others on.
 pub(super) fn divert(
     consensus: Arc<Consensus>,
+    issuing: Arc<Issuing>,
     sockets: impl Stream<Item = io::Result<TcpStream>>,
     credentials: Option<Credentials>,
 ) -> impl Stream<Item = io::Result<TcpStream>> {
     let permits = Arc::new(Semaphore::new(EXCHANGES_MAX));
     let sort = move |socket: io::Result<TcpStream>| {
         let consensus = Arc::clone(&consensus);
+        let issuing = Arc::clone(&issuing);
         let credentials = credentials.clone();
         let permits = Arc::clone(&permits);
         async move {
@@ -37,7 +39,7 @@ pub(super) fn divert(
             }
             let permit = permits.try_acquire_owned().ok()?;
             tokio::spawn(async move {
-                let served = Box::pin(serve(&consensus, socket, &credentials));
+                let served = Box::pin(serve(&consensus, &issuing, socket, &credentials));
                 if let Some(Err(error)) = consensus.closing.run_until_cancelled(served).await {
                     tracing::debug!(%error, "a join connection failed");
                 }
@@ -51,10 +53,11 @@ pub(super) fn divert(
 
 async fn serve(
     consensus: &Arc<Consensus>,
+    issuing: &Issuing,
     socket: TcpStream,
     credentials: &Credentials,
 ) -> io::Result<()> {
     let from = socket.peer_addr()?.ip();
-    let answer = |request| service::join::answer(consensus, request, from);
+    let answer = |request| service::join::answer(consensus, issuing, request, from);
     timeout(EXCHANGE_TIMEOUT, Box::pin(join::serve(socket, credentials, answer))).await?
 }

@@ -8,6 +8,7 @@ mod membership;
 pub(crate) mod metrics;
 mod preference;
 mod prober;
+mod renewal;
 mod revocations;
 mod succession;
 mod tasks;
@@ -396,8 +397,12 @@ async fn serve(
     let raft = RaftServer::new(raft)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let sockets =
-        join::divert(Arc::clone(&node.consensus), accept::incoming(listener), credentials.clone());
+    let sockets = join::divert(
+        Arc::clone(&node.consensus),
+        Arc::clone(&node.issuing),
+        accept::incoming(listener),
+        credentials.clone(),
+    );
     let incoming = tls::grpc::incoming(sockets, credentials.clone()).map_ok(Accepted);
     let forwarder =
         Forwarder::new(Arc::clone(&node.consensus), Arc::clone(&node.probed), credentials);

@@ -5,10 +5,13 @@ use std::{sync::Arc, time::Duration};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::task::JoinHandle;
 
-use super::{change_log, membership, preference, prober, revocations, succession, watchdog};
+use super::{
+    change_log, membership, preference, prober, renewal, revocations, succession, watchdog,
+};
 use crate::{
     config::MetaConfig,
     consensus::Consensus,
+    issuer::custody,
     leader::{
         erasure, failover, handover, health, holders, host_names, jobs, join_tokens, placement,
         planning, schedules, snapshot, space, tiering, witnesses,
@@ -82,6 +85,8 @@ pub(super) fn spawn_all(
         ),
         (until_closing!(failover::run(consensus, warnings, failover)), "failover"),
         (until_closing!(revocations::run(consensus)), "revocation lists"),
+        (until_closing!(renewal::run(consensus)), "certificate renewal"),
+        (until_closing!(custody::run(consensus, issuing, warnings)), "issuing key"),
         (until_closing!(health::run(consensus, fleet, warnings, probed)), "health"),
         (until_closing!(prober::run(consensus)), "link probes"),
         (until_closing!(succession::run(consensus)), "leader succession"),

@@ -288,6 +288,7 @@ async fn remove_node(
         }
         tokio::time::sleep(HEARD_WITHIN / 20).await;
     }
+    crate::issuer::custody::check_dispensable(consensus, request.id).await?;
     super::join::retire_meta_id(consensus, request.id).await?;
     let change =
         if voter { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) };

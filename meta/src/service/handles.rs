@@ -10,6 +10,7 @@ use crate::{
     config::MetaConfig,
     consensus::Consensus,
     diagnosis::Warnings,
+    issuer::Issuing,
     leader::{
         absence::AbsenceLeases,
         erasure::Usages,
@@ -31,6 +32,7 @@ pub(crate) struct Handles {
     pub(crate) fleet: Arc<Fleet>,
     pub(crate) warnings: Arc<Warnings>,
     pub(crate) consensus: Arc<Consensus>,
+    pub(crate) issuing: Arc<Issuing>,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) predictor: Arc<Predictor>,
     pub(crate) absence: Arc<Mutex<AbsenceLeases>>,
@@ -82,6 +84,7 @@ impl Handles {
             reviewer: Arc::clone(&reviewer),
         });
         Self {
+            issuing: Arc::new(Issuing::new(&config)),
             config: Arc::new(config),
             clients,
             fleet,

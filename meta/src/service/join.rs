@@ -11,12 +11,13 @@ use tidewater_proto::{
 };
 use tonic::Status;
 
-use super::{cluster, unary_service, upgrade};
+use super::{cluster, enrolment, unary_service, upgrade};
 use crate::{
     consensus::{Consensus, Failure, Reply},
+    issuer::Issuing,
     state::{
         command::Command,
-        join::{Claimant, Digest, Invitation, Op, Stage, TokenRow, unknown},
+        join::{Claimant, Digest, Invitation, Op, Stage, TokenRow, enrolment_id, unknown},
         outcome::Rejected,
     },
 };
@@ -41,17 +42,25 @@ async fn create_join_token(
         ttl_ms,
         verifier,
         sealed,
+        hosts,
     } = request;
     if !matches!(tls::current(), Ok(Some(_))) {
         return Err(Rejected::conflict("join tokens need a cluster that uses TLS").into());
     }
     let verifier = Digest::try_from(verifier.as_ref())
         .map_err(|_| Failure::Invalid { field: "verifier", reason: "must be a SHA-256 hash" })?;
-    if !(1..=SEALED_BYTES_MAX).contains(&sealed.len()) {
+    if hosts.is_none() && !(1..=SEALED_BYTES_MAX).contains(&sealed.len()) {
         return Err(Failure::Invalid { field: "sealed", reason: "must have 1 byte to 2 MiB" });
     }
     let invitation = Box::new(Invitation { name, role, serial, adds_meta_node, verifier, sealed });
-    consensus.propose(Command::Join(Op::Create { id: id.clone(), invitation, ttl_ms })).await?;
+    let op = match hosts {
+        Some(wanted) => {
+            let terms = enrolment::terms(consensus, &invitation.name, wanted).await?;
+            Op::CreateForHosts { id: id.clone(), invitation, ttl_ms, terms }
+        }
+        None => Op::Create { id: id.clone(), invitation, ttl_ms },
+    };
+    consensus.propose(Command::Join(op)).await?;
     Ok(describe(consensus, &id, &row(consensus, &id)?))
 }
 
@@ -94,6 +103,10 @@ fn describe(consensus: &Consensus, id: &str, row: &TokenRow) -> rpc::JoinToken {
             .map(|claimant| claimant.from.clone())
             .unwrap_or_default(),
         meta_id: row.meta_id.unwrap_or_default(),
+        remaining: match row.stage_at(consensus.wall_ms()) {
+            Stage::Unused => row.hosts.map_or(1, |terms| terms.remaining),
+            _ => 0,
+        },
     }
 }
 
@@ -109,10 +122,11 @@ pub(super) async fn retire_meta_id(consensus: &Consensus, id: u64) -> Reply<()> 
 /// Answers a machine that has no certificate.
 pub(crate) async fn answer(
     consensus: &Arc<Consensus>,
+    issuing: &Issuing,
     request: rpc::JoinRequest,
     from: IpAddr,
 ) -> rpc::JoinReply {
-    let failure = match perform(consensus, request, from).await {
+    let failure = match perform(consensus, issuing, request, from).await {
         Ok(reply) => return reply,
         Err(failure) => failure,
     };
@@ -137,24 +151,37 @@ fn members(consensus: &Consensus) -> Vec<(u64, String)> {
     config.membership().nodes().map(|(&id, member)| (id, member.addr.clone())).collect()
 }
 
+pub(super) fn highest_member(consensus: &Consensus) -> u64 {
+    members(consensus).into_iter().map(|(id, _)| id).max().unwrap_or(0)
+}
+
 async fn perform(
     consensus: &Arc<Consensus>,
+    issuing: &Issuing,
     request: rpc::JoinRequest,
     from: IpAddr,
 ) -> Reply<rpc::JoinReply> {
     consensus.linearized().await?;
-    let id = request.id.clone();
     let claim = sha256(&request.claim);
+    let claimant = Claimant { digest: claim, from: from.to_canonical().to_string() };
+    // A machine that has claimed a host token continues on its own row.
+    let own_id = enrolment_id(&request.id, &claim);
+    let mut id = if row(consensus, &own_id).is_ok() { own_id.clone() } else { request.id.clone() };
+    let mut certificates = None;
     // Nothing is proposed for a request that cannot succeed, so a stranger cannot grow the log.
     let known = row(consensus, &id)?;
     if known.invitation.verifier != sha256(&request.proof) {
         return Err(unknown(&id).into());
     }
     match (request.step(), known.admit(&id, &claim, consensus.wall_ms())?) {
+        (Step::Claim, Stage::Unused | Stage::Joining) if known.hosts.is_some() => {
+            certificates = Some(
+                Box::pin(enrolment::enrol(consensus, issuing, &request, &known, claimant)).await?,
+            );
+            id = own_id;
+        }
         (Step::Claim, Stage::Unused) => {
-            let claimant = Claimant { digest: claim, from: from.to_canonical().to_string() };
-            let highest_member =
-                members(consensus).into_iter().map(|(id, _)| id).max().unwrap_or(0);
+            let highest_member = highest_member(consensus);
             let op = Op::Claim { id: id.clone(), claimant, highest_member };
             consensus.propose(Command::Join(op)).await?;
         }
@@ -181,6 +208,7 @@ async fn perform(
     let cluster = consensus.view().state.cluster().ok_or(Rejected::NoCluster)?.uuid.clone();
     Ok(rpc::JoinReply {
         sealed: if request.step() == Step::Claim { invitation.sealed } else { String::new() },
+        certificates,
         cluster,
         endpoints: members(consensus).into_iter().map(|(_, address)| address).collect(),
         meta_id: meta_id.unwrap_or_default(),

@@ -3,8 +3,10 @@
 pub(crate) mod access;
 mod attachments;
 mod backups;
+pub(crate) mod certificates;
 mod cluster;
 mod console;
+mod enrolment;
 mod erasure;
 mod failover;
 mod force;
@@ -72,6 +74,7 @@ async fn run_to_completion<T: Send + 'static>(
 pub(crate) fn routes(handles: &Arc<Handles>) -> Routes {
     let mut routes = Routes::builder();
     backups::register(handles, &mut routes);
+    certificates::register(handles, &mut routes);
     console::register(handles, &mut routes);
     erasure::register(handles, &mut routes);
     failover::register(handles, &mut routes);

@@ -45,12 +45,13 @@ async fn sync_revocations(
         let caller = caller().map_or_else(|| "plaintext".to_owned(), |who| who.to_string());
         clients.processes().heard(caller, report, consensus.now());
     }
+    let has_issuer = consensus.view().state.security.certificates.has_issuer();
     let lists = &consensus.view().state.security.revocations;
     let pem = if lists.hash() == request.hash { "" } else { lists.pem() };
-    Ok(rpc::SyncRevocationsReply { hash: lists.hash(), pem: pem.to_owned() })
+    Ok(rpc::SyncRevocationsReply { hash: lists.hash(), pem: pem.to_owned(), has_issuer })
 }
 
-async fn publish_revocations(
+pub(super) async fn publish_revocations(
     consensus: &Consensus,
     publishing: &tokio::sync::Mutex<()>,
     request: rpc::PublishRevocationsRequest,

@@ -3,11 +3,14 @@
 //!
 //! Rows hold only hashes of what a machine presents, and a directory that the cluster cannot decrypt. Like a
 //! certificate's, a token's lifetime is measured on the wall clock, here that of the leader.
+//!
+//! A host token has no directory. Each machine that claims it gets a row of its own, called an enrolment, which then
+//! passes through the same stages as a single-use token.
 
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
-use tidewater_proto::{feature_level, reason::Reason};
+use tidewater_proto::{feature_level, reason::Reason, tls::pki::hex};
 
 use super::{
     named::named,
@@ -21,6 +24,7 @@ pub(crate) const TTLS_MS: RangeInclusive<u64> = 1_000..=7 * DAY_MS;
 pub(crate) const RESUME_MS: u64 = DAY_MS;
 /// How long an ended token stays listed.
 pub(crate) const LISTED_MS: u64 = DAY_MS;
+pub(crate) const HOST_COUNTS: RangeInclusive<u32> = 1..=1_000;
 pub(crate) const TOKENS_MAX: usize = 10_000;
 
 tables! {
@@ -42,6 +46,23 @@ pub(crate) struct Invitation {
     pub(crate) verifier: Digest,
     /// Empty once the token has ended.
     pub(crate) sealed: String,
+}
+
+/// The terms of a host token, which its enrolments copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HostTerms {
+    /// The number of further machines that the token admits.
+    pub(crate) remaining: u32,
+    pub(crate) lifetime_seconds: i64,
+    /// Withholds the certificates of the host's admin and console.
+    pub(crate) server_only: bool,
+    /// The token replaces the certificates of an existing host.
+    pub(crate) rejoins: bool,
+}
+
+/// The key of the row of the machine with this claim.
+pub(crate) fn enrolment_id(token: &str, claim: &Digest) -> String {
+    format!("{token}-{}", hex(&claim[..6]))
 }
 
 named! {
@@ -82,6 +103,11 @@ pub(crate) struct TokenRow {
     pub(crate) due_ms: u64,
     pub(crate) claimant: Option<Claimant>,
     pub(crate) meta_id: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) hosts: Option<HostTerms>,
+    /// The host token of an enrolment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) parent: Option<String>,
 }
 
 impl TokenRow {
@@ -100,6 +126,7 @@ impl TokenRow {
             (Some(other), _) if other.digest != *claim => {
                 refused(&format!("has already been used, from {}", other.from))
             }
+            (None, Stage::Used) => refused("has already been used by as many hosts as it admits"),
             (_, Stage::Expired) => refused("has expired"),
             (_, Stage::Deleted) => refused("has been deleted"),
             (_, stage) => Ok(stage),
@@ -123,6 +150,20 @@ pub(crate) enum Op {
     /// Proposed only for a request that has proved that it holds the token.
     Claim {
         id: String,
+        claimant: Claimant,
+        highest_member: u64,
+    },
+    CreateForHosts {
+        id: String,
+        invitation: Box<Invitation>,
+        ttl_ms: u64,
+        terms: HostTerms,
+    },
+    /// Like `Claim`, for a host token. The leader has checked that `name` is free.
+    Enrol {
+        id: String,
+        name: String,
+        serial: String,
         claimant: Claimant,
         highest_member: u64,
     },
@@ -150,6 +191,7 @@ impl Op {
             | Self::Delete { .. }
             | Self::Sweep
             | Self::RetireMetaId { .. } => feature_level::SEGMENT_PLANNING,
+            Self::CreateForHosts { .. } | Self::Enrol { .. } => feature_level::RELEASE_0_4,
         }
     }
 }

@@ -4,6 +4,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod backup;
+pub(crate) mod certificates;
 pub(crate) mod command;
 pub(crate) mod domains;
 pub(crate) mod erasure;
@@ -82,7 +83,12 @@ tables! {
 
 features! {
     /// Which machines may join, which certificates are revoked, and which keys open a volume.
-    Security { join: join::Tables, revocations: revocations::Tables, keys: keys::Tables }
+    Security {
+        join: join::Tables,
+        revocations: revocations::Tables,
+        certificates: certificates::Tables,
+        keys: keys::Tables
+    }
 }
 
 features! {

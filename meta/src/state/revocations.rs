@@ -1,5 +1,5 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
-//! The published certificate revocation lists. Table tags 115 to 119 are reserved for them.
+//! The published certificate revocation lists.
 
 use serde::{Deserialize, Serialize};
 

@@ -347,6 +347,7 @@ named! {
         SnapshotChanged = "snapshot-changed",
         SloChanged = "slo-changed",
         RevocationsPublished = "revocations-published",
+        CertificateAdded = "certificate-added",
         PredictChanged = "predict-changed",
         DecisionChanged = "decision-changed",
         TierPolicyChanged = "tier-policy-changed",

@@ -1,12 +1,14 @@
-//! `tidewater cert`: a certificate authority in a directory. Only publishing a revocation list contacts the cluster.
+//! `tidewater cert`: a certificate authority in a directory, or without `--ca` the cluster's issuer.
 
 pub(crate) mod in_memory;
+mod online;
 mod publish;
+mod revoke;
 
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
-use tidewater_ca::{Authority, Certificate, Selection, parse_serial};
+use tidewater_ca::{Authority, Certificate, Draft, Selection, parse_serial};
 use tidewater_proto::tls::{Identity, Role};
 
 use self::publish::Publisher;
@@ -24,13 +26,24 @@ const NAMES_BYTES_MAX: usize = 16 << 10;
 pub(crate) enum Verb {
     /// Create a certificate authority
     Init {
-        #[command(flatten)]
-        ca: CaArg,
+        /// Directory of the certificate authority
+        #[arg(long, value_name = "DIR")]
+        ca: PathBuf,
         /// Lifetime of the CA certificate
         #[arg(long, default_value = "3650d")]
         valid_for: Span,
     },
-    /// Issue or renew a certificate, and write a directory for --tls-dir
+    /// Let the cluster issue and renew certificates, with an intermediate CA whose key its meta nodes hold
+    Delegate(online::DelegateArgs),
+    /// Renew the certificates of a TLS directory now, with the same keys; with --ca, also expired ones
+    Renew {
+        /// TLS directory (default: that of --tls-dir)
+        #[arg(value_name = "DIR")]
+        directory: Option<PathBuf>,
+        #[command(flatten)]
+        ca: CaArg,
+    },
+    /// Issue a certificate with a new key, and write a directory for --tls-dir
     Issue {
         /// Name of the person, server or program
         name: String,
@@ -54,11 +67,14 @@ pub(crate) enum Verb {
         /// Lifetime of the certificate, limited by that of the CA (default 365d)
         #[arg(long)]
         valid_for: Option<Span>,
+        /// Let the certificate expire instead of renewing itself
+        #[arg(long)]
+        no_renew: bool,
         /// Directory to write; an earlier certificate of the same name and role is replaced
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
-    /// Add certificates to the CA's revocation list, and publish it if an admin's certificate is in use
+    /// Revoke certificates with all their renewals, and publish the revocation
     Revoke {
         /// Revoke every certificate issued to this name
         #[arg(required_unless_present_any = ["serial", "cert"], conflicts_with_all = ["serial", "cert"])]
@@ -72,7 +88,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "FILE")]
         cert: Option<PathBuf>,
         /// Do not contact the cluster
-        #[arg(long)]
+        #[arg(long, requires = "ca")]
         no_publish: bool,
     },
     /// Send revocation lists to the cluster, which distributes them to every process
@@ -93,9 +109,9 @@ pub(crate) enum Verb {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CaArg {
-    /// Directory of the certificate authority
+    /// Directory of the certificate authority (default: use the cluster's issuer)
     #[arg(long, value_name = "DIR")]
-    ca: PathBuf,
+    ca: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -118,7 +134,11 @@ pub(crate) fn run(
 ) -> Result<(), Failure> {
     let publisher = Publisher { endpoints, timeout };
     match verb {
-        Verb::Init { ca, valid_for } => output.one(&Authority::create(&ca.ca, valid_for.0)?),
+        Verb::Init { ca, valid_for } => output.one(&Authority::create(&ca, valid_for.0)?),
+        Verb::Delegate(args) => output.one(&online::delegate(&publisher, &args)?),
+        Verb::Renew { directory, ca } => {
+            output.list(&online::renew(&publisher, directory, ca.ca.as_deref())?)
+        }
         Verb::Issue {
             name,
             ca,
@@ -128,12 +148,19 @@ pub(crate) fn run(
             programs,
             hosts,
             valid_for,
+            no_renew,
             out,
         } => {
             let identity = identity(name, role, volumes, read_only_volumes, programs)?;
-            let authority = Authority::open(&ca.ca)?;
-            let lifetime = authority.lifetime(valid_for.map(|span| span.0))?;
-            output.one(&authority.issue(&identity, &hosts, lifetime, &out)?)
+            let lifetime = valid_for.map(|span| span.0);
+            let mut draft = Draft::new(identity, &hosts, lifetime)?;
+            draft.terms.is_final = no_renew;
+            let Some(ca) = ca.ca else {
+                return output.one(&online::issue(&publisher, draft, &out)?);
+            };
+            let authority = Authority::open(&ca)?;
+            authority.lifetime(lifetime)?;
+            output.one(&authority.issue_draft(draft, &out)?)
         }
         Verb::Revoke { name, ca, serial, cert, no_publish } => {
             let selection = match (serial, cert) {
@@ -141,32 +168,17 @@ pub(crate) fn run(
                 (None, Some(path)) => Selection::File(path),
                 (None, None) => Selection::Name(name.unwrap_or_default()),
             };
-            let authority = Authority::open(&ca.ca)?;
-            let before = authority.list_file()?;
-            let mut revoked = authority.revoke(&selection)?;
-            let after = authority.list_file()?;
-            // Publishing opens the directory again, which waits for this lock.
-            drop(authority);
-            if revoked.iter().any(|certificate| certificate.expires.is_empty()) {
-                eprintln!(
-                    "warning: this CA has no record of the serial number; check it for typing errors"
-                );
+            match ca.ca {
+                Some(ca) => revoke::with_authority(output, &publisher, &ca, &selection, no_publish),
+                None => revoke::print(output, online::revoke(&publisher, selection)?, true),
             }
-            // `cert issue` copies the list, so a refused one would reach the servers after all.
-            let published = publisher.after_revoking(&ca.ca, no_publish);
-            let published = published.or_else(|refusal| {
-                Authority::open(&ca.ca)?
-                    .restore_list_file(before, after.as_deref())
-                    .and(Err(refusal))
-            })?;
-            for certificate in &mut revoked {
-                certificate.published = Some(published);
-            }
-            output.list(&revoked)
         }
         Verb::Publish { ca: Some(ca), .. } => output.one(&publisher.authority(&ca)?),
         Verb::Publish { files, ca: None } => output.one(&publisher.files(&files)?),
-        Verb::List { ca } => output.list(&Authority::open(&ca.ca)?.list()?),
+        Verb::List { ca } => match ca.ca {
+            Some(ca) => output.list(&Authority::open(&ca)?.list()?),
+            None => output.list(&online::list(&publisher)?),
+        },
     }
 }
 

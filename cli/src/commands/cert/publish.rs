@@ -8,11 +8,11 @@ use std::{
 use serde::Serialize;
 use tidewater_base::process::runtime;
 use tidewater_ca::{Authority, read_lists};
-use tidewater_client::{Cluster, MetaCode, Reason};
+use tidewater_client::{Cluster, Reason};
 use tidewater_proto::{
     rpc::{self, revocations_client::RevocationsClient},
     tls::{
-        self, CRL_FILE, Role,
+        self, Role,
         pki::{PUBLISHED_BYTES_MAX, Revocations},
     },
 };
@@ -37,9 +37,9 @@ pub(super) struct Publication {
 }
 
 /// Why lists were not published.
-struct Unpublished {
-    failure: Failure,
-    reason: Reason,
+pub(super) struct Unpublished {
+    pub(super) failure: Failure,
+    pub(super) reason: Reason,
 }
 
 impl<E: Into<Failure>> From<E> for Unpublished {
@@ -76,32 +76,21 @@ impl Publisher<'_> {
         Ok(Publication { revoked: second.revoked, added: first.added + second.added })
     }
 
-    /// Publishes a CA's new list if that is possible, and otherwise warns. Returns whether it was published.
-    ///
-    /// A CA may be offline, so only a list that would lock out the quorum is an error.
-    pub(super) fn after_revoking(&self, directory: &Path, skip: bool) -> Result<bool, Failure> {
-        let reason = match tls::current() {
-            _ if skip => "--no-publish was given".to_owned(),
-            Ok(Some(own)) if own.identity().role == Role::Admin => {
-                match self.send_authority(directory) {
-                    Ok(_) => return Ok(true),
-                    Err(Unpublished { failure, reason: Reason::QuorumLockout }) => {
-                        return Err(failure.hint("nothing was revoked; repeat this command afterwards, with --serial or --cert"));
-                    }
-                    Err(error) => error.failure.message,
-                }
-            }
-            Ok(_) => "publishing needs an admin's certificate in --tls-dir".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        let ca = directory.display();
-        let list = directory.join(CRL_FILE);
-        eprintln!(
-            "warning: the revocation is NOT in effect, because the cluster has not received it: {reason}\n\
-             hint: run `tidewater cert publish --ca {ca}`, or copy {} to every TLS directory",
-            list.display()
-        );
-        Ok(false)
+    /// Publishes a CA's new list. Without an admin's certificate, it fails at once, because the CA may be offline.
+    pub(super) fn after_revoking(&self, directory: &Path) -> Result<(), Unpublished> {
+        if tls::current()?.is_none_or(|own| own.identity().role != Role::Admin) {
+            let message = "publishing needs an admin's certificate in --tls-dir; an offline CA needs --no-publish";
+            return Err(Failure::new(Code::Other, message).into());
+        }
+        self.send_authority(directory).map(drop)
+    }
+
+    pub(super) fn cluster(&self) -> Result<Cluster, Failure> {
+        for endpoint in self.endpoints {
+            check_endpoint(endpoint)?;
+        }
+        tls::current()?;
+        Ok(Cluster::builder().endpoints(self.endpoints).timeout(self.timeout).build()?)
     }
 
     fn send_all(&self, lists: &Revocations) -> Result<Publication, Unpublished> {
@@ -134,24 +123,14 @@ impl Publisher<'_> {
                 .hint("copy them to each TLS directory as ca-crl.pem instead")
                 .into());
         }
-        for endpoint in self.endpoints {
-            check_endpoint(endpoint)?;
-        }
-        tls::current()?;
-        let cluster = Cluster::builder().endpoints(self.endpoints).timeout(self.timeout).build()?;
+        let cluster = self.cluster()?;
         let request = rpc::PublishRevocationsRequest { pem };
         let sent = cluster.call_with_reason(request, |channel, request| async move {
             RevocationsClient::new(channel).publish_revocations(request).await
         });
         runtime()?.block_on(sent).map_err(|error| {
             let reason = error.reason;
-            // These messages say what to do, so the general hint would mislead.
-            let failure = if error.code == MetaCode::Conflict {
-                Failure::new(Code::Conflict, error.message)
-            } else {
-                error.into()
-            };
-            Unpublished { failure, reason }
+            Unpublished { failure: super::online::refusal(error.into()), reason }
         })
     }
 }

@@ -123,6 +123,13 @@ pub(crate) fn reload_failed(state: &State, observed: &Observations) -> Vec<Probl
     problems.collect()
 }
 
+pub(crate) fn renewal_failed(state: &State, observed: &Observations) -> Vec<Problem> {
+    let servers = server_credentials(state, observed);
+    let failed =
+        running(&servers, observed).filter(|process| !process.tls.renewal_failure.is_empty());
+    failed.map(|process| (process.name.clone(), process.tls.renewal_failure.clone())).collect()
+}
+
 /// One finding for all processes that accept plaintext.
 pub(crate) fn plaintext_accepted(state: &State, observed: &Observations) -> Vec<Problem> {
     let servers = server_credentials(state, observed);

@@ -128,6 +128,13 @@ pub(super) fn of(path: &str) -> Option<Rule> {
         ("Backups", "ReportSchedule" | "ForgetRepository") => only(&[Role::Admin, Role::Program]),
         ("Backups", "ListStandbyProblems") => only(ANY),
 
+        ("Certificates", "SetIssuer" | "GetIssuer" | "IssueCertificate") => only(ADMIN),
+        ("Certificates", "ListCertificates" | "RevokeCertificates") => only(ADMIN),
+        // The handler limits this to the certificates of the caller and its host.
+        ("Certificates", "RenewCertificate") => only(ANY),
+        ("Certificates", "OfferIssuerKey") => only(USE),
+        ("Certificates", "SignRecorded") => only(SERVER),
+
         ("Console", "GetSummary" | "SearchVolumes" | "GetVolumeDetail") => only(READ),
         ("Console", "SearchPrograms" | "SearchEvents" | "GetOutlook") => only(READ),
 

@@ -69,6 +69,7 @@ fn concerns_sets(kind: EventKind) -> bool {
         | K::SnapshotChanged
         | K::SloChanged
         | K::RevocationsPublished
+        | K::CertificateAdded
         | K::PredictChanged
         | K::DecisionChanged
         | K::TierPolicyChanged

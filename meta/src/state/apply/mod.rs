@@ -6,6 +6,7 @@ pub(crate) mod attachments;
 mod attribution;
 pub(crate) mod backup;
 pub(crate) mod batch;
+mod certificates;
 mod cluster;
 pub(crate) mod erasure;
 mod events;
@@ -152,6 +153,7 @@ pub(crate) fn apply(state: &mut State, revision: Revision, proposal: &Proposal) 
         Command::SetReplicas { name, replicas } => volumes::set_replicas(step, name, *replicas),
         Command::SetKeys(wanted) => keys::set(step, wanted),
         Command::PublishRevocations(args) => revocations::publish(step, args),
+        Command::Certificates(op) => certificates::apply(step, op),
         Command::Batch(commands) => batch::run(step, commands),
         Command::By { actor, command } => events::attribute(step, actor, command),
         Command::Job(op) => job::apply(step, op),

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::{
     certificate::X509Certificate, extensions::ParsedExtension, parse_x509_certificate,
     x509::X509Name,
@@ -57,6 +57,12 @@ impl Certificate {
         })
     }
 
+    /// Reads the certificates in PEM text. Returns `None` if there is none, or one is malformed.
+    pub fn parse_chain(pem: &[u8]) -> Option<Vec<Self>> {
+        let links = CertificateDer::pem_slice_iter(pem).map(|der| Self::parse(&der.ok()?));
+        links.collect::<Option<Vec<_>>>().filter(|chain| !chain.is_empty())
+    }
+
     /// Every field of the certificate.
     pub fn x509(&self) -> X509Certificate<'_> {
         parse_x509_certificate(&self.der).expect("it was parsed before").1
@@ -66,6 +72,14 @@ impl Certificate {
     pub fn is_issued_by(&self, issuer: &Self) -> bool {
         self.issuer == issuer.subject
             && self.x509().verify_signature(Some(issuer.x509().public_key())).is_ok()
+    }
+
+    /// Whether this CA issued the first certificate of `chain`, directly or through a cluster's issuer.
+    pub fn answers_for(&self, chain: &[Self]) -> bool {
+        let Some((leaf, rest)) = chain.split_first() else { return false };
+        let mut delegates =
+            rest.iter().filter(|link| link.is_delegate() && link.is_issued_by(self));
+        leaf.is_issued_by(self) || delegates.any(|delegate| leaf.is_issued_by(delegate))
     }
 
     /// The certificate in PEM.

@@ -21,6 +21,7 @@ use rustls::{
 use super::{
     Identity, LoadError, cache,
     certificate::Certificate,
+    lineage::Line,
     material::{Files, Material},
     revocations::{Revocations, published_hash},
     subscription::Subscriptions,
@@ -63,7 +64,10 @@ impl Expiry {
     /// Describes `certificate` if it expires soon. One without a `holder` is a CA.
     fn of(certificate: &Certificate, holder: Option<&Identity>, now: i64) -> Option<Self> {
         let Certificate { from, until, name, .. } = certificate;
-        (until - now <= EXPIRY_NOTICE_SECONDS.min((until - from) / 3)).then(|| Self {
+        // Backdating must not make a short certificate look overdue before its renewal has even started.
+        let is_managed = Line::embedded(&certificate.serial).is_some();
+        let lifetime = if is_managed { certificate.lifetime_seconds() } else { until - from };
+        (until - now <= EXPIRY_NOTICE_SECONDS.min(lifetime / 3)).then(|| Self {
             at_seconds: *until,
             subject: holder.map_or_else(|| "ca".to_owned(), ToString::to_string),
             authority: if holder.is_some() { String::new() } else { name.clone() },
@@ -111,6 +115,10 @@ struct State {
     peers: Vec<Weak<Peer>>,
     /// Identifies the last publication that was adopted.
     published_hash: u64,
+    /// Empty unless a renewal is due and keeps failing.
+    renewal_failure: String,
+    /// The ids of the servers in this process.
+    users: BTreeSet<String>,
 }
 
 /// The verified other end of an open connection.
@@ -126,7 +134,7 @@ pub(super) struct Peer {
     pub(super) writer: AtomicWaker,
 }
 
-fn now_seconds() -> i64 {
+pub(super) fn now_seconds() -> i64 {
     i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX)
 }
 
@@ -148,6 +156,8 @@ impl Credentials {
             failure: None,
             peers: Vec::new(),
             published_hash: 0,
+            renewal_failure: String::new(),
+            users: BTreeSet::new(),
         };
         let shared = Arc::new(Shared {
             directory,
@@ -205,8 +215,10 @@ impl Credentials {
             (state.published_hash, state.material.revoked)
         };
         let expiring = self.own_expiring().into_iter().take(REPORTED_MAX);
+        let renewal_failure = self.state().renewal_failure.clone();
         rpc::TlsHealth {
             revoked,
+            renewal_failure,
             revoked_hash,
             reload_failure: self.reload_failure().map(|e| e.to_string()).unwrap_or_default(),
             accepts_plaintext: self.mode() != Mode::Require,
@@ -259,9 +271,38 @@ impl Credentials {
     #[doc(hidden)]
     pub fn identify(&self, chain: &[bytes::Bytes]) -> Result<Identity, String> {
         let chain: Option<Vec<_>> = chain.iter().map(|der| Certificate::parse(der)).collect();
-        let chain = chain.ok_or("a certificate is malformed")?;
-        self.material().verifier.verify(&chain).map_err(|error| error.to_string())?;
+        self.verify(&chain.ok_or("a certificate is malformed")?)
+    }
+
+    /// Like [`identify`](Self::identify), for a parsed chain.
+    #[doc(hidden)]
+    pub fn verify(&self, chain: &[Certificate]) -> Result<Identity, String> {
+        self.material().verifier.verify(chain).map_err(|error| error.to_string())?;
         Ok(Identity::of_certificate(&chain[0].der)?)
+    }
+
+    /// The certificates in `ca-cert.pem`.
+    #[doc(hidden)]
+    pub fn roots(&self) -> Vec<Certificate> {
+        self.material().verifier.roots.clone()
+    }
+
+    /// Notes that the server with this id presents the certificate, which is then revoked when its host is removed.
+    #[doc(hidden)]
+    pub fn add_user(&self, id: String) {
+        self.state().users.insert(id);
+    }
+
+    pub(super) fn users(&self) -> BTreeSet<String> {
+        self.state().users.clone()
+    }
+
+    pub(super) fn set_renewal_failure(&self, failure: String) {
+        let mut state = self.state();
+        if !failure.is_empty() && failure != state.renewal_failure {
+            tracing::warn!("{failure}");
+        }
+        state.renewal_failure = failure;
     }
 
     /// Keeps the lists that a trusted CA or one of its intermediates signed, and returns the issuers of the others.

@@ -107,7 +107,9 @@ impl Identity {
         Self::from_uris(name.as_str().map_err(|_| MALFORMED)?, uris)
     }
 
-    fn from_uris<'a>(
+    /// Reads the identity from a common name and URI names.
+    #[doc(hidden)]
+    pub fn from_uris<'a>(
         name: &str,
         uris: impl Iterator<Item = &'a str>,
     ) -> Result<Self, &'static str> {

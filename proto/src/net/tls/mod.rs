@@ -10,8 +10,13 @@ mod credentials;
 pub mod grpc;
 mod identity;
 #[doc(hidden)]
+pub mod issuer_key;
+#[doc(hidden)]
 pub mod join;
+mod lineage;
 mod material;
+#[doc(hidden)]
+pub mod renewal;
 mod revocations;
 mod stream;
 mod subscription;
@@ -35,6 +40,7 @@ pub use subscription::{Subscriber, Subscription};
 pub mod pki {
     pub use super::{
         certificate::{Certificate, serial_number},
+        lineage::{BACKDATE_SECONDS, ISSUER_NAME, Line, Terms, hex},
         revocations::{LOCKOUT_ADVICE, List, PUBLISHED_BYTES_MAX, Revocations, published_hash},
         verifier::Verifier,
     };
@@ -42,6 +48,11 @@ pub mod pki {
 
 /// Environment variable that names the default credentials directory.
 pub const DIR_VARIABLE: &str = "TIDEWATER_TLS_DIR";
+
+/// The TLS directory of a host's own admin, beside that of its servers.
+pub const HOST_ADMIN_DIR: &str = "host-admin";
+/// The TLS directory of a host's console, beside that of its servers.
+pub const HOST_CONSOLE_DIR: &str = "host-console";
 
 /// A credentials directory that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -2,6 +2,7 @@
 //!
 //! Every list counts, whatever its number or date, so a stale list cannot withdraw a revocation. A list applies only
 //! to certificates that were signed with the same key as itself, so holding a list requires no trust in its source.
+//! For this purpose, a CA and the cluster issuers that it has delegated to count as one.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -9,7 +10,10 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemOb
 use x509_parser::{extensions::ParsedExtension, parse_x509_crl, x509::ReasonCode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::certificate::{Certificate, pem, printable, serial_number};
+use super::{
+    certificate::{Certificate, pem, printable, serial_number},
+    lineage::{Line, is_replacement_entry},
+};
 
 /// The size of all lists that a cluster stores, in PEM.
 pub const PUBLISHED_BYTES_MAX: usize = 512 << 10;
@@ -24,6 +28,8 @@ pub struct List {
     issuer: Vec<u8>,
     key_id: Option<Vec<u8>>,
     serials: BTreeSet<Vec<u8>>,
+    /// The lines of renewals to which `serials` belong.
+    lines: BTreeSet<Line>,
 }
 
 impl List {
@@ -39,12 +45,14 @@ impl List {
         let entries = list.iter_revoked_certificates().filter(|entry| {
             entry.reason_code().is_none_or(|(_, reason)| reason != ReasonCode::RemoveFromCRL)
         });
+        let serials: BTreeSet<_> = entries.map(|entry| serial_number(entry.raw_serial())).collect();
         Ok(Self {
             der: der.to_vec(),
             name: printable(list.issuer()),
             issuer: list.issuer().as_raw().to_vec(),
             key_id,
-            serials: entries.map(|entry| serial_number(entry.raw_serial())).collect(),
+            lines: serials.iter().map(|serial| Line::of(list.issuer().as_raw(), serial)).collect(),
+            serials,
         })
     }
 
@@ -63,6 +71,11 @@ impl List {
     /// Whether the list has this serial number, given without leading zeros.
     pub fn revokes(&self, serial: &[u8]) -> bool {
         self.serials.contains(serial)
+    }
+
+    /// The serial numbers, without leading zeros.
+    pub fn serials(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.serials.iter()
     }
 
     fn names(&self, certificate: &Certificate) -> bool {
@@ -232,6 +245,9 @@ impl Revocations {
     /// Whether the first certificate of `chain` is revoked, or a CA between it and a root.
     pub fn revokes(&self, chain: &[Certificate]) -> bool {
         let known: Vec<_> = chain.iter().chain(&self.authorities).collect();
+        if self.revokes_line(chain, &known) {
+            return true;
+        }
         // Most handshakes end here, without checking a signature.
         if !known.iter().any(|certificate| self.lists().any(|list| list.names(certificate))) {
             return false;
@@ -246,12 +262,41 @@ impl Revocations {
         })
     }
 
+    /// Whether any member of the line of the first certificate is revoked, or of the line of its host.
+    fn revokes_line(&self, chain: &[Certificate], known: &[&Certificate]) -> bool {
+        let Some(leaf) = chain.first().filter(|leaf| !leaf.is_ca) else { return false };
+        let lines = [Some(leaf.line()), leaf.terms().host];
+        let mut naming = self
+            .lists()
+            .filter(|list| lines.iter().flatten().any(|line| list.lines.contains(line)));
+        naming.any(|list| {
+            let path: Vec<_> = leaf.with_ancestors(known).into_iter().cloned().collect();
+            let mut responsible = path[1..].iter().filter(|ca| ca.answers_for(&path));
+            responsible.any(|ca| {
+                let mut delegates =
+                    known.iter().filter(|link| link.is_delegate() && link.is_issued_by(ca));
+                list.is_issued_by(ca) || delegates.any(|delegate| list.is_issued_by(delegate))
+            })
+        })
+    }
+
+    /// Whether a list revokes a member of `line`. Signatures are not checked, so the lists must be trusted.
+    pub fn names_line(&self, line: Line) -> bool {
+        self.lists().any(|list| list.lines.contains(&line))
+    }
+
+    /// Like [`Self::names_line`], for a line that a reissued certificate has replaced.
+    pub fn names_replaced(&self, line: Line) -> bool {
+        self.lists().any(|list| list.revokes(&line.replacement_entry()))
+    }
+
     /// The number of revoked certificates, and a hash of them that ignores order and dates of issue.
     pub fn digest(&self) -> (u32, u64) {
         let mut hashes = BTreeSet::new();
         for list in self.lists() {
             let issuer = xxh3_64(&list.issuer);
-            hashes.extend(list.serials.iter().map(|serial| xxh3_64_with_seed(serial, issuer)));
+            let revoked = list.serials.iter().filter(|serial| !is_replacement_entry(serial));
+            hashes.extend(revoked.map(|serial| xxh3_64_with_seed(serial, issuer)));
         }
         (hashes.len() as u32, hashes.into_iter().fold(0, u64::wrapping_add))
     }

@@ -1,4 +1,5 @@
 //! Keeps a process's revocation lists in step with those of its cluster, and reports the process to the meta leader.
+//! The same thread renews the process's certificates.
 
 use std::{
     sync::{Arc, Mutex, PoisonError, Weak},
@@ -10,7 +11,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Credentials, Role, revocations::Revocations};
+use super::{Credentials, Role, renewal::Renewer, revocations::Revocations};
 use crate::{
     meta_client::{CallTimeouts, MetaClient, MetaError},
     rpc::{self, revocations_client::RevocationsClient},
@@ -90,7 +91,8 @@ impl Credentials {
         }
         let subscription = Arc::new(Subscription { endpoints: endpoints.to_vec() });
         let follower = Follower {
-            meta: MetaClient::with_credentials(endpoints, Some(self.clone()))?,
+            meta: Arc::new(MetaClient::with_credentials(endpoints, Some(self.clone()))?),
+            is_renewing: false,
             credentials: self.clone(),
             hash: 0,
             published: None,
@@ -109,7 +111,8 @@ impl Credentials {
 }
 
 struct Follower {
-    meta: MetaClient,
+    meta: Arc<MetaClient>,
+    is_renewing: bool,
     credentials: Credentials,
     hash: u64,
     /// The cluster's lists, once it has answered.
@@ -165,6 +168,11 @@ impl Follower {
             async move { RevocationsClient::new(channel).sync_revocations(request).await }
         };
         let reply = self.meta.call_service(TIMEOUTS, call).await?;
+        if reply.has_issuer && !self.is_renewing {
+            self.is_renewing = true;
+            // A slow renewal must not delay revocations. The task ends with this thread's runtime.
+            tokio::spawn(keep_renewed(self.credentials.clone(), Arc::clone(&self.meta)));
+        }
         if reply.hash == self.hash && self.published.is_some() {
             return Ok(false);
         }
@@ -187,5 +195,13 @@ impl Follower {
         if let Err(error) = self.meta.call_service(TIMEOUTS, call).await {
             tracing::debug!(%error, "the cluster did not take back its revocation lists");
         }
+    }
+}
+
+async fn keep_renewed(credentials: Credentials, meta: Arc<MetaClient>) {
+    let mut renewer = Renewer::new(credentials);
+    loop {
+        renewer.tick(&meta).await;
+        sleep(INTERVAL).await;
     }
 }

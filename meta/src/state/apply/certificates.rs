@@ -1,0 +1,56 @@
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+//! Applies changes to the records of the cluster's issuer.
+
+use tidewater_proto::tls::pki::hex;
+
+use super::{Step, events::Note};
+use crate::state::{
+    certificates::{LineRow, Op},
+    outcome::{Applied, Outcome, Rejected},
+    rows::EventKind,
+    table::Single,
+};
+
+const LINES_MAX: usize = 20_000;
+/// How long an expired certificate stays listed.
+const LISTED_SECONDS: i64 = 30 * 24 * 60 * 60;
+
+pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
+    match op {
+        Op::SetIssuer { name, chain } => {
+            step.state.security.certificates.issuer.insert(Single, chain.clone());
+            let note = Note::by("operator", "cluster", format!("the issuer is now {name}"));
+            step.event(EventKind::CertificateAdded, note);
+        }
+        Op::Record { line, row } => record(step, line.clone(), LineRow::clone(row))?,
+        Op::OrderList(order) => {
+            step.state.security.certificates.next_list.insert(Single, order.clone())
+        }
+    }
+    Ok(Applied::Done)
+}
+
+fn record(step: &mut Step<'_>, line: String, mut row: LineRow) -> Result<(), Rejected> {
+    let role =
+        row.role().ok_or_else(|| Rejected::invalid("a certificate needs a name and one role"))?;
+    let forgotten_before = (step.now_ms / 1_000).cast_signed() - LISTED_SECONDS;
+    let lines = &mut step.state.security.certificates.lines;
+    if let Some(known) = lines.get_mut(&line) {
+        row.users.append(&mut known.users);
+        *known = row;
+        return Ok(());
+    }
+    // A server's row stays, because its host's other certificates are revoked through it.
+    let is_kept = |row: &LineRow| row.until_seconds >= forgotten_before || !row.users.is_empty();
+    if lines.values().filter(|row| is_kept(row)).count() >= LINES_MAX {
+        return Err(Rejected::conflict(
+            "limit reached: 20,000 current or recently expired certificates",
+        ));
+    }
+    lines.retain(is_kept);
+    let subject = format!("{}:{}", role.name(), row.name);
+    let note = Note::by("issuer", subject, format!("certificate {}", hex(&row.serial)));
+    lines.insert(line, row);
+    step.event(EventKind::CertificateAdded, note);
+    Ok(())
+}
