@@ -17,6 +17,7 @@ mod migration;
 mod mount;
 mod predict;
 mod probes;
+mod renewal;
 mod scale;
 mod sick;
 mod snapshots;
@@ -88,6 +89,8 @@ pub(crate) enum Feature {
     Tiering(tiering::Args),
     /// IOPS with and without TLS
     Tls(tls::Args),
+    /// I/O and health while short certificates renew themselves
+    Renewal(renewal::Args),
     /// vhost-user-blk against NBD: throughput, CPU time per request, and idle CPU use
     Vhost(vhost::Args),
     /// Two hosts and a witness: the pause when a machine is lost or the link breaks
@@ -123,6 +126,7 @@ impl Feature {
             Self::Telemetry(args) => telemetry::run(args),
             Self::Tiering(args) => tiering::run(args),
             Self::Tls(args) => tls::run(args),
+            Self::Renewal(args) => renewal::run(args),
             Self::Vhost(args) => vhost::run(args),
             Self::Witness(args) => witness::run(args),
         }

@@ -82,7 +82,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn cert(directory: &Path, args: &str) -> anyhow::Result<()> {
+pub(super) fn cert(directory: &Path, args: &str) -> anyhow::Result<()> {
     let mut command = Command::new(binary()?);
     let ran = command.current_dir(directory).arg("cert").args(args.split(' ')).output()?;
     ensure!(ran.status.success(), "cert {args}: {}", String::from_utf8_lossy(&ran.stderr));

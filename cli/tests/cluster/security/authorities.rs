@@ -77,7 +77,8 @@ fn unusual_cas_issue_and_revoke() {
              cp {root}/ca-cert.pem x; openssl verify -CAfile x/ca-cert.pem -untrusted x/client-cert.pem x/client-cert.pem"
         ));
         assert!(!is_revoked(&site, "x"), "{ca}");
-        site.shell.run(&format!("tidewater cert revoke x --ca {ca}; cp {ca}/ca-crl.pem x"));
+        site.shell
+            .run(&format!("tidewater cert revoke --no-publish x --ca {ca}; cp {ca}/ca-crl.pem x"));
         assert!(is_revoked(&site, "x"), "{ca}");
     }
 }
@@ -108,7 +109,7 @@ fn ca_whose_certificates_cannot_work_is_refused() {
     }
     site.shell.run(
         "cp root/ca-key.pem mismatched; \
-         tidewater cert revoke --ca root --cert revoked/ca-cert.pem; cp root/ca-crl.pem revoked",
+         tidewater cert revoke --no-publish --ca root --cert revoked/ca-cert.pem; cp root/ca-crl.pem revoked",
     );
     for (ca, year) in [("expired", 2001), ("future", 2201)] {
         site.shell.run(&format!(
@@ -156,8 +157,8 @@ fn every_revocation_list_of_an_issuer_is_applied_and_kept() {
         openssl_admin(&site, name, &format!("-set_serial {serial}"));
     }
     site.shell.run(
-        "cp -r ca copy; tidewater cert revoke --ca ca --serial 00:80:F1; \
-         tidewater cert revoke --ca copy --cert by-file/client-cert.pem",
+        "cp -r ca copy; tidewater cert revoke --no-publish --ca ca --serial 00:80:F1; \
+         tidewater cert revoke --no-publish --ca copy --cert by-file/client-cert.pem",
     );
     openssl_ca(&site, "ca", &["-revoke by-openssl/client-cert.pem", "-gencrl -out openssl.crl"]);
     site.shell.run("cat alice/ca-crl.pem ca/ca-crl.pem copy/ca-crl.pem openssl.crl > all; cp all alice/ca-crl.pem");
@@ -169,7 +170,7 @@ fn every_revocation_list_of_an_issuer_is_applied_and_kept() {
         assert!(is_revoked(&site, holder), "{holder}");
     }
     site.shell.run(
-        "cp all ca/ca-crl.pem; tidewater cert revoke --ca ca --serial 1; \
+        "cp all ca/ca-crl.pem; tidewater cert revoke --no-publish --ca ca --serial 1; \
          test $(tidewater cert list --ca ca | grep -c revoked) = 4",
     );
 
@@ -178,9 +179,9 @@ fn every_revocation_list_of_an_issuer_is_applied_and_kept() {
         "openssl x509 -in ca/ca-cert.pem -noout -subject -nameopt compat | cut -d= -f2- > subject",
     );
     create(&site, "namesake", None, "-subj \"$(cat subject)\"");
-    let foreign = "tidewater cert revoke --ca namesake --cert by-file/client-cert.pem";
+    let foreign = "tidewater cert revoke --no-publish --ca namesake --cert by-file/client-cert.pem";
     assert_eq!(site.shell.code_of(foreign), Some(3));
     site.shell
-        .run("tidewater cert revoke --ca namesake --serial 7; cp namesake/ca-crl.pem by-file");
+        .run("tidewater cert revoke --no-publish --ca namesake --serial 7; cp namesake/ca-crl.pem by-file");
     assert!(!is_revoked(&site, "by-file"));
 }

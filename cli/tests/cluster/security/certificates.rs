@@ -25,8 +25,9 @@ fn the_cert_commands_keep_keys_private_and_overwrite_nothing() {
         let mode = fs::metadata(site.path(key)).expect("exists").permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{key}");
     }
-    let revoke =
-        |issued: &Value| json(&site, &format!("revoke --ca new --serial {}", issued["serial"]));
+    let revoke = |issued: &Value| {
+        json(&site, &format!("revoke --no-publish --ca new --serial {}", issued["serial"]))
+    };
     let revoked = || json(&site, "list --ca new").to_string().matches("revoked").count();
     golden::pin("security", "cert revoke", &revoke(&first));
     golden::pin("security", "cert list", &json(&site, "list --ca new"));
@@ -102,7 +103,9 @@ fn servers_that_miss_a_revocation_or_a_reload_are_reported() {
     let mut site = Site::new(3, 1);
     site.start_all("require");
     site.issue("bob", "--role admin");
-    site.shell.run("tidewater cert revoke bob --ca ca; cp ca/ca-crl.pem m1; cp ca/ca-crl.pem m2");
+    site.shell.run(
+        "tidewater cert revoke --no-publish bob --ca ca; cp ca/ca-crl.pem m1; cp ca/ca-crl.pem m2",
+    );
     site.await_findings("alice", &["REVOCATIONS_DIFFER m3", "REVOCATIONS_DIFFER s1"]);
     site.shell.run("cp ca/ca-crl.pem m3; echo truncated > c1/ca-crl.pem");
     site.await_findings("alice", &["CERT_RELOAD_FAILED s1", "REVOCATIONS_DIFFER s1"]);
@@ -135,7 +138,7 @@ fn an_existing_ca_replaces_the_first_while_the_cluster_runs() {
     }
     site.until("bob", "volume list", |ran| ran.code == 0);
     site.shell.run(
-        "tidewater cert revoke bob --ca new; \
+        "tidewater cert revoke --no-publish bob --ca new; \
          for d in m1 c1 alice; do cp new.pem $d/ca-cert.pem; cp new/ca-crl.pem $d; done",
     );
     site.shell.run(

@@ -8,13 +8,13 @@ use super::{
 };
 use crate::{golden, tool::have};
 
-const AS_ALICE: &str = "tidewater --tls-dir alice --timeout 1m";
+pub(super) const AS_ALICE: &str = "tidewater --tls-dir alice --timeout 1m";
 
-fn await_refusal(site: &Site, who: &str) {
+pub(super) fn await_refusal(site: &Site, who: &str) {
     site.until(who, "volume list", |ran| ran.stderr.to_lowercase().contains("revoked"));
 }
 
-fn await_health(site: &Site, texts: &[&str]) {
+pub(super) fn await_health(site: &Site, texts: &[&str]) {
     site.until("alice", "health -o jsonl", |ran| {
         ran.stdout.lines().any(|line| texts.iter().all(|text| line.contains(text)))
     });
@@ -57,7 +57,8 @@ fn published_list_reaches_every_process_and_survives_restarts() {
     site.shell.run(&format!("kill -STOP {}", site.pid("gateway")));
     site.kill("m3");
     site.kill("c1");
-    site.shell.run("tidewater cert revoke carol --ca copy 2>&1 | grep 'NOT in effect'");
+    site.shell
+        .run("tidewater cert revoke --no-publish carol --ca copy 2>&1 | grep 'NOT in effect'");
     site.until("carol", "volume list", |ran| ran.code == 0);
     let publish = format!("cert publish --ca {} -o json", site.path("copy").display());
     let published = site.until("alice", &publish, |ran| ran.code == 0).json();
@@ -90,7 +91,9 @@ fn publication_needs_a_trusted_signature_and_spares_the_quorum() {
     let mut site = Site::new(3, 0);
     openssl_admin(&site, "bob", "");
     site.start_all("require");
-    site.shell.run("tidewater cert init --ca other; tidewater cert revoke --ca other --serial 1");
+    site.shell.run(
+        "tidewater cert init --ca other; tidewater cert revoke --no-publish --ca other --serial 1",
+    );
     for arguments in ["--ca other", "other/ca-crl.pem other/ca-cert.pem", "ca/ca-cert.pem"] {
         let publish = format!("{AS_ALICE} cert publish {arguments}");
         assert_eq!(site.shell.code_of(&publish), Some(2), "{arguments}\n{}", site.shell.printed());
@@ -102,7 +105,7 @@ fn publication_needs_a_trusted_signature_and_spares_the_quorum() {
     await_refusal(&site, "bob");
 
     site.shell.run("cp m2/server-cert.pem old-m2; cp m3/server-cert.pem old-m3");
-    site.shell.run("tidewater cert revoke --ca ca --cert old-m2");
+    site.shell.run("tidewater cert revoke --no-publish --ca ca --cert old-m2");
     let second = format!("{AS_ALICE} cert revoke --ca ca --cert old-m3");
     // If m2 was the leader, the cluster is unavailable until the others have elected one.
     let answer = || site.shell.code_of(&second).filter(|&code| code != 5).ok_or_else(String::new);

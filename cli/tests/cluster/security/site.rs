@@ -63,7 +63,7 @@ impl Site {
 
     /// Revokes certificates, and gives the list to the servers and to the directories in `others`.
     pub(super) fn revoke(&self, which: &str, others: &[&str]) {
-        self.shell.run(&format!("tidewater cert revoke --ca ca {which}"));
+        self.shell.run(&format!("tidewater cert revoke --no-publish --ca ca {which}"));
         for name in self.servers().iter().map(String::as_str).chain(others.iter().copied()) {
             fs::copy(self.path("ca/ca-crl.pem"), self.path(name).join("ca-crl.pem"))
                 .expect("copied");

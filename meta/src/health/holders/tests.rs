@@ -223,3 +223,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn holder_with_an_expired_certificate_is_not_reported_dead() {
+    let mut leader = Leader::new();
+    let session = leader.attach("v", AttachMode::Exclusive, Liveness::Monitored);
+    assert_eq!(leader.pass(40, &[]).len(), 1);
+    let row = leader.world.state.attachments.get(&session).unwrap().clone();
+
+    leader.holders.set_locked_out([row.holder.host.clone()].into());
+
+    assert_eq!(leader.pass(1, &[]), []);
+    let advice = leader.holders.advice(leader.term, &row, leader.now).unwrap();
+    assert!(advice.contains("has expired") && !advice.contains("detach"), "{advice}");
+}

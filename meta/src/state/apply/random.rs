@@ -120,6 +120,20 @@ fn keys_command(name: &str, id: u64, generation: u64, kind: u8) -> Command {
     }
 }
 
+fn certificates_command(name: String, kind: u8) -> Command {
+    use crate::state::certificates::{LineRow, ListOrder, Op};
+    let uris = vec!["urn:tidewater:role:server".to_owned()];
+    Command::Certificates(match kind {
+        0 => Op::SetIssuer { name, chain: String::new() },
+        1 => Op::OrderList(ListOrder { number: 1, serials: [name.into_bytes()].into() }),
+        2 => Op::Record { line: name, row: Box::default() },
+        _ => Op::Record {
+            line: name.clone(),
+            row: Box::new(LineRow { name, uris, ..LineRow::default() }),
+        },
+    })
+}
+
 fn backup_command(name: String, kind: u8) -> Command {
     use crate::state::backup::{Coverage, LastBackup, Op, Problem, Report, Stored};
     let location = "far".to_owned();
@@ -190,6 +204,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(standby_command(name, kind))),
         1 => (name(), 0_u8..7).prop_map(|(name, kind)| Step::Fixed(backup_command(name, kind))),
         2 => (name(), 1_u64..4, 1_u64..3, 0_u8..8).prop_map(|(name, id, generation, kind)| Step::Fixed(keys_command(&name, id, generation, kind))),
+        1 => (name(), 0_u8..4).prop_map(|(name, kind)| Step::Fixed(certificates_command(name, kind))),
         3 => attach.prop_map(Step::Fixed),
         4 => (name(), 1_u64..5, 0_u8..10).prop_map(|(name, id, kind)| Step::Fixed(handover_command(name, id, kind))),
         1 => (1_u64..9, 0_u64..9).prop_map(|(s, t)| Step::Fixed(Command::AttachReady { session: SessionId(s), token: Token(t) })),

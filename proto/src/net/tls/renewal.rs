@@ -30,6 +30,7 @@ const TIMEOUTS: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(5), total: Duration::from_secs(10) };
 /// Reports are repeated, because a restore of the metadata loses the recent ones.
 const REPORT_INTERVAL: Duration = Duration::from_mins(10);
+/// The pause after a failure doubles from a second up to this, or up to a thirtieth of a short lifetime.
 const RETRY_SECONDS_MAX: i64 = 60;
 
 /// A certificate file as it was read.
@@ -158,12 +159,13 @@ pub struct Renewer {
     reported: BTreeMap<Line, (Instant, BTreeSet<String>)>,
     /// Set after a failed round.
     retry_at: Option<Instant>,
+    pause_seconds: i64,
 }
 
 impl Renewer {
     /// Creates a schedule in which every certificate has yet to be reported.
     pub fn new(credentials: Credentials) -> Self {
-        Self { credentials, reported: BTreeMap::new(), retry_at: None }
+        Self { credentials, reported: BTreeMap::new(), retry_at: None, pause_seconds: 0 }
     }
 
     /// Reports and renews the certificates that are due. Call it about once a second while the cluster has an issuer.
@@ -175,6 +177,7 @@ impl Renewer {
         files.retain(CertificateFile::is_due);
         let Some(lifetime) = files.iter().map(|file| file.chain[0].lifetime_seconds()).min() else {
             self.retry_at = None;
+            self.pause_seconds = 0;
             return self.credentials.set_renewal_failure(String::new());
         };
         if self.retry_at.is_some_and(|at| Instant::now() < at) {
@@ -193,8 +196,10 @@ impl Renewer {
         if self.retry_at.is_some() {
             self.credentials.set_renewal_failure(failure);
         }
-        let pause = (lifetime / 60).clamp(1, RETRY_SECONDS_MAX).unsigned_abs();
-        self.retry_at = Some(Instant::now() + Duration::from_secs(pause));
+        self.pause_seconds =
+            (2 * self.pause_seconds).min(lifetime / 30).clamp(1, RETRY_SECONDS_MAX);
+        self.retry_at =
+            Some(Instant::now() + Duration::from_secs(self.pause_seconds.unsigned_abs()));
     }
 
     /// Lets the cluster list and revoke a certificate from the offline CA, and stop the lines that it replaces.
