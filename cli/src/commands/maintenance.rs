@@ -73,8 +73,11 @@ impl MovedNode {
         } else {
             // Reports a node that is down, which would otherwise seem to be an unknown host.
             status_of(&self.address).await?;
-            let node =
-                Cluster::builder().endpoints([&self.address]).timeout(NODE_TIMEOUT).build()?;
+            let node = Cluster::builder()
+                .endpoints([&self.address])
+                .single_node()
+                .timeout(NODE_TIMEOUT)
+                .build()?;
             self.node.resolve_in(&HostNames::known_to(&node).await)?
         };
         Ok(rpc::MetaNode { id, address: self.address, ..Default::default() })

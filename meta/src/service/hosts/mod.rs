@@ -36,7 +36,9 @@ unary_service! {
             let all = Arc::clone(&self.0);
             let host = request.into_inner();
             // The revocation may close the caller's own connection.
-            let steps = async move { removal::advance(&all.reviewer, &all.jobs, &host).await };
+            let steps = async move {
+                removal::advance(&all.reviewer, &all.jobs, &all.issuing, &all.publishing, &host).await
+            };
             answer(run_to_completion(steps).await)
         }
     }

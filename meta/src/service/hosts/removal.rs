@@ -9,15 +9,17 @@ use tidewater_proto::{
     rpc, tls,
     units::counted,
 };
+use tokio::sync::Mutex;
 
 use super::{list, meta_ids, move_leadership, server_ids, waiting, withdraw};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     diagnosis::removal::Departure,
     health::{detector::Liveness, holders::EXPIRE_AFTER},
+    issuer::Issuing,
     leader::{health::Reviewer, jobs::Jobs},
     schedule::jobs::{JobId, Sources},
-    service::cluster,
+    service::{certificates::revoke_certificates, cluster},
     state::{
         command::Command,
         hosts::{Op, Purpose, Withdrawal},
@@ -96,6 +98,8 @@ fn has_any(
 pub(super) async fn advance(
     reviewer: &Reviewer,
     jobs: &Jobs,
+    issuing: &Issuing,
+    publishing: &Mutex<()>,
     confirmed: &rpc::Host,
 ) -> Reply<rpc::HostProgress> {
     let consensus = &reviewer.consensus;
@@ -147,14 +151,35 @@ pub(super) async fn advance(
         reviewer.fleet.detector().forget(server);
         reviewer.fleet.registrations().forget(server);
     }
-    if matches!(tls::current(), Ok(Some(_))) {
-        notes.push(
-            "revoke the host's certificates with `tidewater cert revoke --serial SERIAL`"
-                .to_owned(),
-        );
+    match revoke(consensus, issuing, publishing, &row).await {
+        Ok(note) => notes.extend(note),
+        Err(failure) => {
+            return Ok(waiting(vec![format!("its certificates must be revoked: {failure}")]));
+        }
     }
     consensus.propose(Command::Host(Op::FinishRemoval { name: name.clone() })).await?;
     Ok(rpc::HostProgress { notes, ..Default::default() })
+}
+
+/// Revokes by id, because a successor may already have certificates of the same name. Returns a note under TLS.
+async fn revoke(
+    consensus: &Consensus,
+    issuing: &Issuing,
+    publishing: &Mutex<()>,
+    row: &Withdrawal,
+) -> Reply<Option<String>> {
+    if !matches!(tls::current(), Ok(Some(_))) {
+        return Ok(None);
+    }
+    let servers = row.servers.iter().map(ToString::to_string);
+    let users = servers.chain(row.meta_nodes.iter().map(|&id| MetaId(id).to_string())).collect();
+    let request = rpc::RevokeCertificatesRequest { users, ..Default::default() };
+    let revoked = revoke_certificates(consensus, issuing, publishing, request).await?;
+    Ok(Some(match revoked.certificates.len() {
+        0 => "no certificate was revoked; if the host has its own, run `tidewater cert revoke`"
+            .to_owned(),
+        count => format!("revoked {}", counted(count, "certificate")),
+    }))
 }
 
 /// What each server waits for, and the obstacle to its drain.
