@@ -36,7 +36,7 @@ pub struct SnapshotSet {
     /// Deleted snapshots whose space the primary has not yet reported free. A primary drops no others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deleted: Vec<u64>,
-    /// The snapshot being created. It is missing from `live` if the segment was placed during the cut.
+    /// The snapshot being created. It enters `live` when the hold begins, so a segment placed later never lists it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut: Option<Cut>,
     /// Where chunks that were never written get their contents.
@@ -49,7 +49,7 @@ pub struct SnapshotSet {
 pub struct Cut {
     /// Snapshot id.
     pub id: u64,
-    /// Number of the volume's segments that the snapshot includes.
+    /// Number of the volume's segments that the snapshot includes. 0 for a segment placed during this phase.
     pub segments: u32,
     /// How long a primary holds writes, at most, after it learns of the cut. 0 while the cut is being prepared.
     pub hold_ms: u32,

@@ -211,7 +211,7 @@ proptest! {
 }
 
 #[test]
-fn moves_into_idle_time_ignore_client_latency_but_keep_their_cap() {
+fn idle_time_moves_ignore_client_latency_but_obey_the_rate_cap() {
     let mut model = Model::new(RebuildRate::default());
     let [paced] = model.run(10, [Work::Move], |chunks| Some(100 + 10_000 * chunks));
     let mut admitted = 0_u32;

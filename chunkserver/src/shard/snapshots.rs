@@ -83,6 +83,8 @@ impl ChargedSteps {
     }
 }
 
+/// A segment's state machine and waiting requests, for one term of its primary. When the term ends, `settle`
+/// refuses the requests, and the clients retry them.
 struct Kept {
     /// First epoch of the primary's term.
     term: Epoch,

@@ -93,7 +93,8 @@ pub(crate) struct SegmentSnapshots {
     pub(super) is_stored: bool,
     /// The table has not been compared with the current `set`.
     is_behind: bool,
-    /// Writes are held for a cut until this time.
+    /// Writes are held for a cut until this time, or until the record ends the hold. The timer starts when this
+    /// primary learns of the hold, so it starts afresh after a failover.
     hold: Option<Time>,
     /// A cut for whose marker there was no space.
     failed_cut: Option<u64>,
@@ -260,7 +261,8 @@ impl SegmentSnapshots {
         self.unprepared_cut().is_some()
     }
 
-    /// Whether the header that prepares a cut is not yet committed.
+    /// Whether the header that prepares a cut is not yet committed. Unlike `Cut::is_preparing`, this can still be
+    /// true during the hold.
     pub(crate) fn is_preparing(&self) -> bool {
         self.is_saving(PREPARATION)
     }

@@ -390,7 +390,7 @@ fn a_chunkserver_with_the_default_capacity_refuses_writes_before_its_file_system
     if !SmallDisk::can_be_had() {
         return;
     }
-    // A set of two cannot continue without its full member.
+    // With only two replicas, a segment cannot continue by dropping the one whose disk is full.
     let spec = ClusterSpec {
         chunkservers: 2,
         journal_bytes: JOURNAL_BYTES,

@@ -164,7 +164,7 @@ fn a_renamed_binary_starts_its_servers_from_itself() {
     let (shell, flags) = on_own_ports(directory.path());
     let install = r#"built=$(command -v tidewater); ln -L "$built" tw || cp "$built" tw"#;
     shell.run(install);
-    // No server would start from this neighbour.
+    // A decoy under the usual name: any server started from it would fail.
     shell.run("ln -s /bin/false tidewater");
     let running =
         up(&shell, &format!("env -u TIDEWATER_BIN ./tw up --dir data --servers 1 {flags}"));

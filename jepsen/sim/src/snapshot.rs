@@ -41,7 +41,7 @@ const ABANDONED: Micros = 2 * IO_TIMEOUT;
 pub(crate) enum Step {
     Write,
     Read,
-    /// Speeds up the chain, shortly before a cut.
+    /// Speeds up the chain of dependent writes, shortly before a snapshot begins.
     Prepare,
     Begin,
     Poll,

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_group_in_memory_keeps_the_contract() {
+    async fn the_in_memory_node_satisfies_the_consensus_group_contract() {
         let live = Arc::new(Live::new(View::default()));
         let group = SingleNode::new(Arc::clone(&live));
         contract(&group, &live, async { group.lead(1) }).await;

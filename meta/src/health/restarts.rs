@@ -22,7 +22,7 @@ struct Presence {
     leaving: bool,
     /// The latest restart.
     started: Option<Millis>,
-    /// The value of `served` at that restart.
+    /// The value of `served` at the latest restart.
     served_before: Option<Millis>,
 }
 

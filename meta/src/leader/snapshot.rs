@@ -1,4 +1,15 @@
-//! The leader's side of volume snapshots: drives cuts.
+//! The leader's side of volume snapshots: drives cuts. A *cut* is one attempt to snapshot every segment of some
+//! volumes at a consistent point. Its phases reach the primaries in their segment records, and `schedule::snapshot`
+//! judges their reports. See docs/internals/snapshots.md.
+//!
+//! A failover does not itself abort a cut. `schedule::repair` replaces the primary, its successor finds the cut in
+//! the record, and earlier reports still count. If a segment stays unavailable:
+//!
+//! | phase | client writes to other segments | result |
+//! | --- | --- | --- |
+//! | before the cut, during a failover | continue | the request fails after `READY_TIMEOUT` |
+//! | `Prepare` | continue | `Abort` once the reports stall, and the request fails |
+//! | `Hold` | wait at their primaries | `Restart` under a new id, or `Abort` after `ATTEMPTS_MAX` attempts |
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -19,7 +30,7 @@ use crate::{
     sync::lock,
 };
 
-/// Cuts that may be late before a request fails.
+/// A request fails after this many cuts have missed their deadline.
 const ATTEMPTS_MAX: u32 = 3;
 /// Limit on proposals for one request, including those that lose the race against another cut.
 const PROPOSALS_MAX: usize = 64;
@@ -71,6 +82,8 @@ fn created_by(state: &State, args: &Begin) -> Option<u64> {
 }
 
 /// Whether a cut has a chance to finish. It would hold writes in vain during a failover.
+///
+/// An unreachable primary passes this check until its segment gets a new epoch.
 fn is_served(state: &State, volume: VolumeId) -> bool {
     state.segments_of(volume, 0).all(|record| record.is_served() || record.active.is_none())
 }
@@ -191,7 +204,8 @@ async fn prepared_cut(
     loop {
         let (id, progress) = run_phase(consensus, snapshotter, prepare).await?;
         if progress != Progress::Prepared {
-            // A stalled segment has already had the time for a failover.
+            // Here `Late(None)` means that the cut was aborted elsewhere, which costs one attempt. A stalled segment
+            // ends the request, because it has already had the time for a failover.
             *failed = if progress == Progress::Late(None) { *failed + 1 } else { ATTEMPTS_MAX };
             return end(consensus, id, progress).await;
         }
@@ -247,7 +261,7 @@ async fn end(consensus: &Consensus, id: u64, progress: Progress) -> Reply<(u64, 
     Ok((id, progress))
 }
 
-/// Runs on every meta node until it stops.
+/// Aborts overdue cuts, such as those of a previous leader. Runs on every meta node, but only the leader proposes.
 pub(crate) async fn abort_orphans(consensus: &Consensus, snapshotter: &Snapshotter) {
     loop {
         sleep(TICK).await;

@@ -30,13 +30,14 @@ const HOLD_MS_MAX: u32 = 16_000;
 /// The state of a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
-    /// Every marker was committed while all primaries were still holding writes.
+    /// Every segment reported its earlier writes committed, while all primaries were still holding new ones.
     Consistent,
     /// Every segment has prepared the cut, so the hold can begin.
     Prepared,
     /// This segment has not reported yet.
     Awaits(SegmentId),
     /// A hold may have expired before this segment reported, the preparation stalled, or the cut was aborted.
+    /// `None` if the cut was aborted, or if no report is missing but the deadline has passed.
     Late(Option<SegmentId>),
     /// This segment has no space for its version table.
     NoSpace(SegmentId),
@@ -45,6 +46,7 @@ pub(crate) enum Progress {
 #[derive(Debug, Default)]
 struct Reports {
     prepared: BTreeSet<SegmentId>,
+    /// Segments that have reported during the hold, whether or not they had to write a marker.
     marked: BTreeSet<SegmentId>,
     no_space: Option<SegmentId>,
     /// The size of `prepared`, and when [`Cuts::observe`] first saw it. `None` if this node does not drive the cut.
@@ -57,7 +59,7 @@ struct Reports {
 #[derive(Debug, Default)]
 pub(crate) struct Cuts(BTreeMap<u64, Reports>);
 
-/// The time by which every primary must report its snapshot marker. Each holds writes for `hold_ms`, starting
+/// The time by which every primary must report during a hold. Each holds writes for `hold_ms`, starting
 /// after `proposed`, so all still hold them at this deadline even if their clocks run 10 % fast.
 fn deadline(proposed: Millis, hold_ms: u32) -> Millis {
     proposed + u64::from(hold_ms) * 9 / 10

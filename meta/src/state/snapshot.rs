@@ -155,7 +155,7 @@ pub(crate) enum Op {
     Restart {
         id: u64,
     },
-    /// Every primary committed its marker while all were holding writes.
+    /// Completes the snapshot and releases the holds. Every primary has reported while all were holding writes.
     Finish {
         id: u64,
     },

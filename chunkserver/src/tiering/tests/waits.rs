@@ -95,7 +95,7 @@ fn the_time_saved_excludes_waits_caused_by_prefetching() {
 }
 
 #[test]
-fn promotions_that_no_reader_needs_wait_for_a_pause_unless_they_are_ordered() {
+fn promotions_of_unread_chunks_wait_for_idle_time_unless_prewarming() {
     for prewarm in [false, true] {
         let mut model = contended();
         model.rule(2, Rule { prewarm, ..Rule::default() });

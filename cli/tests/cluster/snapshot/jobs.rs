@@ -123,7 +123,7 @@ fn running_or_interrupted_rollback_is_undone_or_resumed() {
 }
 
 #[test]
-fn rollback_that_does_not_fit_is_refused_and_one_without_undo_can_only_be_forced() {
+fn rollback_that_does_not_fit_is_refused_and_cancelling_one_without_undo_needs_force() {
     let mut cluster = one_server(140);
     let (old, new) = diverged(&cluster);
     await_used(&mut cluster, 95);

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_cannot_clone_a_volume_that_it_merely_names() {
+    fn a_source_volume_must_be_bound_to_the_source_claim() {
         let volume = from_value(json!({ "spec": {
             "claimRef": { "uid": "owner" },
             "csi": { "driver": DRIVER, "volumeHandle": "csi/a", "fsType": "xfs" },

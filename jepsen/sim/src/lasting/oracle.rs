@@ -1,4 +1,5 @@
-//! Judges from the true state of the network and the servers, and never from what the leader has found.
+//! Decides whether the volume must be served, which replicas must stay members, and what `health` must report.
+//! Uses the true state of the network and the servers, never the leader's view of them.
 
 use std::collections::BTreeSet;
 

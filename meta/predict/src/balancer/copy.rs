@@ -27,7 +27,8 @@ const TAIL_SHARE: f32 = 0.1;
 pub(super) const FAILURES_MAX: usize = 8;
 /// A copy may start at any time at which its servers are below this share of their limits.
 const QUIET: f32 = 0.5;
-/// It may also start if they are at most this much busier than in the deepest trough.
+/// A copy may also start if its servers' load, as a share of their limits, is at most this much higher than at the
+/// quietest possible start.
 const TROUGH_SLACK: f32 = 0.15;
 
 /// The segments that contribute to the overload, the one with the most relief per byte first.

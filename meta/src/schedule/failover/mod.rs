@@ -1,5 +1,6 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 //! Decides when and where a supervised program moves, from the replicated state and its agents' heartbeats.
+//! For the failover of a segment's primary, see `schedule::repair`.
 //!
 //! These decisions affect only availability. Tokens and the gate lease keep a wrong one safe.
 

@@ -110,7 +110,7 @@ fn placed() -> World {
 }
 
 #[test]
-fn room_on_servers_that_hold_the_data_already_admits_no_drain() {
+fn a_drain_needs_space_on_servers_that_do_not_already_hold_the_data() {
     let world = placed();
     let admit = |spare| {
         with_room(&world, &[800, 800, 800, spare], |sources| {

@@ -153,7 +153,7 @@ fn a_light_neighbour_of_an_overload_is_not_copied() {
 }
 
 #[test]
-fn request_size_counts() {
+fn larger_reads_trigger_a_move_at_the_same_request_rate() {
     let mut cluster = colliding(20.0, 0.0, 0);
     cluster.servers.iter_mut().for_each(|server| server.cost.byte = 2e-8);
     assert_eq!(round(&mut cluster).proposals, []);

@@ -139,7 +139,8 @@ pub(super) fn clone(
     let applied = volumes::create(step, &args)?;
     if let Applied::Volume(id) = applied {
         step.state.snapshots.clones.insert(id, CloneRow { parent, restored: false });
-        // The snapshot's file system may not have grown yet. Without a record of its size, the past is unknown.
+        // The clone inherits the size history up to the snapshot's size, because its file system may still have an
+        // earlier size. If the history lacks the snapshot's size, the clone inherits none of it.
         sizes.truncate(sizes.iter().position(|&size| size == inherited).map_or(0, |at| at + 1));
         if size_bytes > inherited {
             sizes.extend([inherited, size_bytes]);
