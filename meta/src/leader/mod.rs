@@ -16,4 +16,5 @@ pub(crate) mod schedules;
 pub(crate) mod snapshot;
 pub(crate) mod space;
 pub(crate) mod tiering;
+pub(crate) mod voters;
 pub(crate) mod witnesses;

@@ -14,7 +14,7 @@ use crate::{
     issuer::custody,
     leader::{
         erasure, failover, handover, health, holders, host_names, jobs, join_tokens, placement,
-        planning, schedules, snapshot, space, tiering, witnesses,
+        planning, schedules, snapshot, space, tiering, voters, witnesses,
     },
     predictor::{self, Loops},
     raft::store::Store,
@@ -77,6 +77,7 @@ pub(super) fn spawn_all(
         (until_closing!(join_tokens::run(consensus)), "join tokens"),
         (until_closing!(holders::run(consensus, clients, warnings)), "attachment expiry"),
         (until_closing!(host_names::run(consensus, config, probed)), "host names"),
+        (until_closing!(voters::run(consensus)), "voters"),
         (until_closing!(space::run(consensus, fleet, telemetry, warnings)), "space forecast"),
         (until_closing!(tiering::run(consensus, warnings, tiering)), "tiering"),
         (

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::{run_to_completion, upgrade};
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    leader::witnesses,
+    leader::{voters, witnesses},
     raft::TypeConfig,
     state::{
         State,
@@ -214,9 +214,26 @@ pub(super) async fn remove_meta_node(
     run_to_completion(async move { remove_node(&consensus, request).await }).await
 }
 
-/// Adds a voter. The node first catches up as a learner, so that the quorum never waits for it. An existing
-/// learner with the same id and a different address is replaced.
+/// Adds a voter. The node first catches up as a learner, so that the quorum never waits for it.
 async fn add_node(consensus: &Consensus, request: rpc::AddMetaNodeRequest) -> Reply<rpc::Empty> {
+    let id = request.id;
+    add_learner(consensus, request).await?;
+    promote(consensus, id).await?;
+    Ok(rpc::Empty {})
+}
+
+async fn promote(consensus: &Consensus, id: u64) -> Reply<()> {
+    let change = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
+    consensus.change_members(JOIN_TIMEOUT, change).await?;
+    tracing::info!(node = id, "meta node added");
+    Ok(())
+}
+
+/// Adds a learner, and waits until it has caught up. One with the same id and a different address is replaced.
+pub(super) async fn add_learner(
+    consensus: &Consensus,
+    request: rpc::AddMetaNodeRequest,
+) -> Reply<()> {
     if request.id == 0 || request.address.is_empty() {
         let reason = "a node needs an address and an id of at least 1";
         return Err(Failure::Invalid { field: "id", reason });
@@ -242,10 +259,7 @@ async fn add_node(consensus: &Consensus, request: rpc::AddMetaNodeRequest) -> Re
     consensus.reconfigure(JOIN_TIMEOUT, add).await?;
     await_caught_up(consensus, request.id).await?;
     witnesses::ask_role(consensus, request.id).await;
-    let change = ChangeMembers::AddVoterIds(BTreeSet::from([request.id]));
-    consensus.change_members(JOIN_TIMEOUT, change).await?;
-    tracing::info!(node = request.id, "meta node added");
-    Ok(rpc::Empty {})
+    Ok(())
 }
 
 /// Waits until node `id` has replicated the current log. openraft's own wait returns immediately for a short
@@ -277,7 +291,9 @@ async fn remove_node(
         return Err(Failure::NoMember { id: request.id });
     }
     if members.voter_ids().eq([request.id]) {
-        return Err(Failure::LastVoter);
+        // The second of two hosts runs only a learner, which must take over.
+        let successor = voters::ready_learners(consensus).first().copied();
+        promote(consensus, successor.ok_or(Failure::LastVoter)?).await?;
     }
     let ids = BTreeSet::from([request.id]);
     let voter = consensus.raft.voter_ids().any(|id| id == request.id);
