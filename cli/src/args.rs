@@ -14,18 +14,16 @@ use tidewater_proto::meta_client::store;
 use crate::{
     commands::{
         Context, attach, backup, cert, cluster as cluster_verbs, debug, demo, event, failover,
-        health, host, job, join_token, migration, node, predict, program, quota, schedule, segment,
-        snapshot, standby, status, telemetry, tiering, up, vm, volume,
+        health, host, job, join, join_token, migration, node, predict, program, quota, schedule,
+        segment, snapshot, standby, status, telemetry, tiering, up, vm, volume,
     },
     failure::{Code, Failure},
     help, lenient, meta_nodes,
     output::{Format, Output},
     server,
+    target::{self, Caller},
     units::Span,
 };
-
-/// Default port of a meta node, on this machine.
-const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
 /// A distributed block store. Run `tidewater demo` to try it.
 #[derive(Debug, Parser)]
@@ -40,17 +38,16 @@ pub(crate) struct Args {
 /// Flags that every command understands.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Global {
-    /// Comma-separated meta node addresses (host:port)
+    /// Comma-separated meta node addresses, as host:port (default: this host's cluster, or 127.0.0.1:7400)
     #[arg(
         long,
         global = true,
         env = "TIDEWATER_ENDPOINT",
         value_delimiter = ',',
-        value_parser = trimmed,
-        default_value = DEFAULT_ENDPOINT
+        value_parser = trimmed
     )]
     endpoint: Vec<String>,
-    /// Directory with the TLS certificate, key and CA (default `TIDEWATER_TLS_DIR`, or plaintext)
+    /// Directory with the TLS certificate, key and CA (default `TIDEWATER_TLS_DIR`, this host's own, or plaintext)
     #[arg(long, global = true, value_name = "DIR")]
     tls_dir: Option<PathBuf>,
     /// Output format
@@ -150,6 +147,8 @@ enum Noun {
     /// Create, list and delete the tokens that add machines
     #[command(subcommand, alias = "token")]
     JoinToken(join_token::Verb),
+    /// Create a cluster with TLS, with this machine as its first host
+    Setup(Box<tidewater_join::SetupArgs>),
     /// Add this machine to a cluster with a join token
     Join(Box<tidewater_join::JoinArgs>),
     /// Read the audit log
@@ -266,14 +265,37 @@ impl Rendered for clap::builder::StyledStr {
     }
 }
 
+/// The role in which a command uses this host's cluster, if it does.
+fn caller(noun: &Noun) -> Option<Caller> {
+    match noun {
+        Noun::Gateway(server::GatewayVerb::Run { config: None, .. }) => Some(Caller::Server),
+        Noun::Volume(verb) if verb.is_local() => None,
+        Noun::Demo(_)
+        | Noun::Up(_)
+        | Noun::Setup(_)
+        | Noun::Join(_)
+        | Noun::Meta(_)
+        | Noun::Chunkserver(_)
+        | Noun::Gateway(_)
+        | Noun::Vm(vm::Verb::Hook(_) | vm::Verb::Socket(_))
+        | Noun::Debug(_)
+        | Noun::Man { .. }
+        | Noun::Completion { .. }
+        | Noun::Version => None,
+        _ => Some(Caller::Admin),
+    }
+}
+
 fn run(args: Args) -> Result<(), Failure> {
-    let Args { global, noun } = args;
+    let Args { mut global, noun } = args;
+    let caller = caller(&noun);
+    global.endpoint = target::choose(&global.endpoint, global.tls_dir.is_some(), caller);
     if matches!(noun, Noun::Up(_)) && global.tls_dir.is_some() {
         return Err(Failure::new(Code::Usage, "`tidewater up` does not support TLS")
             .hint("omit --tls-dir, or run the servers separately; see docs/guides/deploy.md"));
     }
     let is_local = matches!(&noun, Noun::Volume(verb) if verb.is_local());
-    if is_local || matches!(noun, Noun::Demo(_) | Noun::Up(_) | Noun::Join(_)) {
+    if is_local || matches!(noun, Noun::Demo(_) | Noun::Up(_) | Noun::Setup(_) | Noun::Join(_)) {
         // These commands must work with a revoked certificate, start a cluster of their own, or have no certificate yet.
         tls::install(None);
     } else if let Some(directory) = &global.tls_dir {
@@ -283,9 +305,13 @@ fn run(args: Args) -> Result<(), Failure> {
         // A launched cluster leaves nothing in the user's home directory.
         store::install(None);
     }
-    match noun {
+    let result = match noun {
         Noun::Demo(args) => demo::run(args),
         Noun::Up(args) => up::run(&args),
+        Noun::Setup(args) => {
+            let print = |new: &_| join::print_new_cluster(output(&global), new);
+            tidewater_join::set_up(&args, global.tls_dir.as_deref(), global.timeout.0, print)
+        }
         Noun::Join(args) => {
             let print = |joined: &_| output(&global).one(joined);
             tidewater_join::run(&args, global.tls_dir.as_deref(), global.timeout.0, print)
@@ -318,6 +344,10 @@ fn run(args: Args) -> Result<(), Failure> {
             run_verb(&global, noun, false)
         }
         noun => run_verb(&global, noun, true),
+    };
+    match result {
+        Err(failure) if caller.is_some() => Err(target::name_endpoints(failure, &global.endpoint)),
+        other => other,
     }
 }
 
@@ -385,6 +415,7 @@ fn run_verb(global: &Global, noun: Noun, handles_signals: bool) -> Result<(), Fa
             Noun::Health => health::run(&context).await,
             Noun::Demo(_)
             | Noun::Up(_)
+            | Noun::Setup(_)
             | Noun::Join(_)
             | Noun::Console(_)
             | Noun::Man { .. }

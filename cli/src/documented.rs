@@ -44,6 +44,7 @@ fn the_readme_is_at_most_250_lines_and_keeps_its_order() {
     let order = [
         "Quick start",
         "From an empty directory to a file system",
+        "Three hosts in three commands",
         "How it works",
         "Performance",
         "Limits",

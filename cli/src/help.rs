@@ -6,7 +6,7 @@ use clap::Command;
 
 /// The headings of `tidewater --help` and their commands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("First steps", &["demo", "up", "status", "volume"]),
+    ("First steps", &["demo", "up", "setup", "join", "status", "volume"]),
     ("Data protection", &["snapshot", "backup", "standby"]),
     ("Clients and programs", &["gateway", "attach", "vm", "program", "agent", "redirector"]),
     ("Monitoring", &["health", "top", "metrics", "slo", "event", "job", "console"]),
@@ -22,7 +22,6 @@ const GROUPS: &[(&str, &[&str])] = &[
             "node",
             "device",
             "quota",
-            "join",
             "join-token",
             "cert",
             "meta",
@@ -36,6 +35,8 @@ const GROUPS: &[(&str, &[&str])] = &[
 const EXAMPLES: &[(&str, &str)] = &[
     ("demo", "--scenario faults"),
     ("up", "--dir tidewater-data"),
+    ("setup", "--disk /srv/nvme0 --disk /srv/disk1:hdd"),
+    ("join", "TOKEN --disk /srv/nvme0"),
     ("status", "--endpoint node1:7400,node2:7400"),
     ("volume create", "disk --size 10GiB"),
     ("volume list", "-o json"),

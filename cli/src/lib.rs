@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`units`] | human-readable sizes and durations |
 //! | `args`, `lenient`, `commands` | argument parsing and administrative commands |
+//! | `target` | the default cluster and certificate of a command |
 //! | `help` | command groups and examples |
 //! | `output`, [`failure`] | tables, JSON and exit codes |
 //! | `interrupt` | signals during administrative commands |
@@ -35,6 +36,7 @@ mod metrics;
 mod output;
 mod progress;
 mod server;
+mod target;
 pub mod units;
 mod version;
 

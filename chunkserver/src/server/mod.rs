@@ -7,7 +7,6 @@
 //! | `control_loop` | relaying between the metadata cluster and the shards |
 //! | `environment` | metadata RPCs, clock and run id, replaceable in tests |
 //! | `heartbeat` | statistics sent in heartbeats |
-//! | `interfaces` | the IP addresses of this host |
 //! | `keys` | the copy of the encrypted volumes' key slots |
 //! | `load` | utilisation meter (pure) |
 //! | `prober` | probes of the paths to other servers |
@@ -20,7 +19,6 @@
 mod control_loop;
 mod environment;
 mod heartbeat;
-mod interfaces;
 mod keys;
 mod load;
 mod prober;
@@ -38,6 +36,7 @@ use std::{cell::RefCell, io, net::SocketAddr, sync::Arc, thread::JoinHandle, tim
 use tidewater_proto::{
     ids::ServerId,
     meta_client::{MetaClient, MetaError},
+    net::interfaces,
     reason::Reason,
     rpc,
     socket::Bound,

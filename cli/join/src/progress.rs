@@ -1,8 +1,8 @@
-//! The saved progress of `tidewater join`. It is written before each step that depends on it, so that an
-//! interrupted join can be resumed.
+//! The saved progress of a set-up or a join. It is written before each step that depends on it, so that an
+//! interrupted command can be resumed.
 
 use std::{
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
 };
 
@@ -11,39 +11,48 @@ use tidewater_base::failure::Failure;
 
 use super::{
     files::{self, PRIVATE},
-    token::{Token, new_secret},
+    token::new_secret,
 };
 
-/// What the cluster's first reply says about this machine.
+/// This machine's place in the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) struct Admission {
+    /// Empty until a set-up has initialised the cluster.
     pub(super) cluster: String,
     pub(super) endpoints: Vec<String>,
     /// 0 if the machine runs no meta node.
     pub(super) meta_id: u64,
     /// This machine's address on the route to the meta leader.
     pub(super) address: IpAddr,
+    #[serde(default)]
+    pub(super) name: String,
+    #[serde(default)]
+    pub(super) is_witness: bool,
 }
 
-/// The file `join-ID.json`.
-#[derive(Serialize, Deserialize)]
+/// The file `setup.json` or `join-ID.json`.
+#[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) struct Progress {
     #[serde(skip)]
     path: PathBuf,
     /// Distinguishes this machine from any other holder of the token.
     pub(super) claim: Vec<u8>,
-    /// Set once the TLS directory is complete.
+    /// A join sets it once the TLS directory is complete, and a set-up before it creates any file.
     pub(super) admission: Option<Admission>,
     pub(super) finished: bool,
+    /// The `--ca` of a set-up.
+    pub(super) ca: Option<PathBuf>,
+    /// The `--console-listen` of a set-up.
+    pub(super) console: Option<SocketAddr>,
 }
 
 impl Progress {
-    pub(super) fn load(directory: &Path, token: &Token) -> Result<Self, Failure> {
-        let path = directory.join(format!("join-{}.json", token.id()));
+    pub(super) fn load(directory: &Path, stem: &str) -> Result<Self, Failure> {
+        let path = directory.join(format!("{stem}.json"));
         let Some(text) = files::read(&path)? else {
-            return Ok(Self { path, claim: new_secret(), admission: None, finished: false });
+            return Ok(Self { path, claim: new_secret(), ..Self::default() });
         };
         let stored: Self =
             serde_json::from_str(&text).map_err(|error| files::failed("read", &path, error))?;

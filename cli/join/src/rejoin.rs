@@ -42,10 +42,10 @@ fn previous(token: &Token, directory: &Path) -> Result<Certificate, Failure> {
 pub(super) async fn run(
     token: &Token,
     machine: &Machine,
+    mut progress: Progress,
     timeout: Duration,
 ) -> Result<Joined, Failure> {
     let hosts = previous(token, &machine.tls)?.hosts();
-    let mut progress = Progress::load(&machine.config, token)?;
     progress.store()?;
     let remote =
         Remote { token, claim: progress.claim.clone(), endpoints: token.endpoints.clone() };
@@ -58,10 +58,12 @@ pub(super) async fn run(
             endpoints: reply.endpoints,
             meta_id: 0,
             address,
+            name: token.name.clone(),
+            is_witness: false,
         });
         progress.store()?;
     }
-    let (reply, _) = remote.send(Step::Finish, "", timeout).await?;
+    let (reply, _) = remote.send(Step::Finish, timeout).await?;
     eprintln!(
         "replaced the certificates; running servers load them by themselves, and stopped ones can start again"
     );

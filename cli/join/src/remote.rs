@@ -37,14 +37,21 @@ impl Remote<'_> {
     pub(super) async fn send(
         &self,
         step: Step,
-        meta_address: &str,
         limit: Duration,
     ) -> Result<(rpc::JoinReply, IpAddr), Failure> {
-        self.deliver(
-            rpc::JoinRequest { meta_address: meta_address.to_owned(), ..self.request(step) },
-            limit,
-        )
-        .await
+        self.deliver(self.request(step), limit).await
+    }
+
+    /// Adds this machine's meta node. The leader promotes a learner when it needs another voter.
+    pub(super) async fn add_meta_node(
+        &self,
+        meta_address: String,
+        as_learner: bool,
+        limit: Duration,
+    ) -> Result<(), Failure> {
+        let request =
+            rpc::JoinRequest { meta_address, as_learner, ..self.request(Step::AddMetaNode) };
+        self.deliver(request, limit).await.map(drop)
     }
 
     /// Claims a host token in the token's name, and has new keys certified for `hosts` and this machine's address.

@@ -1,16 +1,21 @@
-//! Starts a joined machine's servers, as systemd units or as children of this process.
+//! Starts a new machine's servers, as systemd units or as children of this process.
 
-use std::{path::Path, process::Stdio, time::Duration};
+use std::{fs::File, net::SocketAddr, path::Path, process::Stdio, time::Duration};
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use tidewater_base::{
     failure::{Code, Failure},
-    process::PARENT_VARIABLE,
+    process::{PARENT_VARIABLE, runtime, stop_signal},
 };
+use tidewater_proto::tls::HOST_CONSOLE_DIR;
 use tokio::process::{Child, Command};
 
-use super::{TOKEN_VARIABLE, machine::Machine, settings::quoted, token::Token};
+use super::{
+    TOKEN_VARIABLE,
+    machine::Machine,
+    settings::{meta_address, quoted},
+};
 
 /// Exists while systemd manages the machine; see `sd_booted(3)`.
 const SYSTEMD_RUNS: &str = "/run/systemd/system";
@@ -22,19 +27,15 @@ const STOP_TIMEOUT: Duration = Duration::from_mins(2);
 pub(super) enum Service {
     Meta,
     Chunkserver,
+    Console(SocketAddr),
 }
 
 impl Service {
-    /// The servers that `token` asks for, in the order in which they start.
-    pub(super) fn of(token: &Token) -> impl Iterator<Item = Self> + use<> {
-        let wanted = [(Self::Meta, token.runs_meta), (Self::Chunkserver, token.runs_chunkserver)];
-        wanted.into_iter().filter_map(|(service, runs)| runs.then_some(service))
-    }
-
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Meta => "meta",
             Self::Chunkserver => "chunkserver",
+            Self::Console(_) => "console",
         }
     }
 
@@ -42,13 +43,68 @@ impl Service {
         format!("tidewater-{}.service", self.name())
     }
 
-    /// The command that runs the server without systemd.
-    pub(super) fn command_line(self, machine: &Machine) -> String {
-        let user =
-            machine.owner.as_ref().map(|owner| format!("runuser -u {} -- ", quoted(&owner.name)));
-        let file = quoted(&machine.config_file(self).to_string_lossy());
-        format!("{}tidewater {} run --config {file}", user.unwrap_or_default(), self.name())
+    /// The arguments of `tidewater` that run the server without systemd.
+    fn arguments(self, machine: &Machine) -> Vec<String> {
+        let mut words = vec![self.name().to_owned(), "run".to_owned()];
+        if let Self::Console(listen) = self {
+            let endpoint = meta_address(&machine.config_file(Self::Meta));
+            let tls = machine.tls.with_file_name(HOST_CONSOLE_DIR);
+            words.push(format!("--listen={listen}"));
+            words.push(format!("--tls-dir={}", tls.display()));
+            words.extend(endpoint.map(|endpoint| format!("--endpoint={endpoint}")));
+        } else {
+            words.push("--config".to_owned());
+            words.push(machine.config_file(self).display().to_string());
+        }
+        words
     }
+}
+
+/// Prints the commands that run the machine's servers without systemd.
+pub(super) fn print_commands(machine: &Machine) {
+    let user =
+        machine.owner.as_ref().map(|owner| format!("runuser -u {} -- ", quoted(&owner.name)));
+    let user = user.unwrap_or_default();
+    for service in &machine.member.services {
+        let words: Vec<_> = service.arguments(machine).iter().map(|word| quoted(word)).collect();
+        eprintln!("  {user}tidewater {}", words.join(" "));
+    }
+}
+
+/// Runs `install` under `lock`, reports its result, and then runs any foreground servers until SIGINT or SIGTERM.
+pub(super) fn supervise<T>(
+    machine: &Machine,
+    lock: File,
+    install: impl AsyncFnOnce(&mut Running) -> Result<T, Failure>,
+    report: impl FnOnce(&T) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    runtime()?.block_on(async {
+        let stop = stop_signal()?;
+        let mut running = Running::default();
+        let mut is_installed = false;
+        let work = Box::pin(async {
+            let result = install(&mut running).await?;
+            drop(lock);
+            is_installed = true;
+            report(&result)?;
+            if running.children.is_empty() {
+                return Ok(());
+            }
+            eprintln!("the servers run until SIGINT or SIGTERM; to start them again, repeat this command or run:");
+            print_commands(machine);
+            Err::<(), Failure>(running.failed().await)
+        });
+        let ended = tokio::select! {
+            result = work => Some(result),
+            () = stop => None,
+        };
+        running.stop().await;
+        match ended {
+            Some(result) => result,
+            None if is_installed => Ok(()),
+            None => Err(Failure::new(Code::Interrupted, "interrupted").hint("run this command again to continue")),
+        }
+    })
 }
 
 /// Value of `--start`.
@@ -64,17 +120,11 @@ pub(super) enum Start {
 
 impl Start {
     /// Chooses systemd if it has units that read this machine's configuration files.
-    pub(super) async fn choose(
-        wanted: Option<Self>,
-        machine: &Machine,
-        token: &Token,
-    ) -> Result<Self, Failure> {
+    pub(super) async fn choose(wanted: Option<Self>, machine: &Machine) -> Result<Self, Failure> {
         match wanted {
             Some(start @ (Self::Foreground | Self::None)) => Ok(start),
-            Some(Self::Systemd) => check_units(machine, token).await.map(|()| Self::Systemd),
-            None if Path::new(SYSTEMD_RUNS).exists()
-                && check_units(machine, token).await.is_ok() =>
-            {
+            Some(Self::Systemd) => check_units(machine).await.map(|()| Self::Systemd),
+            None if Path::new(SYSTEMD_RUNS).exists() && check_units(machine).await.is_ok() => {
                 Ok(Self::Systemd)
             }
             None => Ok(Self::Foreground),
@@ -82,8 +132,8 @@ impl Start {
     }
 }
 
-async fn check_units(machine: &Machine, token: &Token) -> Result<(), Failure> {
-    for service in Service::of(token) {
+async fn check_units(machine: &Machine) -> Result<(), Failure> {
+    for &service in &machine.member.services {
         let unit = service.unit();
         let file = machine.config_file(service);
         if !systemctl(&["cat", &unit]).await?.contains(&*file.to_string_lossy()) {
@@ -138,11 +188,12 @@ impl Running {
                 let mut command =
                     Command::new(std::env::current_exe().context("cannot find this program")?);
                 command
-                    .args([service.name(), "run", "--config"])
-                    .arg(machine.config_file(service))
+                    .args(service.arguments(machine))
                     .env(PARENT_VARIABLE, std::process::id().to_string())
                     .env_remove(TOKEN_VARIABLE)
                     .stdin(Stdio::null())
+                    // The console prints its URL, which must not end up in this command's JSON.
+                    .stdout(std::io::stderr())
                     // A Ctrl-C at the terminal is for this process, which stops the servers in order.
                     .process_group(0);
                 if let Some(owner) = &machine.owner {
@@ -158,12 +209,19 @@ impl Running {
         Ok(())
     }
 
-    pub(super) fn has_children(&self) -> bool {
-        !self.children.is_empty()
+    /// Runs `work`, unless a server exits first.
+    pub(super) async fn during<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        tokio::select! {
+            result = Box::pin(work) => result,
+            failure = self.failed() => Err(failure),
+        }
     }
 
     /// Resolves when a server has exited.
-    pub(super) async fn failed(&mut self) -> Failure {
+    async fn failed(&mut self) -> Failure {
         loop {
             tokio::time::sleep(POLL).await;
             for (service, child) in &mut self.children {
@@ -186,7 +244,7 @@ impl Running {
     }
 
     /// Stops the children. The chunkserver goes first, because it hands its primaries over through the meta nodes.
-    pub(super) async fn stop(self) {
+    async fn stop(self) {
         for (_, mut child) in self.children.into_iter().rev() {
             if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
                 kill_process(pid, Signal::TERM).ok();

@@ -1,7 +1,7 @@
-//! Writes a joining machine's configuration files. Settings that the join does not concern are kept.
+//! Writes a new machine's configuration files. Other settings in them are kept.
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::Path,
 };
 
@@ -9,26 +9,28 @@ use tidewater_base::{
     config::{self, ChunkserverFile, MetaFile, TopologyFile},
     failure::Failure,
 };
-use tidewater_proto::tls::DIR_VARIABLE;
+use tidewater_proto::tls::{DIR_VARIABLE, HOST_ADMIN_DIR, HOST_CONSOLE_DIR};
 use toml::{Table, Value};
 
 use super::{
-    JoinArgs,
     files::{self, PRIVATE, PUBLIC},
     machine::Machine,
+    options::MachineArgs,
     progress::Admission,
     services::Service,
-    token::Token,
 };
 
-const META_PORT: u16 = 7400;
+/// The placeholder in the packaged files.
+pub(super) const PACKAGED_ENDPOINT: &str = "127.0.0.1:7400";
+pub(super) const CONSOLE_LISTEN: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
+pub(super) const META_PORT: u16 = 7400;
 const SHARD_PORT: u16 = 7411;
 const ENDPOINT_VARIABLE: &str = "TIDEWATER_ENDPOINT";
 
 /// The inputs of the files.
 pub(super) struct Settings<'a> {
-    pub(super) args: &'a JoinArgs,
-    pub(super) token: &'a Token,
+    pub(super) args: &'a MachineArgs,
     pub(super) machine: &'a Machine,
     pub(super) admission: &'a Admission,
 }
@@ -48,32 +50,88 @@ pub(super) fn chunkserver_address(file: &Path) -> Result<String, Failure> {
 
 impl Settings<'_> {
     pub(super) fn write(&self) -> Result<(), Failure> {
-        let Self { token, machine, admission, .. } = *self;
-        let mut endpoints = admission.endpoints.clone();
-        if !token.is_server() {
-            return self.write_environment(&endpoints.join(","));
+        let machine = self.machine;
+        let member = &machine.member;
+        let mut endpoints = self.admission.endpoints.clone();
+        if !member.is_server() {
+            return write_environment(&machine.environment_file(), &endpoints, &machine.tls);
         }
-        for service in Service::of(token) {
-            let file = machine.config_file(service);
-            let data = machine.data_directory(service)?;
-            files::create_private(&data, machine.owner.as_ref())?;
-            self.edit(&file, |table| {
-                set(table, "data-dir", data.to_string_lossy().into_owned());
-                match service {
-                    Service::Meta => self.meta(table),
-                    Service::Chunkserver => self.chunkserver(table, &endpoints),
-                }
+        if member.runs(Service::Meta) {
+            self.edit_server(Service::Meta, |table| self.meta(table))?;
+            endpoints.push(meta_address(&machine.config_file(Service::Meta))?);
+        }
+        if member.runs(Service::Chunkserver) {
+            let devices = self.create_devices()?;
+            self.edit_server(Service::Chunkserver, |table| {
+                self.chunkserver(table, &endpoints);
+                add_devices(table, devices);
             })?;
-            if service == Service::Meta {
-                endpoints.push(meta_address(&file)?);
-            }
         }
         self.edit(&machine.config.join("gateway.toml"), |table| {
             if table.is_empty() {
                 set(table, "export-all", true);
             }
-            set(table, "meta", endpoints);
+            set(table, "meta", endpoints.clone());
+            self.topology(table);
+        })?;
+        if member.is_host && !member.is_witness {
+            self.write_client_files(&endpoints)?;
+        }
+        Ok(())
+    }
+
+    /// Points the console and the mounts of `/etc/fstab` at the cluster.
+    fn write_client_files(&self, endpoints: &[String]) -> Result<(), Failure> {
+        let machine = self.machine;
+        let console = machine.config.join("console.env");
+        write_environment(&console, endpoints, &machine.tls.with_file_name(HOST_CONSOLE_DIR))?;
+        for service in &machine.member.services {
+            if let Service::Console(listen) = service
+                && *listen != CONSOLE_LISTEN
+            {
+                set_variables(&console, &[("CONSOLE_OPTIONS", &format!("--listen {listen}"))])?;
+            }
+        }
+        // Existing mounts may use another cluster.
+        let mounts = machine.config.join("mount.env");
+        let placeholder = format!("{ENDPOINT_VARIABLE}={PACKAGED_ENDPOINT}");
+        let is_packaged =
+            |line: &str| line.is_empty() || line.starts_with('#') || line == placeholder;
+        let old = files::read(&mounts)?.unwrap_or_default();
+        if old.lines().all(is_packaged) || old.contains(HOST_ADMIN_DIR) {
+            write_environment(&mounts, endpoints, &machine.tls.with_file_name(HOST_ADMIN_DIR))?;
+        }
+        Ok(())
+    }
+
+    /// Creates a server's data directory, and changes its file.
+    fn edit_server(
+        &self,
+        service: Service,
+        change: impl FnOnce(&mut Table),
+    ) -> Result<(), Failure> {
+        let data = self.machine.data_directory(service)?;
+        files::create_private(&data, self.machine.owner.as_ref())?;
+        self.edit(&self.machine.config_file(service), |table| {
+            set(table, "data-dir", data.to_string_lossy().into_owned());
+            change(table);
         })
+    }
+
+    /// Creates the directory of each `--disk`, and returns its `[[device]]`.
+    fn create_devices(&self) -> Result<Vec<Table>, Failure> {
+        let mut devices = Vec::new();
+        for disk in &self.args.disks {
+            let directory = disk.directory()?;
+            files::create_private(&directory, self.machine.owner.as_ref())?;
+            let mut device = Table::new();
+            set(&mut device, "path", directory.to_string_lossy().into_owned());
+            if let Some(tier) = disk.tier {
+                set(&mut device, "tier", tier);
+            }
+            devices.push(device);
+        }
+        Ok(devices)
     }
 
     fn address(&self) -> IpAddr {
@@ -93,7 +151,17 @@ impl Settings<'_> {
         let listen =
             self.args.meta_listen.unwrap_or_else(|| self.listen(table.get("listen"), META_PORT));
         set(table, "id", self.admission.meta_id.cast_signed());
-        set(table, "cluster", self.admission.cluster.clone());
+        if self.admission.cluster.is_empty() {
+            table.remove("cluster");
+        } else {
+            set(table, "cluster", self.admission.cluster.clone());
+        }
+        if !self.host_label().is_empty() {
+            set(table, "host", self.host_label());
+        }
+        if self.machine.member.is_witness {
+            set(table, "witness", true);
+        }
         set(table, "listen", listen.to_string());
         if self.needs_advertise(table, listen) {
             set(table, "advertise", SocketAddr::new(self.address(), listen.port()).to_string());
@@ -124,8 +192,25 @@ impl Settings<'_> {
         if self.needs_advertise(table, control) {
             set(table, "advertise", self.address().to_string());
         }
-        let TopologyFile { region, zone, rack, host } = &self.args.topology;
-        for (key, value) in [("region", region), ("zone", zone), ("rack", rack), ("host", host)] {
+        self.topology(table);
+    }
+
+    /// Empty if the servers choose it themselves.
+    fn host_label(&self) -> &str {
+        let member = &self.machine.member;
+        let given = &self.args.topology.host;
+        if member.is_host && given.is_empty() { &member.name } else { given }
+    }
+
+    fn topology(&self, table: &mut Table) {
+        let TopologyFile { region, zone, rack, .. } = &self.args.topology;
+        let labels = [
+            ("region", region.as_str()),
+            ("zone", zone.as_str()),
+            ("rack", rack.as_str()),
+            ("host", self.host_label()),
+        ];
+        for (key, value) in labels {
             if !value.is_empty() {
                 set_in(table, "topology", key, value);
             }
@@ -146,25 +231,42 @@ impl Settings<'_> {
         set_in(&mut table, "tls", "dir", &self.machine.tls.to_string_lossy());
         files::write(path, &format!("{HEADER}{table}"), mode_of(path), None)
     }
+}
 
-    /// Sets two variables in a file that both a shell and systemd can read.
-    fn write_environment(&self, endpoints: &str) -> Result<(), Failure> {
-        let path = self.machine.environment_file(self.token);
-        let old = files::read(&path)?.unwrap_or_default();
-        let tls = self.machine.tls.to_string_lossy();
-        let variables = [(ENDPOINT_VARIABLE, endpoints), (DIR_VARIABLE, &*tls)];
-        let is_replaced = |line: &&str| {
-            line.split_once('=')
-                .is_some_and(|(old, _)| variables.iter().any(|(name, _)| *name == old))
-        };
-        let mut lines: Vec<_> =
-            old.lines().filter(|line| !is_replaced(line)).map(str::to_owned).collect();
-        lines.extend(variables.map(|(name, value)| format!("{name}={}", quoted(value))));
-        files::write(&path, &(lines.join("\n") + "\n"), mode_of(&path), None)
+/// A device without a name is known by its position, so the listed ones stay where they are.
+fn add_devices(table: &mut Table, devices: Vec<Table>) {
+    let mut listed = table.get("device").and_then(Value::as_array).cloned().unwrap_or_default();
+    for device in devices {
+        let mut tables = listed.iter_mut().filter_map(Value::as_table_mut);
+        match tables.find(|old| old.get("path") == device.get("path")) {
+            Some(old) => old.extend(device),
+            None => listed.push(Value::Table(device)),
+        }
+    }
+    if !listed.is_empty() {
+        set(table, "device", listed);
     }
 }
 
-const HEADER: &str = "# Written by `tidewater join`. You may edit this file; see docs/reference/configuration.md.\n\n";
+fn write_environment(path: &Path, endpoints: &[String], tls: &Path) -> Result<(), Failure> {
+    let endpoints = endpoints.join(",");
+    let tls = tls.to_string_lossy();
+    set_variables(path, &[(ENDPOINT_VARIABLE, endpoints.as_str()), (DIR_VARIABLE, &*tls)])
+}
+
+/// Sets variables in a file that both a shell and systemd can read.
+fn set_variables(path: &Path, variables: &[(&str, &str)]) -> Result<(), Failure> {
+    let old = files::read(path)?.unwrap_or_default();
+    let is_replaced = |line: &&str| {
+        line.split_once('=').is_some_and(|(old, _)| variables.iter().any(|(name, _)| *name == old))
+    };
+    let mut lines: Vec<_> =
+        old.lines().filter(|line| !is_replaced(line)).map(str::to_owned).collect();
+    lines.extend(variables.iter().map(|(name, value)| format!("{name}={}", quoted(value))));
+    files::write(path, &(lines.join("\n") + "\n"), mode_of(path), None)
+}
+
+const HEADER: &str = "# Written by `tidewater setup` or `join`. You may edit this file; see docs/reference/configuration.md.\n\n";
 
 /// An existing file may hold a password, so it keeps its mode.
 fn mode_of(path: &Path) -> u32 {

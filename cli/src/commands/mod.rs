@@ -17,7 +17,7 @@ pub(crate) mod health;
 pub(crate) mod host;
 mod image;
 pub(crate) mod job;
-mod join;
+pub(crate) mod join;
 pub(crate) mod join_token;
 mod keys;
 mod limits;

@@ -37,8 +37,9 @@ fn cluster(chunkservers: usize) -> (Cluster, Shell) {
 }
 
 fn console(shell: &Shell, port: u16, flags: &str) -> Background {
-    let console =
-        shell.start(&format!("{} --listen 127.0.0.1:{port} {flags}", section(SECTION)[0]));
+    let command = section(SECTION)[0].replace(":7481", &format!(":{port}"));
+    let viewer = crate::on_tls::tls_directory("console");
+    let console = shell.start(&format!("{command} --tls-dir {viewer} {flags}"));
     let listens = || TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string());
     wait_until("the console", IO_LIMIT, listens).expect("the console listens");
     console

@@ -79,6 +79,7 @@ mod scale;
 mod scene;
 mod scheduled_backups;
 mod security;
+mod setup;
 mod shared_space;
 mod sharing;
 mod shell;

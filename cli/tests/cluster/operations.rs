@@ -30,17 +30,9 @@ const PAGE_MACHINES: [(&str, u16); 5] = [
     ("10.0.0.1:7410", 7411),
     ("10.0.0.1:7411", 7412),
 ];
-/// The id of a join token in the deployment guide.
-const PAGE_TOKEN_ID: &str = "5f0c93d1a7e2";
 
 /// Sections of the deployment and gateway guides, in order.
-const DEPLOY: [&str; 5] = [
-    "Starting a cluster",
-    "Adding servers",
-    "Adding clients",
-    "Managing join tokens",
-    "Exporting a volume",
-];
+const DEPLOY: [&str; 2] = ["Starting a cluster by hand", "Exporting a volume"];
 const REPLACE: &str = "Replacing a meta node";
 /// Run by `restore.rs`.
 pub(crate) const RESTORE: &str = "Backing up and restoring metadata";
@@ -109,6 +101,7 @@ fn shown() -> Vec<Section> {
 fn needs_no_certificates(title: &str) -> bool {
     let has_own =
         DEPLOY.contains(&title) || SECURITY.contains(&title) || [REPLACE, REMOVE].contains(&title);
+    let has_own = has_own || crate::setup::GUIDE.contains(&title);
     // A replay has no cluster, and `up` has no TLS.
     has_own || [REPLAY, crate::up::SECTION].contains(&title)
 }
@@ -158,7 +151,7 @@ fn every_guide_section_with_commands_is_run() {
                 "{title:?} starts a server without TLS: {text}"
             );
         }
-        if DEPLOY.contains(&title.as_str()) {
+        if DEPLOY.contains(&title.as_str()) || crate::setup::GUIDE.contains(&title.as_str()) {
             continue;
         }
         let by_hand = [REPLACE, RESTORE, REMOVE, CHECK, REBUILD, FORCE, NBD_CLIENTS];
@@ -251,8 +244,6 @@ impl ByHand {
             self.shell.set("TIDEWATER_TLS_DIR", value);
         } else if ours.contains(" join-token create ") {
             self.shell.run(&format!("{ours} --timeout 1m > token"));
-        } else if ours.contains(PAGE_TOKEN_ID) {
-            self.shell.run(&ours.replace(PAGE_TOKEN_ID, "$(cat token)"));
         } else if ours.starts_with("tidewater join ") {
             self.join(&ours.replace("TOKEN", "$(cat token)"));
         } else if ours.contains(" gateway run ") {
@@ -338,7 +329,7 @@ fn the_commands_for_servers_start_a_cluster_and_replace_its_parts() {
     let joined = std::fs::read_to_string(directory.path().join("joined2")).expect("written");
     let token = std::fs::read_to_string(directory.path().join("token")).expect("written");
     crate::transcript::assert_current(
-        &[DEPLOY, SECURITY].concat(),
+        &[&DEPLOY[..], &SECURITY[..]].concat(),
         &(joined + &token + &cluster.shell.printed()),
     );
     cluster.run(REPLACE);

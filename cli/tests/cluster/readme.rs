@@ -45,7 +45,8 @@ fn way(text: &str) -> Way {
 
 fn shown(wanted: Way) -> Vec<Shown> {
     let readme = sections(&page("README.md")).into_iter();
-    let readme = readme.filter(|section| section.title != crate::up::README_SECTION);
+    let elsewhere = [crate::up::README_SECTION, crate::setup::README_SECTION];
+    let readme = readme.filter(|section| !elsewhere.contains(&section.title.as_str()));
     let mut all: Vec<_> = readme.flat_map(|section| section.commands).collect();
     if wanted != Way::Make {
         all.extend(section_commands(NBD_CLIENTS));

@@ -48,7 +48,7 @@ pub(crate) async fn settle(consensus: &Consensus) {
 }
 
 /// The learners in service that could vote at once, by id. Empty on a follower.
-pub(crate) fn ready_learners(consensus: &Consensus) -> Vec<u64> {
+fn ready_learners(consensus: &Consensus) -> Vec<u64> {
     let metrics = consensus.metrics();
     let heard = metrics.heartbeat.unwrap_or_default();
     let replicated = metrics.replication.unwrap_or_default();

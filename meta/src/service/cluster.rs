@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::{run_to_completion, upgrade};
 use crate::{
     consensus::{Consensus, Failure, Reply},
-    leader::{voters, witnesses},
+    leader::witnesses,
     raft::TypeConfig,
     state::{
         State,
@@ -218,15 +218,10 @@ pub(super) async fn remove_meta_node(
 async fn add_node(consensus: &Consensus, request: rpc::AddMetaNodeRequest) -> Reply<rpc::Empty> {
     let id = request.id;
     add_learner(consensus, request).await?;
-    promote(consensus, id).await?;
-    Ok(rpc::Empty {})
-}
-
-async fn promote(consensus: &Consensus, id: u64) -> Reply<()> {
     let change = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
     consensus.change_members(JOIN_TIMEOUT, change).await?;
     tracing::info!(node = id, "meta node added");
-    Ok(())
+    Ok(rpc::Empty {})
 }
 
 /// Adds a learner, and waits until it has caught up. One with the same id and a different address is replaced.
@@ -291,9 +286,7 @@ async fn remove_node(
         return Err(Failure::NoMember { id: request.id });
     }
     if members.voter_ids().eq([request.id]) {
-        // The second of two hosts runs only a learner, which must take over.
-        let successor = voters::ready_learners(consensus).first().copied();
-        promote(consensus, successor.ok_or(Failure::LastVoter)?).await?;
+        return Err(Failure::LastVoter);
     }
     let ids = BTreeSet::from([request.id]);
     let voter = consensus.raft.voter_ids().any(|id| id == request.id);

@@ -15,6 +15,7 @@ use super::{cluster, enrolment, unary_service, upgrade};
 use crate::{
     consensus::{Consensus, Failure, Reply},
     issuer::Issuing,
+    leader::voters,
     state::{
         command::Command,
         join::{Claimant, Digest, Invitation, Op, Stage, TokenRow, enrolment_id, unknown},
@@ -191,7 +192,7 @@ async fn perform(
                     .because(Reason::UnusableJoinToken)
             };
             let meta_id = known.meta_id.ok_or_else(refusal)?;
-            add_meta_node(consensus, meta_id, request.meta_address.clone()).await?;
+            add_meta_node(consensus, meta_id, &request).await?;
         }
         (Step::Finish, Stage::Joining) => {
             consensus.propose(Command::Join(Op::Finish { id: id.clone(), claim })).await?;
@@ -216,12 +217,24 @@ async fn perform(
     })
 }
 
-async fn add_meta_node(consensus: &Arc<Consensus>, id: u64, address: String) -> Reply<()> {
+async fn add_meta_node(
+    consensus: &Arc<Consensus>,
+    id: u64,
+    request: &rpc::JoinRequest,
+) -> Reply<()> {
+    let address = request.meta_address.clone();
     cluster::check_address(&address)?;
     // Otherwise the machine would wait minutes for a learner that cannot catch up.
     if upgrade::level_of(&address).await.is_none() {
         let why = "the leader cannot reach it; check the address and the firewall".to_owned();
         return Err(Failure::NoNewNode { id, address, why });
     }
-    cluster::add_meta_node(consensus, rpc::AddMetaNodeRequest { id, address }).await.map(drop)
+    let node = rpc::AddMetaNodeRequest { id, address };
+    if request.as_learner {
+        cluster::add_learner(consensus, node).await?;
+    } else {
+        cluster::add_meta_node(consensus, node).await?;
+    }
+    voters::settle(consensus).await;
+    Ok(())
 }

@@ -2,6 +2,8 @@
 
 #[doc(hidden)]
 pub mod backlog;
+#[doc(hidden)]
+pub mod interfaces;
 pub mod link;
 pub mod meta_client;
 pub mod socket;

@@ -254,7 +254,8 @@ fn a_join_starts_the_packaged_units_and_never_reuses_a_meta_id() {
         "grep -x 'enable tidewater-meta.service' calls; grep -x 'enable tidewater-chunkserver.service' calls
          tidewater --tls-dir alice cluster members -o jsonl | grep '\"id\":3,.*\"voter\":true'
          tidewater --tls-dir alice node list -o jsonl | grep k7
-         grep :{meta} etc/gateway.toml; grep '^# ' etc/meta.toml.before-join"
+         (unset TIDEWATER_ENDPOINT TIDEWATER_TLS_DIR; TIDEWATER_CONFIG_DIR=etc tidewater status --timeout 1m)
+         grep k7 etc/gateway.toml; grep :{meta} etc/gateway.toml; grep '^# ' etc/meta.toml.before-join"
     ));
     if is_root {
         site.shell.run("test $(stat -c %U etc/tls/server{,/server-key.pem} data/{meta,chunkserver} | uniq) = nobody");

@@ -1,4 +1,4 @@
-//! The IP addresses of this host, from which the leader learns whether the cluster has other hosts.
+//! The IP addresses of this host.
 
 use std::{
     collections::BTreeSet,
@@ -9,7 +9,7 @@ use std::{
 /// Returns the addresses in this process's network namespace, or none if they are unknown.
 ///
 /// Reads `/proc`, because a service may be denied the netlink socket that `getifaddrs` needs.
-pub(super) fn addresses() -> BTreeSet<IpAddr> {
+pub fn addresses() -> BTreeSet<IpAddr> {
     let Ok(routes) = fs::read_to_string("/proc/self/net/fib_trie") else {
         return BTreeSet::new();
     };

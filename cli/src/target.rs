@@ -1,0 +1,49 @@
+//! Chooses the cluster and the certificate of a command that names neither.
+
+use tidewater_client::tls::{self, Credentials, Mode};
+use tidewater_join::HostDefaults;
+use tidewater_proto::tls::DIR_VARIABLE;
+
+use crate::failure::{Code, Failure};
+
+/// Default port of a meta node, on this machine.
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
+
+/// Which of the host's certificates a command uses by default.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caller {
+    Admin,
+    Server,
+}
+
+/// Returns the endpoints, and installs the host's certificate unless the user has chosen one. A command without a
+/// `caller` needs no cluster, or has a configuration file of its own.
+pub(crate) fn choose(given: &[String], has_tls_flag: bool, caller: Option<Caller>) -> Vec<String> {
+    // An empty variable selects plaintext.
+    let is_tls_chosen = has_tls_flag || std::env::var_os(DIR_VARIABLE).is_some();
+    let is_open = given.is_empty() || !is_tls_chosen;
+    let host = caller.filter(|_| is_open).and_then(|_| HostDefaults::load());
+    let Some(host) = host else {
+        return if given.is_empty() { vec![DEFAULT_ENDPOINT.to_owned()] } else { given.to_vec() };
+    };
+    let endpoints = if given.is_empty() { host.endpoints.clone() } else { given.to_vec() };
+    // Other endpoints may belong to another cluster, such as one without TLS from `tidewater up`.
+    if !is_tls_chosen && endpoints.iter().any(|endpoint| host.endpoints.contains(endpoint)) {
+        let directory =
+            if caller == Some(Caller::Server) { host.server_tls } else { host.command_tls() };
+        match Credentials::load(directory, Mode::Require) {
+            Ok(credentials) => tls::install(Some(credentials)),
+            // Some commands work without the cluster, such as those that issue a new certificate.
+            Err(error) => eprintln!("warning: cannot use this host's certificate: {error}"),
+        }
+    }
+    endpoints
+}
+
+/// Adds the endpoints to a failure to reach the cluster, because the user may never have typed them.
+pub(crate) fn name_endpoints(mut failure: Failure, endpoints: &[String]) -> Failure {
+    if matches!(failure.code, Code::Unreachable | Code::TimedOut) {
+        failure.message = format!("{} (cluster at {})", failure.message, endpoints.join(","));
+    }
+    failure
+}

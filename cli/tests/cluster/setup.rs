@@ -1,0 +1,236 @@
+//! `tidewater setup`, and the hosts that join with its token. `make test-package` runs the same under systemd.
+
+use std::fs;
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::{
+    golden::pin,
+    markdown::{commands, page},
+    operations::section,
+    shell::{Background, Shell},
+    tool::{have, skip},
+    transcript,
+};
+
+pub(crate) const GUIDE: [&str; 4] =
+    ["Starting a cluster", "Adding servers", "Adding clients", "Managing join tokens"];
+pub(crate) const README_SECTION: &str = "Three hosts in three commands";
+/// The id of a join token in the guide.
+const PAGE_TOKEN_ID: &str = "5f0c93d1a7e2";
+const USAGE: i32 = 2;
+const CONFLICT: i32 = 4;
+const UNREACHABLE: i32 = 5;
+
+/// Hosts that each have a directory and ports on this machine.
+struct Hosts {
+    shell: Shell,
+    console: u16,
+    directory: TempDir,
+}
+
+impl Hosts {
+    fn new() -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut shell = Shell::new(directory.path());
+        let console = shell.port();
+        shell.set("TIDEWATER_CONFIG_DIR", "node1/etc");
+        Self { shell, console, directory }
+    }
+
+    /// Prepares a host, and returns the `setup` or `join` command `text` as that host runs it.
+    fn command(&mut self, host: &str, text: &str) -> String {
+        self.shell.run(&format!(
+            "mkdir -p {host}/etc {host}/srv/nvme0; echo 'journal.size = \"32MiB\"' > {host}/etc/chunkserver.toml"
+        ));
+        let text = text.replace("/srv/", &format!("{host}/srv/"));
+        let text = text.replace("TOKEN", "$(grep -o 'twjoin1_[A-Za-z0-9_-]*' node1/out)");
+        let text =
+            text.replace(" setup", &format!(" setup --console-listen 127.0.0.1:{}", self.console));
+        let meta = self.shell.port();
+        let shard = self.shell.port();
+        format!(
+            "{text} --name {host} --config-dir {host}/etc --data-dir {host}/data --timeout 1m \
+             --meta-listen 127.0.0.1:{meta} --shard-listen 127.0.0.1:{shard}"
+        )
+    }
+
+    fn start(&self, host: &str, command: &str) -> Background {
+        self.shell.run(&format!("rm -f {host}/out"));
+        self.shell.start(&format!("{command} > {host}/out"))
+    }
+
+    fn await_ready(&self, host: &str) {
+        self.shell.await_code(&format!("grep -qsE 'joined|twjoin1_' {host}/out"), 0);
+    }
+
+    fn add(&mut self, host: &str, text: &str) -> Background {
+        let command = self.command(host, text);
+        let running = self.start(host, &command);
+        self.await_ready(host);
+        running
+    }
+
+    /// Kills a command, and waits until its servers have followed it.
+    fn kill(&self, host: &str, running: Background) {
+        drop(running);
+        self.shell.await_code(&format!("! grep -qsa \"$PWD/{host}/etc/\" /proc/[0-9]*/cmdline"), 0);
+    }
+
+    fn read(&self, path: &str) -> String {
+        fs::read_to_string(self.directory.path().join(path)).expect(path)
+    }
+
+    fn await_members(&self, voters: usize, learners: usize) {
+        self.shell.await_code(
+            &format!(
+                "tidewater cluster members -o jsonl > members
+                 test $(grep -c '\"voter\":true' members) = {voters}
+                 test $(grep -c '\"voter\":false' members) = {learners}"
+            ),
+            0,
+        );
+    }
+
+    #[track_caller]
+    fn assert_refused(&self, command: &str, code: i32, reason: &str) {
+        let exit = self.shell.code_of(&format!("exec {command} 2> refusal"));
+        let printed = self.read("refusal");
+        assert!(exit == Some(code) && printed.contains(reason), "{command}: {exit:?}\n{printed}");
+    }
+}
+
+#[test]
+fn the_deploy_guide_sets_up_hosts_that_keep_three_voters() {
+    let [starting, adding, clients, tokens] = GUIDE.map(section);
+    let readme = commands(&page("README.md"));
+    for text in [&starting[0], &adding[0]] {
+        assert!(readme.iter().any(|shown| shown.text == *text), "the README lacks {text}");
+    }
+    let mut hosts = Hosts::new();
+    let first = hosts.add("node1", &starting[0]);
+    let _second = hosts.add("node2", &format!("{} --zone west", adding[0]));
+    hosts.await_members(1, 1);
+    assert!(hosts.read("node2/etc/gateway.toml").contains("zone = \"west\""));
+
+    let racing = ["node3", "node4"].map(|host| (host, hosts.command(host, &adding[0])));
+    let _racing = racing.map(|(host, command)| hosts.start(host, &command));
+    hosts.await_ready("node3");
+    hosts.await_ready("node4");
+    hosts.await_members(3, 1);
+    hosts.shell.run("ls node{1,2,3,4}/srv/nvme0/tidewater/slots");
+
+    for text in adding[1..].iter().chain(&clients).chain(&tokens) {
+        let text = text.replace("TOKEN", "$(cat token) --config-dir client");
+        let text = text.replace(PAGE_TOKEN_ID, "$(cat token)");
+        let saved = if text.contains("join-token create") { "| tee token" } else { "" };
+        hosts.shell.run(&format!("{text} --timeout 1m {saved}"));
+    }
+    let printed = hosts.read("node1/out") + &hosts.read("node2/out") + &hosts.shell.printed();
+    transcript::assert_current(&GUIDE, &printed);
+    transcript::assert_current(&[README_SECTION], &printed);
+    hosts.shell.await_code(&format!(": < /dev/tcp/127.0.0.1/{}", hosts.console), 0);
+    let volumes = crate::console::request(hosts.console, "GET /api/volumes", "Host: localhost");
+    assert!(volumes.starts_with("HTTP/1.1 200"), "{volumes}");
+
+    hosts.kill("node1", first);
+    hosts.shell.set("TIDEWATER_CONFIG_DIR", "node4/etc");
+    hosts.shell.await_code("tidewater host list | grep -E '^node1 +down'", 0);
+    hosts.await_members(3, 1);
+    hosts.shell.run("tidewater host remove node1 --yes --timeout 1m");
+    hosts.await_members(3, 0);
+}
+
+#[test]
+fn two_hosts_and_a_witness_take_three_commands_and_default_to_two_replicas() {
+    let mut hosts = Hosts::new();
+    let _first = hosts.add("node1", "tidewater setup");
+    let _second = hosts.add("node2", "tidewater join TOKEN");
+    let _witness = hosts.add("small", "tidewater join TOKEN --witness");
+    hosts.shell.run("tidewater volume create v --size 1G --timeout 1m | grep -E '^replicas +2$'");
+    hosts.await_members(3, 0);
+    hosts.shell.run(
+        "test ! -e small/data/chunkserver; test ! -e small/etc/tls/host-admin
+         TIDEWATER_CONFIG_DIR=small/etc tidewater status --timeout 1m",
+    );
+    let _voter = hosts.add("node3", "tidewater join TOKEN --voter");
+    hosts.await_members(4, 0);
+}
+
+#[test]
+fn a_setup_continues_after_kills_and_overwrites_nothing() {
+    let mut hosts = Hosts::new();
+    let setup = hosts.command("node1", "tidewater setup --disk /srv/nvme0:SSD -o json");
+    hosts.shell.run(
+        "mkdir -p spare used/tidewater; echo kept | tee used/tidewater/slots node1/srv/nvme0/file",
+    );
+    for (flags, code, reason) in [
+        ("--disk used", CONFLICT, "is not empty"),
+        ("--disk missing", USAGE, "No such file"),
+        ("--disk spare --disk ./spare/tidewater/", USAGE, "twice"),
+        ("--address 0.0.0.0", USAGE, "wildcard"),
+    ] {
+        hosts.assert_refused(&format!("{setup} {flags}"), code, reason);
+    }
+    hosts.shell.run("test $(ls node1/etc) = chunkserver.toml; test ! -e node1/data");
+
+    for sign in ["etc/setup.json", "etc/tls/server", "data/meta/db", "data/chunkserver/catalog"] {
+        let running = hosts.start("node1", &setup);
+        hosts.shell.run(&format!("until test -e node1/{sign}; do sleep 0.01; done"));
+        hosts.kill("node1", running);
+    }
+    let running = hosts.start("node1", &setup);
+    hosts.await_ready("node1");
+    hosts.shell.run("tidewater volume create v --size 1G --replicas 1 --timeout 1m");
+    let created: Value = serde_json::from_str(&hosts.read("node1/out")).expect("JSON");
+    pin("join", "setup", &created);
+    hosts.kill("node1", running);
+    let endpoint = created["endpoint"].as_str().expect("a string");
+    hosts.assert_refused("tidewater volume list --timeout 2s", UNREACHABLE, endpoint);
+
+    hosts.assert_refused(&format!("{setup} --disk spare"), CONFLICT, "other disks");
+    hosts.assert_refused(&format!("{setup} --address 127.0.0.2"), CONFLICT, endpoint);
+    hosts.assert_refused(&setup.replace("--name node1", "--name x"), CONFLICT, "already named");
+    hosts.assert_refused(&setup.replace("node1/etc", "etc2"), CONFLICT, "data of a meta node");
+
+    // As if the kill had come between the cluster's creation and the record of it.
+    let mut progress: Value =
+        serde_json::from_str(&hosts.read("node1/etc/setup.json")).expect("JSON");
+    progress["finished"] = false.into();
+    progress["admission"]["cluster"] = "".into();
+    fs::write(hosts.directory.path().join("node1/etc/setup.json"), progress.to_string())
+        .expect("writable");
+    let _running = hosts.start("node1", &setup);
+    hosts.await_ready("node1");
+    assert!(hosts.read("node1/out").contains(&created["cluster"].to_string()));
+    hosts.shell.run(
+        "tidewater volume show v --timeout 1m; tidewater node list --timeout 1m | grep d0:ssd
+         grep kept used/tidewater/slots; grep kept node1/srv/nvme0/file",
+    );
+
+    let _second = hosts.add("node2", "tidewater join TOKEN");
+    hosts.assert_refused("tidewater setup --config-dir node2/etc", CONFLICT, "another cluster");
+}
+
+#[test]
+fn a_setup_finds_the_only_address_and_asks_about_several() {
+    if !have(&["unshare", "ip", "script"]) {
+        return;
+    }
+    if !rustix::process::geteuid().is_root() {
+        skip("network namespaces need root");
+        return;
+    }
+    let hosts = Hosts::new();
+    let setup = "tidewater setup --name node1 --data-dir data --start none";
+    let one = "ip link set lo up; ip address add 10.0.0.1/32 dev lo";
+    let two = format!("{one}; ip address add 10.1.0.1/32 dev lo");
+    let isolated = |script: String| format!("unshare --net sh -ec '{script}'");
+    hosts.assert_refused(&isolated(setup.to_owned()), USAGE, "no network address");
+    hosts.assert_refused(&isolated(format!("{two}; {setup}")), USAGE, "10.0.0.1, 10.1.0.1");
+    let found = format!("{one}; {setup} --config-dir one");
+    hosts.assert_refused(&isolated(found), UNREACHABLE, "at 10.0.0.1:7400");
+    let answered = format!("{two}; echo 2 | script -qec \"{setup}\" /dev/null >&2");
+    hosts.assert_refused(&isolated(answered), UNREACHABLE, "at 10.1.0.1:7400");
+}
