@@ -1,13 +1,16 @@
 # shellcheck shell=bash
 # Runs this machine's Debian release under systemd-nspawn, with a private network. Source this file as root.
-# The container sees $work/shared as /shared. Both are removed when the script exits.
+# Each container sees $work/shared as /shared. All are removed when the script exits.
 
 cache=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}
 mkdir -p "$cache"
 work=$(mktemp -d "$cache/container.XXXXXX")
 cgroups=()
-nspawn=
-trap remove_container EXIT
+container=node1
+# By container: the process id of systemd-nspawn, and the network namespace of a connected one.
+declare -A nspawns=() networks=()
+switch=
+trap remove_containers EXIT
 mkdir "$work/shared" "$work/dev"
 
 # systemd manages only these two hierarchies. Each subtree is below the caller's cgroup, so its limits still apply.
@@ -25,7 +28,10 @@ done </proc/self/cgroup
 cp -a /dev/fuse /dev/loop-control "$work/dev/"
 for minor in $(seq 0 $(($(losetup --all | wc -l) + 31))); do mknod -m 0600 "$work/dev/loop$minor" b 7 "$minor"; done
 
-# create_container PACKAGE,...: replaces the root file system with a new one.
+# Selects the container on which the other functions act.
+use_container() { container=$1; }
+
+# create_container PACKAGE,... [HOST_NAME]: replaces the root file system with a new one.
 create_container() {
   local suite mirror image
   suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
@@ -38,14 +44,30 @@ create_container() {
       "$suite" "$work/image.tar" "${mirror:?apt has no Debian mirror; run apt-get update}"
     mv "$work/image.tar" "$image"
   fi
-  rm -rf "$work/root"
-  mkdir -m 0755 "$work/root"
-  tar -xf "$image" --numeric-owner -C "$work/root"
-  echo node1 >"$work/root/etc/hostname"
+  rm -rf "$work/root-$container"
+  mkdir -m 0755 "$work/root-$container"
+  tar -xf "$image" --numeric-owner -C "$work/root-$container"
+  echo "${2:-$container}" >"$work/root-$container/etc/hostname"
 }
 
-init_pid() { pgrep --parent "$nspawn" '^systemd'; }
-join_cgroups() { for group in "${cgroups[@]}"; do echo "$BASHPID" >"$group/$1/cgroup.procs"; done; }
+# connect_container ADDRESS/PREFIX: from its next boot, the container can reach the other connected ones, and nothing else.
+connect_container() {
+  local network=tidewater-$$-$container
+  if [ -z "$switch" ]; then
+    switch=tidewater-$$
+    ip netns add "$switch"
+    ip -n "$switch" link add switch up type bridge
+  fi
+  ip netns add "$network"
+  networks[$container]=$network
+  ip -n "$switch" link add "$container" up master switch type veth peer name eth0 netns "$network"
+  ip -n "$network" address add "$1" dev eth0
+  ip -n "$network" link set eth0 up
+  ip -n "$network" link set lo up
+}
+
+init_pid() { pgrep --parent "${nspawns[$container]}" '^systemd'; }
+join_cgroups() { for group in "${cgroups[@]}"; do echo "$BASHPID" >"$group/$container/$1/cgroup.procs"; done; }
 
 # Runs a command in a scope, like a login session: at shutdown, systemd signals the processes that it leaves behind.
 inside() (
@@ -58,17 +80,24 @@ inside() (
 boot() {
   local node binds=() deadline=$((SECONDS + 120))
   for node in "$work"/dev/*; do binds+=("--bind=$node:${node#"$work"}"); done
+  local nspawn=(systemd-nspawn --private-network)
+  local enter=()
+  if [ -n "${networks[$container]:-}" ]; then
+    nspawn=(systemd-nspawn)
+    enter=(nsenter "--net=/run/netns/${networks[$container]}")
+  fi
+  mkdir -p "${cgroups[@]/%//$container}"
   (
     join_cgroups .
     # The private /run keeps nspawn's state off the host.
-    exec setsid unshare --mount sh -c 'mount -t tmpfs run /run && exec "$@"' - \
-      systemd-nspawn --boot --directory="$work/root" --private-network --register=no --keep-unit --link-journal=no \
+    exec setsid "${enter[@]}" unshare --mount sh -c 'mount -t tmpfs run /run && exec "$@"' - \
+      "${nspawn[@]}" --boot --directory="$work/root-$container" --register=no --keep-unit --link-journal=no \
       --resolv-conf=off --console=read-only --bind-ro="$work/shared:/shared" "${binds[@]}"
-  ) &>"$work/console.log" &
-  nspawn=$!
+  ) &>"$work/console-$container.log" &
+  nspawns[$container]=$!
   until inside true 2>/dev/null; do
-    if [ ! -e "/proc/$nspawn" ] || ((SECONDS > deadline)); then
-      cat "$work/console.log" >&2
+    if [ ! -e "/proc/${nspawns[$container]}" ] || ((SECONDS > deadline)); then
+      cat "$work/console-$container.log" >&2
       echo "error: the container did not boot" >&2
       return 1
     fi
@@ -76,29 +105,39 @@ boot() {
   done
 }
 
-await_exit() { timeout "$1" tail --pid="$nspawn" --sleep-interval=0.2 -f /dev/null; }
+await_exit() { timeout "$1" tail --pid="${nspawns[$container]}" --sleep-interval=0.2 -f /dev/null; }
 
 # nspawn turns SIGTERM into an orderly shutdown.
 shut_down() {
-  kill "$nspawn"
+  kill "${nspawns[$container]}"
   await_exit 300
-  wait "$nspawn"
-  nspawn=
-  find "${cgroups[@]}" -mindepth 1 -type d -delete
+  wait "${nspawns[$container]}"
+  forget_container
 }
 
-remove_container() {
+# Stops the container as a power cut would.
+kill_container() {
   local init
+  if init=$(init_pid); then
+    # Hold the mount namespace: a mount server that is killed as its last user hangs in the kernel.
+    { kill -KILL "$init" && await_exit 60; } 3<"/proc/$init/ns/mnt"
+  else
+    kill "${nspawns[$container]}" 2>/dev/null && await_exit 60
+  fi
+  forget_container
+}
+
+forget_container() {
+  unset "nspawns[$container]"
+  find "${cgroups[@]/%//$container}" -type d -delete
+}
+
+remove_containers() {
+  local network
   set +e
   trap '' INT TERM HUP
-  if [ -n "$nspawn" ]; then
-    if init=$(init_pid); then
-      # Hold the mount namespace: a mount server that is killed as its last user hangs in the kernel.
-      { kill -KILL "$init" && await_exit 60; } 3<"/proc/$init/ns/mnt"
-    else
-      kill "$nspawn" 2>/dev/null && await_exit 60
-    fi
-  fi
+  for container in "${!nspawns[@]}"; do kill_container; done
+  for network in "${networks[@]}" ${switch:+"$switch"}; do ip netns delete "$network"; done
   for group in "${cgroups[@]}"; do find "$group" -type d -delete; done
   rm -rf --one-file-system "$work"
 }

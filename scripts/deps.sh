@@ -116,6 +116,7 @@ tzdata /usr/share/zoneinfo/UTC
 '
 container_needs='
 git git
+iproute2 ip
 mmdebstrap mmdebstrap
 procps pgrep
 systemd-container systemd-nspawn

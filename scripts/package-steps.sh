@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The steps of package-test.sh, which runs them inside its container. They follow the guides.
 #
-#   package-steps.sh single|roles STEP [ARGUMENT]
+#   package-steps.sh single|roles|hosts STEP [ARGUMENT]
 set -Eeuo pipefail
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
 
@@ -21,7 +21,7 @@ if [ "$layout" = single ]; then
   services=(tidewater)
   replicas=3
   uri() { echo "nbd://127.0.0.1/$1"; }
-else
+elif [ "$layout" = roles ]; then
   # In the order of an upgrade.
   services=(tidewater-{meta,chunkserver,gateway,console,backup-schedule,agent@web,redirector@web})
   replicas=1
@@ -39,7 +39,7 @@ await() {
 not() { if "$@"; then fail "unexpected success: $*"; fi; }
 prints() { "${@:2}" | tee -a /dev/stderr | grep -E -- "$1" >/dev/null; }
 get() { timeout 10 busybox wget -qO- "http://127.0.0.1:$1"; }
-create_volume() { await tidewater volume create "$1" --size "$2" --replicas $replicas; }
+create_volume() { await tidewater volume create "$1" --size "$2" --replicas "$replicas"; }
 # Writes a new file to the mount without syncing it, and keeps a reference outside.
 write_file() {
   local name=$SRANDOM
@@ -252,6 +252,67 @@ remove() {
   [ ! -e $etc/meta.toml ]
   [ -n "$(find /var/lib/tidewater -type f)" ]
   check_journal
+}
+
+# The remaining steps belong to package-hosts.sh. They use no variable or flag to find the cluster.
+
+install_host() {
+  apt-get install -y /shared/new/*.deb
+  mkdir /srv/nvme0
+}
+
+create_cluster() { tidewater setup --disk /srv/nvme0 >setup.out; }
+join_cluster() { tidewater join "$1" --disk /srv/nvme0; }
+
+check_host() {
+  await tidewater health
+  [ "$(tidewater cluster members -o jsonl | grep -c '"voter":true')" = 3 ]
+  [ "$(tidewater host list -o name | sort | xargs)" = 'node1 node2 node3' ]
+  [ "$(stat -c '%U %a' /srv/nvme0/tidewater)" = 'tidewater 700' ]
+  [ -s /srv/nvme0/tidewater/slots ]
+  # A server renews its certificate from within its sandbox.
+  nsenter --target "$(systemctl show -P MainPID tidewater-meta)" --mount runuser -u tidewater -- test -w $etc/tls/server
+  not runuser -u tidewater -- cat $etc/tls/host-admin/client-key.pem
+  check_journal
+}
+
+check_first_host() {
+  local pids
+  tidewater volume create prod/db-01 --size 256MiB
+  await prints prod/db-01 get 7480/api/volumes
+  pids=$(systemctl show -P MainPID tidewater-{meta,chunkserver,console})
+  prints "$(grep ^cluster setup.out)" tidewater setup
+  [ "$pids" = "$(systemctl show -P MainPID tidewater-{meta,chunkserver,console})" ]
+  systemd-run tidewater console run --listen 127.0.0.1:7481
+  await prints prod/db-01 get 7481/api/volumes
+}
+
+mount_volume() {
+  not tidewater setup
+  systemctl enable --now tidewater-{console,gateway}
+  mkdir expected /srv/db
+  echo 'prod/db-01 /srv/db tidewater _netdev,nofail,format 0 0' >>/etc/fstab
+  systemctl daemon-reload
+  mount /srv/db
+  mkdir /srv/db/expected
+  write_file 4M
+  sync -f /srv/db
+}
+
+remove_host() {
+  write_file 4M
+  sync -f /srv/db
+  await prints "^$1 +down" tidewater host list
+  tidewater host remove "$1" --yes
+  tidewater join-token create >token
+}
+
+check_volume() {
+  await systemctl is-active srv-db.mount
+  diff -r expected /srv/db/expected
+  await prints prod/db-01 get 7480/api/volumes
+  tidewater volume create disk --size 1MiB
+  await nbdinfo 'nbd+unix:///disk?socket=/run/tidewater/nbd.sock'
 }
 
 "$@"

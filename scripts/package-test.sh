@@ -4,16 +4,18 @@
 #   scripts/package-test.sh NEW_BINARY [SCENARIO...]
 #
 # A scenario is {fresh,upgrade}-{single,roles}. `single` runs tidewater.service, and `roles` runs all other units.
+# The scenario three-hosts sets up a cluster in three containers, and replaces one of them.
 set -euo pipefail
 
 release=ed793d38
+packages=adduser,procps,e2fsprogs,libnbd-bin,qemu-utils,busybox
 binary=${1:?path of the new tidewater binary}
 shift
-[ $# -gt 0 ] || set -- {fresh,upgrade}-{single,roles}
+[ $# -gt 0 ] || set -- {fresh,upgrade}-{single,roles} three-hosts
 scripts=$(cd "$(dirname "$0")" && pwd)
 for scenario in "$@"; do
-  if [[ ! $scenario =~ ^(fresh|upgrade)-(single|roles)$ ]]; then
-    echo "error: unknown scenario $scenario; use {fresh,upgrade}-{single,roles}" >&2
+  if [[ ! $scenario =~ ^(fresh|upgrade)-(single|roles)$ && $scenario != three-hosts ]]; then
+    echo "error: unknown scenario $scenario; use {fresh,upgrade}-{single,roles} or three-hosts" >&2
     exit 2
   fi
 done
@@ -23,9 +25,11 @@ if [ "$(id -u)" != 0 ]; then
 fi
 # shellcheck source=scripts/container.sh
 . "$scripts/container.sh"
+# shellcheck source=scripts/package-hosts.sh
+. "$scripts/package-hosts.sh"
 
 step() {
-  echo "$scenario: $* (at $SECONDS s)"
+  echo "$scenario: $1 on $container (at $SECONDS s)"
   inside timeout 600 /shared/package-steps.sh "${scenario#*-}" "$@" &>"$work/step.log" && return
   tail -n 40 "$work/step.log"
   inside journalctl --output=short-precise >"$cache/package-test.log"
@@ -50,7 +54,12 @@ if [[ $* = *upgrade* ]]; then
 fi
 
 for scenario in "$@"; do
-  create_container adduser,procps,e2fsprogs,libnbd-bin,qemu-utils,busybox
+  if [ "$scenario" = three-hosts ]; then
+    test_hosts $packages
+    continue
+  fi
+  use_container node1
+  create_container $packages
   boot
   if [[ $scenario = fresh-* ]]; then step set_up new; else step set_up old; fi
   step check_units
