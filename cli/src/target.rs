@@ -1,6 +1,9 @@
 //! Chooses the cluster and the certificate of a command that names neither.
 
-use tidewater_client::tls::{self, Credentials, Mode};
+use tidewater_client::{
+    Cluster,
+    tls::{self, Credentials, Mode},
+};
 use tidewater_join::HostDefaults;
 use tidewater_proto::tls::DIR_VARIABLE;
 
@@ -28,7 +31,7 @@ pub(crate) fn choose(given: &[String], has_tls_flag: bool, caller: Option<Caller
     };
     let endpoints = if given.is_empty() { host.endpoints.clone() } else { given.to_vec() };
     // Other endpoints may belong to another cluster, such as one without TLS from `tidewater up`.
-    if !is_tls_chosen && endpoints.iter().any(|endpoint| host.endpoints.contains(endpoint)) {
+    if !is_tls_chosen && endpoints.iter().any(|endpoint| is_member(&host, endpoint)) {
         let directory =
             if caller == Some(Caller::Server) { host.server_tls } else { host.command_tls() };
         match Credentials::load(directory, Mode::Require) {
@@ -38,6 +41,15 @@ pub(crate) fn choose(given: &[String], has_tls_flag: bool, caller: Option<Caller
         }
     }
     endpoints
+}
+
+/// The files name only the meta nodes that existed when the host joined, so the remembered ones count too.
+fn is_member(host: &HostDefaults, endpoint: &String) -> bool {
+    if host.endpoints.contains(endpoint) {
+        return true;
+    }
+    let cluster = Cluster::builder().endpoints(&host.endpoints).build();
+    cluster.is_ok_and(|cluster| cluster.known_endpoints().contains(endpoint))
 }
 
 /// Adds the endpoints to a failure to reach the cluster, because the user may never have typed them.
