@@ -102,6 +102,7 @@ fn needs_no_certificates(title: &str) -> bool {
     let has_own =
         DEPLOY.contains(&title) || SECURITY.contains(&title) || [REPLACE, REMOVE].contains(&title);
     let has_own = has_own || crate::setup::GUIDE.contains(&title);
+    let has_own = has_own || crate::setup::TWO_HOSTS_GUIDE.contains(&title);
     // A replay has no cluster, and `up` has no TLS.
     has_own || [REPLAY, crate::up::SECTION].contains(&title)
 }
@@ -184,6 +185,7 @@ fn every_guide_section_with_commands_is_run() {
         let is_run = is_run || crate::mounting::SECTIONS.contains(&title.as_str());
         let is_run = is_run || crate::limits::GUIDE.contains(&title.as_str());
         let is_run = is_run || crate::encryption::GUIDE.contains(&title.as_str());
+        let is_run = is_run || crate::setup::TWO_HOSTS_GUIDE.contains(&title.as_str());
         let is_run = is_run || title == crate::quota::GUIDE;
         let is_run = is_run || title == crate::boot::SECTION;
         let is_run = is_run || crate::failover::SECTIONS.contains(&title.as_str());

@@ -16,6 +16,7 @@ use crate::{
 
 pub(crate) const GUIDE: [&str; 4] =
     ["Starting a cluster", "Adding servers", "Adding clients", "Managing join tokens"];
+pub(crate) const TWO_HOSTS_GUIDE: [&str; 2] = ["Setting up two hosts", "Growing to three hosts"];
 pub(crate) const README_SECTION: &str = "Three hosts in three commands";
 /// The id of a join token in the guide.
 const PAGE_TOKEN_ID: &str = "5f0c93d1a7e2";
@@ -143,18 +144,37 @@ fn the_deploy_guide_sets_up_hosts_that_keep_three_voters() {
 }
 
 #[test]
-fn two_hosts_and_a_witness_take_three_commands_and_default_to_two_replicas() {
+fn two_hosts_and_a_witness_default_to_two_replicas_and_grow_to_three_hosts() {
+    let [setting_up, growing] = TWO_HOSTS_GUIDE.map(section);
     let mut hosts = Hosts::new();
-    let _first = hosts.add("node1", "tidewater setup");
-    let _second = hosts.add("node2", "tidewater join TOKEN");
-    let _witness = hosts.add("small", "tidewater join TOKEN --witness");
-    hosts.shell.run("tidewater volume create v --size 1G --timeout 1m | grep -E '^replicas +2$'");
+    let _first = hosts.add("node1", &setting_up[0]);
+    let _second = hosts.add("node2", &setting_up[1]);
+    let _witness = hosts.add("small", &setting_up[2]);
+    hosts
+        .shell
+        .run("tidewater volume create prod/db-01 --size 1G --timeout 1m | grep -E '^replicas +2$'");
     hosts.await_members(3, 0);
     hosts.shell.run(
         "test ! -e small/data/chunkserver; test ! -e small/etc/tls/host-admin
          TIDEWATER_CONFIG_DIR=small/etc tidewater status --timeout 1m",
     );
-    let _voter = hosts.add("node3", "tidewater join TOKEN --voter");
+    hosts.shell.run(
+        "tidewater cluster set --default-replicas 3 --timeout 1m
+         head -c 1M /dev/urandom > image; tidewater volume import image wide --timeout 1m
+         tidewater cluster set --default-replicas auto --timeout 1m",
+    );
+    hosts.shell.await_code("(tidewater health || true) | grep 'volume set wide --replicas 2'", 0);
+
+    // The witness has no issuing key, and a host must be able to join while it leads.
+    hosts.shell.await_code("tidewater cluster transfer-leader small", 0);
+    let _third = hosts.add("node3", &growing[0]);
+    hosts.shell.run("tidewater volume create new --size 1G --timeout 1m | grep -E '^replicas +3$'");
+    for text in &growing[1..] {
+        hosts.shell.run(&format!("{text} --timeout 1m"));
+    }
+    hosts.await_members(3, 0);
+    hosts.shell.await_code("tidewater health", 0);
+    let _voter = hosts.add("node4", "tidewater join TOKEN --voter");
     hosts.await_members(4, 0);
 }
 

@@ -1,13 +1,13 @@
 //! Two hosts and a witness continue without any one machine, and without the link between the hosts.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, fs, thread, time::Duration};
 
 use tidewater_client::{Open, rpc};
 use tidewater_jepsen::{
     net::can_cut,
     two_hosts::{HOSTS, SEGMENTS, TwoHosts, VOLUMES, WITNESS},
 };
-use tidewater_launcher::{ClusterSpec, Daemon, wait_until};
+use tidewater_launcher::{Cluster, ClusterSpec, Daemon, wait_until};
 use tidewater_proto::testing;
 
 const LIMIT: Duration = Duration::from_mins(2);
@@ -98,4 +98,27 @@ fn any_machine_may_fail_and_a_host_with_old_data_waits_for_the_other() {
     check(&site, 0, 2);
     check(&site, 1, 1);
     await_healthy(&site);
+}
+
+#[test]
+fn the_witness_does_not_undo_an_operators_choice_of_a_leader() {
+    let mut cluster = Cluster::start(ClusterSpec {
+        chunkservers: 0,
+        witness: Some(WITNESS),
+        witness_lead_after: Some(Duration::from_millis(1)),
+        ..ClusterSpec::for_tests()
+    })
+    .expect("starts");
+    let has_transferred = |cluster: &Cluster| {
+        let transfer = cluster.control().transfer_leader(rpc::TransferLeaderRequest { to: 2 });
+        cluster.block_on(transfer).map_err(|error| error.to_string())
+    };
+    cluster.await_condition("the transfer", LIMIT, has_transferred).expect("transferred");
+    // On a busy machine the witness may win an ordinary election, so only the log shows a handover.
+    let log = cluster.directory().join("meta-2.log");
+    let handovers =
+        || fs::read_to_string(&log).expect("a log").matches("leadership to the witness").count();
+    let before = handovers();
+    thread::sleep(Duration::from_secs(6));
+    assert_eq!(handovers(), before);
 }

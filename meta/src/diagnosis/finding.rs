@@ -664,6 +664,13 @@ findings! {
         source: Check(checks::layout::volumes_needing_both_hosts),
         remedy: "Add a third storage host, or run `volume set NAME --replicas 2`.",
     }
+    /// A witness shares its host with a chunkserver, so it cannot break a tie when that host fails.
+    WitnessOnStorageHost = "WITNESS_ON_STORAGE_HOST" {
+        severity: Warning,
+        subject: MetaNode,
+        source: Check(checks::layout::witnesses_on_storage_hosts),
+        remedy: "Move the witness to a machine of its own. If its host is a third storage host, remove `witness` from `meta.toml`.",
+    }
     /// Unflushed writes of a mount or an export were lost, so all its flushes fail.
     WritesLost = "WRITES_LOST" {
         severity: Error,

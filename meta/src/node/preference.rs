@@ -93,7 +93,8 @@ fn candidates(consensus: &Consensus) -> Vec<u64> {
     let [voters] = &members.membership().get_joint_config()[..] else { return Vec::new() };
     let is_connected =
         |&node: &u64| consensus.peers.links.picture(consensus.id).connects(node, voters);
-    witnesses.intersection(voters).copied().filter(is_connected).collect()
+    let is_in_service = |&node: &u64| !consensus.view().state.is_meta_withdrawn(node);
+    witnesses.intersection(voters).copied().filter(is_in_service).filter(is_connected).collect()
 }
 
 /// Whether the witness has applied the log up to `applied`, and is fast enough to lead.

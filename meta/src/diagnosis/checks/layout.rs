@@ -1,5 +1,7 @@
 //! Finds what keeps a cluster of two storage hosts from surviving the loss of one.
 
+use tidewater_proto::ids::MetaId;
+
 use crate::{
     diagnosis::{Observations, Problem},
     state::{State, apply::floor, domains::count_hosts},
@@ -17,6 +19,16 @@ pub(crate) fn volumes_needing_both_hosts(state: &State, _: &Observations) -> Vec
             volume.replicas, volume.name
         );
         (volume.name.clone(), message)
+    });
+    problems.collect()
+}
+
+pub(crate) fn witnesses_on_storage_hosts(state: &State, _: &Observations) -> Vec<Problem> {
+    let stores_data = |host: &&str| state.servers.values().any(|row| row.topology.host == *host);
+    let problems = state.witnesses().filter_map(|node| {
+        let host = state.meta_host(node).filter(stores_data)?;
+        let message = format!("this witness runs on the storage host {host}, and so fails with it");
+        Some((MetaId(node).to_string(), message))
     });
     problems.collect()
 }

@@ -23,6 +23,7 @@ use crate::{
     state::{
         State,
         command::Command,
+        layout,
         snapshot::{Ranges, SnapshotKey, SnapshotRow},
     },
     testing::{World, record, segment, volume},
@@ -266,5 +267,18 @@ fn only_three_replicas_on_exactly_two_hosts_need_both_hosts() {
         let found = super::layout::volumes_needing_both_hosts(&world.state, &observed);
         let has_advice = found.iter().any(|(_, text)| text.contains("volume set v --replicas 2"));
         assert_eq!(has_advice, is_reported, "{replicas} replicas on {hosts} hosts");
+    }
+}
+
+#[test]
+fn a_witness_is_reported_if_its_host_has_a_chunkserver() {
+    let observed = observations(&rpc::ProcessHealth::default());
+    let mut world = World::new(2);
+    world.run(Command::Layout(layout::Op::Role { node: 3, is_witness: true })).expect("recorded");
+    world.state.hosts.meta_nodes.insert(1, "host-1".to_owned());
+    for (host, problems) in [("small", 0), ("host-2", 1)] {
+        world.state.hosts.meta_nodes.insert(3, host.to_owned());
+        let found = super::layout::witnesses_on_storage_hosts(&world.state, &observed);
+        assert_eq!(found.len(), problems, "{found:?}");
     }
 }
