@@ -166,8 +166,8 @@ async fn drive(consensus: &Consensus, snapshotter: &Snapshotter, args: &Begin) -
         }
     }
     let cause = late.map_or_else(
-        || "the metadata cluster is slow or a segment has no active primary".to_owned(),
-        |segment| format!("segment {segment} did not commit its marker in time"),
+        || "other snapshots are in progress, the metadata cluster is slow or a segment has no active primary".to_owned(),
+        |segment| format!("the primary of segment {segment} did not report in time"),
     );
     let message = format!("no snapshot was taken, because {cause}; see `tidewater health`");
     Err(Rejected::conflict(message).into())
