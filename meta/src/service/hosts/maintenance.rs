@@ -2,7 +2,10 @@
 //!
 //! Its replicas stay in their sets until the host stops, so redundancy is reduced only while it is down.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tidewater_proto::{
     ids::{MetaId, ServerId},
@@ -126,15 +129,23 @@ pub(super) async fn end_host_maintenance(
     if request.force {
         return Ok(rpc::HostProgress::default());
     }
-    let state = &consensus.view().state;
-    Ok(waiting(server_ids(&host).into_iter().filter_map(|server| lag(state, server)).collect()))
+    let behind = missing_replicas(&consensus.view().state, &server_ids(&host));
+    let awaited = (behind > 0).then(|| format!("{} must catch up", counted(behind, "replica")));
+    Ok(waiting(awaited.into_iter().collect()))
 }
 
-/// Describes the replicas on `server` that their sets are missing.
-fn lag(state: &State, server: ServerId) -> Option<String> {
-    let short = state
-        .replicated_on(server)
-        .filter(|record| record.members.len() < usize::from(record.replicas));
-    let behind = short.filter(|record| record.members.iter().all(|m| m.server != server)).count();
-    (behind > 0).then(|| format!("{} on {server} must catch up", counted(behind, "replica")))
+/// The number of sets that wait for a replica on one of a host's `servers`.
+fn missing_replicas(state: &State, servers: &BTreeSet<ServerId>) -> usize {
+    let takes_replicas =
+        servers.iter().filter_map(|id| state.servers.get(id)).any(|row| !row.cordoned);
+    let is_local = |replica: &Member| servers.contains(&replica.server);
+    let records = state.index.unsettled.iter().filter_map(|&segment| state.segment(segment));
+    let short = records.filter(|record| record.members.len() < usize::from(record.replicas));
+    let waiting = short.filter(|record| {
+        // A segment that was placed during the maintenance may have found no other host.
+        let needs_spare = takes_replicas && record.former.is_empty() && record.learners.is_empty();
+        !record.members.iter().any(is_local)
+            && (needs_spare || record.former.iter().chain(&record.learners).any(is_local))
+    });
+    waiting.count()
 }
