@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, io, net::IpAddr, time::Duration};
 
 use tidewater_base::failure::{Code, Failure};
-use tidewater_client::{CallError, MetaCode, MetaError, Reason};
+use tidewater_client::{CallError, MetaCode, Reason};
 use tidewater_proto::{
     rpc::{self, join_request::Step},
     tls::join,
@@ -182,14 +182,14 @@ fn describe(error: &io::Error) -> String {
 
 fn refused(error: CallError, request: &rpc::JoinRequest) -> Failure {
     if request.enrolment.is_some() && error.reason != Reason::UnusableJoinToken {
-        return Failure::from(MetaError::from(error)).hint(
+        return Failure::from(error).hint(
             "correct the cause, then run this command again; --name chooses this host's name",
         );
     }
     let step = request.step();
     let is_final = matches!(error.code, MetaCode::NotFound | MetaCode::Conflict)
         && (step != Step::AddMetaNode || error.reason == Reason::UnusableJoinToken);
-    Failure::from(MetaError::from(error)).hint(if is_final {
+    Failure::from(error).hint(if is_final {
         "ask an administrator for a new token from `tidewater join-token create`"
     } else {
         "correct the cause, then run this command again; --address chooses this machine's address"
