@@ -25,7 +25,10 @@ pub(super) const QUEUES_MAX: u16 = 256;
 /// With its header and status, a request fits QEMU's default queue of 128 descriptors.
 const SEGMENTS_MAX: u32 = 126;
 const SEGMENT_BYTES_MAX: u32 = 256 << 10;
-const DATA_BYTES_MAX: usize = 32 << 20;
+/// UEFI ignores those limits, so a longer read or write runs in pieces of this size, one at a time.
+const PIECE_BYTES: usize = 32 << 20;
+/// The used ring reports a length in 32 bits.
+const DATA_BYTES_MAX: u64 = (1 << 32) - SECTOR_BYTES;
 /// Bounds the time for which one discard or zeroing request can delay a pause.
 const ZERO_BYTES_MAX: u64 = 256 << 20;
 pub(super) const CONFIG_BYTES: usize = 256;
@@ -60,6 +63,17 @@ pub(super) enum Command {
 }
 
 impl Command {
+    /// The position in the data of `chain` at which the next piece starts, if this piece starts at `skip` and is not the last.
+    pub(super) fn next_piece(&self, chain: &Chain, skip: usize) -> Option<usize> {
+        let data_bytes = match self {
+            Self::Read { .. } => chain.writable.bytes - 1,
+            Self::Write { .. } => chain.readable.bytes - HEADER_BYTES,
+            Self::Zero { .. } | Self::Flush | Self::Identify { .. } | Self::Refuse(_) => 0,
+        };
+        let next = skip + PIECE_BYTES;
+        (next < data_bytes).then_some(next)
+    }
+
     /// The size of the buffer that the command holds while it is in flight.
     pub(super) fn cost_bytes(&self) -> u64 {
         match self {
@@ -104,8 +118,13 @@ pub(super) fn config(size_bytes: u64) -> Vec<u8> {
 }
 
 /// Parses a descriptor chain as a virtio-blk request. A malformed chain is an error, which stops its queue. An invalid
-/// request becomes a refusal, which the guest receives as an error status.
-pub(super) fn parse(chain: &Chain, memory: &Memory, size_bytes: u64) -> Result<Command, Fault> {
+/// request becomes a refusal, which the guest receives as an error status. Earlier pieces have covered `skip` bytes.
+pub(super) fn parse(
+    chain: &Chain,
+    skip: usize,
+    memory: &Memory,
+    size_bytes: u64,
+) -> Result<Command, Fault> {
     let mut header = [0; HEADER_BYTES];
     chain.readable.read(memory, 0, &mut header)?;
     let kind = (&header[..]).get_u32_le();
@@ -117,15 +136,20 @@ pub(super) fn parse(chain: &Chain, memory: &Memory, size_bytes: u64) -> Result<C
         let is_valid = (1..=most).contains(&len) && len.is_multiple_of(SECTOR_BYTES);
         (is_valid && offset.checked_add(len)? <= size_bytes).then_some(offset)
     };
-    let locate_data = |len: usize| locate(sector, len as u64, DATA_BYTES_MAX as u64);
+    let locate_data = |len: usize| {
+        let offset = locate(sector, len as u64, DATA_BYTES_MAX)?;
+        Some((offset + skip as u64, len.checked_sub(skip)?.min(PIECE_BYTES)))
+    };
     let command = match (kind, input, output) {
-        (READ, 0, len) => locate_data(len).map(|offset| Command::Read { offset, len: len as u64 }),
-        (WRITE, len, 0) => locate_data(len).and_then(|offset| {
+        (READ, 0, len) => {
+            locate_data(len).map(|(offset, len)| Command::Read { offset, len: len as u64 })
+        }
+        (WRITE, len, 0) => locate_data(len).and_then(|(offset, len)| {
             // A refusal costs no bytes of the connection's budget, so it must precede the copy.
             chain.readable.check(memory).ok()?;
             // The guest can still change its buffer, so the checksums must be those of a private copy.
             let mut data = AlignedBuf::stale(len);
-            chain.readable.read(memory, HEADER_BYTES, &mut data).ok()?;
+            chain.readable.read(memory, HEADER_BYTES + skip, &mut data).ok()?;
             Some(Command::Write { offset, data: data.freeze() })
         }),
         (FLUSH, 0, 0) => Some(Command::Flush),
@@ -166,15 +190,26 @@ pub(super) fn serial(name: &str) -> Bytes {
     serial.into()
 }
 
-/// Writes the data and the status of a parsed request. Returns the number of bytes written.
+/// Copies the result of the piece at `skip` to the guest. Returns the number of bytes that the request has copied so far.
+pub(super) fn deliver(
+    chain: &Chain,
+    skip: usize,
+    memory: &Memory,
+    data: &[u8],
+) -> Result<usize, Failure> {
+    if data.is_empty() {
+        return Ok(0);
+    }
+    chain.writable.write(memory, skip, data).map_err(|_| Failure::Io)?;
+    Ok(skip + data.len())
+}
+
+/// Writes the status of a parsed request. Returns the number of bytes written, including those that were `copied`.
 pub(super) fn respond(
     chain: &Chain,
     memory: &Memory,
-    result: Result<Bytes, Failure>,
+    copied: Result<usize, Failure>,
 ) -> Result<u32, Fault> {
-    let copied = result.and_then(|data| {
-        chain.writable.write(memory, 0, &data).map(|()| data.len()).map_err(|_| Failure::Io)
-    });
     let status = copied.map_or_else(|failure| failure as u8, |_| 0);
     chain.writable.write(memory, chain.writable.bytes - 1, &[status])?;
     Ok(copied.unwrap_or(0) as u32 + 1)

@@ -53,6 +53,8 @@ pub(super) enum Ended {
     Refused(String),
     #[error("the gateway is stopping")]
     Stopping,
+    #[error("the guest seems paused, and QEMU must reconnect before it can save the guest")]
+    Reconnecting,
     #[error(transparent)]
     Fault(Fault),
 }
@@ -204,6 +206,8 @@ pub(super) async fn serve<D: LocalBlockDevice>(
         running: FuturesUnordered::new(),
         running_bytes: 0,
     };
+    connection.device.hazards.has_lost_writes =
+        matches!(connection.backend.disk, Disk::Stale { .. });
     let ended = match connection.run(interrupt).await {
         Ended::Left if !connection.backend.has_requested.get() => Ended::LeftUnused,
         ended => ended,
@@ -234,6 +238,9 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished>> Connection<D, F> {
             }
             while tick.poll_tick(cx).is_ready() {
                 self.device.tick(self.backend.info().size_bytes);
+                if self.device.needs_reconnection() {
+                    return Poll::Ready(Ended::Reconnecting);
+                }
             }
             match self.step(cx) {
                 Ok(()) => Poll::Pending,
@@ -263,9 +270,9 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished>> Connection<D, F> {
             });
         }
         self.finish(cx)?;
-        // No kick announces the requests that a limit has left in a ring, or the end of a drain.
+        // No kick announces the requests that a limit has left in a ring, or the end of a drain or a piece.
         if has_room(self.running.len(), self.running_bytes)
-            && (!had_room || self.device.has_drained_queue())
+            && (!had_room || self.device.has_follow_up())
         {
             cx.waker().wake_by_ref();
         }
@@ -294,6 +301,13 @@ impl<D: LocalBlockDevice, F: Future<Output = Finished>> Connection<D, F> {
                 if is_done { Poll::Ready(()) } else { Poll::Pending }
             });
             timeout(GRACE, finished).await.unwrap_or_default();
+            // The guest may move before the gateway returns, and the next host would not know of a loss.
+            if let Disk::Export(export) = &self.backend.disk
+                && !matches!(timeout(GRACE, export.device().submit(Io::Flush)).await, Ok(Ok(_)))
+            {
+                self.device.hazards.has_lost_writes = true;
+                self.device.publish();
+            }
         }
         let Self { socket, device, running, .. } = self;
         device.release();

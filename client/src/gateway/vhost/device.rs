@@ -12,6 +12,7 @@ use super::{
     block::{self, CONFIG_BYTES, Command, Failure, HAS_FLUSH, QUEUES_MAX},
     fault::Fault,
     inflight::InflightTable,
+    mark::Hazards,
     memory::{Area, Memory, REGIONS_MAX, require_seal},
     message::{Message, NEEDS_REPLY, kind},
     ring::{Chain, Layout, Ring},
@@ -27,8 +28,11 @@ const IS_VERSION_1: u64 = 1 << 32;
 const FEATURES: u64 =
     LOGS_WRITES | HAS_INDIRECT_DESCRIPTORS | HAS_EVENT_INDEX | HAS_PROTOCOL_FEATURES | IS_VERSION_1;
 
-/// `MQ`, `LOG_SHMFD`, `REPLY_ACK`, `BACKEND_REQ`, `CONFIG`, `INFLIGHT_SHMFD` and `CONFIGURE_MEM_SLOTS`.
-const PROTOCOL_FEATURES: u64 = 1 | 1 << 1 | 1 << 3 | 1 << 5 | 1 << 9 | 1 << 12 | 1 << 15;
+/// `MQ`, `LOG_SHMFD`, `REPLY_ACK`, `BACKEND_REQ`, `CONFIG`, `INFLIGHT_SHMFD`, `CONFIGURE_MEM_SLOTS` and `STATUS`.
+/// With `STATUS`, QEMU awaits a reply between starting the rings and running the guest.
+const PROTOCOL_FEATURES: u64 = 1 | 1 << 1 | 1 << 3 | 1 << 5 | 1 << 9 | 1 << 12 | 1 << 15 | 1 << 16;
+/// A bit of the device's status.
+const DRIVER_OK: u64 = 4;
 /// A flag of `SET_VRING_ADDR`.
 const LOGS_USED_RING: u32 = 1;
 
@@ -42,13 +46,22 @@ pub(super) struct Request {
 /// The destination of a request's result.
 pub(super) struct Origin {
     queue: usize,
-    /// The head and the chain, or `None` for the flush that ends the queue's stop.
-    chain: Option<(u16, Chain)>,
+    /// `None` for the flush that ends the queue's stop.
+    piece: Option<Piece>,
+}
+
+/// A request of the guest, or a part of a long one.
+struct Piece {
+    head: u16,
+    chain: Chain,
+    /// The positions of this piece and of the next in the request's data.
+    skip: usize,
+    next: Option<usize>,
 }
 
 impl Origin {
     pub(super) fn is_guest(&self) -> bool {
-        self.chain.is_some()
+        self.piece.is_some()
     }
 }
 
@@ -70,6 +83,10 @@ struct Queue {
     is_disabled: bool,
     /// `None` while the queue is stopped, and from a fault until the guest restarts the queue.
     ring: Option<Ring>,
+    /// The ring of a stopped queue, until the device's last queue has stopped too.
+    stopped_ring: Option<Ring>,
+    /// The next pieces of long requests.
+    pieces: Vec<Piece>,
     kick: Option<AsyncFd<OwnedFd>>,
     call: Option<OwnedFd>,
     error: Option<OwnedFd>,
@@ -77,17 +94,18 @@ struct Queue {
 }
 
 impl Queue {
-    fn drop_ring(&mut self) {
-        if let Some(ring) = self.ring.take() {
-            self.layout.base = ring.next_available;
-        }
+    fn take_ring(&mut self) -> Option<Ring> {
         self.kick = None;
+        self.pieces.clear();
+        let ring = self.ring.take()?;
+        self.layout.base = ring.next_available;
+        Some(ring)
     }
 
     /// The connection stays open, because QEMU would reconnect and present the same ring again.
     fn fail(&mut self, export: &str, fault: &Fault) {
         tracing::warn!(export, %fault, "a queue is broken until the guest resets its device");
-        self.drop_ring();
+        self.take_ring();
         signal(self.error.as_ref());
     }
 
@@ -97,7 +115,21 @@ impl Queue {
         memory: &Memory,
         size_bytes: u64,
         spare: &mut Vec<Chain>,
-    ) -> Result<Option<(u16, Chain, Command)>, Fault> {
+    ) -> Result<Option<(Piece, Command)>, Fault> {
+        let Some(mut piece) = self.pop_piece(memory, spare)? else { return Ok(None) };
+        let command = block::parse(&piece.chain, piece.skip, memory, size_bytes)?;
+        piece.next = command.next_piece(&piece.chain, piece.skip);
+        Ok(Some((piece, command)))
+    }
+
+    fn pop_piece(
+        &mut self,
+        memory: &Memory,
+        spare: &mut Vec<Chain>,
+    ) -> Result<Option<Piece>, Fault> {
+        if let Some(piece) = self.pieces.pop() {
+            return Ok(Some(piece));
+        }
         let Some(ring) = &mut self.ring else { return Ok(None) };
         let is_open = match self.phase {
             Phase::Started => !self.is_disabled,
@@ -107,8 +139,7 @@ impl Queue {
         let Some(head) = (if is_open { ring.pop(memory)? } else { None }) else { return Ok(None) };
         let mut chain = spare.pop().unwrap_or_default();
         ring.walk(memory, head, &mut chain)?;
-        let command = block::parse(&chain, memory, size_bytes)?;
-        Ok(Some((head, chain, command)))
+        Ok(Some(Piece { head, chain, skip: 0, next: None }))
     }
 }
 
@@ -119,6 +150,17 @@ fn signal(event: Option<&OwnedFd>) {
     }
 }
 
+/// How far a connection has come with its guest.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Arrival {
+    /// No queue has stopped yet, so a ring that starts may come from another QEMU process.
+    #[default]
+    Possible,
+    Over,
+    /// The front end gets no more replies. After an error or a disconnection, QEMU would run the guest.
+    Refused,
+}
+
 #[derive(Default)]
 pub(super) struct Device {
     /// The export's name, for the log.
@@ -126,6 +168,12 @@ pub(super) struct Device {
     /// Whether the front end may share unsealed memory. A process of the gateway's user can kill the gateway anyway.
     is_trusted: bool,
     features: u64,
+    /// Zero if the front end reports none.
+    status: u64,
+    arrival: Arrival,
+    pub(super) hazards: Hazards,
+    /// The result of [`Self::may_save_stale_index`] at the last tick.
+    had_stale_index: bool,
     memory: Memory,
     inflight: Option<InflightTable>,
     queues: Vec<Queue>,
@@ -150,6 +198,9 @@ impl Device {
         message: Message,
         info: DeviceInfo,
     ) -> Result<Option<Message>, Fault> {
+        if self.arrival == Arrival::Refused {
+            return Ok(None);
+        }
         let Message { kind, flags, payload, mut files } = message;
         let maps_files = matches!(
             kind,
@@ -165,6 +216,8 @@ impl Device {
             kind::GET_PROTOCOL_FEATURES => return number(PROTOCOL_FEATURES),
             kind::GET_QUEUE_NUM => return number(QUEUES_MAX.into()),
             kind::GET_MAX_MEM_SLOTS => return number(REGIONS_MAX as u64),
+            kind::GET_STATUS => return number(self.status),
+            kind::SET_STATUS => self.status = body.try_get_u64_ne()?,
             kind::GET_CONFIG => return self.read_config(body, info.size_bytes).map(Some),
             kind::GET_INFLIGHT_FD => return create_inflight_table(body).map(Some),
             kind::GET_VRING_BASE => {
@@ -173,6 +226,8 @@ impl Device {
                     return Err(Fault::Message("the queue is already stopping"));
                 }
                 queue.phase = Phase::Draining;
+                self.arrival = Arrival::Over;
+                self.hazards.may_be_paused = false;
                 return Ok(None);
             }
             kind::SET_LOG_BASE => {
@@ -312,8 +367,19 @@ impl Device {
         let has_event_index = self.features & HAS_EVENT_INDEX != 0;
         let inflight = self.inflight.as_ref().map(|table| (table, index));
         queue.phase = Phase::Started;
-        match Ring::start(&queue.layout, &self.memory, has_event_index, inflight) {
+        queue.stopped_ring = None;
+        let is_first = self.arrival == Arrival::Possible;
+        self.hazards.may_be_paused = is_first && self.reported_bytes.is_none();
+        match Ring::start(&queue.layout, &self.memory, has_event_index, inflight, is_first) {
             Ok(ring) => queue.ring = Some(ring),
+            Err(fault @ Fault::UnsafeImage) => {
+                tracing::error!(
+                    export = self.name,
+                    %fault,
+                    "blocking a guest that is unsafe to run; destroy it on this host, and resume it on the source or boot it again"
+                );
+                self.arrival = Arrival::Refused;
+            }
             Err(fault) => queue.fail(&self.name, &fault),
         }
     }
@@ -331,9 +397,17 @@ impl Device {
         Ok(())
     }
 
+    /// No request may run before all rings have been checked, because a write would take the lock from the source.
+    fn is_suspended(&self) -> bool {
+        let is_starting = self.status != 0 && self.status & DRIVER_OK == 0;
+        self.memory.awaits_log()
+            || self.arrival == Arrival::Refused
+            || self.arrival == Arrival::Possible && is_starting
+    }
+
     /// Passes requests to `start` until none is left, or until `start` returns false.
     pub(super) fn take(&mut self, size_bytes: u64, mut start: impl FnMut(Request) -> bool) {
-        if self.memory.awaits_log() {
+        if self.is_suspended() {
             return;
         }
         let count = self.queues.len();
@@ -341,9 +415,9 @@ impl Device {
         for index in (self.first_queue..count).chain(0..self.first_queue) {
             let queue = &mut self.queues[index];
             loop {
-                let (chain, command) =
+                let (piece, command) =
                     match queue.pop(&self.memory, size_bytes, &mut self.spare_chains) {
-                        Ok(Some((head, chain, command))) => (Some((head, chain)), command),
+                        Ok(Some((piece, command))) => (Some(piece), command),
                         Ok(None) if queue.phase == Phase::Draining && queue.running == 0 => {
                             queue.phase = Phase::Flushing;
                             (None, Command::Flush)
@@ -355,7 +429,7 @@ impl Device {
                         }
                     };
                 queue.running += 1;
-                if !start(Request { origin: Origin { queue: index, chain }, command, fua }) {
+                if !start(Request { origin: Origin { queue: index, piece }, command, fua }) {
                     self.first_queue = (index + 1) % count;
                     return;
                 }
@@ -363,10 +437,11 @@ impl Device {
         }
     }
 
-    /// Whether a stopping queue is ready for [`take`](Self::take) to start its flush.
-    pub(super) fn has_drained_queue(&self) -> bool {
+    /// Whether [`take`](Self::take) can start the flush of a stopping queue, or the next piece of a long request.
+    pub(super) fn has_follow_up(&self) -> bool {
         let is_drained = |queue: &Queue| queue.phase == Phase::Draining && queue.running == 0;
-        !self.memory.awaits_log() && self.queues.iter().any(is_drained)
+        !self.is_suspended()
+            && self.queues.iter().any(|queue| is_drained(queue) || !queue.pieces.is_empty())
     }
 
     /// Records a result. Returns the reply to `GET_VRING_BASE` if the request was the flush of a stopping queue.
@@ -377,28 +452,49 @@ impl Device {
     ) -> Option<Message> {
         let queue = &mut self.queues[origin.queue];
         queue.running -= 1;
-        let Some((head, chain)) = origin.chain else {
-            // The reply cannot carry an error, and QEMU completes a migration even after a disconnection.
-            if result.is_err() && self.memory.is_logging {
-                tracing::error!(
-                    export = self.name,
-                    "blocking a migration, because the guest's writes may be lost; destroy and restart the guest"
-                );
-                return None;
-            }
-            queue.drop_ring();
-            queue.phase = Phase::Stopped;
-            let state = [origin.queue as u32, queue.layout.base.into()].map(u32::to_ne_bytes);
-            return Some(Message::reply(kind::GET_VRING_BASE, state.as_flattened()));
+        let Some(Piece { head, chain, skip, next }) = origin.piece else {
+            return self.stop(origin.queue, result.is_ok());
         };
-        if let Some(ring) = &mut queue.ring
-            && let Err(fault) = block::respond(&chain, &self.memory, result)
-                .and_then(|bytes| ring.push(head, bytes))
-        {
+        let ring = queue.ring.as_mut()?;
+        let copied = result.and_then(|data| block::deliver(&chain, skip, &self.memory, &data));
+        if let Some(skip) = next.filter(|_| copied.is_ok()) {
+            queue.pieces.push(Piece { head, chain, skip, next: None });
+            return None;
+        }
+        let written = block::respond(&chain, &self.memory, copied);
+        if let Err(fault) = written.and_then(|bytes| ring.push(head, bytes)) {
             queue.fail(&self.name, &fault);
         }
         self.spare_chains.push(chain);
         None
+    }
+
+    /// Stops a drained queue, and returns the reply to `GET_VRING_BASE`.
+    fn stop(&mut self, index: usize, is_flushed: bool) -> Option<Message> {
+        self.hazards.has_lost_writes |= !is_flushed;
+        // The reply cannot carry an error, and QEMU completes a migration even after a disconnection.
+        if !is_flushed && self.memory.is_logging {
+            tracing::error!(
+                export = self.name,
+                "blocking a migration, because the guest's writes may be lost; destroy and restart the guest"
+            );
+            return None;
+        }
+        let queue = &mut self.queues[index];
+        queue.stopped_ring = queue.take_ring();
+        queue.phase = Phase::Stopped;
+        let state = [index as u32, queue.layout.base.into()].map(u32::to_ne_bytes);
+        // QEMU reads the log only after the last queue has stopped.
+        if self.queues.iter().all(|queue| queue.phase == Phase::Stopped) {
+            for queue in &mut self.queues {
+                if let Some(mut ring) = queue.stopped_ring.take()
+                    && let Err(fault) = ring.set_mark(&self.memory, self.hazards.has_lost_writes)
+                {
+                    queue.fail(&self.name, &fault);
+                }
+            }
+        }
+        Some(Message::reply(kind::GET_VRING_BASE, state.as_flattened()))
     }
 
     /// Shows all completed requests to the guest, with at most one interrupt per queue.
@@ -406,13 +502,39 @@ impl Device {
         if self.memory.awaits_log() {
             return;
         }
+        if self.hazards.may_be_paused && self.rings().any(Ring::has_seen_guest) {
+            self.hazards.may_be_paused = false;
+        }
         for queue in &mut self.queues {
-            match queue.ring.as_mut().map(|ring| ring.publish(&self.memory)) {
+            match queue.ring.as_mut().map(|ring| ring.publish(&self.memory, self.hazards)) {
                 Some(Ok(true)) => signal(queue.call.as_ref()),
                 Some(Err(fault)) => queue.fail(&self.name, &fault),
                 Some(Ok(false)) | None => {}
             }
         }
+    }
+
+    fn rings(&self) -> impl Iterator<Item = &Ring> {
+        self.queues.iter().filter_map(|queue| queue.ring.as_ref())
+    }
+
+    /// Whether the device has answered the backlog of a guest that seems paused. QEMU would save that guest with the
+    /// index from before those answers, and then reject the image.
+    fn may_save_stale_index(&self) -> bool {
+        let has_advanced = |queue: &Queue| {
+            queue.ring.as_ref().is_some_and(|ring| ring.next_available != queue.layout.base)
+        };
+        self.hazards.may_be_paused
+            && self.queues.iter().any(has_advanced)
+            && self.queues.iter().all(|queue| queue.running == 0 && queue.pieces.is_empty())
+            && self.rings().all(|ring| !ring.is_marked && !ring.has_seen_guest())
+    }
+
+    /// Whether to disconnect, which makes QEMU read the indices again. Call it at each tick: a running guest has the
+    /// time between two calls to react to its answers.
+    pub(super) fn needs_reconnection(&mut self) -> bool {
+        let is_stale = self.may_save_stale_index();
+        std::mem::replace(&mut self.had_stale_index, is_stale) && is_stale
     }
 
     /// Periodic work. QEMU ignores a new size while its device is stopped, so the message repeats until QEMU reads the size.
@@ -421,6 +543,7 @@ impl Device {
         let is_running = self.queues.iter().any(|queue| queue.phase == Phase::Started);
         if let Some(channel) = &self.channel
             && is_running
+            && !self.is_suspended()
             && self.reported_bytes != Some(size_bytes)
             && let Err(error) =
                 (Message { kind: kind::CONFIG_CHANGE, ..Message::default() }).send(channel)

@@ -22,6 +22,8 @@ pub(super) enum Fault {
     Message(&'static str),
     #[error("unsupported message type {0}")]
     Unsupported(u32),
+    #[error("the guest was migrated or saved while its gateway was down, or after lost writes")]
+    UnsafeImage,
     #[error(transparent)]
     Io(#[from] io::Error),
 }

@@ -70,9 +70,14 @@ pub(super) struct Inflight {
 }
 
 impl Inflight {
+    /// Whether the queue has not run in this front end since the device's last reset.
+    pub(super) fn is_new(&self) -> Result<bool, Fault> {
+        Ok(self.area.load(VERSION)? == 0)
+    }
+
     /// Returns the heads that an earlier connection left unanswered, newest first, or `None` if the record is new.
     pub(super) fn recover(&mut self, used_index: u16) -> Result<Option<Vec<u16>>, Fault> {
-        if self.area.load(VERSION)? == 0 {
+        if self.is_new()? {
             // After a migration the record is new, but the ring's index is not zero.
             self.area.store(USED_INDEX, used_index)?;
             self.area.store(ENTRIES, self.entries)?;

@@ -49,6 +49,8 @@ pub(super) mod kind {
     pub(crate) const GET_MAX_MEM_SLOTS: u32 = 36;
     pub(crate) const ADD_MEM_REG: u32 = 37;
     pub(crate) const REM_MEM_REG: u32 = 38;
+    pub(crate) const SET_STATUS: u32 = 39;
+    pub(crate) const GET_STATUS: u32 = 40;
     /// Sent by the back end, on the channel from [`SET_BACKEND_REQ_FD`].
     pub(crate) const CONFIG_CHANGE: u32 = 2;
 }

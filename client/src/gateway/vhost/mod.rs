@@ -11,6 +11,7 @@
 // | `fault`, `sys` | the errors of a peer, and all unsafe code |
 // | `message` | the messages on the socket |
 // | `memory` | the guest's memory, and the log of dirty pages |
+// | `mark` | when a copy of that memory is unsafe to run |
 // | `inflight`, `ring` | a split virtqueue, and the record of its requests that survives a crash |
 // | `block` | virtio-blk's features, configuration and requests |
 // | `device` | the state that the front end sets up |
@@ -23,6 +24,7 @@ mod device;
 mod directory;
 mod fault;
 mod inflight;
+mod mark;
 mod memory;
 mod message;
 mod ring;

@@ -7,6 +7,7 @@ use bytes::Buf as _;
 use super::{
     fault::Fault,
     inflight::{Inflight, InflightTable},
+    mark::{Batch, Hazards, MARK},
     memory::{Area, Memory},
 };
 
@@ -115,14 +116,19 @@ pub(super) struct Ring {
     published: u16,
     /// Forces an interrupt, because the last one may have been lost in a crash or sent to a replaced descriptor.
     pub(super) owes_interrupt: bool,
+    pub(super) is_marked: bool,
+    /// The result of [`Self::driver_indices`] when the ring started.
+    first_driver_indices: [u16; 2],
 }
 
 impl Ring {
+    /// If the guest `may_have_moved` here, fails with [`Fault::UnsafeImage`] unless its last device has left it intact.
     pub(super) fn start(
         layout: &Layout,
         memory: &Memory,
         has_event_index: bool,
         inflight: Option<(&InflightTable, usize)>,
+        may_have_moved: bool,
     ) -> Result<Self, Fault> {
         if !layout.size.is_power_of_two() || layout.size > DESCRIPTORS_MAX.into() {
             return Err(Fault::QueueSize(layout.size));
@@ -132,11 +138,19 @@ impl Ring {
         let used = memory.user_area(layout.used, used_entry(size) + event_bytes)?;
         let next_used = used.load(INDEX)?;
         let mut inflight = inflight.map(|(table, index)| table.queue(index, size)).transpose()?;
+        let is_marked = used.load(FLAGS)? == MARK;
+        let has_moved = may_have_moved && inflight.as_ref().map_or(Ok(false), Inflight::is_new)?;
+        // If the page with the mark was itself omitted, its index is behind the index that QEMU has saved.
+        if has_moved && (is_marked || next_used != layout.base) {
+            // QEMU forgets its index at a disconnection, and the next connection must refuse the guest too.
+            used.store(FLAGS, MARK)?;
+            return Err(Fault::UnsafeImage);
+        }
         let recovered = inflight.as_mut().map(|record| record.recover(next_used)).transpose()?;
         let recovered = recovered.flatten();
         // Every request that was ever taken is either used or still in flight.
         let taken = recovered.as_ref().map(|heads| next_used.wrapping_add(heads.len() as u16));
-        Ok(Self {
+        let mut ring = Self {
             size,
             descriptors: memory
                 .user_area(layout.descriptors, usize::from(size) * DESCRIPTOR_BYTES)?,
@@ -151,7 +165,30 @@ impl Ring {
             next_used,
             published: next_used,
             owes_interrupt: true,
-        })
+            is_marked,
+            first_driver_indices: [0; 2],
+        };
+        ring.first_driver_indices = ring.driver_indices()?;
+        Ok(ring)
+    }
+
+    /// The indices that the guest advances when it adds a request, and when it takes an answer.
+    fn driver_indices(&self) -> Result<[u16; 2], Fault> {
+        let event = self.has_event_index.then(|| self.available.load(available_entry(self.size)));
+        Ok([self.available.load(INDEX)?, event.transpose()?.unwrap_or(0)])
+    }
+
+    /// Whether the guest has visibly run since the ring started.
+    pub(super) fn has_seen_guest(&self) -> bool {
+        self.driver_indices().is_ok_and(|indices| indices != self.first_driver_indices)
+    }
+
+    pub(super) fn set_mark(&mut self, memory: &Memory, is_marked: bool) -> Result<(), Fault> {
+        if std::mem::replace(&mut self.is_marked, is_marked) == is_marked {
+            return Ok(());
+        }
+        self.used.store(FLAGS, if is_marked { MARK } else { 0 })?;
+        self.mark_dirty(memory)
     }
 
     pub(super) fn has_resubmissions(&self) -> bool {
@@ -257,8 +294,21 @@ impl Ring {
     }
 
     /// Shows the batch to the guest. Returns whether the guest needs an interrupt.
-    pub(super) fn publish(&mut self, memory: &Memory) -> Result<bool, Fault> {
-        let count = self.next_used.wrapping_sub(self.published);
+    pub(super) fn publish(&mut self, memory: &Memory, hazards: Hazards) -> Result<bool, Fault> {
+        let batch = Batch {
+            is_logged: memory.is_logging,
+            answers: self.next_used.wrapping_sub(self.published),
+            unanswered: self.next_available.wrapping_sub(self.next_used),
+        };
+        let needs_mark = hazards.need_mark(self.is_marked, batch);
+        // A crash may come between any two stores, so the mark is set before the index and removed after it.
+        self.set_mark(memory, needs_mark || self.is_marked)?;
+        let needs_interrupt = self.advance_index(memory, batch.answers)?;
+        self.set_mark(memory, needs_mark)?;
+        Ok(needs_interrupt)
+    }
+
+    fn advance_index(&mut self, memory: &Memory, count: u16) -> Result<bool, Fault> {
         if count == 0 && !self.owes_interrupt {
             return Ok(false);
         }
