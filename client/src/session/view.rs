@@ -5,13 +5,14 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use tidewater_proto::ids::VolumeId;
+use tidewater_proto::ids::{SessionId, VolumeId};
 
 use super::{attach::Session, reports::Reports, volume::LocalVolume};
 use crate::{device::DeviceInfo, offload::Offload};
 
 pub(crate) struct SessionView {
     pub(crate) id: VolumeId,
+    pub(crate) attachment: SessionId,
     /// The id of the volume's cluster.
     pub(crate) cluster: String,
     /// The volume's sizes and tenure when it was attached.
@@ -37,6 +38,7 @@ impl SessionView {
         let session @ Session { attached, lock, router, .. } = &*volume.session;
         Self {
             id: lock.volume,
+            attachment: lock.session,
             cluster: lock.target.as_ref().map(|(id, _)| id.clone()).unwrap_or_default(),
             sizes: Arc::clone(&attached.sizes),
             tenure: attached.tenure,

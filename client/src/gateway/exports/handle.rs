@@ -5,7 +5,10 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use tidewater_proto::{ids::VolumeId, rpc::HandoverStage};
+use tidewater_proto::{
+    ids::{SessionId, VolumeId},
+    rpc::HandoverStage,
+};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -85,6 +88,10 @@ impl ExportHandle {
 
     pub(crate) fn volume_id(&self) -> VolumeId {
         self.session.id
+    }
+
+    pub(super) fn session_id(&self) -> SessionId {
+        self.session.attachment
     }
 
     pub(crate) fn info(&self) -> DeviceInfo {

@@ -113,6 +113,9 @@ impl<'a> Manager<'a> {
         let mut check = interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        if self.attached.is_empty() {
+            self.start(self.tasks.probe_cluster());
+        }
         for name in self.tasks.store.left_attached() {
             self.resume(name, Duration::ZERO);
         }

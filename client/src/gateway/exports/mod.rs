@@ -7,6 +7,7 @@ mod attached;
 mod catalog;
 mod export;
 mod handle;
+mod leftover;
 mod loops;
 mod manager;
 mod range_lock;

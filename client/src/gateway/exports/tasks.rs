@@ -11,7 +11,7 @@ use tidewater_proto::{
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{catalog::Reply, handle::ExportHandle, loops::Loops};
+use super::{catalog::Reply, handle::ExportHandle, leftover::Leftover, loops::Loops};
 use crate::{
     cluster::Cluster,
     gateway::{
@@ -30,6 +30,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(200);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_mins(1);
 const META_CALL: CallTimeouts =
     CallTimeouts { per_try: Duration::from_secs(3), total: Duration::from_secs(10) };
 
@@ -116,7 +117,10 @@ impl Tasks<'_> {
         };
         let opened =
             ExportHandle::open(loops, settings.config.endpoints.clone(), export, open).await?;
-        store.update(export.name(), |record| record.attached(opened.version.clone()));
+        store.update(export.name(), |record| {
+            record.attached(opened.version.clone());
+            record.session = Some(opened.session_id().0);
+        });
         metrics.add(&export.volume, &export.program, &opened.counters, Some(&opened.stats));
         tracing::info!(export = export.name(), volume = %export.volume, "exported");
         Ok(Rc::new(opened))
@@ -198,6 +202,19 @@ impl Tasks<'_> {
         }
     }
 
+    /// Logs a warning until a meta node answers. A gateway without clients would otherwise hide a wrong address.
+    pub(super) async fn probe_cluster(self) -> Done {
+        let meta = &self.settings.config.endpoints;
+        let probes = async {
+            while let Err(error) = Cluster::builder().endpoints(meta.iter()).connect().await {
+                tracing::warn!(?meta, %error, "cannot reach the cluster; check the gateway's `meta` setting");
+                sleep(PROBE_INTERVAL).await;
+            }
+        };
+        self.stop.run_until_cancelled(Box::pin(probes)).await;
+        Done::Checked
+    }
+
     fn cluster(self) -> Result<Cluster, MetaError> {
         Cluster::builder().endpoints(self.settings.config.endpoints.iter()).build()
     }
@@ -246,11 +263,20 @@ impl Tasks<'_> {
         }
     }
 
-    /// Finds out, after `delay`, whether an earlier run has left the export `name` attached.
+    /// Finds out, after `delay`, whether an earlier run has left the export `name` attached. An attachment that cannot be
+    /// taken back is released after its last client.
     pub(super) async fn find_left(self, name: String, volume: String, delay: Duration) -> Done {
         let found = self.stop.run_until_cancelled(async {
+            let leftover = Leftover::find(self.store, &name);
             sleep(delay).await;
-            self.check_recorded(&name, &volume).await
+            let is_exclusive = self.store.read(&name, |record| record.version.is_exclusive());
+            if is_exclusive && self.check_recorded(&name, &volume).await {
+                return true;
+            }
+            if let Some((leftover, cluster)) = leftover.zip(self.cluster().ok()) {
+                Box::pin(leftover.release(self.store, cluster)).await;
+            }
+            false
         });
         if found.await == Some(true) { Done::LeftAttached(name) } else { Done::Checked }
     }

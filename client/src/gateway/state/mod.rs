@@ -57,15 +57,13 @@ impl StateStore {
         Some(record)
     }
 
-    /// The exports that an earlier run left attached exclusively for a recorded client. Without such a record, the
+    /// The exports that an earlier run left attached for a recorded client. Without such a record, the
     /// gateway could not tell when to release the volume.
     pub(crate) fn left_attached(&self) -> BTreeSet<String> {
         let files = self.directory.iter().flat_map(fs::read_dir).flatten().flatten();
         files
             .filter_map(|file| Some(parse(&file.path())?.1))
-            .filter(|record| {
-                record.is_held && record.version.is_exclusive() && record.has_clients()
-            })
+            .filter(|record| record.is_held && record.has_clients())
             .map(|record| record.export)
             .collect()
     }

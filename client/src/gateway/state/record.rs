@@ -49,6 +49,7 @@ impl Entry {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(crate) struct ExportRecord {
     /// The export's name, of which the record's file name is only a hash.
     #[serde(default)]
@@ -57,6 +58,11 @@ pub(crate) struct ExportRecord {
     pub(crate) version: ContentVersion,
     /// Whether the gateway has neither released nor lost its attachment.
     pub(crate) is_held: bool,
+    /// The id of that attachment's session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) session: Option<u64>,
+    #[serde(skip)]
+    pub(crate) is_from_this_run: bool,
     /// Whether no new client has connected since the version changed.
     #[serde(default, rename = "is_vacant")]
     pub(crate) awaits_first_client: bool,
@@ -96,6 +102,7 @@ impl ExportRecord {
         self.awaits_first_client |= self.version != version;
         self.version = version;
         self.is_held = true;
+        self.is_from_this_run = true;
         self.is_missing = false;
     }
 
