@@ -35,6 +35,7 @@ mod meta_nodes;
 mod metrics;
 mod output;
 mod progress;
+mod readiness;
 mod server;
 mod target;
 pub mod units;

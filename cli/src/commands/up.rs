@@ -28,6 +28,7 @@ pub(crate) fn run(args: &UpArgs) -> Result<(), Failure> {
         line(&format!("volumes    nbd://{}/VOLUME", layout.nbd))?;
         line(&format!("console    {}", console.url()))?;
         eprintln!("The cluster is ready. Press Ctrl-C to stop it; its data is kept.");
+        crate::readiness::report();
         Ok(())
     })
 }

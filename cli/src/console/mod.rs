@@ -52,6 +52,7 @@ pub(crate) fn run(verb: Verb, endpoints: &[String]) -> Result<(), Failure> {
         let console = Embedded::with_access(endpoints, listen, access)?;
         crate::meta_nodes::follow(endpoints);
         line(&console.url())?;
+        crate::readiness::report();
         stop.await;
         Ok(())
     })

@@ -94,6 +94,7 @@ async fn serve(
     metrics_listen: Option<SocketAddr>,
 ) -> Result<(), Failure> {
     let stop = stop_signal()?;
+    crate::readiness::limit_wait();
     let (figures, shown) = watch::channel(None::<ServerMetrics>);
     let exported =
         metrics::serve(metrics_listen, DEFAULT_METRICS, move || text(shown.borrow().as_ref()));
@@ -122,6 +123,7 @@ async fn run_until(
     let ready = |metrics| {
         tracing::info!("registered and serving");
         figures.send_replace(Some(metrics));
+        crate::readiness::report();
     };
     config.store.probation = Some(PROBATION);
     tidewater_chunkserver::run(config, ready, stop).await

@@ -160,6 +160,7 @@ async fn serve(
     reload: Reload,
 ) -> Result<(), Failure> {
     let stop = stop_signal()?;
+    crate::readiness::limit_wait();
     let metrics_listen = file.metrics_listen;
     let hangups = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
     let (mode, group) = unix_permissions(&file)?;
@@ -228,6 +229,7 @@ async fn serve(
     let ready = move |listeners: &Listeners| {
         tracing::info!(tcp = ?listeners.addresses(), ?meta, "accepting NBD clients");
         warn_of_plaintext(&listeners.addresses());
+        crate::readiness::report();
     };
     // Every request wakes the gateway's future, and would poll these too if they were not a task.
     let failed = tokio::spawn(async {

@@ -93,6 +93,7 @@ async fn serve(
 ) -> Result<(), Failure> {
     let stop = stop_signal()?;
     let mut node = MetaNode::start_with_telemetry(config, telemetry).await?;
+    crate::readiness::report();
     let source = node.metrics_source();
     let times_to_full = node.time_to_full_source();
     let findings = node.findings_source();

@@ -149,6 +149,7 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
     server::set_up_process();
     set_io_flusher(true);
     let signal = stop_signal()?;
+    crate::readiness::limit_wait();
     let (stop, mut stopping) = watch::channel(false);
     tokio::spawn(async move {
         signal.await;
@@ -174,6 +175,7 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> Result<(), Failure>
         joined = join(&context.cluster, config, ports) => joined?,
         _ = stopping.changed() => return Ok(()),
     };
+    crate::readiness::report();
     let ended = supervise(&context.cluster, &mut agent, &args.into_config(driver), stopping).await;
     agent.leave().await;
     Ok(ended?)

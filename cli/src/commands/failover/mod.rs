@@ -53,6 +53,7 @@ pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
     let Noun::Redirector(RedirectorVerb::Run(args)) = noun;
     server::set_up_process();
     let stop = stop_signal()?;
+    crate::readiness::limit_wait();
     let mut config = RedirectorConfig::new(args.name);
     config.tcp = pairs(args.tcp);
     config.udp = pairs(args.udp);
@@ -62,6 +63,7 @@ pub(crate) async fn run(context: &Context, noun: Noun) -> Result<(), Failure> {
     config.state_file = args.state_file;
     let redirector = Redirector::bind(&context.cluster, config).await?;
     tracing::info!(tcp = ?redirector.tcp_addresses(), udp = ?redirector.udp_addresses(), "listening");
+    crate::readiness::report();
     stop.await;
     Ok(())
 }

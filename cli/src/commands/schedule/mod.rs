@@ -28,6 +28,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
     crate::server::set_up_process();
     interrupt::defer();
     std::thread::spawn(limit_stop);
+    crate::readiness::limit_wait();
     let schedule = &Schedule::new(context.cluster.clone(), args)?;
     // Other errors may pass: the server may be down, or the first site may have no backups yet.
     if let Err(failure) = or_interrupted(Box::pin(check(schedule))).await
@@ -36,6 +37,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), Failure> {
         return Err(failure);
     }
     tracing::info!(every = %Span(schedule.pace.every), "started the schedule");
+    crate::readiness::report();
     let pruner = Pruner::default();
     tokio::join!(
         Box::pin(backups::serve(schedule, &pruner)),

@@ -1,12 +1,15 @@
-//! `tidewater vm hook`: creates a guest's vhost-user sockets, and announces this host as the destination of a migrating guest's volumes.
+//! `tidewater vm hook`: waits for the gateway and the cluster, creates a guest's vhost-user sockets, and announces this
+//! host as the destination of a migrating guest's volumes.
 //!
 //! libvirt waits for its hook with the domain locked, so the hook must not call libvirt.
 
 use std::{
     collections::BTreeSet,
+    io::ErrorKind,
     net::IpAddr,
+    os::unix::net::UnixStream,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures::future::join_all;
@@ -24,6 +27,10 @@ use crate::failure::{Code, Failure};
 
 /// Time for QEMU to open its disks. It is short because no `release` follows a migration that never starts QEMU.
 const LIFETIME: Duration = Duration::from_mins(1);
+/// Time for the meta nodes to elect a leader after a power failure. libvirt tries an automatic start only once.
+const CLUSTER_WAIT: Duration = Duration::from_mins(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(200);
 const NBD_PORT: u16 = 10_809;
 
 #[derive(Debug, clap::Args)]
@@ -137,9 +144,27 @@ pub(crate) fn run(args: &HookArgs, endpoints: &[String], timeout: Duration) -> R
         sources.iter().filter_map(|source| directory.export(&source.path)).collect();
     let step = match args.operation {
         Operation::Prepare => {
-            return vhost_user.iter().try_for_each(|volume| {
-                super::socket::request(&directory, volume, timeout).map(drop)
-            });
+            let nbd = sources.iter().find(|source| source.uses_socket(&socket));
+            let deadline = Instant::now() + timeout;
+            if nbd.is_some() {
+                await_gateway(deadline, || UnixStream::connect(&socket).is_err());
+            }
+            if let Some(volume) = vhost_user.first() {
+                await_gateway(deadline, || {
+                    let requested = directory.request(volume, timeout);
+                    requested.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+                });
+            }
+            for volume in &vhost_user {
+                super::socket::request(&directory, volume, timeout)?;
+            }
+            // QEMU reports the failure if the gateway cannot serve the guest.
+            if let Some(volume) = nbd.map(|source| &source.name).or(vhost_user.first())
+                && let Err(failure) = file.and_then(|file| await_cluster(&file, endpoints, volume))
+            {
+                eprintln!("warning: {failure}");
+            }
+            return Ok(());
         }
         Operation::Migrate => Step::Announce,
         // The sockets stay, because a guest whose second start was refused still needs them.
@@ -155,9 +180,7 @@ pub(crate) fn run(args: &HookArgs, endpoints: &[String], timeout: Duration) -> R
         if volumes.is_empty() {
             return Ok(());
         }
-        file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
-        let endpoints = if file.meta.is_empty() { endpoints } else { &file.meta };
-        let cluster = Cluster::builder().endpoints(endpoints).timeout(timeout).build()?;
+        let cluster = cluster(&file, endpoints, timeout)?;
         runtime()?.block_on(apply_all(&cluster, step, &volumes))
     });
     match outcome {
@@ -170,6 +193,37 @@ pub(crate) fn run(args: &HookArgs, endpoints: &[String], timeout: Duration) -> R
             Ok(())
         }
         outcome => outcome,
+    }
+}
+
+fn cluster(
+    file: &GatewayFile,
+    endpoints: &[String],
+    timeout: Duration,
+) -> Result<Cluster, Failure> {
+    file.tls.install(&[Role::Server, Role::Program, Role::Admin])?;
+    let endpoints = if file.meta.is_empty() { endpoints } else { &file.meta };
+    Ok(Cluster::builder().endpoints(endpoints).timeout(timeout).build()?)
+}
+
+fn await_gateway(deadline: Instant, is_down: impl Fn() -> bool) {
+    while is_down() && Instant::now() < deadline {
+        std::thread::sleep(POLL);
+    }
+}
+
+fn await_cluster(file: &GatewayFile, endpoints: &[String], volume: &str) -> Result<(), Failure> {
+    // One long call would also wait long for each dead node.
+    let cluster = cluster(file, endpoints, CALL_TIMEOUT)?;
+    let runtime = runtime()?;
+    let deadline = Instant::now() + CLUSTER_WAIT;
+    loop {
+        let request = rpc::GetVolumeRequest { name: volume.to_owned() };
+        match runtime.block_on(cluster.get_volume(request)).err().filter(MetaError::is_transient) {
+            None => return Ok(()),
+            Some(error) if Instant::now() >= deadline => return Err(error.into()),
+            Some(_) => std::thread::sleep(POLL),
+        }
     }
 }
 

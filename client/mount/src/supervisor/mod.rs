@@ -159,6 +159,8 @@ impl Supervisor<'_> {
         init.stdin(exports.take_root());
         init.env("TIDEWATER_INSTANCE", &config.instance);
         init.env("TIDEWATER_GENERATION", active.generation().to_string());
+        // The agent, and not its program, reports to systemd.
+        init.env_remove("NOTIFY_SOCKET");
         let sandbox = Sandbox::start(init).await?;
         tracing::info!(pid = sandbox.pid, "created the program's namespaces");
         Ok((exports, sizes, sandbox))
