@@ -2,6 +2,10 @@
 
 use tempfile::TempDir;
 use tidewater_cli::{harness::wait_until, nbd_client::NbdClient};
+use tidewater_proto::{
+    meta_client::endpoint,
+    rpc::{StatusRequest, meta_client::MetaClient},
+};
 
 use crate::shell::{Background, LIMIT, Shell};
 
@@ -119,4 +123,20 @@ fn a_remembered_address_never_leads_into_another_cluster() {
     let _follower = site.start_meta(2, "follower", first);
     site.run_at(second, &format!("cluster add-member 2={first}"));
     shell.run("tidewater volume list");
+}
+
+/// A channel reconnects without the client's own check of the cluster, so the node must check too.
+#[tokio::test]
+async fn a_meta_node_refuses_a_call_for_another_cluster() {
+    let site = Site::new();
+    let _node = site.start_cluster("m1", &site.first);
+    let status = async |agent: &str| {
+        let node = endpoint(&site.first).expect("an address").keep_alive_timeout(LIMIT);
+        let channel = node.user_agent(agent).expect("a header").connect_lazy();
+        MetaClient::new(channel).status(StatusRequest {}).await
+    };
+    let own = status("any").await.expect("answers").into_inner().cluster;
+    status(&format!("tidewater-cluster/{own}")).await.expect("answers");
+    let refusal = status("tidewater-forward/ tidewater-cluster/other").await.expect_err("refuses");
+    assert!(refusal.message().contains("does not belong to cluster other"), "{refusal}");
 }
