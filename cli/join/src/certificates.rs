@@ -155,7 +155,9 @@ pub(crate) async fn ensure_issuer(cluster: &Cluster, ca: &Path) -> Result<(), Fa
 pub async fn install_issuer(cluster: &Cluster, delegation: &Delegation) -> Result<(), Failure> {
     let credentials = tls::current()?.context("delegating needs an admin's certificate")?;
     let nodes = cluster.status(rpc::StatusRequest {}).await?.nodes;
-    cluster.set_issuer(rpc::CertificateChain { pem: delegation.chain_pem() }).await?;
+    cluster
+        .set_issuer(rpc::CertificateChain { pem: delegation.chain_pem(), trusted: String::new() })
+        .await?;
     let mut problems = Vec::new();
     for rpc::MetaNode { address, .. } in &nodes {
         match issuer_key::offer(&credentials, address, &delegation.chain[0], Some(&delegation.key))

@@ -98,13 +98,13 @@ impl IssuerChain {
 
     /// The contents of `ca-cert.pem` for a new TLS directory.
     ///
-    /// `cert delegate` may have signed the root again to permit an intermediate CA. That copy comes first, because
-    /// QEMU and libnbd use the first certificate with the right name.
+    /// `cert delegate` may have signed the root again to permit an intermediate CA. That copy comes last, because
+    /// QEMU and libnbd use the last certificate with the right name.
     pub(crate) fn trusted_pem(&self) -> Result<String, Rejected> {
         let mut roots = credentials()?.roots();
         if !roots.contains(self.parent()) && roots.iter().any(|root| root.key == self.parent().key)
         {
-            roots.insert(0, self.parent().clone());
+            roots.push(self.parent().clone());
         }
         Ok(roots.iter().map(Certificate::pem).collect())
     }

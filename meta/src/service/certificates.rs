@@ -117,7 +117,7 @@ async fn issue_certificate(
     let row = LineRow { name, uris, hosts, public_key: public_key.to_vec(), ..LineRow::default() };
     let pem = turn.issue(line, row, lifetime_seconds).await?;
     stop_renewals(consensus, &turn, publishing, replaced).await?;
-    Ok(rpc::CertificateChain { pem })
+    Ok(rpc::CertificateChain { pem, trusted: turn.chain.trusted_pem()? })
 }
 
 /// Publishes that `lines` were replaced. Like a revocation, that survives a restore of the metadata.
@@ -228,7 +228,8 @@ async fn renew_certificate(
     let lists = published(&consensus.view().state)?;
     check_renewable(&chain, &turn.chain, &lists).map_err(Rejected::conflict)?;
     stop_renewals(consensus, &turn, publishing, leaf.terms().replaces).await?;
-    Ok(rpc::CertificateChain { pem: turn.issue(line, row, leaf.lifetime_seconds()).await? })
+    let pem = turn.issue(line, row, leaf.lifetime_seconds()).await?;
+    Ok(rpc::CertificateChain { pem, trusted: turn.chain.trusted_pem()? })
 }
 
 fn check_renewable(

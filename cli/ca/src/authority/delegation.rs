@@ -74,8 +74,8 @@ impl Authority {
         let key = SubjectPublicKeyInfo::from_der(root.x509().public_key().raw)
             .map_err(anyhow::Error::from)?;
         let permissive = self.signer.certificate(&parameters, &key)?;
-        // QEMU and libnbd use the first certificate with the right name. The old one stays, because join tokens pin it.
-        self.trusted.insert(0, permissive.clone());
+        // QEMU and libnbd use the last certificate with the right name. The old one stays, because join tokens pin it.
+        self.trusted.push(permissive.clone());
         self.chain[0] = permissive;
         write(&self.directory.join(CA_FILE), &self.trusted_pem(), PUBLIC)?;
         Ok(true)

@@ -10,7 +10,7 @@ use tidewater_proto::{
     meta_client::MetaClient,
     rpc,
     tls::{
-        self, CA_FILE, Credentials, Mode, Subscriber, pki,
+        self, CA_FILE, Credentials, Identity, Mode, Role, Subscriber, pki,
         renewal::{CertificateFile, RenewalError},
     },
 };
@@ -100,10 +100,14 @@ pub(super) async fn issue_into(
     out: &Path,
 ) -> Result<Certificate, Failure> {
     draft.succeed(out)?;
-    let trusted = cluster.get_issuer(rpc::Empty {}).await?.trusted;
-    let pem = cluster.issue_certificate(draft.request()).await.map_err(refusal)?.pem;
+    let rpc::CertificateChain { pem, mut trusted } =
+        cluster.issue_certificate(draft.request()).await.map_err(refusal)?;
     let chain = pki::Certificate::parse_chain(pem.as_bytes())
         .context("the new certificate is malformed")?;
+    if Identity::of_certificate(&chain[0].der).is_ok_and(|holder| holder.role != Role::Server) {
+        // QEMU looks for the issuer of its own certificate only in `ca-cert.pem`.
+        trusted.extend(chain.get(1).map(pki::Certificate::pem));
+    }
     draft.write(out, &trusted, &pem)?;
     Ok(Certificate::from(&chain[0]))
 }

@@ -92,10 +92,13 @@ fn processes_renew_under_an_earlier_ca_and_report_a_failure() {
         &format!("nbdinfo --size 'nbds://127.0.0.1:{port}/db?tls-certificates=guest'"),
         0,
     );
-    site.shell.run(&format!(
-        "qemu-img info --object tls-creds-x509,id=t,endpoint=client,dir=guest \
-         --image-opts driver=nbd,host=127.0.0.1,port={port},export=db,tls-creds=t"
-    ));
+    site.issue("offline", "--role program --volume db");
+    for who in ["guest", "db", "offline"] {
+        site.shell.run(&format!(
+            "qemu-img info --object tls-creds-x509,id=t,endpoint=client,dir={who} \
+             --image-opts driver=nbd,host=127.0.0.1,port={port},export=db,tls-creds=t"
+        ));
+    }
     for who in ["guest", "alice"] {
         assert_eq!(site.shell.code_of(&format!("tidewater cert renew {who}")), CONFLICT, "{who}");
     }

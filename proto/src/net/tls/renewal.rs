@@ -15,7 +15,7 @@ use std::{
 use tokio::time::Instant;
 
 use super::{
-    Credentials, Role, certificate::Certificate, credentials::now_seconds, key_pair_files,
+    CA_FILE, Credentials, Role, certificate::Certificate, credentials::now_seconds, key_pair_files,
     lineage::Line,
 };
 use crate::{
@@ -97,6 +97,28 @@ impl CertificateFile {
         directory.sync_all()
     }
 
+    /// Keeps a client's directory usable for QEMU, which validates its own certificate against `ca-cert.pem` alone.
+    /// That needs the issuer, and the copy of the root that permits one. No key gains trust that it did not have.
+    fn complete_authorities(&self, renewed: &[Certificate], offered: &str) -> io::Result<()> {
+        let is_client = self.path.ends_with(key_pair_files(Role::Program)[0]);
+        let file = Self::read(self.directory().join(CA_FILE));
+        let Some(file) = file.filter(|file| is_client && !file.is_link()) else { return Ok(()) };
+        let mut authorities = file.chain.clone();
+        authorities.retain(|ca| !ca.is_delegate() || self.chain.contains(ca));
+        let offered = Certificate::parse_chain(offered.as_bytes()).unwrap_or_default();
+        for new in offered.iter().chain(&renewed[1..]) {
+            let vouches =
+                |ca: &Certificate| new.is_issued_by(ca) && (new.key == ca.key || new.is_delegate());
+            if !authorities.contains(new) && file.chain.iter().any(vouches) {
+                authorities.push(new.clone());
+            }
+        }
+        if authorities == file.chain {
+            return Ok(());
+        }
+        file.replace(&authorities.iter().map(Certificate::pem).collect::<String>())
+    }
+
     async fn send(
         &self,
         meta: &MetaClient,
@@ -124,16 +146,19 @@ impl CertificateFile {
         // A renewal that cannot be stored would only grow the Raft log.
         rustix::fs::access(self.directory(), rustix::fs::Access::WRITE_OK)
             .map_err(io::Error::from)?;
-        let pem = self.send(meta, &credentials.users(), false).await?.pem;
+        let rpc::CertificateChain { pem, trusted } =
+            self.send(meta, &credentials.users(), false).await?;
         let renewed = Certificate::parse_chain(pem.as_bytes()).unwrap_or_default();
         credentials.verify(&renewed).map_err(RenewalError::Unusable)?;
         if renewed[0].key != self.chain[0].key {
             return Err(RenewalError::Unusable("it has another key".to_owned()));
         }
-        tokio::task::spawn_blocking(move || self.replace(&pem))
-            .await
-            .map_err(io::Error::other)??;
-        Ok(renewed[0].clone())
+        let store = move || {
+            self.complete_authorities(&renewed, &trusted)?;
+            self.replace(&pem)?;
+            Ok(renewed[0].clone())
+        };
+        tokio::task::spawn_blocking(store).await.map_err(io::Error::other)?
     }
 }
 
