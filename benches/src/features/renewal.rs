@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Finish within a minute, with certificates of 20 s
+    /// Finish within a minute, with certificates of 30 s
     #[arg(long, conflicts_with_all = ["seconds", "lifetime"])]
     quick: bool,
     /// Length of the run
@@ -52,7 +52,7 @@ struct Watch {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
-    let (seconds, lifetime) = if args.quick { (45, 20) } else { (args.seconds, args.lifetime) };
+    let (seconds, lifetime) = if args.quick { (45, 30) } else { (args.seconds, args.lifetime) };
     let scratch = ScratchDir::create(None)?;
     let directory = scratch.path();
     let (cluster, holders) = start(directory, lifetime)?;

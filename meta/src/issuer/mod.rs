@@ -30,20 +30,29 @@ use crate::{
     },
 };
 
+const RENEWAL_LOCKS: usize = 32;
+/// A renewal's record answers further requests for this long, or for a tenth of a short lifetime.
+const SHARED_SECONDS_MAX: i64 = 60;
+
 /// A node's part in issuing.
 pub(crate) struct Issuing {
     pub(crate) key: KeyFile,
     /// Held from a decision until its signature, so that the next decision cannot overwrite the record.
     turn: Mutex<()>,
+    /// Replace `turn` for renewals, which conflict only within a line.
+    renewals: [Mutex<()>; RENEWAL_LOCKS],
+    lists: Mutex<()>,
 }
 
 /// The issuer's certificate, the CA that delegated to it, and any CAs above that one.
 pub(crate) struct IssuerChain(Vec<Certificate>);
 
-/// The leader's exclusive use of the issuer.
+/// The leader's use of the issuer for one request.
 pub(crate) struct Turn<'a> {
     consensus: &'a Consensus,
     key: &'a KeyFile,
+    /// Hold this from [`Self::list`] until the list is published.
+    pub(crate) lists: &'a Mutex<()>,
     pub(crate) chain: IssuerChain,
     _guard: MutexGuard<'a, ()>,
 }
@@ -123,15 +132,34 @@ impl IssuerChain {
 
 impl Issuing {
     pub(crate) fn new(config: &MetaConfig) -> Self {
-        Self { key: KeyFile::new(&config.dir, config.witness), turn: Mutex::default() }
+        Self {
+            key: KeyFile::new(&config.dir, config.witness),
+            turn: Mutex::default(),
+            renewals: Default::default(),
+            lists: Mutex::default(),
+        }
+    }
+
+    pub(crate) async fn turn<'a>(&'a self, consensus: &'a Consensus) -> Reply<Turn<'a>> {
+        self.begin(consensus, &self.turn).await
+    }
+
+    pub(crate) async fn turn_of<'a>(
+        &'a self,
+        consensus: &'a Consensus,
+        line: Line,
+    ) -> Reply<Turn<'a>> {
+        let index =
+            xxhash_rust::xxh3::xxh3_64(line.to_string().as_bytes()) as usize % RENEWAL_LOCKS;
+        self.begin(consensus, &self.renewals[index]).await
     }
 
     /// Fails during a restore, when the chunkservers may not have returned the latest revocations yet.
-    pub(crate) async fn turn<'a>(&'a self, consensus: &'a Consensus) -> Reply<Turn<'a>> {
-        let guard = self.turn.lock().await;
+    async fn begin<'a>(&'a self, consensus: &'a Consensus, lock: &'a Mutex<()>) -> Reply<Turn<'a>> {
+        let guard = lock.lock().await;
         consensus.authoritative().await?;
         let chain = IssuerChain::of(&consensus.view().state)?;
-        Ok(Turn { consensus, key: &self.key, chain, _guard: guard })
+        Ok(Turn { consensus, key: &self.key, lists: &self.lists, chain, _guard: guard })
     }
 }
 
@@ -155,11 +183,37 @@ impl Turn<'_> {
         row.from_seconds = now - BACKDATE_SECONDS;
         row.until_seconds = now.saturating_add(lifetime_seconds).min(self.chain.expires_seconds());
         signing::check(&row)?;
-        let request = rpc::SignRecordedRequest {
-            certificate_serial: row.serial.clone().into(),
-            list_number: 0,
-        };
+        let serial = row.serial.clone();
         self.record(line, row).await?;
+        self.certificate(serial).await
+    }
+
+    /// Like [`Self::issue`]. Processes that share a certificate, or repeat a request that timed out, get the same renewal.
+    pub(crate) async fn renew(
+        &self,
+        line: Line,
+        old: LineRow,
+        lifetime_seconds: i64,
+    ) -> Reply<String> {
+        let latest =
+            self.consensus.view().state.security.certificates.lines.get(&line.to_string()).cloned();
+        let shared_since =
+            now_seconds(self.consensus) - SHARED_SECONDS_MAX.min(lifetime_seconds / 10);
+        let shared = latest.filter(|latest| {
+            latest.from_seconds + BACKDATE_SECONDS >= shared_since
+                && latest.until_seconds > old.until_seconds
+                && (&latest.public_key, &latest.uris) == (&old.public_key, &old.uris)
+                && Line::embedded(&latest.serial).is_some()
+        });
+        match shared {
+            Some(latest) => self.certificate(latest.serial).await,
+            None => self.issue(line, old, lifetime_seconds).await,
+        }
+    }
+
+    async fn certificate(&self, serial: Vec<u8>) -> Reply<String> {
+        let request =
+            rpc::SignRecordedRequest { certificate_serial: serial.into(), list_number: 0 };
         let pem = self.sign(&request).await?;
         // The issuer may have been revoked, or its CA may have name constraints.
         let chain = Certificate::parse_chain(pem.as_bytes()).unwrap_or_default();

@@ -145,6 +145,7 @@ async fn publish(
     if serials.is_empty() {
         return Ok(());
     }
+    let _one_list = turn.lists.lock().await;
     let list = turn.list(serials).await?;
     if publish_revocations(consensus, publishing, list).await?.ignored.is_empty() {
         return Ok(());
@@ -205,7 +206,7 @@ async fn renew_certificate(
     request: rpc::RenewCertificateRequest,
 ) -> Reply<rpc::CertificateChain> {
     let chain = parse_chain(&request.chain)?;
-    let turn = issuing.turn(consensus).await?;
+    let turn = issuing.turn_of(consensus, chain[0].line()).await?;
     let row = presented(consensus, &chain, request.users)?;
     turn.chain.check_covers(&chain)?;
     let leaf = &chain[0];
@@ -228,7 +229,7 @@ async fn renew_certificate(
     let lists = published(&consensus.view().state)?;
     check_renewable(&chain, &turn.chain, &lists).map_err(Rejected::conflict)?;
     stop_renewals(consensus, &turn, publishing, leaf.terms().replaces).await?;
-    let pem = turn.issue(line, row, leaf.lifetime_seconds()).await?;
+    let pem = turn.renew(line, row, leaf.lifetime_seconds()).await?;
     Ok(rpc::CertificateChain { pem, trusted: turn.chain.trusted_pem()? })
 }
 

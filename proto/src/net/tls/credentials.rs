@@ -299,7 +299,7 @@ impl Credentials {
 
     pub(super) fn set_renewal_failure(&self, failure: String) {
         let mut state = self.state();
-        if !failure.is_empty() && failure != state.renewal_failure {
+        if !failure.is_empty() && state.renewal_failure.is_empty() {
             tracing::warn!("{failure}");
         }
         state.renewal_failure = failure;
@@ -463,6 +463,12 @@ impl Credentials {
             let is_renewed =
                 before.chain != material.chain && peer.ends_on_renewal.load(Ordering::Relaxed);
             match material.verifier.verify(&peer.chain) {
+                // This is routine: a data connection outlives its peer's renewal, and reconnects with the new certificate.
+                Err(Error::InvalidCertificate(CertificateError::ExpiredContext { .. }))
+                    if Line::embedded(&peer.chain[0].serial).is_some() =>
+                {
+                    tracing::debug!(peer = %peer.identity, "closing a connection whose certificate has expired");
+                }
                 Err(error) => tracing::warn!(peer = %peer.identity, %error, "closing a connection"),
                 Ok(()) if is_renewed => {}
                 Ok(()) => continue,
