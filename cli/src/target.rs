@@ -57,5 +57,12 @@ pub(crate) fn name_endpoints(mut failure: Failure, endpoints: &[String]) -> Fail
     if matches!(failure.code, Code::Unreachable | Code::TimedOut) {
         failure.message = format!("{} (cluster at {})", failure.message, endpoints.join(","));
     }
+    if failure.code == Code::Unreachable
+        && endpoints == [DEFAULT_ENDPOINT]
+        && !rustix::process::geteuid().is_root()
+    {
+        failure.hint =
+            failure.hint.map(|hint| format!("{hint}; on a host of a cluster, run this as root"));
+    }
     failure
 }

@@ -8,7 +8,7 @@ use std::{
 
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tidewater_base::{
-    config::{self, ChunkserverFile},
+    config::{self, ChunkserverFile, MetaFile},
     failure::{Code, Failure},
     file_system::check_on_disk,
 };
@@ -17,6 +17,7 @@ use tidewater_proto::tls::{CA_FILE, Identity, Role, key_pair_files};
 use super::{
     machine::Machine,
     options::MachineArgs,
+    progress::Admission,
     services::{Service, Start},
     token::sha256,
 };
@@ -44,6 +45,24 @@ pub(super) fn unused(machine: &Machine, pins: &[Vec<u8>]) -> Result<(), Failure>
         ));
     }
     Ok(())
+}
+
+/// Checks that the meta node of a finished run still exists. An empty one must not start under an id that has voted.
+pub(super) fn same_meta_node(machine: &Machine, earlier: &Admission) -> Result<(), Failure> {
+    let file = machine.config_file(Service::Meta);
+    let configured: MetaFile =
+        if file.exists() { config::read(&file)? } else { MetaFile::default() };
+    let Admission { cluster, meta_id, .. } = earlier;
+    let is_same = configured.id == Some(*meta_id) && configured.cluster.as_ref() == Some(cluster);
+    if is_same && machine.data_directory(Service::Meta)?.join("db").exists() {
+        eprintln!("this host is already set up, and keeps its configuration");
+        return Ok(());
+    }
+    let message = format!(
+        "this host ran meta node m{meta_id} of cluster {cluster}, but no longer has its data or configuration"
+    );
+    Err(Failure::new(Code::Conflict, message)
+        .hint("check that its disk is mounted; docs/guides/deploy.md explains how to start afresh"))
 }
 
 /// Checks the options. A repeated command may have other ones.
@@ -146,8 +165,9 @@ fn new_disks(machine: &Machine, args: &MachineArgs) -> Result<Vec<PathBuf>, Fail
 /// Only a certificate of the same subject and cluster may be replaced.
 fn tls_directory(machine: &Machine, pins: &[Vec<u8>]) -> Result<(), Failure> {
     let conflict = |what: &str| {
-        Err(Failure::new(Code::Conflict, format!("{} holds {what}", machine.tls.display()))
-            .hint("move the directory away, or choose another --config-dir; nothing was changed"))
+        Err(Failure::new(Code::Conflict, format!("{} holds {what}", machine.tls.display())).hint(
+            "nothing was changed; if this machine no longer needs the directory, move it away",
+        ))
     };
     if machine.tls.join("ca-key.pem").exists() {
         return conflict("a certificate authority");

@@ -155,6 +155,7 @@ impl<'a> Join<'a> {
             None => checks::unused(machine, &token.pins)?,
             Some(earlier) if self.progress.finished && token.enrols && token.runs_meta => {
                 args.check_same_address(&machine.config_file(Service::Meta), earlier)?;
+                checks::same_meta_node(machine, earlier)?;
             }
             Some(_) => {}
         }

@@ -130,6 +130,9 @@ impl Setup<'_> {
         let machine = self.machine;
         if let Some(earlier) = &self.progress.admission {
             options.check_same_address(&machine.config_file(Service::Meta), earlier)?;
+            if self.progress.finished {
+                checks::same_meta_node(machine, earlier)?;
+            }
             return Ok(earlier.clone());
         }
         checks::unused(machine, &[])?;

@@ -213,6 +213,7 @@ fn a_setup_continues_after_kills_and_overwrites_nothing() {
     hosts.assert_refused(&format!("{setup} --address 127.0.0.2"), CONFLICT, endpoint);
     hosts.assert_refused(&setup.replace("--name node1", "--name x"), CONFLICT, "already named");
     hosts.assert_refused(&setup.replace("node1/etc", "etc2"), CONFLICT, "data of a meta node");
+    hosts.assert_refused(&setup.replace("node1/data", "lost"), CONFLICT, "no longer has its data");
 
     // As if the kill had come between the cluster's creation and the record of it.
     let mut progress: Value =
