@@ -56,17 +56,18 @@ fn each_volume_continues_on_its_holders_host_when_the_link_breaks() {
     site.net.heal().expect("healed");
     await_healthy(&site);
 
-    // Now only large packets are lost, in one direction, and the second volume is attached only afterwards.
+    // Now only large packets are lost, in the direction of the first volume's writes. The second volume is detached.
     site.cluster.stop(Daemon::Gateway(1)).expect("stops");
-    site.net.block_large(Daemon::Meta(0), [Daemon::Meta(1)]).expect("cut");
+    site.net.block_large(Daemon::Meta(1), [Daemon::Meta(0)]).expect("cut");
     check(&site, 0, 1);
     write(&site, 0, 2);
+    assert_eq!(holders(&site, 0), BTreeSet::from([0]));
     assert_eq!(holders(&site, 1), BTreeSet::from(HOSTS));
+
+    site.break_link(0, 1).expect("cut");
     site.cluster.restart(Daemon::Gateway(1)).expect("starts");
     check(&site, 1, 1);
-    for host in HOSTS {
-        assert_eq!(holders(&site, host), BTreeSet::from([host]));
-    }
+    assert_eq!(holders(&site, 1), BTreeSet::from([1]));
 }
 
 #[test]
