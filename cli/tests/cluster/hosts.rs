@@ -136,6 +136,13 @@ fn a_host_of_three_is_maintained_and_another_is_replaced_under_its_name() {
     );
 
     site.shell.run(start);
+    // The gateway dies this early so that the removal need not wait for its silence.
+    site.json("volume create guest --size 1MiB");
+    let gateway = format!(
+        "tidewater gateway run --export guest --host h3 --tls-dir {}",
+        tls_directory("node1")
+    );
+    drop(site.shell.serve(&gateway, "guest"));
     assert_eq!(site.json("node show h2")["primaries"], 0);
     assert_eq!(site.host("h2")["roles"], json!(["chunkserver", "voter"]));
     site.shell.await_code("tidewater host maintenance start h1 --timeout 2s", CONFLICT);
@@ -153,12 +160,6 @@ fn a_host_of_three_is_maintained_and_another_is_replaced_under_its_name() {
 
     site.await_state("h3", "up");
     site.assert_refused("host remove h3 --yes", "only 2 storage hosts");
-    site.json("volume create guest --size 1MiB");
-    let gateway = format!(
-        "tidewater gateway run --export guest --host h3 --tls-dir {}",
-        tls_directory("node1")
-    );
-    drop(site.shell.serve(&gateway, "guest"));
     site.cluster.kill_together(&[Daemon::Meta(2), Daemon::Chunkserver(2)]).unwrap();
     site.await_state("h3", "down");
     assert_eq!(site.host("h3")["attachments"], 1);

@@ -86,8 +86,10 @@ async fn move_leadership(consensus: &Consensus, probed: &Probed) -> Option<Strin
             return None;
         }
         nodes.retain(|node| node.voter && is_healthy(node.id) && !state.is_meta_withdrawn(node.id));
+        // Choosing another node would suspend the preference for a witness.
+        nodes.sort_by_key(|node| (state.is_witness(node.id), node.matched));
     }
-    let to = nodes.iter().max_by_key(|node| node.matched)?.id;
+    let to = nodes.last()?.id;
     let moved = cluster::transfer_leader(consensus, rpc::TransferLeaderRequest { to }).await;
     let cause = moved.err().map(|error| format!(": {error}")).unwrap_or_default();
     Some(format!("the leadership must move to {}{cause}", MetaId(to)))
