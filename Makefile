@@ -41,7 +41,7 @@ help:
 	echo "make deb     build a Debian package with systemd units"
 	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
 	echo "make test-kubernetes  the Helm chart and the CSI driver on three nodes, as root; one part: ARGS=test_volumes"
-	echo "make test-vm guests under QEMU and two libvirt daemons, as root; 5 to 10 minutes"
+	echo "make test-vm guests under QEMU and two libvirt daemons, as root; about 15 minutes, and one build of the last release"
 	echo "make test-package  install, reboot, upgrade and remove the Debian package under systemd, as root; one part: ARGS=fresh-roles"
 	echo "make jepsen  fresh seeds and the standard fault tests, about 90 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it; about an hour"

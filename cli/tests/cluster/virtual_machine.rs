@@ -4,6 +4,7 @@ mod commands;
 mod encryption;
 mod hypervisors;
 mod libvirt;
+mod outages;
 mod vhost_user;
 
 use tidewater_cli::harness::{Cluster, Daemon, binary};

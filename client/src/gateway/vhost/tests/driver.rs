@@ -87,7 +87,7 @@ pub(super) struct Driver {
     file: OwnedFd,
     pub(super) memory: Area,
     /// The reply to `GET_INFLIGHT_FD`, which outlasts a connection.
-    inflight: Option<Message>,
+    pub(super) inflight: Option<Message>,
     kick: OwnedFd,
     pub(super) call: OwnedFd,
     pub(super) error: OwnedFd,

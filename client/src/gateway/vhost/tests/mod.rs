@@ -3,6 +3,7 @@
 mod contract;
 mod driver;
 mod malformed;
+mod moves;
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,7 +18,8 @@ use futures::FutureExt as _;
 use tokio::{task::LocalSet, time::sleep};
 
 use self::driver::{
-    Driver, FEATURES, MEMORY_BYTES, USED, disk, pair, settle, shared_file, signals, words,
+    BUFFERS, Driver, FEATURES, MEMORY_BYTES, USED, disk, header, pair, settle, shared_file,
+    signals, words,
 };
 use super::{
     block::{DISCARD, FLUSH, GET_ID, HAS_FLUSH, READ, WRITE, WRITE_ZEROES},
@@ -27,6 +29,7 @@ use super::{
     inflight::InflightTable,
     memory::Area,
     message::{Message, Socket, kind},
+    ring::{HAS_NEXT, IS_INDIRECT, IS_WRITABLE},
 };
 use crate::{
     device::{DeviceInfo, Io, IoDone, LocalBlockDevice, MemDevice},
@@ -107,6 +110,37 @@ fn a_batch_costs_one_interrupt_and_bad_requests_get_a_status() {
         assert_eq!(answers, (0..).zip([1, 1, 1, 1, 1, 2, 2, 0, 0, 0]).collect::<Vec<_>>());
         assert_eq!(driver.read(Driver::pages(8)[1], 5), b"disk\0");
         assert_eq!((signals(&driver.call), signals(&driver.error)), (1, 0));
+    });
+}
+
+#[test]
+fn a_request_beyond_the_advertised_limits_runs_in_pieces() {
+    const TABLE: u64 = 0x4000;
+    const BODY: u64 = 512 << 10;
+    run(async {
+        let mut driver = Driver::start(disk(MemDevice::new(40 << 20)), 0).await;
+        let [_, tail, status] = Driver::pages(0);
+        for (request, access, [body_byte, tail_byte]) in
+            [(WRITE, 0, [1, 2]), (READ, IS_WRITABLE, [0, 0])]
+        {
+            driver.write(BUFFERS, &header(request, 8));
+            driver.write(BODY, &vec![body_byte; BODY as usize]);
+            driver.write(tail, &[tail_byte; 512]);
+            driver.write(status, &[0xff]);
+            // One buffer is repeated for 32 MiB, so the tail is the second piece.
+            let mut chain = vec![(BUFFERS, 16, HAS_NEXT, 1)];
+            chain.extend((2..66).map(|next| (BODY, BODY as u32, access | HAS_NEXT, next)));
+            chain.extend([(tail, 512, access | HAS_NEXT, 66), (status, 1, IS_WRITABLE, 0)]);
+            driver.write_descriptors(TABLE, &chain);
+            driver.write_descriptors(0, &[(TABLE, 16 * 67, IS_INDIRECT, 0)]);
+            driver.offer(&[0]);
+            assert_eq!(driver.answers().await, [(0, 0)]);
+        }
+        assert!(driver.read(BODY, BODY as usize).iter().all(|&byte| byte == 1));
+        assert_eq!(driver.read(tail, 512), [2; 512]);
+        driver.submit(1, READ, 8 + (32 << 20) / 512, &[], 1024);
+        assert_eq!(driver.answers().await, [(1, 0)]);
+        assert_eq!(driver.read(Driver::pages(1)[1], 1024), [[2; 512], [0; 512]].concat());
     });
 }
 

@@ -1,0 +1,5 @@
+#!/bin/sh
+# Runs the QEMU that scripts/unpack-packages.sh has unpacked into QEMU_ROOT.
+export LD_LIBRARY_PATH="${QEMU_ROOT:?}/usr/lib/x86_64-linux-gnu:$QEMU_ROOT/lib/x86_64-linux-gnu"
+export QEMU_MODULE_DIR="$QEMU_ROOT/usr/lib/x86_64-linux-gnu/qemu"
+exec "$QEMU_ROOT/usr/bin/qemu-system-x86_64" -L "$QEMU_ROOT/usr/share/qemu" "$@"
