@@ -26,8 +26,7 @@ use super::{
     machine::{self, Machine, Member},
     options::MachineArgs,
     progress::{Admission, Progress},
-    readiness::{self, START_TIMEOUT},
-    rejoin,
+    readiness, rejoin,
     remote::Remote,
     services::{self, Running, Service, Start},
     settings::{self, Settings, quoted},
@@ -248,7 +247,7 @@ impl<'a> Join<'a> {
                 return Ok(());
             }
             let must_vote = self.args.voter || self.token.always_votes || self.token.is_witness;
-            remote.add_meta_node(address, self.token.enrols && !must_vote, START_TIMEOUT).await?;
+            remote.add_meta_node(address, self.token.enrols && !must_vote, self.timeout).await?;
         }
         let cluster =
             Cluster::builder().endpoints(&admission.endpoints).timeout(self.timeout).build()?;

@@ -16,6 +16,7 @@ use tonic::Status;
 
 use super::{
     certificates::HostFiles,
+    readiness::START_TIMEOUT,
     token::{Token, sha256},
 };
 
@@ -43,6 +44,8 @@ impl Remote<'_> {
     }
 
     /// Adds this machine's meta node. The leader promotes a learner when it needs another voter.
+    ///
+    /// The leader refuses a node that misses one short probe, as a busy machine may, so a refusal must last for `limit`.
     pub(super) async fn add_meta_node(
         &self,
         meta_address: String,
@@ -51,7 +54,17 @@ impl Remote<'_> {
     ) -> Result<(), Failure> {
         let request =
             rpc::JoinRequest { meta_address, as_learner, ..self.request(Step::AddMetaNode) };
-        self.deliver(request, limit).await.map(drop)
+        let mut first_refusal: Option<Instant> = None;
+        loop {
+            let Err(failure) = self.deliver(request.clone(), START_TIMEOUT).await else {
+                return Ok(());
+            };
+            let refused_for = first_refusal.get_or_insert_with(Instant::now).elapsed();
+            if failure.code != Code::Conflict || refused_for >= limit {
+                return Err(failure);
+            }
+            sleep(ROUND_PAUSE).await;
+        }
     }
 
     /// Claims a host token in the token's name, and has new keys certified for `hosts` and this machine's address.
