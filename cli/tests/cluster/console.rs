@@ -194,7 +194,7 @@ fn the_console_follows_a_cluster_that_is_empty_busy_degraded_and_disconnected() 
     // The load must appear without a step of the planner, which takes five minutes.
     browser.follow(VOLUME);
     session.await_load(&mut write);
-    session.await_panel("Replicas", &["s1", "s2", "s3", "in sync"]);
+    session.await_panel("Replicas", &["s1 (h", "s2 (h", "s3 (h", "in sync"]);
     for label in ["Take a snapshot", "Schedule snapshots", "Set an SLO"] {
         run(&shell, &session.command(label));
     }
