@@ -53,7 +53,8 @@ def orders() -> Iterator[list[str]]:
                 yield steps
     yield ["lose", "pause", "save"]
     yield ["lose", "crash", "save"]
-    yield ["pause", "lose", "save"]
+    yield ["pause", "stop", "restart", "resume", "revive", "migrate"]
+    yield ["stop", "pause", "restart", "resume", "crash", "restart", "migrate"]
 
 
 def may_be_refused(steps: list[str]) -> bool:
@@ -81,7 +82,7 @@ class Host:
         starts = self.logged("accepting NBD clients")
         variables = {
             "STATE_DIRECTORY": str(self.directory),
-            "TIDEWATER_LOG": "info,tidewater_client::gateway=debug",
+            "RUST_LOG": "info",
             "TIDEWATER_PARENT": str(os.getpid()),
         }
         command = ["unshare", "--uts", "sh", "-ec", script, binary]
@@ -99,8 +100,7 @@ class Host:
         return self.gateway.poll() is None
 
     def logged(self, text: str) -> int:
-        log = self.directory / "gateway.log"
-        return log.read_text().count(text) if log.exists() else 0
+        return sum(log.read_text().count(text) for log in self.directory.glob("*.log"))
 
     def start_machine(self, requests: list[Request], is_incoming: bool) -> Machine:
         disk = tidewater("vm", "socket", self.volume, "--vhost-user-dir", self.directory, "-o", "name").strip()
@@ -150,8 +150,7 @@ class Scenario:
             assert may_be_refused(self.steps), "the guest was refused"
             if "save" in self.steps:
                 return "refused"
-            self.guest.call("cont")
-            self.is_paused = False
+            self.resume()
             self.restart()
         self.guest.verify()
         self.write()
@@ -160,7 +159,11 @@ class Scenario:
         for block, data in enumerate(self.blocks):
             self.guest.submit(Request(READ, block, data))
         self.guest.verify()
-        wait_for("the new size", lambda: self.guest.size_bytes() == self.size_bytes)
+        if "crash_destination" in self.steps:
+            # QEMU 7.2 gives the new gateway no channel on which to announce a size.
+            assert self.destination.logged("QEMU has missed a restart"), "no warning"
+        else:
+            wait_for("the new size", lambda: self.guest.size_bytes() == self.size_bytes)
         return "arrived" if has_arrived else "stayed"
 
     def write(self) -> None:
@@ -177,6 +180,17 @@ class Scenario:
     def pause(self) -> None:
         self.guest.call("stop")
         self.is_paused = True
+
+    def resume(self) -> None:
+        self.guest.call("cont")
+        self.is_paused = False
+
+    def revive(self) -> None:
+        """Crashes the gateway of a QEMU that has missed a restart, and applies the guide's remedy."""
+        self.crash()
+        self.restart()
+        self.pause()
+        self.resume()
 
     def resize(self) -> None:
         self.size_bytes *= 2
@@ -222,7 +236,7 @@ class Scenario:
             if not host.is_up():
                 host.start_gateway()
                 if had_backlog and self.is_paused and not self.is_moving:
-                    wait_for("the second reconnection", lambda: self.source.logged("seems paused"))
+                    wait_for("a second disconnection", lambda: self.source.logged("VQ 0 ring restore failed") > 1)
                 wait_for("the reconnection", host.machine.is_connected)
 
     def migrate(self) -> None:

@@ -369,7 +369,16 @@ impl Device {
         queue.phase = Phase::Started;
         queue.stopped_ring = None;
         let is_first = self.arrival == Arrival::Possible;
-        self.hazards.may_be_paused = is_first && self.reported_bytes.is_none();
+        // QEMU 7.2 overlooks a disconnection while its device is stopped, and then every later one.
+        let has_skipped_handshake = self.status != 0 && self.channel.is_none();
+        if has_skipped_handshake && index == 0 {
+            tracing::warn!(
+                export = self.name,
+                "QEMU has missed a restart of the gateway; until the guest migrates or QEMU restarts, the guest sees no resize, and must be paused and resumed after each further restart"
+            );
+        }
+        self.hazards.may_be_paused =
+            is_first && self.reported_bytes.is_none() && !has_skipped_handshake;
         match Ring::start(&queue.layout, &self.memory, has_event_index, inflight, is_first) {
             Ok(ring) => queue.ring = Some(ring),
             Err(fault @ Fault::UnsafeImage) => {
