@@ -89,7 +89,10 @@ impl Processes {
         let reporters = self.reports.iter().filter_map(|((service, pid), heard)| {
             let silence = now.saturating_sub(heard.last);
             let is_restarted = silence >= SILENT_MS && started[service] > heard.last;
-            if is_restarted || silence >= FORGOTTEN_MS {
+            // An admin's commands exit without notice, often just before the publication that they caused.
+            let has_exited =
+                silence >= SILENT_MS && !service.is_gateway && service.caller.starts_with("admin:");
+            if is_restarted || has_exited || silence >= FORGOTTEN_MS {
                 return None;
             }
             let Service { host, caller, is_gateway } = service;
@@ -147,6 +150,14 @@ impl Processes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn silent_admin_command_is_not_listed() {
+        let mut processes = Processes::default();
+        processes.heard("admin:alice".to_owned(), ProcessReport::default(), 0);
+        assert_eq!(processes.reporters(0).len(), 1);
+        assert!(processes.reporters(SILENT_MS).is_empty());
+    }
 
     #[test]
     fn silent_process_is_listed_until_it_restarts_or_is_forgotten() {
