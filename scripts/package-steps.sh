@@ -60,6 +60,7 @@ set_up() {
   create_volume prod/db-01 256MiB
   create_volume prod/disk-01 1MiB
   create_volume manual 128MiB
+  create_volume guest 1MiB
   if [ "$layout" = roles ]; then set_up_clients; fi
   echo "prod/db-01 /srv/db tidewater $options 0 0" >>/etc/fstab
   systemctl daemon-reload
@@ -175,7 +176,26 @@ check_journal() {
   not grep -E 'Failed with result|Failed unmounting|timed out|Killing process|ordering cycle|Scheduled restart' journal.log
 }
 
+# Stands in for libvirt with one guest. The guest starts once at boot, and writes its cache only when it shuts down.
+start_guest() {
+  head -c 1M /dev/urandom >guest.cache
+  echo "<domain><devices>$(tidewater vm disk guest --libvirt 9.2)</devices></domain>" >guest.xml
+  cat >/etc/systemd/system/libvirtd.service <<END
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=sh -c '[ $layout = single ] || /etc/libvirt/hooks/qemu.d/tidewater guest prepare begin - </root/guest.xml'
+ExecStart=nbdcopy $(uri guest) /root/guest.booted
+ExecStop=sleep 3
+ExecStop=nbdcopy --flush /root/guest.cache $(uri guest)
+[Install]
+WantedBy=multi-user.target
+END
+  systemctl enable --now libvirtd
+}
+
 prepare_reboot() {
+  start_guest
   if [ "$layout" = roles ]; then
     miss_backup
     # The unmount delays the servers, which would hide a gateway that is not ordered after them.
@@ -195,6 +215,8 @@ prepare_reboot() {
 
 check_reboot() {
   check_journal
+  await systemctl is-active libvirtd
+  cmp guest.cache guest.booted
   await systemctl is-active srv-db.mount
   diff -r expected /srv/db/expected
   tidewater volume mount manual /srv/manual
@@ -234,11 +256,19 @@ upgrade() {
   wait $writer
 }
 
+not_attached() { [ -z "$(tidewater attach list "$1" -o name)" ]; }
+
 remove() {
   # A refused removal must leave the mount working.
   not apt-get remove -y tidewater
   write_file 4K
   umount /srv/db
+  systemctl disable --now libvirtd
+  systemd-run --unit=guest stdbuf -oL qemu-io -f raw -c 'read 0 4k' -c 'sleep 600000' "$(uri manual)"
+  await prints 'read 4096' journalctl --unit=guest
+  not apt-get remove -y tidewater
+  systemctl stop guest
+  await not_attached manual
   apt-get remove -y tidewater
   not pgrep -a tidewater
   [ -z "$(find /etc/systemd/system -type l -name 'tidewater*')" ]

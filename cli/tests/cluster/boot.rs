@@ -93,6 +93,9 @@ fn systemd_accepts_the_units_and_orders_mounts_after_the_local_servers() {
         fs::write(directory.join(unit.file_name()), text).expect("written");
         units.push(unit.file_name().to_string_lossy().replace("@.", "@pg."));
     }
+    let libvirt = "[Unit]\nAfter=remote-fs.target\n[Service]\nExecStart=/bin/true\n";
+    fs::write(directory.join("libvirtd.service"), libvirt).expect("written");
+    units.push("libvirtd.service".to_owned());
     // A cycle shows only in a transaction that starts all of them.
     let all = format!("[Unit]\nWants={}\n", units.join(" "));
     fs::write(directory.join("all.target"), all).expect("written");
@@ -130,6 +133,10 @@ fn systemd_accepts_the_units_and_orders_mounts_after_the_local_servers() {
         assert!(description.expect(server).contains("\tBefore: remote-fs-pre.target "), "{server}");
         assert!(is_after("tidewater-agent@pg.service", server), "{server}");
         assert!(is_after("tidewater-redirector@pg.service", server), "{server}");
+    }
+    assert!(is_after("tidewater-chunkserver.service", "tidewater-meta.service"));
+    for gateway in ["tidewater.service", "tidewater-gateway.service"] {
+        assert!(is_after("libvirtd.service", gateway), "{gateway}");
     }
     assert!(is_after("srv-db.mount", "remote-fs-pre.target"));
     assert!(is_after("srv-db.mount", "network-online.target"));
