@@ -37,6 +37,12 @@ impl CommandLine {
             && !self.0.iter().any(|flag| matches!(flag.as_str(), "-incoming" | "--incoming"))
     }
 
+    /// Whether this is a virtual machine with one block of memory, and no room to plug in more.
+    pub(crate) fn has_plain_memory(&self) -> bool {
+        let count = |text: &str| self.0.iter().filter(|word| word.contains(text)).count();
+        self.guest_name().is_some() && count("memory-backend-") == 1 && count("maxmem=") == 0
+    }
+
     /// Whether `export` is named, and always with a `reconnect-delay`. Without a delay, QEMU fails the requests that
     /// meet a closed connection.
     pub(crate) fn reconnects_to(&self, export: &str) -> bool {
@@ -118,6 +124,16 @@ mod tests {
             assert_eq!(line(text).boots_guest(), name.is_some(), "{text}");
             assert!(!line(&format!("{text} -incoming defer")).boots_guest(), "{text}");
         }
+    }
+
+    #[test]
+    fn memory_is_plain_without_further_blocks_or_slots() {
+        let plain = "kvm -name a -machine memory-backend=m -object memory-backend-memfd,id=m";
+        assert!(line(plain).has_plain_memory());
+        for more in ["-m 1G,slots=9,maxmem=9G", r#"-object {"qom-type":"memory-backend-file"}"#] {
+            assert!(!line(&format!("{plain} {more}")).has_plain_memory(), "{more}");
+        }
+        assert!(!line("fio").has_plain_memory());
     }
 
     #[test]

@@ -18,7 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::{
     block::{Command, Failure, serial},
-    device::{Device, Origin, Request},
+    device::{Device, MemoryUpdates, Origin, Request},
     fault::Fault,
     message::Socket,
 };
@@ -183,6 +183,7 @@ impl<D: LocalBlockDevice> Backend<D> {
 pub(super) async fn serve<D: LocalBlockDevice>(
     socket: OwnedFd,
     disk: Disk<D>,
+    memory_updates: MemoryUpdates,
     metrics: GatewayMetrics,
     interrupt: impl Future<Output = Ended>,
 ) -> Ended {
@@ -206,6 +207,7 @@ pub(super) async fn serve<D: LocalBlockDevice>(
         running: FuturesUnordered::new(),
         running_bytes: 0,
     };
+    connection.device.memory_updates = memory_updates;
     connection.device.hazards.has_lost_writes =
         matches!(connection.backend.disk, Disk::Stale { .. });
     let ended = match connection.run(interrupt).await {

@@ -28,13 +28,24 @@ const IS_VERSION_1: u64 = 1 << 32;
 const FEATURES: u64 =
     LOGS_WRITES | HAS_INDIRECT_DESCRIPTORS | HAS_EVENT_INDEX | HAS_PROTOCOL_FEATURES | IS_VERSION_1;
 
-/// `MQ`, `LOG_SHMFD`, `REPLY_ACK`, `BACKEND_REQ`, `CONFIG`, `INFLIGHT_SHMFD`, `CONFIGURE_MEM_SLOTS` and `STATUS`.
+/// `MQ`, `LOG_SHMFD`, `REPLY_ACK`, `BACKEND_REQ`, `CONFIG`, `INFLIGHT_SHMFD` and `STATUS`.
 /// With `STATUS`, QEMU awaits a reply between starting the rings and running the guest.
-const PROTOCOL_FEATURES: u64 = 1 | 1 << 1 | 1 << 3 | 1 << 5 | 1 << 9 | 1 << 12 | 1 << 15 | 1 << 16;
+const PROTOCOL_FEATURES: u64 = 1 | 1 << 1 | 1 << 3 | 1 << 5 | 1 << 9 | 1 << 12 | 1 << 16;
+const CONFIGURE_MEM_SLOTS: u64 = 1 << 15;
 /// A bit of the device's status.
 const DRIVER_OK: u64 = 4;
 /// A flag of `SET_VRING_ADDR`.
 const LOGS_USED_RING: u32 = 1;
+
+/// How the front end is asked to describe the guest's memory.
+#[derive(Clone, Copy, Default)]
+pub(super) enum MemoryUpdates {
+    /// At most eight regions, all of them at each start. This works even if QEMU has missed a restart of the gateway.
+    Table,
+    /// Any number of regions, each sent once.
+    #[default]
+    Slots,
+}
 
 pub(super) struct Request {
     pub(super) origin: Origin,
@@ -175,6 +186,7 @@ pub(super) struct Device {
     /// The result of [`Self::may_save_stale_index`] at the last tick.
     had_stale_index: bool,
     memory: Memory,
+    pub(super) memory_updates: MemoryUpdates,
     inflight: Option<InflightTable>,
     queues: Vec<Queue>,
     /// The queue that is served first. It rotates, so that a busy queue cannot starve the others.
@@ -213,7 +225,12 @@ impl Device {
         let number = |value: u64| Ok(Some(Message::reply(kind, value.to_ne_bytes())));
         match kind {
             kind::GET_FEATURES => return number(FEATURES | block::features(info)),
-            kind::GET_PROTOCOL_FEATURES => return number(PROTOCOL_FEATURES),
+            kind::GET_PROTOCOL_FEATURES => {
+                return number(match self.memory_updates {
+                    MemoryUpdates::Table => PROTOCOL_FEATURES,
+                    MemoryUpdates::Slots => PROTOCOL_FEATURES | CONFIGURE_MEM_SLOTS,
+                });
+            }
             kind::GET_QUEUE_NUM => return number(QUEUES_MAX.into()),
             kind::GET_MAX_MEM_SLOTS => return number(REGIONS_MAX as u64),
             kind::GET_STATUS => return number(self.status),

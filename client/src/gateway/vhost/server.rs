@@ -22,6 +22,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     connection::{Disk, Ended, serve},
+    device::MemoryUpdates,
     directory::{CREATED, PATH_BYTES_MAX, UNKNOWN, VhostUserDirectory},
 };
 use crate::{
@@ -171,23 +172,27 @@ impl Server {
         };
         let metrics = self.metrics.clone();
         let stop = self.stop.clone();
-        let (_open, export) = match client.connect(target) {
+        let admitted = client.connect(target);
+        let command = client.command_line().await;
+        let updates =
+            if command.has_plain_memory() { MemoryUpdates::Table } else { MemoryUpdates::Slots };
+        let (_open, export) = match admitted {
             Ok(Admitted::Export(open, export)) => (open, export),
             Ok(Admitted::Stale) => {
                 let disk = Disk::<LocalVolume>::Stale { name: name.to_owned(), size_bytes };
-                return serve(socket, disk, metrics, stop.cancelled().map(|()| Ended::Stopping))
-                    .await;
+                let interrupt = stop.cancelled().map(|()| Ended::Stopping);
+                return serve(socket, disk, updates, metrics, interrupt).await;
             }
             Err(denial) => return denial.into(),
         };
-        let _attributed = client.attribute(&export, &client.command_line().await).await;
+        let _attributed = client.attribute(&export, &command).await;
         let revoked = client.revoked(&export);
         let interrupt = async move {
             stop.run_until_cancelled(revoked).await.map_or(Ended::Stopping, Ended::Denied)
         };
         let served = export
             .remote
-            .call(move |export| serve(socket, Disk::Export(export), metrics, interrupt));
+            .call(move |export| serve(socket, Disk::Export(export), updates, metrics, interrupt));
         served.await.unwrap_or(Ended::Stopping)
     }
 }

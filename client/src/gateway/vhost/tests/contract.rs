@@ -17,7 +17,10 @@ use super::driver::disk;
 use crate::{
     device::{BlockDevice, DeviceInfo, Io, IoDone, MemDevice, Run, contract},
     error::BlockError,
-    gateway::{GatewayMetrics, vhost::connection::serve},
+    gateway::{
+        GatewayMetrics,
+        vhost::{connection::serve, device::MemoryUpdates},
+    },
 };
 
 const DISK_BYTES: u64 = 8 << 20;
@@ -115,7 +118,7 @@ async fn libblkio_sees_the_contract_of_a_block_device() {
         tokio::runtime::Handle::current().block_on(contract::check(&client))
     });
     let socket = listener.accept().await.unwrap().0.into_std().unwrap();
-    serve(socket.into(), disk(MemDevice::new(DISK_BYTES)), GatewayMetrics::default(), pending())
-        .await;
+    let disk = disk(MemDevice::new(DISK_BYTES));
+    serve(socket.into(), disk, MemoryUpdates::Slots, GatewayMetrics::default(), pending()).await;
     client.await.unwrap().unwrap();
 }

@@ -24,7 +24,7 @@ use crate::{
         vhost::{
             block::HAS_FLUSH,
             connection::{Disk, Ended, serve},
-            device::HAS_EVENT_INDEX,
+            device::{HAS_EVENT_INDEX, MemoryUpdates},
             memory::Area,
             message::{Message, NEEDS_REPLY, Socket, kind},
             ring::{HAS_NEXT, IS_WRITABLE},
@@ -73,7 +73,8 @@ pub(super) async fn settle() {
 
 pub(super) fn spawn_back_end<D: LocalBlockDevice>(disk: Disk<D>) -> (Socket, JoinHandle<Ended>) {
     let (own, other) = UnixStream::pair().unwrap();
-    let task = spawn_local(serve(other.into(), disk, GatewayMetrics::default(), pending()));
+    let metrics = GatewayMetrics::default();
+    let task = spawn_local(serve(other.into(), disk, MemoryUpdates::Slots, metrics, pending()));
     (Socket::new(own.into()).unwrap(), task)
 }
 
