@@ -101,7 +101,8 @@ fn start(directory: &Path, lifetime: u64) -> anyhow::Result<(Cluster, Vec<PathBu
     tls::install(Some(Credentials::load(directory.join("admin"), Mode::Require)?));
     let cluster = Cluster::start(spec)?;
     cluster.create_volume(VOLUME, BLOCKS * BLOCK_BYTES as u64, 3, rpc::Durability::Sync)?;
-    let as_admin = format!("--tls-dir admin --endpoint {}", cluster.endpoints().join(","));
+    let as_admin =
+        format!("--tls-dir admin --timeout 1m --endpoint {}", cluster.endpoints().join(","));
     cert(directory, &format!("delegate --ca ca {as_admin}"))?;
     for (name, role) in &subjects {
         cert(

@@ -111,11 +111,11 @@ async fn issue_certificate(
         return Err(Failure::Invalid { field: "lifetime_seconds", reason: "must be positive" });
     }
     let turn = issuing.turn(consensus).await?;
-    // The key is new, so a repeated request continues the line of its first attempt.
+    // The key is new, so a repeated request finds the record of its first attempt.
     let line = Line::of(name.as_bytes(), &public_key);
     let replaced = Terms::from_uris(&uris).replaces;
     let row = LineRow { name, uris, hosts, public_key: public_key.to_vec(), ..LineRow::default() };
-    let pem = turn.issue(line, row, lifetime_seconds).await?;
+    let pem = turn.renew(line, row, lifetime_seconds).await?;
     stop_renewals(consensus, &turn, publishing, replaced).await?;
     Ok(rpc::CertificateChain { pem, trusted: turn.chain.trusted_pem()? })
 }
