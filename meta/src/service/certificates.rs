@@ -219,7 +219,7 @@ async fn renew_certificate(
                 if known.users.is_superset(&row.users) && known.until_seconds >= leaf.until => {}
             // A copy of the directory may have been renewed further than the reported one.
             Some(known) if known.until_seconds >= leaf.until => {
-                turn.record(line, LineRow { users: row.users, ..known }).await?
+                turn.record(line, LineRow { users: row.users, ..known }).await?;
             }
             _ => turn.record(line, row).await?,
         }

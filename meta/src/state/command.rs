@@ -372,7 +372,9 @@ impl Command {
         match self {
             Self::ChangeSet(ChangeSet { change: SetChange::Recover { .. }, .. })
             | Self::RegisterServer(RegisterServer { is_unverified: true, .. })
-            | Self::ReportLogs { .. } => RELEASE_0_4,
+            | Self::ReportLogs { .. }
+            | Self::Certificates(_)
+            | Self::Host(_) => RELEASE_0_4,
             Self::InitCluster(_) | Self::RegisterServer(_) | Self::UpdateServer(_) | Self::RemoveServer { .. }
             | Self::ResizeVolume { .. } | Self::RenameVolume { .. } | Self::DeleteVolume { .. }
             | Self::RestoreVolume { .. } | Self::AgeTrash { .. } | Self::PurgeVolume { .. } | Self::RegisterProgram { .. }
@@ -387,7 +389,6 @@ impl Command {
             Self::AttributeAttachment { .. } | Self::GrowVolume { .. } | Self::ResumeAttachment { process: Some(_), .. } => RELEASE_0_2,
             Self::ExpireAttachments { .. } | Self::ResumeAttachment { .. } | Self::PublishRevocations(_) => SEGMENT_PLANNING,
             Self::SetReplicas { .. } => DATA_SERVICES,
-            Self::Certificates(_) => tidewater_proto::feature_level::RELEASE_0_4,
             Self::Batch(commands) => commands.iter().map(Self::required_level).fold(DATA_SERVICES, u32::max),
             Self::By { command, .. } => command.required_level().max(DATA_SERVICES),
             Self::Job(op) => op.required_level(),
@@ -404,7 +405,6 @@ impl Command {
             Self::Erasure(op) => op.required_level(),
             Self::Failover(op) => op.required_level(),
             Self::Handover(op) => op.required_level(),
-Self::Host(_) => RELEASE_0_4,
             Self::Standby(op) => op.required_level(),
         }
     }

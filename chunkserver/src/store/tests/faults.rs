@@ -4,7 +4,7 @@ mod corruption;
 mod outage;
 mod ring;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use tidewater_proto::{
     geometry::{BLOCK_BYTES, CHUNK_BYTES, Extent},
@@ -14,14 +14,14 @@ use tidewater_proto::{
 use super::driver::{Driver, Known, Op, SEGMENT, World, read};
 use crate::store::{
     Completion, DeviceConfig, Failure, Fault, LimitsConfig, OpenError, ReadError, Recovered,
-    Salvage, ShardStore, Tier,
+    Salvage, ShardStore, Store, Tier,
     catalog::{
         Catalog as _,
         rows::{ChunkRow, Owner, ReplicaRow, chunk_key, replica_key},
     },
     device::{DeviceError, DeviceOpenError},
     directory::check_names,
-    disk::{Keep, SimDisk},
+    disk::{Disk, DiskError, DiskFile, DiskOp, Keep, Mode, SimDisk},
 };
 
 const EIO: i32 = 5;
@@ -238,16 +238,43 @@ fn a_device_failure_loses_only_the_replicas_on_that_device() {
     assert!(matches!(out[..], [Completion::Deleted { replica: ReplicaId(1) }]), "{out:?}");
 }
 
+#[derive(Debug)]
+struct DeadDisk;
+
+impl DeadDisk {
+    fn error(op: DiskOp) -> DiskError {
+        DiskError::Io { op, path: "dead".into(), source: std::io::Error::from_raw_os_error(EIO) }
+    }
+}
+
+impl Disk for DeadDisk {
+    fn create(&self, _: &str, _: u64) -> Result<(), DiskError> {
+        Err(Self::error(DiskOp::Create))
+    }
+
+    fn open(&self, _: &str, _: Mode) -> Result<Arc<dyn DiskFile>, DiskError> {
+        Err(Self::error(DiskOp::Open))
+    }
+
+    fn list(&self) -> Result<Vec<String>, DiskError> {
+        Err(Self::error(DiskOp::Folder))
+    }
+}
+
 #[test]
 fn a_dead_disk_blocks_startup_only_while_it_holds_replicas() {
     let mut world = World::new();
     drop(on_two_devices(&mut world));
-    world.device.fail_reads(u32::MAX);
-    let refused = world.open().expect_err("the disk may work again");
+    let open = |world: &World| {
+        let (config, mut backends) = world.backends();
+        backends.devices[0] = Arc::new(DeadDisk);
+        ShardStore::open(&Store::open_on(config, &World::identity(), backends)?, 0)
+    };
+    let refused = open(&world).expect_err("the disk may work again");
     assert!(matches!(refused, OpenError::Device(DeviceOpenError::Disk(_))), "{refused}");
     for given_up in [vec!["d1".to_owned()], Vec::new()] {
         world.given_up = given_up;
-        let (mut store, found) = world.open().expect("the other device works");
+        let (mut store, found) = open(&world).expect("the other device works");
         let damaged: Vec<_> = found.iter().map(|stored| stored.damaged).collect();
         assert_eq!(damaged, [true, false]);
         assert_eq!(store.devices().iter().filter(|device| device.has_failed()).count(), 1);

@@ -100,7 +100,7 @@ impl Access {
     pub(super) async fn lost(self, volume: VolumeId, right: Right) {
         match self.program() {
             Some((identity, names)) => {
-                names.track(Arc::clone(identity), volume, right).lost().await
+                names.track(Arc::clone(identity), volume, right).lost().await;
             }
             None => pending().await,
         }

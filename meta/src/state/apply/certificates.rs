@@ -24,7 +24,7 @@ pub(super) fn apply(step: &mut Step<'_>, op: &Op) -> Outcome {
         }
         Op::Record { line, row } => record(step, line.clone(), LineRow::clone(row))?,
         Op::OrderList(order) => {
-            step.state.security.certificates.next_list.insert(Single, order.clone())
+            step.state.security.certificates.next_list.insert(Single, order.clone());
         }
     }
     Ok(Applied::Done)

@@ -210,12 +210,13 @@ fn a_set_recovers_from_its_last_current_member_and_keeps_the_absent_one() {
 #[test]
 fn a_set_waits_for_its_member_if_it_cannot_or_must_not_recover() {
     let flushed = CreateVolume { durability: Durability::Flush, ..volume("v", 3) };
-    for (case, log, volume, is_unverified) in [
+    let cases = vec![
         ("no server to fill", Log::new(3), volume("v", 3), false),
         ("an earlier feature level", Log::at_level(RELEASE_0_3, 4), volume("v", 3), false),
         ("a restart may have lost unflushed writes", Log::new(4), flushed, false),
         ("an accepted stale directory", Log::new(4), volume("v", 3), true),
-    ] {
+    ];
+    for (case, log, volume, is_unverified) in cases {
         let mut cluster = Cluster::with(log, volume, ROTATED);
         lose_two_in_turn(&mut cluster);
         let restart = RegisterServer { run: RunId(22), is_unverified, ..register(2, 2) };
