@@ -75,7 +75,11 @@ impl Connected<'_> {
         if primaries.iter().any(|primary| self.reach(primary.server) != Reach::Unreached) {
             primaries.retain(|primary| self.reach(primary.server) != Reach::Unreached);
         }
-        primaries.sort_by_key(|primary| (primary.low, primary.primary_rank()));
+        // With clients on both sides, each server is beyond someone's reach. The volume's other segments follow the writers.
+        primaries.sort_by_key(|primary| {
+            let misses = self.detector.sides.misses((self.volume, primary.server));
+            (misses, primary.low, primary.primary_rank())
+        });
         let picture = self.detector.paths.picture();
         let mut largest = Vec::new();
         for primary in primaries {
