@@ -99,11 +99,14 @@ fn go(
     server: SocketAddr,
     round: u32,
     count: &Arc<AtomicU64>,
+    checked: &Arc<AtomicU64>,
 ) -> JoinHandle<Writer> {
     let count = Arc::clone(count);
+    let checked = Arc::clone(checked);
     thread::spawn(move || {
         let mut nbd = NbdClient::connect(server, VOLUME, IO_LIMIT).expect("accepts");
         writer.check(&mut nbd, round).expect("readable");
+        checked.fetch_add(1, Ordering::Relaxed);
         writer.write_until_killed(&mut nbd, &count);
         writer
     })
@@ -118,10 +121,12 @@ fn every_acknowledged_write_survives_twenty_kills_of_the_whole_cluster() {
     let mut writers: Vec<_> = (0..WRITERS).map(|id| Writer::new(id, seed)).collect();
     for round in 0..ROUNDS {
         let count = Arc::new(AtomicU64::new(0));
+        let checked = Arc::new(AtomicU64::new(0));
         let running: Vec<_> =
-            writers.drain(..).map(|writer| go(writer, server, round, &count)).collect();
+            writers.drain(..).map(|writer| go(writer, server, round, &count, &checked)).collect();
         wait_until("writes", IO_LIMIT, || match count.load(Ordering::Relaxed) {
-            enough if enough >= WRITES_PER_ROUND => Ok(()),
+            // The kill must not interrupt a writer that is still checking the previous round.
+            WRITES_PER_ROUND.. if checked.load(Ordering::Relaxed) == WRITERS => Ok(()),
             some if running.iter().any(JoinHandle::is_finished) => {
                 Err(format!("{some}; a writer has ended"))
             }
