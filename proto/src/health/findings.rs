@@ -25,7 +25,6 @@ const INHERITED: &[&str] = &[
 ];
 
 /// The findings of one review.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct Findings {
     only: Option<VolumeId>,

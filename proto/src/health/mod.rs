@@ -13,7 +13,6 @@ pub use process::of_process;
 use crate::rpc::Severity::{self, Error, Warning};
 
 /// A kind of finding.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Code {

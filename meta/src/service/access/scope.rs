@@ -122,7 +122,7 @@ impl Scope<'_> {
             let ancestor = self.state.volumes.get(&ancestor).map_or("", |row| &row.name);
             forbidden(
                 &format!("use volume {ancestor:?}, from which the clone {name:?} inherits"),
-                "at least a read-only grant on it, or an admin to flatten the clone",
+                "a grant on it, which may be read-only, or an admin to flatten the clone",
             )
         })
     }
