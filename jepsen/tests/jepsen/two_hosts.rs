@@ -85,6 +85,10 @@ fn any_machine_may_fail_and_a_host_with_old_data_waits_for_the_other() {
     site.lose(1).expect("lost");
     write(&site, 0, 2);
     site.cluster.stop(Daemon::Gateway(0)).expect("stops");
+    // The stop can overtake the guest's disconnection. The gateway would then take the next guest for that one, and
+    // refuse it because of the attach below.
+    let gateway_state = site.cluster.directory().join("gateway-1.state");
+    fs::remove_dir_all(gateway_state).expect("the gateway has stored its state");
     site.lose(0).expect("lost");
     site.net.heal().expect("healed");
     for daemon in [Daemon::Meta(1), Daemon::Chunkserver(1)] {
