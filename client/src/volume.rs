@@ -14,7 +14,7 @@ use futures::{
     future::{BoxFuture, LocalBoxFuture},
     stream::FuturesUnordered,
 };
-use tidewater_proto::tls;
+use tidewater_proto::{rpc::HandoverStage, tls};
 use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
@@ -179,6 +179,17 @@ impl Volume {
     /// Returns the volume's id, which a rename does not change.
     pub fn id(&self) -> u64 {
         self.session.id.0
+    }
+
+    /// Returns the id of the attachment, as `tidewater attach list` shows it.
+    pub fn session(&self) -> u64 {
+        self.session.attachment.0
+    }
+
+    /// Follows this handle's part in a lock handover. The last stage outlasts the attachment.
+    #[doc(hidden)]
+    pub fn handover_stage(&self) -> watch::Receiver<HandoverStage> {
+        self.session.stage.clone()
     }
 
     /// The sizes that the volume has had until it was opened, oldest first. Empty if they are not known.

@@ -11,12 +11,14 @@ use tokio::time::sleep;
 use super::{node::TopologyView, volume};
 use crate::{
     commands::Context,
-    failure::Failure,
+    failure::{Code, Failure},
     output::{item, time},
     units::Span,
 };
 
 const INCOMING: &str = "incoming";
+/// Three heartbeats. The meta leader enforces the same minimum.
+const SILENCE_MIN: Duration = Duration::from_secs(6);
 const RELEASE_TIME: Duration = Duration::from_secs(3);
 const RELEASE_POLL: Duration = Duration::from_millis(50);
 
@@ -58,6 +60,16 @@ impl HandoverArgs {
     fn destination(&self) -> Handover {
         self.to.as_deref().map_or_else(Handover::to_this_host, Handover::to)
     }
+}
+
+/// Checks the value of `take-over-after`.
+pub(crate) fn check_silence(silence: Option<Span>) -> Result<(), Failure> {
+    if silence.is_some_and(|silence| silence.0 < SILENCE_MIN) {
+        let why =
+            "take-over-after must be at least 6s, or a late heartbeat would fence a running holder";
+        return Err(Failure::new(Code::Usage, why));
+    }
+    Ok(())
 }
 
 /// Tries every volume, and returns the first error.

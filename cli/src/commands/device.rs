@@ -1,16 +1,18 @@
 //! `tidewater volume device`: raw block devices, and the list of this host's mounts.
 
+mod attach;
+
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde::Serialize;
 use tidewater_client::{Cluster, rpc, tls};
-use tidewater_mount::{Driver, Mount, Options, State};
+use tidewater_mount::{Driver, Mount, State};
 use tidewater_proto::feature_level;
 
 use super::{
     Context,
-    mount::{DriverFlag, SERVER_VARIABLE, ServeFlags, failed, serve},
+    mount::{SERVER_VARIABLE, failed},
 };
 use crate::{
     failure::{Code, Failure},
@@ -21,17 +23,10 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Attach a volume as a raw block device; needs root
-    Attach {
-        /// Volume name, or VOLUME@SNAPSHOT
-        name: String,
-        #[command(flatten)]
-        driver: DriverFlag,
-        #[command(flatten)]
-        flags: ServeFlags,
-    },
+    Attach(Box<attach::Args>),
     /// Remove an unused device, and detach its volume
     Detach {
-        /// The device, or its volume's name
+        /// The device, its link, or its volume's name
         device: String,
         /// Fail waiting I/O instead of waiting for the cluster; unsynced writes are lost
         #[arg(long)]
@@ -63,11 +58,14 @@ struct DeviceView {
     reason: Option<String>,
     server_pid: Option<u32>,
     keeper_pid: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    link: Option<PathBuf>,
 }
 
 impl From<Mount> for DeviceView {
     fn from(mount: Mount) -> Self {
         Self {
+            link: mount.link().map(Path::to_path_buf),
             volume: mount.volume,
             device: mount.device,
             directory: mount.directory,
@@ -100,14 +98,7 @@ item! {
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Attach { name, driver, flags } => {
-            let driver = driver.select().map_err(failed("attach", &name))?;
-            let options = Options::new(driver, helper::command);
-            serve(context, &flags, flags.request(name, None), &options, |server| {
-                context.output.one(&DeviceView::from(server.describe()))
-            })
-            .await
-        }
+        Verb::Attach(args) => attach::run(context, *args).await,
         Verb::Detach { device, force } => {
             let mount = find(&device)?;
             if let Some(directory) = &mount.directory {
@@ -191,8 +182,11 @@ fn is_main_process(pid: u32) -> bool {
     has("cmdline", "--foreground") && !has("environ", SERVER_VARIABLE)
 }
 
-/// The one device that has this path, mount point or volume.
+/// The one device that has this link, path, mount point or volume.
 fn find(wanted: &str) -> Result<Mount, Failure> {
+    if let Some(mount) = tidewater_mount::linked_at(Path::new(wanted))? {
+        return Ok(mount);
+    }
     let path = Path::new(wanted).canonicalize().unwrap_or_else(|_| wanted.into());
     let mut mounts = tidewater_mount::list()?;
     mounts.retain(|mount| {

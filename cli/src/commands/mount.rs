@@ -26,6 +26,7 @@ use tidewater_mount::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
+pub(super) use self::scope::ScopeFlags;
 use crate::{
     commands::{Context, keys::KeyArgs},
     failure::{Code, Failure},
@@ -197,7 +198,7 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
     let driver = args.mounting.driver.select().map_err(failed("mount", &args.name))?;
     let options = args.mounting.options(driver);
     let request = args.serving.request(args.name, Some(args.directory));
-    serve(context, &args.serving, request, &options, |server| {
+    serve(context, &args.serving, &ScopeFlags::default(), request, &options, |server| {
         let mount = server.describe();
         context.output.one(&MountView {
             volume: mount.volume,
@@ -217,6 +218,7 @@ pub(crate) async fn mount(context: &Context, args: MountArgs) -> Result<(), Fail
 pub(super) async fn serve(
     context: &Context,
     flags: &ServeFlags,
+    scope: &ScopeFlags,
     mut request: Request,
     options: &Options,
     show: impl FnOnce(&Server) -> Result<(), Failure>,
@@ -230,7 +232,8 @@ pub(super) async fn serve(
         let served = if flags.foreground {
             supervise(Command::new(program), secret).await
         } else {
-            start_server(scope::command(&program, request.directory.as_deref()), secret).map(drop)
+            let command = scope::command(&program, request.directory.as_deref(), scope);
+            start_server(command, secret).map(drop)
         };
         return served.map_err(failed);
     }

@@ -25,6 +25,7 @@ use tokio::{
 
 use super::{GatewayVerb, file_or_default, memory, resources::Resources, set_up_process};
 use crate::{
+    commands::attach::check_silence,
     failure::{Code, Failure},
     meta_nodes,
     metrics::{self, Exposition},
@@ -36,8 +37,6 @@ const DEFAULT_METRICS: ([u8; 4], u16) = ([127, 0, 0, 1], 7492);
 /// Default request timeout. It outlasts a server reboot, because file systems turn read-only after an I/O
 /// error.
 const IO_TIMEOUT: Duration = Duration::from_mins(10);
-/// Three heartbeats. The meta leader enforces the same minimum.
-const SILENCE_MIN: Duration = Duration::from_secs(6);
 /// Connections at once; more are refused.
 const CONNECTIONS_MAX: usize = 256;
 
@@ -74,11 +73,7 @@ pub(crate) fn run(verb: GatewayVerb, endpoints: &[String]) -> Result<(), Failure
             Failure::new(Code::Usage, why).hint("give --take-over=own or --take-over-after")
         );
     }
-    if file.take_over_after.is_some_and(|silence| silence.0 < SILENCE_MIN) {
-        let why =
-            "take-over-after must be at least 6s, or a late heartbeat would fence a running holder";
-        return Err(Failure::new(Code::Usage, why));
-    }
+    check_silence(file.take_over_after)?;
     let template = ExportFile { volume: String::new(), mode, take_over, program, instance };
     let template = file.export_all.then(|| library_export(template));
     if file.meta.is_empty() {

@@ -18,7 +18,6 @@ use std::{
 };
 
 use rustix::{
-    fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx},
     mount::UnmountFlags,
     process::{Pid, Signal},
 };
@@ -29,10 +28,11 @@ use crate::{
     exports::PREFIX,
     grow,
     helper::Helper,
-    keeper, loop_device, nbd,
+    keeper, link, loop_device, nbd,
+    opener::Opener,
     options::Driver,
     registry::{CLOSED, Entry, Record, Role, file},
-    server::Holder,
+    request::Holder,
     target::{self, Source, Target, mounted_device, open, run, tool},
 };
 
@@ -214,6 +214,11 @@ impl Mount {
         self.record.holder.as_ref()
     }
 
+    /// The path of the device's [link](crate::Request::link), if it has one.
+    pub fn link(&self) -> Option<&Path> {
+        self.record.link.as_deref()
+    }
+
     /// Waits until the NBD driver is not resizing the device, and keeps it so until the result is dropped.
     fn await_resize(&self, timeout: Duration) -> Result<Option<File>> {
         let Some(index) = self.record.target.source.nbd.filter(|_| self.device.is_some()) else {
@@ -317,6 +322,7 @@ impl Mount {
         let is_mounted_here =
             |directory: &&PathBuf| self.is_on(mounted_device(directory).ok().flatten().as_deref());
         let mounted = usage.directory.as_ref().filter(is_mounted_here);
+        link::withdraw(source).context("remove the device's link")?;
         match (source.nbd, source.device()) {
             (Some(index), _) => nbd::disconnect(index, &source.name),
             (None, Some(device)) => loop_device::detach(&open(&device)?),
@@ -377,8 +383,9 @@ pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
         }
         return retry_while_busy(source, || unmount_directory(directory, UnmountFlags::empty()));
     }
-    if !wait_until(OPENERS_TIMEOUT, || opener(number).is_none()) {
-        let user = opener(number).map_or("a process".to_owned(), |pid| format!("process {pid}"));
+    if !wait_until(OPENERS_TIMEOUT, || Opener::find(&device).is_none()) {
+        let named = |opener: Opener| format!("process {}", opener.pid);
+        let user = Opener::find(&device).map_or("a process".to_owned(), named);
         return Err(Error::DeviceInUse { device, user });
     }
     if let Some(view) = loop_device::find_view(&device) {
@@ -394,6 +401,11 @@ pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
         }
         opened => opened.context(format!("open {}", device.display()))?,
     };
+    // A concurrent release may have freed the device for another volume. An open device cannot change.
+    if source.device().as_ref() != Some(&device) {
+        return Ok(());
+    }
+    link::withdraw(source).context("remove the device's link")?;
     // A failure to write back also fails the server's final flush, or has lost the mount.
     drop(opened.sync_all());
     match source.nbd {
@@ -401,22 +413,6 @@ pub(crate) fn release(Target { source, usage }: &Target) -> Result<()> {
         None => loop_device::detach(&opened),
     }
     .context(format!("detach {}", device.display()))
-}
-
-/// A process that has the block device with this number open.
-fn opener(number: u64) -> Option<u32> {
-    let is_device = |descriptor: fs::DirEntry| {
-        // This follows the link to the open file, whatever its path. Cached attributes cannot hang on a dead server.
-        let found = statx(CWD, descriptor.path(), AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
-        found.is_ok_and(|found| {
-            FileType::from_raw_mode(found.stx_mode.into()) == FileType::BlockDevice
-                && makedev(found.stx_rdev_major, found.stx_rdev_minor) == number
-        })
-    };
-    fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
-        let pid = process.file_name().to_str()?.parse().ok()?;
-        fs::read_dir(process.path().join("fd")).ok()?.flatten().any(is_device).then_some(pid)
-    })
 }
 
 fn resolve(directory: &Path) -> Result<PathBuf> {

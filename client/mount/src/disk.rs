@@ -2,17 +2,25 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
-use tidewater_client::{BlockDevice, DeviceInfo, Io, IoDone, Volume};
+use tidewater_client::{BlockDevice, BlockError, DeviceInfo, Io, IoDone, Kind, Volume};
+use tokio::time::sleep;
 
 use crate::{
+    handover,
     metadata::Metadata,
     overlay::Overlay,
     registry::{Entry, file},
 };
+
+/// Time between attempts of a write that lacks space.
+const SPACE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A volume that tracks the age of its operations. The kernel bounds their number.
 #[derive(Clone, Default)]
@@ -26,6 +34,9 @@ pub(crate) struct Disk {
     entry: Option<Arc<Entry>>,
     /// Set if the disk holds a mounted file system.
     metadata: Option<Arc<Metadata>>,
+    is_movable: bool,
+    waits_for_space: bool,
+    requests: Arc<AtomicU64>,
     in_flight: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
 
@@ -40,6 +51,14 @@ impl Disk {
 
     pub(crate) fn tracking(self, metadata: Arc<Metadata>) -> Self {
         Self { metadata: Some(metadata), ..self }
+    }
+
+    pub(crate) fn movable_if(self, is_movable: bool) -> Self {
+        Self { is_movable, ..self }
+    }
+
+    pub(crate) fn waiting_for_space_if(self, waits_for_space: bool) -> Self {
+        Self { waits_for_space, ..self }
     }
 
     /// The same disk, but writable if it has an overlay.
@@ -60,6 +79,7 @@ impl Disk {
 
     /// Returns an errno on failure.
     pub(crate) async fn submit(self, io: Io) -> Result<IoDone, i32> {
+        self.requests.fetch_add(1, Ordering::Relaxed);
         let volume = self.volume.as_ref().ok_or(libc::EIO)?;
         if let Some(overlay) = &self.overlay
             && (self.accepts_overlay_writes || matches!(io, Io::Read { .. }))
@@ -76,7 +96,7 @@ impl Disk {
         if let (Some(metadata), Io::Write { offset, data, .. }) = (&self.metadata, &io) {
             metadata.observe(*offset, data);
         }
-        let done = volume.submit(io).await;
+        let done = self.perform(volume, io).await;
         if let (Some(metadata), Some(offset), Ok(IoDone::Data(data))) =
             (&self.metadata, read_at, &done)
         {
@@ -88,6 +108,36 @@ impl Disk {
         }
         self.in_flight().remove(&id);
         done.map_err(|error| error.errno())
+    }
+
+    async fn perform(&self, volume: &Volume, io: Io) -> Result<IoDone, BlockError> {
+        if self.is_movable && handover::is_redundant(volume, &io).await {
+            return Ok(IoDone::Done);
+        }
+        loop {
+            match volume.submit(io.clone()).await {
+                Err(error) if error.kind == Kind::NoSpace && self.waits_for_space => {
+                    sleep(SPACE_PAUSE).await;
+                }
+                // The source of a handover flushes once more when it closes its disks, and has nothing left to write.
+                Err(error)
+                    if error.kind == Kind::Fenced && io == Io::Flush && self.is_handed_over() =>
+                {
+                    return Ok(IoDone::Done);
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Whether a fenced volume has gone to another host in a handover that this device expected.
+    pub(crate) fn is_handed_over(&self) -> bool {
+        self.is_movable && self.volume.as_ref().is_some_and(handover::is_claimed)
+    }
+
+    /// The number of operations so far.
+    pub(crate) fn requests(&self) -> u64 {
+        self.requests.load(Ordering::Relaxed)
     }
 
     /// Whether operations mostly wait for the volume's limits. The caller must poll often.

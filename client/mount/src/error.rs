@@ -47,6 +47,9 @@ pub enum Error {
     /// This host already has a raw device for the volume.
     #[error("volume {0:?} already has a device on this host")]
     AlreadyAttached(String),
+    /// The path of a device's link is that of a file, or of another device's link.
+    #[error("{} already exists, and is not the link of such a device", .0.display())]
+    LinkTaken(PathBuf),
     /// The raw device cannot be detached.
     #[error("{} is in use by {user}", .device.display())]
     DeviceInUse {
@@ -200,6 +203,7 @@ impl Error {
                 "close its open files, and unmount its bind mounts in every mount namespace"
             }
             Self::AlreadyAttached(_) => "`tidewater volume device list` shows it",
+            Self::LinkTaken(_) => "detach the device there, or choose another path",
             Self::DeviceInUse { .. } => "stop its users first",
             Self::Lost(_) => "unmount the volume, and mount it again",
             Self::WriteFailed(_) | Self::NotClosed(_) | Self::Close(_) => {

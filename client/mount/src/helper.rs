@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     bind, control,
     error::{Context as _, Error, Result},
-    freeze, grow, keeper, nbd,
+    freeze, grow, handover, idle, keeper, nbd,
     registry::{Entry, Role},
     server, shared,
     supervisor::init,
@@ -67,6 +67,14 @@ pub(crate) enum Task {
     },
     /// Unmounts the file system, or detaches the raw device.
     Release(Target),
+    /// Detaches the raw device, unless its idle time has been renewed since `renewal`.
+    ReleaseIdle {
+        entry: Entry,
+        target: Target,
+        renewal: Option<String>,
+    },
+    /// Drops the page cache of the raw device.
+    DropCache(Target),
     /// Grows the device and its file system, which may be in the namespaces of another process.
     Grow {
         target: Target,
@@ -117,6 +125,10 @@ impl Task {
             Self::Trim { target, path, bytes } => trim::run(target, path, *bytes),
             Self::Replay(target) => target.replay(),
             Self::Release(target) => control::release(target),
+            Self::ReleaseIdle { entry, target, renewal } => {
+                idle::release(entry, target, renewal.as_deref())
+            }
+            Self::DropCache(target) => handover::drop_cache(target),
             Self::Grow { target, namespaces_of } => grow::run(target, *namespaces_of),
             Self::Freeze(entry) => freeze::hold(entry),
             Self::Thaw(entry) => freeze::thaw_abandoned(entry),

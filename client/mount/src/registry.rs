@@ -9,12 +9,13 @@ use std::{
     num::NonZeroUsize,
     os::unix::fs::{DirBuilderExt as _, FileExt as _},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
-use crate::{server::Holder, target::Target};
+use crate::{link, request::Holder, target::Target};
 
 const ROOT: &str = "/run/tidewater-mounts";
 const TEXT_BYTES_MAX: usize = 1024;
@@ -26,6 +27,10 @@ pub(crate) mod file {
     pub(crate) const BINARY: &str = "binary";
     /// The state of [`Open::resumable`](tidewater_client::Open::resumable).
     pub(crate) const ATTACHMENT: &str = "attachment";
+    /// The id of the attachment, which changes with each new server.
+    pub(crate) const SESSION: &str = "session";
+    /// Changes whenever the idle time of a raw device starts again. An idle detach holds its lock.
+    pub(crate) const RENEWED: &str = "renewed";
     pub(crate) const OVERLAY: &str = "overlay";
     /// An encrypted volume's master key, or a link to it. Always in memory.
     pub(crate) const KEY: &str = "key";
@@ -75,6 +80,12 @@ pub(crate) struct Record {
     pub(crate) threads: Option<NonZeroUsize>,
     #[serde(default)]
     pub(crate) is_movable: bool,
+    #[serde(default)]
+    pub(crate) waits_for_space: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) link: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) detach_idle: Option<Duration>,
     pub(crate) target: Target,
     /// Whether the kernel lets a new server continue.
     pub(crate) can_hand_over: bool,
@@ -156,9 +167,8 @@ impl Entry {
         let lock = entry.open(Role::Server.name())?;
         lock.lock()?;
         // A full `/run` must not keep a later server from starting or from reporting its result.
-        for name in
-            [Role::Server.name(), Role::Keeper.name(), file::RESULT, file::LOST, file::WRITE_FAILED]
-        {
+        let texts = [file::RESULT, file::LOST, file::WRITE_FAILED, file::SESSION];
+        for name in Role::BOTH.map(Role::name).into_iter().chain(texts) {
             entry.overwrite(name, "")?;
         }
         Ok((entry, lock))
@@ -260,6 +270,9 @@ impl Entry {
     }
 
     pub(crate) fn remove(&self) {
+        if let Ok(record) = self.record() {
+            drop(link::withdraw(&record.target.source));
+        }
         // Without the record, no process is restarted.
         drop(fs::remove_file(self.path(file::RECORD)));
         drop(fs::read_link(self.path(file::KEY)).and_then(fs::remove_file));
@@ -278,8 +291,15 @@ fn current(root: &Path) -> io::Result<Vec<Entry>> {
     let mut entries: Vec<_> =
         fs::read_dir(root)?.flatten().map(|found| Entry(found.path())).collect();
     entries.retain(|entry| {
-        let has_device =
-            || entry.record().is_ok_and(|record| record.target.source.device().is_some());
+        let source = entry.record().ok().map(|record| record.target.source);
+        let has_device = || source.as_ref().is_some_and(|source| source.device().is_some());
+        // Another tool may have released a device, whose number the caller's attach could now receive.
+        if let Some(source) = &source
+            && link::is_published(source)
+            && !has_device()
+        {
+            drop(link::withdraw(source));
+        }
         let is_current = entry.is_running() || has_device();
         if !is_current {
             entry.remove();

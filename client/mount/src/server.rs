@@ -17,10 +17,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde::{Deserialize, Serialize};
 use tidewater_client::{
-    BlockDevice as _, BlockDeviceExt as _, Cluster, MetaCode, Open, OpenError, Volume,
-    keys::Secret, rpc,
+    BlockDevice as _, BlockDeviceExt as _, Cluster, MetaCode, Open, OpenError, Volume, rpc,
 };
 use tidewater_proto::{feature_level, tls};
 use tokio::{
@@ -35,14 +33,16 @@ use crate::{
     error::{Context as _, Error, Result},
     exports::{self, Exports, Pace},
     grow,
+    handover::{self, HANDED_OVER},
     helper::{Helper, Task, own_binary},
-    keeper, key,
+    idle, keeper, key, link,
     metadata::Metadata,
     nbd,
     options::Options,
     overlay::Overlay,
     registry::{CLOSED, Entry, Record, Role, file},
     report::Reporter,
+    request::{Holder, Request},
     sys::set_io_flusher,
     target::{Usage, mounted_device},
 };
@@ -56,70 +56,6 @@ const TICK: Duration = Duration::from_secs(1);
 /// The age of a request at which its mount is listed as stalled.
 const STALL: Duration = Duration::from_secs(5);
 pub(crate) const TAKEN_OVER: &str = "the volume was taken over or detached";
-
-/// The program instance that owns an attachment, and its location.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct Holder {
-    /// The program's name.
-    pub program: String,
-    /// The instance's name.
-    pub instance: String,
-    /// The host's region, or empty.
-    pub region: String,
-    /// The host's zone, or empty.
-    pub zone: String,
-    /// The host's name in the topology.
-    pub host: String,
-}
-
-impl Holder {
-    /// The location.
-    pub fn topology(&self) -> rpc::Topology {
-        let Self { region, zone, host, .. } = self.clone();
-        rpc::Topology { region, zone, host, rack: String::new() }
-    }
-}
-
-/// What to serve, and where.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Request {
-    /// The name of a volume, or `VOLUME@SNAPSHOT`.
-    pub volume: String,
-    /// The mount point, which is created if it is missing, or `None` for a raw device.
-    pub directory: Option<PathBuf>,
-    /// Whether to attach the volume read-only.
-    pub read_only: bool,
-    /// Whether to fence another holder instead of failing.
-    pub take_over: bool,
-    /// Whether a raw device [accepts a handover](Open::accepting_handover), and expects to lose its volume in another.
-    /// Programs must open the device with `O_DIRECT`. Ignored for a mounted file system, which always caches blocks.
-    pub is_movable: bool,
-    /// The owner of the attachment. The default is the program `mount`, with the mount point as its instance.
-    pub holder: Option<Holder>,
-    /// See [`Open::threads`]. The default follows the load.
-    pub threads: Option<NonZeroUsize>,
-    /// Opens an encrypted volume. See [`Open::secret`].
-    pub secret: Option<Secret>,
-}
-
-impl Request {
-    /// A request for read-write access that fails if the volume has another writer.
-    pub fn new(volume: impl Into<String>, directory: Option<PathBuf>) -> Self {
-        Self {
-            volume: volume.into(),
-            directory,
-            read_only: false,
-            take_over: false,
-            is_movable: false,
-            holder: None,
-            threads: None,
-            secret: None,
-        }
-    }
-}
 
 /// The server of a mount or a raw device. I/O waits unless it [runs](Self::run).
 pub struct Server {
@@ -247,7 +183,23 @@ impl Server {
             sleep(POLL).await;
         }
         server.exports.devices.iter_mut().for_each(nbd::Device::dismiss_guard);
+        if let Err(error) = server.publish_link() {
+            // Nothing uses the device yet.
+            let release = Task::Release(server.record.target.clone());
+            if release.run(options.helper, Stdio::null()).await.is_ok() {
+                drop(Box::pin(server.run()).await);
+                return Err(error);
+            }
+            tracing::warn!(%error, "the device has no link");
+        }
         Ok(server)
+    }
+
+    /// An NBD device's guard must be dismissed first, because it would release the device behind the link.
+    fn publish_link(&self) -> Result<()> {
+        let Some(path) = &self.record.link else { return Ok(()) };
+        link::publish(&self.record.target.source, path)
+            .context(format!("create {}", path.display()))
     }
 
     /// Attaches the volume, and mounts it or creates its device. A shared server gives the directory of its entries.
@@ -258,6 +210,8 @@ impl Server {
         shared: Option<&Path>,
     ) -> Result<Self> {
         let directory = request.directory.as_deref().map(mount_point).transpose()?;
+        let is_raw = directory.is_none();
+        let link = request.link.as_deref().filter(|_| is_raw).map(link::prepare).transpose()?;
         let failed = |source| OpenError::Meta { volume: request.volume.clone(), source };
         let status = cluster.status(rpc::StatusRequest {}).await.map_err(failed)?;
         let unlocked = match &request.secret {
@@ -280,7 +234,7 @@ impl Server {
             directory.as_ref().map_or("device".into(), |path| path.display().to_string());
         let instance = instance.replace(char::is_control, "?");
         let pace = if shared.is_some() { Pace::SHARED } else { Pace::PROMPT };
-        let is_movable = request.is_movable && directory.is_none();
+        let is_movable = request.is_movable && is_raw;
         let open = open_options(
             &entry,
             &instance,
@@ -293,13 +247,15 @@ impl Server {
         let open = if directory.is_some() { open.excluding_writers() } else { open };
         let open = if is_movable { open.accepting_handover() } else { open };
         let open = if request.take_over { open.take_over() } else { open };
+        let open = request.take_over_after.into_iter().fold(open, Open::take_over_after);
         // A signal must not kill the process while it has an attachment. A later one unmounts the volume at once.
         let mut signals = shared.is_none().then(stop_signals).transpose()?;
         let volume = attach(cluster, &request.volume, open, &mut signals).await;
         let volume = volume.inspect_err(|_| entry.remove())?;
         let started = async {
             let size = volume.info().size_bytes;
-            let mut exports = export(&entry, &volume, directory.as_deref(), options).await?;
+            let mut exports =
+                export(&entry, &volume, directory.as_deref(), request, options).await?;
             exports.pace = pace;
             let tls = tls::current().ok().flatten();
             let mut record = Record {
@@ -312,6 +268,9 @@ impl Server {
                 holder: request.holder.clone(),
                 threads: request.threads,
                 is_movable,
+                waits_for_space: request.waits_for_space,
+                link,
+                detach_idle: request.detach_idle.filter(|_| is_raw),
                 target: exports.targets[0].clone(),
                 can_hand_over: exports.can_hand_over,
             };
@@ -320,6 +279,7 @@ impl Server {
             if !record.target.usage.can_grow {
                 entry.write(file::GROWN, size.to_string()).context(entry.recording())?;
             }
+            record_session(&entry, &volume).context(entry.recording())?;
             entry.set_record(&record).context(entry.recording())?;
             entry.announce(Role::Server, true).context(entry.recording())?;
             Task::Mount(record.target.clone()).run(options.helper, exports.take_root()).await?;
@@ -349,8 +309,13 @@ impl Server {
     ) -> Result<Self> {
         let record = entry.record()?;
         let volume = reattach(&cluster, entry, &record, pace).await?;
+        if let Some(volume) = &volume {
+            // The entry of an earlier release has no room reserved for this file.
+            drop(record_session(entry, volume));
+        }
         let overlay = Some(entry.path(file::OVERLAY)).filter(|path| path.exists());
         let disk = Disk::new(volume, overlay.as_deref().map(Overlay::open).transpose()?);
+        let disk = disk.movable_if(record.is_movable).waiting_for_space_if(record.waits_for_space);
         let mut disk = disk.recording_failures_in(entry);
         if let (Some(volume), Some(_)) = (disk.volume.clone(), &record.target.usage.directory) {
             let metadata = Metadata::protect(&volume).await;
@@ -410,9 +375,10 @@ impl Server {
         let is_alone = signals.is_some();
         let reporter =
             || Reporter::new(&cluster, record.volume_id, &record.target, rpc::MountProblem::Lost);
-        let volume = exports.disks[0].volume.as_ref();
+        let disk = &exports.disks[0];
         let withdrawal = reporter();
-        let losses = (!record.is_movable).then(reporter);
+        // The owner of a shared server removes its movable devices when they are lost.
+        let losses = (is_alone || !record.is_movable).then(reporter);
         let release = async {
             loop {
                 stop_requested(&mut signals).await;
@@ -427,12 +393,16 @@ impl Server {
             () = exports.unused() => {}
             () = release => {}
             never = grow::follow(&cluster, &exports, 0, grown_to, None, on_attempt) => match never {},
-            never = watch_attachment(&entry, volume, losses, exports.pace) => match never {},
+            never = watch_attachment(&entry, disk, losses, exports.pace) => match never {},
+            never = handover::follow(&exports) => match never {},
+            never = idle::watch(&entry, &exports, record.detach_idle) => match never {},
             never = follow_endpoints(&cluster, &entry, record.clone()) => match never {},
             never = thaw_abandoned(&entry, &exports), if is_alone => match never {},
-            never = watch_stalls(&entry, &record, &exports.disks[0]), if is_alone => match never {},
+            never = watch_stalls(&entry, &record, disk), if is_alone => match never {},
         }
-        let closed = close(&entry, volume).await;
+        // Another tool may have released the device, and closing the volume can take long.
+        drop(link::withdraw(&record.target.source));
+        let closed = close(&entry, disk).await;
         if matches!(closed, Err(Error::Lost(_))) {
             drop(timeout(TICK, withdrawal.withdraw()).await);
         }
@@ -441,6 +411,10 @@ impl Server {
         entry.remove();
         closed
     }
+}
+
+fn record_session(entry: &Entry, volume: &Volume) -> io::Result<()> {
+    entry.overwrite(file::SESSION, &volume.session().to_string())
 }
 
 fn keep_keeper(entry: Entry, connection: Option<Arc<File>>, helper: Helper) {
@@ -454,14 +428,16 @@ async fn export(
     entry: &Entry,
     volume: &Volume,
     directory: Option<&Path>,
+    request: &Request,
     options: &Options,
 ) -> Result<Exports> {
     let (disk, usage) = if let Some(directory) = directory {
         exports::prepare(volume, directory, options, Some(&entry.path(file::OVERLAY))).await?
     } else {
         let usage = Usage { read_only: volume.info().read_only, ..Usage::default() };
-        (Disk::new(Some(volume.clone()), None), usage)
+        (Disk::new(Some(volume.clone()), None).movable_if(request.is_movable), usage)
     };
+    let disk = disk.waiting_for_space_if(request.waits_for_space);
     Exports::serve(vec![(disk.recording_failures_in(entry), usage)], options).await
 }
 
@@ -539,23 +515,29 @@ async fn reattach(
     Ok(None)
 }
 
+/// Why the attachment of a fenced volume has ended.
+fn end_reason(disk: &Disk) -> &'static str {
+    if disk.is_handed_over() { HANDED_OVER } else { TAKEN_OVER }
+}
+
 /// Notices when an idle volume is taken over, and reports a lost mount for as long as it exists.
 async fn watch_attachment(
     entry: &Entry,
-    volume: Option<&Volume>,
+    disk: &Disk,
     mut reporter: Option<Reporter<'_>>,
     pace: Pace,
 ) -> Infallible {
     loop {
         let mut lost = entry.lost();
-        if let Some(volume) = volume.filter(|_| lost.is_none())
+        if let Some(volume) = disk.volume.as_ref().filter(|_| lost.is_none())
             && volume.is_fenced().await
         {
-            drop(entry.overwrite(file::LOST, TAKEN_OVER));
-            lost = Some(TAKEN_OVER.to_owned());
+            let reason = end_reason(disk);
+            drop(entry.overwrite(file::LOST, reason));
+            lost = Some(reason.to_owned());
         }
         if let Some(reporter) = &mut reporter {
-            reporter.report(lost.as_deref()).await;
+            reporter.report(lost.as_deref().filter(|&reason| reason != HANDED_OVER)).await;
         }
         sleep(pace.attachment).await;
     }
@@ -624,15 +606,22 @@ async fn thaw_abandoned(entry: &Entry, exports: &Exports) -> Infallible {
     }
 }
 
-async fn close(entry: &Entry, volume: Option<&Volume>) -> Result<()> {
-    if let Some(reason) = entry.lost() {
-        return Err(Error::Lost(reason));
+async fn close(entry: &Entry, disk: &Disk) -> Result<()> {
+    let volume = disk.volume.as_ref();
+    let mut lost = entry.lost();
+    if let Some(volume) = volume.filter(|_| lost.is_none())
+        && volume.is_fenced().await
+    {
+        lost = Some(end_reason(disk).to_owned());
     }
     let written = entry.text(file::WRITE_FAILED).map_or(Ok(()), |why| Err(Error::WriteFailed(why)));
-    let Some(volume) = volume else { return written };
-    if volume.is_fenced().await {
-        return Err(Error::Lost(TAKEN_OVER.to_owned()));
+    match lost {
+        // A handover loses nothing, unless a write followed it.
+        Some(reason) if reason == HANDED_OVER => return written,
+        Some(reason) => return Err(Error::Lost(reason)),
+        None => {}
     }
+    let Some(volume) = volume else { return written };
     let flushed = if volume.info().read_only { Ok(()) } else { volume.flush().await };
     if flushed.is_ok() {
         drop(entry.write(file::FLUSHED, ""));

@@ -5,7 +5,11 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use tidewater_proto::ids::{SessionId, VolumeId};
+use tidewater_proto::{
+    ids::{SessionId, VolumeId},
+    rpc::HandoverStage,
+};
+use tokio::sync::watch;
 
 use super::{attach::Session, reports::Reports, volume::LocalVolume};
 use crate::{device::DeviceInfo, offload::Offload};
@@ -25,6 +29,8 @@ pub(crate) struct SessionView {
     size_bytes: Arc<AtomicU64>,
     /// Set once the attachment is known to have ended.
     pub(crate) fenced: Arc<AtomicBool>,
+    /// The session's part in a lock handover.
+    pub(crate) stage: watch::Receiver<HandoverStage>,
     /// Set once flushes fail for good.
     pub(crate) loss: Arc<AtomicBool>,
     /// Set when a `Lost` error did not reach its caller.
@@ -49,6 +55,7 @@ impl SessionView {
                 None => Arc::clone(&router.map.size_bytes),
             },
             fenced: Arc::clone(&lock.fenced),
+            stage: lock.stage.subscribe(),
             loss: session.loss.clone().unwrap_or_default(),
             unreported_loss: Arc::clone(&volume.unflushed.borrow().unreported_loss),
             offload: Arc::clone(&router.offload),

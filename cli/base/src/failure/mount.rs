@@ -15,6 +15,7 @@ impl From<Error> for Failure {
             | Error::AlreadyMounted(_)
             | Error::CannotRestart(_)
             | Error::DeviceInUse { .. }
+            | Error::LinkTaken(_)
             | Error::StillInUse { .. } => Code::Conflict,
             Error::Unmount { error, .. } if error.kind() == io::ErrorKind::ResourceBusy => {
                 Code::Conflict

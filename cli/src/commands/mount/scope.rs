@@ -1,4 +1,4 @@
-//! Starts a mount's server outside the caller's login session.
+//! Starts a mount's server outside the caller's login session, or on request outside its service.
 //!
 //! At shutdown, systemd stops a session without regard to the network or this host's Tidewater servers, so a mount's
 //! server could not write back its file system. A scope of its own orders it like any network mount.
@@ -13,20 +13,45 @@ use std::{
 /// The packaged servers start before this target, and so stop after the units that follow it.
 const SERVERS_READY: &str = "remote-fs-pre.target";
 
+/// Where systemd runs the server of a raw device.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct ScopeFlags {
+    /// Under systemd, keep the device when the service that runs this command stops
+    #[arg(long, conflicts_with = "foreground")]
+    own_scope: bool,
+    /// At shutdown, keep the device until this systemd unit has stopped; may be repeated
+    #[arg(long, value_name = "UNIT", requires = "own_scope", value_parser = unit_name)]
+    stop_after: Vec<String>,
+}
+
+fn unit_name(text: &str) -> Result<String, &'static str> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || r":-_.\@".contains(c);
+    let has_type =
+        text.rsplit_once('.').is_some_and(|(name, kind)| !name.is_empty() && !kind.is_empty());
+    if has_type && text.chars().all(is_allowed) {
+        return Ok(text.to_owned());
+    }
+    Err("expected a unit's full name, such as guests.service")
+}
+
 /// A command that runs `program` as the server of `directory`, or of a raw device.
-pub(super) fn command(program: &Path, directory: Option<&Path>) -> Command {
+pub(super) fn command(program: &Path, directory: Option<&Path>, flags: &ScopeFlags) -> Command {
     let needs_scope = rustix::process::geteuid().is_root()
         && Path::new("/run/systemd/system").exists()
-        && is_in_session(&fs::read_to_string("/proc/self/cgroup").unwrap_or_default());
+        && (flags.own_scope
+            || is_in_session(&fs::read_to_string("/proc/self/cgroup").unwrap_or_default()));
     if !needs_scope {
         return Command::new(program);
     }
-    let unit = directory.and_then(network_mount_unit).unwrap_or_default();
+    // Units stop in the reverse of their starting order.
+    let mut users = flags.stop_after.clone();
+    users.extend(directory.and_then(network_mount_unit));
+    let users = users.join(" ").replace('\\', r"\\");
     let in_scope = |option: Option<&str>, program: &Path| {
         let mut command = Command::new("systemd-run");
         command.args(["--scope", "--quiet", "--collect", "--description=Tidewater mount server"]);
         command.arg(format!("--property=After=network-online.target {SERVERS_READY}"));
-        command.arg(format!("--property=Before=remote-fs.target {}", unit.replace('\\', r"\\")));
+        command.arg(format!("--property=Before=remote-fs.target {users}"));
         command.args(option).arg("--").arg(program);
         command
     };

@@ -32,7 +32,8 @@ use crate::{
     nbd,
     options::{Driver, Options},
     registry::{Entry, Role, file},
-    server::{Request, Server, TAKEN_OVER},
+    request::Request,
+    server::{Server, TAKEN_OVER},
     target::mounted_device,
 };
 
