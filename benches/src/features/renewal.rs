@@ -140,7 +140,9 @@ async fn watch(cluster: &Cluster, holders: &[PathBuf], end: Instant) -> anyhow::
         watch.serials.extend(files.map(|file| file.chain[0].serial.clone()));
         for group in cluster.control().get_health(rpc::Empty {}).await?.groups {
             watch.findings.extend(
-                group.findings.iter().map(|finding| format!("{} {}", group.code, finding.subject)),
+                group.findings.iter().map(|finding| {
+                    format!("{} {}: {}", group.code, finding.subject, finding.message)
+                }),
             );
         }
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -3,7 +3,7 @@
 use std::{
     fs,
     net::{IpAddr, SocketAddr, TcpListener},
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
@@ -31,9 +31,9 @@ pub(super) fn unused(machine: &Machine, pins: &[Vec<u8>]) -> Result<(), Failure>
     for service in machine.member.servers() {
         let directory = machine.data_directory(service)?;
         let owner = match service {
-            Service::Meta if directory.join("db").exists() => "meta node",
+            Service::Meta if has_data(machine, service)? => "meta node",
             // A token with a sealed certificate may give an existing chunkserver a new one.
-            Service::Chunkserver if machine.member.is_host && has_store(&directory) => {
+            Service::Chunkserver if machine.member.is_host && has_data(machine, service)? => {
                 "chunkserver"
             }
             _ => continue,
@@ -54,7 +54,7 @@ pub(super) fn same_meta_node(machine: &Machine, earlier: &Admission) -> Result<(
         if file.exists() { config::read(&file)? } else { MetaFile::default() };
     let Admission { cluster, meta_id, .. } = earlier;
     let is_same = configured.id == Some(*meta_id) && configured.cluster.as_ref() == Some(cluster);
-    if is_same && machine.data_directory(Service::Meta)?.join("db").exists() {
+    if is_same && has_data(machine, Service::Meta)? {
         eprintln!("this host is already set up, and keeps its configuration");
         return Ok(());
     }
@@ -108,8 +108,10 @@ pub(super) fn free_port(address: SocketAddr, flag: &str) -> Result<(), Failure> 
     })
 }
 
-fn has_store(data_directory: &Path) -> bool {
-    data_directory.join("catalog").exists()
+/// Whether a server has ever started in its data directory.
+pub(super) fn has_data(machine: &Machine, service: Service) -> Result<bool, Failure> {
+    let database = if service == Service::Meta { "db" } else { "catalog" };
+    Ok(machine.data_directory(service)?.join(database).exists())
 }
 
 /// Returns the directories of `--disk`, unless the chunkserver already uses them.
@@ -132,7 +134,7 @@ fn new_disks(machine: &Machine, args: &MachineArgs) -> Result<Vec<PathBuf>, Fail
         }
         wanted.push(directory);
     }
-    if has_store(&machine.data_directory(Service::Chunkserver)?) {
+    if has_data(machine, Service::Chunkserver)? {
         let file = machine.config_file(Service::Chunkserver);
         let devices = config::read::<ChunkserverFile>(&file)?.device;
         if wanted.iter().all(|path| devices.iter().any(|device| device.path == *path)) {

@@ -9,7 +9,7 @@ use std::{
 
 use tidewater_base::failure::{Code, Failure};
 
-const DIRECTORY: &str = "tidewater";
+pub(super) const DIRECTORY: &str = "tidewater";
 const TIERS: [&str; 3] = ["nvme", "ssd", "hdd"];
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -24,6 +24,7 @@ use tidewater_proto::{
 use super::{
     TOKEN_VARIABLE, checks,
     machine::{self, Machine, Member},
+    membership,
     options::MachineArgs,
     progress::{Admission, Progress},
     readiness, rejoin,
@@ -164,16 +165,23 @@ impl<'a> Join<'a> {
             Some(admission) => admission,
             None => self.claim().await?,
         };
-        tls::install(Some(Credentials::load(&machine.tls, Mode::Require)?));
+        let credentials = Credentials::load(&machine.tls, Mode::Require)?;
+        tls::install(Some(credentials.clone()));
         let is_unfinished = !self.progress.finished;
         if is_unfinished {
             Settings { args, machine, admission: &admission }.write()?;
+            if token.enrols && start == Start::Systemd && machine.member.servers().next().is_some()
+            {
+                services::disable_unused(machine).await?;
+            }
         }
         for service in machine.member.servers() {
             running.start(service, start, machine, is_unfinished).await?;
         }
         if is_unfinished {
             running.during(self.finish(&admission, start)).await?;
+        } else if token.enrols {
+            membership::check(&credentials, &admission, token.runs_meta).await?;
         }
         if start == Start::None && !machine.member.services.is_empty() {
             eprintln!("start the servers with:");

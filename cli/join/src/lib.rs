@@ -11,6 +11,7 @@ mod disks;
 mod files;
 mod join;
 mod machine;
+mod membership;
 mod options;
 mod progress;
 mod readiness;

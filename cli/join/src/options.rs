@@ -74,6 +74,12 @@ impl MachineArgs {
             return Err(Failure::new(Code::Usage, format!("invalid host name {name:?}"))
                 .hint("give --name up to 64 letters, digits, dots, hyphens and underscores"));
         }
+        if earlier.is_none() && name.trim_start_matches(['s', 'S', 'm', 'M']).parse::<u64>().is_ok()
+        {
+            eprintln!(
+                "warning: the name {name} reads as a server's id, so only the `tidewater host` commands will take it for this host"
+            );
+        }
         Ok(name)
     }
 

@@ -12,7 +12,7 @@ use tidewater_proto::tls::HOST_CONSOLE_DIR;
 use tokio::process::{Child, Command};
 
 use super::{
-    TOKEN_VARIABLE,
+    TOKEN_VARIABLE, checks,
     machine::Machine,
     settings::{meta_address, quoted},
 };
@@ -147,6 +147,17 @@ async fn check_units(machine: &Machine) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Disables the units of servers that a new host does not run, and that have no data. One that is left from an earlier
+/// membership would otherwise register with its old settings at the next boot.
+pub(super) async fn disable_unused(machine: &Machine) -> Result<(), Failure> {
+    for service in [Service::Meta, Service::Chunkserver] {
+        if !machine.member.runs(service) && !checks::has_data(machine, service)? {
+            systemctl(&["disable", "--now", &service.unit()]).await?;
+        }
+    }
+    Ok(())
+}
+
 async fn systemctl(args: &[&str]) -> Result<String, Failure> {
     let mut command = Command::new("systemctl");
     command.args(args).env_remove(TOKEN_VARIABLE).stdin(Stdio::null());
@@ -181,7 +192,12 @@ impl Running {
             Start::Systemd => {
                 let unit = service.unit();
                 systemctl(&["enable", &unit]).await?;
-                systemctl(&[if is_reconfigured { "restart" } else { "start" }, &unit]).await?;
+                let verb = if is_reconfigured { "restart" } else { "start" };
+                systemctl(&[verb, &unit]).await.map_err(|failure| {
+                    failure.hint(format!(
+                        "`journalctl -u {unit}` has the cause, such as a full disk; correct it, and run this command again"
+                    ))
+                })?;
                 self.units.push(unit);
             }
             Start::Foreground => {

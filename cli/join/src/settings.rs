@@ -13,6 +13,8 @@ use tidewater_proto::tls::{DIR_VARIABLE, HOST_ADMIN_DIR, HOST_CONSOLE_DIR};
 use toml::{Table, Value};
 
 use super::{
+    checks::has_data,
+    disks,
     files::{self, PRIVATE, PUBLIC},
     machine::Machine,
     options::MachineArgs,
@@ -62,8 +64,12 @@ impl Settings<'_> {
         }
         if member.runs(Service::Chunkserver) {
             let devices = self.create_devices()?;
+            let is_new = !has_data(machine, Service::Chunkserver)?;
             self.edit_server(Service::Chunkserver, |table| {
                 self.chunkserver(table, &endpoints);
+                if is_new && !devices.is_empty() {
+                    drop_other_disks(table, &devices);
+                }
                 add_devices(table, devices);
             })?;
         }
@@ -161,6 +167,9 @@ impl Settings<'_> {
         }
         if self.machine.member.is_witness {
             set(table, "witness", true);
+        } else if self.machine.member.is_host {
+            // The file may be left from an earlier membership as a witness.
+            table.remove("witness");
         }
         set(table, "listen", listen.to_string());
         if self.needs_advertise(table, listen) {
@@ -231,6 +240,18 @@ impl Settings<'_> {
         set_in(&mut table, "tls", "dir", &self.machine.tls.to_string_lossy());
         files::write(path, &format!("{HEADER}{table}"), mode_of(path), None)
     }
+}
+
+/// Removes the devices that `--disk` named in an earlier run, so that repeating the command corrects a wrong disk.
+fn drop_other_disks(table: &mut Table, wanted: &[Table]) {
+    let Some(listed) = table.get_mut("device").and_then(Value::as_array_mut) else { return };
+    listed.retain(|device| {
+        let path = device.get("path");
+        let is_from_flag = path
+            .and_then(Value::as_str)
+            .is_some_and(|path| Path::new(path).ends_with(disks::DIRECTORY));
+        !is_from_flag || wanted.iter().any(|other| other.get("path") == path)
+    });
 }
 
 /// A device without a name is known by its position, so the listed ones stay where they are.

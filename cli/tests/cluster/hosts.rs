@@ -7,7 +7,8 @@ use tidewater_cli::{
     harness::{Cluster, ClusterSpec, Daemon, wait_until},
     nbd_client::NbdClient,
 };
-use tidewater_proto::rpc::Durability;
+use tidewater_client::MetaError;
+use tidewater_proto::rpc::{self, Durability};
 
 use crate::{
     golden,
@@ -75,6 +76,11 @@ impl Site {
             self.nbd.read(u64::from(index) * SEGMENT_BYTES, &mut block).unwrap();
             assert_eq!(block, [byte + index; 4096]);
         }
+    }
+
+    fn client(&self) -> tidewater_client::Cluster {
+        let builder = tidewater_client::Cluster::builder().endpoints(self.cluster.endpoints());
+        builder.timeout(HEAL_LIMIT).build().unwrap()
     }
 
     fn json(&self, command: &str) -> Value {
@@ -218,4 +224,38 @@ fn a_removal_spares_the_last_replica_and_a_successor_of_the_same_name() {
     site.json("host remove h2 --down-only --yes");
     assert_eq!(site.host("h2")["servers"], json!([3]));
     site.assert_intact(2);
+}
+
+#[test]
+fn a_meta_node_that_only_stalls_is_not_removed_as_down() {
+    let site = Site::start(3, 1, 1);
+    site.shell.await_code("tidewater cluster transfer-leader h2", 0);
+    site.cluster.pause(Daemon::Meta(0)).unwrap();
+    site.await_state("h1", "partly-down");
+    let _removal =
+        site.shell.start("tidewater host remove h1 --down-only --yes --timeout 1m 2> report");
+    site.await_line("cat report", "must stay down");
+    site.cluster.resume(Daemon::Meta(0)).unwrap();
+    site.await_line("cat report", "no chunkserver or meta node of h1 is down");
+    assert_eq!(site.json("status")["metaNodes"], 3);
+}
+
+#[test]
+fn concurrent_removals_of_one_host_all_succeed() {
+    let site = Site::start(3, 1, 1);
+    site.shell.await_code("tidewater cluster transfer-leader h1", 0);
+    let host = site.cluster.block_on(async {
+        let cluster = site.client();
+        let hosts = cluster.list_hosts(rpc::Empty {}).await.unwrap().hosts;
+        let host = hosts.into_iter().find(|host| host.name == "h3").unwrap();
+        cluster.begin_host_removal(host.clone()).await.unwrap();
+        host
+    });
+    let removal = async || {
+        let cluster = site.client();
+        while !cluster.continue_host_removal(host.clone()).await?.waits_for.is_empty() {}
+        Ok::<_, MetaError>(())
+    };
+    site.cluster.block_on(futures::future::try_join_all((0..8).map(|_| removal()))).unwrap();
+    assert_eq!(site.host("h3"), Value::Null);
 }

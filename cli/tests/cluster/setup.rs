@@ -149,7 +149,9 @@ fn two_hosts_and_a_witness_default_to_two_replicas_and_grow_to_three_hosts() {
     let mut hosts = Hosts::new();
     let _first = hosts.add("node1", &setting_up[0]);
     let _second = hosts.add("node2", &setting_up[1]);
-    let _witness = hosts.add("small", &setting_up[2]);
+    let join_witness = hosts.command("small", &setting_up[2]);
+    let witness = hosts.start("small", &join_witness);
+    hosts.await_ready("small");
     hosts
         .shell
         .run("tidewater volume create prod/db-01 --size 1G --timeout 1m | grep -E '^replicas +2$'");
@@ -174,8 +176,20 @@ fn two_hosts_and_a_witness_default_to_two_replicas_and_grow_to_three_hosts() {
     }
     hosts.await_members(3, 0);
     hosts.shell.await_code("tidewater health", 0);
-    let _voter = hosts.add("node4", "tidewater join TOKEN --voter");
+    let namesake = hosts.command("NODE2", "tidewater join TOKEN");
+    hosts.assert_refused(&namesake, CONFLICT, "already has a host");
+
+    // The former witness starts afresh as a full host, and names a wrong disk at first.
+    hosts.kill("small", witness);
+    hosts.assert_refused(&format!("{join_witness} --start none"), CONFLICT, "has been revoked");
+    hosts.shell.run("rm -r small/data small/etc/tls small/etc/*.json; mkdir wrong");
+    let join = hosts.command("small", "tidewater join TOKEN --voter");
+    hosts.shell.run(&format!("{join} --disk wrong --start none"));
+    let _voter = hosts.start("small", &format!("{join} --disk small/srv/nvme0"));
+    hosts.await_ready("small");
     hosts.await_members(4, 0);
+    assert!(!hosts.read("small/etc/meta.toml").contains("witness"));
+    assert!(!hosts.read("small/etc/chunkserver.toml").contains("wrong"));
 }
 
 #[test]

@@ -53,11 +53,17 @@ fn check_name_is_free(
     name: &str,
     own: Option<Line>,
 ) -> Result<(), Rejected> {
-    if own.is_none() && consensus.view().state.has_host(name) {
-        return Err(Rejected::conflict(format!(
+    let check_no_host = |name: &str| {
+        if !consensus.view().state.has_host(name) {
+            return Ok(());
+        }
+        Err(Rejected::conflict(format!(
             "the cluster already has a host {name:?}; choose another name, remove that host, or give it new \
              certificates with `tidewater join-token create {name} --rejoin`"
-        )));
+        )))
+    };
+    if own.is_none() {
+        check_no_host(name)?;
     }
     let lists = published(&consensus.view().state)?;
     let now = now_seconds(consensus);
@@ -66,6 +72,8 @@ fn check_name_is_free(
         is_valid && Some(line) != own && row.name.eq_ignore_ascii_case(name) && row.host().is_none()
     });
     let Some(row) = namesakes.values().next() else { return Ok(()) };
+    // The namesake may differ in letter case. Revoking its certificate would stop a running host.
+    check_no_host(&row.name)?;
     Err(Rejected::conflict(format!(
         "the name {name:?} belongs to another certificate; choose another name, or run `tidewater cert revoke {}`",
         row.name

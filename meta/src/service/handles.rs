@@ -47,6 +47,8 @@ pub(crate) struct Handles {
     pub(super) shares: ShareCache,
     /// Held while revocation lists are merged and proposed.
     pub(super) publishing: tokio::sync::Mutex<()>,
+    /// Held during each step of a host's removal.
+    pub(super) removing: tokio::sync::Mutex<()>,
 }
 
 impl Handles {
@@ -103,6 +105,7 @@ impl Handles {
             console,
             shares: ShareCache::default(),
             publishing: tokio::sync::Mutex::default(),
+            removing: tokio::sync::Mutex::default(),
         }
     }
 }

@@ -94,6 +94,7 @@ pub fn warn_of_plaintext<'a>(addresses: impl IntoIterator<Item = &'a SocketAddr>
 impl From<tls::LoadError> for Failure {
     fn from(error: tls::LoadError) -> Self {
         Self::new(Code::Usage, error.to_string())
-            .hint("--tls-dir (or `tls.dir`) needs a directory that this user can read, as written by `tidewater cert issue`")
+            .hint("--tls-dir (or `tls.dir`) needs a directory that this user can read, as written by `tidewater cert issue`; \
+                   a host whose certificate has expired needs a token from `tidewater join-token create NAME --rejoin`")
     }
 }

@@ -24,6 +24,8 @@ use crate::{
     units::Span,
 };
 
+/// How long `--down-only` watches a process, because a stall of a few seconds also shows as down.
+const DOWN_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The least time between two reports of what a command waits for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
@@ -71,7 +73,7 @@ pub(crate) enum MaintenanceVerb {
 pub(crate) struct RemoveArgs {
     /// Host name
     host: String,
-    /// Remove only its chunkservers and meta nodes that are down, as after a reinstallation
+    /// Remove only its chunkservers and meta nodes that stay down for 10s, as after a reinstallation
     #[arg(long)]
     down_only: bool,
     /// End an unfinished removal, and keep the host
@@ -143,8 +145,7 @@ async fn remove(context: &Context, hosts: &[rpc::Host], args: &RemoveArgs) -> Re
     let is_mixed =
         |all: &[rpc::HostProcess]| all.iter().any(|own| own.up) && all.iter().any(|own| !own.up);
     if args.down_only {
-        host.servers.retain(|own| !own.up);
-        host.meta_nodes.retain(|own| !own.up);
+        retain_lastingly_down(context, &mut host).await?;
         if processes(&host).next().is_none() && host.mode() != rpc::host::Mode::Removing {
             report(&format!("no chunkserver or meta node of {name} is down"));
             return Ok(());
@@ -162,6 +163,25 @@ async fn remove(context: &Context, hosts: &[rpc::Host], args: &RemoveArgs) -> Re
         report(&format!("removed {} of {name}", parts(&host)));
     } else {
         report(&format!("{name} has been removed; its data directories cannot rejoin"));
+    }
+    Ok(())
+}
+
+/// Drops the host's processes that are up at any check within [`DOWN_TIME`].
+async fn retain_lastingly_down(context: &Context, host: &mut rpc::Host) -> Result<(), Failure> {
+    let began = Instant::now();
+    host.servers.retain(|own| !own.up);
+    host.meta_nodes.retain(|own| !own.up);
+    if processes(host).next().is_some() {
+        report(&format!("waiting: {} must stay down for {}", parts(host), Span(DOWN_TIME)));
+    }
+    while processes(host).next().is_some() && began.elapsed() < DOWN_TIME {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let hosts = context.cluster.list_hosts(rpc::Empty {}).await?.hosts;
+        let current = hosts.into_iter().find(|other| other.name == host.name).unwrap_or_default();
+        let is_down = |all: &[rpc::HostProcess], id| all.iter().any(|own| own.id == id && !own.up);
+        host.servers.retain(|own| is_down(&current.servers, own.id));
+        host.meta_nodes.retain(|own| is_down(&current.meta_nodes, own.id));
     }
     Ok(())
 }

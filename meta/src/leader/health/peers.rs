@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, error::Error, sync::Mutex, time::Duration};
 
-use futures::future::join_all;
+use futures::{TryFutureExt as _, future::join_all};
 use tidewater_proto::{
     ids::MetaId,
     meta_client::endpoint,
@@ -56,7 +56,9 @@ pub(crate) async fn probe(consensus: &Consensus, probed: &Probed, wait: Wait) {
         let was_down = lock(&probed.answers).get(&MetaId(id)).is_some_and(Result::is_err);
         let limit = if was_down && wait == Wait::ForNodesLastUp { BRIEF_TIMEOUT } else { TIMEOUT };
         probes.push(async move {
-            let answer = match tokio::time::timeout(limit, status(&address)).await {
+            // The renewal of either node's certificate closes their connections.
+            let asked = status(&address).or_else(|_| status(&address));
+            let answer = match tokio::time::timeout(limit, Box::pin(asked)).await {
                 Ok(Ok(status)) if status.node == id => Ok(status.health.unwrap_or_default()),
                 Ok(Ok(other)) => Err(format!("a different meta node (m{}) responded", other.node)),
                 Ok(Err(error)) => Err(format!("no response: {error}")),

@@ -37,6 +37,8 @@ unary_service! {
             let host = request.into_inner();
             // The revocation may close the caller's own connection.
             let steps = async move {
+                // A call outlives its caller's timeout, and must not finish the removal between the steps of the next.
+                let _turn = all.removing.lock().await;
                 removal::advance(&all.reviewer, &all.jobs, &all.issuing, &all.publishing, &host).await
             };
             answer(run_to_completion(steps).await)

@@ -126,6 +126,11 @@ pub(super) async fn advance(
     }
 
     let current = list::group(reviewer, term).remove(name).unwrap_or_default();
+    if let Some(id) = returned_meta_node(&row, confirmed, &current) {
+        consensus.propose(Command::Host(Op::Return { name: name.clone() })).await?;
+        let message = format!("{id} is up again, so the removal on host {name} was cancelled");
+        return Err(Rejected::conflict(message).into());
+    }
     let mut awaited = awaited_data(jobs, &row, confirmed);
     awaited.extend(release_attachments(reviewer, term, &row, &current).await?);
     // A live voter stays until the end, so that a cancellation costs nothing. A dead one only weakens the quorum.
@@ -159,6 +164,22 @@ pub(super) async fn advance(
     }
     consensus.propose(Command::Host(Op::FinishRemoval { name: name.clone() })).await?;
     Ok(rpc::HostProgress { notes, ..Default::default() })
+}
+
+/// Whether the removal takes all of the host's processes, rather than those that were down.
+fn leaves_entirely(row: &Withdrawal, host: &rpc::Host) -> bool {
+    server_ids(host).is_subset(&row.servers) && meta_ids(host).is_subset(&row.meta_nodes)
+}
+
+/// A meta node that is being removed only because it was down, and that is up now.
+fn returned_meta_node(
+    row: &Withdrawal,
+    confirmed: &rpc::Host,
+    current: &rpc::Host,
+) -> Option<MetaId> {
+    let was_down = |id| confirmed.meta_nodes.iter().any(|own| own.id == id && !own.up);
+    let returned = current.meta_nodes.iter().find(|own| own.up && was_down(own.id))?;
+    (!leaves_entirely(row, current)).then_some(MetaId(returned.id))
 }
 
 /// Revokes by id, because a successor may already have certificates of the same name. Returns a note under TLS.
@@ -231,9 +252,7 @@ async fn release_attachments(
         }
     }
     // If other processes keep the name, the live holders run on their machine.
-    let leaves_entirely =
-        server_ids(host).is_subset(&row.servers) && meta_ids(host).is_subset(&row.meta_nodes);
-    Ok(live.first().filter(|_| leaves_entirely).map(|(session, volume)| {
+    Ok(live.first().filter(|_| leaves_entirely(row, host)).map(|(session, volume)| {
         format!(
             "{} must end or be silent for {} s, such as that of volume {volume:?}; stop its program, or run \
              `tidewater attach detach {}`",
