@@ -7,6 +7,7 @@ SHELL := /bin/bash
 .SILENT:
 .PHONY: help demo test test-system lint build binary install deb bench eval jepsen mutants upgrade-test deps-build deps-test deps-lint
 .PHONY: image csi-binaries test-kubernetes bench-kubernetes test-vm test-package test-only deps-system bench-binaries
+.PHONY: test-proxmox bench-proxmox
 
 export CARGO_TARGET_DIR ?= $(or $(TIDEWATER_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/tidewater)/target
 
@@ -28,7 +29,7 @@ release = $(rocksdb); cargo build --release --workspace --exclude tidewater-sim 
 test_tools = build test package nextest
 
 # The two excluded scripts predate the shellcheck run.
-linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/* packaging/libvirt/* packaging/helm/*/files/*.sh jepsen/kubernetes/*.sh))
+linted_scripts = $(filter-out scripts/deps.sh scripts/rocksdb.sh,$(wildcard scripts/*.sh packaging/debian/* packaging/libvirt/* packaging/proxmox/*.sh packaging/proxmox/debian/* packaging/proxmox/t/*.sh packaging/helm/*/files/*.sh jepsen/kubernetes/*.sh))
 
 help:
 	echo "make demo    build, and watch the planner balance ten volumes, through two faults; 3 minutes once built"
@@ -38,10 +39,11 @@ help:
 	echo "make lint    formatting, clippy, Rust API compatibility, unused dependencies, licences and advisories"
 	echo "make build   release build of the tidewater binary"
 	echo "make install install the binary, manual pages and completions under PREFIX (/usr/local), and the libvirt hook"
-	echo "make deb     build a Debian package with systemd units"
+	echo "make deb     build the Debian packages: Tidewater with systemd units, and its Proxmox VE plugin"
 	echo "make image   build a container image archive for Kubernetes, without Docker; to name it: make image IMAGE=NAME:TAG"
 	echo "make test-kubernetes  the Helm chart and the CSI driver on three nodes, as root; one part: ARGS=test_volumes"
 	echo "make test-vm guests under QEMU and two libvirt daemons, as root; about 15 minutes, and one build of the last release"
+	echo "make test-proxmox  the Proxmox VE plugin with a guest, as root; with Proxmox's own library: PROXMOX=DIRECTORY"
 	echo "make test-package  install, reboot, upgrade and remove the Debian package under systemd, as root; one part: ARGS=fresh-roles"
 	echo "make jepsen  fresh seeds and the standard fault tests, about 90 minutes, as root; shorter: make jepsen ARGS='--seconds 300'"
 	echo "make mutants bugs planted on purpose, each with the tests that catch it; about an hour"
@@ -81,6 +83,7 @@ install: binary
 deb: binary
 	scripts/deps.sh package
 	scripts/deb.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/debian"
+	scripts/deb-proxmox.sh "$(CARGO_TARGET_DIR)/release/tidewater" "$(CARGO_TARGET_DIR)/debian"
 
 test-package: binary
 	scripts/deps.sh package container
@@ -128,9 +131,23 @@ test-vm: deps-test
 	$(rocksdb)
 	exec scripts/test.sh --run-ignored all -E 'test(/^(virtual_machine|guests)::/)' $(ARGS)
 
+# PROXMOX may name a directory with checkouts of pve-storage and pve-common, which replace the tests' stand-ins.
+with_proxmox = $(if $(PROXMOX),scripts/deps.sh proxmox; export TIDEWATER_PROXMOX_SOURCES="$(abspath $(PROXMOX))")
+
+test-proxmox: deps-test
+	$(rocksdb)
+	$(with_proxmox)
+	exec scripts/test.sh --run-ignored all -E 'test(/^proxmox::/)' $(ARGS)
+
+bench-proxmox: binary
+	scripts/deps.sh test
+	$(with_proxmox)
+	PATH="$(CARGO_TARGET_DIR)/release:$$PATH" exec unshare --net perl packaging/proxmox/t/bench.pl
+
 lint: deps-lint
 	$(rocksdb)
 	shellcheck $(linted_scripts)
+	perlcritic --quiet --profile packaging/proxmox/perlcriticrc packaging/proxmox/{lib,t}
 	scripts/lint-console.sh
 	scripts/lint-kubernetes.sh
 	cargo fmt --all --check

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Runs this machine's Debian release under systemd-nspawn, with a private network. Source this file as root.
+# Runs Debian under systemd-nspawn, with a private network. Source this file as root.
 # Each container sees $work/shared as /shared. All are removed when the script exits.
 
 cache=${TIDEWATER_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidewater}
@@ -7,6 +7,9 @@ mkdir -p "$cache"
 work=$(mktemp -d "$cache/container.XXXXXX")
 cgroups=()
 container=node1
+own_suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
+# The Debian release of the next container.
+suite=$own_suite
 # By container: the process id of systemd-nspawn, and the network namespace of a connected one.
 declare -A nspawns=() networks=()
 switch=
@@ -33,11 +36,10 @@ use_container() { container=$1; }
 
 # create_container PACKAGE,... [HOST_NAME]: replaces the root file system with a new one.
 create_container() {
-  local suite mirror image
-  suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
+  local mirror image
   image=$cache/debian-$suite-$(cksum <<<"$1" | cut -d ' ' -f 1).tar
   if [ ! -e "$image" ]; then
-    mirror=$(apt-get indextargets --format "\$(REPO_URI)" 'Label: Debian' "Codename: $suite" | sed -n 1p)
+    mirror=$(apt-get indextargets --format "\$(REPO_URI)" 'Label: Debian' "Codename: $own_suite" | sed -n 1p)
     apt-config dump Acquire::http Acquire::https >"$work/apt.conf"
     echo "installing Debian $suite into $image" >&2
     unshare --mount mmdebstrap --quiet --variant=apt --include="systemd-sysv,dbus,$1" --aptopt="$work/apt.conf" \

@@ -68,6 +68,8 @@ nftables nft
 faketime /usr/lib/*/faketime/libfaketimeMT.so.1
 python3 python3
 git git
+libjson-perl /usr/share/perl5/JSON.pm
+libjson-xs-perl /usr/lib/*/perl5/*/JSON/XS.pm
 '
 system_needs='
 systemd systemd-analyze
@@ -92,6 +94,7 @@ valgrind valgrind
 lint_needs='
 shellcheck shellcheck
 npm npx
+libperl-critic-perl perlcritic
 python3 python3
 '
 package_needs='
@@ -120,6 +123,23 @@ iproute2 ip
 mmdebstrap mmdebstrap
 procps pgrep
 systemd-container systemd-nspawn
+'
+proxmox_needs='
+libanyevent-perl /usr/lib/*/perl5/*/AnyEvent.pm
+libclone-perl /usr/lib/*/perl5/*/Clone.pm
+libdevel-cycle-perl /usr/share/perl5/Devel/Cycle.pm
+libfile-chdir-perl /usr/share/perl5/File/chdir.pm
+libfilesys-df-perl /usr/lib/*/perl5/*/Filesys/Df.pm
+liblinux-inotify2-perl /usr/lib/*/perl5/*/Linux/Inotify2.pm
+libmime-base32-perl /usr/share/perl5/MIME/Base32.pm
+libnet-dbus-perl /usr/lib/*/perl5/*/Net/DBus.pm
+libnet-ip-perl /usr/share/perl5/Net/IP.pm
+libnetaddr-ip-perl /usr/lib/*/perl5/*/NetAddr/IP.pm
+libposix-strptime-perl /usr/lib/*/perl5/*/POSIX/strptime.pm
+libstring-shellquote-perl /usr/share/perl5/String/ShellQuote.pm
+libwww-perl /usr/share/perl5/LWP.pm
+libxml-libxml-perl /usr/lib/*/perl5/*/XML/LibXML.pm
+libyaml-libyaml-perl /usr/lib/*/perl5/*/YAML/XS.pm
 '
 browser_needs='
 chromium chromium

@@ -46,6 +46,12 @@ test_hosts() {
   boot
   step check_host
   step check_volume
+
+  use_container node3
+  inside systemctl stop tidewater-{meta,chunkserver}
+  on node2 remove_host node3
+  token=$(inside cat /root/token)
+  on node3 rejoin_as_witness "$token"
   for host in node2 node3 replacement; do
     use_container "$host"
     shut_down

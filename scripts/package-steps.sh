@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The steps of package-test.sh, which runs them inside its container. They follow the guides.
 #
-#   package-steps.sh single|roles|hosts STEP [ARGUMENT]
+#   package-steps.sh single|roles|hosts|proxmox STEP [ARGUMENT]
 set -Eeuo pipefail
 trap 'echo "line $LINENO failed: $BASH_COMMAND" >&2' ERR
 
@@ -337,6 +337,14 @@ remove_host() {
   tidewater join-token create >token
 }
 
+# A host that has started afresh becomes a witness, and must not run its earlier chunkserver again.
+rejoin_as_witness() {
+  systemctl stop tidewater-{meta,chunkserver}
+  rm -r /var/lib/tidewater /srv/nvme0/tidewater $etc/tls/* $etc/*.json
+  tidewater join "$1" --witness --name small
+  not systemctl is-enabled tidewater-chunkserver
+}
+
 check_volume() {
   await systemctl is-active srv-db.mount
   diff -r expected /srv/db/expected
@@ -344,5 +352,8 @@ check_volume() {
   tidewater volume create disk --size 1MiB
   await nbdinfo 'nbd+unix:///disk?socket=/run/tidewater/nbd.sock'
 }
+
+# shellcheck source=scripts/package-proxmox-steps.sh
+. /shared/package-proxmox-steps.sh
 
 "$@"

@@ -4,18 +4,19 @@
 #   scripts/package-test.sh NEW_BINARY [SCENARIO...]
 #
 # A scenario is {fresh,upgrade}-{single,roles}. `single` runs tidewater.service, and `roles` runs all other units.
-# The scenario three-hosts sets up a cluster in three containers, and replaces one of them.
+# The scenario three-hosts sets up a cluster in three containers, and replaces one of them. The scenario proxmox tests
+# the plugin's package on Debian 13. The others use this machine's release, or the codename in TIDEWATER_DEBIAN.
 set -euo pipefail
 
 release=ed793d38
 packages=adduser,procps,e2fsprogs,libnbd-bin,qemu-utils,busybox
 binary=${1:?path of the new tidewater binary}
 shift
-[ $# -gt 0 ] || set -- {fresh,upgrade}-{single,roles} three-hosts
+[ $# -gt 0 ] || set -- {fresh,upgrade}-{single,roles} three-hosts proxmox
 scripts=$(cd "$(dirname "$0")" && pwd)
 for scenario in "$@"; do
-  if [[ ! $scenario =~ ^(fresh|upgrade)-(single|roles)$ && $scenario != three-hosts ]]; then
-    echo "error: unknown scenario $scenario; use {fresh,upgrade}-{single,roles} or three-hosts" >&2
+  if [[ ! $scenario =~ ^((fresh|upgrade)-(single|roles)|three-hosts|proxmox)$ ]]; then
+    echo "error: unknown scenario $scenario; use {fresh,upgrade}-{single,roles}, three-hosts or proxmox" >&2
     exit 2
   fi
 done
@@ -27,6 +28,8 @@ fi
 . "$scripts/container.sh"
 # shellcheck source=scripts/package-hosts.sh
 . "$scripts/package-hosts.sh"
+# shellcheck source=scripts/package-proxmox.sh
+. "$scripts/package-proxmox.sh"
 
 step() {
   echo "$scenario: $1 on $container (at $SECONDS s)"
@@ -45,7 +48,7 @@ reboot_and_check() {
   step check_units
 }
 
-cp "$scripts/package-steps.sh" "$work/shared/"
+cp "$scripts"/package-{,proxmox-}steps.sh "$work/shared/"
 "$scripts/deb.sh" "$binary" "$work/shared/new" -Znone >/dev/null
 if [[ $* = *upgrade* ]]; then
   released=$("$scripts/build-release.sh" $release)
@@ -54,7 +57,11 @@ if [[ $* = *upgrade* ]]; then
 fi
 
 for scenario in "$@"; do
-  if [ "$scenario" = three-hosts ]; then
+  suite=${TIDEWATER_DEBIAN:-$own_suite}
+  if [ "$scenario" = proxmox ]; then
+    test_proxmox "$binary" $packages
+    continue
+  elif [ "$scenario" = three-hosts ]; then
     test_hosts $packages
     continue
   fi

@@ -1,0 +1,109 @@
+#!/usr/bin/perl
+# The devices of active disks: repeated calls, leftovers, crashes, and names that pass to other disks.
+
+use v5.36;
+
+use FindBin qw($Bin);
+use lib "$Bin/lib";
+
+use IO::Socket::INET;
+use Test::More;
+
+use Host qw(cli wait_for);
+
+my $host = Host->start('pve1');
+my $hasty = Host->start('pve2', idle_seconds => 3);
+
+sub allocate ($vmid) {
+    return scalar($host->call('vdisk_alloc', 'tw', $vmid, 'raw', undef, 16 << 10));
+}
+
+sub holders ($vmid) {
+    return cli("attach list pve/tw/vm-$vmid-disk-0")->{items}->@*;
+}
+
+subtest 'activation and deactivation can be repeated' => sub {
+    my $disk = allocate(100);
+    my $path = $host->activate($disk);
+    my $device = $host->device_at($path);
+    $host->activate($disk);
+    is($host->call('map_volume', $disk), $path);
+    is_deeply([$host->devices], [$device]);
+    is_deeply([map { "$_->{program} $_->{instance}" } holders(100)], ['vm/100 pve1']);
+    $host->deactivate($disk) for 1 .. 2;
+    is_deeply([$host->devices, holders(100)], []);
+};
+
+subtest 'an unused device frees its volume, and its path never leads to the next device' => sub {
+    my @disks = map { allocate($_) } 101 .. 103;
+    my ($open, $mounted) = $hasty->activate(@disks[0, 1]);
+    my $guest = $hasty->keep_open($open);
+    $hasty->activate($disks[1]);
+    $hasty->shell("mkfs.ext4 -q $mounted; mkdir /run/root; mount $mounted /run/root");
+    my $leftover = $hasty->activate($disks[2]);
+    wait_for('the idle detach', sub { !holders(103) });
+    is($host->error_of('activate_volumes', [$disks[2]]), '', 'another host can start the guest');
+    $host->deactivate($disks[2]);
+
+    my $other = $hasty->activate(allocate(104));
+    ok(!$hasty->write_block($leftover, 'stray'), 'the old path neither opens nor creates a file');
+    wait_for('the second idle detach', sub { !holders(104) });
+    is_deeply([sort map { $_->{link} } $hasty->devices], [$open, $mounted], 'used devices stay');
+    $hasty->stop($guest);
+    $hasty->shell('umount /run/root');
+    wait_for('the last detaches', sub { !$hasty->devices });
+};
+
+subtest 'the path of a crashed device ends before another volume can get the device' => sub {
+    my $disk = allocate(105);
+    my $path = $host->activate($disk);
+    $host->write_block($path, 'kept');
+    my $device = $host->device_at($path)->{device};
+    $host->crash;
+    is($host->read_block($path), undef);
+    $host->shell("losetup --detach $device");
+    $host->activate(allocate(106));
+    is($host->try_shell("test -e $path"), undef);
+    is($host->read_block($host->activate($disk)), 'kept');
+    $host->crash;
+    is($host->read_block($host->activate($disk)), 'kept', 'a lost device is replaced');
+};
+
+subtest 'a device survives the death of its server' => sub {
+    my $disk = allocate(107);
+    my $path = $host->activate($disk);
+    my $guest = $host->keep_open($path);
+    my $before = $host->device_at($path);
+    kill('KILL', $before->{serverPid});
+    $host->activate($disk);
+    ok($host->write_block($path, 'after'));
+    $host->activate($disk);
+    is($host->device_at($path)->{device}, $before->{device});
+    $host->stop($guest);
+};
+
+subtest 'a name that has passed to another disk gets a new device' => sub {
+    my $disk = allocate(108);
+    my $path = $host->activate($disk);
+    $host->write_block($path, 'first');
+    $host->call('volume_snapshot', $disk, 'vzdump');
+    $host->call('map_volume', $disk, 'vzdump');
+    $host->write_block($path, 'later');
+    $hasty->call('volume_snapshot_delete', $disk, 'vzdump', 0);
+    $hasty->call('volume_snapshot', $disk, 'vzdump');
+    is($host->read_block(scalar($host->call('map_volume', $disk, 'vzdump'))), 'later');
+
+    my $renamed = $hasty->call('rename_volume', $disk, 109, undef);
+    is(allocate(108), $disk);
+    is($host->read_block($host->activate($disk)), '');
+    is($host->read_block($host->activate($renamed)), 'later');
+};
+
+subtest 'a cluster that does not answer is reported as inactive' => sub {
+    my $silent = IO::Socket::INET->new(LocalAddr => '127.0.0.1', Listen => 8) or die "$!\n";
+    my %down = ('tidewater-endpoint' => '127.0.0.1:' . $silent->sockport);
+    my $info = Host->start('pve3', storages => { tw => {}, down => \%down })->call('storage_info');
+    is_deeply([map { $info->{$_}{active} } qw(tw down)], [1, 0]);
+};
+
+done_testing();
