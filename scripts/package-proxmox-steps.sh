@@ -20,9 +20,11 @@ install_plugin() {
   prints /dev/tidewater/ lvmconfig devices/global_filter
 
   # Calls a function of the storage library. The storage has no options for the cluster, which is therefore this host's.
-  install /dev/stdin /usr/local/bin/storage <<'END'
+  install /dev/stdin /usr/bin/storage <<'END'
 #!/usr/bin/perl -T
 use PVE::Storage;
+# An idle detach would hide a device that the shutdown does not release.
+$Tidewater::Proxmox::Device::IDLE_SECONDS = 3600;
 my ($function, @arguments) = map { m/(.*)/ } @ARGV;
 my $config = PVE::Storage::Plugin->parse_config('storage.cfg', "tidewater: tw\n\ttidewater-replicas 1\n");
 PVE::Storage->can($function)->($config, $function =~ m/activate/ ? \@arguments : @arguments);

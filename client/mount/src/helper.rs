@@ -3,7 +3,7 @@
 
 use std::{
     io::{self, Read as _},
-    os::unix::process::CommandExt as _,
+    os::unix::process::{CommandExt as _, ExitStatusExt as _},
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -105,6 +105,20 @@ impl Task {
         command.stdin(input);
         let output = blocking(move || command.output()).await.context("start the mount helper")?;
         check(&output)
+    }
+
+    /// Like [`run`](Self::run), for a task that SIGTERM has requested. systemd signals a unit's processes until it
+    /// finds no new one, and so may also kill the helper, which is then started again.
+    pub(crate) async fn run_while_stopping(&self, helper: Helper) -> Result<()> {
+        loop {
+            let mut command = self.command(helper);
+            command.stdin(Stdio::null());
+            let output =
+                blocking(move || command.output()).await.context("start the mount helper")?;
+            if output.status.signal() != Some(libc::SIGTERM) {
+                return check(&output);
+            }
+        }
     }
 
     /// Runs the task in a helper of this binary, blocks until it exits, and returns its output.

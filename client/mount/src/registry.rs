@@ -167,7 +167,7 @@ impl Entry {
         let lock = entry.open(Role::Server.name())?;
         lock.lock()?;
         // A full `/run` must not keep a later server from starting or from reporting its result.
-        let texts = [file::RESULT, file::LOST, file::WRITE_FAILED, file::SESSION];
+        let texts = [file::RESULT, file::LOST, file::WRITE_FAILED, file::SESSION, file::RENEWED];
         for name in Role::BOTH.map(Role::name).into_iter().chain(texts) {
             entry.overwrite(name, "")?;
         }

@@ -383,7 +383,7 @@ impl Server {
             loop {
                 stop_requested(&mut signals).await;
                 let task = Task::Release(record.target.clone());
-                if let Err(error) = task.run(exports.helper, Stdio::null()).await {
+                if let Err(error) = task.run_while_stopping(exports.helper).await {
                     let line = error.explain("release", &record.volume) + "\n";
                     drop(io::Write::write_all(&mut io::stderr(), line.as_bytes()));
                 }

@@ -22,11 +22,21 @@ sub holders ($vmid) {
     return cli("attach list pve/tw/vm-$vmid-disk-0")->{items}->@*;
 }
 
-subtest 'activation and deactivation can be repeated' => sub {
+# Returns the script's output. On a busy machine, the short idle time can end before the script opens the device.
+sub activate_and_use ($disk, $script) {
+    my $output;
+    wait_for('the use of a device', sub { $hasty->activate($disk) && defined($output = $hasty->try_shell($script)) });
+    chomp($output);
+    return $output;
+}
+
+subtest 'activation and deactivation can be repeated, also with a full /run' => sub {
     my $disk = allocate(100);
     my $path = $host->activate($disk);
     my $device = $host->device_at($path);
+    $host->shell('mount -o remount,size=1m /run; cat /dev/zero >/run/filler 2>/dev/null || true');
     $host->activate($disk);
+    $host->shell('rm /run/filler; mount -o remount,size=64m /run');
     is($host->call('map_volume', $disk), $path);
     is_deeply([$host->devices], [$device]);
     is_deeply([map { "$_->{program} $_->{instance}" } holders(100)], ['vm/100 pve1']);
@@ -36,22 +46,34 @@ subtest 'activation and deactivation can be repeated' => sub {
 
 subtest 'an unused device frees its volume, and its path never leads to the next device' => sub {
     my @disks = map { allocate($_) } 101 .. 103;
-    my ($open, $mounted) = $hasty->activate(@disks[0, 1]);
-    my $guest = $hasty->keep_open($open);
-    $hasty->activate($disks[1]);
-    $hasty->shell("mkfs.ext4 -q $mounted; mkdir /run/root; mount $mounted /run/root");
+    my ($open, $mounted) = map { scalar($hasty->call('path', $_)) } @disks[0, 1];
+    my $guest = activate_and_use($disks[0], "exec 3<$open; sleep 600 >/dev/null 2>&1 & echo \$!");
+    activate_and_use($disks[1], "mkfs.ext4 -qF $mounted; mkdir -p /run/root; mount $mounted /run/root");
     my $leftover = $hasty->activate($disks[2]);
     wait_for('the idle detach', sub { !holders(103) });
     is($host->error_of('activate_volumes', [$disks[2]]), '', 'another host can start the guest');
     $host->deactivate($disks[2]);
 
-    my $other = $hasty->activate(allocate(104));
+    $hasty->activate(allocate(104));
     ok(!$hasty->write_block($leftover, 'stray'), 'the old path neither opens nor creates a file');
     wait_for('the second idle detach', sub { !holders(104) });
     is_deeply([sort map { $_->{link} } $hasty->devices], [$open, $mounted], 'used devices stay');
-    $hasty->stop($guest);
+    kill('KILL', $guest);
     $hasty->shell('umount /run/root');
     wait_for('the last detaches', sub { !$hasty->devices });
+};
+
+subtest 'a restore can fill a disk that it has activated long before' => sub {
+    my $task = Host->start('pve4', idle_seconds => 3, is_task => 1);
+    my $disk = allocate(110);
+    $task->call('activate_volumes', [$disk]);
+    wait_for('the idle detach', sub { !holders(110) });
+    my $attaches = sub { scalar(grep { $_->{subject} =~ m/vm-110-/ } cli('event list --kind attached')->{items}->@*) };
+    $task->call('path', $disk);
+    is($attaches->(), 2);
+    $task->deactivate($disk);
+    $task->call('path', $disk);
+    is($attaches->(), 2, 'a deactivated disk stays so');
 };
 
 subtest 'the path of a crashed device ends before another volume can get the device' => sub {
@@ -93,10 +115,12 @@ subtest 'a name that has passed to another disk gets a new device' => sub {
     $hasty->call('volume_snapshot', $disk, 'vzdump');
     is($host->read_block(scalar($host->call('map_volume', $disk, 'vzdump'))), 'later');
 
-    my $renamed = $hasty->call('rename_volume', $disk, 109, undef);
+    like($hasty->error_of('rename_volume', $disk, 109, undef), qr/active on host 'pve1'/);
+    like($hasty->error_of('vdisk_create_base', $disk), qr/active on host 'pve1'/);
+    cli('volume rename pve/tw/vm-108-disk-0 pve/tw/vm-109-disk-0');
     is(allocate(108), $disk);
     is($host->read_block($host->activate($disk)), '');
-    is($host->read_block($host->activate($renamed)), 'later');
+    is($host->read_block($host->activate('tw:vm-109-disk-0')), 'later');
 };
 
 subtest 'a cluster that does not answer is reported as inactive' => sub {

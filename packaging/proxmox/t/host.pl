@@ -49,8 +49,9 @@ my $setup = untainted(decode_json(scalar(readline(STDIN))));
 require PVE::Cluster if $setup->{is_real};
 require PVE::Storage;
 {
-    no warnings qw(once); ## no critic (ProhibitNoWarnings)
+    no warnings qw(once redefine); ## no critic (ProhibitNoWarnings)
     %Tidewater::Proxmox::Command::ENVIRONMENT = $setup->{environment}->%*;
+    *PVE::RESTEnvironment::is_worker = sub (@) { return $setup->{is_task} };
     # The tests wait for a guest's exit themselves.
     $Tidewater::Proxmox::Device::USERS_WAIT_SECONDS = 0;
     $Tidewater::Proxmox::Device::IDLE_SECONDS = $setup->{idle_seconds} if $setup->{idle_seconds};

@@ -104,6 +104,9 @@ subtest "a dead host's disks can be started, rolled back and deleted elsewhere" 
     my @disks = map { allocate($_) } 107 .. 109;
     $source->call('volume_snapshot', $disks[1], 'empty');
     $dead->write_block($_, 'written') for $dead->activate(@disks);
+    my $interrupted = allocate(110);
+    $source->activate($interrupted);
+    $dead->activate_from($source, $interrupted);
     $dead->crash;
     my @calls = (
         ['activate_volumes', [$disks[0]]],
@@ -113,6 +116,8 @@ subtest "a dead host's disks can be started, rolled back and deleted elsewhere" 
     for my $call (@calls) {
         wait_for($call->[0], sub { !$survivor->error_of(@$call) });
     }
+    wait_for('another migration', sub { eval { $survivor->activate_from($source, $interrupted) } });
+    is(holders(110), 'pve1 outgoing, pve4 incoming');
     is($survivor->read_block($survivor->activate($disks[0])), 'written');
     is($survivor->read_block($survivor->activate($disks[1])), '');
     like($dead->error_of('activate_volumes', [$disks[0]]), qr/pve4/, 'the host cannot return to its old device');

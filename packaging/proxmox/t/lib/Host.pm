@@ -57,7 +57,8 @@ my sub storage_config (%storages) {
     return $text;
 }
 
-# The settings are `storages`, with options by storage ID, and shorter `idle_seconds` and `silence_seconds`.
+# The settings are `storages`, with options by storage ID, shorter `idle_seconds` and `silence_seconds`, and `is_task`
+# if the calls come from one of Proxmox's tasks instead of a daemon.
 sub start ($class, $name, %settings) {
     my $sources = $ENV{TIDEWATER_PROXMOX_SOURCES};
     my @libraries = ("$ROOT/lib", "$ROOT/t/fake");

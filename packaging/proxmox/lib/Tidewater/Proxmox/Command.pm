@@ -58,6 +58,8 @@ my sub failure ($status, $errors) {
     # Warnings may precede the error.
     my ($line) = $errors =~ m/^(\{"error":.*)$/m;
     my $error = defined($line) ? decode_json($line)->{error} : { message => $errors };
+    # A user of Proxmox cannot give the command any flags.
+    delete $error->{hint} if ($error->{hint} // '') =~ m/(?:\A|\s)--[a-z]/;
     my $message = join('; ', grep { defined && length } $error->@{qw(message hint)});
     $message =~ s/\s+/ /g;
     $message ||= "the command ended with status $status";

@@ -22,6 +22,14 @@ our $USERS_WAIT_SECONDS = 10;
 my $GROWTH_WAIT_SECONDS = 30;
 my $POLL_SECONDS = 0.1;
 
+# When the task that runs in this process last activated each path.
+my %activated_at;
+
+# A daemon lives too long for its activations to mean anything later.
+my sub is_task () {
+    return PVE::RESTEnvironment->can('is_worker') && PVE::RESTEnvironment->is_worker;
+}
+
 # Excludes other changes to the devices of this disk, until the result goes out of scope.
 sub exclude_others ($disk) {
     make_path($disk->link_directory, { mode => oct('0700') });
@@ -82,16 +90,30 @@ sub activate ($disk, $snapname = undef, $is_destination = 0) {
     my $lock = exclude_others($disk);
     my $failure = attach($disk, $snapname);
     if ($failure && $failure->{code} eq 'Conflict' && $is_destination && !$snapname) {
+        # The destination of an earlier migration may have died.
+        fence_dead_hosts($disk);
         tidewater($disk->scfg, qw(attach announce --expires-in=1m), $disk->volume);
         $failure = attach($disk, $snapname);
         withdraw($disk) if $failure;
     }
     die $failure->{message} if $failure;
+    $activated_at{ $disk->path($snapname) } = now() if is_task();
     return $disk->path($snapname);
+}
+
+# Activates a disk again if this task did so long ago. A restore activates all disks at once, and then fills one after
+# another, so the later ones become idle before it asks for their paths.
+sub renew ($disk, $snapname) {
+    my $since = $activated_at{ $disk->path($snapname) } // return;
+    return if now() - $since < $IDLE_SECONDS / 4;
+    # Proxmox also asks for paths while it cleans up.
+    eval { activate($disk, $snapname); 1 } or warn $@;
+    return;
 }
 
 # Returns a failure, or undef. A device can be gone despite a failure, which then reports its lost writes.
 my sub detach ($disk, $path) {
+    delete $activated_at{$path};
     my $failure = persist($disk, $USERS_WAIT_SECONDS, ['Conflict'], qw(volume device detach), $path);
     unlink($path) if !-e $path;
     return $failure && $failure->{code} ne 'NotFound' ? $failure : undef;
@@ -124,15 +146,25 @@ sub active_snapshots ($disk) {
     return map { m/\A\Q$name\E\@(.+)\z/ ? $1 : () } readdir($directory);
 }
 
-# Ends the attachments that guests on dead hosts have left, which would block a deletion or a rollback for ever.
+# Ends the attachments that guests on dead hosts have left, which would block the disk for ever. Returns the others.
 sub fence_dead_hosts ($disk) {
+    my @living;
     for my $holder (tidewater($disk->scfg, qw(attach list), $disk->volume)->{items}->@*) {
-        next if $holder->{program} !~ m{\Avm/[0-9]+\z};
-        next if ($holder->{heartbeatAgeSeconds} // 0) < $SILENCE_SECONDS;
-        my ($session) = $holder->{session} =~ m/\A([0-9]+)\z/ or die "invalid session id\n";
-        tidewater($disk->scfg, qw(attach detach --yes), $session);
+        my $is_silent = ($holder->{heartbeatAgeSeconds} // 0) >= $SILENCE_SECONDS;
+        if ($is_silent && $holder->{program} =~ m{\Avm/[0-9]+\z}) {
+            my ($session) = $holder->{session} =~ m/\A([0-9]+)\z/ or die "invalid session id\n";
+            tidewater($disk->scfg, qw(attach detach --yes), $session);
+        } else {
+            push @living, $holder;
+        }
     }
-    return;
+    return @living;
+}
+
+# Tidewater renames a volume that is in use, so another host's path would lead to what is now another guest's disk.
+sub check_no_writer ($disk) {
+    my ($writer) = grep { $_->{mode} =~ m/\A(?:exclusive|shared)\z/ } fence_dead_hosts($disk) or return;
+    die "disk '" . $disk->volid . "' is active on host '$writer->{host}'; stop its guest, or wait a minute\n";
 }
 
 # Waits until the device, if there is one, has followed a resize. QEMU refuses to grow beyond its device.

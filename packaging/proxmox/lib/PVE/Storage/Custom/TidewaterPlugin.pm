@@ -195,6 +195,7 @@ sub parse_volname ($class, $volname, @) {
 
 sub path ($class, $scfg, $volname, $storeid, $snapname = undef, @) {
     my $disk = disk($storeid, $scfg, $volname);
+    Tidewater::Proxmox::Device::renew($disk, $snapname);
     my $path = $disk->path($snapname);
     return wantarray ? ($path, $disk->owner, 'images') : $path;
 }
@@ -244,6 +245,7 @@ sub rename_volume ($class, $scfg, $storeid, $volname, $vmid, $name = undef, @) {
     die "a rename cannot create or undo a template\n" if $renamed->is_template != $disk->is_template;
     my $lock = Tidewater::Proxmox::Device::exclude_others($disk);
     release_all($disk);
+    Tidewater::Proxmox::Device::check_no_writer($disk);
     tidewater($scfg, qw(volume rename), $disk->volume, $renamed->volume);
     return $renamed->volid;
 }
@@ -275,6 +277,7 @@ sub create_base ($class, $storeid, $scfg, $volname, @) {
     my $template = $disk->renamed($disk->name =~ s/\Avm-/base-/r);
     my $lock = Tidewater::Proxmox::Device::exclude_others($disk);
     release_all($disk);
+    Tidewater::Proxmox::Device::check_no_writer($disk);
     # The rename comes last, so a template always has its snapshot. An interrupted attempt may have left an older one.
     delete_snapshot($disk, $disk->template_snapshot);
     tidewater($scfg, qw(snapshot create), $disk->template_snapshot);
