@@ -56,6 +56,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let scratch = ScratchDir::create(None)?;
     let directory = scratch.path();
     let (cluster, holders) = start(directory, lifetime)?;
+    cluster.block_on(await_health(&cluster))?;
     let end = Instant::now() + Duration::from_secs(seconds);
     let program = Credentials::load(directory.join("p"), Mode::Require)?;
     let client = tidewater_client::Cluster::builder()
@@ -111,6 +112,17 @@ fn start(directory: &Path, lifetime: u64) -> anyhow::Result<(Cluster, Vec<PathBu
         )?;
     }
     Ok((cluster, subjects.iter().map(|(name, _)| directory.join(name)).collect()))
+}
+
+/// The set-up revokes the first certificates, which `health` reports until every process has the new list.
+async fn await_health(cluster: &Cluster) -> anyhow::Result<()> {
+    let began = Instant::now();
+    loop {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let groups = cluster.control().get_health(rpc::Empty {}).await?.groups;
+        let Some(group) = groups.first() else { return Ok(()) };
+        ensure!(began.elapsed() < Duration::from_mins(1), "{} outlasts the set-up", group.code);
+    }
 }
 
 /// Fails at the first I/O error or stale read.

@@ -98,7 +98,7 @@ item! {
 
 pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Attach(args) => attach::run(context, *args).await,
+        Verb::Attach(args) => Box::pin(attach::run(context, *args)).await,
         Verb::Detach { device, force } => {
             let mount = find(&device)?;
             if let Some(directory) = &mount.directory {

@@ -259,7 +259,7 @@ pub(crate) async fn run(context: &Context, verb: Verb) -> Result<(), Failure> {
             show_settings(context, view)?;
             super::predict::show_hold(context, name).await
         }
-        Verb::Mount(args) => super::mount::mount(context, args).await,
+        Verb::Mount(args) => Box::pin(super::mount::mount(context, args)).await,
         Verb::Device(verb) => super::device::run(context, verb).await,
         Verb::Unmount { directory, force } => super::mount::unmount(context, &directory, force),
         Verb::Resize { name, size } => resize(context, name, size).await,
