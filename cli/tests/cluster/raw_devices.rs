@@ -1,27 +1,21 @@
 //! Options of `volume device attach`. The tests in `proxmox.rs` cover links, idle devices and handovers.
 
-use std::{
-    fs,
-    os::unix::fs::FileExt as _,
-    sync::atomic::{AtomicU64, Ordering},
-    thread,
-};
+use std::{fs, os::unix::fs::FileExt as _, thread};
 
-use tidewater_cli::harness::{ClusterSpec, DeviceSpec, wait_until};
+use serde_json::Value;
+use tidewater_cli::harness::{ClusterSpec, DeviceSpec};
 
 use crate::{
     health::await_finding,
     mounting::{Host, is_possible},
-    shell::LIMIT,
 };
 
 /// Writes one block in each MiB, which fills a cluster with little I/O.
-fn write_sparsely(path: &str, mebibytes: u64, written: &AtomicU64) -> std::io::Result<()> {
+fn write_sparsely(path: &str, mebibytes: u64) -> std::io::Result<()> {
     let device = fs::File::options().write(true).open(path)?;
     for mebibyte in 0..mebibytes {
         device.write_all_at(&[7; 4096], mebibyte << 20)?;
         device.sync_data()?;
-        written.fetch_add(1, Ordering::Relaxed);
     }
     Ok(())
 }
@@ -42,27 +36,24 @@ fn writes_wait_for_space_also_after_a_restart_of_the_server() {
     }
     host.ok("volume device attach filler --link ./filler");
     host.ok("volume device attach guest --link ./guest --wait-for-space");
-    let refusal =
-        write_sparsely(&host.path("filler"), 1024, &AtomicU64::default()).expect_err("full");
+    let refusal = write_sparsely(&host.path("filler"), 1024).expect_err("full");
     let detached = host.run("volume device detach ./filler").expect_code(1);
     assert!(detached.stderr.contains("no space left"), "{refusal}: {}", detached.stderr);
     await_finding(&host.cluster, "NODE_FULL");
 
-    let written = AtomicU64::default();
     let path = host.path("guest");
-    thread::scope(|scope| {
-        let writer = scope.spawn(|| write_sparsely(&path, 64, &written));
-        wait_until("the device to stall", LIMIT, || {
-            let list = host.run("volume device list").stdout;
-            (list.contains("stalled") || writer.is_finished()).then_some(()).ok_or(list)
-        })
-        .expect("it stalls");
-        host.ok("volume device restart guest");
-        assert!(written.load(Ordering::Relaxed) < 64 && !writer.is_finished());
-        host.ok("volume delete filler --yes");
-        host.ok("volume trash purge v1 --confirm filler");
-        writer.join().expect("no panic").expect("no write fails");
-    });
+    // A scoped thread would keep a failed test waiting for space.
+    let writer = thread::spawn(move || write_sparsely(&path, 64));
+    let is_waiting = |device: &Value| {
+        assert!(!writer.is_finished(), "the writer did not wait");
+        device["state"] == "stalled"
+    };
+    host.await_device("a stall", is_waiting);
+    host.ok("volume device restart guest");
+    host.await_device("another stall", is_waiting);
+    host.ok("volume delete filler");
+    host.ok("volume trash purge v1 --confirm filler");
+    writer.join().expect("no panic").expect("no write fails");
     host.ok("volume device detach ./guest");
 }
 
