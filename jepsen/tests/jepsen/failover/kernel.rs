@@ -67,6 +67,21 @@ tidewater volume device restart disk --timeout 2m
 tidewater volume set disk --bandwidth-limit none
 await '[ -e /tmp/read ] && [ "$(blockdev --getsize64 "$device")" = 335544320 ]'
 tidewater volume device detach "$device" --timeout 1m
+
+# A repeated attach revives a stopped device, whose link then dangles after the idle detach.
+attach() { tidewater volume device attach disk --link /tmp/link --accept-handover --detach-idle 20s --timeout 2m -o name; }
+device=$(attach)
+exec 7</tmp/link
+server=$(field serverPid)
+kill -STOP "$server" "$(field keeperPid)" && kill -9 "$server" "$(field keeperPid)"
+await '[ "$(field state)" = stopped ]'
+[ "$(attach 7<&-)" = "$device" ]
+e2fsck -fn /tmp/link
+exec 7<&-
+await '[ -z "$(field state)" ]'
+[ -L /tmp/link ]
+[ ! -e /tmp/link ]
+
 tidewater volume mount disk /mnt
 tidewater volume mount disk /second --take-over
 if tidewater volume unmount /mnt --timeout 1m; then false; fi
