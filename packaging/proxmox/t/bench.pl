@@ -71,7 +71,7 @@ report("first write on another host after a host's death", sub ($run) {
 
 my $silent = listener();
 my %down = ('tidewater-endpoint' => '127.0.0.1:' . $silent->sockport);
-my $cut_off = Host->start('pve2', storages => { tw => \%down });
+my $cut_off = Host->start('pve2', storages => { tw => \%down }, keeps_deadline => 1);
 report('`status` while no meta node answers', sub ($run) {
     return seconds_of(sub { $cut_off->call('storage_info') });
 });

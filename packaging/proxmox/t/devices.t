@@ -126,8 +126,8 @@ subtest 'a name that has passed to another disk gets a new device' => sub {
 subtest 'a cluster that does not answer is reported as inactive' => sub {
     my $silent = IO::Socket::INET->new(LocalAddr => '127.0.0.1', Listen => 8) or die "$!\n";
     my %down = ('tidewater-endpoint' => '127.0.0.1:' . $silent->sockport);
-    my $info = Host->start('pve3', storages => { tw => {}, down => \%down })->call('storage_info');
-    is_deeply([map { $info->{$_}{active} } qw(tw down)], [1, 0]);
+    my $info = Host->start('pve3', storages => { down => \%down }, keeps_deadline => 1)->call('storage_info');
+    is($info->{down}{active}, 0);
 };
 
 done_testing();

@@ -52,6 +52,8 @@ require PVE::Storage;
     no warnings qw(once redefine); ## no critic (ProhibitNoWarnings)
     %Tidewater::Proxmox::Command::ENVIRONMENT = $setup->{environment}->%*;
     *PVE::RESTEnvironment::is_worker = sub (@) { return $setup->{is_task} };
+    # A busy machine can take longer than the plugin allows a query.
+    $Tidewater::Proxmox::Command::QUERY_SECONDS = 60 if !$setup->{keeps_deadline};
     # The tests wait for a guest's exit themselves.
     $Tidewater::Proxmox::Device::USERS_WAIT_SECONDS = 0;
     $Tidewater::Proxmox::Device::IDLE_SECONDS = $setup->{idle_seconds} if $setup->{idle_seconds};

@@ -58,7 +58,7 @@ my sub storage_config (%storages) {
 }
 
 # The settings are `storages`, with options by storage ID, shorter `idle_seconds` and `silence_seconds`, and `is_task`
-# if the calls come from one of Proxmox's tasks instead of a daemon.
+# if the calls come from one of Proxmox's tasks instead of a daemon. `keeps_deadline` keeps the short one of queries.
 sub start ($class, $name, %settings) {
     my $sources = $ENV{TIDEWATER_PROXMOX_SOURCES};
     my @libraries = ("$ROOT/lib", "$ROOT/t/fake");

@@ -21,7 +21,7 @@ our %ENVIRONMENT = (
 );
 
 # `pvestatd` asks all storages in turn, so one that is down must answer quickly.
-my $QUERY_SECONDS = 3;
+our $QUERY_SECONDS = 3;
 my %EXIT_CODES = (3 => 'NotFound', 4 => 'Conflict', 5 => 'Unreachable', 9 => 'TimedOut');
 
 sub now () {
