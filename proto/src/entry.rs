@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::{
     checksum::{self, BadSum},
     erasure::ChunkSet,
-    geometry::{BLOCK_BYTES, Extent},
+    geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent, SNAPSHOT_AREA},
     ids::{BaseId, OpId, Position, Token},
 };
 
@@ -42,9 +42,31 @@ pub enum Change<P> {
         /// The chunks that are inherited, each of them entirely.
         chunks: Box<ChunkSet>,
     },
+    /// Gives a chunk of the snapshot area the contents that a live chunk has at this point of the log. Each replica
+    /// takes them from its own store. The target is allocated even if the source is a hole. Requires feature level 5.
+    Copy {
+        /// A chunk below the snapshot area, neither coded nor inherited.
+        from: u32,
+        /// A chunk of the snapshot area.
+        to: u32,
+    },
 }
 
 impl<P> Change<P> {
+    /// Decodes a [`Copy`](Self::Copy). Returns `None` unless `from` is a live chunk, and `target` is exactly one chunk
+    /// of the snapshot area.
+    pub fn copy(from: u32, target: Extent) -> Option<Self> {
+        let to = target.chunks().start;
+        let is_valid =
+            from < SNAPSHOT_AREA.start && SNAPSHOT_AREA.contains(&to) && target == chunk_extent(to);
+        is_valid.then_some(Self::Copy { from, to })
+    }
+
+    /// Returns the range that needs space after this change, if any.
+    pub fn written(&self) -> Option<Extent> {
+        self.extent().filter(|_| matches!(self, Self::Write { .. } | Self::Copy { .. }))
+    }
+
     /// Returns the modified range, if any.
     pub fn extent(&self) -> Option<Extent> {
         match self {
@@ -52,8 +74,14 @@ impl<P> Change<P> {
             Self::Write { extent, .. } | Self::Zero { extent, .. } | Self::Code { extent, .. } => {
                 Some(*extent)
             }
+            Self::Copy { to, .. } => Some(chunk_extent(*to)),
         }
     }
+}
+
+fn chunk_extent(chunk: u32) -> Extent {
+    let blocks = CHUNK_BLOCKS as u32;
+    Extent::of_blocks(chunk * blocks..(chunk + 1) * blocks)
 }
 
 /// One entry of a segment's log.

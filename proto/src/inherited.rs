@@ -210,7 +210,7 @@ impl InheritedMap {
         match change {
             Change::Inherit { chunks } => *self = Self::of(**chunks),
             Change::Write { extent, .. } | Change::Zero { extent, .. } => self.remove(*extent),
-            Change::Activate | Change::Code { .. } => {}
+            Change::Activate | Change::Code { .. } | Change::Copy { .. } => {}
         }
     }
 

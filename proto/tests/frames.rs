@@ -90,6 +90,20 @@ fn code_entries_and_coded_maps_round_trip_and_cover_only_whole_chunks() {
     }
 }
 
+#[test]
+fn a_copy_entry_goes_from_a_live_chunk_to_the_snapshot_area() {
+    for (from, to) in [(0, 1), (1_024, 1_025), (u32::MAX, 1_025)] {
+        let decoded = decode(&encode(&samples::copy_entry(from, to)));
+        assert!(matches!(decoded, Err(FrameError::Malformed { .. })), "{decoded:?}");
+    }
+}
+
+#[test]
+fn a_client_cannot_request_a_copy() {
+    let request = samples::request(Action::Copy { from: 0, to: 1_025 });
+    assert!(matches!(decode(&encode(&request)), Err(FrameError::Kind { .. })));
+}
+
 /// Golden sums of one frame of each kind: a change here is a change of the wire format and needs a new
 /// version.
 #[test]

@@ -120,6 +120,7 @@ const CHANGE_WRITE: u32 = 1;
 const CHANGE_ZERO: u32 = 2;
 const CHANGE_CODE: u32 = 3;
 const CHANGE_INHERIT: u32 = 4;
+const CHANGE_COPY: u32 = 5;
 const FLAG: u16 = 1;
 /// Bit set on a chunk index in `CopyBegin` if the transfer will send that chunk's image.
 const CHUNK_FOLLOWS: u32 = 1 << 31;

@@ -423,6 +423,14 @@ pub enum Action<P> {
         /// The contents in the parent snapshot.
         data: P,
     },
+    /// Appends a [`Change::Copy`](crate::entry::Change::Copy). The reply is [`Reply::Differs`] if some replica might
+    /// not have the source in its store. Only a primary requests this, of its own replica: no frame decodes to it.
+    Copy {
+        /// A live chunk.
+        from: u32,
+        /// A chunk of the snapshot area.
+        to: u32,
+    },
 }
 
 /// Answer to a [`Request`].

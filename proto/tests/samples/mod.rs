@@ -215,7 +215,12 @@ pub(crate) fn one_of_each(x: Extent) -> Vec<Frame> {
     }
     frames.push(peer(ToPrimary::Tail { entry: entry(inherit), last: position(9) }));
     frames.push(peer(FromPrimary::CopyEnd { copy, at: position(3), applied }));
+    frames.push(copy_entry(1_023, 65_535));
     frames
+}
+
+pub(crate) fn copy_entry(from: u32, to: u32) -> Frame {
+    peer(ToPrimary::Tail { entry: entry(Change::Copy { from, to }), last: position(9) })
 }
 
 /// Returns a frame of each kind used in a transfer to a learner.

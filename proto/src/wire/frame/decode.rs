@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    CHANGE_ACTIVATE, CHANGE_CODE, CHANGE_INHERIT, CHANGE_WRITE, CHANGE_ZERO, CHUNK_FOLLOWS, FLAG,
-    Frame, FrameError, LEASE_BYTES, kind,
+    CHANGE_ACTIVATE, CHANGE_CODE, CHANGE_COPY, CHANGE_INHERIT, CHANGE_WRITE, CHANGE_ZERO,
+    CHUNK_FOLLOWS, FLAG, Frame, FrameError, LEASE_BYTES, kind,
 };
 use crate::{
     coded::CodedMap,
@@ -246,6 +246,11 @@ impl Decoder<'_> {
             CHANGE_INHERIT => {
                 let chunks = ChunkSet::from_bytes(&self.body).ok_or_else(|| self.malformed())?;
                 Change::Inherit { chunks: Box::new(chunks) }
+            }
+            CHANGE_COPY => {
+                let from = <[u8; 4]>::try_from(&self.body[..]).map_err(|_| self.malformed())?;
+                Change::copy(u32::from_le_bytes(from), self.stored_extent()?)
+                    .ok_or_else(|| self.malformed())?
             }
             _ => return Err(self.malformed()),
         };

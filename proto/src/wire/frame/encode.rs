@@ -6,8 +6,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 
 use super::{
-    CHANGE_ACTIVATE, CHANGE_CODE, CHANGE_INHERIT, CHANGE_WRITE, CHANGE_ZERO, CHUNK_FOLLOWS, FLAG,
-    Frame, LEASE_BYTES, kind,
+    CHANGE_ACTIVATE, CHANGE_CODE, CHANGE_COPY, CHANGE_INHERIT, CHANGE_WRITE, CHANGE_ZERO,
+    CHUNK_FOLLOWS, FLAG, Frame, LEASE_BYTES, kind,
 };
 use crate::{
     entry::{Change, Entry, Payload},
@@ -136,6 +136,8 @@ impl Encoder {
                 self.data(data);
                 kind::COPY_UP
             }
+            // No frame has this kind, so the receiver rejects it.
+            Action::Copy { .. } => 0,
         };
     }
 
@@ -232,6 +234,11 @@ impl Encoder {
             Change::Inherit { chunks } => {
                 self.body = chunks.to_bytes().into();
                 CHANGE_INHERIT
+            }
+            Change::Copy { from, .. } => {
+                self.extent(entry.change.extent().expect("a copy changes its target"));
+                self.body = Bytes::copy_from_slice(&from.to_le_bytes());
+                CHANGE_COPY
             }
         }
         .into();
