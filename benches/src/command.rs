@@ -309,8 +309,12 @@ mod tests {
     fn every_feature_benchmark_of_the_results_page_is_a_subcommand() {
         let spans = include_str!("../../docs/results.md").split('`');
         let commands = spans.filter_map(|span| span.strip_prefix("make bench-"));
-        // The Makefile has a rule of its own for this one, which runs a script.
-        let commands: Vec<_> = commands.filter(|&command| command != "kubernetes").collect();
+        // A benchmark with a rule of its own in the Makefile runs a script instead.
+        let has_rule = |command: &str| {
+            let name = command.split_whitespace().next().unwrap_or_default();
+            include_str!("../../Makefile").contains(&format!("bench-{name}:"))
+        };
+        let commands: Vec<_> = commands.filter(|command| !has_rule(command)).collect();
         assert!(commands.len() > 8, "{commands:?}");
         for command in commands {
             let line = format!("tidewater-bench {}", command.replace("ARGS=", "").replace('"', ""));
