@@ -65,6 +65,18 @@ replace() {
   sleep 2
   retry "$old" health
 }
+# clone_io BINARY EXPORT FILE [COMMAND...]: runs qemu-io commands through a gateway and on a reference file, and compares the two.
+clone_io() {
+  local address=127.0.0.1:$((base_port + 52)) target
+  "$1" gateway run --export "$2" --listen "$address" --metrics-listen 127.0.0.1:0 >>"$work/gateway-2.log" 2>&1 &
+  pid_of[gateway-2]=$!
+  retry nbdinfo "nbd://$address/$2"
+  if [ $# -gt 3 ]; then
+    for target in "nbd://$address/$2" "$work/$3"; do printf '%s\n' "${@:4}" | qemu-io -f raw "$target" >/dev/null; done
+  fi
+  qemu-img compare -q -f raw -F raw "nbd://$address/$2" "$work/$3"
+  halt TERM gateway-2
+}
 
 create_cluster "$old" 3 5 --size 32MiB
 stored
@@ -89,6 +101,19 @@ migrate() {
   echo "migrated to $2"
 }
 
+# overwrite_after_snapshot NAME BYTE: the release takes a snapshot, and changes whole chunks and a block.
+overwrite_after_snapshot() {
+  "$old" snapshot create "history@$1" >/dev/null
+  cp "$work/history.raw" "$work/history-$1.raw"
+  clone_io "$old" history history.raw "write -P $2 $(($2 - 1))M 2M" "write -P $2 $(($2 + 1))M 4k"
+}
+if $has_level_1; then
+  truncate -s 8M "$work/history.raw"
+  "$old" volume create history --size 8MiB >/dev/null
+  clone_io "$old" history history.raw 'write -P 9 0 8M'
+  overwrite_after_snapshot released 1
+fi
+
 for name in chunkserver-1 meta-1; do
   replace "$new" $name
   replace "$old" $name
@@ -102,6 +127,7 @@ for name in chunkserver-{1,2,3} meta-{1,2,3} chunkserver-{4,5}; do
     # A new leader must keep the features of level 1 working, with old chunkservers and an old follower.
     retry is_led_by 2
     "$old" snapshot create v@mixed >/dev/null
+    overwrite_after_snapshot mixed 2
     migrate "$old" s1,s2,s3
     retry states_agree
   fi
@@ -136,18 +162,13 @@ fi
 for servers in s3,s4,s5 s1,s2,s3; do migrate "$new" $servers; done
 "$new" volume unpin v >/dev/null
 
-# clone_io BINARY EXPORT FILE [COMMAND...]: runs qemu-io commands through a gateway and on a reference file, and compares the two.
-clone_io() {
-  local address=127.0.0.1:$((base_port + 52)) target
-  "$1" gateway run --export "$2" --listen "$address" --metrics-listen 127.0.0.1:0 >>"$work/gateway-2.log" 2>&1 &
-  pid_of[gateway-2]=$!
-  retry nbdinfo "nbd://$address/$2"
-  if [ $# -gt 3 ]; then
-    for target in "nbd://$address/$2" "$work/$3"; do printf '%s\n' "${@:4}" | qemu-io -f raw "$target" >/dev/null; done
-  fi
-  qemu-img compare -q -f raw -F raw "nbd://$address/$2" "$work/$3"
-  halt TERM gateway-2
-}
+if $has_level_1; then
+  overwrite_after_snapshot finalized 3
+  clone_io "$old" history history.raw 'write -P 4 0 8M'
+  for name in released mixed finalized; do clone_io "$old" history@$name history-$name.raw; done
+  echo "snapshots from before, during and after the upgrade stay exact when the release overwrites whole chunks"
+fi
+
 # The release must cope with chunks of which a clone, or its parent, has only some blocks.
 if $has_level_1; then
   truncate -s 8M "$work/clone.raw"
@@ -202,15 +223,14 @@ if $raises_level; then
   start "$new" meta-1
   retry states_agree
   echo "the released meta node refuses the finalized directory"
-  # Earlier releases stop at the directory's format, before they register.
   if $has_level_4; then
     halt TERM chunkserver-5
     start "$old" chunkserver-5
-    retry grep -q 'upgrade it' "$work/chunkserver-5.log"
+    retry grep -q 'has format version 9' "$work/chunkserver-5.log"
     refused wait "${pid_of[chunkserver-5]}"
     start "$new" chunkserver-5
     retry "$new" health
-    echo "the finalized cluster refuses the released chunkserver"
+    echo "the released chunkserver refuses the finalized directory"
   fi
 else
   replace "$old" meta-1

@@ -100,8 +100,8 @@ fn a_copy_entry_goes_from_a_live_chunk_to_the_snapshot_area() {
 
 #[test]
 fn a_client_cannot_request_a_copy() {
-    let request = samples::request(Action::Copy { from: 0, to: 1_025 });
-    assert!(matches!(decode(&encode(&request)), Err(FrameError::Kind { .. })));
+    let frame = request(Action::Copy { from: 0, to: 1_025 });
+    assert!(matches!(decode(&encode(&frame)), Err(FrameError::Kind { .. })));
 }
 
 /// Golden sums of one frame of each kind: a change here is a change of the wire format and needs a new

@@ -9,6 +9,9 @@
 //! And entries committed during a chunk read are held until the image is sent, so that the learner is never
 //! ahead of the image. The hold is short because the rate limiter is awaited before the read.
 //!
+//! A transfer carries no `Copy` entry, because the learner's image of its source may be absent or newer (INV-COPY).
+//! The primary sequences none while a transfer runs, and restarts the transfer when an earlier one commits.
+//!
 //! An interrupted transfer restarts while its reads and messages may still be in flight. All of these carry a
 //! [`CopyId`], and neither side accepts data from another transfer.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -103,6 +106,7 @@ impl OutgoingTransfer {
             | Change::Code { .. }
             | Change::Inherit { .. }
             | Change::Activate => entry.clone(),
+            Change::Copy { .. } => unreachable!("INV-COPY: a transfer carries no `Copy` entry"),
         }
     }
 
@@ -167,14 +171,26 @@ impl<P: Clone> Replica<P> {
         own: LearnerState,
         out: &mut Vec<Effect<P>>,
     ) {
+        if self.peer_mut(learner).is_some_and(|peer| matches!(peer.part, Part::Member)) {
+            self.propose_lost(now, learner, true, out);
+        } else {
+            self.plan_transfer(learner, own, out);
+        }
+    }
+
+    /// Replaces a running transfer with one that starts at the commit point.
+    pub(super) fn restart_transfer(&mut self, learner: ReplicaId, out: &mut Vec<Effect<P>>) {
+        if let Some(Peer { part: Part::Copies(copy), .. }) = self.peer_mut(learner) {
+            let own = (copy.have, copy.missing.clone());
+            self.plan_transfer(learner, own, out);
+        }
+    }
+
+    fn plan_transfer(&mut self, learner: ReplicaId, own: LearnerState, out: &mut Vec<Effect<P>>) {
         let commit = self.commit;
         let Role::Serving(s) = &mut self.role else { return };
         let is_active = s.is_active(commit);
         let Some(peer) = s.peers.get_mut(&learner) else { return };
-        if matches!(peer.part, Part::Member) {
-            self.propose_lost(now, learner, true, out);
-            return;
-        }
         if !is_active || peer.aside {
             // Defer until the next probe. Before activation the learner may know a higher commit point than
             // this primary, and a transfer to a slow server would slow it further.

@@ -41,6 +41,7 @@ impl<P> EarlyRequest<P> {
             | Action::Flush { .. }
             | Action::ReadSnapshot { .. }
             | Action::MapSnapshot { .. }
+            | Action::Copy { .. }
             | Action::Extents { .. } => 0,
         }
     }

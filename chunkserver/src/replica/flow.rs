@@ -42,7 +42,11 @@ const SATURATED_LAG_BYTES: u64 = 3 << 20;
 pub(crate) fn entry_bytes<P>(entry: &Entry<P>) -> u64 {
     match &entry.change {
         Change::Write { extent, .. } => extent.len(),
-        Change::Activate | Change::Zero { .. } | Change::Code { .. } | Change::Inherit { .. } => 0,
+        Change::Activate
+        | Change::Zero { .. }
+        | Change::Code { .. }
+        | Change::Inherit { .. }
+        | Change::Copy { .. } => 0,
     }
 }
 
@@ -208,12 +212,17 @@ impl<P: Clone> Replica<P> {
         };
         let paced = limited && matches!(peer.part, Part::Follows);
         let full = peer.refused.is_some_and(|refused| refused.again);
+        let mut must_restart = false;
         for entry in self.log.above(peer.sent).take_while(|e| e.position.sequence <= upto) {
             let waits = peer.is_full() || full && !peer.flow.flight.is_empty();
             if limited && waits || paced && peer.flow.credit == 0 {
                 break;
             }
             let entry = match &peer.part {
+                Part::Copies(_) if matches!(entry.change, Change::Copy { .. }) => {
+                    must_restart = true;
+                    break;
+                }
                 Part::Copies(copy) => copy.as_sent(entry),
                 Part::Member | Part::Follows | Part::Probed => entry.clone(),
             };
@@ -227,7 +236,9 @@ impl<P: Clone> Replica<P> {
             out.push(Effect::Send(Envelope { segment, from, to, epoch, message }));
             previous = position;
         }
-        if peer.sent == upto {
+        if must_restart {
+            self.restart_transfer(to, out);
+        } else if peer.sent == upto {
             // A caught-up peer does not accumulate credit.
             peer.flow.credit = 0;
         } else if paced && !peer.is_full() && peer.flow.wants_turn() {

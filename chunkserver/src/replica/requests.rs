@@ -10,8 +10,10 @@ use tidewater_proto::{
 };
 
 use super::{
-    CodingEffect, Effect, Mark, Replica, RequestId, Role, Time, Waiter, applied::Seen,
-    coding::Frozen, serving::Serving,
+    CodingEffect, Effect, Mark, Replica, RequestId, Role, Time, Waiter,
+    applied::Seen,
+    coding::Frozen,
+    serving::{Part, Serving},
 };
 
 /// Maximum writes waiting to commit.
@@ -126,6 +128,14 @@ impl<P: Clone> Replica<P> {
             Action::Zero { extent, discard } => {
                 let change = Change::Zero { extent, discard };
                 let fresh = Vec::new();
+                self.write(
+                    now,
+                    PendingWrite { id, op, lowest_open, epoch, token, change, fresh, thaws: None },
+                    out,
+                );
+            }
+            Action::Copy { from, to } => {
+                let change = Change::Copy { from, to };
                 self.write(
                     now,
                     PendingWrite { id, op, lowest_open, epoch, token, change, fresh, thaws: None },
@@ -273,6 +283,9 @@ impl<P: Clone> Replica<P> {
         if write.id.has(Mark::CopiesUp) && !write.change.extent().is_some_and(is_inherited) {
             return out.push(Effect::Reply(write.id, Reply::Differs));
         }
+        if matches!(write.change, Change::Copy { from, .. } if !self.is_stored_everywhere(from)) {
+            return out.push(Effect::Reply(write.id, Reply::Differs));
+        }
         let Some(write) = self.check_coded(now, write, out) else { return };
         let waiting = self.waiters.len();
         let Role::Serving(serving) = &mut self.role else { return };
@@ -291,6 +304,16 @@ impl<P: Clone> Replica<P> {
         if let Some(write) = self.find_room(now, write, out) {
             self.sequence(now, write, out);
         }
+    }
+
+    /// Whether each replica that applies the next entry will find the chunk's contents in its own store. During a
+    /// transfer, the learner's image of the chunk may be absent or newer.
+    fn is_stored_everywhere(&self, chunk: u32) -> bool {
+        let Role::Serving(serving) = &self.role else { return false };
+        let has_transfer = serving.peers.values().any(|peer| matches!(peer.part, Part::Copies(_)));
+        !has_transfer
+            && serving.coding.tail.base_of(chunk).is_none()
+            && serving.inheritance.tail.blocks(chunk).is_empty()
     }
 
     /// Returns the write unless it must wait for a thaw, or is a thaw that would undo a newer change.

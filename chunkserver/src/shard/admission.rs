@@ -129,6 +129,7 @@ pub(super) fn payload_bytes(request: &Request<Payload>) -> usize {
         | Action::Flush { .. }
         | Action::ReadSnapshot { .. }
         | Action::MapSnapshot { .. }
+        | Action::Copy { .. }
         | Action::Extents { .. } => 0,
     }
 }

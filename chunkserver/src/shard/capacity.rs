@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use tidewater_proto::{
     entry::{Change, Payload},
     feature_level::RELEASE_0_4,
-    geometry::{CHUNK_BYTES, PAYLOAD_BYTES_MAX},
+    geometry::{CHUNK_BYTES, Extent, PAYLOAD_BYTES_MAX},
     ids::ReplicaId,
     peer::Room,
 };
@@ -161,12 +161,7 @@ pub(super) fn unallocated(
     id: ReplicaId,
     change: &Change<Payload>,
 ) -> impl Iterator<Item = u32> {
-    let chunks = match change {
-        Change::Write { extent, .. } => extent.chunks(),
-        Change::Activate | Change::Zero { .. } | Change::Code { .. } | Change::Inherit { .. } => {
-            0..0
-        }
-    };
+    let chunks = change.written().map_or(0..0, Extent::chunks);
     chunks.filter(move |&chunk| !contents.holds(id, chunk))
 }
 

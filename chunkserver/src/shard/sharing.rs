@@ -200,7 +200,10 @@ fn classify(action: &Action<Payload>) -> Option<(Direction, Extent)> {
         | Action::Compare { extent, .. }
         | Action::CopyUp { extent, .. } => Some((Direction::Write, extent)),
         // A flush covers only acknowledged writes, which have left the queue.
-        Action::Flush { .. } | Action::Extents { .. } | Action::MapSnapshot { .. } => None,
+        Action::Flush { .. }
+        | Action::Extents { .. }
+        | Action::MapSnapshot { .. }
+        | Action::Copy { .. } => None,
     }
 }
 

@@ -4,7 +4,10 @@
 //! Reads look at the active one, then at the frozen one, then at the disk.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use bytes::Bytes;
 use tidewater_proto::{
@@ -16,7 +19,7 @@ use tidewater_proto::{
 
 use super::{
     catalog::rows::Place,
-    extent_slots::{BlockPin, EXTENT_BLOCKS_MIN},
+    extent_slots::{BlockPin, ChunkId, EXTENT_BLOCKS_MIN},
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -47,6 +50,8 @@ pub(crate) enum BlockOverlay {
 pub(crate) struct ChunkOverlay {
     /// The chunk was zeroed: blocks not in `blocks` read as zeroes, whatever older layers hold.
     pub(crate) zeroed: bool,
+    /// The chunk is a copy of this one, whose older layers take the place of its own.
+    pub(crate) source: Option<u32>,
     /// Sequence of the last entry that changed the chunk.
     pub(crate) changed: Sequence,
     /// Changed blocks, numbered within the chunk.
@@ -78,6 +83,8 @@ pub(crate) struct Generation {
     large: u64,
     /// Whether any range was zeroed, in which case a stored chunk may now be empty.
     zeroes: bool,
+    /// The sources of copies that have not since been replaced entirely. A round would have to read and write them.
+    unreplaced: BTreeSet<ChunkId>,
 }
 
 /// The result of looking up a block in the overlay.
@@ -92,9 +99,15 @@ pub(crate) enum Look {
 }
 
 impl Generation {
-    /// Upper bound on the memory held. A payload counts in full, because any slice keeps it alive.
+    /// Upper bound on the memory held. A payload counts in full, because any slice keeps it alive. So does a chunk
+    /// that a round would have to copy, which bounds the round's duration.
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+        self.bytes + self.unreplaced.len() as u64 * CHUNK_BYTES
+    }
+
+    /// Whether a round would have to copy a chunk that it could rename once the chunk is overwritten.
+    pub(crate) fn awaits_overwrite(&self) -> bool {
+        !self.unreplaced.is_empty()
     }
 
     /// The part of [`bytes`](Self::bytes) that is already in reserved slots.
@@ -204,18 +217,29 @@ impl Generation {
         let Some(extent) = entry.change.extent() else { return };
         let changed = entry.position.sequence;
         self.zeroes |= matches!(entry.change, Change::Zero { .. } | Change::Code { .. });
+        if let Change::Copy { from, to } = entry.change {
+            if wanted(to) {
+                self.copy(replica, from, to, changed);
+            }
+            return;
+        }
         let chunks = self.replicas.entry(replica).or_default();
         for chunk in extent.chunks().filter(|&chunk| wanted(chunk)) {
             let over = chunks.entry(chunk).or_default();
             over.changed = changed;
             match &entry.change {
-                Change::Activate | Change::Inherit { .. } => {}
+                Change::Activate | Change::Inherit { .. } | Change::Copy { .. } => {}
                 Change::Write { data, .. } => over.write(chunk, extent, data),
                 Change::Zero { .. } | Change::Code { .. } => over.zero(chunk, extent),
             }
+            if self.unreplaced.contains(&(replica, chunk)) && over.hides_older_layers() {
+                // The contents stay the same, but the round now leaves the old slot intact for the copy.
+                over.zeroed = true;
+                self.unreplaced.remove(&(replica, chunk));
+            }
         }
         self.bytes += match &entry.change {
-            Change::Activate | Change::Inherit { .. } => 0,
+            Change::Activate | Change::Inherit { .. } | Change::Copy { .. } => 0,
             Change::Write { data, .. } => {
                 let blocks = extent.blocks().len();
                 self.large += if blocks >= EXTENT_BLOCKS_MIN { blocks as u64 } else { 0 };
@@ -227,16 +251,39 @@ impl Generation {
             }
         };
     }
+
+    /// Makes `to` consist of this generation's changes to `from`, over the older layers of `from`.
+    fn copy(&mut self, replica: ReplicaId, from: u32, to: u32, changed: Sequence) {
+        let chunks = self.replicas.entry(replica).or_default();
+        let mut copy = ChunkOverlay { source: Some(from), changed, ..ChunkOverlay::default() };
+        if let Some(source) = chunks.get(&from) {
+            assert!(source.source.is_none(), "INV-COPY: a source is not itself a copy");
+            copy.zeroed = source.zeroed;
+            copy.blocks = source.blocks.clone();
+            // No slot has these contents, so an overwrite cannot save the round any work.
+            self.bytes += CHUNK_BYTES;
+        } else {
+            self.bytes += BLOCK_OVERHEAD_BYTES;
+            self.unreplaced.insert((replica, from));
+        }
+        chunks.insert(to, copy);
+    }
 }
 
 impl ChunkOverlay {
+    fn hides_older_layers(&self) -> bool {
+        let is_partial = |block: &BlockOverlay| matches!(block, BlockOverlay::Partial(_));
+        self.zeroed || self.blocks.len() == CHUNK_BLOCKS && !self.blocks.values().any(is_partial)
+    }
+
     /// Whether these changes alone would need a slot.
     pub(crate) fn has_data(&self) -> bool {
-        self.blocks.values().any(|block| match block {
-            BlockOverlay::Whole(..) => true,
-            BlockOverlay::Zero => false,
-            BlockOverlay::Partial(sectors) => !are_zeroes(sectors),
-        })
+        self.source.is_some()
+            || self.blocks.values().any(|block| match block {
+                BlockOverlay::Whole(..) => true,
+                BlockOverlay::Zero => false,
+                BlockOverlay::Partial(sectors) => !are_zeroes(sectors),
+            })
     }
 
     fn bytes(&self) -> u64 {
@@ -246,6 +293,7 @@ impl ChunkOverlay {
     /// Records that no slot holds the current content of the blocks in `extent`.
     fn invalidate(&mut self, chunk: u32, extent: Extent) {
         self.stored = None;
+        self.source.take_if(|_| extent.whole_chunks().contains(&chunk));
         let within = |block: u32| {
             block.saturating_sub(chunk * CHUNK_BLOCKS as u32).min(CHUNK_BLOCKS as u32) as u16
         };

@@ -1,6 +1,7 @@
 //! Snapshots and clones on real processes, through the CLI, the library and a gateway.
 
 mod blocks;
+mod chunks;
 mod cost;
 mod database;
 mod faults;

@@ -403,7 +403,9 @@ pub(super) fn class(ask: &Ask<Payload>) -> Class {
         | Ask::Extents { .. }
         | Ask::ReadSnapshot { .. }
         | Ask::MapSnapshot { .. } => Class::Read,
-        Ask::Write { .. } | Ask::Compare { .. } | Ask::CopyUp { .. } => Class::Write,
+        Ask::Write { .. } | Ask::Compare { .. } | Ask::CopyUp { .. } | Ask::Copy { .. } => {
+            Class::Write
+        }
         Ask::Zero { .. } => Class::Zero,
         Ask::Flush { .. } => Class::Flush,
     }

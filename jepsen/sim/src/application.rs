@@ -21,6 +21,7 @@ use crate::{
     lasting::CANARY,
     meta::{Call, VOLUME},
     net::Site,
+    overwrites::OVERWRITER,
     queue::{MS, Micros, SECOND},
     snapshot::{READER, WRITER},
     world::{Event, World},
@@ -116,7 +117,9 @@ impl World {
             return self.draw_alone(client, process);
         }
         let layout = self.settings.layout;
-        let window = self.random.within(0..layout.registers() / layout.window());
+        // Overwrites of whole chunks would erase registers of the first and the last window.
+        let margin = u64::from(self.overwrites.enabled);
+        let window = self.random.within(margin..layout.registers() / layout.window() - margin);
         let first = self.random.within(0..layout.window());
         let span = 1 + self.random.within(0..layout.window() - first);
         let register = window * layout.window() + first;
@@ -205,6 +208,9 @@ impl World {
     pub(crate) fn part_done(&mut self, client: u32, process: usize, part: Part, done: PartDone) {
         if process == CANARY {
             return self.canary_done(part, done);
+        }
+        if process == OVERWRITER {
+            return self.overwrite_done(done);
         }
         if [WRITER, READER].contains(&process) {
             return self.link_done(process, done);

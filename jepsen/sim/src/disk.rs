@@ -33,6 +33,16 @@ const OVERLAY_BYTES: u64 = 256 << 10;
 const JOURNAL: Shape = Shape { files: 4, file_bytes: 128 << 10 };
 /// The journal of a run with snapshots or erasure coding, whose entries carry entire chunks.
 const LARGE_JOURNAL: Shape = Shape { files: 4, file_bytes: 4 << 20 };
+/// An overlay in which a chunk's copy and its overwrite can share a round.
+const LARGE_OVERLAY_BYTES: u64 = 4 << 20;
+
+/// The sizes of a server's journal and overlay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Buffers {
+    Small,
+    LargeJournal,
+    Large,
+}
 
 /// A fault applied to one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -383,13 +393,10 @@ impl Disks {
     /// # Errors
     ///
     /// [`OpenError`].
-    pub(crate) fn open(
-        &self,
-        server: ServerId,
-        large_journal: bool,
-    ) -> Result<Arc<Store>, OpenError> {
+    pub(crate) fn open(&self, server: ServerId, buffers: Buffers) -> Result<Arc<Store>, OpenError> {
         let mut config = StoreConfig::new("simulated", 1);
-        config.overlay_bytes = OVERLAY_BYTES;
+        config.overlay_bytes =
+            if buffers == Buffers::Large { LARGE_OVERLAY_BYTES } else { OVERLAY_BYTES };
         config.probation = Some(PROBATION);
         config.devices.push(device("d1", Tier::Nvme, CAPACITY_BYTES));
         config.devices.push(device("d2", Tier::Ssd, CAPACITY_BYTES));
@@ -400,7 +407,7 @@ impl Disks {
             crew: Execution::Inline,
             time: self.power.clone(),
             new_store: [self.generation ^ (server.0 as u8).rotate_left(4); 16],
-            shape: if large_journal { LARGE_JOURNAL } else { JOURNAL },
+            shape: if buffers == Buffers::Small { JOURNAL } else { LARGE_JOURNAL },
         };
         Store::open_on(config, &Identity { cluster: CLUSTER.to_owned(), server }, backends)
     }
@@ -479,11 +486,11 @@ mod tests {
     fn power_fails_at_the_chosen_operation_and_new_disks_form_a_new_store() {
         let mut disks = Disks::new(1);
         disks.lose_power_in(3);
-        assert!(disks.open(ServerId(1), false).is_err() && disks.are_off());
+        assert!(disks.open(ServerId(1), Buffers::Small).is_err() && disks.are_off());
         let next = disks.after_crash(Keep::All, &mut Random::new(1));
-        let opened = next.open(ServerId(1), false).expect("opens");
+        let opened = next.open(ServerId(1), Buffers::Small).expect("opens");
         drop(opened);
-        assert!(next.open(ServerId(2), false).is_err(), "of another server");
-        assert!(next.replaced().open(ServerId(2), false).is_ok());
+        assert!(next.open(ServerId(2), Buffers::Small).is_err(), "of another server");
+        assert!(next.replaced().open(ServerId(2), Buffers::Small).is_ok());
     }
 }

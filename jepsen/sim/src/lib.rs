@@ -27,6 +27,7 @@
 //! | `migration` | migrations, faults aimed at their states, and the INV-MIG checker |
 //! | `planner` | a skewed load on which the production planner hands over and copies segments |
 //! | `snapshot` | snapshots under a chain of dependent writes, and the INV-SNAP checker |
+//! | `overwrites` | overwrites of whole chunks beside those snapshots |
 //! | `clone` | inherited chunks, and faults aimed at their replacement |
 //! | `erasure` | encoding and thawing, faults aimed at bases, and the INV-CODED checker |
 //! | `sharing` | volumes that compete for one device, and the INV-FAIR checker |
@@ -69,6 +70,7 @@ mod migration;
 mod mutant;
 mod nemesis;
 mod net;
+mod overwrites;
 mod planner;
 mod probes;
 mod queue;

@@ -43,6 +43,9 @@ struct Args {
     /// Also take snapshots under a chain of dependent writes.
     #[arg(long)]
     snapshots: bool,
+    /// Like --snapshots, and also overwrite whole chunks.
+    #[arg(long, conflicts_with_all = ["clone", "lasting", "saturation"])]
+    overwrites: bool,
     /// Start the volume as a clone, and aim faults at the replacement of its inherited chunks.
     #[arg(long)]
     clone: bool,
@@ -116,6 +119,9 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
     if snapshots {
         world.take_snapshots();
     }
+    if args.overwrites {
+        world.overwrite_chunks();
+    }
     if args.links {
         world.break_links();
     }
@@ -146,6 +152,7 @@ fn run_seed(plan: &Plan, args: &Args, stalls: &Mutex<Stalls>) -> anyhow::Result<
         format!("\n  FAILED {why}\n  again: {}{sick}{hosts}", plan.lasting_command())
     } else {
         let flag = if snapshots { " --snapshots" } else { "" };
+        let flag = if args.overwrites { " --overwrites" } else { flag };
         let erasure = if args.erasure { " --erasure" } else { "" };
         let clone = if args.clone { " --clone" } else { "" };
         let full = if args.full_disks { " --full-disks" } else { "" };

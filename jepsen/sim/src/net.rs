@@ -226,7 +226,7 @@ fn damage(mut frame: Frame, place: u64) -> Frame {
             | Action::Compare { data, .. }
             | Action::CopyUp { data, .. } => Some(data),
             Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } => None,
-            Action::Read { .. } | Action::Zero { .. } => None,
+            Action::Read { .. } | Action::Zero { .. } | Action::Copy { .. } => None,
             Action::Extents { .. } | Action::Flush { .. } => None,
         },
         Frame::Reply { reply: Reply::Data(data), .. } => Some(data),
@@ -237,7 +237,8 @@ fn damage(mut frame: Frame, place: u64) -> Frame {
                 Change::Activate
                 | Change::Zero { .. }
                 | Change::Code { .. }
-                | Change::Inherit { .. } => None,
+                | Change::Inherit { .. }
+                | Change::Copy { .. } => None,
             },
             PeerMessage::Primary(FromPrimary::CopyChunk { image, .. }) => image.as_mut(),
             _ => None,
@@ -348,6 +349,7 @@ impl World {
     /// Delivers a frame, unless its connection is closed or partitioned or the receiver is paused.
     pub(crate) fn arrive(&mut self, key: LinkKey, generation: u64, forward: bool, frame: Frame) {
         let (from, to) = ends(key, forward);
+        self.overwrites.count_copy(&frame);
         // Forged grants cross partitions.
         let forged = self.mutant == Some(Mutant::ForgedLease) && matches!(frame, Frame::Leases(_));
         let stalls =

@@ -25,7 +25,7 @@ use crate::{
     address_of,
     clock::DriftingClock,
     content::SEGMENT_BYTES,
-    disk::{CAPACITY_BYTES, Disks},
+    disk::{Buffers, CAPACITY_BYTES, Disks},
     meta::Call,
     mutant::Mutant,
     net::Site,
@@ -266,9 +266,16 @@ impl World {
         if server.run == RunId(0) || !reuse {
             server.run = run;
         }
+        let buffers = if self.overwrites.enabled {
+            Buffers::Large
+        } else if self.snapshots.enabled || self.erasure.enabled || self.cloned.enabled {
+            Buffers::LargeJournal
+        } else {
+            Buffers::Small
+        };
         let opened = server
             .disks
-            .open(id, self.snapshots.enabled || self.erasure.enabled || self.cloned.enabled)
+            .open(id, buffers)
             .inspect(|store| server.watch.start(store))
             .and_then(|store| ShardStore::open(&store, 0));
         if server.disks.are_off() {

@@ -35,7 +35,7 @@ const HOLD_MS: u32 = 1_000;
 /// Snapshots retained. The servers have little more space than these need.
 const KEPT: usize = 2;
 /// A request whose client has crashed is given up after this time.
-const ABANDONED: Micros = 2 * IO_TIMEOUT;
+pub(crate) const ABANDONED: Micros = 2 * IO_TIMEOUT;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
@@ -55,6 +55,8 @@ struct Snapshot {
     ready: Option<(u64, u64)>,
     /// The term and time of the proposal, until the leader has decided how the cut ends.
     proposed: Option<(u64, Micros)>,
+    /// When the cut began, and when it was last polled.
+    cut: (Micros, Micros),
     /// The value first read from each link.
     seen: [Option<u64>; LINKS.len()],
 }
@@ -72,7 +74,14 @@ pub(crate) struct Snapshots {
     verified: u64,
 }
 
-fn block(value: u64) -> Vec<u8> {
+impl Snapshots {
+    /// The id of each snapshot that can be read, with the start and the end of its cut.
+    pub(crate) fn finished_cuts(&self) -> Vec<(u64, (Micros, Micros))> {
+        self.kept.iter().filter_map(|snapshot| Some((snapshot.ready?.0, snapshot.cut))).collect()
+    }
+}
+
+pub(crate) fn block(value: u64) -> Vec<u8> {
     value.to_le_bytes().repeat(BLOCK_BYTES as usize / 8)
 }
 
@@ -134,13 +143,23 @@ impl World {
         link: usize,
         ask: impl FnOnce(Extent) -> Ask<Payload>,
     ) -> bool {
+        let offset = LINKS[link] * CHUNK_BYTES + CHUNK_BYTES / 2;
+        self.request_range(process, (offset, BLOCK_BYTES), ask)
+    }
+
+    /// Starts a request through any attached client. Returns false if there is none.
+    pub(crate) fn request_range(
+        &mut self,
+        process: usize,
+        (offset, len): (u64, u64),
+        ask: impl FnOnce(Extent) -> Ask<Payload>,
+    ) -> bool {
         let attached = (0..).zip(&self.clients).filter(|(_, client)| client.is_attached());
         let attached: Vec<u32> = attached.map(|(client, _)| client).collect();
         let Some(client) = self.random.pick(&attached).filter(|_| self.working) else {
             return false;
         };
-        let offset = LINKS[link] * CHUNK_BYTES + CHUNK_BYTES / 2;
-        let part = parts(offset, BLOCK_BYTES, SEGMENT_BYTES, Cut::Chunks).next().expect("a block");
+        let part = parts(offset, len, SEGMENT_BYTES, Cut::Chunks).next().expect("within a chunk");
         self.start_run(client, process, part, ask(part.extent))
     }
 
@@ -227,7 +246,14 @@ impl World {
         let floor = self.snapshots.acknowledged;
         let proposed = Some((self.meta.term, now));
         let seen = Default::default();
-        self.snapshots.kept.push_back(Snapshot { name, floor, ready: None, proposed, seen });
+        self.snapshots.kept.push_back(Snapshot {
+            name,
+            floor,
+            ready: None,
+            proposed,
+            cut: (now, now),
+            seen,
+        });
         // Commands commit within this time.
         self.queue.put(100 * MS, Event::Snapshot(Step::Poll));
     }
@@ -235,6 +261,7 @@ impl World {
     /// Acts as the leader's handler of the request. Returns whether the cut is still in progress.
     fn poll_cut(&mut self) -> bool {
         let Some(last) = self.snapshots.kept.back_mut() else { return false };
+        last.cut.1 = self.queue.now();
         match self.meta.core.snapshot(VOLUME_ID, &last.name) {
             None => drop(self.snapshots.kept.pop_back()),
             Some((id, true)) => last.ready = Some((id, self.snapshots.acknowledged + 1)),

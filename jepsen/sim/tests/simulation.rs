@@ -206,6 +206,21 @@ fn snapshots_stay_consistent_under_faults() {
 }
 
 #[test]
+fn snapshots_keep_overwritten_chunks_under_faults() {
+    for (seed, codes) in [(1, false), (2, false), (3, true)] {
+        let plan = Plan { seed, simulated: minutes(3), mutant: None };
+        let mut world = if codes { World::with_coding } else { World::new }(seed, None, false);
+        let flags = if codes { "--overwrites --erasure" } else { "--overwrites" };
+        world.overwrite_chunks();
+        let outcome = run_world(&mut world, plan.simulated);
+        outcome.unwrap_or_else(|e| panic!("{e}\nagain: {} {flags}", plan.command()));
+        let (copies, verified) = world.overwrites_covered();
+        println!("seed {seed}: {copies} copies sent, {verified} chunks verified");
+        assert!(copies >= 4 && verified >= 8, "seed {seed}: too little is exercised");
+    }
+}
+
+#[test]
 fn broken_links_lose_nothing_and_stuck_requests_are_reported() {
     let mut verified = 0;
     for seed in 1..=4 {

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use tidewater_proto::{
     entry::Change,
-    geometry::{CHUNK_BYTES, Extent},
+    geometry::{CHUNK_BYTES, Extent, SNAPSHOT_AREA},
     ids::{CopyId, ReplicaId, Revision, RunId, Sequence, ServerId},
     peer::{Action, Envelope, FromPrimary, Past, PeerMessage, Room, ToPrimary},
     record::{Member, SetChange},
@@ -95,7 +95,8 @@ fn sent(world: &World, to: ReplicaId) -> Vec<(u32, bool)> {
             Change::Activate
             | Change::Zero { .. }
             | Change::Code { .. }
-            | Change::Inherit { .. } => (u32::MAX, false),
+            | Change::Inherit { .. }
+            | Change::Copy { .. } => (u32::MAX, false),
         }),
         _ => None,
     })
@@ -838,4 +839,58 @@ fn rule_8_an_unreadable_chunk_does_not_block_other_chunks() {
     assert!(!is_proposed(&world), "the replica is incomplete");
     world.unreadable.clear();
     gets_whole(world, 5);
+}
+
+const VERSION: u32 = SNAPSHOT_AREA.start + 1;
+
+/// The value that a replica has at the start of [`VERSION`].
+fn version_at(world: &World, id: ReplicaId) -> Value {
+    world.node(id).shelf.read(Extent::of_blocks(VERSION * 256..VERSION * 256 + 1))[0]
+}
+
+#[test]
+fn a_transfer_finishes_because_no_chunk_copy_is_sequenced_beside_it() {
+    let (mut world, mut number) = with_copy_begun();
+    for _ in 0..CHUNKS {
+        number += 1;
+        world.request(A, number, number, Action::Copy { from: 5, to: VERSION });
+        assert_eq!(world.answer(number), Some(&Answer::Differs));
+        assert!(world.give_turn());
+        world.settle();
+    }
+    world.holds_turns = false;
+    world.run_for(timing().repeat * 3);
+    assert!(is_proposed(&world));
+    assert_eq!(world.images(), CHUNKS as usize);
+
+    world.request(A, number + 1, number + 1, Action::Copy { from: 5, to: VERSION });
+    world.run_for(timing().repeat * 3);
+    assert_eq!([A, D].map(|id| version_at(&world, id)), [6, 6]);
+}
+
+/// The other members delay the commit until the learner has none, some or all of the images.
+#[test]
+fn a_chunk_copy_that_commits_during_a_transfer_reaches_the_learner() {
+    for turns in [0, 3, 8, CHUNKS] {
+        let (mut world, number) = with_learner_behind();
+        world.request(A, number + 1, number + 1, Action::Copy { from: 5, to: VERSION });
+        write(&mut world, number + 2, block(5, 0));
+        world.holds_turns = true;
+        world.ends = Some(Vec::new());
+        world.configure_all();
+        world.settle_between(&[A, D]);
+        for _ in 0..turns {
+            assert!(world.give_turn());
+            while world.finish_read() {}
+            world.settle_between(&[A, D]);
+        }
+        assert_eq!(world.answer(number + 1), None, "the copy is not committed");
+        world.settle();
+        world.holds_turns = false;
+        world.finish_ends();
+        world.run_for(timing().repeat * 3);
+        assert!(is_proposed(&world), "after {turns} turns");
+        assert_eq!([A, D].map(|id| version_at(&world, id)), [6, 6], "after {turns} turns");
+        same_content(&world);
+    }
 }

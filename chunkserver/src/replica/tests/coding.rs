@@ -488,3 +488,13 @@ fn a_chunk_with_inherited_blocks_is_never_coded() {
     world.settle();
     assert_eq!(coded(&world, A), [0, 2, 3]);
 }
+
+#[test]
+fn a_coded_chunk_is_not_the_source_of_a_chunk_copy() {
+    let mut world = with_cut();
+    list(&mut world, BASE, BaseState::Ready);
+    // The `Code` entry is not yet committed.
+    code(&mut world, A);
+    world.request(A, 1, 1, Action::Copy { from: 1, to: 1_025 });
+    assert_eq!(world.answer(1), Some(&Answer::Differs));
+}

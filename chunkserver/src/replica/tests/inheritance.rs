@@ -100,3 +100,14 @@ fn a_lease_under_the_new_token_does_not_delay_its_report() {
     (0..3).for_each(|_| renew(&mut world));
     assert!(world.active.contains(&(A, world.record().epoch, world.record().token)));
 }
+
+#[test]
+fn a_partly_inherited_chunk_is_not_the_source_of_a_chunk_copy() {
+    let mut world = inheriting();
+    world.write(A, 1, 1);
+    world.request(A, 2, 2, Action::Copy { from: 0, to: 1_025 });
+    world.request(A, 3, 3, Action::Copy { from: 2, to: 1_025 });
+    world.settle();
+    assert_eq!(world.answer(2), Some(&Answer::Differs));
+    assert!(matches!(world.answer(3), Some(Answer::Done(_))));
+}

@@ -10,7 +10,7 @@ use std::{
 
 use proptest::{prelude::*, test_runner::TestRunner};
 use tidewater_proto::{
-    geometry::{CHUNK_BYTES, Extent, SECTOR_BYTES},
+    geometry::{CHUNK_BYTES, Extent, SECTOR_BYTES, SNAPSHOT_AREA},
     ids::{OpId, ReplicaId, ServerId, SessionId, Token},
     peer::{Action, Request},
     record::Member,
@@ -38,6 +38,8 @@ enum Op {
     Write { place: u8, sectors: u8, to: u8 },
     /// A client zeroes some sectors, or discards a chunk.
     Zero { place: u8, sectors: u8, discard: bool, to: u8 },
+    /// The primary copies a chunk to the snapshot area.
+    Copy { from: u8 },
     /// A client retries an unanswered write.
     Retry { which: u8, to: u8 },
     /// A client reads.
@@ -95,6 +97,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
         6 => write,
         2 => zero,
         4 => read,
+        2 => any::<u8>().prop_map(|from| Op::Copy { from }),
         2 => (any::<u8>(), any::<u8>()).prop_map(|(which, to)| Op::Retry { which, to }),
         6 => any::<u8>().prop_map(Op::Persist),
         10 => (any::<u8>(), 1..6_u8).prop_map(|(link, count)| Op::Deliver { link, count }),
@@ -150,6 +153,8 @@ struct Model {
     last: BTreeMap<u32, BTreeSet<u64>>,
     /// Unanswered attempts, with their write number and target replica.
     tries: BTreeMap<RequestId, (u64, ReplicaId)>,
+    /// The requests for copies. The replicas only have to agree on their results.
+    copies: BTreeSet<RequestId>,
     requests: u64,
 }
 
@@ -318,6 +323,14 @@ impl Run {
         self.ask(to, number, action);
     }
 
+    fn copy(&mut self, from: u8) {
+        let Some(primary) = self.server(0) else { return };
+        let from = u32::from(from) % CHUNKS as u32;
+        let number = 1_000_000 + self.model.requests + 1;
+        let id = self.ask(primary, number, Action::Copy { from, to: SNAPSHOT_AREA.start + from });
+        self.model.copies.insert(id);
+    }
+
     fn retry(&mut self, which: u8, to: u8) {
         let Some(to) = self.server(to) else { return };
         let open: Vec<u64> =
@@ -348,6 +361,7 @@ impl Run {
         for (id, answer) in new {
             let number = self.model.tries.remove(&id).map(|(number, _)| number);
             match (number, answer) {
+                _ if self.model.copies.contains(&id) => {}
                 (Some(number), Answer::Done(_)) => self.model.acked(number),
                 // These refusals leave the outcome unknown: this attempt or an earlier one may have taken
                 // effect.
@@ -384,6 +398,7 @@ impl Run {
                 let extent = if discard { whole } else { place(at, sectors) };
                 self.write(to, extent, Some(discard));
             }
+            Op::Copy { from } => self.copy(from),
             Op::Retry { which, to } => self.retry(which, to),
             Op::Read { place: at, sectors, to } => self.read(to, place(at, sectors)),
             Op::Persist(id) => {
@@ -528,6 +543,10 @@ impl Run {
         let all = Extent::new(0, SEGMENT, SEGMENT).expect("valid");
         let found = self.world.node(primary).shelf.read(all);
         for id in ALL {
+            for chunk in SNAPSHOT_AREA.take(CHUNKS as usize) {
+                let version = |id| self.world.node(id).shelf.chunk(chunk).map(|c| c.sectors);
+                assert_eq!(version(id), version(primary), "INV-COPY: chunk {chunk} at {id}");
+            }
             let other = self.world.node(id).shelf.read(all);
             let differs = found.iter().zip(&other).position(|(a, b)| a != b);
             if let Some(sector) = differs {

@@ -129,8 +129,22 @@ impl Shelf {
             Change::Activate | Change::Inherit { .. } => return,
             Change::Write { extent, data } => (*extent, *data),
             Change::Zero { extent, .. } | Change::Code { extent, .. } => (*extent, 0),
+            Change::Copy { from, .. } => {
+                return self.copy(at, *from, entry.change.extent().expect("the target"));
+            }
         };
         self.over.push(Over { at, extent, value });
+    }
+
+    /// Gives `target` whatever this replica has of chunk `from`, even if that is incomplete or newer.
+    fn copy(&mut self, at: Sequence, from: u32, target: Extent) {
+        let source = self.chunk(from).unwrap_or_default();
+        self.over.push(Over { at, extent: target, value: 0 });
+        for (sector, value) in source.sectors {
+            let offset = target.offset() + u64::from(sector % CHUNK_SECTORS) * SECTOR_BYTES;
+            let extent = Extent::stored(offset, SECTOR_BYTES).expect("a sector of the target");
+            self.over.push(Over { at, extent, value });
+        }
     }
 
     /// The changes that are applied but not yet destaged, oldest first.

@@ -229,7 +229,8 @@ impl Erasure {
             Change::Activate
             | Change::Write { .. }
             | Change::Zero { .. }
-            | Change::Inherit { .. } => None,
+            | Change::Inherit { .. }
+            | Change::Copy { .. } => None,
         };
         let uncommitted: Vec<_> = replica.uncommitted().filter_map(|e| named(&e.change)).collect();
         let view = View {

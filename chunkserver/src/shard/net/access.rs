@@ -93,7 +93,8 @@ impl Permit {
             Action::Write { .. }
             | Action::Zero { .. }
             | Action::Compare { .. }
-            | Action::CopyUp { .. } => &mut grants.write,
+            | Action::CopyUp { .. }
+            | Action::Copy { .. } => &mut grants.write,
         };
         grant.covers(request.segment.volume)
     }

@@ -209,7 +209,8 @@ impl Shard {
             Action::Write { .. }
             | Action::Zero { .. }
             | Action::Compare { .. }
-            | Action::CopyUp { .. } => Kind::Write,
+            | Action::CopyUp { .. }
+            | Action::Copy { .. } => Kind::Write,
         };
         self.open.last += 1;
         let ours = RequestId(self.open.last)
@@ -328,6 +329,7 @@ impl Shard {
                 sound(*extent, data)
             }
             Action::Flush { .. } => Ok(()),
+            Action::Copy { .. } => Err(Refusal::Invalid),
         }
     }
 
@@ -378,6 +380,7 @@ pub(in crate::shard) fn fresh_chunks(
 ) -> Vec<u32> {
     let chunks = match action {
         Action::Write { extent, .. } | Action::Compare { extent, .. } => extent.chunks(),
+        Action::Copy { to, .. } => *to..*to + 1,
         Action::Read { .. }
         | Action::Zero { .. }
         | Action::Flush { .. }

@@ -641,7 +641,8 @@ fn checksums_match(message: &PeerMessage<Payload>) -> bool {
             Change::Activate
             | Change::Zero { .. }
             | Change::Code { .. }
-            | Change::Inherit { .. } => true,
+            | Change::Inherit { .. }
+            | Change::Copy { .. } => true,
         },
         PeerMessage::Primary(FromPrimary::CopyChunk { image: Some(image), .. }) => {
             let chunk = Extent::new(0, CHUNK_BYTES, CHUNK_BYTES).expect("a chunk is an extent");

@@ -170,7 +170,7 @@ impl Tiering {
     /// Tracks the chunks of an applied write. A secondary sees no requests, and would otherwise never learn that
     /// a chunk is waiting in memory to be destaged and moved.
     pub(super) fn applied(&mut self, cx: &Context<'_>, id: ReplicaId, change: &Change<Payload>) {
-        let Change::Write { extent, .. } = change else { return };
+        let Some(extent) = change.written() else { return };
         if !cx.has_several_devices() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Keys and rows of the catalog, format version 8.
+//! Keys and rows of the catalog, format version 9.
 //!
 //! Numbers in keys are big-endian, so that rows sort by them; numbers in rows are little-endian.
 //!
@@ -43,10 +43,10 @@ use tidewater_proto::{
 
 use crate::store::fields::Fields;
 
-/// Version of the whole data directory's format.
-pub const FORMAT_VERSION: u32 = 8;
+/// Version of the whole data directory's format. From version 9, the journal may contain `Copy` entries.
+pub const FORMAT_VERSION: u32 = 9;
 /// First version whose chunk rows may be split into a body and a head.
-pub(super) const FORMAT_VERSION_SPLIT: u32 = 8;
+pub(crate) const FORMAT_VERSION_SPLIT: u32 = 8;
 /// Version of a directory while the cluster is at feature level 2 or 3.
 pub(crate) const FORMAT_VERSION_EXTENTS: u32 = 7;
 /// Version of a directory while the cluster is at feature level 1.

@@ -1,5 +1,6 @@
 //! Places the chunks of one round: gathers their writes, then commits rows, then frees slots.
 
+mod copies;
 mod extents;
 
 use std::{
@@ -30,7 +31,7 @@ use crate::store::{
     },
     device::{Device, DeviceError, Tier},
     directory::Store,
-    extent_slots::EXTENT_BLOCKS_MIN,
+    extent_slots::{ChunkId, EXTENT_BLOCKS_MIN},
     journal::format::aligned,
     overlay::{BlockOverlay, ChunkOverlay, Sectors, patch},
 };
@@ -104,6 +105,8 @@ pub(super) struct Pending<'a> {
     promoted: Vec<Place>,
     /// Slots taken for rows not yet committed.
     taken: Vec<Place>,
+    /// By source: the copies that take over its old row.
+    renames: BTreeMap<ChunkId, copies::Rename>,
     /// Chunks since the last commit.
     chunks: u64,
     /// The batch is committed once it has allocated or freed this many slots.
@@ -127,6 +130,7 @@ impl<'a> Pending<'a> {
             left: Vec::new(),
             promoted: Vec::new(),
             taken: Vec::new(),
+            renames: BTreeMap::new(),
             chunks: 0,
             slots_max: spare_chunks(store.share_chunks()) as usize,
             primaries: BTreeSet::new(),
@@ -142,7 +146,12 @@ impl<'a> Pending<'a> {
         work: impl FnOnce(&mut Self) -> Result<(), Fault>,
     ) -> Result<Vec<Changed>, Fault> {
         let mut pending = Self::new(store, mixed);
-        match work(&mut pending).and_then(|()| pending.commit()) {
+        let outcome = work(&mut pending).and_then(|()| {
+            // The last batch has the checkpoints, which release the `Copy` entries.
+            assert!(pending.renames.is_empty(), "INV-COPY: a replaced source gives up its row");
+            pending.commit()
+        });
+        match outcome {
             Ok(()) => Ok(pending.changed),
             Err(fault) => {
                 // After a catalog error the rows may have been committed, so the slots must stay allocated.
@@ -171,6 +180,11 @@ impl<'a> Pending<'a> {
         if !self.adopt_extents(replica, chunk, row.as_ref(), over, is_replayed) {
             self.write_changes(replica, chunk, row, over, is_replayed)?;
         }
+        self.end_chunk()
+    }
+
+    /// Issues the writes, or commits the batch, if enough has been gathered.
+    fn end_chunk(&mut self) -> Result<(), Fault> {
         self.chunks += 1;
         self.writes.flush_if_full()?;
         let slots = self.taken.len().max(self.freed.len());
@@ -459,8 +473,8 @@ impl<'a> Pending<'a> {
         old: Option<&ChunkRow>,
         over: &ChunkOverlay,
     ) -> Result<(), Fault> {
-        let mut row = ChunkRow::hole(over.changed);
         if is_all_new(old, over) {
+            let mut row = ChunkRow::hole(over.changed);
             let runs = note_whole(over, &mut row.sums);
             let place = self.allocate(replica, &mut row, old)?;
             let runs = runs.into_iter().map(|(first, run)| {
@@ -470,6 +484,23 @@ impl<'a> Pending<'a> {
             self.settle(replica, chunk, &row, old);
             return Ok(());
         }
+        let (mut row, data) = self.merge_chunk(old, over)?;
+        if row.sums.iter().all(Option::is_none) {
+            self.empty(replica, chunk, old, over.changed);
+            return Ok(());
+        }
+        self.place(replica, &mut row, old, &data)?;
+        self.settle(replica, chunk, &row, old);
+        Ok(())
+    }
+
+    /// Lays `over` on the stored chunk `old`. Returns a row without a slot, and the chunk's data.
+    fn merge_chunk(
+        &self,
+        old: Option<&ChunkRow>,
+        over: &ChunkOverlay,
+    ) -> Result<(ChunkRow, Bytes), DeviceError> {
+        let mut row = ChunkRow::hole(over.changed);
         // Only blocks that get a checksum are written, and each of those is filled below.
         let mut data = AlignedBuf::stale(CHUNK_BYTES as usize);
         if let Some(old) = old.filter(|_| !over.zeroed) {
@@ -494,13 +525,7 @@ impl<'a> Pending<'a> {
                 }
             };
         }
-        if row.sums.iter().all(Option::is_none) {
-            self.empty(replica, chunk, old, over.changed);
-            return Ok(());
-        }
-        self.place(replica, &mut row, old, &data.freeze())?;
-        self.settle(replica, chunk, &row, old);
-        Ok(())
+        Ok((row, data.freeze()))
     }
 
     /// Reads the old blocks that the new slot will have too.
@@ -592,10 +617,13 @@ impl<'a> Pending<'a> {
         });
     }
 
-    /// Schedules the release of a row's mixed-slot blocks and, unless shared, its slot.
+    /// Schedules the release of a row's mixed-slot blocks and, unless shared or renamed, its slot.
     fn free(&mut self, replica: ReplicaId, chunk: u32, old: &ChunkRow) {
         self.store.drop_kept(&((replica, chunk)..=(replica, chunk)));
-        self.freed.extend(old.place.filter(|_| old.references == 1));
+        match self.renames.remove(&(replica, chunk)) {
+            Some(rename) => self.rename(replica, old, &rename),
+            None => self.freed.extend(old.place.filter(|_| old.references == 1)),
+        }
         self.left.extend(mixed::places(old).map(|(place, block)| (place, block, replica, chunk)));
     }
 
@@ -614,7 +642,7 @@ impl<'a> Pending<'a> {
         for place in std::mem::take(&mut self.promoted) {
             self.mixed.promoted(self.store, place);
         }
-        // A retried round adopts its extents again, so a block may both leave and enter.
+        // A block both leaves and enters if its chunk is renamed, or if a retried round adopts it again.
         let mut entered: Vec<_> = self.entered.drain(..).map(|e| (e.0, e.1)).collect();
         entered.sort_unstable();
         let mut vacated = Vec::new();

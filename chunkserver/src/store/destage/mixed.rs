@@ -180,6 +180,12 @@ impl Mixed {
         Some(place)
     }
 
+    /// Whether no other chunk has a block in the slot.
+    pub(super) fn holds_only(&self, place: Place, chunk: ChunkId) -> bool {
+        let mut tenants = self.slots.get(&place).into_iter().flat_map(|slot| &slot.tenants);
+        tenants.all(|tenant| (tenant.replica, tenant.chunk) == chunk)
+    }
+
     /// Forgets an extent slot that has become a chunk's own slot.
     pub(super) fn promoted(&mut self, store: &Store, place: Place) {
         self.remove(place);

@@ -345,12 +345,24 @@ impl Destager {
     ) -> Result<Vec<Stored>, Fault> {
         let mut stored = Vec::new();
         let mut all = self.by_replica(from)?;
+        let mut copies = Vec::new();
+        for (replica, _, chunks) in &mut all {
+            let is_target = |(chunk, _): &mut (u32, Option<ChunkRow>)| {
+                from.chunk(*replica, *chunk).is_some_and(|over| over.source.is_some())
+            };
+            for (chunk, row) in chunks.extract_if(.., is_target) {
+                copies.extend(pending.plan_copy(from, (*replica, chunk), row)?);
+            }
+        }
         if self.is_cramped {
+            let sources: BTreeSet<_> = copies.iter().map(|copy| copy.source).collect();
             for (replica, _, chunks) in &mut all {
                 let over =
                     |chunk| from.chunk(*replica, chunk).expect("listed from this generation");
                 let is_gone = |(chunk, row): &mut (u32, Option<ChunkRow>)| {
-                    row.is_some() && plan(row.as_ref(), over(*chunk), NVME) == Plan::Remove
+                    row.is_some()
+                        && !sources.contains(&(*replica, *chunk))
+                        && plan(row.as_ref(), over(*chunk), NVME) == Plan::Remove
                 };
                 for (chunk, row) in chunks.extract_if(.., is_gone) {
                     pending.destage(*replica, chunk, row, over(chunk), false)?;
@@ -358,6 +370,7 @@ impl Destager {
             }
             pending.commit()?;
         }
+        pending.copy_locally(&copies)?;
         let points: BTreeMap<_, _> = points.iter().map(|point| (point.replica, point)).collect();
         let mut queued = BTreeMap::<_, usize>::new();
         let mut written = Vec::new();

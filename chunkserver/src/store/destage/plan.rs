@@ -59,12 +59,14 @@ pub(crate) fn plan(row: Option<&ChunkRow>, over: &ChunkOverlay, cost: Cost) -> P
 /// Estimates the time that a hard disk needs to write `over` as [`plan`] would. Rate limits replace the cost model.
 pub(crate) fn hdd_time(has_slot: bool, over: &ChunkOverlay, limits: Limits) -> Duration {
     let blocks: Vec<u16> = written(over).collect();
-    let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { return Duration::ZERO };
     let partial = over.blocks.values().any(|block| matches!(block, BlockOverlay::Partial(_)));
-    let (operations, bytes) = if over.stored.is_some() {
+    let (operations, bytes) = if over.source.is_some() {
+        // It is not yet known whether the round can rename the source.
+        (2, CHUNK_BYTES)
+    } else if blocks.is_empty() || over.stored.is_some() {
         return Duration::ZERO;
     } else if !has_slot || over.zeroed {
-        (1, u64::from(last + 1 - first) * BLOCK_BYTES)
+        (1, u64::from(blocks[blocks.len() - 1] + 1 - blocks[0]) * BLOCK_BYTES)
     } else if partial || in_place_ns(over, HDD) > fresh_ns(HDD) {
         (2, CHUNK_BYTES)
     } else {

@@ -8,7 +8,6 @@ use std::{
 };
 
 use tidewater_proto::{
-    entry::Change,
     feature_level::{RELEASE_0_2, SEGMENT_PLANNING},
     ids::{Position, ReplicaId, Sequence},
 };
@@ -199,7 +198,7 @@ impl Accounts {
         let mut new = BTreeSet::new();
         for &Recovered { replica, ref entries, .. } in recovered {
             for entry in entries {
-                if let Change::Write { extent, .. } = &entry.change
+                if let Some(extent) = entry.change.written()
                     && !matches!(
                         self.reserved.target(replica, entry.position),
                         Some(Target::Chunk(_))

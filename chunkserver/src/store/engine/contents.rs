@@ -167,7 +167,8 @@ impl Contents {
         let Some(state) = self.replicas.get(&replica) else { return BTreeSet::new() };
         let below = state.chunks.iter().filter(|(_, mapped)| mapped.data).map(|(chunk, _)| chunk);
         let over = self.overlay.layers().flat_map(|layer| layer.chunks(replica));
-        let over = over.filter(|(_, over)| !over.blocks.is_empty()).map(|(chunk, _)| chunk);
+        let over = over.filter(|(_, over)| !over.blocks.is_empty() || over.source.is_some());
+        let over = over.map(|(chunk, _)| chunk);
         below.chain(over).chain(state.transfer.flushing()).collect()
     }
 

@@ -17,7 +17,7 @@ use std::{
 use tidewater_proto::{
     entry::Payload,
     erasure::FragmentDescription,
-    feature_level::{RELEASE_0_3, SEGMENT_PLANNING},
+    feature_level::{RELEASE_0_3, RELEASE_0_4, SEGMENT_PLANNING},
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, Extent},
     ids::{ReplicaId, SegmentId, Sequence},
 };
@@ -34,7 +34,8 @@ use crate::store::{
         Batch, Catalog, CatalogError, Deferred,
         rows::{
             FORMAT_VERSION, FORMAT_VERSION_BASE, FORMAT_VERSION_EXTENTS, FORMAT_VERSION_INDEXED,
-            ReplicaRow, ScrubRow, heat_key, replica_key, scrub_key, write_ages_key,
+            FORMAT_VERSION_SPLIT, ReplicaRow, ScrubRow, heat_key, replica_key, scrub_key,
+            write_ages_key,
         },
     },
     destage::{
@@ -340,7 +341,8 @@ impl Destaging {
     pub(super) fn set_feature_level(&mut self, level: u32) {
         let version = match level {
             0 => FORMAT_VERSION_BASE,
-            RELEASE_0_3.. => FORMAT_VERSION,
+            RELEASE_0_4.. => FORMAT_VERSION,
+            RELEASE_0_3 => FORMAT_VERSION_SPLIT,
             SEGMENT_PLANNING..RELEASE_0_3 => FORMAT_VERSION_EXTENTS,
             _ => FORMAT_VERSION_INDEXED,
         };
@@ -427,7 +429,9 @@ impl Destaging {
         let block = extent.blocks().start;
         let chunk = block / CHUNK_BLOCKS as u32;
         let first = (block % CHUNK_BLOCKS as u32) as u16;
-        let same = of.is_some() && of == contents.last_change(replica, chunk);
+        // The image may be newer than the stored row, which a copy that has not been destaged still needs.
+        let is_copied = contents.overlay().has_copy(replica, extent);
+        let same = of.is_some() && of == contents.last_change(replica, chunk) && !is_copied;
         if same {
             // In-flight reads could otherwise patch older overlay sectors over the newer, repaired block.
             reads.retry(replica, chunk);

@@ -36,6 +36,8 @@ pub(super) struct PendingRead {
     pub(super) again: bool,
     /// The read will be retried after the destager's next report.
     pub(super) parked: bool,
+    /// The read will be retried once no copy that concerns it remains in the overlay.
+    pub(super) awaits_copy: bool,
     pub(super) failed: Option<ReadError>,
 }
 
@@ -69,6 +71,7 @@ impl PendingRead {
             waiting: 0,
             again: false,
             parked: false,
+            awaits_copy: false,
             failed: None,
         }
     }

@@ -3,6 +3,9 @@
 //! A read sees everything applied before it was issued, and blocks from disk may be newer. However, overlay
 //! sectors may only be patched over the block version they were written against; otherwise an older sector
 //! could hide a newer one.
+//!
+//! A copy that has not been destaged is read from its source's slot, at exactly the version that it copied. If that
+//! fails, the read waits for the round that gives the copy a row of its own.
 
 use tidewater_proto::{entry::Payload, geometry::Extent, ids::ReplicaId};
 
@@ -109,7 +112,11 @@ impl ReadHandler<'_> {
         reading.waiting -= 1;
         let mut outcome = Ok(());
         match found {
-            Found::Blocks(runs) => reading.fill(job.chunk, runs),
+            Found::Blocks(runs) => reading.fill(job.target.unwrap_or(job.chunk), runs),
+            Found::Moved | Found::Mismatch if job.target.is_some() => {
+                reading.again = true;
+                reading.awaits_copy = true;
+            }
             Found::Moved => {
                 reading.again = true;
                 // The catalog has a newer row. Wait for the destager's report unless it has already arrived.
@@ -144,19 +151,41 @@ impl ReadHandler<'_> {
         lost.all(|run| matches!(look(layers, run.first), Look::Below(_)))
     }
 
+    /// Whether a read must wait until a copy is destaged. Damage waits too, because block repair needs the source and
+    /// the target to have separate rows.
+    fn needs_round(&self, reading: &PendingRead) -> bool {
+        let is_blocked = match &reading.failed {
+            Some(error) => error.is_of_these_bytes(),
+            None => reading.awaits_copy || reading.again && reading.attempts >= ATTEMPTS_MAX,
+        };
+        is_blocked
+            && !self.destaging.has_failed()
+            && self.contents.is_readable(reading.replica)
+            && self.contents.overlay().has_copy(reading.replica, reading.extent)
+    }
+
     fn conclude(&mut self, id: u64, out: &mut Vec<Completion>) {
         let Some(mut reading) = self.reads.take_pending(id) else { return };
+        if self.needs_round(&reading) {
+            reading.failed = None;
+            reading.attempts = 0;
+            reading.again = true;
+            reading.awaits_copy = true;
+            return self.reads.await_round(reading);
+        }
         let tag = reading.tag;
+        let is_waiting = reading.parked || reading.awaits_copy;
         let result = match reading.failed.take() {
             Some(error) => Err(error),
             // The rows may have been deleted before the lookup, and missing rows would read as zeroes.
             None if !self.contents.is_readable(reading.replica) => Err(ReadError::Gone),
             None if !reading.again => Ok(reading.assemble()),
             None if reading.attempts >= ATTEMPTS_MAX => Err(ReadError::Corrupt),
-            None if self.destaging.has_failed() && reading.parked => Err(ReadError::OutOfService),
+            None if self.destaging.has_failed() && is_waiting => Err(ReadError::OutOfService),
             None => {
                 reading.again = false;
                 reading.parked = false;
+                reading.awaits_copy = false;
                 reading.blocks.clear();
                 reading.together = None;
                 let Some(payload) = self.begin_read(reading) else { return };

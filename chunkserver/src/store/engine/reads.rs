@@ -74,6 +74,8 @@ pub(crate) struct Reads {
     /// Serves the reads of light volumes from rate-limited devices. `None` without such a device.
     priority_readers: Option<WorkerPool<Reader>>,
     has_priority: bool,
+    /// A parked read waits for a copy to be destaged.
+    wants_round: bool,
     inbox: Arc<Inbox<super::Report>>,
 }
 
@@ -116,6 +118,7 @@ impl Reads {
             slow_readers: slow.map(|device| own(device.id)).collect::<io::Result<_>>()?,
             priority_readers: is_limited.then(priority).transpose()?,
             has_priority: false,
+            wants_round: false,
             inbox: inbox.clone(),
         })
     }
@@ -140,11 +143,19 @@ impl Reads {
         let mut jobs = SmallVec::new();
         reading.blocks.reserve(extent.blocks().len());
         for chunk in extent.chunks() {
-            let layers = contents.overlay().of_chunk(replica, chunk);
-            let mapped = contents.mapped(replica, chunk);
+            let (layers, stored) = contents.overlay().resolve(replica, chunk);
+            let target = (stored != chunk).then_some(chunk);
+            let mapped = contents.mapped(replica, stored);
             let lossy = reading.mode == ReadMode::Lossy;
-            let mut job =
-                Job { id: 0, replica, chunk, blocks: SmallVec::new(), exactly: None, lossy };
+            let mut job = Job {
+                id: 0,
+                replica,
+                chunk: stored,
+                target,
+                blocks: SmallVec::new(),
+                exactly: None,
+                lossy,
+            };
             let blocks = blocks_in(extent, chunk);
             let uses_cache = reading.uses_cache && blocks.len() < LONG_BLOCKS_MIN;
             for block in blocks {
@@ -176,6 +187,11 @@ impl Reads {
                 };
                 reading.blocks.push(found);
             }
+            if target.is_some() {
+                // A round replaces the source's row before it reports. No row that is newer than the copy may match.
+                let copy = layers.into_iter().flatten().find(|over| over.source.is_some());
+                job.exactly = mapped.zip(copy).map(|(row, copy)| row.changed.min(copy.changed));
+            }
             if !job.blocks.is_empty() {
                 jobs.push(job);
             }
@@ -199,8 +215,20 @@ impl Reads {
         self.pending.remove(&id)
     }
 
-    /// The reads that wait only for the destager's next report, oldest first.
-    pub(super) fn parked(&self) -> Vec<u64> {
+    /// Parks a read, and asks for the destage round that it needs.
+    pub(super) fn await_round(&mut self, mut reading: PendingRead) {
+        reading.parked = true;
+        self.register(reading, 0);
+        self.wants_round = true;
+    }
+
+    pub(super) fn wants_round(&self) -> bool {
+        self.wants_round
+    }
+
+    /// The reads that wait only for the destager's next report, oldest first. The caller must retry or park each.
+    pub(super) fn parked(&mut self) -> Vec<u64> {
+        self.wants_round = false;
         let parked = self.pending.iter().filter(|(_, r)| r.parked && r.waiting == 0);
         let mut ids: Vec<_> = parked.map(|(&id, _)| id).collect();
         ids.sort_unstable();
@@ -224,6 +252,11 @@ impl Reads {
             let job = Job { id, ..job };
             if aside {
                 self.aside.give(job);
+                continue;
+            }
+            // Only the readers compare `exactly` with the catalog.
+            if job.target.is_some() {
+                self.give(contents.device_id(job.replica, job.chunk), job);
                 continue;
             }
             // The sources follow in order of cost. A chunk that is moving between tiers is already in memory.
@@ -477,6 +510,7 @@ impl Reads {
             id: self.register(reading, 1),
             replica: ReplicaId::default(),
             chunk: 0,
+            target: None,
             blocks: SmallVec::new(),
             exactly: None,
             lossy: false,

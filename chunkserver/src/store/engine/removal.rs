@@ -1,7 +1,10 @@
 //! Deleting replicas, abandoning damaged ones and reinstating their surviving data.
 
+use std::collections::BTreeSet;
+
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
+    geometry::Extent,
     ids::{ReplicaId, Sequence},
 };
 
@@ -44,8 +47,29 @@ fn end_at_loss(found: &mut Recovered) -> Sequence {
 fn has_bytes(entry: &Entry<Payload>) -> bool {
     match &entry.change {
         Change::Write { extent, data } => data.verify(*extent).is_ok(),
-        Change::Activate | Change::Zero { .. } | Change::Code { .. } | Change::Inherit { .. } => {
-            true
+        Change::Activate
+        | Change::Zero { .. }
+        | Change::Code { .. }
+        | Change::Inherit { .. }
+        | Change::Copy { .. } => true,
+    }
+}
+
+/// Replaces the copies that have been destaged with no-ops, and likewise the earlier entries for their targets. Once the
+/// rows are capped, these entries would be applied again, and the sources may be newer by now (INV-COPY).
+///
+/// An earlier entry may also have freed neighbouring versions. The next primary finds those unreferenced.
+fn skip_destaged_copies(state: &Replica, entries: &mut [Entry<Payload>]) {
+    let mut targets = BTreeSet::new();
+    for entry in entries.iter_mut().rev() {
+        if let Change::Copy { to, .. } = entry.change
+            && state.chunks.get(to).is_some_and(|row| row.changed >= entry.position.sequence)
+        {
+            targets.insert(to);
+        }
+        let chunks = entry.change.extent().map_or(0..0, Extent::chunks);
+        if targets.range(chunks).next().is_some() {
+            entry.change = Change::Activate;
         }
     }
 }
@@ -128,6 +152,7 @@ impl ShardStore {
                 state.transfer.finish();
                 found.commit = end_at_loss(&mut found);
                 found.lacks = Vec::new();
+                skip_destaged_copies(&state, &mut found.entries);
                 // Sequences above the checkpoint will be reused. The chunks keep their data.
                 let newer =
                     state.chunks.iter().filter(|(_, mapped)| mapped.changed > checkpoint.sequence);

@@ -172,7 +172,7 @@ impl Reservations {
     pub(super) fn has_slots_to_adopt(&self, active: &Generation) -> bool {
         let large = active.large_bytes();
         let stored = active.stored_bytes();
-        stored >= ADOPTED_BYTES && active.bytes() <= large + large / 8
+        stored >= ADOPTED_BYTES && active.bytes() <= large + large / 8 && !active.awaits_overwrite()
             || stored >= ADOPTED_BYTES / 8 && self.extents.pinned() >= ADOPTED_EXTENT_SLOTS
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tidewater_proto::{
-    entry::{Change, Entry, Payload},
+    entry::{Entry, Payload},
     ids::ReplicaId,
 };
 
@@ -70,7 +70,7 @@ impl ShardStore {
         {
             self.contents.mark_adoptable(replica, entry, target);
         }
-        if let Change::Write { extent, .. } = entry.change {
+        if let Some(extent) = entry.change.written() {
             self.contents.count_write(replica, extent);
         }
     }
@@ -84,7 +84,8 @@ impl ShardStore {
             || accounts.reserved().has_slots_to_adopt(&contents.overlay().active);
         let filling = || journal.retention().is_filling() && journal.can_free(contents);
         let rewrites = || destaging.lacks_a_device() && accounts.has_unreachable_payload(contents);
-        destaging.can_start_round() && (full || filling() || ending() || rewrites())
+        destaging.can_start_round()
+            && (full || self.reads.wants_round() || filling() || ending() || rewrites())
     }
 
     /// Whether a destage round can start, and would free a useful amount of memory.

@@ -20,10 +20,10 @@
 //! | | | before | summary of the previous batch |
 //!
 //! A record: u8 kind (1 entry, 2 promise), u8 change (0 activate, 1 write, 2 zero, 3 zero
-//! and discard, 4 code, 5 inherit), u8 has operation, u8 payload is in a slot, u32 payload bytes here, u64 replica, u64 volume, u32
+//! and discard, 4 code, 5 inherit, 6 copy), u8 has operation, u8 payload is in a slot, u32 payload bytes here, u64 replica, u64 volume, u32
 //! segment index, u32 checksums. Entry: u64 epoch, sequence, token, session, number, lowest open, commit, u32
 //! offset, u32 length, where the payload is in a slot u16 device, u16 first block and u32 slot, then the checksums, u64 each.
-//! A code entry ends with u64 base, and an inherit entry with a 128-byte bitmap of chunks.
+//! A code entry ends with u64 base, an inherit entry with a 128-byte bitmap of chunks, and a copy entry with u64 source chunk.
 //! Promise: u64 epoch, token.
 //!
 //! The previous batch's summary: u32 file offset in 4096-byte blocks, u32 replica count, then per replica u64
@@ -183,7 +183,9 @@ pub(crate) fn entry_bytes(entry: &Entry<Payload>, in_slot: bool) -> (usize, usiz
         Some(p) => {
             (RECORD_BYTES + ENTRY_BYTES + p.sums.len(), p.data.len().next_multiple_of(BLOCK))
         }
-        None if matches!(entry.change, Change::Code { .. }) => (RECORD_BYTES + ENTRY_BYTES + 8, 0),
+        None if matches!(entry.change, Change::Code { .. } | Change::Copy { .. }) => {
+            (RECORD_BYTES + ENTRY_BYTES + 8, 0)
+        }
         None if matches!(entry.change, Change::Inherit { .. }) => {
             (RECORD_BYTES + ENTRY_BYTES + ChunkSet::BYTES, 0)
         }
@@ -199,9 +201,11 @@ pub fn batch_bytes(header: usize, payload: usize) -> usize {
 fn payload(entry: &Entry<Payload>) -> Option<&Payload> {
     match &entry.change {
         Change::Write { data, .. } => Some(data),
-        Change::Activate | Change::Zero { .. } | Change::Code { .. } | Change::Inherit { .. } => {
-            None
-        }
+        Change::Activate
+        | Change::Zero { .. }
+        | Change::Code { .. }
+        | Change::Inherit { .. }
+        | Change::Copy { .. } => None,
     }
 }
 
@@ -326,6 +330,7 @@ fn put_entry(
         Change::Zero { discard: true, .. } => 3,
         Change::Code { .. } => 4,
         Change::Inherit { .. } => 5,
+        Change::Copy { .. } => 6,
     };
     let kind = [1, change, u8::from(entry.op.is_some()), u8::from(slot.is_some())];
     let (bytes, sums) = payload(entry).map_or((0, &[][..]), |p| (p.data.len(), &p.sums[..]));
@@ -349,6 +354,9 @@ fn put_entry(
     out.extend(sums);
     if let Change::Code { base, .. } = entry.change {
         out.put_u64_le(base.0);
+    }
+    if let Change::Copy { from, .. } = entry.change {
+        out.put_u64_le(from.into());
     }
     if let Change::Inherit { chunks } = &entry.change {
         out.extend(chunks.to_bytes().into_iter().chain(std::iter::repeat(0)).take(ChunkSet::BYTES));
@@ -405,7 +413,8 @@ pub fn decode_records(file: &Bytes, header: &Header) -> Option<Contents> {
                 Change::Activate
                 | Change::Zero { .. }
                 | Change::Code { .. }
-                | Change::Inherit { .. } => true,
+                | Change::Inherit { .. }
+                | Change::Copy { .. } => true,
             },
             Record::Entry { .. } | Record::Promise { .. } => true,
         };
@@ -486,6 +495,7 @@ fn decode_entry(
         5 => Change::Inherit {
             chunks: Box::new(ChunkSet::from_bytes(fields.bytes(ChunkSet::BYTES)?)?),
         },
+        6 => Change::copy(fields.u64()?.try_into().ok()?, extent()?)?,
         _ => return None,
     };
     let op = has_op.then_some(op);

@@ -293,7 +293,8 @@ mod tests {
         let found = |corrupt: Option<usize>| {
             let replica = ReplicaId(1);
             let blocks = vec![3, 5].into();
-            let job = Job { id: 1, replica, chunk: 0, blocks, exactly: None, lossy: false };
+            let job =
+                Job { id: 1, replica, chunk: 0, target: None, blocks, exactly: None, lossy: false };
             let row = Arc::new(CachedRow::from(&row()));
             let runs = Runs::new();
             let mut fetch =

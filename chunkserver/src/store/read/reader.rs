@@ -35,6 +35,8 @@ pub(crate) struct Job {
     pub(crate) id: u64,
     pub(crate) replica: ReplicaId,
     pub(crate) chunk: u32,
+    /// The copy of `chunk` for which the blocks are read, if any. It has not been destaged.
+    pub(crate) target: Option<u32>,
     /// Ascending block numbers within the chunk. An empty list requests a latency probe of every device.
     pub(crate) blocks: SmallVec<[u16; 8]>,
     /// The chunk version required, if the caller will patch overlay sectors over the result.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tidewater_proto::{
     entry::{Change, Entry, Payload},
     feature_level::RELEASE_0_3,
-    geometry::{CHUNK_BYTES, Extent},
+    geometry::{CHUNK_BYTES, Extent, SNAPSHOT_AREA},
     ids::{
         BaseId, Epoch, OpId, Position, ReplicaId, SegmentId, Sequence, ServerId, SessionId, Token,
         VolumeId,
@@ -462,14 +462,14 @@ pub(super) fn table(log: &[Entry<Payload>]) -> Past {
     past
 }
 
+/// Applies an entry to the live chunks.
 pub(super) fn change(content: &mut [u8], entry: &Entry<Payload>) {
-    let Some(extent) = entry.change.extent() else { return };
+    let is_live = |extent: &Extent| extent.chunks().start < SNAPSHOT_AREA.start;
+    let Some(extent) = entry.change.extent().filter(is_live) else { return };
     let range = &mut content[extent.offset() as usize..extent.end() as usize];
     match &entry.change {
         Change::Write { data, .. } => range.copy_from_slice(&data.data),
-        Change::Zero { .. } | Change::Code { .. } | Change::Activate | Change::Inherit { .. } => {
-            range.fill(0);
-        }
+        _ => range.fill(0),
     }
 }
 

@@ -29,7 +29,7 @@ use crate::store::{
 const ONE: ReplicaId = ReplicaId(1);
 const SEGMENT_BLOCKS: u64 = SEGMENT / BLOCK_BYTES;
 
-fn world() -> World {
+pub(super) fn world() -> World {
     let shape = Shape { files: 4, file_bytes: 2 << 20 };
     World { shape, overlay_bytes: 8 << 20, ..World::new() }
 }
@@ -57,19 +57,19 @@ fn append(driver: &mut Driver, replica: u64, offset: u64, len: u64) {
 }
 
 /// Writes and commits blocks of the first replica.
-fn write(driver: &mut Driver, block: u64, blocks: u64) {
+pub(super) fn write(driver: &mut Driver, block: u64, blocks: u64) {
     append(driver, 1, block * BLOCK_BYTES, blocks * BLOCK_BYTES);
     driver.poll();
     driver.step(&Op::Commit { replica: 1, lag: 0 });
 }
 
-fn destage(driver: &mut Driver) {
+pub(super) fn destage(driver: &mut Driver) {
     driver.freeze();
     driver.poll();
 }
 
 /// Destages everything, and compacts as an idle shard does.
-fn settle(driver: &mut Driver) {
+pub(super) fn settle(driver: &mut Driver) {
     destage(driver);
     for _ in 0..100 {
         driver.store.tidy();
@@ -101,20 +101,20 @@ fn away(world: &World) -> usize {
     rows(world).iter().map(|row| row.away.len()).sum()
 }
 
-fn allocated(driver: &Driver) -> u32 {
+pub(super) fn allocated(driver: &Driver) -> u32 {
     let (available, slots) = driver.store.devices()[0].room();
     slots - available
 }
 
 /// Bytes that `work` reads from and writes to the device.
-fn device_bytes(driver: &mut Driver, work: impl FnOnce(&mut Driver)) -> u64 {
+pub(super) fn device_bytes(driver: &mut Driver, work: impl FnOnce(&mut Driver)) -> u64 {
     let before = driver.store.devices()[0].totals().bytes;
     work(driver);
     driver.store.devices()[0].totals().bytes - before
 }
 
 /// The first replica with both chunks in their own slots.
-fn filled(world: &World, level: u32) -> Driver {
+pub(super) fn filled(world: &World, level: u32) -> Driver {
     let mut driver = start(world, level);
     write(&mut driver, 0, 256);
     write(&mut driver, 256, 256);

@@ -88,6 +88,10 @@ impl Area {
     }
 
     fn apply(&mut self, entry: &Entry<Payload>) {
+        if let Change::Copy { to, .. } = entry.change {
+            self.chunks.insert(to);
+            return;
+        }
         let Some(extent) = entry.change.extent() else { return };
         for chunk in extent.chunks().filter(|&chunk| chunk >= TABLE_CHUNK) {
             let Change::Write { data, .. } = &entry.change else {

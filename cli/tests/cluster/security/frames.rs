@@ -177,6 +177,7 @@ pub(super) async fn check_read_only(site: &Site, callers: &Callers, objects: &Ob
                 | Action::Zero { .. }
                 | Action::Compare { .. }
                 | Action::CopyUp { .. }
+                | Action::Copy { .. }
         );
         let hello = rpc::Hello {
             version: header::VERSION.into(),

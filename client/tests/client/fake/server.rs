@@ -132,9 +132,10 @@ fn apply(world: &mut World, index: u32, request: &Request<Payload>) -> Reply {
             if there { Reply::Done(*acked) } else { Reply::Refused(Refusal::Lost) }
         }
         Action::Extents { extent } => Reply::Extents(runs(segment, *extent)),
-        Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } | Action::CopyUp { .. } => {
-            Reply::Refused(Refusal::Invalid)
-        }
+        Action::ReadSnapshot { .. }
+        | Action::MapSnapshot { .. }
+        | Action::CopyUp { .. }
+        | Action::Copy { .. } => Reply::Refused(Refusal::Invalid),
     }
 }
 

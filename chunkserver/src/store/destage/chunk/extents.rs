@@ -122,7 +122,9 @@ impl Pending<'_> {
                 && row.sums.iter().flatten().count() == row.away.len()
                 && row.away.iter().any(|(_, spot)| spot.slot == place.slot)
         };
-        let Some(mut row) = row.filter(is_replaceable) else {
+        // A rename leaves another chunk's blocks in the slot.
+        let is_alone = self.mixed.holds_only(place, (replica, chunk));
+        let Some(mut row) = row.filter(|row| is_alone && is_replaceable(row)) else {
             return self.mixed.extents().share(place);
         };
         for (block, spot) in row.away.extract_if(.., |(_, spot)| spot.slot == place.slot) {
