@@ -1,4 +1,4 @@
-//! Decides when a client request may reach the replica, and first preserves what it would take from a snapshot.
+//! Decides when a client's change may reach the replica, and first preserves what it would take from a snapshot.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use tidewater_proto::{
@@ -9,13 +9,17 @@ use tidewater_proto::{
 };
 
 use super::{
-    Context, Probe, SegmentSnapshots, Step, Stored,
-    blocks::{Need, Overwrite},
-    chunks_extent, is_zero,
-    segment::Loading,
-    table::Source,
+    Area, BLOCKS, Context, Probe, Step, Stored,
+    blocks::{Blocks, Need, Overwrite},
+    chunks_extent,
+    copies::ChunkCopies,
+    cut::CutState,
+    inherit::{BlockInheritance, inherited_blocks, inherits_any},
+    is_zero,
+    legacy::ChunkInheritance,
+    table::{Source, Table},
+    table_store::{Edit, TableStore},
 };
-use crate::replica::Time;
 
 /// Chunks of one segment that are copied at a time.
 const COPIES_MAX: usize = 16;
@@ -28,10 +32,10 @@ pub(crate) enum Verdict {
     /// Ask again after the state machine has made progress.
     Wait,
     Answer(Reply),
-    /// Submit this action instead, and pass its reply to [`SegmentSnapshots::probed`].
+    /// Submit this action instead, and pass its reply to [`probed`](super::SegmentSnapshots::probed).
     Probe(Probe, Action<Payload>),
     /// Give this action to the replica now, under the request's operation id and token. Its reply goes both to the
-    /// client and to [`SegmentSnapshots::done`].
+    /// client and to [`done`](super::SegmentSnapshots::done).
     Substitute(Step, Action<Payload>),
 }
 
@@ -39,222 +43,262 @@ pub(super) fn refuse(refusal: Refusal) -> Verdict {
     Verdict::Answer(Reply::Refused(refusal))
 }
 
-impl SegmentSnapshots {
-    /// Whether reads of the live volume need no verdict.
-    pub(crate) fn passes_reads(&self) -> bool {
-        match self.loading {
-            Loading::Done => !self.table.origin().is_clone(),
-            Loading::Corrupt { .. } => !self.set.origin.is_clone(),
-            Loading::Wanted | Loading::Running => false,
+/// Whether a step or an unsaved edit concerns the whole of a live chunk.
+pub(super) fn is_busy(
+    chunk: u32,
+    store: &TableStore,
+    copies: &ChunkCopies,
+    legacy: &ChunkInheritance,
+) -> bool {
+    copies.contains(chunk) || store.is_saving(Edit::Chunk(chunk)) || legacy.is_busy(chunk)
+}
+
+/// The parts that are borrowed to judge one change. The table must be loaded.
+pub(super) struct Gate<'a> {
+    pub(super) area: &'a mut Area,
+    pub(super) cut: &'a CutState,
+    pub(super) copies: &'a mut ChunkCopies,
+    pub(super) blocks: &'a mut Blocks,
+    pub(super) inheritance: &'a mut BlockInheritance,
+    pub(super) legacy: &'a mut ChunkInheritance,
+}
+
+impl Gate<'_> {
+    /// Judges a write, zeroing or compare-and-write.
+    pub(super) fn judge_change(
+        &mut self,
+        action: &Action<Payload>,
+        extent: Extent,
+        context: &mut Context<'_>,
+    ) -> Verdict {
+        if !self.area.store.is_synced() || self.cut.holds_writes() {
+            Verdict::Wait
+        } else if inherits_any(self.table(), extent, context.stored) {
+            self.judge_inherited_change(action, extent, context)
+        } else {
+            self.preserve_shared(extent, matches!(action, Action::Zero { .. }), context)
         }
     }
 
-    /// Judges a request and starts the copies that it must wait for.
-    pub(crate) fn judge(&mut self, action: &Action<Payload>, context: &mut Context<'_>) -> Verdict {
-        match (action, self.loading) {
-            (Action::Read { extent } | Action::Extents { extent }, _)
-                if self.is_clearing(*extent) =>
-            {
-                Verdict::Wait
-            }
-            (Action::Flush { .. } | Action::Extents { .. }, _) => Verdict::Pass,
-            (Action::Read { .. }, _) if self.passes_reads() => Verdict::Pass,
-            (_, Loading::Corrupt { .. }) => refuse(Refusal::Corrupt),
-            (_, Loading::Wanted | Loading::Running) => Verdict::Wait,
-            (Action::Read { extent }, _) => self.judge_clone_read(*extent, context.stored),
-            (
-                &(Action::Write { extent, .. }
-                | Action::Compare { extent, .. }
-                | Action::Zero { extent, .. }),
-                _,
-            ) => {
-                if !self.is_synced() || self.holds_writes() {
-                    Verdict::Wait
-                } else if self.inherits_any(extent, context.stored) {
-                    self.judge_inherited_change(action, extent, context)
-                } else {
-                    self.preserve_shared(extent, matches!(action, Action::Zero { .. }), context)
-                }
-            }
-            (Action::CopyUp { extent, data }, _) => self.judge_copy_up(*extent, data, context),
-            (&Action::ReadSnapshot { snapshot, extent }, _) => {
-                self.judge_snapshot_read(snapshot, extent, context.stored)
-            }
-            (&Action::MapSnapshot { snapshot, since, extent }, _) => {
-                self.judge_map(snapshot, since, extent, context)
-            }
+    fn judge_inherited_change(
+        &mut self,
+        action: &Action<Payload>,
+        extent: Extent,
+        context: &mut Context<'_>,
+    ) -> Verdict {
+        let map = context.stored.inherited();
+        let compares = matches!(action, Action::Compare { .. });
+        if !map.is_installed() && context.has_block_maps && context.may_use_blocks {
+            return self.inheritance.await_map(self.area);
+        }
+        let is_whole = extent.whole_chunks() == extent.chunks() && !compares;
+        if !(is_whole || map.is_installed() && context.has_block_maps) {
+            return Verdict::Answer(Reply::Inherited);
+        }
+        if !map.is_installed() {
+            let data = if let Action::Write { data, .. } = action { Some(data) } else { None };
+            return self.judge_replacement(extent, data, context);
+        }
+        // Only the client can read the parent, which a comparison or a partly changed block needs.
+        let is_inherited = |block: u32| map.blocks(block / BLOCKS).contains(block % BLOCKS);
+        if compares || extent.edge_blocks().any(is_inherited) {
+            return Verdict::Answer(Reply::InheritedEdges);
+        }
+        self.preserve_shared(extent, matches!(action, Action::Zero { .. }), context)
+    }
+
+    /// Judges a write of `data`, or a zeroing, of whole chunks in a clone without an inherited map.
+    fn judge_replacement(
+        &mut self,
+        extent: Extent,
+        data: Option<&Payload>,
+        context: &mut Context<'_>,
+    ) -> Verdict {
+        if !context.may_replace {
+            return Verdict::Answer(Reply::Inherited);
+        }
+        if let Some(refusal) = self.area.failures.of_table() {
+            return refuse(refusal);
+        }
+        match self.preserve_shared(extent, true, context) {
+            // A substitute bypasses the shard's admission control.
+            Verdict::Pass if !context.has_room => Verdict::Wait,
+            Verdict::Pass => self.legacy.replace(extent, data, &mut self.area.store, context),
+            other => other,
         }
     }
 
-    /// Must follow each pass over the waiting requests, so that a refusal does not outlive them.
-    pub(crate) fn end_pass(&mut self) {
-        self.refused.clear();
-        self.blocks.end_pass();
+    /// A copy-up leaves the contents as they were, so no snapshot needs them preserved.
+    pub(super) fn judge_copy_up(
+        &mut self,
+        extent: Extent,
+        data: &Payload,
+        context: &mut Context<'_>,
+    ) -> Verdict {
+        let chunk = extent.chunks().start;
+        let map = context.stored.inherited();
+        let is_whole = extent == chunks_extent(chunk, 1);
+        let is_range = is_whole || context.has_block_maps && extent.edge_blocks().count() == 0;
+        if extent.chunks().len() > 1 || !is_range && !is_zero(data) {
+            return refuse(Refusal::Invalid);
+        }
+        if !self.area.store.is_synced() || self.is_busy(chunk) || self.inheritance.is_filling(chunk)
+        {
+            return Verdict::Wait;
+        }
+        // Any other extent stands for a chunk that is a hole in the parent.
+        let range = if is_range { extent } else { chunks_extent(chunk, 1) };
+        let due = self.inherited(chunk, context.stored) & BlockSet::within(chunk, range.blocks());
+        if due.is_empty() {
+            return Verdict::Probe(Probe::Barrier, Action::Extents { extent: range });
+        }
+        let failures = &self.area.failures;
+        if let Some(refusal) = failures.of_chunks(chunk..chunk + 1).or(failures.of_table()) {
+            return refuse(refusal);
+        }
+        if !map.is_installed() {
+            // Copy-ups of whole chunks must not starve a request that waits for the map.
+            if self.inheritance.wants_map() || is_range && !is_whole && context.may_use_blocks {
+                return self.inheritance.await_map(self.area);
+            }
+            if is_range && !is_whole {
+                return refuse(Refusal::Busy);
+            }
+            let may_write = self.may_start(context) && self.is_below_copy_limit();
+            self.legacy.copy_up(chunk, data, may_write, &mut self.area.store, context);
+        } else if self.may_start(context) {
+            self.inheritance.copy_up(chunk, due, is_range.then_some((extent, data)), context);
+        }
+        Verdict::Wait
     }
 
     /// Passes a change once no snapshot needs the present contents of its blocks.
-    pub(super) fn preserve_shared(
+    fn preserve_shared(
         &mut self,
         extent: Extent,
         zeroes: bool,
         context: &mut Context<'_>,
     ) -> Verdict {
-        if let Some((_, refusal)) = self.refused.range(extent.chunks()).next() {
-            return refuse(refusal.clone());
+        if let Some(refusal) = self.area.failures.of_chunks(extent.chunks()) {
+            return refuse(refusal);
         }
         if !self.preserve_inherited(extent, context.stored) {
             return refuse(Refusal::NoSpace);
         }
-        let mut verdict = Verdict::Pass;
+        let mut must_wait = false;
         for chunk in extent.chunks() {
             let blocks = BlockSet::within(chunk, extent.blocks());
-            if self.is_busy(chunk) || self.blocks.is_pending(chunk, blocks) {
-                verdict = Verdict::Wait;
-                continue;
+            match self.preserve_chunk(chunk, blocks, zeroes, context) {
+                Verdict::Pass => self.assert_may_change(chunk, blocks, zeroes, context.stored),
+                // The loop continues, so that the other chunks are preserved in parallel.
+                Verdict::Wait => must_wait = true,
+                answer => return answer,
             }
-            if !self.table.is_shared(chunk) {
-                continue;
-            }
-            let inherited = self.inherited(chunk, context.stored.inherited());
-            if inherited.is_empty() && !context.stored.holds(chunk) {
-                if !zeroes {
-                    self.record_version(chunk, None);
-                    verdict = Verdict::Wait;
-                }
-                continue;
-            }
-            let follows_copy = chunk.checked_sub(1).is_some_and(|before| self.is_copied(before));
-            let may_start = self.may_start(context);
-            let change = Overwrite { chunk, blocks, inherited, zeroes, follows_copy, may_start };
-            match self.blocks.require(change, &self.table, context) {
-                Need::Nothing => continue,
-                Need::Wait => {}
-                // A version cannot record which of its blocks are inherited, so the client copies them up.
-                Need::Version if !inherited.is_empty() => return Verdict::Answer(Reply::Inherited),
-                Need::Version => self.start_copy(chunk, context),
-                Need::Refusal(refusal) => return refuse(refusal),
-            }
-            verdict = Verdict::Wait;
         }
-        verdict
+        if must_wait { Verdict::Wait } else { Verdict::Pass }
+    }
+
+    fn preserve_chunk(
+        &mut self,
+        chunk: u32,
+        blocks: BlockSet,
+        zeroes: bool,
+        context: &mut Context<'_>,
+    ) -> Verdict {
+        if self.is_busy(chunk) || self.blocks.is_pending(chunk, blocks) {
+            return Verdict::Wait;
+        }
+        if !self.table().is_shared(chunk) {
+            return Verdict::Pass;
+        }
+        let inherited = self.inherited(chunk, context.stored);
+        if inherited.is_empty() && !context.stored.holds(chunk) {
+            // Zeroing a hole changes nothing, and must work without free space.
+            if zeroes {
+                return Verdict::Pass;
+            }
+            self.area.store.edit(Edit::Chunk(chunk)).preserve(chunk, None, false);
+            return Verdict::Wait;
+        }
+        let follows_copy = chunk.checked_sub(1).is_some_and(|before| self.is_copied(before));
+        let may_start = self.may_start(context);
+        let change = Overwrite { chunk, blocks, inherited, zeroes, follows_copy, may_start };
+        match self.blocks.require(change, self.area.store.table(), context) {
+            Need::Nothing => Verdict::Pass,
+            Need::Wait => Verdict::Wait,
+            // A version cannot record which of its blocks are inherited, so the client copies them up.
+            Need::Version if !inherited.is_empty() => Verdict::Answer(Reply::Inherited),
+            Need::Version => {
+                self.start_copy(chunk, context);
+                Verdict::Wait
+            }
+            Need::Refusal(refusal) => refuse(refusal),
+        }
+    }
+
+    fn assert_may_change(&self, chunk: u32, blocks: BlockSet, zeroes: bool, stored: &dyn Stored) {
+        assert!(!self.cut.holds_writes(), "INV-CUT: no change passes during a hold");
+        assert!(self.area.store.is_synced(), "INV-CUT: no change overtakes a marker");
+        let table = self.table();
+        let is_preserved = !table.is_shared(chunk)
+            || table.newest().is_some_and(|id| self.blocks.protects(id, chunk, blocks, zeroes))
+            || zeroes && !stored.holds(chunk);
+        assert!(
+            is_preserved && !self.is_busy(chunk),
+            "INV-PRESERVE: a change to chunk {chunk} follows the record of its old contents"
+        );
     }
 
     /// Before `extent` is overwritten, records that the snapshots read its fully inherited chunks from the parent.
     /// Returns false if the table is full.
     fn preserve_inherited(&mut self, extent: Extent, stored: &dyn Stored) -> bool {
-        let is_due = |&chunk: &u32| {
-            self.inherited(chunk, stored.inherited()) == BlockSet::ALL
-                && self.table.is_shared(chunk)
-        };
+        let table = self.table();
+        let is_due =
+            |&chunk: &u32| self.inherited(chunk, stored) == BlockSet::ALL && table.is_shared(chunk);
         let due: Vec<u32> = extent.chunks().filter(is_due).collect();
-        let free: Vec<u32> = self.free_chunks().take(due.len()).collect();
+        // These versions take a record but no data, so their chunks need no reservation.
+        let free: Vec<u32> = self.area.allocator.free_versions(table).take(due.len()).collect();
         if free.len() < due.len() {
             return false;
         }
         for (chunk, to) in due.into_iter().zip(free) {
-            self.table.preserve(chunk, Some(to), true);
-            self.unsaved.insert(chunk);
+            self.area.store.edit(Edit::Chunk(chunk)).preserve(chunk, Some(to), true);
         }
         true
     }
 
-    /// Whether the newest snapshot has a version of the chunk with data, or is about to get one.
+    fn start_copy(&mut self, chunk: u32, context: &mut Context<'_>) {
+        let upto = self.table().newest().expect("a snapshot shares the chunk");
+        if self.may_start(context) && self.is_below_copy_limit() {
+            self.copies.start_read(chunk, upto, context);
+        }
+    }
+
+    /// Whether the newest snapshot has a version of the chunk with data, or all of the chunk is being copied or written.
     fn is_copied(&self, chunk: u32) -> bool {
-        let source = self.table.newest().map(|newest| self.table.source(newest, chunk));
-        self.copying.contains_key(&chunk)
+        let source = self.table().newest().map(|newest| self.table().source(newest, chunk));
+        self.copies.contains(chunk)
+            || self.legacy.is_writing(chunk)
             || matches!(source, Some(Source::Chunk(at)) if at != chunk)
     }
 
-    pub(super) fn is_busy(&self, chunk: u32) -> bool {
-        self.copying.contains_key(&chunk)
-            || self.is_saving(chunk)
-            || self.clearing.chunks.contains(&chunk)
+    fn table(&self) -> &Table {
+        self.area.store.table()
     }
 
-    /// The chunks of the snapshot area that a new version may use.
-    fn free_chunks(&self) -> impl Iterator<Item = u32> {
-        let is_free = |to: &u32| {
-            !self.sweeping.contains(to) && !self.copying.values().any(|taken| *taken == Some(*to))
-        };
-        self.table.unused_chunks().filter(is_free)
+    fn inherited(&self, chunk: u32, stored: &dyn Stored) -> BlockSet {
+        inherited_blocks(self.table(), chunk, stored.inherited())
     }
 
-    pub(super) fn may_start(&self, context: &Context<'_>) -> bool {
-        context.budget > 0 && self.paused.is_none()
+    fn is_busy(&self, chunk: u32) -> bool {
+        is_busy(chunk, &self.area.store, self.copies, self.legacy)
     }
 
-    pub(super) fn may_copy(&self, context: &Context<'_>) -> bool {
-        self.may_start(context) && self.copying.len() < COPIES_MAX
+    fn may_start(&self, context: &Context<'_>) -> bool {
+        context.budget > 0 && !self.area.failures.is_paused()
     }
 
-    fn start_copy(&mut self, chunk: u32, context: &mut Context<'_>) {
-        if let Some(upto) = self.table.newest().filter(|_| self.may_copy(context)) {
-            self.copying.insert(chunk, None);
-            let read = Action::Read { extent: chunks_extent(chunk, 1) };
-            context.submit(Step::Read { chunk, upto }, read);
-        }
-    }
-
-    pub(super) fn chunk_read(
-        &mut self,
-        now: Time,
-        (chunk, upto): (u32, u64),
-        reply: Reply,
-        context: &mut Context<'_>,
-    ) {
-        let Reply::Data(data) = reply else { return self.copy_failed(now, chunk, reply) };
-        if is_zero(&data) {
-            return self.end_copy((chunk, upto), None);
-        }
-        let Some(to) = self.free_chunks().next() else {
-            return self.copy_failed(now, chunk, Reply::Refused(Refusal::NoSpace));
-        };
-        self.garbage.remove(&to);
-        self.copying.insert(chunk, Some(to));
-        let extent = chunks_extent(to, 1);
-        context.submit(Step::Preserve { chunk, upto, to }, Action::Write { extent, data });
-    }
-
-    pub(super) fn chunk_preserved(&mut self, now: Time, copy: (u32, u64), to: u32, reply: Reply) {
-        if matches!(reply, Reply::Done(_)) {
-            self.end_copy(copy, Some(to));
-        } else {
-            // The target may have been garbage before it was reserved.
-            self.garbage.insert(to);
-            self.copy_failed(now, copy.0, reply);
-        }
-    }
-
-    /// A cut voids the copy. A write to preserved blocks may have been sequenced after the chunk was read, and the new
-    /// snapshot would lack it.
-    fn end_copy(&mut self, (chunk, upto): (u32, u64), to: Option<u32>) {
-        self.copying.remove(&chunk);
-        if self.table.newest() > Some(upto) {
-            self.garbage.extend(to);
-        } else {
-            self.record_version(chunk, to);
-        }
-    }
-
-    fn record_version(&mut self, chunk: u32, to: Option<u32>) {
-        if self.table.preserve(chunk, to, false) {
-            self.unsaved.insert(chunk);
-        } else {
-            self.garbage.extend(to);
-        }
-    }
-
-    pub(super) fn copy_failed(&mut self, now: Time, chunk: u32, reply: Reply) {
-        self.copying.remove(&chunk);
-        self.fail(now, chunk, reply);
-    }
-
-    /// Passes a permanent refusal on to the requests that wait for `chunk`, and pauses after any other.
-    pub(super) fn fail(&mut self, now: Time, chunk: u32, reply: Reply) {
-        if let Reply::Refused(refusal @ (Refusal::NoSpace | Refusal::Corrupt)) = reply {
-            self.refused.insert(chunk, refusal);
-        } else {
-            self.pause(now);
-        }
+    fn is_below_copy_limit(&self) -> bool {
+        self.copies.len() + self.legacy.writes() < COPIES_MAX
     }
 }

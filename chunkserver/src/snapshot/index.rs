@@ -174,7 +174,7 @@ impl Index {
 
     /// The records of a chunk, oldest first.
     pub(super) fn of_chunk(&self, chunk: u32) -> impl DoubleEndedIterator<Item = Record> {
-        assert!(self.is_complete(), "INV-SNAP: a missing record would yield newer data");
+        assert!(self.is_complete(), "INV-INDEX: a missing record would yield newer data");
         self.by_chunk.get(&chunk).into_iter().flatten().map(|&position| self.get(position))
     }
 
@@ -194,7 +194,7 @@ impl Index {
 
     /// Calls `visit` for each record that some snapshot resolves to, with its position and those snapshots.
     pub(super) fn for_each_seen(&self, snapshots: &[u64], mut visit: impl FnMut(u32, &[u64])) {
-        assert!(self.is_complete(), "INV-SNAP: nothing is freed before all records are read");
+        assert!(self.is_complete(), "INV-INDEX: nothing is freed before all records are read");
         for positions in self.by_chunk.values() {
             let mut covered = [0; CHUNK_BLOCKS];
             for &position in positions {
@@ -280,7 +280,7 @@ pub(super) struct Pruning {
 
 impl Pruning {
     pub(super) fn new(mut index: Index, snapshots: Vec<u64>) -> Self {
-        assert!(index.is_complete(), "INV-SNAP: nothing is freed before all records are read");
+        assert!(index.is_complete(), "INV-INDEX: nothing is freed before all records are read");
         index.by_chunk.clear();
         index.upto = 0;
         Self {
@@ -328,7 +328,7 @@ impl Pruning {
 
     /// Returns the index, and those of its blocks that have changed.
     pub(super) fn finish(mut self) -> (Index, Range<u32>) {
-        assert!(self.is_done(), "INV-SNAP: an unexamined record may be needed");
+        assert!(self.is_done(), "INV-INDEX: an unexamined record may be needed");
         let end = self.index.len().div_ceil(RECORDS_PER_BLOCK);
         let changed = self.first_removed.map_or(0..0, |first| first / RECORDS_PER_BLOCK..end);
         self.index.records.truncate(self.kept as usize);

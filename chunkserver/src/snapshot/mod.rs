@@ -8,25 +8,34 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `table` | the version table and its encoding |
-//! | `index` | the block index and its encoding |
-//! | `packs` | the free space of the packs |
-//! | `blocks` | preserves and frees single blocks |
-//! | `segment` | loads and saves the table, follows the segment record, frees deleted versions |
-//! | `gate` | decides when a client request may proceed, and preserves the chunks that it would change |
+//! | `segment` | owns the parts below, routes requests and replies to them, and orders their work |
+//! | `gate` | decides when a client's change may proceed, and what must be preserved first |
 //! | `view` | answers reads, maps and the usage |
-//! | `inherit` | changes and copies up the blocks that a clone inherits |
-//! | `replace` | does the same for whole chunks, in a clone's segment that has no inherited map |
+//! | `cut` | lists a new snapshot, and holds writes |
+//! | `copies` | preserves whole chunks |
+//! | `blocks` | preserves and frees single blocks |
+//! | `inherit` | installs a clone's inherited map, and copies up blocks |
+//! | `legacy` | ends the inheritance of whole chunks, in a clone's segment that has no inherited map |
+//! | `report` | reports cuts and tables to the metadata cluster |
+//! | `table_store` | loads and saves the version table |
+//! | `allocator` | allocates and frees the snapshot area |
+//! | `failures` | pauses or refuses after a failed step |
+//! | `table`, `index` | the version table, the block index and their encodings |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod allocator;
 mod blocks;
+mod copies;
+mod cut;
+mod failures;
 mod gate;
 mod index;
 mod inherit;
-mod packs;
-mod replace;
+mod legacy;
+mod report;
 mod segment;
 mod table;
+mod table_store;
 #[cfg(test)]
 pub(crate) mod tests;
 mod view;
@@ -40,12 +49,15 @@ use tidewater_proto::{
     rpc,
 };
 
+use allocator::Allocator;
 use blocks::BlockStep;
 pub(crate) use blocks::IndexState;
+use failures::Failures;
 pub(crate) use gate::Verdict;
 pub(crate) use index::{INDEX_CHUNKS, Index, PACK_CHUNKS, RECORDS_MAX};
 pub(crate) use segment::SegmentSnapshots;
 pub(crate) use table::{TABLE_CHUNK, Table};
+use table_store::TableStore;
 pub(crate) use view::Probe;
 
 /// Blocks per chunk.
@@ -64,6 +76,14 @@ pub(crate) trait Stored {
     /// The inherited map as of the commit point.
     fn committed_inherited(&self) -> &InheritedMap;
     fn is_on_hard_disk(&self, chunk: u32) -> bool;
+}
+
+/// The parts through which all others change the snapshot area. [`SegmentSnapshots`] lends them for one call.
+#[derive(Debug, Default)]
+struct Area {
+    store: TableStore,
+    allocator: Allocator,
+    failures: Failures,
 }
 
 /// The purpose of a request that the state machine makes to its own replica.

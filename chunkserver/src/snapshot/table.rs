@@ -179,6 +179,13 @@ impl Table {
         self.stored_versions().map(|(at, _)| chunk_of(at))
     }
 
+    /// Whether this chunk of the snapshot area holds a version.
+    pub(super) fn has_version_in(&self, chunk: u32) -> bool {
+        let position = chunk.checked_sub(chunk_of(0));
+        let version = position.and_then(|at| *self.versions.get(at as usize)?);
+        version.is_some_and(|version| !version.is_inherited)
+    }
+
     fn stored_versions(&self) -> impl Iterator<Item = (usize, Version)> {
         let versions = self.index.values().filter_map(|&at| Some((at, self.versions[at]?)));
         versions.filter(|(_, version)| !version.is_inherited)
@@ -266,11 +273,11 @@ impl Table {
     }
 
     /// Records that the snapshots sharing `chunk` now find its contents in the chunk `to`, or that it was a
-    /// hole. If the chunk `is_inherited`, `to` only selects the version's record. Returns false if no snapshot
-    /// shares the chunk any longer.
-    pub(super) fn preserve(&mut self, chunk: u32, to: Option<u32>, is_inherited: bool) -> bool {
+    /// hole. If the chunk `is_inherited`, `to` only selects the version's record.
+    pub(super) fn preserve(&mut self, chunk: u32, to: Option<u32>, is_inherited: bool) {
         let after = self.preserved_upto(chunk);
-        let Some(upto) = self.newest().filter(|&id| id > after) else { return false };
+        let upto = self.newest().unwrap_or(0);
+        assert!(upto > after, "INV-PRESERVE: a chunk is preserved once for a snapshot");
         if let Some(to) = to {
             let at = (to - chunk_of(0)) as usize;
             self.insert_version(at, Version { chunk, after, upto, is_inherited });
@@ -279,13 +286,13 @@ impl Table {
             self.holes.insert(chunk, upto);
             self.dirty.insert(1 + chunk as usize / HOLES_PER_BLOCK);
         }
-        true
     }
 
     fn insert_version(&mut self, at: usize, version: Version) {
         if self.versions.len() <= at {
             self.versions.resize(at + 1, None);
         }
+        assert!(self.versions[at].is_none(), "INV-AREA: a version replaces no other");
         self.versions[at] = Some(version);
         self.index.insert((version.chunk, version.upto), at);
     }
@@ -405,7 +412,8 @@ impl Table {
             if upto == 0 {
                 continue;
             }
-            let (chunk, is_inherited) = (chunk & !INHERITED, chunk & INHERITED != 0);
+            let is_inherited = chunk & INHERITED != 0;
+            let chunk = chunk & !INHERITED;
             if chunk >= TABLE_CHUNK || after >= upto || table.index.contains_key(&(chunk, upto)) {
                 return None;
             }

@@ -13,10 +13,16 @@ use tidewater_proto::{
 };
 
 use super::{
-    BLOCKS, Context, SegmentSnapshots, Stored, Verdict, chunks_extent,
-    gate::refuse,
+    BLOCKS, Context, Stored, Verdict,
+    blocks::Blocks,
+    chunks_extent,
+    copies::ChunkCopies,
+    gate::{is_busy, refuse},
     index::{INDEX_CHUNKS, PACK_CHUNKS, Place},
+    inherit::{inherited_blocks, inherits_any},
+    legacy::ChunkInheritance,
     table::{Source, TABLE_CHUNK},
+    table_store::TableStore,
 };
 
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -39,8 +45,10 @@ pub(crate) struct Gather {
     /// The blocks that `data` has, numbered from the first of the request.
     found: BlockSet,
     data: Vec<u8>,
-    /// The blocks that are being read, numbered likewise, and the block of the replica at which that read starts.
-    reading: (Range<u32>, u32),
+    /// The blocks that are being read, numbered likewise.
+    reading: Range<u32>,
+    /// The block of the replica at which that read starts.
+    reading_at: u32,
     /// The blocks of that read that the snapshot found there when it started. It may span others, such as an inherited
     /// block that is copied up only later.
     wanted: BlockSet,
@@ -68,10 +76,17 @@ fn read_reply(extent: Extent, inherited: BlockSet, own: impl FnOnce() -> Payload
     })
 }
 
-impl SegmentSnapshots {
-    /// Turns the reply to a probe into the client's, or starts the next probe. [`Verdict::Wait`] means that `action`
-    /// must be judged again.
-    pub(crate) fn probed(
+/// The parts that are borrowed to answer one request. The table must be loaded.
+pub(super) struct View<'a> {
+    pub(super) store: &'a TableStore,
+    pub(super) copies: &'a ChunkCopies,
+    /// Mutable only so that a request can ask for the index to be loaded.
+    pub(super) blocks: &'a mut Blocks,
+    pub(super) legacy: &'a ChunkInheritance,
+}
+
+impl View<'_> {
+    pub(super) fn probed(
         &mut self,
         action: &Action<Payload>,
         probe: Probe,
@@ -80,7 +95,7 @@ impl SegmentSnapshots {
     ) -> Verdict {
         // A map of a snapshot and the usage may visit every record.
         if probe == Probe::Barrier && !matches!(action, Action::CopyUp { .. }) {
-            context.work += self.table.index().blocks as usize;
+            context.work += self.store.table().index().blocks as usize;
         }
         let stored = context.stored;
         match (action, probe, reply) {
@@ -102,12 +117,12 @@ impl SegmentSnapshots {
                     .unwrap_or_else(|| Verdict::Answer(self.map(snapshot, since, extent, context)))
             }
             // All that remains is a copy-up, whose entries are now committed.
-            _ => Verdict::Answer(Reply::Done(self.saved)),
+            _ => Verdict::Answer(Reply::Done(self.store.saved())),
         }
     }
 
     fn has(&self, snapshot: u64) -> bool {
-        self.table.snapshots().contains_key(&snapshot)
+        self.store.table().snapshots().contains_key(&snapshot)
     }
 
     /// The verdict on a request for `snapshot`, unless its blocks can be resolved now.
@@ -115,7 +130,7 @@ impl SegmentSnapshots {
         if !self.has(snapshot) {
             return Some(refuse(Refusal::Invalid));
         }
-        match self.blocks.can_resolve(snapshot, &self.table) {
+        match self.blocks.can_resolve(snapshot, self.store.table()) {
             Ok(is_ready) => (!is_ready).then_some(Verdict::Wait),
             Err(refusal) => Some(refuse(refusal)),
         }
@@ -126,9 +141,9 @@ impl SegmentSnapshots {
         let chunk = blocks.start / BLOCKS;
         let first = blocks.start;
         let source = match snapshot {
-            UNPLACED if self.table.origin().is_clone() => Source::Inherited,
+            UNPLACED if self.store.table().origin().is_clone() => Source::Inherited,
             UNPLACED => Source::Hole,
-            _ => self.table.source(snapshot, chunk),
+            _ => self.store.table().source(snapshot, chunk),
         };
         let place = |block: u32| match source {
             _ if inherited.contains(block % BLOCKS) => Place::Inherited,
@@ -148,11 +163,12 @@ impl SegmentSnapshots {
 
     fn inherited_part(&self, extent: Extent, stored: &dyn Stored) -> BlockSet {
         let chunk = extent.chunks().start;
-        self.inherited(chunk, stored.inherited()) & BlockSet::within(chunk, extent.blocks())
+        inherited_blocks(self.store.table(), chunk, stored.inherited())
+            & BlockSet::within(chunk, extent.blocks())
     }
 
     pub(super) fn judge_clone_read(&self, extent: Extent, stored: &dyn Stored) -> Verdict {
-        if !self.inherits_any(extent, stored) {
+        if !inherits_any(self.store.table(), extent, stored) {
             return Verdict::Pass;
         }
         if extent.chunks().len() > 1 {
@@ -205,7 +221,8 @@ impl SegmentSnapshots {
             };
             let end = last.unwrap_or(first) + 1;
             gather.wanted = (first..end).filter(follows).collect();
-            gather.reading = (first..end, at);
+            gather.reading = first..end;
+            gather.reading_at = at;
             gather.generation = self.blocks.generation();
             let read = Action::Read { extent: Extent::of_blocks(at..at + end - first) };
             return Verdict::Probe(Probe::Snapshot(Box::new(gather)), read);
@@ -237,7 +254,8 @@ impl SegmentSnapshots {
             return verdict;
         }
         let places = self.places(snapshot, extent.blocks(), self.inherited_part(extent, stored));
-        let (read, at) = gather.reading.clone();
+        let read = gather.reading.clone();
+        let at = gather.reading_at;
         let is_current = !is_in_pack(at) || gather.generation == self.blocks.generation();
         let is_valid = |i: &u32| places[*i as usize] == Place::Stored(at + i - read.start);
         let valid: BlockSet = read.clone().filter(|i| is_current && is_valid(i)).collect();
@@ -271,16 +289,15 @@ impl SegmentSnapshots {
         if (extent.offset(), extent.len()) != (0, BLOCK_BYTES) {
             return Some(refuse(Refusal::Invalid));
         }
-        let oldest = self.table.snapshots().keys().next().copied().unwrap_or(UNPLACED);
+        let oldest = self.store.table().snapshots().keys().next().copied().unwrap_or(UNPLACED);
         // A damaged index leaves only the exclusive blocks unknown.
-        let is_loading = self.blocks.can_resolve(oldest, &self.table) == Ok(false);
-        (is_loading || !self.is_synced() || !self.clearing.chunks.is_empty())
-            .then_some(Verdict::Wait)
+        let is_loading = self.blocks.can_resolve(oldest, self.store.table()) == Ok(false);
+        (is_loading || !self.store.is_synced() || self.legacy.has_clear()).then_some(Verdict::Wait)
     }
 
     /// The usage in blocks, or for [`USAGE`] rounded up to chunks.
     fn usage(&self, kind: u64, extent: Extent, stored: &dyn Stored) -> Verdict {
-        let mut usage = self.table.usage();
+        let mut usage = self.store.table().usage();
         let chunks = BTreeSet::from_iter(stored.chunks());
         usage.live = chunks.range(..TABLE_CHUNK).count() as u32 * BLOCKS;
         usage.held += chunks.range(INDEX_CHUNKS.start..).count() as u32 * BLOCKS;
@@ -324,7 +341,7 @@ impl SegmentSnapshots {
         if since == Some(INHERITED) && !context.may_use_blocks {
             return Some(refuse(Refusal::Invalid));
         }
-        if self.is_clearing(extent) {
+        if self.legacy.is_clearing(extent) {
             return Some(Verdict::Wait);
         }
         let since = since.filter(|&id| id != PARENT && id != INHERITED);
@@ -362,7 +379,7 @@ impl SegmentSnapshots {
         } else {
             cx.stored.inherited()
         };
-        let inherited = self.inherited(chunk, map);
+        let inherited = inherited_blocks(self.store.table(), chunk, map);
         let has_records =
             self.blocks.complete().is_some_and(|i| i.of_chunk(chunk).next().is_some());
         // One block stands for all those of a uniform chunk.
@@ -381,8 +398,9 @@ impl SegmentSnapshots {
             if count == BLOCKS && cx.has_block_maps { blocks } else { all_if(!blocks.is_empty()) }
         };
         // The version table learns of a chunk's new contents only after they are written.
-        let is_changing =
-            self.table.origin().is_clone() && !map.is_installed() && self.is_busy(chunk);
+        let is_changing = self.store.table().origin().is_clone()
+            && !map.is_installed()
+            && is_busy(chunk, self.store, self.copies, self.legacy);
         match since {
             None => all_if(places(snapshot).any(|place| matches!(place, Place::Stored(_)))),
             Some(PARENT | INHERITED) if is_changing => BlockSet::NONE,

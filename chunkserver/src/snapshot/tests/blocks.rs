@@ -260,7 +260,7 @@ fn a_copy_that_began_before_a_cut_does_not_serve_the_new_snapshot() {
     model.settle();
     model.sequence();
     let delayed_copy = std::mem::take(&mut model.replies);
-    assert!(delayed_copy.len() == 1 && model.state.copying.contains_key(&0));
+    assert!(delayed_copy.len() == 1 && model.state.copies().contains(0));
 
     // The new snapshot contains the delayed write, which the copy lacks.
     model.replica.log = delayed_write;

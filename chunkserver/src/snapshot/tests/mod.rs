@@ -73,9 +73,8 @@ fn replacing_inherited_chunks_is_atomic_in_every_log_prefix() {
             model.may_use_blocks = seed & 16 == 16 && step >= seed / 32 * 2;
             model.step(true);
             let state = &model.state;
-            let is_copying = !state.copying.is_empty() || !state.filling.is_empty();
-            if (!state.clearing.chunks.is_empty() || is_copying) && model.random.random_ratio(1, 12)
-            {
+            let is_copying = !state.copies().is_idle() || state.is_changing_inheritance();
+            if is_copying && model.random.random_ratio(1, 12) {
                 model.fail_over();
             }
         }
@@ -108,7 +107,8 @@ fn clearing_a_segment_takes_at_most_three_entries() {
         }
         assert_eq!((entries, model.replica.chunks()), (expected, vec![TABLE_CHUNK]));
         assert!(model.state.is_idle());
-        assert!(!model.state.inherits_any(chunks_extent(0, TABLE_CHUNK), &model.replica));
+        let table = model.state.store().table();
+        assert!(!inherit::inherits_any(table, chunks_extent(0, TABLE_CHUNK), &model.replica));
     }
 }
 
@@ -166,8 +166,9 @@ fn a_snapshot_that_the_record_does_not_mention_is_kept_and_reported() {
 fn a_version_whose_copy_is_uncommitted_is_mapped_as_data() {
     let mut model = Model::new(1);
     model.settle();
-    model.state.table.add_snapshot(7, 1);
-    assert!(model.state.table.preserve(0, Some(TABLE_CHUNK + 1), false));
+    let table = model.state.store().edit(table_store::Edit::Chunk(0));
+    table.add_snapshot(7, 1);
+    table.preserve(0, Some(TABLE_CHUNK + 1), false);
     let map = Action::MapSnapshot { snapshot: 7, since: None, extent: chunks_extent(0, 2) };
     assert_eq!(model.query(&map, true), Reply::Extents(vec![(1 << 20, true), (1 << 20, false)]));
 }
@@ -207,7 +208,8 @@ fn the_table_encoding_is_stable_and_rejects_garbage() {
     table.assume_origin(Origin::Clone { volume: VolumeId(3), snapshot: 4 });
     table.set_own(9);
     table.add_snapshot(7, 2);
-    assert!(table.preserve(1, None, false) && table.preserve(9, Some(TABLE_CHUNK + 2), false));
+    table.preserve(1, None, false);
+    table.preserve(9, Some(TABLE_CHUNK + 2), false);
     assert_eq!(Vec::from_iter(table.take_dirty()), [0, 1, 3]);
     let mut bytes: Vec<u8> = (0..256).flat_map(|block| table.encode_block(block)).collect();
     let set: Vec<_> = bytes.iter().copied().enumerate().skip(8).filter(|(_, b)| *b != 0).collect();
@@ -228,7 +230,7 @@ fn inherited_versions_and_the_zeroing_range_are_encoded() {
     table.assume_origin(Origin::Clone { volume: VolumeId(3), snapshot: 4 });
     table.set_own(1);
     table.add_snapshot(7, 1);
-    assert!(table.preserve(2, Some(TABLE_CHUNK + 1), true));
+    table.preserve(2, Some(TABLE_CHUNK + 1), true);
     let header = table.cleared_header(1..3);
     table.clear(1..3);
     table.take_dirty();

@@ -8,14 +8,17 @@ use std::{
 
 use tidewater_proto::inherited::BlockSet;
 
-use super::{BLOCKS, index::PACK_CHUNKS};
+use crate::snapshot::{BLOCKS, index::PACK_CHUNKS};
+
+/// The packs that are to be emptied, each with the positions of its records in the index.
+pub(in crate::snapshot) type SparsePacks = BTreeMap<u32, Vec<u32>>;
 
 /// For each pack, the blocks that records refer to, and the positions of those records in the index.
 #[derive(Debug, Default)]
-pub(super) struct References(BTreeMap<u32, (BlockSet, Vec<u32>)>);
+pub(in crate::snapshot) struct References(BTreeMap<u32, (BlockSet, Vec<u32>)>);
 
 impl References {
-    pub(super) fn insert(&mut self, position: u32, block: u32) {
+    pub(in crate::snapshot) fn insert(&mut self, position: u32, block: u32) {
         let (used, positions) = self.0.entry(block / BLOCKS).or_default();
         used.insert(block % BLOCKS);
         // Only a pack that is under half full is ever emptied.
@@ -33,28 +36,28 @@ pub(super) struct Packs {
     used: BTreeMap<u32, BlockSet>,
     /// The packs whose gaps may be filled.
     open: BTreeSet<u32>,
-    /// The packs that are to be emptied, each with the positions of its records in the index.
-    sparse: BTreeMap<u32, Vec<u32>>,
 }
 
 impl Packs {
     /// Finds the gaps, and chooses the packs to empty: those under half full, as far as the others have room.
-    pub(super) fn new(References(mut references): References) -> Self {
-        let used = references.iter().map(|(&pack, &(used, _))| (pack, used)).collect();
-        let mut packs = Self { used, ..Self::default() };
-        let mut by_use: Vec<_> = packs.used.iter().map(|(&p, used)| (used.len(), p)).collect();
+    /// Their gaps stay unused until they are [reopened](Self::reopen).
+    pub(super) fn reset(&mut self, References(mut references): References) -> SparsePacks {
+        self.used = references.iter().map(|(&pack, &(used, _))| (pack, used)).collect();
+        self.open.clear();
+        let mut sparse = SparsePacks::new();
+        let mut by_use: Vec<_> = self.used.iter().map(|(&p, used)| (used.len(), p)).collect();
         by_use.sort_unstable();
         let gaps: u32 = by_use.iter().map(|(used, _)| BLOCKS - used).sum();
         for (rank, (used, pack)) in (1..).zip(by_use) {
             // Emptying a pack takes its own gaps, and as many others as it has blocks.
             if used < BLOCKS / 2 && rank * BLOCKS <= gaps {
                 let (_, positions) = references.remove(&pack).expect("the pack is in use");
-                packs.sparse.insert(pack, positions);
+                sparse.insert(pack, positions);
             } else {
-                packs.reopen(pack);
+                self.reopen(pack);
             }
         }
-        packs
+        sparse
     }
 
     pub(super) fn contains(&self, chunk: u32) -> bool {
@@ -68,21 +71,21 @@ impl Packs {
         gaps.sum::<u32>().min(BLOCKS)
     }
 
-    /// Takes between one and `count` consecutive blocks. A new pack is the first chunk for which `is_free` holds.
-    pub(super) fn allocate(
-        &mut self,
-        count: u32,
-        is_free: impl Fn(u32) -> bool,
-    ) -> Option<Range<u32>> {
+    /// The pack to fill next. A new pack is the first chunk for which `is_free` holds.
+    pub(super) fn choose(&self, is_free: impl Fn(u32) -> bool) -> Option<u32> {
         let new = || PACK_CHUNKS.clone().find(|&chunk| !self.contains(chunk) && is_free(chunk));
-        let pack = self.open.first().copied().or_else(new)?;
+        self.open.first().copied().or_else(new)
+    }
+
+    /// Takes between one and `count` consecutive blocks of a [chosen](Self::choose) pack.
+    pub(super) fn allocate(&mut self, pack: u32, count: u32) -> Range<u32> {
         let used = self.used.entry(pack).or_default();
         let gap = (BlockSet::ALL - *used).runs().next().expect("an open pack has a gap");
         let taken = gap.start..gap.end.min(gap.start + count);
         *used = *used | BlockSet::within(0, taken.clone());
         self.open.remove(&pack);
         self.reopen(pack);
-        Some(pack * BLOCKS + taken.start..pack * BLOCKS + taken.end)
+        pack * BLOCKS + taken.start..pack * BLOCKS + taken.end
     }
 
     /// Frees a block. Returns its pack if that is now empty.
@@ -98,15 +101,6 @@ impl Packs {
             self.open.remove(&pack);
             pack
         })
-    }
-
-    pub(super) fn has_sparse(&self) -> bool {
-        !self.sparse.is_empty()
-    }
-
-    /// The next pack to empty. Its gaps stay unused until it is [reopened](Self::reopen).
-    pub(super) fn take_sparse(&mut self) -> Option<(u32, Vec<u32>)> {
-        self.sparse.pop_first()
     }
 
     pub(super) fn reopen(&mut self, pack: u32) {
