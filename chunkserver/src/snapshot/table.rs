@@ -230,6 +230,11 @@ impl Table {
         self.origin = origin;
     }
 
+    /// Empties the table. A cut that is being prepared may still be added, and must then be tentative (INV-CUT).
+    pub(super) fn reset(&mut self, origin: Origin) {
+        *self = Self { origin, tentative: self.tentative, ..Self::default() };
+    }
+
     pub(super) fn set_own(&mut self, chunk: u32) {
         self.own.insert(chunk);
         self.touch_header();

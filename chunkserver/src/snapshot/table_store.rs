@@ -349,8 +349,7 @@ impl TableStore {
     }
 
     fn reset(&mut self, origin: Origin) {
-        self.table = Table::default();
-        self.table.assume_origin(origin);
+        self.table.reset(origin);
         self.unsaved.clear();
     }
 }

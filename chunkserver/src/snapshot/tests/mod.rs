@@ -140,6 +140,32 @@ fn a_prepared_cut_delays_no_write_and_needs_no_marker() {
 }
 
 #[test]
+fn a_table_dropped_during_a_preparation_preserves_nothing_before_the_hold() {
+    let mut model = Model::without_faults(4);
+    model.run(write(chunks_extent(0, 1), 1));
+    let old = model.take_snapshot();
+    model.run(write(Extent::of_blocks(0..1), 2));
+
+    // The table outlives its last snapshot by one round, because it has a block index.
+    model.delete(old);
+    model.settle();
+    model.may_prepare = false;
+    let new = model.begin_cut();
+    for _ in 0..20 {
+        model.sequence();
+        model.commit();
+        model.settle();
+    }
+    assert!(!model.replica.holds(TABLE_CHUNK));
+
+    model.may_prepare = true;
+    model.ask(write(chunks_extent(1, 1), 3));
+    model.drain();
+    assert_eq!(model.snapshots[&new][BLOCKS as usize * 8], 3, "the write precedes the hold");
+    model.finish();
+}
+
+#[test]
 fn a_snapshot_that_the_record_does_not_mention_is_kept_and_reported() {
     let mut model = Model::new(0);
     while model.snapshots.len() < 2 {

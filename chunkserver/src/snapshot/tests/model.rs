@@ -168,6 +168,7 @@ pub(super) enum Space {
     Full,
 }
 
+#[allow(clippy::struct_excessive_bools)] // independent conditions
 pub(super) struct Model {
     pub(super) random: StdRng,
     pub(super) now: Time,
@@ -184,6 +185,8 @@ pub(super) struct Model {
     pub(super) snapshots: BTreeMap<u64, Contents>,
     pub(super) space: Space,
     prepares: bool,
+    /// The shard has a turn free for the preparation of a cut.
+    pub(super) may_prepare: bool,
     pub(super) may_use_blocks: bool,
     pub(super) verified: usize,
     /// Inherited chunks that were overwritten or cleared without a copy-up and without the inherited map.
@@ -219,6 +222,7 @@ impl Model {
             snapshots: BTreeMap::new(),
             space: Space::Faulty,
             prepares: seed & 4 == 4,
+            may_prepare: true,
             may_use_blocks: true,
             verified: 0,
             replaced: 0,
@@ -260,7 +264,9 @@ impl Model {
         self.state.configure(self.now, &self.record);
         let may_use_blocks = self.may_use_blocks || self.replica.tail.is_installed();
         let mut context = Context { may_use_blocks, ..Context::new(&self.replica, 512) };
+        context.may_prepare = self.may_prepare;
         if self.space == Space::Faulty {
+            context.may_prepare &= self.random.random_ratio(1, 2);
             context.granted_records *= usize::from(self.random.random_ratio(1, 2));
             context.may_prune = self.random.random_ratio(1, 2);
             context.is_evicting = self.random.random_ratio(1, 2);
