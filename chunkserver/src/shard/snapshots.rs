@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tidewater_proto::{
     entry::{Change, Payload},
-    feature_level::{RELEASE_0_3, SEGMENT_PLANNING},
+    feature_level::{RELEASE_0_3, RELEASE_0_4, SEGMENT_PLANNING},
     geometry::{CHUNK_BLOCKS, CHUNK_BYTES},
     ids::{Epoch, OpId, ReplicaId, SegmentId},
     inherited::InheritedMap,
@@ -119,12 +119,16 @@ pub(super) struct Snapshots {
     work: usize,
     /// Replies to internal requests. They are handled later, because a reply arrives in the middle of a step.
     replies: VecDeque<(RequestId, Reply)>,
+    /// The copies of chunks, and their records, that wait for admission or space.
+    unsequenced: Vec<(ReplicaId, RequestId)>,
     /// Segments to settle at the end of this turn.
     due: Rotation,
     /// Segments to settle on the next tick.
     awake: BTreeSet<SegmentId>,
     /// Segments to settle when a step frees some of the budget.
     starved: Rotation,
+    /// Segments to settle when the store has room for a write again.
+    crowded: Rotation,
     /// The segments that count against [`PREPARING`].
     preparing: BTreeSet<SegmentId>,
     preparations: Holdings,
@@ -141,7 +145,9 @@ struct Replica<'a>(&'a Contents, &'a replica::Replica<Payload>);
 
 impl Stored for Replica<'_> {
     fn holds(&self, chunk: u32) -> bool {
-        let writes = |change: &Change<Payload>| matches!(change, Change::Write { extent, .. } if extent.chunks().contains(&chunk));
+        let writes = |change: &Change<Payload>| {
+            change.written().is_some_and(|extent| extent.chunks().contains(&chunk))
+        };
         self.0.holds(self.1.id(), chunk)
             || self.1.coded().base_of(chunk).is_some()
             || self.1.uncommitted().any(|entry| writes(&entry.change))
@@ -235,7 +241,20 @@ impl Snapshots {
         if let Some(at) = cx.replicas.get(replica).and_then(|replica| replica.position_of(id)) {
             self.replied(id, Reply::Done(at));
             cx.local.wake();
+        } else if let Some((_, _, Purpose::Step(Step::Copy { .. } | Step::Record))) =
+            self.running.get(&id.without(Mark::UsesReserve))
+        {
+            // Waiting for the commit instead could put the copy and its overwrite in different destage rounds.
+            self.unsequenced.push((replica, id));
         }
+    }
+
+    /// Ends the delayed steps that have since been sequenced. Returns whether there are replies to handle.
+    fn recheck_unsequenced(&mut self, cx: &Context<'_>) -> bool {
+        for (replica, id) in std::mem::take(&mut self.unsequenced) {
+            self.check_sequenced(cx, replica, id);
+        }
+        !self.replies.is_empty()
     }
 
     pub(super) fn tick(&mut self) {
@@ -320,9 +339,10 @@ impl Snapshots {
             Action::Extents { extent } => {
                 self.kept.get(&segment).is_some_and(|k| k.state.is_clearing(extent))
             }
-            Action::ReadSnapshot { .. } | Action::MapSnapshot { .. } | Action::CopyUp { .. } => {
-                true
-            }
+            Action::ReadSnapshot { .. }
+            | Action::MapSnapshot { .. }
+            | Action::CopyUp { .. }
+            | Action::Copy { .. } => true,
             Action::Read { extent } => match self.kept.get(&segment) {
                 Some(kept) => !kept.state.passes_reads() || kept.state.is_clearing(extent),
                 None => self.has_state(cx, segment, replica),
@@ -348,6 +368,10 @@ impl Snapshots {
             self.work += 1;
             self.settle(cx, segment, None);
         } else {
+            let has_replies = self.recheck_unsequenced(cx);
+            if has_time && has_replies {
+                return true;
+            }
             self.work = 0;
             if !has_time {
                 cx.local.wake();
@@ -373,6 +397,7 @@ impl Snapshots {
         let may_prepare = |of: SegmentId| PREPARING.admits(&self.preparations, of.volume, 1);
         self.due
             .pop()
+            .or_else(|| self.crowded.pop_if(|_| cx.backpressure().room()))
             .or_else(|| self.starved.pop_if(has_budget))
             .or_else(|| self.unprepared.pop_if(may_prepare))
     }
@@ -556,6 +581,9 @@ impl Snapshots {
                 cx.events.pass(replica, id, request);
             }
             Verdict::Pass | Verdict::Wait => {
+                if verdict == Verdict::Pass {
+                    self.crowded.insert(request.segment);
+                }
                 // Each pass admits a request anew, so a segment that stalls loses its place.
                 let bytes = waiting_bytes(&request);
                 if !WAITING_BYTES.admits(&self.waiting_bytes, kept.claimant, bytes) {
@@ -601,6 +629,7 @@ impl Snapshots {
             // A restarted shard is at level 0 until its first heartbeat.
             may_use_blocks: cx.local.feature_level >= RELEASE_0_3
                 || stored.inherited().is_installed(),
+            may_copy: cx.local.feature_level >= RELEASE_0_4,
             ..snapshot::Context::new(&stored, budget)
         };
         let result = call(&mut kept.state, &mut context);
@@ -641,7 +670,8 @@ impl Snapshots {
             && kept.waiting.iter().all(|(id, _)| id.has(Mark::UsesReserve));
         let id =
             self.start_request(segment, kept.term, purpose).marked(Mark::UsesReserve, uses_reserve);
-        let is_write = matches!(action, Action::Write { .. } | Action::Zero { .. });
+        let is_write =
+            matches!(action, Action::Write { .. } | Action::Zero { .. } | Action::Copy { .. });
         let request = Request { segment, epoch, token, op: OpId::INTERNAL, lowest_open: 0, action };
         if is_write {
             cx.events.push(ShardEvent::Write(id, request));

@@ -12,7 +12,7 @@ use super::{
     Area, BLOCKS, Context, Probe, Step, Stored,
     blocks::{Blocks, Need, Overwrite},
     chunks_extent,
-    copies::ChunkCopies,
+    copies::{ChunkCopies, Job},
     cut::CutState,
     inherit::{BlockInheritance, inherited_blocks, inherits_any},
     is_zero,
@@ -50,7 +50,10 @@ pub(super) fn is_busy(
     copies: &ChunkCopies,
     legacy: &ChunkInheritance,
 ) -> bool {
-    copies.contains(chunk) || store.is_saving(Edit::Chunk(chunk)) || legacy.is_busy(chunk)
+    copies.contains(chunk)
+        || store.is_saving(Edit::Copy(chunk))
+        || store.is_saving(Edit::Chunk(chunk))
+        || legacy.is_busy(chunk)
 }
 
 /// The parts that are borrowed to judge one change. The table must be loaded.
@@ -269,8 +272,13 @@ impl Gate<'_> {
 
     fn start_copy(&mut self, chunk: u32, context: &mut Context<'_>) {
         let upto = self.table().newest().expect("a snapshot shares the chunk");
-        if self.may_start(context) && self.is_below_copy_limit() {
-            self.copies.start_read(chunk, upto, context);
+        if !self.is_below_copy_limit() {
+            return;
+        }
+        if context.may_copy {
+            self.copies.queue(Job { chunk, upto });
+        } else if self.may_start(context) {
+            self.copies.start_read(Job { chunk, upto }, context);
         }
     }
 

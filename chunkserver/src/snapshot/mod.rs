@@ -3,8 +3,8 @@
 //!
 //! Before data changes, the primary copies it to the replica's snapshot area: a whole chunk as a *version*, which the
 //! version table lists, and single blocks into *packs*, which the block index lists. Table and index live in the same
-//! area. All of these are ordinary writes in the segment's log, so replication, recovery, catch-up, scrub and tier
-//! moves need no knowledge of snapshots.
+//! area. All of these are ordinary chunks that the segment's log writes, so replication, recovery, catch-up, scrub and
+//! tier moves need no knowledge of snapshots.
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -65,7 +65,7 @@ const BLOCKS: u32 = CHUNK_BLOCKS as u32;
 
 /// The state of the primary's replica.
 pub(crate) trait Stored {
-    /// Whether the chunk has data, or an uncommitted entry writes to it.
+    /// Whether the chunk has data, or an uncommitted entry writes or copies to it.
     fn holds(&self, chunk: u32) -> bool;
     /// All chunks that have committed data.
     fn chunks(&self) -> Vec<u32>;
@@ -93,6 +93,8 @@ pub(crate) enum Step {
     Load,
     /// Writes one block of the table, or drops the table.
     Save,
+    /// Writes one block of the table, in a round that records only the results of [`Copy`](Self::Copy).
+    Record,
     /// Waits for a save to commit, with durability `flush`.
     Flush,
     /// Frees unreferenced chunks of the snapshot area.
@@ -101,6 +103,8 @@ pub(crate) enum Step {
     Read { chunk: u32, upto: u64 },
     /// Writes a chunk's old contents to the chunk `to` of the snapshot area.
     Preserve { chunk: u32, upto: u64, to: u32 },
+    /// Does the work of `Read` and `Preserve` in one entry without payload.
+    Copy { chunk: u32, upto: u64, to: u32 },
     /// Reads or writes this many blocks, to preserve or free single ones.
     Blocks(BlockStep, u32),
     /// Copies up consecutive blocks of a chunk, unless one of them is no longer inherited when it is sequenced.
@@ -133,7 +137,8 @@ impl Step {
         match self {
             // The rewrite of a large index waits for each chunk, so that it does not flood the journal.
             Self::Blocks(BlockStep::Index, BLOCKS) => false,
-            step => matches!(step, Self::Blocks(..) | Self::Fill { .. }),
+            Self::Blocks(..) | Self::Fill { .. } | Self::Copy { .. } | Self::Record => true,
+            _ => false,
         }
     }
 }
@@ -160,6 +165,8 @@ pub(crate) struct Context<'a> {
     pub(crate) may_replace: bool,
     /// The feature level allows the block index and the inherited map.
     pub(crate) may_use_blocks: bool,
+    /// The feature level allows [`Action::Copy`].
+    pub(crate) may_copy: bool,
     /// The client whose request is being judged has announced `block_maps`.
     pub(crate) has_block_maps: bool,
     /// Chunks with which the replica must replace its inherited map, before the next call.
@@ -182,6 +189,7 @@ impl<'a> Context<'a> {
             may_prepare: true,
             may_replace: true,
             may_use_blocks: true,
+            may_copy: true,
             has_block_maps: true,
             inherit: None,
             requests: Vec::new(),

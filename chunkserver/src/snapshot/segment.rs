@@ -14,7 +14,7 @@ use tidewater_proto::{
 use super::{
     Area, Context, Probe, Step, Verdict,
     blocks::{Blocks, IndexState},
-    copies::ChunkCopies,
+    copies::{ChunkCopies, Job},
     cut::CutState,
     gate::{Gate, refuse},
     inherit::BlockInheritance,
@@ -87,6 +87,7 @@ impl SegmentSnapshots {
         let is_quiet = self.copies.is_idle() && self.legacy.is_idle();
         self.inheritance.advance(&self.area.store, is_quiet, context);
         if !self.area.failures.is_paused() {
+            self.copies.advance(now, &mut self.area, context);
             self.blocks.advance(now, &mut self.area, context);
             // The round and the sweep come last, so that they include the edits and the garbage of this call.
             if self.area.store.is_round_due() && !self.legacy.take_round_claim() {
@@ -131,6 +132,8 @@ impl SegmentSnapshots {
             {
                 Verdict::Wait
             }
+            // Only the state machine itself may write to the snapshot area.
+            (Action::Copy { .. }, _) => refuse(Refusal::Invalid),
             (Action::Flush { .. } | Action::Extents { .. }, _) => Verdict::Pass,
             (Action::Read { .. }, _) if self.passes_reads() => Verdict::Pass,
             (_, Loading::Corrupt { .. }) => refuse(Refusal::Corrupt),
@@ -204,16 +207,23 @@ impl SegmentSnapshots {
                     self.legacy.resume(&mut area.store, context.stored);
                 }
             }
-            Step::Save | Step::Flush => self.table_written(now, step, reply, context),
+            Step::Save | Step::Record | Step::Flush => {
+                self.table_written(now, step, reply, context);
+            }
             Step::Sweep => {
                 area.allocator.end_sweep(is_done);
                 if !is_done {
                     area.failures.pause(now);
                 }
             }
-            Step::Read { chunk, upto } => self.copies.read(now, chunk, upto, reply, area, context),
+            Step::Read { chunk, upto } => {
+                self.copies.read(now, Job { chunk, upto }, reply, area, context);
+            }
             Step::Preserve { chunk, upto, to } => {
-                self.copies.written(now, chunk, upto, to, reply, area);
+                self.copies.written(now, Job { chunk, upto }, to, reply, area);
+            }
+            Step::Copy { chunk, upto, to } => {
+                self.copies.copied(now, Job { chunk, upto }, to, reply, area, context.stored);
             }
             Step::Blocks(step, count) => self.blocks.done(now, step, count, reply, area, context),
             Step::Fill { chunk, .. } => {

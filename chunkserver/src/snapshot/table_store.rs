@@ -45,6 +45,8 @@ pub(super) enum Edit {
     Index,
     /// A version or the inheritance of this live chunk, on which changes to the chunk depend.
     Chunk(u32),
+    /// A version that [`Step::Copy`] has created of this live chunk. Changes to the chunk need only follow it in the log.
+    Copy(u32),
 }
 
 /// The reason why a round has not saved its edits.
@@ -63,6 +65,8 @@ struct Round {
     edits: BTreeSet<Edit>,
     /// The round drops the table instead of writing blocks.
     drops: bool,
+    /// The round ends when its writes are sequenced, and not when they are committed.
+    ends_early: bool,
     unanswered: usize,
     last: Position,
     failure: Option<Refusal>,
@@ -262,8 +266,13 @@ impl TableStore {
             let extent = chunks_extent(TABLE_CHUNK, 1);
             context.submit(Step::Save, Action::Zero { extent, discard: true });
         } else {
+            // Other edits lead to reports, replies or sweeps, which rely on their commit.
+            let is_copy = |edit: &Edit| matches!(edit, Edit::Copy(_));
+            round.ends_early = !round.edits.is_empty() && round.edits.iter().all(is_copy);
+            let step = if round.ends_early { Step::Record } else { Step::Save };
             for &block in &round.blocks {
-                context.submit(Step::Save, block_write(block, self.table.encode_block(block)));
+                assert!(block > 0 || step == Step::Save, "INV-TABLE: a header awaits its commit");
+                context.submit(step, block_write(block, self.table.encode_block(block)));
             }
         }
         self.round = Some(round);
@@ -328,6 +337,7 @@ impl TableStore {
     fn end_round(&mut self) -> Result<(), SaveError> {
         let round = self.round.take().expect("a round is running");
         match round.failure {
+            None if round.ends_early => Ok(()),
             None => {
                 self.is_stored = !round.drops;
                 self.saved = round.last;

@@ -98,6 +98,14 @@ impl Allocator {
         }
     }
 
+    /// Ends a reservation, and spares the sweep if the chunk has no data.
+    pub(super) fn cancel_version(&mut self, chunk: u32, table: &Table, stored: &dyn Stored) {
+        self.release_version(chunk, table);
+        if !stored.holds(chunk) {
+            self.garbage.remove(&chunk);
+        }
+    }
+
     /// Finds the versions that a deletion or a failover has left without a record.
     pub(super) fn collect_versions(&mut self, table: &Table, stored: &dyn Stored) {
         for chunk in stored.chunks() {

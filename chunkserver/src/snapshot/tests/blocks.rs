@@ -3,11 +3,12 @@
 use tidewater_proto::{
     entry::Change,
     geometry::Extent,
+    ids::Position,
     peer::{Action, Refusal, Reply},
     snapshot::{LIVE, Origin},
 };
 
-use super::model::{CHUNKS, Model, Space, copy_up, write};
+use super::model::{CHUNKS, Model, Space, change_of, copy_up, write};
 use crate::snapshot::{BLOCKS, INDEX_CHUNKS, PACK_CHUNKS, Stored as _, TABLE_CHUNK, chunks_extent};
 
 fn block(number: u32) -> Extent {
@@ -245,7 +246,17 @@ fn a_damaged_index_fails_only_reads_of_the_snapshots_that_it_may_cover() {
 /// A partly preserved chunk is copied only if the index is full or damaged, and the random histories reach neither state.
 #[test]
 fn a_copy_that_began_before_a_cut_does_not_serve_the_new_snapshot() {
+    cut_during_copy(false);
+}
+
+#[test]
+fn a_copy_that_began_before_a_cut_is_void_without_payload_too() {
+    cut_during_copy(true);
+}
+
+fn cut_during_copy(may_copy: bool) {
     let (mut model, old) = with_snapshot();
+    model.may_copy = may_copy;
     scatter(&mut model, 0, 3, 2);
     model.ask(write(block(3), 3));
     model.settle();
@@ -258,7 +269,14 @@ fn a_copy_that_began_before_a_cut_does_not_serve_the_new_snapshot() {
     assert_eq!(model.refusals, [Refusal::Corrupt]);
     model.ask(write(block(1), 4));
     model.settle();
-    model.sequence();
+    if may_copy {
+        let (owner, action) = model.unsequenced.pop().unwrap();
+        model.replica.log.push_back((None, change_of(action)));
+        model.commit();
+        model.replies.push((owner, Reply::Done(Position::default())));
+    } else {
+        model.sequence();
+    }
     let delayed_copy = std::mem::take(&mut model.replies);
     assert!(delayed_copy.len() == 1 && model.state.copies().contains(0));
 

@@ -1,6 +1,7 @@
 //! Tests of the state machine, mostly on the model replica of `model`.
 
 mod blocks;
+mod copies;
 mod model;
 
 use rand::Rng as _;
@@ -38,25 +39,29 @@ pub(crate) fn area_of_holes(snapshots: u64, blocks: u32) -> Vec<(Extent, Payload
     area.collect()
 }
 
-/// A quarter of the runs stay below feature level 4, and a quarter reach it midway.
+/// A quarter of the runs each stay below feature level 4, rise through it to level 5, rise from 4 to 5, and start at 5.
 #[test]
 fn snapshots_keep_their_contents_through_refusals_and_failovers_and_leak_nothing() {
     let first = tidewater_proto::testing::seed() % (1 << 48) * 64;
     let mut verified = 0;
     let mut packs = 0;
+    let mut copies = 0;
     for seed in first..first + 64 {
         println!("seed {seed}");
         let mut model = Model::new(seed);
         model.replica.is_hard_disk = seed % 7 == 0;
         for step in 0..2_000 {
             model.may_use_blocks = [false, step > 700, true, true][seed as usize / 8 % 4];
+            model.may_copy = [false, step > 1_400, step > 1_000, true][seed as usize / 8 % 4];
             model.step(true);
         }
         verified += model.verified;
         packs += model.packs();
+        copies += model.replica.copies;
         model.finish();
     }
     assert!(verified > 2_000 && packs > 32, "only {verified} reads and {packs} packs");
+    assert!(copies > 100, "only {copies} copies without payload");
 }
 
 /// A block is inherited only once, so this test needs many short runs. Half of them get the inherited map midway.

@@ -1,7 +1,7 @@
 //! Runs a state machine over a model replica that reorders, delays and refuses its requests and loses uncommitted entries.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
 };
 
@@ -66,10 +66,11 @@ fn extent_of(action: &Action<Payload>) -> Option<Extent> {
     }
 }
 
-fn change_of(action: Action<Payload>) -> Change<Payload> {
+pub(super) fn change_of(action: Action<Payload>) -> Change<Payload> {
     match action {
         Action::Write { extent, data } => Change::Write { extent, data },
         Action::Zero { extent, discard } => Change::Zero { extent, discard },
+        Action::Copy { from, to } => Change::copy(from, chunks_extent(to, 1)).unwrap(),
         other => panic!("{other:?} is no change"),
     }
 }
@@ -98,11 +99,17 @@ pub(super) struct Replica {
     committed: InheritedMap,
     tail: InheritedMap,
     pub(super) is_hard_disk: bool,
+    /// The live chunks that count as erasure-coded, and so cannot be the source of a copy.
+    pub(super) coded: BTreeSet<u32>,
+    /// The number of committed copies without payload.
+    pub(super) copies: usize,
 }
 
 impl Stored for Replica {
     fn holds(&self, chunk: u32) -> bool {
-        let writes = |(_, change): &(_, Change<Payload>)| matches!(change, Change::Write { extent, .. } if extent.chunks().contains(&chunk));
+        let writes = |(_, change): &(_, Change<Payload>)| {
+            change.written().is_some_and(|extent| extent.chunks().contains(&chunk))
+        };
         self.chunks.contains_key(&chunk) || self.log.iter().any(writes)
     }
 
@@ -135,6 +142,13 @@ impl Replica {
 
     fn apply(&mut self, change: &Change<Payload>) {
         self.committed.apply(change);
+        if let Change::Copy { from, to } = *change {
+            assert!(self.committed.blocks(from).is_empty(), "chunk {from} is partly inherited");
+            let data = self.chunks.get(&from).cloned().unwrap_or_else(|| vec![0; CHUNK]);
+            self.chunks.insert(to, data);
+            self.copies += 1;
+            return;
+        }
         let Some(extent) = change.extent() else { return };
         for chunk in extent.chunks() {
             let within = |at: u64| (at as usize).saturating_sub(chunk as usize * CHUNK).min(CHUNK);
@@ -188,6 +202,9 @@ pub(super) struct Model {
     /// The shard has a turn free for the preparation of a cut.
     pub(super) may_prepare: bool,
     pub(super) may_use_blocks: bool,
+    /// Together with `may_use_blocks`, stands for feature level 5.
+    pub(super) may_copy: bool,
+    pub(super) budget: usize,
     pub(super) verified: usize,
     /// Inherited chunks that were overwritten or cleared without a copy-up and without the inherited map.
     pub(super) replaced: usize,
@@ -224,6 +241,8 @@ impl Model {
             prepares: seed & 4 == 4,
             may_prepare: true,
             may_use_blocks: true,
+            may_copy: true,
+            budget: 512,
             verified: 0,
             replaced: 0,
             refusals: Vec::new(),
@@ -263,8 +282,9 @@ impl Model {
     ) -> T {
         self.state.configure(self.now, &self.record);
         let may_use_blocks = self.may_use_blocks || self.replica.tail.is_installed();
-        let mut context = Context { may_use_blocks, ..Context::new(&self.replica, 512) };
+        let mut context = Context { may_use_blocks, ..Context::new(&self.replica, self.budget) };
         context.may_prepare = self.may_prepare;
+        context.may_copy = self.may_copy && self.may_use_blocks;
         if self.space == Space::Faulty {
             context.may_prepare &= self.random.random_ratio(1, 2);
             context.granted_records *= usize::from(self.random.random_ratio(1, 2));
@@ -323,6 +343,10 @@ impl Model {
             self.execute(request, verdict);
         }
         self.state.end_pass();
+        // As in the shard, the work that the pass has queued starts at once.
+        if !self.waiting.is_empty() {
+            self.call(|state, context| state.advance(now, context));
+        }
     }
 
     fn execute(&mut self, request: Request, verdict: Verdict) {
@@ -448,19 +472,26 @@ impl Model {
             return self.reply(owner, reply);
         }
         let (owner, io) = self.unsequenced.swap_remove(at);
-        let allocates = matches!(io, Action::Write { extent, .. } if !self.replica.holds(extent.chunks().start));
+        let allocates = match io {
+            Action::Copy { from, .. } if self.replica.coded.contains(&from) => {
+                return self.reply(owner, Reply::Differs);
+            }
+            Action::Copy { to, .. } => !self.replica.holds(to),
+            Action::Write { extent, .. } => !self.replica.holds(extent.chunks().start),
+            _ => false,
+        };
         if self.is_faulty() || allocates && self.space == Space::Full {
             let refusal = if allocates { Refusal::NoSpace } else { Refusal::Busy };
             return self.reply(owner, Reply::Refused(refusal));
         }
-        let (Action::Write { extent, .. } | Action::Zero { extent, .. }) = io else {
+        if !matches!(io, Action::Write { .. } | Action::Zero { .. } | Action::Copy { .. }) {
             let reply = self.read(&io);
             return self.replies.push((owner, reply));
-        };
+        }
         let Owner::Step(step) = owner else {
             return self.replica.append(Some(owner), change_of(io));
         };
-        if matches!(step, Step::Fill { .. }) && !self.replica.tail.covers(extent) {
+        if matches!(step, Step::Fill { .. }) && !self.replica.tail.covers(extent_of(&io).unwrap()) {
             return self.reply(owner, Reply::Differs);
         }
         let is_early = step.ends_when_sequenced() && !self.is_faulty();
@@ -504,7 +535,12 @@ impl Model {
 
     /// Starts a new term, in which a prefix of the uncommitted log survives.
     pub(super) fn fail_over(&mut self) {
-        self.replica.log.truncate(self.random.random_range(0..=self.replica.log.len()));
+        let surviving = self.random.random_range(0..=self.replica.log.len());
+        self.fail_over_with(surviving);
+    }
+
+    pub(super) fn fail_over_with(&mut self, surviving: usize) {
+        self.replica.log.truncate(surviving);
         for (owner, _) in &mut self.replica.log {
             match owner {
                 Some(Owner::Client(_, step)) => *step = None,
@@ -591,7 +627,9 @@ impl Model {
             (41, _) => self.state.evict_records(),
             (48..50, _) => self.state.abandon_records(),
             (42..48, _) => self.ask(Action::Read { extent }),
-            (50..160, _) => (0..3).for_each(|_| self.sequence()),
+            (50, _) => self.replica.coded = BTreeSet::from([chunk]),
+            (51, _) => self.replica.coded.clear(),
+            (52..160, _) => (0..3).for_each(|_| self.sequence()),
             _ => (0..2).for_each(|_| self.commit()),
         }
         self.settle();
