@@ -141,7 +141,14 @@ fn a_deletion_at_any_step_of_a_copy_frees_its_target() {
                 model.sequence();
                 model.settle();
             }
+            // The deletion gets as far as it can, so that its search for garbage misses a parked copy.
+            let parked = std::mem::take(&mut model.unsequenced);
             model.delete(snapshot);
+            for _ in 0..10 {
+                turn(&mut model);
+                model.commit();
+            }
+            model.unsequenced.extend(parked);
             model.drain();
             assert_eq!(model.replica.chunks(), [0, 1, 2], "seed {seed}, {steps} steps");
         }
