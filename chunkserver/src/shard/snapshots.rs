@@ -38,6 +38,9 @@ const HELD_BLOCKS: SharedBudget =
 const TURN_WORK_MAX: usize = 2 * CHUNK_BLOCKS;
 /// Segments of a shard that prepare a cut at a time. Client writes share the journal with their headers.
 const PREPARING: SharedBudget = SharedBudget { common: 32, reserve: 32, modest: 2 };
+/// A segment's uncommitted `Copy` entries, beyond which each further one waits for its commit. The store counts their work
+/// only when it applies them, so a large discard could otherwise give one destage round a whole segment to copy.
+const UNCOMMITTED_COPIES_MAX: usize = 32;
 /// Set in the ids of requests that the shard makes to its own replicas.
 const INTERNAL: u64 = 1 << 63;
 
@@ -664,7 +667,12 @@ impl Snapshots {
         let owned = &cx.replicas[replica];
         let segment = owned.segment();
         let (epoch, token) = owned.credentials().unwrap_or_default();
-        let ends_early = matches!(purpose, Purpose::Step(step) if step.ends_when_sequenced());
+        let copies =
+            owned.uncommitted().filter(|entry| matches!(entry.change, Change::Copy { .. }));
+        let is_paced =
+            matches!(action, Action::Copy { .. }) && copies.count() >= UNCOMMITTED_COPIES_MAX;
+        let ends_early =
+            !is_paced && matches!(purpose, Purpose::Step(step) if step.ends_when_sequenced());
         // File system metadata waits for space, so its copies need the reserve too. Other requests must not use it up.
         let uses_reserve = !kept.waiting.is_empty()
             && kept.waiting.iter().all(|(id, _)| id.has(Mark::UsesReserve));

@@ -107,8 +107,8 @@ impl ChunkCopies {
                 self.record(job, Some(to), Edit::Copy(job.chunk), area);
                 return area.allocator.release_version(to, area.store.table());
             }
-            // The replicas do not store an erasure-coded chunk. And only a read finds out that a chunk consists of zeroes,
-            // and so needs no space.
+            // `Differs` means that some replica may lack the chunk, because it is coded or a transfer is running. And only a
+            // read finds out that a chunk consists of zeroes, and so needs no space.
             Reply::Differs | Reply::Refused(Refusal::NoSpace) => {
                 self.queued.push((job, Method::ReadAndWrite));
             }

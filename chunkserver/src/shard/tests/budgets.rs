@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use tidewater_proto::{
+    entry::Change,
+    feature_level::RELEASE_0_4,
     geometry::CHUNK_BYTES,
     ids::{OpId, ReplicaId, SegmentId, ServerId, VolumeId},
     peer::{Action, Refusal, Reply, Request},
@@ -198,4 +200,32 @@ fn a_deletion_prunes_large_indexes_within_the_budget() {
         let replies = large.session.replies(&mut net);
         assert!(matches!(&replies[..], [Reply::Data(old)] if old.data[..] == [0; 4096]));
     }
+}
+
+#[test]
+fn a_large_discard_has_a_bounded_number_of_uncommitted_copies() {
+    let (mut net, mut segments, _) = cluster(1, 1);
+    let segment = &mut segments[0];
+    net.shard(1).command(ShardCommand::FeatureLevel(RELEASE_0_4));
+    for chunk in 0..64 {
+        segment.session.send(&mut net, 1 + chunk, write(chunk * CHUNK_BYTES, 4096, 1));
+        assert!(matches!(segment.session.replies(&mut net)[..], [Reply::Done(_)]));
+    }
+    segment.cut(&mut net, 1);
+    net.run_for(Duration::from_secs(1));
+    net.cut_off(ServerId(2));
+    let discard = Action::Zero { extent: extent(0, 64 * CHUNK_BYTES), discard: true };
+    segment.session.send(&mut net, 65, discard);
+    net.run_for(TICK * 2);
+    let uncommitted = net.shard(1).replicas[segment.record.primary].uncommitted();
+    let copies = uncommitted.filter(|entry| matches!(entry.change, Change::Copy { .. })).count();
+    assert_eq!(copies, 48);
+
+    net.reconnect();
+    net.run_for(Duration::from_secs(5));
+    assert!(matches!(segment.session.replies(&mut net)[..], [Reply::Done(_)]));
+    let read = Action::ReadSnapshot { snapshot: SNAPSHOT, extent: extent(63 * CHUNK_BYTES, 4096) };
+    segment.session.send(&mut net, 66, read);
+    let replies = segment.session.replies(&mut net);
+    assert!(matches!(&replies[..], [Reply::Data(old)] if old.data[..] == [1; 4096]));
 }

@@ -112,7 +112,7 @@ enum Step {
     Copy(u32, u32),
     /// The first block and the number of blocks.
     Write(u64, u64),
-    /// Writes a sector of the first chunk.
+    /// Writes one sector.
     Sector(u64),
     Discard(u32),
     Destage,
@@ -121,28 +121,28 @@ enum Step {
     Tidy,
 }
 
-fn run(driver: &mut Driver, step: Step) {
-    match step {
-        Step::Copy(from, to) => copy(driver, from, to),
-        Step::Write(block, blocks) => write(driver, block, blocks.min(256 - block % 256)),
-        Step::Sector(sector) => {
-            let extent = Extent::stored(sector * 512, 512).expect("valid");
-            let data = Payload::new(extent, vec![sector as u8 + 2; 512].into());
-            commit(driver, Change::Write { extent, data });
+fn run(driver: &mut Driver, steps: &[Step]) {
+    for &step in steps {
+        match step {
+            Step::Copy(from, to) => copy(driver, from, to),
+            Step::Write(block, blocks) => write(driver, block, blocks.min(256 - block % 256)),
+            Step::Sector(sector) => {
+                let extent = Extent::stored(sector * 512, 512).expect("valid");
+                let data = Payload::new(extent, vec![sector as u8 + 2; 512].into());
+                commit(driver, Change::Write { extent, data });
+            }
+            Step::Discard(chunk) => discard(driver, chunk),
+            Step::Destage => destage(driver),
+            Step::Freeze => driver.freeze(),
+            Step::Tidy => driver.store.tidy(),
         }
-        Step::Discard(chunk) => discard(driver, chunk),
-        Step::Destage => destage(driver),
-        Step::Freeze => driver.freeze(),
-        Step::Tidy => driver.store.tidy(),
     }
 }
 
 /// A driver that has filled both live chunks, and then run `steps`.
 fn after(world: &World, steps: &[Step]) -> Driver {
     let mut driver = filled(world, RELEASE_0_4);
-    for &step in steps {
-        run(&mut driver, step);
-    }
+    run(&mut driver, steps);
     driver
 }
 
@@ -177,7 +177,7 @@ fn a_copy_moves_no_data_if_its_source_is_replaced() {
         let mut driver = after(&world, &[]);
         let slot = stored_at(&driver, 0);
         let bytes = device_bytes(&mut driver, |driver| {
-            steps.iter().for_each(|&step| run(driver, step));
+            run(driver, steps);
             settle(driver);
         });
         assert_eq!((bytes, stored_at(&driver, VERSION)), (written, slot), "{steps:?}");
@@ -221,23 +221,27 @@ fn a_salvaged_replica_does_not_repeat_a_copy_from_newer_data() {
     }
 }
 
+/// The round runs out of slots, and is retried with its removals first.
 #[test]
 fn a_retried_round_does_not_repeat_a_copy_from_newer_data() {
-    let world = world();
-    // The round renames the first chunk, and then has to read a block of the second.
-    let mut driver = after(&world, &[COPY, Step::Discard(0)]);
-    let extent = Extent::stored(CHUNK_BYTES, 512).expect("valid");
-    commit(&mut driver, Change::Write { extent, data: Payload::new(extent, vec![9; 512].into()) });
-    world.device.fail_reads(u32::MAX);
-    destage(&mut driver);
-    assert!(driver.store.destaging.is_running(), "the round waits for the device");
-    assert!(driver.store.contents.slot_of(ONE, VERSION).is_some(), "the rename is committed");
-    world.device.fail_reads(0);
-    assert!(read(&mut driver.store, VERSION).is_none(), "the source's row is gone");
-    driver.store.destaging.resume();
-    let found = finished_read(&mut driver.store).expect("the round has ended").expect("readable");
-    assert!(found.data == expected(committed(&driver))[&VERSION]);
-    check(&mut driver, "after the retry");
+    let renames = [COPY, Step::Discard(0), Step::Sector(CHUNK_BYTES / 512)];
+    for steps in [&renames, ROUNDS[4]] {
+        let world = world();
+        let mut driver = after(&world, &[]);
+        let change_other = |driver: &mut Driver, change| {
+            for op in [change, Op::Poll, Op::Commit { replica: 2, lag: 0 }] {
+                driver.step(&op);
+            }
+        };
+        change_other(&mut driver, Op::Fill { replica: 2, chunk: 0, byte: 7 });
+        destage(&mut driver);
+        change_other(&mut driver, Op::Discard { replica: 2, chunk: 0 });
+        run(&mut driver, steps);
+        while driver.store.devices()[0].allocate().is_ok() {}
+        destage(&mut driver);
+        assert!(!driver.failed && !driver.store.destaging.is_running(), "{steps:?}");
+        check(&mut driver, "after the retry");
+    }
 }
 
 #[test]
@@ -245,7 +249,7 @@ fn the_last_change_of_a_renamed_chunk_is_the_copy() {
     let world = world();
     let mut driver = after(&world, &[COPY]);
     let copied = Sequence(committed(&driver).len() as u64);
-    run(&mut driver, OVERWRITE);
+    run(&mut driver, &[OVERWRITE]);
     destage(&mut driver);
     assert_eq!(driver.store.contents.last_change(ONE, VERSION), Some(copied));
 }
@@ -322,9 +326,7 @@ fn a_renamed_chunk_keeps_its_blocks_in_mixed_slots() {
         settle(&mut driver);
         assert_consistent(&world);
         // These writes reuse any slot or block that was freed.
-        for step in [Step::Write(0, 8), Step::Destage, Step::Write(256, 256), Step::Destage] {
-            run(&mut driver, step);
-        }
+        run(&mut driver, &[Step::Write(0, 8), Step::Destage, Step::Write(256, 256), Step::Destage]);
         check(&mut driver, "after further writes");
     }
 }
@@ -333,7 +335,7 @@ fn a_renamed_chunk_keeps_its_blocks_in_mixed_slots() {
 fn a_copy_counts_as_a_new_chunk_before_it_is_destaged() {
     let mut driver = after(&world(), &[]);
     let free = driver.store.free_chunks();
-    run(&mut driver, COPY);
+    run(&mut driver, &[COPY]);
     assert_eq!((driver.store.free_chunks(), driver.store.chunk_count(ONE)), (free - 1, 3));
     destage(&mut driver);
     assert_eq!((driver.store.free_chunks(), driver.store.chunk_count(ONE)), (free - 1, 3));
@@ -387,7 +389,7 @@ proptest! {
         let mut world = World { capacity_bytes: slots * CHUNK_BYTES, ..world() };
         let mut driver = after(&world, &[]);
         for (steps, keep, point) in runs {
-            steps.into_iter().for_each(|step| run(&mut driver, step));
+            run(&mut driver, &steps);
             check(&mut driver, "before the crash");
             (world, driver) = restart(&world, driver, keep, point);
             assert_consistent(&world);
