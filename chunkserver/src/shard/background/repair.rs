@@ -59,6 +59,8 @@ struct Repair {
     doubtful: Vec<ReplicaId>,
     /// At least one block could not be repaired.
     lost: bool,
+    /// An answer arrived while a copy needed the stored row, so the store may have rejected intact but newer data.
+    is_inconclusive: bool,
     /// Tag of the store job that is verifying an answer.
     tag: Option<u64>,
     waiting: Vec<ReadJob>,
@@ -132,6 +134,7 @@ impl RepairHandler<'_> {
             asked: None,
             doubtful: Vec::new(),
             lost: false,
+            is_inconclusive: false,
             tag: None,
             waiting,
         });
@@ -214,12 +217,15 @@ impl RepairHandler<'_> {
     }
 
     fn give_up(&mut self, at: usize) {
-        let Repair { replica, wanted, doubtful, waiting, .. } = self.state.open.swap_remove(at);
+        let Repair { replica, wanted, doubtful, waiting, is_inconclusive, .. } =
+            self.state.open.swap_remove(at);
         let record = self.replicas.record_of(replica);
         let has_left =
             |copy: &ReplicaId| record.is_some_and(|r| r.former.iter().any(|f| f.replica == *copy));
         let error = if !self.replicas.has(replica) {
             GONE
+        } else if is_inconclusive {
+            ReadFailure::Undecided
         } else if !doubtful.is_empty() && doubtful.iter().all(has_left) {
             self.local.counters.rotten_given_up.fetch_add(1, Relaxed);
             ReadFailure::Away
@@ -281,6 +287,7 @@ impl RepairHandler<'_> {
         let Some(at) = self.asking(who, extent) else { return };
         let tag = self.jobs.start(Job::Repair);
         self.state.open[at].tag = Some(tag);
+        self.state.open[at].is_inconclusive |= self.contents.has_copy(who.0, extent);
         self.destaging.repair_blocks(self.contents, self.reads, (who.0, extent), image, of, tag);
         self.local.wake();
     }
@@ -317,7 +324,7 @@ impl RepairHandler<'_> {
                 return self.ask_next(at);
             }
             if extent.len() == BLOCK_BYTES {
-                if repair.doubtful.is_empty() {
+                if repair.doubtful.is_empty() && !repair.is_inconclusive {
                     tracing::error!(%replica, ?extent, "no replica has intact data");
                 }
                 repair.lost = true;

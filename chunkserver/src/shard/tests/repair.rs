@@ -5,13 +5,16 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use tidewater_proto::{
     feature_level::SEGMENT_PLANNING,
     geometry::{BLOCK_BYTES, CHUNK_BYTES},
-    ids::{ReplicaId, ServerId},
-    peer::{Action, Refusal, Reply},
-    record::{Member, SetChange},
+    ids::{OpId, ReplicaId, ServerId},
+    peer::{Action, Refusal, Reply, Request},
+    record::{Member, SegmentRecord, SetChange},
 };
 
 use super::net::{Net, extent, member};
-use crate::shard::{ShardCommand, verify::scrub::Scrub};
+use crate::{
+    replica::RequestId,
+    shard::{ShardCommand, verify::scrub::Scrub},
+};
 
 const LARGE: u64 = 256 << 20;
 
@@ -235,4 +238,22 @@ fn a_learner_waits_for_an_absent_replica_before_accepting_a_block_as_lost() {
     net.reconnect();
     net.await_proposal(promote);
     assert_eq!(net.content(3, block), [7; BLOCK_BYTES as usize]);
+}
+
+#[test]
+fn a_repair_that_a_copy_and_an_overwrite_overtake_reports_no_loss() {
+    let mut net = stored();
+    let block = extent(0, BLOCK_BYTES);
+    net.corrupt(ServerId(1), block);
+    let read = net.post(Action::Read { extent: block });
+    let SegmentRecord { segment, epoch, token, primary, .. } = net.record;
+    let action = Action::Copy { from: 0, to: 1_025 };
+    let request = Request { segment, epoch, token, op: OpId::INTERNAL, lowest_open: 0, action };
+    // The first replica that is asked cannot help, which gives the entries time to commit.
+    net.corrupt(ServerId(2), block);
+    net.shard(1).events.pass(primary, RequestId(0), request);
+    net.shard(1).drain();
+    assert!(matches!(net.write(block, 8), Reply::Done(_)));
+    assert_eq!(net.answer(read), Reply::Refused(Refusal::Busy));
+    assert_eq!(net.read(block), [8; BLOCK_BYTES as usize]);
 }

@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use tidewater_proto::{
     coded::CodedMap,
+    entry::Change,
     geometry::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES, Extent, SEGMENT_BYTES, SNAPSHOT_AREA},
     ids::{ReplicaId, Sequence},
     inherited::InheritedMap,
@@ -34,8 +35,12 @@ type Question = (Option<u32>, ReplicaId);
 pub(super) struct Comparison {
     pub(super) order: rpc::VerifyOrder,
     primary: ReplicaId,
-    /// The primary's commit point at the start.
+    /// The primary's commit point at the start of the current pass.
     since: Sequence,
+    /// The last entry that the primary has applied since then.
+    applied: Sequence,
+    /// The chunks of the second pass: copies whose sources had not been compared.
+    copies: BTreeSet<u32>,
     /// One bit per block that was written after `since`.
     written: Vec<u64>,
     /// Chunks that hold data on any replica and have not been requested yet.
@@ -49,7 +54,7 @@ pub(super) struct Comparison {
     /// Each replica's coded and inherited maps, as it reported them with its list of chunks.
     maps: BTreeMap<ReplicaId, (CodedMap, InheritedMap)>,
     /// An entry after `since` has replaced the inherited map on every replica.
-    pub(super) has_new_map: bool,
+    has_new_map: bool,
     digest: blake3::Hasher,
     bytes: u64,
     mismatch: Option<(ReplicaId, String)>,
@@ -68,8 +73,32 @@ impl Comparison {
         self.open.extend(replicas.map(|replica| ((chunk, replica), Time(0))));
     }
 
+    /// Must see every change that the primary applies.
+    pub(super) fn applied<P>(&mut self, sequence: Sequence, change: &Change<P>) {
+        self.applied = sequence;
+        self.has_new_map |= matches!(change, Change::Inherit { .. });
+        if let Change::Copy { from, to } = change
+            && (self.awaits_lists()
+                || self.remaining.contains(from)
+                || self.hashes.contains_key(from))
+        {
+            self.copies.insert(*to);
+        }
+        if let Some(extent) = change.extent() {
+            self.exclude(extent);
+        }
+    }
+
+    fn awaits_lists(&self) -> bool {
+        matches!(self.open.first_key_value(), Some(((None, _), _)))
+    }
+
+    fn is_pass_finished(&self) -> bool {
+        self.open.is_empty() && self.remaining.is_empty()
+    }
+
     /// Excludes the blocks of a committed write, which replicas may read before or after applying it.
-    pub(super) fn exclude(&mut self, extent: Extent) {
+    fn exclude(&mut self, extent: Extent) {
         for block in extent.blocks() {
             if block as usize / 64 >= self.written.len() {
                 // The block is in the snapshot area.
@@ -85,7 +114,7 @@ impl Comparison {
 
     /// Starts on another chunk. Returns false if there is none, or if some chunk list is still missing.
     pub(super) fn start_chunk(&mut self) -> bool {
-        if matches!(self.open.first_key_value(), Some(((None, _), _))) {
+        if self.awaits_lists() {
             return false;
         }
         let Some(chunk) = self.remaining.pop_first() else { return false };
@@ -137,6 +166,12 @@ impl Comparison {
                 self.fail(from, format!("chunk {chunk} is corrupt on the device"));
             }
             _ => drop(self.open.insert(question, now.after(RETRY))),
+        }
+        // The second pass has no live chunk, and so no source that could require a third.
+        if self.is_pass_finished() && !self.copies.is_empty() {
+            self.remaining = std::mem::take(&mut self.copies);
+            self.since = self.applied;
+            self.written.fill(0);
         }
     }
 
@@ -193,13 +228,14 @@ impl Comparison {
     fn fail(&mut self, replica: ReplicaId, detail: String) {
         self.mismatch = Some((replica, detail));
         self.remaining.clear();
+        self.copies.clear();
         self.open.clear();
         self.hashes.clear();
     }
 
     /// The result, once every chunk has matched or one has not.
     pub(super) fn result(&self) -> Option<rpc::VerifyResult> {
-        if !self.open.is_empty() || !self.remaining.is_empty() {
+        if !self.is_pass_finished() {
             return None;
         }
         let rpc::VerifyOrder { volume, index, epoch, replicas } = self.order.clone();
@@ -225,7 +261,7 @@ impl Comparison {
 
 #[cfg(test)]
 mod tests {
-    use tidewater_proto::{entry::Change, ids::BaseId};
+    use tidewater_proto::ids::BaseId;
 
     use super::*;
 
@@ -237,6 +273,10 @@ mod tests {
         if let Some(offset) = written {
             comparison.exclude(Extent::new(offset, BLOCK_BYTES, SEGMENT_BYTES).unwrap());
         }
+        finish(comparison, replicas)
+    }
+
+    fn finish(mut comparison: Comparison, replicas: [&[(u32, u8)]; 2]) -> rpc::VerifyResult {
         for now in (0..50).map(|second| Time(second * 1_000_000)) {
             let mut requests = Vec::new();
             comparison.start_chunk();
@@ -289,6 +329,19 @@ mod tests {
                 comparison.receive(reply, Time(0));
             }
             let result = comparison.result().expect("there is no chunk to hash");
+            assert_eq!(result.matched == [1], matches, "{result:?}");
+        }
+    }
+
+    #[test]
+    fn a_chunk_that_is_copied_and_overwritten_during_the_comparison_is_compared() {
+        for (theirs, matches) in [(2, true), (3, false)] {
+            let order = rpc::VerifyOrder { replicas: vec![1], ..Default::default() };
+            let mut comparison = Comparison::new(order, ReplicaId(0), Sequence(9));
+            let extent = Extent::new(0, CHUNK_BYTES, SEGMENT_BYTES).unwrap();
+            comparison.applied(Sequence(10), &Change::<()>::Copy { from: 0, to: 1_025 });
+            comparison.applied(Sequence(11), &Change::Write { extent, data: () });
+            let result = finish(comparison, [&[(0, 1), (1_025, 2)], &[(0, 1), (1_025, theirs)]]);
             assert_eq!(result.matched == [1], matches, "{result:?}");
         }
     }

@@ -3,7 +3,8 @@
 //!
 //! The primary notes its commit point. Each new member destages up to that point and then hashes every block that it
 //! reads back. The primary compares the hashes with its own, except for blocks that clients have written since. Those
-//! reached the member through ordinary replication, not through the copy, so verification never holds a write.
+//! reached the member through ordinary replication, not through the copy, so verification never holds a write. A `Copy` entry
+//! is the exception, because its target gets the member's own data. A second pass compares such targets.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod comparison;
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use tidewater_proto::{
-    entry::{Change, Entry, Payload},
+    entry::{Entry, Payload},
     frame::Frame,
     geometry::is_stored_chunk,
     ids::{Epoch, ReplicaId, SegmentId, Sequence, VolumeId},
@@ -108,10 +109,8 @@ impl Verifier {
 
     /// Must see every entry that a local replica applies.
     pub(super) fn applied(&mut self, replica: ReplicaId, entry: &Entry<Payload>) {
-        let Some(comparison) = self.comparisons.get_mut(&replica) else { return };
-        comparison.has_new_map |= matches!(entry.change, Change::Inherit { .. });
-        if let Some(extent) = entry.change.extent() {
-            comparison.exclude(extent);
+        if let Some(comparison) = self.comparisons.get_mut(&replica) {
+            comparison.applied(entry.position.sequence, &entry.change);
         }
     }
 

@@ -134,6 +134,14 @@ impl Contents {
             .max()
     }
 
+    /// Whether `extent` touches the source or the target of a copy that has not been destaged.
+    pub(crate) fn has_copy(&self, replica: ReplicaId, extent: Extent) -> bool {
+        let chunks = extent.chunks();
+        self.overlay.layers().flat_map(|layer| layer.chunks(replica)).any(|(to, over)| {
+            over.source.is_some_and(|from| chunks.contains(&from) || chunks.contains(&to))
+        })
+    }
+
     /// Whether the replica exists and has neither a row nor an applied change for the chunk.
     pub(crate) fn is_hole(&self, replica: ReplicaId, chunk: u32) -> bool {
         self.replicas.contains_key(&replica) && self.last_change(replica, chunk).is_none()

@@ -430,7 +430,7 @@ impl Destaging {
         let chunk = block / CHUNK_BLOCKS as u32;
         let first = (block % CHUNK_BLOCKS as u32) as u16;
         // The image may be newer than the stored row, which a copy that has not been destaged still needs.
-        let is_copied = contents.overlay().has_copy(replica, extent);
+        let is_copied = contents.has_copy(replica, extent);
         let same = of.is_some() && of == contents.last_change(replica, chunk) && !is_copied;
         if same {
             // In-flight reads could otherwise patch older overlay sectors over the newer, repaired block.

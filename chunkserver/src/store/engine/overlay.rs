@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tidewater_proto::{geometry::Extent, ids::ReplicaId};
+use tidewater_proto::ids::ReplicaId;
 
 use super::{Replicas, disk_time::DiskTime};
 use crate::store::{
@@ -51,14 +51,6 @@ impl Overlay {
         let frozen = self.frozen.as_ref().and_then(|frozen| frozen.chunk(replica, chunk));
         let chunk = frozen.and_then(|over| over.source).unwrap_or(chunk);
         ([active, frozen], chunk)
-    }
-
-    /// Whether `extent` touches the source or the target of a copy that has not been destaged.
-    pub(super) fn has_copy(&self, replica: ReplicaId, extent: Extent) -> bool {
-        let chunks = extent.chunks();
-        self.layers().flat_map(|layer| layer.chunks(replica)).any(|(to, over)| {
-            over.source.is_some_and(|from| chunks.contains(&from) || chunks.contains(&to))
-        })
     }
 
     /// Freezes the active generation, except for the incomplete chunks of transfers. Returns the frozen generation and

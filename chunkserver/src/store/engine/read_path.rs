@@ -161,7 +161,7 @@ impl ReadHandler<'_> {
         is_blocked
             && !self.destaging.has_failed()
             && self.contents.is_readable(reading.replica)
-            && self.contents.overlay().has_copy(reading.replica, reading.extent)
+            && self.contents.has_copy(reading.replica, reading.extent)
     }
 
     fn conclude(&mut self, id: u64, out: &mut Vec<Completion>) {

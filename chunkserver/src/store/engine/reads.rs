@@ -427,7 +427,11 @@ impl Reads {
         if contents.store.is_quick() && !self.blocks.admits() {
             return;
         }
-        let layers = contents.overlay().of_chunk(job.replica, job.chunk);
+        let (layers, stored) = contents.overlay().resolve(job.replica, job.chunk);
+        // A copy has replaced the chunk during the read.
+        if stored != job.chunk {
+            return;
+        }
         for run in runs {
             for (i, sum) in (0..).zip(&run.sums) {
                 let within = run.first + i;

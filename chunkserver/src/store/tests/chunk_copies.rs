@@ -315,6 +315,29 @@ fn a_repair_of_a_source_puts_no_newer_data_into_its_copy() {
 }
 
 #[test]
+fn a_late_read_caches_nothing_of_a_chunk_that_a_copy_has_replaced() {
+    let mut driver = after(&world(), &[Step::Copy(1, VERSION), Step::Destage]);
+    driver.append(ONE, Change::Copy { from: 0, to: VERSION });
+    driver.poll();
+    let first = Extent::of_blocks(VERSION * 256..VERSION * 256 + 1);
+    assert!(driver.store.read(ONE, first, false, 1).is_none());
+    driver.step(&Op::Commit { replica: 1, lag: 0 });
+    driver.poll();
+    let cached = driver.store.read(ONE, first, false, 1).map(Ok);
+    let found = cached.or_else(|| finished_read(&mut driver.store)).expect("finished");
+    assert!(found.expect("readable").data == expected(committed(&driver))[&VERSION][..4096]);
+}
+
+#[test]
+fn the_offline_check_reports_overwritten_corruption_that_a_copy_will_keep() {
+    let world = world();
+    // The last entry records that the overwrite is committed.
+    let driver = after(&world, &[COPY, OVERWRITE, Step::Write(300, 1)]);
+    world.device.flip("slots", stored_at(&driver, 0), 3);
+    assert_eq!(look(&world).copies[0].bad_blocks, 1);
+}
+
+#[test]
 fn a_renamed_chunk_keeps_its_blocks_in_mixed_slots() {
     let scattered = [Step::Write(9, 1), Step::Write(40, 1), Step::Destage, COPY, OVERWRITE];
     // The source's dedicated slot then has blocks of both chunks.

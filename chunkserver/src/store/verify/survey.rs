@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use tidewater_proto::{
     entry::Change,
+    geometry::{CHUNK_BLOCKS, Extent},
     ids::{ReplicaId, Sequence},
 };
 
@@ -83,7 +84,8 @@ impl Survey {
                 copy.state = super::fragments::state(view, *id, &mut report.findings);
             }
             let limit = if row.copying.is_some() { Sequence(u64::MAX) } else { copy.commit };
-            self.again.insert(*id, written_again(&found, limit));
+            self.again
+                .insert(*id, written_again(&found, limit, &pending_copies(view, *id, &found)));
             self.found.insert(*id, found);
             report.copies.push(copy);
         }
@@ -121,8 +123,39 @@ fn conclude(id: ReplicaId, row: &ReplicaRow, found: &ReplayedLog, journal: &Reco
     }
 }
 
-/// Sectors that entries up to `limit` write. A round may have been writing their blocks in place.
-fn written_again(found: &ReplayedLog, limit: Sequence) -> BTreeMap<u32, u8> {
+/// By source: the first copy that the next start takes from the source's stored blocks.
+fn pending_copies(
+    view: &StoreView,
+    replica: ReplicaId,
+    found: &ReplayedLog,
+) -> BTreeMap<u32, Sequence> {
+    let last_change = |chunk| {
+        let row =
+            view.catalog.get(&rows::chunk_key(replica, chunk, rows::Owner::Volume)).ok()??;
+        Some(rows::ChunkRow::decode(&row).ok()?.changed)
+    };
+    let mut copies = BTreeMap::new();
+    let mut changed_later = BTreeSet::new();
+    for (entry, _) in found.entries.iter().rev() {
+        let sequence = entry.position.sequence;
+        if let Change::Copy { from, to } = entry.change
+            && !changed_later.contains(&to)
+            && last_change(to) < Some(sequence)
+        {
+            copies.insert(from, sequence);
+        }
+        changed_later.extend(entry.change.extent().into_iter().flat_map(Extent::chunks));
+    }
+    copies
+}
+
+/// Sectors that entries up to `limit` write, except those that one of `copies` still needs. A round may have been
+/// writing their blocks in place.
+fn written_again(
+    found: &ReplayedLog,
+    limit: Sequence,
+    copies: &BTreeMap<u32, Sequence>,
+) -> BTreeMap<u32, u8> {
     let mut blocks: BTreeMap<u32, u8> = BTreeMap::new();
     for (entry, _) in &found.entries {
         let Change::Write { extent, .. } = &entry.change else { continue };
@@ -130,6 +163,10 @@ fn written_again(found: &ReplayedLog, limit: Sequence) -> BTreeMap<u32, u8> {
             break;
         }
         for piece in extent.pieces() {
+            let chunk = piece.block / CHUNK_BLOCKS as u32;
+            if copies.get(&chunk).is_some_and(|&copied| copied < entry.position.sequence) {
+                continue;
+            }
             let first = piece.within / SECTOR;
             let last = (piece.within + piece.data.len()).div_ceil(SECTOR);
             let sectors = (first..last).fold(0, |mask, sector| mask | 1 << sector);
